@@ -5,7 +5,7 @@
 #   scripts/package.sh --bin DIR   package dfsctl, mount-dfs, dfs-meta, dfs-storage, dfs-s3 and dfs-csi from DIR
 #
 # The packages require the C library of this machine or a newer one, so build them on the oldest release that you deploy.
-# DEBFULLNAME and DEBEMAIL name the maintainer. packaging/Dockerfile builds an image from the tarball.
+# DEBFULLNAME and DEBEMAIL name the maintainer. deploy/Dockerfile builds an image from the tarball.
 . "$(dirname "$0")/lib/common.sh"
 
 usage() { sed -n '2,8s/^# \{0,1\}//p' "$0"; }

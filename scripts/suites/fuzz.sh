@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the fuzz targets in fuzz/ and runs them concurrently with libFuzzer. Not part of CI.
+# Builds the fuzz targets in tests/fuzz/ and runs them concurrently with libFuzzer. Not part of CI.
 #
 #   scripts/suites/fuzz.sh [SECONDS=600] [TARGET...]     targets: rpc, wal, segment, footer; default: all
 #
@@ -12,7 +12,7 @@ seconds=${1:-600}
 [[ $seconds =~ ^[1-9][0-9]*$ ]] || die "cannot use '$seconds' as the duration: give a number of seconds"
 bins=()
 for target in "${targets[@]}"; do
-    [ -f "fuzz/src/bin/$target.rs" ] || die "cannot find the fuzz target '$target': see fuzz/src/bin"
+    [ -f "tests/fuzz/src/bin/$target.rs" ] || die "cannot find the fuzz target '$target': see tests/fuzz/src/bin"
     bins+=(--bin "$target")
 done
 # libfuzzer-sys compiles libFuzzer from source.
@@ -26,7 +26,7 @@ flags="--cfg fuzzing -Cpasses=sancov-module"
 for option in level=4 inline-8bit-counters pc-table trace-compares; do
     flags+=" -Cllvm-args=-sanitizer-coverage-$option"
 done
-RUSTFLAGS=$flags cargo build --manifest-path fuzz/Cargo.toml --target "$host" --target-dir "$out" "${bins[@]}"
+RUSTFLAGS=$flags cargo build --manifest-path tests/fuzz/Cargo.toml --target "$host" --target-dir "$out" "${bins[@]}"
 
 # The targets wal and segment sync files, which costs nothing in memory.
 scratch=$(mktemp -d -p /dev/shm)

@@ -223,7 +223,7 @@ for role in meta storage; do
 done
 
 say "Checking the tarball and the Dockerfile"
-docker build --quiet --network host --file packaging/Dockerfile --build-arg "BASE=$base" --tag "$project-image" "$packages" \
+docker build --quiet --network host --file deploy/Dockerfile --build-arg "BASE=$base" --tag "$project-image" "$packages" \
     >"$work/image.log" 2>&1 || die "cannot build the image: $(tail -n 5 "$work/image.log")"
 container=(--label "$project" --network "$project" -v "$project-config:/etc/dfs" -v "$project-state:/var/lib/dfs")
 docker run --rm --interactive "${container[@]}" "$project-image" \

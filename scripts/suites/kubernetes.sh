@@ -43,7 +43,7 @@ install_tools() {
         kubernetes-server=1.34 kubernetes-client=1.34 etcd kubernetes-helm grpcurl
 }
 
-# Builds packaging/Dockerfile from the programs alone, which is faster than scripts/package.sh.
+# Builds deploy/Dockerfile from the programs alone, which is faster than scripts/package.sh.
 make_images() {
     local root=$work/image/dfs-test program
     # The target of the upgrade. Its mount.dfs has another checksum, so the node plugin upgrades the running mounts.
@@ -56,7 +56,7 @@ make_images() {
     ln "$root/bin/mount.dfs" "$root/sbin/"
     tar -C "$work/image" --remove-files -c dfs-test | gzip -1 >"$work/dfs-test-linux-any.tar.gz"
     mv "$work"/*.tar.gz "$work/image/"
-    local options=(--network host --file packaging/Dockerfile --build-arg "BASE=$base" "$work/image")
+    local options=(--network host --file deploy/Dockerfile --build-arg "BASE=$base" "$work/image")
     {
         # Without a tag, the first stage would remain as a dangling image.
         docker build --target unpacked --tag $image:unpacked "${options[@]}" &&

@@ -539,7 +539,7 @@ fn mount_examples_parse() -> Result<()> {
 #[test]
 fn packaged_configuration_examples_parse() -> Result<()> {
     let command_line = |name: &str| {
-        let path = bins::repository().join("packaging/examples").join(name);
+        let path = bins::repository().join("deploy/examples").join(name);
         ["server".into(), "--config".into(), path.into_os_string()]
     };
     dfs_meta::config::Config::load(command_line("meta.toml"))?;

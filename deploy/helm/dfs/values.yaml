@@ -1,7 +1,7 @@
 # docs/operations/kubernetes.md in the dfs repository describes installation and operation.
 
 image:
-  # Built from packaging/Dockerfile. No public image exists, so name your own registry.
+  # Built from deploy/Dockerfile. No public image exists, so name your own registry.
   repository: dfs
   # Default: the chart's appVersion. Put a tag such as "1.0" in quotes.
   tag: ""

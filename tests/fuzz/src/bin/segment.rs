@@ -9,9 +9,7 @@ use std::{fs, path::Path, sync::Arc};
 
 use dfs_common::{ChunkId, checksum};
 use dfs_fuzz::{add_seed, chunk_info, u32_at};
-use dfs_storage::engine::{
-    OnUnreadable, VerifyOutcome, VolumeEngine, VolumeLimits, WholeChunk,
-};
+use dfs_storage::engine::{OnUnreadable, VerifyOutcome, VolumeEngine, VolumeLimits, WholeChunk};
 
 const SALT: u64 = 0x1122_3344_5566_7788;
 /// Enough maintenance rounds for a segment with deletions to be rewritten.
@@ -69,7 +67,9 @@ fn exercise(segment: &[u8], deletions: u8) {
 
     let engine = open(dir.path());
     for info in intact {
-        let chunk = engine.open_chunk(info.id).expect("an intact chunk survives");
+        let chunk = engine
+            .open_chunk(info.id)
+            .expect("an intact chunk survives");
         let mut data = vec![0; info.length as usize];
         chunk.read_at(&mut data, 0).expect("and is readable");
         assert_eq!(checksum::sha256(&data), info.sha256);

@@ -1,6 +1,6 @@
 # An image with all programs, from the tarball that scripts/package.sh builds:
 #
-#   docker build -f packaging/Dockerfile -t dfs target/debian
+#   docker build -f deploy/Dockerfile -t dfs target/debian
 #
 # The C library of BASE must be at least as new as that of the machine that built the programs.
 ARG BASE=debian:bookworm-slim

@@ -29,7 +29,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tonic::{Code, Status, body::Body};
 
 /// A log with every kind of command. Each line ends with a batch in hexadecimal.
-const RECORDED_LOG: &str = include_str!("../../../crates/dfs-fsm/src/tests/recorded.txt");
+const RECORDED_LOG: &str = include_str!("../../../../crates/dfs-fsm/src/tests/recorded.txt");
 /// Larger batches of the recorded log are skipped, because they slow down every execution.
 const RECORDED_BYTES_MAX: usize = 4096;
 

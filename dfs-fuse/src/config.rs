@@ -6,13 +6,13 @@
 use std::{ffi::OsString, fmt, net::SocketAddr, path::PathBuf, str::FromStr, time::Duration};
 
 use clap::{ArgAction, CommandFactory as _, FromArgMatches as _, Parser};
-use dfs_common::units::{ByteSize, HumanDuration};
-use dfs_control::config::ClientArgs;
-use dfs_daemon::{
+use dfs_admin_client::config::ClientArgs;
+use dfs_process::{
     config::{self, ParseError},
     logging::LogFormat,
 };
 use dfs_rpc::staleness::STALENESS_RANGE;
+use dfs_types::units::{ByteSize, HumanDuration};
 
 /// Mount a dfs cluster.
 #[derive(Parser, Clone, Debug)]
@@ -437,8 +437,8 @@ fn path_components(path: &str) -> Result<Vec<String>, UsageError> {
 
 /// Validates the log filter early, because the FUSE server continues without a log if it cannot
 /// start one.
-fn check_filter(text: &str) -> Result<String, dfs_daemon::logging::LogFilterError> {
-    dfs_daemon::logging::parse_filter(text, &[]).map(|_| text.to_owned())
+fn check_filter(text: &str) -> Result<String, dfs_process::logging::LogFilterError> {
+    dfs_process::logging::parse_filter(text, &[]).map(|_| text.to_owned())
 }
 
 /// The background processes run in `/`, so a relative path would change its meaning.

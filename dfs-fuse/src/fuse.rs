@@ -27,7 +27,7 @@ use std::{
 };
 
 use dfs_client::{LockRequest, MknodOptions, RenameFlags, Seek};
-use dfs_common::{FileKind, SetAttr, lock::LockClass};
+use dfs_types::{FileKind, SetAttr, lock::LockClass};
 use dfs_vfs::{
     Caller, EntryReply, Error, FallocateMode, FileSystem, LockWait, OpenMode, OpenReply,
     WRITE_BYTES_MAX, WriteOffset, XattrSetMode,

@@ -11,7 +11,7 @@ use std::{
 };
 
 use dfs_client::Client;
-use dfs_common::{
+use dfs_types::{
     InodeId,
     load::{
         IDLE_AFTER, LoadCounters, LoadReport, OperationLoad, REPORT_DIRECTORIES_MAX,

@@ -31,12 +31,12 @@ use std::{
 
 use anyhow::Context as _;
 use clap::{CommandFactory as _, error::ErrorKind};
-use dfs_daemon::{
+use dfs_os::failpoint;
+use dfs_process::{
     config::ParseError,
     logging::{self, LogOutput},
     manual::{self, ManSection},
 };
-use dfs_sys::failpoint;
 
 use channel::{ServerEvent, SupervisorChannel};
 use config::{Args, UsageError};
@@ -196,9 +196,9 @@ fn serve(
     unsafe { libc::prctl(libc::PR_SET_NAME, c"mount.dfs".as_ptr()) };
     let threads = args
         .worker_threads
-        .unwrap_or_else(dfs_daemon::runtime::data_path_threads);
-    let scheduler = dfs_daemon::runtime::SingleWorkerScheduler::CurrentThread;
-    let runtime = dfs_daemon::runtime::builder(threads, scheduler)
+        .unwrap_or_else(dfs_process::runtime::data_path_threads);
+    let scheduler = dfs_process::runtime::SingleWorkerScheduler::CurrentThread;
+    let runtime = dfs_process::runtime::builder(threads, scheduler)
         .thread_name("mount.dfs")
         .build()
         .context("cannot start the runtime")?;

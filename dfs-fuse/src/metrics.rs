@@ -10,7 +10,7 @@ use std::{
 };
 
 use dfs_client::Client;
-use dfs_daemon::metrics::{self, MetricWriter, Registry, register_collector};
+use dfs_process::metrics::{self, MetricWriter, Registry, register_collector};
 
 use crate::fuse::Dispatcher;
 

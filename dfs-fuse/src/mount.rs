@@ -17,9 +17,9 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail};
 use dfs_client::{Client, SavedSession};
-use dfs_common::ErrorCode;
-use dfs_daemon::mount_table;
-use dfs_sys::record_file::RecordFile;
+use dfs_os::record_file::RecordFile;
+use dfs_process::mount_table;
+use dfs_types::ErrorCode;
 use tokio::time::timeout;
 
 use self::{request::MountRequest, server::MountStarter, shutdown::ShutdownSignals};

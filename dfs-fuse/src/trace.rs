@@ -1,4 +1,4 @@
-//! The mount's side of `dfsctl mount trace`. [`dfs_control::mount_control::TRACE_REQUEST`] describes
+//! The mount's side of `dfsctl mount trace`. [`dfs_admin_client::mount_control::TRACE_REQUEST`] describes
 //! the protocol.
 //!
 //! Requests put their events into a bounded queue. Each trace has its own thread, which resolves
@@ -17,9 +17,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_admin_client::mount_control::{TraceFilter, TraceMessage};
 use dfs_client::Client;
-use dfs_common::{InodeId, name::NAME_REQUEST_INODES_MAX};
-use dfs_control::mount_control::{TraceFilter, TraceMessage};
+use dfs_types::{InodeId, name::NAME_REQUEST_INODES_MAX};
 use dfs_vfs::FileSystem;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},

@@ -1,6 +1,6 @@
 //! Work that may wait for the disk, such as reading many records of the metadata store.
 
-pub(crate) use dfs_store::allow_blocking;
+pub(crate) use dfs_redb::allow_blocking;
 use parking_lot::{Mutex, MutexGuard};
 
 /// A mutex that may be held while reading the metadata store. Waiting for it does not delay the
@@ -27,7 +27,7 @@ mod tests {
         time::Duration,
     };
 
-    use dfs_daemon::runtime::{self, SingleWorkerScheduler};
+    use dfs_process::runtime::{self, SingleWorkerScheduler};
 
     use super::*;
 

@@ -3,17 +3,17 @@
 use std::{collections::HashSet, ffi::OsString, path::PathBuf, str::FromStr, time::Duration};
 
 use clap::Parser;
-use dfs_common::{
-    checksum::sha256,
-    layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
-    units::{ByteSize, HumanDuration},
-};
-use dfs_daemon::{
+use dfs_process::{
     config::ParseError,
     daemon::{Daemon, DaemonOptions},
     runtime::SingleWorkerScheduler,
 };
 use dfs_rpc::transport::check_address;
+use dfs_types::{
+    checksum::sha256,
+    layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
+    units::{ByteSize, HumanDuration},
+};
 
 use crate::{
     leader,
@@ -174,7 +174,7 @@ pub struct Config {
 /// Name, default port and process settings of `dfs-meta`.
 pub const DAEMON: Daemon = Daemon {
     name: "dfs-meta",
-    default_port: dfs_common::ports::META,
+    default_port: dfs_types::ports::META,
     // openraft logs several warnings per second while a peer is down, which dfs-meta reports once.
     quiet_crates: &["openraft", "h2"],
     max_blocking_threads: Some(64),

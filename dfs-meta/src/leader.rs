@@ -100,8 +100,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::SessionId;
 use dfs_proto::status::RpcError;
+use dfs_types::SessionId;
 use tokio::sync::{Notify, watch};
 
 use self::{

@@ -3,17 +3,17 @@
 use std::process::ExitCode;
 
 use clap::CommandFactory as _;
-use dfs_common::credential::Role;
-use dfs_daemon::{
-    daemon::ShutdownSignal,
-    manual::{self, ManSection},
-};
 use dfs_meta::{
     config::{Config, DAEMON},
     offline,
     server::MetaServer,
 };
+use dfs_process::{
+    daemon::ShutdownSignal,
+    manual::{self, ManSection},
+};
 use dfs_rpc::security::Credentials;
+use dfs_types::credential::Role;
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();

@@ -1,8 +1,8 @@
 //! Prometheus metrics: node metrics on every metadata node, cluster metrics on the leader only. The
 //! cost of a scrape does not depend on the number of files.
 
-use dfs_daemon::metrics::{MetricWriter, Registry, register_collector};
 use dfs_fsm::{ClusterCounters, StorageNode};
+use dfs_process::metrics::{MetricWriter, Registry, register_collector};
 
 use crate::{
     leader::{self, jobs::spec::JobKind, redundancy::RedundancyStats},

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Parser, Subcommand};
-use dfs_daemon::backup::BackupHeader;
+use dfs_process::backup::BackupHeader;
 use dfs_rpc::transport::check_address;
 use tokio::runtime::Runtime;
 
@@ -330,7 +330,7 @@ fn check_confirmation(report: &RescueReport, confirm: Option<u64>) -> anyhow::Re
 
 /// A time as `2026-01-31 12:34:56 UTC`.
 fn format_utc_time(unix_ns: i64) -> String {
-    format!("{} UTC", dfs_common::units::format_utc(unix_ns))
+    format!("{} UTC", dfs_types::units::format_utc(unix_ns))
 }
 
 fn format_age(unix_ns: i64) -> String {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dfs_daemon::metrics::{self, RpcMetricsLayer};
+use dfs_process::metrics::{self, RpcMetricsLayer};
 use dfs_rpc::{
     leader::EndpointError,
     security::{Credentials, DataEncryption},

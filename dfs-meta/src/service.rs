@@ -52,11 +52,11 @@ mod unlinked_files;
 
 use std::sync::Arc;
 
-use dfs_common::{ErrorCode, NodeId, node::NodeState};
 use dfs_fsm::{MetaState, SecurityState};
 use dfs_lease::HolderId;
 use dfs_proto::{convert::NodeAddress, status::RpcError};
 use dfs_rpc::staleness::ReadBound;
+use dfs_types::{ErrorCode, NodeId, node::NodeState};
 pub(crate) use dispatch::add_services;
 use tonic::Status;
 

@@ -6,13 +6,13 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
+use dfs_fsm::{MetaState, kv::MemoryStore};
+use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
+use dfs_types::{
     ChunkId, ChunkRef, ChunkSlice, CredentialId, InodeId, NodeId, Timestamp,
     commit::{Edit, FileCommit, NewInode, NewLink},
     credential::{AccessScope, Capability, Credential, Role},
 };
-use dfs_fsm::{MetaState, kv::MemoryStore};
-use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
 use tokio::net::TcpListener;
 
 use crate::{

@@ -3,8 +3,8 @@
 //! The traversal reads from disk, so it belongs on the blocking pool. Its memory is proportional to
 //! the depth of the tree, not to its size.
 
-use dfs_common::{Attr, FileKind, InodeId};
 use dfs_fsm::MetaState;
+use dfs_types::{Attr, FileKind, InodeId};
 
 /// Number of directory entries read at a time.
 const PAGE_ENTRIES: usize = 256;

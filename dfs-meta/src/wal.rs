@@ -41,7 +41,7 @@ use std::{
 };
 
 use codec::CodecError;
-use dfs_sys::{
+use dfs_os::{
     atomic_file,
     failpoint::{self, Failpoint},
 };

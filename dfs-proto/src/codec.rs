@@ -9,7 +9,7 @@
 use std::{any::TypeId, marker::PhantomData};
 
 use bytes::{Buf as _, Bytes};
-use dfs_common::ErrorCode;
+use dfs_types::ErrorCode;
 use prost::{
     Message,
     encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field},

@@ -29,7 +29,7 @@ pub mod subvolume;
 mod upload;
 
 use bytes::Bytes;
-use dfs_common::{
+use dfs_types::{
     Attr, ChunkId, ChunkRef, ChunkSlice, ErrorCode, Extent, FileKind, InodeId, Layout, NodeId,
     SessionId, SetAttr, SetTime, SubvolumeId, Timestamp, UploadId, XattrPresence,
     credential::Capability,
@@ -81,8 +81,8 @@ pub fn sha256(bytes: &[u8]) -> Result<[u8; 32], RpcError> {
 ///
 /// # Errors
 /// Fails if the length is wrong.
-pub fn cluster_id(bytes: &[u8]) -> Result<dfs_common::ClusterId, RpcError> {
-    dfs_common::ClusterId::from_slice(bytes).ok_or_else(|| malformed("cluster id"))
+pub fn cluster_id(bytes: &[u8]) -> Result<dfs_types::ClusterId, RpcError> {
+    dfs_types::ClusterId::from_slice(bytes).ok_or_else(|| malformed("cluster id"))
 }
 
 /// The operation of a lock request.

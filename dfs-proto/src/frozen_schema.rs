@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use dfs_common::ErrorCode;
+use dfs_types::ErrorCode;
 
 const SCHEMA: &str = include_str!(concat!(env!("OUT_DIR"), "/schema.txt"));
 

@@ -4,7 +4,7 @@
 //! releases that do not know the error code.
 
 use bytes::Bytes;
-use dfs_common::ErrorCode;
+use dfs_types::ErrorCode;
 use prost::Message;
 use tonic::{Code, Status};
 

@@ -17,8 +17,8 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{ChunkId, NodeId, Uuid, disk_report::DiskEvent};
 use dfs_proto::v1::VerifiedReplica;
+use dfs_types::{ChunkId, NodeId, Uuid, disk_report::DiskEvent};
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -400,7 +400,7 @@ impl ReportTracker {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{UploadId, disk_report::DiskEventKind};
+    use dfs_types::{UploadId, disk_report::DiskEventKind};
 
     use super::*;
 

@@ -3,12 +3,12 @@
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
 use clap::Parser;
-use dfs_common::units::{ByteSize, HumanDuration};
-use dfs_daemon::{
+use dfs_process::{
     config::ParseError,
     daemon::{Daemon, DaemonOptions},
 };
 use dfs_rpc::{security::DataEncryption, transport::check_address};
+use dfs_types::units::{ByteSize, HumanDuration};
 
 /// Maximum number of data directories per node.
 const DATA_DIRS_MAX: usize = 128;
@@ -87,13 +87,13 @@ pub struct Config {
 /// Name, default port and process settings of `dfs-storage`.
 pub const DAEMON: Daemon = Daemon {
     name: "dfs-storage",
-    default_port: dfs_common::ports::STORAGE,
+    default_port: dfs_types::ports::STORAGE,
     quiet_crates: &[],
     // The I/O pool limits the threads per disk. With a low limit here, threads that hang on a dead
     // disk would starve the other disks.
     max_blocking_threads: None,
-    default_worker_threads: dfs_daemon::runtime::data_path_threads,
-    single_worker_scheduler: dfs_daemon::runtime::SingleWorkerScheduler::CurrentThread,
+    default_worker_threads: dfs_process::runtime::data_path_threads,
+    single_worker_scheduler: dfs_process::runtime::SingleWorkerScheduler::CurrentThread,
 };
 
 fn parse_encryption(text: &str) -> Result<DataEncryption, &'static str> {

@@ -28,7 +28,7 @@ pub use chunk::{
     ChunkEntry, ChunkInfo, ChunkPage, OnUnreadable, VerifyOutcome, WholeChunk, WriteOutcome,
 };
 pub use counters::IoCounters;
-pub use dfs_common::layout::PACKED_BYTES_LIMIT;
+pub use dfs_types::layout::PACKED_BYTES_LIMIT;
 pub use error::{Corruption, EngineError, FooterError};
 pub(crate) use listing::scan_progress;
 pub use quarantine::QuarantinedFile;

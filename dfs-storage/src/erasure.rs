@@ -3,11 +3,11 @@
 //! Every member of a stripe is a linear combination of any K others, so encoding and decoding are one
 //! operation. It adds the sources one at a time, and keeps only its outputs in memory.
 
-use dfs_common::{
+use dfs_proto::status::RpcError;
+use dfs_types::{
     ErrorCode,
     erasure::{ErasureCodec, Stripe},
 };
-use dfs_proto::status::RpcError;
 use rusty_erasure::{CodeError, Coder, Matrix, MatrixError};
 
 /// The library has rejected its input, or a result is wrong. Either indicates a bug or faulty
@@ -136,7 +136,7 @@ impl MemberCombiner {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::checksum::sha256;
+    use dfs_types::checksum::sha256;
 
     use super::*;
 

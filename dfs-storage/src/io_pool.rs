@@ -6,8 +6,8 @@
 
 use std::{cell::RefCell, sync::Arc};
 
-use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
+use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},

@@ -2,8 +2,7 @@
 
 use std::process::ExitCode;
 
-use dfs_common::credential::Role;
-use dfs_daemon::{
+use dfs_process::{
     daemon::ShutdownSignal,
     manual::{self, ManSection},
 };
@@ -12,6 +11,7 @@ use dfs_storage::{
     config::{Config, DAEMON, command},
     server::{self, ServerError, StorageServer},
 };
+use dfs_types::credential::Role;
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
@@ -19,7 +19,7 @@ fn main() -> ExitCode {
         return exit;
     }
     let config = Config::load(args).unwrap_or_else(|error| error.exit());
-    dfs_sys::allocator::keep_large_buffers();
+    dfs_os::allocator::keep_large_buffers();
     DAEMON.run(&config.daemon, |shutdown| serve(&config, shutdown))
 }
 

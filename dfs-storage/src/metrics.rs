@@ -3,8 +3,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::disk_report::{DiskReport, ScrubPass};
-use dfs_daemon::metrics::{MetricWriter, Registry, register_collector};
+use dfs_process::metrics::{MetricWriter, Registry, register_collector};
+use dfs_types::disk_report::{DiskReport, ScrubPass};
 
 use crate::{engine::IoCounters, node::StorageNode};
 

@@ -9,13 +9,13 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ChunkId, ErrorCode, disk_report::DiskReport};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
 use dfs_rpc::{
     security::{Credentials, Dialer},
     transport::ChannelPool,
 };
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{ChunkId, ErrorCode, disk_report::DiskReport};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 

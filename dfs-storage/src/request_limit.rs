@@ -5,8 +5,8 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use dfs_common::{CredentialId, ErrorCode};
 use dfs_proto::status::RpcError;
+use dfs_types::{CredentialId, ErrorCode};
 use parking_lot::Mutex;
 
 /// Maximum number of concurrent uploads and reads per credential. Outside the memory budgets, each

@@ -17,12 +17,12 @@ mod pace;
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::{
+use dfs_os::clock::unix_now_ns;
+use dfs_process::data_dir::AsText;
+use dfs_types::{
     ChunkId,
     disk_report::{ScrubAction, ScrubCommand, ScrubPass, ScrubReport, ScrubState},
 };
-use dfs_daemon::data_dir::AsText;
-use dfs_sys::clock::unix_now_ns;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::Instant};
 

@@ -4,7 +4,8 @@ use std::{
     io, net::SocketAddr, os::unix::fs::MetadataExt as _, path::PathBuf, sync::Arc, time::Duration,
 };
 
-use dfs_daemon::{
+use dfs_os::atomic_file;
+use dfs_process::{
     data_dir::DataDirError,
     metrics::{self, RpcMetricsLayer},
 };
@@ -16,7 +17,6 @@ use dfs_rpc::{
     security::{Credentials, CredentialsError, Dialer},
     transport::{self, Listener},
 };
-use dfs_sys::atomic_file;
 use tokio::{
     task::JoinHandle,
     time::{Instant, timeout, timeout_at},

@@ -8,8 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::load::{LoadCounters, OperationLoad};
-use dfs_daemon::metrics::RpcObserver;
+use dfs_process::metrics::RpcObserver;
+use dfs_types::load::{LoadCounters, OperationLoad};
 use parking_lot::Mutex;
 use tonic::Code;
 

@@ -2,8 +2,8 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use dfs_common::{ChunkId, UploadId, checksum, credential::Role};
 use dfs_rpc::security::CertificateIssuer;
+use dfs_types::{ChunkId, UploadId, checksum, credential::Role};
 
 use crate::{
     engine::{ChunkInfo, VolumeLimits},
@@ -27,7 +27,7 @@ pub(crate) fn chunk_info(id: ChunkId, bytes: &[u8]) -> ChunkInfo {
 }
 
 /// Opens the only volume of `storage-1`. Also returns the uuid of the node.
-pub(crate) fn open_volume(dir: &Path) -> (Arc<Volume>, dfs_common::Uuid) {
+pub(crate) fn open_volume(dir: &Path) -> (Arc<Volume>, dfs_types::Uuid) {
     let mut dirs = NodeDirs::open(&[dir.into()], "storage-1").expect("opens");
     let (path, opened) = dirs.dirs.remove(0);
     let volume = Volume::open(path, opened, VolumeLimits::default(), PROBE_INTERVAL);

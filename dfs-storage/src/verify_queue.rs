@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::ChunkId;
+use dfs_types::ChunkId;
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,

@@ -25,16 +25,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkId, Uuid,
-    disk_report::{DiskEvent, DiskEventKind},
-};
-use dfs_daemon::{
+use dfs_process::{
     data_dir::{self, DataDirError},
     metrics::{self, Histogram},
 };
 use dfs_proto::v1::TimelinePosition;
 use dfs_rpc::sim_hooks;
+use dfs_types::{
+    ChunkId, Uuid,
+    disk_report::{DiskEvent, DiskEventKind},
+};
 use parking_lot::{Mutex, RwLock};
 use tokio::{runtime::Handle, sync::Notify, time::Instant};
 

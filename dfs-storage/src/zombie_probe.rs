@@ -39,7 +39,7 @@ fn is_stuck_zombie(pid: i32, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use dfs_sys::atomic_file;
+    use dfs_os::atomic_file;
 
     use super::*;
 

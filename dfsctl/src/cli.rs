@@ -3,9 +3,9 @@
 use std::{ffi::OsString, str::FromStr};
 
 use clap::{Parser, Subcommand};
-use dfs_admin::error::CliError;
-use dfs_common::ChunkId;
-use dfs_daemon::manual::Shell;
+use dfs_admin_views::error::CliError;
+use dfs_process::manual::Shell;
+use dfs_types::ChunkId;
 
 use crate::{
     cmd::{

@@ -40,8 +40,8 @@ pub mod warmup;
 
 mod conversion;
 
-use dfs_admin::error::CliError;
-use dfs_daemon::manual::completion_script;
+use dfs_admin_views::error::CliError;
+use dfs_process::manual::completion_script;
 
 use crate::{
     cli::{Cli, Command},

@@ -3,15 +3,15 @@
 
 use std::{ffi::CStr, mem::MaybeUninit, pin::Pin, time::Duration};
 
-use dfs_admin::{
+use dfs_admin_client::AdminRequest;
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     exit::{self, ExitStatus},
 };
 use dfs_client::Options;
-use dfs_common::{ClusterId, ErrorCode, credential::Role};
-use dfs_control::AdminRequest;
-use dfs_daemon::logging::{self, LogOutput};
+use dfs_process::logging::{self, LogOutput};
+use dfs_types::{ClusterId, ErrorCode, credential::Role};
 use tokio::runtime::Runtime;
 
 use crate::{

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use dfs_control::config::ClientArgs;
-use dfs_daemon::logging::LogFormat;
+use dfs_admin_client::config::ClientArgs;
+use dfs_process::logging::LogFormat;
 
 /// Options that every command accepts.
 #[derive(Args, Clone, Debug)]

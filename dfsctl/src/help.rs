@@ -5,7 +5,7 @@
 //! `dfsctl help`.
 
 use clap::{Arg, ArgAction, Args, Command};
-use dfs_admin::{error::CliError, exit};
+use dfs_admin_views::{error::CliError, exit};
 
 use crate::global_args::GlobalArgs;
 

@@ -4,13 +4,13 @@
 //! `cli`, `global_args` and `help` define the command line, and `cmd` has one module for each group
 //! of commands. `context` owns the connection, `mount_path` translates path arguments, `output` and
 //! `table` print results and errors, and `secret` hides join tokens. What the web console also
-//! needs is in [`dfs_admin`].
+//! needs is in [`dfs_admin_views`].
 //!
 //! # JSON
 //!
 //! The output of `--json` is stable: fields are added, never renamed or removed. A name that is not
 //! UTF-8 is printed as text with replacement characters, and its exact bytes are in `KEY_hex`. The
-//! shapes are documented at the commands in [`cmd`] and at the views in [`dfs_admin`].
+//! shapes are documented at the commands in [`cmd`] and at the views in [`dfs_admin_views`].
 
 pub mod cli;
 pub mod cmd;
@@ -28,9 +28,9 @@ mod table;
 use std::{ffi::OsString, process::ExitCode};
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, parser::ValueSource};
-use dfs_admin::{error::CliError, exit::ExitStatus};
-use dfs_daemon::config::ParseError;
-use dfs_sys::failpoint;
+use dfs_admin_views::{error::CliError, exit::ExitStatus};
+use dfs_os::failpoint;
+use dfs_process::config::ParseError;
 
 use crate::{
     cli::{Cli, Command},
@@ -60,7 +60,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         Ok(Some(armed)) => eprintln!("dfsctl: warning: {armed}"),
         Err(error) => return report_error(&CliError::usage(error), json_wanted),
     }
-    let cli = match dfs_daemon::config::parse(command(), args) {
+    let cli = match dfs_process::config::parse(command(), args) {
         Ok(matches) => from_matches(&matches).map_err(ParseError::Clap),
         Err(error) => Err(error),
     };

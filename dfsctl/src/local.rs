@@ -9,9 +9,9 @@ use std::{
     process::{Command, Stdio},
 };
 
-use dfs_admin::{error::CliError, format::quote_path};
-use dfs_control::mount_control;
-use dfs_daemon::mount_table::Mount;
+use dfs_admin_client::mount_control;
+use dfs_admin_views::{error::CliError, format::quote_path};
+use dfs_process::mount_table::Mount;
 use rustix::mount::UnmountFlags;
 
 /// The names of the mount program. Cargo cannot build a program with a dot in its name, which

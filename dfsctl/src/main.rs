@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use dfs_daemon::manual::{self, ManSection};
+use dfs_process::manual::{self, ManSection};
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();

@@ -9,8 +9,8 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use dfs_admin::{error::CliError, format::escape};
-use dfs_daemon::mount_table::{self, Mount};
+use dfs_admin_views::{error::CliError, format::escape};
+use dfs_process::mount_table::{self, Mount};
 
 /// Most symbolic links that are followed in one path, as in Linux.
 const LINKS_MAX: usize = 40;

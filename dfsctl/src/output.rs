@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_admin::error::CliError;
+use dfs_admin_views::error::CliError;
 use indicatif::{ProgressBar, ProgressFinish};
 use serde::Serialize;
 

@@ -91,8 +91,8 @@ pub(crate) fn mask_command_line() -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::credential::Role;
     use dfs_rpc::join::{JoinToken, TokenSecret};
+    use dfs_types::credential::Role;
 
     use super::*;
 

@@ -10,8 +10,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use dfs_common::credential::{AccessScope, Role};
 use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer};
+use dfs_types::credential::{AccessScope, Role};
 use serde_json::Value;
 use tempfile::TempDir;
 

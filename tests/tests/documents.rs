@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
-use dfs_admin::health::CheckCode;
-use dfs_sys::failpoint::Failpoint;
+use dfs_admin_views::health::CheckCode;
+use dfs_os::failpoint::Failpoint;
 use dfs_tests::bins;
 use strum::VariantArray as _;
 
@@ -437,7 +437,7 @@ fn every_crash_point_is_used_and_tested() -> Result<()> {
         "dfs-meta/src",
         "crates/dfs-s3/src",
         "dfs-storage/src",
-        "crates/dfs-transfer/src",
+        "crates/dfs-disaster-recovery/src",
         "dfsctl/src",
     ])?;
     let tests = read(&[
@@ -462,9 +462,9 @@ fn every_crash_point_is_used_and_tested() -> Result<()> {
 fn port_table_matches_code() -> Result<()> {
     let text = fs::read_to_string(document("configuration.md"))?;
     for (program, port) in [
-        ("dfs-meta", dfs_common::ports::META),
-        ("dfs-storage", dfs_common::ports::STORAGE),
-        ("dfs-s3", dfs_common::ports::S3),
+        ("dfs-meta", dfs_types::ports::META),
+        ("dfs-storage", dfs_types::ports::STORAGE),
+        ("dfs-s3", dfs_types::ports::S3),
     ] {
         let row = format!("| `{program}` | {port} |");
         ensure!(text.contains(&row), "no row {row:?} in the port table");

@@ -30,7 +30,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ChunkRef, ErrorCode, checksum::BLOCK_BYTES, units::ByteSize};
+use dfs_types::{ChunkRef, ErrorCode, checksum::BLOCK_BYTES, units::ByteSize};
 use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch},

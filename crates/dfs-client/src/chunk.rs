@@ -4,9 +4,6 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId, UploadId, credential::Capability,
-};
 use dfs_proto::{
     DECODE_BYTES_MAX, convert,
     status::RpcError,
@@ -18,6 +15,9 @@ use dfs_proto::{
 use dfs_rpc::{
     security::{AcknowledgementKey, UploadDigest},
     stream::{self, StreamItem},
+};
+use dfs_types::{
+    ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId, UploadId, credential::Capability,
 };
 use futures::{StreamExt as _, TryStreamExt as _};
 

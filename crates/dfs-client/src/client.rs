@@ -6,17 +6,17 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{
-    Attr, ChunkRef, ClusterId, ErrorCode, FileKind, InodeId, Layout, NodeId, SetAttr,
-    credential::IdentityMapping, id::Pin, load::LoadReport, name,
-};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     UnaryRequest,
     convert::{self, NodeAddress},
     v1::{self, list_files_request::Depth, mutate_request::Op},
 };
 use dfs_rpc::{security::Dialer, stall_timeout::StallTimeout};
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{
+    Attr, ChunkRef, ClusterId, ErrorCode, FileKind, InodeId, Layout, NodeId, SetAttr,
+    credential::IdentityMapping, id::Pin, load::LoadReport, name,
+};
 use tokio::time::Instant;
 
 use crate::{
@@ -359,7 +359,7 @@ impl Client {
         self.inner.files.memory().usage()
     }
 
-    /// Returns the connection to the metadata leader, for the administrative RPCs of `dfs-control`.
+    /// Returns the connection to the metadata leader, for the administrative RPCs of `dfs-admin-client`.
     /// Not part of the SDK.
     #[doc(hidden)]
     #[must_use]
@@ -678,7 +678,7 @@ impl Client {
     /// # Errors
     /// There are too many inodes, or the deadline expired.
     ///
-    /// [`NAME_REQUEST_INODES_MAX`]: dfs_common::name::NAME_REQUEST_INODES_MAX
+    /// [`NAME_REQUEST_INODES_MAX`]: dfs_types::name::NAME_REQUEST_INODES_MAX
     pub async fn names(&self, inodes: &[InodeId]) -> Result<Vec<InodeName>, Error> {
         let request = || v1::GetNamesRequest {
             inodes: inodes.iter().map(|ino| ino.0).collect(),

@@ -15,8 +15,8 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use dfs_common::Timestamp;
-use dfs_sys::clock::{boot_now_ns, unix_now_ns};
+use dfs_os::clock::{boot_now_ns, unix_now_ns};
+use dfs_types::Timestamp;
 
 /// Offset before the first response from a leader.
 const UNKNOWN: i64 = i64::MIN;

@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ChunkId, ClusterId, ErrorCode, InodeId};
 use dfs_proto::status::RpcError;
 use dfs_rpc::{
     AttemptLog,
@@ -16,6 +15,7 @@ use dfs_rpc::{
     stall_timeout::TimeoutError,
     transport::AddressError,
 };
+use dfs_types::{ChunkId, ClusterId, ErrorCode, InodeId};
 use tokio::task::JoinError;
 
 /// The error of a client operation.

@@ -27,7 +27,9 @@ mod transaction;
 use std::{collections::BTreeMap, fmt, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_rpc::request_id;
+use dfs_types::{
     Attr, ChunkId, ChunkRef, ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
     acl::{ACCESS_ACL_XATTR, PosixAcl},
     commit::{
@@ -36,8 +38,6 @@ use dfs_common::{
     id::Pin,
     layout::FILE_SIZE_MAX,
 };
-use dfs_rpc::request_id;
-use dfs_sys::failpoint::{self, Failpoint};
 use futures::{StreamExt as _, stream};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::{Attr, Layout};
+use dfs_types::{Attr, Layout};
 use tokio::time::Instant;
 
 /// The committed attributes of a regular file, and the first page of extents of that data version.

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_common::checksum::{self, Sha256};
 use dfs_rpc::security::ContentHash;
+use dfs_types::checksum::{self, Sha256};
 use tokio::sync::Semaphore;
 
 /// Inputs up to this size are hashed on the calling thread: SHA-256 takes 17 us for them, about as

@@ -2,9 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::SessionId;
 use dfs_lease::{HOLDER_TERM, HolderId, Recall};
 use dfs_proto::v1;
+use dfs_types::SessionId;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 

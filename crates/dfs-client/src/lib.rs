@@ -76,9 +76,9 @@ pub mod snapshot_stream;
 pub mod transfer;
 
 pub use cache::{DiskCacheError, DiskCacheOptions, DiskCacheStatus};
-#[doc(no_inline)]
-pub use dfs_common::{Attr, ErrorCode, FileKind, commit::SupersededFiles};
 pub use dfs_rpc::security::{Credentials, CredentialsError};
+#[doc(no_inline)]
+pub use dfs_types::{Attr, ErrorCode, FileKind, commit::SupersededFiles};
 pub use error::{Error, LocalFileError, TransferError};
 #[doc(inline)]
 pub use fs::{Dfs, File, FileVersion, Metadata, OpenOptions, PutCondition};

@@ -7,15 +7,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::{
-    Attr, ErrorCode, InodeId, SessionId,
-    lock::{Lock, LockClass, LockMode, LockOwner, LockTable},
-};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{self, LockAction},
     v1,
 };
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{
+    Attr, ErrorCode, InodeId, SessionId,
+    lock::{Lock, LockClass, LockMode, LockOwner, LockTable},
+};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use dfs_common::commit::LOGGED_BYTES_MAX;
+use dfs_types::commit::LOGGED_BYTES_MAX;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 

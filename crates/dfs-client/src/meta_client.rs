@@ -15,12 +15,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{
-    Attr, ClusterId, ErrorCode, InodeId, SessionId, UploadId, XattrPresence,
-    commit::{INODE_LEASE_MAX, NameReservation},
-    id::Pin,
-};
 use dfs_lease::{HolderId, Target};
+use dfs_os::clock::boot_now_ns;
 use dfs_proto::{
     HOLDER_HEADER, UnaryRequest, codec, convert,
     status::RpcError,
@@ -34,7 +30,11 @@ use dfs_rpc::{
     transport::Channel,
     unary,
 };
-use dfs_sys::clock::boot_now_ns;
+use dfs_types::{
+    Attr, ClusterId, ErrorCode, InodeId, SessionId, UploadId, XattrPresence,
+    commit::{INODE_LEASE_MAX, NameReservation},
+    id::Pin,
+};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::Semaphore, time::Instant};

@@ -10,11 +10,11 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{Attr, FileKind, InodeId, commit::DirectoryClaim};
 use dfs_lease::{
     CacheStamp, CacheTable, CachedPage, DentryName, EntryTarget, ExclusiveLease, ExclusiveMode,
     HolderId, LeaseKey, Leased, Recall, TERM, Target, Validity,
 };
+use dfs_os::clock::boot_now_ns;
 use dfs_proto::{
     convert::{
         self,
@@ -22,7 +22,7 @@ use dfs_proto::{
     },
     v1::{self, mutate_request::Op},
 };
-use dfs_sys::clock::boot_now_ns;
+use dfs_types::{Attr, FileKind, InodeId, commit::DirectoryClaim};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dfs_common::layout::CHUNK_SIZE_DEFAULT;
 use dfs_rpc::{backoff::BackoffPolicy, security::Credentials};
+use dfs_types::layout::CHUNK_SIZE_DEFAULT;
 
 use crate::DiskCacheOptions;
 

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use dfs_common::layout::blocks_spanned;
+use dfs_types::layout::blocks_spanned;
 
 /// `length` bytes of `source`, starting at `offset` in the source.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -4,9 +4,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::{ErrorCode, SessionId};
+use dfs_os::clock::boot_now_ns;
 use dfs_proto::{convert, v1};
-use dfs_sys::clock::boot_now_ns;
+use dfs_types::{ErrorCode, SessionId};
 use rand::Rng as _;
 use tokio::{sync::watch, time::Instant};
 

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use dfs_common::{
+use dfs_os::clock::boot_now_ns;
+use dfs_proto::v1::{self, reserve_name_response};
+use dfs_types::{
     Attr, InodeId, SubvolumeId,
     commit::{DirectoryClaim, NameReservation, NewInode, NewLink},
     subvolume::SNAPSHOT_DIRECTORY,
 };
-use dfs_proto::v1::{self, reserve_name_response};
-use dfs_sys::clock::boot_now_ns;
 
 use crate::{
     CallingThread, Error, NewFile,

@@ -19,12 +19,12 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
+use dfs_os::clock::boot_now_ns;
+use dfs_types::{
     ClusterId, ErrorCode, InodeId, SessionId, Uuid,
     id::Pin,
     lock::{Lock, LockTable},
 };
-use dfs_sys::clock::boot_now_ns;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, SetOnce, watch};
 

@@ -13,11 +13,11 @@ mod repack;
 use std::{num::NonZeroU64, ops::AddAssign, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_proto::v1::{self, mutate_request::Op, stream_range::Content, stream_record::Kind};
+use dfs_types::{
     ChunkRef, ErrorCode, InodeId, SessionId, SnapshotId, SubvolumeId, UploadId, id::Pin,
 };
-use dfs_proto::v1::{self, mutate_request::Op, stream_range::Content, stream_record::Kind};
-use dfs_sys::failpoint::{self, Failpoint};
 use futures::{Stream, TryStreamExt as _, future::try_join_all, stream};
 use parking_lot::Mutex;
 use prost::Message as _;

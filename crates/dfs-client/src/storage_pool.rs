@@ -10,7 +10,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, NodeId, node::NodeState};
 use dfs_proto::{
     convert::NodeAddress,
     status::RpcError,
@@ -21,6 +20,7 @@ use dfs_rpc::{
     stall_timeout::{StallTimeout, TimeoutError, TrafficCounter},
     transport::{self, Channel, FRAMED_DATA_BYTES_MAX, Frame, FramedCall, FramedConnection},
 };
+use dfs_types::{ErrorCode, NodeId, node::NodeState};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
@@ -495,7 +495,7 @@ impl Drop for InflightGuard {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::credential::Role;
+    use dfs_types::credential::Role;
 
     use super::*;
 

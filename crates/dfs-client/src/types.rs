@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use dfs_common::{
+use dfs_proto::v1;
+use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId,
     commit::CommitPrecondition,
     erasure::ErasureScheme,
     name,
     subvolume::{Quota, Usage},
 };
-use dfs_proto::v1;
 
 use crate::Error;
 

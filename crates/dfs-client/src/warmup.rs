@@ -10,7 +10,7 @@ use std::{
     },
 };
 
-use dfs_common::{ChunkRef, InodeId};
+use dfs_types::{ChunkRef, InodeId};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{

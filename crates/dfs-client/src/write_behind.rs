@@ -13,12 +13,12 @@ mod sender;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use dfs_common::{
+use dfs_lease::{DentryName, ExclusiveMode};
+use dfs_proto::v1;
+use dfs_types::{
     InodeId, SessionId,
     commit::{LOGGED_BYTES_MAX, LOGGED_CHANGES_MAX},
 };
-use dfs_lease::{DentryName, ExclusiveMode};
-use dfs_proto::v1;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@
 use std::{fmt::Write as _, time::Duration};
 
 use askama::Template;
-use dfs_admin::format::{format_latency, format_rate, format_utc};
+use dfs_admin_views::format::{format_latency, format_rate, format_utc};
 use dfs_proto::v1;
 
 use crate::widgets::byte_rate;

@@ -4,7 +4,7 @@ use std::{collections::HashMap, sync::Arc};
 
 use askama::Template;
 use axum::{Router, extract::State, routing::get};
-use dfs_admin::{
+use dfs_admin_views::{
     credential::{ClientList, ClientView},
     format,
 };

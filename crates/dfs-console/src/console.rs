@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::http::StatusCode;
-use dfs_admin::{connection::Connection, status::ClusterStatus};
+use dfs_admin_views::{connection::Connection, status::ClusterStatus};
 
 use crate::{
     monitor::{ClusterData, ClusterMonitor},

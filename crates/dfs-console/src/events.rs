@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use askama::Template;
 use axum::{Router, extract::State, routing::get};
-use dfs_admin::{
+use dfs_admin_views::{
     event::{EventSeverity, EventView},
     format,
 };

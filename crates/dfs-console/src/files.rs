@@ -7,7 +7,7 @@ use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, sync::Arc, time::Duration};
 
 use askama::Template;
 use axum::{Router, extract::State, routing::get};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::{CliError, PathContext as _},
     exit::ExitStatus,
@@ -16,8 +16,8 @@ use dfs_admin::{
     path::{cluster_path, components, from_root, join_path},
     subvolume::{self, SubvolumeView},
 };
-use dfs_common::{Attr, FileKind, InodeId};
 use dfs_proto::v1::{FileUsersRequest, Usage};
+use dfs_types::{Attr, FileKind, InodeId};
 use tokio::time::timeout;
 
 use crate::{

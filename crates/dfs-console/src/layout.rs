@@ -16,7 +16,7 @@ use axum::{
     middleware::Next,
     response::{Html, IntoResponse, Redirect, Response},
 };
-use dfs_admin::exit::ExitStatus;
+use dfs_admin_views::exit::ExitStatus;
 use parking_lot::Mutex;
 use tokio::{
     sync::OnceCell,

@@ -1,4 +1,4 @@
-//! The web console: an HTTP server that renders the views of [`dfs_admin`] as HTML. `dfsctl console`
+//! The web console: an HTTP server that renders the views of [`dfs_admin_views`] as HTML. `dfsctl console`
 //! runs it with [`serve`].
 //!
 //! A request for a page passes through `auth`, which checks the login and rejects forged
@@ -45,7 +45,7 @@ use axum::{
     response::Response,
     routing::{MethodRouter, get},
 };
-use dfs_admin::connection::Connection;
+use dfs_admin_views::connection::Connection;
 use tokio::net::TcpListener;
 
 use crate::{

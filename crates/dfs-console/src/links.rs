@@ -5,7 +5,7 @@
 
 use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _};
 
-use dfs_admin::{
+use dfs_admin_views::{
     error::CliError,
     format::{escape, quote_path, unescape},
     path::{cluster_path, from_root, to_path},

@@ -7,7 +7,7 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use dfs_admin::{
+use dfs_admin_views::{
     connection::{Connection, with_leader_timeout},
     credential::ClientList,
     error::CliError,

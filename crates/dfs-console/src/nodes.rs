@@ -12,7 +12,7 @@ use axum::{
     extract::{Path, State},
     routing::get,
 };
-use dfs_admin::{
+use dfs_admin_views::{
     error::CliError,
     event::EventView,
     format::{self, bytes, describe_totals, escape, lower_bound_prefix, pluralize, shell_quote},
@@ -20,8 +20,8 @@ use dfs_admin::{
     node_change::NodeChangeView,
     status::{ClusterStatus, DiskStatus, StorageNodeStatus, state_name},
 };
-use dfs_common::units::HumanDuration;
 use dfs_proto::v1::{self, AdminState, NodeAction, NodeState};
+use dfs_types::units::HumanDuration;
 
 use crate::{
     action::{ActionOutcome, ActionResult, Preview},

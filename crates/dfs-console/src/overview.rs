@@ -4,7 +4,7 @@ use std::{cmp::Reverse, sync::Arc};
 
 use askama::Template;
 use axum::{Router, extract::State, routing::get};
-use dfs_admin::{
+use dfs_admin_views::{
     error::CliError,
     event::EventView,
     format,

@@ -7,7 +7,7 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use dfs_admin::{error::CliError, exit::ExitStatus};
+use dfs_admin_views::{error::CliError, exit::ExitStatus};
 
 use crate::widgets::Message;
 

@@ -1,7 +1,7 @@
 //! Pagination of tables.
 
 use askama::Template;
-use dfs_admin::error::CliError;
+use dfs_admin_views::error::CliError;
 
 use crate::{url::PageUrl, widgets::count};
 

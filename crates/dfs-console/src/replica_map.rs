@@ -5,18 +5,18 @@
 use std::collections::BTreeMap;
 
 use askama::Template;
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::{CliError, PathContext as _},
     format::{bytes, escape, pluralize},
     status::{ClusterStatus, StorageNodeStatus, state_name},
 };
-use dfs_common::{
+use dfs_proto::v1::NodeState;
+use dfs_types::{
     Attr, ChunkRef, Extent, Layout, NodeId,
     erasure::Stripe,
     redundancy::{ChunkRedundancy, MemberNeed, RedundancyLevel, StripeHolders},
 };
-use dfs_proto::v1::NodeState;
 
 use crate::{
     links::file_url,

@@ -5,13 +5,13 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use dfs_admin::{
+use dfs_admin_client::restore::RestoreStats;
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     snapshot_restore::{RestorePlan, RestoreView},
 };
-use dfs_common::ErrorCode;
-use dfs_control::restore::RestoreStats;
+use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 
 use crate::{url::PageUrl, widgets::Tone};

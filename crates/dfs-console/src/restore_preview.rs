@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     format::{escape, format_utc, lower_bound_prefix},
@@ -10,7 +10,7 @@ use dfs_admin::{
     snapshot::{self, DifferenceKind, DifferenceView},
     snapshot_restore::RestorePlan,
 };
-use dfs_common::FileKind;
+use dfs_types::FileKind;
 use tokio::time::timeout;
 
 use crate::{action::Preview, links::display_path, widgets::count};

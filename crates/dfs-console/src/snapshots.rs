@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use askama::Template;
 use axum::{Router, extract::State, routing::get};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     exit::ExitStatus,
@@ -14,7 +14,7 @@ use dfs_admin::{
     snapshot_restore::RestorePlan,
     subvolume::{self, ConversionState},
 };
-use dfs_common::{ErrorCode, InodeId, subvolume::SNAPSHOT_DIRECTORY};
+use dfs_types::{ErrorCode, InodeId, subvolume::SNAPSHOT_DIRECTORY};
 
 use crate::{
     action::{ActionOutcome, ActionResult, Preview},

@@ -4,11 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use askama::Template;
 use axum::{Router, extract::State, routing::get};
-use dfs_admin::{
+use dfs_admin_views::{
     format::{self, percent, pluralize},
     subvolume::{self, ConversionState, SubvolumeView},
 };
-use dfs_common::units::HumanDuration;
+use dfs_types::units::HumanDuration;
 
 use crate::{
     console::Console,

@@ -6,9 +6,9 @@
 use std::{net::SocketAddr, os::unix::fs::PermissionsExt as _, time::Duration};
 
 use dfs_client::Options;
-use dfs_common::credential::{AccessScope, Role};
 use dfs_proto::v1;
 use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
+use dfs_types::credential::{AccessScope, Role};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -16,7 +16,7 @@ use tokio::{
     time::Instant,
 };
 
-use dfs_admin::{error::CliError, event::EventView, status::ClusterStatus};
+use dfs_admin_views::{error::CliError, event::EventView, status::ClusterStatus};
 
 use super::{
     monitor::{ClusterData, PollResult},

@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use dfs_admin::error::CliError;
+use dfs_admin_views::error::CliError;
 use subtle::ConstantTimeEq as _;
 
 /// Minimum length of a token that an administrator provides.

@@ -4,7 +4,7 @@ use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, sync::Arc, time::Duration};
 
 use askama::Template;
 use axum::{Router, extract::State, routing::get};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::{CliError, PathContext as _},
     format::{self, bytes, escape, format_utc, pluralize},
@@ -12,8 +12,8 @@ use dfs_admin::{
     subvolume,
     trash::{DirOwnership, TrashEntryView, find_by_id, list_page, restore_one},
 };
-use dfs_common::{ErrorCode, FileKind, InodeId, units::HumanDuration};
 use dfs_proto::v1::{TrashCursor, TrashFilter, TrashRetentionRequest};
+use dfs_types::{ErrorCode, FileKind, InodeId, units::HumanDuration};
 
 use crate::{
     action::{ActionOutcome, ActionResult, Preview},

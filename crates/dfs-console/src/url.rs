@@ -6,7 +6,7 @@ use axum::{
     extract::FromRequestParts,
     http::{Uri, request::Parts},
 };
-use dfs_admin::error::CliError;
+use dfs_admin_views::error::CliError;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
 
 /// Slashes are not encoded, so that paths are readable in the address bar.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use askama::Template;
-use dfs_admin::{
+use dfs_admin_views::{
     event::EventSeverity,
     format::{bytes, escape, format_latency, format_rate, percent},
     health::HealthLevel,

@@ -11,7 +11,7 @@ mod request;
 use std::{collections::HashMap, convert::Infallible, sync::Arc, time::Duration};
 
 use dfs_client::Dfs;
-use dfs_common::credential::Role;
+use dfs_types::credential::Role;
 use tonic::{Request, Response, Status, transport::Server};
 
 use self::{

@@ -1,6 +1,6 @@
 //! The errors of CSI calls, and their mapping to the gRPC codes of the specification.
 
-use dfs_common::ErrorCode;
+use dfs_types::ErrorCode;
 use tonic::{Code, Status};
 
 /// Messages quote the request and are sent in an HTTP/2 header, whose size is limited.

@@ -12,7 +12,7 @@
 
 use std::{fmt, str::FromStr};
 
-use dfs_common::{
+use dfs_types::{
     checksum::sha256,
     credential::{InvalidCredential, SubtreePath},
 };

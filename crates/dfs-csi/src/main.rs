@@ -3,10 +3,10 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Args, Parser, Subcommand};
+use dfs_admin_client::config::ClientArgs;
 use dfs_client::{Client, Dfs};
-use dfs_control::config::ClientArgs;
 use dfs_csi::{endpoint::Endpoint, key::DriverKey, layout::Layout, node::NodeArgs};
-use dfs_daemon::{
+use dfs_process::{
     daemon::{Daemon, ShutdownSignal},
     logging::LogFormat,
     runtime::SingleWorkerScheduler,

@@ -9,8 +9,8 @@
 use std::num::NonZeroU64;
 
 use dfs_client::{Dfs, ErrorCode, FileVersion, PutCondition};
-use dfs_common::{checksum::sha256, credential::Role};
 use dfs_rpc::join::{JoinToken, TokenSecret};
+use dfs_types::{checksum::sha256, credential::Role};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{

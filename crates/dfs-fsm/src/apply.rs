@@ -5,12 +5,12 @@
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
-use dfs_common::{
+use dfs_proto::v1::change_mirror_request::Change as MirrorChange;
+use dfs_types::{
     CredentialId, ErrorCode, InodeId, SessionId,
     commit::{Edit, FileCommit, NewInode},
     erasure::ErasureScheme,
 };
-use dfs_proto::v1::change_mirror_request::Change as MirrorChange;
 
 use crate::{
     command::{

@@ -10,10 +10,6 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use dfs_common::{
-    ChunkId, ChunkSlice, ErrorCode, Extent, InodeId, NodeId, SessionId, SnapshotId, StripeId,
-    SubvolumeId, Uuid,
-};
 use dfs_proto::{
     convert::{
         self,
@@ -24,6 +20,10 @@ use dfs_proto::{
     },
     status::RpcError,
     v1::{self, log_administer::Action, log_command::Kind, log_subvolume::Change},
+};
+use dfs_types::{
+    ChunkId, ChunkSlice, ErrorCode, Extent, InodeId, NodeId, SessionId, SnapshotId, StripeId,
+    SubvolumeId, Uuid,
 };
 use prost::{Message, bytes::Bytes};
 

@@ -19,7 +19,8 @@
 //!
 //! [`MetaState::feature_version`]: crate::MetaState::feature_version
 
-use dfs_common::{
+use dfs_proto::v1::{self, CapabilityKey, CertificateAuthority};
+use dfs_types::{
     Attr, ChunkId, ChunkRef, ClusterId, CredentialId, FileKind, InodeId, NodeId, SessionId,
     SetAttr, SnapshotId, StripeId, SubvolumeId, Uuid,
     commit::FileCommit,
@@ -27,7 +28,6 @@ use dfs_common::{
     node::NodeLiveness,
     subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
 };
-use dfs_proto::v1::{self, CapabilityKey, CertificateAuthority};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -83,7 +83,7 @@ pub enum Command {
         /// Host, pid, mount point: for the administrator.
         description: String,
         /// The owner of the session. Its scope applies to all mutations of the session.
-        credential: dfs_common::credential::Credential,
+        credential: dfs_types::credential::Credential,
     },
     /// Ends a session. Succeeds if it has ended already.
     CloseSession {
@@ -412,7 +412,7 @@ pub enum SubvolumeChange {
 pub enum FsOp {
     /// Leases consecutive inode numbers to the session. Returns [`CommandReply::InodesLeased`].
     LeaseInodes {
-        /// From 1 to [`INODE_LEASE_MAX`](dfs_common::commit::INODE_LEASE_MAX).
+        /// From 1 to [`INODE_LEASE_MAX`](dfs_types::commit::INODE_LEASE_MAX).
         count: u32,
     },
     /// Commits changes to files, in order. Each file succeeds or fails as a whole, independently of
@@ -629,7 +629,7 @@ pub struct ChangeBatch {
     pub id: u64,
     /// The session that held the leases: the sender's, or one that has ended.
     pub writer: SessionId,
-    /// At most [`LOGGED_CHANGES_MAX`](dfs_common::commit::LOGGED_CHANGES_MAX).
+    /// At most [`LOGGED_CHANGES_MAX`](dfs_types::commit::LOGGED_CHANGES_MAX).
     pub changes: Vec<LoggedChange>,
     /// One for each change without an operation, in the same order.
     pub files: Vec<FileCommit>,
@@ -655,7 +655,7 @@ pub struct LoggedChange {
     /// if it is recent, because applications have seen it.
     pub time_ns: i64,
     /// The directories on which the writer must still have a
-    /// [claim](dfs_common::commit::DirectoryClaim), each with its epoch.
+    /// [claim](dfs_types::commit::DirectoryClaim), each with its epoch.
     pub directories: Vec<(InodeId, u64)>,
     /// The leased number of a new directory or symbolic link.
     pub new_ino: Option<InodeId>,

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use dfs_common::{Attr, ChunkId, InodeId, StripeId};
+use dfs_types::{Attr, ChunkId, InodeId, StripeId};
 
 use crate::{
     components::{

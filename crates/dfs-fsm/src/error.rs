@@ -3,7 +3,7 @@
 //! Sessions cache errors for retries, so errors are stored: variants may only be
 //! appended, and their fields never change.
 
-use dfs_common::{
+use dfs_types::{
     ChunkId, CredentialId, ErrorCode, InodeId, NodeId, SessionId, StripeId, SubvolumeId,
     commit::INODE_LEASE_MAX,
     layout::FILE_SIZE_MAX,
@@ -393,7 +393,7 @@ impl ApplyError {
     pub(crate) fn entry(code: ErrorCode, parent: InodeId, name: &[u8]) -> Self {
         Self::Entry {
             parent,
-            name: name[..name.len().min(dfs_common::name::NAME_MAX + 1)].to_vec(),
+            name: name[..name.len().min(dfs_types::name::NAME_MAX + 1)].to_vec(),
             code,
         }
     }
@@ -529,7 +529,7 @@ pub enum InvalidChunk {
 /// Encodes error codes by their wire numbers, which are fixed, and not by variant position, which
 /// is not.
 mod code_number {
-    use dfs_common::ErrorCode;
+    use dfs_types::ErrorCode;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
     pub(crate) fn serialize<S: Serializer>(

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dfs_common::InodeId;
+use dfs_types::InodeId;
 
 /// A change that invalidates a client's cached dentry or inode.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -33,7 +33,7 @@
 //! # Examples
 //!
 //! ```
-//! use dfs_common::{
+//! use dfs_types::{
 //!     CredentialId, Uuid,
 //!     credential::{AccessScope, Credential},
 //! };

@@ -6,7 +6,8 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{
+use dfs_proto::v1;
+use dfs_types::{
     Attr, ChunkId, ChunkRef, ClusterId, CredentialId, ErrorCode, InodeId, NodeId, SessionId,
     SnapshotId, StripeId, SubvolumeId,
     acl::PosixAcl,
@@ -17,7 +18,6 @@ use dfs_common::{
     redundancy::ChunkRedundancy,
     subvolume::{Quota, SubvolumePolicy, Usage},
 };
-use dfs_proto::v1;
 
 use crate::{
     apply,

@@ -20,7 +20,7 @@ mod tests;
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
-use dfs_common::{Attr, FileKind, InodeId};
+use dfs_types::{Attr, FileKind, InodeId};
 
 use self::directory::CachedDirectory;
 pub use self::directory::EntryTarget;

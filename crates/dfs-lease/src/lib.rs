@@ -37,7 +37,7 @@ mod table;
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::{InodeId, commit::DirectoryClaim};
+use dfs_types::{InodeId, commit::DirectoryClaim};
 
 pub use crate::{
     cache::{CacheStamp, CacheTable, CachedPage, EntryTarget, Leased, Validity},

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use dfs_common::InodeId;
+use dfs_types::InodeId;
 
 use crate::{DentryName, TERM};
 

@@ -25,7 +25,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{CredentialId, InodeId, SessionId, SubvolumeId};
+use dfs_types::{CredentialId, InodeId, SessionId, SubvolumeId};
 
 use self::{
     account::CredentialAccount, changes::ChangeTracker, contention::ContentionTracker,

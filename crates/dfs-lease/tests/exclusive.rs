@@ -7,11 +7,11 @@
 
 use std::time::Duration;
 
-use dfs_common::{CredentialId, InodeId, SessionId, SubvolumeId, commit::DirectoryClaim};
 use dfs_lease::{
     CacheStamp, CacheTable, ChangeId, ChangeOrigin, ExclusiveLease, ExclusiveMode, ExclusiveWait,
     HOLDER_TERM, HolderId, HolderOwner, LeaseLimits, LeaseTable, Recall, RecallBatch, Validity,
 };
+use dfs_types::{CredentialId, InodeId, SessionId, SubvolumeId, commit::DirectoryClaim};
 use stateright::{Checker as _, Model, Property};
 
 const DIR: InodeId = InodeId(1);

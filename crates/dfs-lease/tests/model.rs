@@ -7,13 +7,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use dfs_common::{
-    Attr, CredentialId, FileKind, InodeId, SessionId, SubvolumeId, Timestamp, XattrPresence,
-};
 use dfs_lease::{
     CacheStamp, CacheTable, ChangeId, ChangeOrigin, DentryName, EntryTarget, HOLDER_TERM, HolderId,
     HolderOwner, KernelLoans, LeaseKey, LeaseLimits, LeaseTable, ReadStamp, Recall, RecallBatch,
     RecallWait, Target, Validity,
+};
+use dfs_types::{
+    Attr, CredentialId, FileKind, InodeId, SessionId, SubvolumeId, Timestamp, XattrPresence,
 };
 use stateright::{Checker as _, Model, Property};
 

@@ -4,12 +4,12 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use dfs_common::{ErrorCode, checksum::sha256, credential::Role};
 use dfs_proto::{
     convert::security::{role, role_to_wire},
     status::RpcError,
     v1,
 };
+use dfs_types::{ErrorCode, checksum::sha256, credential::Role};
 use prost::Message as _;
 use rcgen::{KeyPair, PublicKeyData as _};
 use tokio::time::Instant;

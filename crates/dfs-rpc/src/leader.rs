@@ -31,7 +31,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, InodeId};
 use dfs_proto::{
     UnaryRequest, codec,
     status::RpcError,
@@ -40,6 +39,7 @@ use dfs_proto::{
         metadata_service_client::MetadataServiceClient,
     },
 };
+use dfs_types::{ErrorCode, InodeId};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::{
@@ -546,7 +546,7 @@ impl RetryState {
 mod tests {
     use std::collections::VecDeque;
 
-    use dfs_common::credential::Role;
+    use dfs_types::credential::Role;
     use parking_lot::Mutex;
 
     use super::*;

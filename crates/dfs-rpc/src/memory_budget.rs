@@ -12,8 +12,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
+use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

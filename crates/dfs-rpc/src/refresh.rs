@@ -6,8 +6,8 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use dfs_common::{ErrorCode, credential::Role};
 use dfs_proto::status::RpcError;
+use dfs_types::{ErrorCode, credential::Role};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},

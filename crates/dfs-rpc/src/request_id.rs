@@ -147,8 +147,8 @@ impl<S: Service<Request<B>>, B> Service<Request<B>> for RpcSpanService<S> {
 mod tests {
     use std::{convert::Infallible, pin::Pin, time::Duration};
 
-    use dfs_common::credential::{AccessScope, Role};
     use dfs_proto::v1;
+    use dfs_types::credential::{AccessScope, Role};
     use http::Response;
     use tokio::sync::mpsc;
     use tonic::{body::Body, server::NamedService};

@@ -1,7 +1,7 @@
 //! Authentication and authorization of RPCs. `docs/security.md` has the threat model.
 //!
 //! Every process has [`Credentials`]: a private key, certificates that name its
-//! [`Credential`](dfs_common::credential::Credential), and the cluster's trust bundle (authorities,
+//! [`Credential`](dfs_types::credential::Credential), and the cluster's trust bundle (authorities,
 //! revocations and capability keys). [`crate::join`] obtains them, and [`crate::refresh`] keeps them
 //! current.
 //!

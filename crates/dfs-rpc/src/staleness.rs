@@ -12,8 +12,8 @@
 
 use std::{fmt, ops::RangeInclusive, time::Duration};
 
-use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
+use dfs_types::ErrorCode;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 /// The staleness bounds that a client can use. A smaller bound would leave a healthy follower no

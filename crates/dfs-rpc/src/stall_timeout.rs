@@ -14,8 +14,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
+use dfs_types::ErrorCode;
 use tokio::time::{Instant, timeout};
 
 /// The longest that a connection to a live peer can be idle while a request is in progress: the

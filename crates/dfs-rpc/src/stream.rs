@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use dfs_common::ErrorCode;
+use dfs_types::ErrorCode;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::{Body as _, Frame};
 use prost::Message;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
+use dfs_types::ErrorCode;
 use tonic::{Response, Status};
 
 /// Waits up to `limit` for the response to `call`.

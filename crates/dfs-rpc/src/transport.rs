@@ -20,8 +20,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ErrorCode, error::is_resource_exhausted};
 use dfs_proto::status::RpcError;
+use dfs_types::{ErrorCode, error::is_resource_exhausted};
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use lru::LruCache;
 use parking_lot::Mutex;

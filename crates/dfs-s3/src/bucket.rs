@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use dfs_client::{Attr, Client, ErrorCode, FileKind, ListDepth, ListQuery};
-use dfs_common::InodeId;
+use dfs_types::InodeId;
 use s3s::{
     S3ErrorCode, S3Request, S3Response,
     dto::{

@@ -3,15 +3,15 @@
 use std::{ffi::OsString, net::SocketAddr, path::PathBuf};
 
 use clap::{Command, FromArgMatches as _, Parser, error::ErrorKind};
-use dfs_common::{
-    ports,
-    units::{ByteSize, HumanDuration},
-};
-use dfs_daemon::{
+use dfs_process::{
     config::{self, ParseError},
     daemon::Daemon,
     logging::LogFormat,
     runtime::SingleWorkerScheduler,
+};
+use dfs_types::{
+    ports,
+    units::{ByteSize, HumanDuration},
 };
 
 /// Room for four chunks of the default size, in bytes.

@@ -1,7 +1,7 @@
 //! `DeleteObject` and `DeleteObjects`.
 
 use dfs_client::{Client, ErrorCode, FileKind, XattrMode};
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_os::failpoint::{self, Failpoint};
 use futures::{StreamExt as _, stream};
 use s3s::{
     S3Error, S3ErrorCode, S3Request, S3Response,

@@ -10,8 +10,8 @@ use dfs_client::{
     Attr, Client, ClusterFile, ErrorCode, FileKind, FileVersion, NewFile, PutCondition,
     SupersededFiles, XattrMode,
 };
-use dfs_common::acl::ACCESS_ACL_XATTR;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_types::acl::ACCESS_ACL_XATTR;
 use s3s::{S3ErrorCode, dto::ETagCondition};
 
 use crate::{

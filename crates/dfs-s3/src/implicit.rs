@@ -4,7 +4,7 @@
 //! create it again with the default permissions, and expose what was meant to be private.
 
 use dfs_client::{Attr, Client, Error, XattrMode};
-use dfs_common::{
+use dfs_types::{
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
     checksum::crc32c,
 };

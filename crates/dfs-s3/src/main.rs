@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use dfs_daemon::manual::{self, ManSection};
+use dfs_process::manual::{self, ManSection};
 use dfs_s3::{
     config::{Config, DAEMON, command},
     server,
@@ -14,7 +14,7 @@ fn main() -> ExitCode {
         return exit;
     }
     let config = Config::load(args).unwrap_or_else(|error| error.exit());
-    dfs_sys::allocator::keep_large_buffers();
+    dfs_os::allocator::keep_large_buffers();
     DAEMON.run_with(
         &config.log,
         config.log_format,

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_daemon::metrics::{Counter, Family, LatencyFamily, Registry, latency_family};
+use dfs_process::metrics::{Counter, Family, LatencyFamily, Registry, latency_family};
 use http::StatusCode;
 
 /// Receives the name of the operation once s3s has parsed the request. Clones share it.

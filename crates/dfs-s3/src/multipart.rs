@@ -5,7 +5,7 @@ mod area;
 use std::collections::BTreeMap;
 
 use dfs_client::{Attr, Client, ErrorCode, ListedFile};
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_os::failpoint::{self, Failpoint};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use s3s::{
     S3ErrorCode, S3Request, S3Response,

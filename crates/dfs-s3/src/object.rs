@@ -10,7 +10,7 @@ use std::{
 };
 
 use dfs_client::{Attr, Client, FileKind};
-use dfs_common::InodeId;
+use dfs_types::InodeId;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use s3s::{
     S3ErrorCode,
@@ -132,7 +132,7 @@ pub(crate) fn size_of(attr: &Attr) -> u64 {
 }
 
 /// Converts a time to whole seconds, so that listings agree with `Last-Modified`.
-pub(crate) fn timestamp(time: dfs_common::Timestamp) -> Timestamp {
+pub(crate) fn timestamp(time: dfs_types::Timestamp) -> Timestamp {
     let seconds = time.seconds().clamp(0, TIME_MAX_S).unsigned_abs();
     (SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)).into()
 }

@@ -1,7 +1,7 @@
 //! The paths of buckets and keys. A path is looked up name by name, and no symbolic link is followed.
 
 use dfs_client::{Attr, Client, FileKind, PathLookup};
-use dfs_common::{InodeId, name};
+use dfs_types::{InodeId, name};
 use s3s::{S3ErrorCode, dto::CopySource};
 
 use crate::error::{GatewayError, Result, not_implemented, reject};

@@ -14,10 +14,10 @@ use std::{
 };
 
 use dfs_client::{Client, Credentials, CredentialsError, ErrorCode, Options};
-use dfs_common::credential::Role;
-use dfs_daemon::metrics::{self, register_collector};
+use dfs_process::metrics::{self, register_collector};
 use dfs_proto::status::RpcError;
 use dfs_rpc::security::audit;
+use dfs_types::credential::Role;
 use http::{HeaderValue, Request, StatusCode, header};
 use hyper::{
     body::{Body as _, Incoming},

@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_admin_client::AdminClient;
 use dfs_client::{Client, ErrorCode, Options};
-use dfs_control::AdminClient;
 use dfs_rpc::security::AccessKeyId;
 use lru::LruCache;
 use parking_lot::Mutex;

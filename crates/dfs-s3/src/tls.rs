@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
+use dfs_admin_client::AdminClient;
 use dfs_client::Client;
-use dfs_control::AdminClient;
 use dfs_rpc::security::{AuthorityError, PrivateKey};
 use parking_lot::RwLock;
 use rustls::{

@@ -2,7 +2,7 @@
 //! run background tasks.
 
 use dfs_client::{Client, MetadataCache};
-use dfs_common::{Attr, credential::AccessScope};
+use dfs_types::{Attr, credential::AccessScope};
 use tokio_util::sync::CancellationToken;
 
 use crate::{error::Error, kernel::KernelState, types::MountOptions};

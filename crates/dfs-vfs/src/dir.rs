@@ -14,8 +14,8 @@ mod name_index;
 use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_client::{DirEntry, DirPage};
-use dfs_common::{FileKind, InodeId};
 use dfs_rpc::request_id;
+use dfs_types::{FileKind, InodeId};
 use futures::FutureExt as _;
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;

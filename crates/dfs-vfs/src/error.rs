@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use dfs_common::{ErrorCode, InodeId};
+use dfs_types::{ErrorCode, InodeId};
 use tokio::task::JoinError;
 
 /// The error of a file system operation.

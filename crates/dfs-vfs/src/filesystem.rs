@@ -18,16 +18,16 @@ use dfs_client::{
     AppendEnd, CacheStatus, Client, ClusterFile, CreateOutcome, FileLayout, FileReader,
     LockRequest, LogObserver, MknodOptions, NamespaceChange, NewFile, RenameFlags, Seek, XattrMode,
 };
-use dfs_common::{
+use dfs_os::{
+    failpoint::{self, Failpoint},
+    record_file::InheritedRecords,
+};
+use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, InitialPermissions, PosixAcl},
     attr::CAPABILITY_XATTR,
     layout::FILE_SIZE_MAX,
     lock::{Lock, LockClass, LockMode},
-};
-use dfs_sys::{
-    failpoint::{self, Failpoint},
-    record_file::InheritedRecords,
 };
 use futures::{FutureExt as _, StreamExt as _, stream};
 use lru::LruCache;
@@ -697,8 +697,8 @@ impl FileSystem {
     ) -> Result<(), Error> {
         xattr::check_writable(name)?;
         check_not_snapshot(ino)?;
-        if !dfs_common::attr::may_set_xattr(self.mount.scope().identity, name) {
-            return Err(Error::DeniedByScope(dfs_common::ErrorCode::NotPermitted));
+        if !dfs_types::attr::may_set_xattr(self.mount.scope().identity, name) {
+            return Err(Error::DeniedByScope(dfs_types::ErrorCode::NotPermitted));
         }
         let mode = mode.try_into()?;
         if name == ACCESS_ACL_XATTR {

@@ -2,7 +2,7 @@
 //! reports a block as data if any of its bytes is data.
 
 use dfs_client::{ClusterFile, Error, Seek};
-use dfs_common::layout::FILE_BLOCK_BYTES;
+use dfs_types::layout::FILE_BLOCK_BYTES;
 
 /// Returns the first offset at or after `offset` whose block is of the kind `target`. The end of
 /// the file counts as a hole. Returns `None` if there is none, or if `offset` is beyond the file.

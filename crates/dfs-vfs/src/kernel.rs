@@ -15,8 +15,8 @@ use std::{
 };
 
 use dfs_client::{Client, MetadataCache};
-use dfs_common::{Attr, InodeId};
 use dfs_lease::{DentryName, KernelLoans};
+use dfs_types::{Attr, InodeId};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 

@@ -20,7 +20,7 @@
 //! looked up, so lookup counts and FORGET need no bookkeeping.
 //!
 //! ```no_run
-//! use dfs_common::InodeId;
+//! use dfs_types::InodeId;
 //! use dfs_vfs::{Caller, CheckpointLog, FileSystem, MountOptions, OpenMode, WriteOffset};
 //!
 //! # async fn example(client: dfs_client::Client) -> Result<(), dfs_vfs::Error> {

@@ -11,7 +11,7 @@ use std::{
 };
 
 use dfs_client::{LockClient, LockGrant, LockOutcome, LockRequest};
-use dfs_common::{
+use dfs_types::{
     ErrorCode, InodeId,
     lock::{Lock, LockClass, LockMode},
 };

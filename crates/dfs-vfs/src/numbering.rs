@@ -1,6 +1,6 @@
 //! The inode numbers that the kernel and applications see.
 
-use dfs_common::InodeId;
+use dfs_types::InodeId;
 
 /// Maps between the inodes of the cluster and their numbers on one mount.
 ///

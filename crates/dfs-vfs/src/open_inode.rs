@@ -18,8 +18,8 @@ use std::{
 use dfs_client::{
     ClusterFile, CommitCallback, CommitMode, CommitOutcome, LockLossCursor, PinGuard,
 };
-use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr};
 use dfs_lease::DentryName;
+use dfs_types::{Attr, ErrorCode, FileKind, InodeId, SetAttr};
 use futures::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{

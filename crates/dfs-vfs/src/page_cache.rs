@@ -6,7 +6,7 @@
 
 use std::num::NonZeroUsize;
 
-use dfs_common::{Attr, InodeId};
+use dfs_types::{Attr, InodeId};
 use lru::LruCache;
 use parking_lot::Mutex;
 

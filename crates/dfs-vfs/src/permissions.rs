@@ -7,7 +7,7 @@
 //! changes that reach the leader only with a commit, so that the system call that makes the change
 //! fails, and not a later `close`.
 
-use dfs_common::{
+use dfs_types::{
     Attr, ErrorCode, FileKind, SetAttr,
     acl::{MAY_WRITE, PosixAcl},
     credential::{AccessScope, IdentityMapping},

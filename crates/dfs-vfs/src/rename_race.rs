@@ -12,7 +12,7 @@ use std::{
     num::NonZeroUsize,
 };
 
-use dfs_common::{Attr, FileKind, InodeId};
+use dfs_types::{Attr, FileKind, InodeId};
 use lru::LruCache;
 use parking_lot::Mutex;
 

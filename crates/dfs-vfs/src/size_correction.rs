@@ -20,7 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::InodeId;
+use dfs_types::InodeId;
 use parking_lot::Mutex;
 
 /// Time that a thread in the kernel gets to process a reply that changes the size.

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use dfs_client::Client;
-use dfs_common::{Attr, InodeId};
+use dfs_types::{Attr, InodeId};
 use parking_lot::Mutex;
 
 use crate::{

@@ -19,8 +19,8 @@
 
 use std::{io, sync::Arc};
 
-use dfs_common::{Attr, InodeId, Timestamp, lock::LockClass};
-use dfs_sys::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
+use dfs_os::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
+use dfs_types::{Attr, InodeId, Timestamp, lock::LockClass};
 
 use crate::{
     descriptor::Access,

@@ -3,7 +3,7 @@
 use std::{sync::atomic::AtomicU64, time::Duration};
 
 use dfs_client::StatFs;
-use dfs_common::{Attr, FileKind, InodeId, SubvolumeId, Timestamp, XattrPresence, lock::LockClass};
+use dfs_types::{Attr, FileKind, InodeId, SubvolumeId, Timestamp, XattrPresence, lock::LockClass};
 
 /// Maximum size of a write request, bytes. The kernel splits larger writes.
 pub const WRITE_BYTES_MAX: u32 = 1 << 20;
@@ -291,7 +291,7 @@ pub(crate) fn placeholder_attr(ino: InodeId) -> Attr {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::subvolume::{Quota, Usage};
+    use dfs_types::subvolume::{Quota, Usage};
 
     use super::*;
 

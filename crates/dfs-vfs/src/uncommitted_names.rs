@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, ops::Bound};
 
-use dfs_common::InodeId;
+use dfs_types::InodeId;
 
 /// A directory and a name in it.
 pub(crate) type Dentry = (InodeId, Vec<u8>);

@@ -6,7 +6,7 @@
 use std::{fmt::Write as _, num::NonZeroUsize, sync::Arc};
 
 use dfs_client::{Client, XattrMode};
-use dfs_common::{InodeId, XattrPresence, checksum::Sha256, xattr::VALUE_BYTES_MAX};
+use dfs_types::{InodeId, XattrPresence, checksum::Sha256, xattr::VALUE_BYTES_MAX};
 use lru::LruCache;
 use parking_lot::Mutex;
 

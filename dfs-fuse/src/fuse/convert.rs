@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use dfs_common::{Attr, FileKind, SetTime, Timestamp, layout::FILE_BLOCK_BYTES, lock::LockMode};
+use dfs_types::{Attr, FileKind, SetTime, Timestamp, layout::FILE_BLOCK_BYTES, lock::LockMode};
 use dfs_vfs::{CacheMode, Caller, FileSystemSpace, InodeNumbering, OpenReply};
 use fuser::{FileAttr, FileType, FopenFlags, INodeNo, ReplyStatfs, Request, StatxAttr, TimeOrNow};
 

@@ -342,11 +342,11 @@ impl Dispatcher {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::credential::{AccessScope, Role};
     use dfs_rpc::{
         RequestId,
         security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer},
     };
+    use dfs_types::credential::{AccessScope, Role};
     use dfs_vfs::{CheckpointLog, MountOptions};
     use fuser::INodeNo;
     use tokio::{sync::oneshot, time::timeout};

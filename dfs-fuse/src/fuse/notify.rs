@@ -13,8 +13,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::InodeId;
-use dfs_daemon::mount_table::{self, Mount};
+use dfs_process::mount_table::{self, Mount};
+use dfs_types::InodeId;
 use dfs_vfs::{InodeNumbering, KernelCache};
 use fuser::{INodeNo, Notifier};
 use parking_lot::Mutex;

@@ -4,7 +4,7 @@ use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_client::Client;
-use dfs_common::{InodeId, load::OperationLoad, lock::Lock};
+use dfs_types::{InodeId, load::OperationLoad, lock::Lock};
 use dfs_vfs::{
     AttrReply, EntryReply, Error, FileSystem, FileSystemSpace, InodeNumbering, OpenReply,
 };

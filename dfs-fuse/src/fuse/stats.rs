@@ -6,9 +6,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use dfs_common::load::OperationLoad;
-use dfs_control::mount_control::LastError;
-use dfs_daemon::metrics::{Counter, Family, LatencyFamily, Registry, latency_family};
+use dfs_admin_client::mount_control::LastError;
+use dfs_process::metrics::{Counter, Family, LatencyFamily, Registry, latency_family};
+use dfs_types::load::OperationLoad;
 use dfs_vfs::Error;
 use parking_lot::Mutex;
 

@@ -8,10 +8,10 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use dfs_admin_client::mount_control;
 use dfs_client::Client;
-use dfs_common::{ErrorCode, FileKind, InodeId};
-use dfs_control::mount_control;
-use dfs_sys::record_file::{InheritedRecords, RecordFile};
+use dfs_os::record_file::{InheritedRecords, RecordFile};
+use dfs_types::{ErrorCode, FileKind, InodeId};
 use dfs_vfs::{CheckpointLog, FileSystem, MountOptions};
 use tokio::{sync::oneshot, task::spawn_blocking, time::timeout};
 

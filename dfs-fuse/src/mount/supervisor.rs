@@ -37,7 +37,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use dfs_sys::failpoint;
+use dfs_os::failpoint;
 use procfs::process::Process;
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::{sync::mpsc, task::spawn_blocking, time::sleep};

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use dfs_common::credential::AccessScope;
-use dfs_control::mount_control;
+use dfs_admin_client::mount_control;
+use dfs_types::credential::AccessScope;
 
 use crate::config::Args;
 

@@ -2,9 +2,9 @@
 
 use std::{fs, time::Duration};
 
-use dfs_common::InodeId;
-use dfs_control::mount_control::TraceFilter;
-use dfs_sys::clock::unix_now_ns;
+use dfs_admin_client::mount_control::TraceFilter;
+use dfs_os::clock::unix_now_ns;
+use dfs_types::InodeId;
 
 /// An inode, or a name in a directory.
 #[derive(Clone, Debug)]

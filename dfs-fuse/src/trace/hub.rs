@@ -104,7 +104,7 @@ impl Drop for TraceSubscription {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::InodeId;
+    use dfs_types::InodeId;
 
     use super::*;
 

@@ -8,8 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::InodeId;
-use dfs_control::mount_control::TracedOperation;
+use dfs_admin_client::mount_control::TracedOperation;
+use dfs_types::InodeId;
 
 use super::event::{TraceEvent, TracedPath, errno_name};
 

@@ -21,12 +21,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::node::NodeLiveness;
 use dfs_fsm::{ApplyError, Command, MetaState, SafeModeChange};
 use dfs_proto::{
     status::RpcError,
     v1::{NodeObjection, TimelinePosition},
 };
+use dfs_types::node::NodeLiveness;
 use parking_lot::Mutex;
 
 use super::{LeaderError, term::LeaderTerm};

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, NodeId, chunk_digest::ChunkRangeDigest};
+use dfs_types::{ChunkId, NodeId, chunk_digest::ChunkRangeDigest};
 use parking_lot::Mutex;
 
 use self::schedule::{PageDiff, PageRequest, PageResponse, ReportSchedule};

@@ -7,11 +7,11 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use dfs_common::{
+use dfs_os::clock::{boot_now_ns, unix_now_ns};
+use dfs_types::{
     credential::{Credential, Role},
     node::NodeLiveness,
 };
-use dfs_sys::clock::{boot_now_ns, unix_now_ns};
 use parking_lot::Mutex;
 
 use super::term::LeaderTerm;

@@ -18,10 +18,10 @@ mod tests;
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use dfs_common::{ChunkId, ChunkRef, ErrorCode, InodeId};
 use dfs_fsm::Command;
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{ChunkId, ChunkRef, ErrorCode, InodeId};
 use parking_lot::Mutex;
 
 use self::planner::{CompactionPlanner, FILES_MAX};

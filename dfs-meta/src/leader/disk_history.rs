@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::NodeId;
 use dfs_fsm::{Command, SavedPosition, StorageNode};
 use dfs_proto::{status::RpcError, v1::TimelinePosition};
+use dfs_types::NodeId;
 use parking_lot::Mutex;
 
 use super::{Leader, LeaderError};

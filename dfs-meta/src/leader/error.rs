@@ -1,8 +1,8 @@
 //! Reasons why the leader rejects a request.
 
-use dfs_common::{ErrorCode, NodeId, SessionId};
 use dfs_fsm::ApplyError;
 use dfs_proto::status::RpcError;
+use dfs_types::{ErrorCode, NodeId, SessionId};
 
 /// The leader has rejected a request.
 #[derive(Debug, thiserror::Error)]
@@ -172,7 +172,7 @@ pub enum LeaderError {
     #[error(
         "storage node {name} is responding and has the only readable replicas of {}: drain it to \
          keep the data, or stop it first to discard the data",
-        dfs_common::text::pluralize(*.chunks, "chunk")
+        dfs_types::text::pluralize(*.chunks, "chunk")
     )]
     RemovalLosesReadableData {
         /// Name of the node.

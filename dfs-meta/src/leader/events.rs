@@ -12,9 +12,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::ErrorCode;
 use dfs_fsm::{Command, EventKind};
 use dfs_proto::status::RpcError;
+use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -208,7 +208,7 @@ impl EventRecorder {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ChunkId, NodeId};
+    use dfs_types::{ChunkId, NodeId};
 
     use super::*;
 

@@ -33,10 +33,10 @@ use std::{
     time::Instant,
 };
 
-use dfs_common::{InodeId, id::Pin};
 use dfs_fsm::{BackupChange, CLOCK_JUMP_MIN_NS, Command, CommandReply, EventKind, MetaState};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{InodeId, id::Pin};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

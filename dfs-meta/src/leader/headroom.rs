@@ -7,15 +7,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{
+use dfs_fsm::MetaState;
+use dfs_lease::ExclusiveMode;
+use dfs_types::{
     SessionId, SubvolumeId,
     commit::{
         LOCAL_RESERVATIONS_MAX, LOGGED_BYTES_MAX, LOGGED_CHANGES_MAX, LOGGED_METADATA_BYTES_MAX,
     },
     subvolume::{Quota, Usage},
 };
-use dfs_fsm::MetaState;
-use dfs_lease::ExclusiveMode;
 use parking_lot::Mutex;
 
 use super::Leader;

@@ -12,15 +12,15 @@
 
 use std::time::{Duration, Instant};
 
-use dfs_common::{
+use dfs_fsm::EventKind;
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_proto::{status::RpcError, v1::TimelinePosition};
+use dfs_types::{
     ChunkId, NodeId,
     chunk_digest::ChunkRangeDigest,
     disk_report::{DiskEvent, DiskEventKind, DiskReport, ScrubCommand},
     node::NodeLiveness,
 };
-use dfs_fsm::EventKind;
-use dfs_proto::{status::RpcError, v1::TimelinePosition};
-use dfs_sys::failpoint::{self, Failpoint};
 use tracing::Instrument as _;
 
 use super::{

@@ -31,8 +31,8 @@ pub(crate) mod throughput;
 
 use std::{sync::Arc, time::Instant};
 
-use dfs_common::{ChunkId, NodeId};
 use dfs_fsm::{MetaState, StorageNode};
+use dfs_types::{ChunkId, NodeId};
 use parking_lot::MutexGuard;
 use tokio::sync::{Notify, futures::Notified};
 

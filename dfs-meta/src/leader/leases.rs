@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{CredentialId, InodeId, SessionId, SubvolumeId};
 use dfs_fsm::{Invalidation, MetaState};
 use dfs_lease::{
     ChangeId, ChangeOrigin, DentryName, ExclusiveMode, ExclusiveWait, HolderId, HolderOwner,
@@ -15,6 +14,7 @@ use dfs_lease::{
     Target,
 };
 use dfs_proto::status::RpcError;
+use dfs_types::{CredentialId, InodeId, SessionId, SubvolumeId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::Notify,

@@ -8,9 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ErrorCode, NodeId, node::NodeLiveness};
 use dfs_fsm::{AdminAction, AdminState, Command, EventKind, StorageNode};
 use dfs_proto::status::RpcError;
+use dfs_types::{ErrorCode, NodeId, node::NodeLiveness};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 

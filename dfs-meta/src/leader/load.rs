@@ -17,11 +17,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{
+use dfs_proto::v1;
+use dfs_types::{
     InodeId, NodeId, SessionId,
     load::{IDLE_AFTER, LoadCounters, LoadReport, REPORT_INTERVAL},
 };
-use dfs_proto::v1;
 use parking_lot::Mutex;
 
 pub(crate) use self::{history::SAMPLE_INTERVAL, snapshot::LoadSnapshot};

@@ -12,12 +12,12 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
+use dfs_fsm::AccessChecker;
+use dfs_proto::status::RpcError;
+use dfs_types::{
     InodeId, SessionId,
     lock::{Lock, LockClass, LockTable},
 };
-use dfs_fsm::AccessChecker;
-use dfs_proto::status::RpcError;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, futures::Notified};
 
@@ -282,7 +282,7 @@ impl LockManager {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::lock::{LockMode, LockOwner};
+    use dfs_types::lock::{LockMode, LockOwner};
 
     use super::*;
 

@@ -5,16 +5,16 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use dfs_common::{
-    ChunkId, ErrorCode, NodeId,
-    node::{NodeLiveness, NodeState},
-    text::{pluralize, pluralize_with_verb},
-};
 use dfs_fsm::{
     AdminAction, AdminState, ChunkRecord, ChunkTotals, Command, MetaState, RemovalCheck,
     ReplicaClass, StorageNode, check_admin_action,
 };
 use dfs_proto::status::RpcError;
+use dfs_types::{
+    ChunkId, ErrorCode, NodeId,
+    node::{NodeLiveness, NodeState},
+    text::{pluralize, pluralize_with_verb},
+};
 
 use super::{
     Leader, LeaderError, nanos,
@@ -697,7 +697,7 @@ fn paths_of(
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ClusterId, InodeId, SessionId, Uuid, commit::NewLink};
+    use dfs_types::{ClusterId, InodeId, SessionId, Uuid, commit::NewLink};
 
     use super::*;
     use crate::{

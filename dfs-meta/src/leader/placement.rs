@@ -4,9 +4,9 @@ pub(crate) mod policy;
 
 use std::{sync::Arc, time::Instant};
 
-use dfs_common::{NodeId, SessionId, SubvolumeId, layout::Replicas, subvolume::Usage};
 use dfs_fsm::{MetaState, StorageNode};
 use dfs_proto::status::RpcError;
+use dfs_types::{NodeId, SessionId, SubvolumeId, layout::Replicas, subvolume::Usage};
 use parking_lot::Mutex;
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::sync::watch;

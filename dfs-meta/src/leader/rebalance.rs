@@ -8,10 +8,10 @@ pub(crate) mod planner;
 
 use std::{collections::HashSet, sync::Arc, time::Instant};
 
-use dfs_common::{ChunkId, NodeId, node::NodeState, redundancy::RedundancyLevel};
 use dfs_fsm::{ChunkRecord, Command, EventKind, MetaState, RebalanceChange, RebalanceState};
+use dfs_os::clock::unix_now_ns;
 use dfs_proto::status::RpcError;
-use dfs_sys::clock::unix_now_ns;
+use dfs_types::{ChunkId, NodeId, node::NodeState, redundancy::RedundancyLevel};
 
 use self::{
     placement_audit::{MisplacedCount, PlacementAudit, Topology},

@@ -1,9 +1,9 @@
 //! Startup, registration and shutdown of storage nodes.
 
-use dfs_common::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
 use dfs_fsm::{Command, CommandReply, StorageNode};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{status::RpcError, v1::TimelinePosition};
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
 
 use super::{
     Leader, LeaderError,

@@ -12,15 +12,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{
-    ChunkId, ErrorCode, NodeId, erasure::ErasureScheme, node::NodeState,
-    redundancy::ChunkRedundancy,
-};
 use dfs_fsm::{ChunkRecord, EventKind, MetaState, StorageNode};
-use dfs_proto::status::RpcError;
-use dfs_sys::{
+use dfs_os::{
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
+};
+use dfs_proto::status::RpcError;
+use dfs_types::{
+    ChunkId, ErrorCode, NodeId, erasure::ErasureScheme, node::NodeState,
+    redundancy::ChunkRedundancy,
 };
 use tokio::sync::Notify;
 

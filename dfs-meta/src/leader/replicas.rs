@@ -37,10 +37,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, NodeId, SessionId, UploadId, id::Pin, redundancy::RedundancyLevel};
 use dfs_fsm::{Command, CommandReply, EventKind, MetaState, StorageNode};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{ChunkId, NodeId, SessionId, UploadId, id::Pin, redundancy::RedundancyLevel};
 use lru::LruCache;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};

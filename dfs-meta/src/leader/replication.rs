@@ -3,9 +3,9 @@
 //! The state machine accepts every consistent setting. This module rejects those that would harm
 //! the cluster in its current state.
 
-use dfs_common::{NodeId, SubvolumeId, node::NodeState};
 use dfs_fsm::{Command, MetaState};
 use dfs_proto::status::RpcError;
+use dfs_types::{NodeId, SubvolumeId, node::NodeState};
 
 use super::{
     Leader, LeaderError, LeaderSettings, error::nodes_in_service, placement::policy::Candidate,
@@ -164,7 +164,7 @@ fn preview(
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::ErrorCode;
+    use dfs_types::ErrorCode;
 
     use super::*;
 

@@ -16,9 +16,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ErrorCode, InodeId, SessionId, commit::NameReservation};
 use dfs_fsm::{Command, CommandReply, FsOp, MetaState};
 use dfs_proto::status::RpcError;
+use dfs_types::{ErrorCode, InodeId, SessionId, commit::NameReservation};
 use tokio::sync::Notify;
 
 use self::table::{Attempt, CreateMode, MutationId, NameLocks, ReservationTable, ReserveOutcome};

@@ -8,10 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{CredentialId, ErrorCode, SessionId, credential::Role};
 use dfs_fsm::{Command, SecurityChange, SecurityError, SecurityState};
 use dfs_proto::status::RpcError;
 use dfs_rpc::security::{Caller, CertificateIssuer, generate_capability_key};
+use dfs_types::{CredentialId, ErrorCode, SessionId, credential::Role};
 use parking_lot::Mutex;
 
 use super::{nanos, term::LeaderTerm};

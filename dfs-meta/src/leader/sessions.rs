@@ -8,9 +8,9 @@ pub mod table;
 
 use std::{collections::HashSet, sync::Arc, time::Instant};
 
-use dfs_common::{InodeId, SessionId, UploadId, commit::NameReservation, id::Pin, lock::Lock};
 use dfs_fsm::{AccessChecker, Command, MetaState};
 use dfs_proto::status::RpcError;
+use dfs_types::{InodeId, SessionId, UploadId, commit::NameReservation, id::Pin, lock::Lock};
 use parking_lot::MutexGuard;
 
 use self::table::{FileUser, PINS_MAX, PINS_PER_STEP, PinReport, PinSnapshot, SessionTable};

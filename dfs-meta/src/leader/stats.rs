@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use dfs_common::SessionId;
 use dfs_fsm::StorageNode;
-use dfs_sys::clock::unix_now_ns;
+use dfs_os::clock::unix_now_ns;
+use dfs_types::SessionId;
 
 use super::{Leader, gc::policy::PinnedGarbage};
 

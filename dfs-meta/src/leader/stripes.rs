@@ -26,15 +26,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{
-    ChunkId, ErrorCode, NodeId, StripeId, erasure::ErasureScheme, layout::Replicas,
-    node::NodeState, text::pluralize,
-};
 use dfs_fsm::{ChunkRole, ChunkTotals, Command, ErasureChange, EventKind, MetaState, StorageNode};
-use dfs_proto::{status::RpcError, v1};
-use dfs_sys::{
+use dfs_os::{
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
+};
+use dfs_proto::{status::RpcError, v1};
+use dfs_types::{
+    ChunkId, ErrorCode, NodeId, StripeId, erasure::ErasureScheme, layout::Replicas,
+    node::NodeState, text::pluralize,
 };
 use parking_lot::Mutex;
 

@@ -9,8 +9,8 @@ mod schedule;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use dfs_common::{ErrorCode, SubvolumeId, subvolume::SnapshotSchedule};
 use dfs_fsm::{ApplyError, Command, MetaState, Subvolume, SubvolumeChange};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
     v1::{
@@ -18,7 +18,7 @@ use dfs_proto::{
         change_mirror_request::{self, Change},
     },
 };
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{ErrorCode, SubvolumeId, subvolume::SnapshotSchedule};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 

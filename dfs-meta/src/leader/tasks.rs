@@ -2,8 +2,8 @@
 
 use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
-use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
+use dfs_types::ErrorCode;
 use futures::{FutureExt, future::BoxFuture};
 use tokio::{
     sync::Notify,

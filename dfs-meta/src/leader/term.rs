@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use dfs_common::SessionId;
 use dfs_fsm::{Command, CommandReply, MetaState};
 use dfs_proto::status::RpcError;
+use dfs_types::SessionId;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -29,10 +29,10 @@ use std::{
     time::Instant,
 };
 
-use dfs_common::{ChunkId, NodeId, layout::Replicas, node::NodeState};
 use dfs_fsm::{Command, EventKind, MetaState, StorageNode};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{ChunkId, NodeId, layout::Replicas, node::NodeState};
 use parking_lot::Mutex;
 
 use super::{

@@ -10,11 +10,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{
+use dfs_proto::status::RpcError;
+use dfs_types::{
     ChunkId, NodeId,
     disk_report::{DiskEvent, DiskEventKind, DiskReport, ScrubAction, ScrubCommand},
 };
-use dfs_proto::status::RpcError;
 use parking_lot::Mutex;
 
 use super::{LeaderError, term::LeaderTerm};
@@ -276,7 +276,7 @@ impl VolumeMonitor {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{
+    use dfs_types::{
         Uuid,
         disk_report::{ScrubPass, ScrubReport},
     };

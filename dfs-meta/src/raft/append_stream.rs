@@ -6,11 +6,11 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use dfs_common::ErrorCode;
 use dfs_proto::{
     status::RpcError,
     v1::{RaftRequest, RaftResponse},
 };
+use dfs_types::ErrorCode;
 use futures::{Stream, StreamExt as _, stream::BoxStream};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use tokio::{sync::mpsc, time::Instant};

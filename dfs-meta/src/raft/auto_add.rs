@@ -7,12 +7,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::ErrorCode;
 use dfs_proto::{
     status::RpcError,
     v1::{AddMetaNodeRequest, HandshakeResponse},
 };
 use dfs_rpc::{leader::admin_service, security::Dialer, transport};
+use dfs_types::ErrorCode;
 
 use super::{
     consensus::unavailable, local_node::LocalNode, peer::CONNECT_TIMEOUT, peers::Peers,

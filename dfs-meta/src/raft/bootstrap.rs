@@ -36,10 +36,10 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use dfs_common::ClusterId;
 use dfs_fsm::{Command, SecurityChange};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::v1::HandshakeResponse;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::ClusterId;
 use openraft::{
     errors::{InitializeError, RaftError},
     storage::RaftLogStorage as _,

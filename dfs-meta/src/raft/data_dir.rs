@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::ClusterId;
-use dfs_daemon::data_dir::{self, AsText};
+use dfs_process::data_dir::{self, AsText};
+use dfs_types::ClusterId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

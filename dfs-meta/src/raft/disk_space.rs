@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use dfs_sys::atomic_file;
+use dfs_os::atomic_file;
 
 /// The reserve in percent of the file system: half of the level at which health warns.
 const RESERVE_PERCENT: u64 = 5;

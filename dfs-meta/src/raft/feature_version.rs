@@ -14,8 +14,8 @@
 //! | an older backup is restored | its version applies until the new leader raises it |
 //! | the old release restores a newer backup | the backup is rejected |
 
-use dfs_common::ErrorCode;
 use dfs_proto::{status::RpcError, v1::HandshakeResponse};
+use dfs_types::ErrorCode;
 
 use super::settings::RaftSettings;
 use crate::store::StoreError;

@@ -5,14 +5,14 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ClusterId, ErrorCode, disk_report::FileSystemUsage};
 use dfs_fsm::{ApplyResult, Command, MetaState};
+use dfs_os::atomic_file;
 use dfs_proto::status::RpcError;
 use dfs_rpc::{
     security::Credentials,
     staleness::{ReadBound, ReadReceipt},
 };
-use dfs_sys::atomic_file;
+use dfs_types::{ClusterId, ErrorCode, disk_report::FileSystemUsage};
 use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use tokio::sync::watch;
 

@@ -19,9 +19,9 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::ErrorCode;
 use dfs_fsm::{MetaState, StorageNode};
 use dfs_proto::{status::RpcError, v1::HistoryStatus};
+use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -15,9 +15,9 @@
 
 use std::{cmp::Ordering, collections::HashSet, sync::Arc, time::Duration};
 
-use dfs_common::ClusterId;
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::v1::{HandshakeRequest, HandshakeResponse};
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::ClusterId;
 
 use super::{
     consensus::Consensus, data_dir::Exclusion, error::RaftNodeError, feature_version,

@@ -13,8 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
+use dfs_types::ErrorCode;
 
 use super::{
     consensus::{Consensus, unavailable},

@@ -40,8 +40,8 @@ use std::{
     time::Duration,
 };
 
+use dfs_os::clock::boot_now_ns;
 use dfs_proto::status::RpcError;
-use dfs_sys::clock::boot_now_ns;
 use openraft::{
     ReadPolicy,
     errors::{LinearizableReadError, RaftError},

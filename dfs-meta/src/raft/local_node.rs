@@ -6,9 +6,9 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use dfs_common::ClusterId;
 use dfs_proto::convert::id_bytes;
 use dfs_rpc::security::Credentials;
+use dfs_types::ClusterId;
 use tokio::time::Instant;
 
 use super::{

@@ -20,13 +20,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{CredentialId, ErrorCode};
 use dfs_fsm::{Command, MetaState};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
     v1::{HandshakeResponse, MembershipProgress, StorageContact},
 };
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{CredentialId, ErrorCode};
 use futures::future::join_all;
 use openraft::{
     ChangeMembers,

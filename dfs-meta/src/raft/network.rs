@@ -5,9 +5,9 @@
 
 use std::{future::Future, sync::Arc, time::Duration};
 
-use dfs_common::ErrorCode;
+use dfs_os::clock::boot_now_ns;
 use dfs_proto::status::RpcError;
-use dfs_sys::clock::boot_now_ns;
+use dfs_types::ErrorCode;
 use futures::{Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
 use openraft::{
     LogIdOptionExt as _, RaftNetworkFactory, RaftNetworkV2,

@@ -9,7 +9,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::ErrorCode;
 use dfs_fsm::decode_exact;
 use dfs_proto::{
     WIRE_VERSION,
@@ -23,6 +22,7 @@ use dfs_rpc::{
     security::Dialer,
     transport::{self, Channel},
 };
+use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio_stream::Stream;

@@ -164,8 +164,8 @@ impl ProposalLane {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{CredentialId, NodeId, SessionId};
     use dfs_fsm::{FsOp, SecurityChange};
+    use dfs_types::{CredentialId, NodeId, SessionId};
 
     use super::*;
 

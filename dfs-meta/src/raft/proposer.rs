@@ -8,11 +8,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::ErrorCode;
 use dfs_fsm::{ApplyResult, Command, CommandBatch};
+use dfs_os::clock::unix_now_ns;
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Credentials;
-use dfs_sys::clock::unix_now_ns;
+use dfs_types::ErrorCode;
 use futures::{FutureExt as _, future::BoxFuture};
 use openraft::{errors::ClientWriteError, impls::ProgressResponder};
 use prost::Message as _;

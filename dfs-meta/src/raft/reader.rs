@@ -23,11 +23,11 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::ErrorCode;
 use dfs_fsm::{MetaState, kv::catch_fault};
+use dfs_os::clock::boot_now_ns;
 use dfs_proto::status::RpcError;
 use dfs_rpc::staleness::{LogPosition, ReadBound};
-use dfs_sys::clock::boot_now_ns;
+use dfs_types::ErrorCode;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::{

@@ -22,17 +22,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::{
+use dfs_fsm::{FEATURE_VERSION_MAX, MetaState, RestoreInfo, kv::catch_fault};
+use dfs_os::{
+    clock::unix_now_ns,
+    failpoint::{self, Failpoint},
+};
+use dfs_process::backup::{self, BackupError};
+use dfs_rpc::security::{AuthorityError, CertificateIssuer, CredentialsError};
+use dfs_types::{
     ClusterId,
     credential::{AccessScope, CREDENTIAL_NAME_MAX, Role},
     units::format_utc,
-};
-use dfs_daemon::backup::{self, BackupError};
-use dfs_fsm::{FEATURE_VERSION_MAX, MetaState, RestoreInfo, kv::catch_fault};
-use dfs_rpc::security::{AuthorityError, CertificateIssuer, CredentialsError};
-use dfs_sys::{
-    clock::unix_now_ns,
-    failpoint::{self, Failpoint},
 };
 use openraft::{Membership, storage::RaftLogStorage as _};
 
@@ -499,8 +499,8 @@ async fn bootstrap_single_node(
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{FileKind, InodeId, Uuid};
     use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp};
+    use dfs_types::{FileKind, InodeId, Uuid};
 
     use super::*;
 

@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
-use dfs_common::{ClusterId, ErrorCode};
 use dfs_fsm::MetaState;
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     WIRE_VERSION,
     convert::id_bytes,
@@ -20,7 +20,7 @@ use dfs_proto::{
     },
 };
 use dfs_rpc::transport::check_address;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{ClusterId, ErrorCode};
 use futures::{StreamExt as _, stream::BoxStream};
 use openraft::{
     EntryPayload, LogIdOptionExt as _, Membership,

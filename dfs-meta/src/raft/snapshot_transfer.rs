@@ -11,12 +11,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::ErrorCode;
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
     v1::{RaftRequest, SnapshotPart},
 };
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::ErrorCode;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use openraft::raft::SnapshotResponse;
 use parking_lot::Mutex;

@@ -17,11 +17,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, Uuid, credential::Role};
-use dfs_daemon::metrics;
 use dfs_fsm::Command;
+use dfs_os::clock::boot_now_ns;
+use dfs_process::metrics;
 use dfs_proto::v1::{HandshakeRequest, SnapshotPart};
-use dfs_sys::clock::boot_now_ns;
+use dfs_types::{ErrorCode, Uuid, credential::Role};
 use futures::future::join_all;
 use group::{Group, TIMEOUT, open_session, restart, short_elections, wait_until};
 use openraft::{async_runtime::WatchReceiver as _, raft::VoteRequest};
@@ -293,7 +293,7 @@ async fn unusable_snapshot_is_rejected_by_header_for_a_few_seconds() {
     let damaged = send(b"too short".to_vec()).await;
     assert_eq!(damaged.code, ErrorCode::Corrupt, "{damaged}");
     let record = [u8::MAX, 0, 0];
-    let checksum = dfs_common::checksum::crc32c(&record).to_le_bytes();
+    let checksum = dfs_types::checksum::crc32c(&record).to_le_bytes();
     let first = send([&3_u32.to_le_bytes()[..], &record, &checksum].concat()).await;
     assert_eq!(first.code, ErrorCode::Incompatible, "{first}");
     // The stream never ends, so the receiver must reject it by its header.

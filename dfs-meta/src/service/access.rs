@@ -1,9 +1,9 @@
 //! Session ownership, and the conversion of the errors of [`AccessChecker`], which has the rules.
 
-use dfs_common::{ErrorCode, InodeId, SessionId, SubvolumeId};
 use dfs_fsm::{AccessChecker, ApplyError, MetaState, SessionRecord, TRANSIENT_BYTES_MIN};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::{Caller, audit};
+use dfs_types::{ErrorCode, InodeId, SessionId, SubvolumeId};
 
 use super::{MetaService, logged_changes, read_budget};
 use crate::leader::LeaderError;

@@ -1,9 +1,5 @@
 //! The access keys and the host certificates of S3 gateways.
 
-use dfs_common::{
-    ErrorCode,
-    credential::{Credential, Role, check_credential_name},
-};
 use dfs_fsm::{AccessKeyRecord, Command, SecurityChange};
 use dfs_proto::{
     convert::security::{credential_id, scope},
@@ -11,6 +7,10 @@ use dfs_proto::{
     v1,
 };
 use dfs_rpc::security::{AccessKeyId, Caller, PrivateKey, audit, bundle_for};
+use dfs_types::{
+    ErrorCode,
+    credential::{Credential, Role, check_credential_name},
+};
 
 use super::{MetaService, audit_trail, invalid};
 

@@ -1,20 +1,20 @@
 //! Status RPCs. The state machine maintains the totals, and the leader derives the redundancy.
 
-use dfs_common::{
-    ErrorCode, InodeId, NodeId,
-    disk_report::{DiskReport, FileSystemUsage},
-    node::NodeLiveness,
-};
 use dfs_fsm::{
     AdminState, ChunkTotals, ClusterCounters, Command, MetaState, PendingDeleteStats, StorageNode,
 };
+use dfs_os::clock::unix_now_ns;
 use dfs_proto::{
     convert::{id_bytes, state_to_wire},
     status::RpcError,
     v1,
 };
 use dfs_rpc::security::Caller;
-use dfs_sys::clock::unix_now_ns;
+use dfs_types::{
+    ErrorCode, InodeId, NodeId,
+    disk_report::{DiskReport, FileSystemUsage},
+    node::NodeLiveness,
+};
 
 use super::{
     MetaService, audit_trail, backup,
@@ -459,7 +459,7 @@ fn untracked_bytes(
             .iter()
             .find(|(id, _)| *id == node.id)
             .map_or(0, |(_, delete_stats)| delete_stats.bytes);
-        let checksums = stats.used_bytes / dfs_common::checksum::BLOCK_BYTES as u64 * 4;
+        let checksums = stats.used_bytes / dfs_types::checksum::BLOCK_BYTES as u64 * 4;
         let footers = stats
             .chunk_count
             .saturating_mul(FOOTER_BYTES)

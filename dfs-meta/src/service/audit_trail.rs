@@ -2,9 +2,9 @@
 
 use std::{fmt::Display, time::Duration};
 
-use dfs_common::ErrorCode;
 use dfs_fsm::{Command, EventKind};
 use dfs_rpc::security::audit;
+use dfs_types::ErrorCode;
 
 use super::MetaService;
 

@@ -6,11 +6,11 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use dfs_daemon::backup;
 use dfs_fsm::{BackupChange, ClusterCounters, Command, EventKind, MetaState};
+use dfs_os::clock::unix_now_ns;
+use dfs_process::backup;
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
-use dfs_sys::clock::unix_now_ns;
 use tokio::{runtime::Handle, sync::mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;

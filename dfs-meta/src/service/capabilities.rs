@@ -5,13 +5,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::{
+use dfs_proto::{convert::NodeAddress, status::RpcError, v1};
+use dfs_rpc::security::{AcknowledgementKey, Caller, CapabilityKeys, Grant};
+use dfs_types::{
     ChunkId, ChunkRef, CredentialId,
     commit::FileCommit,
     credential::{Capability, Role},
 };
-use dfs_proto::{convert::NodeAddress, status::RpcError, v1};
-use dfs_rpc::security::{AcknowledgementKey, Caller, CapabilityKeys, Grant};
 
 use super::MetaService;
 use crate::leader::reservations::table::MutationId;

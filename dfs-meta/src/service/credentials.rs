@@ -4,12 +4,12 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use dfs_common::{
-    CredentialId, ErrorCode, checksum::sha256, credential::Credential, units::format_utc,
-};
 use dfs_fsm::{Command, CredentialRecord, SecurityChange, SecurityState, TokenRecord};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::{Caller, CertificateIssuer, audit, bundle_for};
+use dfs_types::{
+    CredentialId, ErrorCode, checksum::sha256, credential::Credential, units::format_utc,
+};
 
 use super::{MetaService, audit_trail, security::token_id};
 

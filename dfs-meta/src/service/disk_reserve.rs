@@ -1,11 +1,11 @@
 //! Keeps the last part of the metadata disks for deletions and administration.
 
-use dfs_common::{
+use dfs_fsm::FsOp;
+use dfs_proto::status::RpcError;
+use dfs_types::{
     ErrorCode,
     commit::{Edit, FileCommit},
 };
-use dfs_fsm::FsOp;
-use dfs_proto::status::RpcError;
 
 use super::MetaService;
 use crate::leader::reservations::table::MutationId;

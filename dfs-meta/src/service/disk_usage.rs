@@ -2,10 +2,10 @@
 
 use std::{collections::HashMap, ops::ControlFlow};
 
-use dfs_common::{Attr, FileKind, InodeId, subvolume::Usage};
 use dfs_fsm::MetaState;
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
+use dfs_types::{Attr, FileKind, InodeId, subvolume::Usage};
 
 use super::{MetaService, ResponseStream, logged_changes, namespace::inode_error, scan_stream};
 use crate::tree_walker::TreeWalker;

@@ -2,7 +2,6 @@
 
 use std::pin::Pin;
 
-use dfs_common::{ErrorCode, credential::Role};
 use dfs_proto::{
     status::RpcError,
     v1::{
@@ -17,6 +16,7 @@ use dfs_rpc::{
     security::{Caller, audit},
     transport::SourceAddress,
 };
+use dfs_types::{ErrorCode, credential::Role};
 use tonic::{
     Request, Response, Status,
     transport::{Server, server::Router},

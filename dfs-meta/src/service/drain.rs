@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{NodeId, units::HumanDuration};
 use dfs_fsm::MetaState;
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
+use dfs_types::{NodeId, units::HumanDuration};
 
 use super::{
     MetaService,

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use dfs_common::{SubvolumeId, erasure::ErasurePolicy, units::HumanDuration};
 use dfs_fsm::MetaState;
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
+use dfs_types::{SubvolumeId, erasure::ErasurePolicy, units::HumanDuration};
 
 use super::{MetaService, audit_trail, subvolumes::display_path};
 use crate::leader::{

@@ -3,12 +3,6 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use dfs_common::{
-    Attr, ErrorCode, FileKind, InodeId, Layout, NodeId, SessionId, SubvolumeId,
-    credential::Role,
-    layout::{FILE_SIZE_MAX, LAYOUT_BATCH_FILES_MAX, Replicas},
-    node::NodeState,
-};
 use dfs_fsm::{ApplyError, LAYOUT_EXTENTS_MAX, LayoutWithAttr, MetaState};
 use dfs_proto::{
     convert::{self, NodeAddress, capability_to_wire, layout_to_wire, replicas_to_wire},
@@ -16,6 +10,12 @@ use dfs_proto::{
     v1,
 };
 use dfs_rpc::security::Caller;
+use dfs_types::{
+    Attr, ErrorCode, FileKind, InodeId, Layout, NodeId, SessionId, SubvolumeId,
+    credential::Role,
+    layout::{FILE_SIZE_MAX, LAYOUT_BATCH_FILES_MAX, Replicas},
+    node::NodeState,
+};
 
 use super::{
     MetaService,

@@ -6,11 +6,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{
-    Attr, ErrorCode, FileKind, InodeId, SessionId,
-    commit::{FileCommit, NewLink},
-    credential::IdentityMapping,
-};
 use dfs_fsm::{AccessChecker, FsOp, MetaState};
 use dfs_lease::{
     DentryName, ExclusiveLease, ExclusiveMode, HolderId, HolderOwner, LeaseKey, Recall, TERM,
@@ -25,6 +20,11 @@ use dfs_proto::{
     v1,
 };
 use dfs_rpc::security::Caller;
+use dfs_types::{
+    Attr, ErrorCode, FileKind, InodeId, SessionId,
+    commit::{FileCommit, NewLink},
+    credential::IdentityMapping,
+};
 use tonic::metadata::MetadataMap;
 
 use super::{MetaService, access, read_budget};
@@ -170,7 +170,7 @@ pub(super) fn targets_of(op: &FsOp, checker: &AccessChecker<'_>) -> ChangeTarget
             true => !checker.is_outside(name.dir),
             false => checker.check_writable_directory(name.dir).is_ok(),
         };
-        dfs_common::name::check(&name.name).is_ok() && is_accessible
+        dfs_types::name::check(&name.name).is_ok() && is_accessible
     });
     targets.inodes.retain(|ino| !checker.is_outside(*ino));
     targets

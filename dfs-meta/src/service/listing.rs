@@ -10,13 +10,13 @@
 
 use std::collections::VecDeque;
 
-use dfs_common::{Attr, ErrorCode, FileKind, InodeId, credential::SubtreePath, name::PATH_MAX};
 use dfs_fsm::{AccessChecker, ApplyError, MetaState};
 use dfs_proto::{
     status::RpcError,
     v1::{self, list_files_request::Depth},
 };
 use dfs_rpc::security::Caller;
+use dfs_types::{Attr, ErrorCode, FileKind, InodeId, credential::SubtreePath, name::PATH_MAX};
 
 use super::{
     MetaService, files::path_error, invalid, logged_changes, read_budget, response::PageBudget,
@@ -238,7 +238,7 @@ fn list(
 /// Resolves a directory path with a trailing `/`. Returns `None` if it is not a directory.
 fn find_directory(state: &MetaState, path: &[u8]) -> Result<Option<InodeId>, ErrorCode> {
     let mut ino = InodeId::ROOT;
-    for name in dfs_common::name::split(path)? {
+    for name in dfs_types::name::split(path)? {
         match lookup_directory(state, ino, name) {
             Some(child) => ino = child,
             None => return Ok(None),
@@ -248,7 +248,7 @@ fn find_directory(state: &MetaState, path: &[u8]) -> Result<Option<InodeId>, Err
 }
 
 fn lookup_directory(state: &MetaState, parent: InodeId, name: &[u8]) -> Option<InodeId> {
-    dfs_common::name::check(name).ok()?;
+    dfs_types::name::check(name).ok()?;
     let attr = state.lookup(parent, name).ok()?;
     (attr.kind == FileKind::Directory).then_some(attr.ino)
 }
@@ -305,7 +305,7 @@ impl DirScan {
         }
         self.after.clone_from(&self.name_prefix);
         if let Ok(attr) = state.lookup(self.ino, &self.name_prefix)
-            && dfs_common::name::check(&self.name_prefix).is_ok()
+            && dfs_types::name::check(&self.name_prefix).is_ok()
         {
             self.buffer.push_back((self.name_prefix.clone(), attr));
         }

@@ -2,10 +2,10 @@
 
 use std::time::Instant;
 
-use dfs_common::{InodeId, SessionId};
 use dfs_fsm::{AccessChecker, MetaState};
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::security::Caller;
+use dfs_types::{InodeId, SessionId};
 
 use super::{
     MetaService, access,

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use dfs_common::{
-    ErrorCode, InodeId, SessionId,
-    lock::{Lock, LockMode},
-};
 use dfs_fsm::AccessChecker;
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::security::Caller;
+use dfs_types::{
+    ErrorCode, InodeId, SessionId,
+    lock::{Lock, LockMode},
+};
 
 use super::{MetaService, access, invalid, logged_changes};
 

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use dfs_common::{InodeId, credential::SubtreePath};
 use dfs_fsm::{AccessChecker, MetaState};
 use dfs_proto::status::RpcError;
 use dfs_rpc::security::Caller;
+use dfs_types::{InodeId, credential::SubtreePath};
 
 use super::{MetaService, read_budget};
 

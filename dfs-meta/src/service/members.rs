@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use dfs_common::ErrorCode;
 use dfs_fsm::EventKind;
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::{security::Caller, transport::check_address};
+use dfs_types::ErrorCode;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 

@@ -1,12 +1,12 @@
 //! Serves the snapshot stream, and both sides of mirrors. The pages arrive through `Mutate`.
 
-use dfs_common::{SnapshotId, SubvolumeId, credential::Role};
 use dfs_fsm::{AccessChecker, ApplyError, Command, MetaState, MirrorError, StreamLimits};
 use dfs_proto::{
     status::RpcError,
     v1::{self, change_mirror_request::Change},
 };
 use dfs_rpc::security::Caller;
+use dfs_types::{SnapshotId, SubvolumeId, credential::Role};
 
 use super::{
     MetaService, addresses, audit_trail,

@@ -2,24 +2,24 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use dfs_common::{
+use dfs_fsm::{
+    AccessChecker, ApplyError, COMMIT_FILES_MAX, ChangeBatch, ClusterSettings, CommandReply,
+    EventKind, FsOp, MetaState, ReplicaClass,
+};
+use dfs_lease::ChangeOrigin;
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, commit_result, mutate_request},
+};
+use dfs_rpc::security::Caller;
+use dfs_types::{
     Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
     commit::{Edit, FileCommit, LOGGED_BYTES_MAX},
     credential::Role,
     redundancy::ChunkRedundancy,
     subvolume::Usage,
 };
-use dfs_fsm::{
-    AccessChecker, ApplyError, COMMIT_FILES_MAX, ChangeBatch, ClusterSettings, CommandReply,
-    EventKind, FsOp, MetaState, ReplicaClass,
-};
-use dfs_lease::ChangeOrigin;
-use dfs_proto::{
-    status::RpcError,
-    v1::{self, commit_result, mutate_request},
-};
-use dfs_rpc::security::Caller;
-use dfs_sys::failpoint::{self, Failpoint};
 use prost::Message as _;
 
 use super::{

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use dfs_common::{
-    ErrorCode, FileKind, InodeId, SubvolumeId,
-    name::{LOOKUP_NAMES_MAX, NAME_REQUEST_INODES_MAX},
-};
 use dfs_fsm::{AccessChecker, ApplyError, READDIR_MAX, ReplicaClass, StorageNode};
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::security::Caller;
+use dfs_types::{
+    ErrorCode, FileKind, InodeId, SubvolumeId,
+    name::{LOOKUP_NAMES_MAX, NAME_REQUEST_INODES_MAX},
+};
 
 use super::{MetaService, access, invalid, leases, read_budget};
 
@@ -30,7 +30,7 @@ pub(super) async fn handle_lookup(
         parent,
         |state, checker| {
             let may_lease = granter.is_some()
-                && dfs_common::name::check(name).is_ok()
+                && dfs_types::name::check(name).is_ok()
                 && checker.check_listable(parent).is_ok();
             match checker.lookup(parent, name) {
                 Ok(attr) => Ok((Ok(attr), may_lease)),

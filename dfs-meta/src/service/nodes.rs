@@ -5,10 +5,6 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkId, ChunkRef, CredentialId, ErrorCode, NodeId, Uuid, checksum::sha256,
-    disk_report::DiskReport,
-};
 use dfs_fsm::{MetaState, codec::index_chunks};
 use dfs_proto::{
     WIRE_VERSION,
@@ -18,6 +14,10 @@ use dfs_proto::{
 };
 use dfs_rpc::security::Caller;
 use dfs_rpc::transport::check_address;
+use dfs_types::{
+    ChunkId, ChunkRef, CredentialId, ErrorCode, NodeId, Uuid, checksum::sha256,
+    disk_report::DiskReport,
+};
 use prost::Message as _;
 
 use super::{MetaService, addresses, files::sort_healthiest_first, invalid, session::millis};

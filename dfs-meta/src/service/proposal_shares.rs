@@ -6,8 +6,8 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use dfs_common::{CredentialId, ErrorCode};
 use dfs_proto::status::RpcError;
+use dfs_types::{CredentialId, ErrorCode};
 use parking_lot::Mutex;
 use tokio::{
     sync::Semaphore,

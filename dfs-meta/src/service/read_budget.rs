@@ -7,10 +7,10 @@
 
 use std::{collections::BTreeMap, future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
-use dfs_common::{CredentialId, ErrorCode};
 use dfs_fsm::{AccessChecker, COMMAND_RECORDS_MAX, MetaState};
 use dfs_proto::status::RpcError;
 use dfs_rpc::security::Caller;
+use dfs_types::{CredentialId, ErrorCode};
 use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},

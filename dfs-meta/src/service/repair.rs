@@ -3,7 +3,6 @@
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use dfs_common::ChunkId;
 use dfs_fsm::{Command, MetaState, RepairLimits, StorageNode};
 use dfs_proto::{
     convert::{self, id_bytes},
@@ -11,6 +10,7 @@ use dfs_proto::{
     v1,
 };
 use dfs_rpc::security::Caller;
+use dfs_types::ChunkId;
 
 use super::{MetaService, audit_trail, invalid, session::millis};
 use crate::leader::{

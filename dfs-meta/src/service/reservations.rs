@@ -1,14 +1,14 @@
 //! `ReserveName` and `Abandon`: the life of a new file before its first commit.
 
-use dfs_common::{InodeId, SessionId, SubvolumeId, commit::NameReservation};
 use dfs_lease::ChangeOrigin;
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert,
     status::RpcError,
     v1::{self, reserve_name_response},
 };
 use dfs_rpc::security::Caller;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{InodeId, SessionId, SubvolumeId, commit::NameReservation};
 
 use super::{
     MetaService, access, invalid,

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
 use dfs_rpc::transport::RequestMemory;
+use dfs_types::ErrorCode;
 use prost::Message;
 use tonic::{Request, Response};
 

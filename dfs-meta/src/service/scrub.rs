@@ -1,14 +1,14 @@
 //! Scrub status and control.
 
-use dfs_common::{NodeId, disk_report::ScrubAction, text::pluralize};
 use dfs_fsm::StorageNode;
+use dfs_os::clock::unix_now_ns;
 use dfs_proto::{
     convert::{disk::scrub_action, state_to_wire},
     status::RpcError,
     v1,
 };
 use dfs_rpc::security::Caller;
-use dfs_sys::clock::unix_now_ns;
+use dfs_types::{NodeId, disk_report::ScrubAction, text::pluralize};
 
 use super::{MetaService, audit_trail};
 use crate::leader::volumes::NodeScrubStatus;

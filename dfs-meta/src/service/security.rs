@@ -5,11 +5,6 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
-    CredentialId, ErrorCode, SessionId,
-    credential::{Credential, Role},
-    units::format_utc,
-};
 use dfs_fsm::{
     Command, CredentialRecord, MetaState, SecurityChange, SecurityState, Sha256Digest, TokenRecord,
 };
@@ -23,6 +18,11 @@ use dfs_proto::{
     v1,
 };
 use dfs_rpc::security::{AuthorityError, AuthorityInfo, Caller, CertificateIssuer};
+use dfs_types::{
+    CredentialId, ErrorCode, SessionId,
+    credential::{Credential, Role},
+    units::format_utc,
+};
 
 use super::{MetaService, audit_trail, invalid};
 use crate::leader::Leader;

@@ -1,9 +1,5 @@
 //! Sessions: open, renew, close.
 
-use dfs_common::{
-    ClusterId, ErrorCode, InodeId, SessionId, Uuid,
-    commit::{LOCAL_RESERVATIONS_MAX, NameReservation},
-};
 use dfs_fsm::{AccessChecker, ClusterSettings, Command, CommandReply, MetaState};
 use dfs_proto::{
     convert::{self, id_bytes},
@@ -11,6 +7,10 @@ use dfs_proto::{
     v1,
 };
 use dfs_rpc::security::Caller;
+use dfs_types::{
+    ClusterId, ErrorCode, InodeId, SessionId, Uuid,
+    commit::{LOCAL_RESERVATIONS_MAX, NameReservation},
+};
 
 use super::{
     MetaService, access, invalid,

@@ -2,12 +2,12 @@
 
 use std::{ops::ControlFlow, time::Duration};
 
-use dfs_common::{ErrorCode, SnapshotId, SubvolumeId};
 use dfs_fsm::{
     ChangeKind, CommandReply, MetaState, SnapshotChange, SnapshotRecord, Subvolume, SubvolumeChange,
 };
 use dfs_proto::{convert::subvolume::snapshot_period_to_wire, status::RpcError, v1};
 use dfs_rpc::security::Caller;
+use dfs_types::{ErrorCode, SnapshotId, SubvolumeId};
 use tokio::time::Instant;
 
 use super::{

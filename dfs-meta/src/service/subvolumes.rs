@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use dfs_common::{
+use dfs_fsm::{ApplyError, Command, CommandReply, MetaState, Subvolume, SubvolumeChange};
+use dfs_proto::{status::RpcError, v1};
+use dfs_rpc::security::Caller;
+use dfs_types::{
     InodeId, SubvolumeId,
     subvolume::{Quota, SnapshotSchedule, SubvolumePolicy},
     units::HumanDuration,
 };
-use dfs_fsm::{ApplyError, Command, CommandReply, MetaState, Subvolume, SubvolumeChange};
-use dfs_proto::{status::RpcError, v1};
-use dfs_rpc::security::Caller;
 
 use super::{
     MetaService, audit_trail, invalid, namespace::inode_error, trash::checked_retention_ns,

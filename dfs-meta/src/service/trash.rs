@@ -4,16 +4,16 @@
 
 use std::time::Duration;
 
-use dfs_common::{
-    Attr, FileKind, InodeId, credential::SubtreePath, name::PATH_MAX, text::pluralize,
-    units::HumanDuration,
-};
 use dfs_fsm::{
     AccessChecker, Command, CommandReply, EventKind, MetaState, TrashCursor, TrashEntry,
     TrashReason,
 };
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
+use dfs_types::{
+    Attr, FileKind, InodeId, credential::SubtreePath, name::PATH_MAX, text::pluralize,
+    units::HumanDuration,
+};
 
 use super::{
     MetaService, audit_trail, invalid, logged_changes, read_budget, response::PageBudget,
@@ -129,7 +129,7 @@ pub(super) async fn handle_empty_trash(
             })
         }
         other => Err(RpcError::new(
-            dfs_common::ErrorCode::Internal,
+            dfs_types::ErrorCode::Internal,
             format!("unexpected reply to DropTrash: {other:?}"),
         )),
     }
@@ -344,8 +344,8 @@ fn entry_to_wire(entry: &TrashEntry, attr: &Attr, effective_retention_ns: i64) -
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ClusterId, SessionId, Uuid};
     use dfs_fsm::{ClusterSettings, CommandBatch, FsOp};
+    use dfs_types::{ClusterId, SessionId, Uuid};
 
     use super::*;
 

@@ -8,13 +8,13 @@
 
 use std::collections::HashMap;
 
-use dfs_common::{
-    ErrorCode, InodeId, SubvolumeId,
-    commit::{CommitPrecondition, FileCommit},
-};
 use dfs_fsm::{ApplyError, MetaState};
 use dfs_proto::status::RpcError;
 use dfs_rpc::security::Caller;
+use dfs_types::{
+    ErrorCode, InodeId, SubvolumeId,
+    commit::{CommitPrecondition, FileCommit},
+};
 
 use super::{MetaService, access};
 use crate::leader::Leader;

@@ -2,12 +2,12 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use dfs_common::SessionId;
 use dfs_fsm::{
     CommandBatch, Invalidation, MetaState,
     kv::{StoreFault, StoreView, WriteBatch, catch_fault},
 };
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_types::SessionId;
 use openraft::{EntryPayload, Membership};
 use serde::{Deserialize, Serialize};
 

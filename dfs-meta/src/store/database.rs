@@ -1,6 +1,6 @@
 //! The metadata store: the tables of the state machine in one redb file (ADR 0025).
 //!
-//! `MetaDatabase` commits batches to a [`dfs_store`] database, and publishes a view of each commit.
+//! `MetaDatabase` commits batches to a [`dfs_redb`] database, and publishes a view of each commit.
 
 mod loader;
 mod view;
@@ -11,8 +11,8 @@ mod tests;
 use std::{iter::Peekable, ops::Bound, path::Path, sync::Arc};
 
 use dfs_fsm::kv::{StoreFault, StoreView, TableId, WriteBatch};
-pub(crate) use dfs_store::DatabaseError;
-use dfs_store::{Access, OpenDatabase};
+pub(crate) use dfs_redb::DatabaseError;
+use dfs_redb::{Access, OpenDatabase};
 use parking_lot::RwLock;
 use redb::{ReadableDatabase as _, TableDefinition};
 use tokio::sync::watch;

@@ -23,7 +23,7 @@ use dfs_fsm::{
     MetaState, decode_exact,
     kv::{StoreFault, StoreView, catch_fault},
 };
-use dfs_sys::{
+use dfs_os::{
     atomic_file,
     failpoint::{self, Failpoint},
 };

@@ -11,11 +11,11 @@
 
 use std::io::{self, Read, Write};
 
-use dfs_common::checksum::crc32c;
 use dfs_fsm::{
     MetaState,
     kv::{RawBytes, StoreFault, TableId, catch_fault},
 };
+use dfs_types::checksum::crc32c;
 
 /// A block ends with the first record that takes it beyond this size.
 const BLOCK_BYTES: usize = 1 << 20;

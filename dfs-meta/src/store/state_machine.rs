@@ -22,10 +22,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::SessionId;
 use dfs_fsm::{Invalidation, MetaState};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_rpc::sim_hooks::spawn_blocking;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::SessionId;
 use futures::{Stream, StreamExt as _};
 use openraft::{
     RaftSnapshotBuilder,

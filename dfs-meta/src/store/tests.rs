@@ -51,7 +51,7 @@ fn blank(index: u64) -> Entry {
 fn session(index: u64, bytes: usize) -> Entry {
     let description = "x".repeat(bytes);
     let command = Command::OpenSession {
-        client_id: dfs_common::Uuid::random(),
+        client_id: dfs_types::Uuid::random(),
         description,
         credential: crate::test_support::unrestricted(),
     };

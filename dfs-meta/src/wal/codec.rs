@@ -4,8 +4,8 @@
 //! WAL records and the watermark file use the same encoding, so every value carries its own format
 //! and checksum.
 
-use dfs_common::checksum::crc32c;
 use dfs_fsm::decode_exact;
+use dfs_types::checksum::crc32c;
 use serde::{Serialize, de::DeserializeOwned};
 
 /// The current format.

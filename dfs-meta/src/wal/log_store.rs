@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_os::failpoint::{self, Failpoint};
 use futures::{Stream, TryStreamExt as _};
 use openraft::{
     LogState, RaftLogReader,

@@ -7,7 +7,7 @@
 //! can pass for a record. All integers are little-endian. The last record is followed by zeros,
 //! which are not a valid kind, or by the end of the file.
 
-use dfs_common::checksum::crc32c_of;
+use dfs_types::checksum::crc32c_of;
 
 /// First bytes of each segment; the last byte is the format version. The layout up to the salt is
 /// the same in all versions.

@@ -17,7 +17,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_sys::atomic_file;
+use dfs_os::atomic_file;
 use serde::{Deserialize, Serialize};
 
 use super::{

@@ -17,8 +17,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_rpc::sim_hooks;
-use dfs_sys::failpoint::{self, Failpoint};
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};

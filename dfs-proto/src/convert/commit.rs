@@ -1,7 +1,7 @@
 //! Conversion of commits and name reservations. The state machine validates their ranges and names.
 
 use bytes::Bytes;
-use dfs_common::{
+use dfs_types::{
     ChunkRef, InodeId, SessionId,
     commit::{
         CommitPrecondition, DirectoryClaim, Edit, FileCommit, NameReservation, NewInode, NewLink,

@@ -1,7 +1,7 @@
 //! Conversions for disk reports and scrubs. Strings from a node are sanitized here, because they
 //! are printed in terminals.
 
-use dfs_common::{
+use dfs_types::{
     Uuid,
     chunk_digest::ChunkRangeDigest,
     disk_report::{

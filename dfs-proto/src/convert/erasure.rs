@@ -1,6 +1,6 @@
 //! Conversion of the settings of erasure coding, and of stripes.
 
-use dfs_common::{
+use dfs_types::{
     ChunkRef, StripeId,
     erasure::{ErasureCodec, ErasureMode, ErasurePolicy, ErasureScheme, Stripe},
     layout::CHUNK_SIZE_MAX,

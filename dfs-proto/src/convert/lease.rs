@@ -1,8 +1,8 @@
 //! Conversions of leases and recalls.
 
 use bytes::Bytes;
-use dfs_common::InodeId;
 use dfs_lease::{DentryName, ExclusiveLease, ExclusiveMode, LeaseKey, Recall};
+use dfs_types::InodeId;
 
 use crate::v1::{self, recall::Kind};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dfs_common::{
+use dfs_types::{
     InodeId, SessionId,
     load::{LATENCY_BUCKETS, LoadCounters, LoadReport, REPORT_DIRECTORIES_MAX, REPORT_SAMPLE_MAX},
 };

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use dfs_common::{
+use dfs_types::{
     CredentialId, ErrorCode,
     credential::{
         AccessScope, Credential, IdentityMapping, InvalidCredential, Role, check_credential_name,
@@ -128,7 +128,7 @@ impl v1::CertificateAuthority {
     /// Returns the SHA-256 of the certificate.
     #[must_use]
     pub fn fingerprint(&self) -> [u8; 32] {
-        dfs_common::checksum::sha256(&self.certificate)
+        dfs_types::checksum::sha256(&self.certificate)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Conversion of the settings of subvolumes. The state machine validates their ranges.
 
-use dfs_common::subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy, Usage};
+use dfs_types::subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy, Usage};
 
 use super::malformed;
 use crate::{status::RpcError, v1};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_common::{
+use dfs_types::{
     ChunkId, UploadId,
     checksum::{self, BLOCK_BYTES, BlockMismatch},
     chunk_digest::ChunkRangeDigest,

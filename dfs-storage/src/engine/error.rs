@@ -2,9 +2,9 @@
 
 use std::{io, path::PathBuf};
 
-use dfs_common::{ChunkId, ErrorCode, checksum::BlockMismatch, error::is_resource_exhausted};
+use dfs_os::atomic_file;
 use dfs_proto::status::RpcError;
-use dfs_sys::atomic_file;
+use dfs_types::{ChunkId, ErrorCode, checksum::BlockMismatch, error::is_resource_exhausted};
 
 use crate::io_pool::IoPoolError;
 

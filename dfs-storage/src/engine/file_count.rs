@@ -10,8 +10,8 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::ChunkId;
-use dfs_sys::atomic_file;
+use dfs_os::atomic_file;
+use dfs_types::ChunkId;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use serde::{Deserialize, Serialize};
 

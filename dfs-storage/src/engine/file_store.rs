@@ -22,8 +22,8 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use dfs_common::ChunkId;
-use dfs_sys::atomic_file;
+use dfs_os::atomic_file;
+use dfs_types::ChunkId;
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 

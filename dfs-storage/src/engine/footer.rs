@@ -11,7 +11,7 @@
 //! sequentially as it arrives, with page-aligned blocks. A file whose size does not match its
 //! footer is corrupt.
 
-use dfs_common::{
+use dfs_types::{
     ChunkId, UploadId,
     checksum::{self, BLOCK_BYTES},
     layout::CHUNK_SIZE_MAX,

@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::ChunkId;
+use dfs_types::ChunkId;
 
 use super::{
     error::EngineError,

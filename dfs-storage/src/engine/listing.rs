@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::ChunkId;
+use dfs_types::ChunkId;
 
 use super::{
     chunk::{ChunkEntry, ChunkPage},

@@ -18,11 +18,11 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use dfs_common::ChunkId;
-use dfs_sys::{
+use dfs_os::{
     atomic_file,
     failpoint::{self, Failpoint},
 };
+use dfs_types::ChunkId;
 
 use super::{
     error::EngineError,

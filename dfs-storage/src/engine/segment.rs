@@ -40,12 +40,12 @@ use std::{
     },
 };
 
-use dfs_common::ChunkId;
-use dfs_sys::{
+use dfs_os::{
     atomic_file,
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
 };
+use dfs_types::ChunkId;
 use parking_lot::Mutex;
 
 pub use self::index::SegmentTask;

@@ -20,11 +20,11 @@ use std::{
     },
 };
 
-use dfs_common::ChunkId;
-use dfs_sys::{
+use dfs_os::{
     atomic_file,
     failpoint::{self, Failpoint},
 };
+use dfs_types::ChunkId;
 
 use super::counters::IoCounters;
 
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn names_are_valid_only_in_their_own_directory() {
-        let id = ChunkId::derive(dfs_common::UploadId([1; 16]), 0, 0);
+        let id = ChunkId::derive(dfs_types::UploadId([1; 16]), 0, 0);
         let name = std::ffi::OsString::from(format!("{id}.chunk"));
         assert_eq!(parse_chunk_name(&name, id.0[0], leaf_of(id)), Some(id));
         assert_eq!(
@@ -292,7 +292,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let root = dir.path().join("chunks");
         let tmp = dir.path().join("tmp");
-        let id = ChunkId::derive(dfs_common::UploadId([1; 16]), 0, 0);
+        let id = ChunkId::derive(dfs_types::UploadId([1; 16]), 0, 0);
         let shards = ShardTree::new(root.clone(), Arc::default());
         fs::create_dir(&root).expect("mkdir");
         let commit = || {

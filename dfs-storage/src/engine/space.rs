@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use dfs_sys::atomic_file::statvfs;
+use dfs_os::atomic_file::statvfs;
 
 use super::{error::EngineError, segment::format::SEGMENT_BYTES};
 

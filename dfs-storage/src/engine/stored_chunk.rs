@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{ChunkId, checksum::Sha256};
+use dfs_types::{ChunkId, checksum::Sha256};
 
 use super::{
     chunk::ChunkInfo,
@@ -169,7 +169,7 @@ impl StoredChunk {
     /// must check the range against the returned length.
     pub(super) fn read_cached(&self, buffer: &mut [u8], offset: u32) -> Option<Arc<ChunkInfo>> {
         let position = self.data_offset + u64::from(offset);
-        dfs_sys::page_cache::read_exact_at(&self.source.file, buffer, position)
+        dfs_os::page_cache::read_exact_at(&self.source.file, buffer, position)
             .then(|| self.info.clone())
     }
 }

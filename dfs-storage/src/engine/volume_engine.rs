@@ -5,7 +5,7 @@
 
 use std::{io, path::Path, sync::Arc};
 
-use dfs_common::ChunkId;
+use dfs_types::ChunkId;
 
 use super::{
     chunk::{ChunkInfo, ChunkPage, OnUnreadable, VerifyOutcome, WholeChunk, WriteOutcome},

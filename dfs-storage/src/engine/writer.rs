@@ -10,8 +10,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::checksum::BlockVerifier;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_types::checksum::BlockVerifier;
 
 use super::{
     chunk::{ChunkInfo, WriteOutcome},

@@ -18,10 +18,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::{
-    ChunkId, ErrorCode,
-    disk_report::{DiskReport, ScrubCommand},
-};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     WIRE_VERSION, convert,
     status::RpcError,
@@ -32,7 +29,10 @@ use dfs_rpc::{
     leader::LeaderClient,
     security::is_expiry,
 };
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{
+    ChunkId, ErrorCode,
+    disk_report::{DiskReport, ScrubCommand},
+};
 use tokio::{
     sync::mpsc,
     task::JoinHandle,
@@ -83,7 +83,7 @@ pub enum FatalError {
         "the node id changed to {0} after a metadata restore; the new id is saved, so restart \
          the node"
     )]
-    Renumbered(dfs_common::NodeId),
+    Renumbered(dfs_types::NodeId),
     /// The node's credentials are revoked or from another cluster when it starts.
     #[error("cannot register with the metadata leader: {}", .0.message)]
     Unauthenticated(RpcError),
@@ -705,7 +705,7 @@ fn heartbeat_interval(response: &RegisterNodeResponse) -> Duration {
 fn membership(response: &RegisterNodeResponse) -> Result<NodeMembership, RpcError> {
     Ok(NodeMembership {
         cluster: convert::cluster_id(&response.cluster_id)?,
-        node: dfs_common::NodeId(response.node_id),
+        node: dfs_types::NodeId(response.node_id),
         epoch: response.epoch,
     })
 }

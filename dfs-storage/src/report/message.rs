@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, NodeId, chunk_digest::ChunkRangeDigest, disk_report::DiskReport};
+use dfs_os::{atomic_file, clock::unix_now_ns};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
     v1::{self, ChunkReportPage, HeartbeatRequest, QuarantinedReplica},
 };
-use dfs_sys::{atomic_file, clock::unix_now_ns};
+use dfs_types::{ChunkId, NodeId, chunk_digest::ChunkRangeDigest, disk_report::DiskReport};
 
 use crate::{
     chunk_report::CorruptReplica,

@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_common::Uuid;
 use dfs_proto::v1::NodeStartingRequest;
 use dfs_rpc::leader::LeaderClient;
+use dfs_types::Uuid;
 use tokio::time::sleep;
 
 /// Ping interval; a fraction of the leader's dead-node timeout.

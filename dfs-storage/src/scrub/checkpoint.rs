@@ -5,8 +5,8 @@
 
 use std::{fs, io, path::Path};
 
-use dfs_common::{ChunkId, disk_report::ScrubPass};
-use dfs_daemon::data_dir::AsText;
+use dfs_process::data_dir::AsText;
+use dfs_types::{ChunkId, disk_report::ScrubPass};
 use serde::{Deserialize, Serialize};
 
 use crate::volume;

@@ -7,13 +7,13 @@
 use std::borrow::Borrow;
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkId, ErrorCode, NodeId,
-    credential::{Capability, Role},
-};
 use dfs_proto::{status::RpcError, v1::PutBatchRequest};
 use dfs_rpc::security::{
     AcknowledgementKey, Caller, CapabilityError, ContentHash, Grant, UploadDigest, audit,
+};
+use dfs_types::{
+    ChunkId, ErrorCode, NodeId,
+    credential::{Capability, Role},
 };
 
 use super::inflight_writes::WriteGuard;

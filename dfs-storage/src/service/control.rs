@@ -3,12 +3,12 @@
 use std::{pin::Pin, sync::Arc};
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode};
 use dfs_proto::{
     convert,
     status::RpcError,
     v1::{self, storage_service_server::StorageService},
 };
+use dfs_types::{ChunkId, ErrorCode};
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 

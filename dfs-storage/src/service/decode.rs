@@ -11,13 +11,13 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
+use dfs_proto::{DECODE_BYTES_MAX, convert::id_bytes, status::RpcError, v1};
+use dfs_rpc::leader::LeaderClient;
+use dfs_types::{
     ChunkId, ChunkRef, ErrorCode, NodeId,
     checksum::{self, BLOCK_BYTES},
     erasure::Stripe,
 };
-use dfs_proto::{DECODE_BYTES_MAX, convert::id_bytes, status::RpcError, v1};
-use dfs_rpc::leader::LeaderClient;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use lru::LruCache;
 use parking_lot::Mutex;

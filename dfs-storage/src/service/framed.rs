@@ -6,8 +6,7 @@
 use std::{io, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::ErrorCode;
-use dfs_daemon::metrics::RpcMetricsLayer;
+use dfs_process::metrics::RpcMetricsLayer;
 use dfs_proto::{
     status::RpcError,
     v1::{
@@ -19,6 +18,7 @@ use dfs_rpc::{
     RequestId,
     transport::{FRAMED_DATA_BYTES_MAX, FramedConnection},
 };
+use dfs_types::ErrorCode;
 use futures::future::{Either, select};
 use tokio::time::timeout;
 use tonic::{Code, Status};

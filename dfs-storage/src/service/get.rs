@@ -7,7 +7,6 @@
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode, checksum::BLOCK_BYTES};
 use dfs_proto::{
     status::RpcError,
     v1::{GetChunkHeader, GetChunkRequest},
@@ -17,6 +16,7 @@ use dfs_rpc::{
     request_id,
     stream::{self, BodySender, MESSAGE_BYTES, MessageReader, StreamClosed},
 };
+use dfs_types::{ChunkId, ErrorCode, checksum::BLOCK_BYTES};
 use http::Response;
 use tokio::time::{sleep, timeout};
 use tonic::body::Body;
@@ -349,7 +349,7 @@ impl<'a> StreamMemory<'a> {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::UploadId;
+    use dfs_types::UploadId;
 
     use super::*;
 

@@ -9,9 +9,9 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
 use dfs_rpc::memory_budget::MemoryPermit;
+use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -187,8 +187,8 @@ async fn write_file(node: Arc<StorageNode>, write: QueuedWrite) {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use dfs_common::ChunkId;
     use dfs_rpc::memory_budget::MemoryBudget;
+    use dfs_types::ChunkId;
 
     use super::*;
     use crate::{

@@ -10,8 +10,8 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use dfs_common::{ChunkId, ErrorCode};
 use dfs_proto::status::RpcError;
+use dfs_types::{ChunkId, ErrorCode};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 

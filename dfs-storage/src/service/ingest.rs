@@ -18,7 +18,6 @@
 use std::{io, mem, ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use dfs_common::ErrorCode;
 use dfs_proto::{status::RpcError, v1::PutChunkHeader};
 use dfs_rpc::memory_budget::{MemoryBudget, MemoryPermit, WeakPermit};
 use dfs_rpc::{
@@ -26,6 +25,7 @@ use dfs_rpc::{
     stream::{ChunkStreamReader, StreamItem},
     transport::FramedConnection,
 };
+use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 use tokio::{
     sync::mpsc,

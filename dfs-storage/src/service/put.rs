@@ -22,7 +22,7 @@
 use std::{collections::BTreeSet, fmt::Write as _, slice, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, NodeId, layout::PACKED_BYTES_LIMIT};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::capability_to_wire,
     status::RpcError,
@@ -35,7 +35,7 @@ use dfs_rpc::{
     stream::{self, ChunkStreamReader},
     transport::Channel,
 };
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{ErrorCode, NodeId, layout::PACKED_BYTES_LIMIT};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use http::Response;
 use parking_lot::Mutex;

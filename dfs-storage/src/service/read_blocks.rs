@@ -7,13 +7,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode};
 use dfs_proto::{
     READ_BLOCKS_RANGES_MAX,
     status::RpcError,
     v1::{self, GetChunkHeader, ReadBlocksRequest, ReadBlocksResponse, range_result},
 };
 use dfs_rpc::{memory_budget::MemoryPermit, transport::FRAMED_DATA_BYTES_MAX};
+use dfs_types::{ChunkId, ErrorCode};
 
 use super::{
     access::Requester,

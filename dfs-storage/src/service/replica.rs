@@ -6,7 +6,7 @@
 use std::{slice, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::ErrorCode;
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
     v1::{
@@ -21,7 +21,7 @@ use dfs_rpc::{
     stall_timeout::TrafficCounter,
     stream::{self, BodySender, ChunkStreamReader},
 };
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::ErrorCode;
 use http::Response;
 use tokio::{
     sync::{Notify, mpsc},

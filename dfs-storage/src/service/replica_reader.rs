@@ -6,14 +6,14 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkId, ChunkRef, ErrorCode, NodeId,
-    checksum::{BlockVerifier, Sha256},
-};
 use dfs_proto::{convert::id_bytes, status::RpcError, v1};
 use dfs_rpc::{
     leader::LeaderClient,
     stream::{self, ChunkStreamReader, StreamItem},
+};
+use dfs_types::{
+    ChunkId, ChunkRef, ErrorCode, NodeId,
+    checksum::{BlockVerifier, Sha256},
 };
 use tokio::time::timeout;
 

@@ -21,7 +21,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, NodeId};
 use dfs_proto::{
     convert,
     status::RpcError,
@@ -32,6 +31,7 @@ use dfs_rpc::{
     stream::{self, BodySender, MessageReader},
     transport::Channel,
 };
+use dfs_types::{ErrorCode, NodeId};
 use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot},

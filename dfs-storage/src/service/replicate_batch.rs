@@ -7,7 +7,6 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{ClusterId, ErrorCode, NodeId};
 use dfs_proto::{
     BATCH_UPLOADS_MAX,
     convert::id_bytes,
@@ -23,6 +22,7 @@ use dfs_rpc::{
     stall_timeout::TrafficCounter,
     transport::{FramedCall, FramedConnection, FramedPool},
 };
+use dfs_types::{ClusterId, ErrorCode, NodeId};
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::sleep};
 

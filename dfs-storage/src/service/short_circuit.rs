@@ -13,12 +13,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{CredentialId, ErrorCode};
 use dfs_proto::{
     status::RpcError,
     v1::{OpenChunkRequest, OpenChunkResponse},
 };
 use dfs_rpc::short_circuit::{self, OneTimeSecret};
+use dfs_types::{CredentialId, ErrorCode};
 use parking_lot::Mutex;
 use tokio::{
     io::AsyncReadExt as _,

@@ -12,9 +12,9 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ChunkId, ErrorCode};
 use dfs_proto::{convert::id_bytes, status::RpcError, v1};
 use dfs_rpc::leader::LeaderClient;
+use dfs_types::{ChunkId, ErrorCode};
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use dfs_common::{
-    ChunkId, ErrorCode, NodeId, checksum,
-    layout::{CHUNK_SIZE_MAX, PACKED_BYTES_LIMIT},
-};
 use dfs_proto::{
     BATCH_CHUNKS_MAX, BATCH_UPLOADS_MAX, convert,
     status::RpcError,
     v1::{NewChunk, PutBatchRequest},
+};
+use dfs_types::{
+    ChunkId, ErrorCode, NodeId, checksum,
+    layout::{CHUNK_SIZE_MAX, PACKED_BYTES_LIMIT},
 };
 
 use crate::{engine::ChunkInfo, node::StorageNode};

@@ -11,19 +11,19 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkId, ChunkRef, ChunkSlice, ErrorCode, NodeId, UploadId,
-    checksum::{self, BLOCK_BYTES},
-    credential::Capability,
-    layout::CHUNK_SIZE_MAX,
-};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{self, id_bytes},
     status::RpcError,
     v1,
 };
 use dfs_rpc::{leader::LeaderClient, memory_budget::MemoryBudget};
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{
+    ChunkId, ChunkRef, ChunkSlice, ErrorCode, NodeId, UploadId,
+    checksum::{self, BLOCK_BYTES},
+    credential::Capability,
+    layout::CHUNK_SIZE_MAX,
+};
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 

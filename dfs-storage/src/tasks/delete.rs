@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::ChunkId;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_types::ChunkId;
 use parking_lot::Mutex;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;

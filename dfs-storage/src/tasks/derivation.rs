@@ -5,12 +5,12 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use dfs_common::ErrorCode;
 use dfs_proto::{
     status::RpcError,
     v1::{self, derivation_result::Outcome},
 };
 use dfs_rpc::leader::LeaderClient;
+use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 

@@ -16,7 +16,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use dfs_common::{ChunkId, node::NodeState};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{self, NodeAddress, id_bytes},
     status::RpcError,
@@ -24,7 +24,7 @@ use dfs_proto::{
 };
 use dfs_rpc::leader::LeaderClient;
 use dfs_rpc::with_timeout;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{ChunkId, node::NodeState};
 use tokio::time::{Instant, sleep};
 
 use crate::{

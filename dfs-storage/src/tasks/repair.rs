@@ -24,14 +24,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ClusterId, ErrorCode, NodeId, layout::PACKED_BYTES_LIMIT};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert,
     status::RpcError,
     v1::{RepairJob, RepairOutcome, ReportRepairResultRequest},
 };
 use dfs_rpc::{leader::LeaderClient, stream::MESSAGE_BYTES};
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{ChunkId, ClusterId, ErrorCode, NodeId, layout::PACKED_BYTES_LIMIT};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, mpsc},

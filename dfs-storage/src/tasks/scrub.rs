@@ -3,13 +3,13 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use dfs_common::{
-    ChunkId,
-    disk_report::{DiskEventKind, ScrubPass},
-};
-use dfs_sys::{
+use dfs_os::{
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
+};
+use dfs_types::{
+    ChunkId,
+    disk_report::{DiskEventKind, ScrubPass},
 };
 use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
@@ -235,7 +235,7 @@ fn report_pass(node: &StorageNode, volume: &Volume, pass: ScrubPass) {
 mod tests {
     use std::fs;
 
-    use dfs_common::disk_report::{ScrubAction, ScrubCommand};
+    use dfs_types::disk_report::{ScrubAction, ScrubCommand};
 
     use super::*;
     use crate::scrub::checkpoint::ScrubCheckpoint;

@@ -8,16 +8,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkRef, ErrorCode, NodeId, checksum, erasure::Stripe, layout::PACKED_BYTES_LIMIT,
-};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{id_bytes, malformed},
     status::RpcError,
     v1::{self, StripeAction},
 };
 use dfs_rpc::{leader::LeaderClient, stream::MESSAGE_BYTES};
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{
+    ChunkRef, ErrorCode, NodeId, checksum, erasure::Stripe, layout::PACKED_BYTES_LIMIT,
+};
 use futures::{StreamExt as _, future::try_join_all, stream};
 use tokio::sync::mpsc;
 

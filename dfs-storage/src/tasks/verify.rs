@@ -17,8 +17,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::ChunkId;
 use dfs_proto::{convert::id_bytes, v1::VerifiedReplica};
+use dfs_types::ChunkId;
 use tokio::time::Instant;
 
 use crate::{

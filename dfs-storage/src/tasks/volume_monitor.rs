@@ -6,7 +6,7 @@
 
 use std::{cmp::Reverse, sync::Arc, time::Duration};
 
-use dfs_common::{ChunkId, Uuid, disk_report::DiskEventKind};
+use dfs_types::{ChunkId, Uuid, disk_report::DiskEventKind};
 use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},

@@ -20,13 +20,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::{ClusterId, NodeId, Uuid};
-use dfs_daemon::data_dir::{self, AsText, DataDir, DataDirError};
-use dfs_proto::v1::TimelinePosition;
-use dfs_sys::{
+use dfs_os::{
     atomic_file,
     failpoint::{self, Failpoint},
 };
+use dfs_process::data_dir::{self, AsText, DataDir, DataDirError};
+use dfs_proto::v1::TimelinePosition;
+use dfs_types::{ClusterId, NodeId, Uuid};
 use serde::{Deserialize, Serialize};
 
 const METADATA: &str = "METADATA";

@@ -2,9 +2,9 @@
 
 use std::{io, sync::Arc};
 
-use dfs_common::Uuid;
-use dfs_daemon::data_dir::DataDirError;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_process::data_dir::DataDirError;
+use dfs_types::Uuid;
 
 use super::{
     dir::{NodeMembership, VolumeDirError},

@@ -15,9 +15,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::Uuid;
-use dfs_daemon::{data_dir::DataDirError, mount_table};
+use dfs_process::{data_dir::DataDirError, mount_table};
 use dfs_proto::v1::TimelinePosition;
+use dfs_types::Uuid;
 
 use super::dir::{
     LockedDir, MountPoints, NodeMembership, VolumeDir, VolumeDirError, VolumeIdentity,
@@ -398,7 +398,7 @@ fn is_disk_failure(error: &VolumeDirError) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ClusterId, NodeId};
+    use dfs_types::{ClusterId, NodeId};
 
     use super::*;
 

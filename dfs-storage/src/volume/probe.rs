@@ -7,9 +7,9 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{Uuid, error::is_resource_exhausted};
-use dfs_daemon::data_dir::{self, DataDirError};
-use dfs_sys::atomic_file;
+use dfs_os::atomic_file;
+use dfs_process::data_dir::{self, DataDirError};
+use dfs_types::{Uuid, error::is_resource_exhausted};
 
 use super::dir::{PROBE_FILE, VolumeIdentity};
 

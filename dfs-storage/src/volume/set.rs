@@ -11,7 +11,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use dfs_common::{ChunkId, UploadId};
+use dfs_types::{ChunkId, UploadId};
 
 use super::{ChunkReader, ChunkWriter, Volume};
 use crate::{

@@ -1,7 +1,6 @@
 //! Capabilities: a client uses only the chunks and the nodes that the leader has granted.
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode, NodeId, credential::Role};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
@@ -11,6 +10,7 @@ use dfs_proto::{
     },
 };
 use dfs_rpc::security::{Credentials, Grant};
+use dfs_types::{ChunkId, ErrorCode, NodeId, credential::Role};
 
 use crate::harness::{
     ADMIN, CLUSTER, TestNode, capability_of, chunk_id, content, get_raw, issue, put_stream, target,

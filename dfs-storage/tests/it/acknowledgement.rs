@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_common::{checksum::block_crcs, credential::Capability};
 use dfs_proto::v1::{PutBatchRequest, PutChunkHeader};
 use dfs_rpc::security::{ContentHash, UploadDigest};
 use dfs_storage::service::replicate::{self, ReceiverTimeouts};
+use dfs_types::{checksum::block_crcs, credential::Capability};
 use tokio::sync::mpsc;
 
 use crate::harness::{TestNode, chunk_id, content, issuer_keys, node_credentials};

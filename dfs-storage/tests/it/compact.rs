@@ -3,11 +3,11 @@
 use std::os::unix::fs::FileExt as _;
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ChunkRef, ErrorCode, UploadId, checksum::sha256};
 use dfs_proto::{
     convert::id_bytes,
     v1::{self, derivation_result::Outcome},
 };
+use dfs_types::{ChunkId, ChunkRef, ErrorCode, UploadId, checksum::sha256};
 
 use crate::{
     fake_meta::FakeMeta,

@@ -3,11 +3,11 @@
 use std::{fs, os::unix::fs::FileExt as _, path::Path, process::Command, sync::Arc};
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode};
 use dfs_storage::engine::{
     EngineError, OnUnreadable, SpaceClass, VerifyOutcome, VolumeEngine, VolumeLimits, WriteOutcome,
     footer,
 };
+use dfs_types::{ChunkId, ErrorCode};
 use proptest::prelude::*;
 
 use crate::harness::{chunk_file, chunk_id, content, info};

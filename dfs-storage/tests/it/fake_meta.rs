@@ -2,7 +2,6 @@
 
 use std::{collections::VecDeque, net::SocketAddr, sync::Arc};
 
-use dfs_common::{CredentialId, ErrorCode, credential::Role};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
@@ -15,6 +14,7 @@ use dfs_rpc::{
     security::{Caller, DataEncryption},
     transport,
 };
+use dfs_types::{CredentialId, ErrorCode, credential::Role};
 use parking_lot::{Mutex, MutexGuard};
 use tonic::{Request, Response, Status};
 

@@ -13,13 +13,6 @@ use std::{
 
 use bytes::Bytes;
 use clap::FromArgMatches as _;
-use dfs_common::{
-    ChunkId, ClusterId, NodeId, UploadId,
-    checksum::{block_crcs, sha256},
-    credential::{AccessScope, Role},
-    disk_report::{ScrubAction, ScrubCommand},
-    layout::PACKED_BYTES_LIMIT,
-};
 use dfs_proto::{
     convert::{capability_to_wire, id_bytes},
     status::RpcError,
@@ -47,6 +40,13 @@ use dfs_storage::{
     scrub::Scrubber,
     server::StorageServer,
     volume::{dir::NodeMembership, node_dirs::NodeDirs},
+};
+use dfs_types::{
+    ChunkId, ClusterId, NodeId, UploadId,
+    checksum::{block_crcs, sha256},
+    credential::{AccessScope, Role},
+    disk_report::{ScrubAction, ScrubCommand},
+    layout::PACKED_BYTES_LIMIT,
 };
 use futures::StreamExt as _;
 use tempfile::TempDir;

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_common::chunk_digest::ChunkRangeDigest;
-use dfs_common::{ErrorCode, Uuid};
-use dfs_daemon::data_dir::DataDirError;
+use dfs_process::data_dir::DataDirError;
 use dfs_proto::{
     convert::id_bytes,
     v1::{self, ChunkReportPage, ChunkReportRequest, HeartbeatResponse, RepairJob},
@@ -20,6 +18,8 @@ use dfs_storage::{
     server::{ServerError, StorageServer},
     volume::dir::VolumeDirError,
 };
+use dfs_types::chunk_digest::ChunkRangeDigest;
+use dfs_types::{ErrorCode, Uuid};
 
 use crate::{
     fake_meta::FakeMeta,
@@ -56,7 +56,7 @@ fn job(id: u64, chunk: u64, data: &[u8], target: &TestNode) -> RepairJob {
         job_id: id,
         chunk_id: id_bytes(chunk_id(chunk).as_bytes()),
         length: data.len() as u32,
-        sha256: id_bytes(&dfs_common::checksum::sha256(data)),
+        sha256: id_bytes(&dfs_types::checksum::sha256(data)),
         target: target.id,
         target_address: target.address().to_string(),
         lease_ms: 120_000,

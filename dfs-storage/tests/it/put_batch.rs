@@ -3,7 +3,6 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, credential::Role, layout::PACKED_BYTES_LIMIT};
 use dfs_proto::{
     status::RpcError,
     v1::{
@@ -17,6 +16,7 @@ use dfs_rpc::{
     stall_timeout::TrafficCounter,
     transport::{self, FRAMED_DATA_BYTES_MAX, FramedCall, FramedConnection, FramedPool},
 };
+use dfs_types::{ErrorCode, credential::Role, layout::PACKED_BYTES_LIMIT};
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;

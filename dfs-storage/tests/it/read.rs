@@ -1,9 +1,9 @@
 //! GetChunk.
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, checksum::BlockVerifier};
 use dfs_proto::{convert::id_bytes, v1::GetChunkRequest};
 use dfs_rpc::stream;
+use dfs_types::{ErrorCode, checksum::BlockVerifier};
 
 use crate::harness::{
     CLUSTER, TestNode, chunk_capability, chunk_id, content, eventually, flip_byte, get_raw,
@@ -147,7 +147,7 @@ async fn misdirected_reads_are_rejected() {
         ErrorCode::WrongCluster
     );
     let hole = GetChunkRequest {
-        chunk_id: Bytes::from_static(&[0; dfs_common::ChunkId::LEN]),
+        chunk_id: Bytes::from_static(&[0; dfs_types::ChunkId::LEN]),
         ..request
     };
     assert_eq!(

@@ -1,7 +1,6 @@
 //! ReadBlocks, on framed connections.
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode, checksum, credential::Role};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
@@ -14,6 +13,7 @@ use dfs_rpc::{
     security::{Credentials, Dialer, Grant},
     transport::FramedConnection,
 };
+use dfs_types::{ChunkId, ErrorCode, checksum, credential::Role};
 
 use crate::{
     access::unusable,

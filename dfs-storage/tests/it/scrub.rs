@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
-use dfs_common::disk_report::{ScrubAction, ScrubState};
 use dfs_proto::{convert::id_bytes, v1};
 use dfs_storage::{engine::inspect, scrub::checkpoint::ScrubCheckpoint, server::StorageServer};
+use dfs_types::disk_report::{ScrubAction, ScrubState};
 
 use crate::{
     fake_meta::FakeMeta,
@@ -199,7 +199,7 @@ async fn pass_resumes_from_reloaded_checkpoint() {
         .pass
         .as_mut()
         .expect("a pass is in progress")
-        .cursor = Some(dfs_daemon::data_dir::AsText(chunk_id(order[0])));
+        .cursor = Some(dfs_process::data_dir::AsText(chunk_id(order[0])));
     checkpoint.save(node.dir.path()).expect("saved");
     corrupt(&node, order[1]);
     scrubber.reload();

@@ -13,13 +13,13 @@ use std::{
     },
 };
 
-use dfs_common::{ChunkId, ErrorCode};
+use dfs_os::failpoint;
 use dfs_storage::engine::{
     EngineError, IoCounters, OnUnreadable, PACKED_BYTES_LIMIT, PackOutcome, SpaceClass,
     VerifyOutcome, VolumeEngine, VolumeLimits, WholeChunk, WriteOutcome,
     inspect::{self, ReplicaKind},
 };
-use dfs_sys::failpoint;
+use dfs_types::{ChunkId, ErrorCode};
 use tempfile::TempDir;
 
 use crate::harness::{chunk_id, content, flip_byte, info, locate};

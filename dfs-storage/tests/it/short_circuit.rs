@@ -14,7 +14,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode, checksum::block_crcs, credential::Role};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
@@ -25,6 +24,7 @@ use dfs_rpc::{
     short_circuit::redeem_ticket,
     transport::Channel,
 };
+use dfs_types::{ChunkId, ErrorCode, checksum::block_crcs, credential::Role};
 use tokio::time::{sleep, timeout};
 
 use crate::{

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, checksum::sha256};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
@@ -16,6 +15,7 @@ use dfs_rpc::{
     transport::Channel,
 };
 use dfs_storage::service::replicate::{self, ReceiverTimeouts};
+use dfs_types::{ErrorCode, checksum::sha256};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -98,7 +98,7 @@ async fn quorum_tolerates_a_dead_replica() {
         .expect("two of three replicas form a quorum");
     assert_eq!(response.stored.len(), 2);
     eventually("reported as unreachable", || {
-        a.server.node().changes().take_unreachable() == [dfs_common::NodeId(3)]
+        a.server.node().changes().take_unreachable() == [dfs_types::NodeId(3)]
     })
     .await;
     // With a quorum of three, the upload fails and the local replica is deleted.
@@ -517,7 +517,7 @@ async fn misdirected_and_invalid_uploads_are_rejected() {
         (ErrorCode::InvalidArgument, |h| h.length = (64 << 20) + 1),
         (ErrorCode::InvalidArgument, |h| h.block_crc32c.truncate(3)),
         (ErrorCode::InvalidArgument, |h| {
-            h.chunk_id = Bytes::from_static(&[0; dfs_common::ChunkId::LEN])
+            h.chunk_id = Bytes::from_static(&[0; dfs_types::ChunkId::LEN])
         }),
         (ErrorCode::InvalidArgument, |h| {
             h.sha256 = Bytes::from_static(&[0; 31])

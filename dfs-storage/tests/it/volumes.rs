@@ -9,11 +9,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
-    ErrorCode,
-    disk_report::{ScrubAction, ScrubState},
-};
-use dfs_daemon::data_dir::DataDirError;
+use dfs_process::data_dir::DataDirError;
 use dfs_proto::{convert::id_bytes, v1};
 use dfs_rpc::stream::{self, MessageReader};
 use dfs_storage::{
@@ -21,6 +17,10 @@ use dfs_storage::{
     scrub::checkpoint::ScrubCheckpoint,
     server::{ServerError, StorageServer},
     volume::dir::VolumeDirError,
+};
+use dfs_types::{
+    ErrorCode,
+    disk_report::{ScrubAction, ScrubState},
 };
 
 use crate::{

@@ -10,7 +10,7 @@ mod restore;
 use std::{ffi::OsString, io, num::NonZeroUsize, path::PathBuf};
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     format::{bytes, escape, format_utc, pluralize},
@@ -19,19 +19,19 @@ use dfs_admin::{
     path::cluster_path,
     subvolume::{self, SubvolumeView},
 };
-use dfs_common::{
-    SubvolumeId,
-    units::{ByteSize, HumanDuration},
+use dfs_disaster_recovery::{
+    backup::{self, BackupScope},
+    repository::{
+        self, CheckStats, Repository, RepositoryAccess, RepositoryKey, RepositoryProblem,
+    },
 };
 use dfs_proto::v1::{
     self,
     change_mirror_request::{Change, Empty, SetSource},
 };
-use dfs_transfer::{
-    backup::{self, BackupScope},
-    repository::{
-        self, CheckStats, Repository, RepositoryAccess, RepositoryKey, RepositoryProblem,
-    },
+use dfs_types::{
+    SubvolumeId,
+    units::{ByteSize, HumanDuration},
 };
 use serde::Serialize;
 use serde_json::json;

@@ -30,10 +30,10 @@ use std::{
 };
 
 use clap::Args;
-use dfs_admin::{error::CliError, format::quote_path, json::NameField, path::cluster_path};
-use dfs_common::units::{ByteSize, HumanDuration};
-use dfs_control::mount_socket::ControlSocket;
+use dfs_admin_client::mount_socket::ControlSocket;
+use dfs_admin_views::{error::CliError, format::quote_path, json::NameField, path::cluster_path};
 use dfs_proto::v1::TrashFilter;
+use dfs_types::units::{ByteSize, HumanDuration};
 use indicatif::ProgressBar;
 use tokio::{runtime::Handle, task, time::timeout};
 

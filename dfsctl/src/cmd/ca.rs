@@ -12,14 +12,14 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     format::{escape, format_utc, hex, pluralize},
 };
-use dfs_common::units::HumanDuration;
 use dfs_proto::v1;
 use dfs_rpc::security::{AuthorityInfo, generate_authority, import_authority};
+use dfs_types::units::HumanDuration;
 use pem::{EncodeConfig, LineEnding, Pem};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};

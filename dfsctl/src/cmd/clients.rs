@@ -1,10 +1,10 @@
 //! Client sessions: `clients` and `clients evict`.
 //!
-//! JSON: `clients` prints an array of [`dfs_admin::credential::ClientView`], and `evict` prints
+//! JSON: `clients` prints an array of [`dfs_admin_views::credential::ClientView`], and `evict` prints
 //! `{evicted: SESSION}`.
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     credential::ClientList,
     error::CliError,

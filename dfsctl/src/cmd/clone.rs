@@ -5,14 +5,14 @@
 use std::{ffi::OsString, os::unix::ffi::OsStrExt};
 
 use clap::Args;
-use dfs_admin::{
+use dfs_admin_views::{
     error::{CliError, PathContext},
     files::stat_path,
     format::{bytes, escape, pluralize},
     path::{cluster_path, join_path, parent_and_name, to_path},
 };
 use dfs_client::transfer::CloneStats;
-use dfs_common::{ErrorCode, FileKind};
+use dfs_types::{ErrorCode, FileKind};
 
 use super::fs::check_parent;
 use crate::context::Context;

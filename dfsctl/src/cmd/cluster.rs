@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use dfs_admin::{
+use dfs_admin_views::{
     connection::{Connection, with_leader_timeout},
     error::CliError,
     exit::ExitStatus,

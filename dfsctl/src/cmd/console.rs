@@ -5,7 +5,7 @@
 use std::{net::SocketAddr, path::PathBuf};
 
 use clap::Args;
-use dfs_admin::{connection::Connection, error::CliError};
+use dfs_admin_views::{connection::Connection, error::CliError};
 use dfs_console::SecretToken;
 use serde_json::json;
 use tokio::net::TcpListener;

@@ -1,6 +1,6 @@
 //! Turns a directory into a subvolume, for the commands that do so implicitly.
 
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     format::{escape, pluralize},

@@ -10,21 +10,21 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     credential::CredentialView,
     error::CliError,
     format::{escape, format_age, format_utc},
-};
-use dfs_common::{
-    credential::{AccessScope, Credential, IdentityMapping, Role, SubtreePath},
-    units::HumanDuration,
 };
 use dfs_proto::v1;
 use dfs_rpc::{
     backoff::BackoffPolicy,
     leader::{LeaderClient, LeaderOptions},
     security::{CertificateIssuer, Credentials, Dialer},
+};
+use dfs_types::{
+    credential::{AccessScope, Credential, IdentityMapping, Role, SubtreePath},
+    units::HumanDuration,
 };
 use serde::Serialize;
 use serde_json::json;
@@ -415,10 +415,10 @@ fn issue(context: &Context, args: &IssueArgs) -> Result<(), CliError> {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::CredentialId;
+    use dfs_types::CredentialId;
 
     use super::*;
-    use dfs_admin::exit::ExitStatus;
+    use dfs_admin_views::exit::ExitStatus;
 
     fn info(id_byte: u8, name: &str, state: Validity) -> CredentialInfo {
         CredentialInfo {

@@ -36,11 +36,11 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     error::CliError,
     format::{pluralize, quote_path},
 };
-use dfs_common::units::HumanDuration;
+use dfs_types::units::HumanDuration;
 use rustix::process::Signal;
 
 pub use self::spec::{ParseNameError, ProcessName, SpecArgs};

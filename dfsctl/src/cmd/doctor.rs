@@ -20,7 +20,7 @@ mod servers;
 use std::path::PathBuf;
 
 use clap::Args;
-use dfs_admin::error::CliError;
+use dfs_admin_views::error::CliError;
 use futures::future::join_all;
 
 pub use self::report::DoctorCode;

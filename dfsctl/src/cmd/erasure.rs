@@ -6,7 +6,7 @@
 //! `ErasurePreview`.
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     erasure::{ErasureSettings, describe_totals, policy_of},
     error::CliError,
@@ -14,11 +14,11 @@ use dfs_admin::{
     status::ClusterStatus,
 };
 use dfs_client::ListQuery;
-use dfs_common::{
+use dfs_proto::v1;
+use dfs_types::{
     erasure::{ErasureMode, ErasurePolicy},
     units::HumanDuration,
 };
-use dfs_proto::v1;
 use serde::Serialize;
 
 use crate::{context::Context, help::examples, output::Output, table::detail_lines};

@@ -5,15 +5,15 @@
 use std::{str::FromStr, time::Duration};
 
 use clap::Args;
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     event::{EventSeverity, EventView},
     exit::ExitStatus,
     format::{escape, format_utc, parse_utc},
 };
-use dfs_common::units::HumanDuration;
 use dfs_proto::v1::{Event, ListEventsRequest};
+use dfs_types::units::HumanDuration;
 
 use crate::{context::Context, output::Output};
 

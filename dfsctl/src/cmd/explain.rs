@@ -15,7 +15,8 @@
 use std::{collections::BTreeMap, ffi::OsString, time::Duration};
 
 use clap::Args;
-use dfs_admin::{
+use dfs_admin_client::fsck::{ChunkHealth, Fsck, FsckTarget, LayoutPager, UnreachableNode};
+use dfs_admin_views::{
     connection::Connection,
     error::{CliError, PathContext},
     files::stat_path,
@@ -28,9 +29,8 @@ use dfs_admin::{
     status::{ClusterStatus, StorageNodeStatus, state_name},
     trash::TrashEntryView,
 };
-use dfs_common::{Attr, ChunkId, ChunkRef, FileKind, Layout, NodeId};
-use dfs_control::fsck::{ChunkHealth, Fsck, FsckTarget, LayoutPager, UnreachableNode};
 use dfs_proto::v1::{self, FileUser};
+use dfs_types::{Attr, ChunkId, ChunkRef, FileKind, Layout, NodeId};
 use serde::{Serialize, Serializer};
 use serde_json::json;
 

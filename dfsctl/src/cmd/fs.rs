@@ -3,7 +3,7 @@
 use std::{ffi::OsString, os::unix::ffi::OsStrExt};
 
 use clap::Args;
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::{CliError, PathContext},
     files::{apply_umask, create_dir_all, owner, stat_path},
@@ -11,7 +11,7 @@ use dfs_admin::{
     path::{cluster_path, components, join_path, parent_and_name, to_path},
 };
 use dfs_client::fs::DirBuilder;
-use dfs_common::{ErrorCode, FileKind, SubvolumeId};
+use dfs_types::{ErrorCode, FileKind, SubvolumeId};
 
 use crate::context::Context;
 

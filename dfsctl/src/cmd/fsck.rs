@@ -10,7 +10,10 @@
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 
 use clap::Args;
-use dfs_admin::{
+use dfs_admin_client::fsck::{
+    ChunkFinding, ChunkHealth, Fsck, FsckEvent, FsckStats, FsckTarget, UnreachableNode,
+};
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     files::stat_path,
@@ -18,10 +21,7 @@ use dfs_admin::{
     json::NameField,
     path::{cluster_path, to_path},
 };
-use dfs_common::{FileKind, NodeId, node::NodeState};
-use dfs_control::fsck::{
-    ChunkFinding, ChunkHealth, Fsck, FsckEvent, FsckStats, FsckTarget, UnreachableNode,
-};
+use dfs_types::{FileKind, NodeId, node::NodeState};
 use indicatif::ProgressBar;
 use serde::Serialize;
 

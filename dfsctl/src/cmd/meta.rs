@@ -23,15 +23,15 @@ mod membership;
 use std::{ffi::OsString, path::PathBuf};
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     format::{bytes, describe_restored_state, escape, hex, pluralize},
     health::has_quorum,
     status::describe_releases,
 };
-use dfs_common::units::HumanDuration;
 use dfs_proto::v1::{MetaStatusResponse, TriggerSnapshotRequest};
+use dfs_types::units::HumanDuration;
 use futures::future::join_all;
 use serde::Serialize;
 use serde_json::json;

@@ -7,7 +7,8 @@
 use std::{ffi::OsString, time::Duration};
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_client::AdminClient;
+use dfs_admin_views::{
     connection::Connection,
     error::{CliError, PathContext as _},
     format::{bytes, escape, format_utc, pluralize},
@@ -15,20 +16,19 @@ use dfs_admin::{
     path::{cluster_path, from_root, join_path, to_path},
     subvolume::{self, SubvolumeView},
 };
-use dfs_common::{
-    ErrorCode, SubvolumeId,
-    credential::{AccessScope, Role, SubtreePath},
-    units::{ByteSize, HumanDuration},
+use dfs_disaster_recovery::{
+    StreamStats, SyncMode, TransferError,
+    mirror::{self, Mismatch, VerifyStats},
+    snapshot_name,
 };
-use dfs_control::AdminClient;
 use dfs_proto::v1::{
     self,
     change_mirror_request::{Change, Empty, SetSource, SetTarget},
 };
-use dfs_transfer::{
-    StreamStats, SyncMode, TransferError,
-    mirror::{self, Mismatch, VerifyStats},
-    snapshot_name,
+use dfs_types::{
+    ErrorCode, SubvolumeId,
+    credential::{AccessScope, Role, SubtreePath},
+    units::{ByteSize, HumanDuration},
 };
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -238,7 +238,7 @@ pub(super) fn run_worker(context: &Context) -> Result<(), CliError> {
     let mut has_started = false;
     let result = context.with_client(async |dfs| {
         has_started = true;
-        match dfs_transfer::run_worker(dfs.client()).await {}
+        match dfs_disaster_recovery::run_worker(dfs.client()).await {}
     });
     // Only a signal ends a worker that has started.
     if has_started { Ok(()) } else { result }

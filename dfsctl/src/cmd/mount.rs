@@ -18,16 +18,16 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
-    error::CliError,
-    format::{bytes, format_utc, pluralize},
-};
-use dfs_common::units::HumanDuration;
-use dfs_control::{
+use dfs_admin_client::{
     mount_control::{CacheMode, MountStatus},
     mount_socket::{ControlError, ControlSocket, UPGRADE_TIMEOUT, UpgradeOutcome},
 };
-use dfs_daemon::mount_table::Mount;
+use dfs_admin_views::{
+    error::CliError,
+    format::{bytes, format_utc, pluralize},
+};
+use dfs_process::mount_table::Mount;
+use dfs_types::units::HumanDuration;
 use serde_json::json;
 
 use self::view::TAKEOVER_HINT;

@@ -13,7 +13,8 @@ use std::{
 };
 
 use clap::Args;
-use dfs_admin::{
+use dfs_admin_client::fsck::LayoutPager;
+use dfs_admin_views::{
     connection::Connection,
     error::{CliError, PathContext},
     files::{link_target, stat_path},
@@ -21,9 +22,8 @@ use dfs_admin::{
     json::{NameField, serialize_file_time, serialize_kind},
     path::{cluster_path, from_root, join_path, to_path},
 };
-use dfs_common::{Attr, FileKind, Layout, Timestamp, node::NodeState};
-use dfs_control::fsck::LayoutPager;
 use dfs_proto::convert::NodeAddress;
+use dfs_types::{Attr, FileKind, Layout, Timestamp, node::NodeState};
 use futures::TryStreamExt as _;
 use serde::Serialize;
 
@@ -319,8 +319,8 @@ pub(super) fn cat(context: &Context, args: &CatArgs) -> Result<(), CliError> {
         let attr = stat_path(dfs, &path, "cannot read").await?;
         if attr.kind != FileKind::File {
             let code = match attr.kind {
-                FileKind::Directory => dfs_common::ErrorCode::IsDirectory,
-                _ => dfs_common::ErrorCode::InvalidArgument,
+                FileKind::Directory => dfs_types::ErrorCode::IsDirectory,
+                _ => dfs_types::ErrorCode::InvalidArgument,
             };
             return Err(CliError::from_code(
                 code,
@@ -363,7 +363,7 @@ pub(super) fn cat(context: &Context, args: &CatArgs) -> Result<(), CliError> {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{
+    use dfs_types::{
         ChunkId, ChunkRef, ChunkSlice, Extent, InodeId, NodeId, credential::Capability,
     };
 
@@ -389,8 +389,8 @@ mod tests {
             data_version: 1,
             allocated_bytes: 3,
             allocated_blocks: 1,
-            xattrs: dfs_common::XattrPresence::default(),
-            subvolume: dfs_common::SubvolumeId::NONE,
+            xattrs: dfs_types::XattrPresence::default(),
+            subvolume: dfs_types::SubvolumeId::NONE,
             write_once: false,
         }
     }

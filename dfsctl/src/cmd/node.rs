@@ -1,7 +1,7 @@
 //! Administration of storage nodes: `node list`, `node drain`, `node undrain`, `node maintenance`
 //! and `node remove`.
 //!
-//! JSON: `list` prints an array of [`dfs_admin::status::StorageNodeStatus`], and the other commands
+//! JSON: `list` prints an array of [`dfs_admin_views::status::StorageNodeStatus`], and the other commands
 //! a [`NodeChangeView`]. Its `impact` is `{stored, under_replicated, endangered, lost, to_copy,
 //! free_bytes, targets, lost_paths, lost_files, endangered_paths, endangered_files,
 //! files_incomplete, partial}`, where each of the first five is `{chunks, bytes}`. If a path is not
@@ -9,13 +9,13 @@
 //! the exit code is that of the real command.
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     error::CliError,
     format::{bytes, describe_totals, escape, lower_bound_prefix, pluralize},
     node_change::NodeChangeView,
 };
-use dfs_common::{ErrorCode, units::HumanDuration};
 use dfs_proto::v1::{self, NodeAction};
+use dfs_types::{ErrorCode, units::HumanDuration};
 
 use crate::{context::Context, help::examples};
 

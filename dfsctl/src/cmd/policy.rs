@@ -6,7 +6,7 @@
 use std::{ffi::OsString, slice, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     erasure::ErasureSettings,
     error::CliError,
@@ -15,12 +15,12 @@ use dfs_admin::{
     status::ClusterStatus,
     subvolume::{self, PolicyView, SubvolumeView},
 };
-use dfs_common::{
+use dfs_proto::v1::{SetPolicyRequest, SettingUpdate, TrashRetentionRequest};
+use dfs_types::{
     InodeId,
     erasure::{ErasureMode, ErasurePolicy},
     units::HumanDuration,
 };
-use dfs_proto::v1::{SetPolicyRequest, SettingUpdate, TrashRetentionRequest};
 
 use super::{
     conversion::find_or_create,

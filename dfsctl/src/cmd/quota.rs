@@ -6,7 +6,7 @@
 use std::{ffi::OsString, slice};
 
 use clap::{ArgGroup, Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::{CliError, PathContext as _},
     files::stat_path,
@@ -15,8 +15,8 @@ use dfs_admin::{
     path::cluster_path,
     subvolume::{self, SubvolumeView},
 };
-use dfs_common::units::ByteSize;
 use dfs_proto::v1::{Quota, SetQuotaRequest, SettingUpdate, Usage};
+use dfs_types::units::ByteSize;
 use serde::Serialize;
 
 use super::conversion::find_or_create;

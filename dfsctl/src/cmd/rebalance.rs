@@ -7,7 +7,7 @@
 //! until the first placement audit ends.
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     error::CliError,
     format::{bytes, escape, format_utc, pluralize},
     health::describe_misplaced,

@@ -15,7 +15,8 @@
 use std::{collections::BTreeMap, ffi::OsString};
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_client::fsck::LayoutPager;
+use dfs_admin_views::{
     connection::Connection,
     error::{CliError, PathContext},
     exit::code_name,
@@ -24,12 +25,11 @@ use dfs_admin::{
     json::NameField,
     path::cluster_path,
 };
-use dfs_common::{ChunkId, ErrorCode, FileKind, units::ByteSize};
-use dfs_control::fsck::LayoutPager;
 use dfs_proto::{
     convert,
     v1::{self, RepairWait},
 };
+use dfs_types::{ChunkId, ErrorCode, FileKind, units::ByteSize};
 use serde::Serialize;
 use serde_json::json;
 

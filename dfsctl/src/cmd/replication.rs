@@ -4,7 +4,7 @@
 //! warnings}`: how much has to be copied after the change, and the free space on the storage nodes.
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     format::{bytes, pluralize},

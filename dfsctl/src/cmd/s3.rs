@@ -5,13 +5,13 @@
 //! `secret_access_key`; `revoke` prints `{revoked: ID}`.
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_client::AccessKey;
+use dfs_admin_views::{
     connection::Connection, credential::ScopeView, error::CliError, format::format_utc,
 };
 use dfs_client::{ErrorCode, XattrMode};
-use dfs_common::credential::{AccessScope, IdentityMapping, SubtreePath, check_credential_name};
-use dfs_control::AccessKey;
 use dfs_rpc::security::PrivateKey;
+use dfs_types::credential::{AccessScope, IdentityMapping, SubtreePath, check_credential_name};
 use serde::Serialize;
 use serde_json::json;
 

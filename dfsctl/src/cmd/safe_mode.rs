@@ -5,7 +5,7 @@
 //! restore_unfinished}`. `safe_mode` is `null` while it is off.
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     error::CliError,
     format::{bytes, escape, format_utc, pluralize},
     health::TIMELINE_CONFLICT_REMEDIES,

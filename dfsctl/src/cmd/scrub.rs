@@ -10,19 +10,19 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     format::{bytes, escape, format_duration_ms, format_utc, hex, pluralize, pluralize_with_verb},
     status::{serialize_state, state_name},
 };
-use dfs_common::{
-    ErrorCode,
-    disk_report::{ScrubAction, ScrubPass},
-};
 use dfs_proto::{
     convert,
     v1::{self, NodeState, ScrubState},
+};
+use dfs_types::{
+    ErrorCode,
+    disk_report::{ScrubAction, ScrubPass},
 };
 use serde::Serialize;
 use serde_json::json;

@@ -25,7 +25,7 @@ mod server_config;
 use std::{net::SocketAddr, path::PathBuf};
 
 use clap::Args;
-use dfs_common::units::HumanDuration;
+use dfs_types::units::HumanDuration;
 
 pub(super) use self::{
     init::run as init,

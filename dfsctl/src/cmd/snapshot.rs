@@ -7,7 +7,7 @@
 use std::{ffi::OsString, slice};
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     format::{bytes, escape, format_utc, pluralize},
@@ -16,8 +16,8 @@ use dfs_admin::{
     snapshot_restore::{RestorePlan, RestoreView},
     subvolume::{self, SubvolumeView},
 };
-use dfs_common::{FileKind, SnapshotId, subvolume::SNAPSHOT_DIRECTORY};
 use dfs_proto::v1::SetSnapshotScheduleRequest;
+use dfs_types::{FileKind, SnapshotId, subvolume::SNAPSHOT_DIRECTORY};
 
 use super::conversion::find_or_create;
 use crate::{

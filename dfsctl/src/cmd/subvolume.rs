@@ -7,14 +7,14 @@
 use std::{ffi::OsString, slice};
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     format::{bytes, escape},
     path::cluster_path,
     subvolume::{self, SubvolumeView},
 };
-use dfs_common::SubvolumeId;
+use dfs_types::SubvolumeId;
 
 use super::{conversion::find_or_create, policy};
 use crate::{context::Context, help::examples, output::Output, table::Table};

@@ -8,19 +8,19 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     credential::ScopeView,
     error::{CliError, PathContext as _},
     format::{format_utc, hex},
 };
-use dfs_common::{
+use dfs_proto::{convert::security, v1};
+use dfs_rpc::join::{JoinToken, TOKEN_PREFIX, TokenSecret};
+use dfs_types::{
     ErrorCode,
     credential::{AccessScope, Role, SubtreePath},
     units::HumanDuration,
 };
-use dfs_proto::{convert::security, v1};
-use dfs_rpc::join::{JoinToken, TOKEN_PREFIX, TokenSecret};
 use serde::Serialize;
 use serde_json::json;
 

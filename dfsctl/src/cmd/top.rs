@@ -24,8 +24,8 @@ use std::{
 };
 
 use clap::Args;
-use dfs_admin::{connection::Connection, error::CliError, exit::ExitStatus};
-use dfs_common::units::HumanDuration;
+use dfs_admin_views::{connection::Connection, error::CliError, exit::ExitStatus};
+use dfs_types::units::HumanDuration;
 use futures::{StreamExt as _, stream};
 use ratatui::crossterm::event::Event;
 use tokio::{

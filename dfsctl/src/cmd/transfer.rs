@@ -15,7 +15,7 @@ use std::{
 };
 
 use clap::{ArgGroup, Args};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::{CliError, PathContext},
     exit::ExitStatus,
@@ -25,7 +25,7 @@ use dfs_admin::{
     path::{cluster_path, parent_and_name, to_path},
 };
 use dfs_client::{fs::DirEntry, transfer::UploadMode};
-use dfs_common::{Attr, InodeId, Timestamp};
+use dfs_types::{Attr, InodeId, Timestamp};
 use futures::TryStreamExt as _;
 use indicatif::ProgressBar;
 use serde::Serialize;

@@ -17,7 +17,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::{Connection, time_before},
     error::CliError,
     exit::{ExitStatus, code_name},
@@ -27,11 +27,11 @@ use dfs_admin::{
     path::cluster_path,
     trash::{DirOwnership, TrashEntryView, find_by_id, list_page, restore_one},
 };
-use dfs_common::{
+use dfs_proto::v1::{EmptyTrashResponse, TrashCursor, TrashFilter, TrashRetentionRequest};
+use dfs_types::{
     ErrorCode, FileKind, InodeId,
     units::{HumanDuration, format_utc},
 };
-use dfs_proto::v1::{EmptyTrashResponse, TrashCursor, TrashFilter, TrashRetentionRequest};
 use futures::{StreamExt as _, stream};
 use indicatif::{ProgressBar, ProgressFinish};
 use serde::Serialize;

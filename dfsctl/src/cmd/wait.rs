@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use dfs_admin::{
+use dfs_admin_views::{
     error::CliError,
     exit::ExitStatus,
     health::HealthLevel,
     status::{ClusterStatus, complete_status},
 };
-use dfs_common::units::HumanDuration;
+use dfs_types::units::HumanDuration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::erasure::ErasureStatus;
@@ -184,7 +184,7 @@ fn timeout_error(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dfs_admin::exit::ExitStatus;
+    use dfs_admin_views::exit::ExitStatus;
 
     #[test]
     fn timeout_is_unhealthy_only_if_leader_responded() {

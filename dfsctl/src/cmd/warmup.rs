@@ -14,15 +14,15 @@ use std::{
 };
 
 use clap::Args;
-use dfs_admin::{
-    error::CliError,
-    format::{bytes, pluralize},
-};
-use dfs_control::{
+use dfs_admin_client::{
     mount_control::{WARMUP_BATCH_MAX, WARMUP_REQUEST, WarmupResponse, WarmupState},
     mount_socket::{ControlConnection, ControlError, ControlSocket},
 };
-use dfs_daemon::mount_table::Mount;
+use dfs_admin_views::{
+    error::CliError,
+    format::{bytes, pluralize},
+};
+use dfs_process::mount_table::Mount;
 use indicatif::ProgressBar;
 use serde::Serialize;
 

@@ -4,8 +4,8 @@ pub mod protobuf;
 
 use std::{env, fs, path::PathBuf};
 
-use dfs_common::{ChunkId, UploadId, checksum};
 use dfs_storage::engine::ChunkInfo;
+use dfs_types::{ChunkId, UploadId, checksum};
 
 /// Adds `input` to the corpus in the directory `$DFS_FUZZ_CORPUS`, if that is set. Seeds are
 /// generated at every start, so that they follow changes of the formats.

@@ -17,10 +17,10 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::credential::{AccessScope, Role};
 use dfs_meta::{raft::RaftHandle, server::MetaServer};
 use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
 use dfs_storage::server::StorageServer;
+use dfs_types::credential::{AccessScope, Role};
 use tempfile::TempDir;
 use tokio::{
     runtime,

@@ -11,10 +11,6 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
-use dfs_common::{
-    ErrorCode,
-    credential::{self, AccessScope},
-};
 use dfs_proto::{
     convert::security::role_to_wire,
     v1::{
@@ -32,6 +28,10 @@ use dfs_rpc::{
     with_timeout,
 };
 use dfs_test_model::rng::Rng;
+use dfs_types::{
+    ErrorCode,
+    credential::{self, AccessScope},
+};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tonic::{Response, Status};

@@ -9,11 +9,6 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
-    ChunkId, ChunkRef,
-    credential::{self, AccessScope, Capability},
-    units::ByteSize,
-};
 use dfs_fsm::{AdminAction, Command, FileExtent, MetaState};
 use dfs_meta::{leader, raft};
 use dfs_rpc::{
@@ -26,6 +21,11 @@ use dfs_storage::{
     volume::set::VolumeSet,
 };
 use dfs_test_model::rng::Rng;
+use dfs_types::{
+    ChunkId, ChunkRef,
+    credential::{self, AccessScope, Capability},
+    units::ByteSize,
+};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
@@ -504,7 +504,7 @@ fn read_intact(replica: &ReplicaLocation, chunk: &ChunkRef) -> Option<Vec<u8>> {
     let mut data = vec![0; chunk.length as usize];
     let file = std::fs::File::open(&replica.path).ok()?;
     file.read_exact_at(&mut data, replica.offset).ok()?;
-    (dfs_common::checksum::sha256(&data) == chunk.sha256).then_some(data)
+    (dfs_types::checksum::sha256(&data) == chunk.sha256).then_some(data)
 }
 
 /// Whether the metadata nodes use the default Raft timeouts, to which the failover guarantee

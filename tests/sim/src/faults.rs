@@ -5,9 +5,9 @@
 
 use std::{collections::BTreeSet, fs, os::unix::fs::FileExt as _};
 
-use dfs_common::ChunkId;
 use dfs_storage::engine::inspect::ReplicaKind;
 use dfs_test_model::rng::Rng;
+use dfs_types::ChunkId;
 
 use crate::{
     cluster::{Process, Role, SESSION_LEASE, SimCluster},

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Parser;
-use dfs_daemon::logging::{self, LogFormat, LogOutput};
+use dfs_process::logging::{self, LogFormat, LogOutput};
 use dfs_sim::{Defect, RunSettings, Scenario, make_repeatable, run};
 
 /// Runs the simulated cluster with many seeds.

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use dfs_client::{Client, Credentials, Options};
-use dfs_common::InodeId;
 use dfs_rpc::backoff::BackoffPolicy;
+use dfs_types::InodeId;
 use dfs_vfs::{Caller, CheckpointLog, Error, FileSystem, MountOptions, OpenMode, WriteOffset};
 
 /// The process that makes all requests.

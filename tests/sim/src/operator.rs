@@ -7,12 +7,12 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::ensure;
-use dfs_admin::health::{self, HealthLevel};
+use dfs_admin_views::health::{self, HealthLevel};
 use dfs_client::Credentials;
-use dfs_common::InodeId;
 use dfs_fsm::MetaState;
 use dfs_proto::v1::{ChangeNodeRequest, ClusterStatusRequest, NodeAction};
 use dfs_rpc::leader::LeaderClient;
+use dfs_types::InodeId;
 use tokio::time::sleep;
 
 use crate::{

@@ -10,13 +10,13 @@ use std::{
     sync::{Arc, Once, atomic::Ordering},
 };
 
-use dfs_common::{
-    ChunkId, ChunkRef, InodeId, StripeId, checksum::sha256, erasure::Stripe, node::NodeState,
-};
 use dfs_fsm::{
     ChunkRole, FileExtent, MetaState, StorageNode,
     check::check,
     kv::{MemoryStore, StoreFault, catch_fault},
+};
+use dfs_types::{
+    ChunkId, ChunkRef, InodeId, StripeId, checksum::sha256, erasure::Stripe, node::NodeState,
 };
 use parking_lot::Mutex;
 

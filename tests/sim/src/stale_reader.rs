@@ -4,9 +4,9 @@
 use std::{sync::Arc, time::Duration};
 
 use dfs_client::Credentials;
-use dfs_common::{InodeId, SetAttr};
 use dfs_rpc::staleness::STALENESS_RANGE;
 use dfs_test_model::rng::Rng;
+use dfs_types::{InodeId, SetAttr};
 use dfs_vfs::Error;
 use tokio::time::sleep;
 

@@ -16,11 +16,11 @@ use std::{
 };
 
 use dfs_client::{Client, Credentials, MknodOptions, NewFile, PutCondition, RenameFlags};
-use dfs_common::{ErrorCode, FileKind, InodeId, SetAttr};
 use dfs_test_model::{
     history::{self, Call, Object, Operation, Outcome, Verdict},
     rng::Rng,
 };
+use dfs_types::{ErrorCode, FileKind, InodeId, SetAttr};
 use dfs_vfs::{Error, FallocateMode, WriteOffset};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::RwLock, time::sleep};

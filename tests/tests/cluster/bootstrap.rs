@@ -10,13 +10,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use dfs_common::credential::Role;
 use dfs_rpc::join::{JoinToken, TOKEN_PREFIX, TokenSecret};
 use dfs_tests::{
     Output, bins, cluster, files, logs, mount, network,
     process::{self, Process},
     program, wait,
 };
+use dfs_types::credential::Role;
 use serde_json::Value;
 use tempfile::TempDir;
 

@@ -8,12 +8,6 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use dfs_client::Dfs;
-use dfs_common::{
-    ChunkId, ErrorCode, InodeId, Timestamp, UploadId,
-    checksum::{block_crcs, sha256},
-    commit::{Edit, FileCommit, NewInode, NewLink},
-    credential::{AccessScope, Role},
-};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
@@ -27,6 +21,12 @@ use dfs_rpc::{
     transport::{self, Channel},
 };
 use dfs_tests::{Cluster, files::CHUNK, wait};
+use dfs_types::{
+    ChunkId, ErrorCode, InodeId, Timestamp, UploadId,
+    checksum::{block_crcs, sha256},
+    commit::{Edit, FileCommit, NewInode, NewLink},
+    credential::{AccessScope, Role},
+};
 use tokio::{runtime::Runtime, sync::watch, task::JoinSet};
 
 const MIB: u64 = 1 << 20;

@@ -3,12 +3,12 @@
 use std::{fs, os::unix::fs::FileTypeExt as _, path::Path, process::Stdio};
 
 use anyhow::{Context, Result, ensure};
-use dfs_common::credential::{AccessScope, Role};
 use dfs_tests::{
     Cluster, Mount, Output, bins, cluster,
     files::{self, CHUNK},
     process, program, wait,
 };
+use dfs_types::credential::{AccessScope, Role};
 use serde_json::Value;
 
 fn json(output: &Output) -> Result<Value> {

@@ -14,9 +14,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use dfs_common::credential::{AccessScope, Role};
 use dfs_rpc::security::Credentials;
 use dfs_tests::{Cluster, Mount, bins, cluster, files, program};
+use dfs_types::credential::{AccessScope, Role};
 use serde_json::Value;
 
 /// The timeouts of doctor add up to less than this.

@@ -8,10 +8,6 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use dfs_common::{
-    ChunkId, ClusterId, ErrorCode,
-    credential::{AccessScope, Role},
-};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
@@ -28,6 +24,10 @@ use dfs_tests::{
     replicas::{self, ReplicaLocation},
     rng::Rng,
     wait,
+};
+use dfs_types::{
+    ChunkId, ClusterId, ErrorCode,
+    credential::{AccessScope, Role},
 };
 use serde_json::Value;
 

@@ -3,8 +3,8 @@
 use std::fs;
 
 use anyhow::{Context as _, Result};
-use dfs_common::credential::Role;
 use dfs_tests::{bins, cluster, process::Process, wait};
+use dfs_types::credential::Role;
 
 #[test]
 fn servers_raise_open_file_limit() -> Result<()> {

@@ -9,8 +9,8 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use dfs_admin_client::AdminClient;
 use dfs_client::{Client, Credentials, Options};
-use dfs_control::AdminClient;
 use dfs_proto::v1::{GetLoadRequest, GetLoadResponse, Load};
 use dfs_tests::{Cluster, Mount, bins, files, process, wait};
 use serde_json::Value;

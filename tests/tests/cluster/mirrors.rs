@@ -9,9 +9,8 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use dfs_admin_client::AdminClient;
 use dfs_client::{Client, Credentials, Options};
-use dfs_common::credential::{AccessScope, Role};
-use dfs_control::AdminClient;
 use dfs_proto::v1;
 use dfs_tests::{
     Builder, Cluster, Mount, bins, crash,
@@ -20,6 +19,7 @@ use dfs_tests::{
     size::scaled,
     wait,
 };
+use dfs_types::credential::{AccessScope, Role};
 
 use crate::snapshots::{
     column, describe_tree, dfsctl, dfsctl_json, ensure_fails, ensure_rejected, ensure_tree, run,

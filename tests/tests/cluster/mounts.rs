@@ -9,7 +9,6 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use dfs_common::credential::{AccessScope, Role};
 use dfs_rpc::security::wall_clock_ns;
 use dfs_tests::{
     Cluster, Mount, bins, cluster,
@@ -17,6 +16,7 @@ use dfs_tests::{
     mount::is_mounted,
     program,
 };
+use dfs_types::credential::{AccessScope, Role};
 
 /// Where mount(8) looks for the helper program. The first path is used to mount the type dfs, the
 /// second to change an existing mount, whose type the kernel calls fuse.dfs.

@@ -3,8 +3,8 @@
 use std::{fs, path::Path};
 
 use anyhow::{Result, ensure};
-use dfs_common::credential::{AccessScope, IdentityMapping, Role};
 use dfs_tests::{Cluster, Mount, files};
+use dfs_types::credential::{AccessScope, IdentityMapping, Role};
 
 /// Mounts the directory `dir` with a new credential.
 fn mount(cluster: &Cluster, name: &str, dir: &str, scope: AccessScope) -> Result<Mount> {

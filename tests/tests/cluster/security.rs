@@ -12,10 +12,6 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use dfs_common::{
-    ErrorCode,
-    credential::{AccessScope, NOBODY, Role},
-};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::{
     security::{
@@ -26,6 +22,10 @@ use dfs_rpc::{
     transport::{self, Channel},
 };
 use dfs_tests::{Cluster, bins, files, process, program, size::scaled, wait};
+use dfs_types::{
+    ErrorCode,
+    credential::{AccessScope, NOBODY, Role},
+};
 use tokio::runtime::Runtime;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(60);
@@ -280,7 +280,7 @@ fn idle_connections_do_not_exhaust_descriptors() -> Result<()> {
     let mut mount = cluster.mount()?;
     files::write(&mount.join("before"), b"before")?;
 
-    dfs_sys::rlimit::raise_open_file_limit()?;
+    dfs_os::rlimit::raise_open_file_limit()?;
     let runtime = Runtime::new()?;
     let hostile = issue(&cluster, Role::Client)?;
     let mut authenticated = Vec::new();

@@ -16,12 +16,12 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use dfs_common::credential::{AccessScope, IdentityMapping, Role};
 use dfs_tests::{
     Cluster, Mount, Output,
     files::{self, CHUNK},
     wait,
 };
+use dfs_types::credential::{AccessScope, IdentityMapping, Role};
 use serde_json::{Value, json};
 
 /// Runs `dfsctl` with the words of `line`, and checks its exit code.

@@ -3,8 +3,8 @@
 use std::{fs, path::Path};
 
 use anyhow::{Result, ensure};
-use dfs_common::credential::Role;
 use dfs_tests::{Cluster, Output, bins, cluster};
+use dfs_types::credential::Role;
 
 fn run(program: &str, args: &[&str]) -> Result<Output> {
     cluster::run(&bins::path(program)?, args)

@@ -6,8 +6,8 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use dfs_common::credential::{AccessScope, Role};
 use dfs_tests::{Cluster, Mount, files, wait};
+use dfs_types::credential::{AccessScope, Role};
 use libc::{SIGCONT, SIGSTOP};
 
 use crate::coherence::wait_leased;

@@ -12,11 +12,11 @@
 use std::{fs::File, io, num::NonZeroU64, ops::Range, os::unix::fs::FileExt as _};
 
 use bytes::Bytes;
-use dfs_common::{
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_types::{
     ChunkId, ChunkRef,
     checksum::{self, BLOCK_BYTES},
 };
-use dfs_sys::failpoint::{self, Failpoint};
 use rustix::fs::{Advice, fadvise};
 
 const TAG_BYTES: usize = 16;

@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::ChunkId;
+use dfs_types::ChunkId;
 use rustix::{
     fs::{AtFlags, Dir, FileType, Mode, OFlags},
     io::Errno,

@@ -1,6 +1,6 @@
 //! The cached chunks in LRU order, with their disk usage.
 
-use dfs_common::ChunkId;
+use dfs_types::ChunkId;
 use lru::LruCache;
 
 /// Approximate disk space of a file's inode and directory entry.

@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-use dfs_common::{ChunkId, UploadId, checksum::sha256, credential::Capability, layout::Replicas};
+use dfs_types::{ChunkId, UploadId, checksum::sha256, credential::Capability, layout::Replicas};
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 

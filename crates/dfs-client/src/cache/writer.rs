@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::ChunkId;
+use dfs_types::ChunkId;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::{

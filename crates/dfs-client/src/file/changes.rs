@@ -15,7 +15,7 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use dfs_common::{
+use dfs_types::{
     ChunkRef, ChunkSlice, Extent, InodeId,
     commit::{Edit, FileCommit},
     layout::FILE_BLOCK_BYTES,
@@ -530,7 +530,7 @@ impl Changes {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ChunkId, credential::Capability};
+    use dfs_types::{ChunkId, credential::Capability};
     use proptest::prelude::*;
 
     use super::*;

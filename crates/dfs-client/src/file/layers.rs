@@ -11,11 +11,11 @@
 
 use std::{ops::Range, sync::Arc};
 
-use dfs_common::{
+use dfs_lease::DentryName;
+use dfs_types::{
     Attr, ChunkRef, ErrorCode, InodeId, Layout, SubvolumeId,
     commit::{CommitPrecondition, DirectoryClaim, FileCommit, NewLink, SupersededFiles},
 };
-use dfs_lease::DentryName;
 
 use super::{
     changes::{Location, SealedChunk},
@@ -54,7 +54,7 @@ enum CommitPhase {
 pub(crate) const LOGGED_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum number of extents of such a file. With the next limit, it keeps the file within
-/// [`LOGGED_METADATA_BYTES_MAX`](dfs_common::commit::LOGGED_METADATA_BYTES_MAX).
+/// [`LOGGED_METADATA_BYTES_MAX`](dfs_types::commit::LOGGED_METADATA_BYTES_MAX).
 const LOGGED_EXTENTS_MAX: usize = 24;
 
 /// Maximum bytes of extended attributes of such a file.

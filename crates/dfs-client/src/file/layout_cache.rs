@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use dfs_common::{
+use dfs_types::{
     ChunkRef, ChunkSlice, Layout,
     commit::{Edit, FileCommit},
 };
@@ -147,7 +147,7 @@ impl Drop for LayoutCache {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{ChunkId, Extent, credential::Capability};
+    use dfs_types::{ChunkId, Extent, credential::Capability};
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dfs_common::{
+use dfs_types::{
     Attr, InodeId,
     commit::{CommitPrecondition, FileCommit, NewLink},
 };

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use dfs_common::{
+use dfs_types::{
     ErrorCode, InodeId, XattrPresence,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
     commit::{DirectoryClaim, NewInode, NewLink, SupersededFiles},

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{
+use dfs_types::{
     ChunkRef, ErrorCode,
     commit::{CommitPrecondition, Edit, FileCommit, NewLink},
 };

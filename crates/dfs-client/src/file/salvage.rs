@@ -7,13 +7,13 @@
 
 use std::sync::Arc;
 
-use dfs_common::{
+use dfs_lease::DentryName;
+use dfs_proto::v1;
+use dfs_types::{
     Attr, ChunkRef, ChunkSlice, ErrorCode, Extent, InodeId,
     commit::{Edit, FileCommit, NewInode, NewLink},
     name::NAME_MAX,
 };
-use dfs_lease::DentryName;
-use dfs_proto::v1;
 
 use super::{
     changes::{DirtyChunk, SealedChunk},

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use dfs_common::{
+use dfs_types::{
     Attr, ChunkRef, InodeId, SetAttr, SetTime, Timestamp, UploadId,
     commit::{FileCommit, NewInode},
     id::Pin,

@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{ErrorCode, FileKind, InodeId, SetAttr, credential::IdentityMapping};
+use dfs_types::{ErrorCode, FileKind, InodeId, SetAttr, credential::IdentityMapping};
 use tokio::time::Instant;
 
 use super::{

@@ -9,7 +9,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use dfs_common::{ErrorCode, FileKind, InodeId};
+use dfs_types::{ErrorCode, FileKind, InodeId};
 use futures::{
     Stream, StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},

@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::ErrorCode;
+use dfs_types::ErrorCode;
 use futures::FutureExt as _;
 use tokio::{
     io::{AsyncRead, AsyncSeek, AsyncWrite, ReadBuf},

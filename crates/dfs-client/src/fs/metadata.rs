@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use dfs_common::{Attr, FileKind, Timestamp};
+use dfs_types::{Attr, FileKind, Timestamp};
 
 use crate::FileVersion;
 

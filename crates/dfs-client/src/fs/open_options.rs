@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use dfs_common::{ErrorCode, commit::CommitPrecondition};
+use dfs_types::{ErrorCode, commit::CommitPrecondition};
 
 use super::{
     Dfs, File, SymlinkPolicy,

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use dfs_common::ErrorCode;
+use dfs_types::ErrorCode;
 
 use super::{Dfs, OpenOptions, resolve::Resolved};
 use crate::{ClusterFile, Error, FileVersion, PutCondition, types::check_modifiable};

@@ -7,7 +7,7 @@ use std::{
     path::{Component, Path},
 };
 
-use dfs_common::{Attr, ErrorCode, FileKind, InodeId};
+use dfs_types::{Attr, ErrorCode, FileKind, InodeId};
 
 use crate::{Client, Error};
 

@@ -4,7 +4,7 @@
 use std::{num::NonZeroUsize, ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
-use dfs_common::{ChunkId, ChunkRef, checksum::BLOCK_BYTES};
+use dfs_types::{ChunkId, ChunkRef, checksum::BLOCK_BYTES};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use lru::LruCache;
 use parking_lot::Mutex;

@@ -15,14 +15,14 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{
+use dfs_proto::{READ_BLOCKS_RANGES_MAX, status::RpcError};
+use dfs_rpc::AttemptLog;
+use dfs_rpc::backoff::{Backoff, BackoffPolicy};
+use dfs_types::{
     ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId,
     checksum::{self, BlockVerifier},
     layout::Replicas,
 };
-use dfs_proto::{READ_BLOCKS_RANGES_MAX, status::RpcError};
-use dfs_rpc::AttemptLog;
-use dfs_rpc::backoff::{Backoff, BackoffPolicy};
 
 use dfs_rpc::transport::FRAMED_DATA_BYTES_MAX;
 use futures::{FutureExt as _, StreamExt as _, future::join_all, stream::FuturesUnordered};

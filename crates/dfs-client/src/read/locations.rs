@@ -5,14 +5,14 @@
 
 use std::{collections::BTreeSet, num::NonZeroUsize, sync::Arc, time::Duration};
 
-use dfs_common::{
-    Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId,
-    layout::{LAYOUT_BATCH_FILES_MAX, Layout, Replicas},
-};
 use dfs_proto::{
     convert::{self, NodeAddress},
     status::RpcError,
     v1,
+};
+use dfs_types::{
+    Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId,
+    layout::{LAYOUT_BATCH_FILES_MAX, Layout, Replicas},
 };
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -343,7 +343,7 @@ impl ChunkLocator {
 #[cfg(test)]
 mod tests {
 
-    use dfs_common::credential::Capability;
+    use dfs_types::credential::Capability;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ChunkRef};
+use dfs_types::{ChunkId, ChunkRef};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::{

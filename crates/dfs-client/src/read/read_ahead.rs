@@ -11,8 +11,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::ErrorCode;
 use dfs_rpc::request_id;
+use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},

@@ -17,15 +17,15 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
-    ChunkId, ChunkRef, ErrorCode, NodeId,
-    checksum::{self, BLOCK_BYTES},
-    layout::PACKED_BYTES_LIMIT,
-};
 use dfs_proto::{
     convert,
     status::RpcError,
     v1::{self, storage_service_client::StorageServiceClient},
+};
+use dfs_types::{
+    ChunkId, ChunkRef, ErrorCode, NodeId,
+    checksum::{self, BLOCK_BYTES},
+    layout::PACKED_BYTES_LIMIT,
 };
 use parking_lot::Mutex;
 use rustix::{
@@ -517,13 +517,13 @@ impl ReplicaTable {
 mod tests {
     use std::sync::mpsc;
 
-    use dfs_common::{
+    use dfs_proto::convert::NodeAddress;
+    use dfs_rpc::security::Dialer;
+    use dfs_types::{
         credential::{Capability, Role},
         layout::Replicas,
         node::NodeState,
     };
-    use dfs_proto::convert::NodeAddress;
-    use dfs_rpc::security::Dialer;
     use futures::future::join_all;
 
     use super::*;

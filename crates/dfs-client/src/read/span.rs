@@ -3,7 +3,7 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use dfs_common::ChunkRef;
+use dfs_types::ChunkRef;
 
 use crate::Error;
 

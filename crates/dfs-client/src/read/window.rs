@@ -14,7 +14,7 @@
 
 use std::ops::Range;
 
-use dfs_common::checksum::BLOCK_BYTES;
+use dfs_types::checksum::BLOCK_BYTES;
 
 /// Distance behind the end of a run within which reads still belong to it and prefetched data is
 /// retained, because kernel read-ahead requests arrive out of order.

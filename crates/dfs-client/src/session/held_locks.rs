@@ -5,11 +5,11 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{
+use dfs_proto::{convert, v1};
+use dfs_types::{
     InodeId, SessionId,
     lock::{Lock, LockTable},
 };
-use dfs_proto::{convert, v1};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 

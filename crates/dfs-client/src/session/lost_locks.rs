@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dfs_common::{
+use dfs_types::{
     InodeId,
     lock::{Lock, LockMode},
 };

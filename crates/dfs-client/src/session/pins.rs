@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::id::Pin;
+use dfs_types::id::Pin;
 use parking_lot::Mutex;
 
 #[derive(Debug, Default)]
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     fn id(n: u8) -> Pin {
-        Pin::Inode(dfs_common::InodeId(n.into()))
+        Pin::Inode(dfs_types::InodeId(n.into()))
     }
 
     #[test]

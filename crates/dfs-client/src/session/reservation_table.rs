@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{
+use dfs_proto::{convert, v1};
+use dfs_types::{
     InodeId, UploadId,
     commit::{DirectoryClaim, LOCAL_RESERVATIONS_MAX, NameReservation},
 };
-use dfs_proto::{convert, v1};
 use parking_lot::Mutex;
 
 /// What the leader knows of a reservation.

@@ -13,11 +13,11 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use dfs_common::{
+use dfs_os::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
+use dfs_types::{
     InodeId, SessionId, Uuid,
     lock::{Lock, LockClass, LockMode, LockOwner, LockTable},
 };
-use dfs_sys::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, RecordGuard};
 use parking_lot::{Mutex, MutexGuard};
 
 /// Number of record kinds, starting at 0, that are reserved for the client. Users of this crate may

@@ -1,8 +1,8 @@
 //! Packs the data of a page into chunks for the target, without the blocks that it has already.
 
 use bytes::Bytes;
-use dfs_common::checksum::BLOCK_BYTES;
 use dfs_proto::v1::{self, stream_range::Content, stream_record::Kind};
+use dfs_types::checksum::BLOCK_BYTES;
 
 /// Builds the records and the chunks of one page. A chunk has the data of one file, so that deleting
 /// the file frees it.

@@ -5,7 +5,7 @@
 //! often save by renaming over a file, so a deleted inode is looked up again by name. Hard links
 //! become separate files. Nothing is overwritten.
 
-use dfs_common::{
+use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
     commit::{Edit, FileCommit},

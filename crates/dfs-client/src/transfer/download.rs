@@ -18,8 +18,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{Attr, ErrorCode, FileKind};
-use dfs_sys::atomic_file;
+use dfs_os::atomic_file;
+use dfs_types::{Attr, ErrorCode, FileKind};
 
 use super::{local_io_error, run_blocking};
 use crate::{Client, ClusterFile, Error, LocalFileError, Seek, TransferError};

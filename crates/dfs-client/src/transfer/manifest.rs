@@ -18,10 +18,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::{
+use dfs_os::atomic_file;
+use dfs_types::{
     ChunkRef, CredentialId, NodeId, Timestamp, UploadId, checksum, credential::Capability,
 };
-use dfs_sys::atomic_file;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -359,7 +359,7 @@ mod tests {
 
     fn chunk(n: u8, length: u32) -> ChunkRef {
         ChunkRef {
-            id: dfs_common::ChunkId([n; dfs_common::ChunkId::LEN]),
+            id: dfs_types::ChunkId([n; dfs_types::ChunkId::LEN]),
             length,
             sha256: [n; 32],
             replicas: [NodeId(1), NodeId(7)].into_iter().collect(),
@@ -514,7 +514,7 @@ mod tests {
         };
         let error = UploadManifest::open(&path, &elsewhere, UploadMode::Resume)
             .expect_err("the manifest belongs to another cluster");
-        assert_eq!(error.code(), dfs_common::ErrorCode::WrongCluster);
+        assert_eq!(error.code(), dfs_types::ErrorCode::WrongCluster);
         assert!(
             error
                 .to_string()

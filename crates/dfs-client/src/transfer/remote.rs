@@ -2,7 +2,7 @@
 
 use std::{fs::Metadata, os::unix::fs::MetadataExt as _, sync::Arc};
 
-use dfs_common::{
+use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId,
     commit::{FileCommit, NewInode},
 };

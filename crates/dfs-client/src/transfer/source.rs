@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::Timestamp;
+use dfs_types::Timestamp;
 use rustix::{
     fs::{Mode, OFlags, SeekFrom},
     io::Errno,

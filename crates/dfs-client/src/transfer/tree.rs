@@ -15,7 +15,7 @@ mod upload;
 pub use download::download_tree;
 pub use upload::upload_tree;
 
-use dfs_common::ErrorCode;
+use dfs_types::ErrorCode;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};

@@ -13,7 +13,7 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{
+use dfs_types::{
     Attr, ChunkRef, ChunkSlice, ErrorCode, Extent, InodeId, NodeId, SetAttr, SetTime, SubvolumeId,
     UploadId, checksum,
     commit::{Edit, FileCommit},
@@ -23,7 +23,7 @@ use dfs_common::{
     text::pluralize,
 };
 
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_os::failpoint::{self, Failpoint};
 use futures::{TryStreamExt as _, future, stream};
 use parking_lot::Mutex;
 

@@ -10,17 +10,17 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use dfs_common::{
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, commit_result, mutate_request::Op},
+};
+use dfs_types::{
     Attr, ChunkRef, ErrorCode, Extent, InodeId,
     commit::{CommitPrecondition, Edit, FileCommit, NewInode, NewLink},
     id::Pin,
     layout::FILE_SIZE_MAX,
 };
-use dfs_proto::{
-    status::RpcError,
-    v1::{self, commit_result, mutate_request::Op},
-};
-use dfs_sys::failpoint::{self, Failpoint};
 
 use crate::{
     Error,

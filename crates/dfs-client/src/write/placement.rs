@@ -14,9 +14,9 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{ErrorCode, NodeId, SubvolumeId};
 use dfs_proto::{convert, v1};
 use dfs_rpc::security::AcknowledgementKey;
+use dfs_types::{ErrorCode, NodeId, SubvolumeId};
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;

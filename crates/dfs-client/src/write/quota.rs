@@ -6,11 +6,11 @@
 
 use std::{num::NonZeroUsize, sync::Arc, time::Duration};
 
-use dfs_common::{
+use dfs_proto::v1;
+use dfs_types::{
     InodeId, SubvolumeId,
     subvolume::{Quota, Usage},
 };
-use dfs_proto::v1;
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;

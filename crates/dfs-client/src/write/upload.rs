@@ -13,15 +13,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkRef, ClusterId, ErrorCode, NodeId, SubvolumeId, UploadId, layout::PACKED_BYTES_LIMIT,
-};
 use dfs_proto::{BATCH_CHUNKS_MAX, status::RpcError};
 use dfs_rpc::AttemptLog;
 use dfs_rpc::{
     backoff::Backoff,
     batcher::{BatchSize, BatchWrites, WriteBatcher},
     stall_timeout::StallTimeout,
+};
+use dfs_types::{
+    ChunkRef, ClusterId, ErrorCode, NodeId, SubvolumeId, UploadId, layout::PACKED_BYTES_LIMIT,
 };
 
 use super::placement::{PlacementCache, PlacementRequest};

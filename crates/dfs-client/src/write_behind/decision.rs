@@ -6,14 +6,14 @@
 
 use std::time::Duration;
 
-use dfs_common::{
-    Attr, FileKind, InodeId, SetAttr, Timestamp, XattrPresence, commit::DirectoryClaim,
-    subvolume::SNAPSHOT_DIRECTORY,
-};
 use dfs_lease::{DentryName, EntryTarget, ExclusiveLease, ExclusiveMode, LeaseKey, Target};
 use dfs_proto::{
     convert,
     v1::{self, mutate_request::Op},
+};
+use dfs_types::{
+    Attr, FileKind, InodeId, SetAttr, Timestamp, XattrPresence, commit::DirectoryClaim,
+    subvolume::SNAPSHOT_DIRECTORY,
 };
 
 use crate::{

@@ -9,13 +9,13 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{Attr, ErrorCode, InodeId, name::NAME_MAX};
 use dfs_lease::DentryName;
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
     v1::{self, commit_result, mutate_request::Op},
 };
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{Attr, ErrorCode, InodeId, name::NAME_MAX};
 use futures::{StreamExt, stream};
 
 use super::{ChangeLog, LogEntry, LogObserver};

@@ -8,7 +8,7 @@ use std::{
 };
 
 use dfs_client::{Dfs, Error, ErrorCode, OpenOptions, PutCondition, fs::SymlinkPolicy};
-use dfs_common::credential::{AccessScope, Role};
+use dfs_types::credential::{AccessScope, Role};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::join_all};
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 

@@ -1,7 +1,7 @@
 //! Fsck while the cluster changes.
 
+use dfs_admin_client::fsck::{ChunkFinding, Fsck, FsckEvent, FsckStats, FsckTarget};
 use dfs_client::ClusterFile;
-use dfs_control::fsck::{ChunkFinding, Fsck, FsckEvent, FsckStats, FsckTarget};
 use dfs_storage::engine::inspect;
 
 use crate::{CHUNK, Cluster, commit, create, eventually, pattern, put, transfer::block_on};

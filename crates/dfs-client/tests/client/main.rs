@@ -22,10 +22,10 @@ use std::{
 use dfs_client::{
     Client, ClusterFile, CommitMode, CommitOutcome, CreateOutcome, Credentials, NewFile, Options,
 };
-use dfs_common::{ChunkId, InodeId};
 use dfs_fsm::{Command, MetaState};
 use dfs_local_cluster::{ClusterOptions, LocalCluster};
 use dfs_proto::v1;
+use dfs_types::{ChunkId, InodeId};
 
 use crate::proxy::{Fault, Proxy};
 

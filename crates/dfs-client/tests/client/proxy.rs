@@ -14,7 +14,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, CredentialId, ErrorCode, credential::Role};
 use dfs_proto::{
     convert::capability_to_wire,
     status::RpcError,
@@ -26,6 +25,7 @@ use dfs_rpc::{
     stream,
     transport::{self, Channel, FRAMED_DATA_BYTES_MAX, FramedConnection},
 };
+use dfs_types::{ChunkId, CredentialId, ErrorCode, credential::Role};
 use http_body::{Body as _, Frame};
 use parking_lot::Mutex;
 use prost::Message as _;

@@ -1,8 +1,8 @@
 //! The read path: access patterns, replica failures, corruption and memory use.
 
 use dfs_client::{Client, CommitMode, FileReader, Options};
-use dfs_common::ErrorCode;
 use dfs_proto::v1;
+use dfs_types::ErrorCode;
 use tokio::time::timeout;
 
 use crate::{

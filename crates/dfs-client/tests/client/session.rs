@@ -9,17 +9,17 @@ use std::{
     time::Duration,
 };
 
+use dfs_admin_client::AdminClient;
 use dfs_client::{
     AppendEnd, Client, ClusterFile, CommitMode, CreateOutcome, Dfs, Error, LockRequest, NewFile,
     Options, SavedSession, cancellation,
 };
-use dfs_common::{
+use dfs_os::record_file::RecordFile;
+use dfs_proto::v1;
+use dfs_types::{
     ErrorCode,
     lock::{LockClass, LockMode},
 };
-use dfs_control::AdminClient;
-use dfs_proto::v1;
-use dfs_sys::record_file::RecordFile;
 use tokio::{
     runtime::Runtime,
     time::{sleep, timeout},

@@ -5,12 +5,12 @@ use std::io;
 use dfs_client::{
     CommitMode, CreateOutcome, Dfs, Error, ErrorCode, NewFile, OpenOptions, transfer::UploadMode,
 };
-use dfs_common::{
+use dfs_fsm::{Command, CommandReply, SubvolumeChange};
+use dfs_types::{
     InodeId, SubvolumeId,
     credential::{AccessScope, Role},
     subvolume::{Quota, SubvolumePolicy},
 };
-use dfs_fsm::{Command, CommandReply, SubvolumeChange};
 
 use crate::{CHUNK, Cluster, ROOT, eventually, pattern, proxy::Fault};
 

@@ -8,13 +8,13 @@ use std::{
     time::Duration,
 };
 
+use dfs_admin_client::AdminClient;
 use dfs_client::{
     Client, ClusterFile, CreateOutcome, Error, NewFile, Options, RenameFlags, XattrMode,
     transfer::{self, UploadMode, UploadSummary},
 };
-use dfs_common::{ErrorCode, InodeId, UploadId, id::Pin};
-use dfs_control::AdminClient;
 use dfs_proto::{convert, v1};
+use dfs_types::{ErrorCode, InodeId, UploadId, id::Pin};
 use parking_lot::Mutex;
 
 use crate::{CHUNK, Cluster, ROOT, commit, content, eventually, pattern, proxy::Fault, put};

@@ -17,7 +17,7 @@ use dfs_client::{
     Client,
     transfer::{self, TreeEvent, TreeStats},
 };
-use dfs_common::{ErrorCode, SetAttr};
+use dfs_types::{ErrorCode, SetAttr};
 use parking_lot::Mutex;
 
 use crate::{CHUNK, Cluster, pattern};

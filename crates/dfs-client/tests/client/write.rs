@@ -5,8 +5,8 @@ use std::time::Duration;
 use dfs_client::{
     AppendEnd, Client, CommitMode, CreateOutcome, Error, NewFile, Options, Seek, XattrMode,
 };
-use dfs_common::{ErrorCode, SetAttr};
 use dfs_proto::v1;
+use dfs_types::{ErrorCode, SetAttr};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -101,7 +101,7 @@ async fn first_commit_keeps_the_observed_attributes() {
         ErrorCode::NotFound
     );
     let outcome = commit(&file).await;
-    let expected = dfs_common::Attr {
+    let expected = dfs_types::Attr {
         generation: outcome.attr.generation,
         data_version: 1,
         ..seen

@@ -22,17 +22,17 @@ use std::{
     time::Duration,
 };
 
-use dfs_client::{Attr, Dfs, ErrorCode, FileKind, FileVersion, PutCondition, fs::DirBuilder};
-use dfs_common::{
-    InodeId, SnapshotId, SubvolumeId,
-    credential::{AccessScope, Role, SubtreePath},
-};
-use dfs_control::{
+use dfs_admin_client::{
     AdminClient,
     restore::{RestoreEntry, restore_snapshot},
 };
+use dfs_client::{Attr, Dfs, ErrorCode, FileKind, FileVersion, PutCondition, fs::DirBuilder};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{convert::security::credential_id, v1};
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_types::{
+    InodeId, SnapshotId, SubvolumeId,
+    credential::{AccessScope, Role, SubtreePath},
+};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::{Mutex, MutexGuard};
 

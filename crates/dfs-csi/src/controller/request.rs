@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use dfs_common::units::HumanDuration;
+use dfs_types::units::HumanDuration;
 
 use crate::{
     capability,

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use dfs_daemon::mount_table::{self, Mount};
+use dfs_process::mount_table::{self, Mount};
 
 /// Name of the cgroup v2 that contains all mount processes of a node.
 const MOUNT_CGROUP: &str = "dfs-csi";

@@ -21,13 +21,13 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
-use dfs_client::Dfs;
-use dfs_common::disk_report::FileSystemUsage;
-use dfs_control::{
+use dfs_admin_client::{
     mount_control::MountStatus,
     mount_socket::{ControlSocket, RESPONSE_TIMEOUT, UpgradeOutcome},
 };
-use dfs_sys::atomic_file::{self, DirLock};
+use dfs_client::Dfs;
+use dfs_os::atomic_file::{self, DirLock};
+use dfs_types::disk_report::FileSystemUsage;
 use tokio::runtime::Handle;
 
 use super::{

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use dfs_daemon::mount_table::{self, Mount};
+use dfs_process::mount_table::{self, Mount};
 use rustix::{
     fs::CWD,
     mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags},

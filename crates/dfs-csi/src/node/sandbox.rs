@@ -26,7 +26,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
-use dfs_sys::atomic_file;
+use dfs_os::atomic_file;
 use rustix::{
     fs::{CWD, FileType, Mode, makedev, mknodat},
     io::{FdFlags, fcntl_setfd},

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use dfs_common::disk_report::FileSystemUsage;
+use dfs_types::disk_report::FileSystemUsage;
 use tokio::{task::spawn_blocking, time::timeout};
 use tonic::{Request, Response, Status};
 

@@ -7,9 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_admin_client::AdminClient;
 use dfs_client::{Credentials, Dfs, Options};
-use dfs_common::credential::{AccessScope, Role};
-use dfs_control::AdminClient;
 use dfs_csi::{
     capability::VolumeAccess,
     csi::{
@@ -26,6 +25,7 @@ use dfs_csi::{
 use dfs_local_cluster::{ClusterOptions, LocalCluster};
 use dfs_proto::v1;
 use dfs_rpc::join::JoinToken;
+use dfs_types::credential::{AccessScope, Role};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 use tonic::{Code, Status, transport::Channel};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dfs_common::{SnapshotId, SubvolumeId};
 use dfs_csi::{capability::VolumeAccess, csi};
+use dfs_types::{SnapshotId, SubvolumeId};
 use tonic::{Code, Request};
 
 use crate::harness::{

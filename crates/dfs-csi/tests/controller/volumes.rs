@@ -339,7 +339,7 @@ async fn volume_is_created_and_deleted_within_an_enclosing_subvolume() {
     assert_eq!(subvolume.id, enclosing.id);
     fixture
         .admin
-        .remove_subvolume(dfs_common::SubvolumeId(enclosing.id))
+        .remove_subvolume(dfs_types::SubvolumeId(enclosing.id))
         .await
         .unwrap();
     fixture.assert_clean().await;

@@ -22,7 +22,7 @@ use dfs_csi::{
         proto::{InfoRequest, RegistrationStatus, registration_client::RegistrationClient},
     },
 };
-use dfs_daemon::mount_table;
+use dfs_process::mount_table;
 use dfs_tests::{Cluster, files, process, wait};
 use harness::{CAPACITY_BYTES, TestNode, capability, mount_program, read_write};
 use tonic::{Code, Status};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::NodeId;
+use dfs_types::NodeId;
 
 use crate::{
     components::{ChunkTotals, PendingDeleteStats},

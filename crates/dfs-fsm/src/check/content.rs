@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{
+use dfs_types::{
     ChunkId, InodeId,
     layout::{FILE_BLOCK_BYTES, FILE_SIZE_MAX},
 };

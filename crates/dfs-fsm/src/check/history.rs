@@ -5,7 +5,7 @@ use std::{
     ops::{Bound, Range},
 };
 
-use dfs_common::{SnapshotId, SubvolumeId};
+use dfs_types::{SnapshotId, SubvolumeId};
 
 use super::{tree::CurrentTree, violations::Violations};
 use crate::{

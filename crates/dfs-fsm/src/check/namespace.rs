@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::InodeId;
+use dfs_types::InodeId;
 
 use super::{
     tree::CurrentTree,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{
+use dfs_types::{
     InodeId, SubvolumeId,
     subvolume::{SNAPSHOT_DIRECTORY, Usage},
 };

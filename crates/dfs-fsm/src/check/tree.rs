@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::InodeId;
+use dfs_types::InodeId;
 
 use crate::{
     core_state::CoreState,

@@ -1,13 +1,13 @@
 //! Conversion of file system operations. `Mutate` requests and log entries use the same messages.
 
-use dfs_common::{
-    ErrorCode, InodeId, SessionId,
-    commit::{FileCommit, LOGGED_CHANGES_MAX},
-};
 use dfs_proto::{
     convert,
     status::RpcError,
     v1::{self, mutate_request::Op},
+};
+use dfs_types::{
+    ErrorCode, InodeId, SessionId,
+    commit::{FileCommit, LOGGED_CHANGES_MAX},
 };
 use prost::bytes::Bytes;
 

@@ -1,6 +1,6 @@
 use std::collections::HashSet;
 
-use dfs_common::{
+use dfs_types::{
     ChunkRef, ClusterId, FileKind, SetAttr, SetTime, SnapshotId, SubvolumeId, Timestamp,
     commit::{Edit, FileCommit, NewInode, NewLink},
     credential::Capability,
@@ -91,7 +91,7 @@ fn operations() -> Vec<FsOp> {
         ],
         attrs,
         move_from: Some(PARENT),
-        precondition: Some(dfs_common::commit::CommitPrecondition::Entry {
+        precondition: Some(dfs_types::commit::CommitPrecondition::Entry {
             parent: PARENT,
             name: name.clone(),
             file: Some((PARENT, 10)),
@@ -297,12 +297,12 @@ fn commands() -> Vec<Command> {
         Command::OpenSession {
             client_id: Uuid([2; 16]),
             description: "client".into(),
-            credential: dfs_common::credential::Credential::client(
-                dfs_common::CredentialId([3; 16]),
-                dfs_common::credential::AccessScope {
+            credential: dfs_types::credential::Credential::client(
+                dfs_types::CredentialId([3; 16]),
+                dfs_types::credential::AccessScope {
                     path: "/a/b".parse().unwrap(),
                     read_only: true,
-                    identity: dfs_common::credential::IdentityMapping::Fixed { uid: 4, gid: 5 },
+                    identity: dfs_types::credential::IdentityMapping::Fixed { uid: 4, gid: 5 },
                 },
             ),
         },

@@ -3,7 +3,7 @@
 
 use std::ops::{AddAssign, SubAssign};
 
-use dfs_common::{ChunkId, InodeId, NodeId};
+use dfs_types::{ChunkId, InodeId, NodeId};
 use imbl::OrdMap;
 use prost::Message;
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use dfs_common::{
+use dfs_proto::v1::SafeModeState;
+use dfs_types::{
     ClusterId, NodeId, SessionId, Uuid, credential::Credential, erasure::ErasurePolicy,
     node::NodeLiveness,
 };
-use dfs_proto::v1::SafeModeState;
 
 use super::{
     event_log::EventLog, node_table::NodeTable, security::SecurityState, session::SessionRegistry,

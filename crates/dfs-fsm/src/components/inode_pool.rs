@@ -5,7 +5,7 @@
 //! numbers of each restricted credential come from its own pool. The pool outlives sessions, and
 //! stays small because each of its blocks is twice as large as the previous one.
 
-use dfs_common::{CredentialId, InodeId};
+use dfs_types::{CredentialId, InodeId};
 use prost::Message;
 
 use crate::{

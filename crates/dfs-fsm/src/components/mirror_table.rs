@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use dfs_common::{InodeId, SnapshotId};
 use dfs_proto::v1::{MirrorCredentials, MirrorSource, MirrorTarget, mirror_transfer::Goal};
+use dfs_types::{InodeId, SnapshotId};
 use imbl::OrdMap;
 
 use crate::kv::{TableId, TableSchema, Tables, protobuf_record};

@@ -1,6 +1,6 @@
 //! The allocation of inode numbers.
 
-use dfs_common::{CredentialId, InodeId, MetaGroupId};
+use dfs_types::{CredentialId, InodeId, MetaGroupId};
 use imbl::OrdMap;
 use prost::Message;
 

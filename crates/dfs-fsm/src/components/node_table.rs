@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use dfs_common::{
+use dfs_types::{
     NodeId,
     node::{NodeLiveness, NodeState},
 };

@@ -10,11 +10,11 @@
 
 use std::sync::Arc;
 
-use dfs_common::{CredentialId, checksum::sha256};
 use dfs_proto::{
     convert::id_bytes,
     v1::{self, CapabilityKey, CertificateAuthority},
 };
+use dfs_types::{CredentialId, checksum::sha256};
 use imbl::OrdMap;
 use prost::Message;
 

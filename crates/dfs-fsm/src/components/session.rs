@@ -8,8 +8,8 @@
 
 use std::sync::Arc;
 
-use dfs_common::{CredentialId, SessionId, Uuid, credential::Credential};
 use dfs_proto::v1;
+use dfs_types::{CredentialId, SessionId, Uuid, credential::Credential};
 use imbl::OrdMap;
 use prost::Message;
 

@@ -2,7 +2,7 @@
 
 use std::{iter, ops::Range, sync::Arc};
 
-use dfs_common::{
+use dfs_types::{
     InodeId, SnapshotId, SubvolumeId,
     subvolume::{Quota, SnapshotSchedule, SubvolumePolicy, Usage},
 };

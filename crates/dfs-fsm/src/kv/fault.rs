@@ -2,7 +2,7 @@
 
 use std::panic::{self, AssertUnwindSafe};
 
-pub use dfs_common::error::StoreFault;
+pub use dfs_types::error::StoreFault;
 
 /// Unwinds to the nearest [`catch_fault`].
 pub(super) fn raise(fault: StoreFault) -> ! {

@@ -1,7 +1,7 @@
 //! The encoding of keys. Encoded keys sort like their values, and none is a prefix of another key
 //! of the same type, so keys can be concatenated.
 
-use dfs_common::{
+use dfs_types::{
     ChunkId, CredentialId, InodeId, NodeId, SessionId, SnapshotId, StripeId, SubvolumeId,
 };
 use smallvec::SmallVec;

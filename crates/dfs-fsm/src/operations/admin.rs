@@ -18,7 +18,7 @@
 //! The command carries the node's [`MetaState::dependency_version`](crate::MetaState::dependency_version) in that clone, and is rejected
 //! if a chunk may have come to depend on the node since.
 
-use dfs_common::{NodeId, node::NodeLiveness};
+use dfs_types::{NodeId, node::NodeLiveness};
 
 use super::chunks;
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{
+use dfs_types::{
     ErrorCode, InodeId, SetAttr, Timestamp,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
     attr::CAPABILITY_XATTR,

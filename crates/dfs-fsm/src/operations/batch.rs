@@ -4,7 +4,7 @@
 
 use std::{borrow::Cow, collections::BTreeSet};
 
-use dfs_common::{Attr, ErrorCode, InodeId, SessionId, commit::DirectoryClaim};
+use dfs_types::{Attr, ErrorCode, InodeId, SessionId, commit::DirectoryClaim};
 
 use crate::{
     command::{ApplyResult, ChangeBatch, CommandReply, FsOp, LoggedChange},

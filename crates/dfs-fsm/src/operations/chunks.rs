@@ -1,6 +1,6 @@
 //! Records what storage nodes report about their replicas, and schedules deletions.
 
-use dfs_common::{ChunkId, NodeId};
+use dfs_types::{ChunkId, NodeId};
 
 use crate::{
     command::{ApplyResult, CommandReply},

@@ -1,6 +1,6 @@
 //! The creation of the cluster, and changes of its replication factor.
 
-use dfs_common::{ClusterId, InodeId, Timestamp};
+use dfs_types::{ClusterId, InodeId, Timestamp};
 
 use crate::{
     command::{ApplyResult, CommandReply},

@@ -9,7 +9,7 @@
 
 use std::borrow::Cow;
 
-use dfs_common::{
+use dfs_types::{
     Attr, ChunkRef, ChunkSlice, CredentialId, ErrorCode, InodeId, SessionId, SetAttr, SubvolumeId,
     Timestamp,
     attr::CAPABILITY_XATTR,

@@ -4,7 +4,7 @@
 //! still maps it to the place that it was copied from. Chunks are immutable, so the content stays
 //! the same, and neither the attributes change nor are caches invalidated.
 
-use dfs_common::{ChunkRef, InodeId, SubvolumeId, layout::FILE_SIZE_MAX};
+use dfs_types::{ChunkRef, InodeId, SubvolumeId, layout::FILE_SIZE_MAX};
 
 use crate::{
     command::{ApplyResult, CommandReply},

@@ -6,7 +6,7 @@
 
 use std::ops::Bound;
 
-use dfs_common::{InodeId, SubvolumeId};
+use dfs_types::{InodeId, SubvolumeId};
 
 use crate::{
     core_state::CoreState,

@@ -3,7 +3,7 @@
 //! Regular files are usually created by their first commit instead; see `commit`. Names
 //! that are reserved for such files exist only in the leader's memory.
 
-use dfs_common::{
+use dfs_types::{
     ErrorCode, FileKind, InodeId, SessionId, Timestamp,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, InitialPermissions},
     subvolume::Usage,

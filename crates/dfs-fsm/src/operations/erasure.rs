@@ -3,7 +3,7 @@
 //! Both take redundancy away from chunks, long after the leader has planned it. So each checks here
 //! that the redundancy which takes its place is recorded, and that the policy still asks for it.
 
-use dfs_common::{ChunkRef, NodeId, StripeId, erasure::Stripe, redundancy::StripeHolders};
+use dfs_types::{ChunkRef, NodeId, StripeId, erasure::Stripe, redundancy::StripeHolders};
 
 use crate::{
     command::{ApplyResult, CommandReply, ErasureChange},

@@ -1,6 +1,6 @@
 //! Deletes garbage. The leader releases the garbage that no session has open.
 
-use dfs_common::InodeId;
+use dfs_types::InodeId;
 
 use crate::{
     command::{ApplyResult, CommandReply},

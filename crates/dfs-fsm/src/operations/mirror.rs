@@ -3,11 +3,11 @@
 //! A worker claims a source with its session, takes a snapshot, sends it, and records its arrival. The
 //! claim only prevents duplicate work: the target accepts each page once, whoever sends it.
 
-use dfs_common::{InodeId, SessionId, SnapshotId, SubvolumeId};
 use dfs_proto::v1::{
     self,
     change_mirror_request::{Change, Complete, Release, SetSource, TakeSnapshot},
 };
+use dfs_types::{InodeId, SessionId, SnapshotId, SubvolumeId};
 
 use super::{
     mirror_target::{self, mirror_error},

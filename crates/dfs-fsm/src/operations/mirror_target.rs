@@ -16,8 +16,8 @@
 //! and applies the stream from that back to an older snapshot, which costs O(changes). The leader
 //! drives rewinds and unparking in bounded steps.
 
-use dfs_common::{InodeId, SessionId, SnapshotId, credential::Role, name, subvolume::Usage};
 use dfs_proto::v1::{self, change_mirror_request::SetTarget, mirror_transfer::Goal};
+use dfs_types::{InodeId, SessionId, SnapshotId, credential::Role, name, subvolume::Usage};
 
 use super::{stream_writer::StreamWriter, subvolume_change};
 use crate::{

@@ -2,7 +2,7 @@
 //!
 //! A change of a node's state changes no chunk record. The leader derives its effect on redundancy.
 
-use dfs_common::{NodeId, node::NodeLiveness};
+use dfs_types::{NodeId, node::NodeLiveness};
 
 use crate::{
     command::{ApplyResult, CommandReply},

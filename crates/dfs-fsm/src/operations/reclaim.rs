@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{ChunkId, SnapshotId, SubvolumeId};
+use dfs_types::{ChunkId, SnapshotId, SubvolumeId};
 
 use crate::{
     core_state::CoreState,

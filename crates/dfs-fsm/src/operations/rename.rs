@@ -1,6 +1,6 @@
 //! Rename, including `RENAME_NOREPLACE` and `RENAME_EXCHANGE`. Never creates a directory cycle.
 
-use dfs_common::{Attr, ErrorCode, InodeId, SubvolumeId, Timestamp};
+use dfs_types::{Attr, ErrorCode, InodeId, SubvolumeId, Timestamp};
 
 use super::entries;
 use crate::{

@@ -61,7 +61,7 @@ pub(super) fn begin_timeline(state: &mut CoreState, restored: RestoreInfo, gener
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{
+    use dfs_types::{
         ChunkId, ClusterId, CredentialId, ErrorCode, InodeId, MetaGroupId, NodeId, SessionId, Uuid,
         credential::{AccessScope, Credential},
     };

@@ -7,13 +7,13 @@
 //! No record changes the times of an inode unless it sets them, and nothing goes to the trash,
 //! because the snapshots have the old versions.
 
-use dfs_common::{
-    ChunkRef, ChunkSlice, CredentialId, ErrorCode, InodeId, SnapshotId, SubvolumeId, Timestamp,
-    name,
-};
 use dfs_proto::{
     convert,
     v1::{self, stream_addition, stream_range::Content, stream_record::Kind},
+};
+use dfs_types::{
+    ChunkRef, ChunkSlice, CredentialId, ErrorCode, InodeId, SnapshotId, SubvolumeId, Timestamp,
+    name,
 };
 
 use super::{attr::initial_xattrs, commit::resolve_slice, entries};

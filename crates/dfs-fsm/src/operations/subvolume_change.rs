@@ -1,6 +1,6 @@
 //! Applies a [`SubvolumeChange`].
 
-use dfs_common::{
+use dfs_types::{
     ErrorCode, InodeId, SnapshotId, SubvolumeId, name,
     subvolume::{SNAPSHOT_DIRECTORY, SnapshotPeriod, SubvolumePolicy},
 };

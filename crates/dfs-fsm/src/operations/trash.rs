@@ -1,6 +1,6 @@
 //! Restores and drops trash entries. `update::retirement` describes their life cycle.
 
-use dfs_common::{InodeId, Timestamp, subvolume::Usage};
+use dfs_types::{InodeId, Timestamp, subvolume::Usage};
 
 use crate::{
     command::{ApplyResult, CommandReply},

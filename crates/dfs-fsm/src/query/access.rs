@@ -18,11 +18,11 @@
 //! **Snapshots** are ordinary directories below `.snapshot`, with the permissions that they had when
 //! they were taken.
 //!
-//! [`AccessScope`]: dfs_common::credential::AccessScope
+//! [`AccessScope`]: dfs_types::credential::AccessScope
 
 use std::{borrow::Cow, cell::RefCell, collections::BTreeMap};
 
-use dfs_common::{
+use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime, Timestamp,
     acl::{ACCESS_ACL_XATTR, MAY_READ, MAY_SEARCH, MAY_WRITE, PosixAcl},
     attr::{CAPABILITY_XATTR, may_set_xattr},

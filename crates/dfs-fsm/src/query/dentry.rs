@@ -4,7 +4,7 @@
 
 use std::ops::Bound;
 
-use dfs_common::{FileKind, InodeId, SnapshotId, subvolume::SNAPSHOT_DIRECTORY};
+use dfs_types::{FileKind, InodeId, SnapshotId, subvolume::SNAPSHOT_DIRECTORY};
 
 use super::{
     history,

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_common::{Attr, InodeId, SnapshotId};
+use dfs_types::{Attr, InodeId, SnapshotId};
 
 use super::{dentry, history, inode, namespace, path};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use dfs_common::InodeId;
+use dfs_types::InodeId;
 
 use super::{
     history,

@@ -18,7 +18,7 @@ use std::{
     ops::{Bound, Range},
 };
 
-use dfs_common::SnapshotId;
+use dfs_types::SnapshotId;
 use prost::Message;
 
 use crate::{

@@ -5,7 +5,7 @@
 
 use std::{iter, ops::Bound};
 
-use dfs_common::{ErrorCode, InodeId, SnapshotId, Timestamp, subvolume::SNAPSHOT_DIRECTORY};
+use dfs_types::{ErrorCode, InodeId, SnapshotId, Timestamp, subvolume::SNAPSHOT_DIRECTORY};
 
 use super::history;
 use crate::{

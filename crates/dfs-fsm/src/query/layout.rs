@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{Attr, ChunkSlice, ErrorCode, Extent, InodeId, Layout};
+use dfs_types::{Attr, ChunkSlice, ErrorCode, Extent, InodeId, Layout};
 
 use super::{extent, inode};
 use crate::core_state::CoreState;

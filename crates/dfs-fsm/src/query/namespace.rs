@@ -1,6 +1,6 @@
 //! Lookups, listings and checks of names. Their cost is proportional to the result.
 
-use dfs_common::{
+use dfs_types::{
     Attr, ErrorCode, InodeId,
     acl::{ACCESS_ACL_XATTR, PosixAcl},
     name,
@@ -42,7 +42,7 @@ pub(crate) fn lookup(state: &CoreState, parent: InodeId, name: &[u8]) -> Result<
         b"." => parent,
         b".." => directory.parent().unwrap_or(parent),
         _ => {
-            dfs_common::name::check(name)?;
+            dfs_types::name::check(name)?;
             dentry::get(state, parent, name).ok_or(ErrorCode::NotFound)?
         }
     };

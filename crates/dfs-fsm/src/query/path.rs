@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dfs_common::{InodeId, acl::ACCESS_ACL_XATTR};
+use dfs_types::{InodeId, acl::ACCESS_ACL_XATTR};
 
 use super::inode;
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
 
 /// Longest path in bytes. Renames can make a tree deeper than any path that a program can pass. Of
 /// such a path, only the end is kept.
-const PATH_MAX: usize = 4 * dfs_common::name::PATH_MAX;
+const PATH_MAX: usize = 4 * dfs_types::name::PATH_MAX;
 /// Maximum number of directories whose permissions are recorded with a removed name.
 const FORMER_ANCESTORS_MAX: usize = 32;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{ChunkId, ChunkRef, NodeId};
+use dfs_types::{ChunkId, ChunkRef, NodeId};
 
 use crate::{
     core_state::CoreState,

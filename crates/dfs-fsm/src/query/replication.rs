@@ -1,6 +1,6 @@
 //! The replication factor, the erasure coding scheme and the redundancy of a chunk.
 
-use dfs_common::{
+use dfs_types::{
     NodeId, SubvolumeId,
     erasure::{ERASURE_AFTER_DEFAULT_S, ErasureMode, ErasureScheme},
     layout::Replicas,

@@ -16,7 +16,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{ChunkId, ChunkRef, FileKind, InodeId, SnapshotId, SubvolumeId};
 use dfs_proto::{
     codec::had_unknown_fields,
     convert::kind_to_wire,
@@ -27,6 +26,7 @@ use dfs_proto::{
         stream_record::Kind,
     },
 };
+use dfs_types::{ChunkId, ChunkRef, FileKind, InodeId, SnapshotId, SubvolumeId};
 use prost::{Message as _, bytes::Bytes};
 
 use super::{dentry, extent, history, inode};

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_common::{
+use dfs_types::{
     InodeId, SubvolumeId,
     subvolume::{Quota, Usage},
 };

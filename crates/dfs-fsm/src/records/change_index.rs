@@ -8,7 +8,7 @@
 
 use std::ops::Bound;
 
-use dfs_common::{SnapshotId, SubvolumeId};
+use dfs_types::{SnapshotId, SubvolumeId};
 use prost::Message;
 
 use crate::kv::{

@@ -3,7 +3,7 @@
 
 use std::ops::{Bound, Deref};
 
-use dfs_common::{
+use dfs_types::{
     ChunkId, ChunkRef, NodeId, SubvolumeId, credential::Capability, layout::Replicas,
     redundancy::MemberNeed,
 };
@@ -327,7 +327,7 @@ impl TableValue for ChunkRecord {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{StripeId, erasure::ErasureScheme};
+    use dfs_types::{StripeId, erasure::ErasureScheme};
 
     use super::*;
 

@@ -19,7 +19,7 @@
 
 use std::ops::Bound;
 
-use dfs_common::{ChunkId, NodeId, SubvolumeId, erasure::ErasureScheme, redundancy::MemberNeed};
+use dfs_types::{ChunkId, NodeId, SubvolumeId, erasure::ErasureScheme, redundancy::MemberNeed};
 
 use super::chunk::{self, ChunkRecord, IdPrefix};
 use crate::kv::{Key, KeyBuffer, TableId, TableSchema, Tables};

@@ -2,7 +2,7 @@
 //!
 //! The first name of an inode is in the inode. The links are only the further names of hard links.
 
-use dfs_common::{FileKind, InodeId};
+use dfs_types::{FileKind, InodeId};
 use prost::Message;
 
 use super::inode::{decode_kind, encode_kind};

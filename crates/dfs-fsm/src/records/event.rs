@@ -10,11 +10,11 @@
 //!
 //! The Raft log and the store identify kinds and fields by name, so these names never change.
 
-use dfs_common::{ChunkId, NodeId, node::NodeState};
 use dfs_proto::{
     status::RpcError,
     v1::{self, Severity},
 };
+use dfs_types::{ChunkId, NodeId, node::NodeState};
 
 use super::event_field::{FieldValue, NodeNameLookup, decode_field, event_field, unknown_kind};
 

@@ -1,12 +1,12 @@
 //! The types of the fields of events. The macro that defines `EventKind` converts each field on its
 //! own, so that a new kind of event needs no protobuf message.
 
-use dfs_common::{ChunkId, ErrorCode, NodeId, node::NodeState};
 use dfs_proto::{
     convert,
     status::RpcError,
     v1::{self, event_field::Value},
 };
+use dfs_types::{ChunkId, ErrorCode, NodeId, node::NodeState};
 
 /// Longest text in an event, in bytes. Longer ones are cut.
 const TEXT_MAX: usize = 400;

@@ -1,6 +1,6 @@
 //! The text of events.
 
-use dfs_common::{
+use dfs_types::{
     NodeId,
     text::{self, pluralize},
     units::format_utc,

@@ -1,7 +1,7 @@
 //! The table of extents, which map ranges of files to slices of chunks. The extents of a file do
 //! not overlap.
 
-use dfs_common::ChunkId;
+use dfs_types::ChunkId;
 use prost::Message;
 
 use crate::kv::{Key, KeyBuffer, TableId, TableSchema, TableValue};

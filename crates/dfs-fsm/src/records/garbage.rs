@@ -2,7 +2,7 @@
 
 use std::{ops::Bound, sync::Arc};
 
-use dfs_common::{CredentialId, InodeId};
+use dfs_types::{CredentialId, InodeId};
 use prost::Message;
 
 use super::trash::{FormerAncestor, TrashEntry};

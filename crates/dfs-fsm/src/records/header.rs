@@ -1,7 +1,7 @@
 //! The single record with the settings and the counters of the cluster.
 
-use dfs_common::{ClusterId, erasure::ErasurePolicy};
 use dfs_proto::{convert, v1};
+use dfs_types::{ClusterId, erasure::ErasurePolicy};
 use prost::Message;
 
 use super::{

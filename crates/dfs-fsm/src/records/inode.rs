@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{
+use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId, SessionId, SetAttr, SnapshotId, SubvolumeId, Timestamp,
     XattrPresence,
     acl::{DEFAULT_ACL_XATTR, PosixAcl},

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use dfs_common::{
+use dfs_proto::{convert, status::RpcError, v1::TimelinePosition};
+use dfs_types::{
     ErrorCode, NodeId, Uuid,
     node::{NodeLiveness, NodeState},
 };
-use dfs_proto::{convert, status::RpcError, v1::TimelinePosition};
 use prost::Message;
 
 use crate::kv::{TableId, TableSchema, TableValue};

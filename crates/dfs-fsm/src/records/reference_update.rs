@@ -1,6 +1,6 @@
 //! The progress of changes that affect all chunks of a file, if they take more than one step.
 
-use dfs_common::SubvolumeId;
+use dfs_types::SubvolumeId;
 use prost::Message;
 
 use super::{chunk::LinkState, extent::ExtentMapId};

@@ -2,10 +2,6 @@
 
 use std::{fmt, sync::Arc};
 
-use dfs_common::{
-    CredentialId,
-    credential::{AccessScope, Credential, Role},
-};
 use dfs_proto::{
     convert::{
         id_bytes, malformed,
@@ -14,6 +10,10 @@ use dfs_proto::{
     },
     status::RpcError,
     v1::{self, CapabilityKey, CertificateAuthority},
+};
+use dfs_types::{
+    CredentialId,
+    credential::{AccessScope, Credential, Role},
 };
 use prost::Message;
 use prost::bytes::Bytes;

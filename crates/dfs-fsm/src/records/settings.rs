@@ -1,7 +1,7 @@
 //! The settings of the cluster.
 
-use dfs_common::layout::{CHUNK_SIZE_DEFAULT, PACKED_BYTES_LIMIT};
 use dfs_proto::v1;
+use dfs_types::layout::{CHUNK_SIZE_DEFAULT, PACKED_BYTES_LIMIT};
 use serde::{Deserialize, Serialize};
 
 /// Cluster-wide settings. The chunk size is fixed at creation.

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use dfs_common::{
+use dfs_proto::v1;
+use dfs_types::{
     InodeId, SnapshotId, SubvolumeId,
     subvolume::{SnapshotPeriod, Usage},
 };
-use dfs_proto::v1;
 use prost::Message;
 
 use crate::kv::{TableId, TableSchema, TableValue};

@@ -4,13 +4,13 @@
 //! chunk reports, scrub, drains and deletions need not know about stripes. The stripe's record repeats
 //! the replicas of its members, so that one read gives the redundancy of each.
 
-use dfs_common::{
+use dfs_proto::{convert, v1};
+use dfs_types::{
     ChunkId, NodeId, StripeId,
     erasure::{ErasureCodec, ErasureScheme},
     layout::Replicas,
     redundancy::StripeHolders,
 };
-use dfs_proto::{convert, v1};
 use prost::Message;
 
 use crate::kv::{TableId, TableSchema, TableValue};

@@ -1,10 +1,10 @@
 //! The record of a subvolume.
 
-use dfs_common::{
+use dfs_proto::v1;
+use dfs_types::{
     InodeId, SubvolumeId,
     subvolume::{Quota, SnapshotSchedule, SubvolumePolicy, Usage},
 };
-use dfs_proto::v1;
 use prost::Message;
 
 use crate::{

@@ -1,6 +1,6 @@
 //! The times that records contain.
 
-use dfs_common::{SetAttr, SetTime, Timestamp};
+use dfs_types::{SetAttr, SetTime, Timestamp};
 
 /// Applications can observe a ctime before the write is committed. The commit keeps that ctime
 /// unless it is older than this, because Git considers a file modified if its ctime differs from

@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, collections::BinaryHeap, ops::Bound, sync::Arc};
 
-use dfs_common::{InodeId, SubvolumeId};
+use dfs_types::{InodeId, SubvolumeId};
 use prost::Message;
 
 use crate::kv::{Key, KeyBuffer, TableId, TableSchema, TableValue, Tables};

@@ -1,6 +1,6 @@
 //! The restrictions of credentials: subtree, read-only and identity mapping.
 
-use dfs_common::{
+use dfs_types::{
     Attr, CredentialId, ErrorCode, FileKind, InodeId, SessionId, SetAttr, SetTime, Uuid,
     attr::CAPABILITY_XATTR,
     commit::{Edit, FileCommit, INODE_LEASE_MAX, NewLink},

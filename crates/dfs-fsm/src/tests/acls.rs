@@ -1,6 +1,6 @@
 //! Access control lists and file capabilities.
 
-use dfs_common::{
+use dfs_types::{
     ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
     attr::CAPABILITY_XATTR,

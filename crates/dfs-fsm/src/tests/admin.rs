@@ -1,7 +1,7 @@
 //! An administrator's decisions about storage nodes. The checks that need a scan are the
 //! leader's, so these tests cover only their precondition.
 
-use dfs_common::{
+use dfs_types::{
     ErrorCode, NodeId,
     node::{NodeLiveness, NodeState},
 };

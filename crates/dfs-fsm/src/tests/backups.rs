@@ -1,6 +1,6 @@
 //! A backup keeps the chunks that it references, and no others, until its hold ends.
 
-use dfs_common::{InodeId, NodeId, SessionId, commit::Edit};
+use dfs_types::{InodeId, NodeId, SessionId, commit::Edit};
 
 use super::{checkpoints::reopened, fixture::*};
 use crate::{BackupChange, CLOCK_JUMP_MIN_NS, ChunkUsage, Command};

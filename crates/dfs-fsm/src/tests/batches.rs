@@ -1,6 +1,6 @@
 //! Batches of logged changes, and the claims that fence them.
 
-use dfs_common::{
+use dfs_types::{
     CredentialId, ErrorCode, InodeId, SessionId, SetAttr,
     commit::{CommitPrecondition, DirectoryClaim, FileCommit, NewLink},
     credential::{AccessScope, Credential, IdentityMapping},

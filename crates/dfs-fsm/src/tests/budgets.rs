@@ -3,8 +3,8 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use dfs_common::commit::CommitPrecondition;
-use dfs_common::{
+use dfs_types::commit::CommitPrecondition;
+use dfs_types::{
     CredentialId, ErrorCode, InodeId, SessionId, SubvolumeId,
     commit::{Edit, FileCommit, NewLink, SUPERSEDED_FILES_MAX},
     credential::{AccessScope, Credential},

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dfs_common::{ErrorCode, node::NodeLiveness};
+use dfs_types::{ErrorCode, node::NodeLiveness};
 
 use super::{fixture::*, security::every_change};
 use crate::{

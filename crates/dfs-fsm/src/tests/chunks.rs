@@ -1,6 +1,6 @@
 //! Chunk references, replica reports, deletion and the chunk indexes.
 
-use dfs_common::{ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId, node::NodeLiveness};
+use dfs_types::{ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId, node::NodeLiveness};
 
 use super::{checkpoints::reopened, fixture::*};
 use crate::{ChunkGroup, Command, CommandReply, RepairLimits};
@@ -170,7 +170,7 @@ fn node_state_changes_the_redundancy_but_no_record() {
         .administer(3, crate::AdminAction::Drain)
         .expect("may be drained");
     let chunk = fixture.state.chunk(chunk_id(1)).expect("is recorded");
-    let expected = dfs_common::redundancy::ChunkRedundancy::new(2, 1, 3);
+    let expected = dfs_types::redundancy::ChunkRedundancy::new(2, 1, 3);
     assert_eq!(fixture.state.redundancy_of(&chunk), expected);
     assert_eq!(fixture.state.chunks_version(), version);
 }

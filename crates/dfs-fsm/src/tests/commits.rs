@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-use dfs_common::{
+use dfs_types::{
     ChunkRef, ErrorCode, FileKind, InodeId, MetaGroupId, SessionId, SetAttr, SetTime, Timestamp,
     commit::{CommitPrecondition, Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
     layout::FILE_SIZE_MAX,
@@ -695,7 +695,7 @@ fn replacing_commit_takes_the_name_only_if_its_precondition_holds() {
 fn conditional_rmdir_fails_after_any_change_of_the_directory() {
     let mut fixture = Fixture::new();
     let session = fixture.session(1);
-    let removal = |attr: &dfs_common::Attr| FsOp::Rmdir {
+    let removal = |attr: &dfs_types::Attr| FsOp::Rmdir {
         parent: ROOT,
         name: b"d".to_vec(),
         expected: Some((attr.ino, attr.generation)),

@@ -1,6 +1,6 @@
 //! `Compact` repoints only unchanged bytes, and is invisible to clients.
 
-use dfs_common::{ErrorCode, InodeId, SessionId, commit::Edit};
+use dfs_types::{ErrorCode, InodeId, SessionId, commit::Edit};
 
 use super::fixture::*;
 use crate::{Command, CommandReply, FileExtent};

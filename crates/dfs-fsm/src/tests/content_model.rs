@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{
+use dfs_types::{
     ChunkId, ChunkRef, InodeId, NodeId, SessionId, UploadId,
     commit::{Edit, FileCommit},
 };

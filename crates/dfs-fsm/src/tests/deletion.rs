@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{ChunkRef, InodeId, NodeId, SessionId, commit::FileCommit, node::NodeLiveness};
+use dfs_types::{ChunkRef, InodeId, NodeId, SessionId, commit::FileCommit, node::NodeLiveness};
 use proptest::prelude::*;
 
 use super::fixture::*;

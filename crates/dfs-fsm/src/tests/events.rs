@@ -1,6 +1,6 @@
 //! The event log: what commands record, and its bounds.
 
-use dfs_common::{
+use dfs_types::{
     NodeId,
     node::{NodeLiveness, NodeState},
 };

@@ -1,6 +1,6 @@
 //! A state with short helpers for commands. After every command, all invariants are checked.
 
-use dfs_common::{
+use dfs_types::{
     Attr, ChunkId, ChunkRef, ChunkSlice, ClusterId, CredentialId, ErrorCode, Extent, InodeId,
     NodeId, SessionId, Timestamp, Uuid,
     commit::{Edit, FileCommit, NewInode, NewLink, SupersededFiles},

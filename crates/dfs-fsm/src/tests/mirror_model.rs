@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{
+use dfs_proto::v1::{
+    self,
+    change_mirror_request::{Change, Complete, Empty, SetSource, SetTarget, TakeSnapshot},
+};
+use dfs_types::{
     ChunkId, ChunkRef, CredentialId, ErrorCode, FileKind, InodeId, SessionId, SnapshotId,
     SubvolumeId, Timestamp,
     credential::{AccessScope, Credential, Role},
     subvolume::Quota,
-};
-use dfs_proto::v1::{
-    self,
-    change_mirror_request::{Change, Complete, Empty, SetSource, SetTarget, TakeSnapshot},
 };
 use proptest::prelude::*;
 use prost::Message as _;

@@ -8,7 +8,7 @@ pub(super) mod nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{
+use dfs_types::{
     ErrorCode,
     commit::{Edit, FileCommit, NewLink},
     node::NodeState,

@@ -1,6 +1,6 @@
 //! Names, directories, links, renames, attributes.
 
-use dfs_common::{ErrorCode, FileKind, InodeId, SetAttr, SetTime, Timestamp};
+use dfs_types::{ErrorCode, FileKind, InodeId, SetAttr, SetTime, Timestamp};
 
 use super::fixture::*;
 use crate::{CommandReply, FsOp};

@@ -1,6 +1,6 @@
 //! Numbers, names and states of storage nodes.
 
-use dfs_common::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
+use dfs_types::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
 
 use super::fixture::*;
 use crate::{AdminAction, ApplyError, Command, CommandReply};

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{
+use dfs_types::{
     ErrorCode, FileKind, InodeId, NodeId, SessionId,
     commit::{Edit, FileCommit, NewLink},
     node::NodeLiveness,
@@ -359,7 +359,7 @@ impl History {
             .expect("one of ours");
         self.sessions[n] = self.fixture.session(u8::try_from(n).expect("few") + 1);
         let command = Command::OpenSession {
-            client_id: dfs_common::Uuid([u8::try_from(n).expect("few") + 1; 16]),
+            client_id: dfs_types::Uuid([u8::try_from(n).expect("few") + 1; 16]),
             description: "test".into(),
             credential: unrestricted(),
         };

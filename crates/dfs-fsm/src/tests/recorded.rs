@@ -17,17 +17,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::{
+use dfs_proto::v1::{
+    self,
+    change_mirror_request::{Change, Complete, Empty, Release, SetSource, SetTarget, TakeSnapshot},
+};
+use dfs_types::{
     CredentialId, ErrorCode, FileKind, NodeId, SessionId, SetAttr, SetTime, Timestamp,
     checksum::crc32c,
     commit::{Edit, FileCommit, NewLink},
     credential::{AccessScope, Credential, IdentityMapping, Role},
     node::NodeLiveness,
     subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
-};
-use dfs_proto::v1::{
-    self,
-    change_mirror_request::{Change, Complete, Empty, Release, SetSource, SetTarget, TakeSnapshot},
 };
 use strum::VariantNames as _;
 

@@ -1,7 +1,7 @@
 //! A reference count underflow halts garbage collection instead of deleting data. The tests
 //! simulate a counting bug by corrupting the state.
 
-use dfs_common::{InodeId, NodeId, SessionId};
+use dfs_types::{InodeId, NodeId, SessionId};
 
 use super::{checkpoints::reopened, fixture::*};
 use crate::{

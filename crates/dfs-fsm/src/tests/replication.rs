@@ -1,6 +1,6 @@
 //! Changes of the number of replicas and of the write quorum.
 
-use dfs_common::ErrorCode;
+use dfs_types::ErrorCode;
 
 use super::fixture::*;
 use crate::Command;

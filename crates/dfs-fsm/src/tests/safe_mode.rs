@@ -1,6 +1,6 @@
 //! What safe mode rejects, and how it ends.
 
-use dfs_common::{ErrorCode, InodeId, NodeId};
+use dfs_types::{ErrorCode, InodeId, NodeId};
 
 use super::{checkpoints::reopened, fixture::*};
 use crate::{ApplyError, Command, SafeModeChange, SubvolumeChange};

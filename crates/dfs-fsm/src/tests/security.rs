@@ -1,10 +1,10 @@
 //! Keys, tokens, credentials and revocations.
 
-use dfs_common::{
+use dfs_proto::v1::{CapabilityKey, CertificateAuthority};
+use dfs_types::{
     CredentialId, ErrorCode,
     credential::{AccessScope, Credential, IdentityMapping, Role},
 };
-use dfs_proto::v1::{CapabilityKey, CertificateAuthority};
 
 use super::{checkpoints::reopened, fixture::Fixture};
 use crate::{

@@ -1,6 +1,6 @@
 //! Operations take effect exactly once.
 
-use dfs_common::{
+use dfs_types::{
     CredentialId, ErrorCode, SessionId, Uuid,
     commit::FileCommit,
     credential::{AccessScope, Credential, IdentityMapping},
@@ -157,7 +157,7 @@ fn cluster_is_initialized_once() {
     let mut fixture = Fixture::new();
     let cluster_id = fixture.state.cluster_id().expect("named");
     let other = Command::InitCluster {
-        cluster_id: dfs_common::ClusterId([8; 16]),
+        cluster_id: dfs_types::ClusterId([8; 16]),
         settings: Default::default(),
     };
     assert_eq!(fixture.must(other), CommandReply::Cluster { cluster_id });

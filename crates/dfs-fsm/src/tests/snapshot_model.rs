@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{
+use dfs_types::{
     Attr, FileKind, InodeId, SessionId, SetAttr, SnapshotId, SubvolumeId,
     commit::{Edit, FileCommit},
     subvolume::{Quota, Usage},
@@ -165,7 +165,7 @@ impl SnapshotHistory {
         &mut self.fixture
     }
 
-    fn new_chunk(&mut self) -> dfs_common::ChunkRef {
+    fn new_chunk(&mut self) -> dfs_types::ChunkRef {
         self.last_chunk += 1;
         stored(self.last_chunk, &[1, 2, 3])
     }

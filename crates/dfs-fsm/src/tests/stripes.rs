@@ -1,6 +1,6 @@
 //! A stripe replaces replicas only if it is intact, and keeps its dead members until it is removed.
 
-use dfs_common::{
+use dfs_types::{
     ChunkId, ChunkRef, NodeId, SessionId, StripeId,
     erasure::{ErasureCodec, ErasureMode, ErasurePolicy, Stripe},
     node::NodeLiveness,

@@ -1,6 +1,6 @@
 //! The rules of subvolumes: boundaries, conversion, nesting, snapshots, quotas, policies and removed trees.
 
-use dfs_common::{
+use dfs_types::{
     CredentialId, ErrorCode, InodeId, SessionId, SnapshotId, SubvolumeId,
     commit::{Edit, FileCommit, NewLink},
     credential::{AccessScope, Credential},

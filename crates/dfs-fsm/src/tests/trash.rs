@@ -1,6 +1,6 @@
 //! What goes into the trash, what does not, and how it is restored or deleted.
 
-use dfs_common::{ErrorCode, InodeId, SetAttr};
+use dfs_types::{ErrorCode, InodeId, SetAttr};
 
 use super::{checkpoints::reopened, fixture::*};
 use crate::{Command, CommandReply, FsOp, LinkState, MetaState, TrashCursor, TrashReason};
@@ -83,7 +83,7 @@ fn restore_preserves_content_and_attributes() {
     );
     assert_eq!(fixture.state.garbage().count(), 0);
     let after = fixture.attr(s, restore(id, ROOT, "back"));
-    let expected = dfs_common::Attr {
+    let expected = dfs_types::Attr {
         ctime: fixture.now(),
         generation: after.generation,
         ..before
@@ -171,7 +171,7 @@ fn replace_moves_old_content_to_a_new_inode() {
     assert_eq!(entry.ino, old.ino);
     assert_eq!(
         attr,
-        dfs_common::Attr {
+        dfs_types::Attr {
             ino: ids[0],
             nlink: 0,
             ..old
@@ -189,7 +189,7 @@ fn bytes_overwritten_in_place_are_not_trashed() {
     wait(&mut fixture, 60);
     let edits = [
         write(0, 0, 0, 100),
-        dfs_common::commit::Edit::Truncate { size: 100 },
+        dfs_types::commit::Edit::Truncate { size: 100 },
     ];
     fixture.ok(s, commit(editing(ino, &[stored(3, &[1, 2])], &edits)));
     assert_eq!(listed(&fixture.state), []);

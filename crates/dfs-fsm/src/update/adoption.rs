@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{ChunkId, SubvolumeId};
+use dfs_types::{ChunkId, SubvolumeId};
 
 use super::{chunk_store, inode_update::InodeUpdate};
 use crate::{

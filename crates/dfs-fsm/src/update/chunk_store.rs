@@ -3,7 +3,7 @@
 //! A chunk has a record exactly as long as it is referenced, a backup holds it, or it is in a stripe.
 //! Every change goes through [`store`], which maintains the indexes, the summary and the stripe.
 
-use dfs_common::{ChunkId, NodeId};
+use dfs_types::{ChunkId, NodeId};
 
 use super::stripe_store;
 use crate::{

@@ -1,12 +1,12 @@
 //! Records which session has changed a directory last.
 //!
 //! Exclusive leases exist only in the leader's memory, and can lapse. A change that a client has
-//! decided under one therefore names the [claim](dfs_common::commit::DirectoryClaim) that came with
+//! decided under one therefore names the [claim](dfs_types::commit::DirectoryClaim) that came with
 //! the lease, and is applied only if no other session has interfered since.
 
 use std::collections::BTreeSet;
 
-use dfs_common::{InodeId, SessionId};
+use dfs_types::{InodeId, SessionId};
 
 use super::inode_update::InodeUpdate;
 use crate::{core_state::CoreState, invalidation::Invalidation, records::DirectoryWriter};

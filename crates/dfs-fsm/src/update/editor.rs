@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use dfs_common::{
+use dfs_types::{
     InodeId,
     layout::{FILE_BLOCK_BYTES, FILE_SIZE_MAX},
 };

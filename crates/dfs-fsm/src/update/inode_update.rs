@@ -2,7 +2,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-use dfs_common::{Attr, InodeId, SnapshotId, subvolume::Usage};
+use dfs_types::{Attr, InodeId, SnapshotId, subvolume::Usage};
 
 use super::versioned;
 use crate::{

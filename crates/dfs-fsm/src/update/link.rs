@@ -1,6 +1,6 @@
 //! Adds and removes names, in both the directory and the inode.
 
-use dfs_common::{InodeId, Timestamp};
+use dfs_types::{InodeId, Timestamp};
 
 use super::{inode_update::InodeUpdate, versioned};
 use crate::{

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{ChunkId, ChunkRef, SubvolumeId};
+use dfs_types::{ChunkId, ChunkRef, SubvolumeId};
 
 use super::chunk_store::{self, store};
 use super::stripe_release::ShrunkStripes;

@@ -18,7 +18,7 @@
 
 use std::ops::Bound;
 
-use dfs_common::{Attr, InodeId, Timestamp};
+use dfs_types::{Attr, InodeId, Timestamp};
 
 use super::{
     inode_update::InodeUpdate,

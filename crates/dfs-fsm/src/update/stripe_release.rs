@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_common::{ChunkId, StripeId, redundancy::MemberNeed};
+use dfs_types::{ChunkId, StripeId, redundancy::MemberNeed};
 
 use super::{chunk_store, stripe_store};
 use crate::{core_state::CoreState, records::ChunkRecord};

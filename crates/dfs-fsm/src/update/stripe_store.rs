@@ -1,6 +1,6 @@
 //! Creation, change and removal of stripe records.
 
-use dfs_common::StripeId;
+use dfs_types::StripeId;
 
 use crate::{
     core_state::CoreState,

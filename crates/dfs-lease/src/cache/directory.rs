@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
-use dfs_common::{FileKind, InodeId, subvolume::SNAPSHOT_DIRECTORY};
+use dfs_types::{FileKind, InodeId, subvolume::SNAPSHOT_DIRECTORY};
 
 use super::{CacheStamp, Validity};
 use crate::ExclusiveLease;

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{CredentialId, InodeId, SessionId};
+use dfs_types::{CredentialId, InodeId, SessionId};
 
 use crate::{DentryName, HolderId, Target};
 

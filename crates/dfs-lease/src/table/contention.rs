@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use dfs_common::{InodeId, SessionId};
+use dfs_types::{InodeId, SessionId};
 
 use crate::TERM;
 

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{InodeId, SessionId, SubvolumeId};
+use dfs_types::{InodeId, SessionId, SubvolumeId};
 
 use super::HolderOwner;
 use crate::{ExclusiveMode, HolderId, TERM};

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{CredentialId, SessionId};
+use dfs_types::{CredentialId, SessionId};
 
 use crate::{LeaseKey, Recall, TERM};
 

@@ -18,8 +18,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::ErrorCode;
 use dfs_proto::{UnaryRequest as _, status::RpcError, v1::GetAttrRequest};
+use dfs_types::ErrorCode;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::{

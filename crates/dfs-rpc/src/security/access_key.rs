@@ -6,8 +6,8 @@
 use std::{fmt, str::FromStr};
 
 use bytes::Bytes;
-use dfs_common::{CredentialId, checksum::sha256};
 use dfs_proto::v1;
+use dfs_types::{CredentialId, checksum::sha256};
 use rcgen::{KeyPair, PublicKeyData as _};
 
 use super::{AuthorityError, Credentials, CredentialsError, generate_key};

@@ -15,8 +15,8 @@
 use std::fmt;
 
 use bytes::Bytes;
-use dfs_common::credential::Capability;
 use dfs_proto::v1::NewChunk;
+use dfs_types::credential::Capability;
 use ring::hmac;
 
 /// The BLAKE3 hash of the data of one chunk.
@@ -138,7 +138,7 @@ fn derive(secret: &[u8], input: &[u8]) -> [u8; 32] {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{
+    use dfs_types::{
         ChunkId,
         credential::{AccessScope, Role},
     };

@@ -2,8 +2,8 @@
 
 use std::{fmt, net::IpAddr, num::NonZeroUsize, sync::LazyLock, time::Duration};
 
-use dfs_common::CredentialId;
 use dfs_proto::status::RpcError;
+use dfs_types::CredentialId;
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;

@@ -3,11 +3,11 @@
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{
+use dfs_proto::{status::RpcError, v1};
+use dfs_types::{
     CredentialId, ErrorCode,
     credential::{AccessScope, Credential, InvalidCredential, Role, check_credential_name},
 };
-use dfs_proto::{status::RpcError, v1};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PublicKeyData as _, SanType, SubjectPublicKeyInfo,

@@ -8,8 +8,8 @@
 //! anyone else. Metadata and storage nodes share the keys.
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, CredentialId, ErrorCode, NodeId, credential::Capability};
 use dfs_proto::{status::RpcError, v1};
+use dfs_types::{ChunkId, CredentialId, ErrorCode, NodeId, credential::Capability};
 use ring::hmac;
 
 use super::{

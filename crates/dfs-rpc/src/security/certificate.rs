@@ -4,7 +4,7 @@
 //! URI subject alternative name, such as `dfs://client/ro/1000.100/2f64617461`: the role, `ro` or
 //! `rw`, the identity mapping (`trusted`, `root-squash` or `UID.GID`), and the path in hexadecimal.
 
-use dfs_common::{
+use dfs_types::{
     CredentialId,
     checksum::sha256,
     credential::{AccessScope, Credential, IdentityMapping, Role, check_credential_name},

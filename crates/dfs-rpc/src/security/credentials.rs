@@ -7,9 +7,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::credential::{Credential, Role};
+use dfs_os::clock::boot_now_ns;
 use dfs_proto::v1;
-use dfs_sys::clock::boot_now_ns;
+use dfs_types::credential::{Credential, Role};
 use parking_lot::{Mutex, RwLock};
 use rustls::{
     pki_types::{CertificateDer, PrivatePkcs8KeyDer},
@@ -392,7 +392,7 @@ impl fmt::Debug for Credentials {
 mod tests {
     use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
-    use dfs_common::credential::AccessScope;
+    use dfs_types::credential::AccessScope;
 
     use super::*;
     use crate::security::CertificateIssuer;

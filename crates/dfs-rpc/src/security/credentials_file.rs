@@ -9,8 +9,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::credential::Role;
 use dfs_proto::v1;
+use dfs_types::credential::Role;
 use pem::{EncodeConfig, LineEnding, Pem};
 use prost::Message as _;
 use rustls::pki_types::CertificateDer;

@@ -10,8 +10,8 @@ use std::{
     task::{Context, Poll},
 };
 
-use dfs_common::{ErrorCode, credential::Credential};
 use dfs_proto::status::RpcError;
+use dfs_types::{ErrorCode, credential::Credential};
 use futures::task::AtomicWaker;
 
 use super::{AuthenticationError, Fingerprint};

@@ -1,9 +1,9 @@
 //! The role table: which roles may call which RPC. An RPC that is not listed is denied.
 //!
 //! The table is the first of two checks. The handlers then apply the caller's
-//! [`AccessScope`](dfs_common::credential::AccessScope) and capabilities.
+//! [`AccessScope`](dfs_types::credential::AccessScope) and capabilities.
 
-use dfs_common::credential::Role::{self, Admin, Client, Meta, Mirror, S3, Storage};
+use dfs_types::credential::Role::{self, Admin, Client, Meta, Mirror, S3, Storage};
 
 /// The callers that an RPC accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -16,8 +16,8 @@ use std::{
     task::{Context, Poll},
 };
 
-use dfs_common::{ErrorCode, credential::Role};
 use dfs_proto::status::RpcError;
+use dfs_types::{ErrorCode, credential::Role};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError,
     ServerConfig, SignatureScheme,

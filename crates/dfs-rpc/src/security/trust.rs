@@ -3,12 +3,12 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use dfs_common::{
+use dfs_proto::status::RpcError;
+use dfs_types::{
     CredentialId, ErrorCode,
     credential::{Credential, Role},
     units::format_utc,
 };
-use dfs_proto::status::RpcError;
 use rustls::{
     RootCertStore,
     client::verify_server_cert_signed_by_trust_anchor,

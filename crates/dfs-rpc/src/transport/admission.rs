@@ -10,11 +10,11 @@ use std::{
     sync::{Arc, atomic::AtomicUsize},
 };
 
-use dfs_common::{
+use dfs_proto::status::RpcError;
+use dfs_types::{
     CredentialId, ErrorCode,
     credential::{Credential, Role},
 };
-use dfs_proto::status::RpcError;
 use parking_lot::Mutex;
 
 use crate::security::{ConnectionCutoff, tls::Protocol};
@@ -199,7 +199,7 @@ impl Drop for ConnectionSlot {
 mod tests {
     use std::task::{Context, Waker};
 
-    use dfs_common::credential::AccessScope;
+    use dfs_types::credential::AccessScope;
 
     use super::*;
 

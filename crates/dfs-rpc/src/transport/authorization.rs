@@ -12,8 +12,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{ErrorCode, credential::Role};
 use dfs_proto::status::RpcError;
+use dfs_types::{ErrorCode, credential::Role};
 use futures::{
     TryFutureExt as _,
     future::{Either, MapOk},

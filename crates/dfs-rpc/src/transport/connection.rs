@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::ErrorCode;
+use dfs_types::ErrorCode;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::{Sleep, sleep},

@@ -18,8 +18,8 @@ use std::{
 };
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
-use dfs_common::ErrorCode;
 use dfs_proto::status::RpcError;
+use dfs_types::ErrorCode;
 use prost::Message;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},

@@ -3,11 +3,11 @@
 use std::{io, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::ErrorCode;
 use dfs_proto::{
     status::RpcError,
     v1::{FramedRequest, FramedResponse, framed_request::Method, framed_response::Reply},
 };
+use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, SemaphorePermit},

@@ -1,11 +1,11 @@
 use std::task::Waker;
 
-use dfs_common::credential::{AccessScope, Credential, Role};
 use dfs_proto::v1::{
     self,
     credential_service_client::CredentialServiceClient,
     credential_service_server::{CredentialService, CredentialServiceServer},
 };
+use dfs_types::credential::{AccessScope, Credential, Role};
 use tokio_stream::Stream as _;
 use tonic::{Request, Response, Status};
 

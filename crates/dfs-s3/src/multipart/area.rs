@@ -15,7 +15,7 @@ use dfs_client::{
     Attr, Client, Dfs, ErrorCode, FileKind, ListDepth, ListQuery, ListedFile, SupersededFiles,
     XattrMode, fs::SymlinkPolicy,
 };
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_os::failpoint::{self, Failpoint};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use s3s::S3ErrorCode;
 use serde::{Deserialize, Serialize};

@@ -84,7 +84,7 @@ impl NameIndex {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{FileKind, InodeId};
+    use dfs_types::{FileKind, InodeId};
 
     use super::*;
 

@@ -15,7 +15,7 @@
 use std::{collections::HashMap, num::NonZeroUsize};
 
 use dfs_client::FileLayout;
-use dfs_common::{Attr, FileKind, InodeId, checksum::BLOCK_BYTES, layout::LAYOUT_BATCH_FILES_MAX};
+use dfs_types::{Attr, FileKind, InodeId, checksum::BLOCK_BYTES, layout::LAYOUT_BATCH_FILES_MAX};
 use lru::LruCache;
 
 /// Number of known files, each about 80 bytes.

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use dfs_client::DirPage;
-use dfs_common::InodeId;
+use dfs_types::InodeId;
 use parking_lot::Mutex;
 
 use super::{

@@ -10,7 +10,7 @@
 use std::{num::NonZeroUsize, sync::Arc, time::Duration};
 
 use dfs_client::DirPage;
-use dfs_common::{ErrorCode, InodeId};
+use dfs_types::{ErrorCode, InodeId};
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;

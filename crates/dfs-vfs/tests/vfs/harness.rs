@@ -7,11 +7,11 @@ use std::{
 };
 
 use dfs_client::{CacheStatus, Client, LockRequest, Options};
-use dfs_common::{
+use dfs_local_cluster::{LocalCluster, wait_until};
+use dfs_types::{
     Attr, InodeId,
     lock::{LockClass, LockMode},
 };
-use dfs_local_cluster::{LocalCluster, wait_until};
 use dfs_vfs::{
     CacheMode, Caller, CheckpointLog, Error, FileSystem, KernelCache, LockWait, MountOptions,
     OpenMode, WriteOffset,

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use dfs_client::RenameFlags;
-use dfs_common::{SetAttr, checksum, lock::LockClass};
 use dfs_local_cluster::{CHUNK_SIZE, LocalCluster};
+use dfs_types::{SetAttr, checksum, lock::LockClass};
 use dfs_vfs::{FallocateMode, MountOptions, OpenMode, XattrSetMode};
 use libc::{ENOENT, ESTALE, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 

@@ -1,7 +1,7 @@
 //! When the kernel keeps and drops the pages of a file.
 
-use dfs_common::lock::LockClass;
 use dfs_local_cluster::{LocalCluster, wait_until};
+use dfs_types::lock::LockClass;
 use dfs_vfs::{CacheMode, WriteOffset};
 use libc::{O_APPEND, O_RDONLY, O_RDWR, O_WRONLY};
 

@@ -6,8 +6,8 @@ use std::{
 };
 
 use dfs_client::RenameFlags;
-use dfs_common::{SetAttr, SetTime, Timestamp, lock::LockClass};
 use dfs_local_cluster::{LocalCluster, wait_until};
+use dfs_types::{SetAttr, SetTime, Timestamp, lock::LockClass};
 use dfs_vfs::{Caller, FallocateMode, MountOptions, Visibility, WriteOffset};
 use libc::{EIO, EPERM, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 

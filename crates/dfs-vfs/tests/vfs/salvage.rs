@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use dfs_common::{lock::LockClass, subvolume::Quota};
 use dfs_fsm::{Command, SubvolumeChange};
 use dfs_local_cluster::LocalCluster;
+use dfs_types::{lock::LockClass, subvolume::Quota};
 use dfs_vfs::WriteOffset;
 use libc::{EDQUOT, EIO, O_APPEND, O_CREAT, O_EXCL, O_RDWR, O_TRUNC, O_WRONLY};
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use dfs_client::Client;
-use dfs_common::InodeId;
 use dfs_local_cluster::LocalCluster;
+use dfs_types::InodeId;
 use dfs_vfs::{CheckpointLog, MountOptions};
 use futures::{StreamExt as _, stream};
 use libc::{O_RDONLY, O_RDWR};

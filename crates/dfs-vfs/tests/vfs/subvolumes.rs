@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use dfs_client::{Client, Options};
-use dfs_common::{
-    InodeId, SetAttr, SubvolumeId,
-    subvolume::{Quota, SNAPSHOT_DIRECTORY},
-};
 use dfs_fsm::{Command, CommandReply, SubvolumeChange};
 use dfs_local_cluster::LocalCluster;
 use dfs_proto::v1::SetPolicyRequest;
+use dfs_types::{
+    InodeId, SetAttr, SubvolumeId,
+    subvolume::{Quota, SNAPSHOT_DIRECTORY},
+};
 use dfs_vfs::{Error, MountOptions, OpenMode};
 
 use crate::harness::{File, Mount, ROOT, ROOT_USER, errno, options};

@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::FileExt as _, sync::Arc, time::Duration};
 
 use dfs_local_cluster::LocalCluster;
-use dfs_sys::record_file::RecordFile;
+use dfs_os::record_file::RecordFile;
 use dfs_vfs::{CheckpointLog, MountOptions};
 use libc::{EIO, O_APPEND, O_CREAT, O_RDONLY, O_RDWR, O_WRONLY};
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use dfs_client::RenameFlags;
-use dfs_common::{Attr, FileKind, InodeId, SetAttr, SetTime, Timestamp};
 use dfs_local_cluster::LocalCluster;
 use dfs_test_model::rng::Rng;
+use dfs_types::{Attr, FileKind, InodeId, SetAttr, SetTime, Timestamp};
 use dfs_vfs::{Caller, Error, MountOptions};
 use libc::{EEXIST, ENOTEMPTY, O_CREAT, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY};
 

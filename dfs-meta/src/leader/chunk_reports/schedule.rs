@@ -23,7 +23,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, NodeId, UploadId, chunk_digest::ChunkRangeDigest};
+use dfs_types::{ChunkId, NodeId, UploadId, chunk_digest::ChunkRangeDigest};
 
 use crate::leader::LeaderError;
 

@@ -14,10 +14,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{
+use dfs_fsm::{FileExtent, LinkState, MetaState, ReplicaClass, codec::index_chunks};
+use dfs_types::{
     ChunkRef, InodeId, NodeId, SubvolumeId, UploadId, credential::Capability, layout::Replicas,
 };
-use dfs_fsm::{FileExtent, LinkState, MetaState, ReplicaClass, codec::index_chunks};
 use rand::seq::IteratorRandom as _;
 
 use super::policy::{self, WindowExtent};

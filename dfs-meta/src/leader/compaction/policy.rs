@@ -14,8 +14,8 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::ChunkId;
 use dfs_fsm::FileExtent;
+use dfs_types::ChunkId;
 
 use crate::leader::settings::CompactionThresholds;
 

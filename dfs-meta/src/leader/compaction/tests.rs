@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use dfs_common::{
+use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp, MetaState};
+use dfs_types::{
     ChunkId, ChunkRef, ChunkSlice, ClusterId, Extent, FileKind, InodeId, NodeId, SessionId,
     UploadId, Uuid,
     commit::{Edit, FileCommit},
@@ -10,7 +11,6 @@ use dfs_common::{
     layout::Replicas,
     node::NodeLiveness,
 };
-use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp, MetaState};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::planner::CompactionPlanner;

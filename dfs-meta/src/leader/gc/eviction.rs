@@ -9,8 +9,8 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use dfs_common::{Attr, FileKind, InodeId, SubvolumeId};
 use dfs_fsm::MetaState;
+use dfs_types::{Attr, FileKind, InodeId, SubvolumeId};
 
 use super::{ENTRY_COST_MAX, growth::SubvolumeGrowth};
 use crate::tree_walker::TreeWalker;
@@ -142,11 +142,11 @@ pub(super) fn select(
 mod tests {
     use std::time::{Duration, Instant};
 
-    use dfs_common::{
-        ChunkId, ClusterId, SessionId, Uuid, commit::NewLink, subvolume::SubvolumePolicy,
-    };
     use dfs_fsm::{
         BackupChange, ClusterSettings, Command, CommandBatch, CommandReply, FsOp, SubvolumeChange,
+    };
+    use dfs_types::{
+        ChunkId, ClusterId, SessionId, Uuid, commit::NewLink, subvolume::SubvolumePolicy,
     };
 
     use super::*;

@@ -6,8 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::SubvolumeId;
 use dfs_fsm::MetaState;
+use dfs_types::SubvolumeId;
 
 /// Time after which earlier growth counts half.
 const HALF_LIFE: Duration = Duration::from_secs(60);

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{InodeId, SubvolumeId};
 use dfs_fsm::{MetaState, Subvolume};
+use dfs_types::{InodeId, SubvolumeId};
 
 /// Maximum number of garbage inodes whose metadata counts as already freed.
 const GARBAGE_SCAN_MAX: usize = 1 << 16;
@@ -85,12 +85,12 @@ pub(super) fn oldest_trash(metadata: &MetaState, count: usize) -> Vec<InodeId> {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::{
+    use dfs_fsm::{Command, CommandBatch, FsOp, SubvolumeChange};
+    use dfs_types::{
         SessionId, Uuid,
         commit::NewLink,
         subvolume::{Quota, SubvolumePolicy},
     };
-    use dfs_fsm::{Command, CommandBatch, FsOp, SubvolumeChange};
 
     use super::*;
     use crate::test_support::{new_file, unrestricted};

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use dfs_common::{InodeId, node::NodeState};
+use dfs_types::{InodeId, node::NodeState};
 
 use crate::leader::placement::policy::Candidate;
 
@@ -197,7 +197,7 @@ pub(crate) fn bytes_to_free(
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::NodeId;
+    use dfs_types::NodeId;
     use proptest::prelude::*;
 
     use super::*;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use dfs_common::node::NodeLiveness;
 use dfs_fsm::{ClusterSettings, MetaState};
+use dfs_types::node::NodeLiveness;
 
 use super::policy::PinnedGarbage;
 use crate::leader::nanos;

@@ -6,8 +6,8 @@
 
 use std::collections::HashMap;
 
-use dfs_common::{InodeId, SessionId, SubvolumeId};
 use dfs_fsm::MetaState;
+use dfs_types::{InodeId, SessionId, SubvolumeId};
 
 use crate::leader::LeaderError;
 

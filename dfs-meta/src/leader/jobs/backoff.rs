@@ -6,8 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, InodeId, NodeId};
 use dfs_proto::status::RpcError;
+use dfs_types::{ChunkId, InodeId, NodeId};
 
 use super::spec::CopySpec;
 use crate::leader::settings::LeaderSettings;

@@ -9,9 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkRef, ErrorCode, NodeId};
 use dfs_fsm::MetaState;
 use dfs_proto::{status::RpcError, v1::NodeObjection};
+use dfs_types::{ChunkRef, ErrorCode, NodeId};
 use parking_lot::Mutex;
 
 use super::{

@@ -9,8 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ErrorCode, NodeId};
 use dfs_fsm::ChunkTotals;
+use dfs_types::{ErrorCode, NodeId};
 
 use super::spec::{CopySpec, JobKind, JobSpec};
 use crate::leader::settings::LeaderSettings;

@@ -1,10 +1,10 @@
 //! The kinds of jobs, and what a planner specifies for each.
 
-use dfs_common::{
+use dfs_fsm::FileExtent;
+use dfs_types::{
     ChunkId, ChunkRef, InodeId, NodeId, StripeId, UploadId, erasure::Stripe, layout::Replicas,
     node::NodeState,
 };
-use dfs_fsm::FileExtent;
 
 /// A kind of job. Each has its own bandwidth limit and statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

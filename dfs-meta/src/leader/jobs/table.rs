@@ -6,9 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, ErrorCode, NodeId, layout::Replicas, node::NodeState};
 use dfs_fsm::RepairLimits;
 use dfs_proto::status::RpcError;
+use dfs_types::{ChunkId, ErrorCode, NodeId, layout::Replicas, node::NodeState};
 use tracing::{Span, info_span};
 
 use super::{

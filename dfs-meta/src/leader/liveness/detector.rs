@@ -30,7 +30,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{NodeId, node::NodeLiveness};
+use dfs_types::{NodeId, node::NodeLiveness};
 
 /// Maximum number of failure reporters kept per node. Two make a node suspect.
 const REPORTERS_MAX: usize = 8;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dfs_common::load::{LATENCY_BUCKETS, LoadCounters, latency_bucket_us, load_weight};
 use dfs_proto::v1;
+use dfs_types::load::{LATENCY_BUCKETS, LoadCounters, latency_bucket_us, load_weight};
 
 /// A sum of [`LoadCounters`] per second. The fields are floating-point numbers, so that no reported
 /// value can overflow them.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use dfs_common::{InodeId, NodeId, SessionId};
+use dfs_types::{InodeId, NodeId, SessionId};
 
 use super::rates::{LoadMeasurement, LoadRates};
 

@@ -1,4 +1,4 @@
-use dfs_common::load::{LATENCY_BUCKETS, OperationLoad};
+use dfs_types::load::{LATENCY_BUCKETS, OperationLoad};
 
 use super::*;
 

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{NodeId, layout::Replicas, node::NodeState};
+use dfs_types::{NodeId, layout::Replicas, node::NodeState};
 use rand::Rng;
 
 use crate::leader::LeaderError;
@@ -313,7 +313,7 @@ impl OutstandingBytes {
 mod tests {
     use std::collections::{BTreeSet, HashMap};
 
-    use dfs_common::ErrorCode;
+    use dfs_types::ErrorCode;
     use proptest::prelude::*;
     use rand::{SeedableRng, rngs::StdRng};
 

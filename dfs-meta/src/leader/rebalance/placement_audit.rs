@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, NodeId, node::NodeState};
+use dfs_types::{ChunkId, NodeId, node::NodeState};
 
 use super::planner::ClusterUsage;
 use crate::leader::placement::policy::Candidate;

@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{ChunkId, NodeId, node::NodeState};
+use dfs_types::{ChunkId, NodeId, node::NodeState};
 
 use crate::leader::placement::policy::{self as placement, Candidate};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BinaryHeap;
 
-use dfs_common::ChunkId;
+use dfs_types::ChunkId;
 
 /// Some of the chunks that need the same kind of work.
 #[derive(Debug, Default)]

@@ -1,12 +1,12 @@
 //! The effect of losing one node on its chunks. Replicas on other unresponsive nodes are assumed to
 //! be lost as well.
 
-use dfs_common::{
+use dfs_fsm::{ChunkRecord, ChunkTotals, ChunkUsage, MetaState, ReplicaClass, StorageNode};
+use dfs_types::{
     NodeId,
     layout::Replicas,
     redundancy::{ChunkRedundancy, RedundancyLevel},
 };
-use dfs_fsm::{ChunkRecord, ChunkTotals, ChunkUsage, MetaState, ReplicaClass, StorageNode};
 
 /// The effect that losing one node would have on its chunks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{
+use dfs_fsm::{ChunkGroup, ChunkRecord, ChunkTotals, ChunkUsage, MetaState, ReplicaClass};
+use dfs_types::{
     ChunkId, NodeId, SubvolumeId,
     redundancy::{ChunkRedundancy, RedundancyLevel},
 };
-use dfs_fsm::{ChunkGroup, ChunkRecord, ChunkTotals, ChunkUsage, MetaState, ReplicaClass};
 
 use super::{
     candidates::{CandidateList, CandidateSelector},

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use dfs_common::{NodeId, node::NodeLiveness, redundancy::RedundancyLevel};
 use dfs_fsm::{ChunkTotals, MetaState, ReplicaClass, StorageNode};
+use dfs_types::{NodeId, node::NodeLiveness, redundancy::RedundancyLevel};
 
 use super::{
     impact::{NodeImpact, nodes_relied_on, survivors},

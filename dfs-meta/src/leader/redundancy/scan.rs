@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{ChunkId, NodeId, SubvolumeId, redundancy::ChunkRedundancy};
 use dfs_fsm::{ChunkGroup, ChunkRecord, MetaState, ReplicaClass, StorageNode};
+use dfs_types::{ChunkId, NodeId, SubvolumeId, redundancy::ChunkRedundancy};
 
 /// The chunks on some nodes, the chunks of some groups, and the stripes of all these. The members of
 /// a stripe have their redundancy in common.

@@ -1,12 +1,12 @@
 //! The scans, compared with examples and with a count over all chunks.
 
-use dfs_common::{
-    ChunkId, ClusterId, InodeId, NodeId, SessionId, SubvolumeId, Uuid, commit::NewLink,
-    node::NodeLiveness, subvolume::SubvolumePolicy,
-};
 use dfs_fsm::{
     AdminAction, ApplyResult, ChunkRecord, ChunkTotals, ClusterSettings, Command, CommandBatch,
     CommandReply, FsOp, MetaState, ReplicaClass, SubvolumeChange,
+};
+use dfs_types::{
+    ChunkId, ClusterId, InodeId, NodeId, SessionId, SubvolumeId, Uuid, commit::NewLink,
+    node::NodeLiveness, subvolume::SubvolumePolicy,
 };
 use proptest::prelude::*;
 

@@ -7,13 +7,13 @@
 
 use std::time::{Duration, Instant};
 
-use dfs_common::{
+use dfs_fsm::{ChunkRecord, MetaState, ReplicaClass, StorageNode};
+use dfs_types::{
     ChunkId, NodeId,
     erasure::Stripe,
     layout::Replicas,
     redundancy::{ChunkRedundancy, RedundancyLevel, StripeHolders},
 };
-use dfs_fsm::{ChunkRecord, MetaState, ReplicaClass, StorageNode};
 use rand::Rng;
 
 use crate::leader::{

@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, NodeId};
+use dfs_types::{ChunkId, NodeId};
 use lru::LruCache;
 
 /// Maximum number of chunks with losses. If an entry is evicted, the next full chunk report detects
@@ -186,7 +186,7 @@ impl CommitTable {
 
 #[cfg(test)]
 mod tests {
-    use dfs_common::UploadId;
+    use dfs_types::UploadId;
 
     use super::*;
 

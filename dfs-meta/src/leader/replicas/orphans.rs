@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, NodeId, UploadId};
+use dfs_types::{ChunkId, NodeId, UploadId};
 use lru::LruCache;
 
 /// Number of abandoned uploads, and of committed chunks, that are remembered. Replicas that are

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{ChunkId, NodeId};
+use dfs_types::{ChunkId, NodeId};
 use parking_lot::Mutex;
 
 /// Maximum number of queued reports. Further reports are dropped.

@@ -3,8 +3,8 @@
 //! A client's kernel applies this rule to the entries that it has cached, which may be outdated and
 //! do not include reserved names. The leader therefore applies it again, under name locks.
 
-use dfs_common::{InodeId, SessionId, credential::IdentityMapping};
 use dfs_fsm::{FsOp, MetaState};
+use dfs_types::{InodeId, SessionId, credential::IdentityMapping};
 
 /// The sticky bit of a mode.
 const MODE_STICKY: u32 = 0o1000;

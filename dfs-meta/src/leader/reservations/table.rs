@@ -51,14 +51,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{
+use dfs_fsm::{AccessChecker, ApplyError, ChangeBatch, FsOp, MetaState};
+use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId, SessionId, SubvolumeId,
     acl::InitialPermissions,
     commit::{CommitPrecondition, FileCommit, LOCAL_RESERVATIONS_MAX, NameReservation, NewLink},
     credential::Credential,
     subvolume::Usage,
 };
-use dfs_fsm::{AccessChecker, ApplyError, ChangeBatch, FsOp, MetaState};
 use lru::LruCache;
 
 use super::sticky::RemovingUser;
@@ -1001,7 +1001,7 @@ fn check_request(
     if !metadata.is_inode_allocated(ino) || is_other_kind {
         return Err(LeaderError::Rejected(ApplyError::InodeNotLeased { ino }));
     }
-    dfs_common::name::check(&request.name)
+    dfs_types::name::check(&request.name)
         .and_then(|()| metadata.getattr(request.parent))
         .and_then(|parent| match parent.kind {
             FileKind::Directory => Ok(parent),
@@ -1035,6 +1035,6 @@ fn name_taken(request: &NameReservation) -> LeaderError {
 }
 
 fn entry_error(parent: InodeId, name: &[u8], code: ErrorCode) -> ApplyError {
-    let name = name[..name.len().min(dfs_common::name::NAME_MAX)].to_vec();
+    let name = name[..name.len().min(dfs_types::name::NAME_MAX)].to_vec();
     ApplyError::Entry { parent, name, code }
 }

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{InodeId, SessionId, UploadId, id::Pin};
+use dfs_types::{InodeId, SessionId, UploadId, id::Pin};
 
 use crate::leader::LeaderError;
 

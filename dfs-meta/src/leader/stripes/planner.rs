@@ -6,7 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_common::{
+use dfs_fsm::{MetaState, ReplicaClass};
+use dfs_types::{
     ChunkId, ChunkRef, NodeId, StripeId,
     credential::Capability,
     erasure::{ErasureCodec, ErasureScheme, Stripe},
@@ -15,7 +16,6 @@ use dfs_common::{
     redundancy::MemberNeed,
     text::pluralize_with_verb,
 };
-use dfs_fsm::{MetaState, ReplicaClass};
 use rand::Rng;
 
 use super::survey::StripeTask;

@@ -3,14 +3,14 @@
 //! The state machine accepts every setting. This module rejects those that the cluster cannot satisfy
 //! in its current state.
 
-use dfs_common::{
+use dfs_fsm::{ApplyError, ChunkRole, Command, ErasureChange, MetaState, SubvolumeChange};
+use dfs_proto::{status::RpcError, v1};
+use dfs_types::{
     SubvolumeId,
     erasure::{ErasureMode, ErasurePolicy, ErasureScheme},
     node::NodeState,
     subvolume::SubvolumePolicy,
 };
-use dfs_fsm::{ApplyError, ChunkRole, Command, ErasureChange, MetaState, SubvolumeChange};
-use dfs_proto::{status::RpcError, v1};
 
 use super::planner::check_topology;
 use crate::leader::{Leader, LeaderError};

@@ -13,11 +13,11 @@ use std::{
     time::Duration,
 };
 
-use dfs_common::{
+use dfs_fsm::{ChunkGroup, ChunkRecord, ChunkRole, ChunkUsage, MetaState, ReplicaClass};
+use dfs_types::{
     ChunkId, InodeId, StripeId, SubvolumeId, erasure::ErasureScheme, redundancy::MemberNeed,
     text::pluralize, units::HumanDuration,
 };
-use dfs_fsm::{ChunkGroup, ChunkRecord, ChunkRole, ChunkUsage, MetaState, ReplicaClass};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
 use super::planner::check_topology;

@@ -2,15 +2,15 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use dfs_common::{
+use dfs_fsm::{
+    ClusterSettings, Command, CommandBatch, CommandReply, ErasureChange, FsOp, MetaState,
+};
+use dfs_types::{
     ChunkId, ChunkRef, ChunkSlice, ClusterId, FileKind, InodeId, NodeId, SessionId, UploadId, Uuid,
     commit::{Edit, FileCommit},
     credential::Capability,
     erasure::{ErasureMode, ErasurePolicy, ErasureScheme, Stripe},
     node::NodeState,
-};
-use dfs_fsm::{
-    ClusterSettings, Command, CommandBatch, CommandReply, ErasureChange, FsOp, MetaState,
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
 

@@ -4,7 +4,7 @@
 //! names whether a snapshot is due. Missed periods are skipped. Retention counts snapshots and
 //! ignores their age, so a clock jump or an outage replaces at most one snapshot per period.
 
-use dfs_common::{
+use dfs_types::{
     SnapshotId,
     subvolume::{SnapshotPeriod, SnapshotSchedule},
 };

@@ -1,6 +1,6 @@
 //! Chooses which excess replica to delete. Pure.
 
-use dfs_common::{
+use dfs_types::{
     NodeId,
     layout::Replicas,
     node::NodeState,

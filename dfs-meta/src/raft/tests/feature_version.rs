@@ -3,9 +3,9 @@
 
 use std::{fs, time::Duration};
 
-use dfs_common::ErrorCode;
 use dfs_fsm::{FEATURE_VERSION_MAX, MetaState};
 use dfs_proto::status::RpcError;
+use dfs_types::ErrorCode;
 use tokio::time::timeout;
 
 use super::group::{Group, TIMEOUT, run, start};

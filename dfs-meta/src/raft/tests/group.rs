@@ -2,10 +2,10 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use dfs_common::{ErrorCode, SessionId, Uuid, credential::Role};
 use dfs_fsm::{Command, CommandReply};
 use dfs_proto::status::RpcError;
 use dfs_rpc::{security::DataEncryption, transport};
+use dfs_types::{ErrorCode, SessionId, Uuid, credential::Role};
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -240,7 +240,7 @@ pub(super) async fn start(settings: RaftSettings) -> Result<RaftNode, RaftNodeEr
                 // Tasks of the stopped node may still hold the directory lock.
                 Err(
                     RaftNodeError::DataDir(DataDirError::Dir(
-                        dfs_daemon::data_dir::DataDirError::Locked { .. },
+                        dfs_process::data_dir::DataDirError::Locked { .. },
                     ))
                     | RaftNodeError::Store(StoreError::Open { .. }),
                 ) => {

@@ -1,8 +1,8 @@
 //! A node keeps the entries that a new leader lacks until the storage nodes have confirmed that leader.
 
-use dfs_common::Uuid;
 use dfs_fsm::{Command, SafeModeChange};
 use dfs_proto::status::RpcError;
+use dfs_types::Uuid;
 use openraft::{
     entry::RaftEntry as _, raft::AppendEntriesRequest, storage::RaftLogStorageExt as _,
 };

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use dfs_common::{ErrorCode, credential::Role};
 use dfs_proto::{
     WIRE_VERSION,
     status::RpcError,
@@ -12,6 +11,7 @@ use dfs_rpc::{
     security::Dialer,
     transport::{self, Channel},
 };
+use dfs_types::{ErrorCode, credential::Role};
 use openraft::{
     entry::RaftEntry as _,
     raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest},

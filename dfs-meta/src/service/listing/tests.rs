@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use dfs_common::{SessionId, Uuid};
 use dfs_fsm::{Command, CommandBatch, CommandReply, FsOp};
+use dfs_types::{SessionId, Uuid};
 use proptest::prelude::*;
 
 use super::*;

@@ -3,13 +3,6 @@
 use std::{collections::BTreeSet, fmt::Debug};
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkId, ErrorCode, InodeId, SessionId, UploadId,
-    commit::{Edit, FileCommit, NewLink},
-    credential::{AccessScope, IdentityMapping, NOBODY, Role},
-    id::Pin,
-    load::{LATENCY_BUCKETS, REPORT_DIRECTORIES_MAX},
-};
 use dfs_fsm::Command;
 use dfs_proto::{
     convert::{id_bytes, pins_to_wire},
@@ -19,6 +12,13 @@ use dfs_proto::{
     },
 };
 use dfs_rpc::security::policy::{self, Access};
+use dfs_types::{
+    ChunkId, ErrorCode, InodeId, SessionId, UploadId,
+    commit::{Edit, FileCommit, NewLink},
+    credential::{AccessScope, IdentityMapping, NOBODY, Role},
+    id::Pin,
+    load::{LATENCY_BUCKETS, REPORT_DIRECTORIES_MAX},
+};
 
 use super::cluster::{TestClient, TestCluster, code, commit, commit_results, fast_settings};
 use crate::test_support::{append_chunks, new_file};

@@ -1,9 +1,9 @@
 //! Retention of the content that a backup references.
 
-use dfs_common::{ChunkId, InodeId};
-use dfs_daemon::backup;
 use dfs_fsm::ChunkUsage;
+use dfs_process::backup;
 use dfs_proto::v1;
+use dfs_types::{ChunkId, InodeId};
 
 use super::cluster::{TestClient, TestCluster};
 use crate::leader::LeaderSettings;

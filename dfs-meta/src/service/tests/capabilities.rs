@@ -1,12 +1,12 @@
 //! Capabilities in layouts, placements and commits, and the ownership of a storage node's record.
 
-use dfs_common::{
+use dfs_proto::{WIRE_VERSION, convert::id_bytes, status::RpcError, v1};
+use dfs_rpc::security::{Grant, wall_clock_ns};
+use dfs_types::{
     ChunkId, ErrorCode, InodeId, NodeId,
     commit::{FileCommit, NewLink},
     credential::{AccessScope, Capability, Role},
 };
-use dfs_proto::{WIRE_VERSION, convert::id_bytes, status::RpcError, v1};
-use dfs_rpc::security::{Grant, wall_clock_ns};
 
 use super::cluster::{TestClient, TestCluster, code, commit, commit_results, fast_settings};
 use crate::test_support::{append_chunks, issue, new_file};

@@ -2,12 +2,6 @@
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use dfs_common::{
-    ChunkId, CredentialId, ErrorCode, InodeId, UploadId, Uuid,
-    commit::{FileCommit, NewLink},
-    credential::{AccessScope, Role},
-    id::Pin,
-};
 use dfs_fsm::Command;
 use dfs_proto::{
     convert::{capability_to_wire, chunk_id, id_bytes, pins_to_wire},
@@ -20,6 +14,12 @@ use dfs_proto::{
 use dfs_rpc::{
     security::{CapabilityKeys, Credentials, DataEncryption, Dialer, Grant},
     transport::{self, Channel},
+};
+use dfs_types::{
+    ChunkId, CredentialId, ErrorCode, InodeId, UploadId, Uuid,
+    commit::{FileCommit, NewLink},
+    credential::{AccessScope, Role},
+    id::Pin,
 };
 use parking_lot::Mutex;
 use tokio::{net::TcpListener, task::JoinHandle};

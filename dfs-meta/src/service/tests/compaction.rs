@@ -5,15 +5,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_common::{
-    ChunkId, ChunkRef, InodeId, NodeId,
-    commit::{Edit, FileCommit},
-    credential::Capability,
-};
 use dfs_fsm::FileExtent;
 use dfs_proto::{
     convert::{self, id_bytes},
     v1::{self, derivation_result::Outcome},
+};
+use dfs_types::{
+    ChunkId, ChunkRef, InodeId, NodeId,
+    commit::{Edit, FileCommit},
+    credential::Capability,
 };
 
 use super::cluster::{TestClient, TestCluster, commit, fast_settings};

@@ -1,13 +1,13 @@
 //! Commits, layouts and the users of a file.
 
-use dfs_common::{
+use dfs_fsm::{Command, LAYOUT_EXTENTS_MAX};
+use dfs_proto::{convert, v1};
+use dfs_types::{
     ChunkId, ErrorCode, InodeId, NodeId, UploadId,
     commit::{FileCommit, NewLink},
     id::Pin,
     node::NodeLiveness,
 };
-use dfs_fsm::{Command, LAYOUT_EXTENTS_MAX};
-use dfs_proto::{convert, v1};
 
 use super::cluster::{TestClient, TestCluster, commit, commit_results};
 use crate::{

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use dfs_common::{ErrorCode, InodeId, credential::AccessScope};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::staleness::{LogPosition, ReadBound, ReadReceipt};
+use dfs_types::{ErrorCode, InodeId, credential::AccessScope};
 
 use super::cluster::{TestClient, TestCluster, code, fast_settings, mkdir};
 

@@ -2,8 +2,8 @@
 
 use std::{sync::mpsc, thread, time::Duration};
 
-use dfs_common::{ChunkId, ErrorCode, id::Pin};
 use dfs_proto::v1;
+use dfs_types::{ChunkId, ErrorCode, id::Pin};
 
 use super::cluster::{TestClient, TestCluster, code, fast_settings, unlink};
 use crate::leader::LeaderSettings;
@@ -79,7 +79,7 @@ async fn ended_term_rejects_requests_and_its_successor_starts_empty() {
 
     old.end_term();
 
-    let session = dfs_common::SessionId(client.session);
+    let session = dfs_types::SessionId(client.session);
     let renewed = old
         .sessions()
         .renew(session, Default::default(), Vec::new(), &[])
@@ -107,7 +107,7 @@ async fn session_whose_opening_has_not_completed_delays_nobody() {
     let mut client = TestClient::open(&cluster, 1).await;
     // This is what a request leaves that fails or is cancelled after its proposal.
     let open = dfs_fsm::Command::OpenSession {
-        client_id: dfs_common::Uuid([2; 16]),
+        client_id: dfs_types::Uuid([2; 16]),
         description: String::new(),
         credential: cluster.admin_credentials().credential().clone(),
     };
@@ -120,7 +120,7 @@ async fn session_whose_opening_has_not_completed_delays_nobody() {
     assert!(leader.sessions().pin_snapshot(&metadata).is_complete());
 
     // A retry of the request establishes the session with its pins.
-    let pin = Pin::Inode(dfs_common::InodeId(7));
+    let pin = Pin::Inode(dfs_types::InodeId(7));
     TestClient::open_with(&cluster, 2, &[pin]).await;
     assert!(leader.sessions().pin_snapshot(&metadata).is_pinned(pin));
     cluster.stop().await;

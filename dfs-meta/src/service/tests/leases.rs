@@ -1,13 +1,13 @@
 //! Leases and recalls, as a client without a cache sees them on the wire.
 
-use dfs_common::{
-    InodeId,
-    credential::{AccessScope, IdentityMapping},
-};
 use dfs_lease::{DentryName, Recall};
 use dfs_proto::{
     HOLDER_HEADER,
     v1::{self, mutate_request::Op},
+};
+use dfs_types::{
+    InodeId,
+    credential::{AccessScope, IdentityMapping},
 };
 use tonic::Request;
 

@@ -1,7 +1,7 @@
 //! File locks.
 
-use dfs_common::ErrorCode;
 use dfs_proto::{status::RpcError, v1};
+use dfs_types::ErrorCode;
 
 use super::cluster::{TestClient, TestCluster};
 use crate::leader::LeaderSettings;

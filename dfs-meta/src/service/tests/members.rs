@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use dfs_common::{ErrorCode, credential::Role};
 use dfs_proto::v1::{
     self, HandshakeRequest, HandshakeResponse, RaftRequest, RaftResponse, SnapshotPart,
     raft_service_server::{RaftService, RaftServiceServer},
 };
 use dfs_rpc::{security::DataEncryption, transport};
+use dfs_types::{ErrorCode, credential::Role};
 use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -3,13 +3,13 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use dfs_common::{ChunkId, ErrorCode, UploadId, id::Pin};
 use dfs_proto::{
     WIRE_VERSION,
     convert::{chunk_id, id_bytes},
     v1::{self, metadata_service_client::MetadataServiceClient},
 };
 use dfs_rpc::transport::Channel;
+use dfs_types::{ChunkId, ErrorCode, UploadId, id::Pin};
 
 use super::cluster::{
     TestClient, TestCluster, code, fast_failure_detection, fast_settings, unlink,
@@ -1244,7 +1244,7 @@ async fn wiped_node_is_refused_until_its_predecessor_is_removed() {
     assert!(refused[0].evidence.contains("not mounted"), "{refused:?}");
 
     let removal = dfs_fsm::Command::Administer {
-        node: dfs_common::NodeId(first),
+        node: dfs_types::NodeId(first),
         action: dfs_fsm::AdminAction::FORCED_REMOVAL,
     };
     cluster.controller().apply(removal).await.expect("removes");

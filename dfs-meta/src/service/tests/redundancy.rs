@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dfs_common::{ChunkId, NodeId, node::NodeLiveness};
 use dfs_fsm::{AdminAction, Command, EventKind, MetaState, check::check};
+use dfs_types::{ChunkId, NodeId, node::NodeLiveness};
 
 use super::cluster::{TestClient, TestCluster};
 use crate::leader::{LeaderSettings, redundancy::SMALL_SCAN_MAX};

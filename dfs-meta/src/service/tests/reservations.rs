@@ -2,11 +2,11 @@
 
 use std::{pin::pin, time::Duration};
 
-use dfs_common::{
+use dfs_fsm::FsOp;
+use dfs_types::{
     ErrorCode, InodeId, SessionId,
     commit::{NameReservation, NewLink},
 };
-use dfs_fsm::FsOp;
 use futures::poll;
 use tokio::time::timeout;
 

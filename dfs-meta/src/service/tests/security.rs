@@ -2,11 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use dfs_common::{
-    CredentialId, ErrorCode, InodeId,
-    credential::{AccessScope, Role},
-    id::Pin,
-};
 use dfs_fsm::{Command, CredentialRecord, EventKind, SecurityChange, TokenRecord};
 use dfs_proto::{
     convert::{id_bytes, security::role_to_wire},
@@ -23,6 +18,11 @@ use dfs_rpc::{
     refresh,
     security::{CertificateIssuer, Credentials, Dialer, generate_authority, wall_clock_ns},
     transport::{self, Channel},
+};
+use dfs_types::{
+    CredentialId, ErrorCode, InodeId,
+    credential::{AccessScope, Role},
+    id::Pin,
 };
 
 use super::cluster::{TestClient, TestCluster, code, fast_settings};
@@ -113,7 +113,7 @@ fn token_request(
 /// Stores a client token with a secret that [`join`] can present.
 async fn store_token(cluster: &TestCluster, secret: &str, expires_ns: i64, revoked: bool) {
     let token = TokenRecord {
-        secret_sha256: dfs_common::checksum::sha256(secret.as_bytes()),
+        secret_sha256: dfs_types::checksum::sha256(secret.as_bytes()),
         role: Role::Client,
         scope: AccessScope::default(),
         created_ns: 1,
@@ -354,8 +354,8 @@ async fn expired_credentials_stay_listed_until_the_cluster_is_back() {
     .await;
     let leader = cluster.controller().leader().await.expect("leads");
     let mut storage = cluster.admin_credentials().credential();
-    storage.id = dfs_common::CredentialId([9; 16]);
-    storage.role = dfs_common::credential::Role::Storage;
+    storage.id = dfs_types::CredentialId([9; 16]);
+    storage.role = dfs_types::credential::Role::Storage;
     storage.name = "storage-9".to_owned();
     let record = |expires_ns| {
         SecurityChange::RecordCredential(CredentialRecord {

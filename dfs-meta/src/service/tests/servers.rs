@@ -2,12 +2,12 @@
 
 use std::{ffi::OsString, path::Path, time::Duration};
 
-use dfs_common::{ErrorCode, credential::Role};
 use dfs_proto::{
     status::RpcError,
     v1::{self, security_service_client::SecurityServiceClient},
 };
 use dfs_rpc::security::{Credentials, generate_authority};
+use dfs_types::{ErrorCode, credential::Role};
 use tokio::time::Instant;
 
 use super::security::{audit_trail, leader_client, refresh, wait_until};
@@ -89,7 +89,7 @@ async fn cluster_grows_unattended_and_rotates_its_authority() {
     // The first refresh delivers the certificate, and the second confirms it.
     refresh(address.clone(), &admin).await.expect("renews");
     refresh(address.clone(), &admin).await.expect("confirms");
-    let newest = Some(dfs_common::checksum::sha256(&authority.certificate));
+    let newest = Some(dfs_types::checksum::sha256(&authority.certificate));
     wait_until("the nodes and the administrator have confirmed", || {
         raft.read_local(|state| {
             let records = state.security().credentials();

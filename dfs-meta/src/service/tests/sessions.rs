@@ -1,10 +1,10 @@
 //! Sessions, mutations and reads.
 
-use dfs_common::{ChunkId, ErrorCode, InodeId, commit::NewLink, id::Pin};
 use dfs_proto::{
     convert::id_bytes,
     v1::{self, mutate_request::Op},
 };
+use dfs_types::{ChunkId, ErrorCode, InodeId, commit::NewLink, id::Pin};
 
 use super::cluster::{TestClient, TestCluster, code, commit, fast_settings, mkdir, unlink};
 use crate::{leader::LeaderSettings, test_support::new_file};

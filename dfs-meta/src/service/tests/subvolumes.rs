@@ -3,12 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_common::{
-    ChunkId, ErrorCode, InodeId, SubvolumeId,
-    commit::{Edit, FileCommit, NewLink},
-    credential::{AccessScope, IdentityMapping},
-    id::Pin,
-};
 use dfs_fsm::{COMMIT_FILES_MAX, MetaState};
 use dfs_proto::{
     status::RpcError,
@@ -20,6 +14,12 @@ use dfs_proto::{
 use dfs_rpc::{
     staleness::{LogPosition, ReadBound},
     transport::Channel,
+};
+use dfs_types::{
+    ChunkId, ErrorCode, InodeId, SubvolumeId,
+    commit::{Edit, FileCommit, NewLink},
+    credential::{AccessScope, IdentityMapping},
+    id::Pin,
 };
 use tonic::{Response, Status};
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use dfs_common::{FileKind, InodeId, SessionId};
 use dfs_fsm::{Command, FsOp, MetaState};
 use dfs_proto::v1;
+use dfs_types::{FileKind, InodeId, SessionId};
 
 use super::cluster::{TestClient, TestCluster, fast_settings};
 

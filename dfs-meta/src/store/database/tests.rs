@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs, io, ops::Bound, path::Path, sync::Arc};
 
 use dfs_fsm::kv::{Direction, StoreFault, StoreView, TableId};
-use dfs_store::{Access, OpenDatabase, PAGE_BYTES, PageFile, SECTOR_BYTES, StoreFile};
+use dfs_redb::{Access, OpenDatabase, PAGE_BYTES, PageFile, SECTOR_BYTES, StoreFile};
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
@@ -367,7 +367,7 @@ fn unknown_format_or_table_is_another_version() {
     let database = file.create();
     let mut image = file.image();
     image[8] += 1;
-    let checksum = dfs_common::checksum::crc32c(&image[..SECTOR_BYTES - 4]);
+    let checksum = dfs_types::checksum::crc32c(&image[..SECTOR_BYTES - 4]);
     image[SECTOR_BYTES - 4..SECTOR_BYTES].copy_from_slice(&checksum.to_le_bytes());
     let error = MemoryFile::with_image(image).open().unwrap_err();
     assert!(matches!(error, DatabaseError::Version { .. }), "{error}");

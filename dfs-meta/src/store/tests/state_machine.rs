@@ -2,12 +2,12 @@
 
 use std::{fs, os::unix::fs::FileExt as _, path::Path, time::Duration};
 
-use dfs_common::{ChunkId, ClusterId, InodeId, SessionId, UploadId, Uuid, commit::NewLink};
 use dfs_fsm::{
     ClusterSettings, Command, CommandBatch, FEATURE_VERSION_MAX, FsOp, MetaState,
     kv::{TableId, catch_fault},
 };
 use dfs_proto::v1;
+use dfs_types::{ChunkId, ClusterId, InodeId, SessionId, UploadId, Uuid, commit::NewLink};
 use futures::FutureExt as _;
 use openraft::{EntryPayload, RaftSnapshotBuilder as _, storage::RaftStateMachine as _};
 use tokio_util::sync::CancellationToken;

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use dfs_sys::{
+use dfs_os::{
     atomic_file,
     failpoint::{self, Failpoint},
 };

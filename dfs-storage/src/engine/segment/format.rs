@@ -27,7 +27,7 @@ use std::{
 };
 
 use bytes::{Buf as _, BufMut as _};
-use dfs_common::{ChunkId, UploadId, checksum, layout::PACKED_BYTES_LIMIT};
+use dfs_types::{ChunkId, UploadId, checksum, layout::PACKED_BYTES_LIMIT};
 
 use crate::engine::chunk::ChunkInfo;
 

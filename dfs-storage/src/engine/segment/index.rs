@@ -21,9 +21,9 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::ChunkId;
-use dfs_store::DatabaseError;
-use dfs_sys::failpoint::{self, Failpoint};
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_redb::DatabaseError;
+use dfs_types::ChunkId;
 use parking_lot::{Mutex, MutexGuard};
 
 use self::{file::IndexFile, overlay::OverlayLookup};

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_common::{ChunkId, checksum};
+use dfs_types::{ChunkId, checksum};
 
 use super::format::{self, GROUP_SEGMENTS, RecordAddress, RecordEntry, SEGMENT_BYTES, SegmentName};
 use crate::engine::{

@@ -11,7 +11,7 @@ use std::{
 };
 
 use clap::{ArgGroup, Args};
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::{CliError, PathContext as _},
     exit::ExitStatus,
@@ -20,16 +20,16 @@ use dfs_admin::{
     subvolume,
 };
 use dfs_client::RenameFlags;
-use dfs_common::{ErrorCode, InodeId, SnapshotId, SubvolumeId};
+use dfs_disaster_recovery::{
+    StreamStats,
+    restore::{self, BackupSelection, PART_NAME},
+};
+use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::v1::{
     self,
     change_mirror_request::{Change, SetTarget},
 };
-use dfs_sys::failpoint::{self, Failpoint};
-use dfs_transfer::{
-    StreamStats,
-    restore::{self, BackupSelection, PART_NAME},
-};
+use dfs_types::{ErrorCode, InodeId, SnapshotId, SubvolumeId};
 use serde_json::json;
 
 use super::{RepositoryArgs, find_backup, id_of, open};

@@ -7,13 +7,13 @@ use std::{
     time::Duration,
 };
 
-use dfs_admin::{
+use dfs_admin_client::{mount_control::ReadReport, mount_socket::ControlSocket};
+use dfs_admin_views::{
     error::CliError,
     format::{bytes, format_latency, format_rate, percent, pluralize},
     json::NameField,
 };
-use dfs_common::units::HumanDuration;
-use dfs_control::{mount_control::ReadReport, mount_socket::ControlSocket};
+use dfs_types::units::HumanDuration;
 use serde::{Serialize, Serializer};
 
 use super::{runner::Measurement, workload::BenchTest};

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_admin::error::CliError;
+use dfs_admin_views::error::CliError;
 
 use super::{
     data::ContentGenerator,

@@ -15,11 +15,11 @@ use std::{
     time::Instant,
 };
 
-use dfs_admin::{
+use dfs_admin_views::{
     error::CliError,
     format::{bytes, pluralize, quote_path},
 };
-use dfs_sys::atomic_file::file_system_usage;
+use dfs_os::atomic_file::file_system_usage;
 use rustix::fs::{Advice, Dir, fadvise};
 use serde::Serialize;
 

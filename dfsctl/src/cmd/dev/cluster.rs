@@ -9,9 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_admin::{error::CliError, format::quote_path};
+use dfs_admin_views::{error::CliError, format::quote_path};
+use dfs_os::atomic_file::{self, DirLock};
 use dfs_rpc::security::PrivateKey;
-use dfs_sys::atomic_file::{self, DirLock};
 use rustix::process::Signal;
 
 use super::{

@@ -5,9 +5,9 @@
 
 use std::fs;
 
-use dfs_admin::error::CliError;
-use dfs_common::credential::{AccessScope, Role};
+use dfs_admin_views::error::CliError;
 use dfs_rpc::security::{CertificateIssuer, Credentials, wall_clock_ns};
+use dfs_types::credential::{AccessScope, Role};
 
 use super::{cluster::DevCluster, spec::ProcessName};
 

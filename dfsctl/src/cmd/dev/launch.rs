@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_admin::{error::CliError, exit::ExitStatus, format::escape};
-use dfs_common::credential::Role;
+use dfs_admin_views::{error::CliError, exit::ExitStatus, format::escape};
+use dfs_types::credential::Role;
 use rustix::process::Signal;
 
 use super::{

@@ -6,8 +6,8 @@
 
 use std::{fs, io, path::Path, sync::mpsc, thread, time::Duration};
 
-use dfs_admin::error::CliError;
-use dfs_daemon::mount_table::{self, Mount};
+use dfs_admin_views::error::CliError;
+use dfs_process::mount_table::{self, Mount};
 use rustix::io::Errno;
 
 use crate::{

@@ -15,7 +15,7 @@ use std::{
     },
 };
 
-use dfs_admin::error::CliError;
+use dfs_admin_views::error::CliError;
 
 /// Lowest port to choose; those below are left to well-known services.
 const PORT_MIN: u16 = 10_240;

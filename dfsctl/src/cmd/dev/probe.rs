@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use dfs_admin::error::CliError;
+use dfs_admin_client::AdminClient;
+use dfs_admin_views::error::CliError;
 use dfs_client::{Client, Options};
-use dfs_common::{
+use dfs_proto::v1::{self, NodeState};
+use dfs_rpc::security::PrivateKey;
+use dfs_types::{
     ErrorCode,
     credential::{AccessScope, Role},
 };
-use dfs_control::AdminClient;
-use dfs_proto::v1::{self, NodeState};
-use dfs_rpc::security::PrivateKey;
 use tokio::time::timeout;
 
 use super::{

@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_sys::{atomic_file, failpoint};
+use dfs_os::{atomic_file, failpoint};
 use procfs::process::Process;
 use rustix::{
     io::Errno,

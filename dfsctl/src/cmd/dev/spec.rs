@@ -9,9 +9,9 @@ use std::{
 };
 
 use clap::Args;
-use dfs_admin::{error::CliError, format::pluralize};
-use dfs_common::units::{ByteSize, HumanDuration};
+use dfs_admin_views::{error::CliError, format::pluralize};
 use dfs_rpc::security::CERTIFICATE_LIFETIME_DEFAULT;
+use dfs_types::units::{ByteSize, HumanDuration};
 use serde::{Deserialize, Serialize};
 
 use crate::{cmd::ca::parse_certificate_lifetime, local::failed, output::Output};

@@ -2,7 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
-use dfs_admin::{
+use dfs_admin_views::{
     error::CliError,
     format::{bytes, pluralize, quote_path},
 };

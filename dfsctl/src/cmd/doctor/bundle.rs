@@ -13,9 +13,9 @@ use std::{
     process::Stdio,
 };
 
-use dfs_admin::{error::CliError, event::EventView, format::format_utc};
-use dfs_common::units::{ByteSize, HumanDuration};
+use dfs_admin_views::{error::CliError, event::EventView, format::format_utc};
 use dfs_rpc::security::wall_clock_ns;
+use dfs_types::units::{ByteSize, HumanDuration};
 use flate2::{Compression, write::GzEncoder};
 use futures::future::join_all;
 use serde::Serialize;

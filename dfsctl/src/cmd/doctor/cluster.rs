@@ -11,17 +11,17 @@ use std::{
     time::Duration,
 };
 
-use dfs_admin::{
+use dfs_admin_client::{AdminClient, config::ClientArgs};
+use dfs_admin_views::{
     connection::Connection,
     format::{format_duration_ms, pluralize},
     health::{CLOCK_SKEW_MAX_MS, CheckCode, HealthLevel},
     status::{ClusterStatus, complete_status},
 };
 use dfs_client::{Client, Credentials, ListQuery, Options};
-use dfs_common::{ErrorCode, credential::Role};
-use dfs_control::{AdminClient, config::ClientArgs};
 use dfs_proto::v1::{self, NodeState};
 use dfs_rpc::security::wall_clock_ns;
+use dfs_types::{ErrorCode, credential::Role};
 use futures::{StreamExt as _, future::join_all, stream};
 use tokio::{
     net::TcpStream,

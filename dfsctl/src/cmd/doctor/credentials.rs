@@ -6,9 +6,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_admin::format::{format_utc, quote_path};
+use dfs_admin_views::format::{format_utc, quote_path};
 use dfs_client::{Credentials, CredentialsError};
-use dfs_common::credential::Role;
+use dfs_types::credential::Role;
 
 use super::{
     local_io::{run_blocking, stat_small_file},
@@ -136,8 +136,8 @@ impl LoadedCredentials {
 mod tests {
     use std::time::Duration;
 
-    use dfs_common::credential::AccessScope;
     use dfs_rpc::security::CertificateIssuer;
+    use dfs_types::credential::AccessScope;
 
     use super::*;
 

@@ -5,8 +5,8 @@ use std::{
     os::unix::fs::MetadataExt as _,
 };
 
-use dfs_admin::format::bytes;
-use dfs_common::credential::Role;
+use dfs_admin_views::format::bytes;
+use dfs_types::credential::Role;
 use procfs::{Current as _, Meminfo};
 use rustix::{
     process::{Resource, getrlimit},

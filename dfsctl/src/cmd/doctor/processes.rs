@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, ffi::OsString, fs, io, path::PathBuf};
 
-use dfs_common::credential::Role;
+use dfs_types::credential::Role;
 use procfs::process::{FDTarget, LimitValue, Process};
 
 /// A running `dfs-meta`, `dfs-storage` or `mount.dfs`.

@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, path::Path};
 
-use dfs_admin::format::{escape, pluralize};
+use dfs_admin_views::format::{escape, pluralize};
 use serde::Serialize;
 
 /// Number of passed checks with one code above which the text report prints only their count.

@@ -11,13 +11,13 @@ use std::{
     time::Duration,
 };
 
-use dfs_admin::{
+use dfs_admin_views::{
     format::bytes,
     health::{AMPLE_FREE_BYTES, AMPLE_FREE_INODES, METADATA_FULL_BYTES, is_low},
 };
-use dfs_common::credential::Role;
+use dfs_os::atomic_file;
 use dfs_rpc::security::wall_clock_ns;
-use dfs_sys::atomic_file;
+use dfs_types::credential::Role;
 use futures::future::join_all;
 use rustix::fs::StatVfsMountFlags;
 

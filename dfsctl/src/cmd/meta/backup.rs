@@ -9,20 +9,20 @@ use std::{
     process::Command,
 };
 
-use dfs_admin::{
+use dfs_admin_views::{
     error::CliError,
     format::{bytes, describe_restored_state, pluralize},
 };
 use dfs_client::transfer::is_stdout;
-use dfs_common::{ErrorCode, units::format_utc};
-use dfs_daemon::backup::{self, BackupHeader};
-use dfs_proto::v1::{
-    DeleteOrphansRequest, FinishBackupRequest, FinishRestoreRequest, ReleaseBackupsRequest,
-};
-use dfs_sys::{
+use dfs_os::{
     atomic_file,
     failpoint::{self, Failpoint},
 };
+use dfs_process::backup::{self, BackupHeader};
+use dfs_proto::v1::{
+    DeleteOrphansRequest, FinishBackupRequest, FinishRestoreRequest, ReleaseBackupsRequest,
+};
+use dfs_types::{ErrorCode, units::format_utc};
 use serde_json::json;
 
 use super::BackupArgs;

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, time::Duration};
 
-use dfs_admin::error::CliError;
+use dfs_admin_views::error::CliError;
 use dfs_proto::v1::{
     MembershipProgress, RemoveMetaNodeRequest, TransferLeaderRequest, TransferLeaderResponse,
 };

@@ -15,16 +15,16 @@ use std::{
 };
 
 use clap::Args;
-use dfs_admin::{
-    error::CliError,
-    format::{bytes, escape, format_duration_ms, format_latency, pluralize},
-};
-use dfs_common::units::HumanDuration;
-use dfs_control::{
+use dfs_admin_client::{
     mount_control::{TRACE_REQUEST, TraceFilter, TraceMessage, TracedOperation},
     mount_socket::{ControlConnection, ControlError, ControlSocket, RESPONSE_TIMEOUT},
 };
-use dfs_daemon::mount_table::Mount;
+use dfs_admin_views::{
+    error::CliError,
+    format::{bytes, escape, format_duration_ms, format_latency, pluralize},
+};
+use dfs_process::mount_table::Mount;
+use dfs_types::units::HumanDuration;
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep};

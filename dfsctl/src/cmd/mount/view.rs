@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use dfs_admin::error::CliError;
-use dfs_control::{
+use dfs_admin_client::{
     mount_control::MountStatus,
     mount_socket::{ControlError, ControlSocket},
 };
-use dfs_daemon::mount_table::Mount;
+use dfs_admin_views::error::CliError;
+use dfs_process::mount_table::Mount;
 use futures::future::join_all;
 use serde::Serialize;
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 
-use dfs_admin::error::CliError;
+use dfs_admin_views::error::CliError;
 use dfs_rpc::transport::check_advertised;
 
 use crate::context::host_name;

@@ -6,17 +6,17 @@
 
 use std::path::{Path, PathBuf};
 
-use dfs_admin::{error::CliError, format::hex};
-use dfs_common::credential::{AccessScope, Role, check_credential_name};
+use dfs_admin_views::{error::CliError, format::hex};
+use dfs_os::{
+    atomic_file,
+    failpoint::{self, Failpoint},
+};
 use dfs_proto::{convert::security::role_to_wire, v1};
 use dfs_rpc::{
     join::{JoinToken, TokenSecret},
     security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials, wall_clock_ns},
 };
-use dfs_sys::{
-    atomic_file,
-    failpoint::{self, Failpoint},
-};
+use dfs_types::credential::{AccessScope, Role, check_credential_name};
 use serde_json::json;
 
 use super::{

@@ -7,18 +7,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_admin::{
+use dfs_admin_views::{
     credential::CredentialView,
     error::CliError,
     exit::ExitStatus,
     format::{escape, quote_path},
 };
-use dfs_common::{
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_rpc::{join::JoinToken, security::Credentials};
+use dfs_types::{
     checksum::sha256,
     credential::{Role, check_credential_name},
 };
-use dfs_rpc::{join::JoinToken, security::Credentials};
-use dfs_sys::failpoint::{self, Failpoint};
 use serde_json::json;
 
 use super::{

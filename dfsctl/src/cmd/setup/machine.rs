@@ -9,11 +9,11 @@ use std::{
     process::{Command, Stdio},
 };
 
-use dfs_admin::{error::CliError, files::owner, format::quote_path};
-use dfs_common::credential::{CREDENTIAL_NAME_MAX, Role};
-use dfs_control::config::user_credentials_path;
+use dfs_admin_client::config::user_credentials_path;
+use dfs_admin_views::{error::CliError, files::owner, format::quote_path};
+use dfs_os::atomic_file;
 use dfs_rpc::security::Credentials;
-use dfs_sys::atomic_file;
+use dfs_types::credential::{CREDENTIAL_NAME_MAX, Role};
 
 use super::NodeArgs;
 use crate::context::host_name;

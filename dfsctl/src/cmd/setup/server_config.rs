@@ -11,10 +11,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_admin::error::CliError;
-use dfs_common::{credential::Role, ports};
-use dfs_daemon::data_dir::IDENTITY_FILE;
-use dfs_sys::atomic_file;
+use dfs_admin_views::error::CliError;
+use dfs_os::atomic_file;
+use dfs_process::data_dir::IDENTITY_FILE;
+use dfs_types::{credential::Role, ports};
 use toml::{Table, Value};
 
 use super::{

@@ -4,7 +4,7 @@
 //! the 16 named colors are used, on the default background, so that light and dark themes both work,
 //! and no information is conveyed by color alone.
 
-use dfs_admin::{
+use dfs_admin_views::{
     exit::ExitStatus,
     format::{bytes, escape, format_duration_ms, format_rate, format_utc, pluralize},
     health::HealthLevel,
@@ -445,7 +445,7 @@ fn elide(text: &str, width: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dfs_admin::{error::CliError, status::ClusterStatus};
+    use dfs_admin_views::{error::CliError, status::ClusterStatus};
     use dfs_proto::v1::{ClusterStatusResponse, DirectoryLoad, GetLoadResponse, Load};
     use ratatui::{Terminal, backend::TestBackend, crossterm::event::KeyCode};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dfs_admin::{
+use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     format::escape,

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use dfs_admin::error::CliError;
+use dfs_admin_views::error::CliError;
 use dfs_proto::v1::Load;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use strum::VariantArray;

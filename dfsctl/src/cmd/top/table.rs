@@ -2,7 +2,7 @@
 
 use std::{cmp::Ordering, time::Duration};
 
-use dfs_admin::format::{bytes, format_latency, format_rate};
+use dfs_admin_views::format::{bytes, format_latency, format_rate};
 use dfs_proto::v1::Load;
 
 use super::sample::{ClusterSample, LoadRow};

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_admin::{
+use dfs_admin_views::{
     error::CliError,
     exit,
     format::{bytes, pluralize},

@@ -5,9 +5,9 @@
 
 #![no_main]
 
-use dfs_common::{ChunkId, checksum::crc32c};
 use dfs_fuzz::{add_seed, chunk_info};
 use dfs_storage::engine::footer::{self, TRAILER_BYTES};
+use dfs_types::{ChunkId, checksum::crc32c};
 
 const ID: ChunkId = ChunkId([3; ChunkId::LEN]);
 

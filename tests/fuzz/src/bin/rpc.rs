@@ -13,15 +13,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_common::{
-    Attr, ChunkRef, ErrorCode, SessionId,
-    credential::Credential,
-    disk_report::{DiskEvent, DiskReport, ScrubCommand},
-};
 use dfs_fsm::{MetaState, check::check, codec, kv::MemoryStore};
 use dfs_fuzz::{add_seed, protobuf};
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::stream::{self, ChunkStreamReader, MessageReader, StreamItem};
+use dfs_types::{
+    Attr, ChunkRef, ErrorCode, SessionId,
+    credential::Credential,
+    disk_report::{DiskEvent, DiskReport, ScrubCommand},
+};
 use futures::FutureExt as _;
 use http_body::Frame;
 use prost::Message;

@@ -7,9 +7,9 @@
 
 use std::{fs, path::Path, sync::Arc};
 
-use dfs_common::{ChunkId, checksum};
 use dfs_fuzz::{add_seed, chunk_info, u32_at};
 use dfs_storage::engine::{OnUnreadable, VerifyOutcome, VolumeEngine, VolumeLimits, WholeChunk};
+use dfs_types::{ChunkId, checksum};
 
 const SALT: u64 = 0x1122_3344_5566_7788;
 /// Enough maintenance rounds for a segment with deletions to be rewritten.

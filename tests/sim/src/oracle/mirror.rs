@@ -5,8 +5,8 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use dfs_common::{ChunkId, ChunkRef, ErrorCode, FileKind, InodeId, Timestamp};
 use dfs_fsm::{FileExtent, MetaState};
+use dfs_types::{ChunkId, ChunkRef, ErrorCode, FileKind, InodeId, Timestamp};
 
 /// The metadata that a mirror preserves. The change time and the link count follow each side's trash.
 #[derive(PartialEq, Eq, Debug)]

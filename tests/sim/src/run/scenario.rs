@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use dfs_admin::health::{self, CheckCode};
+use dfs_admin_views::health::{self, CheckCode};
 use dfs_client::{Client, Options};
-use dfs_common::InodeId;
 use dfs_proto::v1::{ClusterStatusRequest, RenewLeasesRequest, TransferLeaderRequest};
+use dfs_types::InodeId;
 
 use super::{
     Defect, Mistake, Run, STARTUP_TIMEOUT,

@@ -7,8 +7,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use dfs_client::{Credentials, RenameFlags};
-use dfs_common::InodeId;
 use dfs_test_model::rng::Rng;
+use dfs_types::InodeId;
 use dfs_vfs::Error;
 use tokio::time::sleep;
 

@@ -8,11 +8,11 @@ use std::{
 };
 
 use dfs_client::LockRequest;
-use dfs_common::{
+use dfs_test_model::rng::Rng;
+use dfs_types::{
     InodeId,
     lock::{LockClass, LockMode},
 };
-use dfs_test_model::rng::Rng;
 use dfs_vfs::{Error, LockWait};
 use tokio::time::sleep;
 

@@ -9,15 +9,15 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail};
+use dfs_admin_client::AdminClient;
 use dfs_client::{Client, Credentials};
-use dfs_common::{InodeId, SubvolumeId};
-use dfs_control::AdminClient;
+use dfs_disaster_recovery::{SyncMode, mirror};
 use dfs_proto::v1::{
     self,
     change_mirror_request::{Change, Empty, SetSource, SetTarget},
 };
 use dfs_test_model::rng::Rng;
-use dfs_transfer::{SyncMode, mirror};
+use dfs_types::{InodeId, SubvolumeId};
 use dfs_vfs::Error;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -41,7 +41,7 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) async fn run_worker(credentials: Credentials) {
     let client = Client::connect_lazy(client_options(&credentials, "worker")).await;
     let client = client.expect("the options are valid");
-    match dfs_transfer::run_worker(&client).await {}
+    match dfs_disaster_recovery::run_worker(&client).await {}
 }
 
 /// The progress of the administrator, which survives a crash of its process.

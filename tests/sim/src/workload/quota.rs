@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_common::InodeId;
 use dfs_test_model::rng::Rng;
+use dfs_types::InodeId;
 use dfs_vfs::Error;
 use tokio::time::sleep;
 

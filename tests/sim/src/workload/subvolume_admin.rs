@@ -11,13 +11,13 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, anyhow};
 use dfs_client::Credentials;
-use dfs_common::{ErrorCode, InodeId, erasure::ErasurePolicy, subvolume::SNAPSHOT_DIRECTORY};
 use dfs_proto::{
     status::RpcError,
     v1::{self, admin_service_client::AdminServiceClient},
 };
 use dfs_rpc::{leader::LeaderClient, transport::Channel};
 use dfs_test_model::rng::Rng;
+use dfs_types::{ErrorCode, InodeId, erasure::ErasurePolicy, subvolume::SNAPSHOT_DIRECTORY};
 use dfs_vfs::Error;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};

@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result};
-use dfs_common::Uuid;
 use dfs_proto::{
     convert::id_bytes,
     v1::{self, mutate_request::Op},
@@ -13,6 +12,7 @@ use dfs_rpc::{
     leader::{LeaderClient, LeaderOptions},
     security::{Credentials, Dialer},
 };
+use dfs_types::Uuid;
 use tokio::{task::JoinSet, time::sleep};
 
 /// The deadline of a request, including retries while the leader restarts.

@@ -8,10 +8,10 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use dfs_common::InodeId;
 use dfs_proto::v1;
 use dfs_rpc::{leader::LeaderClient, security::Credentials};
 use dfs_tests::{cluster::Cluster, rng::Rng};
+use dfs_types::InodeId;
 use tokio::{
     sync::oneshot,
     task::{JoinHandle, JoinSet},
@@ -305,7 +305,7 @@ impl ScaleRun {
     async fn start_latency_probe(&self) -> Result<LatencyProbe> {
         let leader = connect(&self.credentials)?;
         let mut session = ClientSession::open(leader.clone()).await?;
-        let name = format!("probe-{}", dfs_common::Uuid::random());
+        let name = format!("probe-{}", dfs_types::Uuid::random());
         let parent = session.mkdir(self.subvolume.root, name).await?;
         let directories = self.directories.clone();
         let (stop, mut stopped) = oneshot::channel();

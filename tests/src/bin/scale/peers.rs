@@ -6,10 +6,10 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use dfs_common::credential::{AccessScope, Role};
 use dfs_proto::v1;
 use dfs_rpc::security::Credentials;
 use dfs_tests::cluster::Cluster;
+use dfs_types::credential::{AccessScope, Role};
 use rustix::process::{Resource, getrlimit};
 use tokio::{task::JoinSet, time::sleep};
 

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use dfs_client::{Client, LeaseHolder, Options};
-use dfs_common::{
+use dfs_rpc::security::Credentials;
+use dfs_tests::cluster::Cluster;
+use dfs_types::{
     InodeId,
     credential::{AccessScope, Role},
 };
-use dfs_rpc::security::Credentials;
-use dfs_tests::cluster::Cluster;
 use tokio::{
     task::JoinSet,
     time::{interval, sleep},

@@ -4,13 +4,13 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Result, ensure};
-use dfs_common::{
-    NodeId, Uuid,
-    credential::{AccessScope, Role},
-};
 use dfs_proto::{WIRE_VERSION, convert::id_bytes, v1};
 use dfs_rpc::leader::LeaderClient;
 use dfs_tests::cluster::Cluster;
+use dfs_types::{
+    NodeId, Uuid,
+    credential::{AccessScope, Role},
+};
 use tokio::time::sleep;
 
 use crate::client::{call, connect};

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
-use dfs_common::{
+use dfs_proto::v1::{self, commit_result, mutate_request::Op};
+use dfs_rpc::security::{CapabilityKeys, Grant, wall_clock_ns};
+use dfs_types::{
     ChunkId, ChunkRef, ChunkSlice, CredentialId, InodeId, NodeId, Timestamp, UploadId,
     checksum::sha256,
     commit::{Edit, FileCommit, NewInode, NewLink},
 };
-use dfs_proto::v1::{self, commit_result, mutate_request::Op};
-use dfs_rpc::security::{CapabilityKeys, Grant, wall_clock_ns};
 
 use crate::client::ClientSession;
 

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use dfs_common::{Attr, ErrorCode, FileKind};
+use dfs_types::{Attr, ErrorCode, FileKind};
 use futures::{TryStreamExt as _, stream};
 use parking_lot::Mutex;
 

@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{Attr, Timestamp, name};
+use dfs_types::{Attr, Timestamp, name};
 use rustix::{
     fd::OwnedFd,
     fs::{AtFlags, FileType, Mode, OFlags, Timespec, Timestamps, UTIME_OMIT},

@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-use dfs_common::{Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime, name};
+use dfs_types::{Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime, name};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::Semaphore;
 

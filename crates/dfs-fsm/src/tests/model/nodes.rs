@@ -1,6 +1,6 @@
 //! Storage nodes in the model: health and admin state.
 
-use dfs_common::{
+use dfs_types::{
     ErrorCode,
     node::{NodeLiveness, NodeState},
 };

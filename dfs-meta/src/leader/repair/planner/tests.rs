@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::{ProptestConfig, any, prop_assert, prop_assert_eq, proptest};
 use rand::{Rng as _, SeedableRng, rngs::StdRng};
 
-use dfs_common::{ErrorCode, node::NodeState};
 use dfs_fsm::RepairLimits;
 use dfs_proto::status::RpcError;
+use dfs_types::{ErrorCode, node::NodeState};
 
 use super::*;
 use crate::leader::{

@@ -1,8 +1,8 @@
-use dfs_common::{
+use dfs_fsm::{ApplyResult, ClusterSettings, Command, CommandBatch};
+use dfs_types::{
     ClusterId, CredentialId, SetAttr, Uuid,
     credential::{AccessScope, IdentityMapping},
 };
-use dfs_fsm::{ApplyResult, ClusterSettings, Command, CommandBatch};
 
 use super::*;
 use crate::test_support::new_file;

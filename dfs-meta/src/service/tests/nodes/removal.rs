@@ -1,7 +1,7 @@
 //! Pending deletes, drains and node removal.
 
-use dfs_common::NodeId;
 use dfs_fsm::Command;
+use dfs_types::NodeId;
 
 use super::*;
 

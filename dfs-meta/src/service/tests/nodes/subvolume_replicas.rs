@@ -1,6 +1,6 @@
 //! Repair and trimming of chunks whose subvolume has its own replica target.
 
-use dfs_common::{InodeId, commit::NewLink};
+use dfs_types::{InodeId, commit::NewLink};
 
 use super::*;
 use crate::{

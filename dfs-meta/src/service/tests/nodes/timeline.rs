@@ -1,7 +1,7 @@
 //! Storage nodes that have seen metadata which the leader lacks.
 
-use dfs_common::NodeId;
 use dfs_fsm::Command;
+use dfs_types::NodeId;
 
 use super::*;
 

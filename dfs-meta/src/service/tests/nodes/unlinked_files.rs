@@ -1,10 +1,10 @@
 //! The limit on the unlinked open files of a subvolume.
 
-use dfs_common::{
+use dfs_proto::status::RpcError;
+use dfs_types::{
     ChunkSlice, InodeId,
     commit::{Edit, FileCommit, NewLink},
 };
-use dfs_proto::status::RpcError;
 
 use super::*;
 use crate::{

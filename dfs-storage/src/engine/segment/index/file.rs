@@ -17,9 +17,9 @@ use std::{
 };
 
 use bytes::{Buf as _, BufMut as _};
-use dfs_common::{ChunkId, UploadId};
-use dfs_store::{Access, DatabaseError, OpenDatabase};
-use dfs_sys::atomic_file;
+use dfs_os::atomic_file;
+use dfs_redb::{Access, DatabaseError, OpenDatabase};
+use dfs_types::{ChunkId, UploadId};
 use redb::{ReadOnlyTable, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 
 use super::{IndexedRecord, SegmentSummary, SegmentTotals};

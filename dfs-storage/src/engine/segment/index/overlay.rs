@@ -9,7 +9,7 @@ use std::{
     ops::{Bound, RangeInclusive},
 };
 
-use dfs_common::ChunkId;
+use dfs_types::ChunkId;
 
 use super::{
     IndexedRecord, PendingMark, SegmentSummary, SegmentTask, SegmentTotals, StoredRecord,

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use dfs_admin::exit::ExitStatus;
+use dfs_admin_views::exit::ExitStatus;
 
 use super::*;
 use crate::cmd::dev::spec::tests::{QUIET, up};

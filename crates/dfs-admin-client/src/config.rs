@@ -1,0 +1,212 @@
+//! Client options as command-line flags, environment variables and configuration file keys.
+
+use std::{env, path::PathBuf};
+
+use clap::Args;
+use dfs_client::{Credentials, CredentialsError, Options};
+use dfs_types::units::{ByteSize, HumanDuration};
+
+/// The machine's credentials files, which `dfsctl init` and `dfsctl join` write.
+const ADMIN_CREDENTIALS: &str = "/etc/dfs/admin.pem";
+const CLIENT_CREDENTIALS: &str = "/etc/dfs/client.pem";
+
+/// Flags shared by all client programs, for use with `#[command(flatten)]`.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Client")]
+pub struct ClientArgs {
+    /// Metadata node addresses, as comma-separated host:port [default: those in the credentials
+    /// file]
+    #[arg(long, env = "DFS_META_ADDRS", value_name = "HOST:PORT,...", value_delimiter = ',', global = true,
+          value_parser = parse_address)]
+    pub meta: Vec<String>,
+    /// Credentials file [default: the first that exists of ~/.config/dfs/credentials.pem,
+    /// /etc/dfs/admin.pem and /etc/dfs/client.pem]
+    #[arg(long, env = "DFS_CREDENTIALS", value_name = "FILE", global = true)]
+    pub credentials: Option<PathBuf>,
+    /// Deadline for one operation, including retries
+    #[arg(
+        long,
+        env = "DFS_DEADLINE",
+        value_name = "TIME",
+        default_value = "30s",
+        global = true
+    )]
+    pub deadline: HumanDuration,
+    /// Timeout for one RPC, after which it is retried on another server
+    #[arg(
+        long,
+        env = "DFS_RPC_TIMEOUT",
+        value_name = "TIME",
+        default_value = "10s",
+        global = true,
+        hide = true
+    )]
+    pub rpc_timeout: HumanDuration,
+    /// Concurrent chunk uploads per file
+    #[arg(long, env = "DFS_PARALLEL_UPLOADS", value_name = "COUNT", default_value_t = 4, global = true,
+          hide = true, value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub parallel_uploads: u16,
+    /// Memory for write buffers and read-ahead, shared by all open files (at least 16M)
+    #[arg(long, env = "DFS_MEMORY", value_name = "SIZE", default_value = "256M", global = true,
+          value_parser = parse_memory)]
+    pub memory: ByteSize,
+    /// Maximum read-ahead per open file
+    #[arg(
+        long,
+        env = "DFS_READ_AHEAD",
+        value_name = "SIZE",
+        default_value = "32M",
+        global = true
+    )]
+    pub read_ahead: ByteSize,
+    /// This host's name in storage node addresses; local storage nodes are preferred
+    #[arg(long, env = "DFS_LOCAL_HOST", value_name = "HOST", global = true)]
+    pub local_host: Option<String>,
+    /// Read replicas on this host directly from their files instead of over the network
+    #[arg(long, env = "DFS_SHORT_CIRCUIT", value_name = "on|off", default_value = "on", global = true,
+          action = clap::ArgAction::Set, value_parser = parse_on_off)]
+    pub short_circuit: bool,
+}
+
+impl ClientArgs {
+    /// Returns the credentials file: that of `--credentials`, or else the first existing default.
+    /// If none exists, it is `/etc/dfs/client.pem`.
+    #[must_use]
+    pub fn credentials_path(&self) -> PathBuf {
+        if let Some(path) = &self.credentials {
+            return path.clone();
+        }
+        user_credentials_path()
+            .into_iter()
+            .chain([ADMIN_CREDENTIALS.into()])
+            .find(|path| path.exists())
+            .unwrap_or_else(|| CLIENT_CREDENTIALS.into())
+    }
+
+    /// Reads the credentials file and converts the flags to [`Options`]. `description` identifies
+    /// this client to administrators. Blocks.
+    ///
+    /// # Errors
+    /// The credentials file is missing, unreadable or damaged.
+    pub fn options(&self, description: impl Into<String>) -> Result<Options, CredentialsError> {
+        let credentials = Credentials::load(&self.credentials_path())?;
+        let meta = if self.meta.is_empty() {
+            credentials.meta_addresses()
+        } else {
+            self.meta.clone()
+        };
+        Ok(Options {
+            description: description.into(),
+            deadline: self.deadline.0,
+            rpc_timeout: self.rpc_timeout.0,
+            memory_bytes: self.memory.0,
+            parallel_uploads: self.parallel_uploads.into(),
+            read_ahead_max_bytes: self.read_ahead.0,
+            local_host: self.local_host.clone(),
+            short_circuit: self.short_circuit,
+            ..Options::new(meta, credentials)
+        })
+    }
+}
+
+/// Returns `$XDG_CONFIG_HOME/dfs/credentials.pem`, by default under `~/.config`, or `None` if the
+/// user has no home directory.
+#[must_use]
+pub fn user_credentials_path() -> Option<PathBuf> {
+    let config_home = env::var_os("XDG_CONFIG_HOME")
+        .map(PathBuf::from)
+        .filter(|path| path.is_absolute())
+        .or_else(|| Some(env::home_dir()?.join(".config")))?;
+    Some(config_home.join("dfs/credentials.pem"))
+}
+
+fn parse_address(text: &str) -> Result<String, String> {
+    let text = text.trim();
+    dfs_rpc::transport::check_address(text).map_err(|error| error.to_string())?;
+    Ok(text.to_owned())
+}
+
+fn parse_on_off(text: &str) -> Result<bool, &'static str> {
+    match text {
+        "on" => Ok(true),
+        "off" => Ok(false),
+        _ => Err("expected on or off"),
+    }
+}
+
+fn parse_memory(text: &str) -> Result<ByteSize, String> {
+    let size: ByteSize = text
+        .parse()
+        .map_err(|error: dfs_types::units::ParseUnitError| error.to_string())?;
+    // Pipelining needs room for at least four chunks of the default size.
+    if size.0 >= 16 << 20 {
+        Ok(size)
+    } else {
+        Err(format!("{size} is less than 16M"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use clap::Parser;
+    use dfs_rpc::security::CertificateIssuer;
+    use dfs_types::credential::{AccessScope, Role};
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Program {
+        #[command(flatten)]
+        client: ClientArgs,
+    }
+
+    fn parse(args: &[&str]) -> Result<ClientArgs, clap::Error> {
+        let args = std::iter::once("x").chain(args.iter().copied());
+        Ok(Program::try_parse_from(args)?.client)
+    }
+
+    #[test]
+    fn flag_defaults_match_options_and_addresses_default_to_the_credentials() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("client.pem");
+        let file = path.to_str().expect("UTF-8");
+        let without_meta = ClientArgs {
+            meta: Vec::new(),
+            ..parse(&["--credentials", file]).expect("parses")
+        };
+        let error = without_meta.options("test").expect_err("there is no file");
+        assert!(error.to_string().contains(file), "{error}");
+
+        let issuer = CertificateIssuer::generate(Duration::from_secs(60)).expect("generated");
+        let addresses = vec!["c:3".to_owned()];
+        let issued = issuer.issue("test", Role::Client, AccessScope::default(), addresses);
+        issued.expect("issued").save(&path).expect("saved");
+        assert_eq!(without_meta.options("test").expect("loads").meta, ["c:3"]);
+
+        let args = parse(&["--credentials", file, "--meta", "a:1,b:2"]).expect("parses");
+        let parsed = args.options("test").expect("loads");
+        let expected = Options {
+            description: "test".into(),
+            ..Options::new(vec!["a:1".into(), "b:2".into()], parsed.credentials.clone())
+        };
+        assert_eq!(format!("{parsed:?}"), format!("{expected:?}"));
+    }
+
+    #[test]
+    fn errors_name_the_invalid_value() {
+        for (flag, value) in [
+            ("--meta", "nonsense"),
+            ("--memory", "1M"),
+            ("--deadline", "5"),
+        ] {
+            let error = parse(&[flag, value]).expect_err("refused").to_string();
+            assert!(error.contains(value), "{error}");
+        }
+        assert_eq!(
+            parse(&["--deadline", "5s"]).expect("parses").deadline.0,
+            Duration::from_secs(5)
+        );
+    }
+}

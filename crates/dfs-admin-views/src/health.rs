@@ -1,0 +1,1153 @@
+//! The definition of cluster health, as a pure function of the status data.
+//!
+//! The servers report measurements, and [`evaluate`] is the only place that judges them. It runs in
+//! the client because the leader knows neither the disks nor the clocks of its followers, and
+//! because a cluster without a leader has a health level too.
+
+#[cfg(test)]
+mod tests;
+
+use std::{cmp::Reverse, fmt};
+
+use dfs_proto::v1::{
+    AdminState, ClusterStatusResponse, DiskReport, MetaMember, MetaStatusResponse, MisplacedChunks,
+    NodeObjection, NodeState, NodeStatus, ScrubState,
+};
+use dfs_types::{credential::Credential, disk_report::FileSystemUsage};
+use serde::Serialize;
+
+use crate::format::{
+    bytes, describe_restored_state, format_duration_ms, format_utc, pluralize, pluralize_with_verb,
+};
+use crate::mirror::{MirrorSide, MirrorState, MirrorView};
+
+/// Percentage of free space or inodes below which a disk is low. The rest is needed for repairs
+/// after the loss of another node.
+const LOW_PERCENT: u64 = 10;
+/// A file system with this many free bytes is not low, however large it is.
+pub const AMPLE_FREE_BYTES: u64 = 5 << 30;
+/// A file system with this many free inodes is not low, however many it has.
+pub const AMPLE_FREE_INODES: u64 = 100_000;
+/// Free bytes below which the WAL of a metadata node is about to run out of space.
+pub const METADATA_FULL_BYTES: u64 = 1 << 20;
+/// Log entries by which a follower may lag. Far more than are in flight under load.
+const LAG_MAX_ENTRIES: u64 = 10_000;
+/// Tolerated clock offset. Smaller offsets are indistinguishable from message latency.
+pub const CLOCK_SKEW_MAX_MS: u64 = 10_000;
+/// Median sync latency from which a disk is slow even if the other disks are no faster.
+const SLOW_SYNC_MS: u64 = 2_000;
+/// Median sync latency from which a disk is slow if it is also an outlier.
+const OUTLIER_SYNC_MS: u64 = 250;
+/// Ratio to the sync latency of the other disks from which a disk is an outlier.
+const OUTLIER_FACTOR: u64 = 10;
+/// Time before the expiry of the certificate authority from which it should be rotated: 30 days.
+const AUTHORITY_NOTICE_NS: i64 = 30 * 24 * 60 * 60 * 1_000_000_000;
+
+/// The `object` of checks that concern no single node or disk.
+const CLUSTER: &str = "cluster";
+
+/// Health levels, in ascending order of severity.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, strum::Display)]
+#[serde(rename_all = "UPPERCASE")]
+#[strum(serialize_all = "UPPERCASE")]
+pub enum HealthLevel {
+    /// No check fails.
+    Ok,
+    /// The cluster serves all requests, but needs attention.
+    Warn,
+    /// Requests fail, or one more failure loses data.
+    Err,
+}
+
+/// Identifies a health check. The names in `SCREAMING_SNAKE_CASE` are stable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, strum::Display, strum::VariantArray)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
+pub enum CheckCode {
+    /// No metadata leader responds.
+    NoLeader,
+    /// The leader cannot reach a majority of the voters.
+    NoMetadataQuorum,
+    /// A metadata node has no free space or inodes.
+    MetadataDiskFull,
+    /// The leader refuses to add metadata, because it or too many voters are low on disk space.
+    MetadataOutOfSpace,
+    /// Chunks have no live replica.
+    ChunksMissing,
+    /// Chunks have live replicas only on unresponsive nodes.
+    ChunksUnreadable,
+    /// Chunks have one live replica left.
+    ChunksEndangered,
+    /// Fewer storage nodes than the write quorum accept new chunks.
+    NoWriteQuorum,
+    /// New chunks fit on too few storage nodes.
+    OutOfSpace,
+    /// Garbage collection stopped after a reference count underflow.
+    GcHalted,
+    /// The cluster is in safe mode.
+    SafeMode,
+    /// A metadata node does not respond.
+    MetadataNodeDown,
+    /// A metadata node is far behind the leader's log.
+    MetadataNodeLagging,
+    /// A metadata node has little free space.
+    MetadataDiskSpaceLow,
+    /// A metadata node has few free inodes.
+    MetadataDiskInodesLow,
+    /// The round trip to a metadata node is close to the limit of the Raft timeouts.
+    RaftLatencyHigh,
+    /// The clock of a node differs from the leader's.
+    ClockSkew,
+    /// Chunks have fewer replicas than the replication factor.
+    ChunksUnderReplicated,
+    /// The chunk counts do not reflect the last change of a node or of a replication factor yet.
+    ChunksRecomputing,
+    /// Replicas of a chunk share a failure domain.
+    ChunksMisplaced,
+    /// The racks or nodes cannot hold the stripes that an erasure coding policy asks for.
+    ErasurePolicyUnmet,
+    /// Fewer storage nodes than the replication factor accept new chunks.
+    TooFewStorageNodes,
+    /// A storage node is suspect outside of maintenance.
+    StorageNodeSuspect,
+    /// A storage node is dead.
+    StorageNodeDead,
+    /// The leader refuses to register a storage node.
+    StorageNodeRefused,
+    /// Storage nodes have not sent a heartbeat to this leader yet.
+    StorageNodesUnreported,
+    /// The leader has just started, and does not know yet whether its metadata is current.
+    HistoryUnconfirmed,
+    /// Two storage nodes have derived different chunks from the same data.
+    DerivationMismatch,
+    /// A storage node has seen metadata that the leader lacks.
+    TimelineConflict,
+    /// A storage node is being drained.
+    StorageNodeDraining,
+    /// A storage node is drained but not removed yet.
+    StorageNodeDrained,
+    /// A storage node is in maintenance.
+    StorageNodeInMaintenance,
+    /// The replicas that a storage node lost with a disk are not known yet.
+    RescanPending,
+    /// A disk of a storage node is offline.
+    DiskFailed,
+    /// A disk of a storage node serves reads, but cannot store or delete chunks.
+    DiskReadOnly,
+    /// A disk of a storage node has little free space.
+    DiskSpaceLow,
+    /// A disk of a storage node has few free inodes.
+    DiskInodesLow,
+    /// A disk of a storage node syncs slowly.
+    DiskSlow,
+    /// An administrator has paused the scrub of a disk.
+    ScrubPaused,
+    /// Metadata backups have stopped, and the hold of the last one is ending.
+    BackupOverdue,
+    /// The last complete snapshot of a mirror or of a scheduled backup is much older than its interval.
+    TransferOverdue,
+    /// A metadata restore has not been finished.
+    RestoreUnfinished,
+    /// The certificate of a node or of a client with a session is not being renewed.
+    CertificateExpiring,
+    /// The certificate authority is about to expire.
+    AuthorityExpiring,
+}
+
+impl CheckCode {
+    /// Returns the level of a failed check with this code.
+    #[must_use]
+    pub fn level(self) -> HealthLevel {
+        match self {
+            Self::NoLeader
+            | Self::NoMetadataQuorum
+            | Self::MetadataDiskFull
+            | Self::MetadataOutOfSpace
+            | Self::ChunksMissing
+            | Self::ChunksUnreadable
+            | Self::ChunksEndangered
+            | Self::NoWriteQuorum
+            | Self::OutOfSpace
+            | Self::SafeMode
+            | Self::GcHalted => HealthLevel::Err,
+            Self::MetadataNodeDown
+            | Self::MetadataNodeLagging
+            | Self::MetadataDiskSpaceLow
+            | Self::MetadataDiskInodesLow
+            | Self::RaftLatencyHigh
+            | Self::ClockSkew
+            | Self::ChunksUnderReplicated
+            | Self::ChunksRecomputing
+            | Self::ChunksMisplaced
+            | Self::ErasurePolicyUnmet
+            | Self::TooFewStorageNodes
+            | Self::StorageNodeSuspect
+            | Self::StorageNodeDead
+            | Self::StorageNodeRefused
+            | Self::StorageNodesUnreported
+            | Self::HistoryUnconfirmed
+            | Self::DerivationMismatch
+            | Self::TimelineConflict
+            | Self::StorageNodeDraining
+            | Self::StorageNodeDrained
+            | Self::StorageNodeInMaintenance
+            | Self::RescanPending
+            | Self::DiskFailed
+            | Self::DiskReadOnly
+            | Self::DiskSpaceLow
+            | Self::DiskInodesLow
+            | Self::DiskSlow
+            | Self::ScrubPaused
+            | Self::BackupOverdue
+            | Self::TransferOverdue
+            | Self::RestoreUnfinished
+            | Self::CertificateExpiring
+            | Self::AuthorityExpiring => HealthLevel::Warn,
+        }
+    }
+}
+
+/// A failed health check.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct HealthCheck {
+    /// Stable identifier.
+    pub code: CheckCode,
+    /// `WARN` or `ERR`, as determined by `code`.
+    pub level: HealthLevel,
+    /// `cluster`, the name of a node or credential, the path of a directory, or `NODE:PATH` for a disk
+    /// of a storage node.
+    pub object: String,
+    /// Human-readable description, which names the object.
+    pub message: String,
+    /// The recommended action.
+    pub next_step: String,
+}
+
+/// The result of [`evaluate`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct ClusterHealth {
+    /// The highest level of any check, or `OK` if none fails.
+    #[serde(rename = "health")]
+    pub level: HealthLevel,
+    /// The failed checks, errors first.
+    pub checks: Vec<HealthCheck>,
+    /// Whether there is no error and every chunk, except those just written, is known to be fully
+    /// replicated on responsive nodes or nodes in maintenance.
+    pub replicated: bool,
+}
+
+/// Collects failed checks.
+#[derive(Default)]
+struct CheckList(Vec<HealthCheck>);
+
+impl CheckList {
+    fn add(
+        &mut self,
+        code: CheckCode,
+        object: &str,
+        message: impl fmt::Display,
+        next_step: impl fmt::Display,
+    ) {
+        self.0.push(HealthCheck {
+            code,
+            level: code.level(),
+            object: object.to_owned(),
+            message: message.to_string(),
+            next_step: next_step.to_string(),
+        });
+    }
+}
+
+/// Evaluates all health checks. `status` is the leader's response, or `None` if no leader
+/// responded. `members` are the responses of the metadata nodes about themselves, requested
+/// concurrently.
+#[must_use]
+pub fn evaluate(
+    status: Option<&ClusterStatusResponse>,
+    members: &[MetaStatusResponse],
+) -> ClusterHealth {
+    let mut checks = CheckList::default();
+    match status {
+        Some(status) => {
+            check_admission(&mut checks, status);
+            check_raft_group(&mut checks, status);
+            check_clocks(&mut checks, &status.leader, members, &status.nodes);
+            check_chunks(&mut checks, status);
+            check_writes(&mut checks, status);
+            check_garbage_collection(&mut checks, status);
+            check_certificates(&mut checks, status);
+            check_backups(&mut checks, status);
+            check_mirrors(&mut checks, status);
+            check_first_heartbeats(&mut checks, status);
+            for node in &status.nodes {
+                check_storage_node(&mut checks, status, node);
+                check_admin_state(&mut checks, status, node);
+            }
+            check_disks(&mut checks, status);
+        }
+        None => checks.add(
+            CheckCode::NoLeader,
+            CLUSTER,
+            format!(
+                "there is no metadata leader; metadata nodes responding: {}",
+                members.len()
+            ),
+            "start a majority of the metadata nodes; `dfsctl meta status` shows which respond",
+        ),
+    }
+    for member in members {
+        check_metadata_disk(&mut checks, member);
+    }
+
+    let CheckList(mut checks) = checks;
+    checks.sort_by_key(|check| Reverse(check.level));
+    let level = checks.first().map_or(HealthLevel::Ok, |check| check.level);
+    let replicated = level != HealthLevel::Err
+        && status.is_some_and(|status| {
+            under_replicated_count(status) == 0
+                && !status.recomputing
+                && !status.nodes.iter().any(has_uncertain_replicas)
+        });
+    ClusterHealth {
+        level,
+        checks,
+        replicated,
+    }
+}
+
+/// Returns whether the leader that reports `members` reaches a majority of the voters.
+pub fn has_quorum(members: &[MetaMember]) -> bool {
+    let voters = members.iter().filter(|member| member.voter);
+    let reachable = voters
+        .clone()
+        .filter(|member| member.reachable || member.leader);
+    reachable.count() * 2 > voters.count()
+}
+
+/// The two ways to end a timeline conflict.
+pub const TIMELINE_CONFLICT_REMEDIES: [&str; 2] = [
+    "if the current metadata still exists, stop these metadata nodes and start them with it",
+    "if it is lost, run `dfsctl safe-mode leave --accept-loss` to give up the later changes",
+];
+
+fn check_admission(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    match &status.safe_mode {
+        Some(safe_mode) if safe_mode.timeline_conflict => checks.add(
+            CheckCode::SafeMode,
+            CLUSTER,
+            format!(
+                "the metadata has gone back to an older state, so changes and deletions are \
+                 stopped: {}",
+                safe_mode.reason
+            ),
+            TIMELINE_CONFLICT_REMEDIES.join("; "),
+        ),
+        Some(safe_mode) => checks.add(
+            CheckCode::SafeMode,
+            CLUSTER,
+            format!(
+                "changes and deletions are stopped since {} UTC: {}",
+                format_utc(safe_mode.since_ns),
+                safe_mode.reason
+            ),
+            "run `dfsctl safe-mode leave` to resume them",
+        ),
+        None => {
+            for NodeObjection { name, evidence } in &status.timeline_conflicts {
+                checks.add(
+                    CheckCode::TimelineConflict,
+                    name,
+                    format!("{name} {evidence}, so nothing is deleted from it"),
+                    format!(
+                        "if the metadata was started from old data, see `dfsctl safe-mode \
+                         status`; otherwise {name} is faulty: drain and remove it"
+                    ),
+                );
+            }
+        }
+    }
+    if !status.metadata_out_of_space.is_empty() {
+        checks.add(
+            CheckCode::MetadataOutOfSpace,
+            CLUSTER,
+            format!(
+                "new files and writes are refused, because {}",
+                status.metadata_out_of_space
+            ),
+            "free space on the disks of these nodes, or enlarge them",
+        );
+    }
+    if status.history_unconfirmed {
+        checks.add(
+            CheckCode::HistoryUnconfirmed,
+            CLUSTER,
+            "changes wait until the storage nodes have confirmed that the metadata is current"
+                .to_owned(),
+            "start the storage nodes, and check that they reach the metadata leader",
+        );
+    }
+    for NodeObjection { name, evidence } in &status.refused_nodes {
+        checks.add(
+            CheckCode::StorageNodeRefused,
+            name,
+            format!("a process cannot register as {name}: {evidence}"),
+            format!("check the disks and the configuration of {name}"),
+        );
+    }
+    for NodeObjection { name, evidence } in &status.derivation_mismatches {
+        checks.add(
+            CheckCode::DerivationMismatch,
+            name,
+            format!("{name} {evidence}, so the result was discarded"),
+            "check both for faulty memory or a compromise, and drain and remove the faulty one",
+        );
+    }
+}
+
+fn check_raft_group(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    if !has_quorum(&status.members) {
+        checks.add(
+            CheckCode::NoMetadataQuorum,
+            CLUSTER,
+            "the metadata leader cannot reach a majority of the metadata nodes",
+            "start the stopped metadata nodes, or repair the network between them",
+        );
+    }
+    for member in status.members.iter().filter(|member| !member.leader) {
+        let name = &member.name;
+        if !member.reachable {
+            checks.add(
+                CheckCode::MetadataNodeDown,
+                name,
+                format!("the metadata leader cannot reach {name}"),
+                format!("start dfs-meta on {name}, or replace the node; see `dfsctl meta --help`"),
+            );
+            continue;
+        }
+        if member.lag > LAG_MAX_ENTRIES {
+            checks.add(
+                CheckCode::MetadataNodeLagging,
+                name,
+                format!("{name} is {} log entries behind the leader", member.lag),
+                format!("if the lag does not shrink, check the disk, network and log of {name}"),
+            );
+        }
+        if member.round_trip_ms > 0 && member.round_trip_ms >= member.round_trip_limit_ms / 2 {
+            checks.add(
+                CheckCode::RaftLatencyHigh,
+                name,
+                format!(
+                    "the round trip from the leader to {name} takes {} ms; requests start to fail \
+                     above {} ms",
+                    member.round_trip_ms, member.round_trip_limit_ms
+                ),
+                "check the network, or raise --election-timeout-max on all metadata nodes",
+            );
+        }
+    }
+}
+
+/// Compares the clocks with their median, so that a leader with a wrong clock blames no other node.
+fn check_clocks(
+    checks: &mut CheckList,
+    leader: &str,
+    members: &[MetaStatusResponse],
+    nodes: &[NodeStatus],
+) {
+    let mut offsets_ms: Vec<(i64, &str)> = nodes
+        .iter()
+        .filter(|node| is_serving(node.state()))
+        .map(|node| (node.clock_offset_ms, node.name.as_str()))
+        .collect();
+    if let Some(leader) = members.iter().find(|member| member.name == leader) {
+        offsets_ms.extend(members.iter().map(|member| {
+            let offset_ms = member.clock_ns.saturating_sub(leader.clock_ns) / 1_000_000;
+            (offset_ms, member.name.as_str())
+        }));
+    }
+    offsets_ms.sort_unstable();
+    let Some(last) = offsets_ms.len().checked_sub(1) else {
+        return;
+    };
+    // Of two medians, the one that is closer to the leader's clock.
+    let median_ms = 0.clamp(offsets_ms[last / 2].0, offsets_ms[last.div_ceil(2)].0);
+    for (offset_ms, name) in offsets_ms {
+        check_clock(checks, name, offset_ms.saturating_sub(median_ms));
+    }
+}
+
+fn check_clock(checks: &mut CheckList, name: &str, offset_ms: i64) {
+    if offset_ms.unsigned_abs() <= CLOCK_SKEW_MAX_MS {
+        return;
+    }
+    let direction = if offset_ms > 0 { "ahead of" } else { "behind" };
+    checks.add(
+        CheckCode::ClockSkew,
+        name,
+        format!(
+            "the clock of {name} is {} {direction} that of most nodes",
+            format_duration_ms(offset_ms.unsigned_abs())
+        ),
+        format!("synchronize the clock of {name} with NTP"),
+    );
+}
+
+fn check_metadata_disk(checks: &mut CheckList, member: &MetaStatusResponse) {
+    // A size of 0 means that the node could not query its file system.
+    if member.disk_bytes == 0 {
+        return;
+    }
+    let name = &member.name;
+    let usage = FileSystemUsage {
+        total_bytes: member.disk_bytes,
+        free_bytes: member.disk_free_bytes,
+        total_inodes: member.disk_inodes,
+        free_inodes: member.disk_free_inodes,
+    };
+    if is_low(usage.free_bytes, usage.total_bytes, AMPLE_FREE_BYTES) {
+        let code = if usage.free_bytes < METADATA_FULL_BYTES {
+            CheckCode::MetadataDiskFull
+        } else {
+            CheckCode::MetadataDiskSpaceLow
+        };
+        checks.add(
+            code,
+            name,
+            format!(
+                "{name} has {} of {} free on its disk, and stops when its log cannot grow",
+                bytes(usage.free_bytes),
+                bytes(usage.total_bytes)
+            ),
+            format!("free space on the disk of {name}, or enlarge it"),
+        );
+    }
+    if is_low(usage.free_inodes, usage.total_inodes, AMPLE_FREE_INODES) {
+        let code = if usage.free_inodes == 0 {
+            CheckCode::MetadataDiskFull
+        } else {
+            CheckCode::MetadataDiskInodesLow
+        };
+        checks.add(
+            code,
+            name,
+            format!("the disk of {name} has {}", describe_inodes(usage)),
+            format!("delete other files from the disk of {name}"),
+        );
+    }
+}
+
+fn check_chunks(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let chunks = status.chunks.unwrap_or_default();
+    if chunks.missing > 0 {
+        checks.add(
+            CheckCode::ChunksMissing,
+            CLUSTER,
+            format!(
+                "{} missing (no live replica)",
+                pluralize_with_verb(chunks.missing, "chunk")
+            ),
+            "bring the failed storage nodes or disks back online; `dfsctl fsck` lists the affected \
+             files",
+        );
+    }
+    if status.unreadable > 0 {
+        checks.add(
+            CheckCode::ChunksUnreadable,
+            CLUSTER,
+            format!(
+                "{} unreadable (every live replica is on an unresponsive node)",
+                pluralize_with_verb(status.unreadable, "chunk")
+            ),
+            "bring the unresponsive storage nodes back online; see `dfsctl node list`",
+        );
+    }
+    if chunks.endangered > 0 {
+        checks.add(
+            CheckCode::ChunksEndangered,
+            CLUSTER,
+            format!(
+                "{} endangered (one live replica left)",
+                pluralize_with_verb(chunks.endangered, "chunk")
+            ),
+            repair_next_step(status),
+        );
+    }
+    let under_replicated = under_replicated_count(status);
+    if under_replicated > 0 {
+        checks.add(
+            CheckCode::ChunksUnderReplicated,
+            CLUSTER,
+            format!(
+                "{} under-replicated (replication factor {})",
+                pluralize_with_verb(under_replicated, "chunk"),
+                status.detector.unwrap_or_default().replication
+            ),
+            repair_next_step(status),
+        );
+    }
+    if status.recomputing {
+        checks.add(
+            CheckCode::ChunksRecomputing,
+            CLUSTER,
+            "the chunk counts are being recomputed, and may be out of date",
+            "wait until the metadata leader has scanned the affected chunks",
+        );
+    }
+    if !status.erasure_problem.is_empty() {
+        checks.add(
+            CheckCode::ErasurePolicyUnmet,
+            CLUSTER,
+            status.erasure_problem.clone(),
+            "start or add storage nodes, or choose another scheme with `dfsctl erasure set` or \
+             `dfsctl policy set`",
+        );
+    }
+    if let Some(message) = describe_misplaced(status.misplaced) {
+        checks.add(
+            CheckCode::ChunksMisplaced,
+            CLUSTER,
+            message,
+            "run `dfsctl rebalance start` to move them apart",
+        );
+    }
+}
+
+/// Describes the result of a placement audit; `None` if no chunk is known to be misplaced.
+pub fn describe_misplaced(misplaced: Option<MisplacedChunks>) -> Option<String> {
+    let misplaced = misplaced.filter(|misplaced| misplaced.chunks > 0)?;
+    Some(format!(
+        "the replicas of {} share a failure domain (as of {} UTC)",
+        pluralize(misplaced.chunks, "chunk"),
+        format_utc(misplaced.at_ns)
+    ))
+}
+
+fn repair_next_step(status: &ClusterStatusResponse) -> &'static str {
+    let repair = status.repair.unwrap_or_default();
+    if writable_node_count(status) < status.detector.unwrap_or_default().replication {
+        "restart or add storage nodes: too few are in service to hold all replicas"
+    } else if repair.out_of_space {
+        "add storage nodes or delete files: no node has space for some of the missing replicas"
+    } else if repair.missing_replicas > 0 && status.repair_active == 0 {
+        "no repair is running; `dfsctl repair queue` shows why"
+    } else {
+        "run `dfsctl wait replicated` to wait for the repair"
+    }
+}
+
+fn check_writes(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let settings = status.detector.unwrap_or_default();
+    let writable = writable_node_count(status);
+    let nodes_are = pluralize_with_verb(writable.into(), "storage node");
+    let add_nodes = "restart or add storage nodes; see `dfsctl node list`";
+    if writable < settings.write_quorum {
+        checks.add(
+            CheckCode::NoWriteQuorum,
+            CLUSTER,
+            format!(
+                "writes fail: {nodes_are} alive and in service, but the write quorum is {}",
+                settings.write_quorum
+            ),
+            add_nodes,
+        );
+    } else if writable < settings.replication {
+        checks.add(
+            CheckCode::TooFewStorageNodes,
+            CLUSTER,
+            format!(
+                "only {nodes_are} alive, so new chunks cannot have {} replicas",
+                settings.replication
+            ),
+            add_nodes,
+        );
+    }
+    // The leader also finds no space on nodes without a writable disk, which has another remedy.
+    if !status.out_of_space.is_empty() && writable >= settings.write_quorum {
+        let has_emptier_node = status.nodes.iter().any(|node| {
+            node.state() == NodeState::Alive && node.used_bytes < node.capacity_bytes / 5 * 4
+        });
+        let space = status.reclaimable.as_ref();
+        let next_step = if has_emptier_node {
+            "run `dfsctl rebalance start` to move chunks off the full storage nodes"
+        } else if space
+            .and_then(|space| space.backups)
+            .is_some_and(|held| held.chunks > 0)
+        {
+            "add storage nodes, or run `dfsctl meta release-backups` and take a new backup: \
+             backups hold deleted data; see `dfsctl df`"
+        } else if space.is_some_and(|space| space.protected_trash_bytes > 0) {
+            "add storage nodes, or delete files and run `dfsctl trash empty PATH`: trash whose \
+             retention is set by a policy is never evicted"
+        } else {
+            "add storage nodes or delete files; see `dfsctl df`"
+        };
+        checks.add(
+            CheckCode::OutOfSpace,
+            CLUSTER,
+            format!("writes fail: {}", status.out_of_space),
+            next_step,
+        );
+    }
+}
+
+fn check_garbage_collection(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    if !status.gc_halted.is_empty() {
+        checks.add(
+            CheckCode::GcHalted,
+            CLUSTER,
+            format!("garbage collection is stopped: {}", status.gc_halted),
+            "this is a bug in dfs: report it and run `dfsctl fsck`; restoring a new metadata backup \
+             recomputes the reference counts",
+        );
+    }
+    if let Some(restored) = status.restored {
+        checks.add(
+            CheckCode::RestoreUnfinished,
+            CLUSTER,
+            format!(
+                "the metadata was restored to {}; garbage collection is suspended \
+                 and keeps {}",
+                describe_restored_state(restored.as_of_ns),
+                pluralize(restored.orphan_chunks, "orphan replica")
+            ),
+            "check the files, then run `dfsctl meta restore-finish`",
+        );
+    }
+}
+
+/// A backup is overdue after two thirds of the last one's hold, which leaves time to react.
+fn check_backups(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let Some(last) = status.last_backup else {
+        return;
+    };
+    let hold_ns = i64::from(last.hold_s) * 1_000_000_000;
+    if status.now_ns.saturating_sub(last.at_ns) > hold_ns / 3 * 2 {
+        checks.add(
+            CheckCode::BackupOverdue,
+            CLUSTER,
+            format!(
+                "the last metadata backup was taken at {} UTC, and the longest hold {}",
+                format_utc(last.at_ns),
+                describe_expiry(last.at_ns.saturating_add(hold_ns), status.now_ns)
+            ),
+            "check `systemctl status dfs-meta-backup`, or run `dfsctl meta backup FILE`; to do \
+             without backups, run `dfsctl meta release-backups`",
+        );
+    }
+}
+
+fn check_mirrors(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let mirrors = status.overdue_mirrors.iter().flat_map(MirrorView::all_of);
+    for mirror in mirrors.filter(|mirror| mirror.overdue) {
+        let path = mirror.path.to_string();
+        let next_step = match mirror.state {
+            _ if mirror.side == MirrorSide::Target => {
+                "run `dfsctl mirror status` on the source; if that site is lost, run `dfsctl mirror promote`"
+            }
+            MirrorState::Paused => "run `dfsctl mirror resume`",
+            MirrorState::Idle => "start `dfsctl worker`, or check its log",
+            _ if mirror.side == MirrorSide::Backup => "see `dfsctl backup status`",
+            _ => "see `dfsctl mirror status`",
+        };
+        let route = match &mirror.destination {
+            Some(destination) => format!("of {path} to {}", destination.escape_debug()),
+            None => format!("to {path}"),
+        };
+        let message = format!(
+            "the {} {route} was last up to date: {}",
+            mirror.kind(),
+            mirror.describe_age()
+        );
+        checks.add(CheckCode::TransferOverdue, &path, message, next_step);
+    }
+}
+
+fn check_certificates(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    for expiring in &status.expiring_credentials {
+        let Some(Ok(credential)) = expiring.credential.clone().map(Credential::try_from) else {
+            continue;
+        };
+        let Credential { name, role, .. } = &credential;
+        let next_step = if expiring.expires_ns < status.now_ns {
+            format!(
+                "get a token with `dfsctl token create --role {role}` and run `dfsctl join TOKEN` \
+                 on {name}"
+            )
+        } else {
+            format!("start {name}, or check its log; a running process renews its certificate")
+        };
+        checks.add(
+            CheckCode::CertificateExpiring,
+            name,
+            format!(
+                "the certificate of {credential} {}",
+                describe_expiry(expiring.expires_ns, status.now_ns)
+            ),
+            next_step,
+        );
+    }
+    let expires_ns = status.authority_expires_ns;
+    // 0 means that the leader has not recorded an authority yet.
+    if expires_ns != 0 && expires_ns.saturating_sub(status.now_ns) < AUTHORITY_NOTICE_NS {
+        checks.add(
+            CheckCode::AuthorityExpiring,
+            CLUSTER,
+            format!(
+                "the certificate authority {}",
+                describe_expiry(expires_ns, status.now_ns)
+            ),
+            "run `dfsctl ca rotate`",
+        );
+    }
+}
+
+fn describe_expiry(expires_ns: i64, now_ns: i64) -> String {
+    let verb = if expires_ns < now_ns {
+        "expired"
+    } else {
+        "expires"
+    };
+    format!("{verb} at {} UTC", format_utc(expires_ns))
+}
+
+/// One check for all nodes, because it applies to all of them after an election.
+fn check_first_heartbeats(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let unreported = status.nodes.iter().filter(|node| is_presumed_alive(node));
+    let count = unreported.count() as u64;
+    if count > 0 {
+        checks.add(
+            CheckCode::StorageNodesUnreported,
+            CLUSTER,
+            format!(
+                "the metadata leader has no heartbeat from {} yet, so replicas may be unavailable",
+                pluralize(count, "storage node")
+            ),
+            "run `dfsctl wait healthy`; a node that does not report becomes suspect",
+        );
+    }
+}
+
+fn check_storage_node(checks: &mut CheckList, status: &ClusterStatusResponse, node: &NodeStatus) {
+    let name = &node.name;
+    if node.state() == NodeState::Dead {
+        checks.add(
+            CheckCode::StorageNodeDead,
+            name,
+            format!(
+                "{name} is dead{}: {}",
+                format_since(node),
+                format_last_seen(node.last_seen_ms)
+            ),
+            format!("start dfs-storage on {name}, or run `dfsctl node remove {name}`"),
+        );
+    }
+    if !is_serving(node.state()) {
+        return;
+    }
+    if is_unexpectedly_suspect(node) {
+        let suspect_ms = status.detector.unwrap_or_default().suspect_ms;
+        let cause = describe_suspicion(node.last_seen_ms, suspect_ms);
+        checks.add(
+            CheckCode::StorageNodeSuspect,
+            name,
+            format!("{name} is suspect{}: {cause}", format_since(node)),
+            format!("check that dfs-storage runs on {name} and is reachable"),
+        );
+    }
+    if node.rescan_pending {
+        checks.add(
+            CheckCode::RescanPending,
+            name,
+            format!(
+                "{name} has lost all or part of a disk and is being rescanned for missing replicas"
+            ),
+            "run `dfsctl wait replicated` to wait for the rescan and the repair",
+        );
+    }
+}
+
+fn check_admin_state(checks: &mut CheckList, status: &ClusterStatusResponse, node: &NodeStatus) {
+    let name = &node.name;
+    match node.admin() {
+        AdminState::Unspecified | AdminState::InService | AdminState::Decommissioned => {}
+        // No progress is possible until the node returns.
+        AdminState::Draining | AdminState::Drained if node.state() == NodeState::Dead => {}
+        AdminState::Draining => check_drain(checks, status, node),
+        AdminState::Drained => checks.add(
+            CheckCode::StorageNodeDrained,
+            name,
+            format!("{name} is drained"),
+            format!("run `dfsctl node remove {name}` to remove it from the cluster"),
+        ),
+        AdminState::Maintenance => {
+            let mut message = format!(
+                "{name} is in maintenance until {} UTC",
+                format_utc(node.maintenance_until_ns)
+            );
+            if node.state() == NodeState::Suspect {
+                message += &format!(" and was {}", format_last_seen(node.last_seen_ms));
+            }
+            checks.add(
+                CheckCode::StorageNodeInMaintenance,
+                name,
+                message,
+                format!("run `dfsctl node maintenance {name} --end` when the work is done"),
+            );
+        }
+    }
+}
+
+fn check_drain(checks: &mut CheckList, status: &ClusterStatusResponse, node: &NodeStatus) {
+    let name = &node.name;
+    let remaining = node.drain_remaining.unwrap_or_default();
+    let repair = status.repair.unwrap_or_default();
+    // A rate is never negative, and `as` saturates.
+    let bytes_per_s = repair.bytes_per_s as u64;
+    let mut message = format!(
+        "{name} is being drained: {} ({}) left to move at {}/s",
+        pluralize(remaining.chunks, "chunk"),
+        bytes(remaining.bytes),
+        bytes(bytes_per_s)
+    );
+    // Chunks on draining nodes are copied last, so the drain ends when the whole repair does.
+    // Chunks of unlinked-open files are not part of the repair totals and have no estimate.
+    if let Some(eta_ms) = repair.eta_ms
+        && remaining.chunks > 0
+        && repair.missing_replicas > 0
+    {
+        message += &format!(", done in {}", format_duration_ms(eta_ms));
+    }
+    let next_step = if remaining.chunks > 0 && status.repair_active == 0 && bytes_per_s == 0 {
+        format!("no repair is running; `dfsctl node drain {name} --dry-run` shows why")
+    } else {
+        format!("wait until it is drained, then run `dfsctl node remove {name}`")
+    };
+    checks.add(CheckCode::StorageNodeDraining, name, message, next_step);
+}
+
+fn check_disks(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let reclaimable_per_mille = reclaimable_per_mille(status);
+    let nodes = status.nodes.iter().filter(|node| is_serving(node.state()));
+    let mut latencies_ms: Vec<u64> = nodes
+        .clone()
+        .flat_map(|node| &node.disks)
+        .filter(|disk| !disk.failed && disk.sync_latency_ms > 0)
+        .map(|disk| disk.sync_latency_ms)
+        .collect();
+    latencies_ms.sort_unstable();
+    // The lower median, so that one slow disk out of two is an outlier.
+    let typical_ms = latencies_ms
+        .get(latencies_ms.len().saturating_sub(1) / 2)
+        .copied()
+        .unwrap_or(0);
+
+    for node in nodes {
+        for disk in &node.disks {
+            let object = format!("{}:{}", node.name, disk.path);
+            if disk.failed {
+                checks.add(
+                    CheckCode::DiskFailed,
+                    &object,
+                    format!("disk {object} has failed: {}", disk.reason),
+                    "repair or replace the disk; its replicas are re-replicated automatically",
+                );
+                continue;
+            }
+            if disk.read_only {
+                let name = &node.name;
+                checks.add(
+                    CheckCode::DiskReadOnly,
+                    &object,
+                    format!("disk {object} is read-only: it serves reads, but gets no new chunks"),
+                    format!(
+                        "stop {name}, repair and remount the file system, and start {name}; to \
+                         copy its chunks to other nodes first, run `dfsctl node drain {name}`"
+                    ),
+                );
+            } else if !matches!(node.admin(), AdminState::Draining | AdminState::Drained) {
+                // A node that is being drained gets no new chunks.
+                check_disk_space(checks, &object, disk, reclaimable_per_mille);
+            }
+            let latency_ms = disk.sync_latency_ms;
+            let is_outlier =
+                latency_ms >= OUTLIER_SYNC_MS.max(typical_ms.saturating_mul(OUTLIER_FACTOR));
+            if is_outlier || latency_ms >= SLOW_SYNC_MS {
+                checks.add(
+                    CheckCode::DiskSlow,
+                    &object,
+                    format!(
+                        "disk {object} takes {latency_ms} ms per sync; the median of all disks is \
+                         {typical_ms} ms"
+                    ),
+                    "check the disk's SMART data and other load on it, and replace it if necessary",
+                );
+            }
+            if disk
+                .scrub
+                .is_some_and(|scrub| scrub.state() == ScrubState::Paused)
+            {
+                checks.add(
+                    CheckCode::ScrubPaused,
+                    &object,
+                    format!(
+                        "scrubbing of {object} is paused, so corrupt replicas are detected only \
+                         when read"
+                    ),
+                    "run `dfsctl scrub resume`",
+                );
+            }
+        }
+    }
+}
+
+fn check_disk_space(
+    checks: &mut CheckList,
+    object: &str,
+    disk: &DiskReport,
+    reclaimable_per_mille: u64,
+) {
+    let file_system = FileSystemUsage::from(disk.file_system.unwrap_or_default());
+    if is_low(
+        file_system.free_inodes,
+        file_system.total_inodes,
+        AMPLE_FREE_INODES,
+    ) {
+        checks.add(
+            CheckCode::DiskInodesLow,
+            object,
+            format!("disk {object} has {}", describe_inodes(file_system)),
+            "delete files, or recreate the disk's file system with more inodes",
+        );
+        // Free inodes limit the reported capacity, so a space check would name the wrong cause.
+        return;
+    }
+    let reclaimable_bytes = disk.used_bytes / 1000 * reclaimable_per_mille;
+    let free_bytes = disk.capacity_bytes.saturating_sub(disk.used_bytes);
+    // The capacity is the used plus the free space, so the first test does not detect a disk that
+    // is filled with other files.
+    let is_space_low = is_low(
+        free_bytes.saturating_add(reclaimable_bytes),
+        disk.capacity_bytes,
+        u64::MAX,
+    ) || is_low(
+        file_system.free_bytes.saturating_add(reclaimable_bytes),
+        file_system.total_bytes,
+        AMPLE_FREE_BYTES,
+    );
+    if is_space_low {
+        checks.add(
+            CheckCode::DiskSpaceLow,
+            object,
+            format!(
+                "disk {object} holds {} of chunks and has space for {} more",
+                bytes(disk.used_bytes),
+                bytes(free_bytes)
+            ),
+            "add disks or storage nodes and run `dfsctl rebalance start`, or delete files",
+        );
+    }
+}
+
+/// Returns whether `free` is below both 10 % of `total` and `ample`.
+pub fn is_low(free: u64, total: u64, ample: u64) -> bool {
+    free < ample && u128::from(free) * 100 < u128::from(total) * u128::from(LOW_PERCENT)
+}
+
+/// Returns the cluster-wide share of evictable trash and garbage in the used space, from 0 to 1000.
+/// That space is freed on demand.
+fn reclaimable_per_mille(status: &ClusterStatusResponse) -> u64 {
+    let used_bytes: u128 = status
+        .nodes
+        .iter()
+        .map(|node| u128::from(node.used_bytes))
+        .sum();
+    let reclaimable_bytes = status.reclaimable.as_ref().map_or(0, |space| {
+        let trash_bytes = space.trash.unwrap_or_default().replica_bytes;
+        trash_bytes
+            .saturating_sub(space.protected_trash_bytes)
+            .saturating_add(space.garbage.unwrap_or_default().replica_bytes)
+    });
+    let per_mille = (u128::from(reclaimable_bytes) * 1000)
+        .checked_div(used_bytes)
+        .unwrap_or(0);
+    u64::try_from(per_mille).unwrap_or(u64::MAX).min(1000)
+}
+
+/// Excludes new chunks that are still replicating, because there are always some during writes.
+fn under_replicated_count(status: &ClusterStatusResponse) -> u64 {
+    let chunks = status.chunks.unwrap_or_default();
+    chunks.under_replicated.saturating_sub(status.replicating)
+}
+
+/// Returns the number of storage nodes that accept new chunks.
+pub(crate) fn writable_node_count(status: &ClusterStatusResponse) -> u32 {
+    let nodes = status.nodes.iter().filter(|node| {
+        let has_disk = !has_reported(node) || node.disks.iter().any(is_writable);
+        node.state() == NodeState::Alive && has_disk
+    });
+    u32::try_from(nodes.count()).unwrap_or(u32::MAX)
+}
+
+fn is_writable(disk: &DiskReport) -> bool {
+    !disk.failed && !disk.read_only
+}
+
+/// Returns whether the replicas on a node in `state` count as live.
+pub(crate) fn is_serving(state: NodeState) -> bool {
+    match state {
+        NodeState::Alive | NodeState::Suspect | NodeState::Draining | NodeState::Maintenance => {
+            true
+        }
+        NodeState::Unspecified | NodeState::Dead | NodeState::Decommissioned => false,
+    }
+}
+
+fn is_unexpectedly_suspect(node: &NodeStatus) -> bool {
+    node.state() == NodeState::Suspect && node.maintenance_until_ns == 0
+}
+
+/// Returns whether `node` has sent a heartbeat to this leader. Every heartbeat lists its disks.
+fn has_reported(node: &NodeStatus) -> bool {
+    !node.disks.is_empty()
+}
+
+/// Returns whether `node` counts as responsive only because this leader has not timed it out yet.
+fn is_presumed_alive(node: &NodeStatus) -> bool {
+    matches!(node.state(), NodeState::Alive | NodeState::Draining) && !has_reported(node)
+}
+
+/// Returns whether replicas on `node` count as live although they may be lost.
+fn has_uncertain_replicas(node: &NodeStatus) -> bool {
+    ((is_unexpectedly_suspect(node) || is_presumed_alive(node)) && node.chunk_count > 0)
+        || (is_serving(node.state()) && node.rescan_pending)
+}
+
+fn describe_inodes(usage: FileSystemUsage) -> String {
+    format!(
+        "{} free inodes of {}, with {} of space free",
+        usage.free_inodes,
+        usage.total_inodes,
+        bytes(usage.free_bytes)
+    )
+}
+
+/// Explains why a node is suspect. `suspect_ms` is the suspect timeout.
+pub(crate) fn describe_suspicion(last_seen_ms: u64, suspect_ms: u64) -> String {
+    if last_seen_ms < suspect_ms {
+        // The leader still receives its heartbeats.
+        return "it has just stopped, or other storage nodes cannot reach it".to_owned();
+    }
+    format_last_seen(last_seen_ms)
+}
+
+pub(crate) fn format_last_seen(last_seen_ms: u64) -> String {
+    format!("last seen {} ago", format_duration_ms(last_seen_ms))
+}
+
+/// Returns ` since TIME UTC` for the node's state, or an empty string if the time is unknown.
+fn format_since(node: &NodeStatus) -> String {
+    match node.since_ns {
+        0 => String::new(),
+        since_ns => format!(" since {} UTC", format_utc(since_ns)),
+    }
+}

@@ -1,0 +1,282 @@
+//! Subvolumes: directories with their own snapshots, quota and policy.
+
+use std::time::Duration;
+
+use dfs_proto::v1;
+use dfs_types::{
+    ErrorCode, FileKind, InodeId,
+    erasure::{ErasureMode, ErasurePolicy},
+};
+use serde::{Serialize, Serializer};
+use tokio::time::sleep;
+
+use crate::{
+    connection::Connection,
+    erasure::{ErasureSettings, policy_of},
+    error::{CliError, PathContext as _},
+    files::stat_path,
+    format::escape,
+    json::NameField,
+    mirror::MirrorView,
+};
+
+/// Interval between requests for the progress of a conversion.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The progress of turning a directory into a subvolume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, strum::Display)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum ConversionState {
+    /// The conversion is complete.
+    Ready,
+    /// The leader is converting the files.
+    Converting,
+    /// The conversion has stopped at a file that cannot be converted.
+    Blocked,
+}
+
+/// A subvolume, as `dfsctl subvolume list --json` prints it.
+#[derive(Clone, Debug, Serialize)]
+pub struct SubvolumeView {
+    /// Absolute path of the root directory.
+    #[serde(flatten)]
+    pub path: NameField,
+    /// Id of the subvolume.
+    pub id: u32,
+    /// The root directory.
+    #[serde(skip)]
+    pub root: InodeId,
+    /// Whether the conversion is complete.
+    pub state: ConversionState,
+    /// Why the conversion is blocked.
+    pub blocked: Option<String>,
+    /// The fields `bytes` and `inodes`.
+    #[serde(flatten)]
+    pub usage: v1::Usage,
+    /// Number of snapshots.
+    pub snapshots: u64,
+    /// Limits on the usage.
+    pub quota: v1::Quota,
+    /// The estimated size of its metadata, including that of the trash.
+    pub metadata_bytes: u64,
+    /// The limit on `metadata_bytes`, which follows from the byte quota.
+    pub metadata_limit_bytes: Option<u64>,
+    /// Settings that override those of the enclosing subvolumes and of the cluster.
+    pub policy: PolicyView,
+    /// Whether its own policy or that of an enclosing subvolume makes files write-once.
+    #[serde(skip)]
+    pub effective_write_once: bool,
+    /// The mirror to it, the one from it, and its backups.
+    pub mirrors: Vec<MirrorView>,
+    /// Number of periodic snapshots that are kept.
+    pub schedule: v1::SnapshotSchedule,
+    /// The replication factor in effect.
+    #[serde(skip)]
+    pub effective_replicas: u32,
+    /// The trash retention in effect.
+    #[serde(skip)]
+    pub effective_trash_retention: Duration,
+    /// The erasure coding settings in effect.
+    #[serde(skip)]
+    pub effective_erasure: ErasureSettings,
+}
+
+/// The policy of a subvolume. A setting that is `None` is inherited.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct PolicyView {
+    /// Replication factor.
+    pub replicas: Option<u32>,
+    /// Whether files are immutable once their creator has closed them.
+    pub write_once: bool,
+    /// How long the trash keeps entries, in milliseconds.
+    pub trash_retention_ms: Option<i64>,
+    /// `off` or the scheme of erasure coding.
+    #[serde(serialize_with = "serialize_mode")]
+    pub erasure: Option<ErasureMode>,
+    /// The age at which chunks are encoded, in seconds.
+    pub erasure_after_s: Option<u32>,
+}
+
+impl PolicyView {
+    /// The settings for erasure coding.
+    #[must_use]
+    pub fn erasure_policy(self) -> ErasurePolicy {
+        ErasurePolicy {
+            mode: self.erasure,
+            after_s: self.erasure_after_s,
+        }
+    }
+}
+
+fn serialize_mode<S: Serializer>(mode: &Option<ErasureMode>, out: S) -> Result<S::Ok, S::Error> {
+    mode.map(|mode| mode.to_string()).serialize(out)
+}
+
+impl From<v1::SubvolumeInfo> for SubvolumeView {
+    fn from(info: v1::SubvolumeInfo) -> Self {
+        let mirrors = MirrorView::all_of(&info);
+        let policy = info.policy.unwrap_or_default();
+        let erasure = policy_of(policy.erasure);
+        let blocked = Some(info.conversion_blocked).filter(|reason| !reason.is_empty());
+        let retention_ns = info.effective_trash_retention_ns.unsigned_abs();
+        Self {
+            path: NameField::path(&info.path),
+            id: info.id,
+            root: InodeId(info.root),
+            state: match (info.converting, &blocked) {
+                (false, _) => ConversionState::Ready,
+                (true, None) => ConversionState::Converting,
+                (true, Some(_)) => ConversionState::Blocked,
+            },
+            blocked,
+            mirrors,
+            usage: info.usage.unwrap_or_default(),
+            snapshots: info.snapshots,
+            quota: info.quota.unwrap_or_default(),
+            metadata_bytes: info.metadata_bytes,
+            metadata_limit_bytes: info.metadata_limit_bytes,
+            policy: PolicyView {
+                replicas: policy.replicas,
+                write_once: policy.write_once,
+                trash_retention_ms: policy.trash_retention_ns.map(|ns| ns / 1_000_000),
+                erasure: erasure.mode,
+                erasure_after_s: erasure.after_s,
+            },
+            schedule: info.schedule.unwrap_or_default(),
+            effective_write_once: info.combined_policy.is_some_and(|policy| policy.write_once),
+            effective_replicas: info.effective_replicas,
+            effective_erasure: info.effective_erasure.into(),
+            effective_trash_retention: Duration::from_nanos(retention_ns),
+        }
+    }
+}
+
+impl SubvolumeView {
+    /// The mirror to the subvolume, if it is a target.
+    #[must_use]
+    pub fn mirror_target(&self) -> Option<&MirrorView> {
+        self.mirrors
+            .iter()
+            .find(|mirror| mirror.destination.is_none())
+    }
+
+    /// Whether `usage` is above one of the limits of the quota.
+    pub fn is_over_quota(&self, usage: v1::Usage) -> bool {
+        self.quota.bytes.is_some_and(|limit| usage.bytes > limit)
+            || self.quota.inodes.is_some_and(|limit| usage.inodes > limit)
+    }
+}
+
+/// Lists all subvolumes, sorted by path.
+///
+/// # Errors
+/// The deadline expired.
+pub async fn list(dfs: &Connection) -> Result<Vec<SubvolumeView>, CliError> {
+    let mut subvolumes = dfs.admin().list_subvolumes().await?;
+    subvolumes.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(subvolumes.into_iter().map(Into::into).collect())
+}
+
+/// Returns the innermost subvolume that contains `ino`, if there is one.
+///
+/// # Errors
+/// The deadline expired.
+pub async fn containing(dfs: &Connection, ino: InodeId) -> Result<Option<SubvolumeView>, CliError> {
+    Ok(dfs.admin().subvolume_of(ino).await?.map(Into::into))
+}
+
+/// Returns the subvolume from which the directory `dir` inherits its settings, if there is one.
+///
+/// # Errors
+/// The directory does not exist, or the deadline expired.
+pub async fn enclosing(dfs: &Connection, dir: InodeId) -> Result<Option<SubvolumeView>, CliError> {
+    let names = dfs.client().names(&[dir]).await?;
+    match names
+        .into_iter()
+        .find(|name| name.ino == dir && dir != InodeId::ROOT)
+    {
+        Some(name) => containing(dfs, name.parent).await,
+        None => Ok(None),
+    }
+}
+
+/// Returns the directory at `path`, and the subvolume whose root it is.
+///
+/// # Errors
+/// There is no such directory.
+pub async fn look_up(
+    dfs: &Connection,
+    path: &[u8],
+) -> Result<(InodeId, Option<SubvolumeView>), CliError> {
+    let attr = stat_path(dfs, path, "cannot find").await?;
+    if attr.kind != FileKind::Directory {
+        let message = format!("cannot use /{}: it is not a directory", escape(path));
+        return Err(CliError::from_code(ErrorCode::NotDirectory, message));
+    }
+    let info = dfs.admin().subvolume_of(attr.ino).await;
+    let info = info.context("cannot find", path)?;
+    let own = info.filter(|info| info.root == attr.ino.0);
+    Ok((attr.ino, own.map(Into::into)))
+}
+
+/// Returns the subvolume whose root is the directory at `path`.
+///
+/// # Errors
+/// There is no such directory, or it is not the root of a subvolume.
+pub async fn find(dfs: &Connection, path: &[u8]) -> Result<SubvolumeView, CliError> {
+    let (_, info) = look_up(dfs, path).await?;
+    info.ok_or_else(|| {
+        CliError::not_found(format!(
+            "/{} is not a subvolume, so it has no snapshots, quota or policy of its own",
+            escape(path)
+        ))
+        .hint("`dfsctl subvolume list` shows the subvolumes")
+    })
+}
+
+/// What [`find_or_create`] reports.
+#[derive(Clone, Copy, Debug)]
+pub enum ConversionProgress<'a> {
+    /// An ordinary directory has become a subvolume.
+    Started,
+    /// The conversion is still running. The usage counts the files converted so far.
+    Running(&'a SubvolumeView),
+}
+
+/// Like [`find`], but makes an ordinary directory a subvolume, and waits for the conversion.
+///
+/// # Errors
+/// The conversion is blocked, or a subvolume directly above or below is being converted.
+pub async fn find_or_create(
+    dfs: &Connection,
+    path: &[u8],
+    on_progress: impl Fn(ConversionProgress<'_>),
+) -> Result<SubvolumeView, CliError> {
+    let (root, existing) = look_up(dfs, path).await?;
+    let is_new = existing.is_none();
+    let mut subvolume = match existing {
+        Some(subvolume) if subvolume.state == ConversionState::Ready => subvolume,
+        // Repeating the request retries a blocked conversion.
+        _ => dfs.admin().create_subvolume(root).await?.into(),
+    };
+    if is_new {
+        on_progress(ConversionProgress::Started);
+    }
+    while subvolume.state != ConversionState::Ready {
+        let path = &subvolume.path;
+        if let Some(reason) = &subvolume.blocked {
+            return Err(CliError::from_code(ErrorCode::CrossDevice, reason).hint(format!(
+                "run this command again afterwards, or cancel with `dfsctl subvolume remove {path}`"
+            )));
+        }
+        on_progress(ConversionProgress::Running(&subvolume));
+        sleep(POLL_INTERVAL).await;
+        subvolume = containing(dfs, root).await?.ok_or_else(|| {
+            CliError::not_found(format!(
+                "subvolume {path} was removed during its conversion"
+            ))
+        })?;
+    }
+    Ok(subvolume)
+}

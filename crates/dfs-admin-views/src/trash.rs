@@ -1,0 +1,265 @@
+//! Entries of the trash, and their restore.
+
+use std::{collections::HashMap, ffi::OsStr, os::unix::ffi::OsStrExt as _};
+
+use dfs_proto::{
+    convert,
+    v1::{
+        DirectoryPermissions, ListTrashRequest, TrashCursor, TrashEntry, TrashFilter, TrashReason,
+    },
+};
+use dfs_types::ErrorCode;
+use serde::Serialize;
+
+use crate::{
+    connection::Connection,
+    error::{CliError, PathContext as _},
+    files::{create_dir_all, owner},
+    format::{bytes, escape, file_time_ns},
+    json::NameField,
+    path::{cluster_path, parent_and_name, to_path},
+};
+
+/// An entry of the trash, as `dfsctl trash list --json` prints it.
+#[derive(Clone, Debug, Serialize)]
+pub struct TrashEntryView {
+    /// The absolute path that the entry had.
+    #[serde(flatten)]
+    pub path: NameField,
+    /// `removed` or `replaced`.
+    pub reason: &'static str,
+    /// Modification time, in nanoseconds since the Unix epoch.
+    pub mtime_ns: i128,
+    /// Id of the entry, which is also the number of the inode that holds its content.
+    pub id: u64,
+    /// The inode that had the path. It differs from `id` if the file was rewritten with `O_TRUNC`.
+    pub ino: u64,
+    /// When the entry was added, in nanoseconds since the Unix epoch.
+    pub at_ns: i64,
+    /// When the entry expires, in nanoseconds since the Unix epoch.
+    pub expires_ns: i64,
+    /// Size in bytes; 0 for a tree.
+    pub size: u64,
+    /// Permission bits.
+    pub mode: u32,
+    /// Owner.
+    pub uid: u32,
+    /// Group.
+    pub gid: u32,
+    /// Whether the entry is a directory with everything in it.
+    pub tree: bool,
+    /// The nearest directories of the path when the entry was added, from the parent upwards.
+    #[serde(skip)]
+    pub ancestors: Vec<DirectoryPermissions>,
+}
+
+impl TryFrom<TrashEntry> for TrashEntryView {
+    type Error = dfs_client::Error;
+
+    fn try_from(entry: TrashEntry) -> Result<Self, Self::Error> {
+        Ok(Self {
+            path: NameField::new("path", &entry.path),
+            reason: match entry.reason() {
+                TrashReason::Removed => "removed",
+                TrashReason::Replaced => "replaced",
+                TrashReason::Unspecified => "unknown",
+            },
+            mtime_ns: file_time_ns(convert::timestamp(entry.mtime)?),
+            id: entry.id,
+            ino: entry.ino,
+            at_ns: entry.at_ns,
+            expires_ns: entry.expires_ns,
+            size: entry.size,
+            mode: entry.mode,
+            uid: entry.uid,
+            gid: entry.gid,
+            tree: entry.tree,
+            ancestors: entry.ancestors,
+        })
+    }
+}
+
+impl TrashEntryView {
+    /// The size of a file, or `tree`.
+    pub fn describe_size(&self) -> String {
+        if self.tree {
+            "tree".to_owned()
+        } else {
+            bytes(self.size)
+        }
+    }
+}
+
+/// Lists up to `limit` entries that match `filter`, sorted by path and then oldest first, starting
+/// after the cursor `after`. Also returns the cursor of the next page. A page may be empty even if
+/// more pages follow.
+///
+/// # Errors
+/// The deadline expired.
+pub async fn list_page(
+    dfs: &Connection,
+    filter: TrashFilter,
+    after: Option<TrashCursor>,
+    limit: u32,
+) -> Result<(Vec<TrashEntryView>, Option<TrashCursor>), CliError> {
+    let request = ListTrashRequest {
+        filter: Some(filter),
+        after,
+        limit,
+    };
+    let page = dfs.admin().send(request).await?;
+    let entries = page.entries.into_iter().map(TrashEntryView::try_from);
+    Ok((entries.collect::<Result<_, _>>()?, page.next))
+}
+
+/// Returns the entry `id`, if it is in the trash.
+pub async fn find_by_id(dfs: &Connection, id: u64) -> Result<Option<TrashEntryView>, CliError> {
+    let filter = TrashFilter {
+        id,
+        ..TrashFilter::default()
+    };
+    let (entries, _) = list_page(dfs, filter, None, 1).await?;
+    // A filter with id 0 matches every entry.
+    Ok(entries.into_iter().find(|entry| entry.id == id))
+}
+
+/// Chooses the owner and mode of directories that a restore creates, so that no user gains access
+/// to the restored files.
+pub struct DirOwnership {
+    /// The former permissions of each directory, by cluster path.
+    former: HashMap<Vec<u8>, DirectoryPermissions>,
+    /// For a directory whose former permissions are unknown or ambiguous.
+    private: DirectoryPermissions,
+}
+
+impl DirOwnership {
+    /// Collects the former directories of `entries`. If they disagree about a directory, it grants
+    /// only what all of them do.
+    pub fn new(entries: &[TrashEntryView]) -> Self {
+        let (uid, gid) = owner();
+        let private = DirectoryPermissions {
+            mode: 0o700,
+            uid,
+            gid,
+        };
+        let mut former: HashMap<Vec<u8>, DirectoryPermissions> = HashMap::new();
+        for entry in entries {
+            let path = entry.path.as_bytes();
+            let path = path.strip_prefix(b"/").unwrap_or(path);
+            let ends = (0..path.len()).rev().filter(|at| path[*at] == b'/');
+            for (index, end) in ends.enumerate() {
+                let dir = entry.ancestors.get(index).copied().unwrap_or(private);
+                let known = former.entry(path[..end].to_vec()).or_insert(dir);
+                if (known.uid, known.gid) == (dir.uid, dir.gid) {
+                    known.mode =
+                        (known.mode & dir.mode) | ((known.mode | dir.mode) & libc::S_ISVTX);
+                } else {
+                    *known = private;
+                }
+            }
+        }
+        Self { former, private }
+    }
+
+    /// Returns the mode, user and group for the cluster path `dir`.
+    pub fn mode_and_owner(&self, dir: &[u8]) -> (u32, (u32, u32)) {
+        let dir = self.former.get(dir).unwrap_or(&self.private);
+        (dir.mode, (dir.uid, dir.gid))
+    }
+}
+
+/// Restores a file. If `parents` is given, also creates its missing parent directories.
+///
+/// # Errors
+/// The destination exists, has no parent or is in another subvolume, or the entry has expired.
+pub async fn restore_one(
+    dfs: &Connection,
+    entry: &TrashEntryView,
+    to: &OsStr,
+    parents: Option<&DirOwnership>,
+) -> Result<(), CliError> {
+    let (parent, _) = parent_and_name(to)?;
+    let path = cluster_path(to)?;
+    match dfs.symlink_metadata(to_path(&parent)).await {
+        Err(error)
+            if error.code() == ErrorCode::NotFound
+                && let Some(ownership) = parents =>
+        {
+            create_dir_all(dfs, OsStr::from_bytes(&parent), |dir| {
+                ownership.mode_and_owner(dir)
+            })
+            .await?;
+        }
+        Err(error) if error.code() == ErrorCode::NotFound => {
+            return Err(CliError::not_found(format!(
+                "cannot restore /{}: its parent directory does not exist",
+                escape(&path)
+            ))
+            .hint("use --parents to recreate it, or --to PATH to restore elsewhere"));
+        }
+        found => found.map(drop).context("cannot find", &parent)?,
+    }
+    match dfs.restore_from_trash(entry.id, to_path(&path)).await {
+        Err(error) if error.code() == ErrorCode::AlreadyExists => Err(CliError::from_code(
+            ErrorCode::AlreadyExists,
+            format!("cannot restore /{}: it already exists", escape(&path)),
+        )
+        .hint("use --to PATH to restore under another name, or rename the existing file")),
+        Err(error) if error.code() == ErrorCode::NotFound => Err(CliError::not_found(format!(
+            "cannot restore /{}: it is no longer in the trash, or its parent directory was \
+             removed",
+            escape(&path)
+        ))),
+        Err(error) if error.code() == ErrorCode::CrossDevice => Err(CliError::from_code(
+            ErrorCode::CrossDevice,
+            format!(
+                "cannot restore /{}: it was not in this subvolume when it was removed",
+                escape(&path)
+            ),
+        )
+        .hint(
+            "use --to PATH in its former subvolume, or outside all subvolumes if it had none; \
+             then move it with mv(1)",
+        )),
+        restored => restored.context("cannot restore", &path),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `ancestors` are (mode, owner), from the parent upwards.
+    fn entry(path: &'static str, ancestors: &[(u32, u32)]) -> TrashEntryView {
+        let ancestors = ancestors.iter().map(|&(mode, uid)| DirectoryPermissions {
+            mode,
+            uid,
+            gid: uid,
+        });
+        let wire = TrashEntry {
+            path: path.into(),
+            ancestors: ancestors.collect(),
+            ..TrashEntry::default()
+        };
+        TrashEntryView::try_from(wire).expect("is valid")
+    }
+
+    #[test]
+    fn recreated_directories_grant_no_more_than_before() {
+        let ownership = DirOwnership::new(&[
+            entry("/home/ann/f", &[(0o750, 7), (0o755, 0)]),
+            entry("/changed/f", &[(0o1770, 7)]),
+            entry("/changed/g", &[(0o755, 7)]),
+            entry("/reused/f", &[(0o755, 7)]),
+            entry("/reused/g", &[(0o755, 8)]),
+            entry("/unknown/d/f", &[(0o755, 7)]),
+        ]);
+        let of = |dir: &str| ownership.mode_and_owner(dir.as_bytes());
+        assert_eq!(of("home"), (0o755, (0, 0)));
+        assert_eq!(of("home/ann"), (0o750, (7, 7)));
+        assert_eq!(of("changed"), (0o1750, (7, 7)));
+        for dir in ["reused", "unknown", "elsewhere"] {
+            assert_eq!(of(dir), (0o700, owner()), "{dir}");
+        }
+    }
+}

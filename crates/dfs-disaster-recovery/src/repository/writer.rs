@@ -1,0 +1,449 @@
+//! Applies the snapshot stream to a copy of the base's catalog.
+//!
+//! A *checkpoint* makes the packs durable, and then records the catalog and the cursor in the writer's
+//! run. The next writer for the same directory replaces that run, and continues from the checkpoint.
+//! The former writer can then record nothing more.
+
+use bytes::Bytes;
+use dfs_client::snapshot_stream::PackedPage;
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_proto::v1::{self, stream_addition, stream_range::Content, stream_record::Kind};
+
+use super::{
+    Repository, RepositoryError, RepositoryProblem,
+    catalog::{Catalog, PARKING_DIRECTORY, StoredExtent, TOP_DIRECTORY},
+    pack::{BlobKind, PackWriter},
+};
+
+/// File data after which a checkpoint is due. With one more page, it bounds what a crash repeats.
+const CHECKPOINT_BYTES: usize = 48 << 20;
+/// Changed records after which a checkpoint is due, which bounds the memory.
+const CHECKPOINT_CHANGES: usize = 100_000;
+
+/// Writes one backup.
+pub(crate) struct BackupWriter<'a> {
+    repository: &'a Repository,
+    run: u64,
+    /// Its backup has the state of the last checkpoint, and its cursor that of the last page.
+    checkpoint: v1::BackupCheckpoint,
+    base: Catalog<'a>,
+    catalog: Catalog<'a>,
+    packs: PackWriter<'a>,
+    /// File data since the last checkpoint.
+    unsaved_bytes: usize,
+    /// [`Repository::uploaded_bytes`] at the last checkpoint.
+    uploaded_bytes: u64,
+}
+
+impl<'a> BackupWriter<'a> {
+    /// Begins or resumes `backup`, as the stream from the backup with `base_token`, or from nothing if
+    /// that is 0.
+    pub(crate) async fn begin(
+        repository: &'a Repository,
+        backup: v1::StoredBackup,
+        base_token: u64,
+    ) -> Result<Self, RepositoryError> {
+        let id = rand::random();
+        let register = |index: &mut v1::RepositoryIndex| {
+            if let Some(run) = index.runs.iter().find(|run| run.id == id) {
+                return Ok(run.clone());
+            }
+            let base = index.backups.iter().find(|base| base.token == base_token);
+            if base.is_none() && base_token != 0 {
+                return Err(RepositoryProblem::Superseded);
+            }
+            let catalog = base.and_then(|base| base.catalog);
+            let mut run = v1::RepositoryRun {
+                id,
+                updated_ns: dfs_os::clock::unix_now_ns(),
+                held: catalog
+                    .and_then(|catalog| catalog.tree)
+                    .into_iter()
+                    .collect(),
+                checkpoint: Some(v1::BackupCheckpoint {
+                    backup: Some(v1::StoredBackup {
+                        catalog,
+                        ..backup.clone()
+                    }),
+                    base_token,
+                    ..v1::BackupCheckpoint::default()
+                }),
+            };
+            let is_same_source = |run: &mut v1::RepositoryRun| {
+                run.backup()
+                    .is_some_and(|other| other.source == backup.source)
+            };
+            for former in index.runs.extract_if(.., is_same_source) {
+                let is_resumable = former
+                    .backup()
+                    .is_some_and(|other| other.token == backup.token)
+                    && former
+                        .checkpoint
+                        .as_ref()
+                        .is_some_and(|other| other.base_token == base_token);
+                if is_resumable {
+                    run.held = former.held;
+                    run.checkpoint = former.checkpoint;
+                }
+            }
+            index.runs.push(run.clone());
+            Ok(run)
+        };
+        let run = repository.update(register).await?;
+        let root = run.backup().and_then(|backup| backup.catalog);
+        let mut catalog = Catalog::new(repository, root.unwrap_or_default());
+        if root.is_none() {
+            let top = catalog.allocate();
+            let identity = v1::StreamInode {
+                kind: v1::FileKind::Directory.into(),
+                ..v1::StreamInode::default()
+            };
+            catalog.put_inode(top, new_inode(&identity));
+        }
+        let base = v1::CatalogRoot {
+            tree: run.held.first().copied(),
+            ..v1::CatalogRoot::default()
+        };
+        Ok(Self {
+            repository,
+            run: id,
+            checkpoint: run.checkpoint.unwrap_or_default(),
+            base: Catalog::new(repository, base),
+            catalog,
+            packs: PackWriter::new(repository, id),
+            unsaved_bytes: 0,
+            uploaded_bytes: repository.uploaded_bytes(),
+        })
+    }
+
+    /// Where the stream continues; `None` if it has ended.
+    pub(crate) fn cursor(&self) -> Option<Bytes> {
+        (!self.checkpoint.is_complete).then(|| self.checkpoint.cursor.clone())
+    }
+
+    /// Applies the next page. After a failure, the writer must not be used.
+    pub(crate) async fn write(&mut self, packed: &PackedPage) -> Result<(), RepositoryError> {
+        let mut blobs = Vec::new();
+        for chunk in &packed.chunks {
+            self.unsaved_bytes += chunk.len();
+            blobs.push(self.packs.add(BlobKind::Data, chunk).await?);
+        }
+        let mut editor = CatalogEditor {
+            base: &self.base,
+            catalog: &mut self.catalog,
+            locators: &packed.page.inodes,
+            located: vec![None; packed.page.inodes.len() + 1],
+            blobs,
+        };
+        editor.located[0] = Some(TOP_DIRECTORY);
+        for record in &packed.page.records {
+            editor.apply(record).await?;
+        }
+        self.checkpoint.cursor = packed.page.cursor.clone();
+        self.checkpoint.is_complete = packed.page.is_last;
+        if self.unsaved_bytes >= CHECKPOINT_BYTES
+            || self.catalog.change_count() >= CHECKPOINT_CHANGES
+        {
+            self.save(BackupState::Partial).await?;
+        }
+        Ok(())
+    }
+
+    /// Completes the backup after the last page.
+    pub(crate) async fn finish(mut self) -> Result<(), RepositoryError> {
+        if !self.checkpoint.is_complete {
+            return Err(self.catalog.invalid("the stream has not ended"));
+        }
+        while !unpark(&mut self.catalog).await? {
+            self.save(BackupState::Partial).await?;
+        }
+        self.save(BackupState::Complete).await?;
+        // As a separate change, this leaves two versions of the index that list the backup.
+        self.repository.end_run(self.run).await
+    }
+
+    #[cfg(test)]
+    pub(super) async fn wait_for_uploads(&mut self) -> Result<(), RepositoryError> {
+        self.packs.flush().await
+    }
+
+    /// Takes a checkpoint.
+    pub(super) async fn save(&mut self, state: BackupState) -> Result<(), RepositoryError> {
+        let backup = self.checkpoint.backup.get_or_insert_default();
+        backup.catalog = Some(self.catalog.flush(&mut self.packs).await?);
+        failpoint::hit(Failpoint::BackupPacksStored);
+        let uploaded_bytes = self.repository.uploaded_bytes();
+        backup.added_bytes +=
+            uploaded_bytes - std::mem::replace(&mut self.uploaded_bytes, uploaded_bytes);
+        self.unsaved_bytes = 0;
+        let backup = backup.clone();
+        let updated_ns = dfs_os::clock::unix_now_ns();
+        let record = |index: &mut v1::RepositoryIndex| {
+            let run = index.runs.iter_mut().find(|run| run.id == self.run);
+            let run = run.ok_or(RepositoryProblem::Superseded)?;
+            run.updated_ns = updated_ns;
+            run.checkpoint = Some(self.checkpoint.clone());
+            if state == BackupState::Complete
+                && index
+                    .backups
+                    .iter()
+                    .all(|other| other.token != backup.token)
+            {
+                index.backups.push(backup.clone());
+            }
+            Ok(())
+        };
+        self.repository.update(record).await?;
+        failpoint::hit(Failpoint::BackupCheckpointed);
+        Ok(())
+    }
+}
+
+/// Whether a checkpoint lists its backup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BackupState {
+    Partial,
+    Complete,
+}
+
+/// Copies the values, which would otherwise keep the buffer of a whole page alive.
+fn new_inode(identity: &v1::StreamInode) -> Box<v1::CatalogInode> {
+    Box::new(v1::CatalogInode {
+        identity: Some(v1::StreamInode {
+            target: Bytes::copy_from_slice(&identity.target),
+            link_key: 0,
+            ..*identity
+        }),
+        ..v1::CatalogInode::default()
+    })
+}
+
+/// Drops the parked names, with the trees below them. Returns `false` if a checkpoint is due first.
+async fn unpark(catalog: &mut Catalog<'_>) -> Result<bool, RepositoryError> {
+    let mut stack = vec![(PARKING_DIRECTORY, Bytes::new())];
+    while let Some((dir, after)) = stack.pop() {
+        if catalog.change_count() >= CHECKPOINT_CHANGES {
+            return Ok(false);
+        }
+        let Some((name, ino)) = catalog.next_entry(dir, &after).await? else {
+            if dir != PARKING_DIRECTORY {
+                let inode = catalog.inode(dir).await?;
+                catalog.delete_entry(inode.parent, &inode.name);
+                catalog.delete_inode(dir);
+            }
+            continue;
+        };
+        stack.push((dir, name.clone()));
+        let mut inode = catalog.inode(ino).await?;
+        if inode.kind() == v1::FileKind::Directory {
+            stack.push((ino, Bytes::new()));
+            continue;
+        }
+        catalog.delete_entry(dir, &name);
+        if inode.links > 1 {
+            inode.links -= 1;
+            catalog.put_inode(ino, inode);
+        } else {
+            catalog.punch_hole(ino, 0, u64::MAX).await?;
+            catalog.delete_inode(ino);
+        }
+    }
+    Ok(true)
+}
+
+/// Applies the records of one page. An inode has the same number as in the base.
+struct CatalogEditor<'e, 'a> {
+    base: &'e Catalog<'a>,
+    catalog: &'e mut Catalog<'a>,
+    locators: &'e [v1::InodeLocator],
+    /// The inode for each index of the page, once it has been used.
+    located: Vec<Option<u64>>,
+    /// The chunks of the page.
+    blobs: Vec<v1::BlobRef>,
+}
+
+impl<'a> CatalogEditor<'_, 'a> {
+    async fn apply(&mut self, record: &v1::StreamRecord) -> Result<(), RepositoryError> {
+        match record.kind.as_ref().ok_or_else(|| self.unsupported())? {
+            Kind::Removal(removal) => self.remove(removal).await,
+            Kind::Addition(addition) => self.add(addition).await,
+            Kind::Range(range) => self.write_range(range).await,
+            Kind::Attributes(attributes) => {
+                let (ino, mut inode) = self.load(attributes.inode).await?;
+                let xattrs = attributes.xattrs.iter().map(|xattr| v1::Xattr {
+                    name: Bytes::copy_from_slice(&xattr.name),
+                    value: Bytes::copy_from_slice(&xattr.value),
+                });
+                inode.attributes = Some(v1::StreamAttributes {
+                    inode: 0,
+                    xattrs: xattrs.collect(),
+                    ..*attributes
+                });
+                self.catalog.put_inode(ino, inode);
+                Ok(())
+            }
+            Kind::Size(size) => {
+                let (ino, mut inode) = self.load(size.inode).await?;
+                inode.size = size.size;
+                self.catalog.put_inode(ino, inode);
+                self.catalog.punch_hole(ino, size.size, u64::MAX).await
+            }
+        }
+    }
+
+    fn unsupported(&self) -> RepositoryError {
+        self.catalog
+            .invalid("the stream has a record that this release does not support")
+    }
+
+    fn version(&self, in_base: bool) -> &Catalog<'a> {
+        if in_base { self.base } else { self.catalog }
+    }
+
+    async fn locate(&mut self, mut index: u32) -> Result<u64, RepositoryError> {
+        let mut unresolved = Vec::new();
+        let mut ino = loop {
+            if let Some(Some(ino)) = self.located.get(index as usize) {
+                break *ino;
+            }
+            let locator = self
+                .locators
+                .get(index as usize - 1)
+                .filter(|locator| locator.directory < index);
+            let locator = locator.ok_or_else(|| self.unsupported())?;
+            unresolved.push((index, locator));
+            index = locator.directory;
+        };
+        for (index, locator) in unresolved.into_iter().rev() {
+            let found = self
+                .version(locator.in_base)
+                .entry(ino, &locator.name)
+                .await?;
+            ino = found.ok_or_else(|| self.catalog.invalid("it lacks a file"))?;
+            self.located[index as usize] = Some(ino);
+        }
+        Ok(ino)
+    }
+
+    async fn load(&mut self, index: u32) -> Result<(u64, Box<v1::CatalogInode>), RepositoryError> {
+        let ino = self.locate(index).await?;
+        Ok((ino, self.catalog.inode(ino).await?))
+    }
+
+    /// Stores an inode with one more name. A directory loses its former one.
+    fn link(&mut self, ino: u64, mut inode: Box<v1::CatalogInode>, dir: u64, name: &[u8]) {
+        if inode.kind() == v1::FileKind::Directory {
+            if !inode.name.is_empty() {
+                self.catalog.delete_entry(inode.parent, &inode.name);
+            }
+            inode.parent = dir;
+            inode.name = Bytes::copy_from_slice(name);
+        } else {
+            inode.links += 1;
+        }
+        self.catalog.put_entry(dir, name, ino);
+        self.catalog.put_inode(ino, inode);
+    }
+
+    /// Parks the inode, whether or not it is needed again.
+    async fn remove(&mut self, removal: &v1::StreamRemoval) -> Result<(), RepositoryError> {
+        let dir = self.locate(removal.directory).await?;
+        let ino = self.catalog.entry(dir, &removal.name).await?;
+        let ino = ino.ok_or_else(|| self.catalog.invalid("it lacks a removed name"))?;
+        let mut inode = self.catalog.inode(ino).await?;
+        self.catalog.delete_entry(dir, &removal.name);
+        inode.links = inode.links.saturating_sub(1);
+        let parked = format!("inode-{ino}");
+        if self
+            .catalog
+            .entry(PARKING_DIRECTORY, parked.as_bytes())
+            .await?
+            .is_some()
+        {
+            self.catalog.put_inode(ino, inode);
+        } else {
+            self.link(ino, inode, PARKING_DIRECTORY, parked.as_bytes());
+        }
+        Ok(())
+    }
+
+    async fn add(&mut self, addition: &v1::StreamAddition) -> Result<(), RepositoryError> {
+        let dir = self.locate(addition.directory).await?;
+        if self.catalog.entry(dir, &addition.name).await?.is_some() {
+            return Err(self.catalog.invalid("it has a new name already"));
+        }
+        let (ino, inode) = match addition.inode.as_ref().ok_or_else(|| self.unsupported())? {
+            stream_addition::Inode::Existing(index) => self.load(*index).await?,
+            stream_addition::Inode::Created(created) if created.link_key == 0 => {
+                (self.catalog.allocate(), new_inode(created))
+            }
+            stream_addition::Inode::Created(created) => {
+                let parked = format!("link-{}", created.link_key);
+                let ino = match self
+                    .catalog
+                    .entry(PARKING_DIRECTORY, parked.as_bytes())
+                    .await?
+                {
+                    Some(ino) => ino,
+                    None => {
+                        let ino = self.catalog.allocate();
+                        self.link(
+                            ino,
+                            new_inode(created),
+                            PARKING_DIRECTORY,
+                            parked.as_bytes(),
+                        );
+                        ino
+                    }
+                };
+                (ino, self.catalog.inode(ino).await?)
+            }
+        };
+        self.link(ino, inode, dir, &addition.name);
+        Ok(())
+    }
+
+    async fn write_range(&mut self, range: &v1::StreamRange) -> Result<(), RepositoryError> {
+        let (ino, mut inode) = self.load(range.inode).await?;
+        let (length, extents) = match range.content.ok_or_else(|| self.unsupported())? {
+            Content::HoleBytes(length) => (length, Vec::new()),
+            Content::Data(slice) => {
+                let extent = StoredExtent {
+                    offset: range.offset,
+                    length: slice.length,
+                    blob: *self
+                        .blobs
+                        .get(slice.chunk as usize)
+                        .ok_or_else(|| self.unsupported())?,
+                    blob_offset: slice.offset,
+                };
+                (slice.length, vec![extent])
+            }
+            Content::Clone(clone) => {
+                let source = self.locate(clone.inode).await?;
+                let end = clone.offset + u64::from(clone.length);
+                let extents = self
+                    .version(clone.in_base)
+                    .extents(source, clone.offset, end)
+                    .await?;
+                let clipped = extents
+                    .into_iter()
+                    .filter_map(|extent| extent.clip(clone.offset, end));
+                let moved = clipped.map(|extent| StoredExtent {
+                    offset: range.offset + (extent.offset - clone.offset),
+                    ..extent
+                });
+                (clone.length, moved.collect())
+            }
+        };
+        self.catalog
+            .punch_hole(ino, range.offset, range.offset + u64::from(length))
+            .await?;
+        for extent in extents {
+            inode.size = inode.size.max(extent.end());
+            self.catalog.put_extent(ino, extent);
+        }
+        self.catalog.put_inode(ino, inode);
+        Ok(())
+    }
+}

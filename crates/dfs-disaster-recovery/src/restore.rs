@@ -1,0 +1,116 @@
+//! Restores a backup, or a part of it, into a cluster or a local directory.
+
+mod local;
+mod stream;
+
+use dfs_client::Client;
+use dfs_proto::v1;
+use dfs_types::SubvolumeId;
+
+pub use self::local::to_local;
+use self::stream::BackupReader;
+use crate::{
+    StreamStats, TransferError,
+    repository::{Repository, RepositoryError, RepositoryProblem},
+    snapshot_name,
+    target::TargetSite,
+};
+
+/// The number of blobs that are read at a time.
+const READS_PARALLEL: usize = 16;
+
+/// What to restore.
+#[derive(Clone, Copy)]
+pub struct BackupSelection<'a> {
+    /// Where the backup is.
+    pub repository: &'a Repository,
+    /// The token of the backup.
+    pub token: u64,
+    /// A file or tree, relative to the top directory of the backup; empty for everything.
+    pub path: &'a [u8],
+}
+
+impl BackupSelection<'_> {
+    /// Identifies the selection. A complete restore is a copy of the snapshot, and has its token.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        if self.path.is_empty() {
+            return self.token;
+        }
+        let digest = ring::digest::digest(
+            &ring::digest::SHA256,
+            &[&self.token.to_be_bytes(), self.path].concat(),
+        );
+        u64::from_be_bytes(*digest.as_ref().first_chunk().expect("32 bytes")).max(1)
+    }
+
+    /// Fails unless the selected file or tree exists.
+    ///
+    /// # Errors
+    /// It does not, or the repository fails.
+    pub async fn check_exists(&self) -> Result<(), RepositoryError> {
+        let backups = self.repository.backups().await?;
+        crate::repository::CatalogWalk::new(self.repository, self.find(&backups)?, self.path)
+            .await
+            .map(drop)
+    }
+
+    fn find<'b>(
+        &self,
+        backups: &'b [v1::StoredBackup],
+    ) -> Result<&'b v1::StoredBackup, RepositoryError> {
+        backups
+            .iter()
+            .find(|backup| backup.token == self.token)
+            .ok_or_else(|| {
+                let message = format!("backup {:016x} was deleted", self.token);
+                self.repository.error(RepositoryProblem::NotFound(message))
+            })
+    }
+
+    async fn hold<T, E: From<RepositoryError>>(
+        &self,
+        read: impl AsyncFnOnce(&v1::StoredBackup) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let wanted = |backup: &v1::StoredBackup| backup.token == self.token;
+        self.repository
+            .hold(wanted, async |backups| read(self.find(backups)?).await)
+            .await
+    }
+}
+
+/// The name that a part of a backup gets in the subvolume of [`to_cluster`].
+pub const PART_NAME: &str = "restored";
+
+/// Sends the selection to `subvolume`, which must be the target of a mirror, and returns once that has
+/// published it. A complete backup becomes the content of the subvolume, and a part becomes its entry
+/// [`PART_NAME`]. A repetition resumes an interrupted restore. `progress` receives cumulative
+/// statistics.
+///
+/// # Errors
+/// The cluster refuses the data, or the repository fails or is damaged. Nothing is then published.
+pub async fn to_cluster(
+    selection: BackupSelection<'_>,
+    client: &Client,
+    subvolume: SubvolumeId,
+    mut progress: impl FnMut(StreamStats),
+) -> Result<StreamStats, TransferError> {
+    let mut total = StreamStats::default();
+    let mut on_page = |page: StreamStats| {
+        total += page;
+        progress(total);
+    };
+    let send = async |backup: &v1::StoredBackup| {
+        let snapshot = v1::IncomingSnapshot {
+            token: selection.id(),
+            name: snapshot_name("backup", backup.taken_ns, backup.token),
+            taken_ns: backup.taken_ns,
+            interval_s: 0,
+        };
+        let reader = BackupReader::new(selection.repository, backup, selection.path);
+        let target = TargetSite::new(client, subvolume);
+        Box::pin(target.receive_stream(&reader, 0, snapshot, None, &mut on_page)).await
+    };
+    selection.hold(send).await?;
+    Ok(total)
+}

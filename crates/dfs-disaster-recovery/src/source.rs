@@ -1,0 +1,286 @@
+//! The sending side of a mirror or of a backup: its claim, and its snapshots.
+
+use std::time::Duration;
+
+use dfs_admin_client::AdminClient;
+use dfs_client::{
+    Client, Error,
+    snapshot_stream::{self, SnapshotReader},
+};
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_proto::v1::{
+    self,
+    change_mirror_request::{Change, Complete, Release, TakeSnapshot},
+};
+use dfs_types::{ErrorCode, InodeId, SnapshotId, SubvolumeId, units::format_utc};
+use tokio::time::sleep;
+
+use crate::{StreamStats, TransferError, error::failure};
+
+/// Interval at which a run checks whether it is still wanted, and a worker whether one is due.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a run sends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SyncMode {
+    /// The snapshot in transit, or else a new one. It stops when the mirror is paused.
+    Scheduled,
+    /// The snapshot in transit, and then a new one.
+    Current,
+    /// Only a new snapshot. The receiver discards what it has of the one in transit.
+    Restart,
+}
+
+/// Where snapshots are sent to.
+pub(crate) trait Destination {
+    /// Whether it has the snapshot with `token`. Fails if it cannot receive any.
+    async fn has(&self, token: u64) -> Result<bool, TransferError>;
+
+    /// Returns once it has `snapshot`. `on_page` receives what each page has added.
+    async fn receive(
+        &self,
+        source: &ClaimedSource<'_>,
+        snapshot: &v1::SnapshotInfo,
+        on_page: &mut dyn FnMut(StreamStats),
+    ) -> Result<(), TransferError>;
+}
+
+/// The record of a mirror or a backup, which this process has claimed.
+pub(crate) struct ClaimedSource<'a> {
+    client: &'a Client,
+    admin: AdminClient,
+    subvolume: v1::SubvolumeInfo,
+    /// The URL of a backup; empty for the mirror.
+    repository: &'a str,
+    session: u64,
+}
+
+impl<'a> ClaimedSource<'a> {
+    /// Returns `None` if another process has the claim. The claim lasts until [`Self::release`], or
+    /// until the session of `client` ends.
+    pub(crate) async fn claim(
+        client: &'a Client,
+        root: InodeId,
+        repository: &'a str,
+    ) -> Result<Option<Self>, Error> {
+        let admin = AdminClient::new(client);
+        let source = Self {
+            client,
+            subvolume: admin.subvolume_of(root).await?.ok_or_else(removed)?,
+            admin,
+            repository,
+            session: snapshot_stream::session_id(client).await?.0,
+        };
+        // A refused claim would be a log entry.
+        let owner = source.record().await?.owner;
+        if owner != 0 && owner != source.session {
+            return Ok(None);
+        }
+        match source.change(Change::Claim(source.session)).await {
+            Err(error) if error.code() == ErrorCode::PreconditionFailed => Ok(None),
+            claimed => claimed.map(|()| Some(source)),
+        }
+    }
+
+    /// Records `result` and returns it. `renewed` replaces the credentials.
+    pub(crate) async fn release<T>(
+        self,
+        result: Result<T, TransferError>,
+        renewed: Option<String>,
+    ) -> Result<T, TransferError> {
+        let request = Release {
+            session: self.session,
+            error: result
+                .as_ref()
+                .err()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+            credentials: renewed.map(|text| v1::MirrorCredentials { text }),
+        };
+        let released = self.change(Change::Release(request)).await;
+        let value = result?;
+        released?;
+        Ok(value)
+    }
+
+    pub(crate) fn client(&self) -> &'a Client {
+        self.client
+    }
+
+    pub(crate) fn subvolume(&self) -> &v1::SubvolumeInfo {
+        &self.subvolume
+    }
+
+    pub(crate) async fn record(&self) -> Result<v1::MirrorSource, Error> {
+        let info = self
+            .admin
+            .subvolume_of(InodeId(self.subvolume.root))
+            .await?;
+        let status = info.and_then(|info| info.mirror).unwrap_or_default();
+        status
+            .source_for(self.repository)
+            .cloned()
+            .ok_or_else(removed)
+    }
+
+    pub(crate) async fn credentials(&self) -> Result<String, Error> {
+        let request = v1::GetMirrorCredentialsRequest {
+            subvolume: self.subvolume.id,
+            repository: self.repository.to_owned(),
+        };
+        Ok(self
+            .admin
+            .send(request)
+            .await?
+            .credentials
+            .unwrap_or_default()
+            .text)
+    }
+
+    /// The newest snapshot whose token is `wanted`.
+    pub(crate) async fn newest_snapshot(
+        &self,
+        wanted: impl Fn(u64) -> bool,
+    ) -> Result<Option<v1::SnapshotInfo>, Error> {
+        let mut snapshots = self.snapshots().await?.into_iter();
+        Ok(snapshots.rfind(|snapshot| snapshot.token != 0 && wanted(snapshot.token)))
+    }
+
+    pub(crate) fn reader(
+        &self,
+        base: Option<&v1::SnapshotInfo>,
+        snapshot: &v1::SnapshotInfo,
+    ) -> SnapshotReader<'a> {
+        SnapshotReader::new(
+            self.client,
+            base.map(|base| SnapshotId(base.id)),
+            SnapshotId(snapshot.id),
+        )
+    }
+
+    /// Brings `destination` up to date. `progress` receives cumulative statistics.
+    pub(crate) async fn send(
+        &self,
+        destination: &impl Destination,
+        mode: SyncMode,
+        progress: impl FnMut(StreamStats),
+    ) -> Result<StreamStats, TransferError> {
+        tokio::select! {
+            result = Box::pin(self.send_snapshots(destination, mode, progress)) => result,
+            error = self.cancellation(mode) => Err(error.into()),
+        }
+    }
+
+    async fn snapshots(&self) -> Result<Vec<v1::SnapshotInfo>, Error> {
+        let request = v1::ListSnapshotsRequest {
+            subvolume: self.subvolume.id,
+            ..v1::ListSnapshotsRequest::default()
+        };
+        self.admin.list_snapshots(request).await
+    }
+
+    async fn change(&self, change: Change) -> Result<(), Error> {
+        let id = SubvolumeId(self.subvolume.id);
+        self.admin
+            .change_mirror(id, self.repository, change)
+            .await
+            .map(drop)
+    }
+
+    /// Returns why the run must stop.
+    async fn cancellation(&self, mode: SyncMode) -> Error {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let reason = match self.record().await {
+                Err(error) => return error,
+                Ok(record) if record.owner != self.session => {
+                    "its settings have changed, or this process has lost its session"
+                }
+                Ok(record) if record.is_paused && mode == SyncMode::Scheduled => "it was paused",
+                Ok(_) => continue,
+            };
+            return failure(ErrorCode::PreconditionFailed, reason);
+        }
+    }
+
+    async fn send_snapshots(
+        &self,
+        destination: &impl Destination,
+        mode: SyncMode,
+        mut progress: impl FnMut(StreamStats),
+    ) -> Result<StreamStats, TransferError> {
+        let mut total = StreamStats::default();
+        let mut transfer = async |snapshot: &v1::SnapshotInfo| {
+            let bytes_before = total.bytes;
+            let mut on_page = |page: StreamStats| {
+                total += page;
+                progress(total);
+            };
+            destination.receive(self, snapshot, &mut on_page).await?;
+            failpoint::hit(Failpoint::MirrorPublished);
+            let request = Complete {
+                session: self.session,
+                snapshot: snapshot.id,
+                sent_bytes: total.bytes - bytes_before,
+            };
+            Ok::<_, TransferError>(self.change(Change::Complete(request)).await?)
+        };
+        let pending = self.pending().await?;
+        // Asked in any case, so that no snapshot is taken for a destination that cannot receive it.
+        let has_arrived = destination
+            .has(pending.as_ref().map_or(0, |pending| pending.token))
+            .await?;
+        // Even a restart must record an arrival, or the source would lose its common snapshot.
+        let pending = pending.filter(|_| mode != SyncMode::Restart || has_arrived);
+        if let Some(pending) = &pending {
+            transfer(pending).await?;
+        }
+        if pending.is_none() || mode != SyncMode::Scheduled {
+            let snapshot = self.take_snapshot().await?;
+            failpoint::hit(Failpoint::MirrorSnapshotTaken);
+            transfer(&snapshot).await?;
+        }
+        Ok(total)
+    }
+
+    async fn pending(&self) -> Result<Option<v1::SnapshotInfo>, Error> {
+        let pending = self.record().await?.pending;
+        if pending == 0 {
+            return Ok(None);
+        }
+        Ok(self
+            .snapshots()
+            .await?
+            .into_iter()
+            .find(|snapshot| snapshot.id == pending))
+    }
+
+    async fn take_snapshot(&self) -> Result<v1::SnapshotInfo, Error> {
+        let token = rand::random_range(1..=u64::MAX);
+        let now_ns = self.client.options().credentials.cluster_time_ns();
+        let purpose = if self.repository.is_empty() {
+            "mirror"
+        } else {
+            "backup"
+        };
+        let request = TakeSnapshot {
+            session: self.session,
+            name: snapshot_name(purpose, now_ns, token),
+            token,
+        };
+        self.change(Change::TakeSnapshot(request)).await?;
+        self.pending().await?.ok_or_else(removed)
+    }
+}
+
+/// Returns a name such as `mirror-2026-12-30T041500-3fa9c1`. It ends with the first digits of the
+/// token, which separate the snapshots of one second.
+#[must_use]
+pub fn snapshot_name(purpose: &str, time_ns: i64, token: u64) -> String {
+    let time = format_utc(time_ns).replace(' ', "T").replace(':', "");
+    format!("{purpose}-{time}-{:06x}", token >> 40)
+}
+
+fn removed() -> Error {
+    failure(ErrorCode::NotFound, "the mirror or backup was removed")
+}

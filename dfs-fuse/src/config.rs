@@ -6,7 +6,7 @@
 use std::{ffi::OsString, fmt, net::SocketAddr, path::PathBuf, str::FromStr, time::Duration};
 
 use clap::{ArgAction, CommandFactory as _, FromArgMatches as _, Parser};
-use dfs_admin_client::config::ClientArgs;
+use dfs_client_args::ClientArgs;
 use dfs_process::{
     config::{self, ParseError},
     logging::LogFormat,

@@ -29,11 +29,12 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use dfs_admin_client::mount_control::{
-    self, ABORT_REQUEST, AbortResponse, CacheMode, DiskCacheReport, InflightOperation, MountStatus,
-    ReadReport, STATUS_REQUEST, TRACE_REQUEST, UPGRADE_REQUEST, UpgradeResponse, WARMUP_REQUEST,
-};
 use dfs_client::{CacheStatus, Client};
+use dfs_mount_control::protocol::{
+    self as mount_control, ABORT_REQUEST, AbortResponse, CacheMode, DiskCacheReport,
+    InflightOperation, MountStatus, ReadReport, STATUS_REQUEST, TRACE_REQUEST, UPGRADE_REQUEST,
+    UpgradeResponse, WARMUP_REQUEST,
+};
 use dfs_vfs::CheckpointEntry;
 use tokio::{runtime::Handle, time::timeout};
 

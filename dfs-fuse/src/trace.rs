@@ -1,4 +1,4 @@
-//! The mount's side of `dfsctl mount trace`. [`dfs_admin_client::mount_control::TRACE_REQUEST`] describes
+//! The mount's side of `dfsctl mount trace`. [`dfs_mount_control::protocol::TRACE_REQUEST`] describes
 //! the protocol.
 //!
 //! Requests put their events into a bounded queue. Each trace has its own thread, which resolves
@@ -17,8 +17,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_admin_client::mount_control::{TraceFilter, TraceMessage};
 use dfs_client::Client;
+use dfs_mount_control::protocol::{TraceFilter, TraceMessage};
 use dfs_types::{InodeId, name::NAME_REQUEST_INODES_MAX};
 use dfs_vfs::FileSystem;
 use tokio::{

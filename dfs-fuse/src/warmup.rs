@@ -1,10 +1,10 @@
 //! The mount's side of `dfsctl warmup`: loads the files that a client of the status socket names
-//! into the disk cache. [`dfs_admin_client::mount_control::WARMUP_REQUEST`] describes the protocol.
+//! into the disk cache. [`dfs_mount_control::protocol::WARMUP_REQUEST`] describes the protocol.
 
 use std::{io, os::unix::net::UnixStream as StdUnixStream, pin::pin, time::Duration};
 
-use dfs_admin_client::mount_control::{WARMUP_BATCH_MAX, WarmupResponse, WarmupState};
 use dfs_client::{CacheWarmup, Client, DiskCacheError, Error};
+use dfs_mount_control::protocol::{WARMUP_BATCH_MAX, WarmupResponse, WarmupState};
 use dfs_types::ErrorCode;
 use dfs_vfs::InodeNumbering;
 use futures::{StreamExt as _, stream};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use dfs_admin_client::config::ClientArgs;
+use dfs_client_args::ClientArgs;
 use dfs_process::logging::LogFormat;
 
 /// Options that every command accepts.

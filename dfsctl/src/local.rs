@@ -9,8 +9,8 @@ use std::{
     process::{Command, Stdio},
 };
 
-use dfs_admin_client::mount_control;
 use dfs_admin_views::{error::CliError, format::quote_path};
+use dfs_mount_control::protocol as mount_control;
 use dfs_process::mount_table::Mount;
 use rustix::mount::UnmountFlags;
 

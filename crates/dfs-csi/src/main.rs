@@ -3,8 +3,8 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Args, Parser, Subcommand};
-use dfs_admin_client::config::ClientArgs;
 use dfs_client::{Client, Dfs};
+use dfs_client_args::ClientArgs;
 use dfs_csi::{endpoint::Endpoint, key::DriverKey, layout::Layout, node::NodeArgs};
 use dfs_process::{
     daemon::{Daemon, ShutdownSignal},

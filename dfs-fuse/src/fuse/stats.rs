@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use dfs_admin_client::mount_control::LastError;
+use dfs_mount_control::protocol::LastError;
 use dfs_process::metrics::{Counter, Family, LatencyFamily, Registry, latency_family};
 use dfs_types::load::OperationLoad;
 use dfs_vfs::Error;

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail};
-use dfs_admin_client::mount_control;
+use dfs_mount_control::protocol as mount_control;
 use rustix::{
     io::Errno,
     mount::UnmountFlags,

@@ -8,8 +8,8 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use dfs_admin_client::mount_control;
 use dfs_client::Client;
+use dfs_mount_control::protocol as mount_control;
 use dfs_os::record_file::{InheritedRecords, RecordFile};
 use dfs_types::{ErrorCode, FileKind, InodeId};
 use dfs_vfs::{CheckpointLog, FileSystem, MountOptions};

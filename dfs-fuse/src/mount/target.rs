@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use dfs_admin_client::mount_control;
+use dfs_mount_control::protocol as mount_control;
 use dfs_types::credential::AccessScope;
 
 use crate::config::Args;

@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use dfs_admin_client::mount_control::TraceFilter;
+use dfs_mount_control::protocol::TraceFilter;
 use dfs_os::clock::unix_now_ns;
 use dfs_types::InodeId;
 

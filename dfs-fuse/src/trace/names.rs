@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_admin_client::mount_control::TracedOperation;
+use dfs_mount_control::protocol::TracedOperation;
 use dfs_types::InodeId;
 
 use super::event::{TraceEvent, TracedPath, errno_name};

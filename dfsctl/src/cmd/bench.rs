@@ -30,8 +30,8 @@ use std::{
 };
 
 use clap::Args;
-use dfs_admin_client::mount_socket::ControlSocket;
 use dfs_admin_views::{error::CliError, format::quote_path, json::NameField, path::cluster_path};
+use dfs_mount_control::socket::ControlSocket;
 use dfs_proto::v1::TrashFilter;
 use dfs_types::units::{ByteSize, HumanDuration};
 use indicatif::ProgressBar;

@@ -18,13 +18,13 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use dfs_admin_client::{
-    mount_control::{CacheMode, MountStatus},
-    mount_socket::{ControlError, ControlSocket, UPGRADE_TIMEOUT, UpgradeOutcome},
-};
 use dfs_admin_views::{
     error::CliError,
     format::{bytes, format_utc, pluralize},
+};
+use dfs_mount_control::{
+    protocol::{CacheMode, MountStatus},
+    socket::{ControlError, ControlSocket, UPGRADE_TIMEOUT, UpgradeOutcome},
 };
 use dfs_process::mount_table::Mount;
 use dfs_types::units::HumanDuration;

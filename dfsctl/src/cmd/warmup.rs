@@ -14,13 +14,13 @@ use std::{
 };
 
 use clap::Args;
-use dfs_admin_client::{
-    mount_control::{WARMUP_BATCH_MAX, WARMUP_REQUEST, WarmupResponse, WarmupState},
-    mount_socket::{ControlConnection, ControlError, ControlSocket},
-};
 use dfs_admin_views::{
     error::CliError,
     format::{bytes, pluralize},
+};
+use dfs_mount_control::{
+    protocol::{WARMUP_BATCH_MAX, WARMUP_REQUEST, WarmupResponse, WarmupState},
+    socket::{ControlConnection, ControlError, ControlSocket},
 };
 use dfs_process::mount_table::Mount;
 use indicatif::ProgressBar;

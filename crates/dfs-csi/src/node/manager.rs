@@ -21,11 +21,11 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
-use dfs_admin_client::{
-    mount_control::MountStatus,
-    mount_socket::{ControlSocket, RESPONSE_TIMEOUT, UpgradeOutcome},
-};
 use dfs_client::Dfs;
+use dfs_mount_control::{
+    protocol::MountStatus,
+    socket::{ControlSocket, RESPONSE_TIMEOUT, UpgradeOutcome},
+};
 use dfs_os::atomic_file::{self, DirLock};
 use dfs_types::disk_report::FileSystemUsage;
 use tokio::runtime::Handle;

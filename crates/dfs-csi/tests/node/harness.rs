@@ -9,13 +9,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use dfs_admin_client::mount_control::MountStatus;
 use dfs_csi::csi::{
     self, VolumeCapability,
     controller_client::ControllerClient,
     node_client::NodeClient,
     volume_capability::{AccessMode, AccessType, MountVolume, access_mode::Mode},
 };
+use dfs_mount_control::protocol::MountStatus;
 use dfs_process::mount_table::{self, Mount};
 use dfs_tests::{Cluster, bins, process, program, wait};
 use dfs_types::credential::{AccessScope, Role};
@@ -307,8 +307,7 @@ impl TestNode {
     /// Returns the status of the mount on `name` from its control socket.
     pub(crate) fn mount_status(&self, name: &str) -> Result<MountStatus> {
         let mount = self.mounts_at(name).pop().context("a mount")?;
-        let socket =
-            dfs_admin_client::mount_control::socket(&self.path("state/run"), mount.device.1);
+        let socket = dfs_mount_control::protocol::socket(&self.path("state/run"), mount.device.1);
         wait::until_some("the mount responds", || {
             let mut stream = std::os::unix::net::UnixStream::connect(&socket).ok()?;
             stream.write_all(b"status\n").ok()?;

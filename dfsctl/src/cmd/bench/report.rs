@@ -7,12 +7,12 @@ use std::{
     time::Duration,
 };
 
-use dfs_admin_client::{mount_control::ReadReport, mount_socket::ControlSocket};
 use dfs_admin_views::{
     error::CliError,
     format::{bytes, format_latency, format_rate, percent, pluralize},
     json::NameField,
 };
+use dfs_mount_control::{protocol::ReadReport, socket::ControlSocket};
 use dfs_types::units::HumanDuration;
 use serde::{Serialize, Serializer};
 

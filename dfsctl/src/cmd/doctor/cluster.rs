@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_admin_client::{AdminClient, config::ClientArgs};
+use dfs_admin_client::AdminClient;
 use dfs_admin_views::{
     connection::Connection,
     format::{format_duration_ms, pluralize},
@@ -19,6 +19,7 @@ use dfs_admin_views::{
     status::{ClusterStatus, complete_status},
 };
 use dfs_client::{Client, Credentials, ListQuery, Options};
+use dfs_client_args::ClientArgs;
 use dfs_proto::v1::{self, NodeState};
 use dfs_rpc::security::wall_clock_ns;
 use dfs_types::{ErrorCode, credential::Role};

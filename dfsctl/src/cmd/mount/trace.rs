@@ -15,13 +15,13 @@ use std::{
 };
 
 use clap::Args;
-use dfs_admin_client::{
-    mount_control::{TRACE_REQUEST, TraceFilter, TraceMessage, TracedOperation},
-    mount_socket::{ControlConnection, ControlError, ControlSocket, RESPONSE_TIMEOUT},
-};
 use dfs_admin_views::{
     error::CliError,
     format::{bytes, escape, format_duration_ms, format_latency, pluralize},
+};
+use dfs_mount_control::{
+    protocol::{TRACE_REQUEST, TraceFilter, TraceMessage, TracedOperation},
+    socket::{ControlConnection, ControlError, ControlSocket, RESPONSE_TIMEOUT},
 };
 use dfs_process::mount_table::Mount;
 use dfs_types::units::HumanDuration;

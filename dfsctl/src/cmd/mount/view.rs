@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use dfs_admin_client::{
-    mount_control::MountStatus,
-    mount_socket::{ControlError, ControlSocket},
-};
 use dfs_admin_views::error::CliError;
+use dfs_mount_control::{
+    protocol::MountStatus,
+    socket::{ControlError, ControlSocket},
+};
 use dfs_process::mount_table::Mount;
 use futures::future::join_all;
 use serde::Serialize;

@@ -9,8 +9,8 @@ use std::{
     process::{Command, Stdio},
 };
 
-use dfs_admin_client::config::user_credentials_path;
 use dfs_admin_views::{error::CliError, files::owner, format::quote_path};
+use dfs_client_args::user_credentials_path;
 use dfs_os::atomic_file;
 use dfs_rpc::security::Credentials;
 use dfs_types::credential::{CREDENTIAL_NAME_MAX, Role};

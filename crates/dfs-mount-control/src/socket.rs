@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::mount_control::{
+use crate::protocol::{
     self, ABORT_REQUEST, AbortResponse, MountStatus, STATUS_REQUEST, UPGRADE_REQUEST,
     UpgradeResponse,
 };
@@ -93,8 +93,8 @@ impl ControlSocket {
     /// the default run directories of all users.
     #[must_use]
     pub fn new(run_dir: Option<&Path>, device: u32) -> Self {
-        let dirs = run_dir.map_or_else(mount_control::run_dirs, |dir| vec![dir.to_owned()]);
-        let candidates = dirs.iter().map(|dir| mount_control::socket(dir, device));
+        let dirs = run_dir.map_or_else(protocol::run_dirs, |dir| vec![dir.to_owned()]);
+        let candidates = dirs.iter().map(|dir| protocol::socket(dir, device));
         Self {
             candidates: candidates.collect(),
         }
@@ -281,7 +281,7 @@ mod tests {
         let error = socket.status().await.expect_err("there is no socket");
         assert!(matches!(error, ControlError::NoSocket), "{error}");
 
-        let listener = UnixListener::bind(mount_control::socket(dir.path(), 7)).expect("binds");
+        let listener = UnixListener::bind(protocol::socket(dir.path(), 7)).expect("binds");
         let mut connection = socket.open(STATUS_REQUEST).await.expect("connects");
         let silence = connection.receive_within::<u64>(Duration::ZERO).await;
         let own_pid = Some(std::process::id());

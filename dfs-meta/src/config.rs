@@ -8,6 +8,7 @@ use dfs_process::{
     daemon::{Daemon, DaemonOptions},
     runtime::SingleWorkerScheduler,
 };
+use dfs_raft::{LOG_BYTES_MAX, Member, RaftSettings, SNAPSHOT_CATCH_UP_TIME, StoreSettings};
 use dfs_rpc::transport::check_address;
 use dfs_types::{
     checksum::sha256,
@@ -15,10 +16,7 @@ use dfs_types::{
     units::{ByteSize, HumanDuration},
 };
 
-use crate::{
-    leader,
-    raft::{self, Member},
-};
+use crate::leader;
 
 /// Minimum size of a log file in bytes.
 const LOG_FILE_SIZE_MIN: u64 = 64 << 10;
@@ -201,7 +199,7 @@ impl Config {
 
     /// Returns the Raft settings.
     #[must_use]
-    pub fn raft(&self) -> raft::RaftSettings {
+    pub fn raft(&self) -> RaftSettings {
         let member = |name: &str, address: String| Member {
             raft_id: raft_id(name),
             name: name.to_owned(),
@@ -216,21 +214,21 @@ impl Config {
         if peers.is_empty() {
             peers.push(me.clone());
         }
-        raft::RaftSettings {
+        RaftSettings {
             me,
             peers,
             join: self.join.clone(),
             data_dir: self.data_dir.clone(),
             heartbeat_interval: self.raft_heartbeat.0,
             election_timeout_max: self.election_timeout_max.0,
-            store: raft::StoreSettings::with_memory(
+            store: StoreSettings::with_memory(
                 usize::try_from(self.cache_size.0).unwrap_or(usize::MAX),
             ),
             snapshot_threshold: self.snapshot_threshold,
             log_retain_entries: self.log_retain_entries,
             log_segment_bytes: self.log_file_size.0,
-            log_bytes_max: raft::LOG_BYTES_MAX,
-            snapshot_catch_up_time: crate::raft::SNAPSHOT_CATCH_UP_TIME,
+            log_bytes_max: LOG_BYTES_MAX,
+            snapshot_catch_up_time: SNAPSHOT_CATCH_UP_TIME,
             feature_version_max: dfs_fsm::FEATURE_VERSION_MAX,
             trash_retention: self.trash_retention.0,
             cluster: dfs_fsm::ClusterSettings {
@@ -423,9 +421,9 @@ mod tests {
             (1, "127.0.0.1:4001")
         );
         assert_eq!(settings.cluster, dfs_fsm::ClusterSettings::default());
-        assert_eq!(settings.store, raft::StoreSettings::default());
+        assert_eq!(settings.store, StoreSettings::default());
         assert_eq!(
-            raft::RaftSettings::read_lease(settings.leader_lease()),
+            RaftSettings::read_lease(settings.leader_lease()),
             Duration::from_millis(375)
         );
     }

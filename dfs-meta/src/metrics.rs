@@ -3,21 +3,15 @@
 
 use dfs_fsm::{ClusterCounters, StorageNode};
 use dfs_process::metrics::{MetricWriter, Registry, register_collector};
+use dfs_raft::{MemberStatus, RaftHandle, StoreStats};
 
-use crate::{
-    leader::{self, jobs::spec::JobKind, redundancy::RedundancyStats},
-    raft,
-};
+use crate::leader::{self, jobs::spec::JobKind, redundancy::RedundancyStats};
 
 /// Label values for the buckets of [`RedundancyStats::by_live`].
 const LIVE_REPLICA_LABELS: [&str; 5] = ["0", "1", "2", "3", "4+"];
 
 /// Registers the metadata metrics with `registry`.
-pub(crate) fn register(
-    registry: &mut Registry,
-    raft: raft::RaftHandle,
-    controller: leader::Controller,
-) {
+pub(crate) fn register(registry: &mut Registry, raft: RaftHandle, controller: leader::Controller) {
     register_collector(registry, move |collector| {
         collect_local(collector, &raft);
         let Ok(leader) = controller.try_leader() else {
@@ -55,7 +49,7 @@ pub(crate) fn register(
 }
 
 /// The label is the id of the subvolume, because its path would have to be read from disk.
-fn collect_mirrors(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
+fn collect_mirrors(collector: &mut MetricWriter<'_>, raft: &RaftHandle) {
     let now_ns = raft.now_ns();
     let mut sides = Vec::new();
     raft.read_local(|state| {
@@ -98,7 +92,7 @@ fn collect_mirrors(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
 }
 
 /// Collects the metrics that every metadata node exports.
-fn collect_local(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
+fn collect_local(collector: &mut MetricWriter<'_>, raft: &RaftHandle) {
     let status = raft.status();
     // A leader that has lost its quorum keeps the Raft role but does not serve requests.
     let is_leader = raft.leadership().borrow().is_leader;
@@ -152,7 +146,7 @@ fn collect_local(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
     }
 }
 
-fn collect_store(collector: &mut MetricWriter<'_>, stats: &raft::StoreStats) {
+fn collect_store(collector: &mut MetricWriter<'_>, stats: &StoreStats) {
     collector.gauge(
         "dfs_meta_store_bytes",
         "Disk space of the metadata store",
@@ -200,9 +194,9 @@ fn collect_store(collector: &mut MetricWriter<'_>, stats: &raft::StoreStats) {
     );
 }
 
-fn collect_members(collector: &mut MetricWriter<'_>, raft: &raft::RaftHandle) {
+fn collect_members(collector: &mut MetricWriter<'_>, raft: &RaftHandle) {
     let members = raft.members();
-    let label = |member: &raft::MemberStatus| [("member", member.member.name.clone())];
+    let label = |member: &MemberStatus| [("member", member.member.name.clone())];
     collector.gauges(
         "dfs_meta_member_reachable",
         "1 if the member responds to the leader",

@@ -13,13 +13,11 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use clap::{Parser, Subcommand};
 use dfs_process::backup::BackupHeader;
+use dfs_raft::{Member, RescueReport, inspect, rescue, restore};
 use dfs_rpc::transport::check_address;
 use tokio::runtime::Runtime;
 
-use crate::{
-    config::{check_name, raft_id},
-    raft::{Member, RescueReport, inspect, rescue, restore},
-};
+use crate::config::{check_name, raft_id};
 
 /// Restore or rescue the data directory of a metadata node that is not running
 #[derive(Debug, Parser)]

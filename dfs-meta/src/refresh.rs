@@ -3,6 +3,7 @@
 
 use std::{convert::Infallible, time::Duration};
 
+use dfs_raft::RaftHandle;
 use dfs_rpc::{
     backoff::BackoffPolicy,
     leader::{EndpointError, LeaderClient, LeaderOptions},
@@ -10,7 +11,7 @@ use dfs_rpc::{
     security::{Credentials, Dialer},
 };
 
-use crate::{config::Config, raft::RaftHandle};
+use crate::config::Config;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF: BackoffPolicy = BackoffPolicy {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use dfs_process::metrics::{self, RpcMetricsLayer};
+use dfs_raft::{RaftHandle, RaftNode, RaftNodeError};
 use dfs_rpc::{
     leader::EndpointError,
     security::{Credentials, DataEncryption},
@@ -13,12 +14,7 @@ use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    config::Config,
-    leader,
-    raft::{self, RaftNode, RaftNodeError},
-    refresh, service,
-};
+use crate::{config::Config, leader, refresh, service};
 
 /// Time that in-flight requests get to finish during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(800);
@@ -65,7 +61,7 @@ pub struct MetaServer {
 }
 
 // The futures are boxed so that they are monomorphized once, here. Otherwise every crate that
-// awaits them would compile all of Raft again.
+// awaits them would compile all services again.
 impl MetaServer {
     /// Starts the server. `credentials` must have the role `meta`; the server renews them.
     ///
@@ -147,7 +143,7 @@ impl MetaServer {
 
     /// Returns the Raft handle, for tests.
     #[must_use]
-    pub fn raft(&self) -> raft::RaftHandle {
+    pub fn raft(&self) -> RaftHandle {
         self.node.handle()
     }
 

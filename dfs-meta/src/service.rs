@@ -55,18 +55,19 @@ use std::sync::Arc;
 use dfs_fsm::{MetaState, SecurityState};
 use dfs_lease::HolderId;
 use dfs_proto::{convert::NodeAddress, status::RpcError};
+use dfs_raft::RaftHandle;
 use dfs_rpc::staleness::ReadBound;
 use dfs_types::{ErrorCode, NodeId, node::NodeState};
 pub(crate) use dispatch::add_services;
 use tonic::Status;
 
 use self::{proposal_shares::ProposalShares, read_budget::ReadTurns};
-use crate::{leader, raft};
+use crate::leader;
 
 /// What the handlers of all services work on.
 #[derive(Clone)]
 struct MetaService {
-    raft: raft::RaftHandle,
+    raft: RaftHandle,
     controller: leader::Controller,
     shares: Arc<ProposalShares>,
     turns: Arc<ReadTurns>,

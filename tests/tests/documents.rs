@@ -435,6 +435,7 @@ fn every_crash_point_is_used_and_tested() -> Result<()> {
         "crates/dfs-lease/src",
         "crates/dfs-vfs/src",
         "dfs-meta/src",
+        "crates/dfs-raft/src",
         "crates/dfs-s3/src",
         "dfs-storage/src",
         "crates/dfs-disaster-recovery/src",

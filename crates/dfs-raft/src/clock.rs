@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Clocks that differ by at most this many nanoseconds agree. Readings are delayed in transit.
-pub(crate) const TOLERANCE_NS: i64 = 10_000_000_000;
+pub const CLOCK_TOLERANCE_NS: i64 = 10_000_000_000;
 /// A running leader writes an entry every day, for the next capability key.
 const LOG_SILENCE_MAX_NS: i64 = 2 * 24 * 3600 * 1_000_000_000;
 
@@ -24,13 +24,13 @@ pub(crate) fn estimate_median_ns(
     last_ns: i64,
 ) -> Option<i64> {
     match synchronized_ns {
-        Some(median_ns) if median_ns.abs_diff(wall_ns) > TOLERANCE_NS.unsigned_abs() => {
+        Some(median_ns) if median_ns.abs_diff(wall_ns) > CLOCK_TOLERANCE_NS.unsigned_abs() => {
             Some(median_ns)
         }
         Some(_) => Some(wall_ns),
         None => {
             let silence_ns = wall_ns.saturating_sub(last_ns);
-            let fits_log = (-TOLERANCE_NS..=LOG_SILENCE_MAX_NS).contains(&silence_ns);
+            let fits_log = (-CLOCK_TOLERANCE_NS..=LOG_SILENCE_MAX_NS).contains(&silence_ns);
             (fits_log || last_ns == 0).then_some(wall_ns)
         }
     }
@@ -42,7 +42,7 @@ pub(crate) struct ClusterClock {
     /// Start of slewing and the cluster time at that instant. Set while the wall clock is behind.
     slew_origin: Mutex<Option<(Instant, i64)>>,
     /// Offset that a test has added to the wall clock.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-support"))]
     pub(crate) ahead_ns: std::sync::atomic::AtomicI64,
 }
 
@@ -51,7 +51,7 @@ impl ClusterClock {
     /// clock is unknown, it continues from `last_ns`, because a step forward cannot be undone.
     pub(crate) fn now_ns(&self, median_ns: Option<i64>, last_ns: i64) -> i64 {
         let wall_ns = median_ns.unwrap_or(0);
-        #[cfg(test)]
+        #[cfg(any(test, feature = "test-support"))]
         let wall_ns = wall_ns + self.ahead_ns.load(std::sync::atomic::Ordering::SeqCst);
         self.at(wall_ns, Instant::now(), last_ns)
     }

@@ -10,7 +10,7 @@
 //!
 //! openraft provides elections with pre-vote, check-quorum, leader transfer and pipelined
 //! replication. This module adds the read lease, batching, cluster formation, rejoining after data
-//! loss, and identity checks. Only this module, `raft_types`, `wal` and `store` depend on openraft.
+//! loss, and identity checks.
 //!
 //! [`RaftNode`] creates the components. Each owns its state and uses only those in earlier rows:
 //!
@@ -62,12 +62,10 @@ pub use consensus::Leadership;
 pub use data_dir::DataDirError;
 pub use error::RaftNodeError;
 pub use handle::{RaftHandle, RaftStatus};
-pub(crate) use history::{has_witnesses, is_disputed};
-pub use members::MemberStatus;
-pub(crate) use members::{ProgressSender, report_step};
+pub use history::{HistoryTrust, has_witnesses, is_disputed};
+pub use members::{MemberAdmin, MemberStatus, ProgressSender, report_step};
 pub use node::RaftNode;
 pub use recovery::{RecoveryError, RescueReport, inspect, rescue, restore};
-pub use service::RaftRpcService;
+pub use service::RaftGrpcServer;
 pub use settings::{LOG_BYTES_MAX, Member, RaftSettings, SNAPSHOT_CATCH_UP_TIME, SettingsError};
-
-pub use crate::store::{RecordStreamError, StoreError, StoreSettings, StoreStats};
+pub use storage_contacts::StorageContacts;

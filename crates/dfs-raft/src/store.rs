@@ -25,13 +25,13 @@ use dfs_fsm::kv::StoreFault;
 pub(crate) use directory::{
     Checkpoint, LoadPermit, OpenedStore, STORE_DIRECTORY, StagedStore, StoreDir,
 };
-#[cfg(test)]
+#[cfg(any(test, feature = "test-support"))]
 pub(crate) use record_stream::decode_block;
 pub(crate) use record_stream::{BlockEncoder, read_block};
 pub use record_stream::{RecordStreamError, write_records};
 pub use settings::StoreSettings;
-pub use state_machine::StoreStats;
-pub(crate) use state_machine::{ChangeObserver, Snapshot, SnapshotData, StateMachine};
+pub use state_machine::{ChangeObserver, StoreStats};
+pub(crate) use state_machine::{Snapshot, SnapshotData, StateMachine};
 
 const RESYNC_HINT: &str = "Move the whole data directory away and start this node again: it then copies its data from the \
                       other metadata nodes. If there are none, run `dfs-meta rescue` on the directory instead";

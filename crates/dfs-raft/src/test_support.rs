@@ -1,4 +1,4 @@
-//! Builders of commands, credentials and settings that the tests of several modules share.
+//! Builders of commands, credentials and settings for the tests of this crate and of `dfs-meta`.
 
 use std::{
     path::PathBuf,
@@ -22,15 +22,15 @@ use crate::{
 };
 
 /// Length in bytes of every chunk that [`append_chunks`] lists.
-pub(crate) const CHUNK_LENGTH: u32 = 100;
+pub const CHUNK_LENGTH: u32 = 100;
 
 /// Returns an unrestricted credential, for sessions that are opened without an RPC.
-pub(crate) fn unrestricted() -> Credential {
+pub fn unrestricted() -> Credential {
     Credential::client(CredentialId([0xc1; 16]), AccessScope::default())
 }
 
 /// Returns the first commit of an empty file.
-pub(crate) fn new_file(ino: InodeId, parent: InodeId, name: &[u8], link: NewLink) -> FileCommit {
+pub fn new_file(ino: InodeId, parent: InodeId, name: &[u8], link: NewLink) -> FileCommit {
     let create = NewInode {
         link,
         parent,
@@ -50,11 +50,7 @@ pub(crate) fn new_file(ino: InodeId, parent: InodeId, name: &[u8], link: NewLink
 }
 
 /// Extends `commit` to append `chunks`, each of which is stored on the nodes `replicas`.
-pub(crate) fn append_chunks(
-    mut commit: FileCommit,
-    chunks: &[ChunkId],
-    replicas: &[u32],
-) -> FileCommit {
+pub fn append_chunks(mut commit: FileCommit, chunks: &[ChunkId], replicas: &[u32]) -> FileCommit {
     for id in chunks {
         commit.edits.push(Edit::Append(ChunkSlice {
             chunk: commit.chunks.len() as u32,
@@ -73,7 +69,7 @@ pub(crate) fn append_chunks(
 }
 
 /// Loads the record stream of a backup into memory.
-pub(crate) fn read_records(mut source: &[u8]) -> MetaState {
+pub fn read_records(mut source: &[u8]) -> MetaState {
     let mut store = MemoryStore::default();
     loop {
         let block = read_block(&mut source).expect("stream is complete");
@@ -88,7 +84,7 @@ pub(crate) fn read_records(mut source: &[u8]) -> MetaState {
 }
 
 /// Returns the certificate authority of all clusters in this process.
-pub(crate) fn issuer() -> &'static CertificateIssuer {
+pub fn issuer() -> &'static CertificateIssuer {
     static ISSUER: LazyLock<CertificateIssuer> = LazyLock::new(|| {
         CertificateIssuer::generate(CERTIFICATE_LIFETIME_DEFAULT).expect("authority is generated")
     });
@@ -96,14 +92,14 @@ pub(crate) fn issuer() -> &'static CertificateIssuer {
 }
 
 /// Issues a new unrestricted credential.
-pub(crate) fn issue(name: &str, role: Role) -> Credentials {
+pub fn issue(name: &str, role: Role) -> Credentials {
     issuer()
         .issue(name, role, AccessScope::default(), Vec::new())
         .expect("name is valid")
 }
 
 /// Listens on a free loopback port, and returns the member `meta-{id}` with that address.
-pub(crate) async fn listen_as(id: u64) -> (Member, TcpListener) {
+pub async fn listen_as(id: u64) -> (Member, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let member = Member {
         raft_id: id,
@@ -114,7 +110,7 @@ pub(crate) async fn listen_as(id: u64) -> (Member, TcpListener) {
 }
 
 /// Returns the settings of a node that forms a cluster by itself.
-pub(crate) fn raft_settings(me: Member, data_dir: PathBuf) -> RaftSettings {
+pub fn raft_settings(me: Member, data_dir: PathBuf) -> RaftSettings {
     RaftSettings {
         peers: vec![me.clone()],
         me,

@@ -17,11 +17,11 @@ const RECENT_RUNS: usize = 8;
 
 /// A log entry that holds commands, identified across forks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct TimelineEntry {
+pub struct TimelineEntry {
     /// Random id of the process that has proposed the entry.
-    pub(crate) proposer: u64,
+    pub proposer: u64,
     /// Log index of the entry.
-    pub(crate) index: u64,
+    pub index: u64,
 }
 
 /// A range of the log in which one process has proposed all commands.
@@ -34,7 +34,7 @@ struct ProposerRun {
 
 /// The proposers of the applied log entries. Cloning is O(1).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Timeline {
+pub struct Timeline {
     /// Oldest first.
     earlier: Arc<Vec<ProposerRun>>,
     latest: Option<ProposerRun>,
@@ -65,7 +65,7 @@ impl Timeline {
     }
 
     /// Returns the last entry, or `None` if no command was applied in this epoch.
-    pub(crate) fn tip(&self) -> Option<TimelineEntry> {
+    pub fn tip(&self) -> Option<TimelineEntry> {
         self.latest.map(|run| TimelineEntry {
             proposer: run.proposer,
             index: run.last_index,
@@ -74,7 +74,7 @@ impl Timeline {
 
     /// Returns whether `entry` is part of this history. An entry that is too old to tell counts as
     /// contained.
-    pub(crate) fn contains(&self, entry: TimelineEntry) -> bool {
+    pub fn contains(&self, entry: TimelineEntry) -> bool {
         let is_forgotten = self.is_truncated
             && self
                 .runs()

@@ -13,7 +13,7 @@
 //!
 //! A process that leads right after its start cannot know whether its data is current. It
 //! acknowledges no mutation until too few witnesses remain unheard to cause safe mode. Its followers
-//! discard no log entries until then either; see the module `raft::history`.
+//! discard no log entries until then either; see [`dfs_raft::HistoryTrust`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,14 +26,11 @@ use dfs_proto::{
     status::RpcError,
     v1::{NodeObjection, TimelinePosition},
 };
+use dfs_raft::{TimelineEntry, has_witnesses, is_disputed};
 use dfs_types::node::NodeLiveness;
 use parking_lot::Mutex;
 
 use super::{LeaderError, term::LeaderTerm};
-use crate::{
-    raft::{has_witnesses, is_disputed},
-    timeline::TimelineEntry,
-};
 
 /// How long a refusal is reported. A refused node retries several times in this period.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);

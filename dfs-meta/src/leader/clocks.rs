@@ -8,6 +8,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use dfs_os::clock::{boot_now_ns, unix_now_ns};
+use dfs_raft::CLOCK_TOLERANCE_NS;
 use dfs_types::{
     credential::{Credential, Role},
     node::NodeLiveness,
@@ -15,7 +16,6 @@ use dfs_types::{
 use parking_lot::Mutex;
 
 use super::term::LeaderTerm;
-use crate::clock::TOLERANCE_NS;
 
 /// How long a new leader expects a report from every node that is not dead.
 const REPORT_WAIT: Duration = Duration::from_secs(30);
@@ -128,7 +128,7 @@ impl MedianBounds {
         Self {
             low_ns,
             high_ns,
-            is_decided: unknown == 0 || high_ns.saturating_sub(low_ns) <= TOLERANCE_NS,
+            is_decided: unknown == 0 || high_ns.saturating_sub(low_ns) <= CLOCK_TOLERANCE_NS,
         }
     }
 }
@@ -138,8 +138,8 @@ mod tests {
     use super::*;
 
     const NOW: i64 = 1_800_000_000_000_000_000;
-    const AHEAD: i64 = NOW + 1000 * TOLERANCE_NS;
-    const BEHIND: i64 = NOW - 1000 * TOLERANCE_NS;
+    const AHEAD: i64 = NOW + 1000 * CLOCK_TOLERANCE_NS;
+    const BEHIND: i64 = NOW - 1000 * CLOCK_TOLERANCE_NS;
 
     fn bounds(clocks_ns: &[i64], unknown: usize) -> (i64, i64, bool) {
         let bounds = MedianBounds::of(clocks_ns.to_vec(), unknown);

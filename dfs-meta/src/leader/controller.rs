@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Instant};
 
 use dfs_fsm::{Command, CommandReply, EventKind};
 use dfs_proto::status::RpcError;
+use dfs_raft::{Leadership, RaftHandle};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -14,7 +15,6 @@ use super::{
     tasks::{TaskSet, infallible},
     term::{self, LeaderTerm},
 };
-use crate::raft::{Leadership, RaftHandle};
 
 /// Gives access to the components of the current leadership term. Cheap to clone.
 #[derive(Clone)]

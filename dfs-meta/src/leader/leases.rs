@@ -14,6 +14,7 @@ use dfs_lease::{
     Target,
 };
 use dfs_proto::status::RpcError;
+use dfs_raft::ChangeObserver;
 use dfs_types::{CredentialId, InodeId, SessionId, SubvolumeId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
@@ -22,7 +23,6 @@ use tokio::{
 };
 
 use super::{LeaderError, term::LeaderTerm};
-use crate::store::ChangeObserver;
 
 /// Maximum time that a change waits for other changes of the same name.
 const NAME_WAIT_MAX: Duration = Duration::from_secs(10);

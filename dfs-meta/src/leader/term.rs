@@ -4,15 +4,13 @@ use std::time::Instant;
 
 use dfs_fsm::{Command, CommandReply, MetaState};
 use dfs_proto::status::RpcError;
+use dfs_raft::{Leadership, RaftHandle};
 use dfs_types::SessionId;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{LeaderError, LeaderSettings};
-use crate::{
-    blocking::allow_blocking,
-    raft::{Leadership, RaftHandle},
-};
+use crate::blocking::allow_blocking;
 
 /// One uninterrupted period in which this node leads.
 ///

@@ -9,6 +9,7 @@ use dfs_proto::{
     status::RpcError,
     v1,
 };
+use dfs_raft::MemberStatus;
 use dfs_rpc::security::Caller;
 use dfs_types::{
     ErrorCode, InodeId, NodeId,
@@ -23,15 +24,12 @@ use super::{
     session::millis,
     trash::retention_ms,
 };
-use crate::{
-    leader::{
-        node_admin,
-        rebalance::placement_audit::MisplacedCount,
-        redundancy::{NodeRisk, RedundancyStats},
-        stats::{self, NodeStats, ReclaimableSpace},
-        stripes,
-    },
-    raft::MemberStatus,
+use crate::leader::{
+    node_admin,
+    rebalance::placement_audit::MisplacedCount,
+    redundancy::{NodeRisk, RedundancyStats},
+    stats::{self, NodeStats, ReclaimableSpace},
+    stripes,
 };
 
 /// Maximum number of sessions listed for one file.

@@ -10,13 +10,13 @@ use dfs_fsm::{BackupChange, ClusterCounters, Command, EventKind, MetaState};
 use dfs_os::clock::unix_now_ns;
 use dfs_process::backup;
 use dfs_proto::{status::RpcError, v1};
+use dfs_raft::write_records;
 use dfs_rpc::security::Caller;
 use tokio::{runtime::Handle, sync::mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::{MetaService, ResponseStream, audit_trail};
-use crate::store::write_records;
 
 /// Size of one message, in bytes.
 const PART_BYTES: usize = 1 << 20;

@@ -12,6 +12,7 @@ use dfs_proto::{
         security_service_server::{SecurityService, SecurityServiceServer},
     },
 };
+use dfs_raft::RaftHandle;
 use dfs_rpc::{
     security::{Caller, audit},
     transport::SourceAddress,
@@ -28,7 +29,7 @@ use super::{
     namespace, nodes, repair, replication, reservations, response, safe_mode, scrub, security,
     session, snapshots, subvolumes, trash,
 };
-use crate::{leader, raft};
+use crate::leader;
 
 /// Maximum request size in bytes. The largest requests are commits, and renewals with many pins.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
@@ -230,7 +231,7 @@ impl SecurityService for MetaService {
 /// Adds all services except Raft's to `server`.
 pub(crate) fn add_services<L: Clone>(
     server: &mut Server<L>,
-    raft: raft::RaftHandle,
+    raft: RaftHandle,
     controller: leader::Controller,
 ) -> Router<L> {
     let service = MetaService {

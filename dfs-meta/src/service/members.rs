@@ -4,16 +4,14 @@ use std::{collections::BTreeMap, time::Duration};
 
 use dfs_fsm::EventKind;
 use dfs_proto::{status::RpcError, v1};
+use dfs_raft::{Member, ProgressSender, RaftHandle, report_step};
 use dfs_rpc::{security::Caller, transport::check_address};
 use dfs_types::ErrorCode;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{MetaService, ResponseStream, audit_trail, invalid};
-use crate::{
-    config::{check_name, raft_id},
-    raft::{Member, ProgressSender, RaftHandle, report_step},
-};
+use crate::config::{check_name, raft_id};
 
 /// Maximum number of progress messages buffered for the client.
 const STEPS_MAX: usize = 16;

@@ -17,7 +17,8 @@ use std::{
     time::Duration,
 };
 
-use dfs_meta::{raft::RaftHandle, server::MetaServer};
+use dfs_meta::server::MetaServer;
+use dfs_raft::RaftHandle;
 use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
 use dfs_storage::server::StorageServer;
 use dfs_types::credential::{AccessScope, Role};

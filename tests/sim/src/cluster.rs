@@ -10,7 +10,8 @@ use std::{
 };
 
 use dfs_fsm::{AdminAction, Command, FileExtent, MetaState};
-use dfs_meta::{leader, raft};
+use dfs_meta::leader;
+use dfs_raft::RaftHandle;
 use dfs_rpc::{
     security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials},
     sim_hooks::{SimConnecting, SimHooks, SimIncoming},
@@ -100,7 +101,7 @@ pub(crate) enum ExtraActivity {
 /// State of a process that the run can inspect.
 #[derive(Default)]
 pub(crate) struct ProcessProbe {
-    pub(crate) raft: Option<raft::RaftHandle>,
+    pub(crate) raft: Option<RaftHandle>,
     volumes: Weak<VolumeSet>,
     /// Why the process exited on its own.
     pub(crate) exit_reason: Option<String>,
@@ -490,7 +491,7 @@ impl SimCluster {
     }
 
     /// Handle of the leader.
-    pub(crate) fn leader(&self) -> Option<raft::RaftHandle> {
+    pub(crate) fn leader(&self) -> Option<RaftHandle> {
         self.processes[self.leader_index()?].probe().raft.clone()
     }
 }
@@ -744,7 +745,7 @@ async fn meta_process(
 
 /// Removes the former identity of each storage node whose disk was replaced, as its administrator
 /// must.
-async fn remove_wiped_nodes(raft: raft::RaftHandle, shared: Arc<WorkloadState>) {
+async fn remove_wiped_nodes(raft: RaftHandle, shared: Arc<WorkloadState>) {
     loop {
         tokio::time::sleep(Duration::from_secs(2)).await;
         let wiped = shared.wiped_nodes.lock().clone();
@@ -764,7 +765,7 @@ async fn remove_wiped_nodes(raft: raft::RaftHandle, shared: Arc<WorkloadState>) 
 }
 
 /// The second half of [`Defect::CompactionUnchecked`]: commits the copies of cells.
-async fn compact_unchecked(raft: raft::RaftHandle, shared: Arc<WorkloadState>) {
+async fn compact_unchecked(raft: RaftHandle, shared: Arc<WorkloadState>) {
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
         if !raft.leadership().borrow().is_leader {

@@ -13,6 +13,7 @@ use dfs_rpc::{
     staleness::{ReadBound, ReadReceipt},
 };
 use dfs_types::{ClusterId, ErrorCode, disk_report::FileSystemUsage};
+use futures::future::BoxFuture;
 use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use tokio::sync::watch;
 
@@ -97,7 +98,7 @@ impl RaftHandle {
     }
 
     /// Returns what this process knows about its metadata history.
-    pub(crate) fn history(&self) -> &HistoryTrust {
+    pub fn history(&self) -> &HistoryTrust {
         self.local.history()
     }
 
@@ -204,15 +205,15 @@ impl RaftHandle {
     ///
     /// # Errors
     /// `Unavailable` while the local clock contradicts the log and too few nodes have reported theirs.
-    pub(crate) fn median_clock_ns(&self) -> Result<i64, RpcError> {
+    pub fn median_clock_ns(&self) -> Result<i64, RpcError> {
         self.proposer.median_clock_ns().ok_or_else(|| {
             unavailable("the leader waits for the other nodes to confirm its clock; retry in 30 s")
         })
     }
 
     /// Advances this node's cluster time.
-    #[cfg(test)]
-    pub(crate) fn set_clock_ahead(&self, by: Duration) {
+    #[cfg(any(test, feature = "test-support"))]
+    pub fn set_clock_ahead(&self, by: Duration) {
         let by_ns = i64::try_from(by.as_nanos()).expect("offset fits in i64");
         self.proposer
             .clock()
@@ -240,7 +241,7 @@ impl RaftHandle {
     }
 
     /// Replaces the observer of the changes that this node applies.
-    pub(crate) fn set_change_observer(&self, observer: Weak<dyn ChangeObserver>) {
+    pub fn set_change_observer(&self, observer: Weak<dyn ChangeObserver>) {
         self.state_machine.set_observer(observer);
     }
 
@@ -308,12 +309,12 @@ impl RaftHandle {
     }
 
     /// Membership changes and leader transfers.
-    pub(crate) fn member_admin(&self) -> &MemberAdmin {
+    pub fn member_admin(&self) -> &MemberAdmin {
         &self.members
     }
 
     /// The storage nodes that have reached this node.
-    pub(crate) fn storage_contacts(&self) -> &StorageContacts {
+    pub fn storage_contacts(&self) -> &StorageContacts {
         self.local.storage_contacts()
     }
 
@@ -329,20 +330,22 @@ impl RaftHandle {
     ///
     /// # Errors
     /// The node is starting or has stopped.
-    pub async fn write_snapshot(&self) -> Result<u64, RpcError> {
-        let raft = self.consensus.raft()?;
-        let mut metrics = raft.metrics();
-        let before = index_or_zero(metrics.borrow_watched().snapshot);
-        if before >= index_or_zero(self.state_machine.applied()) {
-            return Ok(before);
-        }
-        let triggered = raft.trigger().snapshot().await;
-        triggered.map_err(|error| unavailable(error.to_string()))?;
-        metrics
-            .wait_until(|now| index_or_zero(now.snapshot) > before)
-            .await
-            .map(|now| index_or_zero(now.snapshot))
-            .map_err(|_| unavailable("the node has stopped"))
+    pub fn write_snapshot(&self) -> BoxFuture<'_, Result<u64, RpcError>> {
+        Box::pin(async move {
+            let raft = self.consensus.raft()?;
+            let mut metrics = raft.metrics();
+            let before = index_or_zero(metrics.borrow_watched().snapshot);
+            if before >= index_or_zero(self.state_machine.applied()) {
+                return Ok(before);
+            }
+            let triggered = raft.trigger().snapshot().await;
+            triggered.map_err(|error| unavailable(error.to_string()))?;
+            metrics
+                .wait_until(|now| index_or_zero(now.snapshot) > before)
+                .await
+                .map(|now| index_or_zero(now.snapshot))
+                .map_err(|_| unavailable("the node has stopped"))
+        })
     }
 
     /// Returns a clone of the local state with the index and term of its last entry, in constant
@@ -365,7 +368,7 @@ impl RaftHandle {
     }
 
     /// The timeline of the local state, in constant time.
-    pub(crate) fn timeline(&self) -> Timeline {
+    pub fn timeline(&self) -> Timeline {
         self.state_machine.published().timeline().clone()
     }
 

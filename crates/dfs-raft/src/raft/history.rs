@@ -31,7 +31,7 @@ use crate::{raft_types::Vote, store::StateMachine, wal::LogStore};
 pub(super) const KEEPS_ENTRIES: ErrorCode = ErrorCode::PreconditionFailed;
 
 /// What this process knows about its history. It outlives leadership terms.
-pub(crate) struct HistoryTrust {
+pub struct HistoryTrust {
     log: LogStore,
     state_machine: StateMachine,
     /// How long an entry may stay uncommitted before the leader is stalled.
@@ -64,19 +64,20 @@ impl HistoryTrust {
     }
 
     /// Records that the metadata of this process is current.
-    pub(crate) fn establish(&self) {
+    pub fn establish(&self) {
         self.is_established.store(true, Ordering::Relaxed);
     }
 
     /// Establishes the trust of a node that has had time to catch up with a leader, if the storage
     /// nodes had confirmed that leader.
-    pub(crate) fn inherit(&self) {
+    pub fn inherit(&self) {
         if self.has_followed_confirmed_leader.load(Ordering::Relaxed) {
             self.establish();
         }
     }
 
-    pub(crate) fn is_established(&self) -> bool {
+    /// Returns whether the metadata of this process is known to be current.
+    pub fn is_established(&self) -> bool {
         self.is_established.load(Ordering::Relaxed)
     }
 
@@ -144,12 +145,12 @@ impl HistoryTrust {
 }
 
 /// Returns whether the cluster is in safe mode because storage nodes have seen another history.
-pub(crate) fn is_disputed(metadata: &MetaState) -> bool {
+pub fn is_disputed(metadata: &MetaState) -> bool {
     let safe_mode = metadata.safe_mode();
     safe_mode.is_some_and(|state| state.timeline_conflict)
 }
 
 /// Returns whether any storage node could confirm or dispute the history.
-pub(crate) fn has_witnesses(metadata: &MetaState) -> bool {
+pub fn has_witnesses(metadata: &MetaState) -> bool {
     metadata.nodes().any(StorageNode::is_member)
 }

@@ -42,6 +42,7 @@ use std::{
 
 use dfs_os::clock::boot_now_ns;
 use dfs_proto::status::RpcError;
+use futures::future::BoxFuture;
 use openraft::{
     ReadPolicy,
     errors::{LinearizableReadError, RaftError},
@@ -171,23 +172,28 @@ impl ReadLease {
 
     /// Confirms the leadership with a round that starts after this call. Concurrent callers share
     /// one round.
-    pub(super) async fn renew(&self) -> Result<(), RpcError> {
-        let requested_ns = boot_now_ns();
-        let mut last = self.last_round.lock().await;
-        if last.start_ns < requested_ns {
-            let start_ns = boot_now_ns();
-            let result = self.quorum_round(start_ns).await;
-            if let Ok((term, leader_lease)) = result {
-                let mut validity = self.validity.lock();
-                validity.term = term;
-                validity.until_ns = start_ns + nanos(RaftSettings::read_lease(leader_lease));
+    ///
+    /// Every read contains this call as its slow path. The box keeps openraft's futures out of the
+    /// future of the read, and so out of the crate that awaits it.
+    pub(super) fn renew(&self) -> BoxFuture<'_, Result<(), RpcError>> {
+        Box::pin(async move {
+            let requested_ns = boot_now_ns();
+            let mut last = self.last_round.lock().await;
+            if last.start_ns < requested_ns {
+                let start_ns = boot_now_ns();
+                let result = self.quorum_round(start_ns).await;
+                if let Ok((term, leader_lease)) = result {
+                    let mut validity = self.validity.lock();
+                    validity.term = term;
+                    validity.until_ns = start_ns + nanos(RaftSettings::read_lease(leader_lease));
+                }
+                *last = LastRound {
+                    start_ns,
+                    error: result.err(),
+                };
             }
-            *last = LastRound {
-                start_ns,
-                error: result.err(),
-            };
-        }
-        last.error.clone().map_or(Ok(()), Err)
+            last.error.clone().map_or(Ok(()), Err)
+        })
     }
 
     /// Records that `peer` accepted a heartbeat of `term` that was sent at `sent_ns`, on the clock

@@ -27,7 +27,7 @@ use dfs_proto::{
     v1::{HandshakeResponse, MembershipProgress, StorageContact},
 };
 use dfs_types::{CredentialId, ErrorCode};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use openraft::{
     ChangeMembers,
     errors::{ChangeMembershipError, ClientWriteError, RaftError},
@@ -72,7 +72,7 @@ const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(5);
 const COMPLETION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The response stream of the client that adds a member. A slow client misses steps.
-pub(crate) type ProgressSender = mpsc::Sender<Result<MembershipProgress, tonic::Status>>;
+pub type ProgressSender = mpsc::Sender<Result<MembershipProgress, tonic::Status>>;
 
 /// This node's view of a member. Only the leader knows the replication progress.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -96,7 +96,7 @@ pub struct MemberStatus {
 }
 
 /// Describes and changes the membership of the Raft group.
-pub(crate) struct MemberAdmin {
+pub struct MemberAdmin {
     local: Arc<LocalNode>,
     consensus: Arc<Consensus>,
     peers: Arc<Peers>,
@@ -175,7 +175,7 @@ impl MemberAdmin {
 
     /// Explains why the voters lack the disk space for more metadata; `None` if they have it. Only
     /// the leader knows about the other voters. Sends no request.
-    pub(crate) fn disk_shortage(&self) -> Option<String> {
+    pub fn disk_shortage(&self) -> Option<String> {
         let membership = self.consensus.membership();
         let low: Vec<_> = membership
             .voter_ids()
@@ -194,32 +194,36 @@ impl MemberAdmin {
 
     /// Asks every member for the id of its credential. Returns the members' names, each with `None`
     /// if it does not respond within a second.
-    pub(crate) async fn credentials(&self) -> Vec<(String, Option<CredentialId>)> {
-        let membership = self.consensus.membership();
-        let probes = membership.nodes().map(|(id, node)| async move {
-            let credential = if *id == self.local.id() {
-                Some(self.local.credentials().credential().id)
-            } else {
-                let response = self.peers.probe(*id, node).await;
-                response.and_then(|response| CredentialId::from_slice(&response.credential_id))
-            };
-            (node.name.clone(), credential)
-        });
-        join_all(probes).await
+    pub fn credentials(&self) -> BoxFuture<'_, Vec<(String, Option<CredentialId>)>> {
+        Box::pin(async move {
+            let membership = self.consensus.membership();
+            let probes = membership.nodes().map(|(id, node)| async move {
+                let credential = if *id == self.local.id() {
+                    Some(self.local.credentials().credential().id)
+                } else {
+                    let response = self.peers.probe(*id, node).await;
+                    response.and_then(|response| CredentialId::from_slice(&response.credential_id))
+                };
+                (node.name.clone(), credential)
+            });
+            join_all(probes).await
+        })
     }
 
     /// Asks the other voters which storage nodes have reached them. Returns the name and the response
     /// of each one that responds within a second.
-    pub(crate) async fn storage_contacts(&self) -> Vec<(String, Vec<StorageContact>)> {
-        let membership = &self.consensus.membership();
-        let others = membership.voter_ids().filter(|id| *id != self.local.id());
-        let probes = others.map(|id| async move {
-            let node = membership.get_node(&id)?;
-            let response = self.peers.probe(id, node).await?;
-            Some((node.name.clone(), response.storage_contacts))
-        });
-        let probes: Vec<_> = probes.collect();
-        join_all(probes).await.into_iter().flatten().collect()
+    pub fn storage_contacts(&self) -> BoxFuture<'_, Vec<(String, Vec<StorageContact>)>> {
+        Box::pin(async move {
+            let membership = &self.consensus.membership();
+            let others = membership.voter_ids().filter(|id| *id != self.local.id());
+            let probes = others.map(|id| async move {
+                let node = membership.get_node(&id)?;
+                let response = self.peers.probe(id, node).await?;
+                Some((node.name.clone(), response.storage_contacts))
+            });
+            let probes: Vec<_> = probes.collect();
+            join_all(probes).await.into_iter().flatten().collect()
+        })
     }
 
     // Changes
@@ -229,15 +233,18 @@ impl MemberAdmin {
     ///
     /// # Errors
     /// This node is not the leader, or the target cannot take over.
-    pub(crate) async fn transfer_leadership(
-        &self,
-        to: Option<&str>,
-    ) -> Result<(String, Duration), RpcError> {
-        self.consensus.serving_term()?;
-        let membership = self.consensus.membership();
-        let target = to.map(|name| find(&membership, name)).transpose()?;
-        let _lock = self.change_lock.try_lock().map_err(|_| busy())?;
-        leader_transfer::transfer(self.local.settings(), &self.consensus, &self.peers, target).await
+    pub fn transfer_leadership<'a>(
+        &'a self,
+        to: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<(String, Duration), RpcError>> {
+        Box::pin(async move {
+            self.consensus.serving_term()?;
+            let membership = self.consensus.membership();
+            let target = to.map(|name| find(&membership, name)).transpose()?;
+            let _lock = self.change_lock.try_lock().map_err(|_| busy())?;
+            leader_transfer::transfer(self.local.settings(), &self.consensus, &self.peers, target)
+                .await
+        })
     }
 
     /// Makes `new`, which was started with `--join`, a voter, and removes the member `replaces` in
@@ -245,57 +252,62 @@ impl MemberAdmin {
     ///
     /// # Errors
     /// The node was not added; the message gives the cause and the next step.
-    pub(crate) async fn add(
-        &self,
-        new: &Member,
-        replaces: Option<&str>,
-        steps: &ProgressSender,
-    ) -> Result<(), RpcError> {
-        let Member { name, address, .. } = new;
-        let (_lock, current) = self.begin_change().await?;
-        let leaves = replaces.map(|name| find(&current, name)).transpose()?;
-        if leaves == Some(self.local.id()) {
-            return Err(self.step_down().await);
-        }
-        check_identity(&current, new, leaves)?;
-        let known = current.get_node(&new.raft_id);
-        let mut voters: BTreeSet<RaftId> = current.voter_ids().collect();
-        if let Some(node) = known.filter(|_| voters.contains(&new.raft_id)) {
-            return self.move_voter(&current, new, node).await;
-        }
-        report_step(steps, format!("contacting {name} at {address}"));
-        self.check_candidate(&current, new).await?;
-        voters.insert(new.raft_id);
-        voters.retain(|id| Some(*id) != leaves);
-        self.check_quorum(&current, &voters, Some(new.raft_id))
-            .await?;
-        if known != Some(&new.to_node()) {
-            report_step(steps, format!("adding {name} as a learner"));
-            self.set_node(new).await?;
-            failpoint::hit(Failpoint::MemberLearner);
-        }
-        tokio::select! {
-            biased;
-            // The operator may have interrupted the command because of a wrong name. Catching up
-            // can take long and is safe to abandon.
-            () = steps.closed() => {
-                tracing::info!(name, "adding a metadata node was interrupted; it stays a learner");
-                return Err(unavailable(format!("adding {name} was interrupted")));
+    pub fn add<'a>(
+        &'a self,
+        new: &'a Member,
+        replaces: Option<&'a str>,
+        steps: &'a ProgressSender,
+    ) -> BoxFuture<'a, Result<(), RpcError>> {
+        Box::pin(async move {
+            let Member { name, address, .. } = new;
+            let (_lock, current) = self.begin_change().await?;
+            let leaves = replaces.map(|name| find(&current, name)).transpose()?;
+            if leaves == Some(self.local.id()) {
+                return Err(self.step_down().await);
             }
-            progress = self.wait_for_catch_up(new, steps) => progress?,
-        }
-        report_step(steps, format!("promoting {name} to voter"));
-        self.change(ChangeMembers::ReplaceAllVoters(voters)).await?;
-        tracing::info!(
-            name,
-            address,
-            replaced = replaces,
-            "a metadata node was added"
-        );
-        if let Some(id) = leaves {
-            self.notify_removed(&current, id);
-        }
-        Ok(())
+            check_identity(&current, new, leaves)?;
+            let known = current.get_node(&new.raft_id);
+            let mut voters: BTreeSet<RaftId> = current.voter_ids().collect();
+            if let Some(node) = known.filter(|_| voters.contains(&new.raft_id)) {
+                return self.move_voter(&current, new, node).await;
+            }
+            report_step(steps, format!("contacting {name} at {address}"));
+            self.check_candidate(&current, new).await?;
+            voters.insert(new.raft_id);
+            voters.retain(|id| Some(*id) != leaves);
+            self.check_quorum(&current, &voters, Some(new.raft_id))
+                .await?;
+            if known != Some(&new.to_node()) {
+                report_step(steps, format!("adding {name} as a learner"));
+                self.set_node(new).await?;
+                failpoint::hit(Failpoint::MemberLearner);
+            }
+            tokio::select! {
+                biased;
+                // The operator may have interrupted the command because of a wrong name. Catching
+                // up can take long and is safe to abandon.
+                () = steps.closed() => {
+                    tracing::info!(
+                        name,
+                        "adding a metadata node was interrupted; it stays a learner"
+                    );
+                    return Err(unavailable(format!("adding {name} was interrupted")));
+                }
+                progress = self.wait_for_catch_up(new, steps) => progress?,
+            }
+            report_step(steps, format!("promoting {name} to voter"));
+            self.change(ChangeMembers::ReplaceAllVoters(voters)).await?;
+            tracing::info!(
+                name,
+                address,
+                replaced = replaces,
+                "a metadata node was added"
+            );
+            if let Some(id) = leaves {
+                self.notify_removed(&current, id);
+            }
+            Ok(())
+        })
     }
 
     /// Removes a member and returns the names of the remaining voters.
@@ -304,29 +316,32 @@ impl MemberAdmin {
     /// The member was not removed; the message gives the cause and the next step. Removing the
     /// leader transfers the leadership and returns `NotLeader`, so the caller retries on the new
     /// leader.
-    pub(crate) async fn remove(&self, name: &str) -> Result<Vec<String>, RpcError> {
-        let (_lock, current) = self.begin_change().await?;
-        let id = find(&current, name)?;
-        let mut voters: BTreeSet<RaftId> = current.voter_ids().collect();
-        if voters.remove(&id) {
-            if voters.is_empty() {
-                return Err(not_permitted(format!(
-                    "{name} is the only metadata node and cannot be removed. Add another one first"
-                )));
+    pub fn remove<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Vec<String>, RpcError>> {
+        Box::pin(async move {
+            let (_lock, current) = self.begin_change().await?;
+            let id = find(&current, name)?;
+            let mut voters: BTreeSet<RaftId> = current.voter_ids().collect();
+            if voters.remove(&id) {
+                if voters.is_empty() {
+                    return Err(not_permitted(format!(
+                        "{name} is the only metadata node and cannot be removed. Add another one \
+                         first"
+                    )));
+                }
+                self.check_quorum(&current, &voters, None).await?;
+                if id == self.local.id() {
+                    return Err(self.step_down().await);
+                }
+                self.change(ChangeMembers::ReplaceAllVoters(voters.clone()))
+                    .await?;
+            } else {
+                self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])))
+                    .await?;
             }
-            self.check_quorum(&current, &voters, None).await?;
-            if id == self.local.id() {
-                return Err(self.step_down().await);
-            }
-            self.change(ChangeMembers::ReplaceAllVoters(voters.clone()))
-                .await?;
-        } else {
-            self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])))
-                .await?;
-        }
-        tracing::info!(name, "a metadata node was removed");
-        self.notify_removed(&current, id);
-        Ok(names(&current, &voters))
+            tracing::info!(name, "a metadata node was removed");
+            self.notify_removed(&current, id);
+            Ok(names(&current, &voters))
+        })
     }
 
     /// Confirms the leadership, excludes other changes, and returns the effective membership.
@@ -650,7 +665,7 @@ impl MemberAdmin {
 }
 
 /// Tells the client which step begins. [`MemberAdmin::add`] handles a disconnected client.
-pub(crate) fn report_step(steps: &ProgressSender, step: String) {
+pub fn report_step(steps: &ProgressSender, step: String) {
     drop(steps.try_send(Ok(MembershipProgress {
         step,
         ..MembershipProgress::default()

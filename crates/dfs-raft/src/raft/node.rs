@@ -2,8 +2,8 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use dfs_proto::v1::raft_service_server::RaftServiceServer;
 use dfs_rpc::security::Credentials;
+use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -21,7 +21,7 @@ use super::{
     peers::Peers,
     proposer::Proposer,
     reader::StateReader,
-    service::RaftRpcService,
+    service::{RaftGrpcServer, RaftRpcService},
     settings::RaftSettings,
     tasks::RaftTasks,
 };
@@ -53,120 +53,122 @@ impl RaftNode {
     ///
     /// # Errors
     /// The settings or the data directory are unusable.
-    pub async fn start(
+    pub fn start(
         settings: RaftSettings,
         credentials: Credentials,
-    ) -> Result<Self, RaftNodeError> {
-        settings.check()?;
-        let opening = settings.clone();
-        let opened = dfs_rpc::sim_hooks::spawn_blocking(move || open(&opening)).await;
-        let OpenedStorage {
-            dir,
-            log,
-            state_machine,
-            startup,
-        } = opened??;
-        let votes_from = match startup {
-            StartupState::Fresh => Instant::now(),
-            StartupState::Joining | StartupState::Established => {
-                Instant::now() + dir.leader_lease()
-            }
-        };
-        let local = Arc::new(LocalNode::new(
-            settings.clone(),
-            credentials,
-            dir,
-            HistoryTrust::new(
+    ) -> BoxFuture<'static, Result<Self, RaftNodeError>> {
+        Box::pin(async move {
+            settings.check()?;
+            let opening = settings.clone();
+            let opened = dfs_rpc::sim_hooks::spawn_blocking(move || open(&opening)).await;
+            let OpenedStorage {
+                dir,
+                log,
+                state_machine,
+                startup,
+            } = opened??;
+            let votes_from = match startup {
+                StartupState::Fresh => Instant::now(),
+                StartupState::Joining | StartupState::Established => {
+                    Instant::now() + dir.leader_lease()
+                }
+            };
+            let local = Arc::new(LocalNode::new(
+                settings.clone(),
+                credentials,
+                dir,
+                HistoryTrust::new(
+                    log.clone(),
+                    state_machine.clone(),
+                    settings.election_timeout_max,
+                ),
+                votes_from,
+            ));
+            let consensus = Arc::new(Consensus::new(local.id()));
+            let peers = Arc::new(Peers::new(
+                local.clone(),
+                consensus.clone(),
+                state_machine.clone(),
+            ));
+            let lease = ReadLease::new(settings, consensus.clone(), peers.clone(), log.clone());
+            let lease = Arc::new(lease);
+            let tasks = RaftTasks::default();
+            let proposer = Proposer::start(
+                consensus.clone(),
+                lease.clone(),
                 log.clone(),
                 state_machine.clone(),
-                settings.election_timeout_max,
-            ),
-            votes_from,
-        ));
-        let consensus = Arc::new(Consensus::new(local.id()));
-        let peers = Arc::new(Peers::new(
-            local.clone(),
-            consensus.clone(),
-            state_machine.clone(),
-        ));
-        let lease = ReadLease::new(settings, consensus.clone(), peers.clone(), log.clone());
-        let lease = Arc::new(lease);
-        let tasks = RaftTasks::default();
-        let proposer = Proposer::start(
-            consensus.clone(),
-            lease.clone(),
-            log.clone(),
-            state_machine.clone(),
-            local.credentials().clone(),
-            &tasks,
-        );
-        let reader = Arc::new(StateReader::new(
-            local.clone(),
-            consensus.clone(),
-            lease.clone(),
-            state_machine.clone(),
-        ));
-        let members = Arc::new(MemberAdmin::new(
-            local.clone(),
-            consensus.clone(),
-            peers.clone(),
-            lease.clone(),
-            proposer.clone(),
-            log.clone(),
-            state_machine.clone(),
-        ));
+                local.credentials().clone(),
+                &tasks,
+            );
+            let reader = Arc::new(StateReader::new(
+                local.clone(),
+                consensus.clone(),
+                lease.clone(),
+                state_machine.clone(),
+            ));
+            let members = Arc::new(MemberAdmin::new(
+                local.clone(),
+                consensus.clone(),
+                peers.clone(),
+                lease.clone(),
+                proposer.clone(),
+                log.clone(),
+                state_machine.clone(),
+            ));
 
-        tasks.spawn_graceful(|cancel| run_checkpoints(state_machine.clone(), cancel));
-        tasks.spawn(lease.clone().run());
-        tasks.spawn(reader.clone().run(peers.clone()));
-        tasks.spawn(members.clone().run());
-        tasks.spawn(bootstrap::init_cluster(
-            local.clone(),
-            consensus.clone(),
-            proposer.clone(),
-        ));
+            tasks.spawn_graceful(|cancel| run_checkpoints(state_machine.clone(), cancel));
+            tasks.spawn(lease.clone().run());
+            tasks.spawn(reader.clone().run(peers.clone()));
+            tasks.spawn(members.clone().run());
+            tasks.spawn(bootstrap::init_cluster(
+                local.clone(),
+                consensus.clone(),
+                proposer.clone(),
+            ));
 
-        let bootstrap = Bootstrap::new(
-            local.clone(),
-            consensus.clone(),
-            peers.clone(),
-            lease.clone(),
-            log.clone(),
-            state_machine.clone(),
-            tasks.clone(),
-        );
-        let service = RaftRpcService::new(
-            local.clone(),
-            consensus.clone(),
-            peers.clone(),
-            lease,
-            reader.clone(),
-            log.clone(),
-            state_machine.clone(),
-        );
-        let handle = RaftHandle::new(
-            local.clone(),
-            consensus.clone(),
-            proposer,
-            reader,
-            members,
-            log.clone(),
-            state_machine,
-        );
-        let node = Self {
-            local,
-            consensus,
-            peers,
-            log,
-            tasks,
-            handle,
-            service,
-        };
-        if let Err(error) = bootstrap.start(startup).await {
-            node.stop().await;
-            return Err(error);
-        }
-        Ok(node)
+            let bootstrap = Bootstrap::new(
+                local.clone(),
+                consensus.clone(),
+                peers.clone(),
+                lease.clone(),
+                log.clone(),
+                state_machine.clone(),
+                tasks.clone(),
+            );
+            let service = RaftRpcService::new(
+                local.clone(),
+                consensus.clone(),
+                peers.clone(),
+                lease,
+                reader.clone(),
+                log.clone(),
+                state_machine.clone(),
+            );
+            let handle = RaftHandle::new(
+                local.clone(),
+                consensus.clone(),
+                proposer,
+                reader,
+                members,
+                log.clone(),
+                state_machine,
+            );
+            let node = Self {
+                local,
+                consensus,
+                peers,
+                log,
+                tasks,
+                handle,
+                service,
+            };
+            if let Err(error) = bootstrap.start(startup).await {
+                node.stop().await;
+                return Err(error);
+            }
+            Ok(node)
+        })
     }
 
     /// Asks the leader in the background to add this node to the cluster, unless it is a voter or
@@ -187,7 +189,7 @@ impl RaftNode {
     /// Returns the gRPC service for other metadata nodes, which the caller must add to its server.
     /// Cancelling `shutdown` ends the replication streams, so that a graceful shutdown completes.
     #[must_use]
-    pub fn service(&self, shutdown: CancellationToken) -> RaftServiceServer<RaftRpcService> {
+    pub fn service(&self, shutdown: CancellationToken) -> RaftGrpcServer {
         self.service.server(shutdown)
     }
 
@@ -200,26 +202,28 @@ impl RaftNode {
     }
 
     /// Stops the node. Everything acknowledged is on disk when this returns.
-    pub async fn stop(&self) {
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        self.tasks.cancel();
-        if let Ok(raft) = self.consensus.raft() {
-            match timeout_at(deadline, raft.shutdown()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => {
-                    tracing::warn!(%error, "Raft did not shut down cleanly")
+    pub fn stop(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let deadline = Instant::now() + STOP_TIMEOUT;
+            self.tasks.cancel();
+            if let Ok(raft) = self.consensus.raft() {
+                match timeout_at(deadline, raft.shutdown()).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(error)) => {
+                        tracing::warn!(%error, "Raft did not shut down cleanly")
+                    }
+                    Err(_) => tracing::warn!("Raft did not shut down in time"),
                 }
-                Err(_) => tracing::warn!("Raft did not shut down in time"),
             }
-        }
-        if timeout_at(deadline, self.tasks.join()).await.is_err() {
-            tracing::warn!("some tasks did not stop in time");
-        }
-        match timeout_at(deadline, self.log.close()).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "the log was not closed cleanly"),
-            Err(_) => tracing::warn!("the log was not closed in time"),
-        }
+            if timeout_at(deadline, self.tasks.join()).await.is_err() {
+                tracing::warn!("some tasks did not stop in time");
+            }
+            match timeout_at(deadline, self.log.close()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::warn!(%error, "the log was not closed cleanly"),
+                Err(_) => tracing::warn!("the log was not closed in time"),
+            }
+        })
     }
 }
 

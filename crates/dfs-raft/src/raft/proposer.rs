@@ -106,7 +106,7 @@ impl Proposer {
         estimate_median_ns(unix_now_ns(), synchronized_ns, self.state_machine.now_ns())
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-support"))]
     pub(super) fn clock(&self) -> &ClusterClock {
         &self.clock
     }

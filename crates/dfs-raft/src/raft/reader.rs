@@ -28,6 +28,7 @@ use dfs_os::clock::boot_now_ns;
 use dfs_proto::status::RpcError;
 use dfs_rpc::staleness::{LogPosition, ReadBound};
 use dfs_types::ErrorCode;
+use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::{
@@ -138,13 +139,16 @@ impl StateReader {
         Ok(self.applied_position().index)
     }
 
-    async fn wait_until_applied(&self, index: u64) -> Result<(), RpcError> {
-        let mut metrics = self.consensus.raft()?.metrics();
-        metrics
-            .wait_until(|now| now.last_applied.is_some_and(|id| id.index >= index))
-            .await
-            .map(drop)
-            .map_err(|_| unavailable("the node has stopped"))
+    /// Boxed, so that the crate that awaits a read does not compile openraft's future.
+    fn wait_until_applied(&self, index: u64) -> BoxFuture<'_, Result<(), RpcError>> {
+        Box::pin(async move {
+            let mut metrics = self.consensus.raft()?.metrics();
+            metrics
+                .wait_until(|now| now.last_applied.is_some_and(|id| id.index >= index))
+                .await
+                .map(drop)
+                .map_err(|_| unavailable("the node has stopped"))
+        })
     }
 
     async fn confirm(&self, peers: &Peers) -> Result<(), RpcError> {

@@ -34,6 +34,7 @@ use dfs_types::{
     credential::{AccessScope, CREDENTIAL_NAME_MAX, Role},
     units::format_utc,
 };
+use futures::future::BoxFuture;
 use openraft::{Membership, storage::RaftLogStorage as _};
 
 use super::{
@@ -153,86 +154,88 @@ const CLOCK_SKEW_MAX_NS: i64 = 60_000_000_000;
 /// # Errors
 /// The backup is corrupt, the directory has data, a file cannot be written, or the backup is from
 /// the future and `epoch_above` is not set.
-pub async fn restore(
-    from: &Path,
-    data_dir: &Path,
-    me: &Member,
+pub fn restore<'a>(
+    from: &'a Path,
+    data_dir: &'a Path,
+    me: &'a Member,
     epoch_above: Option<u64>,
-    credentials: Option<&Path>,
-) -> Result<(backup::BackupHeader, u64), RecoveryError> {
-    let bad = |source: BackupError| RecoveryError::Backup {
-        path: from.to_owned(),
-        source,
-    };
-    let io = |path: &Path| {
-        let path = path.to_owned();
-        move |source| RecoveryError::Io { path, source }
-    };
-    // Check the whole backup before creating anything.
-    let (head, _) = backup::verify(fs::File::open(from).map_err(io(from))?).map_err(bad)?;
-    let done_ns = unix_now_ns();
-    if epoch_above.is_none() && done_ns.saturating_add(CLOCK_SKEW_MAX_NS) < head.created_ns {
-        return Err(RecoveryError::Clock {
-            now: format_utc(done_ns),
-            made: format_utc(head.created_ns),
-            epoch: head.epoch,
-        });
-    }
-    let dir = DataDir::lock(data_dir, me)?;
-    // A node that has waited in vain to join leaves an identity file, but no data.
-    let has_data = dir.cluster().is_some() || dir.is_complete();
-    if has_data && dir.unfinished() != "restore" {
-        return Err(RecoveryError::NotEmpty {
-            path: data_dir.to_owned(),
-        });
-    }
-    dir.set_unfinished("restore")?;
-    for part in ["raft", STORE_DIRECTORY].map(|part| data_dir.join(part)) {
-        if part.exists() {
-            fs::remove_dir_all(&part).map_err(io(&part))?;
+    credentials: Option<&'a Path>,
+) -> BoxFuture<'a, Result<(backup::BackupHeader, u64), RecoveryError>> {
+    Box::pin(async move {
+        let bad = |source: BackupError| RecoveryError::Backup {
+            path: from.to_owned(),
+            source,
+        };
+        let io = |path: &Path| {
+            let path = path.to_owned();
+            move |source| RecoveryError::Io { path, source }
+        };
+        // Check the whole backup before creating anything.
+        let (head, _) = backup::verify(fs::File::open(from).map_err(io(from))?).map_err(bad)?;
+        let done_ns = unix_now_ns();
+        if epoch_above.is_none() && done_ns.saturating_add(CLOCK_SKEW_MAX_NS) < head.created_ns {
+            return Err(RecoveryError::Clock {
+                now: format_utc(done_ns),
+                made: format_utc(head.created_ns),
+                epoch: head.epoch,
+            });
         }
-    }
-    let store_dir = open_store_dir(&dir)?;
-    let mut file = std::io::BufReader::new(fs::File::open(from).map_err(io(from))?);
-    backup::skip_header(&mut file).map_err(bad)?;
-    let mut incoming = store_dir.begin_load(store_dir.permit()?)?;
-    while !incoming.is_complete() {
-        incoming.push(&read_block(&mut file).map_err(io(from))?)?;
-    }
-    let staged = incoming.finish(&CheckpointHeader::default())?;
-    let state = staged.state();
-    let cluster = state
-        .cluster_id()
-        .ok_or_else(|| bad(BackupError::Corrupt("it has no cluster id")))?;
-    if let Some(path) = credentials {
-        write_credentials(state, me, path)?;
-    }
-    let last = LogId::new(
-        LeaderId {
-            term: head.last_term,
-            node_id: me.raft_id,
-        },
-        head.last_index,
-    );
-    // Cluster time may have been ahead of the wall clock. Deletion times must not lie in the
-    // future, or the deleted data would be retained until then.
-    let now_ns = head.created_ns.max(state.backup_ns());
-    let epoch = head.epoch.max(epoch_above.unwrap_or(0));
-    let origin = RecoveryOrigin {
-        last,
-        voted: 0,
-        now_ns,
-        cluster,
-        epoch,
-        has_lost: false,
-    };
-    let restored = RestoreInfo {
-        as_of_ns: head.created_ns,
-        done_ns,
-        rescued: false,
-    };
-    let epoch = bootstrap_single_node(&dir, &store_dir, staged, me, origin, restored).await?;
-    Ok((head, epoch))
+        let dir = DataDir::lock(data_dir, me)?;
+        // A node that has waited in vain to join leaves an identity file, but no data.
+        let has_data = dir.cluster().is_some() || dir.is_complete();
+        if has_data && dir.unfinished() != "restore" {
+            return Err(RecoveryError::NotEmpty {
+                path: data_dir.to_owned(),
+            });
+        }
+        dir.set_unfinished("restore")?;
+        for part in ["raft", STORE_DIRECTORY].map(|part| data_dir.join(part)) {
+            if part.exists() {
+                fs::remove_dir_all(&part).map_err(io(&part))?;
+            }
+        }
+        let store_dir = open_store_dir(&dir)?;
+        let mut file = std::io::BufReader::new(fs::File::open(from).map_err(io(from))?);
+        backup::skip_header(&mut file).map_err(bad)?;
+        let mut incoming = store_dir.begin_load(store_dir.permit()?)?;
+        while !incoming.is_complete() {
+            incoming.push(&read_block(&mut file).map_err(io(from))?)?;
+        }
+        let staged = incoming.finish(&CheckpointHeader::default())?;
+        let state = staged.state();
+        let cluster = state
+            .cluster_id()
+            .ok_or_else(|| bad(BackupError::Corrupt("it has no cluster id")))?;
+        if let Some(path) = credentials {
+            write_credentials(state, me, path)?;
+        }
+        let last = LogId::new(
+            LeaderId {
+                term: head.last_term,
+                node_id: me.raft_id,
+            },
+            head.last_index,
+        );
+        // Cluster time may have been ahead of the wall clock. Deletion times must not lie in the
+        // future, or the deleted data would be retained until then.
+        let now_ns = head.created_ns.max(state.backup_ns());
+        let epoch = head.epoch.max(epoch_above.unwrap_or(0));
+        let origin = RecoveryOrigin {
+            last,
+            voted: 0,
+            now_ns,
+            cluster,
+            epoch,
+            has_lost: false,
+        };
+        let restored = RestoreInfo {
+            as_of_ns: head.created_ns,
+            done_ns,
+            rescued: false,
+        };
+        let epoch = bootstrap_single_node(&dir, &store_dir, staged, me, origin, restored).await?;
+        Ok((head, epoch))
+    })
 }
 
 fn open_store_dir(dir: &DataDir) -> Result<StoreDir, StoreError> {
@@ -295,33 +298,35 @@ pub fn inspect(data_dir: &Path) -> Result<RescueReport, RecoveryError> {
 ///
 /// # Errors
 /// The directory cannot be read or written.
-pub async fn rescue(
-    data_dir: &Path,
-    address: Option<&str>,
+pub fn rescue<'a>(
+    data_dir: &'a Path,
+    address: Option<&'a str>,
     epoch_above: Option<u64>,
-) -> Result<u64, RecoveryError> {
-    let dir = lock_data_dir(data_dir)?;
-    let store_dir = open_store_dir(&dir)?;
-    let ReplayedLog {
-        report,
-        state,
-        mut origin,
-    } = replay(&dir, &store_dir)?;
-    origin.epoch = origin.epoch.max(epoch_above.unwrap_or(0));
-    let mut me = report.me;
-    if let Some(address) = address {
-        address.clone_into(&mut me.address);
-    }
-    let restored = RestoreInfo {
-        as_of_ns: report.last_ns,
-        done_ns: unix_now_ns(),
-        rescued: true,
-    };
-    // The copy reads every record, so a corrupt store is found before anything is changed.
-    let staged = store_dir.copy(state.state(), &state.header())?;
-    drop(state);
-    dir.set_unfinished("rescue")?;
-    bootstrap_single_node(&dir, &store_dir, staged, &me, origin, restored).await
+) -> BoxFuture<'a, Result<u64, RecoveryError>> {
+    Box::pin(async move {
+        let dir = lock_data_dir(data_dir)?;
+        let store_dir = open_store_dir(&dir)?;
+        let ReplayedLog {
+            report,
+            state,
+            mut origin,
+        } = replay(&dir, &store_dir)?;
+        origin.epoch = origin.epoch.max(epoch_above.unwrap_or(0));
+        let mut me = report.me;
+        if let Some(address) = address {
+            address.clone_into(&mut me.address);
+        }
+        let restored = RestoreInfo {
+            as_of_ns: report.last_ns,
+            done_ns: unix_now_ns(),
+            rescued: true,
+        };
+        // The copy reads every record, so a corrupt store is found before anything is changed.
+        let staged = store_dir.copy(state.state(), &state.header())?;
+        drop(state);
+        dir.set_unfinished("rescue")?;
+        bootstrap_single_node(&dir, &store_dir, staged, &me, origin, restored).await
+    })
 }
 
 fn lock_data_dir(data_dir: &Path) -> Result<DataDir, RecoveryError> {

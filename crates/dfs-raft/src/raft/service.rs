@@ -5,7 +5,11 @@
 //! rejected, so that a wrong address or an old disk image cannot affect the group. A joining node
 //! accepts entries and snapshots but does not vote; see the module `bootstrap`.
 
-use std::sync::Arc;
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    task::{Context, Poll},
+};
 
 use dfs_fsm::MetaState;
 use dfs_os::failpoint::{self, Failpoint};
@@ -21,7 +25,7 @@ use dfs_proto::{
 };
 use dfs_rpc::transport::check_address;
 use dfs_types::{ClusterId, ErrorCode};
-use futures::{StreamExt as _, stream::BoxStream};
+use futures::{StreamExt as _, future::BoxFuture, stream::BoxStream};
 use openraft::{
     EntryPayload, LogIdOptionExt as _, Membership,
     async_runtime::WatchReceiver as _,
@@ -31,7 +35,12 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{
+    Request, Response, Status, Streaming,
+    body::Body,
+    codegen::{Service, http},
+    server::NamedService,
+};
 
 use super::{
     consensus::{Consensus, Raft, unavailable},
@@ -55,9 +64,34 @@ use crate::{
 /// elections stays below it, and it takes 2^32 hostile messages to overflow the term.
 const MAX_TERM_JUMP: u64 = 1 << 32;
 
-/// The Raft service of a metadata node.
+/// The gRPC service `RaftService`, ready to be added to a tonic server.
+///
+/// The generated server is generic, so the crate that calls it would compile the decoding and
+/// dispatch of every method. This type makes that call from a function without type parameters.
 #[derive(Clone)]
-pub struct RaftRpcService {
+pub struct RaftGrpcServer(RaftServiceServer<RaftRpcService>);
+
+impl NamedService for RaftGrpcServer {
+    const NAME: &'static str = RaftServiceServer::<RaftRpcService>::NAME;
+}
+
+impl Service<http::Request<Body>> for RaftGrpcServer {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Service::<http::Request<Body>>::poll_ready(&mut self.0, context)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        self.0.call(request)
+    }
+}
+
+/// The handlers of the Raft RPCs.
+#[derive(Clone)]
+pub(super) struct RaftRpcService {
     local: Arc<LocalNode>,
     consensus: Arc<Consensus>,
     peers: Arc<Peers>,
@@ -94,14 +128,16 @@ impl RaftRpcService {
     }
 
     /// Returns a gRPC server whose replication streams end when `shutdown` is cancelled.
-    pub(super) fn server(&self, shutdown: CancellationToken) -> RaftServiceServer<Self> {
+    pub(super) fn server(&self, shutdown: CancellationToken) -> RaftGrpcServer {
         let service = Self {
             shutdown,
             ..self.clone()
         };
-        RaftServiceServer::new(service)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX)
+        RaftGrpcServer(
+            RaftServiceServer::new(service)
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX),
+        )
     }
 
     #[cfg(test)]

@@ -16,10 +16,11 @@ const RETENTION: Duration = Duration::from_secs(600);
 
 /// The time of the last request of each storage node, by the name in its credential.
 #[derive(Default)]
-pub(crate) struct StorageContacts(Mutex<BTreeMap<String, Instant>>);
+pub struct StorageContacts(Mutex<BTreeMap<String, Instant>>);
 
 impl StorageContacts {
-    pub(crate) fn record(&self, name: &str) {
+    /// Records a request of the storage node `name`.
+    pub fn record(&self, name: &str) {
         let mut contacts = self.0.lock();
         if let Some(at) = contacts.get_mut(name) {
             *at = Instant::now();
@@ -29,7 +30,8 @@ impl StorageContacts {
         }
     }
 
-    pub(crate) fn list(&self) -> Vec<StorageContact> {
+    /// Returns the nodes that have sent a request in the last ten minutes, sorted by name.
+    pub fn list(&self) -> Vec<StorageContact> {
         let mut contacts = self.0.lock();
         contacts.retain(|_, at| at.elapsed() < RETENTION);
         let list = contacts.iter().map(|(name, at)| StorageContact {

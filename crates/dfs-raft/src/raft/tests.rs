@@ -19,7 +19,6 @@ use std::{
 use bytes::Bytes;
 use dfs_fsm::Command;
 use dfs_os::clock::boot_now_ns;
-use dfs_process::metrics;
 use dfs_proto::v1::{HandshakeRequest, SnapshotPart};
 use dfs_types::{ErrorCode, Uuid, credential::Role};
 use futures::future::join_all;
@@ -33,7 +32,6 @@ use super::{
     snapshot_transfer::TransferHeader,
 };
 use crate::{
-    leader,
     raft_types::{LeaderId, LogId, MetaNode, Vote},
     store::CheckpointHeader,
     test_support::issue,
@@ -767,18 +765,6 @@ async fn leader_without_quorum_rejects_reads_and_writes() {
         .await
         .expect("stops serving")
         .unwrap();
-    let mut registry = metrics::Registry::default();
-    let control = leader::Controller::new(
-        group.handle(leader).clone(),
-        leader::LeaderSettings::default(),
-    );
-    crate::metrics::register(&mut registry, group.handle(leader).clone(), control);
-    let page = metrics::encode_text(&registry).unwrap();
-    assert!(
-        page.contains("dfs_meta_is_leader 0\n") && page.contains("dfs_meta_has_leader 0\n"),
-        "{page}"
-    );
-    drop(registry);
     for _ in 0..20 {
         let read = timeout(TIMEOUT, group.handle(leader).read_linearizable(|_| ()))
             .await

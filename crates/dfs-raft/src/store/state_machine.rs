@@ -77,7 +77,7 @@ pub struct StoreStats {
 
 /// Learns of changes right after they are published, and before their commands get a response. It
 /// runs in the apply loop, and so must not wait.
-pub(crate) trait ChangeObserver: Send + Sync {
+pub trait ChangeObserver: Send + Sync {
     /// Reports changes, each with the session that has made it.
     fn changed(&self, changes: Vec<(Option<SessionId>, Invalidation)>);
     /// Reports that the attributes of a whole tree have changed, which no invalidation describes.

@@ -11,6 +11,7 @@ use dfs_proto::{
         metadata_service_client::MetadataServiceClient, mutate_request, reserve_name_response,
     },
 };
+use dfs_raft::{RaftHandle, RaftNode, RaftSettings};
 use dfs_rpc::{
     security::{CapabilityKeys, Credentials, DataEncryption, Dialer, Grant},
     transport::{self, Channel},
@@ -28,7 +29,6 @@ use tonic::{Response, Status};
 
 use crate::{
     leader::{self, LeaderSettings, RepairSettings},
-    raft::{self, RaftNode},
     service::nodes::bound_incarnation,
     test_support::{append_chunks, issue, issuer, listen_as, new_file, raft_settings},
 };
@@ -93,11 +93,11 @@ impl TestCluster {
         let (me, listener) = listen_as(1).await;
         let address = me.address.clone();
         if let Some(backup) = backup {
-            raft::restore(backup, &dir, &me, None, None)
+            dfs_raft::restore(backup, &dir, &me, None, None)
                 .await
                 .expect("backup is restored");
         }
-        let raft_settings = raft::RaftSettings {
+        let raft_settings = RaftSettings {
             cluster: dfs_fsm::ClusterSettings {
                 chunk_size: CHUNK_SIZE,
                 replication: 3,
@@ -144,7 +144,7 @@ impl TestCluster {
         &self.controller
     }
 
-    pub(super) fn raft(&self) -> raft::RaftHandle {
+    pub(super) fn raft(&self) -> RaftHandle {
         self.node.handle()
     }
 
@@ -307,7 +307,7 @@ impl TestCluster {
 /// Serves all services except Raft's until `cancel` is cancelled.
 fn serve(
     listener: TcpListener,
-    raft: raft::RaftHandle,
+    raft: RaftHandle,
     controller: leader::Controller,
     cancel: &CancellationToken,
 ) -> JoinHandle<()> {

@@ -11,6 +11,7 @@ use dfs_proto::{
         security_service_client::SecurityServiceClient,
     },
 };
+use dfs_raft::RaftHandle;
 use dfs_rpc::{
     backoff::BackoffPolicy,
     join::{JoinToken, TokenSecret},
@@ -26,11 +27,7 @@ use dfs_types::{
 };
 
 use super::cluster::{TestClient, TestCluster, code, fast_settings};
-use crate::{
-    leader::LeaderSettings,
-    raft::{self, RaftHandle},
-    test_support::issuer,
-};
+use crate::{leader::LeaderSettings, test_support::issuer};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -475,7 +472,7 @@ async fn restore_issues_credentials_that_the_cluster_trusts() {
     let me = cluster.raft().status().me;
     let path = dir.path().join("meta.pem");
     let data_dir = dir.path().join("data");
-    let restore = || raft::restore(&backup, &data_dir, &me, None, Some(&path));
+    let restore = || dfs_raft::restore(&backup, &data_dir, &me, None, Some(&path));
     restore().await.expect("restored");
     let restored = Credentials::load_for(Role::Meta, &path).expect("loaded");
     CertificateIssuer::from_bundle(restored.trust_bundle()).expect("it has the authority's key");

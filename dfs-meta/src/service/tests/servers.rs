@@ -2,6 +2,7 @@
 
 use std::{ffi::OsString, path::Path, time::Duration};
 
+use dfs_process::metrics;
 use dfs_proto::{
     status::RpcError,
     v1::{self, security_service_client::SecurityServiceClient},
@@ -11,7 +12,12 @@ use dfs_types::{ErrorCode, credential::Role};
 use tokio::time::Instant;
 
 use super::security::{audit_trail, leader_client, refresh, wait_until};
-use crate::{config::Config, server::MetaServer, test_support::issue};
+use crate::{
+    config::Config,
+    leader::{Controller, LeaderSettings},
+    server::MetaServer,
+    test_support::issue,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -120,4 +126,28 @@ async fn cluster_grows_unattended_and_rotates_its_authority() {
     for server in servers {
         server.stop().await;
     }
+}
+
+#[tokio::test]
+async fn metrics_of_a_leader_without_quorum_report_no_leader() {
+    let dir = tempfile::tempdir().expect("temporary directory is created");
+    let (first, address) = start(dir.path(), "alpha", &[]).await;
+    let (second, _) = start(dir.path(), "beta", &["--join", &address, "--auto-add"]).await;
+    let raft = first.raft();
+    wait_until("two nodes vote", || raft.voter_addresses().len() == 2).await;
+    second.stop().await;
+    wait_until("the leader stops serving", || {
+        !raft.leadership().borrow().is_leader
+    })
+    .await;
+
+    let mut registry = metrics::Registry::default();
+    let controller = Controller::new(raft.clone(), LeaderSettings::default());
+    crate::metrics::register(&mut registry, raft, controller);
+    let page = metrics::encode_text(&registry).expect("metrics are encoded");
+    assert!(
+        page.contains("dfs_meta_is_leader 0\n") && page.contains("dfs_meta_has_leader 0\n"),
+        "{page}"
+    );
+    first.stop().await;
 }

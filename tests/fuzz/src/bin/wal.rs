@@ -1,4 +1,6 @@
-//! Salvages, opens, repairs and reads a WAL. See `dfs-meta/src/wal/fuzz.rs` for the input format.
+//! Salvages, opens, repairs and reads a WAL.
+//!
+//! `crates/dfs-raft/src/wal/fuzz.rs` has the input format.
 
 #![no_main]
 
@@ -6,7 +8,7 @@ use dfs_fuzz::add_seed;
 
 libfuzzer_sys::fuzz_target!(init: add_seeds(), |input: &[u8]| {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    dfs_meta::fuzz_wal(dir.path(), input);
+    dfs_raft::fuzz_wal(dir.path(), input);
 });
 
 fn add_seeds() {

@@ -10,10 +10,8 @@ use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    raft::{
-        DataDirError, RaftHandle, RaftNode, RaftNodeError, RaftSettings, StoreError,
-        consensus::Raft,
-    },
+    raft::{DataDirError, RaftHandle, RaftNode, RaftNodeError, RaftSettings, consensus::Raft},
+    store::StoreError,
     test_support::{issue, listen_as, raft_settings},
 };
 

@@ -56,6 +56,9 @@ const SECRET: &[&str] = &[
     ".dfs.v1.MirrorCredentials",
 ];
 
+/// The `oneof`s that list their variants, so that a test can check that it covers every command.
+const NAMED_VARIANTS: &[&str] = &[".dfs.v1.MutateRequest.op"];
+
 /// Services whose requests are refused if they have unknown fields.
 const STRICT_SERVICES: &[&str] = &["AdminService", "SecurityService"];
 
@@ -179,6 +182,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         for field in *omitted {
             builder = builder.field_attribute(format!("{path}.{field}"), "#[serde(skip)]");
         }
+    }
+    for path in NAMED_VARIANTS {
+        builder = builder.enum_attribute(path, "#[derive(strum::VariantNames)]");
     }
     builder
         .bytes(".")

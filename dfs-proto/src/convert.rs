@@ -24,6 +24,7 @@ pub mod erasure;
 pub mod lease;
 pub mod load;
 mod mirror;
+mod mutation;
 pub mod security;
 pub mod subvolume;
 mod upload;
@@ -376,6 +377,14 @@ impl TryFrom<v1::ChunkRef> for ChunkRef {
     type Error = RpcError;
 
     fn try_from(wire: v1::ChunkRef) -> Result<Self, RpcError> {
+        Self::try_from(&wire)
+    }
+}
+
+impl TryFrom<&v1::ChunkRef> for ChunkRef {
+    type Error = RpcError;
+
+    fn try_from(wire: &v1::ChunkRef) -> Result<Self, RpcError> {
         Ok(Self {
             id: chunk_id(&wire.chunk_id)?,
             length: wire.length,

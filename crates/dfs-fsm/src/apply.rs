@@ -5,16 +5,14 @@
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
-use dfs_proto::v1::change_mirror_request::Change as MirrorChange;
-use dfs_types::{
-    CredentialId, ErrorCode, InodeId, SessionId,
-    commit::{Edit, FileCommit, NewInode},
-    erasure::ErasureScheme,
+use dfs_proto::v1::{
+    self, change_mirror_request::Change as MirrorChange, edit::Kind as EditKind, mutate_request::Op,
 };
+use dfs_types::{CredentialId, InodeId, SessionId, erasure::ErasureScheme};
 
 use crate::{
     command::{
-        ApplyResult, BackupChange, Command, CommandBatch, CommandReply, ErasureChange, FsOp,
+        ApplyResult, BackupChange, Command, CommandBatch, CommandReply, ErasureChange,
         SubvolumeChange,
     },
     core_state::CoreState,
@@ -22,13 +20,8 @@ use crate::{
     invalidation::Invalidation,
     kv::catch_overrun,
     operations::{
-        admin,
-        attr::{self, XattrMode},
-        backup, batch, chunks, cluster, commit, compact,
-        entries::{self, NewEntry},
-        erasure, garbage, mirror, mirror_target, node, references,
-        rename::{self, EntryRef, RenameMode},
-        safe_mode, subvolume_change, trash,
+        admin, attr, backup, batch, chunks, cluster, commit, compact, entries, erasure, garbage,
+        mirror, mirror_target, node, references, rename, safe_mode, subvolume_change, trash,
     },
     query::{
         access::{AccessChecker, ReachCache},
@@ -335,7 +328,7 @@ pub(crate) fn run_operation(
     state: &mut CoreState,
     now_ns: i64,
     session: SessionId,
-    op: &FsOp,
+    op: &Op,
 ) -> ApplyResult {
     safe_mode::check_operation(state, op)?;
     let actor = Actor {
@@ -345,7 +338,7 @@ pub(crate) fn run_operation(
     };
     match op {
         // It tracks its changes one by one.
-        FsOp::Batch(_) => authorize_and_run(state, now_ns, actor, op),
+        Op::Batch(_) => authorize_and_run(state, now_ns, actor, op),
         _ => claim::track(state, session, |state| {
             authorize_and_run(state, now_ns, actor, op)
         }),
@@ -362,7 +355,7 @@ struct Actor {
     new_ino: Option<InodeId>,
 }
 
-fn authorize_and_run(state: &mut CoreState, now_ns: i64, actor: Actor, op: &FsOp) -> ApplyResult {
+fn authorize_and_run(state: &mut CoreState, now_ns: i64, actor: Actor, op: &Op) -> ApplyResult {
     let op = match state
         .cluster()
         .sessions()
@@ -382,140 +375,36 @@ fn authorize_and_run(state: &mut CoreState, now_ns: i64, actor: Actor, op: &FsOp
     run_authorized(state, now_ns, actor, &op)
 }
 
-fn run_authorized(state: &mut CoreState, now_ns: i64, actor: Actor, op: &FsOp) -> ApplyResult {
+fn run_authorized(state: &mut CoreState, now_ns: i64, actor: Actor, op: &Op) -> ApplyResult {
     let session = actor.session;
     match op {
-        FsOp::LeaseInodes { count } => commit::lease_inodes(state, now_ns, session, *count),
-        FsOp::Commit { files } => commit::commit_files(state, now_ns, session, files),
-        FsOp::Seal { inodes } => commit::seal(state, session, inodes),
-        FsOp::Receive(page) => mirror_target::receive(state, now_ns, session, page),
-        FsOp::Batch(changes) => batch::apply(
-            state,
-            now_ns,
-            session,
-            changes,
-            |state, time_ns, op, new_ino| {
-                let writer = changes.writer;
-                authorize_and_run(
-                    state,
-                    time_ns,
-                    Actor {
-                        session,
-                        writer,
-                        new_ino,
-                    },
-                    op,
-                )
-            },
-        ),
-        FsOp::Mkdir {
-            parent,
-            name,
-            mode,
-            umask,
-            uid,
-            gid,
-        } => {
-            let new = NewEntry {
-                ino: actor.new_ino,
-                parent: *parent,
-                name,
-                mode: *mode,
-                umask: *umask,
-                uid: *uid,
-                gid: *gid,
+        Op::LeaseInodes(op) => commit::lease_inodes(state, now_ns, session, op.count),
+        Op::Commit(op) => commit::commit_files(state, now_ns, session, &op.files),
+        Op::Seal(op) => commit::seal(state, session, &op.inodes),
+        Op::Receive(op) => mirror_target::receive(state, now_ns, session, op),
+        Op::Batch(changes) => {
+            let run = |state: &mut CoreState, time_ns, op: &Op, new_ino| {
+                let actor = Actor {
+                    session,
+                    writer: SessionId(changes.writer),
+                    new_ino,
+                };
+                authorize_and_run(state, time_ns, actor, op)
             };
-            entries::mkdir(state, now_ns, &new, actor.writer)
+            batch::apply(state, now_ns, session, changes, run)
         }
-        FsOp::Symlink {
-            parent,
-            name,
-            target,
-            uid,
-            gid,
-        } => {
-            let new = NewEntry {
-                ino: actor.new_ino,
-                parent: *parent,
-                name,
-                mode: 0o777,
-                umask: 0,
-                uid: *uid,
-                gid: *gid,
-            };
-            entries::symlink(state, now_ns, &new, target)
-        }
-        FsOp::Mknod {
-            parent,
-            name,
-            kind,
-            mode,
-            umask,
-            uid,
-            gid,
-            rdev,
-        } => {
-            let new = NewEntry {
-                ino: actor.new_ino,
-                parent: *parent,
-                name,
-                mode: *mode,
-                umask: *umask,
-                uid: *uid,
-                gid: *gid,
-            };
-            entries::mknod(state, now_ns, &new, *kind, *rdev)
-        }
-        FsOp::Link { ino, parent, name } => entries::link(state, now_ns, *ino, *parent, name),
-        FsOp::Unlink { parent, name } => entries::unlink(state, now_ns, *parent, name),
-        FsOp::Rmdir {
-            parent,
-            name,
-            expected,
-        } => entries::rmdir(state, now_ns, *parent, name, *expected),
-        FsOp::RemoveTree { parent, name } => entries::remove_tree(state, now_ns, *parent, name),
-        FsOp::Rename {
-            parent,
-            name,
-            new_parent,
-            new_name,
-            no_replace,
-            exchange,
-        } => {
-            let from = EntryRef {
-                parent: *parent,
-                name,
-            };
-            let to = EntryRef {
-                parent: *new_parent,
-                name: new_name,
-            };
-            let mode = match (no_replace, exchange) {
-                (false, false) => RenameMode::Replace,
-                (true, false) => RenameMode::NoReplace,
-                (false, true) => RenameMode::Exchange,
-                (true, true) => return Err(from.error(ErrorCode::InvalidArgument)),
-            };
-            rename::rename(state, now_ns, from, to, mode)
-        }
-        FsOp::SetAttr { ino, attrs } => attr::set_attr(state, now_ns, *ino, attrs),
-        FsOp::SetXattr {
-            ino,
-            name,
-            value,
-            create,
-            replace,
-        } => {
-            let mode = match (create, replace) {
-                (false, false) => XattrMode::Set,
-                (true, false) => XattrMode::Create,
-                (false, true) => XattrMode::Replace,
-                (true, true) => return Err(ApplyError::inode(ErrorCode::InvalidArgument, *ino)),
-            };
-            attr::set_xattr(state, now_ns, *ino, name, value, mode)
-        }
-        FsOp::RemoveXattr { ino, name } => attr::remove_xattr(state, now_ns, *ino, name),
-        FsOp::Restore { id, parent, name } => trash::restore(state, now_ns, *id, *parent, name),
+        Op::Mkdir(op) => entries::mkdir(state, now_ns, op, actor.new_ino, actor.writer),
+        Op::Symlink(op) => entries::symlink(state, now_ns, op, actor.new_ino),
+        Op::Mknod(op) => entries::mknod(state, now_ns, op),
+        Op::Link(op) => entries::link(state, now_ns, op),
+        Op::Unlink(op) => entries::unlink(state, now_ns, op),
+        Op::Rmdir(op) => entries::rmdir(state, now_ns, op),
+        Op::RemoveTree(op) => entries::remove_tree(state, now_ns, op),
+        Op::Rename(op) => rename::rename(state, now_ns, op),
+        Op::SetAttr(op) => attr::set_attr(state, now_ns, op),
+        Op::SetXattr(op) => attr::set_xattr(state, now_ns, op),
+        Op::RemoveXattr(op) => attr::remove_xattr(state, now_ns, op),
+        Op::Restore(op) => trash::restore(state, now_ns, op),
     }
 }
 
@@ -567,46 +456,41 @@ fn cost(state: &CoreState, command: &Command) -> u64 {
     }
 }
 
-fn operation_cost(state: &CoreState, op: &FsOp) -> u64 {
+fn operation_cost(state: &CoreState, op: &Op) -> u64 {
     match op {
-        FsOp::Unlink { parent, name }
-        | FsOp::Rename {
-            new_parent: parent,
-            new_name: name,
-            ..
-        } => unlink_cost(state, *parent, name),
-        FsOp::Restore { id, .. } => 1 + extent::count(state, *id),
+        Op::Unlink(op) => unlink_cost(state, InodeId(op.parent), &op.name),
+        Op::Rename(op) => unlink_cost(state, InodeId(op.new_parent), &op.new_name),
+        Op::Restore(op) => 1 + extent::count(state, InodeId(op.id)),
         // It looks for the subvolumes in the tree.
-        FsOp::RemoveTree { .. } => state.subvolumes().len() as u64,
-        FsOp::Seal { inodes } => inodes.len() as u64,
-        FsOp::Receive(_) => u64::MAX,
-        FsOp::Batch(batch) => {
+        Op::RemoveTree(_) => state.subvolumes().len() as u64,
+        Op::Seal(op) => op.inodes.len() as u64,
+        Op::Receive(_) => u64::MAX,
+        Op::Batch(batch) => {
             let commits = batch.files.iter().map(|file| commit_cost(state, file));
             bounded_sum(commits.chain(batch.operations().map(|op| operation_cost(state, op))))
         }
-        FsOp::Commit { files } => bounded_sum(files.iter().map(|file| commit_cost(state, file))),
+        Op::Commit(op) => bounded_sum(op.files.iter().map(|file| commit_cost(state, file))),
         _ => 1,
     }
 }
 
-fn commit_cost(state: &CoreState, commit: &FileCommit) -> u64 {
-    let edits = commit.edits.iter().map(|edit| match *edit {
-        Edit::Write(_) | Edit::Append(_) | Edit::Extend { .. } => 1,
-        Edit::Truncate { .. } | Edit::PunchHole { .. } => 1 + extent::count(state, commit.ino),
-        Edit::Copy { source, .. } => {
-            1 + extent::count(state, source) + extent::count(state, commit.ino)
-        }
+fn commit_cost(state: &CoreState, commit: &v1::FileCommit) -> u64 {
+    let extents = |ino| extent::count(state, InodeId(ino));
+    let edits = commit.edits.iter().map(|edit| match edit.kind {
+        Some(EditKind::Truncate(_) | EditKind::PunchHole(_)) => 1 + extents(commit.ino),
+        Some(EditKind::Copy(range)) => 1 + extents(range.source) + extents(commit.ino),
+        Some(EditKind::Write(_) | EditKind::Append(_) | EditKind::Extend(_)) | None => 1,
     });
     let replaced = if commit.replace && commit.create.is_none() {
-        extent::count(state, commit.ino)
+        extents(commit.ino)
     } else {
         0
     };
-    let moved = commit.move_from.map_or(0, |ino| extent::count(state, ino));
+    let moved = commit.move_from.map_or(0, extents);
     let superseded = commit
         .create
         .iter()
-        .flat_map(NewInode::superseded_entries)
+        .flat_map(v1::NewInode::superseded_entries)
         .map(|(parent, name)| unlink_cost(state, parent, name));
     let others = [1, replaced, moved, commit.chunks.len() as u64];
     bounded_sum(edits.chain(superseded).chain(others))

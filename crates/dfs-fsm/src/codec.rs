@@ -4,7 +4,6 @@
 //! machine validates names, ranges and limits. An unknown command, operation, event or enum value
 //! is an error, because a node that skipped it would diverge from the others.
 
-mod op;
 #[cfg(test)]
 mod tests;
 
@@ -115,7 +114,7 @@ impl From<&Command> for v1::LogCommand {
                 session_id: session.0,
                 seq: *seq,
                 acked: *acked,
-                op: Some(op.into()),
+                op: Some(op.clone()),
             }),
             Command::RegisterNode {
                 uuid,
@@ -289,11 +288,12 @@ impl TryFrom<v1::LogCommand> for Command {
             },
             Kind::Mutate(request) => {
                 let op = request.op.ok_or_else(|| invalid("unknown operation"))?;
+                op.validate()?;
                 Self::Mutate {
                     session: SessionId(request.session_id),
                     seq: request.seq,
                     acked: request.acked,
-                    op: op.try_into()?,
+                    op,
                 }
             }
             Kind::RegisterNode(node) => Self::RegisterNode {

@@ -12,18 +12,17 @@
 //!
 //! - the effects of commands, including their errors and events;
 //! - the limits that commands enforce, such as [`EVENTS_MAX`](crate::EVENTS_MAX);
-//! - the variants and fields of anything in the log or in the store: [`Command`], [`FsOp`], [`EventKind`],
+//! - the variants and fields of anything in the log or in the store: [`Command`], [`Op`], [`EventKind`],
 //!   [`AdminAction`] and the records.
 //!
 //! The `recorded` test detects most accidental changes.
 //!
 //! [`MetaState::feature_version`]: crate::MetaState::feature_version
 
-use dfs_proto::v1::{self, CapabilityKey, CertificateAuthority};
+use dfs_proto::v1::{self, CapabilityKey, CertificateAuthority, mutate_request::Op};
 use dfs_types::{
-    Attr, ChunkId, ChunkRef, ClusterId, CredentialId, FileKind, InodeId, NodeId, SessionId,
-    SetAttr, SnapshotId, StripeId, SubvolumeId, Uuid,
-    commit::FileCommit,
+    Attr, ChunkId, ChunkRef, ClusterId, CredentialId, InodeId, NodeId, SessionId, SnapshotId,
+    StripeId, SubvolumeId, Uuid,
     erasure::{ErasurePolicy, Stripe},
     node::NodeLiveness,
     subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
@@ -55,7 +54,7 @@ pub fn decode_exact<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> postcard::Result
 
 /// One Raft log entry: a batch of commands with the time needed to apply them
 /// deterministically.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct CommandBatch {
     /// The leader's clock, nanoseconds since the Unix epoch.
     pub now_ns: i64,
@@ -64,7 +63,7 @@ pub struct CommandBatch {
 }
 
 /// A state transition.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 pub enum Command {
     /// Sets the cluster id and the settings. Only the first one has an effect. Returns
@@ -105,7 +104,7 @@ pub enum Command {
         /// The client has received all responses up to this `seq` and will not retry them.
         acked: u64,
         /// The requested change.
-        op: FsOp,
+        op: Op,
     },
     /// Registers a storage node that has started. Returns [`CommandReply::Node`].
     RegisterNode {
@@ -406,264 +405,6 @@ pub enum SubvolumeChange {
     Reclaim,
 }
 
-/// A file system operation. Names are raw bytes, as the application passed them.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(test, derive(strum::VariantNames))]
-pub enum FsOp {
-    /// Leases consecutive inode numbers to the session. Returns [`CommandReply::InodesLeased`].
-    LeaseInodes {
-        /// From 1 to [`INODE_LEASE_MAX`](dfs_types::commit::INODE_LEASE_MAX).
-        count: u32,
-    },
-    /// Commits changes to files, in order. Each file succeeds or fails as a whole, independently of
-    /// the others, unless they exceed the work budget together. Returns
-    /// [`CommandReply::Committed`].
-    Commit {
-        /// The changes.
-        files: Vec<FileCommit>,
-    },
-    /// Creates a directory.
-    Mkdir {
-        /// Directory.
-        parent: InodeId,
-        /// Name in it.
-        name: Vec<u8>,
-        /// Permission bits.
-        mode: u32,
-        /// Bits to clear from `mode`, unless the directory has a default ACL.
-        umask: u32,
-        /// Owner.
-        uid: u32,
-        /// Group.
-        gid: u32,
-    },
-    /// Creates a symbolic link.
-    Symlink {
-        /// Directory.
-        parent: InodeId,
-        /// Name in it.
-        name: Vec<u8>,
-        /// Target of the link.
-        target: Vec<u8>,
-        /// Owner.
-        uid: u32,
-        /// Group.
-        gid: u32,
-    },
-    /// Creates a pipe, socket or device node, or an empty file.
-    Mknod {
-        /// Directory.
-        parent: InodeId,
-        /// Name in it.
-        name: Vec<u8>,
-        /// Kind of the new inode; directories and symbolic links are rejected.
-        kind: FileKind,
-        /// Permission bits.
-        mode: u32,
-        /// Bits to clear from `mode`, unless the directory has a default ACL.
-        umask: u32,
-        /// Owner.
-        uid: u32,
-        /// Group.
-        gid: u32,
-        /// Device number.
-        rdev: u32,
-    },
-    /// Adds a name to an inode.
-    Link {
-        /// Inode.
-        ino: InodeId,
-        /// Directory.
-        parent: InodeId,
-        /// Name in it.
-        name: Vec<u8>,
-    },
-    /// Removes a name of anything except a directory.
-    Unlink {
-        /// Directory.
-        parent: InodeId,
-        /// Name in it.
-        name: Vec<u8>,
-    },
-    /// Removes an empty directory.
-    Rmdir {
-        /// Directory.
-        parent: InodeId,
-        /// Name in it.
-        name: Vec<u8>,
-        /// The inode that the name must refer to, and the generation that it must have.
-        expected: Option<(InodeId, u64)>,
-    },
-    /// Renames or moves an entry.
-    Rename {
-        /// Directory.
-        parent: InodeId,
-        /// Name in it.
-        name: Vec<u8>,
-        /// Target directory.
-        new_parent: InodeId,
-        /// Name in the target directory.
-        new_name: Vec<u8>,
-        /// Fail with `AlreadyExists` instead of replacing an entry.
-        no_replace: bool,
-        /// Swap the two entries.
-        exchange: bool,
-    },
-    /// Changes attributes.
-    SetAttr {
-        /// Inode.
-        ino: InodeId,
-        /// The attributes to change.
-        attrs: SetAttr,
-    },
-    /// Sets an extended attribute.
-    SetXattr {
-        /// Inode.
-        ino: InodeId,
-        /// Name.
-        name: Vec<u8>,
-        /// Value.
-        value: Vec<u8>,
-        /// Fail with `AlreadyExists` if the attribute exists.
-        create: bool,
-        /// Fail with `NoAttribute` if the attribute does not exist.
-        replace: bool,
-    },
-    /// Removes an extended attribute.
-    RemoveXattr {
-        /// Inode.
-        ino: InodeId,
-        /// Name.
-        name: Vec<u8>,
-    },
-    /// Removes a directory with everything in it, in constant time. The tree becomes one trash entry.
-    RemoveTree {
-        /// Directory.
-        parent: InodeId,
-        /// Name in it.
-        name: Vec<u8>,
-    },
-    /// Ends the session's right to modify files that it has created under the write-once policy.
-    /// Other inodes are skipped. Returns [`CommandReply::Done`].
-    Seal {
-        /// At most [`COMMIT_FILES_MAX`](crate::COMMIT_FILES_MAX) files.
-        inodes: Vec<InodeId>,
-    },
-    /// Restores a file or a tree from the trash.
-    Restore {
-        /// The trash entry.
-        id: InodeId,
-        /// Directory.
-        parent: InodeId,
-        /// Name in it; it must be free.
-        name: Vec<u8>,
-    },
-    /// Applies changes in order until one fails, and marks the session as one that writes behind.
-    /// Returns [`CommandReply::BatchApplied`].
-    Batch(ChangeBatch),
-    /// Begins a transfer to the target of a mirror, or applies its next page. It is the only
-    /// operation of the role `mirror`, and otherwise only for administrators.
-    Receive(Box<ReceivedPage>),
-}
-
-/// A request of a mirror's source.
-#[derive(Clone, PartialEq, Debug)]
-pub struct ReceivedPage {
-    /// Without the chunks of the page.
-    request: v1::Receive,
-    /// Lists the chunks under the top directory of the target, so that the leader checks them like
-    /// those of any commit.
-    uploads: FileCommit,
-}
-
-// The messages contain no floating-point numbers.
-impl Eq for ReceivedPage {}
-
-impl ReceivedPage {
-    /// Combines a request, whose page lists no chunks, with the chunks that its ranges refer to.
-    #[must_use]
-    pub fn new(request: v1::Receive, chunks: Vec<ChunkRef>) -> Self {
-        let uploads = FileCommit {
-            chunks,
-            ..FileCommit::new(InodeId(request.root))
-        };
-        Self { request, uploads }
-    }
-
-    /// The request without its chunks.
-    #[must_use]
-    pub fn request(&self) -> &v1::Receive {
-        &self.request
-    }
-
-    pub(crate) fn chunks(&self) -> &[ChunkRef] {
-        &self.uploads.chunks
-    }
-}
-
-impl FsOp {
-    /// Returns the commits of files that the operation contains.
-    #[must_use]
-    pub fn files(&self) -> &[FileCommit] {
-        match self {
-            Self::Commit { files } | Self::Batch(ChangeBatch { files, .. }) => files,
-            Self::Receive(page) => std::slice::from_ref(&page.uploads),
-            _ => &[],
-        }
-    }
-
-    /// Like [`Self::files`], for changing them.
-    pub fn files_mut(&mut self) -> &mut [FileCommit] {
-        match self {
-            Self::Commit { files } | Self::Batch(ChangeBatch { files, .. }) => files,
-            Self::Receive(page) => std::slice::from_mut(&mut page.uploads),
-            _ => &mut [],
-        }
-    }
-}
-
-/// Changes that a client has decided under exclusive leases, and has already reported as complete.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ChangeBatch {
-    /// Random and not 0. A batch that is repeated in a later session is not applied again.
-    pub id: u64,
-    /// The session that held the leases: the sender's, or one that has ended.
-    pub writer: SessionId,
-    /// At most [`LOGGED_CHANGES_MAX`](dfs_types::commit::LOGGED_CHANGES_MAX).
-    pub changes: Vec<LoggedChange>,
-    /// One for each change without an operation, in the same order.
-    pub files: Vec<FileCommit>,
-}
-
-impl ChangeBatch {
-    /// Returns the directories on which the changes depend, with duplicates.
-    pub fn directories(&self) -> impl Iterator<Item = InodeId> {
-        let claims = self.changes.iter().flat_map(|change| &change.directories);
-        claims.map(|(dir, _)| *dir)
-    }
-
-    /// Returns the operations other than commits.
-    pub fn operations(&self) -> impl Iterator<Item = &FsOp> {
-        self.changes.iter().filter_map(|change| change.op.as_ref())
-    }
-}
-
-/// One change of a [`ChangeBatch`].
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LoggedChange {
-    /// When the client made the change, in nanoseconds since the Unix epoch. The inodes get this time
-    /// if it is recent, because applications have seen it.
-    pub time_ns: i64,
-    /// The directories on which the writer must still have a
-    /// [claim](dfs_types::commit::DirectoryClaim), each with its epoch.
-    pub directories: Vec<(InodeId, u64)>,
-    /// The leased number of a new directory or symbolic link.
-    pub new_ino: Option<InodeId>,
-    /// `Mkdir`, `Symlink`, `Link`, `Unlink`, `Rmdir`, `Rename` or `SetAttr`. `None` commits the next
-    /// file of the batch.
-    pub op: Option<FsOp>,
-}
-
 /// The result of applying a command.
 pub type ApplyResult = Result<CommandReply, ApplyError>;
 
@@ -697,12 +438,12 @@ pub enum CommandReply {
         /// For `Rename`: the inode that had the new name, after the operation.
         replaced: Option<Box<Attr>>,
     },
-    /// Of [`FsOp::Commit`].
+    /// Of [`Op::Commit`].
     Committed {
         /// For each file, its attributes directly after its commit, or why the commit failed.
         files: Vec<Result<Attr, ApplyError>>,
     },
-    /// Of [`FsOp::LeaseInodes`].
+    /// Of [`Op::LeaseInodes`].
     InodesLeased {
         /// The first number of the range.
         first: InodeId,
@@ -735,7 +476,7 @@ pub enum CommandReply {
         /// The new snapshot.
         id: SnapshotId,
     },
-    /// Of [`FsOp::Batch`].
+    /// Of [`Op::Batch`].
     BatchApplied {
         /// Number of changes that were applied.
         changes: u32,

@@ -3,6 +3,7 @@
 //! Sessions cache errors for retries, so errors are stored: variants may only be
 //! appended, and their fields never change.
 
+use dfs_proto::status::RpcError;
 use dfs_types::{
     ChunkId, CredentialId, ErrorCode, InodeId, NodeId, SessionId, StripeId, SubvolumeId,
     commit::INODE_LEASE_MAX,
@@ -380,6 +381,14 @@ pub enum InvalidStripe {
     MemberChanged { chunk: ChunkId },
     #[error("chunk {chunk} of a stripe that it replaces is still needed")]
     MemberLeftOut { chunk: ChunkId },
+}
+
+/// Rejects a command that has a field which cannot be parsed. No command from the log gets this
+/// error, because the whole entry is validated before any of it is applied.
+impl From<RpcError> for ApplyError {
+    fn from(error: RpcError) -> Self {
+        Self::inode(error.code, InodeId::ROOT)
+    }
 }
 
 impl ApplyError {

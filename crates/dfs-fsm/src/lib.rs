@@ -72,9 +72,9 @@ mod tests;
 mod update;
 
 pub use command::{
-    AdminAction, ApplyResult, BackupChange, ChangeBatch, Command, CommandBatch, CommandReply,
-    ErasureChange, FEATURE_VERSION_MAX, FsOp, LoggedChange, ReceivedPage, RemovalCheck,
-    SafeModeChange, SecurityChange, SubvolumeChange, decode_exact,
+    AdminAction, ApplyResult, BackupChange, Command, CommandBatch, CommandReply, ErasureChange,
+    FEATURE_VERSION_MAX, RemovalCheck, SafeModeChange, SecurityChange, SubvolumeChange,
+    decode_exact,
 };
 pub use components::{
     ChunkTotals, ClusterCounters, FinishedBackup, PendingDeleteStats, SecurityState, SessionRecord,

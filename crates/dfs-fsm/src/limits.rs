@@ -4,7 +4,7 @@
 /// compared with the trash retention, and a lower threshold would make an idle cluster write more
 /// often.
 pub const CLOCK_JUMP_MIN_NS: i64 = 300_000_000_000;
-/// Maximum number of files in one [`FsOp::Commit`](crate::FsOp::Commit). It bounds the size of the
+/// Maximum number of files in one [`Commit`](dfs_proto::v1::Commit). It bounds the size of the
 /// result, which the session caches.
 pub const COMMIT_FILES_MAX: usize = 4096;
 /// The work budget: the maximum number of records that one command reads and writes, including

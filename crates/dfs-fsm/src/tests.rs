@@ -15,7 +15,7 @@ mod compaction;
 mod content_model;
 mod deletion;
 mod events;
-mod fixture;
+pub(crate) mod fixture;
 mod frozen_schema;
 mod layers;
 mod mirror_model;

@@ -7,6 +7,7 @@ use std::{
 };
 
 use dfs_fsm::{MetaState, kv::MemoryStore};
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
 use dfs_types::{
     ChunkId, ChunkRef, ChunkSlice, CredentialId, InodeId, NodeId, Timestamp,
@@ -66,6 +67,14 @@ pub fn append_chunks(mut commit: FileCommit, chunks: &[ChunkId], replicas: &[u32
         });
     }
     commit
+}
+
+/// Returns the operation that commits `files`.
+#[must_use]
+pub fn commit_all(files: &[FileCommit]) -> Op {
+    Op::Commit(v1::Commit {
+        files: files.iter().map(Into::into).collect(),
+    })
 }
 
 /// Loads the record stream of a backup into memory.

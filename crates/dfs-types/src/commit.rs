@@ -103,15 +103,6 @@ impl FileCommit {
             precondition: None,
         }
     }
-
-    /// Returns whether the precondition is that a name is free.
-    #[must_use]
-    pub fn requires_free_name(&self) -> bool {
-        matches!(
-            self.precondition,
-            Some(CommitPrecondition::Entry { file: None, .. })
-        )
-    }
 }
 
 /// A regular file that its first commit creates.

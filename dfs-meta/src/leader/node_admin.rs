@@ -697,14 +697,15 @@ fn paths_of(
 
 #[cfg(test)]
 mod tests {
+    use dfs_proto::v1::{self, mutate_request::Op};
     use dfs_types::{ClusterId, InodeId, SessionId, Uuid, commit::NewLink};
 
     use super::*;
     use crate::{
         leader::redundancy::RiskReport,
-        test_support::{append_chunks, new_file},
+        test_support::{append_chunks, commit_all, new_file},
     };
-    use dfs_fsm::{ClusterSettings, CommandBatch, FsOp};
+    use dfs_fsm::{ClusterSettings, CommandBatch};
 
     /// One file of one chunk on the nodes 1, 2 and 3 of 4.
     fn state() -> MetaState {
@@ -736,7 +737,10 @@ mod tests {
             &[ChunkId([9; ChunkId::LEN])],
             &[1, 2, 3],
         )];
-        let ops = [FsOp::LeaseInodes { count: 1 }, FsOp::Commit { files }];
+        let ops = [
+            Op::LeaseInodes(v1::LeaseInodes { count: 1 }),
+            commit_all(&files),
+        ];
         let mutate = |(op, seq)| Command::Mutate {
             session: SessionId(1),
             seq,

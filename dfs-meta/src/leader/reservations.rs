@@ -16,8 +16,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{Command, CommandReply, FsOp, MetaState};
-use dfs_proto::status::RpcError;
+use dfs_fsm::{Command, CommandReply, MetaState};
+use dfs_proto::{status::RpcError, v1::mutate_request::Op};
 use dfs_types::{ErrorCode, InodeId, SessionId, commit::NameReservation};
 use tokio::sync::Notify;
 
@@ -102,7 +102,7 @@ impl ReservationManager {
         &self,
         id: MutationId,
         acked: u64,
-        mut op: FsOp,
+        mut op: Op,
         caller_uid: u32,
     ) -> Result<CommandReply, RpcError> {
         let locks = if table::affects_names(&op) || caller_uid != 0 {

@@ -5,11 +5,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_proto::{convert::NodeAddress, status::RpcError, v1};
+use dfs_proto::{
+    convert::{self, NodeAddress},
+    status::RpcError,
+    v1,
+};
 use dfs_rpc::security::{AcknowledgementKey, Caller, CapabilityKeys, Grant};
 use dfs_types::{
-    ChunkId, ChunkRef, CredentialId,
-    commit::FileCommit,
+    ChunkId, CredentialId,
     credential::{Capability, Role},
 };
 
@@ -108,7 +111,7 @@ pub(super) async fn authorize_commit(
     service: &MetaService,
     caller: &Caller,
     id: MutationId,
-    files: &mut [FileCommit],
+    files: &mut [v1::FileCommit],
 ) -> Result<(), RpcError> {
     let Err(error) = verify_chunks(service, caller, files).await else {
         return Ok(());
@@ -131,10 +134,10 @@ pub(super) async fn authorize_commit(
 async fn verify_chunks(
     service: &MetaService,
     caller: &Caller,
-    files: &mut [FileCommit],
+    files: &mut [v1::FileCommit],
 ) -> Result<(), RpcError> {
     let capabilities = CallerCapabilities::new(service, caller);
-    let mut chunks: Vec<&mut ChunkRef> = Vec::new();
+    let mut chunks: Vec<&mut v1::ChunkRef> = Vec::new();
     for file in files {
         chunks.extend(&mut file.chunks);
     }
@@ -142,15 +145,18 @@ async fn verify_chunks(
         if batch_index > 0 {
             tokio::task::yield_now().await;
         }
+        let mut ids = Vec::with_capacity(batch.len());
         for chunk in batch.iter_mut() {
+            let id = convert::chunk_id(&chunk.chunk_id)?;
             let capability = std::mem::take(&mut chunk.capability);
-            capabilities.verify("commit", chunk.id, capability)?;
+            capabilities.verify("commit", id, Capability::from_wire(&capability))?;
+            ids.push(id);
         }
         // A reader must not add false replicas to a chunk of another file: the real ones would then
         // be deleted as excess.
         service.raft.read_local(|state| {
-            for chunk in batch {
-                if state.chunk(chunk.id).is_some() {
+            for (chunk, id) in batch.iter_mut().zip(ids) {
+                if state.chunk(id).is_some() {
                     chunk.replicas.clear();
                 }
             }

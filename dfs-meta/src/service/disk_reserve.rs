@@ -1,11 +1,10 @@
 //! Keeps the last part of the metadata disks for deletions and administration.
 
-use dfs_fsm::FsOp;
-use dfs_proto::status::RpcError;
-use dfs_types::{
-    ErrorCode,
-    commit::{Edit, FileCommit},
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, edit::Kind, mutate_request::Op},
 };
+use dfs_types::ErrorCode;
 
 use super::MetaService;
 use crate::leader::reservations::table::MutationId;
@@ -15,7 +14,7 @@ use crate::leader::reservations::table::MutationId;
 pub(super) async fn check_growth(
     service: &MetaService,
     id: MutationId,
-    op: &FsOp,
+    op: &Op,
 ) -> Result<(), RpcError> {
     if !adds_metadata(op) {
         return Ok(());
@@ -39,30 +38,34 @@ pub(super) async fn check_growth(
     Err(RpcError::new(ErrorCode::NoSpace, message))
 }
 
-fn adds_metadata(op: &FsOp) -> bool {
+fn adds_metadata(op: &Op) -> bool {
     match op {
-        FsOp::Mkdir { .. }
-        | FsOp::Symlink { .. }
-        | FsOp::Mknod { .. }
-        | FsOp::Link { .. }
-        | FsOp::SetXattr { .. }
-        | FsOp::Receive(_) => true,
-        FsOp::Commit { files } => files.iter().any(adds_inode_or_extents),
-        FsOp::Batch(batch) => !batch.changes.is_empty(),
-        FsOp::LeaseInodes { .. }
-        | FsOp::Unlink { .. }
-        | FsOp::Rmdir { .. }
-        | FsOp::Rename { .. }
-        | FsOp::SetAttr { .. }
-        | FsOp::RemoveXattr { .. }
-        | FsOp::RemoveTree { .. }
-        | FsOp::Seal { .. }
-        | FsOp::Restore { .. } => false,
+        Op::Mkdir(_)
+        | Op::Symlink(_)
+        | Op::Mknod(_)
+        | Op::Link(_)
+        | Op::SetXattr(_)
+        | Op::Receive(_) => true,
+        Op::Commit(commit) => commit.files.iter().any(adds_inode_or_extents),
+        Op::Batch(batch) => !batch.changes.is_empty(),
+        Op::LeaseInodes(_)
+        | Op::Unlink(_)
+        | Op::Rmdir(_)
+        | Op::Rename(_)
+        | Op::SetAttr(_)
+        | Op::RemoveXattr(_)
+        | Op::RemoveTree(_)
+        | Op::Seal(_)
+        | Op::Restore(_) => false,
     }
 }
 
-fn adds_inode_or_extents(commit: &FileCommit) -> bool {
-    let adds_extents =
-        |edit: &Edit| matches!(edit, Edit::Write(_) | Edit::Append(_) | Edit::Copy { .. });
+fn adds_inode_or_extents(commit: &v1::FileCommit) -> bool {
+    let adds_extents = |edit: &v1::Edit| {
+        matches!(
+            edit.kind,
+            Some(Kind::Write(_) | Kind::Append(_) | Kind::Copy(_))
+        )
+    };
     commit.create.is_some() || commit.edits.iter().any(adds_extents)
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_fsm::{AccessChecker, FsOp, MetaState};
+use dfs_fsm::{AccessChecker, MetaState};
 use dfs_lease::{
     DentryName, ExclusiveLease, ExclusiveMode, HolderId, HolderOwner, LeaseKey, Recall, TERM,
 };
@@ -17,14 +17,10 @@ use dfs_proto::{
         lease::{exclusive_lease_to_wire, lease_to_wire},
     },
     status::RpcError,
-    v1,
+    v1::{self, mutate_request::Op, new_inode::Link},
 };
 use dfs_rpc::security::Caller;
-use dfs_types::{
-    Attr, ErrorCode, FileKind, InodeId, SessionId,
-    commit::{FileCommit, NewLink},
-    credential::IdentityMapping,
-};
+use dfs_types::{Attr, ErrorCode, FileKind, InodeId, SessionId, credential::IdentityMapping};
 use tonic::metadata::MetadataMap;
 
 use super::{MetaService, access, read_budget};
@@ -143,18 +139,18 @@ async fn unlisted_directories(
 
 /// Returns what `op` may change. That excludes what the caller has no access to, so that a request
 /// which is going to be denied disturbs no other client.
-pub(super) fn targets_of(op: &FsOp, checker: &AccessChecker<'_>) -> ChangeTargets {
+pub(super) fn targets_of(op: &Op, checker: &AccessChecker<'_>) -> ChangeTargets {
     let mut targets = ChangeTargets::default();
-    if let FsOp::Batch(batch) = op {
+    if let Op::Batch(batch) = op {
         targets.is_batch = true;
         if checker.authorize(op).is_err() {
             return targets;
         }
         add_file_targets(&mut targets, &batch.files);
         for change in &batch.changes {
-            targets.inodes.extend(change.new_ino);
+            targets.inodes.extend(change.new_inode());
             change
-                .op
+                .op()
                 .iter()
                 .for_each(|op| add_targets(&mut targets, op));
         }
@@ -176,68 +172,64 @@ pub(super) fn targets_of(op: &FsOp, checker: &AccessChecker<'_>) -> ChangeTarget
     targets
 }
 
-fn add_targets(targets: &mut ChangeTargets, op: &FsOp) {
+fn add_targets(targets: &mut ChangeTargets, op: &Op) {
+    let entry = |parent: u64, name: &[u8]| DentryName::new(InodeId(parent), name);
     match op {
-        FsOp::LeaseInodes { .. } | FsOp::Seal { .. } | FsOp::Batch(_) => {}
+        Op::LeaseInodes(_) | Op::Seal(_) | Op::Batch(_) => {}
         // Readers do not see the tree that it changes.
-        FsOp::Receive(_) => {}
-        FsOp::Mkdir { parent, name, .. }
-        | FsOp::Symlink { parent, name, .. }
-        | FsOp::Mknod { parent, name, .. } => targets.names.push(DentryName::new(*parent, name)),
-        FsOp::Unlink { parent, name }
-        | FsOp::Rmdir { parent, name, .. }
-        | FsOp::RemoveTree { parent, name } => {
-            targets.names.push(DentryName::new(*parent, name));
+        Op::Receive(_) => {}
+        Op::Mkdir(v1::Mkdir { parent, name, .. })
+        | Op::Symlink(v1::Symlink { parent, name, .. })
+        | Op::Mknod(v1::Mknod { parent, name, .. }) => targets.names.push(entry(*parent, name)),
+        Op::Unlink(v1::Unlink { parent, name, .. })
+        | Op::Rmdir(v1::Rmdir { parent, name, .. })
+        | Op::RemoveTree(v1::RemoveTree { parent, name }) => {
+            targets.names.push(entry(*parent, name));
             targets.moves_inodes = true;
         }
-        FsOp::Link { ino, parent, name }
-        | FsOp::Restore {
+        Op::Link(v1::Link { ino, parent, name })
+        | Op::Restore(v1::Restore {
             id: ino,
             parent,
             name,
-        } => {
-            targets.names.push(DentryName::new(*parent, name));
-            targets.inodes.push(*ino);
+        }) => {
+            targets.names.push(entry(*parent, name));
+            targets.inodes.push(InodeId(*ino));
             targets.moves_inodes = true;
         }
-        FsOp::Rename {
-            parent,
-            name,
-            new_parent,
-            new_name,
-            ..
-        } => {
-            targets.names.push(DentryName::new(*parent, name));
-            targets.names.push(DentryName::new(*new_parent, new_name));
+        Op::Rename(op) => {
+            targets.names.push(entry(op.parent, &op.name));
+            targets.names.push(entry(op.new_parent, &op.new_name));
             targets.moves_inodes = true;
         }
-        FsOp::SetAttr { ino, .. } | FsOp::SetXattr { ino, .. } | FsOp::RemoveXattr { ino, .. } => {
-            targets.inodes.push(*ino);
-        }
-        FsOp::Commit { files } => add_file_targets(targets, files),
+        Op::SetAttr(v1::SetAttr { ino, .. })
+        | Op::SetXattr(v1::SetXattr { ino, .. })
+        | Op::RemoveXattr(v1::RemoveXattr { ino, .. }) => targets.inodes.push(InodeId(*ino)),
+        Op::Commit(commit) => add_file_targets(targets, &commit.files),
     }
 }
 
-fn add_file_targets(targets: &mut ChangeTargets, files: &[FileCommit]) {
+fn add_file_targets(targets: &mut ChangeTargets, files: &[v1::FileCommit]) {
     for file in files {
-        targets.inodes.push(file.ino);
-        targets.inodes.extend(file.move_from);
+        targets.inodes.push(InodeId(file.ino));
+        targets.inodes.extend(file.move_from.map(InodeId));
         let Some(new) = &file.create else {
             continue;
         };
-        match new.link {
-            NewLink::Shared | NewLink::Exclusive => {
-                targets.names.push(DentryName::new(new.parent, &new.name))
+        let parent = InodeId(new.parent);
+        match new.link() {
+            Link::Shared | Link::Exclusive => {
+                targets.names.push(DentryName::new(parent, &new.name))
             }
-            NewLink::Replacing { .. } => {
-                let entries = new.superseded_entries().chain([(new.parent, &new.name)]);
+            Link::Replacing => {
+                let entries = new.superseded_entries().chain([(parent, &new.name)]);
                 let names = entries.map(|(parent, name)| DentryName::new(parent, name));
                 targets.names.extend(names);
                 targets.moves_inodes = true;
             }
             // A file that has had a name ends the claim on its directory.
-            NewLink::None if !new.name.is_empty() => targets.inodes.push(new.parent),
-            NewLink::None | NewLink::Trash => {}
+            Link::None if !new.name.is_empty() => targets.inodes.push(parent),
+            Link::None | Link::Trash => {}
         }
     }
 }

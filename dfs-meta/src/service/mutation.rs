@@ -3,22 +3,20 @@
 use std::collections::{BTreeSet, HashMap};
 
 use dfs_fsm::{
-    AccessChecker, ApplyError, COMMIT_FILES_MAX, ChangeBatch, ClusterSettings, CommandReply,
-    EventKind, FsOp, MetaState, ReplicaClass,
+    AccessChecker, ApplyError, COMMIT_FILES_MAX, ClusterSettings, CommandReply, EventKind,
+    MetaState, ReplicaClass,
 };
 use dfs_lease::ChangeOrigin;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
+    convert,
     status::RpcError,
-    v1::{self, commit_result, mutate_request},
+    v1::{self, commit_result, edit::Kind as EditKind, mutate_request::Op},
 };
 use dfs_rpc::security::Caller;
 use dfs_types::{
     Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
-    commit::{Edit, FileCommit, LOGGED_BYTES_MAX},
-    credential::Role,
-    redundancy::ChunkRedundancy,
-    subvolume::Usage,
+    commit::LOGGED_BYTES_MAX, credential::Role, redundancy::ChunkRedundancy, subvolume::Usage,
 };
 use prost::Message as _;
 
@@ -54,40 +52,34 @@ pub(super) async fn handle_mutate(
     if request.seq == 0 {
         return Err(invalid("sequence numbers start at 1"));
     }
-    let wire = request.op.ok_or_else(|| {
+    let mut op = request.op.ok_or_else(|| {
         invalid("the mutation has no operation, or one that this release does not support")
     })?;
     let role = caller.credential().role;
-    if role != Role::Admin
-        && (role == Role::Mirror) != matches!(wire, mutate_request::Op::Receive(_))
-    {
+    if role != Role::Admin && (role == Role::Mirror) != matches!(op, Op::Receive(_)) {
         let message = format!("cannot make this change with the role {role}");
         return Err(RpcError::new(ErrorCode::PermissionDenied, message));
     }
-    match &wire {
-        mutate_request::Op::Receive(request) => check_page_size(request)?,
-        mutate_request::Op::Commit(commit) => check_commit_size(&commit.files)?,
-        mutate_request::Op::Batch(batch) => check_commit_size(&batch.files)?,
-        mutate_request::Op::Seal(seal) if seal.inodes.len() > COMMIT_FILES_MAX => {
+    match &op {
+        Op::Receive(request) => check_page_size(request)?,
+        Op::Commit(commit) => check_commit_size(&commit.files)?,
+        Op::Batch(batch) => check_commit_size(&batch.files)?,
+        Op::Seal(seal) if seal.inodes.len() > COMMIT_FILES_MAX => {
             return Err(invalid(format!(
                 "cannot seal more than {COMMIT_FILES_MAX} files per request"
             )));
         }
         _ => {}
     }
-    let caller_uid = match &wire {
-        mutate_request::Op::Unlink(op) => op.caller_uid,
-        mutate_request::Op::Rmdir(op) => op.caller_uid,
-        mutate_request::Op::Rename(op) => op.caller_uid,
-        _ => 0,
-    };
+    op.validate()?;
+    let caller_uid = op.take_caller_uid();
     let mutation = Mutation {
         id: MutationId {
             session: SessionId(request.session_id),
             seq: request.seq,
         },
         acked: request.acked,
-        op: FsOp::try_from(wire)?,
+        op,
         caller_uid,
         request_bytes,
     };
@@ -119,7 +111,7 @@ pub(super) async fn handle_mutate(
 struct Mutation {
     id: MutationId,
     acked: u64,
-    op: FsOp,
+    op: Op,
     caller_uid: u32,
     request_bytes: usize,
 }
@@ -146,25 +138,34 @@ async fn admit(
     access::check_not_read_only(caller)?;
     leader.admission().check_history()?;
     // The leases under which a batch was logged are recalled when the disks run low.
-    let is_logged = matches!(mutation.op, FsOp::Batch(_))
+    let is_logged = matches!(mutation.op, Op::Batch(_))
         && leader.leases().writing_behind().contains(&id.session);
     if !is_logged {
         disk_reserve::check_growth(service, id, &mutation.op).await?;
     }
-    let mut incomplete_chunks = Vec::new();
-    let mut written = Vec::new();
-    let mut refused = RefusedFiles::default();
-    let files = mutation.op.files_mut();
-    if !files.is_empty() {
-        authorize_commit(service, caller, id, files).await?;
-        refused = RefusedFiles::refuse(service, caller, leader, files);
-        check_replicas_live(service, leader, id, files).await?;
-        incomplete_chunks = track_incomplete_chunks(service, leader, files).await;
-        let edited = files
-            .iter()
-            .filter(|file| !file.edits.is_empty() || file.move_from.is_some());
-        written.extend(edited.map(|file| file.ino));
-    }
+    let (refused, incomplete_chunks) = match &mut mutation.op {
+        // The chunks of a page are checked like those of a commit to the top directory of the target.
+        Op::Receive(v1::Receive {
+            root,
+            page: Some(page),
+            ..
+        }) => {
+            let mut files = [v1::FileCommit {
+                ino: *root,
+                chunks: std::mem::take(&mut page.chunks),
+                ..v1::FileCommit::default()
+            }];
+            let admitted = admit_uploads(service, caller, leader, id, &mut files).await?;
+            page.chunks = std::mem::take(&mut files[0].chunks);
+            admitted
+        }
+        op => admit_uploads(service, caller, leader, id, op.files_mut()).await?,
+    };
+    let files = mutation.op.files().iter();
+    let written = files
+        .filter(|file| !file.edits.is_empty() || file.move_from.is_some())
+        .map(|file| InodeId(file.ino))
+        .collect();
     let targets = service.raft.read_local(|state| {
         leases::targets_of(
             &mutation.op,
@@ -178,6 +179,26 @@ async fn admit(
         written,
         refused,
     })
+}
+
+/// Checks the chunks that `files` list. Returns the refused files and the incomplete chunks.
+async fn admit_uploads(
+    service: &MetaService,
+    caller: &Caller,
+    leader: &Leader,
+    id: MutationId,
+    files: &mut [v1::FileCommit],
+) -> Result<(RefusedFiles, Vec<(usize, ChunkId)>), RpcError> {
+    if files.is_empty() {
+        return Ok(Default::default());
+    }
+    authorize_commit(service, caller, id, files).await?;
+    let refused = RefusedFiles::refuse(service, caller, leader, files);
+    check_replicas_live(service, leader, id, files).await?;
+    Ok((
+        refused,
+        track_incomplete_chunks(service, leader, files).await?,
+    ))
 }
 
 /// Waits for the logs of other clients that a mutation could make fail without touching their
@@ -202,7 +223,7 @@ async fn make_way<'a>(
         // The room has been kept for it.
         return Ok(None);
     }
-    if matches!(mutation.op, FsOp::RemoveTree { .. }) && !targets.names.is_empty() {
+    if matches!(mutation.op, Op::RemoveTree(_)) && !targets.names.is_empty() {
         logged_changes::drain_subtree(service, caller).await?;
     }
     let subvolumes: BTreeSet<_> = service.raft.read_local(|state| {
@@ -210,8 +231,10 @@ async fn make_way<'a>(
             return BTreeSet::new();
         }
         let dirs = targets.names.iter().map(|name| name.dir);
-        let files = mutation.op.files().iter().map(|file| file.ino);
-        let received = files.filter(|_| matches!(mutation.op, FsOp::Receive(_)));
+        let received = match &mutation.op {
+            Op::Receive(request) => Some(InodeId(request.root)),
+            _ => None,
+        };
         let members = dirs.chain(targets.inodes.iter().copied()).chain(received);
         members
             .filter_map(|ino| Some(state.subvolume_of(ino)?.id))
@@ -224,20 +247,16 @@ async fn make_way<'a>(
 }
 
 /// Returns an upper bound of the usage that `op` adds.
-fn growth_max(op: &FsOp) -> Usage {
-    if let FsOp::Receive(received) = op {
-        let records = received
-            .request()
-            .page
-            .iter()
-            .flat_map(|page| &page.records);
+fn growth_max(op: &Op) -> Usage {
+    if let Op::Receive(received) = op {
+        let records = received.page.iter().flat_map(|page| &page.records);
         return Usage {
             bytes: records.clone().map(v1::StreamRecord::added_bytes_max).sum(),
             inodes: records.count() as u64,
         };
     }
     let files = op.files();
-    if matches!(op, FsOp::Restore { .. }) || files.iter().any(|file| file.move_from.is_some()) {
+    if matches!(op, Op::Restore(_)) || files.iter().any(|file| file.move_from.is_some()) {
         return Usage {
             bytes: u64::MAX,
             inodes: u64::MAX,
@@ -246,11 +265,11 @@ fn growth_max(op: &FsOp) -> Usage {
     let lengths = files
         .iter()
         .flat_map(|file| &file.edits)
-        .map(|edit| match edit {
-            Edit::Write(extent) => extent.data.length.into(),
-            Edit::Append(slice) => slice.length.into(),
-            Edit::Copy { length, .. } => *length,
-            Edit::Truncate { .. } | Edit::Extend { .. } | Edit::PunchHole { .. } => 0,
+        .map(|edit| match edit.kind {
+            Some(EditKind::Write(extent)) => extent.data.unwrap_or_default().length.into(),
+            Some(EditKind::Append(slice)) => slice.length.into(),
+            Some(EditKind::Copy(range)) => range.length,
+            Some(EditKind::Truncate(_) | EditKind::Extend(_) | EditKind::PunchHole(_)) | None => 0,
         });
     Usage {
         bytes: lengths.fold(0, u64::saturating_add),
@@ -280,21 +299,21 @@ async fn apply(
         request_bytes,
     } = mutation;
     let dirs = changed_dirs(&op);
-    let is_mkdir = matches!(op, FsOp::Mkdir { .. });
+    let is_mkdir = matches!(op, Op::Mkdir(_));
     let logged = match &op {
-        FsOp::Batch(batch) => logged_directories(batch),
+        Op::Batch(batch) => logged_directories(batch),
         _ => Vec::new(),
     };
     let applied_failpoint = match &op {
-        FsOp::LeaseInodes { .. } => Some(Failpoint::InodesLeased),
-        FsOp::Commit { .. } => Some(Failpoint::CommitApplied),
-        FsOp::Batch(batch) if !batch.changes.is_empty() => Some(Failpoint::CommitApplied),
-        FsOp::Restore { .. } => Some(Failpoint::RestoreApplied),
+        Op::LeaseInodes(_) => Some(Failpoint::InodesLeased),
+        Op::Commit(_) => Some(Failpoint::CommitApplied),
+        Op::Batch(batch) if !batch.changes.is_empty() => Some(Failpoint::CommitApplied),
+        Op::Restore(_) => Some(Failpoint::RestoreApplied),
         _ => None,
     };
     let reservations = leader.reservations();
     let is_audited = !caller.credential().scope.is_unrestricted()
-        && !matches!(op, FsOp::Commit { .. } | FsOp::Batch(_) | FsOp::Receive(_));
+        && !matches!(op, Op::Commit(_) | Op::Batch(_) | Op::Receive(_));
     let audited_op = is_audited.then(|| op.clone());
     let credential = caller.credential().id;
     let proposal = reservations.mutate(id, acked, op, caller_uid);
@@ -409,12 +428,12 @@ struct LoggedDirectories {
     created: Option<InodeId>,
 }
 
-fn logged_directories(batch: &ChangeBatch) -> Vec<LoggedDirectories> {
+fn logged_directories(batch: &v1::Batch) -> Vec<LoggedDirectories> {
     let changes = batch.changes.iter().map(|change| LoggedDirectories {
-        first: change.directories.first().map(|(dir, _)| *dir),
+        first: change.directories.first().map(|dir| InodeId(dir.ino)),
         created: change
-            .new_ino
-            .filter(|_| matches!(change.op, Some(FsOp::Mkdir { .. }))),
+            .new_inode()
+            .filter(|_| matches!(change.op(), Some(Op::Mkdir(_)))),
     });
     changes.collect()
 }
@@ -441,7 +460,7 @@ fn record_failed_batch(
 
 /// Logs a mutation that has failed with `code` because of the caller's scope, unless the dispatcher
 /// recognizes that code as a denial.
-fn audit_rejection(service: &MetaService, caller: &Caller, op: &FsOp, code: ErrorCode) {
+fn audit_rejection(service: &MetaService, caller: &Caller, op: &Op, code: ErrorCode) {
     if !matches!(code, ErrorCode::NotFound | ErrorCode::NotPermitted) {
         return;
     }
@@ -491,39 +510,38 @@ fn check_page_size(request: &v1::Receive) -> Result<(), RpcError> {
 }
 
 /// Returns the directories whose entries `op` changes, without duplicates.
-fn changed_dirs(op: &FsOp) -> Vec<InodeId> {
+fn changed_dirs(op: &Op) -> Vec<InodeId> {
     let mut dirs = match op {
-        FsOp::Mkdir { parent, .. }
-        | FsOp::Symlink { parent, .. }
-        | FsOp::Mknod { parent, .. }
-        | FsOp::Link { parent, .. }
-        | FsOp::Unlink { parent, .. }
-        | FsOp::Rmdir { parent, .. }
-        | FsOp::RemoveTree { parent, .. }
-        | FsOp::Restore { parent, .. } => vec![*parent],
-        FsOp::Rename {
-            parent, new_parent, ..
-        } => vec![*parent, *new_parent],
-        FsOp::Commit { files } => files
+        Op::Mkdir(v1::Mkdir { parent, .. })
+        | Op::Symlink(v1::Symlink { parent, .. })
+        | Op::Mknod(v1::Mknod { parent, .. })
+        | Op::Link(v1::Link { parent, .. })
+        | Op::Unlink(v1::Unlink { parent, .. })
+        | Op::Rmdir(v1::Rmdir { parent, .. })
+        | Op::RemoveTree(v1::RemoveTree { parent, .. })
+        | Op::Restore(v1::Restore { parent, .. }) => vec![*parent],
+        Op::Rename(op) => vec![op.parent, op.new_parent],
+        Op::Commit(commit) => commit
+            .files
             .iter()
             .filter_map(|file| file.create.as_ref())
-            .filter(|new| new.link.adds_name())
+            .filter(|new| new.adds_name())
             .flat_map(|new| {
                 let superseded = new.supersedes.iter().map(|files| files.parent);
                 superseded.chain([new.parent])
             })
             .collect(),
-        FsOp::Batch(_)
-        | FsOp::LeaseInodes { .. }
-        | FsOp::Seal { .. }
-        | FsOp::Receive(_)
-        | FsOp::SetAttr { .. }
-        | FsOp::SetXattr { .. }
-        | FsOp::RemoveXattr { .. } => Vec::new(),
+        Op::Batch(_)
+        | Op::LeaseInodes(_)
+        | Op::Seal(_)
+        | Op::Receive(_)
+        | Op::SetAttr(_)
+        | Op::SetXattr(_)
+        | Op::RemoveXattr(_) => Vec::new(),
     };
     dirs.sort_unstable();
     dirs.dedup();
-    dirs
+    dirs.into_iter().map(InodeId).collect()
 }
 
 fn results_to_wire(
@@ -569,8 +587,8 @@ fn commit_error_to_wire(
 async fn track_incomplete_chunks(
     service: &MetaService,
     leader: &Leader,
-    files: &[FileCommit],
-) -> Vec<(usize, ChunkId)> {
+    files: &[v1::FileCommit],
+) -> Result<Vec<(usize, ChunkId)>, RpcError> {
     let state = service.raft.read_local(MetaState::clone);
     let mut incomplete = Vec::new();
     for (index, file) in files.iter().enumerate() {
@@ -579,14 +597,16 @@ async fn track_incomplete_chunks(
         }
         let member = file.create.as_ref().map_or(file.ino, |new| new.parent);
         let subvolume = state
-            .subvolume_of(member)
+            .subvolume_of(InodeId(member))
             .map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
         let wanted = state.replication_of(subvolume);
         let chunks = file.chunks.iter().filter(|chunk| {
             ChunkRedundancy::with_replicas(chunk.replicas.len() as u32, wanted)
                 .is_under_replicated()
         });
-        incomplete.extend(chunks.map(|chunk| (index, chunk.id)));
+        for chunk in chunks {
+            incomplete.push((index, convert::chunk_id(&chunk.chunk_id)?));
+        }
     }
     for (batch_index, batch) in incomplete.chunks(INLINE_CHUNKS_MAX).enumerate() {
         if batch_index > 0 {
@@ -595,7 +615,7 @@ async fn track_incomplete_chunks(
         let chunks = batch.iter().map(|(_, chunk)| *chunk);
         leader.replicas().start_grace(chunks.collect());
     }
-    incomplete
+    Ok(incomplete)
 }
 
 /// Rejects a commit if every replica of a new chunk is lost or on a dead node, while the writer
@@ -604,14 +624,16 @@ async fn check_replicas_live(
     service: &MetaService,
     leader: &Leader,
     id: MutationId,
-    files: &[FileCommit],
+    files: &[v1::FileCommit],
 ) -> Result<(), RpcError> {
-    let chunks: Vec<&ChunkRef> = files.iter().flat_map(|file| &file.chunks).collect();
+    let chunks: Vec<&v1::ChunkRef> = files.iter().flat_map(|file| &file.chunks).collect();
     for (batch_index, batch) in chunks.chunks(INLINE_CHUNKS_MAX).enumerate() {
         if batch_index > 0 {
             tokio::task::yield_now().await;
         }
-        check_batch_live(service, leader, id, batch).await?;
+        let batch = batch.iter().map(|chunk| ChunkRef::try_from(*chunk));
+        let batch: Vec<_> = batch.collect::<Result<_, _>>()?;
+        check_batch_live(service, leader, id, &batch).await?;
     }
     Ok(())
 }
@@ -620,7 +642,7 @@ async fn check_batch_live(
     service: &MetaService,
     leader: &Leader,
     id: MutationId,
-    chunks: &[&ChunkRef],
+    chunks: &[ChunkRef],
 ) -> Result<(), RpcError> {
     let mut lost_replicas = leader
         .replicas()

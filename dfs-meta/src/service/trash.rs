@@ -344,7 +344,8 @@ fn entry_to_wire(entry: &TrashEntry, attr: &Attr, effective_retention_ns: i64) -
 
 #[cfg(test)]
 mod tests {
-    use dfs_fsm::{ClusterSettings, CommandBatch, FsOp};
+    use dfs_fsm::{ClusterSettings, CommandBatch};
+    use dfs_proto::v1::mutate_request::Op;
     use dfs_types::{ClusterId, SessionId, Uuid};
 
     use super::*;
@@ -363,19 +364,24 @@ mod tests {
                 op,
             }
         };
-        let file = |name: &str| FsOp::Mknod {
-            parent: InodeId::ROOT,
-            name: name.into(),
-            kind: FileKind::File,
-            mode: 0o644,
-            umask: 0,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
+        let file = |name: &str| {
+            Op::Mknod(v1::Mknod {
+                parent: InodeId::ROOT.0,
+                name: name.to_owned().into(),
+                kind: v1::FileKind::File.into(),
+                mode: 0o644,
+                umask: 0,
+                uid: 0,
+                gid: 0,
+                rdev: 0,
+            })
         };
-        let unlink = |name: &str| FsOp::Unlink {
-            parent: InodeId::ROOT,
-            name: name.into(),
+        let unlink = |name: &str| {
+            Op::Unlink(v1::Unlink {
+                parent: InodeId::ROOT.0,
+                name: name.to_owned().into(),
+                caller_uid: 0,
+            })
         };
         let ino = InodeId(2);
         let commands = vec![
@@ -390,11 +396,11 @@ mod tests {
                 credential: crate::test_support::unrestricted(),
             },
             mutate(file("f")),
-            mutate(FsOp::Link {
-                ino,
-                parent: InodeId::ROOT,
+            mutate(Op::Link(v1::Link {
+                ino: ino.0,
+                parent: InodeId::ROOT.0,
                 name: "g".into(),
-            }),
+            })),
             mutate(file("other")),
             mutate(unlink("other")),
             mutate(unlink("g")),

@@ -9,7 +9,7 @@
 use std::collections::HashMap;
 
 use dfs_fsm::{ApplyError, MetaState};
-use dfs_proto::status::RpcError;
+use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 use dfs_types::{
     ErrorCode, InodeId, SubvolumeId,
@@ -32,7 +32,7 @@ impl RefusedFiles {
         service: &MetaService,
         caller: &Caller,
         leader: &Leader,
-        files: &mut [FileCommit],
+        files: &mut [v1::FileCommit],
     ) -> Self {
         let mut refused = Self::default();
         let excess = leader.unlinked_excess();
@@ -55,7 +55,7 @@ impl RefusedFiles {
                 });
             if let Some(error) = error {
                 refused.0.insert(index, error.to_string());
-                *file = failing_commit();
+                *file = (&failing_commit()).into();
             }
         }
         refused
@@ -76,12 +76,14 @@ impl RefusedFiles {
     }
 }
 
-fn subvolume_of(state: &MetaState, file: &FileCommit) -> Option<SubvolumeId> {
+fn subvolume_of(state: &MetaState, file: &v1::FileCommit) -> Option<SubvolumeId> {
     let member = match &file.create {
-        Some(new) if state.getattr(file.ino).is_err() => new.parent,
+        Some(new) if state.getattr(InodeId(file.ino)).is_err() => new.parent,
         Some(_) | None => file.ino,
     };
-    state.subvolume_of(member).map(|subvolume| subvolume.id)
+    state
+        .subvolume_of(InodeId(member))
+        .map(|subvolume| subvolume.id)
 }
 
 /// This kind of precondition is checked before access, so it fails alike for all credentials.

@@ -1,5 +1,7 @@
 //! Conversion of commits and name reservations. The state machine validates their ranges and names.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use dfs_types::{
     ChunkRef, InodeId, SessionId,
@@ -30,28 +32,48 @@ impl From<&FileCommit> for v1::FileCommit {
     }
 }
 
-impl TryFrom<v1::FileCommit> for FileCommit {
+impl TryFrom<&v1::FileCommit> for FileCommit {
     type Error = RpcError;
 
-    fn try_from(wire: v1::FileCommit) -> Result<Self, RpcError> {
+    fn try_from(wire: &v1::FileCommit) -> Result<Self, RpcError> {
+        let chunks = wire.chunks.iter().map(ChunkRef::try_from);
+        let edits = wire.edits.iter().copied().map(Edit::try_from);
         Ok(Self {
             ino: InodeId(wire.ino),
-            create: wire.create.map(NewInode::try_from).transpose()?,
+            create: wire.create.as_ref().map(NewInode::try_from).transpose()?,
             replace: wire.replace,
             move_from: wire.move_from.map(InodeId),
-            chunks: wire
-                .chunks
-                .into_iter()
-                .map(ChunkRef::try_from)
-                .collect::<Result<_, _>>()?,
-            edits: wire
-                .edits
-                .into_iter()
-                .map(Edit::try_from)
-                .collect::<Result<_, _>>()?,
+            chunks: chunks.collect::<Result<_, _>>()?,
+            edits: edits.collect::<Result<_, _>>()?,
             attrs: set_attr(&wire.attrs.unwrap_or_default())?,
-            precondition: wire.precondition.map(Into::into),
+            precondition: wire.precondition.as_ref().map(Into::into),
         })
+    }
+}
+
+impl v1::FileCommit {
+    /// Fails exactly if the conversion to a [`FileCommit`] does, but copies neither the chunks nor
+    /// the edits, of which there can be hundreds of thousands.
+    pub(super) fn validate(&self) -> Result<(), RpcError> {
+        if let Some(new) = &self.create {
+            NewInode::try_from(new)?;
+        }
+        for chunk in &self.chunks {
+            ChunkRef::try_from(chunk)?;
+        }
+        for edit in &self.edits {
+            Edit::try_from(*edit)?;
+        }
+        set_attr(&self.attrs.unwrap_or_default()).map(drop)
+    }
+
+    /// Returns whether the precondition is that a name is free.
+    #[must_use]
+    pub fn requires_free_name(&self) -> bool {
+        matches!(
+            self.precondition.as_ref().map(Into::into),
+            Some(CommitPrecondition::Entry { file: None, .. })
+        )
     }
 }
 
@@ -81,8 +103,8 @@ impl From<&CommitPrecondition> for v1::CommitPrecondition {
     }
 }
 
-impl From<v1::CommitPrecondition> for CommitPrecondition {
-    fn from(wire: v1::CommitPrecondition) -> Self {
+impl From<&v1::CommitPrecondition> for CommitPrecondition {
+    fn from(wire: &v1::CommitPrecondition) -> Self {
         if wire.uncreated {
             return Self::Uncreated;
         }
@@ -150,10 +172,10 @@ impl From<&NewInode> for v1::NewInode {
     }
 }
 
-impl TryFrom<v1::NewInode> for NewInode {
+impl TryFrom<&v1::NewInode> for NewInode {
     type Error = RpcError;
 
-    fn try_from(wire: v1::NewInode) -> Result<Self, RpcError> {
+    fn try_from(wire: &v1::NewInode) -> Result<Self, RpcError> {
         let link = match Link::try_from(wire.link).map_err(|_| malformed("link mode"))? {
             Link::None => NewLink::None,
             Link::Shared => NewLink::Shared,
@@ -169,22 +191,41 @@ impl TryFrom<v1::NewInode> for NewInode {
         }
         let xattrs = wire
             .xattrs
-            .into_iter()
-            .map(|xattr| (xattr.name.into(), xattr.value.into()));
+            .iter()
+            .map(|xattr| (xattr.name.to_vec(), xattr.value.to_vec()));
         Ok(Self {
             link,
             parent: InodeId(wire.parent),
-            name: wire.name.into(),
+            name: wire.name.to_vec(),
             mode: wire.mode,
             uid: wire.uid,
             gid: wire.gid,
             btime: timestamp(wire.btime)?,
             xattrs: xattrs.collect(),
             keeps_parent_mtime: wire.keeps_parent_mtime,
-            supersedes: wire.supersedes.map(|files| SupersededFiles {
+            supersedes: wire.supersedes.as_ref().map(|files| SupersededFiles {
                 parent: InodeId(files.parent),
-                names: files.names.into_iter().map(Vec::from).collect(),
+                names: files.names.iter().map(|name| name.to_vec()).collect(),
             }),
+        })
+    }
+}
+
+impl v1::NewInode {
+    /// Returns whether the commit is meant to add a directory entry.
+    #[must_use]
+    pub fn adds_name(&self) -> bool {
+        matches!(
+            self.link(),
+            Link::Shared | Link::Exclusive | Link::Replacing
+        )
+    }
+
+    /// Like [`NewInode::superseded_entries`]: sorted by name, and without duplicates.
+    pub fn superseded_entries(&self) -> impl Iterator<Item = (InodeId, &Bytes)> {
+        self.supersedes.iter().flat_map(|files| {
+            let names: BTreeSet<_> = files.names.iter().collect();
+            names.into_iter().map(|name| (InodeId(files.parent), name))
         })
     }
 }

@@ -1,7 +1,8 @@
 use std::collections::HashSet;
 
+use dfs_proto::{convert::set_attr_to_wire, v1::mutate_request::Op};
 use dfs_types::{
-    ChunkRef, ClusterId, FileKind, SetAttr, SetTime, SnapshotId, SubvolumeId, Timestamp,
+    ChunkRef, ClusterId, SetAttr, SetTime, SnapshotId, SubvolumeId, Timestamp,
     commit::{Edit, FileCommit, NewInode, NewLink},
     credential::Capability,
     erasure::{ErasureMode, ErasurePolicy},
@@ -11,7 +12,10 @@ use dfs_types::{
 use strum::VariantNames as _;
 
 use super::*;
-use crate::{ChangeBatch, ClusterSettings, FsOp, LoggedChange, ReceivedPage, RepairLimits};
+use crate::{
+    ClusterSettings, RepairLimits,
+    tests::fixture::{commit_all, receive, rmdir},
+};
 
 const NODE: NodeId = NodeId(7);
 const PARENT: InodeId = InodeId(11);
@@ -36,7 +40,7 @@ fn time(seconds: i64) -> Timestamp {
 }
 
 /// Every operation, with a distinct value in each field.
-fn operations() -> Vec<FsOp> {
+fn operations() -> Vec<Op> {
     let name = b"\xff name".to_vec();
     let other = b"other".to_vec();
     let attrs = SetAttr {
@@ -98,77 +102,79 @@ fn operations() -> Vec<FsOp> {
         }),
     };
     vec![
-        FsOp::LeaseInodes { count: 1 },
-        FsOp::Commit {
-            files: vec![commit, FileCommit::new(PARENT)],
-        },
-        FsOp::Mkdir {
-            parent: PARENT,
-            name: name.clone(),
+        Op::LeaseInodes(v1::LeaseInodes { count: 1 }),
+        commit_all(&[commit, FileCommit::new(PARENT)]),
+        Op::Mkdir(v1::Mkdir {
+            parent: PARENT.0,
+            name: name.clone().into(),
             mode: 1,
             umask: 0o027,
             uid: 2,
             gid: 3,
-        },
-        FsOp::Symlink {
-            parent: PARENT,
-            name: name.clone(),
-            target: other.clone(),
+        }),
+        Op::Symlink(v1::Symlink {
+            parent: PARENT.0,
+            name: name.clone().into(),
+            target: other.clone().into(),
             uid: 2,
             gid: 3,
-        },
-        FsOp::Mknod {
-            parent: PARENT,
-            name: name.clone(),
-            kind: FileKind::CharDevice,
+        }),
+        Op::Mknod(v1::Mknod {
+            parent: PARENT.0,
+            name: name.clone().into(),
+            kind: v1::FileKind::CharDevice.into(),
             mode: 1,
             umask: 0o027,
             uid: 2,
             gid: 3,
             rdev: 4,
-        },
-        FsOp::Link {
-            ino: INO,
-            parent: PARENT,
-            name: name.clone(),
-        },
-        FsOp::Unlink {
-            parent: PARENT,
-            name: name.clone(),
-        },
-        FsOp::Rmdir {
-            parent: PARENT,
-            name: name.clone(),
-            expected: Some((PARENT, 3)),
-        },
-        FsOp::Rename {
-            parent: PARENT,
-            name: name.clone(),
-            new_parent: INO,
-            new_name: other.clone(),
+        }),
+        Op::Link(v1::Link {
+            ino: INO.0,
+            parent: PARENT.0,
+            name: name.clone().into(),
+        }),
+        Op::Unlink(v1::Unlink {
+            parent: PARENT.0,
+            name: name.clone().into(),
+            caller_uid: 0,
+        }),
+        Op::Rmdir(v1::Rmdir {
+            parent: PARENT.0,
+            name: name.clone().into(),
+            expected_ino: PARENT.0,
+            expected_generation: 3,
+            ..Default::default()
+        }),
+        Op::Rename(v1::Rename {
+            parent: PARENT.0,
+            name: name.clone().into(),
+            new_parent: INO.0,
+            new_name: other.clone().into(),
             no_replace: true,
             exchange: false,
-        },
-        FsOp::SetAttr { ino: INO, attrs },
-        FsOp::SetXattr {
-            ino: INO,
-            name: name.clone(),
-            value: other,
+            caller_uid: 0,
+        }),
+        Op::SetAttr(set_attr_to_wire(INO, &attrs)),
+        Op::SetXattr(v1::SetXattr {
+            ino: INO.0,
+            name: name.clone().into(),
+            value: other.into(),
             create: false,
             replace: true,
-        },
-        FsOp::RemoveXattr {
-            ino: INO,
-            name: name.clone(),
-        },
-        FsOp::RemoveTree {
-            parent: PARENT,
-            name: name.clone(),
-        },
-        FsOp::Seal {
-            inodes: vec![INO, PARENT],
-        },
-        FsOp::Receive(Box::new(ReceivedPage::new(
+        }),
+        Op::RemoveXattr(v1::RemoveXattr {
+            ino: INO.0,
+            name: name.clone().into(),
+        }),
+        Op::RemoveTree(v1::RemoveTree {
+            parent: PARENT.0,
+            name: name.clone().into(),
+        }),
+        Op::Seal(v1::Seal {
+            inodes: vec![INO.0, PARENT.0],
+        }),
+        receive(
             v1::Receive {
                 root: PARENT.0,
                 base_token: u64::MAX,
@@ -176,35 +182,35 @@ fn operations() -> Vec<FsOp> {
                 ..v1::Receive::default()
             },
             vec![chunk_ref()],
-        ))),
-        FsOp::Batch(ChangeBatch {
+        ),
+        Op::Batch(v1::Batch {
             id: 7,
-            writer: SessionId(3),
+            writer: 3,
             changes: vec![
-                LoggedChange {
+                v1::LoggedChange {
                     time_ns: 5,
-                    directories: vec![(PARENT, 2)],
-                    new_ino: Some(INO),
-                    op: Some(FsOp::Rmdir {
-                        parent: PARENT,
-                        name: name.clone(),
-                        expected: Some((PARENT, 3)),
+                    directories: vec![v1::ClaimedDirectory {
+                        ino: PARENT.0,
+                        epoch: 2,
+                    }],
+                    new_ino: INO.0,
+                    request: Some(v1::MutateRequest {
+                        op: Some(rmdir(PARENT, "name")),
+                        ..Default::default()
                     }),
                 },
-                LoggedChange {
+                v1::LoggedChange {
                     time_ns: 6,
-                    directories: Vec::new(),
-                    new_ino: None,
-                    op: None,
+                    ..Default::default()
                 },
             ],
-            files: vec![FileCommit::new(INO)],
+            files: vec![(&FileCommit::new(INO)).into()],
         }),
-        FsOp::Restore {
-            id: INO,
-            parent: PARENT,
-            name,
-        },
+        Op::Restore(v1::Restore {
+            id: INO.0,
+            parent: PARENT.0,
+            name: name.into(),
+        }),
     ]
 }
 
@@ -438,7 +444,7 @@ fn count_variants<T>(values: &[T]) -> usize {
 #[test]
 fn every_command_round_trips() {
     assert_eq!(count_variants(&commands()), Command::VARIANTS.len());
-    assert_eq!(count_variants(&operations()), FsOp::VARIANTS.len());
+    assert_eq!(count_variants(&operations()), Op::VARIANTS.len());
     assert_eq!(
         count_variants(&subvolume_changes()),
         SubvolumeChange::VARIANTS.len()
@@ -465,11 +471,11 @@ fn unknown_command_is_an_error() {
 
 #[test]
 fn unknown_variants_inside_a_command_are_errors() {
-    let mknod = v1::mutate_request::Op::Mknod(v1::Mknod {
+    let mknod = Op::Mknod(v1::Mknod {
         kind: 99,
         ..Default::default()
     });
-    let commit = v1::mutate_request::Op::Commit(v1::Commit {
+    let commit = Op::Commit(v1::Commit {
         files: vec![v1::FileCommit {
             edits: vec![v1::Edit { kind: None }],
             ..Default::default()
@@ -514,7 +520,7 @@ fn unknown_variants_inside_a_command_are_errors() {
     }
 }
 
-fn mutate(op: Option<v1::mutate_request::Op>) -> Kind {
+fn mutate(op: Option<Op>) -> Kind {
     Kind::Mutate(v1::MutateRequest {
         op,
         ..Default::default()

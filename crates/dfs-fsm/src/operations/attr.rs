@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::{convert, v1};
 use dfs_types::{
-    ErrorCode, InodeId, SetAttr, Timestamp,
+    ErrorCode, InodeId, Timestamp,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
     attr::CAPABILITY_XATTR,
     xattr,
@@ -18,23 +19,11 @@ use crate::{
     update::inode_update::InodeUpdate,
 };
 
-/// Whether an extended attribute must already exist.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum XattrMode {
-    Set,
-    Create,
-    Replace,
-}
-
-pub(crate) fn set_attr(
-    state: &mut CoreState,
-    now_ns: i64,
-    ino: InodeId,
-    attrs: &SetAttr,
-) -> ApplyResult {
-    let mut inode = InodeUpdate::load(state, ino)?;
+pub(crate) fn set_attr(state: &mut CoreState, now_ns: i64, op: &v1::SetAttr) -> ApplyResult {
+    let attrs = convert::set_attr(op)?;
+    let mut inode = InodeUpdate::load(state, InodeId(op.ino))?;
     subvolume::check_writable(state, &inode)?;
-    inode.set_attrs(Timestamp::from_ns(now_ns), attrs);
+    inode.set_attrs(Timestamp::from_ns(now_ns), &attrs);
     if attrs.changes_owner() && !inode.is_directory() {
         inode.xattrs.remove(CAPABILITY_XATTR);
     }
@@ -42,21 +31,19 @@ pub(crate) fn set_attr(
     inode.reply(state)
 }
 
-pub(crate) fn set_xattr(
-    state: &mut CoreState,
-    now_ns: i64,
-    ino: InodeId,
-    name: &[u8],
-    value: &[u8],
-    mode: XattrMode,
-) -> ApplyResult {
+pub(crate) fn set_xattr(state: &mut CoreState, now_ns: i64, op: &v1::SetXattr) -> ApplyResult {
+    let ino = InodeId(op.ino);
+    let name = &op.name[..];
+    if op.create && op.replace {
+        return Err(ApplyError::inode(ErrorCode::InvalidArgument, ino));
+    }
     let mut inode = InodeUpdate::load(state, ino)?;
     subvolume::check_writable(state, &inode)?;
-    let acl = check_set_xattr(&inode, name, value, mode)
-        .and_then(|()| decode_acl(&inode.kind, name, value))
+    let acl = check_set_xattr(&inode, op)
+        .and_then(|()| decode_acl(&inode.kind, name, &op.value))
         .map_err(|code| ApplyError::inode(code, ino))?;
     let bytes_before = inode.metadata_bytes();
-    inode.xattrs.insert(name.to_vec(), value.to_vec());
+    inode.xattrs.insert(name.to_vec(), op.value.to_vec());
     if let Some(acl) = acl
         && name == ACCESS_ACL_XATTR
     {
@@ -75,9 +62,10 @@ pub(crate) fn set_xattr(
 pub(crate) fn remove_xattr(
     state: &mut CoreState,
     now_ns: i64,
-    ino: InodeId,
-    name: &[u8],
+    op: &v1::RemoveXattr,
 ) -> ApplyResult {
+    let ino = InodeId(op.ino);
+    let name = &op.name[..];
     let mut inode = InodeUpdate::load(state, ino)?;
     subvolume::check_writable(state, &inode)?;
     // As on Linux, removing an ACL that does not exist is not an error.
@@ -117,16 +105,13 @@ fn decode_acl(kind: &InodeKind, name: &[u8], value: &[u8]) -> Result<Option<Posi
     PosixAcl::decode(value).map(Some)
 }
 
-fn check_set_xattr(
-    inode: &Inode,
-    name: &[u8],
-    value: &[u8],
-    mode: XattrMode,
-) -> Result<(), ErrorCode> {
+fn check_set_xattr(inode: &Inode, op: &v1::SetXattr) -> Result<(), ErrorCode> {
+    let name = &op.name[..];
+    let value = &op.value[..];
     xattr::check(name, value)?;
-    match (mode, inode.xattr(name).is_some()) {
-        (XattrMode::Create, true) => return Err(ErrorCode::AlreadyExists),
-        (XattrMode::Replace, false) => return Err(ErrorCode::NoAttribute),
+    match inode.xattr(name) {
+        Some(_) if op.create => return Err(ErrorCode::AlreadyExists),
+        None if op.replace => return Err(ErrorCode::NoAttribute),
         _ => {}
     }
     let others = inode

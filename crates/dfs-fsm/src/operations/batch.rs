@@ -4,10 +4,11 @@
 
 use std::{borrow::Cow, collections::BTreeSet};
 
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{Attr, ErrorCode, InodeId, SessionId, commit::DirectoryClaim};
 
 use crate::{
-    command::{ApplyResult, ChangeBatch, CommandReply, FsOp, LoggedChange},
+    command::{ApplyResult, CommandReply},
     core_state::CoreState,
     error::ApplyError,
     query::{
@@ -24,10 +25,10 @@ pub(crate) fn apply(
     state: &mut CoreState,
     now_ns: i64,
     session: SessionId,
-    batch: &ChangeBatch,
-    run: impl Fn(&mut CoreState, i64, &FsOp, Option<InodeId>) -> ApplyResult,
+    batch: &v1::Batch,
+    run: impl Fn(&mut CoreState, i64, &Op, Option<InodeId>) -> ApplyResult,
 ) -> ApplyResult {
-    let writer = batch.writer;
+    let writer = SessionId(batch.writer);
     if writer != session && state.cluster().sessions().get(writer).is_some() {
         return Err(ApplyError::inode(ErrorCode::NotPermitted, InodeId::ROOT));
     }
@@ -47,12 +48,12 @@ pub(crate) fn apply(
     let mut files = Vec::new();
     for (index, change) in batch.changes.iter().enumerate() {
         let time_ns = observed_or_now(change.time_ns, now_ns);
-        let (op, new_ino) = match &change.op {
-            Some(op) => (Cow::Borrowed(op), change.new_ino),
+        let (op, new_ino) = match change.op() {
+            Some(op) => (Cow::Borrowed(op), change.new_inode()),
             None => {
                 let files: Vec<_> = commits.next().cloned().into_iter().collect();
-                let new_ino = files.first().map(|file| file.ino);
-                (Cow::Owned(FsOp::Commit { files }), new_ino)
+                let new_ino = files.first().map(|file| InodeId(file.ino));
+                (Cow::Owned(Op::Commit(v1::Commit { files })), new_ino)
             }
         };
         let applied = check_claims(state, session, writer, change, &op).and_then(|()| {
@@ -101,10 +102,11 @@ fn check_claims(
     state: &CoreState,
     session: SessionId,
     writer: SessionId,
-    change: &LoggedChange,
-    op: &FsOp,
+    change: &v1::LoggedChange,
+    op: &Op,
 ) -> Result<(), ApplyError> {
-    for &(dir, epoch) in &change.directories {
+    for &v1::ClaimedDirectory { ino, epoch } in &change.directories {
+        let dir = InodeId(ino);
         let claim = inode::get(state, dir).and_then(|dir| dir.writer.claim());
         if claim != Some(DirectoryClaim { writer, epoch })
             || reachable(state, session, &BTreeSet::from([dir])).is_empty()
@@ -113,7 +115,12 @@ fn check_claims(
         }
     }
     // A batch recalls no exclusive lease and ignores reservations, so it must stay within its claims.
-    let is_claimed = |dir: &InodeId| change.directories.iter().any(|(claimed, _)| claimed == dir);
+    let is_claimed = |dir: &InodeId| {
+        change
+            .directories
+            .iter()
+            .any(|claimed| claimed.ino == dir.0)
+    };
     match changed_directories(state, op)
         .into_iter()
         .find(|dir| !is_claimed(dir))
@@ -124,30 +131,26 @@ fn check_claims(
 }
 
 /// Returns the directories whose claims `op` would end if they were another session's.
-fn changed_directories(state: &CoreState, op: &FsOp) -> Vec<InodeId> {
+fn changed_directories(state: &CoreState, op: &Op) -> Vec<InodeId> {
     let (names, ino) = match op {
-        FsOp::Commit { files } => {
+        Op::Commit(v1::Commit { files }) => {
             let created = files.iter().filter_map(|file| file.create.as_ref());
-            (
-                created
-                    .flat_map(|new| new.superseded_entries().chain([(new.parent, &new.name)]))
-                    .collect(),
-                files.first().map(|file| file.ino),
-            )
+            let names = created.flat_map(|new| {
+                let entry = (InodeId(new.parent), &new.name);
+                new.superseded_entries().chain([entry])
+            });
+            (names.collect(), files.first().map(|file| InodeId(file.ino)))
         }
-        FsOp::Mkdir { parent, name, .. }
-        | FsOp::Symlink { parent, name, .. }
-        | FsOp::Unlink { parent, name }
-        | FsOp::Rmdir { parent, name, .. } => (vec![(*parent, name)], None),
-        FsOp::Link { ino, parent, name } => (vec![(*parent, name)], Some(*ino)),
-        FsOp::Rename {
-            parent,
-            name,
-            new_parent,
-            new_name,
-            ..
-        } => (vec![(*parent, name), (*new_parent, new_name)], None),
-        FsOp::SetAttr { ino, .. } => (Vec::new(), Some(*ino)),
+        Op::Mkdir(v1::Mkdir { parent, name, .. })
+        | Op::Symlink(v1::Symlink { parent, name, .. })
+        | Op::Unlink(v1::Unlink { parent, name, .. })
+        | Op::Rmdir(v1::Rmdir { parent, name, .. }) => (vec![(InodeId(*parent), name)], None),
+        Op::Link(op) => (vec![(InodeId(op.parent), &op.name)], Some(InodeId(op.ino))),
+        Op::Rename(op) => {
+            let source = (InodeId(op.parent), &op.name);
+            (vec![source, (InodeId(op.new_parent), &op.new_name)], None)
+        }
+        Op::SetAttr(op) => (Vec::new(), Some(InodeId(op.ino))),
         _ => (Vec::new(), None),
     };
     let named = names

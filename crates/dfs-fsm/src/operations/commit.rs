@@ -7,8 +7,7 @@
 //! Replacing or emptying a large file takes constant time: its extents go to another inode, which
 //! is released in steps.
 
-use std::borrow::Cow;
-
+use dfs_proto::v1;
 use dfs_types::{
     Attr, ChunkRef, ChunkSlice, CredentialId, ErrorCode, InodeId, SessionId, SetAttr, SubvolumeId,
     Timestamp,
@@ -64,7 +63,7 @@ pub(crate) fn commit_files(
     state: &mut CoreState,
     now_ns: i64,
     session: SessionId,
-    files: &[FileCommit],
+    files: &[v1::FileCommit],
 ) -> ApplyResult {
     if files.len() > COMMIT_FILES_MAX {
         let count = files.len() as u64;
@@ -85,16 +84,13 @@ pub(crate) fn commit_files(
     // Commits neither move nor unlink an existing inode, and change no directory's permissions.
     let mut cache = ReachCache::default();
     let files = files.iter().map(|commit| {
-        let commit = match &restricted {
-            None => Cow::Borrowed(commit),
-            Some(credential) => {
-                let checker =
-                    AccessChecker::with_cache(state, credential, std::mem::take(&mut cache));
-                let authorized = checker.authorize_file(commit);
-                cache = checker.into_cache();
-                authorized?
-            }
-        };
+        let mut commit = FileCommit::try_from(commit)?;
+        if let Some(credential) = &restricted {
+            let checker = AccessChecker::with_cache(state, credential, std::mem::take(&mut cache));
+            let authorized = checker.authorize_file(&mut commit);
+            cache = checker.into_cache();
+            authorized?;
+        }
         commit_file(state, &context, &commit)
     });
     Ok(CommandReply::Committed {
@@ -541,13 +537,13 @@ fn drop_entry(state: &mut CoreState, now_ns: i64, entry: &DentryKey, reason: Tra
 }
 
 /// Ends the right of a session to modify write-once files that it has created.
-pub(crate) fn seal(state: &mut CoreState, session: SessionId, inodes: &[InodeId]) -> ApplyResult {
+pub(crate) fn seal(state: &mut CoreState, session: SessionId, inodes: &[u64]) -> ApplyResult {
     if inodes.len() > COMMIT_FILES_MAX {
         let count = inodes.len() as u64;
         return Err(ApplyError::TooManyFiles { count });
     }
     for ino in inodes {
-        if let Ok(mut inode) = InodeUpdate::load(state, *ino)
+        if let Ok(mut inode) = InodeUpdate::load(state, InodeId(*ino))
             && let InodeKind::File(content) = &mut inode.kind
             && content.is_written_by(session)
         {

@@ -3,6 +3,7 @@
 //! Regular files are usually created by their first commit instead; see `commit`. Names
 //! that are reserved for such files exist only in the leader's memory.
 
+use dfs_proto::{convert, v1};
 use dfs_types::{
     ErrorCode, FileKind, InodeId, SessionId, Timestamp,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, InitialPermissions},
@@ -23,15 +24,15 @@ use crate::{
 pub(super) const LINK_MAX: u32 = 65_000;
 
 /// The name, mode and owner of a new inode.
-pub(crate) struct NewEntry<'a> {
+struct NewEntry<'a> {
     /// A leased number; `None` to allocate one.
-    pub(crate) ino: Option<InodeId>,
-    pub(crate) parent: InodeId,
-    pub(crate) name: &'a [u8],
-    pub(crate) mode: u32,
-    pub(crate) umask: u32,
-    pub(crate) uid: u32,
-    pub(crate) gid: u32,
+    ino: Option<InodeId>,
+    parent: InodeId,
+    name: &'a [u8],
+    mode: u32,
+    umask: u32,
+    uid: u32,
+    gid: u32,
 }
 
 impl NewEntry<'_> {
@@ -109,48 +110,68 @@ fn create(
     inode.reply(state)
 }
 
+/// Creates a directory that the session `creator` claims. `ino` is a leased number for it.
 pub(crate) fn mkdir(
     state: &mut CoreState,
     now_ns: i64,
-    new: &NewEntry<'_>,
+    op: &v1::Mkdir,
+    ino: Option<InodeId>,
     creator: SessionId,
 ) -> ApplyResult {
+    let new = NewEntry {
+        ino,
+        parent: InodeId(op.parent),
+        name: &op.name,
+        mode: op.mode,
+        umask: op.umask,
+        uid: op.uid,
+        gid: op.gid,
+    };
     let writer = DirectoryWriter::default().claimed_by(creator);
-    create(state, now_ns, new, InodeKind::EMPTY_DIRECTORY, writer)
+    create(state, now_ns, &new, InodeKind::EMPTY_DIRECTORY, writer)
 }
 
 pub(crate) fn symlink(
     state: &mut CoreState,
     now_ns: i64,
-    new: &NewEntry<'_>,
-    target: &[u8],
+    op: &v1::Symlink,
+    ino: Option<InodeId>,
 ) -> ApplyResult {
+    let new = NewEntry {
+        ino,
+        parent: InodeId(op.parent),
+        name: &op.name,
+        mode: 0o777,
+        umask: 0,
+        uid: op.uid,
+        gid: op.gid,
+    };
     let kind =
-        InodeKind::new(now_ns, FileKind::Symlink, 0, target).map_err(|code| new.error(code))?;
-    create(state, now_ns, new, kind, DirectoryWriter::default())
+        InodeKind::new(now_ns, FileKind::Symlink, 0, &op.target).map_err(|code| new.error(code))?;
+    create(state, now_ns, &new, kind, DirectoryWriter::default())
 }
 
-pub(crate) fn mknod(
-    state: &mut CoreState,
-    now_ns: i64,
-    new: &NewEntry<'_>,
-    kind: FileKind,
-    rdev: u32,
-) -> ApplyResult {
+pub(crate) fn mknod(state: &mut CoreState, now_ns: i64, op: &v1::Mknod) -> ApplyResult {
+    let new = NewEntry {
+        ino: None,
+        parent: InodeId(op.parent),
+        name: &op.name,
+        mode: op.mode,
+        umask: op.umask,
+        uid: op.uid,
+        gid: op.gid,
+    };
+    let kind = convert::kind(op.kind)?;
     if matches!(kind, FileKind::Directory | FileKind::Symlink) {
         return Err(new.error(ErrorCode::InvalidArgument));
     }
-    let kind = InodeKind::new(now_ns, kind, rdev, b"").map_err(|code| new.error(code))?;
-    create(state, now_ns, new, kind, DirectoryWriter::default())
+    let kind = InodeKind::new(now_ns, kind, op.rdev, b"").map_err(|code| new.error(code))?;
+    create(state, now_ns, &new, kind, DirectoryWriter::default())
 }
 
-pub(crate) fn link(
-    state: &mut CoreState,
-    now_ns: i64,
-    ino: InodeId,
-    parent: InodeId,
-    name: &[u8],
-) -> ApplyResult {
+pub(crate) fn link(state: &mut CoreState, now_ns: i64, op: &v1::Link) -> ApplyResult {
+    let ino = InodeId(op.ino);
+    let parent = InodeId(op.parent);
     if ino.is_snapshot() {
         return Err(ApplyError::CrossSubvolume { ino, parent });
     }
@@ -161,7 +182,7 @@ pub(crate) fn link(
     let dir = match inode.nlink {
         0 => return Err(ApplyError::inode(ErrorCode::NotFound, ino)),
         LINK_MAX.. => return Err(ApplyError::inode(ErrorCode::TooManyLinks, ino)),
-        1..LINK_MAX => namespace::check_free(state, parent, name)?,
+        1..LINK_MAX => namespace::check_free(state, parent, &op.name)?,
     };
     let subvolume = subvolume::containing(state, &dir);
     let is_linked_outside = subvolume::link_outside(state, ino, &inode, subvolume).is_some();
@@ -170,19 +191,16 @@ pub(crate) fn link(
     }
     subvolume::check_metadata_limit(state, subvolume, LINK_METADATA_BYTES)?;
     adoption::adopt(state, &mut inode, subvolume);
-    link::add_name(state, &mut inode, DentryKey::new(parent, name));
+    link::add_name(state, &mut inode, DentryKey::new(parent, &op.name));
     inode.ctime = Timestamp::from_ns(now_ns);
     inode.touch(state);
     link::entries_changed(state, now_ns, parent);
     inode.reply(state)
 }
 
-pub(crate) fn unlink(
-    state: &mut CoreState,
-    now_ns: i64,
-    parent: InodeId,
-    name: &[u8],
-) -> ApplyResult {
+pub(crate) fn unlink(state: &mut CoreState, now_ns: i64, op: &v1::Unlink) -> ApplyResult {
+    let parent = InodeId(op.parent);
+    let name = &op.name;
     let inode = resolve(state, parent, name)?;
     if inode.is_directory() {
         return Err(ApplyError::entry(ErrorCode::IsDirectory, parent, name));
@@ -190,17 +208,12 @@ pub(crate) fn unlink(
     remove(state, now_ns, inode, &DentryKey::new(parent, name))
 }
 
-pub(crate) fn rmdir(
-    state: &mut CoreState,
-    now_ns: i64,
-    parent: InodeId,
-    name: &[u8],
-    expected: Option<(InodeId, u64)>,
-) -> ApplyResult {
+pub(crate) fn rmdir(state: &mut CoreState, now_ns: i64, op: &v1::Rmdir) -> ApplyResult {
+    let parent = InodeId(op.parent);
+    let name = &op.name;
     let inode = resolve(state, parent, name)?;
-    if let Some((ino, generation)) = expected
-        && (inode.ino(), inode.generation) != (ino, generation)
-    {
+    let ino = InodeId(op.expected_ino);
+    if op.expected_ino != 0 && (inode.ino(), inode.generation) != (ino, op.expected_generation) {
         return Err(ApplyError::PreconditionFailed { ino });
     }
     check_empty_directory(state, &inode, parent, name)?;
@@ -229,12 +242,9 @@ pub(super) fn check_empty_directory(
 }
 
 /// Detaches a directory, which becomes a trash entry or garbage with everything in it.
-pub(crate) fn remove_tree(
-    state: &mut CoreState,
-    now_ns: i64,
-    parent: InodeId,
-    name: &[u8],
-) -> ApplyResult {
+pub(crate) fn remove_tree(state: &mut CoreState, now_ns: i64, op: &v1::RemoveTree) -> ApplyResult {
+    let parent = InodeId(op.parent);
+    let name = &op.name;
     let inode = resolve(state, parent, name)?;
     if !inode.is_directory() {
         return Err(ApplyError::entry(ErrorCode::NotDirectory, parent, name));

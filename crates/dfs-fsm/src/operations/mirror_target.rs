@@ -17,11 +17,13 @@
 //! drives rewinds and unparking in bounded steps.
 
 use dfs_proto::v1::{self, change_mirror_request::SetTarget, mirror_transfer::Goal};
-use dfs_types::{InodeId, SessionId, SnapshotId, credential::Role, name, subvolume::Usage};
+use dfs_types::{
+    ChunkRef, InodeId, SessionId, SnapshotId, credential::Role, name, subvolume::Usage,
+};
 
 use super::{stream_writer::StreamWriter, subvolume_change};
 use crate::{
-    command::{ApplyResult, CommandReply, ReceivedPage},
+    command::{ApplyResult, CommandReply},
     components::optional_snapshot,
     core_state::CoreState,
     error::{ApplyError, MirrorError},
@@ -94,14 +96,13 @@ pub(super) fn create(
     invalidate_view(state, root)
 }
 
-/// Applies [`FsOp::Receive`](crate::FsOp::Receive).
+/// Applies [`v1::Receive`].
 pub(crate) fn receive(
     state: &mut CoreState,
     now_ns: i64,
     session: SessionId,
-    received: &ReceivedPage,
+    request: &v1::Receive,
 ) -> ApplyResult {
-    let request = received.request();
     let root = InodeId(request.root);
     let record = state.cluster().sessions().get(session);
     let credential = &record
@@ -128,7 +129,7 @@ pub(crate) fn receive(
         match &request.page {
             None if is_current => Ok(()),
             None => update.begin(request.base_token, snapshot),
-            Some(page) if is_current => update.write_received(page, received),
+            Some(page) if is_current => update.write_received(page, &request.previous_cursor),
             Some(_) => Err(update.error(MirrorError::Moved)),
         }
     })?;
@@ -264,17 +265,19 @@ impl TargetUpdate<'_> {
     fn write_received(
         &mut self,
         page: &v1::StreamPage,
-        received: &ReceivedPage,
+        previous_cursor: &[u8],
     ) -> Result<(), ApplyError> {
         let transfer = self.target.transfer.take();
         let mut transfer = transfer
-            .filter(|transfer| transfer.cursor == received.request().previous_cursor)
+            .filter(|transfer| transfer.cursor == previous_cursor)
             .ok_or_else(|| self.error(MirrorError::Moved))?;
         if page.cursor.len() > CURSOR_BYTES_MAX {
             return Err(ApplyError::stream("its cursor is too long"));
         }
+        let chunks = page.chunks.iter().map(ChunkRef::try_from);
+        let chunks: Vec<_> = chunks.collect::<Result<_, _>>()?;
         let before = self.state.savepoint();
-        self.writer(&mut transfer).write(page, received.chunks())?;
+        self.writer(&mut transfer).write(page, &chunks)?;
         self.target.transfer = Some(transfer);
 
         let old = &self.subvolume;

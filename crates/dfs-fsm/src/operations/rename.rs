@@ -1,5 +1,6 @@
 //! Rename, including `RENAME_NOREPLACE` and `RENAME_EXCHANGE`. Never creates a directory cycle.
 
+use dfs_proto::v1;
 use dfs_types::{Attr, ErrorCode, InodeId, SubvolumeId, Timestamp};
 
 use super::entries;
@@ -14,13 +15,13 @@ use crate::{
 
 /// A borrowed name in a directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct EntryRef<'a> {
-    pub(crate) parent: InodeId,
-    pub(crate) name: &'a [u8],
+struct EntryRef<'a> {
+    parent: InodeId,
+    name: &'a [u8],
 }
 
 impl EntryRef<'_> {
-    pub(crate) fn error(self, code: ErrorCode) -> ApplyError {
+    fn error(self, code: ErrorCode) -> ApplyError {
         ApplyError::entry(code, self.parent, self.name)
     }
 
@@ -31,19 +32,27 @@ impl EntryRef<'_> {
 
 /// How a rename treats an existing entry at the destination.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RenameMode {
+enum RenameMode {
     Replace,
     NoReplace,
     Exchange,
 }
 
-pub(crate) fn rename(
-    state: &mut CoreState,
-    now_ns: i64,
-    from: EntryRef<'_>,
-    to: EntryRef<'_>,
-    mode: RenameMode,
-) -> ApplyResult {
+pub(crate) fn rename(state: &mut CoreState, now_ns: i64, op: &v1::Rename) -> ApplyResult {
+    let from = EntryRef {
+        parent: InodeId(op.parent),
+        name: &op.name,
+    };
+    let to = EntryRef {
+        parent: InodeId(op.new_parent),
+        name: &op.new_name,
+    };
+    let mode = match (op.no_replace, op.exchange) {
+        (false, false) => RenameMode::Replace,
+        (true, false) => RenameMode::NoReplace,
+        (false, true) => RenameMode::Exchange,
+        (true, true) => return Err(from.error(ErrorCode::InvalidArgument)),
+    };
     let from_dir = check_entry(state, from.parent, from.name)?;
     let to_dir = check_entry(state, to.parent, to.name)?;
     let mut source = entries::resolve(state, from.parent, from.name)?;

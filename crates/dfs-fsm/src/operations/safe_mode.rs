@@ -1,11 +1,11 @@
 //! Safe mode: files cannot be changed and nothing is deleted. Reads, sessions, repair and the
 //! administration of nodes and credentials continue.
 
-use dfs_proto::v1::SafeModeState;
+use dfs_proto::v1::{SafeModeState, mutate_request::Op};
 
 use super::restore;
 use crate::{
-    command::{ApplyResult, BackupChange, Command, CommandReply, FsOp, SafeModeChange},
+    command::{ApplyResult, BackupChange, Command, CommandReply, SafeModeChange},
     core_state::CoreState,
     error::ApplyError,
     records::RestoreInfo,
@@ -69,10 +69,10 @@ pub(crate) fn check_command(state: &CoreState, command: &Command) -> Result<(), 
 }
 
 /// Rejects the operations that change files, if the cluster is in safe mode.
-pub(crate) fn check_operation(state: &CoreState, op: &FsOp) -> Result<(), ApplyError> {
+pub(crate) fn check_operation(state: &CoreState, op: &Op) -> Result<(), ApplyError> {
     match op {
-        FsOp::LeaseInodes { .. } | FsOp::Seal { .. } => Ok(()),
-        FsOp::Batch(batch) if batch.changes.is_empty() => Ok(()),
+        Op::LeaseInodes(_) | Op::Seal(_) => Ok(()),
+        Op::Batch(batch) if batch.changes.is_empty() => Ok(()),
         _ => check_off(state),
     }
 }

@@ -1,5 +1,6 @@
 //! Restores and drops trash entries. `update::retirement` describes their life cycle.
 
+use dfs_proto::v1;
 use dfs_types::{InodeId, Timestamp, subvolume::Usage};
 
 use crate::{
@@ -40,13 +41,10 @@ pub(crate) fn drop_entries(state: &mut CoreState, ids: &[InodeId]) -> CommandRep
 }
 
 /// Links a trash entry under a name, which must be free.
-pub(crate) fn restore(
-    state: &mut CoreState,
-    now_ns: i64,
-    id: InodeId,
-    parent: InodeId,
-    name: &[u8],
-) -> ApplyResult {
+pub(crate) fn restore(state: &mut CoreState, now_ns: i64, op: &v1::Restore) -> ApplyResult {
+    let id = InodeId(op.id);
+    let parent = InodeId(op.parent);
+    let name = &op.name;
     let entry = trash::get(state.tables(), id).ok_or(ApplyError::NotInTrash { id })?;
     let mut inode = InodeUpdate::load(state, id)?;
     let subvolume = subvolume::containing(state, &namespace::check_free(state, parent, name)?);

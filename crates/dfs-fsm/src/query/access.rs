@@ -22,6 +22,10 @@
 
 use std::{borrow::Cow, cell::RefCell, collections::BTreeMap};
 
+use dfs_proto::{
+    convert,
+    v1::{self, mutate_request::Op},
+};
 use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime, Timestamp,
     acl::{ACCESS_ACL_XATTR, MAY_READ, MAY_SEARCH, MAY_WRITE, PosixAcl},
@@ -33,7 +37,6 @@ use dfs_types::{
 
 use super::{dentry, inode, namespace};
 use crate::{
-    command::FsOp,
     core_state::CoreState,
     error::ApplyError,
     records::{
@@ -505,94 +508,85 @@ impl<'a> AccessChecker<'a> {
     ///
     /// # Errors
     /// See [`AccessChecker`].
-    pub fn authorize<'op>(&self, op: &'op FsOp) -> Result<Cow<'op, FsOp>, ApplyError> {
+    pub fn authorize<'op>(&self, op: &'op Op) -> Result<Cow<'op, Op>, ApplyError> {
         self.check_not_read_only()?;
         // A batch bypasses the reservations of names, which protect the users of a shared directory.
-        if matches!(op, FsOp::Batch(_)) && self.identity() != IdentityMapping::Trusted {
+        if matches!(op, Op::Batch(_)) && self.identity() != IdentityMapping::Trusted {
             return Err(not_permitted(InodeId::ROOT));
         }
-        if !self.is_restricted || matches!(op, FsOp::Commit { .. } | FsOp::Batch(_)) {
+        if !self.is_restricted || matches!(op, Op::Commit(_) | Op::Batch(_) | Op::Receive(_)) {
             return Ok(Cow::Borrowed(op));
         }
         let mut op = op.clone();
         match &mut op {
-            FsOp::LeaseInodes { .. }
-            | FsOp::Commit { .. }
-            | FsOp::Seal { .. }
-            | FsOp::Batch(_)
-            | FsOp::Receive(_) => {}
-            FsOp::Mkdir {
+            Op::LeaseInodes(_) | Op::Commit(_) | Op::Seal(_) | Op::Batch(_) | Op::Receive(_) => {}
+            Op::Mkdir(v1::Mkdir {
                 parent, uid, gid, ..
-            }
-            | FsOp::Symlink {
+            })
+            | Op::Symlink(v1::Symlink {
                 parent, uid, gid, ..
-            } => {
-                self.check_writable_directory(*parent)?;
-                (*uid, *gid) = self.new_owner(Some(*parent), *uid, *gid);
+            }) => {
+                let parent = InodeId(*parent);
+                self.check_writable_directory(parent)?;
+                (*uid, *gid) = self.new_owner(Some(parent), *uid, *gid);
             }
-            FsOp::Mknod {
-                parent,
-                kind,
-                mode,
-                uid,
-                gid,
-                ..
-            } => {
-                self.check_writable_directory(*parent)?;
-                if matches!(kind, FileKind::CharDevice | FileKind::BlockDevice)
-                    && self.identity() != IdentityMapping::Trusted
+            Op::Mknod(op) => {
+                let parent = InodeId(op.parent);
+                self.check_writable_directory(parent)?;
+                if matches!(
+                    convert::kind(op.kind)?,
+                    FileKind::CharDevice | FileKind::BlockDevice
+                ) && self.identity() != IdentityMapping::Trusted
                 {
-                    return Err(not_permitted(*parent));
+                    return Err(not_permitted(parent));
                 }
-                (*uid, *gid) = self.new_owner(Some(*parent), *uid, *gid);
-                *mode = self.limit_mode(*mode, *gid);
+                (op.uid, op.gid) = self.new_owner(Some(parent), op.uid, op.gid);
+                op.mode = self.limit_mode(op.mode, op.gid);
             }
-            FsOp::Link { ino, parent, .. } => {
-                self.check_writable_directory(*parent)?;
-                self.check_link_source(*ino)?;
+            Op::Link(op) => {
+                self.check_writable_directory(InodeId(op.parent))?;
+                self.check_link_source(InodeId(op.ino))?;
             }
-            FsOp::Unlink { parent, name } | FsOp::Rmdir { parent, name, .. } => {
-                self.check_removal(*parent, name)?;
+            Op::Unlink(v1::Unlink { parent, name, .. })
+            | Op::Rmdir(v1::Rmdir { parent, name, .. }) => {
+                self.check_removal(InodeId(*parent), name)?;
             }
-            FsOp::RemoveTree { parent, name } => {
-                self.check_removal(*parent, name)?;
+            Op::RemoveTree(op) => {
+                self.check_removal(InodeId(op.parent), &op.name)?;
                 // The permissions of the directories below cannot be checked in constant time.
                 if self.identity() != IdentityMapping::Trusted {
-                    return Err(not_permitted(*parent));
+                    return Err(not_permitted(InodeId(op.parent)));
                 }
             }
-            FsOp::Rename {
-                parent,
-                name,
-                new_parent,
-                new_name,
-                exchange,
-                ..
-            } => {
-                let source = self.check_removal(*parent, name)?;
-                let target = self.check_removal(*new_parent, new_name)?;
+            Op::Rename(op) => {
+                let source = self.check_removal(InodeId(op.parent), &op.name)?;
+                let target = self.check_removal(InodeId(op.new_parent), &op.new_name)?;
                 // A directory that gets another parent has its `..` entry changed.
-                for moved in source.into_iter().chain(target.filter(|_| *exchange)) {
-                    if parent != new_parent && inode::directory(self.state, moved).is_ok() {
+                for moved in source.into_iter().chain(target.filter(|_| op.exchange)) {
+                    if op.parent != op.new_parent && inode::directory(self.state, moved).is_ok() {
                         self.check(moved, MAY_WRITE)?;
                     }
                 }
             }
-            FsOp::SetAttr { ino, attrs } => {
-                let inode = self.inside(*ino)?;
-                *attrs = self.authorize_attrs(*ino, &inode, *attrs)?;
+            Op::SetAttr(op) => {
+                let ino = InodeId(op.ino);
+                let attrs =
+                    self.authorize_attrs(ino, &self.inside(ino)?, convert::set_attr(op)?)?;
+                *op = convert::set_attr_to_wire(ino, &attrs);
             }
-            FsOp::RemoveXattr { ino, name } if name == CAPABILITY_XATTR => {
+            Op::RemoveXattr(op) if op.name == CAPABILITY_XATTR => {
                 // The kernel does this before a write.
-                self.check(*ino, MAY_WRITE)?;
+                self.check(InodeId(op.ino), MAY_WRITE)?;
             }
-            FsOp::SetXattr { ino, name, .. } | FsOp::RemoveXattr { ino, name } => {
-                self.check_xattr_change(*ino, name)?;
+            Op::SetXattr(v1::SetXattr { ino, name, .. })
+            | Op::RemoveXattr(v1::RemoveXattr { ino, name }) => {
+                self.check_xattr_change(InodeId(*ino), name)?;
             }
-            FsOp::Restore { id, parent, .. } => {
-                self.check_writable_directory(*parent)?;
-                if !self.owns(&self.inside(*id)?) {
-                    return Err(not_permitted(*id));
+            Op::Restore(op) => {
+                let id = InodeId(op.id);
+                self.check_writable_directory(InodeId(op.parent))?;
+                if !self.owns(&self.inside(id)?) {
+                    return Err(not_permitted(id));
                 }
             }
         }
@@ -622,12 +616,10 @@ impl<'a> AccessChecker<'a> {
         })
     }
 
-    /// Like [`Self::authorize`], for one file of a commit. The leader has checked the number of a
-    /// new inode, because only the leader knows the reservations that sessions share.
-    pub(crate) fn authorize_file<'c>(
-        &self,
-        commit: &'c FileCommit,
-    ) -> Result<Cow<'c, FileCommit>, ApplyError> {
+    /// Like [`Self::authorize`], for one file of a commit, which it changes in place. The leader has
+    /// checked the number of a new inode, because only the leader knows the reservations that
+    /// sessions share.
+    pub(crate) fn authorize_file(&self, commit: &mut FileCommit) -> Result<(), ApplyError> {
         let ino = commit.ino;
         // A precondition must not reveal an entry that the credential cannot look up.
         if let Some(CommitPrecondition::Entry { parent, name, file }) = &commit.precondition {
@@ -642,9 +634,8 @@ impl<'a> AccessChecker<'a> {
         {
             self.check_writable_directory(new.parent)?;
         }
-        let mut create = commit.create.clone();
         let mut attrs = commit.attrs;
-        match &mut create {
+        match &mut commit.create {
             Some(new) if !self.exists(ino) => {
                 self.authorize_new_file(ino, new)?;
                 let kind = InodeKind::File(FileContent::new(0));
@@ -682,14 +673,8 @@ impl<'a> AccessChecker<'a> {
         if let Some(staged) = commit.move_from {
             self.check(staged, MAY_READ | MAY_WRITE)?;
         }
-        if create == commit.create && attrs == commit.attrs {
-            return Ok(Cow::Borrowed(commit));
-        }
-        Ok(Cow::Owned(FileCommit {
-            create,
-            attrs,
-            ..commit.clone()
-        }))
+        commit.attrs = attrs;
+        Ok(())
     }
 
     fn authorize_new_file(&self, ino: InodeId, new: &mut NewInode) -> Result<(), ApplyError> {

@@ -1,7 +1,11 @@
 //! The restrictions of credentials: subtree, read-only and identity mapping.
 
+use dfs_proto::{
+    convert::set_attr_to_wire,
+    v1::{self, mutate_request::Op},
+};
 use dfs_types::{
-    Attr, CredentialId, ErrorCode, FileKind, InodeId, SessionId, SetAttr, SetTime, Uuid,
+    Attr, CredentialId, ErrorCode, InodeId, SessionId, SetAttr, SetTime, Uuid,
     attr::CAPABILITY_XATTR,
     commit::{Edit, FileCommit, INODE_LEASE_MAX, NewLink},
     credential::{AccessScope, Credential, IdentityMapping, NOBODY},
@@ -10,7 +14,7 @@ use dfs_types::{
 
 use super::{checkpoints::reopened, fixture::*};
 use crate::query::inode;
-use crate::{AccessChecker, ApplyError, Command, CommandBatch, FsOp, MetaState};
+use crate::{AccessChecker, ApplyError, Command, CommandBatch, MetaState};
 
 const FIXED: IdentityMapping = IdentityMapping::Fixed { uid: 7, gid: 8 };
 
@@ -56,7 +60,7 @@ impl Tenant {
             gid: Some(gid),
             ..SetAttr::default()
         };
-        self.as_admin(FsOp::SetAttr { ino, attrs });
+        self.as_admin(Op::SetAttr(set_attr_to_wire(ino, &attrs)));
     }
 
     fn file(&mut self, parent: InodeId, name: &str) -> InodeId {
@@ -70,15 +74,15 @@ impl Tenant {
         ino
     }
 
-    fn as_admin(&mut self, op: FsOp) {
+    fn as_admin(&mut self, op: Op) {
         self.fixture.ok(self.admin, op);
     }
 
-    fn run(&mut self, op: FsOp) -> Attr {
+    fn run(&mut self, op: Op) -> Attr {
         self.fixture.attr(self.session, op)
     }
 
-    fn code(&mut self, op: FsOp) -> ErrorCode {
+    fn code(&mut self, op: Op) -> ErrorCode {
         self.fixture.code(self.session, op)
     }
 
@@ -103,29 +107,33 @@ impl Tenant {
     }
 }
 
-fn truncate(ino: InodeId) -> FsOp {
+fn truncate(ino: InodeId) -> Op {
     commit(editing(ino, &[], &[Edit::Truncate { size: 1 }]))
 }
 
-fn set_attr(ino: InodeId, change: impl FnOnce(&mut SetAttr)) -> FsOp {
+fn set_attr(ino: InodeId, change: impl FnOnce(&mut SetAttr)) -> Op {
     let mut attrs = SetAttr::default();
     change(&mut attrs);
-    FsOp::SetAttr { ino, attrs }
+    Op::SetAttr(set_attr_to_wire(ino, &attrs))
 }
 
-fn set_xattr(ino: InodeId, name: &[u8]) -> FsOp {
-    FsOp::SetXattr {
-        ino,
-        name: name.to_vec(),
-        value: vec![1],
+fn set_xattr(ino: InodeId, name: &[u8]) -> Op {
+    Op::SetXattr(v1::SetXattr {
+        ino: ino.0,
+        name: name.to_vec().into(),
+        value: vec![1].into(),
         create: false,
         replace: false,
-    }
+    })
 }
 
-fn restore(id: InodeId, parent: InodeId) -> FsOp {
+fn restore(id: InodeId, parent: InodeId) -> Op {
     let name = b"restored".to_vec();
-    FsOp::Restore { id, parent, name }
+    Op::Restore(v1::Restore {
+        id: id.0,
+        parent: parent.0,
+        name: name.into(),
+    })
 }
 
 #[test]
@@ -186,13 +194,13 @@ fn ancestors_reveal_only_the_path_of_the_subtree() {
 fn path_of_the_subtree_does_not_follow_symbolic_links() {
     let mut tenant = Tenant::new(IdentityMapping::Trusted);
     tenant.as_admin(rmdir(ROOT, "a"));
-    tenant.as_admin(FsOp::Symlink {
-        parent: ROOT,
-        name: b"a".to_vec(),
-        target: b"b".to_vec(),
+    tenant.as_admin(Op::Symlink(v1::Symlink {
+        parent: ROOT.0,
+        name: "a".into(),
+        target: "b".into(),
         uid: 0,
         gid: 0,
-    });
+    }));
     let code = tenant.checker().lookup(ROOT, b"a").unwrap_err().code();
     assert_eq!(code, ErrorCode::NotFound);
     assert_eq!(tenant.read(tenant.b), Err(ErrorCode::NotFound));
@@ -275,8 +283,10 @@ fn inode_numbers_come_from_a_pool_at_a_limited_rate() {
     let id = tenant.credential.id;
     let own = tenant.fixture.lease(tenant.session, 10);
     let other = tenant.fixture.lease(tenant.admin, 10);
-    let lease = || FsOp::LeaseInodes {
-        count: INODE_LEASE_MAX,
+    let lease = || {
+        Op::LeaseInodes(v1::LeaseInodes {
+            count: INODE_LEASE_MAX,
+        })
     };
     let granted = (0..100).take_while(|_| tenant.fixture.run(tenant.session, lease()).is_ok());
     assert_eq!(granted.count(), 92);
@@ -297,7 +307,7 @@ fn read_only_credential_changes_nothing() {
     });
     let ino = tenant.file(ROOT, "f");
     for op in [
-        FsOp::LeaseInodes { count: 1 },
+        Op::LeaseInodes(v1::LeaseInodes { count: 1 }),
         mkdir(ROOT, "d"),
         unlink(ROOT, "f"),
         truncate(ino),
@@ -355,16 +365,16 @@ fn mapped_identity_has_no_privileges() {
         let mut with_capability = tenant.new_file(a, "x", 0o755);
         with_capability.create.as_mut().unwrap().xattrs =
             vec![(CAPABILITY_XATTR.to_vec(), vec![1])];
-        let device = FsOp::Mknod {
-            parent: a,
-            name: b"x".to_vec(),
-            kind: FileKind::BlockDevice,
+        let device = Op::Mknod(v1::Mknod {
+            parent: a.0,
+            name: "x".into(),
+            kind: v1::FileKind::BlockDevice.into(),
             mode: 0o666,
             umask: 0,
             uid: 7,
             gid: 8,
             rdev: 1,
-        };
+        });
         for op in [
             commit(with_owner),
             commit(with_capability),

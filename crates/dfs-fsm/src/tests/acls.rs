@@ -1,14 +1,17 @@
 //! Access control lists and file capabilities.
 
+use dfs_proto::{
+    convert::set_attr_to_wire,
+    v1::{self, mutate_request::Op},
+};
 use dfs_types::{
-    ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
+    ErrorCode, InodeId, SetAttr, XattrPresence,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
     attr::CAPABILITY_XATTR,
     commit::FileCommit,
 };
 
 use super::fixture::*;
-use crate::FsOp;
 
 fn encode(entries: &[(u16, u16, u32)]) -> Vec<u8> {
     let mut value = 2_u32.to_le_bytes().to_vec();
@@ -39,35 +42,35 @@ fn minimal_acl(mode: u16) -> Vec<u8> {
     ])
 }
 
-fn set_xattr(ino: InodeId, name: &[u8], value: Vec<u8>) -> FsOp {
-    FsOp::SetXattr {
-        ino,
-        name: name.to_vec(),
-        value,
+fn set_xattr(ino: InodeId, name: &[u8], value: Vec<u8>) -> Op {
+    Op::SetXattr(v1::SetXattr {
+        ino: ino.0,
+        name: name.to_vec().into(),
+        value: value.into(),
         create: false,
         replace: false,
-    }
+    })
 }
 
-fn chmod(ino: InodeId, mode: u32) -> FsOp {
+fn chmod(ino: InodeId, mode: u32) -> Op {
     let attrs = SetAttr {
         mode: Some(mode),
         ..SetAttr::default()
     };
-    FsOp::SetAttr { ino, attrs }
+    Op::SetAttr(set_attr_to_wire(ino, &attrs))
 }
 
-fn private_fifo(parent: InodeId) -> FsOp {
-    FsOp::Mknod {
-        parent,
-        name: b"fifo".to_vec(),
-        kind: FileKind::Fifo,
+fn private_fifo(parent: InodeId) -> Op {
+    Op::Mknod(v1::Mknod {
+        parent: parent.0,
+        name: "fifo".into(),
+        kind: v1::FileKind::Fifo.into(),
         mode: 0o666,
         umask: 0o077,
         uid: 1,
         gid: 2,
         rdev: 0,
-    }
+    })
 }
 
 fn new_file_with(fixture: &mut Fixture, xattr: &[u8], value: Vec<u8>) -> FileCommit {
@@ -97,7 +100,18 @@ fn access_acl_and_mode_stay_consistent() {
     assert_eq!(fixture.state.listxattr(ino), Ok(Vec::new()));
 
     let name = ACCESS_ACL_XATTR.to_vec();
-    assert_eq!(fixture.attr(s, FsOp::RemoveXattr { ino, name }).mode, 0o604);
+    assert_eq!(
+        fixture
+            .attr(
+                s,
+                Op::RemoveXattr(v1::RemoveXattr {
+                    ino: ino.0,
+                    name: name.into()
+                })
+            )
+            .mode,
+        0o604
+    );
 }
 
 #[test]
@@ -139,13 +153,13 @@ fn default_acl_is_inherited_instead_of_the_umask() {
     assert_eq!(fifo.mode, 0o660);
     assert!(fifo.xattrs.has_access_acl && !fifo.xattrs.has_default_acl);
 
-    let symlink = FsOp::Symlink {
-        parent: dir.ino,
-        name: b"link".to_vec(),
-        target: b"fifo".to_vec(),
+    let symlink = Op::Symlink(v1::Symlink {
+        parent: dir.ino.0,
+        name: "link".into(),
+        target: "fifo".into(),
         uid: 1,
         gid: 2,
-    };
+    });
     let symlink = fixture.attr(s, symlink);
     assert_eq!(symlink.mode, 0o777);
     assert_eq!(symlink.xattrs, XattrPresence::default());
@@ -171,7 +185,7 @@ fn capability_is_removed_with_the_content_or_the_owner() {
             attrs,
             ..FileCommit::new(ino)
         }),
-        FsOp::SetAttr { ino, attrs },
+        Op::SetAttr(set_attr_to_wire(ino, &attrs)),
     ] {
         fixture.ok(s, set_xattr(ino, CAPABILITY_XATTR, b"granted".to_vec()));
         assert!(!fixture.attr(s, op).xattrs.has_capability);

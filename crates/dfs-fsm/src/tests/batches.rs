@@ -1,5 +1,9 @@
 //! Batches of logged changes, and the claims that fence them.
 
+use dfs_proto::{
+    convert::set_attr_to_wire,
+    v1::{self, mutate_request::Op},
+};
 use dfs_types::{
     CredentialId, ErrorCode, InodeId, SessionId, SetAttr,
     commit::{CommitPrecondition, DirectoryClaim, FileCommit, NewLink},
@@ -7,7 +11,7 @@ use dfs_types::{
 };
 
 use super::{checkpoints::reopened, fixture::*};
-use crate::{ApplyError, ChangeBatch, Command, CommandReply, FsOp, LoggedChange};
+use crate::{ApplyError, Command, CommandReply};
 
 /// A session that has created the directory `/dir` with the file `old`.
 struct Writer {
@@ -33,28 +37,28 @@ impl Writer {
     }
 
     /// Returns a batch that creates `sub/new`, and renames that over `old`.
-    fn batch(&mut self) -> ChangeBatch {
+    fn batch(&mut self) -> v1::Batch {
         let sub = self.fixture.lease(self.session, 2);
         let file = creating(InodeId(sub.0 + 1), sub, "new");
         let publish = rename((sub, "new"), (self.dir, "old"));
-        ChangeBatch {
+        v1::Batch {
             id: 7,
-            writer: self.session,
+            writer: self.session.0,
             changes: vec![
-                LoggedChange {
-                    new_ino: Some(sub),
+                v1::LoggedChange {
+                    new_ino: sub.0,
                     ..change(&[self.dir], Some(mkdir(self.dir, "sub")))
                 },
                 change(&[sub], None),
                 change(&[sub, self.dir], Some(publish)),
             ],
-            files: vec![file],
+            files: vec![(&file).into()],
         }
     }
 
     /// Returns the number of applied changes, and the error of the next one.
-    fn send(&mut self, session: SessionId, batch: ChangeBatch) -> (u32, Option<ApplyError>) {
-        match self.fixture.ok(session, FsOp::Batch(batch)) {
+    fn send(&mut self, session: SessionId, batch: v1::Batch) -> (u32, Option<ApplyError>) {
+        match self.fixture.ok(session, Op::Batch(batch)) {
             CommandReply::BatchApplied { changes, error, .. } => {
                 (changes, error.map(|error| *error))
             }
@@ -82,24 +86,30 @@ impl Writer {
     }
 }
 
-fn change(dirs: &[InodeId], op: Option<FsOp>) -> LoggedChange {
-    LoggedChange {
+fn change(dirs: &[InodeId], op: Option<Op>) -> v1::LoggedChange {
+    v1::LoggedChange {
         time_ns: 0,
         directories: dirs
             .iter()
-            .map(|dir| (*dir, DirectoryClaim::FIRST_EPOCH))
+            .map(|dir| v1::ClaimedDirectory {
+                ino: dir.0,
+                epoch: DirectoryClaim::FIRST_EPOCH,
+            })
             .collect(),
-        new_ino: None,
-        op,
+        new_ino: 0,
+        request: op.map(|op| v1::MutateRequest {
+            op: Some(op),
+            ..Default::default()
+        }),
     }
 }
 
-fn chmod(ino: InodeId) -> FsOp {
+fn chmod(ino: InodeId) -> Op {
     let attrs = SetAttr {
         mode: Some(0o700),
         ..SetAttr::default()
     };
-    FsOp::SetAttr { ino, attrs }
+    Op::SetAttr(set_attr_to_wire(ino, &attrs))
 }
 
 #[test]
@@ -114,14 +124,14 @@ fn batch_is_applied_once_across_sessions() {
         assert_eq!(writer.fixture.names(writer.dir), ["old", "sub"]);
         assert_eq!(
             writer.fixture.look(writer.dir, "old").unwrap().ino,
-            batch.files[0].ino
+            InodeId(batch.files[0].ino)
         );
     }
 }
 
 #[test]
 fn every_change_of_another_session_ends_the_claim() {
-    let interferences: [fn(&mut Writer) -> FsOp; 5] = [
+    let interferences: [fn(&mut Writer) -> Op; 5] = [
         |writer| mkdir(writer.dir, "theirs"),
         |writer| chmod(writer.dir),
         |writer| chmod(writer.old),
@@ -187,7 +197,7 @@ fn tenant_cannot_use_or_end_the_claims_of_others() {
     let own = writer.batch();
     let (tenant, _) = writer.tenant(IdentityMapping::Trusted);
     assert_eq!(
-        writer.fixture.code(tenant, FsOp::Batch(own.clone())),
+        writer.fixture.code(tenant, Op::Batch(own.clone())),
         ErrorCode::NotPermitted
     );
     writer.fixture.must(Command::CloseSession {
@@ -210,16 +220,16 @@ fn tenant_creates_inodes_only_with_its_own_numbers() {
         let dir = writer.fixture.mkdir(tenant, home, name);
         let files = op
             .is_none()
-            .then(|| creating(ino, dir, "stolen"))
+            .then(|| (&creating(ino, dir, "stolen")).into())
             .into_iter()
             .collect();
-        let changes = vec![LoggedChange {
-            new_ino: op.and(Some(ino)),
+        let changes = vec![v1::LoggedChange {
+            new_ino: op.map_or(0, |_| ino.0),
             ..change(&[dir], op.map(|op| op(dir, "stolen")))
         }];
-        let batch = ChangeBatch {
+        let batch = v1::Batch {
             id: 1,
-            writer: tenant,
+            writer: tenant.0,
             changes,
             files,
         };
@@ -236,9 +246,9 @@ fn batch_changes_only_what_it_claims() {
     let dir = writer.dir;
     for op in [mkdir(dir, "new"), chmod(writer.old), chmod(dir)] {
         let changes = vec![change(&[], Some(op))];
-        let batch = ChangeBatch {
+        let batch = v1::Batch {
             id: 1,
-            writer: writer.other,
+            writer: writer.other.0,
             changes,
             files: Vec::new(),
         };
@@ -253,12 +263,12 @@ fn batch_changes_only_what_it_claims() {
 fn mapped_identity_cannot_send_batches() {
     let mut writer = Writer::new();
     let (tenant, _) = writer.tenant(IdentityMapping::Fixed { uid: 7, gid: 8 });
-    let batch = ChangeBatch {
-        writer: tenant,
+    let batch = v1::Batch {
+        writer: tenant.0,
         ..writer.batch()
     };
     assert_eq!(
-        writer.fixture.code(tenant, FsOp::Batch(batch)),
+        writer.fixture.code(tenant, Op::Batch(batch)),
         ErrorCode::NotPermitted
     );
 }

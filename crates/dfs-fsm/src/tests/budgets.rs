@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::commit::CommitPrecondition;
 use dfs_types::{
     CredentialId, ErrorCode, InodeId, SessionId, SubvolumeId,
@@ -14,7 +15,7 @@ use proptest::prelude::*;
 use super::{commits::CountingStore, fixture::*};
 use crate::{
     ApplyError, ApplyResult, COMMIT_FILES_MAX, ChunkUsage, Command, CommandBatch, CommandReply,
-    FileExtent, FsOp, MetaState, SubvolumeChange,
+    FileExtent, MetaState, SubvolumeChange,
 };
 
 /// The work budget in these tests.
@@ -97,7 +98,7 @@ impl BudgetFixture {
     }
 
     /// Runs an operation, which must succeed within the budget.
-    fn ok(&mut self, op: FsOp) {
+    fn ok(&mut self, op: Op) {
         self.measure(|this| this.fixture.run(this.session, op))
             .unwrap();
     }
@@ -194,15 +195,15 @@ impl BudgetFixture {
                 let mut file = self.open(name);
                 file.edits = vec![Edit::Truncate { size: 1 }, Edit::Extend { size: u64::MAX }];
                 let files = vec![file; b as usize];
-                return Action::Run(FsOp::Commit { files });
+                return Action::Run(commit_all(&files));
             }
             8 | 9 => return Action::Run(unlink(self.dir, name)),
             10 | 11 => {
-                return Action::Run(FsOp::Restore {
-                    id: self.newest_trash(),
-                    parent: self.dir,
-                    name: name.into(),
-                });
+                return Action::Run(Op::Restore(v1::Restore {
+                    id: self.newest_trash().0,
+                    parent: self.dir.0,
+                    name: name.to_owned().into(),
+                }));
             }
             12 => {
                 let ids = vec![self.newest_trash()];
@@ -251,7 +252,7 @@ impl BudgetFixture {
 type RandomStep = (u8, usize, u64, u64);
 
 enum Action {
-    Run(FsOp),
+    Run(Op),
     Apply(Command),
 }
 
@@ -310,11 +311,11 @@ fn large_file_is_unlinked_restored_and_released_in_steps() {
     cluster.ok(unlink(dir, "a"));
     cluster.settle();
     assert_eq!(cluster.fixture.state.counters().trash_chunks, 16);
-    cluster.ok(FsOp::Restore {
-        id,
-        parent: dir,
+    cluster.ok(Op::Restore(v1::Restore {
+        id: id.0,
+        parent: dir.0,
         name: "b".into(),
-    });
+    }));
     cluster.ok(unlink(dir, "b"));
     cluster.must(Command::DropTrash { ids: vec![id] });
     cluster.settle();
@@ -435,7 +436,7 @@ fn aborted_command_affects_only_its_own_credential() {
         now_ns: 1_000_000,
         commands: vec![
             mutate(other, 1, mkdir(ROOT, "before")),
-            mutate(cluster.session, 1000, FsOp::Commit { files }),
+            mutate(cluster.session, 1000, commit_all(&files)),
             mutate(cluster.session, 1001, mkdir(ROOT, "refused")),
             mutate(other, 2, mkdir(ROOT, "after")),
         ],
@@ -469,11 +470,11 @@ fn largest_number_of_superseded_files_fits_into_the_budget() {
     let names: Vec<_> = (0..SUPERSEDED_FILES_MAX).map(|n| n.to_string()).collect();
     for names in names.chunks(COMMIT_FILES_MAX) {
         let first = this.fixture.lease(session, names.len() as u32);
-        let files = (first.0..)
+        let files: Vec<_> = (first.0..)
             .zip(names)
             .map(|(ino, name)| creating(InodeId(ino), dir, name))
             .collect();
-        this.fixture.ok(session, FsOp::Commit { files });
+        this.fixture.ok(session, commit_all(&files));
     }
     let names: Vec<_> = names.iter().map(String::as_str).collect();
     let whole = this.open("whole");

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{ErrorCode, node::NodeLiveness};
 
 use super::{fixture::*, security::every_change};
 use crate::{
-    AdminAction, Command, CommandBatch, EVENTS_MAX, EventKind, FEATURE_VERSION_MAX, FsOp,
-    MetaState, RebalanceChange, RepairLimits, RestoreInfo,
+    AdminAction, Command, CommandBatch, EVENTS_MAX, EventKind, FEATURE_VERSION_MAX, MetaState,
+    RebalanceChange, RepairLimits, RestoreInfo,
     check::check,
     kv::{MemoryStore, StoreFault, TableId},
 };
@@ -50,13 +51,13 @@ fn history() -> Fixture {
     fixture.ok(a, unlink(ROOT, "garbage"));
     fixture.must(Command::SetTrashRetention { retention_ns: 1 });
     fixture.ok(b, link(file, ROOT, "link"));
-    let set_xattr = FsOp::SetXattr {
-        ino: file,
-        name: b"user.a".to_vec(),
-        value: vec![1],
+    let set_xattr = Op::SetXattr(v1::SetXattr {
+        ino: file.0,
+        name: "user.a".into(),
+        value: vec![1].into(),
         create: false,
         replace: false,
-    };
+    });
     fixture.ok(a, set_xattr);
     fixture.code(a, mkdir(ROOT, "d"));
     let mut replace = replacing(file, &[stored(5, &[1, 4])]);

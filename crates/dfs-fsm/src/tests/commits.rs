@@ -5,6 +5,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
     ChunkRef, ErrorCode, FileKind, InodeId, MetaGroupId, SessionId, SetAttr, SetTime, Timestamp,
     commit::{CommitPrecondition, Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
@@ -13,8 +14,8 @@ use dfs_types::{
 
 use super::{checkpoints::reopened, fixture::*};
 use crate::{
-    ApplyError, COMMIT_FILES_MAX, Command, CommandBatch, CommandReply, FsOp, Invalidation,
-    LinkState, TrashReason,
+    ApplyError, COMMIT_FILES_MAX, Command, CommandBatch, CommandReply, Invalidation, LinkState,
+    TrashReason,
     kv::{Direction, KeyRange, MemoryStore, RawBytes, RawRecord, StoreFault, StoreView, TableId},
 };
 
@@ -47,7 +48,7 @@ fn inode_numbers_never_leave_the_range_of_the_group() {
     let namespace = fixture.state.core_mut().namespace_mut();
     namespace.skip_inodes(end.0 - 3 - namespace.next_ino().0);
 
-    let too_many = FsOp::LeaseInodes { count: 4 };
+    let too_many = Op::LeaseInodes(v1::LeaseInodes { count: 4 });
     assert_eq!(fixture.code(session, too_many), ErrorCode::NoSpace);
     assert_eq!(fixture.lease(session, 2).0, end.0 - 3);
     assert_eq!(fixture.mkdir(session, ROOT, "last").0, end.0 - 1);
@@ -71,7 +72,7 @@ fn leases_are_disjoint_and_recorded_in_the_session() {
     let a = fixture.session(1);
     let b = fixture.session(2);
     for count in [0, INODE_LEASE_MAX + 1] {
-        let code = fixture.code(a, FsOp::LeaseInodes { count });
+        let code = fixture.code(a, Op::LeaseInodes(v1::LeaseInodes { count }));
         assert_eq!(code, ErrorCode::InvalidArgument);
     }
     assert!(
@@ -347,7 +348,7 @@ fn files_of_one_operation_succeed_or_fail_independently_and_in_order() {
     let mut target = fixture.new_file(s, ROOT, "f");
     target.edits.push(copy(staging.ino, 0, 0, u64::MAX));
     let files = vec![staging, invalid, target];
-    let CommandReply::Committed { files } = fixture.ok(s, FsOp::Commit { files }) else {
+    let CommandReply::Committed { files } = fixture.ok(s, commit_all(&files)) else {
         panic!("wrong reply");
     };
     let sizes: Vec<_> = files
@@ -494,10 +495,10 @@ fn largest_commit_result_fits_in_a_snapshot() {
     let s = fixture.session(1);
     let file = fixture.new_file(s, InodeId(u64::MAX), &"x".repeat(2000));
     let files = vec![file.clone(); COMMIT_FILES_MAX + 1];
-    let result = fixture.run(s, FsOp::Commit { files });
+    let result = fixture.run(s, commit_all(&files));
     assert!(matches!(result, Err(ApplyError::TooManyFiles { .. })));
     let files = vec![file; COMMIT_FILES_MAX];
-    assert!(fixture.run(s, FsOp::Commit { files }).is_ok());
+    assert!(fixture.run(s, commit_all(&files)).is_ok());
     assert!(reopened(&fixture.state) == fixture.state);
 }
 
@@ -512,7 +513,7 @@ fn dense_file(extents: usize) -> (Fixture, SessionId, InodeId) {
     (fixture, s, attr.ino)
 }
 
-fn mutation(session: SessionId, op: FsOp) -> CommandBatch {
+fn mutation(session: SessionId, op: Op) -> CommandBatch {
     CommandBatch {
         now_ns: 5000,
         commands: vec![Command::Mutate {
@@ -695,10 +696,14 @@ fn replacing_commit_takes_the_name_only_if_its_precondition_holds() {
 fn conditional_rmdir_fails_after_any_change_of_the_directory() {
     let mut fixture = Fixture::new();
     let session = fixture.session(1);
-    let removal = |attr: &dfs_types::Attr| FsOp::Rmdir {
-        parent: ROOT,
-        name: b"d".to_vec(),
-        expected: Some((attr.ino, attr.generation)),
+    let removal = |attr: &dfs_types::Attr| {
+        Op::Rmdir(v1::Rmdir {
+            parent: ROOT.0,
+            name: "d".into(),
+            expected_ino: attr.ino.0,
+            expected_generation: attr.generation,
+            ..Default::default()
+        })
     };
     let removed = fixture.attr(session, mkdir(ROOT, "d"));
     fixture.ok(session, removal(&removed));
@@ -707,13 +712,13 @@ fn conditional_rmdir_fails_after_any_change_of_the_directory() {
         fixture.code(session, removal(&removed)),
         ErrorCode::PreconditionFailed
     );
-    let mark = FsOp::SetXattr {
-        ino: created.ino,
-        name: b"user.mark".to_vec(),
-        value: Vec::new(),
+    let mark = Op::SetXattr(v1::SetXattr {
+        ino: created.ino.0,
+        name: "user.mark".into(),
+        value: Default::default(),
         create: false,
         replace: false,
-    };
+    });
     let marked = fixture.attr(session, mark);
     assert_eq!(
         fixture.code(session, removal(&created)),

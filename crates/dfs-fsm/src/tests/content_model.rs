@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
     ChunkId, ChunkRef, InodeId, NodeId, SessionId, UploadId,
     commit::{Edit, FileCommit},
@@ -13,7 +14,7 @@ use dfs_types::{
 use proptest::{prelude::*, sample::Index};
 
 use super::{checkpoints::reopened, fixture::*};
-use crate::{Command, FileExtent, FsOp, LinkState};
+use crate::{Command, FileExtent, LinkState};
 
 /// The value of a byte.
 type Value = u32;
@@ -193,11 +194,11 @@ impl ContentModel {
                     let name = id.to_string().into_bytes();
                     self.fixture.ok(
                         self.session,
-                        FsOp::Restore {
-                            id,
-                            parent: ROOT,
-                            name,
-                        },
+                        Op::Restore(v1::Restore {
+                            id: id.0,
+                            parent: ROOT.0,
+                            name: name.into(),
+                        }),
                     );
                 }
             }

@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{ChunkRef, InodeId, NodeId, SessionId, commit::FileCommit, node::NodeLiveness};
 use proptest::prelude::*;
 
 use super::fixture::*;
-use crate::{Command, FsOp};
+use crate::Command;
 
 type Raw = [u8; 5];
 
@@ -135,11 +136,11 @@ impl World {
             let name = name.as_bytes().to_vec();
             drop(self.fixture.run(
                 session,
-                FsOp::Restore {
-                    id,
-                    parent: ROOT,
-                    name,
-                },
+                Op::Restore(v1::Restore {
+                    id: id.0,
+                    parent: ROOT.0,
+                    name: name.into(),
+                }),
             ));
         } else {
             self.fixture.must(Command::DropTrash { ids: vec![id] });

@@ -1,5 +1,6 @@
 //! A state with short helpers for commands. After every command, all invariants are checked.
 
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
     Attr, ChunkId, ChunkRef, ChunkSlice, ClusterId, CredentialId, ErrorCode, Extent, InodeId,
     NodeId, SessionId, Timestamp, Uuid,
@@ -12,7 +13,7 @@ use dfs_types::{
 
 use crate::{
     AdminAction, ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FileExtent,
-    FsOp, Invalidation, MetaState, StorageNode, SubvolumeChange, check::check,
+    Invalidation, MetaState, StorageNode, SubvolumeChange, check::check,
 };
 
 /// Bytes of a chunk in these tests.
@@ -50,41 +51,42 @@ pub(super) fn with_test_limits(mut state: MetaState) -> MetaState {
     state
 }
 
-pub(super) fn mkdir(parent: InodeId, name: &str) -> FsOp {
-    FsOp::Mkdir {
-        parent,
-        name: name.as_bytes().to_vec(),
+pub(super) fn mkdir(parent: InodeId, name: &str) -> Op {
+    Op::Mkdir(v1::Mkdir {
+        parent: parent.0,
+        name: name.to_owned().into(),
         mode: 0o755,
         umask: 0,
         uid: 1,
         gid: 2,
-    }
+    })
 }
 
-pub(super) fn unlink(parent: InodeId, name: &str) -> FsOp {
-    FsOp::Unlink {
-        parent,
-        name: name.as_bytes().to_vec(),
-    }
+pub(super) fn unlink(parent: InodeId, name: &str) -> Op {
+    Op::Unlink(v1::Unlink {
+        parent: parent.0,
+        name: name.to_owned().into(),
+        caller_uid: 0,
+    })
 }
 
-pub(super) fn rmdir(parent: InodeId, name: &str) -> FsOp {
-    FsOp::Rmdir {
-        parent,
-        name: name.as_bytes().to_vec(),
-        expected: None,
-    }
+pub(crate) fn rmdir(parent: InodeId, name: &str) -> Op {
+    Op::Rmdir(v1::Rmdir {
+        parent: parent.0,
+        name: name.to_owned().into(),
+        ..Default::default()
+    })
 }
 
-pub(super) fn link(ino: InodeId, parent: InodeId, name: &str) -> FsOp {
-    FsOp::Link {
-        ino,
-        parent,
-        name: name.as_bytes().to_vec(),
-    }
+pub(super) fn link(ino: InodeId, parent: InodeId, name: &str) -> Op {
+    Op::Link(v1::Link {
+        ino: ino.0,
+        parent: parent.0,
+        name: name.to_owned().into(),
+    })
 }
 
-pub(super) fn rename(from: (InodeId, &str), to: (InodeId, &str)) -> FsOp {
+pub(super) fn rename(from: (InodeId, &str), to: (InodeId, &str)) -> Op {
     rename_with(from, to, false, false)
 }
 
@@ -93,19 +95,34 @@ pub(super) fn rename_with(
     to: (InodeId, &str),
     no_replace: bool,
     exchange: bool,
-) -> FsOp {
-    FsOp::Rename {
-        parent: from.0,
-        name: from.1.as_bytes().to_vec(),
-        new_parent: to.0,
-        new_name: to.1.as_bytes().to_vec(),
+) -> Op {
+    Op::Rename(v1::Rename {
+        parent: from.0.0,
+        name: from.1.to_owned().into(),
+        new_parent: to.0.0,
+        new_name: to.1.to_owned().into(),
         no_replace,
         exchange,
-    }
+        caller_uid: 0,
+    })
 }
 
-pub(super) fn commit(file: FileCommit) -> FsOp {
-    FsOp::Commit { files: vec![file] }
+pub(super) fn commit(file: FileCommit) -> Op {
+    commit_all(&[file])
+}
+
+pub(crate) fn commit_all(files: &[FileCommit]) -> Op {
+    Op::Commit(v1::Commit {
+        files: files.iter().map(Into::into).collect(),
+    })
+}
+
+/// A request of a mirror's source, whose page gets these chunks.
+pub(crate) fn receive(mut request: v1::Receive, chunks: Vec<ChunkRef>) -> Op {
+    if let Some(page) = &mut request.page {
+        page.chunks = chunks.iter().map(Into::into).collect();
+    }
+    Op::Receive(request)
 }
 
 /// The first commit of an empty file.
@@ -299,7 +316,7 @@ impl Fixture {
     }
 
     /// Runs the next operation of a session and acknowledges all previous ones.
-    pub(super) fn run(&mut self, session: SessionId, op: FsOp) -> ApplyResult {
+    pub(super) fn run(&mut self, session: SessionId, op: Op) -> ApplyResult {
         let seq = self.seqs.entry(session).or_default();
         *seq += 1;
         let seq = *seq;
@@ -311,19 +328,19 @@ impl Fixture {
         }))
     }
 
-    pub(super) fn code(&mut self, session: SessionId, op: FsOp) -> ErrorCode {
+    pub(super) fn code(&mut self, session: SessionId, op: Op) -> ErrorCode {
         match self.run(session, op) {
             Err(error) => error.code(),
             Ok(reply) => panic!("{:?}: {reply:?}", self.batches.last()),
         }
     }
 
-    pub(super) fn ok(&mut self, session: SessionId, op: FsOp) -> CommandReply {
+    pub(super) fn ok(&mut self, session: SessionId, op: Op) -> CommandReply {
         self.run(session, op)
             .unwrap_or_else(|error| panic!("{:?}: {error}", self.batches.last()))
     }
 
-    pub(super) fn attr(&mut self, session: SessionId, op: FsOp) -> Attr {
+    pub(super) fn attr(&mut self, session: SessionId, op: Op) -> Attr {
         match self.ok(session, op) {
             CommandReply::Mutated { attr, .. } => attr,
             other => panic!("{other:?}"),
@@ -331,7 +348,7 @@ impl Fixture {
     }
 
     pub(super) fn lease(&mut self, session: SessionId, count: u32) -> InodeId {
-        match self.ok(session, FsOp::LeaseInodes { count }) {
+        match self.ok(session, Op::LeaseInodes(v1::LeaseInodes { count })) {
             CommandReply::InodesLeased { first } => first,
             other => panic!("{other:?}"),
         }

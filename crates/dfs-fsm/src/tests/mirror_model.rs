@@ -21,9 +21,7 @@ use super::{
     fixture::*,
     snapshot_model::{RawStep, SnapshotHistory, join, model_byte},
 };
-use crate::{
-    ApplyResult, Command, FsOp, MetaState, ReceivedPage, StreamLimits, Subvolume, SubvolumeChange,
-};
+use crate::{ApplyResult, Command, MetaState, StreamLimits, Subvolume, SubvolumeChange};
 
 /// What both sides of a mirror agree on about a path.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -192,7 +190,7 @@ impl Site {
     }
 
     fn receive(&mut self, request: v1::Receive, chunks: Vec<ChunkRef>) -> ApplyResult {
-        let op = FsOp::Receive(Box::new(ReceivedPage::new(request, chunks)));
+        let op = receive(request, chunks);
         self.history.fixture_mut().run(self.session, op)
     }
 

@@ -8,6 +8,7 @@ pub(super) mod nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
     ErrorCode,
     commit::{Edit, FileCommit, NewLink},
@@ -15,7 +16,7 @@ use dfs_types::{
 };
 
 use super::fixture::CHUNK_SIZE;
-use crate::{AdminState, Command, FsOp, LinkState, RebalanceChange, TrashReason};
+use crate::{AdminState, Command, LinkState, RebalanceChange, TrashReason};
 
 type Ino = u64;
 type Name = Vec<u8>;
@@ -251,32 +252,32 @@ impl Model {
         }
     }
 
-    fn mutate(&mut self, op: &FsOp) -> ModelResult {
+    fn mutate(&mut self, op: &Op) -> ModelResult {
         let ino = match op {
-            FsOp::LeaseInodes { count: 1 } => self.allocate(),
-            FsOp::Commit { files } => self.commit(&files[0])?,
-            FsOp::Mkdir { parent, name, .. } => {
-                let dentry = (parent.0, name.clone());
+            Op::LeaseInodes(v1::LeaseInodes { count: 1 }) => self.allocate(),
+            Op::Commit(v1::Commit { files }) => self.commit(&(&files[0]).try_into().unwrap())?,
+            Op::Mkdir(v1::Mkdir { parent, name, .. }) => {
+                let dentry = (*parent, name.to_vec());
                 self.check_free(&dentry)?;
                 let ino = self.allocate();
                 self.inodes.insert(ino, ModelInode::Directory);
                 self.dentries.insert(dentry, ino);
                 ino
             }
-            FsOp::Link { ino, parent, name } => {
-                if self.is_directory(ino.0) {
+            Op::Link(v1::Link { ino, parent, name }) => {
+                if self.is_directory(*ino) {
                     return Err(ErrorCode::NotPermitted);
                 }
-                if self.nlink(ino.0) == 0 {
+                if self.nlink(*ino) == 0 {
                     return Err(ErrorCode::NotFound);
                 }
-                let dentry = (parent.0, name.clone());
+                let dentry = (*parent, name.to_vec());
                 self.check_free(&dentry)?;
-                self.dentries.insert(dentry, ino.0);
-                ino.0
+                self.dentries.insert(dentry, *ino);
+                *ino
             }
-            FsOp::Unlink { parent, name } => {
-                let dentry = (parent.0, name.clone());
+            Op::Unlink(v1::Unlink { parent, name, .. }) => {
+                let dentry = (*parent, name.to_vec());
                 let ino = self.resolve(&dentry)?;
                 if self.is_directory(ino) {
                     return Err(ErrorCode::IsDirectory);
@@ -284,8 +285,8 @@ impl Model {
                 self.remove_dentry(&dentry, TrashReason::Removed);
                 ino
             }
-            FsOp::Rmdir { parent, name, .. } => {
-                let dentry = (parent.0, name.clone());
+            Op::Rmdir(v1::Rmdir { parent, name, .. }) => {
+                let dentry = (*parent, name.to_vec());
                 let ino = self.resolve(&dentry)?;
                 self.check_directory(ino)?;
                 if self.has_entries(ino) {
@@ -294,19 +295,20 @@ impl Model {
                 self.remove_dentry(&dentry, TrashReason::Removed);
                 ino
             }
-            FsOp::Rename {
+            Op::Rename(v1::Rename {
                 parent,
                 name,
                 new_parent,
                 new_name,
                 no_replace,
                 exchange,
-            } => {
+                ..
+            }) => {
                 if *no_replace && *exchange {
                     return Err(ErrorCode::InvalidArgument);
                 }
-                let from = (parent.0, name.clone());
-                let to = (new_parent.0, new_name.clone());
+                let from = (*parent, name.to_vec());
+                let to = (*new_parent, new_name.to_vec());
                 self.check_directory(from.0)?;
                 self.check_directory(to.0)?;
                 let source = self.resolve(&from)?;
@@ -323,18 +325,18 @@ impl Model {
                 }
                 source
             }
-            FsOp::Restore { id, parent, name } => {
-                if !self.trash.contains_key(&id.0) {
+            Op::Restore(v1::Restore { id, parent, name }) => {
+                if !self.trash.contains_key(id) {
                     return Err(ErrorCode::NotFound);
                 }
-                let dentry = (parent.0, name.clone());
+                let dentry = (*parent, name.to_vec());
                 self.check_free(&dentry)?;
-                self.trash.remove(&id.0);
-                self.dentries.insert(dentry, id.0);
-                if let Some(ModelInode::File { created_s, .. }) = self.inodes.get_mut(&id.0) {
+                self.trash.remove(id);
+                self.dentries.insert(dentry, *id);
+                if let Some(ModelInode::File { created_s, .. }) = self.inodes.get_mut(id) {
                     *created_s = self.now_s;
                 }
-                id.0
+                *id
             }
             other => panic!("the model does not know {other:?}"),
         };

@@ -1,9 +1,13 @@
 //! Names, directories, links, renames, attributes.
 
+use dfs_proto::{
+    convert::{kind_to_wire, set_attr_to_wire},
+    v1::{self, mutate_request::Op},
+};
 use dfs_types::{ErrorCode, FileKind, InodeId, SetAttr, SetTime, Timestamp};
 
 use super::fixture::*;
-use crate::{CommandReply, FsOp};
+use crate::CommandReply;
 
 #[test]
 fn names_are_checked() {
@@ -271,21 +275,21 @@ fn the_setgid_bit_of_a_directory_is_inherited() {
         gid: Some(77),
         ..SetAttr::default()
     };
-    fixture.ok(s, FsOp::SetAttr { ino: d, attrs: set });
+    fixture.ok(s, Op::SetAttr(set_attr_to_wire(d, &set)));
     let sub = fixture.attr(s, mkdir(d, "sub"));
     assert_eq!((sub.mode, sub.gid), (0o2755, 77));
     let file = fixture.attr(
         s,
-        FsOp::Mknod {
-            parent: d,
-            name: b"f".to_vec(),
-            kind: FileKind::File,
+        Op::Mknod(v1::Mknod {
+            parent: d.0,
+            name: "f".into(),
+            kind: v1::FileKind::File.into(),
             mode: 0o644,
             umask: 0,
             uid: 1,
             gid: 2,
             rdev: 0,
-        },
+        }),
     );
     assert_eq!((file.mode, file.gid), (0o644, 77));
 }
@@ -311,7 +315,7 @@ fn mutations_update_timestamps() {
         mtime: Some(SetTime::Now),
         ..SetAttr::default()
     };
-    let attr = fixture.attr(s, FsOp::SetAttr { ino: d, attrs: set });
+    let attr = fixture.attr(s, Op::SetAttr(set_attr_to_wire(d, &set)));
     assert_eq!(
         (attr.atime, attr.mtime, attr.ctime),
         (distant, fixture.now(), fixture.now())
@@ -324,15 +328,17 @@ fn mutations_update_timestamps() {
 fn special_files_and_symlinks() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
-    let mknod = |name: &str, kind| FsOp::Mknod {
-        parent: ROOT,
-        name: name.as_bytes().to_vec(),
-        kind,
-        mode: 0o600,
-        umask: 0,
-        uid: 0,
-        gid: 0,
-        rdev: 7,
+    let mknod = |name: &str, kind| {
+        Op::Mknod(v1::Mknod {
+            parent: ROOT.0,
+            name: name.to_owned().into(),
+            kind: kind_to_wire(kind).into(),
+            mode: 0o600,
+            umask: 0,
+            uid: 0,
+            gid: 0,
+            rdev: 7,
+        })
     };
     let device = fixture.attr(s, mknod("dev", FileKind::CharDevice));
     assert_eq!((device.kind, device.rdev), (FileKind::CharDevice, 7));
@@ -347,12 +353,14 @@ fn special_files_and_symlinks() {
         fixture.code(s, mknod("dev", FileKind::Fifo)),
         ErrorCode::AlreadyExists
     );
-    let symlink = |target: &[u8]| FsOp::Symlink {
-        parent: ROOT,
-        name: b"link".to_vec(),
-        target: target.to_vec(),
-        uid: 0,
-        gid: 0,
+    let symlink = |target: &[u8]| {
+        Op::Symlink(v1::Symlink {
+            parent: ROOT.0,
+            name: "link".into(),
+            target: target.to_vec().into(),
+            uid: 0,
+            gid: 0,
+        })
     };
     assert_eq!(fixture.code(s, symlink(b"")), ErrorCode::InvalidArgument);
     assert_eq!(
@@ -380,12 +388,14 @@ fn special_files_and_symlinks() {
 fn xattr_flags_and_limits_are_enforced() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
-    let set = |name: &[u8], size: usize, create, replace| FsOp::SetXattr {
-        ino: ROOT,
-        name: name.to_vec(),
-        value: vec![7; size],
-        create,
-        replace,
+    let set = |name: &[u8], size: usize, create, replace| {
+        Op::SetXattr(v1::SetXattr {
+            ino: ROOT.0,
+            name: name.to_vec().into(),
+            value: vec![7; size].into(),
+            create,
+            replace,
+        })
     };
     assert_eq!(
         fixture.code(s, set(b"user.a", 1, false, true)),
@@ -420,18 +430,18 @@ fn xattr_flags_and_limits_are_enforced() {
     assert_eq!(fixture.state.getxattr(ROOT, b"user.a"), Ok(vec![7; 2]));
     fixture.ok(
         s,
-        FsOp::RemoveXattr {
-            ino: ROOT,
-            name: b"user.a".to_vec(),
-        },
+        Op::RemoveXattr(v1::RemoveXattr {
+            ino: ROOT.0,
+            name: "user.a".into(),
+        }),
     );
     assert_eq!(
         fixture.code(
             s,
-            FsOp::RemoveXattr {
-                ino: ROOT,
-                name: b"user.a".to_vec()
-            }
+            Op::RemoveXattr(v1::RemoveXattr {
+                ino: ROOT.0,
+                name: "user.a".into()
+            })
         ),
         ErrorCode::NoAttribute
     );

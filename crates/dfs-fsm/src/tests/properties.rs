@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
     ErrorCode, FileKind, InodeId, NodeId, SessionId,
     commit::{Edit, FileCommit, NewLink},
@@ -17,7 +18,7 @@ use super::{
     model::{Model, ModelResult, nodes::OUTDATED_VERSION},
 };
 use crate::{
-    AdminAction, ApplyResult, Command, CommandBatch, CommandReply, EventKind, FsOp, MetaState,
+    AdminAction, ApplyResult, Command, CommandBatch, CommandReply, EventKind, MetaState,
     RebalanceChange, RemovalCheck, apply::run_operation, check::check, kv::MemoryStore,
     query::inode,
 };
@@ -90,7 +91,7 @@ impl History {
     }
 
     /// Appends up to three chunks to a file, perhaps after truncating or replacing its content.
-    fn commit_op(&self, raw: &Raw, mut file: FileCommit) -> FsOp {
+    fn commit_op(&self, raw: &Raw, mut file: FileCommit) -> Op {
         let nodes: Vec<u32> = (1..=4).filter(|node| raw[6] & (1 << node) != 0).collect();
         match raw[7] >> 6 {
             0 => file.replace = true,
@@ -108,13 +109,13 @@ impl History {
     }
 
     /// Creates a file with an unused inode number, or leases a number if there is none.
-    fn create_op(&self, raw: &Raw, parent: InodeId, name: &str) -> FsOp {
+    fn create_op(&self, raw: &Raw, parent: InodeId, name: &str) -> Op {
         let unused =
             (1..self.model.next_ino).rfind(|ino| !self.generations.contains_key(&InodeId(*ino)));
         let ino = match unused {
             _ if raw[5] > 230 => self.inode(raw[4]),
             Some(ino) => InodeId(ino),
-            None => return FsOp::LeaseInodes { count: 1 },
+            None => return Op::LeaseInodes(v1::LeaseInodes { count: 1 }),
         };
         let mut file = creating(ino, parent, name);
         file.create.as_mut().expect("creates a file").link = match raw[5] % 8 {
@@ -174,11 +175,11 @@ impl History {
                 let trash: Vec<u64> = self.model.trash.keys().copied().collect();
                 let id = InodeId(pick(&trash, raw[4]).unwrap_or(9999));
                 let name = NAMES[usize::from(raw[3] % 3)].as_bytes().to_vec();
-                FsOp::Restore {
-                    id,
-                    parent: self.directory(raw[2]),
-                    name,
-                }
+                Op::Restore(v1::Restore {
+                    id: id.0,
+                    parent: self.directory(raw[2]).0,
+                    name: name.into(),
+                })
             }
             37 => {
                 return Command::DeleteOrphans {
@@ -285,7 +286,7 @@ impl History {
         }
     }
 
-    fn op(&self, raw: &Raw) -> FsOp {
+    fn op(&self, raw: &Raw) -> Op {
         let (parent, name) = match raw[0] % 24 {
             0..11 | 20.. => (self.directory(raw[2]), NAMES[usize::from(raw[3] % 3)]),
             _ => self.entry(raw[2], raw[3]),

@@ -17,9 +17,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_proto::v1::{
-    self,
-    change_mirror_request::{Change, Complete, Empty, Release, SetSource, SetTarget, TakeSnapshot},
+use dfs_proto::{
+    convert::{kind_to_wire, set_attr_to_wire},
+    v1::{
+        self,
+        change_mirror_request::{
+            Change, Complete, Empty, Release, SetSource, SetTarget, TakeSnapshot,
+        },
+        mutate_request::Op,
+    },
 };
 use dfs_types::{
     CredentialId, ErrorCode, FileKind, NodeId, SessionId, SetAttr, SetTime, Timestamp,
@@ -33,10 +39,9 @@ use strum::VariantNames as _;
 
 use super::{fixture::*, nodes::register, security::every_change};
 use crate::{
-    AdminAction, BackupChange, CLOCK_JUMP_MIN_NS, ChangeBatch, Command, CommandBatch, CommandReply,
-    ErasureChange, EventKind, FEATURE_VERSION_MAX, FsOp, LoggedChange, MetaState, RebalanceChange,
-    ReceivedPage, RemovalCheck, RepairLimits, RestoreInfo, SecurityChange, StreamLimits,
-    SubvolumeChange,
+    AdminAction, BackupChange, CLOCK_JUMP_MIN_NS, Command, CommandBatch, CommandReply,
+    ErasureChange, EventKind, FEATURE_VERSION_MAX, MetaState, RebalanceChange, RemovalCheck,
+    RepairLimits, RestoreInfo, SecurityChange, StreamLimits, SubvolumeChange,
     codec::{decode_batch, encode_batch},
     kv::TableId,
     records::EVENTS_MAX,
@@ -176,7 +181,7 @@ fn check_complete(commands: &[Command], tables: &BTreeSet<TableId>) {
     });
     let missing = [
         missing(Command::VARIANTS, commands.iter()),
-        missing(FsOp::VARIANTS, ops),
+        missing(Op::VARIANTS, ops),
         missing(AdminAction::VARIANTS, actions),
         missing(RebalanceChange::VARIANTS, rebalances),
         missing(SecurityChange::VARIANTS, security_changes),
@@ -257,27 +262,27 @@ fn script() -> Vec<CommandBatch> {
     let dir = fixture.mkdir(a, ROOT, "dir");
     fixture.ok(
         a,
-        FsOp::Symlink {
-            parent: dir,
-            name: text("symlink"),
-            target: text("target"),
+        Op::Symlink(v1::Symlink {
+            parent: dir.0,
+            name: text("symlink").into(),
+            target: text("target").into(),
             uid: 3,
             gid: 4,
-        },
+        }),
     );
     let kind = FileKind::CharDevice;
     fixture.ok(
         a,
-        FsOp::Mknod {
-            parent: dir,
-            name: text("device"),
-            kind,
+        Op::Mknod(v1::Mknod {
+            parent: dir.0,
+            name: text("device").into(),
+            kind: kind_to_wire(kind).into(),
             mode: 0o600,
             umask: 0,
             uid: 5,
             gid: 6,
             rdev: 7,
-        },
+        }),
     );
     let ino = fixture.publish(a, dir, "file", &[1, 2, 1]).ino;
     fixture.ok(a, link(ino, ROOT, "link"));
@@ -296,25 +301,25 @@ fn script() -> Vec<CommandBatch> {
         atime: Some(SetTime::Now),
         mtime: Some(SetTime::At(Timestamp::from_ns(10))),
     };
-    fixture.ok(a, FsOp::SetAttr { ino, attrs: set });
+    fixture.ok(a, Op::SetAttr(set_attr_to_wire(ino, &set)));
     for (name, value) in [("user.kept", "value"), ("user.removed", "")] {
         fixture.ok(
             a,
-            FsOp::SetXattr {
-                ino,
-                name: text(name),
-                value: text(value),
+            Op::SetXattr(v1::SetXattr {
+                ino: ino.0,
+                name: text(name).into(),
+                value: text(value).into(),
                 create: true,
                 replace: false,
-            },
+            }),
         );
     }
     fixture.ok(
         a,
-        FsOp::RemoveXattr {
-            ino,
-            name: text("user.removed"),
-        },
+        Op::RemoveXattr(v1::RemoveXattr {
+            ino: ino.0,
+            name: text("user.removed").into(),
+        }),
     );
 
     let mut edited = replacing(ino, &[stored(3, &[1, 2, 3]), stored(4, &[1, 4])]);
@@ -363,11 +368,11 @@ fn script() -> Vec<CommandBatch> {
     });
     fixture.ok(
         a,
-        FsOp::Restore {
-            id: removed[0],
-            parent: dir,
-            name: text("restored"),
-        },
+        Op::Restore(v1::Restore {
+            id: removed[0].0,
+            parent: dir.0,
+            name: text("restored").into(),
+        }),
     );
     fixture.publish(a, ROOT, "last", &[8]);
     fixture.must(Command::DropTrash {
@@ -649,28 +654,39 @@ fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
         fixture.code(session, append.clone()),
         ErrorCode::QuotaExceeded
     );
-    fixture.ok(session, FsOp::Seal { inodes: vec![ino] });
-    let change = LoggedChange {
+    fixture.ok(
+        session,
+        Op::Seal(v1::Seal {
+            inodes: vec![ino.0],
+        }),
+    );
+    let change = v1::LoggedChange {
         time_ns: 0,
-        directories: vec![(root, fixture.state.claim(root).expect("claimed").epoch)],
-        new_ino: None,
-        op: Some(mkdir(root, "logged")),
+        directories: vec![v1::ClaimedDirectory {
+            ino: root.0,
+            epoch: fixture.state.claim(root).expect("claimed").epoch,
+        }],
+        new_ino: 0,
+        request: Some(v1::MutateRequest {
+            op: Some(mkdir(root, "logged")),
+            ..Default::default()
+        }),
     };
     fixture.ok(
         session,
-        FsOp::Batch(ChangeBatch {
+        Op::Batch(v1::Batch {
             id: 1,
-            writer: session,
+            writer: session.0,
             changes: vec![change],
             files: Vec::new(),
         }),
     );
     assert_eq!(fixture.code(session, append), ErrorCode::NotPermitted);
     fixture.must(snapshot("scheduled", Some(SnapshotPeriod::Daily)));
-    let remove_tree = FsOp::RemoveTree {
-        parent: root,
-        name: b"tree".to_vec(),
-    };
+    let remove_tree = Op::RemoveTree(v1::RemoveTree {
+        parent: root.0,
+        name: "tree".into(),
+    });
     fixture.ok(session, remove_tree);
     while fixture.state.garbage().next().is_some() {
         fixture.release();
@@ -784,10 +800,7 @@ fn script_mirror(fixture: &mut Fixture, session: SessionId) {
                 page: message,
                 ..v1::Receive::default()
             };
-            fixture.ok(
-                sender,
-                FsOp::Receive(Box::new(ReceivedPage::new(request, chunks))),
-            );
+            fixture.ok(sender, receive(request, chunks));
         }
         settle(fixture);
         let request = Complete {

@@ -1,11 +1,12 @@
 //! A reference count underflow halts garbage collection instead of deleting data. The tests
 //! simulate a counting bug by corrupting the state.
 
+use dfs_proto::v1::mutate_request::Op;
 use dfs_types::{InodeId, NodeId, SessionId};
 
 use super::{checkpoints::reopened, fixture::*};
 use crate::{
-    ApplyError, ApplyResult, ChunkRecord, Command, CommandBatch, EventKind, FsOp, MetaState,
+    ApplyError, ApplyResult, ChunkRecord, Command, CommandBatch, EventKind, MetaState,
     RefcountUnderflow, RestoreInfo, check::check, update::chunk_store,
     update::inode_update::InodeUpdate,
 };
@@ -19,7 +20,7 @@ fn apply(state: &mut MetaState, command: Command) -> ApplyResult {
     state.apply(&batch).remove(0)
 }
 
-fn mutate(state: &mut MetaState, session: SessionId, op: FsOp) {
+fn mutate(state: &mut MetaState, session: SessionId, op: Op) {
     let acked = state.session(session).expect("is open").acked + 100;
     let command = Command::Mutate {
         session,

@@ -7,7 +7,7 @@ use dfs_types::{
 };
 
 use super::{checkpoints::reopened, fixture::*};
-use crate::{ApplyError, COMMIT_FILES_MAX, Command, CommandReply, FsOp, limits::OUTCOMES_MAX};
+use crate::{ApplyError, COMMIT_FILES_MAX, Command, CommandReply, limits::OUTCOMES_MAX};
 
 fn mutate(session: SessionId, seq: u64, acked: u64, name: &str) -> Command {
     Command::Mutate {
@@ -82,9 +82,7 @@ fn unacknowledged_results_are_bounded_per_credential() {
         session,
         seq,
         acked,
-        op: FsOp::Commit {
-            files: vec![FileCommit::new(ROOT); count],
-        },
+        op: commit_all(&vec![FileCommit::new(ROOT); count]),
     };
     let large = |session, seq, acked| commit(session, seq, acked, COMMIT_FILES_MAX);
     // Each result counts a little more than 1 MiB.

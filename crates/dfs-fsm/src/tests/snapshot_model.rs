@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
     Attr, FileKind, InodeId, SessionId, SetAttr, SnapshotId, SubvolumeId,
     commit::{Edit, FileCommit},
@@ -15,7 +16,7 @@ use super::{
     fixture::*,
 };
 use crate::{
-    ChangeKind, Command, CommandReply, FileExtent, FsOp, MetaState, SubvolumeChange,
+    ChangeKind, Command, CommandReply, FileExtent, MetaState, SubvolumeChange,
     kv::{MemoryStore, TableId},
 };
 
@@ -230,16 +231,16 @@ impl SnapshotHistory {
             17 => link(file, dir, name),
             18 | 19 => unlink(dir, name),
             20 if raw[4] < 128 => rmdir(dir, name),
-            20 => FsOp::RemoveTree {
-                parent: dir,
-                name: name.into(),
-            },
+            20 => Op::RemoveTree(v1::RemoveTree {
+                parent: dir.0,
+                name: name.to_owned().into(),
+            }),
             21..24 => rename_with((dir, name), (other_dir, other_name), false, raw[5] < 64),
-            24 => FsOp::Restore {
-                id: trashed,
-                parent: dir,
-                name: name.into(),
-            },
+            24 => Op::Restore(v1::Restore {
+                id: trashed.0,
+                parent: dir.0,
+                name: name.to_owned().into(),
+            }),
             25 | 26 => commit(editing(
                 file,
                 &[self.new_chunk()],
@@ -264,7 +265,7 @@ impl SnapshotHistory {
         self.mutate(op);
     }
 
-    fn mutate(&mut self, op: FsOp) {
+    fn mutate(&mut self, op: Op) {
         let mut before = self.state().clone();
         if self.fixture.run(self.session, op).is_err() {
             *before.core_mut().cluster_mut() = self.state().core().cluster().clone();

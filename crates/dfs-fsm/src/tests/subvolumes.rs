@@ -1,5 +1,6 @@
 //! The rules of subvolumes: boundaries, conversion, nesting, snapshots, quotas, policies and removed trees.
 
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
     CredentialId, ErrorCode, InodeId, SessionId, SnapshotId, SubvolumeId,
     commit::{Edit, FileCommit, NewLink},
@@ -9,8 +10,7 @@ use dfs_types::{
 
 use super::fixture::*;
 use crate::{
-    AccessChecker, ApplyError, ApplyResult, Command, CommandBatch, CommandReply, FsOp,
-    SubvolumeChange,
+    AccessChecker, ApplyError, ApplyResult, Command, CommandBatch, CommandReply, SubvolumeChange,
 };
 
 /// A cluster with the subvolume `/data`.
@@ -41,9 +41,11 @@ fn create_snapshot(id: SubvolumeId, name: &str, token: u64) -> SubvolumeChange {
     }
 }
 
-fn remove_tree(parent: InodeId, name: &str) -> FsOp {
-    let name = name.into();
-    FsOp::RemoveTree { parent, name }
+fn remove_tree(parent: InodeId, name: &str) -> Op {
+    Op::RemoveTree(v1::RemoveTree {
+        parent: parent.0,
+        name: name.to_owned().into(),
+    })
 }
 
 impl SubvolumeFixture {
@@ -84,11 +86,11 @@ impl SubvolumeFixture {
             .ino
     }
 
-    fn ok(&mut self, op: FsOp) {
+    fn ok(&mut self, op: Op) {
         self.fixture.ok(self.session, op);
     }
 
-    fn code(&mut self, op: FsOp) -> ErrorCode {
+    fn code(&mut self, op: Op) -> ErrorCode {
         self.fixture.code(self.session, op)
     }
 
@@ -102,8 +104,8 @@ fn records_of_snapshot(files: u64) -> usize {
     let mut data = SubvolumeFixture::new();
     let first = data.fixture.lease(data.session, files as u32 + 1);
     let files = (0..files).map(|n| creating(InodeId(first.0 + n), data.root, &n.to_string()));
-    let files = files.collect();
-    data.ok(FsOp::Commit { files });
+    let files: Vec<_> = files.collect();
+    data.ok(commit_all(&files));
     let state = &mut data.fixture.state;
     let mut store = crate::kv::MemoryStore::default();
     super::checkpoints::checkpoint(state, &mut store);
@@ -348,10 +350,12 @@ fn trashed_file_is_restored_into_a_nested_subvolume_but_not_out_of_it() {
     let file = data.publish("f", &[1]);
     data.ok(unlink(data.root, "f"));
     let (home, _) = data.nest("home");
-    let restore = |parent| FsOp::Restore {
-        id: file,
-        parent,
-        name: "f".into(),
+    let restore = |parent: InodeId| {
+        Op::Restore(v1::Restore {
+            id: file.0,
+            parent: parent.0,
+            name: "f".into(),
+        })
     };
     data.ok(restore(home));
     data.ok(unlink(home, "f"));
@@ -594,13 +598,13 @@ fn byte_quota_bounds_the_metadata_of_named_and_removed_files() {
         link(file, root, "g"),
         commit(editing(file, &[], &scatter)),
         commit(replacing(file, &[])),
-        FsOp::SetXattr {
-            ino: file,
+        Op::SetXattr(v1::SetXattr {
+            ino: file.0,
             name: "user.a".into(),
-            value: vec![0; 256],
+            value: vec![0; 256].into(),
             create: false,
             replace: false,
-        },
+        }),
     ];
     for op in growth.clone() {
         assert_eq!(data.code(op), ErrorCode::QuotaExceeded);
@@ -624,7 +628,9 @@ fn write_once_file_accepts_only_its_creator_until_it_is_sealed() {
     });
     let file = data.publish("f", &[1]);
     let truncate = |size| commit(editing(file, &[], &[Edit::Truncate { size }]));
-    let seal = FsOp::Seal { inodes: vec![file] };
+    let seal = Op::Seal(v1::Seal {
+        inodes: vec![file.0],
+    });
     let other = data.fixture.session(2);
     assert_eq!(
         data.fixture.code(other, truncate(50)),
@@ -692,11 +698,11 @@ fn removed_tree_is_frozen_and_restored_as_a_whole() {
         data.code(rename((sub, "f"), (data.root, "f"))),
         ErrorCode::NotFound
     );
-    data.ok(FsOp::Restore {
-        id: top,
-        parent: data.root,
+    data.ok(Op::Restore(v1::Restore {
+        id: top.0,
+        parent: data.root.0,
         name: "back".into(),
-    });
+    }));
     assert_eq!(
         &*data.fixture.state.path_of(file).unwrap(),
         b"/data/back/sub/f"

@@ -1,9 +1,13 @@
 //! What goes into the trash, what does not, and how it is restored or deleted.
 
+use dfs_proto::{
+    convert::set_attr_to_wire,
+    v1::{self, mutate_request::Op},
+};
 use dfs_types::{ErrorCode, InodeId, SetAttr};
 
 use super::{checkpoints::reopened, fixture::*};
-use crate::{Command, CommandReply, FsOp, LinkState, MetaState, TrashCursor, TrashReason};
+use crate::{Command, CommandReply, LinkState, MetaState, TrashCursor, TrashReason};
 
 const SECOND_NS: i64 = 1_000_000_000;
 
@@ -32,12 +36,12 @@ fn listed(state: &MetaState) -> Vec<(String, TrashReason)> {
     shown.collect()
 }
 
-fn restore(id: InodeId, parent: InodeId, name: &str) -> FsOp {
-    FsOp::Restore {
-        id,
-        parent,
-        name: name.as_bytes().to_vec(),
-    }
+fn restore(id: InodeId, parent: InodeId, name: &str) -> Op {
+    Op::Restore(v1::Restore {
+        id: id.0,
+        parent: parent.0,
+        name: name.to_owned().into(),
+    })
 }
 
 #[test]
@@ -49,13 +53,13 @@ fn restore_preserves_content_and_attributes() {
     let file = fixture.publish(s, below, "f", &[1, 2]);
     fixture.ok(
         s,
-        FsOp::SetXattr {
-            ino: file.ino,
-            name: b"user.a".to_vec(),
-            value: b"v".to_vec(),
+        Op::SetXattr(v1::SetXattr {
+            ino: file.ino.0,
+            name: "user.a".into(),
+            value: "v".into(),
             create: true,
             replace: false,
-        },
+        }),
     );
     let set = SetAttr {
         mode: Some(0o640),
@@ -63,13 +67,7 @@ fn restore_preserves_content_and_attributes() {
         gid: Some(8),
         ..SetAttr::default()
     };
-    let before = fixture.attr(
-        s,
-        FsOp::SetAttr {
-            ino: file.ino,
-            attrs: set,
-        },
-    );
+    let before = fixture.attr(s, Op::SetAttr(set_attr_to_wire(file.ino, &set)));
     fixture.ok(s, rename((ROOT, "d"), (ROOT, "moved")));
     fixture.ok(s, unlink(below, "f"));
     assert_eq!(

@@ -164,7 +164,8 @@ impl ProposalLane {
 
 #[cfg(test)]
 mod tests {
-    use dfs_fsm::{FsOp, SecurityChange};
+    use dfs_fsm::SecurityChange;
+    use dfs_proto::v1::mutate_request::Op;
     use dfs_types::{CredentialId, NodeId, SessionId};
 
     use super::*;
@@ -175,7 +176,7 @@ mod tests {
             session: SessionId(1),
             seq: 1,
             acked: 0,
-            op: FsOp::LeaseInodes { count: 1 },
+            op: Op::LeaseInodes(v1::LeaseInodes { count: 1 }),
         };
         let barrier = Command::RecordEvents { events: Vec::new() };
         let revocation = Command::Security(SecurityChange::RevokeCredential(CredentialId([1; 16])));

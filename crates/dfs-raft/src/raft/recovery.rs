@@ -504,7 +504,11 @@ async fn bootstrap_single_node(
 
 #[cfg(test)]
 mod tests {
-    use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp};
+    use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply};
+    use dfs_proto::{
+        convert::kind_to_wire,
+        v1::{self, mutate_request::Op},
+    };
     use dfs_types::{FileKind, InodeId, Uuid};
 
     use super::*;
@@ -628,17 +632,24 @@ mod tests {
         let parent = InodeId::ROOT;
         let name = b"f".to_vec();
         let kind = FileKind::File;
-        let make = FsOp::Mknod {
-            parent,
-            name: name.clone(),
-            kind,
+        let make = Op::Mknod(v1::Mknod {
+            parent: parent.0,
+            name: name.clone().into(),
+            kind: kind_to_wire(kind).into(),
             mode: 0o644,
             umask: 0,
             uid: 0,
             gid: 0,
             rdev: 0,
-        };
-        let changes = (1..).zip([make, FsOp::Unlink { parent, name }]);
+        });
+        let changes = (1..).zip([
+            make,
+            Op::Unlink(v1::Unlink {
+                parent: parent.0,
+                name: name.into(),
+                caller_uid: 0,
+            }),
+        ]);
         let changes = changes.map(|(seq, op)| Command::Mutate {
             session,
             seq,

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, FsOp, MetaState};
+use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, MetaState};
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
-    ChunkId, ChunkRef, ChunkSlice, ClusterId, Extent, FileKind, InodeId, NodeId, SessionId,
-    UploadId, Uuid,
+    ChunkId, ChunkRef, ChunkSlice, ClusterId, Extent, InodeId, NodeId, SessionId, UploadId, Uuid,
     commit::{Edit, FileCommit},
     credential::Capability,
     layout::Replicas,
@@ -21,6 +21,7 @@ use crate::leader::{
     },
     settings::{CompactionSettings, LeaderSettings},
 };
+use crate::test_support::commit_all;
 
 const MIB: u64 = 1 << 20;
 const PAGE: u32 = 4096;
@@ -98,7 +99,7 @@ impl Cluster {
         results.remove(0).expect("the command is valid")
     }
 
-    fn mutate(&mut self, op: FsOp) -> CommandReply {
+    fn mutate(&mut self, op: Op) -> CommandReply {
         self.seq += 1;
         self.apply(Command::Mutate {
             session: self.session,
@@ -110,16 +111,16 @@ impl Cluster {
 
     /// Creates a file, and writes `size` bytes in full chunks from `offset` on.
     fn create(&mut self, name: &str, offset: u64, size: u64) -> InodeId {
-        let CommandReply::Mutated { attr, .. } = self.mutate(FsOp::Mknod {
-            parent: InodeId::ROOT,
-            name: name.into(),
-            kind: FileKind::File,
+        let CommandReply::Mutated { attr, .. } = self.mutate(Op::Mknod(v1::Mknod {
+            parent: InodeId::ROOT.0,
+            name: name.to_owned().into(),
+            kind: v1::FileKind::File.into(),
             mode: 0o644,
             umask: 0,
             uid: 0,
             gid: 0,
             rdev: 0,
-        }) else {
+        })) else {
             panic!("no inode");
         };
         for start in (offset..offset + size).step_by(4 << 20) {
@@ -146,7 +147,7 @@ impl Cluster {
             edits,
             ..FileCommit::new(ino)
         }];
-        let reply = self.mutate(FsOp::Commit { files });
+        let reply = self.mutate(commit_all(&files));
         assert!(matches!(&reply, CommandReply::Committed { files } if files[0].is_ok()));
         self.planner.file_written(ino, &self.state, self.now);
     }
@@ -376,10 +377,11 @@ fn clones_and_unlinked_files_are_not_compacted() {
     };
     cluster.commit(clone, Vec::new(), vec![copy]);
     cluster.create_fragmented("unlinked", 1, 100);
-    cluster.mutate(FsOp::Unlink {
-        parent: InodeId::ROOT,
+    cluster.mutate(Op::Unlink(v1::Unlink {
+        parent: InodeId::ROOT.0,
         name: "unlinked".into(),
-    });
+        caller_uid: 0,
+    }));
     cluster.settle();
     assert_eq!(cluster.compacted_bytes(), 0);
 }

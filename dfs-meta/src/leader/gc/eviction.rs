@@ -143,14 +143,15 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use dfs_fsm::{
-        BackupChange, ClusterSettings, Command, CommandBatch, CommandReply, FsOp, SubvolumeChange,
+        BackupChange, ClusterSettings, Command, CommandBatch, CommandReply, SubvolumeChange,
     };
+    use dfs_proto::v1::{self, mutate_request::Op};
     use dfs_types::{
         ChunkId, ClusterId, SessionId, Uuid, commit::NewLink, subvolume::SubvolumePolicy,
     };
 
     use super::*;
-    use crate::test_support::{CHUNK_LENGTH, append_chunks, new_file, unrestricted};
+    use crate::test_support::{CHUNK_LENGTH, append_chunks, commit_all, new_file, unrestricted};
 
     const ROOT: InodeId = InodeId::ROOT;
     /// Replica bytes of each file.
@@ -198,7 +199,7 @@ mod tests {
                     incarnation: 1,
                 });
             }
-            fixture.mutate(FsOp::LeaseInodes { count: 100 });
+            fixture.mutate(Op::LeaseInodes(v1::LeaseInodes { count: 100 }));
             fixture
         }
 
@@ -214,7 +215,7 @@ mod tests {
             reply
         }
 
-        fn mutate(&mut self, op: FsOp) {
+        fn mutate(&mut self, op: Op) {
             self.apply(Command::Mutate {
                 session: SessionId(1),
                 seq: self.seconds.into(),
@@ -224,14 +225,14 @@ mod tests {
         }
 
         fn mkdir(&mut self, name: &str) -> InodeId {
-            self.mutate(FsOp::Mkdir {
-                parent: ROOT,
-                name: name.into(),
+            self.mutate(Op::Mkdir(v1::Mkdir {
+                parent: ROOT.0,
+                name: name.to_owned().into(),
                 mode: 0o755,
                 umask: 0,
                 uid: 0,
                 gid: 0,
-            });
+            }));
             self.state
                 .lookup(ROOT, name.as_bytes())
                 .expect("exists")
@@ -253,14 +254,18 @@ mod tests {
             let file = new_file(ino, dir, b"f", NewLink::Exclusive);
             let chunk = ChunkId([self.last_file; ChunkId::LEN]);
             let files = vec![append_chunks(file, &[chunk], &[1, 2, 3])];
-            self.mutate(FsOp::Commit { files });
+            self.mutate(commit_all(&files));
             ino
         }
 
         fn trashed_file(&mut self, parent: InodeId) -> InodeId {
             let ino = self.write(parent);
             let name = b"f".to_vec();
-            self.mutate(FsOp::Unlink { parent, name });
+            self.mutate(Op::Unlink(v1::Unlink {
+                parent: parent.0,
+                name: name.into(),
+                caller_uid: 0,
+            }));
             ino
         }
 
@@ -268,7 +273,10 @@ mod tests {
             let tree = self.mkdir("tree");
             self.write(tree);
             let name = b"tree".to_vec();
-            self.mutate(FsOp::RemoveTree { parent: ROOT, name });
+            self.mutate(Op::RemoveTree(v1::RemoveTree {
+                parent: ROOT.0,
+                name: name.into(),
+            }));
             tree
         }
 

@@ -85,7 +85,8 @@ pub(super) fn oldest_trash(metadata: &MetaState, count: usize) -> Vec<InodeId> {
 
 #[cfg(test)]
 mod tests {
-    use dfs_fsm::{Command, CommandBatch, FsOp, SubvolumeChange};
+    use dfs_fsm::{Command, CommandBatch, SubvolumeChange};
+    use dfs_proto::v1::{self, mutate_request::Op};
     use dfs_types::{
         SessionId, Uuid,
         commit::NewLink,
@@ -93,7 +94,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::test_support::{new_file, unrestricted};
+    use crate::test_support::{commit_all, new_file, unrestricted};
 
     fn apply(state: &mut MetaState, commands: Vec<Command>) {
         let results = state.apply(&CommandBatch {
@@ -138,13 +139,8 @@ mod tests {
                 description: String::new(),
                 credential: unrestricted(),
             },
-            mutate(1, FsOp::LeaseInodes { count: 240 }),
-            mutate(
-                2,
-                FsOp::Commit {
-                    files: files.collect(),
-                },
-            ),
+            mutate(1, Op::LeaseInodes(v1::LeaseInodes { count: 240 })),
+            mutate(2, commit_all(&files.collect::<Vec<_>>())),
         ];
         apply(&mut state, setup);
 

@@ -2,8 +2,9 @@
 
 use dfs_fsm::{
     AdminAction, ApplyResult, ChunkRecord, ChunkTotals, ClusterSettings, Command, CommandBatch,
-    CommandReply, FsOp, MetaState, ReplicaClass, SubvolumeChange,
+    CommandReply, MetaState, ReplicaClass, SubvolumeChange,
 };
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
     ChunkId, ClusterId, InodeId, NodeId, SessionId, SubvolumeId, Uuid, commit::NewLink,
     node::NodeLiveness, subvolume::SubvolumePolicy,
@@ -11,7 +12,7 @@ use dfs_types::{
 use proptest::prelude::*;
 
 use super::{NodeImpact, NodeRisk, RedundancyReport, RedundancyStats, RiskReport};
-use crate::test_support::{CHUNK_LENGTH, append_chunks, new_file, unrestricted};
+use crate::test_support::{CHUNK_LENGTH, append_chunks, commit_all, new_file, unrestricted};
 
 const NODES: u32 = 5;
 
@@ -60,14 +61,14 @@ impl Cluster {
             description: String::new(),
             credential: unrestricted(),
         });
-        let mkdir = FsOp::Mkdir {
-            parent: InodeId::ROOT,
-            name: b"data".to_vec(),
+        let mkdir = Op::Mkdir(v1::Mkdir {
+            parent: InodeId::ROOT.0,
+            name: "data".into(),
             mode: 0o755,
             umask: 0,
             uid: 0,
             gid: 0,
-        };
+        });
         let Ok(CommandReply::Mutated { attr, .. }) = cluster.mutate(mkdir) else {
             panic!("mkdir fails");
         };
@@ -94,7 +95,7 @@ impl Cluster {
         self.apply(command).expect("command succeeds")
     }
 
-    fn mutate(&mut self, op: FsOp) -> ApplyResult {
+    fn mutate(&mut self, op: Op) -> ApplyResult {
         self.seq += 1;
         self.apply(Command::Mutate {
             session: SessionId(1),
@@ -111,7 +112,7 @@ impl Cluster {
 
     /// Creates file `n` with chunk `n`, unless the commit is rejected.
     fn write(&mut self, n: u8, nodes: &[u32]) {
-        let lease = self.mutate(FsOp::LeaseInodes { count: 1 });
+        let lease = self.mutate(Op::LeaseInodes(v1::LeaseInodes { count: 1 }));
         let Ok(CommandReply::InodesLeased { first }) = lease else {
             panic!("{lease:?}");
         };
@@ -123,14 +124,15 @@ impl Cluster {
             NewLink::Exclusive,
         );
         let files = vec![append_chunks(file, &[chunk(n)], nodes)];
-        self.mutate(FsOp::Commit { files }).expect("is valid");
+        self.mutate(commit_all(&files)).expect("is valid");
     }
 
     fn unlink(&mut self, n: u8) -> ApplyResult {
-        self.mutate(FsOp::Unlink {
-            parent: self.parent_of(n),
-            name: n.to_string().into_bytes(),
-        })
+        self.mutate(Op::Unlink(v1::Unlink {
+            parent: self.parent_of(n).0,
+            name: n.to_string().into_bytes().into(),
+            caller_uid: 0,
+        }))
     }
 
     fn set_health(&mut self, node: u32, health: NodeLiveness) -> ApplyResult {

@@ -3,7 +3,8 @@
 //! A client's kernel applies this rule to the entries that it has cached, which may be outdated and
 //! do not include reserved names. The leader therefore applies it again, under name locks.
 
-use dfs_fsm::{FsOp, MetaState};
+use dfs_fsm::MetaState;
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{InodeId, SessionId, credential::IdentityMapping};
 
 /// The sticky bit of a mode.
@@ -36,39 +37,26 @@ impl RemovingUser {
     pub(super) fn protected_entries(
         self,
         metadata: &MetaState,
-        op: &FsOp,
+        op: &Op,
     ) -> Vec<(InodeId, Vec<u8>)> {
         if self.uid == 0 && self.identity == IdentityMapping::Trusted {
             return Vec::new();
         }
         let removed = match op {
-            FsOp::Unlink { parent, name }
-            | FsOp::Rmdir { parent, name, .. }
-            | FsOp::Rename {
-                parent,
-                name,
-                no_replace: true,
-                ..
-            } => vec![(*parent, name)],
-            FsOp::Rename {
-                parent,
-                name,
-                new_parent,
-                new_name,
-                ..
-            } => {
-                vec![(*parent, name), (*new_parent, new_name)]
-            }
+            Op::Unlink(v1::Unlink { parent, name, .. })
+            | Op::Rmdir(v1::Rmdir { parent, name, .. }) => vec![(*parent, name)],
+            Op::Rename(op) if op.no_replace => vec![(op.parent, &op.name)],
+            Op::Rename(op) => vec![(op.parent, &op.name), (op.new_parent, &op.new_name)],
             _ => Vec::new(),
         };
         removed
             .into_iter()
             .filter(|(dir, _)| {
                 metadata
-                    .getattr(*dir)
+                    .getattr(InodeId(*dir))
                     .is_ok_and(|dir| dir.mode & MODE_STICKY != 0 && !self.acts_as(dir.uid))
             })
-            .map(|(dir, name)| (dir, name.clone()))
+            .map(|(dir, name)| (InodeId(dir), name.to_vec()))
             .collect()
     }
 }

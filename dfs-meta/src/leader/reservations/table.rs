@@ -51,11 +51,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{AccessChecker, ApplyError, ChangeBatch, FsOp, MetaState};
+use dfs_fsm::{AccessChecker, ApplyError, MetaState};
+use dfs_proto::v1::{self, mutate_request::Op, new_inode::Link};
 use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId, SessionId, SubvolumeId,
     acl::InitialPermissions,
-    commit::{CommitPrecondition, FileCommit, LOCAL_RESERVATIONS_MAX, NameReservation, NewLink},
+    commit::{CommitPrecondition, FileCommit, LOCAL_RESERVATIONS_MAX, NameReservation},
     credential::Credential,
     subvolume::Usage,
 };
@@ -391,7 +392,7 @@ impl ReservationTable {
         &mut self,
         metadata: &MetaState,
         id: MutationId,
-        op: &mut FsOp,
+        op: &mut Op,
         caller_uid: u32,
         now: Instant,
     ) -> Attempt<Result<NameLocks, LeaderError>> {
@@ -442,7 +443,7 @@ impl ReservationTable {
         let needs_recovery = effects.must_be_free.is_some()
             || effects.must_be_empty.is_some()
             || !protected.is_empty()
-            || op.files().iter().any(FileCommit::requires_free_name);
+            || op.files().iter().any(v1::FileCommit::requires_free_name);
         if needs_recovery && self.is_recovering(now) {
             return Attempt::Blocked;
         }
@@ -454,34 +455,34 @@ impl ReservationTable {
             self.refused.put(id, error.clone());
             return Attempt::Done(Err(LeaderError::Rejected(error)));
         }
-        if let FsOp::Commit { files } = op {
+        if let Op::Commit(v1::Commit { files }) = op {
             for file in files {
                 let Some(new) = &file.create else {
                     continue;
                 };
-                let is_writable = is_writable(new.parent);
-                if checker.is_some() && metadata.getattr(file.ino).is_err() {
+                let ino = InodeId(file.ino);
+                let is_writable = is_writable(InodeId(new.parent));
+                if checker.is_some() && metadata.getattr(ino).is_err() {
                     // No reservation has the parent 0, so only the session's own numbers remain.
-                    let parent = if is_writable { new.parent } else { InodeId(0) };
-                    let entry = (parent, new.name.clone());
-                    if !self.may_create(metadata, id.session, file.ino, &entry) {
+                    let parent = if is_writable { new.parent } else { 0 };
+                    if !self.may_create(metadata, id.session, ino, &entry_key(parent, &new.name)) {
                         // The commit now fails like that of a file that the session cannot reach.
                         file.create = None;
                         continue;
                     }
                 }
-                locks.created.push(file.ino);
+                locks.created.push(ino);
                 if is_writable {
                     self.settle_claim(metadata, id.session, file);
                     self.divert_if_reserved(metadata, file);
                 }
             }
         }
-        if let FsOp::Batch(batch) = op {
+        if let Op::Batch(batch) = op {
             self.break_contested_claims(metadata, id.session, batch);
             locks
                 .created
-                .extend(batch.files.iter().map(|file| file.ino));
+                .extend(batch.files.iter().map(|file| InodeId(file.ino)));
         }
         self.locked.extend(effects.targets.iter().cloned());
         locks.targets = effects.targets;
@@ -489,21 +490,22 @@ impl ReservationTable {
     }
 
     /// Removes the claim from the commit of a locally reserved name, unless that has to fence it.
-    fn settle_claim(&self, metadata: &MetaState, session: SessionId, file: &mut FileCommit) {
+    fn settle_claim(&self, metadata: &MetaState, session: SessionId, file: &mut v1::FileCommit) {
         let (Some(CommitPrecondition::Claimed(claim)), Some(new)) =
-            (&file.precondition, &mut file.create)
+            (file.precondition.as_ref().map(Into::into), &mut file.create)
         else {
             return;
         };
-        let is_uncontested = metadata.claim(new.parent) == Some(*claim)
+        let ino = InodeId(file.ino);
+        let is_uncontested = metadata.claim(InodeId(new.parent)) == Some(claim)
             && self
-                .live_reservation(metadata, &(new.parent, new.name.clone()))
+                .live_reservation(metadata, &entry_key(new.parent, &new.name))
                 .is_none();
-        if self.holds(session, file.ino) || is_uncontested || metadata.getattr(file.ino).is_ok() {
+        if self.holds(session, ino) || is_uncontested || metadata.getattr(ino).is_ok() {
             file.precondition = None;
-        } else if new.link == NewLink::Shared {
+        } else if new.link() == Link::Shared {
             // The file is no lock, so it only needs a free name. It must not go to the trash unnoticed.
-            new.link = NewLink::Exclusive;
+            new.set_link(Link::Exclusive);
             file.precondition = None;
         }
     }
@@ -513,20 +515,20 @@ impl ReservationTable {
         &self,
         metadata: &MetaState,
         session: SessionId,
-        batch: &mut ChangeBatch,
+        batch: &mut v1::Batch,
     ) {
         let mut contested: BTreeSet<_> = batch.directories().collect();
         contested.retain(|dir| {
             self.names_in(*dir)
                 .any(|name| name.is_foreign(metadata, session))
         });
-        for (dir, epoch) in batch
+        for dir in batch
             .changes
             .iter_mut()
             .flat_map(|change| &mut change.directories)
         {
-            if contested.contains(dir) {
-                *epoch = BROKEN_EPOCH;
+            if contested.contains(&InodeId(dir.ino)) {
+                dir.epoch = BROKEN_EPOCH;
             }
         }
     }
@@ -581,26 +583,25 @@ impl ReservationTable {
             .then(|| entry_error(entry.0, &entry.1, ErrorCode::NotEmpty))
     }
 
-    fn divert_if_reserved(&self, metadata: &MetaState, file: &mut FileCommit) {
-        let ino = file.ino;
+    fn divert_if_reserved(&self, metadata: &MetaState, file: &mut v1::FileCommit) {
+        let ino = InodeId(file.ino);
         let requires_free_name = file.requires_free_name();
         let Some(new) = &mut file.create else {
             return;
         };
         let is_taken = self
-            .live_reservation(metadata, &(new.parent, new.name.clone()))
+            .live_reservation(metadata, &entry_key(new.parent, &new.name))
             .is_some_and(|reservation| reservation.ino != ino);
         if !is_taken || metadata.getattr(ino).is_ok() {
             return;
         }
-        match new.link {
-            NewLink::Exclusive => *file = FileCommit::new(REFUSED_INODE),
-            NewLink::Shared => new.link = NewLink::Trash,
-            NewLink::Replacing { .. } if requires_free_name => {
-                *file = FileCommit::new(REFUSED_INODE)
-            }
+        let refused = || v1::FileCommit::from(&FileCommit::new(REFUSED_INODE));
+        match new.link() {
+            Link::Exclusive => *file = refused(),
+            Link::Shared => new.set_link(Link::Trash),
+            Link::Replacing if requires_free_name => *file = refused(),
             // Like a rename, a replacing commit ends the reservation.
-            NewLink::Replacing { .. } | NewLink::None | NewLink::Trash => {}
+            Link::Replacing | Link::None | Link::Trash => {}
         }
     }
 
@@ -838,68 +839,63 @@ struct NameEffects {
 }
 
 impl NameEffects {
-    fn of(metadata: &MetaState, op: &FsOp) -> Self {
+    fn of(metadata: &MetaState, op: &Op) -> Self {
         match op {
-            FsOp::Mkdir { parent, name, .. }
-            | FsOp::Symlink { parent, name, .. }
-            | FsOp::Mknod { parent, name, .. }
-            | FsOp::Link { parent, name, .. }
-            | FsOp::Restore { parent, name, .. } => Self::creating((*parent, name.clone())),
-            FsOp::Rmdir { parent, name, .. } => Self::removing(metadata, (*parent, name.clone())),
-            FsOp::RemoveTree { parent, name } => Self {
+            Op::Mkdir(v1::Mkdir { parent, name, .. })
+            | Op::Symlink(v1::Symlink { parent, name, .. })
+            | Op::Mknod(v1::Mknod { parent, name, .. })
+            | Op::Link(v1::Link { parent, name, .. })
+            | Op::Restore(v1::Restore { parent, name, .. }) => {
+                Self::creating(entry_key(*parent, name))
+            }
+            Op::Rmdir(op) => Self::removing(metadata, entry_key(op.parent, &op.name)),
+            Op::RemoveTree(op) => Self {
                 must_be_empty: None,
-                ..Self::removing(metadata, (*parent, name.clone()))
+                ..Self::removing(metadata, entry_key(op.parent, &op.name))
             },
-            FsOp::Rename {
-                parent,
-                name,
-                new_parent,
-                new_name,
-                no_replace,
-                exchange,
-            } => {
-                let source = (*parent, name.clone());
-                let target = (*new_parent, new_name.clone());
+            Op::Rename(op) => {
+                let source = entry_key(op.parent, &op.name);
+                let target = entry_key(op.new_parent, &op.new_name);
                 if source == target {
                     Self::default()
-                } else if *exchange {
+                } else if op.exchange {
                     // An exchange can move a directory to an entry that another mutation removes.
                     Self {
                         targets: vec![LockTarget::Entry(source), LockTarget::Entry(target)],
                         ..Self::default()
                     }
-                } else if *no_replace {
+                } else if op.no_replace {
                     Self::creating(target)
                 } else {
                     Self::removing(metadata, target)
                 }
             }
-            FsOp::Batch(batch) => {
+            Op::Batch(batch) => {
                 let dirs: BTreeSet<_> = batch.directories().collect();
                 Self {
                     targets: dirs.into_iter().map(LockTarget::Directory).collect(),
                     ..Self::default()
                 }
             }
-            FsOp::Commit { files } => {
+            Op::Commit(v1::Commit { files }) => {
                 let targets = files
                     .iter()
                     .filter_map(|file| file.create.as_ref())
-                    .filter(|new| new.link.adds_name())
-                    .map(|new| LockTarget::Entry((new.parent, new.name.clone())))
+                    .filter(|new| new.adds_name())
+                    .map(|new| LockTarget::Entry(entry_key(new.parent, &new.name)))
                     .collect();
                 Self {
                     targets,
                     ..Self::default()
                 }
             }
-            FsOp::LeaseInodes { .. }
-            | FsOp::Seal { .. }
-            | FsOp::Receive(_)
-            | FsOp::Unlink { .. }
-            | FsOp::SetAttr { .. }
-            | FsOp::SetXattr { .. }
-            | FsOp::RemoveXattr { .. } => Self::default(),
+            Op::LeaseInodes(_)
+            | Op::Seal(_)
+            | Op::Receive(_)
+            | Op::Unlink(_)
+            | Op::SetAttr(_)
+            | Op::SetXattr(_)
+            | Op::RemoveXattr(_) => Self::default(),
         }
     }
 
@@ -930,25 +926,25 @@ impl NameEffects {
 
 /// Returns whether `op` must pass through [`ReservationTable::admit`].
 #[must_use]
-pub fn affects_names(op: &FsOp) -> bool {
+pub fn affects_names(op: &Op) -> bool {
     match op {
-        FsOp::Mkdir { .. }
-        | FsOp::Symlink { .. }
-        | FsOp::Mknod { .. }
-        | FsOp::Link { .. }
-        | FsOp::Restore { .. }
-        | FsOp::Rmdir { .. }
-        | FsOp::RemoveTree { .. }
-        | FsOp::Batch(_)
-        | FsOp::Rename { .. } => true,
-        FsOp::Commit { files } => files.iter().any(|file| file.create.is_some()),
-        FsOp::LeaseInodes { .. }
-        | FsOp::Seal { .. }
-        | FsOp::Receive(_)
-        | FsOp::Unlink { .. }
-        | FsOp::SetAttr { .. }
-        | FsOp::SetXattr { .. }
-        | FsOp::RemoveXattr { .. } => false,
+        Op::Mkdir(_)
+        | Op::Symlink(_)
+        | Op::Mknod(_)
+        | Op::Link(_)
+        | Op::Restore(_)
+        | Op::Rmdir(_)
+        | Op::RemoveTree(_)
+        | Op::Batch(_)
+        | Op::Rename(_) => true,
+        Op::Commit(v1::Commit { files }) => files.iter().any(|file| file.create.is_some()),
+        Op::LeaseInodes(_)
+        | Op::Seal(_)
+        | Op::Receive(_)
+        | Op::Unlink(_)
+        | Op::SetAttr(_)
+        | Op::SetXattr(_)
+        | Op::RemoveXattr(_) => false,
     }
 }
 
@@ -965,8 +961,8 @@ pub fn prefetch_reservation(metadata: &MetaState, session: SessionId, request: &
 
 /// Like [`prefetch_reservation`], for a mutation. The reservations of a commit have already loaded
 /// its records.
-pub fn prefetch_mutation(metadata: &MetaState, session: SessionId, op: &FsOp) {
-    if matches!(op, FsOp::Commit { .. } | FsOp::Batch(_)) {
+pub fn prefetch_mutation(metadata: &MetaState, session: SessionId, op: &Op) {
+    if matches!(op, Op::Commit(_) | Op::Batch(_)) {
         return;
     }
     for target in NameEffects::of(metadata, op).targets {
@@ -1023,6 +1019,10 @@ fn is_live(metadata: &MetaState, reservation: &NameReservation) -> bool {
 fn subvolume_id(metadata: &MetaState, dir: InodeId) -> SubvolumeId {
     let subvolume = metadata.subvolume_of(dir);
     subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id)
+}
+
+fn entry_key(parent: u64, name: &[u8]) -> EntryKey {
+    (InodeId(parent), name.to_vec())
 }
 
 fn entry_of(reservation: &NameReservation) -> EntryKey {

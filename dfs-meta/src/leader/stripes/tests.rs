@@ -2,11 +2,10 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use dfs_fsm::{
-    ClusterSettings, Command, CommandBatch, CommandReply, ErasureChange, FsOp, MetaState,
-};
+use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, ErasureChange, MetaState};
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
-    ChunkId, ChunkRef, ChunkSlice, ClusterId, FileKind, InodeId, NodeId, SessionId, UploadId, Uuid,
+    ChunkId, ChunkRef, ChunkSlice, ClusterId, InodeId, NodeId, SessionId, UploadId, Uuid,
     commit::{Edit, FileCommit},
     credential::Capability,
     erasure::{ErasureMode, ErasurePolicy, ErasureScheme, Stripe},
@@ -24,6 +23,7 @@ use crate::leader::{
     placement::policy::Candidate,
     settings::LeaderSettings,
 };
+use crate::test_support::commit_all;
 
 const MIB: u32 = 1 << 20;
 const SECOND_NS: i64 = 1_000_000_000;
@@ -111,7 +111,7 @@ impl Cluster {
         results.remove(0).expect("the command is valid")
     }
 
-    fn mutate(&mut self, op: FsOp) -> CommandReply {
+    fn mutate(&mut self, op: Op) -> CommandReply {
         self.seq += 1;
         self.apply(Command::Mutate {
             session: self.session,
@@ -123,16 +123,16 @@ impl Cluster {
 
     /// Creates a file with chunks of these lengths, each on three random nodes.
     fn create(&mut self, lengths: &[u32]) -> InodeId {
-        let CommandReply::Mutated { attr, .. } = self.mutate(FsOp::Mknod {
-            parent: InodeId::ROOT,
-            name: self.seq.to_string().into(),
-            kind: FileKind::File,
+        let CommandReply::Mutated { attr, .. } = self.mutate(Op::Mknod(v1::Mknod {
+            parent: InodeId::ROOT.0,
+            name: self.seq.to_string().to_owned().into(),
+            kind: v1::FileKind::File.into(),
             mode: 0o644,
             umask: 0,
             uid: 0,
             gid: 0,
             rdev: 0,
-        }) else {
+        })) else {
             panic!("no inode");
         };
         let upload = UploadId::generate(attr.ino);
@@ -164,7 +164,7 @@ impl Cluster {
     }
 
     fn commit(&mut self, file: FileCommit) {
-        let reply = self.mutate(FsOp::Commit { files: vec![file] });
+        let reply = self.mutate(commit_all(&[file]));
         assert!(matches!(&reply, CommandReply::Committed { files } if files[0].is_ok()));
     }
 

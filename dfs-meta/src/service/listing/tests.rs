@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use dfs_fsm::{Command, CommandBatch, CommandReply, FsOp};
+use dfs_fsm::{Command, CommandBatch, CommandReply};
+use dfs_proto::{convert::kind_to_wire, v1::mutate_request::Op};
 use dfs_types::{SessionId, Uuid};
 use proptest::prelude::*;
 
@@ -57,7 +58,7 @@ impl Tree {
         }
     }
 
-    fn run(&mut self, op: FsOp) -> Option<InodeId> {
+    fn run(&mut self, op: Op) -> Option<InodeId> {
         self.seq += 1;
         let command = Command::Mutate {
             session: self.session,
@@ -88,30 +89,30 @@ impl Tree {
                 Ok(attr) if attr.kind == FileKind::Directory => attr.ino,
                 Ok(_) => return false,
                 Err(_) => {
-                    let op = FsOp::Mkdir {
-                        parent,
-                        name: part.to_vec(),
+                    let op = Op::Mkdir(v1::Mkdir {
+                        parent: parent.0,
+                        name: part.to_vec().into(),
                         mode: 0o755,
                         umask: 0,
                         uid: 0,
                         gid: 0,
-                    };
+                    });
                     self.run(op).expect("the name is free")
                 }
             };
         }
         let kind = FileKind::Fifo;
         let name = name.to_vec();
-        self.run(FsOp::Mknod {
-            parent,
-            name,
-            kind,
+        self.run(Op::Mknod(v1::Mknod {
+            parent: parent.0,
+            name: name.into(),
+            kind: kind_to_wire(kind).into(),
             mode: 0o644,
             umask: 0,
             uid: 0,
             gid: 0,
             rdev: 0,
-        })
+        }))
         .is_some()
     }
 }
@@ -244,14 +245,14 @@ fn page_reads_records_in_proportion_to_its_size() {
 fn empty_directories_are_walked_within_the_budget() {
     let mut tree = Tree::new();
     for n in 0..500 {
-        let op = FsOp::Mkdir {
-            parent: InodeId::ROOT,
-            name: format!("{n:03}").into_bytes(),
+        let op = Op::Mkdir(v1::Mkdir {
+            parent: InodeId::ROOT.0,
+            name: format!("{n:03}").into_bytes().into(),
             mode: 0,
             umask: 0,
             uid: 0,
             gid: 0,
-        };
+        });
         tree.run(op).expect("free");
     }
     assert!(tree.create_file(b"/zzz"));

@@ -2,7 +2,7 @@
 
 use std::{pin::pin, time::Duration};
 
-use dfs_fsm::FsOp;
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
     ErrorCode, InodeId, SessionId,
     commit::{NameReservation, NewLink},
@@ -70,14 +70,14 @@ async fn name_of_cancelled_mutation_stays_locked_until_its_outcome_is_known() {
             session: SessionId(a.session),
             seq: 100 + yields,
         };
-        let op = FsOp::Mkdir {
-            parent: InodeId::ROOT,
-            name: name.clone(),
+        let op = Op::Mkdir(v1::Mkdir {
+            parent: InodeId::ROOT.0,
+            name: name.clone().into(),
             mode: 0,
             umask: 0,
             uid: 0,
             gid: 0,
-        };
+        });
         {
             let mut mutation = pin!(leader.reservations().mutate(id, 0, op, 0));
             assert!(poll!(mutation.as_mut()).is_pending());

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use dfs_fsm::{Command, FsOp, MetaState};
-use dfs_proto::v1;
+use dfs_fsm::{Command, MetaState};
+use dfs_proto::{
+    convert::kind_to_wire,
+    v1::{self, mutate_request::Op},
+};
 use dfs_types::{FileKind, InodeId, SessionId};
 
 use super::cluster::{TestClient, TestCluster, fast_settings};
@@ -30,17 +33,24 @@ async fn clock_jump_does_not_expire_trash() {
     let parent = InodeId::ROOT;
     let name = b"f".to_vec();
     let kind = FileKind::File;
-    let make = FsOp::Mknod {
-        parent,
-        name: name.clone(),
-        kind,
+    let make = Op::Mknod(v1::Mknod {
+        parent: parent.0,
+        name: name.clone().into(),
+        kind: kind_to_wire(kind).into(),
         mode: 0o644,
         umask: 0,
         uid: 0,
         gid: 0,
         rdev: 0,
-    };
-    for (seq, op) in (1..).zip([make, FsOp::Unlink { parent, name }]) {
+    });
+    for (seq, op) in (1..).zip([
+        make,
+        Op::Unlink(v1::Unlink {
+            parent: parent.0,
+            name: name.into(),
+            caller_uid: 0,
+        }),
+    ]) {
         apply_command(Command::Mutate {
             session,
             seq,

@@ -3,10 +3,10 @@
 use std::{fs, os::unix::fs::FileExt as _, path::Path, time::Duration};
 
 use dfs_fsm::{
-    ClusterSettings, Command, CommandBatch, FEATURE_VERSION_MAX, FsOp, MetaState,
+    ClusterSettings, Command, CommandBatch, FEATURE_VERSION_MAX, MetaState,
     kv::{TableId, catch_fault},
 };
-use dfs_proto::v1;
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{ChunkId, ClusterId, InodeId, SessionId, UploadId, Uuid, commit::NewLink};
 use futures::FutureExt as _;
 use openraft::{EntryPayload, RaftSnapshotBuilder as _, storage::RaftStateMachine as _};
@@ -19,7 +19,7 @@ use crate::{
         BlockEncoder, RecordStreamError, StateMachine, StoreDir, StoreError, StoreSettings,
         database::DatabaseLoader, record_stream::decode_block,
     },
-    test_support::{append_chunks, new_file},
+    test_support::{append_chunks, commit_all, new_file},
 };
 
 const LARGE_FILE_CHUNKS: u64 = 20_000;
@@ -129,9 +129,16 @@ fn commands() -> Vec<Command> {
             description: String::new(),
             credential: crate::test_support::unrestricted(),
         },
-        mutate(1, FsOp::LeaseInodes { count: 1 }),
-        mutate(2, FsOp::Commit { files }),
-        mutate(3, FsOp::Unlink { parent, name }),
+        mutate(1, Op::LeaseInodes(v1::LeaseInodes { count: 1 })),
+        mutate(2, commit_all(&files)),
+        mutate(
+            3,
+            Op::Unlink(v1::Unlink {
+                parent: parent.0,
+                name: name.into(),
+                caller_uid: 0,
+            }),
+        ),
     ]
 }
 

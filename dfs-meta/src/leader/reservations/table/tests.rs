@@ -1,11 +1,13 @@
 use dfs_fsm::{ApplyResult, ClusterSettings, Command, CommandBatch};
+use dfs_proto::convert::set_attr_to_wire;
 use dfs_types::{
     ClusterId, CredentialId, SetAttr, Uuid,
+    commit::NewLink,
     credential::{AccessScope, IdentityMapping},
 };
 
 use super::*;
-use crate::test_support::new_file;
+use crate::test_support::{commit_all, new_file};
 
 const A: SessionId = SessionId(1);
 const B: SessionId = SessionId(2);
@@ -25,7 +27,7 @@ struct Fixture {
 /// A mutation that is admitted but not applied yet.
 struct InFlight {
     id: MutationId,
-    op: FsOp,
+    op: Op,
     locks: NameLocks,
 }
 
@@ -53,7 +55,7 @@ impl Fixture {
                 credential: crate::test_support::unrestricted(),
             };
             fixture.apply(open).expect("opens");
-            let lease = FsOp::LeaseInodes { count: 1 << 16 };
+            let lease = Op::LeaseInodes(v1::LeaseInodes { count: 1 << 16 });
             fixture.run(SessionId(n.into()), lease).expect("leases");
         }
         fixture
@@ -85,7 +87,7 @@ impl Fixture {
         }
     }
 
-    fn admit(&mut self, id: MutationId, mut op: FsOp) -> Attempt<Result<InFlight, ErrorCode>> {
+    fn admit(&mut self, id: MutationId, mut op: Op) -> Attempt<Result<InFlight, ErrorCode>> {
         match self
             .table
             .admit(&self.metadata, id, &mut op, self.caller_uid, self.now)
@@ -96,7 +98,7 @@ impl Fixture {
         }
     }
 
-    fn start(&mut self, session: SessionId, op: FsOp) -> InFlight {
+    fn start(&mut self, session: SessionId, op: Op) -> InFlight {
         let id = self.next_id(session);
         let Attempt::Done(Ok(in_flight)) = self.admit(id, op) else {
             panic!("the mutation is not admitted");
@@ -104,12 +106,12 @@ impl Fixture {
         in_flight
     }
 
-    fn is_blocked(&mut self, op: FsOp) -> bool {
+    fn is_blocked(&mut self, op: Op) -> bool {
         let id = self.next_id(B);
         matches!(self.admit(id, op), Attempt::Blocked)
     }
 
-    fn apply_mutation(&mut self, id: MutationId, op: FsOp) -> Result<(), ErrorCode> {
+    fn apply_mutation(&mut self, id: MutationId, op: Op) -> Result<(), ErrorCode> {
         let command = Command::Mutate {
             session: id.session,
             seq: id.seq,
@@ -125,14 +127,14 @@ impl Fixture {
         result
     }
 
-    fn run_as(&mut self, id: MutationId, op: FsOp) -> Result<(), ErrorCode> {
+    fn run_as(&mut self, id: MutationId, op: Op) -> Result<(), ErrorCode> {
         let Attempt::Done(admitted) = self.admit(id, op) else {
             panic!("the mutation is blocked");
         };
         self.finish(admitted?)
     }
 
-    fn run(&mut self, session: SessionId, op: FsOp) -> Result<(), ErrorCode> {
+    fn run(&mut self, session: SessionId, op: Op) -> Result<(), ErrorCode> {
         let id = self.next_id(session);
         self.run_as(id, op)
     }
@@ -195,46 +197,48 @@ fn claim(name: &str, ino: u64) -> NameReservation {
     claim_in(ROOT, name, ino)
 }
 
-fn commit(name: &str, ino: u64, link: NewLink) -> FsOp {
+fn commit(name: &str, ino: u64, link: NewLink) -> Op {
     let files = vec![new_file(InodeId(ino), ROOT, name.as_bytes(), link)];
-    FsOp::Commit { files }
+    commit_all(&files)
 }
 
-fn mkdir(name: &str) -> FsOp {
-    FsOp::Mkdir {
-        parent: ROOT,
-        name: name.into(),
+fn mkdir(name: &str) -> Op {
+    Op::Mkdir(v1::Mkdir {
+        parent: ROOT.0,
+        name: name.to_owned().into(),
         mode: 0o2755,
         umask: 0,
         uid: 0,
         gid: 42,
-    }
+    })
 }
 
-fn rmdir(name: &str) -> FsOp {
-    FsOp::Rmdir {
-        parent: ROOT,
-        name: name.into(),
-        expected: None,
-    }
+fn rmdir(name: &str) -> Op {
+    Op::Rmdir(v1::Rmdir {
+        parent: ROOT.0,
+        name: name.to_owned().into(),
+        ..Default::default()
+    })
 }
 
-fn unlink(name: &str) -> FsOp {
-    FsOp::Unlink {
-        parent: ROOT,
-        name: name.into(),
-    }
+fn unlink(name: &str) -> Op {
+    Op::Unlink(v1::Unlink {
+        parent: ROOT.0,
+        name: name.to_owned().into(),
+        caller_uid: 0,
+    })
 }
 
-fn rename(from: &str, to: &str) -> FsOp {
-    FsOp::Rename {
-        parent: ROOT,
-        name: from.into(),
-        new_parent: ROOT,
-        new_name: to.into(),
+fn rename(from: &str, to: &str) -> Op {
+    Op::Rename(v1::Rename {
+        parent: ROOT.0,
+        name: from.to_owned().into(),
+        new_parent: ROOT.0,
+        new_name: to.to_owned().into(),
         no_replace: false,
         exchange: false,
-    }
+        caller_uid: 0,
+    })
 }
 
 #[test]
@@ -245,19 +249,20 @@ fn reserved_name_is_taken_for_every_exclusive_operation() {
     assert_eq!(f.exclusive(A, &claim("f", 2)), granted(2), "a retry");
     assert_eq!(f.exclusive(A, &claim("f", 3)), TAKEN);
     assert_eq!(f.exclusive(B, &claim("old", 3)), TAKEN);
-    let link = FsOp::Link {
-        ino: InodeId(9),
-        parent: ROOT,
+    let link = Op::Link(v1::Link {
+        ino: 9,
+        parent: ROOT.0,
         name: "f".into(),
-    };
-    let rename_no_replace = FsOp::Rename {
-        parent: ROOT,
+    });
+    let rename_no_replace = Op::Rename(v1::Rename {
+        parent: ROOT.0,
         name: "old".into(),
-        new_parent: ROOT,
+        new_parent: ROOT.0,
         new_name: "f".into(),
         no_replace: true,
         exchange: false,
-    };
+        caller_uid: 0,
+    });
     for op in [mkdir("f"), link, rename_no_replace] {
         assert_eq!(f.run(B, op), Err(ErrorCode::AlreadyExists));
     }
@@ -514,7 +519,8 @@ fn sticky_fixture() -> Fixture {
             uid: Some(uid),
             ..SetAttr::default()
         };
-        f.run(A, FsOp::SetAttr { ino, attrs }).expect("ok");
+        f.run(A, Op::SetAttr(set_attr_to_wire(ino, &attrs)))
+            .expect("ok");
     }
     assert_eq!(f.exclusive(A, &claim("reserved", 2)), granted(2));
     f

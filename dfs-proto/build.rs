@@ -56,8 +56,13 @@ const SECRET: &[&str] = &[
     ".dfs.v1.MirrorCredentials",
 ];
 
-/// The `oneof`s that list their variants, so that a test can check that it covers every command.
-const NAMED_VARIANTS: &[&str] = &[".dfs.v1.MutateRequest.op"];
+/// The enums that list their variants, so that a test can check that it covers every command.
+const NAMED_VARIANTS: &[&str] = &[
+    ".dfs.v1.LogAdminister.Action",
+    ".dfs.v1.LogCommand.kind",
+    ".dfs.v1.LogSubvolume.change",
+    ".dfs.v1.MutateRequest.op",
+];
 
 /// Services whose requests are refused if they have unknown fields.
 const STRICT_SERVICES: &[&str] = &["AdminService", "SecurityService"];

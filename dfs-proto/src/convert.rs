@@ -23,6 +23,7 @@ pub mod disk;
 pub mod erasure;
 pub mod lease;
 pub mod load;
+mod log;
 mod mirror;
 mod mutation;
 pub mod security;

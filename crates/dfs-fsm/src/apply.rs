@@ -5,18 +5,23 @@
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
-use dfs_proto::v1::{
-    self, change_mirror_request::Change as MirrorChange, edit::Kind as EditKind, mutate_request::Op,
+use dfs_proto::{
+    convert::{security::credential_id, sha256},
+    v1::{
+        self, change_mirror_request::Change as MirrorChange, edit::Kind as EditKind,
+        log_subvolume::Change as SubvolumeChange, mutate_request::Op,
+    },
 };
-use dfs_types::{CredentialId, InodeId, SessionId, erasure::ErasureScheme};
+use dfs_types::{CredentialId, InodeId, NodeId, SessionId, erasure::ErasureScheme};
 
 use crate::{
     command::{
-        ApplyResult, BackupChange, Command, CommandBatch, CommandReply, ErasureChange,
-        SubvolumeChange,
+        ApplyResult, Command, CommandBatch, CommandReply,
+        validation::{known, required, uuid},
     },
+    components::SecurityState,
     core_state::CoreState,
-    error::ApplyError,
+    error::{ApplyError, SecurityError},
     invalidation::Invalidation,
     kv::catch_overrun,
     operations::{
@@ -27,7 +32,7 @@ use crate::{
         access::{AccessChecker, ReachCache},
         dentry, extent, inode,
     },
-    records::{EventKind, RegistrationRequest},
+    records::{EventKind, SavedPosition},
     update::claim,
 };
 
@@ -50,7 +55,7 @@ pub(crate) fn apply_batch(
     let mut runner = BatchRunner::begin(state, batch.now_ns);
     for command in &batch.commands {
         let session = match command {
-            Command::Mutate { session, .. } => Some(*session),
+            Command::Mutate(request) => Some(SessionId(request.session_id)),
             _ => None,
         };
         let record = session.and_then(|session| state.cluster().sessions().get(session));
@@ -112,13 +117,8 @@ impl<'a> BatchRunner<'a> {
         }
         // The rejection is cached, so a delayed duplicate cannot succeed after the client has
         // repeated the change in smaller parts.
-        let outcome = match *command {
-            Command::Mutate {
-                session,
-                seq,
-                acked,
-                ..
-            } => mutate(state, session, seq, acked, |_| Err(reason)),
+        let outcome = match command {
+            Command::Mutate(request) => mutate(state, request, |_| Err(reason)),
             _ => Err(reason),
         };
         self.savepoint.clone_from(state);
@@ -145,9 +145,12 @@ fn attempt(state: &mut CoreState, now_ns: i64, command: &Command) -> Attempt {
         return Attempt::Aborted(ApplyError::WorkBudgetExceeded);
     };
     // Only the result of a batch of files can be large, and the client can split that.
-    if let Command::Mutate { session, .. } = command
+    if let Command::Mutate(request) = command
         && outcome.as_ref().is_ok_and(|reply| reply.file_count() > 1)
-        && state.cluster().sessions().exceeds_outcome_budget(*session)
+        && state
+            .cluster()
+            .sessions()
+            .exceeds_outcome_budget(SessionId(request.session_id))
     {
         return Attempt::Aborted(ApplyError::ResultTooLarge);
     }
@@ -164,19 +167,20 @@ fn work_budget(state: &CoreState, command: &Command) -> u64 {
     match command {
         // These steps of background work limit themselves. If one were aborted, the leader could
         // only propose it again, and the work would never finish.
-        Command::ReleaseInodes { .. }
-        | Command::DropTrash { .. }
-        | Command::UpdateReferences
-        | Command::Backup(BackupChange::Expire)
-        | Command::ReplicasLost { .. }
-        | Command::ForgetReplicas { .. }
-        | Command::Mirror {
-            change: MirrorChange::Advance(_),
+        Command::ReleaseInodes(_)
+        | Command::DropTrash(_)
+        | Command::UpdateReferences(_)
+        | Command::ExpireBackups(_)
+        | Command::ReplicasLost(_)
+        | Command::ForgetReplicas(_)
+        | Command::Mirror(v1::ChangeMirrorRequest {
+            change: Some(MirrorChange::Advance(_)),
             ..
-        }
-        | Command::Subvolume(SubvolumeChange::Convert { .. } | SubvolumeChange::Reclaim) => {
-            u64::MAX
-        }
+        })
+        | Command::Subvolume(v1::LogSubvolume {
+            change: Some(SubvolumeChange::Convert(_) | SubvolumeChange::Reclaim(_)),
+            ..
+        }) => u64::MAX,
         _ => state.limits().command_records,
     }
 }
@@ -184,119 +188,126 @@ fn work_budget(state: &CoreState, command: &Command) -> u64 {
 fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> ApplyResult {
     safe_mode::check_command(state, command)?;
     match command {
-        Command::InitCluster {
-            cluster_id,
-            settings,
-        } => cluster::init_cluster(state, now_ns, *cluster_id, *settings),
-        Command::SetFeatureVersion { version } => {
-            state.cluster_mut().raise_feature_version(*version);
-            Ok(CommandReply::Done)
+        // Files
+        Command::Mutate(request) => {
+            let session = SessionId(request.session_id);
+            let op = known(request.op.as_ref(), "operation")?;
+            return mutate(state, request, |state| {
+                run_operation(state, now_ns, session, op)
+            });
         }
-        Command::SetRepairLimits { limits } => state.cluster_mut().set_repair_limits(*limits),
-        Command::OpenSession {
-            client_id,
-            description,
-            credential,
-        } => state
-            .cluster_mut()
-            .open_session(now_ns, *client_id, description, credential),
-        Command::CloseSession { session } => {
-            state.cluster_mut().sessions_mut().remove(*session);
-            Ok(CommandReply::Done)
+        Command::Compact(command) => return compact::compact(state, now_ns, command),
+        Command::ReleaseInodes(list) => return garbage::release(state, now_ns, &list.inodes()),
+        Command::UpdateReferences(_) => references::step(state),
+        Command::SetTrashRetentionNs(retention) => state.trash_mut().set_retention(*retention)?,
+        Command::DropTrash(list) => return Ok(trash::drop_entries(state, &list.inodes())),
+        Command::Subvolume(command) => return subvolume_change::apply(state, now_ns, command),
+        Command::Mirror(command) => return mirror::apply(state, now_ns, command),
+
+        // Sessions
+        Command::OpenSession(open) => {
+            let client_id = uuid(&open.client_id)?;
+            let credential = required(open.credential.clone(), "credential")?.try_into()?;
+            let cluster = state.cluster_mut();
+            return cluster.open_session(now_ns, client_id, &open.description, &credential);
         }
-        Command::ExpireSessions { sessions } => {
-            for session in sessions {
-                state.cluster_mut().sessions_mut().remove(*session);
+        Command::CloseSession(id) => state.cluster_mut().sessions_mut().remove(SessionId(*id)),
+        Command::ExpireSessions(list) => {
+            for id in &list.ids {
+                state.cluster_mut().sessions_mut().remove(SessionId(*id));
             }
-            Ok(CommandReply::Done)
         }
-        Command::Mutate {
-            session,
-            seq,
-            acked,
-            op,
-        } => mutate(state, *session, *seq, *acked, |state| {
-            run_operation(state, now_ns, *session, op)
-        }),
-        Command::RegisterNode {
-            uuid,
-            name,
-            address,
-            rack,
-            capacity_bytes,
-            incarnation,
-        } => {
-            let registration = RegistrationRequest {
-                uuid: *uuid,
-                name,
-                address,
-                rack,
-                capacity_bytes: *capacity_bytes,
-                incarnation: *incarnation,
-            };
-            node::register(state, now_ns, &registration)
-        }
-        Command::DeregisterNode { node, incarnation } => {
-            node::deregister(state, now_ns, *node, *incarnation)
-        }
-        Command::SetNodeHealth { node, health, from } => {
-            node::set_health(state, now_ns, *node, *health, *from)
-        }
-        Command::RecordNodePositions { positions } => {
-            for &(node, position) in positions {
-                state
-                    .cluster_mut()
-                    .set_saved_position(now_ns, node, position);
+
+        // Storage nodes
+        Command::RegisterNode(command) => return node::register(state, now_ns, command),
+        Command::DeregisterNode(command) => return node::deregister(state, now_ns, command),
+        Command::SetNodeHealth(command) => return node::set_health(state, now_ns, command),
+        Command::Administer(command) => return admin::administer(state, now_ns, command),
+        Command::RecordNodePositions(list) => {
+            for position in &list.positions {
+                let saved = SavedPosition {
+                    epoch: position.epoch,
+                    index: position.index,
+                };
+                let cluster = state.cluster_mut();
+                cluster.set_saved_position(now_ns, NodeId(position.node_id), saved);
             }
-            Ok(CommandReply::Done)
         }
-        Command::RecordEvents { events } => {
+
+        // Chunks and stripes
+        Command::ReplicasAdded(list) => return chunks::replicas_added(state, list),
+        Command::ReplicasLost(list) => return chunks::replicas_lost(state, list),
+        Command::ConfirmDeleted(list) => return chunks::confirm_deleted(state, list),
+        Command::DeleteOrphans(list) => return chunks::delete_orphans(state, list),
+        Command::ForgetReplicas(node) => return chunks::forget_replicas(state, NodeId(*node)),
+        Command::SetErasurePolicy(policy) => {
+            state
+                .cluster_mut()
+                .set_erasure_policy((*policy).try_into()?);
+            state.chunks_mut().note_erasure_policy_change();
+        }
+        Command::CreateStripe(command) => erasure::create_stripe(state, command)?,
+        Command::RemoveStripes(list) => erasure::remove_stripes(state, &list.stripes()?)?,
+
+        // The cluster
+        Command::InitCluster(command) => return cluster::init_cluster(state, now_ns, command),
+        Command::SetFeatureVersion(version) => state.cluster_mut().raise_feature_version(*version),
+        Command::SetReplication(new) => {
+            return cluster::set_replication(state, now_ns, new.replication, new.write_quorum);
+        }
+        Command::SetRepairLimits(limits) => {
+            return state.cluster_mut().set_repair_limits((*limits).into());
+        }
+        Command::StartRebalance(_) => state.cluster_mut().start_rebalance(now_ns),
+        Command::EndRebalance(reason) => state.cluster_mut().end_rebalance(now_ns, reason),
+        Command::RecordEvents(list) => {
+            let events = list.events.iter().map(EventKind::from_log);
+            let events = events.collect::<Result<_, _>>()?;
             state.cluster_mut().record_events(now_ns, events);
-            Ok(CommandReply::Done)
         }
-        Command::Rebalance { change } => {
-            state.cluster_mut().change_rebalance(now_ns, change);
-            Ok(CommandReply::Done)
+
+        // Backups and safe mode
+        Command::BeginBackupHoldS(hold_s) => state.backups_mut().begin(now_ns, *hold_s),
+        Command::FinishBackupHoldS(hold_s) => state.backups_mut().finish(now_ns, *hold_s),
+        Command::ReleaseBackups(_) => state.backups_mut().release(now_ns),
+        Command::ExpireBackups(_) => backup::expire(state, now_ns)?,
+        Command::FinishRestore(_) => return state.cluster_mut().finish_restore(),
+        Command::EnterSafeMode(reason) => safe_mode::enter(state, now_ns, reason),
+        Command::ReportTimelineConflict(evidence) => {
+            safe_mode::report_conflict(state, now_ns, evidence)
         }
-        Command::SafeMode(change) => safe_mode::apply(state, now_ns, change),
-        Command::FinishRestore => state.cluster_mut().finish_restore(),
-        Command::Security(change) => state.cluster_mut().change_security(now_ns, change),
-        Command::Administer { node, action } => admin::administer(state, now_ns, *node, *action),
-        Command::SetReplication {
-            replication,
-            write_quorum,
-        } => cluster::set_replication(state, now_ns, *replication, *write_quorum),
-        Command::ReplicasAdded { replicas } => Ok(chunks::replicas_added(state, replicas)),
-        Command::ReplicasLost { node, chunks } => Ok(chunks::replicas_lost(state, *node, chunks)),
-        Command::ForgetReplicas { node } => chunks::forget_replicas(state, *node),
-        Command::ConfirmDeleted { node, chunks } => {
-            Ok(chunks::confirm_deleted(state, *node, chunks))
+        Command::LeaveSafeMode(_) => safe_mode::leave(state, now_ns)?,
+        Command::AcceptTimeline(command) => safe_mode::accept_timeline(state, now_ns, command),
+
+        // Keys, tokens and credentials
+        Command::SeedSecurity(bundle) => state.cluster_mut().seed_security(now_ns, bundle)?,
+        Command::CreateToken(token) => security(state)?.create_token(token.clone().try_into()?),
+        Command::RevokeToken(digest) => security(state)?.revoke_token(sha256(digest)?)?,
+        Command::CreateAccessKey(record) => {
+            security(state)?.create_access_key(record.clone().try_into()?)?;
         }
-        Command::DeleteOrphans { node, chunks } => chunks::delete_orphans(state, *node, chunks),
-        Command::UpdateReferences => {
-            references::step(state);
-            Ok(CommandReply::Done)
+        Command::RecordCredential(record) => {
+            security(state)?.record_credential(record.clone().try_into()?)?;
         }
-        Command::ReleaseInodes { inodes } => garbage::release(state, now_ns, inodes),
-        Command::Compact {
-            ino,
-            chunk,
-            sources,
-        } => compact::compact(state, now_ns, *ino, chunk, sources),
-        Command::SetTrashRetention { retention_ns } => {
-            state.trash_mut().set_retention(*retention_ns)?;
-            Ok(CommandReply::Done)
+        Command::RevokeCredential(id) => {
+            state.cluster_mut().revoke_credential(credential_id(id)?)?
         }
-        Command::DropTrash { ids } => Ok(trash::drop_entries(state, ids)),
-        Command::Backup(change) => backup::apply(state, now_ns, *change),
-        Command::Subvolume(change) => subvolume_change::apply(state, now_ns, change),
-        Command::Erasure(change) => erasure::apply(state, change),
-        Command::Mirror {
-            subvolume,
-            repository,
-            change,
-        } => mirror::apply(state, now_ns, *subvolume, repository, change),
+        Command::AddAuthority(authority) => security(state)?.add_authority(authority)?,
+        Command::RetireAuthorities(kept) => security(state)?.retire_authorities(sha256(kept)?)?,
+        Command::AddCapabilityKey(key) => security(state)?.add_capability_key(now_ns, key),
+        Command::SetCertificateLifetimeS(seconds) => {
+            security(state)?.change_keys(|keys| keys.certificate_lifetime_s = *seconds);
+        }
+        Command::OpenRenewalWindow(window) => {
+            security(state)?.change_keys(|keys| keys.renewal_window = Some(*window));
+        }
+        Command::PruneExpiredBeforeNs(before_ns) => security(state)?.prune_expired(*before_ns),
     }
+    Ok(CommandReply::Done)
+}
+
+fn security(state: &mut CoreState) -> Result<&mut SecurityState, SecurityError> {
+    state.cluster_mut().security_mut()
 }
 
 /// Runs one client operation exactly once.
@@ -305,20 +316,19 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
 /// sequence number.
 fn mutate(
     state: &mut CoreState,
-    id: SessionId,
-    seq: u64,
-    acked: u64,
+    request: &v1::MutateRequest,
     operation: impl FnOnce(&mut CoreState) -> ApplyResult,
 ) -> ApplyResult {
+    let id = SessionId(request.session_id);
     let sessions = state.cluster_mut().sessions_mut();
-    if let Some(outcome) = sessions.begin_request(id, seq, acked)? {
+    if let Some(outcome) = sessions.begin_request(id, request.seq, request.acked)? {
         return ApplyResult::clone(&outcome);
     }
     let outcome = operation(state);
     let is_retryable = matches!(&outcome, Err(error) if error.code().is_retryable());
     if !is_retryable {
         let sessions = state.cluster_mut().sessions_mut();
-        sessions.finish_request(id, seq, Arc::new(outcome.clone()));
+        sessions.finish_request(id, request.seq, Arc::new(outcome.clone()));
     }
     outcome
 }
@@ -427,31 +437,33 @@ fn bounded_sum(costs: impl Iterator<Item = u64>) -> u64 {
 /// Estimates how many files, extents and chunks a command changes.
 fn cost(state: &CoreState, command: &Command) -> u64 {
     match command {
-        Command::ForgetReplicas { .. }
-        | Command::Backup(BackupChange::Expire)
-        | Command::UpdateReferences
-        | Command::Mirror {
-            change: MirrorChange::Advance(_),
+        Command::ForgetReplicas(_)
+        | Command::ExpireBackups(_)
+        | Command::UpdateReferences(_)
+        | Command::Mirror(v1::ChangeMirrorRequest {
+            change: Some(MirrorChange::Advance(_)),
             ..
+        })
+        | Command::Subvolume(v1::LogSubvolume {
+            change:
+                Some(
+                    SubvolumeChange::Create(_)
+                    | SubvolumeChange::Convert(_)
+                    | SubvolumeChange::Remove(_)
+                    | SubvolumeChange::Reclaim(_),
+                ),
+            ..
+        }) => u64::MAX,
+        Command::ReleaseInodes(list) | Command::DropTrash(list) => {
+            bounded_sum(list.ids.iter().map(|id| release_cost(state, InodeId(*id))))
         }
-        | Command::Subvolume(
-            SubvolumeChange::Create { .. }
-            | SubvolumeChange::Convert { .. }
-            | SubvolumeChange::Remove { .. }
-            | SubvolumeChange::Reclaim,
-        ) => u64::MAX,
-        Command::ReleaseInodes { inodes } | Command::DropTrash { ids: inodes } => {
-            bounded_sum(inodes.iter().map(|ino| release_cost(state, *ino)))
-        }
-        Command::ReplicasAdded { replicas } => replicas.len() as u64,
-        Command::ReplicasLost { chunks, .. }
-        | Command::ConfirmDeleted { chunks, .. }
-        | Command::DeleteOrphans { chunks, .. } => chunks.len() as u64,
-        Command::Compact { sources, .. } => sources.len() as u64,
-        Command::Erasure(ErasureChange::RemoveStripes(ids)) => {
-            ids.len() as u64 * u64::from(ErasureScheme::DATA_MAX)
-        }
-        Command::Mutate { op, .. } => operation_cost(state, op),
+        Command::ReplicasAdded(list) => list.chunk_ids.len() as u64,
+        Command::ReplicasLost(list)
+        | Command::ConfirmDeleted(list)
+        | Command::DeleteOrphans(list) => list.chunk_ids.len() as u64,
+        Command::Compact(command) => command.sources.len() as u64,
+        Command::RemoveStripes(list) => list.ids.len() as u64 * u64::from(ErasureScheme::DATA_MAX),
+        Command::Mutate(v1::MutateRequest { op: Some(op), .. }) => operation_cost(state, op),
         _ => 1,
     }
 }

@@ -569,7 +569,7 @@ pub enum RefcountUnderflow {
     Inode(InodeId),
 }
 
-/// Why a [`SecurityChange`](crate::SecurityChange) was rejected.
+/// Why a change of keys, tokens or credentials was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 #[expect(missing_docs, reason = "the messages document the variants")]
@@ -596,6 +596,12 @@ pub enum SecurityError {
     RotationInProgress,
     #[error("cannot retire the certificate authorities: another rotation has started")]
     AuthorityChanged,
+}
+
+impl From<SecurityError> for ApplyError {
+    fn from(source: SecurityError) -> Self {
+        Self::Security { source }
+    }
 }
 
 impl SecurityError {

@@ -25,35 +25,35 @@
 //! | `query` | reads that combine several tables or components, including access control |
 //! | `core_state` | the tables together with the components |
 //! | `components` | the parts of the state that are kept in memory |
-//! | [`codec`] | the protobuf encoding of commands |
-//! | [`command`], `error`, `invalidation` | the commands, the rules for changing them, and their results |
+//! | [`command`], `error`, `invalidation` | the validation of commands, the rules for changing them, and their results |
 //! | `records`, `limits` | the keys and values of the tables, and the limits that commands enforce |
 //! | [`kv`] | ordered tables, and the interface to the store |
 //!
 //! # Examples
 //!
 //! ```
+//! use dfs_fsm::{Command, CommandBatch, MetaState};
+//! use dfs_proto::v1;
 //! use dfs_types::{
-//!     CredentialId, Uuid,
+//!     CredentialId,
 //!     credential::{AccessScope, Credential},
 //! };
-//! use dfs_fsm::{Command, CommandBatch, MetaState};
 //!
+//! let credential = Credential::client(CredentialId([1; 16]), AccessScope::default());
 //! let mut state = MetaState::default();
 //! let results = state.apply(&CommandBatch {
 //!     now_ns: 1,
-//!     commands: vec![Command::OpenSession {
-//!         client_id: Uuid([1; 16]),
+//!     commands: vec![Command::OpenSession(v1::LogOpenSession {
+//!         client_id: vec![1; 16].into(),
 //!         description: "example".into(),
-//!         credential: Credential::client(CredentialId([1; 16]), AccessScope::default()),
-//!     }],
+//!         credential: Some((&credential).into()),
+//!     })],
 //! });
 //! assert!(results[0].is_ok());
 //! assert_eq!(state.counters().sessions, 1);
 //! ```
 
 pub mod check;
-pub mod codec;
 pub mod command;
 pub mod kv;
 
@@ -72,9 +72,8 @@ mod tests;
 mod update;
 
 pub use command::{
-    AdminAction, ApplyResult, BackupChange, Command, CommandBatch, CommandReply, ErasureChange,
-    FEATURE_VERSION_MAX, RemovalCheck, SafeModeChange, SecurityChange, SubvolumeChange,
-    decode_exact,
+    ApplyResult, Command, CommandBatch, CommandReply, DecodeError, FEATURE_VERSION_MAX,
+    compaction_command, decode_exact,
 };
 pub use components::{
     ChunkTotals, ClusterCounters, FinishedBackup, PendingDeleteStats, SecurityState, SessionRecord,
@@ -98,9 +97,9 @@ pub use query::{
 pub use records::{
     AccessKeyRecord, AdminState, ChunkGroup, ChunkRecord, ChunkRole, ChunkUsage, ClusterKeys,
     ClusterSettings, CredentialRecord, Dentry, EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind,
-    FileExtent, FormerAncestor, LinkState, RebalanceChange, RebalanceState, RepairLimits,
-    ReplicaClass, ReplicaSet, RestoreInfo, SavedPosition, Sha256Digest, SnapshotRecord,
-    StorageNode, StripeMember, StripeMembership, StripeRecord, Subvolume, TokenRecord, TrashCursor,
-    TrashEntry, TrashReason,
+    FileExtent, FormerAncestor, LinkState, RebalanceState, RepairLimits, ReplicaClass, ReplicaSet,
+    RestoreInfo, SavedPosition, Sha256Digest, SnapshotRecord, StorageNode, StripeMember,
+    StripeMembership, StripeRecord, Subvolume, TokenRecord, TrashCursor, TrashEntry, TrashReason,
+    index_chunks,
 };
 pub use state::MetaState;

@@ -200,7 +200,7 @@ impl MetaState {
             .commands
             .iter()
             .filter_map(|command| match command {
-                Command::SetFeatureVersion { version } => Some(*version),
+                Command::SetFeatureVersion(version) => Some(*version),
                 _ => None,
             })
             .fold(self.feature_version(), u32::max)
@@ -546,7 +546,7 @@ impl MetaState {
 
 /// The holds of metadata backups.
 impl MetaState {
-    /// The generation of new chunks. [`BackupChange::Begin`](crate::BackupChange::Begin) holds all
+    /// The generation of new chunks. [`Command::BeginBackupHoldS`] holds all
     /// chunks of every state that has the generation in which it was applied.
     #[must_use]
     pub fn backup_generation(&self) -> u32 {
@@ -577,7 +577,7 @@ impl MetaState {
         self.core.backups().deadline_for(chunk.generation).is_some()
     }
 
-    /// Whether [`BackupChange::Expire`](crate::BackupChange::Expire) has work to do at `now_ns`.
+    /// Whether [`Command::ExpireBackups`] has work to do at `now_ns`.
     #[must_use]
     pub fn has_expired_holds(&self, now_ns: i64) -> bool {
         let backups = self.core.backups();

@@ -2,10 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use dfs_fsm::{
-    ApplyResult, CommandBatch,
-    codec::{self, DecodeError},
-};
+use dfs_fsm::{ApplyResult, CommandBatch, DecodeError};
 use dfs_proto::v1;
 use prost::Message as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -37,7 +34,7 @@ pub(crate) struct SharedBatch(Arc<[u8]>);
 
 impl SharedBatch {
     pub(crate) fn new(batch: CommandBatch) -> Self {
-        Self(codec::encode_batch(&batch).into())
+        Self(batch.encode().into())
     }
 
     pub(crate) fn from_wire(batch: &v1::LogBatch) -> Self {
@@ -45,7 +42,7 @@ impl SharedBatch {
     }
 
     pub(crate) fn decode(&self) -> Result<CommandBatch, DecodeError> {
-        codec::decode_batch(&self.0)
+        CommandBatch::decode(&self.0)
     }
 
     /// Returns `LogBatch.proposer` without decoding the commands.

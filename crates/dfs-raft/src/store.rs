@@ -165,7 +165,7 @@ pub enum StoreError {
         /// Index of the entry.
         index: u64,
         /// The decoding error.
-        source: dfs_fsm::codec::DecodeError,
+        source: dfs_fsm::DecodeError,
     },
     /// An I/O error.
     #[error("{path}: {source}")]

@@ -70,7 +70,6 @@ pub fn append_chunks(mut commit: FileCommit, chunks: &[ChunkId], replicas: &[u32
 }
 
 /// Returns the operation that commits `files`.
-#[must_use]
 pub fn commit_all(files: &[FileCommit]) -> Op {
     Op::Commit(v1::Commit {
         files: files.iter().map(Into::into).collect(),

@@ -21,10 +21,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{ApplyError, Command, MetaState, SafeModeChange};
+use dfs_fsm::{ApplyError, Command, MetaState};
 use dfs_proto::{
     status::RpcError,
-    v1::{NodeObjection, TimelinePosition},
+    v1::{self, NodeObjection, TimelinePosition},
 };
 use dfs_raft::{TimelineEntry, has_witnesses, is_disputed};
 use dfs_types::node::NodeLiveness;
@@ -110,8 +110,8 @@ impl AdmissionMonitor {
             tracing::error!(name, evidence, "a storage node has seen newer metadata");
         }
         if let Some(evidence) = self.sufficient_evidence() {
-            let change = SafeModeChange::ReportConflict { evidence };
-            self.term.apply(Command::SafeMode(change)).await?;
+            let command = Command::ReportTimelineConflict(evidence);
+            self.term.apply(command).await?;
         }
         Ok(TimelineVerdict::Conflict)
     }
@@ -241,11 +241,11 @@ impl AdmissionMonitor {
     pub(crate) async fn accept_timeline(&self) -> Result<(), RpcError> {
         // Derived from the clock like that of a restore, so that the later of the two wins.
         let by_clock = u64::try_from(self.term.now_ns() / 1_000_000).unwrap_or(0);
-        let change = SafeModeChange::AcceptTimeline {
+        let command = Command::AcceptTimeline(v1::LogAcceptTimeline {
             epoch: by_clock.max(self.epoch().saturating_add(1)),
-            leap: rand::random(),
-        };
-        self.term.apply(Command::SafeMode(change)).await?;
+            leap: rand::random::<u16>().into(),
+        });
+        self.term.apply(command).await?;
         self.state.lock().conflicts.clear();
         Ok(())
     }

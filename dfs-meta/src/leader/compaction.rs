@@ -18,7 +18,7 @@ mod tests;
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use dfs_fsm::Command;
+use dfs_fsm::compaction_command;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::status::RpcError;
 use dfs_types::{ChunkId, ChunkRef, ErrorCode, InodeId};
@@ -196,11 +196,7 @@ impl Compactor {
             return Err(RpcError::new(ErrorCode::ChunkMissing, message));
         }
         failpoint::hit(Failpoint::CompactionReported);
-        let command = Command::Compact {
-            ino: spec.ino,
-            chunk,
-            sources: spec.sources.clone(),
-        };
+        let command = compaction_command(spec.ino, &chunk, &spec.sources);
         self.term.apply(command).await?;
         failpoint::hit(Failpoint::CompactionApplied);
         Ok(())

@@ -8,7 +8,10 @@
 use std::collections::BTreeMap;
 
 use dfs_fsm::{Command, SavedPosition, StorageNode};
-use dfs_proto::{status::RpcError, v1::TimelinePosition};
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, TimelinePosition},
+};
 use dfs_types::NodeId;
 use parking_lot::Mutex;
 
@@ -94,9 +97,15 @@ pub(super) async fn record(leader: &Leader) -> Result<(), RpcError> {
         .take_due(end(), |node| Some(metadata.node(node)?.saved_position));
     drop(metadata);
     for batch in due.chunks(BATCH_NODES_MAX) {
-        let positions = batch.to_vec();
-        term.apply(Command::RecordNodePositions { positions })
-            .await?;
+        let positions = batch.iter().map(|(node, saved)| v1::LogNodePosition {
+            node_id: node.0,
+            epoch: saved.epoch,
+            index: saved.index,
+        });
+        let positions = v1::LogNodePositions {
+            positions: positions.collect(),
+        };
+        term.apply(Command::RecordNodePositions(positions)).await?;
         leader.disk_history.finish_record(end());
     }
     Ok(())

@@ -184,7 +184,8 @@ impl EventRecorder {
     pub(crate) async fn flush(&self) -> Result<(), RpcError> {
         let events = self.batcher.lock().take(Instant::now());
         if !events.is_empty() {
-            self.term.apply(Command::RecordEvents { events }).await?;
+            let command = Command::RecordEvents(events.iter().collect());
+            self.term.apply(command).await?;
         }
         Ok(())
     }

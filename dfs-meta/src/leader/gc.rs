@@ -33,9 +33,9 @@ use std::{
     time::Instant,
 };
 
-use dfs_fsm::{BackupChange, CLOCK_JUMP_MIN_NS, Command, CommandReply, EventKind, MetaState};
+use dfs_fsm::{CLOCK_JUMP_MIN_NS, Command, CommandReply, EventKind, MetaState};
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_proto::status::RpcError;
+use dfs_proto::{status::RpcError, v1};
 use dfs_types::{InodeId, id::Pin};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -133,7 +133,8 @@ impl GarbageCollector {
     /// subvolume.
     pub(super) async fn update_references(&self) -> Result<(), RpcError> {
         while self.term.read_local(MetaState::has_outdated_references) {
-            self.term.apply_paced(Command::UpdateReferences).await?;
+            let command = Command::UpdateReferences(v1::LogEmpty {});
+            self.term.apply_paced(command).await?;
         }
         Ok(())
     }
@@ -154,7 +155,8 @@ impl GarbageCollector {
             if ids.is_empty() {
                 break;
             }
-            let reply = self.term.apply(Command::DropTrash { ids }).await?;
+            let command = Command::DropTrash(ids.as_slice().into());
+            let reply = self.term.apply(command).await?;
             if let CommandReply::TrashDropped { files, bytes } = reply {
                 self.events.record(EventKind::TrashEvicted {
                     files,
@@ -198,9 +200,8 @@ impl GarbageCollector {
             if !self.term.snapshot().has_expired_holds(self.term.now_ns()) {
                 break;
             }
-            self.term
-                .apply(Command::Backup(BackupChange::Expire))
-                .await?;
+            let command = Command::ExpireBackups(v1::LogEmpty {});
+            self.term.apply(command).await?;
         }
         Ok(())
     }
@@ -218,9 +219,8 @@ impl GarbageCollector {
                 metadata.oldest_removal_ns().is_some() || metadata.held_generation().is_some()
             })
         {
-            self.term
-                .apply(Command::RecordEvents { events: Vec::new() })
-                .await?;
+            let command = Command::RecordEvents(v1::LogEvents::default());
+            self.term.apply(command).await?;
         }
         Ok(())
     }
@@ -259,7 +259,8 @@ impl GarbageCollector {
                 break;
             }
             tracing::debug!(files = ids.len(), "dropping expired trash");
-            self.term.apply(Command::DropTrash { ids }).await?;
+            let command = Command::DropTrash(ids.as_slice().into());
+            self.term.apply(command).await?;
             failpoint::hit(Failpoint::TrashDropped);
         }
         Ok(())
@@ -340,7 +341,8 @@ impl GarbageCollector {
             // Publish this before the trash shrinks. Otherwise a writer could see no trash and no
             // expected free space, and fail with `NoSpace`.
             self.expect_free_space();
-            let reply = self.term.apply(Command::DropTrash { ids }).await?;
+            let command = Command::DropTrash(ids.as_slice().into());
+            let reply = self.term.apply(command).await?;
             if let CommandReply::TrashDropped { files, bytes } = reply {
                 failpoint::hit(Failpoint::TrashDropped);
                 self.status
@@ -415,9 +417,8 @@ impl GarbageCollector {
                 break;
             }
             tracing::debug!(files = ids.len(), "releasing unlinked files");
-            self.term
-                .apply(Command::ReleaseInodes { inodes: ids })
-                .await?;
+            let command = Command::ReleaseInodes(ids.as_slice().into());
+            self.term.apply(command).await?;
             failpoint::hit(Failpoint::GarbageReleased);
         }
         Ok(())

@@ -8,8 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{AdminAction, AdminState, Command, EventKind, StorageNode};
-use dfs_proto::status::RpcError;
+use dfs_fsm::{AdminState, Command, EventKind, StorageNode};
+use dfs_proto::{
+    convert::state_to_wire,
+    status::RpcError,
+    v1::{self, log_administer::Action},
+};
 use dfs_types::{ErrorCode, NodeId, node::NodeLiveness};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -362,8 +366,8 @@ impl LivenessMonitor {
     }
 
     async fn end_maintenance(&self, node: NodeId) -> Result<(), RpcError> {
-        let action = AdminAction::EndMaintenance { expired: true };
-        match self.term.apply(Command::Administer { node, action }).await {
+        let change = v1::LogAdminister::new(node, Action::ExpireMaintenance);
+        match self.term.apply(Command::Administer(change)).await {
             Ok(_) => tracing::info!(%node, "maintenance of a storage node has expired"),
             // An administrator changed the node first.
             Err(error) if error.code == ErrorCode::NodeStateConflict => {}
@@ -390,11 +394,12 @@ impl LivenessMonitor {
             };
             (health, state.detector.last_seen(node, now))
         };
-        match self
-            .term
-            .apply(Command::SetNodeHealth { node, health, from })
-            .await
-        {
+        let command = Command::SetNodeHealth(v1::LogNodeHealth {
+            node_id: node.0,
+            health: state_to_wire(health.into()).into(),
+            from: state_to_wire(from.into()).into(),
+        });
+        match self.term.apply(command).await {
             Ok(_) => {}
             // An administrator or a concurrent heartbeat changed the node first.
             Err(error) if error.code == ErrorCode::NodeStateConflict => return Ok(()),

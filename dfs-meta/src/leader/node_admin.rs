@@ -6,10 +6,13 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dfs_fsm::{
-    AdminAction, AdminState, ChunkRecord, ChunkTotals, Command, MetaState, RemovalCheck,
-    ReplicaClass, StorageNode, check_admin_action,
+    AdminState, ChunkRecord, ChunkTotals, Command, MetaState, ReplicaClass, StorageNode,
+    check_admin_action,
 };
-use dfs_proto::status::RpcError;
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, log_administer::Action},
+};
 use dfs_types::{
     ChunkId, ErrorCode, NodeId,
     node::{NodeLiveness, NodeState},
@@ -131,8 +134,8 @@ async fn try_change_node(
     let is_removal = matches!(change, NodeChange::Remove { .. });
     let now_ns = term.now_ns();
     let version = metadata.dependency_version(id);
-    let unscanned = action(change, now_ns, version, &NodeImpact::default());
-    check_admin_action(now_ns, &node, unscanned).map_err(LeaderError::Rejected)?;
+    let unscanned = admin_change(id, change, now_ns, version, &NodeImpact::default());
+    check_admin_action(now_ns, &node, &unscanned).map_err(LeaderError::Rejected)?;
 
     let candidates = leader.placement.candidates(&metadata);
     let reserve_bytes = term.settings().reserve_bytes;
@@ -169,8 +172,8 @@ async fn try_change_node(
     if change == NodeChange::Accept {
         leader.disk_history.forget(id);
     }
-    let action = action(change, now_ns, version, &preview.impact);
-    term.apply(Command::Administer { node: id, action }).await?;
+    let command = admin_change(id, change, now_ns, version, &preview.impact);
+    term.apply(Command::Administer(command)).await?;
     tracing::info!(
         node = %id,
         name = preview.node.name,
@@ -292,13 +295,11 @@ pub(super) async fn finish_drains(leader: &Leader) -> Result<(), RpcError> {
         {
             continue;
         }
-        match term
-            .apply(Command::Administer {
-                node,
-                action: AdminAction::FinishDrain { version },
-            })
-            .await
-        {
+        let finish = v1::LogAdminister {
+            version,
+            ..v1::LogAdminister::new(node, Action::FinishDrain)
+        };
+        match term.apply(Command::Administer(finish)).await {
             Ok(_) => tracing::info!(%node, "storage node is drained"),
             // The node received another replica, or an administrator changed it first.
             Err(error) if error.code == ErrorCode::NodeStateConflict => {}
@@ -317,7 +318,7 @@ pub(super) async fn forget_replicas(leader: &Leader) -> Result<(), RpcError> {
     newest_event.mark_unchanged();
     loop {
         if let Some(node) = term.read_local(MetaState::node_to_forget) {
-            term.apply(Command::ForgetReplicas { node }).await?;
+            term.apply(Command::ForgetReplicas(node.0)).await?;
             return Ok(());
         }
         newest_event
@@ -328,27 +329,31 @@ pub(super) async fn forget_replicas(leader: &Leader) -> Result<(), RpcError> {
 }
 
 /// `impact` and the dependency `version` of the node must come from the same state.
-fn action(change: NodeChange, now_ns: i64, version: u64, impact: &NodeImpact) -> AdminAction {
+fn admin_change(
+    node: NodeId,
+    change: NodeChange,
+    now_ns: i64,
+    version: u64,
+    impact: &NodeImpact,
+) -> v1::LogAdminister {
+    let plain = |action| v1::LogAdminister::new(node, action);
+    let removal = |action, version| v1::LogAdminister {
+        version,
+        endangered: impact.endangered.chunks,
+        lost: impact.lost.chunks,
+        ..plain(action)
+    };
     match change {
-        NodeChange::Drain => AdminAction::Drain,
-        NodeChange::Undrain => AdminAction::Undrain,
-        NodeChange::Maintenance(time) => {
-            let span_ns = nanos(time);
-            AdminAction::StartMaintenance {
-                until_ns: now_ns.saturating_add(span_ns),
-            }
-        }
-        NodeChange::EndMaintenance => AdminAction::EndMaintenance { expired: false },
-        NodeChange::Accept => AdminAction::AcceptDisks,
-        NodeChange::Remove { force } => AdminAction::Remove {
-            check: if force {
-                RemovalCheck::Forced
-            } else {
-                RemovalCheck::Verified { version }
-            },
-            endangered: impact.endangered.chunks,
-            lost: impact.lost.chunks,
+        NodeChange::Drain => plain(Action::Drain),
+        NodeChange::Undrain => plain(Action::Undrain),
+        NodeChange::Maintenance(time) => v1::LogAdminister {
+            until_ns: now_ns.saturating_add(nanos(time)),
+            ..plain(Action::StartMaintenance)
         },
+        NodeChange::EndMaintenance => plain(Action::EndMaintenance),
+        NodeChange::Accept => plain(Action::AcceptDisks),
+        NodeChange::Remove { force: true } => removal(Action::ForceRemove, 0),
+        NodeChange::Remove { force: false } => removal(Action::Remove, version),
     }
 }
 
@@ -697,8 +702,11 @@ fn paths_of(
 
 #[cfg(test)]
 mod tests {
-    use dfs_proto::v1::{self, mutate_request::Op};
-    use dfs_types::{ClusterId, InodeId, SessionId, Uuid, commit::NewLink};
+    use dfs_proto::{
+        convert::id_bytes,
+        v1::{self, mutate_request::Op},
+    };
+    use dfs_types::{InodeId, commit::NewLink};
 
     use super::*;
     use crate::{
@@ -714,23 +722,26 @@ mod tests {
             chunk_size: 100,
             ..ClusterSettings::default()
         };
-        let mut commands = vec![Command::InitCluster {
-            cluster_id: ClusterId([1; 16]),
-            settings,
-        }];
-        commands.extend((1..=4).map(|n| Command::RegisterNode {
-            uuid: Uuid([n; 16]),
-            name: format!("storage-{n}"),
-            address: format!("host-{n}:1"),
-            rack: String::new(),
-            capacity_bytes: 1000,
-            incarnation: 1,
+        let mut commands = vec![Command::InitCluster(v1::LogInitCluster {
+            cluster_id: id_bytes(&[1; 16]),
+            settings: Some(settings.into()),
+        })];
+        commands.extend((1..=4).map(|n| {
+            Command::RegisterNode(v1::RegisterNodeRequest {
+                node_uuid: id_bytes(&[n; 16]),
+                name: format!("storage-{n}"),
+                address: format!("host-{n}:1"),
+                rack: String::new(),
+                capacity_bytes: 1000,
+                incarnation: 1,
+                ..Default::default()
+            })
         }));
-        commands.push(Command::OpenSession {
-            client_id: Uuid([1; 16]),
+        commands.push(Command::OpenSession(v1::LogOpenSession {
+            client_id: id_bytes(&[1; 16]),
             description: String::new(),
-            credential: crate::test_support::unrestricted(),
-        });
+            credential: Some((&crate::test_support::unrestricted()).into()),
+        }));
         let file = new_file(InodeId(2), InodeId::ROOT, b"f\xfc", NewLink::Exclusive);
         let files = vec![append_chunks(
             file,
@@ -741,11 +752,13 @@ mod tests {
             Op::LeaseInodes(v1::LeaseInodes { count: 1 }),
             commit_all(&files),
         ];
-        let mutate = |(op, seq)| Command::Mutate {
-            session: SessionId(1),
-            seq,
-            acked: 0,
-            op,
+        let mutate = |(op, seq)| {
+            Command::Mutate(v1::MutateRequest {
+                session_id: 1,
+                seq,
+                acked: 0,
+                op: Some(op),
+            })
         };
         commands.extend(ops.into_iter().zip(1..).map(mutate));
         apply(&mut state, commands);
@@ -761,11 +774,11 @@ mod tests {
     }
 
     fn suspect(node: u32) -> Command {
-        Command::SetNodeHealth {
-            node: NodeId(node),
-            health: NodeLiveness::Suspect,
-            from: NodeLiveness::Alive,
-        }
+        Command::SetNodeHealth(v1::LogNodeHealth {
+            node_id: node,
+            health: v1::NodeState::Suspect.into(),
+            from: v1::NodeState::Alive.into(),
+        })
     }
 
     const UNLIMITED: Duration = Duration::from_secs(3600);
@@ -823,13 +836,8 @@ mod tests {
     fn removal_after_partial_scan_needs_a_valid_background_scan() {
         let mut state = state();
         let chunk = state.chunks_on(NodeId(1), None).next().expect("stored");
-        let drain = Command::Administer {
-            node: NodeId(1),
-            action: AdminAction::Drain,
-        };
-        let copy = Command::ReplicasAdded {
-            replicas: vec![(chunk, NodeId(4))],
-        };
+        let drain = Command::Administer(v1::LogAdminister::new(NodeId(1), Action::Drain));
+        let copy = Command::ReplicasAdded(v1::LogReplicas::new(&[(chunk, NodeId(4))]));
         apply(&mut state, vec![drain, copy]);
         let unchecked = ["holds chunks that are still being checked: try again in a minute"];
         let blockers = |state: &MetaState, background: &RiskReport| {
@@ -839,10 +847,7 @@ mod tests {
         let background = RiskReport::scan(&state);
         assert!(blockers(&state, &background).is_empty());
 
-        let loss = Command::ReplicasLost {
-            node: NodeId(2),
-            chunks: vec![chunk],
-        };
+        let loss = Command::ReplicasLost(v1::LogNodeChunks::new(NodeId(2), &[chunk]));
         apply(&mut state, vec![loss]);
         assert_eq!(blockers(&state, &background), unchecked);
         assert_eq!(
@@ -854,24 +859,25 @@ mod tests {
     #[test]
     fn nodes_are_found_by_name_and_never_by_id() {
         let mut state = state();
-        let register = Command::RegisterNode {
-            uuid: Uuid([5; 16]),
+        let register = Command::RegisterNode(v1::RegisterNodeRequest {
+            node_uuid: id_bytes(&[5; 16]),
             name: "2".into(),
             address: "host-5:1".into(),
             rack: String::new(),
             capacity_bytes: 1000,
             incarnation: 1,
-        };
+            ..Default::default()
+        });
         apply(&mut state, vec![register]);
         assert_eq!(find(&state, "2").ok().map(|node| node.id), Some(NodeId(5)));
         let error = find(&state, "3").expect_err("no node has this name");
         assert_eq!(error.code(), ErrorCode::NotFound, "{error}");
         apply(
             &mut state,
-            vec![Command::Administer {
-                node: NodeId(5),
-                action: AdminAction::FORCED_REMOVAL,
-            }],
+            vec![Command::Administer(v1::LogAdminister::new(
+                NodeId(5),
+                Action::ForceRemove,
+            ))],
         );
         let error = find(&state, "2").expect_err("the node was removed");
         assert_eq!(error.code(), ErrorCode::NotPermitted, "{error}");

@@ -8,9 +8,9 @@ pub(crate) mod planner;
 
 use std::{collections::HashSet, sync::Arc, time::Instant};
 
-use dfs_fsm::{ChunkRecord, Command, EventKind, MetaState, RebalanceChange, RebalanceState};
+use dfs_fsm::{ChunkRecord, Command, EventKind, MetaState, RebalanceState};
 use dfs_os::clock::unix_now_ns;
-use dfs_proto::status::RpcError;
+use dfs_proto::{status::RpcError, v1};
 use dfs_types::{ChunkId, NodeId, node::NodeState, redundancy::RedundancyLevel};
 
 use self::{
@@ -170,7 +170,7 @@ impl Rebalancer {
     }
 
     pub(crate) async fn start(&self) -> Result<(), RpcError> {
-        self.change(RebalanceChange::Start).await
+        self.change(Command::StartRebalance(v1::LogEmpty {})).await
     }
 
     pub(crate) async fn stop(&self) -> Result<(), RpcError> {
@@ -179,16 +179,13 @@ impl Rebalancer {
 
     /// Ends the rebalance. An empty `reason` means that it has completed.
     async fn end(&self, reason: &str) -> Result<(), RpcError> {
-        self.change(RebalanceChange::End {
-            reason: reason.to_owned(),
-        })
-        .await
+        self.change(Command::EndRebalance(reason.to_owned())).await
     }
 
-    async fn change(&self, change: RebalanceChange) -> Result<(), RpcError> {
+    async fn change(&self, command: Command) -> Result<(), RpcError> {
         // Queued progress events belong to the rebalance that is ending.
         self.events.flush().await?;
-        self.term.apply(Command::Rebalance { change }).await?;
+        self.term.apply(command).await?;
         self.repair.wake();
         Ok(())
     }

@@ -2,7 +2,11 @@
 
 use dfs_fsm::{Command, CommandReply, StorageNode};
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_proto::{status::RpcError, v1::TimelinePosition};
+use dfs_proto::{
+    convert::id_bytes,
+    status::RpcError,
+    v1::{self, TimelinePosition},
+};
 use dfs_types::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
 
 use super::{
@@ -92,14 +96,15 @@ async fn try_register(leader: &Leader, request: NodeRegistration) -> Result<Node
         .into());
     }
 
-    let command = Command::RegisterNode {
-        uuid,
+    let command = Command::RegisterNode(v1::RegisterNodeRequest {
+        node_uuid: id_bytes(uuid.as_bytes()),
         name: name.clone(),
         address: address.clone(),
         rack: rack.clone(),
         capacity_bytes: load.capacity_bytes,
         incarnation,
-    };
+        ..Default::default()
+    });
     let reply = leader.term.apply(command).await.inspect_err(|error| {
         if error.code == ErrorCode::AlreadyExists {
             report_conflict(leader, uuid, &address);
@@ -149,10 +154,11 @@ pub(crate) async fn deregister(
     node: NodeId,
     incarnation: u64,
 ) -> Result<(), RpcError> {
-    leader
-        .term
-        .apply(Command::DeregisterNode { node, incarnation })
-        .await?;
+    let command = Command::DeregisterNode(v1::DeregisterNodeRequest {
+        node_id: node.0,
+        incarnation,
+    });
+    leader.term.apply(command).await?;
     tracing::info!(%node, "storage node stopped");
     leader.liveness.record_shutdown(node);
     Ok(())

@@ -39,7 +39,7 @@ use std::{
 
 use dfs_fsm::{Command, CommandReply, EventKind, MetaState, StorageNode};
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_proto::status::RpcError;
+use dfs_proto::{status::RpcError, v1};
 use dfs_types::{ChunkId, NodeId, SessionId, UploadId, id::Pin, redundancy::RedundancyLevel};
 use lru::LruCache;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -412,10 +412,8 @@ impl ReplicaTracker {
         });
         for batch in confirmed.chunks(COMMAND_CHUNKS_MAX) {
             failpoint::hit(Failpoint::DeletionReported);
-            let chunks = batch.to_vec();
-            self.term
-                .apply(Command::ConfirmDeleted { node, chunks })
-                .await?;
+            let list = v1::LogNodeChunks::new(node, batch);
+            self.term.apply(Command::ConfirmDeleted(list)).await?;
         }
         self.remove_orphans(node, &absent);
         self.end_requests(node, &absent);
@@ -698,8 +696,9 @@ impl ReplicaTracker {
         node: NodeId,
         mut orphans: Vec<DueOrphan>,
     ) -> Result<Vec<DueOrphan>, RpcError> {
-        let chunks = orphans.iter().map(|orphan| orphan.chunk).collect();
-        let skipped = self.apply(Command::DeleteOrphans { node, chunks }).await?;
+        let chunks: Vec<_> = orphans.iter().map(|orphan| orphan.chunk).collect();
+        let list = v1::LogNodeChunks::new(node, &chunks);
+        let skipped = self.apply(Command::DeleteOrphans(list)).await?;
         orphans.retain(|orphan| !skipped.contains(&orphan.chunk));
         // Late replicas of overwritten chunks are routine, and would flood the event log.
         let uncommitted = orphans
@@ -730,8 +729,8 @@ impl ReplicaTracker {
         }
         let mut overwritten = HashSet::new();
         for batch in replicas.chunks(COMMAND_CHUNKS_MAX) {
-            let replicas = batch.to_vec();
-            let skipped = self.apply(Command::ReplicasAdded { replicas }).await?;
+            let list = v1::LogReplicas::new(batch);
+            let skipped = self.apply(Command::ReplicasAdded(list)).await?;
             self.notify_committed(skipped.iter().copied().collect());
             overwritten.extend(skipped);
         }
@@ -741,8 +740,8 @@ impl ReplicaTracker {
     /// Removes replicas that were [invalidated](Self::invalidate), and starts their repair.
     async fn remove_from_metadata(&self, node: NodeId, chunks: &[ChunkId]) -> Result<(), RpcError> {
         for batch in chunks.chunks(COMMAND_CHUNKS_MAX) {
-            let chunks = batch.to_vec();
-            self.apply(Command::ReplicasLost { node, chunks }).await?;
+            let list = v1::LogNodeChunks::new(node, batch);
+            self.apply(Command::ReplicasLost(list)).await?;
         }
         self.repair_wakeup.notify_one();
         Ok(())

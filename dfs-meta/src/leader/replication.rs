@@ -4,7 +4,7 @@
 //! the cluster in its current state.
 
 use dfs_fsm::{Command, MetaState};
-use dfs_proto::status::RpcError;
+use dfs_proto::{status::RpcError, v1};
 use dfs_types::{NodeId, SubvolumeId, node::NodeState};
 
 use super::{
@@ -72,13 +72,12 @@ pub(crate) async fn change(
     if dry_run || after == before {
         return Ok((before, preview));
     }
-    leader
-        .term
-        .apply(Command::SetReplication {
-            replication,
-            write_quorum,
-        })
-        .await?;
+    let command = Command::SetReplication(v1::ClusterSettings {
+        chunk_size: 0,
+        replication,
+        write_quorum,
+    });
+    leader.term.apply(command).await?;
     tracing::info!(
         replication,
         write_quorum,

@@ -17,7 +17,10 @@ use std::{
 };
 
 use dfs_fsm::{Command, CommandReply, MetaState};
-use dfs_proto::{status::RpcError, v1::mutate_request::Op};
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, mutate_request::Op},
+};
 use dfs_types::{ErrorCode, InodeId, SessionId, commit::NameReservation};
 use tokio::sync::Notify;
 
@@ -127,12 +130,12 @@ impl ReservationManager {
             manager: self,
             locks,
         };
-        let command = Command::Mutate {
-            session: id.session,
+        let command = Command::Mutate(v1::MutateRequest {
+            session_id: id.session.0,
             seq: id.seq,
             acked,
-            op,
-        };
+            op: Some(op),
+        });
         let result = self.term.apply(command).await;
         let is_indeterminate = result.as_ref().is_err_and(|error| {
             matches!(error.code, ErrorCode::Indeterminate | ErrorCode::Internal)
@@ -227,9 +230,8 @@ impl ReservationManager {
                 None => self.barrier_needed.notified().await,
             }
         };
-        self.term
-            .apply(Command::RecordEvents { events: Vec::new() })
-            .await?;
+        let command = Command::RecordEvents(v1::LogEvents::default());
+        self.term.apply(command).await?;
         self.with_table(|table, metadata| table.barrier_applied(metadata, barrier));
         self.unblocked.notify_waiters();
         Ok(())

@@ -8,8 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{Command, SecurityChange, SecurityError, SecurityState};
-use dfs_proto::status::RpcError;
+use dfs_fsm::{Command, SecurityError, SecurityState};
+use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::{Caller, CertificateIssuer, generate_capability_key};
 use dfs_types::{CredentialId, ErrorCode, SessionId, credential::Role};
 use parking_lot::Mutex;
@@ -110,27 +110,31 @@ impl SecurityManager {
         });
         if !security.is_seeded() {
             let bundle = self.term.raft().credentials().trust_bundle();
-            return self.apply(bundle.try_into()?).await;
+            let seed = Command::SeedSecurity(v1::TrustBundle {
+                version: 0,
+                ..bundle
+            });
+            return self.term.apply(seed).await.map(drop);
         }
         if let Some(lifetime) = self.term.settings().certificate_lifetime
             && lifetime.as_secs() != security.keys().certificate_lifetime_s
         {
-            let change = SecurityChange::SetCertificateLifetime(lifetime.as_secs());
-            self.apply(change).await?;
+            let command = Command::SetCertificateLifetimeS(lifetime.as_secs());
+            self.term.apply(command).await?;
             tracing::info!(?lifetime, "changed the lifetime of certificates");
         }
         let now_ns = self.term.now_ns();
         if security.is_capability_key_due(now_ns) {
             let key = generate_capability_key(now_ns);
-            self.apply(SecurityChange::AddCapabilityKey(key)).await?;
+            self.term.apply(Command::AddCapabilityKey(key)).await?;
         }
         let Ok(median_ns) = self.term.raft().median_clock_ns() else {
             return Ok(());
         };
         let before_ns = median_ns.saturating_sub(nanos(EXPIRED_RETENTION));
         if security.has_expired_before(before_ns) && !awaits_renewal(&security, median_ns) {
-            let change = SecurityChange::PruneExpired { before_ns };
-            self.apply(change).await?;
+            let command = Command::PruneExpiredBeforeNs(before_ns);
+            self.term.apply(command).await?;
         }
         Ok(())
     }
@@ -140,10 +144,6 @@ impl SecurityManager {
         // Read under the lock, so that a session that was just opened is included.
         let state = self.term.snapshot();
         addresses.retain(|session, _| state.session(*session).is_some());
-    }
-
-    async fn apply(&self, change: SecurityChange) -> Result<(), RpcError> {
-        self.term.apply(Command::Security(change)).await.map(drop)
     }
 }
 

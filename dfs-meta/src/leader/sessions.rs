@@ -269,11 +269,8 @@ impl SessionManager {
             tracing::info!(%session, client = client.unwrap_or_default(), "session expired");
         }
         drop(metadata);
-        self.term
-            .apply(Command::ExpireSessions {
-                sessions: expired.clone(),
-            })
-            .await?;
+        let command = Command::ExpireSessions(expired.as_slice().into());
+        self.term.apply(command).await?;
         self.reservations.drop_ended_sessions();
         self.locks
             .retain_sessions(|session| !expired.contains(&session));

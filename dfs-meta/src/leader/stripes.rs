@@ -26,7 +26,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{ChunkRole, ChunkTotals, Command, ErasureChange, EventKind, MetaState, StorageNode};
+use dfs_fsm::{ChunkRole, ChunkTotals, Command, EventKind, MetaState, StorageNode};
 use dfs_os::{
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
@@ -293,8 +293,8 @@ impl StripeManager {
             StripePurpose::Rebuild { .. } => self.record_rebuild(spec).await?,
             StripePurpose::Replicate => {
                 self.record_replicas(spec, spec.stripe.data_count()).await?;
-                let change = ErasureChange::RemoveStripes(vec![spec.stripe.id]);
-                self.term.apply(Command::Erasure(change)).await?;
+                let command = Command::RemoveStripes(v1::LogStripeIds::new(&[spec.stripe.id]));
+                self.term.apply(command).await?;
                 failpoint::hit(Failpoint::StripeApplied);
             }
         }
@@ -365,11 +365,11 @@ impl StripeManager {
         // A replica is deleted only once it has left the metadata. From here on, a chunk report does
         // not bring it back.
         self.jobs.table().begin_deletions(&dropped, Instant::now());
-        let change = ErasureChange::CreateStripe {
-            stripe: stripe.clone(),
-            replaces: replaces.to_vec(),
-        };
-        if let Err(error) = self.term.apply(Command::Erasure(change)).await {
+        let command = Command::CreateStripe(v1::LogCreateStripe {
+            stripe: Some(stripe.into()),
+            replaces: Some(v1::LogStripeIds::new(replaces)),
+        });
+        if let Err(error) = self.term.apply(command).await {
             let mut table = self.jobs.table();
             for (node, chunk) in dropped {
                 table.end_deletions(node, &[chunk]);

@@ -9,13 +9,15 @@ mod schedule;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use dfs_fsm::{ApplyError, Command, MetaState, Subvolume, SubvolumeChange};
+use dfs_fsm::{ApplyError, Command, MetaState, Subvolume};
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
+    convert::subvolume::snapshot_period_to_wire,
     status::RpcError,
     v1::{
         self,
         change_mirror_request::{self, Change},
+        log_subvolume,
     },
 };
 use dfs_types::{ErrorCode, SubvolumeId, subvolume::SnapshotSchedule};
@@ -64,7 +66,7 @@ impl SubvolumeManager {
     pub(crate) async fn update(
         &self,
         id: SubvolumeId,
-        derive: impl FnOnce(&Subvolume) -> SubvolumeChange,
+        derive: impl FnOnce(&Subvolume) -> log_subvolume::Change,
     ) -> Result<(), RpcError> {
         let _guard = self.update_lock.lock().await;
         let change = self
@@ -72,6 +74,7 @@ impl SubvolumeManager {
             .read_linearizable(|state| state.subvolume(id).map(derive))
             .await?
             .ok_or(LeaderError::Rejected(ApplyError::UnknownSubvolume { id }))?;
+        let change = v1::LogSubvolume::new(id, change);
         self.term.apply(Command::Subvolume(change)).await?;
         Ok(())
     }
@@ -95,7 +98,8 @@ impl SubvolumeManager {
                 return Ok(());
             }
             for id in runnable {
-                match self.apply_paced(SubvolumeChange::Convert { id }).await {
+                let step = log_subvolume::Change::Convert(v1::LogEmpty {});
+                match self.apply_paced(v1::LogSubvolume::new(id, step)).await {
                     Ok(()) => {
                         failpoint::hit(Failpoint::ConversionAdvanced);
                         self.blocked.lock().remove(&id);
@@ -140,7 +144,9 @@ impl SubvolumeManager {
             .term
             .read_local(|state| state.is_reclaiming() && state.may_collect_garbage())
         {
-            self.apply_paced(SubvolumeChange::Reclaim).await?;
+            let step = log_subvolume::Change::Reclaim(v1::LogEmpty {});
+            self.apply_paced(v1::LogSubvolume::new(SubvolumeId::NONE, step))
+                .await?;
             failpoint::hit(Failpoint::ReclaimAdvanced);
         }
         Ok(())
@@ -203,17 +209,17 @@ impl SubvolumeManager {
         if !self.term.read_local(|state| is_busy(state, id)) {
             return Ok(false);
         }
-        let command = Command::Mirror {
-            subvolume: id,
+        let command = Command::Mirror(v1::ChangeMirrorRequest {
+            subvolume: id.0,
             repository: String::new(),
-            change: Change::Advance(change_mirror_request::Empty {}),
-        };
+            change: Some(Change::Advance(change_mirror_request::Empty {})),
+        });
         self.term.apply_paced(command).await?;
         failpoint::hit(Failpoint::MirrorAdvanced);
         Ok(true)
     }
 
-    async fn apply_paced(&self, change: SubvolumeChange) -> Result<(), RpcError> {
+    async fn apply_paced(&self, change: v1::LogSubvolume) -> Result<(), RpcError> {
         self.term.apply_paced(Command::Subvolume(change)).await
     }
 
@@ -231,7 +237,7 @@ pub(crate) fn is_busy(state: &MetaState, id: SubvolumeId) -> bool {
 }
 
 /// Returns the changes that the schedules of all subvolumes require at `now_ns`.
-fn due_changes(state: &MetaState, now_ns: i64) -> Vec<SubvolumeChange> {
+fn due_changes(state: &MetaState, now_ns: i64) -> Vec<v1::LogSubvolume> {
     let mut changes = Vec::new();
     if state.safe_mode().is_some() {
         return changes;
@@ -257,13 +263,18 @@ fn due_changes(state: &MetaState, now_ns: i64) -> Vec<SubvolumeChange> {
             .collect();
         for action in schedule::plan(subvolume.schedule, &snapshots, now_ns) {
             changes.push(match action {
-                ScheduleAction::Create { name, period } => SubvolumeChange::CreateSnapshot {
-                    id: subvolume.id,
-                    name,
-                    period: Some(period),
-                    token: SCHEDULE_TOKEN,
-                },
-                ScheduleAction::Delete(snapshot) => SubvolumeChange::DeleteSnapshot { snapshot },
+                ScheduleAction::Create { name, period } => {
+                    let create = log_subvolume::Change::CreateSnapshot(v1::LogSnapshot {
+                        name,
+                        period: snapshot_period_to_wire(Some(period)).into(),
+                        token: SCHEDULE_TOKEN,
+                    });
+                    v1::LogSubvolume::new(subvolume.id, create)
+                }
+                ScheduleAction::Delete(snapshot) => {
+                    let delete = log_subvolume::Change::DeleteSnapshot(snapshot.0);
+                    v1::LogSubvolume::new(SubvolumeId::NONE, delete)
+                }
             });
         }
     }

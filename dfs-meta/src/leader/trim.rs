@@ -31,7 +31,7 @@ use std::{
 
 use dfs_fsm::{Command, EventKind, MetaState, StorageNode};
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_proto::status::RpcError;
+use dfs_proto::{status::RpcError, v1};
 use dfs_types::{ChunkId, NodeId, layout::Replicas, node::NodeState};
 use parking_lot::Mutex;
 
@@ -241,10 +241,7 @@ impl ReplicaTrimmer {
     ) -> Result<(), RpcError> {
         tracing::info!(node = %victim, chunks = chunks.len(), "deleting excess replicas");
         failpoint::hit(Failpoint::TrimConfirmed);
-        let command = Command::ReplicasLost {
-            node: victim,
-            chunks: chunks.clone(),
-        };
+        let command = Command::ReplicasLost(v1::LogNodeChunks::new(victim, &chunks));
         if let Err(error) = self.term.apply(command).await {
             // A replica that is still recorded is not deleted. The next round finds it again.
             self.jobs.table().end_deletions(victim, &chunks);

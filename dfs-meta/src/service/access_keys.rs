@@ -1,6 +1,6 @@
 //! The access keys and the host certificates of S3 gateways.
 
-use dfs_fsm::{AccessKeyRecord, Command, SecurityChange};
+use dfs_fsm::{AccessKeyRecord, Command};
 use dfs_proto::{
     convert::security::{credential_id, scope},
     status::RpcError,
@@ -51,7 +51,7 @@ pub(super) async fn handle_create_access_key(
     let key = Some(status_of(&record));
     let Credential { name, scope, .. } = &record.credential;
     let action = format!("created the access key {id} for {name} ({scope})");
-    let command = Command::Security(SecurityChange::CreateAccessKey(record));
+    let command = Command::CreateAccessKey((&record).into());
     service.controller.apply(command).await?;
     audit_trail::record(service, caller, action).await;
     Ok(v1::CreateAccessKeyResponse { key })

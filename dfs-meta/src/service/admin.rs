@@ -268,7 +268,8 @@ pub(super) async fn handle_finish_restore(
             restored,
         });
     }
-    match service.controller.apply(Command::FinishRestore).await {
+    let command = Command::FinishRestore(v1::LogEmpty {});
+    match service.controller.apply(command).await {
         Ok(_) => {
             if let Ok(leader) = service.controller.try_leader() {
                 leader.replicas().confirm_orphans();

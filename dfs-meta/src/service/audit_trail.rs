@@ -21,7 +21,9 @@ pub(super) async fn record(service: &MetaService, caller: impl Display, action: 
         caller: caller.to_string(),
         action: action.to_string(),
     }];
-    let recording = service.controller.apply(Command::RecordEvents { events });
+    let recording = service
+        .controller
+        .apply(Command::RecordEvents(events.iter().collect()));
     let result = tokio::time::timeout(RECORD_TIMEOUT, recording).await;
     if let Err(error) = result.unwrap_or_else(|_| Err(ErrorCode::TimedOut.into())) {
         tracing::info!(%error, "cannot record an administrative action in the event log");

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use dfs_fsm::{BackupChange, ClusterCounters, Command, EventKind, MetaState};
+use dfs_fsm::{ClusterCounters, Command, EventKind, MetaState};
 use dfs_os::clock::unix_now_ns;
 use dfs_process::backup;
 use dfs_proto::{status::RpcError, v1};
@@ -83,7 +83,7 @@ async fn freeze_for_backup(
 ) -> Result<(MetaState, u64, u64), RpcError> {
     loop {
         let generation = service.raft.read_local(MetaState::backup_generation);
-        let begin = Command::Backup(BackupChange::Begin { hold_s });
+        let begin = Command::BeginBackupHoldS(hold_s);
         service.controller.apply(begin).await?;
         let frozen = service.raft.clone_state();
         // The hold does not cover the chunks of a later generation.
@@ -99,7 +99,7 @@ pub(super) async fn handle_finish_backup(
     request: v1::FinishBackupRequest,
 ) -> Result<v1::FinishBackupResponse, RpcError> {
     let hold_s = request.hold_s;
-    let finish = Command::Backup(BackupChange::Finish { hold_s });
+    let finish = Command::FinishBackupHoldS(hold_s);
     service.controller.apply(finish).await?;
     Ok(v1::FinishBackupResponse {})
 }
@@ -117,7 +117,7 @@ pub(super) async fn handle_release_backups(
             .await?
             .admission()
             .check_writable()?;
-        let release = Command::Backup(BackupChange::Release);
+        let release = Command::ReleaseBackups(v1::LogEmpty {});
         service.controller.apply(release).await?;
         audit_trail::record(service, caller, "released the holds of all backups").await;
     }

@@ -4,7 +4,7 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use dfs_fsm::{Command, CredentialRecord, SecurityChange, SecurityState, TokenRecord};
+use dfs_fsm::{Command, CredentialRecord, SecurityState, TokenRecord};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::{Caller, CertificateIssuer, audit, bundle_for};
 use dfs_types::{
@@ -69,7 +69,7 @@ async fn join(
         // The holder of a new key has no other certificates than these.
         confirmed_authority: issuer.fingerprints().pop().filter(|_| existing.is_none()),
     };
-    let command = Command::Security(SecurityChange::RecordCredential(record));
+    let command = Command::RecordCredential((&record).into());
     service.controller.apply(command).await?;
     if existing.is_none() {
         let caller = match source {
@@ -194,7 +194,7 @@ pub(super) async fn handle_open_renewal_window(
             .max(0),
         closes_ns: now_ns.saturating_add_unsigned(nanos(request.ttl_s)),
     };
-    let command = Command::Security(SecurityChange::OpenRenewalWindow(window));
+    let command = Command::OpenRenewalWindow(window);
     service.controller.apply(command).await?;
     let action = format!(
         "allowed the renewal of certificates that have expired since {} UTC, until {} UTC",
@@ -210,7 +210,7 @@ pub(super) async fn handle_open_renewal_window(
 /// A failure must not withhold a renewal or a revocation. The next `Refresh` tries again.
 async fn update_registry(service: &MetaService, record: CredentialRecord) {
     let id = record.credential.id;
-    let command = Command::Security(SecurityChange::RecordCredential(record));
+    let command = Command::RecordCredential((&record).into());
     let result = tokio::time::timeout(REGISTRY_TIMEOUT, service.controller.apply(command)).await;
     if let Err(error) = result.unwrap_or_else(|_| Err(ErrorCode::TimedOut.into())) {
         tracing::debug!(credential = id.short(), %error, "cannot record a credential");

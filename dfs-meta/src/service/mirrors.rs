@@ -76,11 +76,11 @@ pub(super) async fn handle_change_mirror(
         }
         _ => None,
     };
-    let command = Command::Mirror {
-        subvolume: id,
+    let command = Command::Mirror(v1::ChangeMirrorRequest {
+        subvolume: id.0,
         repository: request.repository,
-        change,
-    };
+        change: Some(change),
+    });
     service.controller.apply(command).await?;
     drop(pause);
     if let Some(action) = action {

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use dfs_fsm::{MetaState, codec::index_chunks};
+use dfs_fsm::{MetaState, index_chunks};
 use dfs_proto::{
     WIRE_VERSION,
     convert::{self, disk::sanitize, id_bytes},

@@ -141,7 +141,7 @@ pub(super) async fn handle_set_repair_limits(
         bytes_per_s: bytes_per_s.unwrap_or(old.bytes_per_s),
     };
     if limits != old {
-        let command = Command::SetRepairLimits { limits };
+        let command = Command::SetRepairLimits(limits.into());
         service.controller.apply(command).await?;
         tracing::info!(?limits, "repair limits changed");
         for ((name, from), (_, to)) in named_limits(old).into_iter().zip(named_limits(limits)) {

@@ -1,6 +1,6 @@
 //! The RPCs with which an administrator stops, resumes and confirms deletions.
 
-use dfs_fsm::{ApplyError, Command, MetaState, SafeModeChange};
+use dfs_fsm::{ApplyError, Command, MetaState};
 use dfs_proto::{
     convert::disk::sanitize,
     status::RpcError,
@@ -24,7 +24,7 @@ pub(super) async fn handle_safe_mode(
         SafeModeAction::Status => {}
         SafeModeAction::Enter => {
             let reason = sanitize(&request.reason);
-            let command = Command::SafeMode(SafeModeChange::Enter { reason });
+            let command = Command::EnterSafeMode(reason);
             // An emergency does not wait for a log that is stuck. That is applied after safe mode.
             let _pause =
                 tokio::time::timeout(dfs_lease::TERM, leader.leases().pause_exclusive()).await;
@@ -36,7 +36,7 @@ pub(super) async fn handle_safe_mode(
             audit_trail::record(service, caller, "accepted the loss of newer metadata").await;
         }
         SafeModeAction::Leave | SafeModeAction::AcceptLoss => {
-            let command = Command::SafeMode(SafeModeChange::Leave);
+            let command = Command::LeaveSafeMode(v1::LogEmpty {});
             service.controller.apply(command).await?;
             audit_trail::record(service, caller, "left safe mode").await;
         }

@@ -5,9 +5,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_fsm::{
-    Command, CredentialRecord, MetaState, SecurityChange, SecurityState, Sha256Digest, TokenRecord,
-};
+use dfs_fsm::{Command, CredentialRecord, MetaState, SecurityState, Sha256Digest, TokenRecord};
 use dfs_proto::{
     convert::{
         id_bytes,
@@ -61,7 +59,8 @@ pub(super) async fn handle_create_token(
         expires_ns: created_ns.saturating_add_unsigned(request.ttl_s.saturating_mul(SECOND_NS)),
         revoked: false,
     };
-    apply(service, SecurityChange::CreateToken(requested.clone())).await?;
+    let command = Command::CreateToken((&requested).into());
+    service.controller.apply(command).await?;
     let security = service.security().await?;
     // A retry finds the token of its first attempt.
     let token = security.token(&secret_sha256).unwrap_or(&requested);
@@ -101,7 +100,8 @@ pub(super) async fn handle_revoke_token(
     request: v1::RevokeTokenRequest,
 ) -> Result<v1::RevokeTokenResponse, RpcError> {
     let secret_sha256 = sha256(&request.secret_sha256)?;
-    apply(service, SecurityChange::RevokeToken(secret_sha256)).await?;
+    let command = Command::RevokeToken(id_bytes(&secret_sha256));
+    service.controller.apply(command).await?;
     let action = format!("revoked token {}", token_id(&secret_sha256));
     audit_trail::record(service, caller, action).await;
     Ok(v1::RevokeTokenResponse {})
@@ -154,7 +154,8 @@ pub(super) async fn handle_revoke_credential(
     let sessions: Vec<SessionId> = service
         .raft
         .read_local(|state| state.sessions_of(id).collect());
-    apply(service, SecurityChange::RevokeCredential(id)).await?;
+    let command = Command::RevokeCredential(id_bytes(id.as_bytes()));
+    service.controller.apply(command).await?;
     for session in sessions {
         leader.sessions().closed(session);
     }
@@ -194,7 +195,8 @@ pub(super) async fn handle_add_authority(
         return Err(AuthorityError::Expired.into());
     }
     CertificateIssuer::check_authority(&authority)?;
-    apply(service, SecurityChange::AddAuthority(authority)).await?;
+    let command = Command::AddAuthority(authority);
+    service.controller.apply(command).await?;
     let action = format!(
         "added the certificate authority {}",
         info.subject.escape_debug()
@@ -230,7 +232,8 @@ pub(super) async fn handle_retire_authorities(
             name_list(idle.iter())
         )));
     }
-    apply(service, SecurityChange::RetireAuthorities(newest)).await?;
+    let command = Command::RetireAuthorities(id_bytes(&newest));
+    service.controller.apply(command).await?;
     let mut action = "retired the old certificate authority".to_owned();
     if !idle.is_empty() {
         action = format!("{action}, which cuts off {}", name_list(idle.iter()));
@@ -339,7 +342,7 @@ pub(super) async fn handle_evict_client(
         RpcError::new(ErrorCode::NotFound, message)
     })?;
     let leader = service.controller.try_leader()?;
-    let command = Command::CloseSession { session };
+    let command = Command::CloseSession(session.0);
     service.controller.apply(command).await?;
     leader.sessions().closed(session);
     let action = format!("evicted session {session} of {owner}");
@@ -426,11 +429,6 @@ fn credentials_to_wire<'a>(
 fn newest_authority(security: &SecurityState) -> Option<Sha256Digest> {
     let newest = security.keys().authorities.last();
     newest.map(v1::CertificateAuthority::fingerprint)
-}
-
-async fn apply(service: &MetaService, change: SecurityChange) -> Result<(), RpcError> {
-    let command = Command::Security(change);
-    service.controller.apply(command).await.map(drop)
 }
 
 /// Returns the id by which administrators know a token.

@@ -49,11 +49,12 @@ async fn open(
     let cluster_id = cluster_id(service).await?;
     // The components of the term must exist first, or they would wait for the new session.
     service.controller.leader().await?;
-    let proposal = service.controller.apply(Command::OpenSession {
-        client_id,
+    let command = Command::OpenSession(v1::LogOpenSession {
+        client_id: id_bytes(client_id.as_bytes()),
         description: request.description,
-        credential: caller.credential().clone(),
+        credential: Some(caller.credential().into()),
     });
+    let proposal = service.controller.apply(command);
     let reply = service
         .shares
         .run(caller.credential().id, 0, proposal)
@@ -189,7 +190,7 @@ pub(super) async fn handle_close_session(
         }
         result => result?,
     }
-    let proposal = service.controller.apply(Command::CloseSession { session });
+    let proposal = service.controller.apply(Command::CloseSession(session.0));
     service
         .shares
         .run(caller.credential().id, 0, proposal)

@@ -2,10 +2,12 @@
 
 use std::{ops::ControlFlow, time::Duration};
 
-use dfs_fsm::{
-    ChangeKind, CommandReply, MetaState, SnapshotChange, SnapshotRecord, Subvolume, SubvolumeChange,
+use dfs_fsm::{ChangeKind, CommandReply, MetaState, SnapshotChange, SnapshotRecord, Subvolume};
+use dfs_proto::{
+    convert::subvolume::snapshot_period_to_wire,
+    status::RpcError,
+    v1::{self, log_subvolume::Change},
 };
-use dfs_proto::{convert::subvolume::snapshot_period_to_wire, status::RpcError, v1};
 use dfs_rpc::security::Caller;
 use dfs_types::{ErrorCode, SnapshotId, SubvolumeId};
 use tokio::time::Instant;
@@ -36,13 +38,13 @@ pub(super) async fn handle_create_snapshot(
              {SCHEDULE_TOKEN}"
         )));
     }
-    let change = SubvolumeChange::CreateSnapshot {
-        id: SubvolumeId(request.subvolume),
+    let subvolume = SubvolumeId(request.subvolume);
+    let change = Change::CreateSnapshot(v1::LogSnapshot {
         name: request.name,
-        period: None,
+        period: v1::SnapshotPeriod::Unspecified.into(),
         token: request.token,
-    };
-    let reply = apply_change(service, change).await?;
+    });
+    let reply = apply_change(service, subvolume, change).await?;
     let CommandReply::Snapshot { id } = reply else {
         let action = "create the snapshot";
         return Err(LeaderError::UnexpectedReply { action }.into());
@@ -72,8 +74,7 @@ pub(super) async fn handle_delete_snapshot(
         })
         .await?;
     if let Some(action) = action {
-        let change = SubvolumeChange::DeleteSnapshot { snapshot: id };
-        apply_change(service, change).await?;
+        apply_change(service, SubvolumeId::NONE, Change::DeleteSnapshot(id.0)).await?;
         audit_trail::record(service, caller, action).await;
     }
     Ok(v1::DeleteSnapshotResponse {})

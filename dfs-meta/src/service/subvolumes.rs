@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use dfs_fsm::{ApplyError, Command, CommandReply, MetaState, Subvolume, SubvolumeChange};
-use dfs_proto::{status::RpcError, v1};
+use dfs_fsm::{ApplyError, Command, CommandReply, MetaState, Subvolume};
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, log_subvolume::Change},
+};
 use dfs_rpc::security::Caller;
 use dfs_types::{
     InodeId, SubvolumeId,
@@ -22,11 +25,13 @@ const PAGE_MAX: usize = 256;
 /// Applies `change`, and waits until every client sees it.
 pub(super) async fn apply_change(
     service: &MetaService,
-    change: SubvolumeChange,
+    id: SubvolumeId,
+    change: Change,
 ) -> Result<CommandReply, RpcError> {
     let leader = service.controller.leader().await?;
     let pause = leader.leases().pause_exclusive().await;
-    let reply = service.controller.apply(Command::Subvolume(change)).await?;
+    let command = Command::Subvolume(v1::LogSubvolume::new(id, change));
+    let reply = service.controller.apply(command).await?;
     drop(pause);
     leader.leases().recall_unannounced(None).await;
     Ok(reply)
@@ -43,8 +48,8 @@ pub(super) async fn handle_create_subvolume(
         let subvolume = state.subvolume_of(root);
         subvolume.is_some_and(|subvolume| subvolume.root == root)
     });
-    let change = SubvolumeChange::Create { root };
-    let CommandReply::Subvolume { id } = apply_change(service, change).await? else {
+    let reply = apply_change(service, SubvolumeId::NONE, Change::Create(root.0)).await?;
+    let CommandReply::Subvolume { id } = reply else {
         let action = "create the subvolume";
         return Err(LeaderError::UnexpectedReply { action }.into());
     };
@@ -73,7 +78,7 @@ pub(super) async fn handle_remove_subvolume(
         .await?;
     // A retry finds no subvolume, and succeeds.
     if let Some(path) = path {
-        apply_change(service, SubvolumeChange::Remove { id }).await?;
+        apply_change(service, id, Change::Remove(v1::LogEmpty {})).await?;
         audit_trail::record(service, caller, format!("removed subvolume {path}")).await;
     }
     Ok(v1::RemoveSubvolumeResponse {})
@@ -128,7 +133,7 @@ pub(super) async fn handle_set_quota(
             bytes: bytes.unwrap_or(current.quota.bytes),
             inodes: inodes.unwrap_or(current.quota.inodes),
         };
-        SubvolumeChange::SetQuota { id, quota }
+        Change::SetQuota(quota.into())
     };
     update(service, caller, id, derive, describe_quota).await
 }
@@ -161,7 +166,7 @@ pub(super) async fn handle_set_policy(
             trash_retention_ns: retention_ns.unwrap_or(current.policy.trash_retention_ns),
             erasure: current.policy.erasure,
         };
-        SubvolumeChange::SetPolicy { id, policy }
+        Change::SetPolicy(policy.into())
     };
     update(service, caller, id, derive, describe_policy).await
 }
@@ -201,7 +206,7 @@ pub(super) async fn handle_set_snapshot_schedule(
             daily: request.daily.unwrap_or(current.schedule.daily),
             weekly: request.weekly.unwrap_or(current.schedule.weekly),
         };
-        SubvolumeChange::SetSchedule { id, schedule }
+        Change::SetSchedule(schedule.into())
     };
     update(service, caller, id, derive, describe_schedule).await
 }
@@ -220,7 +225,7 @@ async fn update(
     service: &MetaService,
     caller: &Caller,
     id: SubvolumeId,
-    derive: impl FnOnce(&Subvolume) -> SubvolumeChange,
+    derive: impl FnOnce(&Subvolume) -> Change,
     describe: fn(&Subvolume, &str) -> String,
 ) -> Result<v1::UpdateSubvolumeResponse, RpcError> {
     let leader = service.controller.leader().await?;

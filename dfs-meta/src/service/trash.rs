@@ -110,11 +110,8 @@ pub(super) async fn handle_empty_trash(
         });
     }
     // The reply omits entries that have left the trash since the read.
-    match service
-        .controller
-        .apply(Command::DropTrash { ids: page.ids })
-        .await?
-    {
+    let command = Command::DropTrash(page.ids.as_slice().into());
+    match service.controller.apply(command).await? {
         CommandReply::TrashDropped { files, bytes } => {
             service
                 .controller
@@ -144,10 +141,8 @@ pub(super) async fn handle_trash_retention(
         let retention = Duration::from_millis(request.retention_ms);
         let retention_ns = checked_retention_ns(retention)?;
         let old_ms = service.raft.read_linearizable(retention_ms).await?;
-        service
-            .controller
-            .apply(Command::SetTrashRetention { retention_ns })
-            .await?;
+        let command = Command::SetTrashRetentionNs(retention_ns);
+        service.controller.apply(command).await?;
         if let Ok(leader) = service.controller.try_leader() {
             leader.events().record_setting_change(
                 "trash-retention-ms",
@@ -345,8 +340,8 @@ fn entry_to_wire(entry: &TrashEntry, attr: &Attr, effective_retention_ns: i64) -
 #[cfg(test)]
 mod tests {
     use dfs_fsm::{ClusterSettings, CommandBatch};
-    use dfs_proto::v1::mutate_request::Op;
-    use dfs_types::{ClusterId, SessionId, Uuid};
+    use dfs_proto::{convert::id_bytes, v1::mutate_request::Op};
+    use dfs_types::SessionId;
 
     use super::*;
 
@@ -357,12 +352,12 @@ mod tests {
         let mut seq = 0;
         let mut mutate = |op| {
             seq += 1;
-            Command::Mutate {
-                session,
+            Command::Mutate(v1::MutateRequest {
+                session_id: session.0,
                 seq,
                 acked: seq - 1,
-                op,
-            }
+                op: Some(op),
+            })
         };
         let file = |name: &str| {
             Op::Mknod(v1::Mknod {
@@ -385,16 +380,16 @@ mod tests {
         };
         let ino = InodeId(2);
         let commands = vec![
-            Command::InitCluster {
-                cluster_id: ClusterId([1; 16]),
-                settings: ClusterSettings::default(),
-            },
-            Command::SetTrashRetention { retention_ns: 1 },
-            Command::OpenSession {
-                client_id: Uuid([1; 16]),
+            Command::InitCluster(v1::LogInitCluster {
+                cluster_id: id_bytes(&[1; 16]),
+                settings: Some(ClusterSettings::default().into()),
+            }),
+            Command::SetTrashRetentionNs(1),
+            Command::OpenSession(v1::LogOpenSession {
+                client_id: id_bytes(&[1; 16]),
                 description: String::new(),
-                credential: crate::test_support::unrestricted(),
-            },
+                credential: Some((&crate::test_support::unrestricted()).into()),
+            }),
             mutate(file("f")),
             mutate(Op::Link(v1::Link {
                 ino: ino.0,

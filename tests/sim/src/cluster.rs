@@ -9,8 +9,9 @@ use std::{
     time::Duration,
 };
 
-use dfs_fsm::{AdminAction, Command, FileExtent, MetaState};
+use dfs_fsm::{Command, FileExtent, MetaState};
 use dfs_meta::leader;
+use dfs_proto::v1::{self, log_administer::Action};
 use dfs_raft::RaftHandle;
 use dfs_rpc::{
     security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials},
@@ -756,9 +757,11 @@ async fn remove_wiped_nodes(raft: RaftHandle, shared: Arc<WorkloadState>) {
                 first.is_member().then_some(first.id)
             });
             if let Some(node) = former {
-                let action = AdminAction::FORCED_REMOVAL;
+                let action = Action::ForceRemove;
                 // Only the leader succeeds.
-                let _ = raft.propose(Command::Administer { node, action }).await;
+                let _ = raft
+                    .propose(Command::Administer(v1::LogAdminister::new(node, action)))
+                    .await;
             }
         }
     }
@@ -788,16 +791,16 @@ fn unchecked_compaction(state: &MetaState, cell: CellCopy) -> Option<Command> {
     let record = state.chunk(id)?;
     let end = cell.offset + CELL_BYTES as u64;
     let extents = state.extents(cell.original, cell.offset);
-    Some(Command::Compact {
-        ino: cell.original,
-        chunk: ChunkRef {
+    Some(dfs_fsm::compaction_command(
+        cell.original,
+        &ChunkRef {
             id,
             length: record.length,
             sha256: record.sha256,
             replicas: record.replicas.iter().copied().collect(),
             capability: Capability::NONE,
         },
-        sources: extents
+        &extents
             .take_while(|extent| extent.offset < end)
             .map(|extent| {
                 let offset = extent.offset.max(cell.offset);
@@ -808,8 +811,8 @@ fn unchecked_compaction(state: &MetaState, cell: CellCopy) -> Option<Command> {
                     chunk_offset: extent.chunk_offset + (offset - extent.offset) as u32,
                 }
             })
-            .collect(),
-    })
+            .collect::<Vec<_>>(),
+    ))
 }
 
 async fn storage_process(

@@ -125,11 +125,12 @@ impl Cluster {
     }
 
     pub(crate) async fn expire_sessions(&self) {
-        let sessions = self.state(|state| state.sessions().map(|session| session.id).collect());
+        let sessions: Vec<_> =
+            self.state(|state| state.sessions().map(|session| session.id).collect());
         let expired = self
             .nodes
             .raft(0)
-            .propose(Command::ExpireSessions { sessions })
+            .propose(Command::ExpireSessions(sessions.as_slice().into()))
             .await;
         expired.expect("proposed").expect("applied");
     }

@@ -5,7 +5,8 @@ use std::io;
 use dfs_client::{
     CommitMode, CreateOutcome, Dfs, Error, ErrorCode, NewFile, OpenOptions, transfer::UploadMode,
 };
-use dfs_fsm::{Command, CommandReply, SubvolumeChange};
+use dfs_fsm::{Command, CommandReply};
+use dfs_proto::v1::{self, log_subvolume::Change};
 use dfs_types::{
     InodeId, SubvolumeId,
     credential::{AccessScope, Role},
@@ -28,7 +29,11 @@ impl Fixture {
         let dfs = Dfs::from(cluster.connect().await);
         let created = dfs.client().mkdir(ROOT, b"v", 0o777, 0, 0).await;
         let root = created.expect("created").attr.ino;
-        let reply = propose(&cluster, SubvolumeChange::Create { root }).await;
+        let reply = propose(
+            &cluster,
+            v1::LogSubvolume::new(SubvolumeId::NONE, Change::Create(root.0)),
+        )
+        .await;
         let CommandReply::Subvolume { id } = reply else {
             panic!("unexpected reply {reply:?}");
         };
@@ -45,13 +50,17 @@ impl Fixture {
             bytes: Some(bytes as u64),
             inodes: None,
         };
-        let change = SubvolumeChange::SetQuota { id: self.id, quota };
+        let change = v1::LogSubvolume::new(self.id, Change::SetQuota(quota.into()));
         propose(&self.cluster, change).await;
     }
 
     async fn set_policy(&self, policy: SubvolumePolicy) {
         let id = self.id;
-        propose(&self.cluster, SubvolumeChange::SetPolicy { id, policy }).await;
+        propose(
+            &self.cluster,
+            v1::LogSubvolume::new(id, Change::SetPolicy(policy.into())),
+        )
+        .await;
     }
 
     async fn set_replicas(&self, replicas: u32) {
@@ -63,7 +72,7 @@ impl Fixture {
     }
 }
 
-async fn propose(cluster: &Cluster, change: SubvolumeChange) -> CommandReply {
+async fn propose(cluster: &Cluster, change: v1::LogSubvolume) -> CommandReply {
     let raft = cluster.nodes.raft(0);
     let result = raft.propose(Command::Subvolume(change)).await;
     result.expect("proposed").expect("applied")

@@ -2,22 +2,22 @@
 
 use std::sync::Arc;
 
-use dfs_proto::v1::SafeModeState;
+use dfs_proto::v1::{self, SafeModeState};
 use dfs_types::{
-    ClusterId, NodeId, SessionId, Uuid, credential::Credential, erasure::ErasurePolicy,
-    node::NodeLiveness,
+    ClusterId, CredentialId, NodeId, SessionId, Uuid, credential::Credential,
+    erasure::ErasurePolicy, node::NodeLiveness,
 };
 
 use super::{
     event_log::EventLog, node_table::NodeTable, security::SecurityState, session::SessionRegistry,
 };
 use crate::{
-    command::{ApplyResult, CommandReply, SecurityChange},
-    error::ApplyError,
+    command::{ApplyResult, CommandReply},
+    error::{ApplyError, SecurityError},
     kv::Tables,
     records::{
-        AdminState, ClusterHeader, ClusterSettings, EventKind, RebalanceChange,
-        RegistrationRequest, RepairLimits, RestoreInfo, SavedPosition,
+        AdminState, ClusterHeader, ClusterSettings, EventKind, RegistrationRequest, RepairLimits,
+        RestoreInfo, SavedPosition,
     },
 };
 
@@ -262,17 +262,31 @@ impl ClusterState {
         &self.security
     }
 
-    pub(crate) fn change_security(&mut self, now_ns: i64, change: &SecurityChange) -> ApplyResult {
-        Arc::make_mut(&mut self.security)
-            .apply(now_ns, change)
-            .map_err(|source| ApplyError::Security { source })?;
-        if let SecurityChange::RevokeCredential(id) = change {
-            let sessions: Vec<SessionId> = self.sessions.of_credential(*id).collect();
-            for session in sessions {
-                self.sessions.remove(session);
-            }
+    /// Initializes the security state, unless that has happened already.
+    pub(crate) fn seed_security(
+        &mut self,
+        now_ns: i64,
+        bundle: &v1::TrustBundle,
+    ) -> Result<(), ApplyError> {
+        Arc::make_mut(&mut self.security).seed(now_ns, bundle)
+    }
+
+    /// Returns the security state for a change, which requires that it has been seeded.
+    pub(crate) fn security_mut(&mut self) -> Result<&mut SecurityState, SecurityError> {
+        if !self.security.is_seeded() {
+            return Err(SecurityError::NotSeeded);
         }
-        Ok(CommandReply::Done)
+        Ok(Arc::make_mut(&mut self.security))
+    }
+
+    /// Revokes a credential permanently, and ends its sessions.
+    pub(crate) fn revoke_credential(&mut self, id: CredentialId) -> Result<(), SecurityError> {
+        self.security_mut()?.revoke_credential(id);
+        let sessions: Vec<SessionId> = self.sessions.of_credential(id).collect();
+        for session in sessions {
+            self.sessions.remove(session);
+        }
+        Ok(())
     }
 
     // Events
@@ -287,19 +301,25 @@ impl ClusterState {
     }
 
     /// Appends the events that the leader has observed.
-    pub(crate) fn record_events(&mut self, now_ns: i64, events: &[EventKind]) {
+    pub(crate) fn record_events(&mut self, now_ns: i64, events: Vec<EventKind>) {
         for kind in events {
             if let EventKind::RebalanceProgress { chunks, bytes, .. } = kind {
-                self.header_mut().rebalance.add_progress(*chunks, *bytes);
+                self.header_mut().rebalance.add_progress(chunks, bytes);
             }
-            self.record_event(now_ns, kind.clone());
+            self.record_event(now_ns, kind);
         }
     }
 
     // Rebalance
 
-    pub(crate) fn change_rebalance(&mut self, now_ns: i64, change: &RebalanceChange) {
-        if let Some(event) = self.header_mut().rebalance.apply(now_ns, change) {
+    pub(crate) fn start_rebalance(&mut self, now_ns: i64) {
+        if let Some(event) = self.header_mut().rebalance.start(now_ns) {
+            self.record_event(now_ns, event);
+        }
+    }
+
+    pub(crate) fn end_rebalance(&mut self, now_ns: i64, reason: &str) {
+        if let Some(event) = self.header_mut().rebalance.end(now_ns, reason) {
             self.record_event(now_ns, event);
         }
     }

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use dfs_proto::{
-    convert::id_bytes,
+    convert::{id_bytes, security::credential_id},
     v1::{self, CapabilityKey, CertificateAuthority},
 };
 use dfs_types::{CredentialId, checksum::sha256};
@@ -19,8 +19,7 @@ use imbl::OrdMap;
 use prost::Message;
 
 use crate::{
-    command::SecurityChange,
-    error::SecurityError,
+    error::{ApplyError, SecurityError},
     kv::Tables,
     records::{
         ACCESS_KEYS, AUTHORITIES_MAX, AccessKeyRecord, CAPABILITY_KEYS_MAX, CLUSTER_KEYS,
@@ -135,7 +134,8 @@ impl SecurityState {
             .is_some_and(|key| now_ns.saturating_sub(key.created_ns) >= CAPABILITY_KEY_INTERVAL_NS)
     }
 
-    /// Returns whether [`SecurityChange::PruneExpired`] would drop anything.
+    /// Returns whether [`Command::PruneExpiredBeforeNs`](crate::Command::PruneExpiredBeforeNs)
+    /// would drop anything.
     #[must_use]
     pub fn has_expired_before(&self, before_ns: i64) -> bool {
         self.expired_tokens(before_ns).next().is_some()
@@ -155,90 +155,82 @@ impl SecurityState {
             .filter(|id| !self.is_revoked(*id))
     }
 
-    pub(crate) fn apply(
-        &mut self,
-        now_ns: i64,
-        change: &SecurityChange,
-    ) -> Result<(), SecurityError> {
-        match change {
-            SecurityChange::Seed { .. } if self.is_seeded() => {}
-            SecurityChange::Seed {
-                keys,
-                tokens,
-                revoked,
-            } => {
-                if !keys.is_valid() {
-                    return Err(SecurityError::InvalidSeed);
-                }
-                tokens.iter().for_each(|token| self.insert_token(token));
-                self.revoked = revoked.iter().map(|id| (*id, ())).collect();
-                self.change_keys(|seeded| {
-                    *seeded = keys.clone();
-                    // A key from a machine whose clock was ahead must not delay the rotation.
-                    for key in &mut seeded.capability_keys {
-                        key.created_ns = key.created_ns.min(now_ns);
-                    }
-                });
-            }
-            _ if !self.is_seeded() => return Err(SecurityError::NotSeeded),
-            SecurityChange::CreateToken(token) => self.insert_token(token),
-            SecurityChange::RevokeToken(secret_sha256) => {
-                let token = self.tokens.get_mut(secret_sha256);
-                Arc::make_mut(token.ok_or(SecurityError::UnknownToken)?).revoked = true;
-            }
-            SecurityChange::RecordCredential(record) => self.record_credential(record)?,
-            SecurityChange::CreateAccessKey(record) => {
-                let id = record.credential.id;
-                if self.is_revoked(id) {
-                    return Err(SecurityError::CredentialRevoked { id });
-                }
-                let entry = self.access_keys.entry(id);
-                entry.or_insert_with(|| Arc::new(record.clone()));
-            }
-            SecurityChange::RevokeCredential(id) => {
-                self.access_keys.remove(id);
-                self.revoked.insert(*id, ());
-                self.update_bundle_version();
-            }
-            SecurityChange::AddAuthority(authority) => self.add_authority(authority)?,
-            SecurityChange::RetireAuthorities(fingerprint) => {
-                let newest = self.keys.authorities.last();
-                let newest = newest.filter(|newest| newest.fingerprint() == *fingerprint);
-                let newest = newest.ok_or(SecurityError::AuthorityChanged)?.clone();
-                self.change_keys(|keys| keys.authorities = vec![newest]);
-            }
-            SecurityChange::AddCapabilityKey(key) => self.add_capability_key(now_ns, key),
-            SecurityChange::SetCertificateLifetime(seconds) => {
-                self.change_keys(|keys| keys.certificate_lifetime_s = *seconds);
-            }
-            SecurityChange::OpenRenewalWindow(window) => {
-                self.change_keys(|keys| keys.renewal_window = Some(*window));
-            }
-            SecurityChange::PruneExpired { before_ns } => {
-                let before = self.clone();
-                for secret_sha256 in before.expired_tokens(*before_ns) {
-                    self.tokens.remove(&secret_sha256);
-                }
-                for id in before.expired_credentials(*before_ns) {
-                    self.credentials.remove(&id);
-                }
-            }
+    pub(super) fn seed(&mut self, now_ns: i64, bundle: &v1::TrustBundle) -> Result<(), ApplyError> {
+        if self.is_seeded() {
+            return Ok(());
         }
+        let tokens = bundle.initial_tokens.iter().cloned().map(TryInto::try_into);
+        let tokens: Vec<_> = tokens.collect::<Result<_, _>>()?;
+        let revoked = bundle.revoked.iter().map(|id| credential_id(id));
+        let revoked: Vec<_> = revoked.collect::<Result<_, _>>()?;
+        let mut keys = ClusterKeys::from(bundle.clone());
+        if !keys.is_valid() {
+            return Err(SecurityError::InvalidSeed.into());
+        }
+        // A key from a machine whose clock was ahead must not delay the rotation.
+        for key in &mut keys.capability_keys {
+            key.created_ns = key.created_ns.min(now_ns);
+        }
+        tokens
+            .into_iter()
+            .for_each(|token| self.create_token(token));
+        self.revoked = revoked.into_iter().map(|id| (id, ())).collect();
+        self.change_keys(|seeded| *seeded = keys);
         Ok(())
     }
 
-    fn insert_token(&mut self, token: &TokenRecord) {
+    pub(crate) fn create_token(&mut self, token: TokenRecord) {
         self.tokens
             .entry(token.secret_sha256)
-            .or_insert_with(|| Arc::new(token.clone()));
+            .or_insert_with(|| Arc::new(token));
     }
 
-    fn record_credential(&mut self, record: &CredentialRecord) -> Result<(), SecurityError> {
+    pub(crate) fn revoke_token(
+        &mut self,
+        secret_sha256: Sha256Digest,
+    ) -> Result<(), SecurityError> {
+        let token = self.tokens.get_mut(&secret_sha256);
+        Arc::make_mut(token.ok_or(SecurityError::UnknownToken)?).revoked = true;
+        Ok(())
+    }
+
+    pub(crate) fn create_access_key(
+        &mut self,
+        record: AccessKeyRecord,
+    ) -> Result<(), SecurityError> {
         let id = record.credential.id;
         if self.is_revoked(id) {
             return Err(SecurityError::CredentialRevoked { id });
         }
-        let mut record = record.clone();
+        let entry = self.access_keys.entry(id);
+        entry.or_insert_with(|| Arc::new(record));
+        Ok(())
+    }
+
+    pub(super) fn revoke_credential(&mut self, id: CredentialId) {
+        self.access_keys.remove(&id);
+        self.revoked.insert(id, ());
+        self.update_bundle_version();
+    }
+
+    pub(crate) fn prune_expired(&mut self, before_ns: i64) {
+        let before = self.clone();
+        for secret_sha256 in before.expired_tokens(before_ns) {
+            self.tokens.remove(&secret_sha256);
+        }
+        for id in before.expired_credentials(before_ns) {
+            self.credentials.remove(&id);
+        }
+    }
+
+    pub(crate) fn record_credential(
+        &mut self,
+        mut record: CredentialRecord,
+    ) -> Result<(), SecurityError> {
+        let id = record.credential.id;
+        if self.is_revoked(id) {
+            return Err(SecurityError::CredentialRevoked { id });
+        }
         if let Some(existing) = self.credential(id) {
             record.created_ns = existing.created_ns;
             record.confirmed_authority =
@@ -248,7 +240,10 @@ impl SecurityState {
         Ok(())
     }
 
-    fn add_authority(&mut self, authority: &CertificateAuthority) -> Result<(), SecurityError> {
+    pub(crate) fn add_authority(
+        &mut self,
+        authority: &CertificateAuthority,
+    ) -> Result<(), SecurityError> {
         let authorities = &self.keys.authorities;
         let newest = authorities.last();
         if newest.is_some_and(|newest| newest.certificate == authority.certificate) {
@@ -261,7 +256,15 @@ impl SecurityState {
         Ok(())
     }
 
-    fn add_capability_key(&mut self, now_ns: i64, key: &CapabilityKey) {
+    pub(crate) fn retire_authorities(&mut self, kept: Sha256Digest) -> Result<(), SecurityError> {
+        let newest = self.keys.authorities.last();
+        let newest = newest.filter(|newest| newest.fingerprint() == kept);
+        let newest = newest.ok_or(SecurityError::AuthorityChanged)?.clone();
+        self.change_keys(|keys| keys.authorities = vec![newest]);
+        Ok(())
+    }
+
+    pub(crate) fn add_capability_key(&mut self, now_ns: i64, key: &CapabilityKey) {
         let is_id_taken = self.keys.capability_keys.iter().any(|old| old.id == key.id);
         if is_id_taken || !self.is_capability_key_due(now_ns) {
             return;
@@ -277,7 +280,7 @@ impl SecurityState {
         });
     }
 
-    fn change_keys(&mut self, change: impl FnOnce(&mut ClusterKeys)) {
+    pub(crate) fn change_keys(&mut self, change: impl FnOnce(&mut ClusterKeys)) {
         change(Arc::make_mut(&mut self.keys));
         self.update_bundle_version();
     }

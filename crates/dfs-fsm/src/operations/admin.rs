@@ -18,11 +18,15 @@
 //! The command carries the node's [`MetaState::dependency_version`](crate::MetaState::dependency_version) in that clone, and is rejected
 //! if a chunk may have come to depend on the node since.
 
+use dfs_proto::{
+    convert::malformed,
+    v1::{self, log_administer::Action},
+};
 use dfs_types::{NodeId, node::NodeLiveness};
 
 use super::chunks;
 use crate::{
-    command::{AdminAction, ApplyResult, CommandReply, RemovalCheck},
+    command::{ApplyResult, CommandReply},
     components::ChunkTotals,
     core_state::CoreState,
     error::ApplyError,
@@ -32,33 +36,33 @@ use crate::{
 
 const MAINTENANCE_MAX_NS: i64 = MAINTENANCE_HOURS_MAX * 3600 * 1_000_000_000;
 
-/// Checks the preconditions of `action` that do not depend on the node's chunks.
+/// Checks the preconditions of `change` that do not depend on the node's chunks.
 ///
 /// # Errors
 /// The action is not allowed in the node's current state.
 pub fn check_admin_action(
     now_ns: i64,
     node: &StorageNode,
-    action: AdminAction,
+    change: &v1::LogAdminister,
 ) -> Result<(), ApplyError> {
-    match action {
-        AdminAction::Drain if node.health == NodeLiveness::Dead && !node.is_draining() => {
+    match change.action() {
+        Action::Drain if node.health == NodeLiveness::Dead && !node.is_draining() => {
             Err(ApplyError::DrainOfDeadNode {
                 name: node.name.clone(),
             })
         }
-        AdminAction::StartMaintenance { .. } if node.is_draining() => {
+        Action::StartMaintenance if node.is_draining() => {
             Err(ApplyError::MaintenanceOfDrainingNode {
                 name: node.name.clone(),
             })
         }
-        AdminAction::StartMaintenance { .. } if node.health == NodeLiveness::Dead => {
+        Action::StartMaintenance if node.health == NodeLiveness::Dead => {
             Err(ApplyError::MaintenanceOfDeadNode {
                 name: node.name.clone(),
             })
         }
-        AdminAction::StartMaintenance { until_ns }
-            if !(1..=MAINTENANCE_MAX_NS).contains(&until_ns.saturating_sub(now_ns)) =>
+        Action::StartMaintenance
+            if !(1..=MAINTENANCE_MAX_NS).contains(&change.until_ns.saturating_sub(now_ns)) =>
         {
             Err(ApplyError::InvalidMaintenanceWindow)
         }
@@ -69,47 +73,45 @@ pub fn check_admin_action(
 pub(crate) fn administer(
     state: &mut CoreState,
     now_ns: i64,
-    id: NodeId,
-    action: AdminAction,
+    change: &v1::LogAdminister,
 ) -> ApplyResult {
+    let id = NodeId(change.node_id);
     let node = state.cluster().nodes().member(id)?.clone();
-    check_admin_action(now_ns, &node, action)?;
-    match action {
-        AdminAction::Drain => drain(state, now_ns, &node),
-        AdminAction::Undrain => undrain(state, now_ns, &node),
-        AdminAction::FinishDrain { version } => finish_drain(state, now_ns, &node, version)?,
-        AdminAction::StartMaintenance { until_ns } => {
+    check_admin_action(now_ns, &node, change)?;
+    match change.action() {
+        Action::Unspecified => return Err(malformed("admin action").into()),
+        Action::Drain => drain(state, now_ns, &node),
+        Action::Undrain => undrain(state, now_ns, &node),
+        Action::FinishDrain => finish_drain(state, now_ns, &node, change.version)?,
+        Action::StartMaintenance => {
+            let until_ns = change.until_ns;
             set_admin_state(state, now_ns, id, AdminState::Maintenance { until_ns });
             let event = EventKind::MaintenanceStarted { node: id, until_ns };
             state.cluster_mut().record_event(now_ns, event);
         }
-        AdminAction::EndMaintenance { expired: true } => {
+        Action::ExpireMaintenance => {
             if node.is_in_maintenance(now_ns) {
                 return Err(ApplyError::MaintenanceExtended { name: node.name });
             }
             end_maintenance(state, now_ns, &node, "the maintenance window expired");
         }
-        AdminAction::EndMaintenance { expired: false } => {
+        Action::EndMaintenance => {
             end_maintenance(state, now_ns, &node, "an administrator ended it");
         }
-        AdminAction::AcceptDisks => {
+        Action::AcceptDisks => {
             let cluster = state.cluster_mut();
             cluster.set_saved_position(now_ns, id, SavedPosition::default());
         }
-        AdminAction::Remove {
-            check,
-            endangered,
-            lost,
-        } => {
-            if let RemovalCheck::Verified { version } = check {
-                check_version(state, &node, version)?;
+        Action::Remove | Action::ForceRemove => {
+            if change.action() == Action::Remove {
+                check_version(state, &node, change.version)?;
             }
             end_maintenance(state, now_ns, &node, "the node was removed");
             set_admin_state(state, now_ns, id, AdminState::Decommissioned);
             let event = EventKind::NodeRemoved {
                 node: id,
-                endangered,
-                lost,
+                endangered: change.endangered,
+                lost: change.lost,
             };
             state.cluster_mut().record_event(now_ns, event);
             return chunks::forget_replicas(state, id);

@@ -1,5 +1,6 @@
 //! Records what storage nodes report about their replicas, and schedules deletions.
 
+use dfs_proto::v1;
 use dfs_types::{ChunkId, NodeId};
 
 use crate::{
@@ -11,27 +12,21 @@ use crate::{
     update::chunk_store,
 };
 
-pub(crate) fn confirm_deleted(
-    state: &mut CoreState,
-    node: NodeId,
-    chunks: &[ChunkId],
-) -> CommandReply {
+pub(crate) fn confirm_deleted(state: &mut CoreState, list: &v1::LogNodeChunks) -> ApplyResult {
+    let node = NodeId(list.node_id);
     let mut skipped = Vec::new();
-    for id in chunks {
-        if !chunk_store::remove_pending_delete(state, node, *id) {
-            skipped.push(*id);
+    for id in list.chunks()? {
+        if !chunk_store::remove_pending_delete(state, node, id) {
+            skipped.push(id);
         }
     }
-    CommandReply::Chunks { skipped }
+    Ok(CommandReply::Chunks { skipped })
 }
 
 /// Schedules the deletion of orphan chunks. Checks again that nothing references them, because a
 /// commit may have been applied since the proposal.
-pub(crate) fn delete_orphans(
-    state: &mut CoreState,
-    node: NodeId,
-    chunks: &[ChunkId],
-) -> ApplyResult {
+pub(crate) fn delete_orphans(state: &mut CoreState, list: &v1::LogNodeChunks) -> ApplyResult {
+    let node = NodeId(list.node_id);
     if !state.cluster().nodes().is_member(node) {
         return Err(ApplyError::UnknownNode { node });
     }
@@ -40,22 +35,19 @@ pub(crate) fn delete_orphans(
         return Err(ApplyError::RestoreUnfinished);
     }
     let mut skipped = Vec::new();
-    for id in chunks {
-        if state.chunk(*id).is_some() {
-            skipped.push(*id);
+    for id in list.chunks()? {
+        if state.chunk(id).is_some() {
+            skipped.push(id);
         } else {
-            chunk_store::add_pending_delete(state, node, *id, 0);
+            chunk_store::add_pending_delete(state, node, id, 0);
         }
     }
     Ok(CommandReply::Chunks { skipped })
 }
 
-pub(crate) fn replicas_added(
-    state: &mut CoreState,
-    replicas: &[(ChunkId, NodeId)],
-) -> CommandReply {
+pub(crate) fn replicas_added(state: &mut CoreState, list: &v1::LogReplicas) -> ApplyResult {
     let mut skipped = Vec::new();
-    for &(id, node) in replicas {
+    for (id, node) in list.replicas()? {
         let exists = chunk_store::update(state, id, |state, chunk| {
             if replicas::may_hold(state, node, id) {
                 chunk.replicas.add(node);
@@ -65,21 +57,18 @@ pub(crate) fn replicas_added(
             skipped.push(id);
         }
     }
-    CommandReply::Chunks { skipped }
+    Ok(CommandReply::Chunks { skipped })
 }
 
-pub(crate) fn replicas_lost(
-    state: &mut CoreState,
-    node: NodeId,
-    chunks: &[ChunkId],
-) -> CommandReply {
+pub(crate) fn replicas_lost(state: &mut CoreState, list: &v1::LogNodeChunks) -> ApplyResult {
+    let node = NodeId(list.node_id);
     let mut skipped = Vec::new();
-    for id in chunks {
-        if !chunk_store::update(state, *id, |_, chunk| chunk.replicas.remove(node)) {
-            skipped.push(*id);
+    for id in list.chunks()? {
+        if !chunk_store::update(state, id, |_, chunk| chunk.replicas.remove(node)) {
+            skipped.push(id);
         }
     }
-    CommandReply::Chunks { skipped }
+    Ok(CommandReply::Chunks { skipped })
 }
 
 /// Drops a bounded number of the replicas and pending deletes of a removed node.

@@ -1,11 +1,12 @@
 //! The creation of the cluster, and changes of its replication factor.
 
-use dfs_types::{ClusterId, InodeId, Timestamp};
+use dfs_proto::{convert, v1};
+use dfs_types::{InodeId, Timestamp};
 
 use crate::{
-    command::{ApplyResult, CommandReply},
+    command::{ApplyResult, CommandReply, validation::required},
     core_state::CoreState,
-    records::{ClusterSettings, Inode, InodeKind},
+    records::{Inode, InodeKind},
     update::inode_update::InodeUpdate,
 };
 
@@ -57,12 +58,13 @@ pub(crate) fn set_replication(
 pub(crate) fn init_cluster(
     state: &mut CoreState,
     now_ns: i64,
-    cluster_id: ClusterId,
-    settings: ClusterSettings,
+    command: &v1::LogInitCluster,
 ) -> ApplyResult {
     if let Some(cluster_id) = state.cluster().header().cluster_id {
         return Ok(CommandReply::Cluster { cluster_id });
     }
+    let cluster_id = convert::cluster_id(&command.cluster_id)?;
+    let settings = required(command.settings, "settings")?.into();
     state.cluster_mut().init(now_ns, cluster_id, settings)?;
     init_root(state, now_ns);
     Ok(CommandReply::Cluster { cluster_id })

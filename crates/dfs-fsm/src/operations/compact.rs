@@ -4,17 +4,18 @@
 //! still maps it to the place that it was copied from. Chunks are immutable, so the content stays
 //! the same, and neither the attributes change nor are caches invalidated.
 
+use dfs_proto::v1;
 use dfs_types::{ChunkRef, InodeId, SubvolumeId, layout::FILE_SIZE_MAX};
 
 use crate::{
-    command::{ApplyResult, CommandReply},
+    command::{ApplyResult, CommandReply, validation::required},
     core_state::CoreState,
     error::ApplyError,
     query::{
         extent::{self, state_of},
         replicas, replication, subvolume,
     },
-    records::{FileContent, FileExtent, InodeKind},
+    records::{FileContent, FileExtent, InodeKind, resolve_chunks},
     update::{
         editor::ContentEditor,
         inode_update::InodeUpdate,
@@ -22,13 +23,10 @@ use crate::{
     },
 };
 
-pub(crate) fn compact(
-    state: &mut CoreState,
-    now_ns: i64,
-    ino: InodeId,
-    chunk: &ChunkRef,
-    sources: &[FileExtent],
-) -> ApplyResult {
+pub(crate) fn compact(state: &mut CoreState, now_ns: i64, command: &v1::LogCompact) -> ApplyResult {
+    let ino = InodeId(command.ino);
+    let chunk = &ChunkRef::try_from(required(command.chunk.as_ref(), "chunk")?)?;
+    let sources = &resolve_chunks(&command.source_chunk_ids, &command.sources)?;
     if !is_concatenation(chunk, sources) {
         let chunk = chunk.id;
         return Err(ApplyError::InvalidCompaction { ino, chunk });

@@ -3,10 +3,10 @@
 //! Both take redundancy away from chunks, long after the leader has planned it. So each checks here
 //! that the redundancy which takes its place is recorded, and that the policy still asks for it.
 
+use dfs_proto::v1;
 use dfs_types::{ChunkRef, NodeId, StripeId, erasure::Stripe, redundancy::StripeHolders};
 
 use crate::{
-    command::{ApplyResult, CommandReply, ErasureChange},
     core_state::CoreState,
     error::{ApplyError, InvalidStripe},
     query::{replicas, replication},
@@ -20,34 +20,34 @@ use crate::{
     },
 };
 
-/// Applies [`Command::Erasure`](crate::Command::Erasure).
-pub(crate) fn apply(state: &mut CoreState, change: &ErasureChange) -> ApplyResult {
-    match change {
-        ErasureChange::SetPolicy(policy) => {
-            state.cluster_mut().set_erasure_policy(*policy);
-            state.chunks_mut().note_erasure_policy_change();
-        }
-        ErasureChange::CreateStripe { stripe, replaces } => {
-            check_may_delete(state)?;
-            check_stripe(state, stripe, replaces).map_err(|source| ApplyError::InvalidStripe {
-                stripe: stripe.id,
-                source,
-            })?;
-            create(state, stripe);
-            for id in replaces {
-                remove(state, *id);
-            }
-        }
-        ErasureChange::RemoveStripes(ids) => {
-            check_may_delete(state)?;
-            for id in ids {
-                if needed_members(state, *id).all(|(_, chunk)| is_replicated(state, chunk)) {
-                    remove(state, *id);
-                }
-            }
+/// Applies [`Command::CreateStripe`](crate::Command::CreateStripe).
+pub(crate) fn create_stripe(
+    state: &mut CoreState,
+    command: &v1::LogCreateStripe,
+) -> Result<(), ApplyError> {
+    let stripe = Stripe::try_from(command.stripe.clone().unwrap_or_default())?;
+    let replaces = command.replaces.clone().unwrap_or_default().stripes()?;
+    check_may_delete(state)?;
+    check_stripe(state, &stripe, &replaces).map_err(|source| ApplyError::InvalidStripe {
+        stripe: stripe.id,
+        source,
+    })?;
+    create(state, &stripe);
+    for id in replaces {
+        remove(state, id);
+    }
+    Ok(())
+}
+
+/// Applies [`Command::RemoveStripes`](crate::Command::RemoveStripes).
+pub(crate) fn remove_stripes(state: &mut CoreState, ids: &[StripeId]) -> Result<(), ApplyError> {
+    check_may_delete(state)?;
+    for id in ids {
+        if needed_members(state, *id).all(|(_, chunk)| is_replicated(state, chunk)) {
+            remove(state, *id);
         }
     }
-    Ok(CommandReply::Done)
+    Ok(())
 }
 
 fn check_may_delete(state: &CoreState) -> Result<(), ApplyError> {

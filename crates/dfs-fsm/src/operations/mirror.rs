@@ -14,7 +14,7 @@ use super::{
     subvolume_change,
 };
 use crate::{
-    command::{ApplyResult, CommandReply},
+    command::{ApplyResult, CommandReply, validation::known},
     core_state::CoreState,
     error::{ApplyError, MirrorError},
     records::{NewSnapshot, SnapshotOrigin},
@@ -35,10 +35,9 @@ const URL_BYTES_MAX: usize = 512;
 pub(crate) fn apply(
     state: &mut CoreState,
     now_ns: i64,
-    id: SubvolumeId,
-    repository: &str,
-    change: &Change,
+    command: &v1::ChangeMirrorRequest,
 ) -> ApplyResult {
+    let id = SubvolumeId(command.subvolume);
     let subvolume = subvolume_change::converted(state, id)?.clone();
     let root = subvolume.root;
     let mut source = SourceUpdate {
@@ -46,9 +45,9 @@ pub(crate) fn apply(
         now_ns,
         subvolume: id,
         root,
-        repository,
+        repository: &command.repository,
     };
-    match change {
+    match known(command.change.as_ref(), "mirror change")? {
         Change::SetTarget(settings) => mirror_target::create(state, now_ns, &subvolume, settings)?,
         Change::Promote(_) => mirror_target::promote(state, root),
         Change::Advance(_) => mirror_target::advance(state, now_ns, root)?,

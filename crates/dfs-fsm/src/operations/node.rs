@@ -2,23 +2,32 @@
 //!
 //! A change of a node's state changes no chunk record. The leader derives its effect on redundancy.
 
+use dfs_proto::v1;
 use dfs_types::{NodeId, node::NodeLiveness};
 
 use crate::{
-    command::{ApplyResult, CommandReply},
+    command::{ApplyResult, CommandReply, validation::uuid},
     components::NodeTable,
     core_state::CoreState,
     error::ApplyError,
     limits::NODE_TEXT_MAX,
-    records::{RegistrationRequest, StorageNode},
+    records::{RegistrationRequest, StorageNode, node::liveness},
 };
 
 /// Applies [`Command::RegisterNode`](crate::Command::RegisterNode).
 pub(crate) fn register(
     state: &mut CoreState,
     now_ns: i64,
-    request: &RegistrationRequest<'_>,
+    command: &v1::RegisterNodeRequest,
 ) -> ApplyResult {
+    let request = &RegistrationRequest {
+        uuid: uuid(&command.node_uuid)?,
+        name: &command.name,
+        address: &command.address,
+        rack: &command.rack,
+        capacity_bytes: command.capacity_bytes,
+        incarnation: command.incarnation,
+    };
     let nodes = state.cluster().nodes();
     let known = nodes.iter().find(|node| node.uuid == request.uuid);
     check_registration(nodes, known, request)?;
@@ -43,11 +52,11 @@ pub(crate) fn register(
 pub(crate) fn deregister(
     state: &mut CoreState,
     now_ns: i64,
-    id: NodeId,
-    incarnation: u64,
+    command: &v1::DeregisterNodeRequest,
 ) -> ApplyResult {
+    let id = NodeId(command.node_id);
     let node = state.cluster().nodes().existing(id)?;
-    if node.incarnation != incarnation {
+    if node.incarnation != command.incarnation {
         return Err(ApplyError::NodeRestarted {
             name: node.name.clone(),
         });
@@ -62,10 +71,10 @@ pub(crate) fn deregister(
 pub(crate) fn set_health(
     state: &mut CoreState,
     now_ns: i64,
-    id: NodeId,
-    health: NodeLiveness,
-    from: NodeLiveness,
+    command: &v1::LogNodeHealth,
 ) -> ApplyResult {
+    let id = NodeId(command.node_id);
+    let from = liveness(command.from)?;
     let node = state.cluster().nodes().member(id)?;
     if node.health != from {
         return Err(ApplyError::LivenessChanged {
@@ -74,7 +83,7 @@ pub(crate) fn set_health(
             actual: node.health,
         });
     }
-    change_health(state, now_ns, id, health);
+    change_health(state, now_ns, id, liveness(command.health)?);
     Ok(CommandReply::Done)
 }
 

@@ -61,8 +61,9 @@ pub(super) fn begin_timeline(state: &mut CoreState, restored: RestoreInfo, gener
 
 #[cfg(test)]
 mod tests {
+    use dfs_proto::{convert::id_bytes, v1};
     use dfs_types::{
-        ChunkId, ClusterId, CredentialId, ErrorCode, InodeId, MetaGroupId, NodeId, SessionId, Uuid,
+        ChunkId, CredentialId, ErrorCode, InodeId, MetaGroupId, NodeId, SessionId,
         credential::{AccessScope, Credential},
     };
 
@@ -88,19 +89,22 @@ mod tests {
 
     /// Opens a session and registers a node. Returns their ids.
     fn add_session_and_node(state: &mut MetaState, n: u8) -> (SessionId, NodeId) {
-        let open = Command::OpenSession {
-            client_id: Uuid([n; 16]),
+        let open = Command::OpenSession(v1::LogOpenSession {
+            client_id: id_bytes(&[n; 16]),
             description: "c".into(),
-            credential: Credential::client(CredentialId([n; 16]), AccessScope::default()),
-        };
-        let register = Command::RegisterNode {
-            uuid: Uuid([n; 16]),
+            credential: Some(
+                (&Credential::client(CredentialId([n; 16]), AccessScope::default())).into(),
+            ),
+        });
+        let register = Command::RegisterNode(v1::RegisterNodeRequest {
+            node_uuid: id_bytes(&[n; 16]),
             name: format!("s{n}"),
             address: format!("h:{n}"),
             rack: String::new(),
             capacity_bytes: 1,
             incarnation: 1,
-        };
+            ..Default::default()
+        });
         match (apply(state, open), apply(state, register)) {
             (Ok(CommandReply::Session { session }), Ok(CommandReply::Node { node, .. })) => {
                 (session, node)
@@ -111,10 +115,10 @@ mod tests {
 
     fn populated() -> MetaState {
         let mut state = MetaState::default();
-        let init = Command::InitCluster {
-            cluster_id: ClusterId([1; 16]),
-            settings: ClusterSettings::default(),
-        };
+        let init = Command::InitCluster(v1::LogInitCluster {
+            cluster_id: id_bytes(&[1; 16]),
+            settings: Some(ClusterSettings::default().into()),
+        });
         apply(&mut state, init).unwrap();
         add_session_and_node(&mut state, 1);
         state
@@ -152,16 +156,18 @@ mod tests {
         let mut state = populated();
         state.resume_from(77, RESTORED, 1);
         let node = state.nodes().next().unwrap().id;
-        let delete_command = || Command::DeleteOrphans {
-            node,
-            chunks: vec![ChunkId([3; ChunkId::LEN])],
+        let delete_command = || {
+            Command::DeleteOrphans(v1::LogNodeChunks::new(
+                node,
+                &vec![ChunkId([3; ChunkId::LEN])],
+            ))
         };
         let error = apply(&mut state, delete_command()).unwrap_err();
         assert_eq!(error.code(), ErrorCode::NotPermitted);
         assert!(!state.is_pending_delete(node, ChunkId([3; ChunkId::LEN])));
-        apply(&mut state, Command::FinishRestore).unwrap();
+        apply(&mut state, Command::FinishRestore(v1::LogEmpty {})).unwrap();
         assert_eq!(
-            apply(&mut state, Command::FinishRestore)
+            apply(&mut state, Command::FinishRestore(v1::LogEmpty {}))
                 .unwrap_err()
                 .code(),
             ErrorCode::NotFound

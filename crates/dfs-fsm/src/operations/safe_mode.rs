@@ -1,67 +1,76 @@
 //! Safe mode: files cannot be changed and nothing is deleted. Reads, sessions, repair and the
 //! administration of nodes and credentials continue.
 
-use dfs_proto::v1::{SafeModeState, mutate_request::Op};
+use dfs_proto::v1::{self, SafeModeState, mutate_request::Op};
 
 use super::restore;
-use crate::{
-    command::{ApplyResult, BackupChange, Command, CommandReply, SafeModeChange},
-    core_state::CoreState,
-    error::ApplyError,
-    records::RestoreInfo,
-};
+use crate::{command::Command, core_state::CoreState, error::ApplyError, records::RestoreInfo};
 
-/// Applies [`Command::SafeMode`].
-pub(crate) fn apply(state: &mut CoreState, now_ns: i64, change: &SafeModeChange) -> ApplyResult {
-    let header = state.cluster().header();
-    let is_on = header.safe_mode.is_some();
-    let has_conflict = header
-        .safe_mode
-        .as_ref()
-        .is_some_and(|safe_mode| safe_mode.timeline_conflict);
-    match change {
-        SafeModeChange::Enter { .. } if is_on => {}
-        SafeModeChange::Enter { reason } => state.cluster_mut().enter_safe_mode(SafeModeState {
+/// Applies [`Command::EnterSafeMode`].
+pub(crate) fn enter(state: &mut CoreState, now_ns: i64, reason: &str) {
+    if state.cluster().header().safe_mode.is_none() {
+        state.cluster_mut().enter_safe_mode(SafeModeState {
             since_ns: now_ns,
-            reason: reason.clone(),
+            reason: reason.to_owned(),
             timeline_conflict: false,
-        }),
-        SafeModeChange::ReportConflict { .. } if has_conflict => {}
-        SafeModeChange::ReportConflict { evidence } => {
-            state.cluster_mut().enter_safe_mode(SafeModeState {
-                since_ns: now_ns,
-                reason: evidence.clone(),
-                timeline_conflict: true,
-            });
-        }
-        SafeModeChange::Leave if has_conflict => return Err(ApplyError::TimelineConflict),
-        SafeModeChange::Leave => state.cluster_mut().leave_safe_mode(now_ns),
-        SafeModeChange::AcceptTimeline { epoch, .. } if *epoch <= header.accepted_epoch => {}
-        SafeModeChange::AcceptTimeline { epoch, leap } => {
-            let restored = RestoreInfo {
-                // The state does not record when its history diverged from the lost one.
-                as_of_ns: 0,
-                done_ns: now_ns,
-                rescued: true,
-            };
-            restore::begin_timeline(state, restored, 1 + u64::from(*leap));
-            state.cluster_mut().set_accepted_epoch(*epoch);
-            state.cluster_mut().leave_safe_mode(now_ns);
-        }
+        });
     }
-    Ok(CommandReply::Done)
+}
+
+/// Applies [`Command::ReportTimelineConflict`].
+pub(crate) fn report_conflict(state: &mut CoreState, now_ns: i64, evidence: &str) {
+    if !has_conflict(state) {
+        state.cluster_mut().enter_safe_mode(SafeModeState {
+            since_ns: now_ns,
+            reason: evidence.to_owned(),
+            timeline_conflict: true,
+        });
+    }
+}
+
+/// Applies [`Command::LeaveSafeMode`].
+pub(crate) fn leave(state: &mut CoreState, now_ns: i64) -> Result<(), ApplyError> {
+    if has_conflict(state) {
+        return Err(ApplyError::TimelineConflict);
+    }
+    state.cluster_mut().leave_safe_mode(now_ns);
+    Ok(())
+}
+
+/// Applies [`Command::AcceptTimeline`].
+pub(crate) fn accept_timeline(state: &mut CoreState, now_ns: i64, accept: &v1::LogAcceptTimeline) {
+    if accept.epoch <= state.cluster().header().accepted_epoch {
+        return;
+    }
+    let restored = RestoreInfo {
+        // The state does not record when its history diverged from the lost one.
+        as_of_ns: 0,
+        done_ns: now_ns,
+        rescued: true,
+    };
+    let leap = u16::try_from(accept.leap).unwrap_or(u16::MAX);
+    restore::begin_timeline(state, restored, 1 + u64::from(leap));
+    state.cluster_mut().set_accepted_epoch(accept.epoch);
+    state.cluster_mut().leave_safe_mode(now_ns);
+}
+
+fn has_conflict(state: &CoreState) -> bool {
+    let safe_mode = state.cluster().header().safe_mode.as_ref();
+    safe_mode.is_some_and(|safe_mode| safe_mode.timeline_conflict)
 }
 
 /// Rejects the commands that change files or delete data, if the cluster is in safe mode.
 pub(crate) fn check_command(state: &CoreState, command: &Command) -> Result<(), ApplyError> {
     match command {
-        Command::ReleaseInodes { .. }
-        | Command::Compact { .. }
-        | Command::Erasure(_)
-        | Command::DeleteOrphans { .. }
-        | Command::DropTrash { .. }
-        | Command::Backup(BackupChange::Expire)
-        | Command::Mirror { .. }
+        Command::ReleaseInodes(_)
+        | Command::Compact(_)
+        | Command::SetErasurePolicy(_)
+        | Command::CreateStripe(_)
+        | Command::RemoveStripes(_)
+        | Command::DeleteOrphans(_)
+        | Command::DropTrash(_)
+        | Command::ExpireBackups(_)
+        | Command::Mirror(_)
         | Command::Subvolume(_) => check_off(state),
         // A session checks its operation only after it has looked for the result of a retry.
         _ => Ok(()),

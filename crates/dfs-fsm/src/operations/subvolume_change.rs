@@ -1,5 +1,9 @@
-//! Applies a [`SubvolumeChange`].
+//! Applies [`Command::Subvolume`](crate::Command::Subvolume).
 
+use dfs_proto::{
+    convert::subvolume::snapshot_period,
+    v1::{self, log_subvolume::Change},
+};
 use dfs_types::{
     ErrorCode, InodeId, SnapshotId, SubvolumeId, name,
     subvolume::{SNAPSHOT_DIRECTORY, SnapshotPeriod, SubvolumePolicy},
@@ -7,7 +11,7 @@ use dfs_types::{
 
 use super::{conversion, reclaim};
 use crate::{
-    command::{ApplyResult, CommandReply, SubvolumeChange},
+    command::{ApplyResult, CommandReply, validation::known},
     components::optional_snapshot,
     core_state::CoreState,
     error::{ApplyError, MirrorError},
@@ -27,18 +31,19 @@ const SUBVOLUME_DEPTH_MAX: usize = 8;
 /// inode numbers of a deleted snapshot are not reused soon.
 const SNAPSHOTS_MAX: usize = SnapshotId::SLOTS as usize / 2;
 
-pub(crate) fn apply(state: &mut CoreState, now_ns: i64, change: &SubvolumeChange) -> ApplyResult {
-    match *change {
-        SubvolumeChange::Create { root } => {
-            let id = create(state, now_ns, root)?;
+pub(crate) fn apply(state: &mut CoreState, now_ns: i64, command: &v1::LogSubvolume) -> ApplyResult {
+    let id = SubvolumeId(command.id);
+    match *known(command.change.as_ref(), "subvolume change")? {
+        Change::Create(root) => {
+            let id = create(state, now_ns, InodeId(root))?;
             return Ok(CommandReply::Subvolume { id });
         }
-        SubvolumeChange::Convert { id } => {
+        Change::Convert(_) => {
             if existing(state, id)?.is_converting() {
                 conversion::step(state, id)?;
             }
         }
-        SubvolumeChange::Remove { id } => {
+        Change::Remove(_) => {
             if let Some(subvolume) = state.subvolumes().get(id)
                 && state.subvolumes().has_snapshots(id)
             {
@@ -54,37 +59,33 @@ pub(crate) fn apply(state: &mut CoreState, now_ns: i64, change: &SubvolumeChange
             }
             remove(state, id);
         }
-        SubvolumeChange::SetQuota { id, quota } => {
+        Change::SetQuota(quota) => {
             converted(state, id)?;
-            state.subvolumes_mut().set_quota(id, quota);
+            state.subvolumes_mut().set_quota(id, quota.into());
         }
-        SubvolumeChange::SetPolicy { id, policy } => {
+        Change::SetPolicy(policy) => {
+            let policy = policy.try_into()?;
             converted(state, id)?;
             check_policy(&policy)?;
             set_policy(state, id, policy);
         }
-        SubvolumeChange::SetSchedule { id, schedule } => {
+        Change::SetSchedule(schedule) => {
             converted(state, id)?;
-            state.subvolumes_mut().set_schedule(id, schedule);
+            state.subvolumes_mut().set_schedule(id, schedule.into());
         }
-        SubvolumeChange::CreateSnapshot {
-            id,
-            ref name,
-            period,
-            token,
-        } => {
+        Change::CreateSnapshot(ref snapshot) => {
             let new = NewSnapshot {
-                name,
+                name: &snapshot.name,
                 created_ns: now_ns,
-                period,
-                token,
+                period: snapshot_period(snapshot.period)?,
+                token: snapshot.token,
                 origin: SnapshotOrigin::Local,
             };
             let id = create_snapshot(state, now_ns, id, &new)?;
             return Ok(CommandReply::Snapshot { id });
         }
-        SubvolumeChange::DeleteSnapshot { snapshot } => delete_snapshot(state, now_ns, snapshot)?,
-        SubvolumeChange::Reclaim => reclaim::step(state)?,
+        Change::DeleteSnapshot(snapshot) => delete_snapshot(state, now_ns, SnapshotId(snapshot))?,
+        Change::Reclaim(_) => reclaim::step(state)?,
     }
     Ok(CommandReply::Done)
 }

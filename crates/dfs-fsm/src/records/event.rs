@@ -81,6 +81,14 @@ macro_rules! event_kinds {
     };
 }
 
+impl<'a> FromIterator<&'a EventKind> for v1::LogEvents {
+    fn from_iter<I: IntoIterator<Item = &'a EventKind>>(events: I) -> Self {
+        Self {
+            events: events.into_iter().map(EventKind::to_log).collect(),
+        }
+    }
+}
+
 event_kinds! {
     /// The cluster was created.
     ClusterCreated "cluster-created" { replication: u32, write_quorum: u32, chunk_size: u32 }

@@ -1,8 +1,11 @@
 //! The table of extents, which map ranges of files to slices of chunks. The extents of a file do
 //! not overlap.
 
-use dfs_types::ChunkId;
-use prost::Message;
+use std::collections::BTreeMap;
+
+use dfs_proto::{convert, status::RpcError, v1};
+use dfs_types::{ChunkId, ChunkSlice, Extent};
+use prost::{Message, bytes::Bytes};
 
 use crate::kv::{Key, KeyBuffer, TableId, TableSchema, TableValue};
 
@@ -131,4 +134,52 @@ impl TableValue for ExtentData {
             chunk_offset: stored.chunk_offset,
         })
     }
+}
+
+/// Returns the distinct chunks of `extents` in order of first use, and the extents with an index
+/// into that list in place of each chunk id.
+#[must_use]
+pub fn index_chunks(extents: &[FileExtent]) -> (Vec<ChunkId>, Vec<Extent>) {
+    let mut chunks = Vec::new();
+    let mut indexes = BTreeMap::new();
+    let mut indexed = Vec::with_capacity(extents.len());
+    for extent in extents {
+        let index = *indexes.entry(extent.chunk).or_insert_with(|| {
+            chunks.push(extent.chunk);
+            chunks.len() as u32 - 1
+        });
+        indexed.push(Extent {
+            offset: extent.offset,
+            data: ChunkSlice {
+                chunk: index,
+                offset: extent.chunk_offset,
+                length: extent.length,
+            },
+        });
+    }
+    (chunks, indexed)
+}
+
+/// The inverse of [`index_chunks`], from the wire.
+pub(crate) fn resolve_chunks(
+    chunk_ids: &[Bytes],
+    extents: &[v1::Extent],
+) -> Result<Vec<FileExtent>, RpcError> {
+    let chunks = chunk_ids.iter().map(|id| convert::chunk_id(id));
+    let chunks: Vec<_> = chunks.collect::<Result<_, _>>()?;
+    let resolve = |Extent { offset, data }| {
+        let chunk = chunks.get(data.chunk as usize);
+        Ok(FileExtent {
+            offset,
+            length: data.length,
+            chunk: *chunk.ok_or_else(|| convert::malformed("extent: its chunk is not listed"))?,
+            chunk_offset: data.offset,
+        })
+    };
+    extents
+        .iter()
+        .copied()
+        .map(Extent::from)
+        .map(resolve)
+        .collect()
 }

@@ -3,19 +3,6 @@
 
 use super::event::EventKind;
 
-/// A change of the rebalance.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(test, derive(strum::VariantNames))]
-pub enum RebalanceChange {
-    /// Start one. Has no effect if one is running.
-    Start,
-    /// End it. `reason` is empty if it is complete. Has no effect if none is running.
-    End {
-        /// Human-readable reason.
-        reason: String,
-    },
-}
-
 /// The running rebalance, or the last one.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct RebalanceState {
@@ -38,32 +25,36 @@ pub struct RebalanceState {
 }
 
 impl RebalanceState {
-    /// Applies a change. Returns the event to record, or `None` if the change has no effect.
-    pub(crate) fn apply(&mut self, now_ns: i64, change: &RebalanceChange) -> Option<EventKind> {
-        match (change, self.running) {
-            (RebalanceChange::Start, true) | (RebalanceChange::End { .. }, false) => None,
-            (RebalanceChange::Start, false) => {
-                *self = Self {
-                    running: true,
-                    started_ns: now_ns,
-                    ..Self::default()
-                };
-                Some(EventKind::RebalanceStarted {})
-            }
-            (RebalanceChange::End { reason }, true) => {
-                self.running = false;
-                self.ended_ns = now_ns;
-                let Self { chunks, bytes, .. } = *self;
-                Some(match reason.as_str() {
-                    "" => EventKind::RebalanceDone { chunks, bytes },
-                    reason => EventKind::RebalanceStopped {
-                        chunks,
-                        bytes,
-                        reason: reason.to_owned(),
-                    },
-                })
-            }
+    /// Starts a rebalance, unless one is running. Returns the event to record.
+    pub(crate) fn start(&mut self, now_ns: i64) -> Option<EventKind> {
+        if self.running {
+            return None;
         }
+        *self = Self {
+            running: true,
+            started_ns: now_ns,
+            ..Self::default()
+        };
+        Some(EventKind::RebalanceStarted {})
+    }
+
+    /// Ends the rebalance, if one is running. `reason` is empty if it is complete. Returns the event
+    /// to record.
+    pub(crate) fn end(&mut self, now_ns: i64, reason: &str) -> Option<EventKind> {
+        if !self.running {
+            return None;
+        }
+        self.running = false;
+        self.ended_ns = now_ns;
+        let Self { chunks, bytes, .. } = *self;
+        Some(match reason {
+            "" => EventKind::RebalanceDone { chunks, bytes },
+            reason => EventKind::RebalanceStopped {
+                chunks,
+                bytes,
+                reason: reason.to_owned(),
+            },
+        })
     }
 
     /// Adds the progress that the leader has reported, if a rebalance is running.

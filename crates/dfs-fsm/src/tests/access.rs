@@ -1,7 +1,7 @@
 //! The restrictions of credentials: subtree, read-only and identity mapping.
 
 use dfs_proto::{
-    convert::set_attr_to_wire,
+    convert::{id_bytes, set_attr_to_wire},
     v1::{self, mutate_request::Op},
 };
 use dfs_types::{
@@ -147,10 +147,12 @@ fn client_id_does_not_resume_the_session_of_another_credential() {
 #[test]
 fn sessions_of_a_restricted_credential_are_bounded() {
     let mut tenant = Tenant::new(IdentityMapping::Trusted);
-    let commands = (0..2000_u128).map(|n| Command::OpenSession {
-        client_id: Uuid(n.to_le_bytes()),
-        description: String::new(),
-        credential: tenant.credential.clone(),
+    let commands = (0..2000_u128).map(|n| {
+        Command::OpenSession(v1::LogOpenSession {
+            client_id: id_bytes(Uuid(n.to_le_bytes()).as_bytes()),
+            description: String::new(),
+            credential: Some((&tenant.credential).into()),
+        })
     });
     let results = tenant.fixture.state.apply(&CommandBatch {
         now_ns: tenant.fixture.now_ns,
@@ -245,7 +247,7 @@ fn unlinked_files_belong_to_the_place_of_their_last_name() {
         let Tenant { a, b, admin, .. } = tenant;
         tenant
             .fixture
-            .must(Command::SetTrashRetention { retention_ns });
+            .must(Command::SetTrashRetentionNs(retention_ns));
         let dir = tenant.fixture.mkdir(admin, a, "dir");
         let inside = tenant.file(dir, "f");
         let outside = tenant.file(b, "f");
@@ -256,7 +258,9 @@ fn unlinked_files_belong_to_the_place_of_their_last_name() {
         assert!(tenant.checker().may_restore(inside) && !tenant.checker().may_restore(outside));
 
         let ids = vec![inside, outside];
-        tenant.fixture.must(Command::DropTrash { ids });
+        tenant
+            .fixture
+            .must(Command::DropTrash(ids.as_slice().into()));
         tenant.fixture.state = reopened(&tenant.fixture.state);
         tenant.run(truncate(inside));
         assert_eq!(tenant.read(outside), Err(ErrorCode::NotFound));
@@ -294,7 +298,7 @@ fn inode_numbers_come_from_a_pool_at_a_limited_rate() {
     tenant.fixture.ok(tenant.session, lease());
 
     let session = tenant.session;
-    tenant.fixture.must(Command::CloseSession { session });
+    tenant.fixture.must(Command::CloseSession(session.0));
     let state = reopened(&tenant.fixture.state);
     assert!(state.is_leased_to(id, own) && !state.is_leased_to(id, other));
 }
@@ -425,7 +429,7 @@ fn deleted_directories_keep_protecting_their_files() {
             let retention_ns = 1 << 40;
             tenant
                 .fixture
-                .must(Command::SetTrashRetention { retention_ns });
+                .must(Command::SetTrashRetentionNs(retention_ns));
             let outer = tenant.fixture.mkdir(admin, a, "outer");
             let inner = tenant.fixture.mkdir(admin, outer, "inner");
             let ino = tenant.file(inner, "f");
@@ -439,7 +443,9 @@ fn deleted_directories_keep_protecting_their_files() {
                 assert_eq!(tenant.code(restore(ino, a)), ErrorCode::PermissionDenied);
             }
 
-            tenant.fixture.must(Command::DropTrash { ids: vec![ino] });
+            tenant
+                .fixture
+                .must(Command::DropTrash([ino].as_slice().into()));
             tenant.fixture.state = reopened(&tenant.fixture.state);
             assert_eq!(tenant.read(ino).is_ok(), is_searchable);
             tenant.set(a, 0, 0, 0o700);

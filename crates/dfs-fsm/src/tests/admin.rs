@@ -1,21 +1,19 @@
 //! An administrator's decisions about storage nodes. The checks that need a scan are the
 //! leader's, so these tests cover only their precondition.
 
+use dfs_proto::v1::{self, log_administer::Action};
 use dfs_types::{
     ErrorCode, NodeId,
     node::{NodeLiveness, NodeState},
 };
 
 use super::{checkpoints::reopened, fixture::*, nodes::register};
-use crate::{
-    AdminAction, AdminState, ApplyError, Command, EventKind, RebalanceChange, RebalanceState,
-    RemovalCheck,
-};
+use crate::{AdminState, ApplyError, Command, EventKind, RebalanceState};
 
 const MINUTE_NS: i64 = 60_000_000_000;
 
 /// The reason given by the error.
-fn rejected(fixture: &mut Fixture, node: u32, action: AdminAction) -> String {
+fn rejected(fixture: &mut Fixture, node: u32, action: v1::LogAdminister) -> String {
     let error = fixture.administer(node, action).expect_err("rejected");
     assert_eq!(error.code(), ErrorCode::NotPermitted);
     error.to_string()
@@ -31,27 +29,33 @@ fn kinds(fixture: &Fixture) -> Vec<&'static str> {
 
 /// Adds a replica of chunk `n` on another node.
 fn copy(fixture: &mut Fixture, n: u8, node: u32) {
-    fixture.must(Command::ReplicasAdded {
-        replicas: vec![(chunk_id(n), NodeId(node))],
-    });
+    fixture.must(Command::ReplicasAdded(v1::LogReplicas::new(&[(
+        chunk_id(n),
+        NodeId(node),
+    )])));
 }
 
 fn lose(fixture: &mut Fixture, n: u8, node: u32) {
-    fixture.must(Command::ReplicasLost {
-        node: NodeId(node),
-        chunks: vec![chunk_id(n)],
-    });
+    fixture.must(Command::ReplicasLost(v1::LogNodeChunks::new(
+        NodeId(node),
+        &[chunk_id(n)],
+    )));
 }
 
 /// The actions that finish the drain of node 1 and remove it, as of the current state.
-fn verified_actions(fixture: &Fixture) -> [AdminAction; 2] {
+fn verified_actions(fixture: &Fixture) -> [v1::LogAdminister; 2] {
     let version = fixture.state.dependency_version(NodeId(1));
-    let remove = AdminAction::Remove {
-        check: RemovalCheck::Verified { version },
-        endangered: 0,
-        lost: 0,
+    let remove = v1::LogAdminister {
+        version,
+        ..admin(Action::Remove)
     };
-    [AdminAction::FinishDrain { version }, remove]
+    [
+        v1::LogAdminister {
+            version,
+            ..admin(Action::FinishDrain)
+        },
+        remove,
+    ]
 }
 
 /// Node 1 is draining. Chunk 1 is on all four nodes, and chunk 2 on all but the first.
@@ -61,7 +65,7 @@ fn emptied() -> Fixture {
     let chunks = [stored(1, &[1, 2, 3, 4]), stored(2, &[2, 3, 4])];
     fixture.publish_chunks(s, ROOT, "f", &chunks);
     fixture
-        .administer(1, AdminAction::Drain)
+        .administer(1, admin(Action::Drain))
         .expect("may be drained");
     fixture
 }
@@ -72,12 +76,13 @@ fn new_dependency_rejects_drain_completion_and_removal() {
         |fixture| copy(fixture, 2, 1),
         |fixture| lose(fixture, 1, 2),
         |fixture| fixture.set_health(2, NodeLiveness::Dead),
-        |fixture| drop(fixture.administer(2, AdminAction::Drain)),
+        |fixture| drop(fixture.administer(2, admin(Action::Drain))),
         |fixture| {
-            fixture.must(Command::SetReplication {
+            fixture.must(Command::SetReplication(v1::ClusterSettings {
+                chunk_size: 0,
                 replication: 4,
                 write_quorum: 2,
-            });
+            }));
         },
     ];
     for (index, change) in changes.into_iter().enumerate() {
@@ -90,7 +95,7 @@ fn new_dependency_rejects_drain_completion_and_removal() {
             assert_eq!(fixture.administer(1, action), expected, "change {index}");
         }
         fixture
-            .administer(1, AdminAction::FORCED_REMOVAL)
+            .administer(1, admin(Action::ForceRemove))
             .expect("has no precondition");
     }
 }
@@ -133,7 +138,7 @@ fn only_a_live_draining_node_becomes_drained() {
     assert_eq!(fixture.node(1).admin, AdminState::Drained);
 
     fixture
-        .administer(1, AdminAction::Undrain)
+        .administer(1, admin(Action::Undrain))
         .expect("may return to service");
     assert!(kinds(&fixture).ends_with(&["drain-done", "drain-cancelled"]));
     let [finish, _] = verified_actions(&fixture);
@@ -141,7 +146,7 @@ fn only_a_live_draining_node_becomes_drained() {
     assert_eq!(error.code(), ErrorCode::NodeStateConflict);
     fixture.set_health(2, NodeLiveness::Dead);
     assert!(
-        rejected(&mut fixture, 2, AdminAction::Drain).contains("is dead and cannot be drained")
+        rejected(&mut fixture, 2, admin(Action::Drain)).contains("is dead and cannot be drained")
     );
 }
 
@@ -156,18 +161,18 @@ fn replicas_of_removed_node_are_dropped_in_steps() {
     fixture.release();
     let node = NodeId(1);
     let error = fixture
-        .apply(Command::ForgetReplicas { node })
+        .apply(Command::ForgetReplicas(node.0))
         .expect_err("is a member");
     assert_eq!(error.code(), ErrorCode::NotPermitted);
 
     fixture
-        .administer(1, AdminAction::FORCED_REMOVAL)
+        .administer(1, admin(Action::ForceRemove))
         .expect("has no precondition");
     for expected in [(6, 3), (2, 3), (0, 1)] {
         let replicas = fixture.state.replicas_on(node).chunks;
         assert_eq!((replicas, fixture.to_delete(1).len()), expected);
         assert_eq!(fixture.state.node_to_forget(), Some(node));
-        fixture.must(Command::ForgetReplicas { node });
+        fixture.must(Command::ForgetReplicas(node.0));
     }
     assert_eq!(fixture.state.node_to_forget(), None);
     let mut chunks = fixture.state.chunks(None);
@@ -190,14 +195,14 @@ fn removed_node_cannot_rejoin() {
         "{error}"
     );
     assert!(
-        rejected(&mut fixture, 1, AdminAction::Undrain)
+        rejected(&mut fixture, 1, admin(Action::Undrain))
             .contains("was already removed from the cluster")
     );
-    let back = Command::SetNodeHealth {
-        node: NodeId(1),
-        health: NodeLiveness::Suspect,
-        from: NodeLiveness::Alive,
-    };
+    let back = Command::SetNodeHealth(v1::LogNodeHealth {
+        node_id: 1,
+        health: v1::NodeState::Suspect.into(),
+        from: v1::NodeState::Alive.into(),
+    });
     assert!(fixture.apply(back).is_err());
     copy(&mut fixture, 1, 1);
     assert_eq!(
@@ -223,13 +228,13 @@ fn maintenance_is_bounded_and_ends() {
     let now = fixture.now_ns;
     for until_ns in [now, now - 1, now + 25 * 60 * MINUTE_NS] {
         let error = fixture
-            .administer(1, AdminAction::StartMaintenance { until_ns })
+            .administer(1, maintenance_until(until_ns))
             .expect_err("no time for it");
         assert_eq!(error.code(), ErrorCode::InvalidArgument);
     }
     let until_ns = now + 30 * MINUTE_NS;
     fixture
-        .administer(1, AdminAction::StartMaintenance { until_ns })
+        .administer(1, maintenance_until(until_ns))
         .expect("half an hour");
     assert_eq!(fixture.node(1).state(), NodeState::Maintenance);
     assert!(
@@ -237,7 +242,7 @@ fn maintenance_is_bounded_and_ends() {
             && !fixture.node(1).is_in_maintenance(until_ns)
     );
     let early = fixture
-        .administer(1, AdminAction::EndMaintenance { expired: true })
+        .administer(1, admin(Action::ExpireMaintenance))
         .expect_err("not over");
     assert_eq!(early.code(), ErrorCode::NodeStateConflict);
     let restored = reopened(&fixture.state);
@@ -253,17 +258,16 @@ fn maintenance_is_bounded_and_ends() {
         "a restart does not end it"
     );
     fixture
-        .administer(1, AdminAction::EndMaintenance { expired: false })
+        .administer(1, admin(Action::EndMaintenance))
         .expect("any time");
     assert_eq!(fixture.node(1).state(), NodeState::Alive);
     fixture
-        .administer(1, AdminAction::StartMaintenance { until_ns })
+        .administer(1, maintenance_until(until_ns))
         .expect("again");
-    fixture.administer(1, AdminAction::Drain).expect("instead");
-    assert!(
-        rejected(&mut fixture, 1, AdminAction::StartMaintenance { until_ns })
-            .contains("is draining")
-    );
+    fixture
+        .administer(1, admin(Action::Drain))
+        .expect("instead");
+    assert!(rejected(&mut fixture, 1, maintenance_until(until_ns)).contains("is draining"));
     let events = kinds(&fixture);
     let wanted = ["maintenance-started", "maintenance-ended", "drain-started"];
     assert!(events.ends_with(&wanted), "{events:?}");
@@ -274,27 +278,23 @@ fn node_death_ends_maintenance() {
     let mut fixture = Fixture::new();
     let until_ns = fixture.now_ns + MINUTE_NS;
     fixture
-        .administer(1, AdminAction::StartMaintenance { until_ns })
+        .administer(1, maintenance_until(until_ns))
         .expect("a minute");
     fixture.set_health(1, NodeLiveness::Dead);
     assert_eq!(
         (fixture.node(1).state(), fixture.node(1).admin),
         (NodeState::Dead, AdminState::InService)
     );
-    assert!(
-        rejected(&mut fixture, 1, AdminAction::StartMaintenance { until_ns }).contains("is dead")
-    );
+    assert!(rejected(&mut fixture, 1, maintenance_until(until_ns)).contains("is dead"));
 }
 
 #[test]
 fn rebalance_accumulates_progress_until_ended() {
     let mut fixture = Fixture::new();
-    let change = |change| Command::Rebalance { change };
-    fixture.must(change(RebalanceChange::End {
-        reason: "nothing runs".into(),
-    }));
+    let change = |change| change;
+    fixture.must(change(Command::EndRebalance("nothing runs".into())));
     assert_eq!(fixture.state.rebalance(), RebalanceState::default());
-    fixture.must(change(RebalanceChange::Start));
+    fixture.must(change(Command::StartRebalance(v1::LogEmpty {})));
     let started_ns = fixture.state.rebalance().started_ns;
     let moved = EventKind::RebalanceProgress {
         chunks: 2,
@@ -302,10 +302,10 @@ fn rebalance_accumulates_progress_until_ended() {
         from_ns: 1,
         to_ns: 2,
     };
-    fixture.must(Command::RecordEvents {
-        events: vec![moved.clone(), moved.clone()],
-    });
-    fixture.must(change(RebalanceChange::Start));
+    fixture.must(Command::RecordEvents(
+        [moved.clone(), moved.clone()].iter().collect(),
+    ));
+    fixture.must(change(Command::StartRebalance(v1::LogEmpty {})));
     let restored = reopened(&fixture.state).rebalance();
     let wanted = RebalanceState {
         running: true,
@@ -319,12 +319,8 @@ fn rebalance_accumulates_progress_until_ended() {
         (wanted, wanted),
         "a second start changes nothing"
     );
-    fixture.must(change(RebalanceChange::End {
-        reason: String::new(),
-    }));
-    fixture.must(Command::RecordEvents {
-        events: vec![moved],
-    });
+    fixture.must(change(Command::EndRebalance(String::new())));
+    fixture.must(Command::RecordEvents([moved].iter().collect()));
     let ended = fixture.state.rebalance();
     assert_eq!(
         (ended.running, ended.chunks, ended.ended_ns > started_ns),

@@ -1,9 +1,10 @@
 //! A backup keeps the chunks that it references, and no others, until its hold ends.
 
+use dfs_proto::v1;
 use dfs_types::{InodeId, NodeId, SessionId, commit::Edit};
 
 use super::{checkpoints::reopened, fixture::*};
-use crate::{BackupChange, CLOCK_JUMP_MIN_NS, ChunkUsage, Command};
+use crate::{CLOCK_JUMP_MIN_NS, ChunkUsage, Command};
 
 const SECOND_NS: i64 = 1_000_000_000;
 
@@ -17,7 +18,7 @@ fn with_file() -> (Fixture, SessionId, InodeId) {
 
 /// Begins a backup, and waits for the next generation.
 fn back_up(fixture: &mut Fixture, hold_s: u32) {
-    fixture.must(Command::Backup(BackupChange::Begin { hold_s }));
+    fixture.must(Command::BeginBackupHoldS(hold_s));
     fixture.now_ns += SECOND_NS;
 }
 
@@ -33,7 +34,7 @@ fn overwrite(fixture: &mut Fixture, session: SessionId, ino: InodeId, chunk: u8)
 fn deleted_after(fixture: &mut Fixture, seconds: i64) -> Vec<u8> {
     fixture.now_ns += seconds * SECOND_NS;
     while fixture.state.has_expired_holds(fixture.now_ns) {
-        fixture.must(Command::Backup(BackupChange::Expire));
+        fixture.must(Command::ExpireBackups(v1::LogEmpty {}));
     }
     fixture.to_delete(1)
 }
@@ -50,11 +51,11 @@ fn chunks_are_held_however_they_lose_their_references() {
         commit(editing(truncated, &[], &[Edit::Truncate { size: 0 }])),
     );
     fixture.ok(s, commit(replacing(replaced, &[])));
-    fixture.must(Command::Compact {
-        ino: compacted,
-        chunk: stored(12, &[1, 2]),
-        sources: fixture.extents(compacted),
-    });
+    fixture.must(crate::compaction_command(
+        compacted,
+        &stored(12, &[1, 2]),
+        &fixture.extents(compacted),
+    ));
     fixture.ok(s, unlink(ROOT, "5"));
     fixture.release();
     // The backup does not reference chunk 11.
@@ -62,7 +63,7 @@ fn chunks_are_held_however_they_lose_their_references() {
     assert_eq!(fixture.state.counters().backup_replica_bytes, 1500);
 
     let replicas = vec![(chunk_id(1), NodeId(4))];
-    fixture.must(Command::ReplicasAdded { replicas });
+    fixture.must(Command::ReplicasAdded(v1::LogReplicas::new(&replicas)));
     fixture.state = with_test_limits(reopened(&fixture.state));
     assert_eq!(deleted_after(&mut fixture, 99), [11]);
     assert_eq!(deleted_after(&mut fixture, 2), [1, 2, 3, 4, 5, 11]);
@@ -74,7 +75,7 @@ fn chunks_are_held_however_they_lose_their_references() {
 fn chunks_committed_while_the_state_is_copied_are_held() {
     let (mut fixture, s, ino) = with_file();
     let generation = fixture.state.backup_generation();
-    fixture.must(Command::Backup(BackupChange::Begin { hold_s: 100 }));
+    fixture.must(Command::BeginBackupHoldS(100));
     overwrite(&mut fixture, s, ino, 2);
     assert_eq!(fixture.state.backup_generation(), generation);
     fixture.now_ns += SECOND_NS;
@@ -130,7 +131,7 @@ fn short_hold_does_not_hide_the_rest_of_a_longer_one() {
     let mut fixture = Fixture::new();
     let mut finish_after = |seconds: i64, hold_s: u32| {
         fixture.now_ns += seconds * SECOND_NS;
-        fixture.must(Command::Backup(BackupChange::Finish { hold_s }));
+        fixture.must(Command::FinishBackupHoldS(hold_s));
         fixture.state.last_backup().map(|last| last.hold_s)
     };
     assert_eq!(finish_after(0, 1000), Some(1000));
@@ -142,13 +143,13 @@ fn short_hold_does_not_hide_the_rest_of_a_longer_one() {
 fn release_ends_only_the_existing_holds() {
     let (mut fixture, s, ino) = with_file();
     back_up(&mut fixture, 1000);
-    fixture.must(Command::Backup(BackupChange::Finish { hold_s: 1000 }));
+    fixture.must(Command::FinishBackupHoldS(1000));
     assert_eq!(
         fixture.state.last_backup().map(|last| last.hold_s),
         Some(1000)
     );
     overwrite(&mut fixture, s, ino, 2);
-    fixture.must(Command::Backup(BackupChange::Release));
+    fixture.must(Command::ReleaseBackups(v1::LogEmpty {}));
     assert_eq!(fixture.state.last_backup(), None);
     back_up(&mut fixture, 10);
     overwrite(&mut fixture, s, ino, 3);

@@ -69,8 +69,9 @@ impl Writer {
     /// Ends the writer's session, and returns its next one.
     fn expire(&mut self, number: u8) -> SessionId {
         let sessions = self.fixture.state.sessions().map(|session| session.id);
-        let sessions = sessions.filter(|id| *id != self.other).collect();
-        self.fixture.must(Command::ExpireSessions { sessions });
+        let sessions: Vec<_> = sessions.filter(|id| *id != self.other).collect();
+        self.fixture
+            .must(Command::ExpireSessions(sessions.as_slice().into()));
         self.fixture.session(number)
     }
 
@@ -200,9 +201,7 @@ fn tenant_cannot_use_or_end_the_claims_of_others() {
         writer.fixture.code(tenant, Op::Batch(own.clone())),
         ErrorCode::NotPermitted
     );
-    writer.fixture.must(Command::CloseSession {
-        session: writer.session,
-    });
+    writer.fixture.must(Command::CloseSession(writer.session.0));
     assert_eq!(
         writer.send(tenant, own.clone()),
         (0, Some(ApplyError::ClaimLost { dir }))

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use dfs_proto::v1::{self, mutate_request::Op};
+use dfs_proto::v1::{self, log_subvolume::Change, mutate_request::Op};
 use dfs_types::commit::CommitPrecondition;
 use dfs_types::{
     CredentialId, ErrorCode, InodeId, SessionId, SubvolumeId,
@@ -15,7 +15,7 @@ use proptest::prelude::*;
 use super::{commits::CountingStore, fixture::*};
 use crate::{
     ApplyError, ApplyResult, COMMIT_FILES_MAX, ChunkUsage, Command, CommandBatch, CommandReply,
-    FileExtent, MetaState, SubvolumeChange,
+    FileExtent, MetaState,
 };
 
 /// The work budget in these tests.
@@ -37,8 +37,11 @@ impl BudgetFixture {
         let mut fixture = Fixture::new();
         let session = fixture.session(1);
         let dir = fixture.mkdir(session, ROOT, "v");
-        fixture.must(Command::SetTrashRetention { retention_ns: 1 });
-        fixture.must(Command::Subvolume(SubvolumeChange::Create { root: dir }));
+        fixture.must(Command::SetTrashRetentionNs(1));
+        fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+            SubvolumeId::NONE,
+            Change::Create(dir.0),
+        )));
         let subvolume = fixture.state.subvolume_of(dir).unwrap().id;
         Self {
             fixture,
@@ -134,7 +137,7 @@ impl BudgetFixture {
     /// Runs all background work, and releases all garbage.
     fn settle(&mut self) {
         while self.fixture.state.has_outdated_references() {
-            self.must(Command::UpdateReferences);
+            self.must(Command::UpdateReferences(v1::LogEmpty {}));
         }
         while self.fixture.state.garbage().next().is_some() {
             self.must(self.release());
@@ -142,8 +145,8 @@ impl BudgetFixture {
     }
 
     fn release(&self) -> Command {
-        let inodes = self.fixture.state.garbage().map(|(_, ino)| ino).collect();
-        Command::ReleaseInodes { inodes }
+        let inodes: Vec<_> = self.fixture.state.garbage().map(|(_, ino)| ino).collect();
+        Command::ReleaseInodes(inodes.as_slice().into())
     }
 
     fn newest_trash(&self) -> InodeId {
@@ -207,24 +210,29 @@ impl BudgetFixture {
             }
             12 => {
                 let ids = vec![self.newest_trash()];
-                return Action::Apply(Command::DropTrash { ids });
+                return Action::Apply(Command::DropTrash(ids.as_slice().into()));
             }
             13 => return Action::Apply(self.release()),
-            14 => return Action::Apply(Command::UpdateReferences),
+            14 => return Action::Apply(Command::UpdateReferences(v1::LogEmpty {})),
             15 => {
-                return Action::Apply(Command::Subvolume(SubvolumeChange::CreateSnapshot {
-                    id: self.subvolume,
-                    name: (a % 3).to_string(),
-                    period: None,
-                    token: 1,
-                }));
+                return Action::Apply(Command::Subvolume(v1::LogSubvolume::new(
+                    self.subvolume,
+                    Change::CreateSnapshot(v1::LogSnapshot {
+                        name: (a % 3).to_string(),
+                        period: v1::SnapshotPeriod::Unspecified.into(),
+                        token: 1,
+                    }),
+                )));
             }
             16 => {
                 let oldest = self.fixture.state.snapshots(self.subvolume).next();
-                let change = oldest.map_or(SubvolumeChange::Reclaim, |oldest| {
-                    let snapshot = oldest.id;
-                    SubvolumeChange::DeleteSnapshot { snapshot }
-                });
+                let change = oldest.map_or(
+                    v1::LogSubvolume::new(SubvolumeId::NONE, Change::Reclaim(v1::LogEmpty {})),
+                    |oldest| {
+                        let snapshot = oldest.id;
+                        v1::LogSubvolume::new(SubvolumeId::NONE, Change::DeleteSnapshot(snapshot.0))
+                    },
+                );
                 return Action::Apply(Command::Subvolume(change));
             }
             17 => Edit::Truncate { size: 0 },
@@ -285,11 +293,11 @@ proptest! {
         let mut chunks = Vec::new();
         for mut cluster in [limited, reference] {
             while let Some((_, id)) = cluster.fixture.state.trash_by_age().next() {
-                cluster.fixture.must(Command::DropTrash { ids: vec![id] });
+                cluster.fixture.must(Command::DropTrash([id].as_slice().into()));
             }
             let snapshots = cluster.fixture.state.snapshots(cluster.subvolume);
             for snapshot in snapshots.map(|snapshot| snapshot.id).collect::<Vec<_>>() {
-                let change = SubvolumeChange::DeleteSnapshot { snapshot };
+                let change = v1::LogSubvolume::new(SubvolumeId::NONE, Change::DeleteSnapshot(snapshot.0));
                 cluster.fixture.must(Command::Subvolume(change));
             }
             cluster.fixture.reclaim();
@@ -317,7 +325,7 @@ fn large_file_is_unlinked_restored_and_released_in_steps() {
         name: "b".into(),
     }));
     cluster.ok(unlink(dir, "b"));
-    cluster.must(Command::DropTrash { ids: vec![id] });
+    cluster.must(Command::DropTrash([id].as_slice().into()));
     cluster.settle();
     assert_eq!(cluster.fixture.state.chunks(None).count(), 0);
 }
@@ -374,7 +382,10 @@ fn large_file_joins_a_subvolume_in_steps() {
     let mut cluster = BudgetFixture::limited();
     let root = cluster.fixture.mkdir(cluster.session, ROOT, "other");
     cluster.large_file(root, "f");
-    cluster.must(Command::Subvolume(SubvolumeChange::Create { root }));
+    cluster.must(Command::Subvolume(v1::LogSubvolume::new(
+        SubvolumeId::NONE,
+        Change::Create(root.0),
+    )));
     cluster.settle();
     let mut chunks = cluster.fixture.state.chunks(None);
     assert!(chunks.all(|(_, chunk)| chunk.subvolume != SubvolumeId::NONE));
@@ -416,11 +427,13 @@ fn aborted_command_affects_only_its_own_credential() {
     let ino = cluster.large_file(cluster.dir, "a");
     let other = Credential::client(CredentialId([7; 16]), AccessScope::default());
     let other = cluster.fixture.session_of(&other, 2);
-    let mutate = |session, seq, op| Command::Mutate {
-        session,
-        seq,
-        acked: 0,
-        op,
+    let mutate = |session: SessionId, seq, op| {
+        Command::Mutate(v1::MutateRequest {
+            session_id: session.0,
+            seq,
+            acked: 0,
+            op: Some(op),
+        })
     };
     // Each file would be rolled back by itself.
     let failing = editing(

@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
+use dfs_proto::v1::{self, log_subvolume::Change};
+use dfs_types::SubvolumeId;
+
 use super::fixture::*;
 use crate::{
-    Command, CommandReply, MetaState, SubvolumeChange,
+    Command, CommandReply, MetaState,
     check::check,
     kv::{MemoryStore, TableId},
 };
@@ -15,17 +18,22 @@ fn populated() -> MetaState {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
     let root = fixture.mkdir(s, ROOT, "subvolume");
-    let created = fixture.must(Command::Subvolume(SubvolumeChange::Create { root }));
+    let created = fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+        SubvolumeId::NONE,
+        Change::Create(root.0),
+    )));
     let CommandReply::Subvolume { id } = created else {
         panic!("{created:?}");
     };
     let snapshot = |name: &str| {
-        Command::Subvolume(SubvolumeChange::CreateSnapshot {
+        Command::Subvolume(v1::LogSubvolume::new(
             id,
-            name: name.into(),
-            period: None,
-            token: 1,
-        })
+            Change::CreateSnapshot(v1::LogSnapshot {
+                name: name.into(),
+                period: v1::SnapshotPeriod::Unspecified.into(),
+                token: 1,
+            }),
+        ))
     };
     let file = fixture.publish(s, root, "file", &[1]).ino;
     let CommandReply::Snapshot { id: deleted } = fixture.must(snapshot("deleted")) else {
@@ -36,16 +44,19 @@ fn populated() -> MetaState {
     fixture.must(snapshot("kept"));
     fixture.ok(s, link(file, root, "link"));
     fixture.ok(s, unlink(root, "garbage"));
-    fixture.must(Command::SetTrashRetention { retention_ns: 1 });
+    fixture.must(Command::SetTrashRetentionNs(1));
     fixture.ok(s, commit(replacing(file, &[stored(4, &[1, 2])])));
-    let delete = SubvolumeChange::DeleteSnapshot { snapshot: deleted };
+    let delete = v1::LogSubvolume::new(SubvolumeId::NONE, Change::DeleteSnapshot(deleted.0));
     fixture.must(Command::Subvolume(delete));
 
     let root = fixture.mkdir(s, ROOT, "converting");
     for n in 0..=fixture.state.core().limits().step {
         fixture.mkdir(s, root, &n.to_string());
     }
-    fixture.must(Command::Subvolume(SubvolumeChange::Create { root }));
+    fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+        SubvolumeId::NONE,
+        Change::Create(root.0),
+    )));
     fixture.state
 }
 

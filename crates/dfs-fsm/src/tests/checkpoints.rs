@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use dfs_proto::v1::{self, mutate_request::Op};
+use dfs_proto::v1::{self, log_administer::Action, mutate_request::Op};
 use dfs_types::{ErrorCode, node::NodeLiveness};
 
 use super::{fixture::*, security::every_change};
 use crate::{
-    AdminAction, Command, CommandBatch, EVENTS_MAX, EventKind, FEATURE_VERSION_MAX, MetaState,
-    RebalanceChange, RepairLimits, RestoreInfo,
+    Command, CommandBatch, EVENTS_MAX, EventKind, FEATURE_VERSION_MAX, MetaState, RepairLimits,
+    RestoreInfo,
     check::check,
     kv::{MemoryStore, StoreFault, TableId},
 };
@@ -49,7 +49,7 @@ fn history() -> Fixture {
     fixture.release();
     fixture.publish(a, ROOT, "garbage", &[2, 4]);
     fixture.ok(a, unlink(ROOT, "garbage"));
-    fixture.must(Command::SetTrashRetention { retention_ns: 1 });
+    fixture.must(Command::SetTrashRetentionNs(1));
     fixture.ok(b, link(file, ROOT, "link"));
     let set_xattr = Op::SetXattr(v1::SetXattr {
         ino: file.0,
@@ -64,28 +64,28 @@ fn history() -> Fixture {
     replace.edits.push(copy(file, 50, 500, 100));
     fixture.ok(b, commit(replace));
     for change in every_change() {
-        fixture.must(Command::Security(change));
+        fixture.must(change);
     }
-    fixture.must(Command::CloseSession { session: b });
+    fixture.must(Command::CloseSession(b.0));
     fixture.set_health(4, NodeLiveness::Dead);
-    fixture.administer(3, AdminAction::Drain).unwrap();
+    fixture.administer(3, admin(Action::Drain)).unwrap();
     let until_ns = fixture.now_ns + 1_000_000;
-    let maintenance = AdminAction::StartMaintenance { until_ns };
+    let maintenance = maintenance_until(until_ns);
     fixture.administer(2, maintenance).unwrap();
-    fixture.must(Command::SetReplication {
+    fixture.must(Command::SetReplication(v1::ClusterSettings {
+        chunk_size: 0,
         replication: 4,
         write_quorum: 3,
-    });
-    fixture.must(Command::SetRepairLimits {
-        limits: RepairLimits {
+    }));
+    fixture.must(Command::SetRepairLimits(
+        RepairLimits {
             streams_per_node: 5,
             streams_total: 6,
             bytes_per_s: 7,
-        },
-    });
-    fixture.must(Command::Rebalance {
-        change: RebalanceChange::Start,
-    });
+        }
+        .into(),
+    ));
+    fixture.must(Command::StartRebalance(v1::LogEmpty {}));
     fixture
 }
 
@@ -196,9 +196,11 @@ fn evicted_events_are_deleted_from_the_store() {
     let mut fixture = Fixture::new();
     let mut store = MemoryStore::default();
     checkpoint(&mut fixture.state, &mut store);
-    fixture.must(Command::RecordEvents {
-        events: vec![EventKind::RebalanceStarted {}; EVENTS_MAX],
-    });
+    fixture.must(Command::RecordEvents(
+        vec![EventKind::RebalanceStarted {}; EVENTS_MAX]
+            .iter()
+            .collect(),
+    ));
     checkpoint(&mut fixture.state, &mut store);
     assert_eq!(open(&store).events_after(0).count(), EVENTS_MAX);
 }
@@ -207,11 +209,13 @@ fn evicted_events_are_deleted_from_the_store() {
 fn retry_after_a_restart_gets_the_cached_outcome() {
     let mut fixture = Fixture::new();
     let session = fixture.session(1);
-    let commands = [1, 2].map(|seq| Command::Mutate {
-        session,
-        seq,
-        acked: 0,
-        op: mkdir(ROOT, "d"),
+    let commands = [1, 2].map(|seq| {
+        Command::Mutate(v1::MutateRequest {
+            session_id: session.0,
+            seq,
+            acked: 0,
+            op: Some(mkdir(ROOT, "d")),
+        })
     });
     let batch = CommandBatch {
         now_ns: fixture.now_ns,
@@ -241,7 +245,7 @@ fn feature_version_is_monotonic_and_stored() {
     let mut fixture = Fixture::new();
     let next = FEATURE_VERSION_MAX + 1;
     for version in [next, 1, next] {
-        fixture.must(Command::SetFeatureVersion { version });
+        fixture.must(Command::SetFeatureVersion(version));
         assert_eq!(reopened(&fixture.state).feature_version(), next);
     }
 }

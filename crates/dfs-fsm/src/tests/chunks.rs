@@ -1,5 +1,6 @@
 //! Chunk references, replica reports, deletion and the chunk indexes.
 
+use dfs_proto::v1::{self, log_administer::Action};
 use dfs_types::{ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId, node::NodeLiveness};
 
 use super::{checkpoints::reopened, fixture::*};
@@ -30,7 +31,9 @@ fn replica_reported_after_commit_is_added() {
     fixture.publish_chunks(s, ROOT, "f", &[stored(1, &[1, 2])]);
     assert_eq!(held_on(&fixture, 1), [1, 2]);
     let replicas = vec![(chunk_id(1), NodeId(2)), (chunk_id(1), NodeId(3))];
-    assert!(skipped(fixture.must(Command::ReplicasAdded { replicas })).is_empty());
+    assert!(
+        skipped(fixture.must(Command::ReplicasAdded(v1::LogReplicas::new(&replicas)))).is_empty()
+    );
     assert_eq!(held_on(&fixture, 1), [1, 2, 3]);
 }
 
@@ -42,9 +45,9 @@ fn unreferenced_chunk_is_pending_delete_until_acknowledged() {
     let file = fixture.publish(s, ROOT, "f", &[1]).ino;
     fixture.ok(s, unlink(ROOT, "garbage"));
     assert_eq!(fixture.state.counters().garbage_bytes, 100);
-    fixture.must(Command::ReleaseInodes {
-        inodes: vec![file, ROOT, InodeId(77)],
-    });
+    fixture.must(Command::ReleaseInodes(
+        [file, ROOT, InodeId(77)].as_slice().into(),
+    ));
     assert_eq!(fixture.content(file), [1], "a linked file is not released");
     fixture.release();
     assert_eq!(
@@ -60,19 +63,17 @@ fn unreferenced_chunk_is_pending_delete_until_acknowledged() {
         ),
         (vec![2], vec![2], vec![2], vec![])
     );
-    let added = Command::ReplicasAdded {
-        replicas: vec![(chunk_id(2), NodeId(1))],
-    };
+    let added = Command::ReplicasAdded(v1::LogReplicas::new(&[(chunk_id(2), NodeId(1))]));
     assert!(skipped(fixture.must(added)).is_empty());
     assert_eq!(
         fixture.to_delete(1),
         [2],
         "a report does not cancel a pending delete"
     );
-    let confirm = Command::ConfirmDeleted {
-        node: NodeId(1),
-        chunks: vec![chunk_id(2), chunk_id(1)],
-    };
+    let confirm = Command::ConfirmDeleted(v1::LogNodeChunks::new(
+        NodeId(1),
+        &[chunk_id(2), chunk_id(1)],
+    ));
     assert_eq!(skipped(fixture.must(confirm)), [1]);
     assert!(fixture.to_delete(1).is_empty());
     assert_eq!(fixture.state.counters().pending_deletes, 2);
@@ -83,10 +84,10 @@ fn pending_delete_does_not_count_towards_quorum() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
     let file = fixture.new_file(s, ROOT, "f");
-    fixture.must(Command::DeleteOrphans {
-        node: NodeId(1),
-        chunks: vec![chunk_id(1)],
-    });
+    fixture.must(Command::DeleteOrphans(v1::LogNodeChunks::new(
+        NodeId(1),
+        &[chunk_id(1)],
+    )));
     let too_few = appending(file.clone(), &[stored(1, &[1, 2])]);
     assert_eq!(fixture.code(s, commit(too_few)), ErrorCode::InvalidArgument);
     fixture.ok(s, commit(appending(file, &[stored(1, &[1, 2, 3])])));
@@ -100,19 +101,19 @@ fn referenced_chunks_are_not_deleted_as_orphans() {
     fixture.publish(s, ROOT, "f", &[1]);
     let chunks = vec![chunk_id(1), chunk_id(2)];
     assert_eq!(
-        skipped(fixture.must(Command::DeleteOrphans {
-            node: NodeId(4),
-            chunks
-        })),
+        skipped(fixture.must(Command::DeleteOrphans(v1::LogNodeChunks::new(
+            NodeId(4),
+            &chunks
+        )))),
         [1]
     );
     assert_eq!(fixture.to_delete(4), [2]);
     assert!(
         fixture
-            .apply(Command::DeleteOrphans {
-                node: NodeId(9),
-                chunks: vec![]
-            })
+            .apply(Command::DeleteOrphans(v1::LogNodeChunks::new(
+                NodeId(9),
+                &[]
+            )))
             .is_err()
     );
 }
@@ -128,14 +129,14 @@ fn orphan_replicas_are_returned() {
         (chunk_id(1), NodeId(99)),
     ];
     assert_eq!(
-        skipped(fixture.must(Command::ReplicasAdded { replicas })),
+        skipped(fixture.must(Command::ReplicasAdded(v1::LogReplicas::new(&replicas)))),
         [7]
     );
     assert_eq!(held_on(&fixture, 1), [1, 2, 3, 4]);
-    let lost = Command::ReplicasLost {
-        node: NodeId(2),
-        chunks: vec![chunk_id(1), chunk_id(7)],
-    };
+    let lost = Command::ReplicasLost(v1::LogNodeChunks::new(
+        NodeId(2),
+        &[chunk_id(1), chunk_id(7)],
+    ));
     assert_eq!(skipped(fixture.must(lost)), [7]);
     assert_eq!(held_on(&fixture, 1), [1, 3, 4]);
     assert_eq!(
@@ -167,7 +168,7 @@ fn node_state_changes_the_redundancy_but_no_record() {
     fixture.set_health(1, NodeLiveness::Dead);
     fixture.set_health(2, NodeLiveness::Suspect);
     fixture
-        .administer(3, crate::AdminAction::Drain)
+        .administer(3, admin(Action::Drain))
         .expect("may be drained");
     let chunk = fixture.state.chunk(chunk_id(1)).expect("is recorded");
     let expected = dfs_types::redundancy::ChunkRedundancy::new(2, 1, 3);
@@ -203,10 +204,10 @@ fn chunks_with_the_same_prefix_share_index_entries() {
     };
     assert_eq!(on_first(&fixture, None), [a, c]);
     assert_eq!(on_first(&fixture, Some(a)), [c]);
-    fixture.must(Command::ReplicasLost {
-        node: NodeId(1),
-        chunks: vec![a],
-    });
+    fixture.must(Command::ReplicasLost(v1::LogNodeChunks::new(
+        NodeId(1),
+        &[a],
+    )));
     assert_eq!(on_first(&fixture, None), [c]);
     assert_eq!(with_replicas(&fixture, 1), [a]);
     assert_eq!(with_replicas(&fixture, 2), [b, c]);
@@ -234,7 +235,7 @@ fn repair_limits_are_stored_and_validated() {
         streams_total: 7,
         bytes_per_s: 10,
     };
-    fixture.must(Command::SetRepairLimits { limits });
+    fixture.must(Command::SetRepairLimits(limits.into()));
     for (streams_per_node, streams_total) in [(0, 1), (1, 0), (65, 1), (1, 65_537)] {
         let limits = RepairLimits {
             streams_per_node,
@@ -242,7 +243,7 @@ fn repair_limits_are_stored_and_validated() {
             bytes_per_s: 0,
         };
         let error = fixture
-            .apply(Command::SetRepairLimits { limits })
+            .apply(Command::SetRepairLimits(limits.into()))
             .expect_err("rejected");
         assert_eq!(error.code(), ErrorCode::InvalidArgument);
     }

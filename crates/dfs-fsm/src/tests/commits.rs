@@ -41,7 +41,7 @@ fn assert_rejected(fixture: &mut Fixture, session: SessionId, file: FileCommit, 
 fn inode_numbers_never_leave_the_range_of_the_group() {
     let mut fixture = Fixture::new();
     let retention_ns = 1_000_000_000;
-    fixture.must(Command::SetTrashRetention { retention_ns });
+    fixture.must(Command::SetTrashRetentionNs(retention_ns));
     let session = fixture.session(1);
     let file = fixture.publish(session, ROOT, "f", &[1]).ino;
     let end = MetaGroupId::ROOT.inodes().end;
@@ -149,7 +149,7 @@ fn creators_that_share_a_reservation_merge() {
 #[test]
 fn link_mode_decides_what_happens_to_the_name() {
     let mut fixture = Fixture::new();
-    fixture.must(Command::SetTrashRetention { retention_ns: 1 });
+    fixture.must(Command::SetTrashRetentionNs(1));
     let s = fixture.session(1);
     let winner = fixture.publish(s, ROOT, "f", &[1]);
     let file = fixture.new_file(s, ROOT, "f");
@@ -437,7 +437,7 @@ fn file_can_reach_but_not_exceed_maximum_size() {
 #[test]
 fn invalid_edit_rejects_the_whole_commit() {
     let mut fixture = Fixture::new();
-    fixture.must(Command::SetTrashRetention { retention_ns: 1 });
+    fixture.must(Command::SetTrashRetentionNs(1));
     let s = fixture.session(1);
     let ino = fixture.publish(s, ROOT, "f", &[1]).ino;
     for (edit, code) in [
@@ -516,12 +516,12 @@ fn dense_file(extents: usize) -> (Fixture, SessionId, InodeId) {
 fn mutation(session: SessionId, op: Op) -> CommandBatch {
     CommandBatch {
         now_ns: 5000,
-        commands: vec![Command::Mutate {
-            session,
+        commands: vec![Command::Mutate(v1::MutateRequest {
+            session_id: session.0,
             seq: 100,
             acked: 99,
-            op,
-        }],
+            op: Some(op),
+        })],
     }
 }
 

@@ -1,5 +1,6 @@
 //! `Compact` repoints only unchanged bytes, and is invisible to clients.
 
+use dfs_proto::v1;
 use dfs_types::{ErrorCode, InodeId, SessionId, commit::Edit};
 
 use super::fixture::*;
@@ -18,11 +19,7 @@ fn fragmented() -> (Fixture, SessionId, InodeId) {
 
 fn compact(ino: InodeId, sources: Vec<FileExtent>) -> Command {
     let chunk = stored(9, &[1, 2]);
-    Command::Compact {
-        ino,
-        chunk,
-        sources,
-    }
+    crate::compaction_command(ino, &chunk, &sources)
 }
 
 #[test]
@@ -74,7 +71,9 @@ fn unused_result_is_deleted() {
         for node in replicas(&[1, 2]) {
             assert!(fixture.state.is_pending_delete(node, chunk_id(9)));
             let chunks = vec![chunk_id(9)];
-            fixture.must(Command::ConfirmDeleted { node, chunks });
+            fixture.must(Command::ConfirmDeleted(v1::LogNodeChunks::new(
+                node, &chunks,
+            )));
         }
     }
 }
@@ -96,11 +95,11 @@ fn invalid_compaction_changes_nothing() {
         ]
         .map(|sources| compact(ino, sources)),
     );
-    commands.push(Command::Compact {
+    commands.push(crate::compaction_command(
         ino,
-        chunk: stored(9, &[1]),
-        sources: fixture.extents(ino),
-    });
+        &stored(9, &[1]),
+        &fixture.extents(ino),
+    ));
     for command in commands {
         let error = fixture.apply(command).expect_err("invalid");
         assert_eq!(error.code(), ErrorCode::InvalidArgument);

@@ -130,7 +130,7 @@ fn overwrite(bytes: &mut Vec<Value>, offset: usize, values: &[Value]) {
 impl ContentModel {
     fn new() -> Self {
         let mut fixture = Fixture::new();
-        fixture.must(Command::SetTrashRetention { retention_ns: 1 });
+        fixture.must(Command::SetTrashRetentionNs(1));
         Self {
             session: fixture.session(1),
             fixture,
@@ -204,12 +204,14 @@ impl ContentModel {
             }
             Step::DropTrash(file) => {
                 if let Some(id) = self.transition(file, LinkState::Trashed, LinkState::Garbage) {
-                    self.fixture.must(Command::DropTrash { ids: vec![id] });
+                    self.fixture
+                        .must(Command::DropTrash([id].as_slice().into()));
                 }
             }
             Step::Release => {
-                let inodes = self.files.keys().copied().collect();
-                self.fixture.must(Command::ReleaseInodes { inodes });
+                let inodes: Vec<_> = self.files.keys().copied().collect();
+                self.fixture
+                    .must(Command::ReleaseInodes(inodes.as_slice().into()));
                 self.files
                     .retain(|_, file| file.state != LinkState::Garbage);
             }
@@ -347,11 +349,8 @@ impl ContentModel {
         }
         if !values.is_empty() {
             let chunk = self.store(values);
-            self.plans.push(Command::Compact {
-                ino,
-                chunk,
-                sources,
-            });
+            self.plans
+                .push(crate::compaction_command(ino, &chunk, &sources));
         }
     }
 

@@ -40,7 +40,7 @@ struct World {
 impl World {
     fn new() -> Self {
         let mut fixture = Fixture::new();
-        fixture.must(Command::SetTrashRetention { retention_ns: 1 });
+        fixture.must(Command::SetTrashRetentionNs(1));
         let sessions = [fixture.session(1), fixture.session(2)];
         Self {
             fixture,
@@ -143,7 +143,8 @@ impl World {
                 }),
             ));
         } else {
-            self.fixture.must(Command::DropTrash { ids: vec![id] });
+            self.fixture
+                .must(Command::DropTrash([id].as_slice().into()));
         }
     }
 
@@ -171,10 +172,11 @@ impl World {
             "node {node} deletes chunk {n}, which is recorded there"
         );
         self.disks.entry(node).or_default().remove(&n);
-        self.messages.push(Command::ConfirmDeleted {
-            node: NodeId(node),
-            chunks: vec![chunk_id(n)],
-        });
+        self.messages
+            .push(Command::ConfirmDeleted(v1::LogNodeChunks::new(
+                NodeId(node),
+                &[chunk_id(n)],
+            )));
     }
 
     /// A node sends its chunk report. The current leader evaluates it, but its decision arrives
@@ -185,16 +187,17 @@ impl World {
         let (known, unknown): (Vec<u8>, Vec<u8>) = held
             .into_iter()
             .partition(|n| self.fixture.state.chunk(chunk_id(*n)).is_some());
-        self.messages.push(Command::ReplicasAdded {
-            replicas: known.iter().map(|n| (chunk_id(*n), id)).collect(),
-        });
+        self.messages
+            .push(Command::ReplicasAdded(v1::LogReplicas::new(
+                &known.iter().map(|n| (chunk_id(*n), id)).collect::<Vec<_>>(),
+            )));
         // Writers pin their uploads.
         let uploads = self.writers.iter().flat_map(|writer| &writer.chunks);
         let pinned: BTreeSet<_> = uploads.map(|chunk| chunk.id).collect();
         let orphans = unknown.into_iter().map(chunk_id);
-        let chunks = orphans.filter(|id| !pinned.contains(id)).collect();
+        let chunks: Vec<_> = orphans.filter(|id| !pinned.contains(id)).collect();
         self.messages
-            .push(Command::DeleteOrphans { node: id, chunks });
+            .push(Command::DeleteOrphans(v1::LogNodeChunks::new(id, &chunks)));
     }
 
     /// Delivers a message, sometimes twice.
@@ -224,7 +227,7 @@ impl World {
         if raw[3].is_multiple_of(3) {
             let number = usize::from(raw[1] % 2);
             let session = self.sessions[number];
-            self.fixture.must(Command::CloseSession { session });
+            self.fixture.must(Command::CloseSession(session.0));
             self.writers.retain(|writer| writer.session != session);
             self.sessions[number] = self.fixture.session(raw[1] % 2 + 1);
         } else {

@@ -1,5 +1,6 @@
 //! The event log: what commands record, and its bounds.
 
+use dfs_proto::v1;
 use dfs_types::{
     NodeId,
     node::{NodeLiveness, NodeState},
@@ -70,25 +71,14 @@ fn registration_event_is_recorded_once_per_incarnation() {
     let before = fixture.state.last_event();
     fixture.must(fixture.register(1));
     assert_eq!(events_since(&fixture, before), []);
-    let Command::RegisterNode {
-        uuid,
-        name,
-        address,
-        rack,
-        capacity_bytes,
-        ..
-    } = fixture.register(1)
-    else {
+    let Command::RegisterNode(request) = fixture.register(1) else {
         panic!()
     };
-    fixture.must(Command::RegisterNode {
-        uuid,
-        name,
-        address: address.clone(),
-        rack,
-        capacity_bytes,
+    let address = request.address.clone();
+    fixture.must(Command::RegisterNode(v1::RegisterNodeRequest {
         incarnation: 99,
-    });
+        ..request
+    }));
     assert_eq!(
         events_since(&fixture, before),
         [EventKind::NodeRegistered {
@@ -104,9 +94,13 @@ fn sequence_numbers_continue_after_eviction() {
     let mut fixture = Fixture::new();
     let before = fixture.state.last_event();
     let kind = |n: u64| EventKind::EventsDropped { events: n };
-    fixture.must(Command::RecordEvents {
-        events: (0..EVENTS_MAX as u64 + 10).map(kind).collect(),
-    });
+    fixture.must(Command::RecordEvents(
+        (0..EVENTS_MAX as u64 + 10)
+            .map(kind)
+            .collect::<Vec<_>>()
+            .iter()
+            .collect(),
+    ));
     assert_eq!(fixture.state.events_after(0).count(), EVENTS_MAX);
     assert_eq!(fixture.state.last_event(), before + EVENTS_MAX as u64 + 10);
     assert_eq!(
@@ -128,9 +122,7 @@ fn event_text_and_log_size_are_bounded() {
         replicas: 1,
         reason: long,
     };
-    fixture.must(Command::RecordEvents {
-        events: vec![kind; 4000],
-    });
+    fixture.must(Command::RecordEvents(vec![kind; 4000].iter().collect()));
     let kept = fixture.state.events_after(0).count() as u64;
     assert!(
         (EVENT_BYTES_MAX / 500..4000).contains(&kept),

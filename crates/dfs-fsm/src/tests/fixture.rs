@@ -1,9 +1,12 @@
 //! A state with short helpers for commands. After every command, all invariants are checked.
 
-use dfs_proto::v1::{self, mutate_request::Op};
+use dfs_proto::{
+    convert::{id_bytes, state_to_wire},
+    v1::{self, log_administer::Action, log_subvolume::Change, mutate_request::Op},
+};
 use dfs_types::{
-    Attr, ChunkId, ChunkRef, ChunkSlice, ClusterId, CredentialId, ErrorCode, Extent, InodeId,
-    NodeId, SessionId, Timestamp, Uuid,
+    Attr, ChunkId, ChunkRef, ChunkSlice, CredentialId, ErrorCode, Extent, InodeId, NodeId,
+    SessionId, SubvolumeId, Timestamp,
     commit::{Edit, FileCommit, NewInode, NewLink, SupersededFiles},
     credential::Capability,
     credential::{AccessScope, Credential},
@@ -12,8 +15,8 @@ use dfs_types::{
 };
 
 use crate::{
-    AdminAction, ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FileExtent,
-    Invalidation, MetaState, StorageNode, SubvolumeChange, check::check,
+    ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FileExtent, Invalidation,
+    MetaState, StorageNode, check::check,
 };
 
 /// Bytes of a chunk in these tests.
@@ -105,6 +108,18 @@ pub(super) fn rename_with(
         exchange,
         caller_uid: 0,
     })
+}
+
+/// An action without arguments, for [`Fixture::administer`], which sets the node.
+pub(crate) fn admin(action: Action) -> v1::LogAdminister {
+    v1::LogAdminister::new(NodeId(0), action)
+}
+
+pub(crate) fn maintenance_until(until_ns: i64) -> v1::LogAdminister {
+    v1::LogAdminister {
+        until_ns,
+        ..admin(Action::StartMaintenance)
+    }
 }
 
 pub(super) fn commit(file: FileCommit) -> Op {
@@ -255,26 +270,28 @@ impl Fixture {
             replication: 3,
             write_quorum: 2,
         };
-        fixture.must(Command::InitCluster {
-            cluster_id: ClusterId([9; 16]),
-            settings,
-        });
+        fixture.must(Command::InitCluster(v1::LogInitCluster {
+            cluster_id: id_bytes(&[9; 16]),
+            settings: Some(settings.into()),
+        }));
         (1..=4).for_each(|n| drop(fixture.must(fixture.register(n))));
         fixture
     }
 
     pub(super) fn register(&self, n: u8) -> Command {
-        Command::RegisterNode {
-            uuid: Uuid([n; 16]),
+        Command::RegisterNode(v1::RegisterNodeRequest {
+            node_uuid: id_bytes(&[n; 16]),
             name: format!("storage-{n}"),
             address: format!("host-{n}:4000"),
             rack: String::new(),
             capacity_bytes: 1 << 30,
             incarnation: u64::from(n),
-        }
+            ..Default::default()
+        })
     }
 
     pub(super) fn apply(&mut self, command: Command) -> ApplyResult {
+        assert_eq!(crate::command::validate(&command), Ok(()), "{command:?}");
         self.now_ns += 10;
         let batch = CommandBatch {
             now_ns: self.now_ns,
@@ -305,11 +322,11 @@ impl Fixture {
     }
 
     pub(super) fn session_of(&mut self, credential: &Credential, n: u8) -> SessionId {
-        match self.must(Command::OpenSession {
-            client_id: Uuid([n; 16]),
+        match self.must(Command::OpenSession(v1::LogOpenSession {
+            client_id: id_bytes(&[n; 16]),
             description: "test".into(),
-            credential: credential.clone(),
-        }) {
+            credential: Some(credential.into()),
+        })) {
             CommandReply::Session { session } => session,
             other => panic!("{other:?}"),
         }
@@ -320,12 +337,12 @@ impl Fixture {
         let seq = self.seqs.entry(session).or_default();
         *seq += 1;
         let seq = *seq;
-        flatten(self.apply(Command::Mutate {
-            session,
+        flatten(self.apply(Command::Mutate(v1::MutateRequest {
+            session_id: session.0,
             seq,
             acked: seq - 1,
-            op,
-        }))
+            op: Some(op),
+        })))
     }
 
     pub(super) fn code(&mut self, session: SessionId, op: Op) -> ErrorCode {
@@ -418,18 +435,18 @@ impl Fixture {
 
     pub(super) fn set_health(&mut self, node: u32, health: NodeLiveness) {
         let from = self.state.node(NodeId(node)).expect("registered").health;
-        self.must(Command::SetNodeHealth {
-            node: NodeId(node),
-            health,
-            from,
-        });
+        self.must(Command::SetNodeHealth(v1::LogNodeHealth {
+            node_id: node,
+            health: state_to_wire(health.into()).into(),
+            from: state_to_wire(from.into()).into(),
+        }));
     }
 
-    pub(super) fn administer(&mut self, node: u32, action: AdminAction) -> ApplyResult {
-        self.apply(Command::Administer {
-            node: NodeId(node),
-            action,
-        })
+    pub(super) fn administer(&mut self, node: u32, action: v1::LogAdminister) -> ApplyResult {
+        self.apply(Command::Administer(v1::LogAdminister {
+            node_id: node,
+            ..action
+        }))
     }
 
     pub(super) fn node(&self, node: u32) -> &StorageNode {
@@ -438,21 +455,24 @@ impl Fixture {
 
     /// Releases all garbage.
     pub(super) fn release(&mut self) {
-        let inodes = self.state.garbage().map(|(_, id)| id).collect();
-        self.must(Command::ReleaseInodes { inodes });
+        let inodes: Vec<_> = self.state.garbage().map(|(_, id)| id).collect();
+        self.must(Command::ReleaseInodes(inodes.as_slice().into()));
     }
 
     /// Frees everything that only deleted snapshots needed.
     pub(super) fn reclaim(&mut self) {
         while self.state.is_reclaiming() {
-            self.must(Command::Subvolume(SubvolumeChange::Reclaim));
+            self.must(Command::Subvolume(v1::LogSubvolume::new(
+                SubvolumeId::NONE,
+                Change::Reclaim(v1::LogEmpty {}),
+            )));
         }
     }
 
     /// Finishes the updates of the chunks of large files.
     pub(super) fn update_references(&mut self) {
         while self.state.has_outdated_references() {
-            self.must(Command::UpdateReferences);
+            self.must(Command::UpdateReferences(v1::LogEmpty {}));
         }
     }
 

@@ -3,14 +3,13 @@
 use std::{fs, path::Path};
 
 /// The top-level modules, from the bottom up.
-const LAYERS: [&str; 15] = [
+const LAYERS: [&str; 14] = [
     "kv",
     "limits",
     "records",
     "error",
     "invalidation",
     "command",
-    "codec",
     "components",
     "core_state",
     "query",

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use dfs_proto::v1::{
     self,
     change_mirror_request::{Change, Complete, Empty, SetSource, SetTarget, TakeSnapshot},
+    log_subvolume,
 };
 use dfs_types::{
     ChunkId, ChunkRef, CredentialId, ErrorCode, FileKind, InodeId, SessionId, SnapshotId,
@@ -21,7 +22,7 @@ use super::{
     fixture::*,
     snapshot_model::{RawStep, SnapshotHistory, join, model_byte},
 };
-use crate::{ApplyResult, Command, MetaState, StreamLimits, Subvolume, SubvolumeChange};
+use crate::{ApplyResult, Command, MetaState, StreamLimits, Subvolume};
 
 /// What both sides of a mirror agree on about a path.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -92,7 +93,10 @@ impl Site {
         let mut history = SnapshotHistory::new();
         let fixture = history.fixture_mut();
         let root = fixture.look(ROOT, "y").expect("the history has it").ino;
-        fixture.must(Command::Subvolume(SubvolumeChange::Create { root }));
+        fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+            SubvolumeId::NONE,
+            log_subvolume::Change::Create(root.0),
+        )));
         let scope = AccessScope {
             path: "/y".parse().expect("a path"),
             ..AccessScope::default()
@@ -128,21 +132,29 @@ impl Site {
             let fixture = self.history.fixture_mut();
             // A hard link across its boundary blocks a conversion.
             if fixture
-                .apply(Command::Subvolume(SubvolumeChange::Convert { id }))
+                .apply(Command::Subvolume(v1::LogSubvolume::new(
+                    id,
+                    log_subvolume::Change::Convert(v1::LogEmpty {}),
+                )))
                 .is_err()
             {
-                fixture.must(Command::Subvolume(SubvolumeChange::Remove { id }));
+                fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+                    id,
+                    log_subvolume::Change::Remove(v1::LogEmpty {}),
+                )));
             }
         }
     }
 
     fn change(&mut self, change: Change) {
         let subvolume = self.subvolume().id;
-        self.history.fixture_mut().must(Command::Mirror {
-            subvolume,
-            repository: String::new(),
-            change,
-        });
+        self.history
+            .fixture_mut()
+            .must(Command::Mirror(v1::ChangeMirrorRequest {
+                subvolume: subvolume.0,
+                repository: String::new(),
+                change: Some(change),
+            }));
     }
 
     fn source(&self) -> v1::MirrorSource {
@@ -178,7 +190,10 @@ impl Site {
             drop(
                 self.history
                     .fixture_mut()
-                    .apply(Command::Subvolume(SubvolumeChange::Remove { id })),
+                    .apply(Command::Subvolume(v1::LogSubvolume::new(
+                        id,
+                        log_subvolume::Change::Remove(v1::LogEmpty {}),
+                    ))),
             );
         }
         let settings = SetTarget {
@@ -201,7 +216,10 @@ impl Site {
             drop(
                 self.history
                     .fixture_mut()
-                    .apply(Command::Subvolume(SubvolumeChange::SetQuota { id, quota })),
+                    .apply(Command::Subvolume(v1::LogSubvolume::new(
+                        id,
+                        log_subvolume::Change::SetQuota(quota.into()),
+                    ))),
             );
         }
     }
@@ -422,7 +440,8 @@ impl EnclosingMirror {
         history.source.root = ROOT;
         let mut mirror = Self { history };
         mirror.with_source(site, |history| {
-            let create = SubvolumeChange::Create { root: ROOT };
+            let create =
+                v1::LogSubvolume::new(SubvolumeId::NONE, log_subvolume::Change::Create(ROOT.0));
             history
                 .source
                 .history

@@ -16,7 +16,7 @@ use dfs_types::{
 };
 
 use super::fixture::CHUNK_SIZE;
-use crate::{AdminState, Command, LinkState, RebalanceChange, TrashReason};
+use crate::{AdminState, Command, LinkState, TrashReason, records::node::liveness};
 
 type Ino = u64;
 type Name = Vec<u8>;
@@ -73,54 +73,53 @@ impl Model {
 
     fn run(&mut self, now_ns: i64, command: &Command) -> ModelResult {
         match command {
-            Command::Mutate { op, .. } => return self.mutate(op),
-            Command::SetNodeHealth { node, health, .. } => return self.set_health(node.0, *health),
-            Command::Administer { node, action } => {
-                return self.administer(now_ns, node.0, *action);
+            Command::Mutate(request) => return self.mutate(request.op.as_ref().unwrap()),
+            Command::SetNodeHealth(change) => {
+                return self.set_health(change.node_id, liveness(change.health).unwrap());
             }
-            Command::CloseSession { .. } => {}
-            Command::Rebalance { change } => {
-                self.is_rebalancing = *change == RebalanceChange::Start
-            }
-            Command::ReplicasAdded { replicas } => {
-                for (chunk, node) in replicas {
+            Command::Administer(change) => return self.administer(now_ns, change),
+            Command::CloseSession(_) => {}
+            Command::StartRebalance(_) => self.is_rebalancing = true,
+            Command::EndRebalance(_) => self.is_rebalancing = false,
+            Command::ReplicasAdded(list) => {
+                for (chunk, node) in list.replicas().unwrap() {
                     if self.chunks.contains_key(&chunk.0[0]) {
                         self.add_replica(chunk.0[0], node.0);
                     }
                 }
             }
-            Command::ReplicasLost { node, chunks } => {
-                for chunk in chunks {
-                    if let Some(holders) = self.chunks.get_mut(&chunk.0[0]) {
-                        holders.remove(&node.0);
+            Command::ReplicasLost(list) => {
+                for chunk in &list.chunk_ids {
+                    if let Some(holders) = self.chunks.get_mut(&chunk[0]) {
+                        holders.remove(&list.node_id);
                     }
                 }
             }
-            Command::ReleaseInodes { inodes } => {
-                for ino in inodes {
-                    if self.link_state(ino.0) == Some(LinkState::Garbage) {
-                        self.inodes.remove(&ino.0);
+            Command::ReleaseInodes(list) => {
+                for ino in &list.ids {
+                    if self.link_state(*ino) == Some(LinkState::Garbage) {
+                        self.inodes.remove(ino);
                     }
                 }
             }
-            Command::SetTrashRetention { retention_ns } => self.retention_ns = *retention_ns,
-            Command::DropTrash { ids } => {
-                for id in ids {
-                    self.trash.remove(&id.0);
+            Command::SetTrashRetentionNs(retention_ns) => self.retention_ns = *retention_ns,
+            Command::DropTrash(list) => {
+                for id in &list.ids {
+                    self.trash.remove(id);
                 }
             }
-            Command::ConfirmDeleted { node, chunks } => {
-                for chunk in chunks {
-                    self.to_delete.remove(&(node.0, chunk.0[0]));
+            Command::ConfirmDeleted(list) => {
+                for chunk in &list.chunk_ids {
+                    self.to_delete.remove(&(list.node_id, chunk[0]));
                 }
             }
-            Command::DeleteOrphans { node, chunks } => {
-                if self.nodes[&node.0].admin == AdminState::Decommissioned {
+            Command::DeleteOrphans(list) => {
+                if self.nodes[&list.node_id].admin == AdminState::Decommissioned {
                     return Err(ErrorCode::NotFound);
                 }
-                for chunk in chunks {
-                    if !self.chunks.contains_key(&chunk.0[0]) {
-                        self.to_delete.insert((node.0, chunk.0[0]));
+                for chunk in &list.chunk_ids {
+                    if !self.chunks.contains_key(&chunk[0]) {
+                        self.to_delete.insert((list.node_id, chunk[0]));
                     }
                 }
             }

@@ -1,19 +1,24 @@
 //! Numbers, names and states of storage nodes.
 
-use dfs_types::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
+use dfs_proto::{
+    convert::{id_bytes, state_to_wire},
+    v1::{self, log_administer::Action},
+};
+use dfs_types::{ErrorCode, NodeId, node::NodeLiveness};
 
 use super::fixture::*;
-use crate::{AdminAction, ApplyError, Command, CommandReply};
+use crate::{ApplyError, Command, CommandReply};
 
 pub(super) fn register(uuid: u8, name: &str, address: &str) -> Command {
-    Command::RegisterNode {
-        uuid: Uuid([uuid; 16]),
+    Command::RegisterNode(v1::RegisterNodeRequest {
+        node_uuid: id_bytes(&[uuid; 16]),
         name: name.into(),
         address: address.into(),
         rack: "r".into(),
         capacity_bytes: 5,
         incarnation: 77,
-    }
+        ..Default::default()
+    })
 }
 
 #[test]
@@ -62,7 +67,7 @@ fn a_name_is_free_only_after_its_node_is_removed() {
         }
     }
     fixture
-        .administer(1, AdminAction::FORCED_REMOVAL)
+        .administer(1, admin(Action::ForceRemove))
         .expect("is a member");
     fixture.must(register(9, "storage-1", "host-1:4000"));
 }
@@ -99,10 +104,12 @@ fn a_node_needs_a_uuid_a_name_and_an_address() {
 #[test]
 fn health_change_is_compare_and_swap() {
     let mut fixture = Fixture::new();
-    let set = |from, health| Command::SetNodeHealth {
-        node: NodeId(1),
-        health,
-        from,
+    let set = |from: NodeLiveness, health: NodeLiveness| {
+        Command::SetNodeHealth(v1::LogNodeHealth {
+            node_id: 1,
+            health: state_to_wire(health.into()).into(),
+            from: state_to_wire(from.into()).into(),
+        })
     };
     let code = fixture
         .apply(set(NodeLiveness::Suspect, NodeLiveness::Dead))
@@ -121,9 +128,11 @@ fn health_change_is_compare_and_swap() {
 #[test]
 fn deregistered_node_is_suspect_immediately() {
     let mut fixture = Fixture::new();
-    let stop = |incarnation| Command::DeregisterNode {
-        node: NodeId(2),
-        incarnation,
+    let stop = |incarnation| {
+        Command::DeregisterNode(v1::DeregisterNodeRequest {
+            node_id: 2,
+            incarnation,
+        })
     };
     assert_eq!(
         fixture.apply(stop(9)).expect_err("another process").code(),
@@ -133,10 +142,10 @@ fn deregistered_node_is_suspect_immediately() {
     assert_eq!(fixture.node(2).health, NodeLiveness::Suspect);
     assert!(
         fixture
-            .apply(Command::DeregisterNode {
-                node: NodeId(50),
+            .apply(Command::DeregisterNode(v1::DeregisterNodeRequest {
+                node_id: 50,
                 incarnation: 0
-            })
+            }))
             .is_err()
     );
 }

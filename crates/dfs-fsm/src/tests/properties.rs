@@ -4,7 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::v1::{self, mutate_request::Op};
+use dfs_proto::{
+    convert::{id_bytes, state_to_wire},
+    v1::{self, log_administer::Action, mutate_request::Op},
+};
 use dfs_types::{
     ErrorCode, FileKind, InodeId, NodeId, SessionId,
     commit::{Edit, FileCommit, NewLink},
@@ -18,9 +21,8 @@ use super::{
     model::{Model, ModelResult, nodes::OUTDATED_VERSION},
 };
 use crate::{
-    AdminAction, ApplyResult, Command, CommandBatch, CommandReply, EventKind, MetaState,
-    RebalanceChange, RemovalCheck, apply::run_operation, check::check, kv::MemoryStore,
-    query::inode,
+    ApplyResult, Command, CommandBatch, CommandReply, EventKind, MetaState, apply::run_operation,
+    check::check, kv::MemoryStore, query::inode,
 };
 
 /// A raw step. Its meaning depends on what exists when it is taken. Small numbers, so that proptest
@@ -52,7 +54,7 @@ impl History {
         let mut model = Model::new();
         let sessions = std::array::from_fn(|n| fixture.session(u8::try_from(n).expect("few") + 1));
         model.retention_ns = 1;
-        fixture.must(Command::SetTrashRetention { retention_ns: 1 });
+        fixture.must(Command::SetTrashRetentionNs(1));
         let first_event = fixture.state.last_event();
         Self {
             fixture,
@@ -135,21 +137,16 @@ impl History {
         let op = match raw[0] % 46 {
             0..24 => self.op(raw),
             24..29 | 30 | 31 => self.commit_op(raw, FileCommit::new(self.inode(raw[2]))),
-            29 => return Command::CloseSession { session },
+            29 => return Command::CloseSession(session.0),
             32 => {
-                return Command::ReplicasAdded {
-                    replicas: vec![(chunk, node)],
-                };
+                return Command::ReplicasAdded(v1::LogReplicas::new(&[(chunk, node)]));
             }
             33 => {
-                return Command::ReplicasLost {
-                    node,
-                    chunks: vec![chunk],
-                };
+                return Command::ReplicasLost(v1::LogNodeChunks::new(node, &[chunk]));
             }
             34 | 35 => {
-                let inodes = raw[2..6].iter().map(|n| self.inode(*n)).collect();
-                return Command::ReleaseInodes { inodes };
+                let inodes: Vec<_> = raw[2..6].iter().map(|n| self.inode(*n)).collect();
+                return Command::ReleaseInodes(inodes.as_slice().into());
             }
             36 => {
                 let to_delete = self
@@ -157,19 +154,17 @@ impl History {
                     .to_delete
                     .iter()
                     .filter(|(holder, _)| *holder == node.0);
-                return Command::ConfirmDeleted {
+                return Command::ConfirmDeleted(v1::LogNodeChunks::new(
                     node,
-                    chunks: to_delete.map(|(_, n)| chunk_id(*n)).collect(),
-                };
+                    &to_delete.map(|(_, n)| chunk_id(*n)).collect::<Vec<_>>(),
+                ));
             }
             40 => {
-                let ids = raw[2..6].iter().map(|n| self.inode(*n)).collect();
-                return Command::DropTrash { ids };
+                let ids: Vec<_> = raw[2..6].iter().map(|n| self.inode(*n)).collect();
+                return Command::DropTrash(ids.as_slice().into());
             }
             41 => {
-                return Command::SetTrashRetention {
-                    retention_ns: i64::from(raw[2] % 4),
-                };
+                return Command::SetTrashRetentionNs(i64::from(raw[2] % 4));
             }
             42..46 => {
                 let trash: Vec<u64> = self.model.trash.keys().copied().collect();
@@ -182,10 +177,7 @@ impl History {
                 })
             }
             37 => {
-                return Command::DeleteOrphans {
-                    node,
-                    chunks: vec![chunk],
-                };
+                return Command::DeleteOrphans(v1::LogNodeChunks::new(node, &[chunk]));
             }
             38 => {
                 let health = [
@@ -194,43 +186,39 @@ impl History {
                     NodeLiveness::Suspect,
                     NodeLiveness::Dead,
                 ][usize::from(raw[3] % 4)];
-                return Command::SetNodeHealth {
-                    node,
-                    health,
-                    from: self.model.nodes[&node.0].health,
-                };
+                return Command::SetNodeHealth(v1::LogNodeHealth {
+                    node_id: node.0,
+                    health: state_to_wire(health.into()).into(),
+                    from: state_to_wire(self.model.nodes[&node.0].health.into()).into(),
+                });
             }
             39 if raw[3].is_multiple_of(4) => {
                 let change = match raw[4] % 3 {
-                    0 => RebalanceChange::Start,
-                    1 => RebalanceChange::End {
-                        reason: String::new(),
-                    },
-                    _ => RebalanceChange::End {
-                        reason: "test".into(),
-                    },
+                    0 => Command::StartRebalance(v1::LogEmpty {}),
+                    1 => Command::EndRebalance(String::new()),
+                    _ => Command::EndRebalance("test".into()),
                 };
-                return Command::Rebalance { change };
+                return change;
             }
             _ => {
-                return Command::Administer {
-                    node,
-                    action: self.action(node, raw),
-                };
+                return Command::Administer(v1::LogAdminister {
+                    node_id: node.0,
+                    ..self.action(node, raw)
+                });
             }
         };
         let seq = self.seqs.entry(session).or_default();
         *seq += 1;
-        Command::Mutate {
-            session,
+        Command::Mutate(v1::MutateRequest {
+            session_id: session.0,
             seq: *seq,
             acked: seq.saturating_sub(u64::from(raw[7] % 3) + 1),
-            op,
-        }
+            op: Some(op),
+        })
     }
 
     /// A decision about a node. Irreversible ones are rare.
-    fn action(&self, node: NodeId, raw: &Raw) -> AdminAction {
+    fn action(&self, node: NodeId, raw: &Raw) -> v1::LogAdminister {
         let current = self.fixture.state.dependency_version(node);
         let version = |is_current| {
             if is_current {
@@ -240,23 +228,19 @@ impl History {
             }
         };
         match raw[3] % 16 {
-            0..5 => AdminAction::Drain,
-            5 | 6 => AdminAction::Undrain,
-            7..10 => AdminAction::FinishDrain {
+            0..5 => admin(Action::Drain),
+            5 | 6 => admin(Action::Undrain),
+            7..10 => v1::LogAdminister {
                 version: version(raw[4] > 64),
+                ..admin(Action::FinishDrain)
             },
-            10 => AdminAction::StartMaintenance {
-                until_ns: self.now_ns() + i64::from(raw[4] % 4) * 3_000_000_000,
-            },
-            11 => AdminAction::EndMaintenance { expired: false },
-            12 => AdminAction::EndMaintenance { expired: true },
-            _ if raw[4] > 240 => AdminAction::FORCED_REMOVAL,
-            _ => AdminAction::Remove {
-                check: RemovalCheck::Verified {
-                    version: version(raw[4] < 32),
-                },
-                endangered: 0,
-                lost: 0,
+            10 => maintenance_until(self.now_ns() + i64::from(raw[4] % 4) * 3_000_000_000),
+            11 => admin(Action::EndMaintenance),
+            12 => admin(Action::ExpireMaintenance),
+            _ if raw[4] > 240 => admin(Action::ForceRemove),
+            _ => v1::LogAdminister {
+                version: version(raw[4] < 32),
+                ..admin(Action::Remove)
             },
         }
     }
@@ -325,8 +309,8 @@ impl History {
         self.compare_events()?;
         self.check_repetition(&before, &batch, &outcome)?;
         self.check_generations()?;
-        if let Command::CloseSession { session } = command {
-            self.reopen(session);
+        if let Command::CloseSession(session) = command {
+            self.reopen(SessionId(session));
         }
         Ok(())
     }
@@ -342,7 +326,7 @@ impl History {
             {
                 let batch = CommandBatch {
                     now_ns: batch_ns,
-                    commands: vec![Command::ForgetReplicas { node }],
+                    commands: vec![Command::ForgetReplicas(node.0)],
                 };
                 prop_assert_eq!(state.apply(&batch), [Ok(CommandReply::Done)]);
                 prop_assert_eq!(check(state), Ok(()));
@@ -359,11 +343,11 @@ impl History {
             .position(|session| *session == ended)
             .expect("one of ours");
         self.sessions[n] = self.fixture.session(u8::try_from(n).expect("few") + 1);
-        let command = Command::OpenSession {
-            client_id: dfs_types::Uuid([u8::try_from(n).expect("few") + 1; 16]),
+        let command = Command::OpenSession(v1::LogOpenSession {
+            client_id: id_bytes(&[u8::try_from(n).expect("few") + 1; 16]),
             description: "test".into(),
-            credential: unrestricted(),
-        };
+            credential: Some((&unrestricted()).into()),
+        });
         self.history.push(CommandBatch {
             now_ns: self.fixture.now_ns,
             commands: vec![command],
@@ -512,7 +496,12 @@ impl History {
         batch: &CommandBatch,
         outcome: &ApplyResult,
     ) -> Result<(), TestCaseError> {
-        let Command::Mutate { session, op, .. } = &batch.commands[0] else {
+        let Command::Mutate(v1::MutateRequest {
+            session_id,
+            op: Some(op),
+            ..
+        }) = &batch.commands[0]
+        else {
             return Ok(());
         };
         let after = self.fixture.state.clone();
@@ -524,7 +513,7 @@ impl History {
                 flatten(run_operation(
                     rejected.core_mut(),
                     batch.now_ns,
-                    *session,
+                    SessionId(*session_id),
                     op
                 ))
                 .is_err()

@@ -18,17 +18,19 @@ use std::{
 };
 
 use dfs_proto::{
-    convert::{kind_to_wire, set_attr_to_wire},
+    convert::{kind_to_wire, set_attr_to_wire, subvolume::snapshot_period_to_wire},
     v1::{
         self,
         change_mirror_request::{
             Change, Complete, Empty, Release, SetSource, SetTarget, TakeSnapshot,
         },
+        log_administer::Action,
+        log_subvolume,
         mutate_request::Op,
     },
 };
 use dfs_types::{
-    CredentialId, ErrorCode, FileKind, NodeId, SessionId, SetAttr, SetTime, Timestamp,
+    CredentialId, ErrorCode, FileKind, NodeId, SessionId, SetAttr, SetTime, SubvolumeId, Timestamp,
     checksum::crc32c,
     commit::{Edit, FileCommit, NewLink},
     credential::{AccessScope, Credential, IdentityMapping, Role},
@@ -39,12 +41,8 @@ use strum::VariantNames as _;
 
 use super::{fixture::*, nodes::register, security::every_change};
 use crate::{
-    AdminAction, BackupChange, CLOCK_JUMP_MIN_NS, Command, CommandBatch, CommandReply,
-    ErasureChange, EventKind, FEATURE_VERSION_MAX, MetaState, RebalanceChange, RemovalCheck,
-    RepairLimits, RestoreInfo, SecurityChange, StreamLimits, SubvolumeChange,
-    codec::{decode_batch, encode_batch},
-    kv::TableId,
-    records::EVENTS_MAX,
+    CLOCK_JUMP_MIN_NS, Command, CommandBatch, CommandReply, EventKind, FEATURE_VERSION_MAX,
+    MetaState, RepairLimits, RestoreInfo, StreamLimits, kv::TableId, records::EVENTS_MAX,
 };
 
 const HELP: &str = "If you changed the effect or the encoding of a command, nodes of two releases \
@@ -87,9 +85,9 @@ fn batches(text: &str) -> impl Iterator<Item = (&str, CommandBatch)> {
         let byte = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16).expect("hexadecimal");
         let bytes: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
         let batch: CommandBatch =
-            decode_batch(&bytes).unwrap_or_else(|error| panic!("{error}: {rest}\n{HELP}"));
+            CommandBatch::decode(&bytes).unwrap_or_else(|error| panic!("{error}: {rest}\n{HELP}"));
         assert_eq!(
-            encode_batch(&batch),
+            batch.clone().encode(),
             bytes,
             "{batch:?} is encoded differently\n{HELP}"
         );
@@ -102,15 +100,19 @@ fn every_event_round_trips() {
     let events = one_event_of_each_kind();
     let batch = CommandBatch {
         now_ns: 1,
-        commands: vec![Command::RecordEvents { events }],
+        commands: vec![Command::RecordEvents(events.iter().collect())],
     };
-    assert_eq!(decode_batch(&encode_batch(&batch)).unwrap(), batch);
+    assert_eq!(
+        CommandBatch::decode(&batch.clone().encode()).unwrap(),
+        batch
+    );
 }
 
 #[test]
 fn recorded_log_replays_to_same_states() {
     if std::env::var_os("DFS_UPDATE_LOG").is_some() {
-        fs::write(path(), record(&script())).expect("the source can be written");
+        let old = fs::read_to_string(path()).expect("it is there");
+        fs::write(path(), record(&script(), &old)).expect("the source can be written");
     }
     let text = fs::read_to_string(path()).expect("it is there");
     let mut state = with_test_limits(MetaState::default());
@@ -131,20 +133,27 @@ fn recorded_log_replays_to_same_states() {
     check_complete(&commands, &tables);
 }
 
-fn record(script: &[CommandBatch]) -> String {
+/// Returns the lines for `script`. Those of `old` stay as they are if only the name of their command
+/// differs, which is a comment.
+fn record(script: &[CommandBatch], old: &str) -> String {
     let mut state = with_test_limits(MetaState::default());
     let mut last_ns = 0;
+    let mut old_lines = old.lines();
     let mut line = |batch: &CommandBatch| {
-        let bytes = encode_batch(batch);
+        let bytes = batch.clone().encode();
         let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let what = batch
-            .commands
-            .first()
-            .map_or_else(|| "restored".into(), name);
-        format!(
-            "{} {what} {digits}\n",
-            result(&mut state, &mut last_ns, batch)
-        )
+        let result = result(&mut state, &mut last_ns, batch);
+        let what = match old_lines
+            .next()
+            .map(|old| old.split(' ').collect::<Vec<_>>())
+        {
+            Some(old) if old[0] == result && old[2] == digits => old[1].to_owned(),
+            _ => batch
+                .commands
+                .first()
+                .map_or_else(|| "restored".into(), name),
+        };
+        format!("{result} {what} {digits}\n")
     };
     script.iter().map(&mut line).collect()
 }
@@ -152,42 +161,30 @@ fn record(script: &[CommandBatch]) -> String {
 /// Fails if there is a command that was not recorded, or a table that never had a record.
 fn check_complete(commands: &[Command], tables: &BTreeSet<TableId>) {
     let ops = commands.iter().filter_map(|command| match command {
-        Command::Mutate { op, .. } => Some(op),
+        Command::Mutate(request) => request.op.as_ref(),
         _ => None,
     });
     let actions = commands.iter().filter_map(|command| match command {
-        Command::Administer { action, .. } => Some(action),
-        _ => None,
-    });
-    let rebalances = commands.iter().filter_map(|command| match command {
-        Command::Rebalance { change } => Some(change),
-        _ => None,
-    });
-    let security_changes = commands.iter().filter_map(|command| match command {
-        Command::Security(change) => Some(change),
+        Command::Administer(change) => Some(change.action()),
         _ => None,
     });
     let subvolume_changes = commands.iter().filter_map(|command| match command {
-        Command::Subvolume(change) => Some(change),
-        _ => None,
-    });
-    let backup_changes = commands.iter().filter_map(|command| match command {
-        Command::Backup(change) => Some(change),
+        Command::Subvolume(change) => change.change.as_ref(),
         _ => None,
     });
     let recorded_events = commands.iter().filter_map(|command| match command {
-        Command::RecordEvents { events } => Some(events),
+        Command::RecordEvents(list) => Some(&list.events),
         _ => None,
     });
+    let recorded_events = recorded_events
+        .flatten()
+        .map(|event| EventKind::from_log(event).unwrap());
     let missing = [
         missing(Command::VARIANTS, commands.iter()),
         missing(Op::VARIANTS, ops),
-        missing(AdminAction::VARIANTS, actions),
-        missing(RebalanceChange::VARIANTS, rebalances),
-        missing(SecurityChange::VARIANTS, security_changes),
-        missing(SubvolumeChange::VARIANTS, subvolume_changes),
-        missing(BackupChange::VARIANTS, backup_changes),
-        missing(EventKind::VARIANTS, recorded_events.flatten()),
+        missing(Action::VARIANTS, actions.chain([Action::Unspecified])),
+        missing(v1::log_subvolume::Change::VARIANTS, subvolume_changes),
+        missing(EventKind::VARIANTS, recorded_events),
         TableId::ALL
             .iter()
             .filter(|table| !tables.contains(table))
@@ -247,15 +244,13 @@ fn one_event_of_each_kind() -> Vec<EventKind> {
 fn script() -> Vec<CommandBatch> {
     let mut fixture = Fixture::new();
     let text = |text: &str| text.as_bytes().to_vec();
-    fixture.must(Command::SetTrashRetention {
-        retention_ns: 1 << 40,
-    });
+    fixture.must(Command::SetTrashRetentionNs(1 << 40));
     let limits = RepairLimits {
         streams_per_node: 5,
         streams_total: 6,
         bytes_per_s: 7,
     };
-    fixture.must(Command::SetRepairLimits { limits });
+    fixture.must(Command::SetRepairLimits(limits.into()));
     let a = fixture.session(1);
     let b = fixture.session(2);
 
@@ -339,15 +334,15 @@ fn script() -> Vec<CommandBatch> {
         ctime: time,
     });
     fixture.ok(b, commit(edited));
-    fixture.must(Command::Compact {
+    fixture.must(crate::compaction_command(
         ino,
-        chunk: stored(5, &[2, 3]),
-        sources: vec![
+        &stored(5, &[2, 3]),
+        &[
             extent(0, 3, 0, 60),
             extent(65, 3, 65, 35),
             extent(100, 4, 0, 5),
         ],
-    });
+    ));
     for (link, name) in [
         (NewLink::None, ""),
         (NewLink::Shared, "file"),
@@ -375,81 +370,85 @@ fn script() -> Vec<CommandBatch> {
         }),
     );
     fixture.publish(a, ROOT, "last", &[8]);
-    fixture.must(Command::DropTrash {
-        ids: removed.to_vec(),
-    });
+    fixture.must(Command::DropTrash(removed.as_slice().into()));
     fixture.release();
 
     let many: Vec<u8> = (20..30).collect();
     fixture.publish(a, ROOT, "many", &many);
-    fixture.must(Command::ReplicasAdded {
-        replicas: many.iter().map(|n| (chunk_id(*n), NodeId(4))).collect(),
-    });
-    fixture.must(Command::ReplicasLost {
-        node: NodeId(1),
-        chunks: vec![chunk_id(20), chunk_id(21)],
-    });
-    fixture.must(Command::DeleteOrphans {
-        node: NodeId(2),
-        chunks: vec![chunk_id(99), chunk_id(98)],
-    });
-    fixture.must(Command::ConfirmDeleted {
-        node: NodeId(2),
-        chunks: vec![chunk_id(99)],
-    });
-    fixture.must(Command::DeregisterNode {
-        node: NodeId(4),
+    fixture.must(Command::ReplicasAdded(v1::LogReplicas::new(
+        &many
+            .iter()
+            .map(|n| (chunk_id(*n), NodeId(4)))
+            .collect::<Vec<_>>(),
+    )));
+    fixture.must(Command::ReplicasLost(v1::LogNodeChunks::new(
+        NodeId(1),
+        &[chunk_id(20), chunk_id(21)],
+    )));
+    fixture.must(Command::DeleteOrphans(v1::LogNodeChunks::new(
+        NodeId(2),
+        &[chunk_id(99), chunk_id(98)],
+    )));
+    fixture.must(Command::ConfirmDeleted(v1::LogNodeChunks::new(
+        NodeId(2),
+        &[chunk_id(99)],
+    )));
+    fixture.must(Command::DeregisterNode(v1::DeregisterNodeRequest {
+        node_id: 4,
         incarnation: 4,
-    });
+    }));
     fixture.set_health(4, NodeLiveness::Dead);
     fixture.must(fixture.register(4));
     fixture
-        .administer(3, AdminAction::Drain)
+        .administer(3, admin(Action::Drain))
         .expect("may be drained");
     fixture
-        .administer(3, AdminAction::Undrain)
+        .administer(3, admin(Action::Undrain))
         .expect("is drained");
     let until_ns = fixture.now_ns + 1_000_000;
     fixture
-        .administer(3, AdminAction::StartMaintenance { until_ns })
+        .administer(3, maintenance_until(until_ns))
         .expect("may be maintained");
     fixture
-        .administer(3, AdminAction::EndMaintenance { expired: false })
+        .administer(3, admin(Action::EndMaintenance))
         .expect("is maintained");
-    let saved = crate::SavedPosition { epoch: 1, index: 7 };
-    fixture.must(Command::RecordNodePositions {
-        positions: vec![(NodeId(2), saved), (NodeId(3), saved)],
-    });
+    let saved = |node_id| v1::LogNodePosition {
+        node_id,
+        epoch: 1,
+        index: 7,
+    };
+    fixture.must(Command::RecordNodePositions(v1::LogNodePositions {
+        positions: vec![saved(2), saved(3)],
+    }));
     fixture
-        .administer(3, AdminAction::AcceptDisks)
+        .administer(3, admin(Action::AcceptDisks))
         .expect("is a member");
     fixture.must(fixture.register(5));
     fixture
-        .administer(5, AdminAction::Drain)
+        .administer(5, admin(Action::Drain))
         .expect("may be drained");
     let version = fixture.state.dependency_version(NodeId(5));
     fixture
-        .administer(5, AdminAction::FinishDrain { version })
+        .administer(
+            5,
+            v1::LogAdminister {
+                version,
+                ..admin(Action::FinishDrain)
+            },
+        )
         .expect("is empty");
-    let removal = AdminAction::Remove {
-        check: RemovalCheck::Verified {
-            version: fixture.state.dependency_version(NodeId(5)),
-        },
+    let removal = v1::LogAdminister {
+        version: fixture.state.dependency_version(NodeId(5)),
         endangered: 1,
         lost: 2,
+        ..admin(Action::Remove)
     };
     fixture.administer(5, removal).expect("is empty");
-    fixture.must(Command::Rebalance {
-        change: RebalanceChange::Start,
-    });
-    fixture.must(Command::RecordEvents {
-        events: one_event_of_each_kind(),
-    });
-    fixture.must(Command::Rebalance {
-        change: RebalanceChange::End {
-            reason: "enough".into(),
-        },
-    });
+    fixture.must(Command::StartRebalance(v1::LogEmpty {}));
+    fixture.must(Command::RecordEvents(
+        one_event_of_each_kind().iter().collect(),
+    ));
+    fixture.must(Command::EndRebalance("enough".into()));
 
     let scope = AccessScope {
         path: "/dir".parse().expect("valid"),
@@ -459,8 +458,8 @@ fn script() -> Vec<CommandBatch> {
     let c = fixture.session_of(&Credential::client(CredentialId([3; 16]), scope), 3);
     fixture.publish(c, dir, "restricted", &[]);
     fixture.code(c, mkdir(ROOT, "outside"));
-    fixture.must(Command::CloseSession { session: b });
-    fixture.must(Command::ExpireSessions { sessions: vec![c] });
+    fixture.must(Command::CloseSession(b.0));
+    fixture.must(Command::ExpireSessions([c].as_slice().into()));
     fixture.batches.push(CommandBatch {
         now_ns: fixture.now_ns,
         commands: Vec::new(),
@@ -470,11 +469,13 @@ fn script() -> Vec<CommandBatch> {
         &mut fixture.now_ns,
         &fixture.batches[fixture.batches.len() - 1],
     );
-    fixture.must(Command::FinishRestore);
-    fixture.must(Command::RecordEvents {
-        events: vec![EventKind::RebalanceStarted {}; EVENTS_MAX],
-    });
-    fixture.must(Command::SetFeatureVersion { version: 2 });
+    fixture.must(Command::FinishRestore(v1::LogEmpty {}));
+    fixture.must(Command::RecordEvents(
+        vec![EventKind::RebalanceStarted {}; EVENTS_MAX]
+            .iter()
+            .collect(),
+    ));
+    fixture.must(Command::SetFeatureVersion(2));
 
     let d = fixture.session(4);
     fixture.publish_chunks(d, ROOT, "large", &[30, 31].map(|n| stored(n, &[1, 2])));
@@ -488,37 +489,36 @@ fn script() -> Vec<CommandBatch> {
         .expect_err("its owner may return");
     fixture.must(register(9, "storage-9", "host-3:4000"));
     fixture
-        .administer(3, AdminAction::FORCED_REMOVAL)
+        .administer(3, admin(Action::ForceRemove))
         .expect("is a member");
     while fixture.state.replicas_on(NodeId(3)).chunks > 0 {
-        fixture.must(Command::ForgetReplicas { node: NodeId(3) });
+        fixture.must(Command::ForgetReplicas(3));
     }
 
     fixture.ok(d, unlink(ROOT, "large"));
     fixture.now_ns += 2 * CLOCK_JUMP_MIN_NS;
     for (replication, write_quorum) in [(2, 1), (3, 2)] {
-        fixture.must(Command::SetReplication {
+        fixture.must(Command::SetReplication(v1::ClusterSettings {
+            chunk_size: 0,
             replication,
             write_quorum,
-        });
+        }));
     }
     for change in every_change() {
-        fixture.must(Command::Security(change));
+        fixture.must(change);
     }
     script_subvolume(&mut fixture, d);
     script_mirror(&mut fixture, d);
     script_large_file(&mut fixture, d);
     script_backup(&mut fixture, d);
     let evidence = "entry 7".into();
-    fixture.must(Command::SafeMode(crate::SafeModeChange::ReportConflict {
-        evidence,
-    }));
+    fixture.must(Command::ReportTimelineConflict(evidence));
     fixture.code(d, mkdir(ROOT, "in safe mode"));
-    fixture.must(Command::SafeMode(crate::SafeModeChange::AcceptTimeline {
+    fixture.must(Command::AcceptTimeline(v1::LogAcceptTimeline {
         epoch: 5,
         leap: 0,
     }));
-    fixture.must(Command::FinishRestore);
+    fixture.must(Command::FinishRestore(v1::LogEmpty {}));
     script_stripes(&mut fixture);
     fixture.batches
 }
@@ -526,17 +526,17 @@ fn script() -> Vec<CommandBatch> {
 /// A backup that holds a chunk until it is released.
 fn script_backup(fixture: &mut Fixture, session: SessionId) {
     let file = fixture.publish_chunks(session, ROOT, "held", &[stored(50, &[1, 2])]);
-    fixture.must(Command::Backup(BackupChange::Begin { hold_s: 60 }));
+    fixture.must(Command::BeginBackupHoldS(60));
     fixture.now_ns += 2_000_000_000;
-    fixture.must(Command::Backup(BackupChange::Finish { hold_s: 60 }));
+    fixture.must(Command::FinishBackupHoldS(60));
     let overwrite = editing(
         file.ino,
         &[stored(51, &[1, 2])],
         &[write(0, 0, 0, CHUNK_SIZE)],
     );
     fixture.ok(session, commit(overwrite));
-    fixture.must(Command::Backup(BackupChange::Release));
-    fixture.must(Command::Backup(BackupChange::Expire));
+    fixture.must(Command::ReleaseBackups(v1::LogEmpty {}));
+    fixture.must(Command::ExpireBackups(v1::LogEmpty {}));
 }
 
 /// A file with more extents than one step handles joins a subvolume and is unlinked.
@@ -552,7 +552,10 @@ fn script_large_file(fixture: &mut Fixture, session: SessionId) {
         let double = [copy(ino, 0, size, size)];
         fixture.ok(session, commit(editing(ino, &[], &double)));
     }
-    fixture.must(Command::Subvolume(SubvolumeChange::Create { root }));
+    fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+        SubvolumeId::NONE,
+        log_subvolume::Change::Create(root.0),
+    )));
     fixture.ok(session, unlink(root, "f"));
     fixture.update_references();
     while fixture.state.garbage().next().is_some() {
@@ -571,25 +574,25 @@ fn script_stripes(fixture: &mut Fixture) {
     let chunks = [stored(90, &nodes), stored(91, &nodes)];
     fixture.publish_chunks(session, ROOT, "encoded", &chunks);
     let policy = super::stripes::policy("2+1");
-    fixture.must(Command::Erasure(ErasureChange::SetPolicy(policy)));
+    fixture.must(Command::SetErasurePolicy(policy.into()));
     let stripe = super::stripes::stripe("2+1", &[(90, first), (91, second)], &[third]);
     let id = stripe.id;
     let replaces = Vec::new();
-    fixture.must(Command::Erasure(ErasureChange::CreateStripe {
-        stripe,
-        replaces,
+    fixture.must(Command::CreateStripe(v1::LogCreateStripe {
+        stripe: Some((&stripe).into()),
+        replaces: Some(v1::LogStripeIds::new(&replaces)),
     }));
     let replicas = vec![(chunk_id(90), NodeId(second))];
-    fixture.must(Command::ReplicasAdded { replicas });
+    fixture.must(Command::ReplicasAdded(v1::LogReplicas::new(&replicas)));
     let chunks = vec![chunk_id(90)];
     let node = NodeId(first);
-    fixture.must(Command::ReplicasLost { node, chunks });
+    fixture.must(Command::ReplicasLost(v1::LogNodeChunks::new(node, &chunks)));
     let replicas = [90, 91]
         .into_iter()
         .flat_map(|n| nodes.map(|node| (chunk_id(n), NodeId(node))));
-    let replicas = replicas.collect();
-    fixture.must(Command::ReplicasAdded { replicas });
-    fixture.must(Command::Erasure(ErasureChange::RemoveStripes(vec![id])));
+    let replicas: Vec<_> = replicas.collect();
+    fixture.must(Command::ReplicasAdded(v1::LogReplicas::new(&replicas)));
+    fixture.must(Command::RemoveStripes(v1::LogStripeIds::new(&[id])));
 }
 
 /// The life of a subvolume, from its conversion to its removal.
@@ -599,23 +602,35 @@ fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
     for n in 40..46 {
         fixture.publish_chunks(session, tree, &n.to_string(), &[stored(n, &[1, 2])]);
     }
-    let created = fixture.must(Command::Subvolume(SubvolumeChange::Create { root }));
+    let created = fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+        SubvolumeId::NONE,
+        log_subvolume::Change::Create(root.0),
+    )));
     let CommandReply::Subvolume { id } = created else {
         panic!("{created:?}");
     };
     while fixture.state.subvolume(id).expect("exists").is_converting() {
-        fixture.must(Command::Subvolume(SubvolumeChange::Convert { id }));
+        fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+            id,
+            log_subvolume::Change::Convert(v1::LogEmpty {}),
+        )));
     }
     let quota = Quota {
         bytes: Some(750),
         inodes: Some(20),
     };
     let nested = fixture.mkdir(session, root, "nested");
-    let created = fixture.must(Command::Subvolume(SubvolumeChange::Create { root: nested }));
+    let created = fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+        SubvolumeId::NONE,
+        log_subvolume::Change::Create(nested.0),
+    )));
     let CommandReply::Subvolume { id: nested } = created else {
         panic!("{created:?}")
     };
-    fixture.must(Command::Subvolume(SubvolumeChange::Remove { id: nested }));
+    fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+        nested,
+        log_subvolume::Change::Remove(v1::LogEmpty {}),
+    )));
     let policy = SubvolumePolicy {
         replicas: Some(2),
         write_once: true,
@@ -627,22 +642,27 @@ fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
         daily: 2,
         weekly: 3,
     };
-    fixture.must(Command::Subvolume(SubvolumeChange::SetQuota { id, quota }));
-    fixture.must(Command::Subvolume(SubvolumeChange::SetPolicy {
+    fixture.must(Command::Subvolume(v1::LogSubvolume::new(
         id,
-        policy,
-    }));
-    fixture.must(Command::Subvolume(SubvolumeChange::SetSchedule {
+        log_subvolume::Change::SetQuota(quota.into()),
+    )));
+    fixture.must(Command::Subvolume(v1::LogSubvolume::new(
         id,
-        schedule,
-    }));
+        log_subvolume::Change::SetPolicy(policy.into()),
+    )));
+    fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+        id,
+        log_subvolume::Change::SetSchedule(schedule.into()),
+    )));
     let snapshot = |name: &str, period| {
-        Command::Subvolume(SubvolumeChange::CreateSnapshot {
+        Command::Subvolume(v1::LogSubvolume::new(
             id,
-            name: name.into(),
-            period,
-            token: 7,
-        })
+            log_subvolume::Change::CreateSnapshot(v1::LogSnapshot {
+                name: name.into(),
+                period: snapshot_period_to_wire(period).into(),
+                token: 7,
+            }),
+        ))
     };
     fixture.must(snapshot("manual", None));
 
@@ -698,19 +718,26 @@ fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
         .map(|record| record.id)
         .collect();
     for snapshot in snapshots {
-        fixture.must(Command::Subvolume(SubvolumeChange::DeleteSnapshot {
-            snapshot,
-        }));
+        fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+            SubvolumeId::NONE,
+            log_subvolume::Change::DeleteSnapshot(snapshot.0),
+        )));
         fixture.reclaim();
     }
-    fixture.must(Command::Subvolume(SubvolumeChange::Remove { id }));
+    fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+        id,
+        log_subvolume::Change::Remove(v1::LogEmpty {}),
+    )));
 }
 
 /// The life of a mirror between two directories: a full transfer, a difference, and a promotion.
 fn script_mirror(fixture: &mut Fixture, session: SessionId) {
     let [(source_root, source), (target_root, target)] = ["source", "target"].map(|name| {
         let root = fixture.mkdir(session, ROOT, name);
-        match fixture.must(Command::Subvolume(SubvolumeChange::Create { root })) {
+        match fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+            SubvolumeId::NONE,
+            log_subvolume::Change::Create(root.0),
+        ))) {
             CommandReply::Subvolume { id } => (root, id),
             other => panic!("{other:?}"),
         }
@@ -724,12 +751,12 @@ fn script_mirror(fixture: &mut Fixture, session: SessionId) {
         ..Credential::client(CredentialId([0x71; 16]), scope)
     };
     let sender = fixture.session_of(&credential, 0x71);
-    let change = |fixture: &mut Fixture, subvolume, change| {
-        fixture.must(Command::Mirror {
-            subvolume,
+    let change = |fixture: &mut Fixture, subvolume: dfs_types::SubvolumeId, change| {
+        fixture.must(Command::Mirror(v1::ChangeMirrorRequest {
+            subvolume: subvolume.0,
             repository: String::new(),
-            change,
-        });
+            change: Some(change),
+        }));
     };
     let settle = |fixture: &mut Fixture| {
         while let Some(described) = fixture.state.describe_mirror_target(target_root)

@@ -1,7 +1,7 @@
 //! A reference count underflow halts garbage collection instead of deleting data. The tests
 //! simulate a counting bug by corrupting the state.
 
-use dfs_proto::v1::mutate_request::Op;
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{InodeId, NodeId, SessionId};
 
 use super::{checkpoints::reopened, fixture::*};
@@ -22,12 +22,12 @@ fn apply(state: &mut MetaState, command: Command) -> ApplyResult {
 
 fn mutate(state: &mut MetaState, session: SessionId, op: Op) {
     let acked = state.session(session).expect("is open").acked + 100;
-    let command = Command::Mutate {
-        session,
+    let command = Command::Mutate(v1::MutateRequest {
+        session_id: session.0,
         seq: acked + 1,
         acked,
-        op,
-    };
+        op: Some(op),
+    });
     apply(state, command).expect("mutations still succeed");
 }
 
@@ -44,8 +44,8 @@ fn corrupt(state: &mut MetaState, chunk: u8, change: impl FnOnce(&mut ChunkRecor
 }
 
 fn release_all(state: &mut MetaState) -> ApplyResult {
-    let inodes = state.garbage().map(|(_, id)| id).collect();
-    apply(state, Command::ReleaseInodes { inodes })
+    let inodes: Vec<_> = state.garbage().map(|(_, id)| id).collect();
+    apply(state, Command::ReleaseInodes(inodes.as_slice().into()))
 }
 
 fn halt_events(state: &MetaState) -> usize {
@@ -93,10 +93,7 @@ fn halt_rejects_deletions_but_not_mutations() {
     });
     mutate(&mut state, session, unlink(ROOT, "b"));
     assert_eq!(release_all(&mut state), halted);
-    let orphans = Command::DeleteOrphans {
-        node: NodeId(1),
-        chunks: vec![chunk_id(9)],
-    };
+    let orphans = Command::DeleteOrphans(v1::LogNodeChunks::new(NodeId(1), &[chunk_id(9)]));
     assert_eq!(apply(&mut state, orphans), halted);
     assert_eq!(state.counters().pending_deletes, 0);
     assert_eq!(

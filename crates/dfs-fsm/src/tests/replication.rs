@@ -1,15 +1,17 @@
 //! Changes of the number of replicas and of the write quorum.
 
+use dfs_proto::v1;
 use dfs_types::ErrorCode;
 
 use super::fixture::*;
 use crate::Command;
 
 fn set(replication: u32, write_quorum: u32) -> Command {
-    Command::SetReplication {
+    Command::SetReplication(v1::ClusterSettings {
+        chunk_size: 0,
         replication,
         write_quorum,
-    }
+    })
 }
 
 #[test]

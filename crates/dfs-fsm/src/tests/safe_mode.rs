@@ -1,14 +1,13 @@
 //! What safe mode rejects, and how it ends.
 
-use dfs_types::{ErrorCode, InodeId, NodeId};
+use dfs_proto::v1::{self, log_subvolume::Change};
+use dfs_types::{ErrorCode, InodeId, NodeId, SubvolumeId};
 
 use super::{checkpoints::reopened, fixture::*};
-use crate::{ApplyError, Command, SafeModeChange, SubvolumeChange};
+use crate::{ApplyError, Command};
 
 fn enter() -> Command {
-    Command::SafeMode(SafeModeChange::Enter {
-        reason: "upgrade".into(),
-    })
+    Command::EnterSafeMode("upgrade".into())
 }
 
 #[test]
@@ -21,20 +20,20 @@ fn safe_mode_rejects_changes_and_deletions_until_it_is_left() {
     assert!(!fixture.state.may_collect_garbage() && !fixture.state.may_trim());
     assert_eq!(fixture.code(session, mkdir(dir, "a")), ErrorCode::ReadOnly);
     for command in [
-        Command::ReleaseInodes { inodes: vec![dir] },
-        Command::DropTrash { ids: vec![dir] },
-        Command::DeleteOrphans {
-            node: NodeId(1),
-            chunks: vec![chunk_id(1)],
-        },
-        Command::Subvolume(SubvolumeChange::Reclaim),
+        Command::ReleaseInodes([dir].as_slice().into()),
+        Command::DropTrash([dir].as_slice().into()),
+        Command::DeleteOrphans(v1::LogNodeChunks::new(NodeId(1), &[chunk_id(1)])),
+        Command::Subvolume(v1::LogSubvolume::new(
+            SubvolumeId::NONE,
+            Change::Reclaim(v1::LogEmpty {}),
+        )),
     ] {
         assert_eq!(fixture.apply(command), Err(ApplyError::SafeMode));
     }
     // New mounts must be able to read.
     fixture.session(2);
 
-    fixture.must(Command::SafeMode(SafeModeChange::Leave));
+    fixture.must(Command::LeaveSafeMode(v1::LogEmpty {}));
     fixture.mkdir(session, dir, "a");
     assert!(fixture.state.may_collect_garbage());
 }
@@ -45,16 +44,14 @@ fn timeline_conflict_ends_only_by_accepting_the_loss() {
     let session = fixture.session(1);
     let before = fixture.mkdir(session, InodeId::ROOT, "before");
     let evidence = "entry 7".into();
-    fixture.must(Command::SafeMode(SafeModeChange::ReportConflict {
-        evidence,
-    }));
+    fixture.must(Command::ReportTimelineConflict(evidence));
     fixture.must(enter());
     assert_eq!(
-        fixture.apply(Command::SafeMode(SafeModeChange::Leave)),
+        fixture.apply(Command::LeaveSafeMode(v1::LogEmpty {})),
         Err(ApplyError::TimelineConflict)
     );
 
-    let accept = Command::SafeMode(SafeModeChange::AcceptTimeline { epoch: 5, leap: 0 });
+    let accept = Command::AcceptTimeline(v1::LogAcceptTimeline { epoch: 5, leap: 0 });
     fixture.must(accept.clone());
     assert_eq!(fixture.state.safe_mode(), None);
     assert_eq!(reopened(&fixture.state).accepted_epoch(), 5);

@@ -1,6 +1,9 @@
 //! Keys, tokens, credentials and revocations.
 
-use dfs_proto::v1::{CapabilityKey, CertificateAuthority};
+use dfs_proto::{
+    convert::id_bytes,
+    v1::{self, CapabilityKey, CertificateAuthority},
+};
 use dfs_types::{
     CredentialId, ErrorCode,
     credential::{AccessScope, Credential, IdentityMapping, Role},
@@ -8,7 +11,7 @@ use dfs_types::{
 
 use super::{checkpoints::reopened, fixture::Fixture};
 use crate::{
-    AccessKeyRecord, ClusterKeys, Command, CredentialRecord, SecurityChange, TokenRecord,
+    AccessKeyRecord, ClusterKeys, Command, CredentialRecord, TokenRecord,
     records::CAPABILITY_KEYS_MAX,
 };
 
@@ -73,41 +76,45 @@ fn access_key(n: u8) -> AccessKeyRecord {
     }
 }
 
-fn seed(n: u8) -> SecurityChange {
-    SecurityChange::Seed {
-        keys: ClusterKeys {
+fn seed(n: u8) -> Command {
+    Command::SeedSecurity(v1::TrustBundle {
+        initial_tokens: [token(1, 100)].iter().map(Into::into).collect(),
+        revoked: vec![CredentialId([200; 16])]
+            .iter()
+            .map(|id| id_bytes(id.as_bytes()))
+            .collect(),
+        ..(&ClusterKeys {
             authorities: vec![authority(n)],
             capability_keys: vec![capability_key(1)],
             certificate_lifetime_s: 60,
             renewal_window: None,
-        },
-        tokens: vec![token(1, 100)],
-        revoked: vec![CredentialId([200; 16])],
-    }
+        })
+            .into()
+    })
 }
 
-fn renewal_window() -> SecurityChange {
-    SecurityChange::OpenRenewalWindow(dfs_proto::v1::RenewalWindow {
+fn renewal_window() -> Command {
+    Command::OpenRenewalWindow(dfs_proto::v1::RenewalWindow {
         expired_since_ns: 100,
         closes_ns: 500,
     })
 }
 
 /// Returns one change of each kind, in an order in which all succeed.
-pub(crate) fn every_change() -> Vec<SecurityChange> {
+pub(crate) fn every_change() -> Vec<Command> {
     vec![
         seed(1),
-        SecurityChange::CreateToken(token(2, 300)),
-        SecurityChange::RevokeToken([2; 32]),
-        SecurityChange::RecordCredential(record(201, 400)),
-        SecurityChange::RevokeCredential(CredentialId([201; 16])),
-        SecurityChange::CreateAccessKey(access_key(202)),
-        SecurityChange::AddAuthority(authority(2)),
-        SecurityChange::RetireAuthorities(authority(2).fingerprint()),
-        SecurityChange::AddCapabilityKey(capability_key(2)),
-        SecurityChange::SetCertificateLifetime(90),
+        Command::CreateToken((&token(2, 300)).into()),
+        Command::RevokeToken(id_bytes(&[2; 32])),
+        Command::RecordCredential((&record(201, 400)).into()),
+        Command::RevokeCredential(id_bytes(&[201; 16])),
+        Command::CreateAccessKey((&access_key(202)).into()),
+        Command::AddAuthority(authority(2)),
+        Command::RetireAuthorities(id_bytes(&authority(2).fingerprint())),
+        Command::AddCapabilityKey(capability_key(2)),
+        Command::SetCertificateLifetimeS(90),
         renewal_window(),
-        SecurityChange::PruneExpired { before_ns: 200 },
+        Command::PruneExpiredBeforeNs(200),
     ]
 }
 
@@ -117,13 +124,13 @@ fn seeded() -> Fixture {
     fixture
 }
 
-fn must(fixture: &mut Fixture, change: SecurityChange) {
-    fixture.must(Command::Security(change));
+fn must(fixture: &mut Fixture, change: Command) {
+    fixture.must(change);
 }
 
-fn rejection(fixture: &mut Fixture, change: SecurityChange) -> ErrorCode {
+fn rejection(fixture: &mut Fixture, change: Command) -> ErrorCode {
     let before = fixture.state.clone();
-    let error = fixture.apply(Command::Security(change));
+    let error = fixture.apply(change);
     assert_eq!(fixture.state, before);
     error.expect_err("rejected").code()
 }
@@ -140,7 +147,7 @@ fn expired_certificates_are_renewable_only_while_the_window_is_open() {
 #[test]
 fn only_the_first_seed_counts() {
     let mut fixture = Fixture::new();
-    let early = SecurityChange::CreateToken(token(2, 1));
+    let early = Command::CreateToken((&token(2, 1)).into());
     assert_eq!(rejection(&mut fixture, early), ErrorCode::Unavailable);
     must(&mut fixture, seed(1));
     must(&mut fixture, seed(2));
@@ -193,22 +200,23 @@ fn revocation_ends_sessions_and_is_permanent() {
         ..record(1, 100)
     };
     let id = owner.credential.id;
+    must(&mut fixture, Command::RecordCredential((&owner).into()));
+    let other = CredentialId([201; 16]);
     must(
         &mut fixture,
-        SecurityChange::RecordCredential(owner.clone()),
+        Command::RevokeCredential(id_bytes(other.as_bytes())),
     );
-    let other = CredentialId([201; 16]);
-    must(&mut fixture, SecurityChange::RevokeCredential(other));
     assert!(fixture.state.session(session).is_some());
-    must(&mut fixture, SecurityChange::RevokeCredential(id));
+    must(
+        &mut fixture,
+        Command::RevokeCredential(id_bytes(id.as_bytes())),
+    );
     assert!(fixture.state.session(session).is_none());
 
-    let prune = SecurityChange::PruneExpired {
-        before_ns: i64::MAX,
-    };
+    let prune = Command::PruneExpiredBeforeNs(i64::MAX);
     must(&mut fixture, prune);
     assert_eq!(fixture.state.security().credential(id), Some(&owner));
-    let again = SecurityChange::RecordCredential(owner);
+    let again = Command::RecordCredential((&owner).into());
     assert_eq!(rejection(&mut fixture, again), ErrorCode::Unauthenticated);
 }
 
@@ -216,13 +224,16 @@ fn revocation_ends_sessions_and_is_permanent() {
 fn retried_creation_does_not_reinstate_a_revoked_access_key() {
     let mut fixture = seeded();
     let id = access_key(202).credential.id;
-    let create = SecurityChange::CreateAccessKey(access_key(202));
+    let create = Command::CreateAccessKey((&access_key(202)).into());
     must(&mut fixture, create.clone());
     assert_eq!(
         fixture.state.security().access_key(id),
         Some(&access_key(202))
     );
-    must(&mut fixture, SecurityChange::RevokeCredential(id));
+    must(
+        &mut fixture,
+        Command::RevokeCredential(id_bytes(id.as_bytes())),
+    );
     assert_eq!(rejection(&mut fixture, create), ErrorCode::Unauthenticated);
     assert_eq!(fixture.state.security().access_key(id), None);
 }
@@ -230,31 +241,28 @@ fn retried_creation_does_not_reinstate_a_revoked_access_key() {
 #[test]
 fn retried_creation_does_not_reinstate_a_revoked_token() {
     let mut fixture = seeded();
-    must(&mut fixture, SecurityChange::RevokeToken([1; 32]));
-    must(&mut fixture, SecurityChange::CreateToken(token(1, 100)));
+    must(&mut fixture, Command::RevokeToken(id_bytes(&[1; 32])));
+    must(&mut fixture, Command::CreateToken((&token(1, 100)).into()));
     let security = fixture.state.security();
     assert!(security.token(&[1; 32]).expect("kept").revoked);
-    let unknown = SecurityChange::RevokeToken([9; 32]);
+    let unknown = Command::RevokeToken(id_bytes(&[9; 32]));
     assert_eq!(rejection(&mut fixture, unknown), ErrorCode::NotFound);
 }
 
 #[test]
 fn pruning_drops_only_expired_records() {
     let mut fixture = seeded();
-    must(&mut fixture, SecurityChange::CreateToken(token(2, 300)));
+    must(&mut fixture, Command::CreateToken((&token(2, 300)).into()));
     must(
         &mut fixture,
-        SecurityChange::RecordCredential(record(1, 100)),
+        Command::RecordCredential((&record(1, 100)).into()),
     );
     must(
         &mut fixture,
-        SecurityChange::RecordCredential(record(2, 300)),
+        Command::RecordCredential((&record(2, 300)).into()),
     );
     assert!(fixture.state.security().has_expired_before(200));
-    must(
-        &mut fixture,
-        SecurityChange::PruneExpired { before_ns: 200 },
-    );
+    must(&mut fixture, Command::PruneExpiredBeforeNs(200));
     let security = fixture.state.security();
     assert!(!security.has_expired_before(200));
     assert!(security.tokens().eq([&token(2, 300)]));
@@ -264,12 +272,12 @@ fn pruning_drops_only_expired_records() {
 #[test]
 fn one_rotation_runs_at_a_time() {
     let mut fixture = seeded();
-    must(&mut fixture, SecurityChange::AddAuthority(authority(2)));
-    let third = SecurityChange::AddAuthority(authority(3));
+    must(&mut fixture, Command::AddAuthority(authority(2)));
+    let third = Command::AddAuthority(authority(3));
     assert_eq!(rejection(&mut fixture, third), ErrorCode::NotPermitted);
-    let stale = SecurityChange::RetireAuthorities(authority(1).fingerprint());
+    let stale = Command::RetireAuthorities(id_bytes(&authority(1).fingerprint()));
     assert_eq!(rejection(&mut fixture, stale), ErrorCode::NotPermitted);
-    let retire = SecurityChange::RetireAuthorities(authority(2).fingerprint());
+    let retire = Command::RetireAuthorities(id_bytes(&authority(2).fingerprint()));
     must(&mut fixture, retire);
     assert_eq!(fixture.state.security().keys().authorities, [authority(2)]);
 }
@@ -279,10 +287,7 @@ fn capability_keys_rotate_daily_and_survive_clock_jumps() {
     let mut fixture = seeded();
     let mut add_after = |elapsed_ns, id| {
         fixture.now_ns += elapsed_ns;
-        must(
-            &mut fixture,
-            SecurityChange::AddCapabilityKey(capability_key(id)),
-        );
+        must(&mut fixture, Command::AddCapabilityKey(capability_key(id)));
         let keys = &fixture.state.security().keys().capability_keys;
         keys.iter().map(|key| key.id).collect::<Vec<_>>()
     };

@@ -1,7 +1,8 @@
 //! Operations take effect exactly once.
 
+use dfs_proto::{convert::id_bytes, v1};
 use dfs_types::{
-    CredentialId, ErrorCode, SessionId, Uuid,
+    CredentialId, ErrorCode, SessionId,
     commit::FileCommit,
     credential::{AccessScope, Credential, IdentityMapping},
 };
@@ -10,12 +11,12 @@ use super::{checkpoints::reopened, fixture::*};
 use crate::{ApplyError, COMMIT_FILES_MAX, Command, CommandReply, limits::OUTCOMES_MAX};
 
 fn mutate(session: SessionId, seq: u64, acked: u64, name: &str) -> Command {
-    Command::Mutate {
-        session,
+    Command::Mutate(v1::MutateRequest {
+        session_id: session.0,
         seq,
         acked,
-        op: mkdir(ROOT, name),
-    }
+        op: Some(mkdir(ROOT, name)),
+    })
 }
 
 #[test]
@@ -78,11 +79,13 @@ fn unacknowledged_results_are_bounded_per_credential() {
     let tenant = Credential::client(CredentialId([7; 16]), scope);
     let [greedy, sibling] = [1, 2].map(|n| fixture.session_of(&tenant, n));
     let other = fixture.session(3);
-    let commit = |session, seq, acked, count| Command::Mutate {
-        session,
-        seq,
-        acked,
-        op: commit_all(&vec![FileCommit::new(ROOT); count]),
+    let commit = |session: SessionId, seq, acked, count| {
+        Command::Mutate(v1::MutateRequest {
+            session_id: session.0,
+            seq,
+            acked,
+            op: Some(commit_all(&vec![FileCommit::new(ROOT); count])),
+        })
     };
     let large = |session, seq, acked| commit(session, seq, acked, COMMIT_FILES_MAX);
     // Each result counts a little more than 1 MiB.
@@ -115,7 +118,7 @@ fn unacknowledged_results_are_bounded_per_credential() {
     fixture.must(commit(sibling, 2, 0, 32));
 
     fixture.must(large(greedy, 2000, 2));
-    fixture.must(Command::CloseSession { session });
+    fixture.must(Command::CloseSession(session.0));
     fixture.must(large(sibling, 3, 0));
 }
 
@@ -125,8 +128,8 @@ fn one_client_has_one_session_until_it_ends() {
     let s = fixture.session(1);
     assert_eq!(fixture.session(1), s);
     assert_ne!(fixture.session(2), s);
-    fixture.must(Command::CloseSession { session: s });
-    fixture.must(Command::CloseSession { session: s });
+    fixture.must(Command::CloseSession(s.0));
+    fixture.must(Command::CloseSession(s.0));
     assert_eq!(
         fixture
             .apply(mutate(s, 1, 0, "a"))
@@ -137,11 +140,11 @@ fn one_client_has_one_session_until_it_ends() {
     let again = fixture.session(1);
     assert_ne!(again, s);
     let description = "é".repeat(2000);
-    fixture.must(Command::OpenSession {
-        client_id: Uuid([7; 16]),
+    fixture.must(Command::OpenSession(v1::LogOpenSession {
+        client_id: id_bytes(&[7; 16]),
         description,
-        credential: unrestricted(),
-    });
+        credential: Some((&unrestricted()).into()),
+    }));
     assert!(
         fixture
             .state
@@ -154,10 +157,10 @@ fn one_client_has_one_session_until_it_ends() {
 fn cluster_is_initialized_once() {
     let mut fixture = Fixture::new();
     let cluster_id = fixture.state.cluster_id().expect("named");
-    let other = Command::InitCluster {
-        cluster_id: dfs_types::ClusterId([8; 16]),
-        settings: Default::default(),
-    };
+    let other = Command::InitCluster(v1::LogInitCluster {
+        cluster_id: id_bytes(&[8; 16]),
+        settings: Some(crate::ClusterSettings::default().into()),
+    });
     assert_eq!(fixture.must(other), CommandReply::Cluster { cluster_id });
     assert_eq!(fixture.state.settings().chunk_size, CHUNK_SIZE);
 }

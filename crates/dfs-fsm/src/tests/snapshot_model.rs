@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::v1::{self, mutate_request::Op};
+use dfs_proto::v1::{self, log_subvolume::Change, mutate_request::Op};
 use dfs_types::{
     Attr, FileKind, InodeId, SessionId, SetAttr, SnapshotId, SubvolumeId,
     commit::{Edit, FileCommit},
@@ -16,7 +16,7 @@ use super::{
     fixture::*,
 };
 use crate::{
-    ChangeKind, Command, CommandReply, FileExtent, MetaState, SubvolumeChange,
+    ChangeKind, Command, CommandReply, FileExtent, MetaState,
     kv::{MemoryStore, TableId},
 };
 
@@ -136,7 +136,7 @@ impl SnapshotHistory {
     pub(super) fn new() -> Self {
         let mut fixture = Fixture::new();
         let session = fixture.session(1);
-        fixture.must(Command::SetTrashRetention { retention_ns: 1 });
+        fixture.must(Command::SetTrashRetentionNs(1));
         let [x, y] = ["x", "y"].map(|name| fixture.mkdir(session, ROOT, name));
         // The other subvolumes are created later, from trees that take several steps to convert.
         let [(nested, innermost), ..] = NAMES.map(|outer| {
@@ -145,9 +145,10 @@ impl SnapshotHistory {
             (dir, fixture.mkdir(session, dir, "a"))
         });
         let roots = [x, y, nested, innermost, ROOT];
-        fixture.must(Command::Subvolume(SubvolumeChange::Create {
-            root: roots[0],
-        }));
+        fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+            SubvolumeId::NONE,
+            Change::Create(roots[0].0),
+        )));
         Self {
             fixture,
             store: MemoryStore::default(),
@@ -171,32 +172,41 @@ impl SnapshotHistory {
         stored(self.last_chunk, &[1, 2, 3])
     }
 
-    fn subvolume_change(&self, raw: &RawStep) -> SubvolumeChange {
+    fn subvolume_change(&self, raw: &RawStep) -> v1::LogSubvolume {
         let root = self.roots[usize::from(raw[2]) % self.roots.len()];
         let subvolume = self.state().subvolume_of(root);
         let Some(subvolume) = subvolume.filter(|subvolume| subvolume.root == root) else {
-            return SubvolumeChange::Create { root };
+            return v1::LogSubvolume::new(SubvolumeId::NONE, Change::Create(root.0));
         };
         let id = subvolume.id;
         let snapshots: Vec<_> = self.snapshots.keys().copied().collect();
         match (raw[1] % 16, pick(&snapshots, raw[3])) {
-            (0 | 8, _) => SubvolumeChange::Remove { id },
-            _ if subvolume.is_converting() => SubvolumeChange::Convert { id },
-            (1, _) => SubvolumeChange::SetQuota {
+            (0 | 8, _) => v1::LogSubvolume::new(id, Change::Remove(v1::LogEmpty {})),
+            _ if subvolume.is_converting() => {
+                v1::LogSubvolume::new(id, Change::Convert(v1::LogEmpty {}))
+            }
+            (1, _) => v1::LogSubvolume::new(
                 id,
-                quota: Quota {
-                    bytes: Some(u64::from(raw[3]) * 5),
-                    inodes: Some(u64::from(raw[4] / 8)),
-                },
-            },
-            (2..5, Some(snapshot)) => SubvolumeChange::DeleteSnapshot { snapshot },
-            (5..8, _) => SubvolumeChange::Reclaim,
-            _ => SubvolumeChange::CreateSnapshot {
+                Change::SetQuota(
+                    Quota {
+                        bytes: Some(u64::from(raw[3]) * 5),
+                        inodes: Some(u64::from(raw[4] / 8)),
+                    }
+                    .into(),
+                ),
+            ),
+            (2..5, Some(snapshot)) => {
+                v1::LogSubvolume::new(SubvolumeId::NONE, Change::DeleteSnapshot(snapshot.0))
+            }
+            (5..8, _) => v1::LogSubvolume::new(SubvolumeId::NONE, Change::Reclaim(v1::LogEmpty {})),
+            _ => v1::LogSubvolume::new(
                 id,
-                name: self.fixture.batches.len().to_string(),
-                period: None,
-                token: 1,
-            },
+                Change::CreateSnapshot(v1::LogSnapshot {
+                    name: self.fixture.batches.len().to_string(),
+                    period: v1::SnapshotPeriod::Unspecified.into(),
+                    token: 1,
+                }),
+            ),
         }
     }
 
@@ -220,7 +230,12 @@ impl SnapshotHistory {
 
         let op = match raw[0] % 40 {
             0..7 | 32..40 => return self.change_subvolume(self.subvolume_change(raw)),
-            7 => return drop(self.fixture.must(Command::DropTrash { ids: vec![trashed] })),
+            7 => {
+                return drop(
+                    self.fixture
+                        .must(Command::DropTrash([trashed].as_slice().into())),
+                );
+            }
             8 | 9 => return self.fixture.release(),
             10 => return self.compact(file),
             11 | 12 => mkdir(dir, name),
@@ -292,16 +307,14 @@ impl SnapshotHistory {
             chunk.length = source.length;
             chunk.sha256 = self.state().chunk(source.chunk).expect("referenced").sha256;
             chunk.sha256[1] = model_byte(&chunk.sha256, source.chunk_offset)[1];
-            self.fixture.must(Command::Compact {
-                ino,
-                chunk,
-                sources,
-            });
+            self.fixture
+                .must(crate::compaction_command(ino, &chunk, &sources));
         }
     }
 
-    fn change_subvolume(&mut self, change: SubvolumeChange) {
-        if let SubvolumeChange::DeleteSnapshot { snapshot } = change {
+    fn change_subvolume(&mut self, change: v1::LogSubvolume) {
+        if let Some(Change::DeleteSnapshot(snapshot)) = change.change {
+            let snapshot = SnapshotId(snapshot);
             self.check_exclusive_bytes(snapshot);
             self.snapshots.remove(&snapshot);
         }
@@ -329,9 +342,10 @@ impl SnapshotHistory {
         trial.reclaim();
         let before = stored_bytes(&trial.state);
         let predicted = trial.state.exclusive_bytes(snapshot);
-        trial.must(Command::Subvolume(SubvolumeChange::DeleteSnapshot {
-            snapshot,
-        }));
+        trial.must(Command::Subvolume(v1::LogSubvolume::new(
+            SubvolumeId::NONE,
+            Change::DeleteSnapshot(snapshot.0),
+        )));
         trial.reclaim();
         assert_eq!(before - stored_bytes(&trial.state), predicted);
     }
@@ -395,10 +409,10 @@ impl SnapshotHistory {
 
     pub(super) fn delete_snapshots(&mut self) {
         for snapshot in std::mem::take(&mut self.snapshots).into_keys() {
-            self.fixture
-                .must(Command::Subvolume(SubvolumeChange::DeleteSnapshot {
-                    snapshot,
-                }));
+            self.fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+                SubvolumeId::NONE,
+                Change::DeleteSnapshot(snapshot.0),
+            )));
         }
         self.fixture.reclaim();
     }
@@ -406,8 +420,8 @@ impl SnapshotHistory {
     /// Deletes all snapshots, empties the trash, and checks that only the current tree remains.
     fn check_cleanup(&mut self) {
         self.delete_snapshots();
-        let ids = self.state().trash_by_age().map(|(_, id)| id).collect();
-        self.fixture.must(Command::DropTrash { ids });
+        let ids: Vec<_> = self.state().trash_by_age().map(|(_, id)| id).collect();
+        self.fixture.must(Command::DropTrash(ids.as_slice().into()));
         while self.state().garbage().next().is_some() {
             self.fixture.release();
         }

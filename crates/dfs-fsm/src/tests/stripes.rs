@@ -1,7 +1,8 @@
 //! A stripe replaces replicas only if it is intact, and keeps its dead members until it is removed.
 
+use dfs_proto::v1::{self, log_subvolume::Change};
 use dfs_types::{
-    ChunkId, ChunkRef, NodeId, SessionId, StripeId,
+    ChunkId, ChunkRef, NodeId, SessionId, StripeId, SubvolumeId,
     erasure::{ErasureCodec, ErasureMode, ErasurePolicy, Stripe},
     node::NodeLiveness,
     redundancy::RedundancyLevel,
@@ -9,10 +10,7 @@ use dfs_types::{
 };
 
 use super::{checkpoints::reopened, fixture::*};
-use crate::{
-    ApplyError, ApplyResult, BackupChange, ChunkUsage, Command, CommandReply, ErasureChange,
-    InvalidStripe, SubvolumeChange,
-};
+use crate::{ApplyError, ApplyResult, ChunkUsage, Command, CommandReply, InvalidStripe};
 
 const ALL_NODES: [u32; 4] = [1, 2, 3, 4];
 
@@ -42,9 +40,11 @@ pub(crate) fn stripe(scheme: &str, data: &[(u8, u32)], parity: &[u32]) -> Stripe
 }
 
 fn create(fixture: &mut Fixture, stripe: &Stripe, replaces: &[&Stripe]) -> ApplyResult {
-    fixture.apply(Command::Erasure(ErasureChange::CreateStripe {
-        stripe: stripe.clone(),
-        replaces: replaces.iter().map(|stripe| stripe.id).collect(),
+    fixture.apply(Command::CreateStripe(v1::LogCreateStripe {
+        stripe: Some(stripe.into()),
+        replaces: Some(v1::LogStripeIds::new(
+            &replaces.iter().map(|stripe| stripe.id).collect::<Vec<_>>(),
+        )),
     }))
 }
 
@@ -57,9 +57,7 @@ fn rejection(fixture: &mut Fixture, stripe: &Stripe, replaces: &[&Stripe]) -> In
 
 /// Asks for the removal of `stripe`, and returns whether it is gone.
 fn try_remove(fixture: &mut Fixture, stripe: &Stripe) -> bool {
-    fixture.must(Command::Erasure(ErasureChange::RemoveStripes(vec![
-        stripe.id,
-    ])));
+    fixture.must(Command::RemoveStripes(v1::LogStripeIds::new(&[stripe.id])));
     fixture.state.stripe(stripe.id).is_none()
 }
 
@@ -81,7 +79,7 @@ fn with_chunks() -> (Fixture, SessionId) {
     for n in 1..=4 {
         fixture.publish_chunks(session, ROOT, &n.to_string(), &[stored(n, &ALL_NODES)]);
     }
-    fixture.must(Command::Erasure(ErasureChange::SetPolicy(policy("2+2"))));
+    fixture.must(Command::SetErasurePolicy(policy("2+2").into()));
     (fixture, session)
 }
 
@@ -122,7 +120,7 @@ fn stripe_is_rejected_if_its_inputs_have_changed() {
     truncate(&mut fixture, session, 2);
     assert_eq!(rejection(&mut fixture, &with_second(2), &[]), changed(2));
     let (node, chunks) = (NodeId(2), vec![chunk_id(3)]);
-    fixture.must(Command::ReplicasLost { node, chunks });
+    fixture.must(Command::ReplicasLost(v1::LogNodeChunks::new(node, &chunks)));
     assert_eq!(rejection(&mut fixture, &with_second(3), &[]), changed(3));
 
     fixture.set_health(4, NodeLiveness::Suspect);
@@ -177,7 +175,7 @@ fn stripe_is_removed_only_when_its_data_is_replicated() {
     for (n, node) in [(1, 2), (1, 3), (2, 1), (2, 3)] {
         assert!(!try_remove(&mut fixture, &stripe));
         let replicas = vec![(chunk_id(n), NodeId(node))];
-        fixture.must(Command::ReplicasAdded { replicas });
+        fixture.must(Command::ReplicasAdded(v1::LogReplicas::new(&replicas)));
     }
     assert!(try_remove(&mut fixture, &stripe));
     assert_eq!(
@@ -211,14 +209,14 @@ fn repacking_must_take_every_needed_member() {
 fn member_that_a_backup_holds_keeps_its_stripe() {
     const SECOND_NS: i64 = 1_000_000_000;
     let (mut fixture, session, stripe) = with_stripe();
-    fixture.must(Command::Backup(BackupChange::Begin { hold_s: 100 }));
+    fixture.must(Command::BeginBackupHoldS(100));
     fixture.now_ns += SECOND_NS;
     truncate(&mut fixture, session, 1);
     truncate(&mut fixture, session, 2);
     assert!(!try_remove(&mut fixture, &stripe));
     fixture.now_ns += 101 * SECOND_NS;
     while fixture.state.has_expired_holds(fixture.now_ns) {
-        fixture.must(Command::Backup(BackupChange::Expire));
+        fixture.must(Command::ExpireBackups(v1::LogEmpty {}));
     }
     assert_eq!(fixture.state.stripe(stripe.id), None);
 }
@@ -228,7 +226,10 @@ fn policy_does_not_weaken_clones_outside() {
     let mut fixture = Fixture::new();
     let session = fixture.session(1);
     let root = fixture.mkdir(session, ROOT, "scratch");
-    let created = fixture.must(Command::Subvolume(SubvolumeChange::Create { root }));
+    let created = fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+        SubvolumeId::NONE,
+        Change::Create(root.0),
+    )));
     let CommandReply::Subvolume { id } = created else {
         panic!("{created:?}");
     };
@@ -241,10 +242,10 @@ fn policy_does_not_weaken_clones_outside() {
             erasure: policy(mode),
             ..SubvolumePolicy::default()
         };
-        fixture.must(Command::Subvolume(SubvolumeChange::SetPolicy {
+        fixture.must(Command::Subvolume(v1::LogSubvolume::new(
             id,
-            policy,
-        }));
+            Change::SetPolicy(policy.into()),
+        )));
         let modes = [1, 2].map(|n| {
             let chunk = fixture.state.chunk(chunk_id(n)).expect("is recorded");
             ErasureMode::from(fixture.state.erasure_scheme_of(chunk.subvolume)).to_string()

@@ -1,6 +1,6 @@
 //! The rules of subvolumes: boundaries, conversion, nesting, snapshots, quotas, policies and removed trees.
 
-use dfs_proto::v1::{self, mutate_request::Op};
+use dfs_proto::v1::{self, log_subvolume::Change, mutate_request::Op};
 use dfs_types::{
     CredentialId, ErrorCode, InodeId, SessionId, SnapshotId, SubvolumeId,
     commit::{Edit, FileCommit, NewLink},
@@ -9,9 +9,7 @@ use dfs_types::{
 };
 
 use super::fixture::*;
-use crate::{
-    AccessChecker, ApplyError, ApplyResult, Command, CommandBatch, CommandReply, SubvolumeChange,
-};
+use crate::{AccessChecker, ApplyError, ApplyResult, Command, CommandBatch, CommandReply};
 
 /// A cluster with the subvolume `/data`.
 struct SubvolumeFixture {
@@ -21,24 +19,29 @@ struct SubvolumeFixture {
     id: SubvolumeId,
 }
 
-fn change(fixture: &mut Fixture, change: SubvolumeChange) -> ApplyResult {
+fn change(fixture: &mut Fixture, change: v1::LogSubvolume) -> ApplyResult {
     fixture.apply(Command::Subvolume(change))
 }
 
 fn mark(fixture: &mut Fixture, root: InodeId) -> SubvolumeId {
-    match change(fixture, SubvolumeChange::Create { root }) {
+    match change(
+        fixture,
+        v1::LogSubvolume::new(SubvolumeId::NONE, Change::Create(root.0)),
+    ) {
         Ok(CommandReply::Subvolume { id }) => id,
         other => panic!("{other:?}"),
     }
 }
 
-fn create_snapshot(id: SubvolumeId, name: &str, token: u64) -> SubvolumeChange {
-    SubvolumeChange::CreateSnapshot {
+fn create_snapshot(id: SubvolumeId, name: &str, token: u64) -> v1::LogSubvolume {
+    v1::LogSubvolume::new(
         id,
-        name: name.into(),
-        period: None,
-        token,
-    }
+        Change::CreateSnapshot(v1::LogSnapshot {
+            name: name.into(),
+            period: v1::SnapshotPeriod::Unspecified.into(),
+            token,
+        }),
+    )
 }
 
 fn remove_tree(parent: InodeId, name: &str) -> Op {
@@ -71,7 +74,11 @@ impl SubvolumeFixture {
 
     fn set_policy(&mut self, policy: SubvolumePolicy) {
         let id = self.id;
-        change(&mut self.fixture, SubvolumeChange::SetPolicy { id, policy }).unwrap();
+        change(
+            &mut self.fixture,
+            v1::LogSubvolume::new(id, Change::SetPolicy(policy.into())),
+        )
+        .unwrap();
     }
 
     /// Creates an empty subvolume in `/data`.
@@ -249,11 +256,15 @@ fn snapshot_covers_nested_subvolumes_even_after_their_removal() {
     let snapshot = inner_snapshot;
     change(
         &mut data.fixture,
-        SubvolumeChange::DeleteSnapshot { snapshot },
+        v1::LogSubvolume::new(SubvolumeId::NONE, Change::DeleteSnapshot(snapshot.0)),
     )
     .unwrap();
     data.fixture.reclaim();
-    change(&mut data.fixture, SubvolumeChange::Remove { id: inner }).unwrap();
+    change(
+        &mut data.fixture,
+        v1::LogSubvolume::new(inner, Change::Remove(v1::LogEmpty {})),
+    )
+    .unwrap();
     assert_eq!(data.fixture.content(file.in_snapshot(outer_snapshot)), [1]);
     assert_eq!(exclusive(&data), 100);
     data.ok(rename((home, "f"), (data.root, "f")));
@@ -283,7 +294,11 @@ fn quota_bounds_all_nested_subvolumes_together() {
             bytes: Some(bytes),
             inodes: None,
         };
-        change(&mut data.fixture, SubvolumeChange::SetQuota { id, quota }).unwrap();
+        change(
+            &mut data.fixture,
+            v1::LogSubvolume::new(id, Change::SetQuota(quota.into())),
+        )
+        .unwrap();
     }
     let first = data.fixture.publish(data.session, one, "f", &[1, 2]).ino;
     let second = data.fixture.publish(data.session, two, "f", &[3]).ino;
@@ -326,7 +341,11 @@ fn nested_subvolume_inherits_the_settings_that_it_lacks() {
         replicas: Some(1),
         ..SubvolumePolicy::default()
     };
-    change(&mut data.fixture, SubvolumeChange::SetPolicy { id, policy }).unwrap();
+    change(
+        &mut data.fixture,
+        v1::LogSubvolume::new(id, Change::SetPolicy(policy.into())),
+    )
+    .unwrap();
     assert_eq!(wanted(&data), [5, 1]);
     assert_eq!(data.fixture.state.trash_retention_of(id), 7);
     assert_eq!(
@@ -334,7 +353,11 @@ fn nested_subvolume_inherits_the_settings_that_it_lacks() {
         ErrorCode::NotPermitted
     );
 
-    change(&mut data.fixture, SubvolumeChange::Remove { id }).unwrap();
+    change(
+        &mut data.fixture,
+        v1::LogSubvolume::new(id, Change::Remove(v1::LogEmpty {})),
+    )
+    .unwrap();
     assert_eq!(wanted(&data), [5, 5]);
     assert_eq!(
         data.code(commit(replacing(file, &[]))),
@@ -345,8 +368,7 @@ fn nested_subvolume_inherits_the_settings_that_it_lacks() {
 #[test]
 fn trashed_file_is_restored_into_a_nested_subvolume_but_not_out_of_it() {
     let mut data = SubvolumeFixture::new();
-    data.fixture
-        .must(Command::SetTrashRetention { retention_ns: 1 });
+    data.fixture.must(Command::SetTrashRetentionNs(1));
     let file = data.publish("f", &[1]);
     data.ok(unlink(data.root, "f"));
     let (home, _) = data.nest("home");
@@ -382,7 +404,10 @@ fn depth_of_subvolumes_is_limited() {
     }
     let deepest = data.fixture.mkdir(data.session, dir, "d");
     for root in [ROOT, deepest] {
-        let result = change(&mut data.fixture, SubvolumeChange::Create { root });
+        let result = change(
+            &mut data.fixture,
+            v1::LogSubvolume::new(SubvolumeId::NONE, Change::Create(root.0)),
+        );
         assert!(matches!(result, Err(ApplyError::SubvolumesTooDeep { .. })));
     }
 }
@@ -394,7 +419,11 @@ fn root_of_a_subvolume_cannot_be_removed_or_replaced() {
     for op in [rmdir(ROOT, "data"), rename((ROOT, "other"), (ROOT, "data"))] {
         assert_eq!(data.code(op), ErrorCode::NotPermitted);
     }
-    change(&mut data.fixture, SubvolumeChange::Remove { id: data.id }).unwrap();
+    change(
+        &mut data.fixture,
+        v1::LogSubvolume::new(data.id, Change::Remove(v1::LogEmpty {})),
+    )
+    .unwrap();
     data.ok(rmdir(ROOT, "data"));
 }
 
@@ -408,7 +437,11 @@ fn conversion_waits_for_a_link_outside() {
     let inside = fixture.publish(s, b, "g", &[2]).ino;
     fixture.ok(s, link(inside, b, "h"));
     let id = mark(&mut fixture, b);
-    let error = change(&mut fixture, SubvolumeChange::Convert { id }).unwrap_err();
+    let error = change(
+        &mut fixture,
+        v1::LogSubvolume::new(id, Change::Convert(v1::LogEmpty {})),
+    )
+    .unwrap_err();
     assert!(
         error
             .to_string()
@@ -428,7 +461,11 @@ fn conversion_waits_for_a_link_outside() {
     fixture.ok(s, unlink(b, "f"));
     // The remaining entries take two steps.
     for _ in 0..2 {
-        change(&mut fixture, SubvolumeChange::Convert { id }).unwrap();
+        change(
+            &mut fixture,
+            v1::LogSubvolume::new(id, Change::Convert(v1::LogEmpty {})),
+        )
+        .unwrap();
     }
     assert!(!fixture.state.subvolume(id).unwrap().is_converting());
 
@@ -436,7 +473,11 @@ fn conversion_waits_for_a_link_outside() {
         replicas: Some(1),
         ..SubvolumePolicy::default()
     };
-    change(&mut fixture, SubvolumeChange::SetPolicy { id, policy }).unwrap();
+    change(
+        &mut fixture,
+        v1::LogSubvolume::new(id, Change::SetPolicy(policy.into())),
+    )
+    .unwrap();
     let state = &fixture.state;
     assert_eq!(state.getattr(file).unwrap().subvolume, SubvolumeId::NONE);
     let wanted = |n| {
@@ -460,7 +501,11 @@ fn new_file_gets_the_quota_of_the_files_that_it_supersedes() {
         bytes: Some(usage.bytes),
         inodes: Some(usage.inodes),
     };
-    change(&mut data.fixture, SubvolumeChange::SetQuota { id, quota }).unwrap();
+    change(
+        &mut data.fixture,
+        v1::LogSubvolume::new(id, Change::SetQuota(quota.into())),
+    )
+    .unwrap();
     let whole = FileCommit {
         edits: vec![copy(first, 0, 0, 100), copy(second, 0, 100, 100)],
         ..data.fixture.new_file(data.session, root, "whole")
@@ -500,7 +545,11 @@ fn quota_rejects_only_growth() {
         bytes: Some(200),
         inodes: Some(2),
     };
-    change(&mut data.fixture, SubvolumeChange::SetQuota { id, quota }).unwrap();
+    change(
+        &mut data.fixture,
+        v1::LogSubvolume::new(id, Change::SetQuota(quota.into())),
+    )
+    .unwrap();
     let file = data.publish("f", &[1, 2]);
     let chunk = [stored(3, &[1, 2])];
     let mut hidden = data.fixture.new_file(data.session, data.root, "");
@@ -537,9 +586,12 @@ fn file_is_written_to_the_trash_at_a_full_quota() {
         bytes: Some(100),
         inodes: None,
     };
-    change(&mut data.fixture, SubvolumeChange::SetQuota { id, quota }).unwrap();
-    data.fixture
-        .must(Command::SetTrashRetention { retention_ns: 1 });
+    change(
+        &mut data.fixture,
+        v1::LogSubvolume::new(id, Change::SetQuota(quota.into())),
+    )
+    .unwrap();
+    data.fixture.must(Command::SetTrashRetentionNs(1));
     let file = data.publish("f", &[1]);
     let mut saved = data.fixture.new_file(data.session, data.root, "g");
     saved.create.as_mut().unwrap().link = NewLink::Trash;
@@ -564,9 +616,12 @@ fn byte_quota_bounds_the_metadata_of_named_and_removed_files() {
         bytes: Some(1 << 20),
         inodes: None,
     };
-    change(&mut data.fixture, SubvolumeChange::SetQuota { id, quota }).unwrap();
-    data.fixture
-        .must(Command::SetTrashRetention { retention_ns: 1 });
+    change(
+        &mut data.fixture,
+        v1::LogSubvolume::new(id, Change::SetQuota(quota.into())),
+    )
+    .unwrap();
+    data.fixture.must(Command::SetTrashRetentionNs(1));
     let file = data.publish("f", &[1]);
 
     // Fills the limit with ever smaller trash entries.
@@ -611,8 +666,8 @@ fn byte_quota_bounds_the_metadata_of_named_and_removed_files() {
     }
     data.ok(commit(editing(file, &[], &[Edit::Truncate { size: 1 }])));
 
-    let ids = data.fixture.state.trash_in(id).take(1).collect();
-    data.fixture.must(Command::DropTrash { ids });
+    let ids: Vec<_> = data.fixture.state.trash_in(id).take(1).collect();
+    data.fixture.must(Command::DropTrash(ids.as_slice().into()));
     data.fixture.release();
     for op in growth {
         data.ok(op);
@@ -683,8 +738,7 @@ fn policy_sets_replicas_and_trash_retention() {
 #[test]
 fn removed_tree_is_frozen_and_restored_as_a_whole() {
     let mut data = SubvolumeFixture::new();
-    data.fixture
-        .must(Command::SetTrashRetention { retention_ns: 1 });
+    data.fixture.must(Command::SetTrashRetentionNs(1));
     let top = data.fixture.mkdir(data.session, data.root, "top");
     let sub = data.fixture.mkdir(data.session, top, "sub");
     let file = data.fixture.publish(data.session, sub, "f", &[1]).ino;
@@ -747,14 +801,22 @@ fn policy_does_not_lower_the_replicas_of_clones_outside() {
     clone(&mut fixture, outside, scratch, "cloned-in");
     let inside = fixture.publish(s, scratch, "inside", &[2, 3, 3]).ino;
     let id = mark(&mut fixture, scratch);
-    change(&mut fixture, SubvolumeChange::Convert { id }).unwrap();
+    change(
+        &mut fixture,
+        v1::LogSubvolume::new(id, Change::Convert(v1::LogEmpty {})),
+    )
+    .unwrap();
     clone(&mut fixture, inside, ROOT, "cloned-out");
     for (replicas, expected) in [(1, [3, 3, 1]), (4, [4, 4, 4])] {
         let policy = SubvolumePolicy {
             replicas: Some(replicas),
             ..SubvolumePolicy::default()
         };
-        change(&mut fixture, SubvolumeChange::SetPolicy { id, policy }).unwrap();
+        change(
+            &mut fixture,
+            v1::LogSubvolume::new(id, Change::SetPolicy(policy.into())),
+        )
+        .unwrap();
         let state = &fixture.state;
         let wanted = [1, 2, 3].map(|n| {
             state

@@ -13,9 +13,7 @@ const SECOND_NS: i64 = 1_000_000_000;
 
 fn fixture() -> Fixture {
     let mut fixture = Fixture::new();
-    fixture.must(Command::SetTrashRetention {
-        retention_ns: 60 * SECOND_NS,
-    });
+    fixture.must(Command::SetTrashRetentionNs(60 * SECOND_NS));
     fixture
 }
 
@@ -233,7 +231,7 @@ fn trash_entry_includes_writes_after_the_unlink() {
             &[write(100, 0, 0, 100)],
         )),
     );
-    fixture.must(Command::ReleaseInodes { inodes: vec![ino] });
+    fixture.must(Command::ReleaseInodes([ino].as_slice().into()));
     assert_eq!(fixture.state.link_state(ino), Some(LinkState::Trashed));
     assert_eq!(fixture.state.counters().trash_bytes, 200);
     assert_eq!(fixture.attr(s, restore(ino, ROOT, "f")).size, 200);
@@ -244,7 +242,7 @@ fn zero_retention_disables_trash() {
     let mut fixture = fixture();
     let s = fixture.session(1);
     fixture.publish(s, ROOT, "f", &[1]);
-    fixture.must(Command::SetTrashRetention { retention_ns: 0 });
+    fixture.must(Command::SetTrashRetentionNs(0));
     fixture.ok(s, unlink(ROOT, "f"));
     assert_eq!(
         (
@@ -253,11 +251,7 @@ fn zero_retention_disables_trash() {
         ),
         (0, 1)
     );
-    assert!(
-        fixture
-            .apply(Command::SetTrashRetention { retention_ns: -1 })
-            .is_err()
-    );
+    assert!(fixture.apply(Command::SetTrashRetentionNs(-1)).is_err());
 }
 
 #[test]
@@ -271,7 +265,7 @@ fn garbage_age_includes_time_in_trash() {
     wait(&mut fixture, 100);
     let ids = vec![id, InodeId(4711)];
     assert_eq!(
-        fixture.must(Command::DropTrash { ids }),
+        fixture.must(Command::DropTrash(ids.as_slice().into())),
         CommandReply::TrashDropped {
             files: 1,
             bytes: 200

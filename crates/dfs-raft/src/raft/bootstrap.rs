@@ -36,9 +36,12 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use dfs_fsm::{Command, SecurityChange};
+use dfs_fsm::Command;
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_proto::v1::HandshakeResponse;
+use dfs_proto::{
+    convert::id_bytes,
+    v1::{self, HandshakeResponse},
+};
 use dfs_types::ClusterId;
 use openraft::{
     errors::{InitializeError, RaftError},
@@ -464,15 +467,18 @@ pub(super) async fn init_cluster(
     while local.cluster().id().is_none() {
         if consensus.leading().is_ok() {
             let mut commands = vec![
-                Command::InitCluster {
-                    cluster_id: ClusterId::random(),
-                    settings: settings.cluster,
-                },
-                Command::SetTrashRetention { retention_ns },
+                Command::InitCluster(v1::LogInitCluster {
+                    cluster_id: id_bytes(ClusterId::random().as_bytes()),
+                    settings: Some(settings.cluster.into()),
+                }),
+                Command::SetTrashRetentionNs(retention_ns),
             ];
             // The leader's `security` task reports a malformed bundle.
-            let seed = SecurityChange::try_from(local.credentials().trust_bundle());
-            commands.extend(seed.map(Command::Security));
+            let seed = Command::SeedSecurity(v1::TrustBundle {
+                version: 0,
+                ..local.credentials().trust_bundle()
+            });
+            commands.extend(dfs_fsm::command::validate(&seed).is_ok().then_some(seed));
             if let Err(error) = proposer.init_cluster(commands).await {
                 tracing::info!(%error, "cannot initialize the cluster; retrying");
             }

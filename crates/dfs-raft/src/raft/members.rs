@@ -652,7 +652,7 @@ impl MemberAdmin {
             return Ok(current);
         }
         self.proposer
-            .propose(Command::SetFeatureVersion { version })
+            .propose(Command::SetFeatureVersion(version))
             .await?
             .map_err(|error| RpcError::new(error.code(), error.to_string()))?;
         tracing::info!(

@@ -4,8 +4,11 @@
 //! own, so that their outcomes do not wait for the work of clients. Within each [`Priority`], the
 //! queue is first in, first out.
 
-use dfs_fsm::{ApplyResult, Command, SubvolumeChange};
-use dfs_proto::{status::RpcError, v1};
+use dfs_fsm::{ApplyResult, Command};
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, log_subvolume::Change},
+};
 use tokio::sync::{mpsc, oneshot};
 
 /// Maximum number of queued commands of each priority.
@@ -36,23 +39,26 @@ impl Priority {
     pub(super) fn of(command: &Command) -> Self {
         match command {
             // An empty command is a barrier: it proves that earlier mutations have been decided.
-            Command::RecordEvents { events } if events.is_empty() => Self::Ordinary,
+            Command::RecordEvents(list) if list.events.is_empty() => Self::Ordinary,
             // A deletion must not overtake a commit that would prevent it.
-            Command::OpenSession { .. }
-            | Command::CloseSession { .. }
-            | Command::ExpireSessions { .. }
-            | Command::Mutate { .. }
-            | Command::ReleaseInodes { .. }
-            | Command::UpdateReferences
-            | Command::Compact { .. }
-            | Command::Erasure(_)
-            | Command::Mirror { .. }
-            | Command::DeleteOrphans { .. }
-            | Command::DropTrash { .. }
-            | Command::ForgetReplicas { .. }
-            | Command::Subvolume(SubvolumeChange::Convert { .. } | SubvolumeChange::Reclaim) => {
-                Self::Ordinary
-            }
+            Command::OpenSession(_)
+            | Command::CloseSession(_)
+            | Command::ExpireSessions(_)
+            | Command::Mutate(_)
+            | Command::ReleaseInodes(_)
+            | Command::UpdateReferences(_)
+            | Command::Compact(_)
+            | Command::SetErasurePolicy(_)
+            | Command::CreateStripe(_)
+            | Command::RemoveStripes(_)
+            | Command::Mirror(_)
+            | Command::DeleteOrphans(_)
+            | Command::DropTrash(_)
+            | Command::ForgetReplicas(_)
+            | Command::Subvolume(v1::LogSubvolume {
+                change: Some(Change::Convert(_) | Change::Reclaim(_)),
+                ..
+            }) => Self::Ordinary,
             _ => Self::Urgent,
         }
     }
@@ -164,33 +170,31 @@ impl ProposalLane {
 
 #[cfg(test)]
 mod tests {
-    use dfs_fsm::SecurityChange;
-    use dfs_proto::v1::mutate_request::Op;
-    use dfs_types::{CredentialId, NodeId, SessionId};
+    use dfs_proto::{convert::id_bytes, v1::mutate_request::Op};
+    use dfs_types::NodeId;
 
     use super::*;
 
     #[test]
     fn revocations_and_heartbeats_overtake_mutations_without_starving_them() {
-        let mutation = Command::Mutate {
-            session: SessionId(1),
+        let mutation = Command::Mutate(v1::MutateRequest {
+            session_id: 1,
             seq: 1,
             acked: 0,
-            op: Op::LeaseInodes(v1::LeaseInodes { count: 1 }),
-        };
-        let barrier = Command::RecordEvents { events: Vec::new() };
-        let revocation = Command::Security(SecurityChange::RevokeCredential(CredentialId([1; 16])));
-        let heartbeat = Command::ConfirmDeleted {
-            node: NodeId(1),
-            chunks: Vec::new(),
-        };
+            op: Some(Op::LeaseInodes(v1::LeaseInodes { count: 1 })),
+        });
+        let barrier = Command::RecordEvents(v1::LogEvents::default());
+        let revocation = Command::RevokeCredential(id_bytes(&[1; 16]));
+        let heartbeat = Command::ConfirmDeleted(v1::LogNodeChunks::new(NodeId(1), &[]));
         let (sender, mut queue) = ProposalQueue::new();
         let mut outcomes = Vec::new();
         for command in [&mutation, &mutation, &barrier, &revocation, &heartbeat] {
             let (reply, outcome) = oneshot::channel();
             outcomes.push(outcome);
             let proposal = Proposal {
-                command: command.into(),
+                command: v1::LogCommand {
+                    kind: Some(command.clone()),
+                },
                 bytes: BYTES_MAX,
                 reply,
             };
@@ -199,8 +203,8 @@ mod tests {
         }
         for expected in [&revocation, &mutation, &heartbeat, &mutation, &barrier] {
             let entry = queue.take_entry().into_iter();
-            let commands: Vec<_> = entry.map(|proposal| proposal.command).collect();
-            assert_eq!(commands, [v1::LogCommand::from(expected)]);
+            let commands: Vec<_> = entry.map(|proposal| proposal.command.kind).collect();
+            assert_eq!(commands, [Some(expected.clone())]);
         }
     }
 }

@@ -113,9 +113,13 @@ impl Proposer {
 
     /// Queues a command and waits for its outcome.
     pub(super) async fn propose(&self, command: Command) -> Result<ApplyResult, RpcError> {
+        // Every node would stop at an entry with a malformed command.
+        dfs_fsm::command::validate(&command)?;
         self.consensus.admit().await?;
         let queue = self.queue.with_priority(Priority::of(&command));
-        let command = v1::LogCommand::from(&command);
+        let command = v1::LogCommand {
+            kind: Some(command),
+        };
         let bytes = command.encoded_len();
         if bytes > COMMAND_BYTES_MAX {
             let message = format!("the change has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}");

@@ -506,10 +506,10 @@ async fn bootstrap_single_node(
 mod tests {
     use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply};
     use dfs_proto::{
-        convert::kind_to_wire,
+        convert::{id_bytes, kind_to_wire},
         v1::{self, mutate_request::Op},
     };
-    use dfs_types::{FileKind, InodeId, Uuid};
+    use dfs_types::{FileKind, InodeId};
 
     use super::*;
 
@@ -523,7 +523,7 @@ mod tests {
         }
     }
 
-    const BEGIN_BACKUP: Command = Command::Backup(dfs_fsm::BackupChange::Begin { hold_s: 0 });
+    const BEGIN_BACKUP: Command = Command::BeginBackupHoldS(0);
     const CLUSTER: ClusterId = ClusterId([1; 16]);
 
     fn apply(state: &mut MetaState, now_ns: i64, commands: Vec<Command>) -> CommandReply {
@@ -538,10 +538,10 @@ mod tests {
     /// Writes a backup that was made at `created_ns`, in epoch 7, while cluster time was `now_ns`.
     fn back_up(path: &Path, created_ns: i64, now_ns: i64) {
         let mut state = MetaState::default();
-        let init = Command::InitCluster {
-            cluster_id: CLUSTER,
-            settings: ClusterSettings::default(),
-        };
+        let init = Command::InitCluster(v1::LogInitCluster {
+            cluster_id: id_bytes(CLUSTER.as_bytes()),
+            settings: Some(ClusterSettings::default().into()),
+        });
         apply(&mut state, now_ns, vec![init, BEGIN_BACKUP]);
         write(path, created_ns, &state);
     }
@@ -612,18 +612,16 @@ mod tests {
         let data_dir = tmp.path().join("a");
         let removed_ns = unix_now_ns() - YEAR_NS;
         let mut state = MetaState::default();
-        let init = Command::InitCluster {
-            cluster_id: CLUSTER,
-            settings: ClusterSettings::default(),
-        };
-        let keep = Command::SetTrashRetention {
-            retention_ns: YEAR_NS,
-        };
-        let open = Command::OpenSession {
-            client_id: Uuid([9; 16]),
+        let init = Command::InitCluster(v1::LogInitCluster {
+            cluster_id: id_bytes(CLUSTER.as_bytes()),
+            settings: Some(ClusterSettings::default().into()),
+        });
+        let keep = Command::SetTrashRetentionNs(YEAR_NS);
+        let open = Command::OpenSession(v1::LogOpenSession {
+            client_id: id_bytes(&[9; 16]),
             description: String::new(),
-            credential: crate::test_support::unrestricted(),
-        };
+            credential: Some((&crate::test_support::unrestricted()).into()),
+        });
         let CommandReply::Session { session } =
             apply(&mut state, removed_ns, vec![init, keep, open])
         else {
@@ -650,11 +648,13 @@ mod tests {
                 caller_uid: 0,
             }),
         ]);
-        let changes = changes.map(|(seq, op)| Command::Mutate {
-            session,
-            seq,
-            acked: 0,
-            op,
+        let changes = changes.map(|(seq, op)| {
+            Command::Mutate(v1::MutateRequest {
+                session_id: session.0,
+                seq,
+                acked: 0,
+                op: Some(op),
+            })
         });
         apply(
             &mut state,

@@ -19,7 +19,10 @@ use std::{
 use bytes::Bytes;
 use dfs_fsm::Command;
 use dfs_os::clock::boot_now_ns;
-use dfs_proto::v1::{HandshakeRequest, SnapshotPart};
+use dfs_proto::{
+    convert::id_bytes,
+    v1::{self, HandshakeRequest, SnapshotPart},
+};
 use dfs_types::{ErrorCode, Uuid, credential::Role};
 use futures::future::join_all;
 use group::{Group, TIMEOUT, open_session, restart, short_elections, wait_until};
@@ -396,14 +399,15 @@ async fn wiped_node_does_not_elect_leader_that_lacks_entries() {
 
 /// Registers a storage node. Unlike a session, it survives a rescue.
 async fn register(handle: &RaftHandle, number: u8) {
-    let command = Command::RegisterNode {
-        uuid: Uuid([number; 16]),
+    let command = Command::RegisterNode(v1::RegisterNodeRequest {
+        node_uuid: id_bytes(&[number; 16]),
         name: format!("storage-{number}"),
         address: format!("host-{number}:1"),
         rack: String::new(),
         capacity_bytes: 1,
         incarnation: 1,
-    };
+        ..Default::default()
+    });
     handle
         .propose(command)
         .await

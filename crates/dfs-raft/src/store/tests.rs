@@ -5,6 +5,7 @@ mod state_machine;
 use std::{error::Error, fs, path::Path};
 
 use dfs_fsm::{Command, CommandBatch};
+use dfs_proto::{convert::id_bytes, v1};
 use openraft::{
     EntryPayload, LogState, RaftLogReader, StorageError,
     entry::RaftEntry as _,
@@ -50,11 +51,11 @@ fn blank(index: u64) -> Entry {
 
 fn session(index: u64, bytes: usize) -> Entry {
     let description = "x".repeat(bytes);
-    let command = Command::OpenSession {
-        client_id: dfs_types::Uuid::random(),
+    let command = Command::OpenSession(v1::LogOpenSession {
+        client_id: id_bytes(dfs_types::Uuid::random().as_bytes()),
         description,
-        credential: crate::test_support::unrestricted(),
-    };
+        credential: Some((&crate::test_support::unrestricted()).into()),
+    });
     let batch = CommandBatch {
         now_ns: i64::try_from(index).unwrap(),
         commands: vec![command],

@@ -2,8 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use dfs_fsm::{Command, SubvolumeChange};
+use dfs_fsm::Command;
 use dfs_local_cluster::LocalCluster;
+use dfs_proto::v1::{self, log_subvolume::Change};
 use dfs_types::{lock::LockClass, subvolume::Quota};
 use dfs_vfs::WriteOffset;
 use libc::{EDQUOT, EIO, O_APPEND, O_CREAT, O_EXCL, O_RDWR, O_TRUNC, O_WRONLY};
@@ -57,7 +58,11 @@ async fn data_over_the_quota_is_saved() {
         bytes: Some(text.len() as u64 + 100),
         inodes: None,
     };
-    propose(&cluster, SubvolumeChange::SetQuota { id, quota }).await;
+    propose(
+        &cluster,
+        v1::LogSubvolume::new(id, Change::SetQuota(quota.into())),
+    )
+    .await;
     // A file whose write has failed is not saved.
     let rejected = create(&mount, root, "rejected").await.unwrap();
     rejected.pwrite(0, "first").await.unwrap();
@@ -95,8 +100,11 @@ async fn data_over_the_quota_is_saved() {
 
 async fn expire_sessions(cluster: &LocalCluster) {
     let raft = cluster.raft(0);
-    let sessions = raft.read_local(|state| state.sessions().map(|session| session.id).collect());
-    let expired = raft.propose(Command::ExpireSessions { sessions }).await;
+    let sessions: Vec<_> =
+        raft.read_local(|state| state.sessions().map(|session| session.id).collect());
+    let expired = raft
+        .propose(Command::ExpireSessions(sessions.as_slice().into()))
+        .await;
     expired.unwrap().unwrap();
 }
 

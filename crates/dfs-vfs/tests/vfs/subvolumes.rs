@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use dfs_client::{Client, Options};
-use dfs_fsm::{Command, CommandReply, SubvolumeChange};
+use dfs_fsm::{Command, CommandReply};
 use dfs_local_cluster::LocalCluster;
-use dfs_proto::v1::SetPolicyRequest;
+use dfs_proto::v1::{self, SetPolicyRequest, log_subvolume::Change};
 use dfs_types::{
     InodeId, SetAttr, SubvolumeId,
     subvolume::{Quota, SNAPSHOT_DIRECTORY},
@@ -16,7 +16,7 @@ use crate::harness::{File, Mount, ROOT, ROOT_USER, errno, options};
 
 const CREATE: i32 = libc::O_CREAT | libc::O_WRONLY;
 
-pub(crate) async fn propose(cluster: &LocalCluster, change: SubvolumeChange) -> CommandReply {
+pub(crate) async fn propose(cluster: &LocalCluster, change: v1::LogSubvolume) -> CommandReply {
     let raft = cluster.raft(cluster.leader().unwrap());
     let result = raft.propose(Command::Subvolume(change)).await;
     result.unwrap().unwrap()
@@ -26,7 +26,12 @@ pub(crate) async fn propose(cluster: &LocalCluster, change: SubvolumeChange) -> 
 pub(crate) async fn subvolume(cluster: &LocalCluster, mount: &Mount) -> (InodeId, SubvolumeId) {
     let created = mount.mkdir(ROOT, b"v", 0o777, ROOT_USER).await;
     let root = created.unwrap().attr.ino;
-    match propose(cluster, SubvolumeChange::Create { root }).await {
+    match propose(
+        cluster,
+        v1::LogSubvolume::new(SubvolumeId::NONE, Change::Create(root.0)),
+    )
+    .await
+    {
         CommandReply::Subvolume { id } => (root, id),
         reply => panic!("unexpected reply {reply:?}"),
     }
@@ -58,12 +63,14 @@ async fn snapshot_is_hidden_read_only_and_can_be_cloned() {
     let mount = Mount::new(&cluster).await;
     let (root, id) = subvolume(&cluster, &mount).await;
     put(&mount, root, "f", "old").await;
-    let change = SubvolumeChange::CreateSnapshot {
+    let change = v1::LogSubvolume::new(
         id,
-        name: "s".to_owned(),
-        period: None,
-        token: 1,
-    };
+        Change::CreateSnapshot(v1::LogSnapshot {
+            name: "s".to_owned(),
+            period: v1::SnapshotPeriod::Unspecified.into(),
+            token: 1,
+        }),
+    );
     propose(&cluster, change).await;
     put(&mount, root, "f", "new").await;
 
@@ -111,7 +118,11 @@ async fn write_behind_is_synchronous_near_the_quota() {
         bytes: Some(4),
         inodes: Some(10),
     };
-    propose(&cluster, SubvolumeChange::SetQuota { id, quota }).await;
+    propose(
+        &cluster,
+        v1::LogSubvolume::new(id, Change::SetQuota(quota.into())),
+    )
+    .await;
     // Each file fits when it is written.
     let late = create(&mount, root, "b").await.unwrap();
     late.pwrite(0, "456").await.unwrap();
@@ -146,7 +157,11 @@ async fn writer_cannot_take_the_quota_of_logged_files() {
         bytes: Some(limit),
         inodes: None,
     };
-    propose(&cluster, SubvolumeChange::SetQuota { id, quota }).await;
+    propose(
+        &cluster,
+        v1::LogSubvolume::new(id, Change::SetQuota(quota.into())),
+    )
+    .await;
     let dir = behind
         .mkdir(root, b"own", 0o755, ROOT_USER)
         .await

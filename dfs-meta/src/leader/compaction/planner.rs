@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{FileExtent, LinkState, MetaState, ReplicaClass, codec::index_chunks};
+use dfs_fsm::{FileExtent, LinkState, MetaState, ReplicaClass, index_chunks};
 use dfs_types::{
     ChunkRef, InodeId, NodeId, SubvolumeId, UploadId, credential::Capability, layout::Replicas,
 };

@@ -3,13 +3,15 @@
 use std::time::{Duration, Instant};
 
 use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, MetaState};
-use dfs_proto::v1::{self, mutate_request::Op};
+use dfs_proto::{
+    convert::id_bytes,
+    v1::{self, mutate_request::Op},
+};
 use dfs_types::{
-    ChunkId, ChunkRef, ChunkSlice, ClusterId, Extent, InodeId, NodeId, SessionId, UploadId, Uuid,
+    ChunkId, ChunkRef, ChunkSlice, Extent, InodeId, NodeId, SessionId, UploadId,
     commit::{Edit, FileCommit},
     credential::Capability,
     layout::Replicas,
-    node::NodeLiveness,
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
@@ -62,29 +64,35 @@ impl Cluster {
             seq: 0,
             chunks: Vec::new(),
         };
-        cluster.apply(Command::InitCluster {
-            cluster_id: ClusterId([1; 16]),
-            settings: ClusterSettings {
-                replication,
-                write_quorum: replication / 2 + 1,
-                ..ClusterSettings::default()
-            },
-        });
+        cluster.apply(Command::InitCluster(v1::LogInitCluster {
+            cluster_id: id_bytes(&[1; 16]),
+            settings: Some(
+                ClusterSettings {
+                    replication,
+                    write_quorum: replication / 2 + 1,
+                    ..ClusterSettings::default()
+                }
+                .into(),
+            ),
+        }));
         for &NodeId(number) in nodes {
-            cluster.apply(Command::RegisterNode {
-                uuid: Uuid([number as u8; 16]),
+            cluster.apply(Command::RegisterNode(v1::RegisterNodeRequest {
+                node_uuid: id_bytes(&[number as u8; 16]),
                 name: format!("storage-{number}"),
                 address: format!("10.0.0.{number}:4000"),
                 rack: String::new(),
                 capacity_bytes: 1 << 50,
                 incarnation: 1,
-            });
+                ..Default::default()
+            }));
         }
-        let CommandReply::Session { session } = cluster.apply(Command::OpenSession {
-            client_id: Uuid([9; 16]),
-            description: String::new(),
-            credential: crate::test_support::unrestricted(),
-        }) else {
+        let CommandReply::Session { session } =
+            cluster.apply(Command::OpenSession(v1::LogOpenSession {
+                client_id: id_bytes(&[9; 16]),
+                description: String::new(),
+                credential: Some((&crate::test_support::unrestricted()).into()),
+            }))
+        else {
             panic!("no session");
         };
         cluster.session = session;
@@ -101,12 +109,12 @@ impl Cluster {
 
     fn mutate(&mut self, op: Op) -> CommandReply {
         self.seq += 1;
-        self.apply(Command::Mutate {
-            session: self.session,
+        self.apply(Command::Mutate(v1::MutateRequest {
+            session_id: self.session.0,
             seq: self.seq,
             acked: self.seq - 1,
-            op,
-        })
+            op: Some(op),
+        }))
     }
 
     /// Creates a file, and writes `size` bytes in full chunks from `offset` on.
@@ -237,11 +245,8 @@ impl Cluster {
                 assert!(accepted.is_some());
                 let bytes = job.spec().length().into();
                 let chunk = self.store(job.spec().length());
-                let reply = self.apply(Command::Compact {
-                    ino: spec.ino,
-                    chunk,
-                    sources: spec.sources.clone(),
-                });
+                let reply =
+                    self.apply(dfs_fsm::compaction_command(spec.ino, &chunk, &spec.sources));
                 assert_eq!(reply, CommandReply::Compacted { bytes });
                 self.table
                     .finish(job.chunk(), job.id(), JobOutcome::Succeeded, self.now);
@@ -440,11 +445,11 @@ fn verifier_is_another_node_unless_the_cluster_has_only_one() {
         let mut cluster = Cluster::with_nodes(CompactionSettings::eager(), nodes, 1);
         cluster.create_fragmented("file", 1, 2);
         for node in suspect {
-            cluster.apply(Command::SetNodeHealth {
-                node: *node,
-                health: NodeLiveness::Suspect,
-                from: NodeLiveness::Alive,
-            });
+            cluster.apply(Command::SetNodeHealth(v1::LogNodeHealth {
+                node_id: node.0,
+                health: v1::NodeState::Suspect.into(),
+                from: v1::NodeState::Alive.into(),
+            }));
         }
         for _ in 0..4 {
             cluster.now += TICK;

@@ -142,13 +142,12 @@ pub(super) fn select(
 mod tests {
     use std::time::{Duration, Instant};
 
-    use dfs_fsm::{
-        BackupChange, ClusterSettings, Command, CommandBatch, CommandReply, SubvolumeChange,
+    use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply};
+    use dfs_proto::{
+        convert::id_bytes,
+        v1::{self, log_subvolume::Change, mutate_request::Op},
     };
-    use dfs_proto::v1::{self, mutate_request::Op};
-    use dfs_types::{
-        ChunkId, ClusterId, SessionId, Uuid, commit::NewLink, subvolume::SubvolumePolicy,
-    };
+    use dfs_types::{ChunkId, commit::NewLink, subvolume::SubvolumePolicy};
 
     use super::*;
     use crate::test_support::{CHUNK_LENGTH, append_chunks, commit_all, new_file, unrestricted};
@@ -179,25 +178,26 @@ mod tests {
                 seconds: 0,
                 last_file: 1,
             };
-            fixture.apply(Command::InitCluster {
-                cluster_id: ClusterId([1; 16]),
-                settings: ClusterSettings::default(),
-            });
-            fixture.apply(Command::SetTrashRetention { retention_ns: 1 });
-            fixture.apply(Command::OpenSession {
-                client_id: Uuid([1; 16]),
+            fixture.apply(Command::InitCluster(v1::LogInitCluster {
+                cluster_id: id_bytes(&[1; 16]),
+                settings: Some(ClusterSettings::default().into()),
+            }));
+            fixture.apply(Command::SetTrashRetentionNs(1));
+            fixture.apply(Command::OpenSession(v1::LogOpenSession {
+                client_id: id_bytes(&[1; 16]),
                 description: String::new(),
-                credential: unrestricted(),
-            });
+                credential: Some((&unrestricted()).into()),
+            }));
             for n in 1..=3 {
-                fixture.apply(Command::RegisterNode {
-                    uuid: Uuid([n; 16]),
+                fixture.apply(Command::RegisterNode(v1::RegisterNodeRequest {
+                    node_uuid: id_bytes(&[n; 16]),
                     name: format!("storage-{n}"),
                     address: format!("host-{n}:1"),
                     rack: String::new(),
                     capacity_bytes: 1 << 30,
                     incarnation: 1,
-                });
+                    ..Default::default()
+                }));
             }
             fixture.mutate(Op::LeaseInodes(v1::LeaseInodes { count: 100 }));
             fixture
@@ -216,12 +216,12 @@ mod tests {
         }
 
         fn mutate(&mut self, op: Op) {
-            self.apply(Command::Mutate {
-                session: SessionId(1),
+            self.apply(Command::Mutate(v1::MutateRequest {
+                session_id: 1,
                 seq: self.seconds.into(),
                 acked: u64::from(self.seconds) - 1,
-                op,
-            });
+                op: Some(op),
+            }));
         }
 
         fn mkdir(&mut self, name: &str) -> InodeId {
@@ -241,7 +241,10 @@ mod tests {
 
         fn subvolume(&mut self, name: &str) -> (InodeId, SubvolumeId) {
             let root = self.mkdir(name);
-            match self.apply(Command::Subvolume(SubvolumeChange::Create { root })) {
+            match self.apply(Command::Subvolume(v1::LogSubvolume::new(
+                SubvolumeId::NONE,
+                Change::Create(root.0),
+            ))) {
                 CommandReply::Subvolume { id } => (root, id),
                 other => panic!("{other:?}"),
             }
@@ -293,7 +296,7 @@ mod tests {
         assert_eq!(f.select(FILE_BYTES + 1).ids, trees);
         let EvictionBatch { ids, bytes, .. } = f.select(FILE_BYTES);
         assert_eq!((&ids[..], bytes), (&trees[..1], FILE_BYTES));
-        f.apply(Command::DropTrash { ids });
+        f.apply(Command::DropTrash(ids.as_slice().into()));
         assert_eq!(garbage_tree_bytes(&f.state), FILE_BYTES);
     }
 
@@ -315,12 +318,12 @@ mod tests {
     fn trash_that_a_backup_holds_is_not_evicted_until_its_release() {
         let mut f = Fixture::new();
         let held = [f.trashed_file(ROOT), f.trashed_tree()];
-        f.apply(Command::Backup(BackupChange::Begin { hold_s: 1000 }));
+        f.apply(Command::BeginBackupHoldS(1000));
         let newer = f.trashed_file(ROOT);
         for _ in 0..2 {
             assert_eq!(f.select(u64::MAX).ids, [newer]);
         }
-        f.apply(Command::Backup(BackupChange::Release));
+        f.apply(Command::ReleaseBackups(v1::LogEmpty {}));
         assert_eq!(f.select(2 * FILE_BYTES).ids, held);
     }
 
@@ -332,10 +335,10 @@ mod tests {
             trash_retention_ns: Some(1 << 50),
             ..SubvolumePolicy::default()
         };
-        f.apply(Command::Subvolume(SubvolumeChange::SetPolicy {
+        f.apply(Command::Subvolume(v1::LogSubvolume::new(
             id,
-            policy,
-        }));
+            Change::SetPolicy(policy.into()),
+        )));
         f.trashed_file(archive);
         let expected = EvictionBatch {
             ids: vec![f.trashed_file(ROOT)],

@@ -85,10 +85,12 @@ pub(super) fn oldest_trash(metadata: &MetaState, count: usize) -> Vec<InodeId> {
 
 #[cfg(test)]
 mod tests {
-    use dfs_fsm::{Command, CommandBatch, SubvolumeChange};
-    use dfs_proto::v1::{self, mutate_request::Op};
+    use dfs_fsm::{Command, CommandBatch};
+    use dfs_proto::{
+        convert::id_bytes,
+        v1::{self, log_subvolume::Change, mutate_request::Op},
+    };
     use dfs_types::{
-        SessionId, Uuid,
         commit::NewLink,
         subvolume::{Quota, SubvolumePolicy},
     };
@@ -123,22 +125,27 @@ mod tests {
             file.create.as_mut().unwrap().xattrs = vec![(b"user.a".into(), vec![0; 65_536])];
             file
         });
-        let mutate = |seq, op| Command::Mutate {
-            session: SessionId(1),
-            seq,
-            acked: 0,
-            op,
+        let mutate = |seq, op| {
+            Command::Mutate(v1::MutateRequest {
+                session_id: 1,
+                seq,
+                acked: 0,
+                op: Some(op),
+            })
         };
         let mut state = MetaState::default();
         let setup = vec![
-            Command::SetTrashRetention { retention_ns: 1 },
-            Command::Subvolume(SubvolumeChange::Create { root }),
-            Command::Subvolume(SubvolumeChange::SetQuota { id, quota }),
-            Command::OpenSession {
-                client_id: Uuid([1; 16]),
+            Command::SetTrashRetentionNs(1),
+            Command::Subvolume(v1::LogSubvolume::new(
+                SubvolumeId::NONE,
+                Change::Create(root.0),
+            )),
+            Command::Subvolume(v1::LogSubvolume::new(id, Change::SetQuota(quota.into()))),
+            Command::OpenSession(v1::LogOpenSession {
+                client_id: id_bytes(&[1; 16]),
                 description: String::new(),
-                credential: unrestricted(),
-            },
+                credential: Some((&unrestricted()).into()),
+            }),
             mutate(1, Op::LeaseInodes(v1::LeaseInodes { count: 240 })),
             mutate(2, commit_all(&files.collect::<Vec<_>>())),
         ];
@@ -151,16 +158,16 @@ mod tests {
         };
         apply(
             &mut retained,
-            vec![Command::Subvolume(SubvolumeChange::SetPolicy {
+            vec![Command::Subvolume(v1::LogSubvolume::new(
                 id,
-                policy,
-            })],
+                Change::SetPolicy(policy.into()),
+            ))],
         );
         assert_eq!(oldest_trash(&retained, 1000), []);
 
         let ids = oldest_trash(&state, 1000);
         assert_eq!(ids, (2..51).map(InodeId).collect::<Vec<_>>());
-        apply(&mut state, vec![Command::DropTrash { ids }]);
+        apply(&mut state, vec![Command::DropTrash(ids.as_slice().into())]);
         assert_eq!(oldest_trash(&state, 1000), []);
     }
 }

@@ -1,13 +1,16 @@
 //! The scans, compared with examples and with a count over all chunks.
 
 use dfs_fsm::{
-    AdminAction, ApplyResult, ChunkRecord, ChunkTotals, ClusterSettings, Command, CommandBatch,
-    CommandReply, MetaState, ReplicaClass, SubvolumeChange,
+    ApplyResult, ChunkRecord, ChunkTotals, ClusterSettings, Command, CommandBatch, CommandReply,
+    MetaState, ReplicaClass,
 };
-use dfs_proto::v1::{self, mutate_request::Op};
+use dfs_proto::{
+    convert::{id_bytes, state_to_wire},
+    v1::{self, log_administer::Action, log_subvolume::Change, mutate_request::Op},
+};
 use dfs_types::{
-    ChunkId, ClusterId, InodeId, NodeId, SessionId, SubvolumeId, Uuid, commit::NewLink,
-    node::NodeLiveness, subvolume::SubvolumePolicy,
+    ChunkId, InodeId, NodeId, SubvolumeId, commit::NewLink, node::NodeLiveness,
+    subvolume::SubvolumePolicy,
 };
 use proptest::prelude::*;
 
@@ -38,29 +41,33 @@ impl Cluster {
             subvolume: SubvolumeId::NONE,
             subvolume_root: InodeId::ROOT,
         };
-        cluster.must(Command::InitCluster {
-            cluster_id: ClusterId([1; 16]),
-            settings: ClusterSettings {
-                chunk_size: CHUNK_LENGTH,
-                replication: 3,
-                write_quorum: 1,
-            },
-        });
+        cluster.must(Command::InitCluster(v1::LogInitCluster {
+            cluster_id: id_bytes(&[1; 16]),
+            settings: Some(
+                ClusterSettings {
+                    chunk_size: CHUNK_LENGTH,
+                    replication: 3,
+                    write_quorum: 1,
+                }
+                .into(),
+            ),
+        }));
         for n in 1..=NODES as u8 {
-            cluster.must(Command::RegisterNode {
-                uuid: Uuid([n; 16]),
+            cluster.must(Command::RegisterNode(v1::RegisterNodeRequest {
+                node_uuid: id_bytes(&[n; 16]),
                 name: format!("storage-{n}"),
                 address: format!("host-{n}:1"),
                 rack: String::new(),
                 capacity_bytes: 1 << 30,
                 incarnation: 1,
-            });
+                ..Default::default()
+            }));
         }
-        cluster.must(Command::OpenSession {
-            client_id: Uuid([1; 16]),
+        cluster.must(Command::OpenSession(v1::LogOpenSession {
+            client_id: id_bytes(&[1; 16]),
             description: String::new(),
-            credential: unrestricted(),
-        });
+            credential: Some((&unrestricted()).into()),
+        }));
         let mkdir = Op::Mkdir(v1::Mkdir {
             parent: InodeId::ROOT.0,
             name: "data".into(),
@@ -72,7 +79,7 @@ impl Cluster {
         let Ok(CommandReply::Mutated { attr, .. }) = cluster.mutate(mkdir) else {
             panic!("mkdir fails");
         };
-        let create = SubvolumeChange::Create { root: attr.ino };
+        let create = v1::LogSubvolume::new(SubvolumeId::NONE, Change::Create(attr.ino.0));
         let CommandReply::Subvolume { id } = cluster.must(Command::Subvolume(create)) else {
             panic!("unexpected reply");
         };
@@ -97,12 +104,12 @@ impl Cluster {
 
     fn mutate(&mut self, op: Op) -> ApplyResult {
         self.seq += 1;
-        self.apply(Command::Mutate {
-            session: SessionId(1),
+        self.apply(Command::Mutate(v1::MutateRequest {
+            session_id: 1,
             seq: self.seq,
             acked: self.seq - 1,
-            op,
-        })
+            op: Some(op),
+        }))
     }
 
     /// Files with odd numbers are in the subvolume.
@@ -138,7 +145,11 @@ impl Cluster {
     fn set_health(&mut self, node: u32, health: NodeLiveness) -> ApplyResult {
         let node = NodeId(node);
         let from = self.state.node(node).expect("is registered").health;
-        self.apply(Command::SetNodeHealth { node, health, from })
+        self.apply(Command::SetNodeHealth(v1::LogNodeHealth {
+            node_id: node.0,
+            health: state_to_wire(health.into()).into(),
+            from: state_to_wire(from.into()).into(),
+        }))
     }
 
     fn kill(&mut self, node: u32) {
@@ -146,40 +157,45 @@ impl Cluster {
             .expect("is a member");
     }
 
-    fn administer(&mut self, node: u32, action: AdminAction) -> ApplyResult {
+    fn administer(&mut self, node: u32, action: Action) -> ApplyResult {
         let node = NodeId(node);
-        self.apply(Command::Administer { node, action })
+        self.apply(Command::Administer(v1::LogAdminister::new(node, action)))
     }
 
     fn add_replica(&mut self, n: u8, node: u32) {
         let replicas = vec![(chunk(n), NodeId(node))];
-        self.must(Command::ReplicasAdded { replicas });
+        self.must(Command::ReplicasAdded(v1::LogReplicas::new(&replicas)));
     }
 
     fn lose_replica(&mut self, n: u8, node: u32) {
-        self.must(Command::ReplicasLost {
-            node: NodeId(node),
-            chunks: vec![chunk(n)],
-        });
+        self.must(Command::ReplicasLost(v1::LogNodeChunks::new(
+            NodeId(node),
+            &[chunk(n)],
+        )));
     }
 
     fn set_replica_policy(&mut self, replicas: Option<u32>) {
-        self.must(Command::Subvolume(SubvolumeChange::SetPolicy {
-            id: self.subvolume,
-            policy: SubvolumePolicy {
-                replicas,
-                ..SubvolumePolicy::default()
-            },
-        }));
+        self.must(Command::Subvolume(v1::LogSubvolume::new(
+            self.subvolume,
+            Change::SetPolicy(
+                SubvolumePolicy {
+                    replicas,
+                    ..SubvolumePolicy::default()
+                }
+                .into(),
+            ),
+        )));
     }
 
     fn snapshot(&mut self) {
-        self.must(Command::Subvolume(SubvolumeChange::CreateSnapshot {
-            id: self.subvolume,
-            name: self.now_ns.to_string(),
-            period: None,
-            token: 1,
-        }));
+        self.must(Command::Subvolume(v1::LogSubvolume::new(
+            self.subvolume,
+            Change::CreateSnapshot(v1::LogSnapshot {
+                name: self.now_ns.to_string(),
+                period: v1::SnapshotPeriod::Unspecified.into(),
+                token: 1,
+            }),
+        )));
     }
 
     fn report(&self) -> RedundancyReport {
@@ -246,8 +262,8 @@ fn snapshot_chunks_count_as_missing_but_garbage_is_only_repaired() {
     cluster.write(2, &[1]);
     cluster.snapshot();
     cluster.unlink(1).expect("exists");
-    let inodes = cluster.state.garbage().map(|(_, ino)| ino).collect();
-    cluster.must(Command::ReleaseInodes { inodes });
+    let inodes: Vec<_> = cluster.state.garbage().map(|(_, ino)| ino).collect();
+    cluster.must(Command::ReleaseInodes(inodes.as_slice().into()));
     cluster.unlink(2).expect("exists");
     cluster.kill(1);
     assert_eq!(cluster.state.counters().snapshot_bytes, 100);
@@ -258,9 +274,7 @@ fn snapshot_chunks_count_as_missing_but_garbage_is_only_repaired() {
 #[test]
 fn trash_chunks_are_repaired_and_counted_separately() {
     let mut cluster = Cluster::new();
-    cluster.must(Command::SetTrashRetention {
-        retention_ns: 1 << 50,
-    });
+    cluster.must(Command::SetTrashRetentionNs(1 << 50));
     cluster.write(2, &[1, 2]);
     cluster.write(4, &[1]);
     cluster.unlink(2).expect("exists");
@@ -284,7 +298,7 @@ fn drain_is_proven_only_until_a_chunk_depends_on_the_node_again() {
     // A process may still have the file open.
     cluster.unlink(2).expect("exists");
     assert!(!cluster.report().proves_drained(&cluster.state, node));
-    cluster.administer(1, AdminAction::Drain).expect("is alive");
+    cluster.administer(1, Action::Drain).expect("is alive");
     let report = cluster.report();
     assert_eq!((report.stats().full, report.stats().moving), (1, 1));
     let both = ChunkTotals::one(CHUNK_LENGTH).times(2);
@@ -477,18 +491,13 @@ proptest! {
                 11 => drop(cluster.set_health(node, NodeLiveness::Dead)),
                 12 => drop(cluster.set_health(node, NodeLiveness::Suspect)),
                 13 => drop(cluster.set_health(node, NodeLiveness::Alive)),
-                14 => drop(cluster.administer(node, AdminAction::Drain)),
-                15 => drop(cluster.administer(node, AdminAction::Undrain)),
-                16 => drop(cluster.administer(NODES, AdminAction::FORCED_REMOVAL)),
-                17 => drop(cluster.must(Command::SetReplication {
-                    replication: node,
-                    write_quorum: 1,
-                })),
+                14 => drop(cluster.administer(node, Action::Drain)),
+                15 => drop(cluster.administer(node, Action::Undrain)),
+                16 => drop(cluster.administer(NODES, Action::ForceRemove)),
+                17 => drop(cluster.must(Command::SetReplication(v1::ClusterSettings { chunk_size: 0, replication: node, write_quorum: 1 }))),
                 18 | 19 => cluster.set_replica_policy(Some(node).filter(|node| *node < NODES)),
                 20 => cluster.snapshot(),
-                _ => drop(cluster.must(Command::SetTrashRetention {
-                    retention_ns: i64::from(mask % 2) << 50,
-                })),
+                _ => drop(cluster.must(Command::SetTrashRetentionNs(i64::from(mask % 2) << 50))),
             }
             verify_redundancy(&cluster.state);
             verify_risks(&cluster.state);

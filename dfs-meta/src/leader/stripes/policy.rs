@@ -3,8 +3,11 @@
 //! The state machine accepts every setting. This module rejects those that the cluster cannot satisfy
 //! in its current state.
 
-use dfs_fsm::{ApplyError, ChunkRole, Command, ErasureChange, MetaState, SubvolumeChange};
-use dfs_proto::{status::RpcError, v1};
+use dfs_fsm::{ApplyError, ChunkRole, Command, MetaState};
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, log_subvolume::Change},
+};
 use dfs_types::{
     SubvolumeId,
     erasure::{ErasureMode, ErasurePolicy, ErasureScheme},
@@ -64,7 +67,7 @@ pub(crate) async fn apply(
     erasure: ErasurePolicy,
 ) -> Result<(), RpcError> {
     if id == SubvolumeId::NONE {
-        let command = Command::Erasure(ErasureChange::SetPolicy(erasure));
+        let command = Command::SetErasurePolicy(erasure.into());
         leader.term.apply(command).await?;
     } else {
         let update = leader.subvolumes.update(id, |current| {
@@ -72,7 +75,7 @@ pub(crate) async fn apply(
                 erasure,
                 ..current.policy
             };
-            SubvolumeChange::SetPolicy { id, policy }
+            Change::SetPolicy(policy.into())
         });
         update.await?;
     }

@@ -2,10 +2,13 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, ErasureChange, MetaState};
-use dfs_proto::v1::{self, mutate_request::Op};
+use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, MetaState};
+use dfs_proto::{
+    convert::id_bytes,
+    v1::{self, mutate_request::Op},
+};
 use dfs_types::{
-    ChunkId, ChunkRef, ChunkSlice, ClusterId, InodeId, NodeId, SessionId, UploadId, Uuid,
+    ChunkId, ChunkRef, ChunkSlice, InodeId, NodeId, SessionId, UploadId,
     commit::{Edit, FileCommit},
     credential::Capability,
     erasure::{ErasureMode, ErasurePolicy, ErasureScheme, Stripe},
@@ -74,32 +77,38 @@ impl Cluster {
             rng: StdRng::seed_from_u64(1),
             stripes: Vec::new(),
         };
-        cluster.apply(Command::InitCluster {
-            cluster_id: ClusterId([1; 16]),
-            settings: ClusterSettings::default(),
-        });
+        cluster.apply(Command::InitCluster(v1::LogInitCluster {
+            cluster_id: id_bytes(&[1; 16]),
+            settings: Some(ClusterSettings::default().into()),
+        }));
         for node in cluster.nodes.clone() {
-            cluster.apply(Command::RegisterNode {
-                uuid: Uuid([node.id.0 as u8; 16]),
+            cluster.apply(Command::RegisterNode(v1::RegisterNodeRequest {
+                node_uuid: id_bytes(&[node.id.0 as u8; 16]),
                 name: node.host.clone(),
                 address: format!("{}:4000", node.host),
                 rack: node.rack,
                 capacity_bytes: node.capacity_bytes,
                 incarnation: 1,
-            });
+                ..Default::default()
+            }));
         }
-        let CommandReply::Session { session } = cluster.apply(Command::OpenSession {
-            client_id: Uuid([99; 16]),
-            description: String::new(),
-            credential: crate::test_support::unrestricted(),
-        }) else {
+        let CommandReply::Session { session } =
+            cluster.apply(Command::OpenSession(v1::LogOpenSession {
+                client_id: id_bytes(&[99; 16]),
+                description: String::new(),
+                credential: Some((&crate::test_support::unrestricted()).into()),
+            }))
+        else {
             panic!("no session");
         };
         cluster.session = session;
-        cluster.apply(Command::Erasure(ErasureChange::SetPolicy(ErasurePolicy {
-            mode: Some(ErasureMode::On(scheme(mode))),
-            after_s: Some(after_s),
-        })));
+        cluster.apply(Command::SetErasurePolicy(
+            ErasurePolicy {
+                mode: Some(ErasureMode::On(scheme(mode))),
+                after_s: Some(after_s),
+            }
+            .into(),
+        ));
         cluster
     }
 
@@ -113,12 +122,12 @@ impl Cluster {
 
     fn mutate(&mut self, op: Op) -> CommandReply {
         self.seq += 1;
-        self.apply(Command::Mutate {
-            session: self.session,
+        self.apply(Command::Mutate(v1::MutateRequest {
+            session_id: self.session.0,
             seq: self.seq,
             acked: self.seq - 1,
-            op,
-        })
+            op: Some(op),
+        }))
     }
 
     /// Creates a file with chunks of these lengths, each on three random nodes.
@@ -194,17 +203,17 @@ impl Cluster {
                     .iter()
                     .filter(|(index, _)| *index < spec.stripe.data_count());
                 let replicas = data.map(|(index, node)| (spec.stripe.members[*index].id, *node));
-                let replicas = replicas.collect();
-                self.apply(Command::ReplicasAdded { replicas });
+                let replicas: Vec<_> = replicas.collect();
+                self.apply(Command::ReplicasAdded(v1::LogReplicas::new(&replicas)));
                 let hashes = vec![[2; 32]; spec.stripe.parity().len()];
                 let stripe = verification_of(&spec, &hashes).expect("complete").stripe;
                 let StripePurpose::Encode { replaces, .. } = spec.purpose else {
                     panic!("the policy has not changed");
                 };
                 self.stripes.push(stripe.clone());
-                self.apply(Command::Erasure(ErasureChange::CreateStripe {
-                    stripe,
-                    replaces,
+                self.apply(Command::CreateStripe(v1::LogCreateStripe {
+                    stripe: Some((&stripe).into()),
+                    replaces: Some(v1::LogStripeIds::new(&replaces)),
                 }));
             }
         }

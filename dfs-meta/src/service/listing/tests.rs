@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 
 use dfs_fsm::{Command, CommandBatch, CommandReply};
-use dfs_proto::{convert::kind_to_wire, v1::mutate_request::Op};
-use dfs_types::{SessionId, Uuid};
+use dfs_proto::{
+    convert::{id_bytes, kind_to_wire},
+    v1::mutate_request::Op,
+};
+use dfs_types::SessionId;
 use proptest::prelude::*;
 
 use super::*;
@@ -37,11 +40,11 @@ struct Tree {
 impl Tree {
     fn new() -> Self {
         let mut state = MetaState::default();
-        let open = Command::OpenSession {
-            client_id: Uuid([1; 16]),
+        let open = Command::OpenSession(v1::LogOpenSession {
+            client_id: id_bytes(&[1; 16]),
             description: String::new(),
-            credential: crate::test_support::unrestricted(),
-        };
+            credential: Some((&crate::test_support::unrestricted()).into()),
+        });
         let outcome = state
             .apply(&CommandBatch {
                 now_ns: 1,
@@ -60,12 +63,12 @@ impl Tree {
 
     fn run(&mut self, op: Op) -> Option<InodeId> {
         self.seq += 1;
-        let command = Command::Mutate {
-            session: self.session,
+        let command = Command::Mutate(v1::MutateRequest {
+            session_id: self.session.0,
             seq: self.seq,
             acked: self.seq - 1,
-            op,
-        };
+            op: Some(op),
+        });
         let outcome = self
             .state
             .apply(&CommandBatch {

@@ -566,9 +566,7 @@ fn describe(cluster: &TestCluster, inodes: &[u64]) -> Vec<String> {
 async fn hostile_client_cannot_reach_anything_outside_of_its_subtree() {
     let cluster = TestCluster::start(fast_settings()).await;
     cluster.add_storage(3).await;
-    let retention = Command::SetTrashRetention {
-        retention_ns: 1 << 50,
-    };
+    let retention = Command::SetTrashRetentionNs(1 << 50);
     cluster
         .raft()
         .propose(retention)

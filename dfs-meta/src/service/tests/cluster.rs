@@ -17,7 +17,7 @@ use dfs_rpc::{
     transport::{self, Channel},
 };
 use dfs_types::{
-    ChunkId, CredentialId, ErrorCode, InodeId, UploadId, Uuid,
+    ChunkId, CredentialId, ErrorCode, InodeId, UploadId,
     commit::{FileCommit, NewLink},
     credential::{AccessScope, Role},
     id::Pin,
@@ -151,14 +151,15 @@ impl TestCluster {
     /// Registers `count` storage nodes with ids from 1. They send no heartbeats.
     pub(super) async fn add_storage(&self, count: u8) {
         for n in 1..=count {
-            let register = Command::RegisterNode {
-                uuid: Uuid([n; 16]),
+            let register = Command::RegisterNode(v1::RegisterNodeRequest {
+                node_uuid: id_bytes(&[n; 16]),
                 name: format!("storage-{n}"),
                 address: format!("host-{n}:1"),
                 rack: String::new(),
                 capacity_bytes: 1 << 30,
                 incarnation: bound_incarnation(self.storage_credentials(n).credential().id, 1),
-            };
+                ..Default::default()
+            });
             self.raft()
                 .propose(register)
                 .await

@@ -6,7 +6,6 @@ use dfs_types::{
     ChunkId, ErrorCode, InodeId, NodeId, UploadId,
     commit::{FileCommit, NewLink},
     id::Pin,
-    node::NodeLiveness,
 };
 
 use super::cluster::{TestClient, TestCluster, commit, commit_results};
@@ -28,11 +27,11 @@ async fn layout_is_fetched_in_ranges_with_healthy_replicas_first() {
         .commit_chunks(file, &ids, &[2, 3])
         .await
         .expect("commits");
-    let suspect = Command::SetNodeHealth {
-        node: NodeId(2),
-        health: NodeLiveness::Suspect,
-        from: NodeLiveness::Alive,
-    };
+    let suspect = Command::SetNodeHealth(v1::LogNodeHealth {
+        node_id: 2,
+        health: v1::NodeState::Suspect.into(),
+        from: v1::NodeState::Alive.into(),
+    });
     let applied = cluster.raft().propose(suspect).await.expect("committed");
     applied.expect("node is alive");
 

@@ -2,7 +2,7 @@
 
 use std::{sync::mpsc, thread, time::Duration};
 
-use dfs_proto::v1;
+use dfs_proto::{convert::id_bytes, v1};
 use dfs_types::{ChunkId, ErrorCode, id::Pin};
 
 use super::cluster::{TestClient, TestCluster, code, fast_settings, unlink};
@@ -106,11 +106,11 @@ async fn session_whose_opening_has_not_completed_delays_nobody() {
     let cluster = TestCluster::start(LeaderSettings::default()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     // This is what a request leaves that fails or is cancelled after its proposal.
-    let open = dfs_fsm::Command::OpenSession {
-        client_id: dfs_types::Uuid([2; 16]),
+    let open = dfs_fsm::Command::OpenSession(v1::LogOpenSession {
+        client_id: id_bytes(&[2; 16]),
         description: String::new(),
-        credential: cluster.admin_credentials().credential().clone(),
-    };
+        credential: Some((&cluster.admin_credentials().credential()).into()),
+    });
     cluster.controller().apply(open).await.expect("opens");
 
     let lock = exclusive_lock(&client);

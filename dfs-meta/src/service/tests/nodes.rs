@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dfs_proto::{
     WIRE_VERSION,
     convert::{chunk_id, id_bytes},
-    v1::{self, metadata_service_client::MetadataServiceClient},
+    v1::{self, log_administer::Action, metadata_service_client::MetadataServiceClient},
 };
 use dfs_rpc::transport::Channel;
 use dfs_types::{ChunkId, ErrorCode, UploadId, id::Pin};
@@ -1243,10 +1243,10 @@ async fn wiped_node_is_refused_until_its_predecessor_is_removed() {
     assert_eq!(refused.len(), 1);
     assert!(refused[0].evidence.contains("not mounted"), "{refused:?}");
 
-    let removal = dfs_fsm::Command::Administer {
-        node: dfs_types::NodeId(first),
-        action: dfs_fsm::AdminAction::FORCED_REMOVAL,
-    };
+    let removal = dfs_fsm::Command::Administer(v1::LogAdminister::new(
+        dfs_types::NodeId(first),
+        Action::ForceRemove,
+    ));
     cluster.controller().apply(removal).await.expect("removes");
     nodes.0.remove(0);
     let response = cluster.storage(1).register_node(request).await;

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use dfs_fsm::{AdminAction, Command, EventKind, MetaState, check::check};
-use dfs_types::{ChunkId, NodeId, node::NodeLiveness};
+use dfs_fsm::{Command, EventKind, MetaState, check::check};
+use dfs_proto::v1::{self, log_administer::Action};
+use dfs_types::{ChunkId, NodeId};
 
 use super::cluster::{TestClient, TestCluster};
 use crate::leader::{LeaderSettings, redundancy::SMALL_SCAN_MAX};
@@ -56,15 +57,18 @@ async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
 #[tokio::test]
 async fn large_scan_runs_in_the_background_and_records_an_event() {
     let (cluster, count) = filled(SMALL_SCAN_MAX).await;
-    let mark_dead = |node| Command::SetNodeHealth {
-        node: NodeId(node),
-        health: NodeLiveness::Dead,
-        from: NodeLiveness::Alive,
+    let mark_dead = |node| {
+        Command::SetNodeHealth(v1::LogNodeHealth {
+            node_id: node,
+            health: v1::NodeState::Dead.into(),
+            from: v1::NodeState::Alive.into(),
+        })
     };
-    let lower_replication = Command::SetReplication {
+    let lower_replication = Command::SetReplication(v1::ClusterSettings {
+        chunk_size: 0,
         replication: 2,
         write_quorum: 2,
-    };
+    });
     let changes = [
         (mark_dead(1), count),
         (lower_replication, 0),
@@ -90,8 +94,12 @@ async fn large_scan_runs_in_the_background_and_records_an_event() {
 async fn leader_drops_all_replicas_of_a_removed_node() {
     let (cluster, count) = filled(2 * dfs_fsm::RELEASE_STEP as u64).await;
     let node = NodeId(1);
-    let action = AdminAction::FORCED_REMOVAL;
-    apply(&cluster, Command::Administer { node, action }).await;
+    let action = Action::ForceRemove;
+    apply(
+        &cluster,
+        Command::Administer(v1::LogAdminister::new(node, action)),
+    )
+    .await;
     let is_forgotten = |state: &MetaState| state.replicas_on(node).chunks == 0;
     wait_until(async || cluster.raft().read_local(is_forgotten)).await;
     let chunks = cluster.status().await.chunks.expect("present");

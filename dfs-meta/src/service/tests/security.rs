@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use dfs_fsm::{Command, CredentialRecord, EventKind, SecurityChange, TokenRecord};
+use dfs_fsm::{Command, CredentialRecord, EventKind, TokenRecord};
 use dfs_proto::{
     convert::{id_bytes, security::role_to_wire},
     status::RpcError,
@@ -89,8 +89,8 @@ fn security(cluster: &TestCluster) -> SecurityServiceClient<Channel> {
     SecurityServiceClient::new(cluster.channel())
 }
 
-async fn apply(cluster: &TestCluster, change: SecurityChange) {
-    let applied = cluster.controller().apply(Command::Security(change)).await;
+async fn apply(cluster: &TestCluster, change: Command) {
+    let applied = cluster.controller().apply(change).await;
     applied.expect("the change is accepted");
 }
 
@@ -117,7 +117,7 @@ async fn store_token(cluster: &TestCluster, secret: &str, expires_ns: i64, revok
         expires_ns,
         revoked,
     };
-    apply(cluster, SecurityChange::CreateToken(token)).await;
+    apply(cluster, Command::CreateToken((&token).into())).await;
 }
 
 fn public_key() -> Vec<u8> {
@@ -268,7 +268,7 @@ async fn refresh_appends_an_entry_only_for_a_change() {
         .expect("refreshes");
     assert_eq!(applied_index(&cluster), before);
 
-    apply(&cluster, SecurityChange::SetCertificateLifetime(3600)).await;
+    apply(&cluster, Command::SetCertificateLifetimeS(3600)).await;
     let old_expiry = client.expires_ns();
     refresh(cluster.address(), &client).await.expect("renews");
     assert!(client.expires_ns() < old_expiry);
@@ -355,12 +355,15 @@ async fn expired_credentials_stay_listed_until_the_cluster_is_back() {
     storage.role = dfs_types::credential::Role::Storage;
     storage.name = "storage-9".to_owned();
     let record = |expires_ns| {
-        SecurityChange::RecordCredential(CredentialRecord {
-            credential: storage.clone(),
-            created_ns: 1,
-            expires_ns,
-            confirmed_authority: None,
-        })
+        Command::RecordCredential(
+            (&CredentialRecord {
+                credential: storage.clone(),
+                created_ns: 1,
+                expires_ns,
+                confirmed_authority: None,
+            })
+                .into(),
+        )
     };
     let tokens = || {
         cluster
@@ -421,7 +424,7 @@ async fn status_lists_only_expiring_credentials_that_are_in_use() {
             expires_ns: wall_clock_ns(),
             confirmed_authority: None,
         };
-        apply(&cluster, SecurityChange::RecordCredential(record)).await;
+        apply(&cluster, Command::RecordCredential((&record).into())).await;
     }
     assert_eq!(cluster.status().await.expiring_credentials.len(), 2);
     let refreshed = refresh(cluster.address(), cluster.meta_credentials()).await;

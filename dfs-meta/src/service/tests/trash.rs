@@ -25,10 +25,7 @@ async fn clock_jump_does_not_expire_trash() {
                 .expect("command succeeds"),
         )
     };
-    apply_command(Command::SetTrashRetention {
-        retention_ns: 600_000_000_000,
-    })
-    .await;
+    apply_command(Command::SetTrashRetentionNs(600_000_000_000)).await;
     let session = SessionId(TestClient::open(&cluster, 1).await.session);
     let parent = InodeId::ROOT;
     let name = b"f".to_vec();
@@ -51,12 +48,12 @@ async fn clock_jump_does_not_expire_trash() {
             caller_uid: 0,
         }),
     ]) {
-        apply_command(Command::Mutate {
-            session,
+        apply_command(Command::Mutate(v1::MutateRequest {
+            session_id: session.0,
             seq,
             acked: 0,
-            op,
-        })
+            op: Some(op),
+        }))
         .await;
     }
 

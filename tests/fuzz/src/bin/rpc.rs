@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_fsm::{MetaState, check::check, codec, kv::MemoryStore};
+use dfs_fsm::{CommandBatch, MetaState, check::check, kv::MemoryStore};
 use dfs_fuzz::{add_seed, protobuf};
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::stream::{self, ChunkStreamReader, MessageReader, StreamItem};
@@ -37,7 +37,7 @@ const RECORDED_BYTES_MAX: usize = 4096;
 static STATES: LazyLock<Vec<(MetaState, i64)>> = LazyLock::new(|| {
     let mut states = vec![(MetaState::default(), 0)];
     for bytes in recorded_batches() {
-        let batch = codec::decode_batch(&bytes).expect("the recorded log is current");
+        let batch = CommandBatch::decode(&bytes).expect("the recorded log is current");
         let (mut state, last_ns) = states[states.len() - 1].clone();
         state.advance_clock(last_ns, batch.now_ns);
         state.apply(&batch);
@@ -71,11 +71,11 @@ libfuzzer_sys::fuzz_mutator!(|data: &mut [u8], size: usize, size_max: usize, see
 /// Applies a batch. No field value may cause a panic, break an invariant, or produce a state that
 /// cannot be loaded again.
 fn apply(state: usize, bytes: &[u8]) {
-    let Ok(batch) = codec::decode_batch(bytes) else {
+    let Ok(batch) = CommandBatch::decode(bytes) else {
         return;
     };
-    let encoded = codec::encode_batch(&batch);
-    assert_eq!(codec::decode_batch(&encoded).expect("round trip"), batch);
+    let encoded = batch.clone().encode();
+    assert_eq!(CommandBatch::decode(&encoded).expect("round trip"), batch);
 
     let (before, last_ns) = &STATES[state % STATES.len()];
     let mut state = before.clone();

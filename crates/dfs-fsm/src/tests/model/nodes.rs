@@ -1,12 +1,13 @@
 //! Storage nodes in the model: health and admin state.
 
+use dfs_proto::v1::{self, log_administer::Action};
 use dfs_types::{
     ErrorCode,
     node::{NodeLiveness, NodeState},
 };
 
 use super::{Model, ModelResult};
-use crate::{AdminAction, AdminState, RemovalCheck};
+use crate::AdminState;
 
 /// Stands for any dependency version that is not the current one.
 pub(in super::super) const OUTDATED_VERSION: u64 = u64::MAX;
@@ -63,49 +64,54 @@ impl Model {
         Ok(None)
     }
 
-    pub(super) fn administer(&mut self, now_ns: i64, id: u32, action: AdminAction) -> ModelResult {
+    pub(super) fn administer(&mut self, now_ns: i64, change: &v1::LogAdminister) -> ModelResult {
+        let v1::LogAdminister {
+            node_id: id,
+            version,
+            until_ns,
+            ..
+        } = *change;
         let node = self.nodes[&id];
-        let next = match (action, node.admin) {
+        let next = match (change.action(), node.admin) {
             (_, AdminState::Decommissioned) => return Err(ErrorCode::NotPermitted),
-            (AdminAction::Drain, AdminState::Draining | AdminState::Drained) => node.admin,
-            (AdminAction::Drain, _) if node.health == NodeLiveness::Dead => {
+            (Action::Drain, AdminState::Draining | AdminState::Drained) => node.admin,
+            (Action::Drain, _) if node.health == NodeLiveness::Dead => {
                 return Err(ErrorCode::NotPermitted);
             }
-            (AdminAction::Drain, _) => AdminState::Draining,
-            (AdminAction::Undrain, AdminState::Draining | AdminState::Drained) => {
-                AdminState::InService
-            }
-            (AdminAction::Undrain, admin) => admin,
-            (AdminAction::FinishDrain { .. }, AdminState::Drained) => AdminState::Drained,
-            (AdminAction::FinishDrain { version }, AdminState::Draining)
+            (Action::Drain, _) => AdminState::Draining,
+            (Action::Undrain, AdminState::Draining | AdminState::Drained) => AdminState::InService,
+            (Action::Undrain, admin) => admin,
+            (Action::FinishDrain, AdminState::Drained) => AdminState::Drained,
+            (Action::FinishDrain, AdminState::Draining)
                 if node.is_live() && version != OUTDATED_VERSION =>
             {
                 AdminState::Drained
             }
-            (AdminAction::FinishDrain { .. }, _) => return Err(ErrorCode::NodeStateConflict),
-            (AdminAction::StartMaintenance { .. }, _) if node.is_draining() || !node.is_live() => {
+            (Action::FinishDrain, _) => return Err(ErrorCode::NodeStateConflict),
+            (Action::StartMaintenance, _) if node.is_draining() || !node.is_live() => {
                 return Err(ErrorCode::NotPermitted);
             }
-            (AdminAction::StartMaintenance { until_ns }, _) if until_ns <= now_ns => {
+            (Action::StartMaintenance, _) if until_ns <= now_ns => {
                 return Err(ErrorCode::InvalidArgument);
             }
-            (AdminAction::StartMaintenance { until_ns }, _) => AdminState::Maintenance { until_ns },
-            (
-                AdminAction::EndMaintenance { expired: true },
-                AdminState::Maintenance { until_ns },
-            ) if now_ns < until_ns => {
+            (Action::StartMaintenance, _) => AdminState::Maintenance { until_ns },
+            (Action::ExpireMaintenance, AdminState::Maintenance { until_ns })
+                if now_ns < until_ns =>
+            {
                 return Err(ErrorCode::NodeStateConflict);
             }
-            (AdminAction::EndMaintenance { .. }, AdminState::Maintenance { .. }) => {
-                AdminState::InService
+            (
+                Action::EndMaintenance | Action::ExpireMaintenance,
+                AdminState::Maintenance { .. },
+            ) => AdminState::InService,
+            (Action::EndMaintenance | Action::ExpireMaintenance | Action::AcceptDisks, admin) => {
+                admin
             }
-            (AdminAction::EndMaintenance { .. } | AdminAction::AcceptDisks, admin) => admin,
-            (AdminAction::Remove { check, .. }, _) => match check {
-                RemovalCheck::Verified {
-                    version: OUTDATED_VERSION,
-                } => return Err(ErrorCode::NodeStateConflict),
-                RemovalCheck::Verified { .. } | RemovalCheck::Forced => AdminState::Decommissioned,
-            },
+            (Action::Remove, _) if version == OUTDATED_VERSION => {
+                return Err(ErrorCode::NodeStateConflict);
+            }
+            (Action::Remove | Action::ForceRemove, _) => AdminState::Decommissioned,
+            (Action::Unspecified, _) => panic!("the command has no action"),
         };
         self.nodes.get_mut(&id).expect("one of ours").admin = next;
         if next == AdminState::Decommissioned {

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use dfs_fsm::{Command, CommandReply};
-use dfs_proto::status::RpcError;
+use dfs_proto::{convert::id_bytes, status::RpcError, v1};
 use dfs_rpc::{security::DataEncryption, transport};
 use dfs_types::{ErrorCode, SessionId, Uuid, credential::Role};
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
@@ -301,11 +301,11 @@ pub(super) async fn open_session(
     description: &str,
 ) -> Result<SessionId, RpcError> {
     let outcome = handle
-        .propose(Command::OpenSession {
-            client_id,
+        .propose(Command::OpenSession(v1::LogOpenSession {
+            client_id: id_bytes(client_id.as_bytes()),
             description: description.into(),
-            credential: crate::test_support::unrestricted(),
-        })
+            credential: Some((&crate::test_support::unrestricted()).into()),
+        }))
         .await?;
     match outcome {
         Ok(CommandReply::Session { session, .. }) => Ok(session),

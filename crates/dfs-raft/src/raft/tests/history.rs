@@ -1,8 +1,7 @@
 //! A node keeps the entries that a new leader lacks until the storage nodes have confirmed that leader.
 
-use dfs_fsm::{Command, SafeModeChange};
-use dfs_proto::status::RpcError;
-use dfs_types::Uuid;
+use dfs_fsm::Command;
+use dfs_proto::{convert::id_bytes, status::RpcError, v1};
 use openraft::{
     entry::RaftEntry as _, raft::AppendEntriesRequest, storage::RaftLogStorageExt as _,
 };
@@ -30,14 +29,15 @@ impl Divergence {
     async fn start() -> Self {
         let mut group = Group::start(3).await;
         let keeper = group.leader().await;
-        let register = Command::RegisterNode {
-            uuid: Uuid([1; 16]),
+        let register = Command::RegisterNode(v1::RegisterNodeRequest {
+            node_uuid: id_bytes(&[1; 16]),
             name: "storage-1".into(),
             address: "127.0.0.1:1".into(),
             rack: String::new(),
             capacity_bytes: 1 << 30,
             incarnation: 1,
-        };
+            ..Default::default()
+        });
         apply(&group, keeper, register).await;
         let index = group.acknowledged_index().await;
         for at in 0..3 {
@@ -120,13 +120,13 @@ async fn entry_is_kept_until_the_leader_is_confirmed() {
 async fn entry_is_kept_from_a_disputed_leader_until_the_loss_is_accepted() {
     let mut case = Divergence::start().await;
     let evidence = "storage-1 has seen more".to_owned();
-    let conflict = SafeModeChange::ReportConflict { evidence };
-    apply(&case.group, case.leader, Command::SafeMode(conflict)).await;
+    let conflict = Command::ReportTimelineConflict(evidence);
+    apply(&case.group, case.leader, conflict).await;
     case.group.handle(case.leader).history().establish();
     case.group.restart(case.keeper).await;
     case.assert_kept().await;
-    let accept = SafeModeChange::AcceptTimeline { epoch: 1, leap: 1 };
-    apply(&case.group, case.leader, Command::SafeMode(accept)).await;
+    let accept = Command::AcceptTimeline(v1::LogAcceptTimeline { epoch: 1, leap: 1 });
+    apply(&case.group, case.leader, accept).await;
     case.end_after_catching_up().await;
 }
 

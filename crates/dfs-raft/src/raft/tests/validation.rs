@@ -239,3 +239,12 @@ async fn rescue_fails_cleanly_at_the_maximum_term() {
     let error = rescue(&group.path(0), None, None).await.unwrap_err();
     assert!(matches!(error, RecoveryError::TermOverflow), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn malformed_command_is_not_proposed() {
+    let group = Group::start(1).await;
+    let leader = group.handle(0);
+    let malformed = dfs_fsm::Command::RevokeToken("too short".into());
+    let error = leader.propose(malformed).await.unwrap_err();
+    assert_eq!(error.code, ErrorCode::InvalidArgument);
+}

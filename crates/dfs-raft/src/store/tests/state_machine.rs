@@ -6,8 +6,11 @@ use dfs_fsm::{
     ClusterSettings, Command, CommandBatch, FEATURE_VERSION_MAX, MetaState,
     kv::{TableId, catch_fault},
 };
-use dfs_proto::v1::{self, mutate_request::Op};
-use dfs_types::{ChunkId, ClusterId, InodeId, SessionId, UploadId, Uuid, commit::NewLink};
+use dfs_proto::{
+    convert::id_bytes,
+    v1::{self, mutate_request::Op},
+};
+use dfs_types::{ChunkId, InodeId, UploadId, commit::NewLink};
 use futures::FutureExt as _;
 use openraft::{EntryPayload, RaftSnapshotBuilder as _, storage::RaftStateMachine as _};
 use tokio_util::sync::CancellationToken;
@@ -96,19 +99,24 @@ fn files(data_dir: &Path) -> Vec<String> {
 fn commands() -> Vec<Command> {
     let name = b"large".to_vec();
     let upload_id = UploadId([3; 16]);
-    let register = |n: u8| Command::RegisterNode {
-        uuid: Uuid([n; 16]),
-        name: format!("storage-{n}"),
-        address: format!("10.0.0.{n}:4000"),
-        rack: String::new(),
-        capacity_bytes: 1 << 44,
-        incarnation: 1,
+    let register = |n: u8| {
+        Command::RegisterNode(v1::RegisterNodeRequest {
+            node_uuid: id_bytes(&[n; 16]),
+            name: format!("storage-{n}"),
+            address: format!("10.0.0.{n}:4000"),
+            rack: String::new(),
+            capacity_bytes: 1 << 44,
+            incarnation: 1,
+            ..Default::default()
+        })
     };
-    let mutate = |seq, op| Command::Mutate {
-        session: SessionId(1),
-        seq,
-        acked: 0,
-        op,
+    let mutate = |seq, op| {
+        Command::Mutate(v1::MutateRequest {
+            session_id: 1,
+            seq,
+            acked: 0,
+            op: Some(op),
+        })
     };
     let parent = InodeId::ROOT;
     let chunks: Vec<_> = (0..LARGE_FILE_CHUNKS)
@@ -117,18 +125,18 @@ fn commands() -> Vec<Command> {
     let file = new_file(InodeId(2), parent, &name, NewLink::Exclusive);
     let files = vec![append_chunks(file, &chunks, &[1, 2, 3])];
     vec![
-        Command::InitCluster {
-            cluster_id: ClusterId([1; 16]),
-            settings: ClusterSettings::default(),
-        },
+        Command::InitCluster(v1::LogInitCluster {
+            cluster_id: id_bytes(&[1; 16]),
+            settings: Some(ClusterSettings::default().into()),
+        }),
         register(1),
         register(2),
         register(3),
-        Command::OpenSession {
-            client_id: Uuid([9; 16]),
+        Command::OpenSession(v1::LogOpenSession {
+            client_id: id_bytes(&[9; 16]),
             description: String::new(),
-            credential: crate::test_support::unrestricted(),
-        },
+            credential: Some((&crate::test_support::unrestricted()).into()),
+        }),
         mutate(1, Op::LeaseInodes(v1::LeaseInodes { count: 1 })),
         mutate(2, commit_all(&files)),
         mutate(
@@ -149,7 +157,9 @@ async fn unknown_command_stops_apply() {
     let batch = SharedBatch::from_wire(&v1::LogBatch {
         now_ns: 1,
         commands: vec![
-            (&Command::FinishRestore).into(),
+            v1::LogCommand {
+                kind: Some(Command::FinishRestore(v1::LogEmpty {})),
+            },
             v1::LogCommand { kind: None },
         ],
         proposer: 1,
@@ -173,7 +183,7 @@ async fn unsupported_feature_version_stops_apply() {
     let state_machine = start_at(tmp.path(), 1).await;
     let before = state_of(&state_machine);
     let version = FEATURE_VERSION_MAX + 1;
-    let raise = entry(3, 3, vec![Command::SetFeatureVersion { version }]);
+    let raise = entry(3, 3, vec![Command::SetFeatureVersion(version)]);
     let result = state_machine
         .apply_entries(vec![session(2, 5), raise])
         .await;
@@ -194,7 +204,7 @@ async fn store_with_unsupported_feature_version_is_preserved() {
     let tmp = tempfile::tempdir().unwrap();
     let state_machine = start(tmp.path());
     let version = FEATURE_VERSION_MAX;
-    let raise = entry(1, 1, vec![Command::SetFeatureVersion { version }]);
+    let raise = entry(1, 1, vec![Command::SetFeatureVersion(version)]);
     state_machine.apply_entries(vec![raise]).await.unwrap();
     checkpoint(&state_machine).await;
     let older = StoreDir::open(tmp.path(), 1 << 20, version - 1).unwrap();

@@ -1,7 +1,7 @@
 use dfs_fsm::{ApplyResult, ClusterSettings, Command, CommandBatch};
-use dfs_proto::convert::set_attr_to_wire;
+use dfs_proto::convert::{id_bytes, set_attr_to_wire};
 use dfs_types::{
-    ClusterId, CredentialId, SetAttr, Uuid,
+    CredentialId, SetAttr,
     commit::NewLink,
     credential::{AccessScope, IdentityMapping},
 };
@@ -43,17 +43,17 @@ impl Fixture {
             caller_uid: 0,
         };
         fixture.apply_barrier();
-        let init = Command::InitCluster {
-            cluster_id: ClusterId([1; 16]),
-            settings: ClusterSettings::default(),
-        };
+        let init = Command::InitCluster(v1::LogInitCluster {
+            cluster_id: id_bytes(&[1; 16]),
+            settings: Some(ClusterSettings::default().into()),
+        });
         fixture.apply(init).expect("initializes");
         for n in 1..=2 {
-            let open = Command::OpenSession {
-                client_id: Uuid([n; 16]),
+            let open = Command::OpenSession(v1::LogOpenSession {
+                client_id: id_bytes(&[n; 16]),
                 description: String::new(),
-                credential: crate::test_support::unrestricted(),
-            };
+                credential: Some((&crate::test_support::unrestricted()).into()),
+            });
             fixture.apply(open).expect("opens");
             let lease = Op::LeaseInodes(v1::LeaseInodes { count: 1 << 16 });
             fixture.run(SessionId(n.into()), lease).expect("leases");
@@ -112,12 +112,12 @@ impl Fixture {
     }
 
     fn apply_mutation(&mut self, id: MutationId, op: Op) -> Result<(), ErrorCode> {
-        let command = Command::Mutate {
-            session: id.session,
+        let command = Command::Mutate(v1::MutateRequest {
+            session_id: id.session.0,
             seq: id.seq,
             acked: 0,
-            op,
-        };
+            op: Some(op),
+        });
         self.apply(command).map(drop).map_err(|error| error.code())
     }
 
@@ -316,7 +316,7 @@ fn shared_reservation_lasts_until_its_last_holder_leaves() {
     assert_eq!(f.reserve(B, &claim("f", 3), CreateMode::Shared), granted(2));
     f.table.abandon(A, InodeId(2));
     assert_eq!(f.exclusive(A, &claim("f", 4)), TAKEN);
-    f.apply(Command::CloseSession { session: B }).expect("ok");
+    f.apply(Command::CloseSession(B.0)).expect("ok");
     f.table.drop_ended_sessions(&f.metadata);
     assert_eq!((f.table.reservation_count(), f.table.hold_count), (0, 0));
     assert_eq!(f.exclusive(A, &claim("f", 4)), granted(4));
@@ -556,11 +556,11 @@ fn mapped_identity_cannot_replace_a_reserved_name_by_claiming_to_be_root() {
         identity: IdentityMapping::Fixed { uid: 7, gid: 7 },
         ..AccessScope::default()
     };
-    let open = Command::OpenSession {
-        client_id: Uuid([3; 16]),
+    let open = Command::OpenSession(v1::LogOpenSession {
+        client_id: id_bytes(&[3; 16]),
         description: String::new(),
-        credential: Credential::client(CredentialId([3; 16]), scope),
-    };
+        credential: Some((&Credential::client(CredentialId([3; 16]), scope)).into()),
+    });
     f.apply(open).expect("opens");
     let mapped = SessionId(3);
     assert_eq!(

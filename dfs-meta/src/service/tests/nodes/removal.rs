@@ -19,10 +19,7 @@ async fn repair_waits_for_pending_delete_on_target() {
     nodes.node(third).ignores_deletes = true;
     // An interrupted upload left the chunk behind. Orphans are deleted node by node, starting with
     // this one.
-    let delete_orphans = Command::DeleteOrphans {
-        node: NodeId(third),
-        chunks: vec![chunk],
-    };
+    let delete_orphans = Command::DeleteOrphans(v1::LogNodeChunks::new(NodeId(third), &[chunk]));
     cluster
         .raft()
         .propose(delete_orphans)

@@ -15,10 +15,10 @@ async fn one_witness_protects_its_chunks_and_two_stop_the_cluster() {
         ..genuine
     };
     let schedule_deletion = async |node: u32, byte: u8| {
-        let command = Command::DeleteOrphans {
-            node: NodeId(node),
-            chunks: vec![ChunkId([byte; ChunkId::LEN])],
-        };
+        let command = Command::DeleteOrphans(v1::LogNodeChunks::new(
+            NodeId(node),
+            &vec![ChunkId([byte; ChunkId::LEN])],
+        ));
         cluster
             .controller()
             .apply(command)

@@ -1,19 +1,23 @@
 use std::collections::HashSet;
 
-use dfs_proto::{convert::set_attr_to_wire, v1::mutate_request::Op};
+use dfs_proto::{
+    convert::{set_attr_to_wire, subvolume::snapshot_period_to_wire},
+    v1::{log_administer::Action, log_subvolume::Change, mutate_request::Op},
+};
 use dfs_types::{
-    ChunkRef, ClusterId, SetAttr, SetTime, SnapshotId, SubvolumeId, Timestamp,
+    ChunkRef, ChunkSlice, Extent, SetAttr, SetTime, SubvolumeId, Timestamp,
     commit::{Edit, FileCommit, NewInode, NewLink},
     credential::Capability,
     erasure::{ErasureMode, ErasurePolicy},
-    node::{NodeLiveness, NodeState},
+    node::NodeState,
     subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
 };
 use strum::VariantNames as _;
 
 use super::*;
 use crate::{
-    ClusterSettings, RepairLimits,
+    ClusterSettings, EventKind, RepairLimits,
+    tests::fixture::{admin, maintenance_until},
     tests::fixture::{commit_all, receive, rmdir},
 };
 
@@ -215,43 +219,50 @@ fn operations() -> Vec<Op> {
 }
 
 /// Every change of a subvolume. Limits of 0 must not decode as absent.
-fn subvolume_changes() -> Vec<SubvolumeChange> {
+fn subvolume_changes() -> Vec<v1::LogSubvolume> {
     let id = SubvolumeId(9);
     let mut changes = vec![
-        SubvolumeChange::Create { root: INO },
-        SubvolumeChange::Convert { id },
-        SubvolumeChange::Remove { id },
-        SubvolumeChange::SetQuota {
+        v1::LogSubvolume::new(SubvolumeId::NONE, Change::Create(INO.0)),
+        v1::LogSubvolume::new(id, Change::Convert(v1::LogEmpty {})),
+        v1::LogSubvolume::new(id, Change::Remove(v1::LogEmpty {})),
+        v1::LogSubvolume::new(
             id,
-            quota: Quota {
-                bytes: Some(0),
-                inodes: None,
-            },
-        },
-        SubvolumeChange::SetPolicy {
+            Change::SetQuota(
+                Quota {
+                    bytes: Some(0),
+                    inodes: None,
+                }
+                .into(),
+            ),
+        ),
+        v1::LogSubvolume::new(
             id,
-            policy: SubvolumePolicy {
-                replicas: Some(2),
-                write_once: true,
-                trash_retention_ns: Some(0),
-                erasure: ErasurePolicy {
-                    mode: Some(ErasureMode::Off),
-                    after_s: Some(0),
-                },
-            },
-        },
-        SubvolumeChange::SetSchedule {
+            Change::SetPolicy(
+                SubvolumePolicy {
+                    replicas: Some(2),
+                    write_once: true,
+                    trash_retention_ns: Some(0),
+                    erasure: ErasurePolicy {
+                        mode: Some(ErasureMode::Off),
+                        after_s: Some(0),
+                    },
+                }
+                .into(),
+            ),
+        ),
+        v1::LogSubvolume::new(
             id,
-            schedule: SnapshotSchedule {
-                hourly: 1,
-                daily: 2,
-                weekly: 3,
-            },
-        },
-        SubvolumeChange::DeleteSnapshot {
-            snapshot: SnapshotId(4),
-        },
-        SubvolumeChange::Reclaim,
+            Change::SetSchedule(
+                SnapshotSchedule {
+                    hourly: 1,
+                    daily: 2,
+                    weekly: 3,
+                }
+                .into(),
+            ),
+        ),
+        v1::LogSubvolume::new(SubvolumeId::NONE, Change::DeleteSnapshot(4)),
+        v1::LogSubvolume::new(SubvolumeId::NONE, Change::Reclaim(v1::LogEmpty {})),
     ];
     let periods = [
         None,
@@ -259,11 +270,15 @@ fn subvolume_changes() -> Vec<SubvolumeChange> {
         Some(SnapshotPeriod::Daily),
         Some(SnapshotPeriod::Weekly),
     ];
-    changes.extend(periods.map(|period| SubvolumeChange::CreateSnapshot {
-        id,
-        name: "é".into(),
-        period,
-        token: u64::MAX,
+    changes.extend(periods.map(|period| {
+        v1::LogSubvolume::new(
+            id,
+            Change::CreateSnapshot(v1::LogSnapshot {
+                name: "é".into(),
+                period: snapshot_period_to_wire(period).into(),
+                token: u64::MAX,
+            }),
+        )
     }));
     changes
 }
@@ -296,142 +311,135 @@ fn commands() -> Vec<Command> {
         },
     ];
     let mut commands = vec![
-        Command::InitCluster {
-            cluster_id: ClusterId([1; 16]),
-            settings: ClusterSettings::default(),
-        },
-        Command::OpenSession {
-            client_id: Uuid([2; 16]),
+        Command::InitCluster(v1::LogInitCluster {
+            cluster_id: id_bytes(&[1; 16]),
+            settings: Some(ClusterSettings::default().into()),
+        }),
+        Command::OpenSession(v1::LogOpenSession {
+            client_id: id_bytes(&[2; 16]),
             description: "client".into(),
-            credential: dfs_types::credential::Credential::client(
-                dfs_types::CredentialId([3; 16]),
-                dfs_types::credential::AccessScope {
-                    path: "/a/b".parse().unwrap(),
-                    read_only: true,
-                    identity: dfs_types::credential::IdentityMapping::Fixed { uid: 4, gid: 5 },
-                },
+            credential: Some(
+                (&dfs_types::credential::Credential::client(
+                    dfs_types::CredentialId([3; 16]),
+                    dfs_types::credential::AccessScope {
+                        path: "/a/b".parse().unwrap(),
+                        read_only: true,
+                        identity: dfs_types::credential::IdentityMapping::Fixed { uid: 4, gid: 5 },
+                    },
+                ))
+                    .into(),
             ),
-        },
-        Command::CloseSession {
-            session: SessionId(0),
-        },
-        Command::ExpireSessions {
-            sessions: vec![SessionId(2), SessionId(1)],
-        },
-        Command::RegisterNode {
-            uuid: Uuid([3; 16]),
+        }),
+        Command::CloseSession(0),
+        Command::ExpireSessions([SessionId(2), SessionId(1)].as_slice().into()),
+        Command::RegisterNode(v1::RegisterNodeRequest {
+            node_uuid: id_bytes(&[3; 16]),
             name: "name".into(),
             address: "address".into(),
             rack: "rack".into(),
             capacity_bytes: 1,
             incarnation: 2,
-        },
-        Command::RecordNodePositions {
-            positions: vec![(NodeId(3), crate::SavedPosition { epoch: 4, index: 5 })],
-        },
-        Command::DeregisterNode {
-            node: NODE,
+            ..Default::default()
+        }),
+        Command::RecordNodePositions(v1::LogNodePositions {
+            positions: vec![v1::LogNodePosition {
+                node_id: 3,
+                epoch: 4,
+                index: 5,
+            }],
+        }),
+        Command::DeregisterNode(v1::DeregisterNodeRequest {
+            node_id: NODE.0,
             incarnation: 2,
-        },
-        Command::SetNodeHealth {
-            node: NODE,
-            health: NodeLiveness::Dead,
-            from: NodeLiveness::Suspect,
-        },
-        Command::ReplicasAdded {
-            replicas: vec![(chunk(2), NODE), (chunk(1), NodeId(8))],
-        },
-        Command::ReplicasLost {
-            node: NODE,
-            chunks: chunks.clone(),
-        },
-        Command::ReleaseInodes {
-            inodes: vec![INO, PARENT],
-        },
-        Command::Compact {
-            ino: INO,
-            chunk: chunk_ref(),
-            sources: sources.into(),
-        },
-        Command::ConfirmDeleted {
-            node: NODE,
-            chunks: chunks.clone(),
-        },
-        Command::DeleteOrphans { node: NODE, chunks },
-        Command::SetTrashRetention { retention_ns: -1 },
-        Command::DropTrash { ids: Vec::new() },
-        Command::SetRepairLimits {
-            limits: RepairLimits::default(),
-        },
-        Command::RecordEvents { events },
-        Command::FinishRestore,
-        Command::SafeMode(SafeModeChange::Enter {
-            reason: "upgrade".into(),
         }),
-        Command::SafeMode(SafeModeChange::ReportConflict {
-            evidence: "entry 7".into(),
+        Command::SetNodeHealth(v1::LogNodeHealth {
+            node_id: NODE.0,
+            health: v1::NodeState::Dead.into(),
+            from: v1::NodeState::Suspect.into(),
         }),
-        Command::SafeMode(SafeModeChange::Leave),
-        Command::SafeMode(SafeModeChange::AcceptTimeline { epoch: 5, leap: 6 }),
-        Command::Rebalance {
-            change: RebalanceChange::Start,
-        },
-        Command::Rebalance {
-            change: RebalanceChange::End {
-                reason: String::new(),
-            },
-        },
-        Command::ForgetReplicas { node: NODE },
-        Command::Backup(BackupChange::Begin { hold_s: 0 }),
-        Command::Backup(BackupChange::Finish { hold_s: 2 }),
-        Command::Backup(BackupChange::Release),
-        Command::Backup(BackupChange::Expire),
-        Command::UpdateReferences,
-        Command::SetFeatureVersion { version: 2 },
-        Command::SetReplication {
+        Command::ReplicasAdded(v1::LogReplicas::new(&[
+            (chunk(2), NODE),
+            (chunk(1), NodeId(8)),
+        ])),
+        Command::ReplicasLost(v1::LogNodeChunks::new(NODE, &chunks)),
+        Command::ReleaseInodes([INO, PARENT].as_slice().into()),
+        crate::compaction_command(INO, &chunk_ref(), &sources),
+        Command::ConfirmDeleted(v1::LogNodeChunks::new(NODE, &chunks)),
+        Command::DeleteOrphans(v1::LogNodeChunks::new(NODE, &chunks)),
+        Command::SetTrashRetentionNs(-1),
+        Command::DropTrash(v1::LogIds::default()),
+        Command::SetRepairLimits(RepairLimits::default().into()),
+        Command::RecordEvents(events.iter().collect()),
+        Command::FinishRestore(v1::LogEmpty {}),
+        Command::EnterSafeMode("upgrade".into()),
+        Command::ReportTimelineConflict("entry 7".into()),
+        Command::LeaveSafeMode(v1::LogEmpty {}),
+        Command::AcceptTimeline(v1::LogAcceptTimeline { epoch: 5, leap: 6 }),
+        Command::StartRebalance(v1::LogEmpty {}),
+        Command::EndRebalance(String::new()),
+        Command::ForgetReplicas(NODE.0),
+        Command::BeginBackupHoldS(0),
+        Command::FinishBackupHoldS(2),
+        Command::ReleaseBackups(v1::LogEmpty {}),
+        Command::ExpireBackups(v1::LogEmpty {}),
+        Command::UpdateReferences(v1::LogEmpty {}),
+        Command::SetFeatureVersion(2),
+        Command::SetReplication(v1::ClusterSettings {
+            chunk_size: 0,
             replication: 5,
             write_quorum: 4,
-        },
+        }),
     ];
     let actions = [
-        AdminAction::Drain,
-        AdminAction::Undrain,
-        AdminAction::FinishDrain { version: 2 },
-        AdminAction::StartMaintenance { until_ns: 1 },
-        AdminAction::EndMaintenance { expired: false },
-        AdminAction::EndMaintenance { expired: true },
-        AdminAction::AcceptDisks,
-        AdminAction::Remove {
-            check: RemovalCheck::Verified { version: 3 },
+        admin(Action::Drain),
+        admin(Action::Undrain),
+        v1::LogAdminister {
+            version: 2,
+            ..admin(Action::FinishDrain)
+        },
+        maintenance_until(1),
+        admin(Action::EndMaintenance),
+        admin(Action::ExpireMaintenance),
+        admin(Action::AcceptDisks),
+        v1::LogAdminister {
+            version: 3,
             endangered: 4,
             lost: 5,
+            ..admin(Action::Remove)
         },
-        AdminAction::FORCED_REMOVAL,
+        admin(Action::ForceRemove),
     ];
     let changes = crate::tests::security::every_change();
-    commands.extend(changes.into_iter().map(Command::Security));
+    commands.extend(changes);
     let stripe = crate::tests::stripes::stripe("4+2", &[(2, 4), (1, 3)], &[2, 1]);
     let erasure_changes = [
-        ErasureChange::SetPolicy(crate::tests::stripes::policy("10+4")),
-        ErasureChange::RemoveStripes(vec![stripe.id]),
-        ErasureChange::CreateStripe {
-            replaces: vec![stripe.id],
-            stripe,
-        },
+        Command::SetErasurePolicy(crate::tests::stripes::policy("10+4").into()),
+        Command::RemoveStripes(v1::LogStripeIds::new(&[stripe.id])),
+        Command::CreateStripe(v1::LogCreateStripe {
+            stripe: Some((&stripe).into()),
+            replaces: Some(v1::LogStripeIds::new(&[stripe.id])),
+        }),
     ];
-    commands.extend(erasure_changes.map(Command::Erasure));
-    commands.push(Command::Mirror {
-        subvolume: SubvolumeId(4),
+    commands.extend(erasure_changes);
+    commands.push(Command::Mirror(v1::ChangeMirrorRequest {
+        subvolume: 4,
         repository: "s3://bucket".into(),
-        change: v1::change_mirror_request::Change::Claim(3),
-    });
+        change: Some(v1::change_mirror_request::Change::Claim(3)),
+    }));
     commands.extend(subvolume_changes().into_iter().map(Command::Subvolume));
-    commands.extend(actions.map(|action| Command::Administer { node: NODE, action }));
-    commands.extend(operations().into_iter().map(|op| Command::Mutate {
-        session: SessionId(1),
-        seq: 3,
-        acked: 2,
-        op,
+    commands.extend(actions.map(|action| {
+        Command::Administer(v1::LogAdminister {
+            node_id: NODE.0,
+            ..action
+        })
+    }));
+    commands.extend(operations().into_iter().map(|op| {
+        Command::Mutate(v1::MutateRequest {
+            session_id: 1,
+            seq: 3,
+            acked: 2,
+            op: Some(op),
+        })
     }));
     commands
 }
@@ -445,28 +453,31 @@ fn count_variants<T>(values: &[T]) -> usize {
 fn every_command_round_trips() {
     assert_eq!(count_variants(&commands()), Command::VARIANTS.len());
     assert_eq!(count_variants(&operations()), Op::VARIANTS.len());
-    assert_eq!(
-        count_variants(&subvolume_changes()),
-        SubvolumeChange::VARIANTS.len()
-    );
+    let changes = subvolume_changes().into_iter();
+    let changes: Vec<_> = changes.filter_map(|change| change.change).collect();
+    assert_eq!(count_variants(&changes), Change::VARIANTS.len());
     let batch = CommandBatch {
         now_ns: -1,
         commands: commands(),
     };
-    assert_eq!(decode_batch(&encode_batch(&batch)).unwrap(), batch);
+    assert_eq!(
+        CommandBatch::decode(&batch.clone().encode()).unwrap(),
+        batch
+    );
 }
 
 #[test]
 fn unknown_command_is_an_error() {
     // A second command, with the unassigned field number 100.
-    let mut bytes = encode_batch(&CommandBatch {
+    let mut bytes = CommandBatch {
         now_ns: 1,
-        commands: vec![Command::FinishRestore],
-    });
+        commands: vec![Command::FinishRestore(v1::LogEmpty {})],
+    }
+    .encode();
     bytes.extend([0x12, 3, 0xa0, 0x06, 1]);
-    let error = decode_batch(&bytes).unwrap_err();
+    let error = CommandBatch::decode(&bytes).unwrap_err();
     assert_eq!(error.to_string(), "command 1: unknown command");
-    assert!(decode_batch(&bytes[..bytes.len() - 1]).is_err());
+    assert!(CommandBatch::decode(&bytes[..bytes.len() - 1]).is_err());
 }
 
 #[test]
@@ -486,14 +497,14 @@ fn unknown_variants_inside_a_command_are_errors() {
         (mutate(Some(mknod)), "file kind"),
         (mutate(Some(commit)), "edit"),
         (
-            Kind::Administer(v1::LogAdminister {
+            Command::Administer(v1::LogAdminister {
                 action: 99,
                 ..Default::default()
             }),
             "unknown admin action 99",
         ),
         (
-            Kind::SetNodeHealth(v1::LogNodeHealth {
+            Command::SetNodeHealth(v1::LogNodeHealth {
                 node_id: 1,
                 health: 99,
                 from: 1,
@@ -501,7 +512,7 @@ fn unknown_variants_inside_a_command_are_errors() {
             "unknown node health 99",
         ),
         (
-            Kind::Subvolume(v1::LogSubvolume::default()),
+            Command::Subvolume(v1::LogSubvolume::default()),
             "unknown subvolume change",
         ),
         (event("future"), "unknown event \"future\""),
@@ -515,22 +526,84 @@ fn unknown_variants_inside_a_command_are_errors() {
             proposer: 0,
         }
         .encode_to_vec();
-        let message = decode_batch(&bytes).unwrap_err().to_string();
+        let message = CommandBatch::decode(&bytes).unwrap_err().to_string();
         assert!(message.contains(expected), "{message}");
     }
 }
 
-fn mutate(op: Option<Op>) -> Kind {
-    Kind::Mutate(v1::MutateRequest {
+#[test]
+fn malformed_batches_are_errors() {
+    let logged = |op| v1::LoggedChange {
+        request: Some(v1::MutateRequest {
+            op,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let bad_time = v1::SetAttr {
+        atime: Some(v1::Timestamp {
+            seconds: 0,
+            nanos: u32::MAX,
+        }),
+        ..Default::default()
+    };
+    let crowded = v1::LoggedChange {
+        directories: vec![v1::ClaimedDirectory::default(); 5],
+        ..logged(Some(rmdir(PARENT, "name")))
+    };
+    let cases = [
+        (0, logged(Some(rmdir(PARENT, "name"))), "needs an id"),
+        (1, v1::LoggedChange::default(), "do not match its commits"),
+        (1, logged(None), "cannot be logged"),
+        (1, logged(Some(commit_all(&[]))), "cannot be logged"),
+        (1, logged(Some(Op::SetAttr(bad_time))), "timestamp"),
+        (1, crowded, "too many directories"),
+    ];
+    for (id, change, expected) in cases {
+        let batch = v1::Batch {
+            id,
+            changes: vec![change],
+            ..Default::default()
+        };
+        let error = validate(&mutate(Some(Op::Batch(batch)))).unwrap_err();
+        assert!(error.message.contains(expected), "{error}");
+    }
+}
+
+/// A node would otherwise accept an entry, and reject one of its commands where a node of another
+/// release stops.
+#[test]
+fn every_commit_that_cannot_be_converted_is_invalid() {
+    let damages: [fn(&mut v1::FileCommit); 6] = [
+        |file| file.create.get_or_insert_default().link = 99,
+        |file| file.create.get_or_insert_default().supersedes = Some(Default::default()),
+        |file| file.chunks[0].chunk_id.truncate(1),
+        |file| file.chunks[0].sha256.clear(),
+        |file| file.edits[0].kind = None,
+        |file| file.attrs.as_mut().unwrap().mtime.as_mut().unwrap().nanos = u32::MAX,
+    ];
+    for damage in damages {
+        let mut op = operations()
+            .into_iter()
+            .find(|op| matches!(op, Op::Commit(_)))
+            .unwrap();
+        damage(&mut op.files_mut()[0]);
+        let error = FileCommit::try_from(&op.files()[0]).unwrap_err();
+        assert_eq!(op.validate(), Err(error));
+    }
+}
+
+fn mutate(op: Option<Op>) -> Command {
+    Command::Mutate(v1::MutateRequest {
         op,
         ..Default::default()
     })
 }
 
-fn event(kind: &str) -> Kind {
+fn event(kind: &str) -> Command {
     let events = vec![v1::LogEvent {
         kind: kind.into(),
         fields: Vec::new(),
     }];
-    Kind::RecordEvents(v1::LogEvents { events })
+    Command::RecordEvents(v1::LogEvents { events })
 }

@@ -5,6 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use heck::ToSnakeCase as _;
 use prost_types::{
     DescriptorProto, EnumDescriptorProto, FileDescriptorSet, field_descriptor_proto::Label,
 };
@@ -63,9 +64,6 @@ const NAMED_VARIANTS: &[&str] = &[
     ".dfs.v1.LogSubvolume.change",
     ".dfs.v1.MutateRequest.op",
 ];
-
-/// Services whose requests are refused if they have unknown fields.
-const STRICT_SERVICES: &[&str] = &["AdminService", "SecurityService"];
 
 /// Appends a line for each value of an enum in `scope`, which is empty or ends with a dot.
 fn describe_enum(scope: &str, descriptor: &EnumDescriptorProto, lines: &mut Vec<String>) {
@@ -135,6 +133,45 @@ fn describe_schema(descriptors: &FileDescriptorSet) -> String {
     lines.join("\n").replace(".dfs.v1.", "")
 }
 
+/// Generates the impls of `UnaryRequest` and `StreamingRequest`, and the macro `for_each_meta_rpc`.
+fn request_code(descriptors: &FileDescriptorSet) -> Result<String, std::fmt::Error> {
+    let mut code = String::new();
+    let mut meta_rpcs = String::new();
+    for service in descriptors.file.iter().flat_map(|file| &file.service) {
+        for method in &service.method {
+            // The methods of the Raft service share one request type.
+            if method.client_streaming() || service.name() == "RaftService" {
+                continue;
+            }
+            let kind = if method.server_streaming() {
+                "Streaming"
+            } else {
+                "Unary"
+            };
+            let path = format!("/dfs.v1.{}/{}", service.name(), method.name());
+            let request = method.input_type().replace(".dfs.v1.", "v1::");
+            let response = method.output_type().replace(".dfs.v1.", "v1::");
+            writeln!(
+                code,
+                "impl {kind}Request for {request} {{ type Response = {response}; \
+                 const PATH: &'static str = {path:?}; }}"
+            )?;
+            if service.name() != "StorageService" && method.name() != "Join" {
+                let handler = format!("handle_{}", method.name().to_snake_case());
+                write!(meta_rpcs, "{} {request} => {handler};", kind.to_lowercase())?;
+            }
+        }
+    }
+    writeln!(
+        code,
+        "/// Invokes the macro `$apply` with a row like `unary v1::GetAttrRequest => handle_get_attr;`\n\
+         /// for each RPC of a metadata node, except for `Join` and the Raft service.\n\
+         #[macro_export] macro_rules! for_each_meta_rpc {{ \
+         ($apply:ident) => {{ $apply! {{ {meta_rpcs} }} }} }}"
+    )?;
+    Ok(code)
+}
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new("../proto");
     println!("cargo:rerun-if-changed=../proto");
@@ -152,33 +189,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ]
     .map(|name| root.join(format!("dfs/v1/{name}.proto")));
     let descriptors = protox::compile(files, [root])?;
-    let mut methods = String::from("&[");
-    let mut unary_requests = String::new();
-    let mut strict_requests = String::from("[TypeId::of::<v1::MutateRequest>(),");
-    for service in descriptors.file.iter().flat_map(|file| &file.service) {
-        for method in &service.method {
-            let path = format!("/dfs.v1.{}/{}", service.name(), method.name());
-            write!(methods, "{path:?},")?;
-            let request = method.input_type().replace(".dfs.v1.", "v1::");
-            if STRICT_SERVICES.contains(&service.name()) {
-                write!(strict_requests, "TypeId::of::<{request}>(),")?;
-            }
-            // The methods of the Raft service share one request type.
-            let is_unary = !method.client_streaming() && !method.server_streaming();
-            if is_unary && service.name() != "RaftService" {
-                let response = method.output_type().replace(".dfs.v1.", "v1::");
-                writeln!(
-                    unary_requests,
-                    "impl UnaryRequest for {request} {{ type Response = {response}; \
-                     const PATH: &'static str = {path:?}; }}"
-                )?;
-            }
-        }
-    }
     let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
-    std::fs::write(out_dir.join("methods.rs"), methods + "]")?;
-    std::fs::write(out_dir.join("unary_requests.rs"), unary_requests)?;
-    std::fs::write(out_dir.join("strict_requests.rs"), strict_requests + "]")?;
+    std::fs::write(out_dir.join("requests.rs"), request_code(&descriptors)?)?;
     std::fs::write(out_dir.join("schema.txt"), describe_schema(&descriptors))?;
     let mut builder = tonic_prost_build::configure().skip_debug(SECRET);
     for (message, omitted) in SERIALIZED {
@@ -197,6 +209,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".dfs.v1.CatalogRecord.value.inode")
         // dfs-rpc makes all connections, so the clients need no `connect` functions.
         .build_transport(false)
+        // `dfs_rpc::server` compiles much faster than the generated servers.
+        .build_server(false)
         .codec_path("crate::codec::BoundedCodec")
         .emit_rerun_if_changed(false)
         .compile_fds(descriptors)?;

@@ -115,17 +115,13 @@ impl MetaServer {
                 cancel.clone().cancelled_owned(),
             ));
         }
-        let router = service::add_services(
-            &mut transport::server()
-                .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-                .layer(rpc_metrics),
-            node.handle(),
-            control.clone(),
-        )
-        .add_service(node.service(cancel.clone()));
+        let router = service::router(node.handle(), control.clone(), node.service(cancel.clone()));
+        let server = transport::server()
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+            .layer(rpc_metrics);
         let stop = cancel.clone().cancelled_owned();
         let incoming = transport::incoming(listener, &credentials, DataEncryption::On);
-        let grpc_task = tokio::spawn(router.serve_with_incoming_shutdown(incoming, stop));
+        let grpc_task = tokio::spawn(server.serve_with_incoming_shutdown(router, incoming, stop));
         let refreshing = refresh::run(node.handle(), leader_client);
         tokio::spawn(cancel.clone().run_until_cancelled_owned(refreshing));
         if config.auto_add {

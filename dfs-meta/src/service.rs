@@ -2,7 +2,7 @@
 //! in `dfs_proto::convert`) and translate them into state reads, Raft commands and calls to the
 //! leader's components.
 //!
-//! Each RPC is a `handle_*` function in the module of its topic; the module `dispatch` lists them.
+//! Each RPC is a `handle_*` function in the module of its topic; the module `dispatch` calls it.
 //!
 //! Only the leader serves requests, except for `MetaStatus` and reads with a staleness bound.
 //! Otherwise followers respond with `NotLeader` and the leader's address.
@@ -56,10 +56,9 @@ use dfs_fsm::{MetaState, SecurityState};
 use dfs_lease::HolderId;
 use dfs_proto::{convert::NodeAddress, status::RpcError};
 use dfs_raft::RaftHandle;
-use dfs_rpc::staleness::ReadBound;
+use dfs_rpc::{server::ResponseStream, staleness::ReadBound};
 use dfs_types::{ErrorCode, NodeId, node::NodeState};
-pub(crate) use dispatch::add_services;
-use tonic::Status;
+pub(crate) use dispatch::router;
 
 use self::{proposal_shares::ProposalShares, read_budget::ReadTurns};
 use crate::leader;
@@ -104,10 +103,6 @@ impl MetaService {
             .await
     }
 }
-
-/// A response stream.
-type ResponseStream<T> =
-    std::pin::Pin<Box<dyn tokio_stream::Stream<Item = Result<T, Status>> + Send>>;
 
 fn invalid(message: impl Into<String>) -> RpcError {
     RpcError::new(ErrorCode::InvalidArgument, message)

@@ -2,9 +2,6 @@
 //!
 //! An empty element of a repeated field takes two bytes on the wire and up to 300 in memory, so a
 //! limit on the encoded size is not enough. The fields of a large message are counted first.
-//!
-//! Protobuf ignores unknown fields. Mutations and administrative requests that have any are refused
-//! instead, because the field may be a condition or a restriction that a later release has added.
 
 use std::{any::TypeId, marker::PhantomData};
 
@@ -20,7 +17,11 @@ use tonic::{
 };
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
-use crate::{status::RpcError, v1};
+use crate::{
+    rpc_table::{RpcMethod, RpcProperty},
+    status::RpcError,
+    v1,
+};
 
 /// Smaller messages are not inspected, because they decode to at most 10 MB.
 const INSPECTED_BYTES_MIN: usize = 64 << 10;
@@ -136,12 +137,7 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         // The buffer is contiguous.
         check_weight::<U>(buffer.chunk())?;
-        let length = buffer.remaining();
-        let message = self.0.decode(buffer)?;
-        if let Some(message) = &message {
-            check_known_fields(message, length)?;
-        }
-        Ok(message)
+        self.0.decode(buffer)
     }
 }
 
@@ -152,14 +148,25 @@ pub fn had_unknown_fields(message: &impl Message, length: usize) -> bool {
     message.encoded_len() < length
 }
 
-fn check_known_fields<M: Message + 'static>(message: &M, length: usize) -> Result<(), RpcError> {
-    let strict_requests = include!(concat!(env!("OUT_DIR"), "/strict_requests.rs"));
-    if strict_requests.contains(&TypeId::of::<M>()) && had_unknown_fields(message, length) {
+/// Decodes the request of `method` on a server, with the memory bound of [`BoundedCodec`].
+///
+/// # Errors
+/// The message is malformed or has too many elements, or it has an unknown field although the RPC
+/// is [strict](RpcProperty::Strict).
+pub fn decode_request<M: Message + Default + 'static>(
+    method: &RpcMethod,
+    encoded: Bytes,
+) -> Result<M, Status> {
+    check_weight::<M>(&encoded)?;
+    let length = encoded.len();
+    // The status that gRPC prescribes. It has no error code, unlike the failure of a handler.
+    let request = M::decode(encoded).map_err(|error| Status::internal(error.to_string()))?;
+    if method.has(RpcProperty::Strict) && had_unknown_fields(&request, length) {
         let message = "cannot execute the request: it uses a feature of a later release; upgrade \
                        the metadata nodes";
-        return Err(RpcError::new(ErrorCode::Incompatible, message));
+        return Err(RpcError::new(ErrorCode::Incompatible, message).into());
     }
-    Ok(())
+    Ok(request)
 }
 
 /// Decodes a whole message, with the memory bound of [`BoundedCodec`].
@@ -236,9 +243,12 @@ mod tests {
     }
 
     /// Decodes `bytes` as a server does.
-    fn receive<M: Message + Default + 'static>(bytes: &[u8]) -> Result<(), ErrorCode> {
-        let message = M::decode(bytes).expect("well-formed");
-        check_known_fields(&message, bytes.len()).map_err(|error| error.code)
+    fn receive<M: crate::UnaryRequest + Default + 'static>(bytes: &[u8]) -> Result<(), ErrorCode> {
+        let method = RpcMethod::find(M::PATH).expect("listed");
+        let decoded = decode_request::<M>(method, Bytes::copy_from_slice(bytes));
+        decoded
+            .map(drop)
+            .map_err(|status| RpcError::from(status).code)
     }
 
     #[test]
@@ -249,7 +259,7 @@ mod tests {
         assert_eq!(receive::<v1::CreateTokenRequest>(&unknown), refused);
         assert_eq!(receive::<v1::ChangeNodeRequest>(&unknown), refused);
         assert_eq!(receive::<v1::HeartbeatRequest>(&unknown), Ok(()));
-        assert_eq!(receive::<v1::MutateResponse>(&unknown), Ok(()));
+        assert!(decode::<v1::MutateResponse>(Bytes::copy_from_slice(&unknown)).is_ok());
         // A `Rename` with `parent`, and one with the unknown field.
         assert_eq!(receive::<v1::MutateRequest>(&[0x5a, 2, 8, 1]), Ok(()));
         let rename = [&[0x5a, 3], &unknown[..]].concat();

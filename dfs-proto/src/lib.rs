@@ -1,10 +1,11 @@
-//! The wire protocol: generated messages and services, their conversion to domain types, and the
-//! mapping between error codes and gRPC statuses.
+//! The wire protocol: generated messages and clients, the table of RPCs, conversions to domain
+//! types, and the mapping between error codes and gRPC statuses.
 
 pub mod codec;
 pub mod convert;
 #[cfg(test)]
 mod frozen_schema;
+pub mod rpc_table;
 pub mod status;
 
 /// Generated from `proto/dfs/v1/*.proto`.
@@ -24,9 +25,6 @@ pub mod v1 {
     tonic::include_proto!("dfs.v1");
 }
 
-/// The HTTP path of every RPC in the proto descriptors, such as `/dfs.v1.MetadataService/Lookup`.
-pub const METHODS: &[&str] = include!(concat!(env!("OUT_DIR"), "/methods.rs"));
-
 /// The request of an RPC without streams, which determines the method and the type of the response.
 pub trait UnaryRequest: prost::Message {
     /// The response message.
@@ -35,7 +33,15 @@ pub trait UnaryRequest: prost::Message {
     const PATH: &'static str;
 }
 
-include!(concat!(env!("OUT_DIR"), "/unary_requests.rs"));
+/// The single request of an RPC whose response is a stream.
+pub trait StreamingRequest: prost::Message {
+    /// A message of the response.
+    type Response: prost::Message + Default + 'static;
+    /// The HTTP path of the method.
+    const PATH: &'static str;
+}
+
+include!(concat!(env!("OUT_DIR"), "/requests.rs"));
 
 /// Version of Raft requests and of the registration of storage nodes. The receiver refuses any other.
 ///

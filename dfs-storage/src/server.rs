@@ -15,6 +15,7 @@ use dfs_rpc::{
     backoff::BackoffPolicy,
     refresh,
     security::{Credentials, CredentialsError, Dialer},
+    server::Router,
     transport::{self, Listener},
 };
 use tokio::{
@@ -470,14 +471,9 @@ fn serve(
     let stop = node.tasks().stop_token();
     let descriptors = start_descriptor_server(node, config);
     let decoder = service::decode::ChunkDecoder::new(node.clone(), meta.clone());
-    let server = transport::server()
-        .layer(rpc_metrics.clone())
-        .add_service(service::StorageRouter::new(
-            writes.clone(),
-            decoder,
-            descriptors,
-        ))
-        .add_service(service::ReplicationRouter::new(writes.clone()));
+    let services = service::StorageServices::new(writes.clone(), decoder, descriptors);
+    let router = Router(Arc::new(services));
+    let server = transport::server().layer(rpc_metrics.clone());
     let framed_writes = writes.clone();
     let serve_framed = move |connection| {
         let task = service::framed::serve(framed_writes.clone(), connection, rpc_metrics.clone());
@@ -486,7 +482,7 @@ fn serve(
     let encryption = config.data_encryption;
     let incoming =
         transport::incoming_with_framed(listener, node.credentials(), encryption, serve_framed);
-    tokio::spawn(server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()))
+    tokio::spawn(server.serve_with_incoming_shutdown(router, incoming, stop.cancelled_owned()))
 }
 
 /// Starts serving short-circuit reads unless they are disabled. The node also works without them.

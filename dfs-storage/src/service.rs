@@ -1,8 +1,7 @@
 //! The services of a storage node, and the upload pipeline behind them.
 //!
-//! RPCs that carry chunk data are intercepted and handled on raw HTTP bodies, because the generated
-//! server would copy the data. All other RPCs go to the generated server. The wire protocol is the
-//! same.
+//! RPCs that carry chunk data are handled on raw HTTP bodies, because decoding and encoding their
+//! messages with prost would copy the data. The wire protocol is the same.
 
 pub(crate) mod access;
 mod control;
@@ -23,129 +22,94 @@ pub(crate) mod uncommitted;
 mod validate;
 pub(crate) mod write_path;
 
-use std::{
-    convert::Infallible,
-    future::Future,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-};
+use std::sync::Arc;
 
-use dfs_proto::v1::storage_service_server::StorageServiceServer;
-use dfs_rpc::{stall_timeout::TrafficCounter, stream};
-use http::{Request, Response};
-use tonic::{body::Body, server::NamedService};
-use tower_service::Service;
+use dfs_proto::{rpc_table::RpcMethod, v1};
+use dfs_rpc::{
+    server::{self, Call, Reply, ResponseFuture, RpcService},
+    stall_timeout::TrafficCounter,
+    stream,
+};
+use tonic::{Request, Response, Status, body::Body};
 
 use self::{
     access::Requester, decode::ChunkDecoder, short_circuit::DescriptorServer, write_path::WritePath,
 };
 
-/// Maximum size of a unary request in bytes: twice that of the largest `StatChunks`.
-const UNARY_REQUEST_BYTES_MAX: usize = 512 << 10;
-
-type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
-
-/// `dfs.v1.StorageService`.
-#[derive(Clone, Debug)]
-pub(crate) struct StorageRouter {
+/// The gRPC services `StorageService` and `ReplicationService`.
+pub(crate) struct StorageServices {
     writes: Arc<WritePath>,
-    control: StorageServiceServer<control::ControlService>,
+    decoder: ChunkDecoder,
+    descriptors: Option<Arc<DescriptorServer>>,
 }
 
-impl StorageRouter {
-    /// Creates the service. Without `descriptors`, it refuses short-circuit reads.
+impl StorageServices {
+    /// Creates the services. Without `descriptors`, they refuse short-circuit reads.
     pub(crate) fn new(
         writes: Arc<WritePath>,
         decoder: ChunkDecoder,
         descriptors: Option<Arc<DescriptorServer>>,
     ) -> Self {
-        let control = control::ControlService::new(writes.node().clone(), decoder, descriptors);
-        let control =
-            StorageServiceServer::new(control).max_decoding_message_size(UNARY_REQUEST_BYTES_MAX);
-        Self { writes, control }
-    }
-}
-
-impl NamedService for StorageRouter {
-    const NAME: &'static str = "dfs.v1.StorageService";
-}
-
-impl Service<Request<Body>> for StorageRouter {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
-        let writes = self.writes.clone();
-        let requester = match Requester::of(request.extensions()) {
-            Ok(requester) => requester,
-            Err(error) => return Box::pin(async { Ok(stream::error_response(error)) }),
-        };
-        match request.uri().path() {
-            "/dfs.v1.StorageService/PutChunk" => {
-                let traffic = traffic(&request);
-                Box::pin(async move {
-                    Ok(put::put_chunk(&writes, requester, request.into_body(), traffic).await)
-                })
-            }
-            "/dfs.v1.StorageService/GetChunk" => Box::pin(async move {
-                Ok(get::get_chunk(writes.node(), requester, request.into_body()).await)
-            }),
-            _ => Box::pin(self.control.call(request)),
+        Self {
+            writes,
+            decoder,
+            descriptors,
         }
+    }
+
+    async fn handle_unary(
+        self: Arc<Self>,
+        request: Request<Call>,
+    ) -> Result<Response<Reply>, Status> {
+        let requester = &Requester::of(request.extensions())?;
+        let node = self.writes.node();
+        let descriptors = self.descriptors.as_deref();
+        let call = request.into_inner();
+        let reply = match call.method().name {
+            "DecodeChunk" => call.unary(|request| self.decoder.handle(requester, request)),
+            "OpenChunk" => {
+                call.unary(|request| control::open_chunk(node, descriptors, requester, request))
+            }
+            "DeleteChunk" => call.unary(|request| control::delete_chunk(node, request)),
+            "VerifyChunk" => call.unary(|request| control::verify_chunk(node, request)),
+            "StatChunks" => call.unary(|request| control::stat_chunks(node, requester, request)),
+            "NodeStatus" => call.unary(|_: v1::NodeStatusRequest| control::node_status(node)),
+            _ => Err(Status::unimplemented("")),
+        };
+        Ok(Response::new(reply?.await?))
+    }
+}
+
+impl RpcService for StorageServices {
+    fn route(
+        self: Arc<Self>,
+        method: &'static RpcMethod,
+        request: http::Request<Body>,
+    ) -> Option<ResponseFuture> {
+        Some(match (method.service, method.name) {
+            ("StorageService", "PutChunk") => Box::pin(async move {
+                let response = put::put_chunk(&self.writes, request).await;
+                response.unwrap_or_else(stream::error_response)
+            }),
+            ("StorageService", "GetChunk") => Box::pin(async move {
+                let response = get::get_chunk(self.writes.node(), request).await;
+                response.unwrap_or_else(stream::error_response)
+            }),
+            ("StorageService", _) => server::serve(self, method, request, Self::handle_unary),
+            ("ReplicationService", "ReplicateChunk") => Box::pin(async move {
+                let traffic = traffic(&request);
+                replica::replicate_chunk(&self.writes, request.into_body(), traffic).await
+            }),
+            _ => return None,
+        })
     }
 }
 
 /// Returns the traffic counter of the connection that carried `request`.
-fn traffic(request: &Request<Body>) -> TrafficCounter {
+fn traffic(request: &http::Request<Body>) -> TrafficCounter {
     request
         .extensions()
         .get()
         .cloned()
         .expect("every connection has a traffic counter")
-}
-
-/// `dfs.v1.ReplicationService`.
-#[derive(Clone, Debug)]
-pub(crate) struct ReplicationRouter {
-    writes: Arc<WritePath>,
-}
-
-impl ReplicationRouter {
-    /// Creates the service.
-    pub(crate) fn new(writes: Arc<WritePath>) -> Self {
-        Self { writes }
-    }
-}
-
-impl NamedService for ReplicationRouter {
-    const NAME: &'static str = "dfs.v1.ReplicationService";
-}
-
-impl Service<Request<Body>> for ReplicationRouter {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
-        let writes = self.writes.clone();
-        Box::pin(async move {
-            Ok(match request.uri().path() {
-                replicate::PATH => {
-                    let traffic = traffic(&request);
-                    replica::replicate_chunk(&writes, request.into_body(), traffic).await
-                }
-                _ => tonic::Status::unimplemented("unknown method").into_http(),
-            })
-        })
-    }
 }

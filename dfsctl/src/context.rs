@@ -3,7 +3,6 @@
 
 use std::{ffi::CStr, mem::MaybeUninit, pin::Pin, time::Duration};
 
-use dfs_admin_client::AdminRequest;
 use dfs_admin_views::{
     connection::Connection,
     error::CliError,
@@ -11,6 +10,7 @@ use dfs_admin_views::{
 };
 use dfs_client::Options;
 use dfs_process::logging::{self, LogOutput};
+use dfs_proto::UnaryRequest;
 use dfs_types::{ClusterId, ErrorCode, credential::Role};
 use tokio::runtime::Runtime;
 
@@ -121,7 +121,7 @@ impl Context {
     ///
     /// # Errors
     /// As [`Context::with_client`].
-    pub(crate) fn send<Q: AdminRequest>(&self, request: Q) -> Result<Q::Response, CliError> {
+    pub(crate) fn send<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, CliError> {
         self.with_client(async |dfs| Ok(dfs.admin().send(request).await?))
     }
 

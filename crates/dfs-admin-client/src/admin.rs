@@ -1,22 +1,16 @@
 //! Administrative API: cluster status, membership, repair, scrub, trash, subvolumes, snapshots,
 //! backups and credentials.
 
-mod request;
-
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use dfs_client::{Client, Credentials, Error, LocalFileError};
 use dfs_proto::{
-    convert,
-    status::RpcError,
-    v1::{self, storage_service_client::StorageServiceClient},
+    StreamingRequest, UnaryRequest, codec, convert, rpc_table::RpcMethod, status::RpcError, v1,
 };
 use dfs_rpc::{
     join::TokenSecret,
-    leader::admin_service,
     security::{AccessKeyId, Dialer, PrivateKey},
-    transport::{self, Channel},
-    with_timeout,
+    transport, unary, with_timeout,
 };
 use dfs_types::{
     ChunkId, ChunkRef, CredentialId, ErrorCode, InodeId, SnapshotId, SubvolumeId,
@@ -24,9 +18,7 @@ use dfs_types::{
     erasure::Stripe,
 };
 use rand::Rng as _;
-use tonic::{Response, Status, Streaming};
-
-pub use self::request::AdminRequest;
+use tonic::{Request, Streaming};
 
 /// An S3 access key, without its secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -74,7 +66,7 @@ pub struct LocatedChunk {
 /// The administrative API of a cluster.
 ///
 /// Requests go to the leader and are retried until the client's deadline, unless a method says
-/// otherwise. None needs a session. [`AdminClient::send`] sends any request; the other methods add
+/// otherwise. None needs a session. [`AdminClient::send`] sends any unary request; the other methods add
 /// typed ids, pagination or streaming.
 #[derive(Clone)]
 pub struct AdminClient {
@@ -125,11 +117,25 @@ impl AdminClient {
     ///
     /// # Errors
     /// The leader rejected the request, or the deadline expired.
-    pub async fn send<Q: AdminRequest>(&self, request: Q) -> Result<Q::Response, Error> {
+    pub async fn send<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
         let deadline = tokio::time::Instant::now() + self.client.options().deadline;
-        let response = request.send(self.client.leader(), deadline).await;
+        let response = self.client.leader().send(deadline, &request).await;
         response.map_err(|source| Error::Leader {
-            operation: Q::OPERATION.to_owned(),
+            operation: operation(Q::PATH).to_owned(),
+            source,
+        })
+    }
+
+    /// Like [`Self::send`], for a streamed response. Errors within the stream are not retried.
+    async fn open_stream<Q: StreamingRequest + Clone + 'static>(
+        &self,
+        request: Q,
+    ) -> Result<Streaming<Q::Response>, Error> {
+        let deadline = tokio::time::Instant::now() + self.client.options().deadline;
+        let attempt = |channel| unary::open_stream(channel, request.clone());
+        let response = self.client.leader().call(deadline, attempt).await;
+        response.map_err(|source| Error::Leader {
+            operation: operation(Q::PATH).to_owned(),
             source,
         })
     }
@@ -148,9 +154,12 @@ impl AdminClient {
     /// # Errors
     /// The node is unreachable or the RPC timed out.
     pub async fn meta_status(&self, address: &str) -> Result<v1::MetaStatusResponse, Error> {
-        self.call_once("metadata node", Dialer::to_meta, address, |c| async move {
-            admin_service(c).meta_status(v1::MetaStatusRequest {}).await
-        })
+        self.send_once(
+            "metadata node",
+            Dialer::to_meta,
+            address,
+            v1::MetaStatusRequest {},
+        )
         .await
     }
 
@@ -366,12 +375,12 @@ impl AdminClient {
         to: Option<SnapshotId>,
         mut on_changes: impl FnMut(Vec<v1::SnapshotChange>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let operation = v1::DiffSnapshotsRequest::OPERATION;
+        let operation = operation(v1::DiffSnapshotsRequest::PATH);
         let request = v1::DiffSnapshotsRequest {
             from: from.0,
             to: to.map(|id| id.0),
         };
-        let mut responses = self.send(request).await?;
+        let mut responses = self.open_stream(request).await?;
         while let Some(response) = next_message(operation, &mut responses).await? {
             on_changes(response.changes)?;
             if response.done {
@@ -416,8 +425,8 @@ impl AdminClient {
         request: v1::DiskUsageRequest,
         mut on_progress: impl FnMut(v1::Usage),
     ) -> Result<v1::DiskUsageResponse, Error> {
-        let operation = v1::DiskUsageRequest::OPERATION;
-        let mut responses = self.send(request).await?;
+        let operation = operation(v1::DiskUsageRequest::PATH);
+        let mut responses = self.open_stream(request).await?;
         while let Some(response) = next_message(operation, &mut responses).await? {
             if response.done {
                 return Ok(response);
@@ -452,7 +461,7 @@ impl AdminClient {
         replaces: Option<&str>,
         mut on_progress: impl FnMut(&v1::MembershipProgress),
     ) -> Result<(), Error> {
-        let operation = v1::AddMetaNodeRequest::OPERATION;
+        let operation = operation(v1::AddMetaNodeRequest::PATH);
         let request = v1::AddMetaNodeRequest {
             name: name.to_owned(),
             address: address.to_owned(),
@@ -461,7 +470,7 @@ impl AdminClient {
 
         let deadline = tokio::time::Instant::now() + self.client.options().deadline;
         loop {
-            let mut changes = self.send(request.clone()).await?;
+            let mut changes = self.open_stream(request.clone()).await?;
             let error = loop {
                 match changes.message().await {
                     Ok(Some(change)) if change.done => return Ok(()),
@@ -470,8 +479,8 @@ impl AdminClient {
                     Err(status) => break RpcError::from(status),
                 }
             };
-            // `NotLeader` arrives as a stream error, which `send` does not retry. It is expected
-            // when the leader itself is replaced, because the leader first transfers leadership.
+            // `NotLeader` arrives as a stream error, which `open_stream` does not retry. It is
+            // expected when the leader itself is replaced, because it first transfers leadership.
             let is_retryable = matches!(error.code, ErrorCode::NotLeader | ErrorCode::Unavailable);
             if !is_retryable || tokio::time::Instant::now() >= deadline {
                 return Err(Error::Rpc {
@@ -496,8 +505,8 @@ impl AdminClient {
         hold_s: u32,
         mut sink: impl FnMut(&[u8]) -> std::io::Result<()>,
     ) -> Result<(), Error> {
-        let operation = v1::BackupRequest::OPERATION;
-        let mut parts = self.send(v1::BackupRequest { hold_s }).await?;
+        let operation = operation(v1::BackupRequest::PATH);
+        let mut parts = self.open_stream(v1::BackupRequest { hold_s }).await?;
         while let Some(part) = next_message(operation, &mut parts).await? {
             sink(&part.data).map_err(|error| LocalFileError::BackupSink(Arc::new(error)))?;
         }
@@ -614,41 +623,46 @@ impl AdminClient {
     /// # Errors
     /// The node is unreachable or the RPC timed out.
     pub async fn node_status(&self, address: &str) -> Result<v1::NodeStatusResponse, Error> {
-        self.call_once(
+        self.send_once(
             "storage node",
             Dialer::to_storage,
             address,
-            |c| async move {
-                StorageServiceClient::new(c)
-                    .node_status(v1::NodeStatusRequest {})
-                    .await
-            },
+            v1::NodeStatusRequest {},
         )
         .await
     }
 
-    async fn call_once<R, Fut>(
+    async fn send_once<Q: UnaryRequest>(
         &self,
         role: &str,
         dialer: fn(&Credentials) -> Dialer,
         address: &str,
-        rpc: impl FnOnce(Channel) -> Fut,
-    ) -> Result<R, Error>
-    where
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
+        request: Q,
+    ) -> Result<Q::Response, Error> {
         let options = self.client.options();
         let channel = transport::connect(
             address,
             &dialer(&options.credentials),
             options.connect_timeout,
         )?;
-        let response = with_timeout(options.rpc_timeout, rpc(channel)).await;
-        response.map_err(|error| Error::Rpc {
-            operation: format!("query {role} {address}"),
-            source: error,
-        })
+        let attempt = unary::send(
+            channel,
+            Q::PATH,
+            Request::new(request.encode_to_vec().into()),
+        );
+        let response = with_timeout(options.rpc_timeout, attempt).await;
+        response
+            .and_then(codec::decode)
+            .map_err(|error| Error::Rpc {
+                operation: format!("query {role} {address}"),
+                source: error,
+            })
     }
+}
+
+/// Returns the verb phrase that describes the RPC `path` in an error message.
+fn operation(path: &'static str) -> &'static str {
+    RpcMethod::find(path).map_or(path, |method| method.operation)
 }
 
 /// Returns the next message of a streamed response, or `None` at its end.

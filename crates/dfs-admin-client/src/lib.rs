@@ -8,4 +8,4 @@ pub mod restore;
 
 mod admin;
 
-pub use admin::{AccessKey, AdminClient, AdminRequest, LocatedChunk};
+pub use admin::{AccessKey, AdminClient, LocatedChunk};

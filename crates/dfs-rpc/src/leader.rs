@@ -31,14 +31,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_proto::{
-    UnaryRequest, codec,
-    status::RpcError,
-    v1::{
-        GetAttrRequest, admin_service_client::AdminServiceClient,
-        metadata_service_client::MetadataServiceClient,
-    },
-};
+use dfs_proto::{UnaryRequest, codec, status::RpcError, v1::GetAttrRequest};
 use dfs_types::{ErrorCode, InodeId};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use prost::Message as _;
@@ -54,8 +47,7 @@ use crate::{
     backoff::{Backoff, BackoffPolicy},
     security::{Dialer, tls::UNTRUSTED_SERVER},
     transport::{AddressError, Channel, ChannelPool},
-    unary::{self, RESPONSE_BYTES_MAX},
-    with_timeout,
+    unary, with_timeout,
 };
 use endpoints::{CurrentEndpoint, EndpointList};
 pub use follower::FollowerClient;
@@ -69,18 +61,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of redirects per call that are followed without delay. The limit keeps two nodes that
 /// name each other as leader from causing a busy loop.
 const IMMEDIATE_REDIRECTS_MAX: u32 = 3;
-
-/// Returns a metadata service client for `channel` that accepts large responses.
-#[must_use]
-pub fn metadata_service(channel: Channel) -> MetadataServiceClient<Channel> {
-    MetadataServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
-}
-
-/// Returns an admin service client for `channel` that accepts large responses.
-#[must_use]
-pub fn admin_service(channel: Channel) -> AdminServiceClient<Channel> {
-    AdminServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
-}
 
 /// Timeouts and retry policy of a [`LeaderClient`].
 #[derive(Clone, Debug)]

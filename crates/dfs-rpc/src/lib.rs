@@ -10,6 +10,7 @@ pub mod memory_budget;
 pub mod refresh;
 pub mod request_id;
 pub mod security;
+pub mod server;
 pub mod short_circuit;
 pub mod sim_hooks;
 pub mod staleness;

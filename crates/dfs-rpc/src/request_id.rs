@@ -151,7 +151,7 @@ mod tests {
     use dfs_types::credential::{AccessScope, Role};
     use http::Response;
     use tokio::sync::mpsc;
-    use tonic::{body::Body, server::NamedService};
+    use tonic::body::Body;
 
     use super::*;
     use crate::{
@@ -165,10 +165,6 @@ mod tests {
     struct Relay {
         seen: mpsc::UnboundedSender<Option<RequestId>>,
         next: Option<Channel>,
-    }
-
-    impl NamedService for Relay {
-        const NAME: &'static str = "dfs.v1.RaftService";
     }
 
     impl Service<Request<Body>> for Relay {
@@ -202,9 +198,8 @@ mod tests {
             .await
             .expect("free port");
         let address = listener.local_addr().expect("bound").to_string();
-        let router = transport::server().add_service(relay);
         let incoming = transport::incoming(listener, credentials, DataEncryption::On);
-        tokio::spawn(router.serve_with_incoming(incoming));
+        tokio::spawn(transport::server().serve_with_incoming(relay, incoming));
         transport::connect(
             &address,
             &Dialer::to_meta(credentials),

@@ -21,7 +21,6 @@ mod certificate;
 mod credentials;
 mod credentials_file;
 mod peer;
-pub mod policy;
 mod provider;
 pub(crate) mod tls;
 mod trust;

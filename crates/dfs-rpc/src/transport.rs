@@ -1,5 +1,5 @@
 //! Channels and listeners. They are created only here, so every connection is authenticated and
-//! every request passes the role table.
+//! every request passes the RPC table.
 
 mod admission;
 mod authorization;
@@ -328,8 +328,9 @@ pub fn check_advertised(address: &str) -> Result<(), AddressError> {
     Ok(())
 }
 
-/// Returns a gRPC server builder tuned for chunk streams, which applies the role table and runs each
-/// RPC in a tracing span. It must be served with [`incoming`].
+/// Returns a gRPC server builder tuned for chunk streams, which applies the RPC table and runs each
+/// RPC in a tracing span. It must be served with [`incoming`], and usually serves a
+/// [`Router`](crate::server::Router).
 #[must_use]
 pub fn server() -> Server<Stack<RpcSpanLayer, Stack<AuthorizationLayer, Identity>>> {
     Server::builder()

@@ -3,27 +3,14 @@
 //! They run the same handlers as linearizable reads, with the same checks of scope, permissions and
 //! revocation, on a copy of the service whose [`MetaService::read_state`] applies the bound.
 
-use dfs_proto::status::RpcError;
+use dfs_proto::{
+    rpc_table::{RpcMethod, RpcProperty},
+    status::RpcError,
+};
 use dfs_rpc::staleness::ReadBound;
 use tonic::{Response, Status, metadata::MetadataMap};
 
 use super::{MetaService, invalid};
-
-/// The RPCs that accept a bound. No other request may be authorized by an old state.
-const FOLLOWER_METHODS: &[&str] = &[
-    "Lookup",
-    "LookupPath",
-    "GetAttr",
-    "ReadDir",
-    "ReadLink",
-    "GetXattr",
-    "ListXattr",
-    "StatFs",
-    "GetLayout",
-    "GetLayouts",
-    "GetChunkLocations",
-    "ListFiles",
-];
 
 /// Returns a copy of `service` that applies the bound in a request's `metadata`, if there is one.
 ///
@@ -31,13 +18,13 @@ const FOLLOWER_METHODS: &[&str] = &[
 pub(super) async fn admit(
     service: &MetaService,
     metadata: &MetadataMap,
-    method: &str,
+    method: &RpcMethod,
 ) -> Result<Option<MetaService>, RpcError> {
     let Some(bound) = ReadBound::read(metadata)? else {
         return Ok(None);
     };
-    if !FOLLOWER_METHODS.contains(&method) {
-        return Err(invalid(format!("{method} takes no staleness bound")));
+    if !method.has(RpcProperty::FollowerRead) {
+        return Err(invalid(format!("{} takes no staleness bound", method.name)));
     }
     let bounded = MetaService {
         read_bound: Some(bound),

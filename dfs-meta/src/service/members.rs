@@ -67,9 +67,9 @@ fn removal_delay(service: &MetaService, leaving_name: &str) -> Duration {
 
 /// Streams progress messages. A client disconnect cancels the change, unless the new node is
 /// already being promoted to voter.
-pub(super) fn handle_add_meta_node(
+pub(super) async fn handle_add_meta_node(
     service: &MetaService,
-    caller: Caller,
+    caller: &Caller,
     request: v1::AddMetaNodeRequest,
 ) -> Result<ResponseStream<v1::MembershipProgress>, RpcError> {
     check_name(&request.name).map_err(invalid)?;
@@ -81,6 +81,7 @@ pub(super) fn handle_add_meta_node(
     };
     let (steps, stream) = mpsc::channel(STEPS_MAX);
     let service = service.clone();
+    let caller = caller.clone();
     tokio::spawn(async move {
         let replaces = Some(request.replaces.as_str()).filter(|name| !name.is_empty());
         let outcome = add_member(&service, caller, new, replaces, &steps).await;

@@ -1,15 +1,17 @@
 //! Bounds the size of responses, and the memory that a client's calls hold.
 //!
-//! Every unary call passes through [`metered`]. A listing whose entries vary in size ends its page
+//! Every call passes through [`metered`]. A listing whose entries vary in size ends its page
 //! with a [`PageBudget`], so it stays far below the limit.
 
 use std::sync::Arc;
 
-use dfs_proto::status::RpcError;
-use dfs_rpc::transport::RequestMemory;
+use dfs_proto::{rpc_table::RpcMethod, status::RpcError};
+use dfs_rpc::{
+    server::{Reply, ReplyFuture},
+    transport::RequestMemory,
+};
 use dfs_types::ErrorCode;
-use prost::Message;
-use tonic::{Request, Response};
+use tonic::Response;
 
 /// Maximum size of a response to a client, in bytes.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
@@ -33,33 +35,32 @@ impl PageBudget {
     }
 }
 
-/// Runs `handler`. A client's credential is charged for the request until it is handled, and for the
-/// response until it is sent.
-pub(super) async fn metered<T: Message, R: Message, F: Future<Output = Result<R, RpcError>>>(
-    method: &str,
-    request: Request<T>,
-    handler: impl FnOnce(T) -> F,
-) -> Result<Response<R>, RpcError> {
-    let (_, mut extensions, message) = request.into_parts();
-    let memory = extensions.remove::<RequestMemory>();
+/// Awaits `reply`. If the caller is a client, its credential's `memory` is charged for the request
+/// until it is handled, and for the response until it is sent. No client may call a streaming RPC.
+pub(super) async fn metered(
+    method: &RpcMethod,
+    memory: Option<&RequestMemory>,
+    request_bytes: usize,
+    reply: ReplyFuture<'_>,
+) -> Result<Response<Reply>, RpcError> {
     let request_charge = memory
-        .as_ref()
-        .map(|memory| memory.charge(message.encoded_len()))
+        .map(|memory| memory.charge(request_bytes))
         .transpose()?;
-    let mut response = Response::new(handler(message).await?);
+    let mut response = Response::new(reply.await?);
     drop(request_charge);
-    let Some(memory) = memory else {
+    let (Some(memory), Reply::Unary(Some(message))) = (memory, response.get_ref()) else {
         return Ok(response);
     };
-    let bytes = response.get_ref().encoded_len();
+    let bytes = message.encoded_bytes();
     if bytes > RESPONSE_BYTES_MAX {
         let message = format!(
-            "cannot send the response to {method}: it has {bytes} bytes, and the limit is \
-             {RESPONSE_BYTES_MAX}"
+            "cannot send the response to {}: it has {bytes} bytes, and the limit is \
+             {RESPONSE_BYTES_MAX}",
+            method.name
         );
         return Err(RpcError::new(ErrorCode::Internal, message));
     }
-    let charge = memory.charge(bytes).map_err(|error| match method {
+    let charge = memory.charge(bytes).map_err(|error| match method.name {
         // The mutation has been applied, and a retry returns its result.
         "Mutate" => RpcError::new(ErrorCode::Indeterminate, error.message),
         _ => error,

@@ -5,6 +5,7 @@ mod backups;
 mod capabilities;
 mod cluster;
 mod compaction;
+mod dispatch;
 mod files;
 mod follower;
 mod leader;

@@ -1,6 +1,6 @@
 //! Authorization of chunk requests.
 //!
-//! The role table has already admitted the caller. Clients and administrators must also present
+//! The RPC table has already admitted the caller. Clients and administrators must also present
 //! [capabilities](dfs_rpc::security::CapabilityKeys), which this node verifies without asking the
 //! leader.
 

@@ -1,7 +1,7 @@
 //! Serves a [framed connection](FramedConnection): `ReadBlocks`, `PutBatch` and `ReplicateBatch`.
 //!
 //! The task of the connection runs each request itself. The data of a write is read only after the
-//! request has passed the role table and has its memory; the data of a rejected one is discarded.
+//! request has passed the RPC table and has its memory; the data of a rejected one is discarded.
 
 use std::{io, pin::pin, sync::Arc, time::Duration};
 

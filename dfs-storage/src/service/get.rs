@@ -17,7 +17,7 @@ use dfs_rpc::{
     stream::{self, BodySender, MESSAGE_BYTES, MessageReader, StreamClosed},
 };
 use dfs_types::{ChunkId, ErrorCode, checksum::BLOCK_BYTES};
-use http::Response;
+use http::{Request, Response};
 use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 
@@ -46,13 +46,11 @@ const MEMORY_WAIT: Duration = Duration::from_millis(20);
 
 pub(super) async fn get_chunk(
     node: &Arc<StorageNode>,
-    requester: Requester,
-    body: Body,
-) -> Response<Body> {
-    match handle(node, &requester, body).await {
-        Ok(body) => stream::response(body),
-        Err(error) => stream::error_response(error),
-    }
+    request: Request<Body>,
+) -> Result<Response<Body>, RpcError> {
+    let requester = Requester::of(request.extensions())?;
+    let body = handle(node, &requester, request.into_body()).await?;
+    Ok(stream::response(body))
 }
 
 pub(crate) async fn handle(

@@ -37,7 +37,7 @@ use dfs_rpc::{
 };
 use dfs_types::{ErrorCode, NodeId, layout::PACKED_BYTES_LIMIT};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use http::Response;
+use http::{Request, Response};
 use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -76,17 +76,14 @@ const CONTENDED_STALL_DIVISOR: u32 = 5;
 
 pub(super) async fn put_chunk(
     writes: &WritePath,
-    requester: Requester,
-    body: Body,
-    traffic: TrafficCounter,
-) -> Response<Body> {
-    match handle(writes, &requester, body, &traffic).await {
-        Ok(response) => stream::unary_response(&response),
-        Err(error) => {
-            tracing::debug!(%error, "upload failed");
-            stream::error_response(error)
-        }
-    }
+    request: Request<Body>,
+) -> Result<Response<Body>, RpcError> {
+    let requester = Requester::of(request.extensions())?;
+    let traffic = super::traffic(&request);
+    let response = handle(writes, &requester, request.into_body(), &traffic)
+        .await
+        .inspect_err(|error| tracing::debug!(%error, "upload failed"))?;
+    Ok(stream::unary_response(&response))
 }
 
 async fn handle(

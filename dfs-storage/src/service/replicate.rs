@@ -43,7 +43,7 @@ use super::ingest::batch_bytes;
 use crate::engine::ChunkInfo;
 
 /// gRPC path of the call.
-pub(super) const PATH: &str = "/dfs.v1.ReplicationService/ReplicateChunk";
+const PATH: &str = "/dfs.v1.ReplicationService/ReplicateChunk";
 /// Maximum number of body frames queued for the connection. The HTTP/2 stream window bounds the
 /// rest.
 const FRAMES: usize = 8;

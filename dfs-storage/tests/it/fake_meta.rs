@@ -2,21 +2,15 @@
 
 use std::{collections::VecDeque, net::SocketAddr, sync::Arc};
 
-use dfs_proto::{
-    convert::id_bytes,
-    status::RpcError,
-    v1::{
-        self, metadata_service_server::MetadataService,
-        metadata_service_server::MetadataServiceServer,
-    },
-};
+use dfs_proto::{convert::id_bytes, rpc_table::RpcMethod, status::RpcError, v1};
 use dfs_rpc::{
     security::{Caller, DataEncryption},
+    server::{self, Call, Reply, ResponseFuture, Router, RpcService},
     transport,
 };
 use dfs_types::{CredentialId, ErrorCode, credential::Role};
 use parking_lot::{Mutex, MutexGuard};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, body::Body};
 
 use crate::harness::{CLUSTER, issue};
 
@@ -50,8 +44,8 @@ pub(crate) struct FakeMeta {
 }
 
 impl MetaState {
-    fn authenticate<T>(&self, request: &Request<T>) -> Result<(), RpcError> {
-        if self.revoked == Some(Caller::of(request.extensions())?.credential().id) {
+    fn authenticate(&self, caller: &Caller) -> Result<(), RpcError> {
+        if self.revoked == Some(caller.credential().id) {
             return Err(RpcError::new(
                 ErrorCode::Unauthenticated,
                 "the credential is revoked",
@@ -76,9 +70,9 @@ impl FakeMeta {
             .await
             .expect("bind");
         let address = listener.local_addr().expect("address");
-        let server = transport::server().add_service(MetadataServiceServer::new(meta.clone()));
+        let router = Router(Arc::new(meta.clone()));
         let incoming = transport::incoming(listener, &issue(Role::Meta), DataEncryption::On);
-        tokio::spawn(server.serve_with_incoming(incoming));
+        tokio::spawn(transport::server().serve_with_incoming(router, incoming));
         (meta, address)
     }
 
@@ -86,128 +80,131 @@ impl FakeMeta {
         use_it(&mut self.state.lock())
     }
 
-    fn as_leader(&self) -> Result<MutexGuard<'_, MetaState>, Status> {
+    fn as_leader(&self) -> Result<MutexGuard<'_, MetaState>, RpcError> {
         let state = self.state.lock();
         match &state.leader {
             Some(leader) => Err(RpcError {
                 code: ErrorCode::NotLeader,
                 message: "not the leader".into(),
                 leader: Some(leader.clone()),
-            }
-            .into()),
+            }),
             None => Ok(state),
         }
     }
 }
 
-macro_rules! unused {
-    ($($name:ident($request:ident) -> $response:ident;)*) => {
-        #[tonic::async_trait]
-        impl MetadataService for FakeMeta {
-            $(async fn $name(&self, _: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
-                Err(Status::unimplemented("not implemented by the test server"))
-            })*
-
-            async fn register_node(
-                &self,
-                request: Request<v1::RegisterNodeRequest>,
-            ) -> Result<Response<v1::RegisterNodeResponse>, Status> {
-                let mut state = self.as_leader()?;
-                state.authenticate(&request)?;
-                let request = request.into_inner();
-                let cluster = state.cluster.unwrap_or(CLUSTER.0);
-                if !request.cluster_id.is_empty() && request.cluster_id != cluster[..] {
-                    return Err(RpcError::new(ErrorCode::WrongCluster, "another cluster").into());
-                }
-                state.registrations.push(request);
-                Ok(Response::new(v1::RegisterNodeResponse {
-                    node_id: 1,
-                    cluster_id: id_bytes(&cluster),
-                    heartbeat_ms: state.heartbeat_ms,
-                    ..Default::default()
-                }))
-            }
-
-            async fn heartbeat(
-                &self,
-                request: Request<v1::HeartbeatRequest>,
-            ) -> Result<Response<v1::HeartbeatResponse>, Status> {
-                let mut state = self.as_leader()?;
-                state.authenticate(&request)?;
-                let request = request.into_inner();
-                let acked_seq = request.report_seq;
-                let received = request.full_report.as_ref().map(|page| page.after.clone());
-                state.heartbeats.push(request);
-                if state.fail > 0 {
-                    state.fail -= 1;
-                    return Err(RpcError::new(ErrorCode::Internal, "injected failure").into());
-                }
-                let mut response = state.responses.pop_front().unwrap_or_default();
-                response.acked_seq = acked_seq;
-                state.wanted.take_if(|wanted| received.as_ref() == Some(&wanted.after));
-                response.full_report.clone_from(&state.wanted);
-                Ok(Response::new(response))
-            }
-
-            async fn deregister_node(
-                &self,
-                request: Request<v1::DeregisterNodeRequest>,
-            ) -> Result<Response<v1::DeregisterNodeResponse>, Status> {
-                self.as_leader()?.deregistrations.push(request.into_inner());
-                Ok(Response::new(Default::default()))
-            }
-
-            async fn node_starting(
-                &self,
-                request: Request<v1::NodeStartingRequest>,
-            ) -> Result<Response<v1::NodeStartingResponse>, Status> {
-                self.as_leader()?.startup_pings.push(request.into_inner().uuid);
-                Ok(Response::new(Default::default()))
-            }
-
-            async fn report_repair_result(
-                &self,
-                request: Request<v1::ReportRepairResultRequest>,
-            ) -> Result<Response<v1::ReportRepairResultResponse>, Status> {
-                self.as_leader()?.repairs.extend(request.into_inner().outcomes);
-                Ok(Response::new(Default::default()))
-            }
-
-            async fn get_chunk_locations(
-                &self,
-                request: Request<v1::GetChunkLocationsRequest>,
-            ) -> Result<Response<v1::GetChunkLocationsResponse>, Status> {
-                let state = self.as_leader()?;
-                let lost = request.into_inner().chunk_ids.into_iter().filter(|id| state.lost.contains(id));
-                let chunks = lost.map(|chunk_id| v1::ChunkRef { chunk_id, ..Default::default() }).collect();
-                Ok(Response::new(v1::GetChunkLocationsResponse { chunks, ..Default::default() }))
-            }
-        }
-    };
+impl RpcService for FakeMeta {
+    fn route(
+        self: Arc<Self>,
+        method: &'static RpcMethod,
+        request: http::Request<Body>,
+    ) -> Option<ResponseFuture> {
+        (method.service == "MetadataService")
+            .then(|| server::serve(self, method, request, Self::handle))
+    }
 }
 
-unused! {
-    open_session(OpenSessionRequest) -> OpenSessionResponse;
-    renew_session(RenewSessionRequest) -> RenewSessionResponse;
-    close_session(CloseSessionRequest) -> CloseSessionResponse;
-    lookup(LookupRequest) -> AttrResponse;
-    lookup_path(LookupPathRequest) -> LookupPathResponse;
-    get_attr(GetAttrRequest) -> AttrResponse;
-    read_dir(ReadDirRequest) -> ReadDirResponse;
-    get_names(GetNamesRequest) -> GetNamesResponse;
-    report_load(ReportLoadRequest) -> ReportLoadResponse;
-    read_link(ReadLinkRequest) -> ReadLinkResponse;
-    get_xattr(GetXattrRequest) -> GetXattrResponse;
-    list_xattr(ListXattrRequest) -> ListXattrResponse;
-    lock(LockRequest) -> LockResponse;
-    stat_fs(StatFsRequest) -> StatFsResponse;
-    renew_leases(RenewLeasesRequest) -> RenewLeasesResponse;
-    mutate(MutateRequest) -> MutateResponse;
-    reserve_name(ReserveNameRequest) -> ReserveNameResponse;
-    abandon(AbandonRequest) -> AbandonResponse;
-    get_layout(GetLayoutRequest) -> GetLayoutResponse;
-    get_layouts(GetLayoutsRequest) -> GetLayoutsResponse;
-    allocate_chunks(AllocateChunksRequest) -> AllocateChunksResponse;
-    report_corruption(ReportCorruptionRequest) -> ReportCorruptionResponse;
-    list_files(ListFilesRequest) -> ListFilesResponse;
+impl FakeMeta {
+    async fn handle(self: Arc<Self>, request: Request<Call>) -> Result<Response<Reply>, Status> {
+        let caller = Caller::of(request.extensions())?;
+        let call = request.into_inner();
+        let reply = match call.method().name {
+            "RegisterNode" => call.unary(|request| self.register_node(&caller, request)),
+            "Heartbeat" => call.unary(|request| self.heartbeat(&caller, request)),
+            "DeregisterNode" => call.unary(|request| self.deregister_node(request)),
+            "NodeStarting" => call.unary(|request| self.node_starting(request)),
+            "ReportRepairResult" => call.unary(|request| self.report_repair_result(request)),
+            "GetChunkLocations" => call.unary(|request| self.get_chunk_locations(request)),
+            _ => Err(Status::unimplemented("not implemented by the test server")),
+        };
+        Ok(Response::new(reply?.await?))
+    }
+
+    async fn register_node(
+        &self,
+        caller: &Caller,
+        request: v1::RegisterNodeRequest,
+    ) -> Result<v1::RegisterNodeResponse, RpcError> {
+        let mut state = self.as_leader()?;
+        state.authenticate(caller)?;
+        let cluster = state.cluster.unwrap_or(CLUSTER.0);
+        if !request.cluster_id.is_empty() && request.cluster_id != cluster[..] {
+            return Err(RpcError::new(ErrorCode::WrongCluster, "another cluster"));
+        }
+        state.registrations.push(request);
+        Ok(v1::RegisterNodeResponse {
+            node_id: 1,
+            cluster_id: id_bytes(&cluster),
+            heartbeat_ms: state.heartbeat_ms,
+            ..Default::default()
+        })
+    }
+
+    async fn heartbeat(
+        &self,
+        caller: &Caller,
+        request: v1::HeartbeatRequest,
+    ) -> Result<v1::HeartbeatResponse, RpcError> {
+        let mut state = self.as_leader()?;
+        state.authenticate(caller)?;
+        let acked_seq = request.report_seq;
+        let received = request.full_report.as_ref().map(|page| page.after.clone());
+        state.heartbeats.push(request);
+        if state.fail > 0 {
+            state.fail -= 1;
+            return Err(RpcError::new(ErrorCode::Internal, "injected failure"));
+        }
+        let mut response = state.responses.pop_front().unwrap_or_default();
+        response.acked_seq = acked_seq;
+        state
+            .wanted
+            .take_if(|wanted| received.as_ref() == Some(&wanted.after));
+        response.full_report.clone_from(&state.wanted);
+        Ok(response)
+    }
+
+    async fn deregister_node(
+        &self,
+        request: v1::DeregisterNodeRequest,
+    ) -> Result<v1::DeregisterNodeResponse, RpcError> {
+        self.as_leader()?.deregistrations.push(request);
+        Ok(Default::default())
+    }
+
+    async fn node_starting(
+        &self,
+        request: v1::NodeStartingRequest,
+    ) -> Result<v1::NodeStartingResponse, RpcError> {
+        self.as_leader()?.startup_pings.push(request.uuid);
+        Ok(Default::default())
+    }
+
+    async fn report_repair_result(
+        &self,
+        request: v1::ReportRepairResultRequest,
+    ) -> Result<v1::ReportRepairResultResponse, RpcError> {
+        self.as_leader()?.repairs.extend(request.outcomes);
+        Ok(Default::default())
+    }
+
+    async fn get_chunk_locations(
+        &self,
+        request: v1::GetChunkLocationsRequest,
+    ) -> Result<v1::GetChunkLocationsResponse, RpcError> {
+        let state = self.as_leader()?;
+        let lost = request
+            .chunk_ids
+            .into_iter()
+            .filter(|id| state.lost.contains(id));
+        let chunks = lost
+            .map(|chunk_id| v1::ChunkRef {
+                chunk_id,
+                ..Default::default()
+            })
+            .collect();
+        Ok(v1::GetChunkLocationsResponse {
+            chunks,
+            ..Default::default()
+        })
+    }
 }

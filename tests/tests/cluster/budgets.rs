@@ -14,7 +14,6 @@ use dfs_proto::{
     v1::{self, metadata_service_client::MetadataServiceClient, mutate_request::Op},
 };
 use dfs_rpc::{
-    leader::metadata_service,
     security::{Credentials, Dialer},
     stall_timeout::TrafficCounter,
     stream,
@@ -78,7 +77,7 @@ impl RawSession {
     async fn open(cluster: &Cluster, credentials: &Credentials, number: u8) -> Result<Self> {
         let dialer = Dialer::to_meta(credentials);
         let channel = transport::connect(&cluster.meta_address(1), &dialer, CONNECT_TIMEOUT)?;
-        let mut meta = metadata_service(channel);
+        let mut meta = MetadataServiceClient::new(channel).max_decoding_message_size(usize::MAX);
         let request = v1::OpenSessionRequest {
             client_id: vec![number; 16].into(),
             ..Default::default()

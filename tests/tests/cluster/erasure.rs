@@ -11,10 +11,12 @@ use anyhow::{Context as _, Result, ensure};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
-    v1::{self, storage_service_client::StorageServiceClient},
+    v1::{
+        self, metadata_service_client::MetadataServiceClient,
+        storage_service_client::StorageServiceClient,
+    },
 };
 use dfs_rpc::{
-    leader::metadata_service,
     security::{Credentials, Dialer},
     transport,
 };
@@ -610,7 +612,7 @@ fn credential_learns_nothing_of_another_subtree_through_a_stripe() -> Result<()>
         let timeout = Duration::from_secs(10);
         let dialer = Dialer::to_meta(&credentials);
         let channel = transport::connect(&case.cluster.meta_address(1), &dialer, timeout)?;
-        let mut meta = metadata_service(channel);
+        let mut meta = MetadataServiceClient::new(channel);
         let request = v1::GetLayoutRequest {
             ino,
             ..Default::default()

@@ -12,12 +12,13 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use dfs_proto::{status::RpcError, v1};
+use dfs_proto::{
+    rpc_table::{Access, RPC_TABLE, RpcMethod, RpcProperty},
+    status::RpcError,
+    v1,
+};
 use dfs_rpc::{
-    security::{
-        CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials, Dialer,
-        policy::{self, Access},
-    },
+    security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials, Dialer},
     stream,
     transport::{self, Channel},
 };
@@ -80,12 +81,20 @@ impl ServerChannels {
     }
 }
 
+/// The paths of all gRPC methods.
+fn grpc_paths() -> impl Iterator<Item = &'static str> {
+    let methods = RPC_TABLE
+        .iter()
+        .filter(|method| !method.has(RpcProperty::Framed));
+    methods.map(|method| method.path)
+}
+
 #[test]
 fn every_rpc_enforces_the_role_table() -> Result<()> {
     let cluster = Cluster::builder().faults().start()?;
     Runtime::new()?.block_on(async {
         let mut anonymous = ServerChannels::new(&cluster, None)?;
-        for &path in dfs_proto::METHODS {
+        for path in grpc_paths() {
             let error = anonymous.call(path, &[]).await?;
             let error = error.with_context(|| format!("{path} succeeds without a credential"))?;
             let lacks_certificate = error.message.contains("no certificate");
@@ -96,13 +105,13 @@ fn every_rpc_enforces_the_role_table() -> Result<()> {
         }
         for &role in Role::ALL {
             let mut caller = ServerChannels::new(&cluster, Some(&issue(&cluster, role)?))?;
-            for &path in dfs_proto::METHODS {
+            for path in grpc_paths() {
                 let error = caller.call(path, &[]).await?;
                 let is_denied = error.as_ref().is_some_and(|error| {
                     error.code == ErrorCode::PermissionDenied
                         && error.message.contains("may not call")
                 });
-                let is_listed = match policy::access(path).context(path)? {
+                let is_listed = match RpcMethod::find(path).context(path)?.access {
                     Access::Anonymous => true,
                     Access::Roles(roles) => roles.contains(&role),
                 };
@@ -122,7 +131,7 @@ fn every_rpc_enforces_the_role_table() -> Result<()> {
     cluster.finish([])
 }
 
-/// Restates, independently of the role table, the RPCs that `role` must never gain.
+/// Restates, independently of the RPC table, the RPCs that `role` must never gain.
 fn is_privileged(role: Role, path: &str) -> bool {
     let is_administrative = (path.contains("AdminService") && !path.ends_with("/ListTrash"))
         || path.contains("SecurityService")
@@ -166,12 +175,12 @@ fn extreme_values_in_any_field_stop_no_server() -> Result<()> {
     Runtime::new()?.block_on(async {
         for &role in Role::ALL {
             let mut caller = ServerChannels::new(&cluster, Some(&issue(&cluster, role)?))?;
-            for &path in dfs_proto::METHODS {
+            for path in grpc_paths() {
                 // A message that sets no known field would start these every time.
                 let is_slow = ["/Backup", "/TriggerSnapshot", "/RenewLeases"]
                     .iter()
                     .any(|method| path.ends_with(method));
-                let is_first_role = match policy::access(path).context(path)? {
+                let is_first_role = match RpcMethod::find(path).context(path)?.access {
                     Access::Anonymous => role == Role::Client,
                     Access::Roles(roles) => roles[0] == role,
                 };

@@ -243,7 +243,7 @@ impl Proxy {
     /// tests need not know which of the two a transfer uses. Returns `None` when either connection
     /// ends.
     async fn serve_framed(self: Arc<Self>, mut client: FramedConnection) -> Option<Infallible> {
-        // Every role may call this method. The node applies the role table to the real one.
+        // Every role may call this method. The node applies the RPC table to the real one.
         let caller = client.authorize("/dfs.v1.CredentialService/Refresh").ok()?;
         let credentials = CALLERS.lock()[&caller.credential().id].clone();
         let dialer = Dialer::to_storage(&credentials);

@@ -11,7 +11,7 @@ use dfs_proto::{
     status::RpcError,
     v1::{AddMetaNodeRequest, HandshakeResponse},
 };
-use dfs_rpc::{leader::admin_service, security::Dialer, transport};
+use dfs_rpc::{security::Dialer, transport, unary};
 use dfs_types::ErrorCode;
 
 use super::{
@@ -98,7 +98,7 @@ async fn request_addition(local: &LocalNode, leader_address: &str) -> Result<(),
         address: local.me().address.clone(),
         replaces: String::new(),
     };
-    let response = admin_service(channel).add_meta_node(request).await?;
+    let response = unary::open_stream(channel, request).await?;
     let mut steps = response.into_inner();
     while let Some(step) = steps.message().await? {
         if step.done {

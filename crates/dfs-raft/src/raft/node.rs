@@ -2,7 +2,7 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use dfs_rpc::security::Credentials;
+use dfs_rpc::{security::Credentials, server::RpcService};
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -21,7 +21,7 @@ use super::{
     peers::Peers,
     proposer::Proposer,
     reader::StateReader,
-    service::{RaftGrpcServer, RaftRpcService},
+    service::RaftRpcService,
     settings::RaftSettings,
     tasks::RaftTasks,
 };
@@ -189,8 +189,8 @@ impl RaftNode {
     /// Returns the gRPC service for other metadata nodes, which the caller must add to its server.
     /// Cancelling `shutdown` ends the replication streams, so that a graceful shutdown completes.
     #[must_use]
-    pub fn service(&self, shutdown: CancellationToken) -> RaftGrpcServer {
-        self.service.server(shutdown)
+    pub fn service(&self, shutdown: CancellationToken) -> Arc<dyn RpcService> {
+        Arc::new(self.service.until(shutdown))
     }
 
     /// Waits for a fatal error and returns it.

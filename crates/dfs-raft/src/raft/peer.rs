@@ -12,6 +12,7 @@ use bytes::Bytes;
 use dfs_fsm::decode_exact;
 use dfs_proto::{
     WIRE_VERSION,
+    rpc_table::RAFT_MESSAGE_BYTES_MAX,
     status::RpcError,
     v1::{
         HandshakeRequest, HandshakeResponse, RaftRequest, RaftResponse, SnapshotPart,
@@ -36,9 +37,6 @@ use super::{
 };
 use crate::{store::StateMachine, timeline::Timeline};
 
-/// Maximum size in bytes of a message between metadata nodes. An append has a few MiB at most,
-/// unless a single entry is larger; entries are bounded by the client message size.
-pub(super) const MESSAGE_BYTES_MAX: usize = 96 << 20;
 /// Timeout for establishing a connection.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -123,8 +121,8 @@ impl Peer {
         let client = match transport::connect(&member.address, dialer, CONNECT_TIMEOUT) {
             Ok(channel) => Some(
                 RaftServiceClient::new(channel)
-                    .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                    .max_encoding_message_size(MESSAGE_BYTES_MAX),
+                    .max_decoding_message_size(RAFT_MESSAGE_BYTES_MAX)
+                    .max_encoding_message_size(RAFT_MESSAGE_BYTES_MAX),
             ),
             Err(error) => {
                 tracing::warn!(peer = member.name, %error, "a peer has no usable address");

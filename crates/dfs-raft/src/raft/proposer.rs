@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 
 use dfs_fsm::{ApplyResult, Command, CommandBatch};
 use dfs_os::clock::unix_now_ns;
-use dfs_proto::{status::RpcError, v1};
+use dfs_proto::{rpc_table::RAFT_MESSAGE_BYTES_MAX, status::RpcError, v1};
 use dfs_rpc::security::Credentials;
 use dfs_types::ErrorCode;
 use futures::{FutureExt as _, future::BoxFuture};
@@ -24,7 +24,6 @@ use tokio::{
 use super::{
     consensus::{Consensus, unavailable},
     lease::ReadLease,
-    peer::MESSAGE_BYTES_MAX,
     proposal_queue::{Priority, Proposal, ProposalQueue, ProposalSender, Reply},
     tasks::RaftTasks,
 };
@@ -39,7 +38,7 @@ use crate::{
 const IN_FLIGHT_MAX: usize = 2;
 /// Maximum encoded size of a command. An entry that does not fit in a message would block all later
 /// commits.
-const COMMAND_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 3 * 2;
+const COMMAND_BYTES_MAX: usize = RAFT_MESSAGE_BYTES_MAX / 3 * 2;
 /// A command that is not applied within this time fails with `Indeterminate`.
 const DEADLINE: Duration = Duration::from_secs(10);
 

@@ -5,27 +5,26 @@
 //! rejected, so that a wrong address or an old disk image cannot affect the group. A joining node
 //! accepts entries and snapshots but does not vote; see the module `bootstrap`.
 
-use std::{
-    convert::Infallible,
-    sync::Arc,
-    task::{Context, Poll},
-};
+use std::sync::Arc;
 
 use dfs_fsm::MetaState;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     WIRE_VERSION,
     convert::id_bytes,
+    rpc_table::RpcMethod,
     status::RpcError,
     v1::{
         HandshakeMember, HandshakeRequest, HandshakeResponse, RaftRequest, RaftResponse,
         ReadIndexResponse, SnapshotPart,
-        raft_service_server::{RaftService, RaftServiceServer},
     },
 };
-use dfs_rpc::transport::check_address;
+use dfs_rpc::{
+    server::{self, Call, Reply, ResponseFuture, ResponseStream, RpcService},
+    transport::check_address,
+};
 use dfs_types::{ClusterId, ErrorCode};
-use futures::{StreamExt as _, future::BoxFuture, stream::BoxStream};
+use futures::StreamExt as _;
 use openraft::{
     EntryPayload, LogIdOptionExt as _, Membership,
     async_runtime::WatchReceiver as _,
@@ -35,12 +34,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::{
-    Request, Response, Status, Streaming,
-    body::Body,
-    codegen::{Service, http},
-    server::NamedService,
-};
+use tonic::{Request, Response, Status, Streaming, body::Body, codegen::http};
 
 use super::{
     consensus::{Consensus, Raft, unavailable},
@@ -48,7 +42,7 @@ use super::{
     identity::{IdentityClaim, verify_claim},
     lease::ReadLease,
     local_node::LocalNode,
-    peer::{MESSAGE_BYTES_MAX, decode, encode, encode_timeline, fork_index},
+    peer::{decode, encode, encode_timeline, fork_index},
     peers::Peers,
     reader::StateReader,
     settings::millis,
@@ -63,31 +57,6 @@ use crate::{
 /// Largest accepted difference between the term of a message and the local term. A century of
 /// elections stays below it, and it takes 2^32 hostile messages to overflow the term.
 const MAX_TERM_JUMP: u64 = 1 << 32;
-
-/// The gRPC service `RaftService`, ready to be added to a tonic server.
-///
-/// The generated server is generic, so the crate that calls it would compile the decoding and
-/// dispatch of every method. This type makes that call from a function without type parameters.
-#[derive(Clone)]
-pub struct RaftGrpcServer(RaftServiceServer<RaftRpcService>);
-
-impl NamedService for RaftGrpcServer {
-    const NAME: &'static str = RaftServiceServer::<RaftRpcService>::NAME;
-}
-
-impl Service<http::Request<Body>> for RaftGrpcServer {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Service::<http::Request<Body>>::poll_ready(&mut self.0, context)
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        self.0.call(request)
-    }
-}
 
 /// The handlers of the Raft RPCs.
 #[derive(Clone)]
@@ -127,17 +96,12 @@ impl RaftRpcService {
         }
     }
 
-    /// Returns a gRPC server whose replication streams end when `shutdown` is cancelled.
-    pub(super) fn server(&self, shutdown: CancellationToken) -> RaftGrpcServer {
-        let service = Self {
+    /// Returns a copy of the service whose replication streams end when `shutdown` is cancelled.
+    pub(super) fn until(&self, shutdown: CancellationToken) -> Self {
+        Self {
             shutdown,
             ..self.clone()
-        };
-        RaftGrpcServer(
-            RaftServiceServer::new(service)
-                .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .max_encoding_message_size(MESSAGE_BYTES_MAX),
-        )
+        }
     }
 
     #[cfg(test)]
@@ -470,16 +434,46 @@ fn stopped(error: impl std::error::Error) -> RpcError {
     unavailable(error.to_string())
 }
 
-#[tonic::async_trait]
-impl RaftService for RaftRpcService {
-    type AppendEntriesStream = BoxStream<'static, Result<RaftResponse, Status>>;
-    type FetchSnapshotStream = BoxStream<'static, Result<SnapshotPart, Status>>;
+impl RpcService for RaftRpcService {
+    fn route(
+        self: Arc<Self>,
+        method: &'static RpcMethod,
+        request: http::Request<Body>,
+    ) -> Option<ResponseFuture> {
+        Some(match (method.service, method.name) {
+            ("RaftService", "AppendEntries") => {
+                server::serve_request_stream(self, method, request, Self::append_entries)
+            }
+            ("RaftService", "InstallSnapshot") => {
+                server::serve_request_stream(self, method, request, Self::install_snapshot)
+            }
+            ("RaftService", _) => server::serve(self, method, request, Self::handle),
+            _ => return None,
+        })
+    }
+}
+
+impl RaftRpcService {
+    /// Runs the handler of an RPC that has a single request.
+    async fn handle(self: Arc<Self>, request: Request<Call>) -> Result<Response<Reply>, Status> {
+        let call = request.into_inner();
+        let reply = match call.method().name {
+            "Heartbeat" => call.unary(|request| self.heartbeat(request)),
+            "PreVote" => call.unary(|request| self.pre_vote(request)),
+            "Vote" => call.unary(|request| self.vote(request)),
+            "TransferLeader" => call.unary(|request| self.transfer_leader(request)),
+            "FetchSnapshot" => call.streaming(|request| self.fetch_snapshot(request)),
+            "Handshake" => call.unary(|request| self.handshake(request)),
+            "ReadIndex" => call.unary(|request| self.read_index(request)),
+            _ => Err(Status::unimplemented("")),
+        };
+        Ok(Response::new(reply?.await?))
+    }
 
     async fn append_entries(
-        &self,
-        request: Request<Streaming<RaftRequest>>,
-    ) -> Result<Response<Self::AppendEntriesStream>, Status> {
-        let mut requests = request.into_inner();
+        self: Arc<Self>,
+        mut requests: Streaming<RaftRequest>,
+    ) -> Result<ResponseStream<RaftResponse>, Status> {
         let first = requests
             .message()
             .await?
@@ -508,17 +502,14 @@ impl RaftService for RaftRpcService {
                 rejection.lock().take().map(Err)
             })))
             .take_until(self.shutdown.clone().cancelled_owned());
-        Ok(Response::new(responses.boxed()))
+        Ok(responses.boxed())
     }
 
-    async fn heartbeat(
-        &self,
-        request: Request<RaftRequest>,
-    ) -> Result<Response<RaftResponse>, Status> {
-        let (raft, heartbeat) = self.decode_append(request.get_ref())?;
+    async fn heartbeat(&self, request: RaftRequest) -> Result<RaftResponse, RpcError> {
+        let (raft, heartbeat) = self.decode_append(&request)?;
         if !heartbeat.entries.is_empty() {
             let message = "a heartbeat must not carry entries";
-            return Err(invalid(message).into());
+            return Err(invalid(message));
         }
         // openraft acknowledges a heartbeat only after all earlier entries are flushed, so a slow
         // fsync would cost the leader its quorum. The acknowledgement only grants the lease, so it
@@ -531,38 +522,32 @@ impl RaftService for RaftRpcService {
                 AppendEntriesResponse::Success
             }
         };
-        Ok(Response::new(RaftResponse {
+        Ok(RaftResponse {
             low_disk_free_bytes: disk_space::free_bytes_if_low(&self.local.settings().data_dir),
             ..self.encode_response(&response)?
-        }))
+        })
     }
 
-    async fn pre_vote(
-        &self,
-        request: Request<RaftRequest>,
-    ) -> Result<Response<RaftResponse>, Status> {
-        let (raft, vote) = self.decode_vote(request.get_ref())?;
+    async fn pre_vote(&self, request: RaftRequest) -> Result<RaftResponse, RpcError> {
+        let (raft, vote) = self.decode_vote(&request)?;
         let response = raft.pre_vote(vote).await.map_err(stopped)?;
-        Ok(Response::new(self.encode_response(&response)?))
+        self.encode_response(&response)
     }
 
-    async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
-        let (raft, vote) = self.decode_vote(request.get_ref())?;
+    async fn vote(&self, request: RaftRequest) -> Result<RaftResponse, RpcError> {
+        let (raft, vote) = self.decode_vote(&request)?;
         let response = raft.vote(vote).await.map_err(stopped)?;
         if response.vote_granted {
             // A deposed leader may still hold its lease, which must end before the candidate wins.
             self.lease
                 .revoke(response.vote.leader_id.term.saturating_sub(1));
         }
-        Ok(Response::new(self.encode_response(&response)?))
+        self.encode_response(&response)
     }
 
-    async fn transfer_leader(
-        &self,
-        request: Request<RaftRequest>,
-    ) -> Result<Response<RaftResponse>, Status> {
-        let raft = self.check_envelope(request.get_ref())?;
-        let transfer: TransferLeaderRequest<TypeConfig> = decode(&request.get_ref().payload)?;
+    async fn transfer_leader(&self, request: RaftRequest) -> Result<RaftResponse, RpcError> {
+        let raft = self.check_envelope(&request)?;
+        let transfer: TransferLeaderRequest<TypeConfig> = decode(&request.payload)?;
         check_leader_vote(raft, transfer.from_leader())?;
         // The target campaigns even while elections are disabled.
         self.check_member()?;
@@ -573,14 +558,13 @@ impl RaftService for RaftRpcService {
             .handle_transfer_leader(transfer)
             .await
             .map_err(stopped)?;
-        Ok(Response::new(self.encode_response(&response)?))
+        self.encode_response(&response)
     }
 
     async fn install_snapshot(
-        &self,
-        request: Request<Streaming<SnapshotPart>>,
-    ) -> Result<Response<RaftResponse>, Status> {
-        let mut parts = request.into_inner();
+        self: Arc<Self>,
+        mut parts: Streaming<SnapshotPart>,
+    ) -> Result<ResponseStream<RaftResponse>, Status> {
         let first = parts.message().await?.and_then(|part| part.header);
         let envelope = first.ok_or_else(|| invalid("the snapshot has no header"))?;
         let raft = self.check_envelope(&envelope)?;
@@ -603,39 +587,32 @@ impl RaftService for RaftRpcService {
             .await
             .map_err(stopped)?;
         self.receiver.discard(received).await;
-        Ok(Response::new(self.encode_response(&response)?))
+        Ok(tokio_stream::once(Ok(self.encode_response(&response)?)).boxed())
     }
 
     async fn fetch_snapshot(
         &self,
-        request: Request<RaftRequest>,
-    ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
-        self.check_envelope(request.get_ref())?;
+        request: RaftRequest,
+    ) -> Result<ResponseStream<SnapshotPart>, RpcError> {
+        self.check_envelope(&request)?;
         let state = self.state_machine.published();
-        let parts = snapshot_transfer::serve_fetch(request.get_ref(), state)?
+        let parts = snapshot_transfer::serve_fetch(&request, state)?
             .map(|part| part.map_err(Status::from))
             .take_until(self.shutdown.clone().cancelled_owned());
-        Ok(Response::new(parts.boxed()))
+        Ok(parts.boxed())
     }
 
-    async fn read_index(
-        &self,
-        request: Request<RaftRequest>,
-    ) -> Result<Response<ReadIndexResponse>, Status> {
-        self.check_envelope(request.get_ref())?;
+    async fn read_index(&self, request: RaftRequest) -> Result<ReadIndexResponse, RpcError> {
+        self.check_envelope(&request)?;
         let index = self.reader.leader_read_index().await?;
-        Ok(Response::new(ReadIndexResponse { index }))
+        Ok(ReadIndexResponse { index })
     }
 
-    async fn handshake(
-        &self,
-        request: Request<HandshakeRequest>,
-    ) -> Result<Response<HandshakeResponse>, Status> {
-        let request = request.into_inner();
+    async fn handshake(&self, request: HandshakeRequest) -> Result<HandshakeResponse, RpcError> {
         if request.membership_changed {
             self.peers.request_check();
         }
         self.discover_requester(&request)?;
-        Ok(Response::new(self.handshake_response(&request).await))
+        Ok(self.handshake_response(&request).await)
     }
 }

@@ -52,7 +52,7 @@ impl ConnectionCutoff {
 }
 
 /// The authenticated sender of a request. It is in the extensions of every request that has passed
-/// the [role table](super::policy), except for `Join`. Cloning is cheap.
+/// the [RPC table](dfs_proto::rpc_table), except for `Join`. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Caller {
     identity: Arc<PeerIdentity>,

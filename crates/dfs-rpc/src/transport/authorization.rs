@@ -1,4 +1,4 @@
-//! The server layer that applies the role table and bounds the memory of a client's requests.
+//! The server layer that applies the RPC table and bounds the memory of a client's requests.
 
 use std::{
     future::{Ready, ready},
@@ -12,7 +12,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_proto::status::RpcError;
+use dfs_proto::{
+    rpc_table::{Access, RpcMethod, RpcProperty},
+    status::RpcError,
+};
 use dfs_types::{ErrorCode, credential::Role};
 use futures::{
     TryFutureExt as _,
@@ -24,10 +27,7 @@ use tonic::{Status, body::Body};
 use tower::{Layer, Service};
 
 use crate::{
-    security::{
-        AuthenticationError, Caller, ConnectionCutoff, Credentials, audit,
-        policy::{self, Access},
-    },
+    security::{AuthenticationError, Caller, ConnectionCutoff, Credentials, audit},
     stall_timeout::TrafficCounter,
     stream::error_response,
 };
@@ -40,8 +40,6 @@ const REQUEST_BYTES_PER_CLIENT: usize = 256 << 20;
 const REQUEST_OVERHEAD_BYTES: usize = 16 << 10;
 /// Requests after which a connection without a valid certificate is closed.
 const UNAUTHENTICATED_REQUESTS_MAX: usize = 16;
-const PUT_CHUNK: &str = "/dfs.v1.StorageService/PutChunk";
-const REFRESH: &str = "/dfs.v1.CredentialService/Refresh";
 /// Longer method names are truncated in the audit log.
 const METHOD_CHARS_MAX: usize = 80;
 
@@ -110,7 +108,7 @@ impl ConnectionPeer {
 #[derive(Clone, Copy, Debug)]
 pub struct SourceAddress(pub Option<SocketAddr>);
 
-/// A server layer that rejects requests unless the [role table](policy) allows them. It adds the
+/// A server layer that rejects requests unless the [RPC table](dfs_proto::rpc_table) allows them. It adds the
 /// [`Caller`] and the connection's [`TrafficCounter`] to the extensions of the others.
 #[derive(Clone, Copy, Debug)]
 pub struct AuthorizationLayer;
@@ -161,7 +159,8 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
         return Err(ErrorCode::Unauthenticated.into());
     };
     let path = request.uri().path();
-    let access = policy::access(path);
+    let method = RpcMethod::find(path);
+    let access = method.map(|method| method.access);
     let (caller, request_bytes) = match &*connection.peer {
         ConnectionPeer::Authenticated {
             caller,
@@ -181,9 +180,8 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
                 request.extensions_mut().insert(SourceAddress(*address));
                 return Ok(request);
             }
-            // The leader decides, because this server's clock may be the one that is wrong.
             if let Some(caller) = expired
-                && path == REFRESH
+                && method.is_some_and(|method| method.has(RpcProperty::AcceptsExpired))
             {
                 request.extensions_mut().insert(caller.clone());
                 return Ok(request);
@@ -198,7 +196,8 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
         audit::denial(caller, &method_name(path), &error);
         return Err(error);
     }
-    let is_metered = role.is_tenant() && path != PUT_CHUNK;
+    let is_metered =
+        role.is_tenant() && !method.is_some_and(|method| method.has(RpcProperty::Unmetered));
     let extensions = request.extensions_mut();
     if access == Some(Access::Anonymous) {
         extensions.insert(SourceAddress(caller.address()));
@@ -227,11 +226,12 @@ where
     })
 }
 
-/// Applies the role table to a request for the RPC `path` on a framed connection.
+/// Applies the RPC table to a request for the RPC `path` on a framed connection.
 pub(super) fn authorize_connection(peer: &ConnectionPeer, path: &str) -> Result<Caller, RpcError> {
     match peer {
         ConnectionPeer::Authenticated { caller, .. } => {
-            check_role(caller, path, policy::access(path))
+            let access = RpcMethod::find(path).map(|method| method.access);
+            check_role(caller, path, access)
                 .inspect_err(|error| audit::denial(caller, &method_name(path), error))?;
             Ok(caller.clone())
         }

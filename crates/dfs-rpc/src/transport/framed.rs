@@ -118,7 +118,7 @@ impl FramedConnection {
         Ok(Self::new(connection))
     }
 
-    /// Returns the client of an accepted connection, if the role table lets it call the RPC `path`.
+    /// Returns the client of an accepted connection, if the RPC table lets it call the RPC `path`.
     ///
     /// # Errors
     /// The client has no valid certificate, or the wrong role. The denial is in the audit log.

@@ -1,17 +1,20 @@
 use std::task::Waker;
 
-use dfs_proto::v1::{
-    self,
-    credential_service_client::CredentialServiceClient,
-    credential_service_server::{CredentialService, CredentialServiceServer},
+use dfs_proto::{
+    rpc_table::RpcMethod,
+    v1::{
+        self, credential_service_client::CredentialServiceClient,
+        metadata_service_client::MetadataServiceClient,
+    },
 };
 use dfs_types::credential::{AccessScope, Credential, Role};
 use tokio_stream::Stream as _;
-use tonic::{Request, Response, Status};
+use tonic::{Response, Status};
 
 use super::*;
 use crate::{
     security::{CertificateIssuer, bundle_for, generate_authority, wall_clock_ns},
+    server::{ResponseFuture, Router, RpcService},
     with_timeout,
 };
 
@@ -21,48 +24,39 @@ const LIFETIME: Duration = Duration::from_secs(3600);
 /// Responds to `Refresh` with the caller's name and key.
 struct EchoService;
 
-#[tonic::async_trait]
-impl CredentialService for EchoService {
-    async fn join(
-        &self,
-        _: Request<v1::JoinRequest>,
-    ) -> Result<Response<v1::JoinResponse>, Status> {
-        Ok(Response::new(v1::JoinResponse::default()))
+impl RpcService for EchoService {
+    fn route(
+        self: Arc<Self>,
+        method: &'static RpcMethod,
+        request: http::Request<Body>,
+    ) -> Option<ResponseFuture> {
+        Some(crate::server::serve(
+            self,
+            method,
+            request,
+            |_, request| async {
+                let (_, extensions, call) = request.into_parts();
+                let reply = match call.method().name {
+                    "Join" => {
+                        call.unary(|_: v1::JoinRequest| async { Ok(v1::JoinResponse::default()) })
+                    }
+                    "Refresh" => call.unary(|_: v1::RefreshRequest| describe_caller(extensions)),
+                    _ => Err(Status::unimplemented("only `Refresh` is echoed")),
+                };
+                Ok(Response::new(reply?.await?))
+            },
+        ))
     }
+}
 
-    async fn open_renewal_window(
-        &self,
-        _: Request<v1::OpenRenewalWindowRequest>,
-    ) -> Result<Response<v1::OpenRenewalWindowResponse>, Status> {
-        Err(Status::unimplemented("only `Refresh` is echoed"))
-    }
-
-    async fn get_access_key(
-        &self,
-        _: Request<v1::GetAccessKeyRequest>,
-    ) -> Result<Response<v1::GetAccessKeyResponse>, Status> {
-        Err(Status::unimplemented("only `Refresh` is echoed"))
-    }
-
-    async fn certify_host(
-        &self,
-        _: Request<v1::CertifyHostRequest>,
-    ) -> Result<Response<v1::CertifyHostResponse>, Status> {
-        Err(Status::unimplemented("only `Refresh` is echoed"))
-    }
-
-    async fn refresh(
-        &self,
-        request: Request<v1::RefreshRequest>,
-    ) -> Result<Response<v1::RefreshResponse>, Status> {
-        let caller = Caller::of(request.extensions())?;
-        caller.check_expiry(wall_clock_ns())?;
-        Ok(Response::new(v1::RefreshResponse {
-            meta_addresses: vec![caller.credential().name.clone()],
-            certificates: vec![caller.public_key().to_vec().into()],
-            ..v1::RefreshResponse::default()
-        }))
-    }
+async fn describe_caller(extensions: http::Extensions) -> Result<v1::RefreshResponse, RpcError> {
+    let caller = Caller::of(&extensions)?;
+    caller.check_expiry(wall_clock_ns())?;
+    Ok(v1::RefreshResponse {
+        meta_addresses: vec![caller.credential().name.clone()],
+        certificates: vec![caller.public_key().to_vec().into()],
+        ..v1::RefreshResponse::default()
+    })
 }
 
 fn issuer() -> CertificateIssuer {
@@ -77,8 +71,8 @@ fn issue(issuer: &CertificateIssuer, role: Role) -> Credentials {
 async fn serve(credentials: &Credentials, encryption: DataEncryption) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound").to_string();
-    let router = server().add_service(CredentialServiceServer::new(EchoService));
-    tokio::spawn(router.serve_with_incoming(incoming(listener, credentials, encryption)));
+    let router = Router(Arc::new(EchoService));
+    tokio::spawn(server().serve_with_incoming(router, incoming(listener, credentials, encryption)));
     address
 }
 
@@ -184,7 +178,7 @@ async fn expired_certificate_is_named_in_the_error() {
 
     // Until the other nodes have confirmed the server's clock, its verdict is not final.
     let channel = connect(&address, &Dialer::to_meta(&client), TIMEOUT).expect("a valid address");
-    let mut meta = crate::leader::metadata_service(channel);
+    let mut meta = MetadataServiceClient::new(channel);
     let error = with_timeout(TIMEOUT, meta.stat_fs(v1::StatFsRequest::default())).await;
     assert_eq!(error.expect_err("rejected").code, ErrorCode::Unavailable);
 
@@ -195,7 +189,7 @@ async fn expired_certificate_is_named_in_the_error() {
 
     // No handler of another RPC sees the request.
     let channel = connect(&address, &Dialer::to_meta(&client), TIMEOUT).expect("a valid address");
-    let mut meta = crate::leader::metadata_service(channel);
+    let mut meta = MetadataServiceClient::new(channel);
     let error = with_timeout(TIMEOUT, meta.stat_fs(v1::StatFsRequest::default())).await;
     assert!(crate::security::is_expiry(&error.expect_err("rejected")));
 }

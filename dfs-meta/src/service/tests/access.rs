@@ -6,12 +6,12 @@ use bytes::Bytes;
 use dfs_fsm::Command;
 use dfs_proto::{
     convert::{id_bytes, pins_to_wire},
+    rpc_table::{Access, RPC_TABLE},
     status::RpcError,
     v1::{
         self, admin_service_client::AdminServiceClient, mutate_request::Op, reserve_name_response,
     },
 };
-use dfs_rpc::security::policy::{self, Access};
 use dfs_types::{
     ChunkId, ErrorCode, InodeId, SessionId, UploadId,
     commit::{Edit, FileCommit, NewLink},
@@ -777,8 +777,9 @@ async fn hostile_client_cannot_reach_anything_outside_of_its_subtree() {
     );
 
     // The credential service returns nothing about files.
-    for path in dfs_proto::METHODS {
-        let is_allowed = matches!(policy::access(path), Some(Access::Roles(roles)) if roles.contains(&Role::Client));
+    for rpc in RPC_TABLE {
+        let (path, access) = (rpc.path, rpc.access);
+        let is_allowed = matches!(access, Access::Roles(roles) if roles.contains(&Role::Client));
         let (service, method) = path.rsplit_once('/').expect("a path");
         if is_allowed
             && !service.ends_with("StorageService")

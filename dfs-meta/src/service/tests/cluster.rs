@@ -112,7 +112,7 @@ impl TestCluster {
         let cancel = CancellationToken::new();
         let controller = leader::Controller::new(node.handle(), settings);
         let tasks = vec![
-            serve(listener, node.handle(), controller.clone(), &cancel),
+            serve(listener, &node, controller.clone(), &cancel),
             tokio::spawn(leader::run(controller.clone(), cancel.clone())),
         ];
         let cluster = Self {
@@ -211,7 +211,7 @@ impl TestCluster {
         caller: &Credentials,
     ) -> Channel {
         let (me, listener) = listen_as(1).await;
-        serve(listener, self.raft(), controller, &self.cancel);
+        serve(listener, &self.node, controller, &self.cancel);
         transport::connect(
             &me.address,
             &Dialer::to_meta(caller),
@@ -305,16 +305,21 @@ impl TestCluster {
     }
 }
 
-/// Serves all services except Raft's until `cancel` is cancelled.
+/// Serves all services until `cancel` is cancelled.
 fn serve(
     listener: TcpListener,
-    raft: RaftHandle,
+    node: &RaftNode,
     controller: leader::Controller,
     cancel: &CancellationToken,
 ) -> JoinHandle<()> {
+    let raft = node.handle();
     let incoming = transport::incoming(listener, raft.credentials(), DataEncryption::On);
-    let router = crate::service::add_services(&mut transport::server(), raft, controller);
-    let serving = router.serve_with_incoming_shutdown(incoming, cancel.clone().cancelled_owned());
+    let router = crate::service::router(raft, controller, node.service(cancel.clone()));
+    let serving = transport::server().serve_with_incoming_shutdown(
+        router,
+        incoming,
+        cancel.clone().cancelled_owned(),
+    );
     tokio::spawn(async { serving.await.expect("serves") })
 }
 

@@ -1,15 +1,16 @@
 //! Membership changes that the client cancels.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use dfs_proto::v1::{
-    self, HandshakeRequest, HandshakeResponse, RaftRequest, RaftResponse, SnapshotPart,
-    raft_service_server::{RaftService, RaftServiceServer},
+use dfs_proto::{rpc_table::RpcMethod, v1};
+use dfs_rpc::{
+    security::DataEncryption,
+    server::{ResponseFuture, Router, RpcService},
+    stream, transport,
 };
-use dfs_rpc::{security::DataEncryption, transport};
 use dfs_types::{ErrorCode, credential::Role};
 use tokio::net::TcpListener;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Status, body::Body, codegen::http};
 
 use super::cluster::{TestCluster, code};
 use crate::{leader::LeaderSettings, test_support::issue};
@@ -17,65 +18,22 @@ use crate::{leader::LeaderSettings, test_support::issue};
 /// A metadata node that waits to be added but rejects all log entries.
 struct StuckPeer;
 
-type RpcResult<T> = Result<Response<T>, Status>;
-
-fn reject<T>() -> RpcResult<T> {
-    Err(Status::unavailable("stuck"))
-}
-
-#[tonic::async_trait]
-impl RaftService for StuckPeer {
-    type AppendEntriesStream = Streaming<RaftResponse>;
-    type FetchSnapshotStream = Streaming<SnapshotPart>;
-
-    async fn append_entries(
-        &self,
-        _: Request<Streaming<RaftRequest>>,
-    ) -> RpcResult<Self::AppendEntriesStream> {
-        reject()
-    }
-
-    async fn heartbeat(&self, _: Request<RaftRequest>) -> RpcResult<RaftResponse> {
-        reject()
-    }
-
-    async fn vote(&self, _: Request<RaftRequest>) -> RpcResult<RaftResponse> {
-        reject()
-    }
-
-    async fn install_snapshot(
-        &self,
-        _: Request<Streaming<SnapshotPart>>,
-    ) -> RpcResult<RaftResponse> {
-        reject()
-    }
-
-    async fn fetch_snapshot(
-        &self,
-        _: Request<RaftRequest>,
-    ) -> RpcResult<Self::FetchSnapshotStream> {
-        reject()
-    }
-
-    async fn handshake(&self, _: Request<HandshakeRequest>) -> RpcResult<HandshakeResponse> {
-        Ok(Response::new(HandshakeResponse {
+impl RpcService for StuckPeer {
+    fn route(
+        self: Arc<Self>,
+        method: &'static RpcMethod,
+        _: http::Request<Body>,
+    ) -> Option<ResponseFuture> {
+        if method.name != "Handshake" {
+            return Some(Box::pin(async { Status::unavailable("stuck").into_http() }));
+        }
+        let response = stream::unary_response(&v1::HandshakeResponse {
             raft_id: 4,
             name: "meta-4".into(),
             feature_version_max: dfs_fsm::FEATURE_VERSION_MAX,
             ..Default::default()
-        }))
-    }
-
-    async fn transfer_leader(&self, _: Request<RaftRequest>) -> RpcResult<RaftResponse> {
-        reject()
-    }
-
-    async fn read_index(&self, _: Request<RaftRequest>) -> RpcResult<v1::ReadIndexResponse> {
-        reject()
-    }
-
-    async fn pre_vote(&self, _: Request<RaftRequest>) -> RpcResult<RaftResponse> {
-        reject()
+        });
+        Some(Box::pin(async { response }))
     }
 }
 
@@ -86,9 +44,9 @@ async fn learner_can_be_removed_after_cancelled_add() {
         .await
         .expect("listener binds");
     let address = listener.local_addr().expect("bound").to_string();
-    let router = transport::server().add_service(RaftServiceServer::new(StuckPeer));
+    let router = Router(Arc::new(StuckPeer));
     let incoming = transport::incoming(listener, &issue("meta-4", Role::Meta), DataEncryption::On);
-    let stuck = tokio::spawn(router.serve_with_incoming(incoming));
+    let stuck = tokio::spawn(transport::server().serve_with_incoming(router, incoming));
 
     let add = v1::AddMetaNodeRequest {
         name: "meta-4".into(),

@@ -4,12 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result};
 use dfs_proto::{
+    UnaryRequest,
     convert::id_bytes,
     v1::{self, mutate_request::Op},
 };
 use dfs_rpc::{
     backoff::BackoffPolicy,
-    leader::{LeaderClient, LeaderOptions},
+    leader::{LeaderClient, LeaderError, LeaderOptions},
     security::{Credentials, Dialer},
 };
 use dfs_types::Uuid;
@@ -33,21 +34,15 @@ pub(crate) fn connect(credentials: &Credentials) -> Result<Arc<LeaderClient>> {
     Ok(Arc::new(client))
 }
 
-/// Sends a request to the metadata service, and returns the future of its response.
-macro_rules! call {
-    ($leader:expr, $method:ident, $request:expr) => {
-        $crate::client::call!($leader, metadata_service, $method, $request)
-    };
-    ($leader:expr, $service:ident, $method:ident, $request:expr) => {{
-        let request = std::sync::Arc::new($request);
-        let deadline = tokio::time::Instant::now() + $crate::client::TIMEOUT;
-        $leader.call(deadline, move |channel| {
-            let request = std::sync::Arc::unwrap_or_clone(request.clone());
-            async move { dfs_rpc::leader::$service(channel).$method(request).await }
-        })
-    }};
+/// Sends a request to the leader, and returns its response.
+pub(crate) async fn call<Q: UnaryRequest>(
+    leader: &LeaderClient,
+    request: Q,
+) -> Result<Q::Response, LeaderError> {
+    leader
+        .send(tokio::time::Instant::now() + TIMEOUT, &request)
+        .await
 }
-pub(crate) use call;
 
 /// An open session, which is renewed in the background until it is dropped.
 pub(crate) struct ClientSession {
@@ -64,7 +59,7 @@ impl ClientSession {
             description: "dfs-scale".into(),
             pins: None,
         };
-        let opened = call!(leader, open_session, request).await?;
+        let opened = call(&leader, request).await?;
         let interval = Duration::from_millis(opened.lease_ms / 3);
         let mut renewal = JoinSet::new();
         renewal.spawn(renew_periodically(
@@ -88,7 +83,7 @@ impl ClientSession {
             acked: self.last_seq - 1,
             op: Some(op),
         };
-        Ok(call!(self.leader, mutate, request).await?)
+        Ok(call(&self.leader, request).await?)
     }
 
     /// Creates a directory and returns its inode number.
@@ -113,7 +108,7 @@ impl ClientSession {
             ..Default::default()
         };
         loop {
-            let response = call!(self.leader, renew_leases, request).await?;
+            let response = call(&self.leader, request).await?;
             request.holder = response.holder;
             request.acked = response.position;
             check_tasks(&mut self.renewal)?;
@@ -124,12 +119,7 @@ impl ClientSession {
         check_tasks(&mut self.renewal)?;
         self.renewal.shutdown().await;
         let session_id = self.id;
-        call!(
-            self.leader,
-            close_session,
-            v1::CloseSessionRequest { session_id }
-        )
-        .await?;
+        call(&self.leader, v1::CloseSessionRequest { session_id }).await?;
         Ok(())
     }
 }
@@ -146,7 +136,7 @@ async fn renew_periodically(
     };
     loop {
         sleep(interval).await;
-        let renewed = call!(leader, renew_session, request.clone()).await?;
+        let renewed = call(&leader, request.clone()).await?;
         request.full = renewed.need_full || renewed.leader_term != request.leader_term;
         request.leader_term = renewed.leader_term;
     }

@@ -199,7 +199,7 @@ impl ScaleRun {
 
     async fn write_checkpoint(&self) -> Result<()> {
         let request = v1::TriggerSnapshotRequest {};
-        call!(self.admin, admin_service, trigger_snapshot, request).await?;
+        call(&self.admin, request).await?;
         Ok(())
     }
 
@@ -214,11 +214,11 @@ impl ScaleRun {
             token: self.directories.len() as u64,
         };
         let started = Instant::now();
-        let created = call!(self.admin, admin_service, create_snapshot, request).await?;
+        let created = call(&self.admin, request).await?;
         print_decimal("snapshot creation, ms", milliseconds(started.elapsed()));
         let snapshot = created.snapshot.context("the response has no snapshot")?.id;
         let request = v1::DeleteSnapshotRequest { snapshot };
-        call!(self.admin, admin_service, delete_snapshot, request).await?;
+        call(&self.admin, request).await?;
         Ok(())
     }
 
@@ -282,7 +282,7 @@ impl ScaleRun {
     /// Counts the chunks that have fewer replicas than they should.
     async fn under_replicated_chunks(&self) -> Result<u64> {
         let request = v1::ClusterStatusRequest {};
-        let status = call!(self.admin, admin_service, cluster_status, request).await?;
+        let status = call(&self.admin, request).await?;
         let chunks = status.chunks.context("the status has no chunk counts")?;
         Ok(chunks.under_replicated)
     }
@@ -374,10 +374,10 @@ impl LatencyProbe {
 /// Marks a directory and waits until its conversion has finished.
 async fn create_subvolume(admin: &LeaderClient, root: u64) -> Result<v1::SubvolumeInfo> {
     let request = v1::CreateSubvolumeRequest { root };
-    call!(admin, admin_service, create_subvolume, request).await?;
+    call(admin, request).await?;
     loop {
         let request = v1::ListSubvolumesRequest::default();
-        let mut listed = call!(admin, admin_service, list_subvolumes, request).await?;
+        let mut listed = call(admin, request).await?;
         let subvolume = listed.subvolumes.pop().context("there is no subvolume")?;
         if !subvolume.converting {
             return Ok(subvolume);
@@ -397,7 +397,7 @@ async fn look_up_random_file(
         parent: *rng.pick(directories),
         name: file_name(rng.below(DIRECTORY_FILES)).into(),
     };
-    let found = call!(leader, lookup, request).await?;
+    let found = call(leader, request).await?;
     ensure!(found.attr.is_some(), "a committed file is missing");
     Ok(())
 }

@@ -88,7 +88,7 @@ async fn measure_leader(cluster: &mut Cluster) -> Result<v1::ClusterStatusRespon
     let admin = connect(&Credentials::load(&cluster.credentials_file("admin"))?)?;
     let started = Instant::now();
     let request = v1::ClusterStatusRequest {};
-    let status = call!(admin, admin_service, cluster_status, request).await?;
+    let status = call(&admin, request).await?;
     let seconds = started.elapsed().as_secs_f64();
     print_decimal("cluster status, ms", seconds * 1000.0);
     Ok(status)

@@ -48,7 +48,7 @@ impl SimulatedStorageNode {
             wire_version: WIRE_VERSION,
             ..Default::default()
         };
-        let registered = call!(leader, register_node, request).await?;
+        let registered = call(&leader, request).await?;
         Ok(Self {
             leader,
             id: NodeId(registered.node_id),
@@ -71,7 +71,7 @@ impl SimulatedStorageNode {
                 chunk_count: self.chunk_count,
                 ..Default::default()
             };
-            let commands = call!(self.leader, heartbeat, request).await?;
+            let commands = call(&self.leader, request).await?;
             ensure!(
                 !commands.register_again,
                 "the leader has forgotten node {}",
@@ -101,7 +101,7 @@ impl SimulatedStorageNode {
             outcomes: outcomes.collect(),
             incarnation: INCARNATION,
         };
-        call!(self.leader, report_repair_result, request).await?;
+        call(&self.leader, request).await?;
         Ok(())
     }
 }

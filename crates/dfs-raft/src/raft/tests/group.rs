@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use dfs_fsm::{Command, CommandReply};
 use dfs_proto::{convert::id_bytes, status::RpcError, v1};
-use dfs_rpc::{security::DataEncryption, transport};
+use dfs_rpc::{security::DataEncryption, server::Router, transport};
 use dfs_types::{ErrorCode, SessionId, Uuid, credential::Role};
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
@@ -262,11 +262,11 @@ pub(super) async fn run(settings: RaftSettings, listener: TcpListener) -> Runnin
 
 fn serve(node: RaftNode, listener: TcpListener) -> RunningNode {
     let cancel = CancellationToken::new();
-    let router = transport::server().add_service(node.service(cancel.clone()));
+    let router = Router(node.service(cancel.clone()));
     let stop = cancel.clone().cancelled_owned();
     let incoming = transport::incoming(listener, node.local().credentials(), DataEncryption::On);
     // Connections would outlive a server that is merely dropped.
-    let serving = router.serve_with_incoming_shutdown(incoming, stop);
+    let serving = transport::server().serve_with_incoming_shutdown(router, incoming, stop);
     let serving = tokio::spawn(async { serving.await.unwrap() });
     RunningNode {
         handle: node.handle(),

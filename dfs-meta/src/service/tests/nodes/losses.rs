@@ -297,7 +297,7 @@ async fn leader_incarnation_changes_on_restart_within_term() {
     let restarted = leader::Controller::new(cluster.raft(), fast_settings());
     let credentials = cluster.storage_credentials(1);
     let channel = cluster.serve_again(restarted, &credentials).await;
-    node.meta = dfs_rpc::leader::metadata_service(channel);
+    node.meta = v1::metadata_service_client::MetadataServiceClient::new(channel);
     let after = node.heartbeat().await;
     assert_eq!(after.leader_term, before.leader_term);
     assert_ne!(after.leader_incarnation, before.leader_incarnation);

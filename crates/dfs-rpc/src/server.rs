@@ -1,0 +1,254 @@
+//! The server side of gRPC, for services that route requests to their handlers themselves.
+//!
+//! A server that tonic generates instantiates the framing, the codec and several futures once for
+//! each method, which takes minutes to compile for a hundred methods. Here, requests leave tonic as
+//! bytes and responses enter it as trait objects, so the only code per method is [`Call::unary`]:
+//! decode, handle, encode. No message is copied for this, because a request is decoded from the
+//! receive buffer, and a response is encoded into the send buffer.
+
+use std::{
+    convert::Infallible,
+    future::ready,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use dfs_proto::{
+    codec::{self, BoundedCodec},
+    rpc_table::{RpcMethod, RpcProperty},
+    status::RpcError,
+};
+use futures::{
+    FutureExt as _, Stream, StreamExt as _,
+    future::{BoxFuture, Map},
+    stream::BoxStream,
+};
+use prost::{EncodeError, Message};
+use tonic::{
+    Request, Response, Status, Streaming,
+    body::Body,
+    codec::{Codec, EncodeBuf, Encoder},
+    server::Grpc,
+};
+use tower::{Service, service_fn};
+
+use crate::unary::PassThroughCodec;
+
+/// The response of an RPC that streams messages of type `M`. An error ends it.
+pub type ResponseStream<M> = BoxStream<'static, Result<M, Status>>;
+/// The future of an RPC, from its HTTP request to the head of its HTTP response.
+pub type ResponseFuture = BoxFuture<'static, http::Response<Body>>;
+/// The future of a handler whose request has been decoded.
+pub type ReplyFuture<'a> = BoxFuture<'a, Result<Reply, RpcError>>;
+
+/// The RPCs that a server implements.
+pub trait RpcService: Send + Sync + 'static {
+    /// Serves a request that has passed the RPC table, usually with [`serve`]. Returns `None` if the
+    /// server does not implement `method`.
+    fn route(
+        self: Arc<Self>,
+        method: &'static RpcMethod,
+        request: http::Request<Body>,
+    ) -> Option<ResponseFuture>;
+}
+
+/// Adapts an [`RpcService`] for [`transport::server`](crate::transport::server).
+#[derive(Clone)]
+pub struct Router(pub Arc<dyn RpcService>);
+
+impl Service<http::Request<Body>> for Router {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = Map<ResponseFuture, fn(Self::Response) -> Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        RpcMethod::find(request.uri().path())
+            .filter(|method| !method.has(RpcProperty::Framed))
+            .and_then(|method| self.0.clone().route(method, request))
+            .unwrap_or_else(|| ready(Status::unimplemented("").into_http()).boxed())
+            .map(Ok)
+    }
+}
+
+/// Receives the one message of `request`, passes it to `handle`, and sends the reply.
+pub fn serve<S: RpcService, F>(
+    service: Arc<S>,
+    method: &'static RpcMethod,
+    request: http::Request<Body>,
+    handle: impl Fn(Arc<S>, Request<Call>) -> F + Send + 'static,
+) -> ResponseFuture
+where
+    F: Future<Output = Result<Response<Reply>, Status>> + Send + 'static,
+{
+    let handle = service_fn(move |request: Request<Bytes>| {
+        let request = request.map(|message| Call { method, message });
+        handle(service.clone(), request)
+    });
+    let mut grpc = Grpc::new(ServerCodec).max_decoding_message_size(method.request_bytes_max);
+    // On the wire, a unary response is a stream of one message.
+    Box::pin(async move { grpc.server_streaming(handle, request).await })
+}
+
+/// Like [`serve`], for an RPC whose request is a stream. If the RPC has a single response, the stream
+/// that `handle` returns must have one message. There are few such RPCs, so no types are erased.
+pub fn serve_request_stream<S: RpcService, Q, R, T, F>(
+    service: Arc<S>,
+    method: &RpcMethod,
+    request: http::Request<Body>,
+    handle: impl Fn(Arc<S>, Streaming<Q>) -> F + Send + 'static,
+) -> ResponseFuture
+where
+    Q: Message + Default + 'static,
+    R: Message + 'static,
+    T: Stream<Item = Result<R, Status>> + Send + 'static,
+    F: Future<Output = Result<T, Status>> + Send + 'static,
+{
+    let handle = service_fn(move |request: Request<Streaming<Q>>| {
+        handle(service.clone(), request.into_inner()).map(|result| result.map(Response::new))
+    });
+    let mut grpc = Grpc::new(BoundedCodec::<R, Q>::default())
+        .max_decoding_message_size(method.request_bytes_max);
+    Box::pin(async move { grpc.streaming(handle, request).await })
+}
+
+/// A request that has been received but not decoded.
+#[derive(Debug)]
+pub struct Call {
+    method: &'static RpcMethod,
+    message: Bytes,
+}
+
+impl Call {
+    /// Returns the RPC's row of the RPC table.
+    #[must_use]
+    pub fn method(&self) -> &'static RpcMethod {
+        self.method
+    }
+
+    /// Returns the size of the encoded request in bytes.
+    #[must_use]
+    pub fn request_bytes(&self) -> usize {
+        self.message.len()
+    }
+
+    /// Decodes the request, and returns the future that runs `handler` on it.
+    ///
+    /// # Errors
+    /// See [`codec::decode_request`].
+    // Inlined into the `match` of a service, the instances would form one huge function.
+    #[inline(never)]
+    pub fn unary<'a, Q: Message + Default + 'static, R: Message + 'static, F>(
+        self,
+        handler: impl FnOnce(Q) -> F,
+    ) -> Result<ReplyFuture<'a>, Status>
+    where
+        F: Future<Output = Result<R, RpcError>> + Send + 'a,
+    {
+        let response = handler(codec::decode_request(self.method, self.message)?);
+        Ok(Box::pin(response.map(|response| {
+            Ok(Reply::Unary(Some(AnyMessage::new(response?))))
+        })))
+    }
+
+    /// Like [`Self::unary`], for a handler that returns a stream.
+    ///
+    /// # Errors
+    /// See [`codec::decode_request`].
+    pub fn streaming<'a, Q: Message + Default + 'static, R: Message + 'static, F>(
+        self,
+        handler: impl FnOnce(Q) -> F,
+    ) -> Result<ReplyFuture<'a>, Status>
+    where
+        F: Future<Output = Result<ResponseStream<R>, RpcError>> + Send + 'a,
+    {
+        let response = handler(codec::decode_request(self.method, self.message)?);
+        Ok(Box::pin(response.map(|messages| {
+            let messages = messages?.map(|message| message.map(AnyMessage::new));
+            Ok(Reply::Streaming(messages.boxed()))
+        })))
+    }
+}
+
+/// The result of a handler, which has not been encoded yet.
+pub enum Reply {
+    /// One message, until it is sent.
+    Unary(Option<AnyMessage>),
+    /// A stream of messages.
+    Streaming(ResponseStream<AnyMessage>),
+}
+
+impl Stream for Reply {
+    type Item = Result<AnyMessage, Status>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        match self.get_mut() {
+            Self::Unary(message) => Poll::Ready(message.take().map(Ok)),
+            Self::Streaming(messages) => messages.poll_next_unpin(cx),
+        }
+    }
+}
+
+/// A protobuf message of any type.
+pub struct AnyMessage(Box<dyn Encode>);
+
+impl AnyMessage {
+    fn new(message: impl Message + 'static) -> Self {
+        Self(Box::new(message))
+    }
+
+    /// Returns the size of the encoded message in bytes.
+    #[must_use]
+    pub fn encoded_bytes(&self) -> usize {
+        self.0.encoded_bytes()
+    }
+}
+
+/// The methods of [`Message`] that a server needs, in a form that allows trait objects.
+trait Encode: Send {
+    fn encoded_bytes(&self) -> usize;
+    fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), EncodeError>;
+}
+
+impl<M: Message> Encode for M {
+    fn encoded_bytes(&self) -> usize {
+        self.encoded_len()
+    }
+
+    fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), EncodeError> {
+        self.encode(buffer)
+    }
+}
+
+/// Leaves requests encoded, and encodes responses of any type.
+struct ServerCodec;
+
+impl Codec for ServerCodec {
+    type Encode = AnyMessage;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = PassThroughCodec;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> PassThroughCodec {
+        PassThroughCodec
+    }
+}
+
+impl Encoder for ServerCodec {
+    type Item = AnyMessage;
+    type Error = Status;
+
+    fn encode(&mut self, message: Self::Item, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        let encoded = message.0.encode_into(buffer);
+        encoded.map_err(|error| Status::internal(error.to_string()))
+    }
+}

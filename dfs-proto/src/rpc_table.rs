@@ -1,0 +1,288 @@
+//! The RPC table: who may call each RPC, and under which limits. An RPC without a row is refused.
+//!
+//! The roles are the first of two checks. The handlers then apply the caller's
+//! [`AccessScope`](dfs_types::credential::AccessScope) and capabilities.
+
+use dfs_types::credential::Role::{self, Admin, Client, Meta, Mirror, S3, Storage};
+
+use self::{
+    Access::{Anonymous, Roles},
+    RpcProperty::{AcceptsExpired, FollowerRead, Framed, Strict, Unmetered},
+};
+
+/// Maximum size in bytes of a message between metadata nodes. An append has a few MiB at most,
+/// unless a single entry is larger; entries are bounded by the client message size.
+pub const RAFT_MESSAGE_BYTES_MAX: usize = 96 << 20;
+
+/// The callers that an RPC accepts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Access {
+    /// Anyone, even without a certificate.
+    Anonymous,
+    /// Credentials with one of these roles.
+    Roles(&'static [Role]),
+}
+
+/// A way in which the servers treat an RPC differently from others.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RpcProperty {
+    /// Any metadata node serves the RPC from its local state if the request has a staleness bound.
+    /// No other request may be authorized by an old state.
+    FollowerRead,
+    /// A request with an unknown field is refused, because the field may be a condition or a
+    /// restriction that a later release has added.
+    Strict,
+    /// The request is not charged to the request memory of the caller's credential, because a
+    /// storage node has a budget of its own for chunk data.
+    Unmetered,
+    /// An expired certificate is passed to the handler, and the leader decides about it. The clock
+    /// of the server that has accepted the connection may be the one that is wrong.
+    AcceptsExpired,
+    /// The RPC is a variant of [`FramedRequest`](crate::v1::FramedRequest) and not a gRPC method.
+    Framed,
+}
+
+/// A row of the [`RPC_TABLE`].
+#[derive(Debug)]
+pub struct RpcMethod {
+    /// The HTTP path, such as `/dfs.v1.AdminService/ListTrash`.
+    pub path: &'static str,
+    /// The name of the service, such as `AdminService`.
+    pub service: &'static str,
+    /// The name without the service, such as `ListTrash`.
+    pub name: &'static str,
+    /// Who may call the RPC.
+    pub access: Access,
+    /// A verb phrase for error messages, such as `list the trash`.
+    pub operation: &'static str,
+    /// Maximum size of an encoded request in bytes. The handlers of chunk data parse their requests
+    /// themselves, and have their own limits.
+    pub request_bytes_max: usize,
+    service_properties: &'static [RpcProperty],
+    properties: &'static [RpcProperty],
+}
+
+impl RpcMethod {
+    /// Returns the row of the RPC with the HTTP path `path`, or `None` if nobody may call it.
+    #[must_use]
+    pub fn find(path: &str) -> Option<&'static Self> {
+        RPC_TABLE.iter().find(|method| method.path == path)
+    }
+
+    /// Returns whether the RPC has `property`, by itself or through its service.
+    #[must_use]
+    pub fn has(&self, property: RpcProperty) -> bool {
+        self.properties.contains(&property) || self.service_properties.contains(&property)
+    }
+}
+
+const FILE_USERS: Access = Roles(&[Client, Admin]);
+/// The source of a mirror reads its target, and stores chunks there.
+const CHUNK_USERS: Access = Roles(&[Client, Admin, Mirror]);
+const CHUNK_READERS: Access = Roles(&[Client, Admin, Mirror, Storage]);
+const ADMINS: Access = Roles(&[Admin]);
+const META_NODES: Access = Roles(&[Meta]);
+const STORAGE_NODES: Access = Roles(&[Storage]);
+
+/// Expands blocks of the form `Service(request_bytes_max, [properties of all its RPCs]) { rows }`.
+/// A row is `Name: access, "operation", properties;`.
+macro_rules! rpc_table {
+    ($($service:ident($request_bytes_max:expr, $service_properties:expr) {
+        $($name:ident: $access:expr, $operation:literal $(, $property:ident)*;)+
+    })+) => {
+        &[$($(RpcMethod {
+            path: concat!("/dfs.v1.", stringify!($service), "/", stringify!($name)),
+            service: stringify!($service),
+            name: stringify!($name),
+            access: $access,
+            operation: $operation,
+            request_bytes_max: $request_bytes_max,
+            service_properties: &$service_properties,
+            properties: &[$($property),*],
+        },)+)+]
+    };
+}
+
+/// Every RPC. [`RpcMethod::find`] searches from the top, so the busiest services come first.
+pub static RPC_TABLE: &[RpcMethod] = rpc_table! {
+    // The largest requests are commits, and renewals with many pins.
+    MetadataService(32 << 20, []) {
+        OpenSession: CHUNK_USERS, "open a session";
+        RenewSession: CHUNK_USERS, "renew the session";
+        CloseSession: CHUNK_USERS, "close the session";
+        ReportLoad: FILE_USERS, "report the load";
+        Lookup: CHUNK_USERS, "look up the name", FollowerRead;
+        LookupPath: FILE_USERS, "look up the path", FollowerRead;
+        GetAttr: CHUNK_USERS, "get the attributes", FollowerRead;
+        ReadDir: CHUNK_USERS, "read the directory", FollowerRead;
+        ReadLink: CHUNK_USERS, "read the symbolic link", FollowerRead;
+        GetXattr: CHUNK_USERS, "get the extended attribute", FollowerRead;
+        ListXattr: CHUNK_USERS, "list the extended attributes", FollowerRead;
+        GetNames: FILE_USERS, "get the names of the inodes";
+        StatFs: FILE_USERS, "get the capacity", FollowerRead;
+        RenewLeases: FILE_USERS, "renew the cache leases";
+        Mutate: CHUNK_USERS, "change the file system", Strict;
+        Lock: FILE_USERS, "access the file lock";
+        ReserveName: FILE_USERS, "reserve the name";
+        Abandon: CHUNK_USERS, "abandon the uploads";
+        GetLayout: CHUNK_USERS, "get the layout of the file", FollowerRead;
+        GetLayouts: CHUNK_USERS, "get the layouts of the files", FollowerRead;
+        AllocateChunks: CHUNK_USERS, "allocate chunks";
+        GetChunkLocations: CHUNK_READERS, "locate chunks", FollowerRead;
+        ListFiles: FILE_USERS, "list the files", FollowerRead;
+        ReportCorruption: CHUNK_READERS, "report a bad replica";
+        RegisterNode: STORAGE_NODES, "register the storage node";
+        DeregisterNode: STORAGE_NODES, "deregister the storage node";
+        NodeStarting: STORAGE_NODES, "report that the storage node is starting";
+        Heartbeat: STORAGE_NODES, "send a heartbeat";
+        ReportRepairResult: STORAGE_NODES, "report the results of repairs";
+    }
+
+    // Twice the size of the largest `StatChunks`.
+    StorageService(512 << 10, []) {
+        PutChunk: CHUNK_USERS, "store the chunk", Unmetered;
+        GetChunk: CHUNK_READERS, "read the chunk";
+        DecodeChunk: CHUNK_USERS, "decode the chunk from its stripe";
+        OpenChunk: FILE_USERS, "open the chunk for short-circuit reads";
+        DeleteChunk: ADMINS, "delete the replica";
+        VerifyChunk: Roles(&[Admin, Storage]), "verify the replica";
+        StatChunks: CHUNK_USERS, "check which replicas exist";
+        NodeStatus: ADMINS, "get the status of the storage node";
+        PutBatch: CHUNK_USERS, "store the chunks", Framed;
+        ReadBlocks: CHUNK_USERS, "read blocks of chunks", Framed;
+    }
+
+    ReplicationService(512 << 10, []) {
+        ReplicateChunk: STORAGE_NODES, "replicate the chunk";
+        ReplicateBatch: STORAGE_NODES, "replicate the chunks", Framed;
+    }
+
+    RaftService(RAFT_MESSAGE_BYTES_MAX, []) {
+        AppendEntries: META_NODES, "replicate log entries";
+        Heartbeat: META_NODES, "send a heartbeat";
+        PreVote: META_NODES, "request a pre-vote";
+        Vote: META_NODES, "request a vote";
+        TransferLeader: META_NODES, "transfer leadership";
+        InstallSnapshot: META_NODES, "install a Raft snapshot";
+        FetchSnapshot: META_NODES, "fetch a Raft snapshot";
+        Handshake: META_NODES, "exchange identity and membership";
+        ReadIndex: META_NODES, "get a read index";
+    }
+
+    AdminService(4 << 20, [Strict]) {
+        ClusterStatus: ADMINS, "get the cluster status";
+        MetaStatus: ADMINS, "get the status of the metadata node";
+        TriggerSnapshot: ADMINS, "write a metadata snapshot";
+        ListTrash: FILE_USERS, "list the trash";
+        EmptyTrash: ADMINS, "empty the trash";
+        TrashRetention: ADMINS, "access the trash retention period";
+        RepairStatus: ADMINS, "get the repair status";
+        RepairQueue: ADMINS, "list the repair queue";
+        RepairNow: ADMINS, "start an immediate repair";
+        SetRepairLimits: ADMINS, "set the repair limits";
+        SetReplication: ADMINS, "set the replication factor";
+        SetErasure: ADMINS, "set erasure coding";
+        ErasureStatus: ADMINS, "get the status of erasure coding";
+        FileUsers: ADMINS, "list the users of the file";
+        ListEvents: ADMINS, "list cluster events";
+        // A metadata node that has joined adds itself to the Raft group.
+        AddMetaNode: Roles(&[Admin, Meta]), "add the metadata node";
+        RemoveMetaNode: ADMINS, "remove the metadata node";
+        TransferLeader: ADMINS, "transfer leadership";
+        Backup: ADMINS, "back up the metadata";
+        FinishBackup: ADMINS, "record the finished backup";
+        ReleaseBackups: ADMINS, "release the backups";
+        ScrubStatus: ADMINS, "get the scrub status";
+        ControlScrub: ADMINS, "send the scrub command";
+        FinishRestore: ADMINS, "finish the restore";
+        SafeMode: ADMINS, "send the safe mode request";
+        DeleteOrphans: ADMINS, "delete the orphan replicas";
+        ChangeNode: ADMINS, "change the storage node";
+        Rebalance: ADMINS, "send the rebalance request";
+        CreateSubvolume: ADMINS, "create the subvolume";
+        RemoveSubvolume: ADMINS, "remove the subvolume";
+        ListSubvolumes: ADMINS, "list the subvolumes";
+        SetQuota: ADMINS, "set the quota";
+        SetPolicy: ADMINS, "set the policy";
+        SetSnapshotSchedule: ADMINS, "set the snapshot schedule";
+        CreateSnapshot: ADMINS, "create the snapshot";
+        DeleteSnapshot: ADMINS, "delete the snapshot";
+        ListSnapshots: ADMINS, "list the snapshots";
+        DiffSnapshots: ADMINS, "compare the snapshots";
+        ReadStream: ADMINS, "read the snapshot stream";
+        ChangeMirror: ADMINS, "change the mirror";
+        GetMirrorCredentials: ADMINS, "get the credentials of the mirror";
+        GetMirrorTarget: Roles(&[Admin, Mirror]), "get the state of the mirror";
+        DiskUsage: ADMINS, "compute the disk usage";
+        GetLoad: ADMINS, "get the cluster load";
+    }
+
+    // The limit is small because anyone may call `Join`.
+    CredentialService(64 << 10, []) {
+        Join: Anonymous, "join the cluster";
+        Refresh: Roles(Role::ALL), "refresh the credentials", AcceptsExpired;
+        OpenRenewalWindow: META_NODES, "open a renewal window";
+        GetAccessKey: Roles(&[S3]), "get the access key";
+        CertifyHost: Roles(&[S3]), "get a host certificate";
+    }
+
+    SecurityService(64 << 10, [Strict]) {
+        CreateToken: ADMINS, "create a token";
+        ListTokens: ADMINS, "list the tokens";
+        RevokeToken: ADMINS, "revoke the token";
+        ListCredentials: ADMINS, "list the credentials";
+        RevokeCredential: ADMINS, "revoke the credential";
+        ListAuthorities: ADMINS, "list the authorities";
+        AddAuthority: ADMINS, "add the authority";
+        RetireAuthorities: ADMINS, "retire the old authority";
+        ListClients: ADMINS, "list the clients";
+        EvictClient: ADMINS, "evict the client";
+        CreateAccessKey: ADMINS, "create the access key";
+        ListAccessKeys: Roles(&[Admin, S3]), "list the access keys";
+    }
+};
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the sorted names of the RPCs that satisfy `predicate`.
+    fn names(predicate: impl Fn(&RpcMethod) -> bool) -> Vec<&'static str> {
+        let matching = RPC_TABLE.iter().filter(|method| predicate(method));
+        let mut names = Vec::from_iter(matching.map(|method| method.name));
+        names.sort_unstable();
+        names
+    }
+
+    #[test]
+    fn table_has_exactly_the_rpcs_of_the_proto_files() {
+        let schema = include_str!(concat!(env!("OUT_DIR"), "/schema.txt"));
+        let grpc = RPC_TABLE.iter().filter(|method| !method.has(Framed));
+        let mut listed = Vec::from_iter(grpc.map(|m| format!("{}.{}", m.service, m.name)));
+        listed.sort_unstable();
+        // A line is `rpc MetadataService.Lookup(LookupRequest) returns (AttrResponse)`.
+        let declared = schema
+            .lines()
+            .filter_map(|line| line.strip_prefix("rpc ")?.split('(').next());
+        let mut declared = Vec::from_iter(declared);
+        declared.sort_unstable();
+        assert_eq!(listed, declared);
+
+        // A line is `field FramedRequest.put_batch = 2: oneof method PutBatchRequest`.
+        let variants = schema.lines().filter_map(|line| {
+            let field = line.strip_prefix("field FramedRequest.")?;
+            field.split_once("oneof method ")?.1.strip_suffix("Request")
+        });
+        let mut variants = Vec::from_iter(variants);
+        variants.sort_unstable();
+        assert_eq!(names(|method| method.has(Framed)), variants);
+
+        assert!(RpcMethod::find("/dfs.v1.AdminService/Unknown").is_none());
+    }
+
+    #[test]
+    fn only_join_and_refresh_need_no_valid_certificate() {
+        assert_eq!(names(|method| method.access == Anonymous), ["Join"]);
+        assert_eq!(names(|method| method.has(AcceptsExpired)), ["Refresh"]);
+    }
+}

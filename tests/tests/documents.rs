@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 use dfs_admin_views::health::CheckCode;
 use dfs_os::failpoint::Failpoint;
+use dfs_proto::rpc_table::RPC_TABLE;
 use dfs_tests::bins;
 use strum::VariantArray as _;
 
@@ -318,8 +319,8 @@ fn option_tables_match_programs() -> Result<()> {
     check("dfsctl", dfsctl::command())
 }
 
-#[test]
-fn relative_links_resolve() -> Result<()> {
+/// The Markdown pages of the documentation.
+fn pages() -> Result<Vec<PathBuf>> {
     let root = bins::repository();
     let mut pages = vec![
         root.join("README.md"),
@@ -327,7 +328,12 @@ fn relative_links_resolve() -> Result<()> {
         root.join("CONTRIBUTING.md"),
     ];
     pages.extend(files_below(root.join("docs"), "md")?);
-    for page in pages {
+    Ok(pages)
+}
+
+#[test]
+fn relative_links_resolve() -> Result<()> {
+    for page in pages()? {
         let text = fs::read_to_string(&page)?;
         let parts: Vec<&str> = text.split("](").collect();
         for (before, after) in parts.iter().zip(&parts[1..]) {
@@ -369,6 +375,82 @@ fn relative_links_resolve() -> Result<()> {
 /// The text in backquotes in a table cell.
 fn quoted(cell: &str) -> Vec<&str> {
     cell.split('`').skip(1).step_by(2).collect()
+}
+
+/// The words in the sources of the programs and libraries, without comments and files of tests.
+fn identifiers() -> Result<BTreeSet<String>> {
+    let mut words = BTreeSet::new();
+    for dir in [
+        "crates",
+        "dfs-fuse",
+        "dfs-meta",
+        "dfs-storage",
+        "dfsctl",
+        "tests/local",
+    ] {
+        let dir = bins::repository().join(dir);
+        for path in files_below(dir.clone(), "rs")? {
+            let mut parts = path.strip_prefix(&dir)?.iter();
+            if parts.any(|part| part == "tests" || part == "tests.rs") {
+                continue;
+            }
+            let text = fs::read_to_string(path)?;
+            let code = text.lines().filter_map(|line| line.split("//").next());
+            let found = code.flat_map(|line| line.split(|c: char| !c.is_alphanumeric()));
+            words.extend(found.filter(|word| is_camel_case(word)).map(str::to_owned));
+        }
+    }
+    Ok(words)
+}
+
+fn is_camel_case(word: &str) -> bool {
+    word.starts_with(char::is_uppercase)
+        && word.contains(char::is_lowercase)
+        && word.chars().all(char::is_alphanumeric)
+}
+
+/// The name of an RPC looks like that of a type, so a word in backquotes may be either. The arrows
+/// of a diagram, and words of the form `Service/Method`, can only name RPCs.
+#[test]
+fn names_of_rpcs_exist() -> Result<()> {
+    // Names that other systems define: PyTorch, Kubernetes and the CSI specification.
+    let foreign = [
+        "Dataset",
+        "NodePublishVolume",
+        "NodeStageVolume",
+        "ReadOnlyMany",
+        "Retain",
+    ];
+    let identifiers = identifiers()?;
+    let is_rpc = |name: &str| RPC_TABLE.iter().any(|method| method.name == name);
+    let mut unknown = Vec::new();
+    for page in pages()? {
+        for line in fs::read_to_string(&page)?.lines() {
+            let in_text = quoted(line).into_iter().filter(|word| {
+                if word.contains("Service/") {
+                    let path = format!("/dfs.v1.{}", word.trim_start_matches("/dfs.v1."));
+                    return RPC_TABLE.iter().all(|method| method.path != path);
+                }
+                is_camel_case(word)
+                    && !(is_rpc(word) || identifiers.contains(*word) || foreign.contains(word))
+            });
+            // An arrow looks like `client -->|Lookup, Mutate| leader`.
+            let labels = line
+                .split(">|")
+                .skip(1)
+                .filter_map(|rest| rest.split('|').next());
+            let on_arrows = labels
+                .flat_map(|label| label.split(", "))
+                .filter(|word| is_camel_case(word) && *word != "Raft" && !is_rpc(word));
+            let words = in_text.chain(on_arrows);
+            unknown.extend(words.map(|word| format!("{}: {word}", page.display())));
+        }
+    }
+    ensure!(
+        unknown.is_empty(),
+        "neither an RPC nor a name in the code: {unknown:#?}"
+    );
+    Ok(())
 }
 
 #[test]

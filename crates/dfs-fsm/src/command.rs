@@ -23,6 +23,7 @@
 mod tests;
 pub(crate) mod validation;
 
+/// A state transition: the `oneof` of the message `LogCommand`.
 pub use dfs_proto::v1::log_command::Kind as Command;
 use dfs_proto::{convert::id_bytes, status::RpcError, v1};
 use dfs_types::{
@@ -58,7 +59,7 @@ pub fn decode_exact<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> postcard::Result
 pub struct CommandBatch {
     /// The leader's clock, nanoseconds since the Unix epoch.
     pub now_ns: i64,
-    /// Applied in order.
+    /// Applied in order. Each must pass [`validate`].
     pub commands: Vec<Command>,
 }
 

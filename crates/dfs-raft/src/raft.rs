@@ -24,6 +24,7 @@
 //! | `MemberAdmin`, `Bootstrap` | membership changes; forming or joining a cluster |
 
 mod append_stream;
+mod applier;
 mod auto_add;
 mod bootstrap;
 mod consensus;
@@ -57,6 +58,7 @@ mod storage_contacts;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod wire;
 
 pub use consensus::Leadership;
 pub use data_dir::DataDirError;

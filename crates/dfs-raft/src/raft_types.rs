@@ -29,7 +29,7 @@ impl fmt::Display for MetaNode {
 ///
 /// The WAL and the replication streams treat it as opaque bytes, so they preserve what this release
 /// does not understand. Every node, including the leader, decodes it only to apply it.
-#[derive(Clone, PartialEq)]
+#[derive(Clone, PartialEq, Default)]
 pub(crate) struct SharedBatch(Arc<[u8]>);
 
 impl SharedBatch {
@@ -43,6 +43,11 @@ impl SharedBatch {
 
     pub(crate) fn decode(&self) -> Result<CommandBatch, DecodeError> {
         CommandBatch::decode(&self.0)
+    }
+
+    /// Size of the encoded message in bytes.
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.0.len()
     }
 
     /// Returns `LogBatch.proposer` without decoding the commands.
@@ -116,10 +121,12 @@ pub(crate) type LogId = openraft::LogId<LeaderId>;
 /// The candidate that a node voted for. It is *committed* once that candidate is elected.
 pub(crate) type Vote = openraft::Vote<LeaderId>;
 pub(crate) type Entry = <TypeConfig as openraft::RaftTypeConfig>::Entry;
+/// The voters, in two sets during a change, and the addresses of all members.
+pub(crate) type Membership = openraft::Membership<RaftId, MetaNode>;
 /// A membership with the id of the entry that set it.
-pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, RaftId, MetaNode>;
+pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
 /// The last log id and the membership of a snapshot.
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, RaftId, MetaNode>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
 pub(crate) type RaftMetrics = openraft::RaftMetrics<TypeConfig>;
 
 /// Returns the index of a log id, or 0 if there is none.

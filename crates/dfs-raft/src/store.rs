@@ -31,7 +31,7 @@ pub(crate) use record_stream::{BlockEncoder, read_block};
 pub use record_stream::{RecordStreamError, write_records};
 pub use settings::StoreSettings;
 pub use state_machine::{ChangeObserver, StoreStats};
-pub(crate) use state_machine::{Snapshot, SnapshotData, StateMachine};
+pub(crate) use state_machine::{Snapshot, SnapshotBuilder, SnapshotData, StateMachine};
 
 const RESYNC_HINT: &str = "Move the whole data directory away and start this node again: it then copies its data from the \
                       other metadata nodes. If there are none, run `dfs-meta rescue` on the directory instead";

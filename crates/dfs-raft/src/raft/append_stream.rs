@@ -12,7 +12,7 @@ use dfs_proto::{
 };
 use dfs_types::ErrorCode;
 use futures::{Stream, StreamExt as _, stream::BoxStream};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult, StreamAppendResult};
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -26,7 +26,7 @@ const WINDOW: usize = 16;
 const BYTES_PER_MILLISECOND_MIN: u64 = 2 << 10;
 
 type Request = AppendEntriesRequest<TypeConfig>;
-type Response = Result<StreamAppendResult<TypeConfig>, RpcError>;
+type Response = Result<AppendResult<TypeConfig>, RpcError>;
 
 /// An open replication stream to one peer.
 pub(super) struct AppendStream {
@@ -128,7 +128,8 @@ impl AppendStream {
             RpcError::new(ErrorCode::Unavailable, "the peer closed the append stream")
         })?;
         self.peer.record_leader_lease(&response);
-        decode(&response.payload)
+        let result: StreamAppendResult<TypeConfig> = decode(&response.payload)?;
+        Ok(result.map_err(Into::into))
     }
 }
 

@@ -49,6 +49,7 @@ use openraft::{
 };
 
 use super::{
+    applier::Applier,
     consensus::{Consensus, Raft},
     data_dir::DataDir,
     error::RaftNodeError,
@@ -203,8 +204,8 @@ impl Bootstrap {
                 self.lease.clone(),
                 log.clone(),
             ),
-            log,
-            self.state_machine.clone(),
+            log.clone(),
+            Applier::new(log, self.state_machine.clone()),
         );
         let raft = raft.await.map_err(RaftNodeError::raft)?;
         let raft = self.consensus.set_raft(raft);

@@ -10,16 +10,13 @@ use dfs_types::ErrorCode;
 use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use tokio::sync::watch;
 
-use super::settings::Member;
-use crate::{
-    raft_types::{RaftId, RaftMetrics, StoredMembership, TypeConfig, Vote, index_or_zero},
-    store::StateMachine,
-};
+use super::{applier::Applier, settings::Member};
+use crate::raft_types::{RaftId, RaftMetrics, StoredMembership, TypeConfig, Vote, index_or_zero};
 
 /// Maximum time for which a request waits for a leader transfer.
 const TRANSFER_WAIT: Duration = Duration::from_secs(2);
 
-pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
+pub(super) type Raft = openraft::Raft<TypeConfig, Applier>;
 
 /// This node's view of the leadership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

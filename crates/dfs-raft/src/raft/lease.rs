@@ -19,10 +19,6 @@
 //! Before the first read of a term, an entry of that term must have been applied; see
 //! [`super::leadership`].
 //!
-//! **Evidence.** A round also waits until a quorum has accepted a heartbeat that was sent after the
-//! round began. ReadIndex alone does not prove that: with pipelining, openraft credits the response
-//! to one append with the send time of a later, empty append that may never have arrived.
-//!
 //! **Heartbeats.** The rounds are the only heartbeats. openraft's own timer is disabled, because
 //! its interval doubles as the heartbeat timeout and would limit the round-trip time.
 //!
@@ -34,11 +30,7 @@
 //! [`RaftSettings::disk_stall_timeout`] stops its rounds and proposals, so that the followers elect
 //! another leader.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use dfs_os::clock::boot_now_ns;
 use dfs_proto::status::RpcError;
@@ -58,10 +50,7 @@ use super::{
     peers::Peers,
     settings::RaftSettings,
 };
-use crate::{
-    raft_types::{RaftId, Vote},
-    wal::LogStore,
-};
+use crate::wal::LogStore;
 
 /// The period in which this node may serve reads without contacting a quorum.
 pub(super) struct ReadLease {
@@ -72,41 +61,8 @@ pub(super) struct ReadLease {
     validity: Mutex<LeaseValidity>,
     /// Locked while a round runs.
     last_round: tokio::sync::Mutex<LastRound>,
-    heartbeats: watch::Sender<AcceptedHeartbeats>,
     /// Whether a quorum has recently confirmed this node as the leader.
     confirmed: watch::Sender<bool>,
-}
-
-/// For each peer, the term and send time of the latest heartbeat that it accepted.
-#[derive(Debug, Default)]
-struct AcceptedHeartbeats(HashMap<RaftId, (u64, u64)>);
-
-impl AcceptedHeartbeats {
-    fn record(&mut self, peer: RaftId, term: u64, sent_ns: u64) {
-        let latest = self.0.entry(peer).or_default();
-        *latest = (*latest).max((term, sent_ns));
-    }
-
-    /// Whether a majority of each voter set has accepted a heartbeat that `leader` sent in `term`
-    /// at or after `since_ns`. There are two sets during a membership change.
-    fn has_quorum(
-        &self,
-        voter_sets: &[BTreeSet<RaftId>],
-        leader: RaftId,
-        term: u64,
-        since_ns: u64,
-    ) -> bool {
-        let has_accepted = |id: &&RaftId| {
-            **id == leader
-                || self
-                    .0
-                    .get(id)
-                    .is_some_and(|(of_term, sent_ns)| *of_term == term && *sent_ns >= since_ns)
-        };
-        voter_sets
-            .iter()
-            .all(|voters| voters.iter().filter(has_accepted).count() > voters.len() / 2)
-    }
 }
 
 /// Times are on the clock of [`boot_now_ns`].
@@ -140,7 +96,6 @@ impl ReadLease {
             log,
             validity: Mutex::default(),
             last_round: tokio::sync::Mutex::default(),
-            heartbeats: watch::Sender::default(),
             confirmed: watch::Sender::new(false),
         }
     }
@@ -181,7 +136,7 @@ impl ReadLease {
             let mut last = self.last_round.lock().await;
             if last.start_ns < requested_ns {
                 let start_ns = boot_now_ns();
-                let result = self.quorum_round(start_ns).await;
+                let result = self.quorum_round().await;
                 if let Ok((term, leader_lease)) = result {
                     let mut validity = self.validity.lock();
                     validity.term = term;
@@ -194,13 +149,6 @@ impl ReadLease {
             }
             last.error.clone().map_or(Ok(()), Err)
         })
-    }
-
-    /// Records that `peer` accepted a heartbeat of `term` that was sent at `sent_ns`, on the clock
-    /// of [`boot_now_ns`].
-    pub(super) fn record_heartbeat(&self, peer: RaftId, term: u64, sent_ns: u64) {
-        self.heartbeats
-            .send_modify(|heartbeats| heartbeats.record(peer, term, sent_ns));
     }
 
     /// Revokes the lease for the rest of `term`.
@@ -220,7 +168,7 @@ impl ReadLease {
 
     /// Confirms the leadership with a quorum. Returns the term and the shortest leader lease of any
     /// voter.
-    async fn quorum_round(&self, start_ns: u64) -> Result<(u64, Duration), RpcError> {
+    async fn quorum_round(&self) -> Result<(u64, Duration), RpcError> {
         let (vote, membership) = self.consensus.leading()?;
         let raft = self.consensus.raft()?;
         let me = self.settings.me.raft_id;
@@ -233,7 +181,7 @@ impl ReadLease {
             return Ok((vote.leader_id.term, own_lease));
         }
         self.check_disk()?;
-        tokio::time::timeout(own_lease, self.confirm(raft, vote, start_ns))
+        tokio::time::timeout(own_lease, self.confirm(raft))
             .await
             .map_err(|_| no_quorum())??;
         // Read the membership again: the quorum may belong to one that took effect during the round.
@@ -247,34 +195,20 @@ impl ReadLease {
         Ok((vote.leader_id.term, shortest))
     }
 
-    /// Sends heartbeats until a quorum has accepted one that was sent at or after `start_ns`.
-    async fn confirm(&self, raft: &Raft, vote: Vote, start_ns: u64) -> Result<(), RpcError> {
+    /// Sends heartbeats until a quorum has accepted a message that was sent after this call began.
+    async fn confirm(&self, raft: &Raft) -> Result<(), RpcError> {
         let settings = &self.settings;
-        let mut confirmed = std::pin::pin!(async {
-            match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-                Ok(_) => {}
-                Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
-                    return Err(self.consensus.not_leader());
-                }
-                Err(_) => return Err(no_quorum()),
-            }
-            let me = settings.me.raft_id;
-            let term = vote.leader_id.term;
-            let membership = self.consensus.membership();
-            let voter_sets = membership.membership().get_joint_config();
-            let mut heartbeats = self.heartbeats.subscribe();
-            heartbeats
-                .wait_for(|accepted| accepted.has_quorum(voter_sets, me, term, start_ns))
-                .await
-                .map(drop)
-                .map_err(|_| no_quorum())
-        });
+        let mut confirmed = std::pin::pin!(raft.get_read_linearizer(ReadPolicy::ReadIndex));
         // Not every heartbeat interval: with a long round trip, the next round would queue behind
         // the retransmission.
         let retransmit = (settings.heartbeat_interval * 3).min(settings.rpc_timeout());
         loop {
             match tokio::time::timeout(retransmit, &mut confirmed).await {
-                Ok(result) => return result,
+                Ok(Ok(_)) => return Ok(()),
+                Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_)))) => {
+                    return Err(self.consensus.not_leader());
+                }
+                Ok(Err(_)) => return Err(no_quorum()),
                 Err(_) => drop(raft.trigger().heartbeat().await),
             }
         }
@@ -325,34 +259,4 @@ fn nanos(duration: Duration) -> u64 {
 
 fn no_quorum() -> RpcError {
     unavailable("no majority of the metadata nodes responds")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_heartbeats_of_this_round_and_term_form_a_quorum() {
-        let voters = [BTreeSet::from([1, 2, 3])];
-        let mut heartbeats = AcceptedHeartbeats::default();
-        heartbeats.record(2, 7, 99);
-        heartbeats.record(3, 6, 100);
-        heartbeats.record(4, 7, 100);
-        assert!(!heartbeats.has_quorum(&voters, 1, 7, 100));
-
-        heartbeats.record(2, 7, 100);
-        heartbeats.record(2, 7, 50);
-        assert!(heartbeats.has_quorum(&voters, 1, 7, 100));
-    }
-
-    #[test]
-    fn joint_membership_needs_both_majorities() {
-        let voters = [BTreeSet::from([1, 2, 3]), BTreeSet::from([3, 4, 5])];
-        let mut heartbeats = AcceptedHeartbeats::default();
-        heartbeats.record(3, 7, 100);
-        assert!(!heartbeats.has_quorum(&voters, 1, 7, 100));
-
-        heartbeats.record(4, 7, 100);
-        assert!(heartbeats.has_quorum(&voters, 1, 7, 100));
-    }
 }

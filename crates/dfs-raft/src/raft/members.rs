@@ -29,8 +29,9 @@ use dfs_proto::{
 use dfs_types::{CredentialId, ErrorCode};
 use futures::future::{BoxFuture, join_all};
 use openraft::{
-    ChangeMembers,
+    ChangeMembers, EntryPayload,
     errors::{ChangeMembershipError, ClientWriteError, RaftError},
+    raft::Precondition,
 };
 use tokio::sync::{Mutex, MutexGuard, mpsc};
 
@@ -47,7 +48,7 @@ use super::{
     settings::Member,
 };
 use crate::{
-    raft_types::{MetaNode, RaftId, StoredMembership},
+    raft_types::{Membership, MetaNode, RaftId, StoredMembership},
     store::StateMachine,
     wal::LogStore,
 };
@@ -535,8 +536,22 @@ impl MemberAdmin {
 
     /// Commits a change. A voter that it removes does not stay a learner.
     async fn change(&self, change: ChangeMembers<RaftId, MetaNode>) -> Result<(), RpcError> {
-        let retain = !matches!(change, ChangeMembers::ReplaceAllVoters(_));
-        let changing = self.consensus.raft()?.change_membership(change, retain);
+        let raft = self.consensus.raft()?;
+        let current = self.consensus.membership();
+        let (joint, retain) = match &change {
+            ChangeMembers::ReplaceAllVoters(voters) => (joint_membership(&current, voters)?, false),
+            _ => (None, true),
+        };
+        let changing = async {
+            if let Some(joint) = joint {
+                let unchanged = Precondition::LastMembershipLogId {
+                    last_membership_log_id: *current.log_id(),
+                };
+                raft.append_membership(joint, EntryPayload::Blank, [unchanged])
+                    .await?;
+            }
+            raft.change_membership(change, retain).await
+        };
         let changed = tokio::time::timeout(CHANGE_TIMEOUT, changing).await;
         let changed = changed.map_err(|_| {
             let message = format!(
@@ -662,6 +677,29 @@ impl MemberAdmin {
         );
         Ok(version)
     }
+}
+
+/// Returns the joint membership that leads from `current` to `voters`, or `None` if `current`
+/// already ends with these voters.
+///
+/// openraft would skip this step whenever the old and the new majorities overlap. Taking it always
+/// gives every change the same steps to recover from, whichever release leads after a crash.
+fn joint_membership(
+    current: &StoredMembership,
+    voters: &BTreeSet<RaftId>,
+) -> Result<Option<Membership>, RpcError> {
+    let mut voter_sets = current.get_joint_config().clone();
+    if voter_sets.last() == Some(voters) {
+        return Ok(None);
+    }
+    voter_sets.push(voters.clone());
+    let nodes: BTreeMap<_, _> = current
+        .nodes()
+        .map(|(id, node)| (*id, node.clone()))
+        .collect();
+    Membership::new(voter_sets, nodes)
+        .map(Some)
+        .map_err(|error| unavailable(format!("cannot change the voters: {error}")))
 }
 
 /// Tells the client which step begins. [`MemberAdmin::add`] handles a disconnected client.

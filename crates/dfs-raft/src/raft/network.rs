@@ -5,7 +5,6 @@
 
 use std::{future::Future, sync::Arc, time::Duration};
 
-use dfs_os::clock::boot_now_ns;
 use dfs_proto::status::RpcError;
 use dfs_types::ErrorCode;
 use futures::{Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
@@ -14,8 +13,8 @@ use openraft::{
     errors::{RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::{Backoff, RPCOption, stream_append_sequential},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -27,6 +26,7 @@ use super::{
     peers::Peers,
     settings::RaftSettings,
     snapshot_transfer,
+    wire::{HeartbeatResponse, WireVoteRequest},
 };
 use crate::{
     raft_types::{MetaNode, RaftId, TypeConfig, Vote},
@@ -114,20 +114,19 @@ impl PeerClient {
             .unwrap_or_else(|| peers.get(self.target, &self.node))
     }
 
-    /// Makes a unary call.
-    ///
-    /// openraft drops the future after its own timeout. The call continues in a task, so that the
-    /// peer's reachability and round-trip time are still recorded when responses come too late.
+    /// Makes a unary call. openraft awaits it beyond its own timeout, so it needs one of its own.
     async fn call<Q: Serialize, R: DeserializeOwned>(
         &self,
         rpc: UnaryRpc,
         request: &Q,
     ) -> RpcResult<R> {
         let payload = encode(request).map_err(unreachable)?;
-        let peer = self.peer();
         let timeout = self.network.unary_timeout;
-        let call = tokio::spawn(async move { peer.call(rpc, payload, timeout).await });
-        let response = call.await.map_err(unreachable)?.map_err(unreachable)?;
+        let response = self
+            .peer()
+            .call(rpc, payload, timeout)
+            .await
+            .map_err(unreachable)?;
         decode(&response.payload).map_err(unreachable)
     }
 }
@@ -140,23 +139,18 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let sent_ns = boot_now_ns();
-        let response = self.call(UnaryRpc::Heartbeat, &request).await?;
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-            let term = request.vote.leader_id.term;
-            self.network
-                .lease
-                .record_heartbeat(self.target, term, sent_ns);
-        }
-        Ok(response)
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let response: HeartbeatResponse = self.call(UnaryRpc::Heartbeat, &request).await?;
+        response
+            .into_result(request.prev_log_id)
+            .map_err(unreachable)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -195,7 +189,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.call(UnaryRpc::Vote, &request).await
+        self.call(UnaryRpc::Vote, &WireVoteRequest::from(request))
+            .await
     }
 
     async fn pre_vote(
@@ -203,7 +198,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.call(UnaryRpc::PreVote, &request).await
+        self.call(UnaryRpc::PreVote, &WireVoteRequest::from(request))
+            .await
     }
 
     async fn transfer_leader(

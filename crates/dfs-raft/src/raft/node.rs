@@ -207,7 +207,7 @@ impl RaftNode {
             let deadline = Instant::now() + STOP_TIMEOUT;
             self.tasks.cancel();
             if let Ok(raft) = self.consensus.raft() {
-                match timeout_at(deadline, raft.shutdown()).await {
+                match timeout_at(deadline, raft.try_shutdown()).await {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {
                         tracing::warn!(%error, "Raft did not shut down cleanly")

@@ -5,7 +5,7 @@
 //! rejected, so that a wrong address or an old disk image cannot affect the group. A joining node
 //! accepts entries and snapshots but does not vote; see the module `bootstrap`.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use dfs_fsm::MetaState;
 use dfs_os::failpoint::{self, Failpoint};
@@ -26,9 +26,9 @@ use dfs_rpc::{
 use dfs_types::{ClusterId, ErrorCode};
 use futures::StreamExt as _;
 use openraft::{
-    EntryPayload, LogIdOptionExt as _, Membership,
+    EntryPayload, LogIdOptionExt as _,
     async_runtime::WatchReceiver as _,
-    raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest},
+    raft::{AppendEntriesRequest, StreamAppendResult, TransferLeaderRequest, VoteRequest},
 };
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -47,9 +47,10 @@ use super::{
     reader::StateReader,
     settings::millis,
     snapshot_transfer::{self, SnapshotReceiver, TransferHeader},
+    wire::{HeartbeatResponse, WireVoteRequest},
 };
 use crate::{
-    raft_types::{LogId, MetaNode, RaftId, TypeConfig, Vote, index_or_zero},
+    raft_types::{LogId, Membership, TypeConfig, Vote, index_or_zero},
     store::{Snapshot, SnapshotData, StateMachine},
     wal::{INDEX_MAX, LogStore},
 };
@@ -250,13 +251,15 @@ impl RaftRpcService {
         request: &RaftRequest,
     ) -> Result<(&Raft, VoteRequest<TypeConfig>), RpcError> {
         let raft = self.check_envelope(request)?;
-        let mut vote: VoteRequest<TypeConfig> = decode(&request.payload)?;
+        let vote = VoteRequest::from(decode::<WireVoteRequest>(&request.payload)?);
         check_term(raft, &vote.vote)?;
         self.check_member()?;
-        // A transfer overrides only the lease of the leader that began it, which has a lower term.
-        // openraft would also let a delayed request override the lease of a rival in its own term.
-        vote.leadership_transfer &= vote.vote.leader_id.term > current_term(raft);
-        if !vote.leadership_transfer && Instant::now() < self.local.votes_from() {
+        // The leader that this node followed before its restart gives up its read lease when it
+        // begins a transfer.
+        let is_released = vote
+            .leadership_transfer_from
+            .is_some_and(|leader| self.log.vote() == Some(leader));
+        if !is_released && Instant::now() < self.local.votes_from() {
             return Err(self.unavailable("does not vote until its previous lease has expired"));
         }
         Ok((raft, vote))
@@ -415,12 +418,10 @@ fn check_log_id(id: Option<LogId>, vote: &Vote) -> Result<(), RpcError> {
     }
 }
 
-fn check_membership(membership: &Membership<RaftId, MetaNode>) -> Result<(), RpcError> {
-    let is_valid = membership.get_joint_config().iter().all(|voters| {
-        !voters.is_empty() && voters.iter().all(|id| membership.get_node(id).is_some())
-    });
-    if !is_valid {
-        let message = "cannot accept a membership without voters or with an unknown voter";
+/// Decoding has already checked that every voter is a member.
+fn check_membership(membership: &Membership) -> Result<(), RpcError> {
+    if membership.get_joint_config().iter().any(BTreeSet::is_empty) {
+        let message = "cannot accept a membership without voters";
         return Err(invalid(message));
     }
     Ok(())
@@ -497,7 +498,12 @@ impl RaftRpcService {
         let service = self.clone();
         let responses = raft
             .stream_append(input)
-            .map(move |result| Ok(service.encode_response(&result.map_err(stopped)?)?))
+            .map(move |result| {
+                // The frozen encoding has no place for openraft's hint about a conflict.
+                let result: StreamAppendResult<TypeConfig> =
+                    result.map_err(stopped)?.map_err(Into::into);
+                Ok(service.encode_response(&result)?)
+            })
             .chain(futures::stream::iter(std::iter::from_fn(move || {
                 rejection.lock().take().map(Err)
             })))
@@ -511,15 +517,16 @@ impl RaftRpcService {
             let message = "a heartbeat must not carry entries";
             return Err(invalid(message));
         }
-        // openraft acknowledges a heartbeat only after all earlier entries are flushed, so a slow
-        // fsync would cost the leader its quorum. The acknowledgement only grants the lease, so it
-        // can be sent as soon as the vote is accepted. openraft handles both calls in order.
+        // openraft holds back all responses while it installs a snapshot, which may have to wait
+        // for a checkpoint. A leader that needs this node would lose its quorum, and start the
+        // snapshot again. The acknowledgement only grants the leader lease, so it can be sent as
+        // soon as the vote is accepted. openraft handles both calls in order.
         let vote = heartbeat.vote;
         let response = tokio::select! {
             biased;
-            response = raft.append_entries(heartbeat) => response.map_err(stopped)?,
+            response = raft.append_entries(heartbeat) => response.map_err(stopped)?.into(),
             Ok(true) = raft.with_raft_state(move |state| *state.vote_ref() == vote) => {
-                AppendEntriesResponse::Success
+                HeartbeatResponse::Success
             }
         };
         Ok(RaftResponse {

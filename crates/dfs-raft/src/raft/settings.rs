@@ -164,8 +164,7 @@ impl RaftSettings {
         let rpc_timeout_ms = millis(self.rpc_timeout());
         openraft::Config {
             cluster_name: "dfs".into(),
-            // The module `lease` triggers the heartbeats, so this only sets their timeout and the
-            // resolution of the election timer.
+            // The module `lease` triggers the heartbeats, so their interval is only a timeout.
             enable_heartbeat: false,
             heartbeat_interval: rpc_timeout_ms - 1,
             election_timeout_min: rpc_timeout_ms,
@@ -173,16 +172,15 @@ impl RaftSettings {
             // The module `bootstrap` enables elections once the node may vote.
             enable_elect: false,
             enable_pre_vote: Some(true),
-            // A leader that reaches only a minority pauses its heartbeats, so that this minority
+            // A leader that reaches only a minority pauses its messages, so that this minority
             // can vote for a node that reaches a quorum.
             quorum_loss_probe_interval: Some(2 * lease_ms),
-            // Entries are replicated before the local flush. A leader that resumed its term after a
-            // crash could assign their log ids again.
+            // A former leader would campaign right after its restart, without a pre-vote and before
+            // the module `bootstrap` has enabled elections.
             enable_leader_restore: Some(false),
             // A wiped follower rejoins with an empty log; the module `bootstrap` makes that safe.
             allow_log_reversion: Some(true),
             max_payload_entries: MESSAGE_ENTRIES_MAX,
-            replication_lag_threshold: self.log_retain_entries,
             // The module `log_compaction` triggers snapshots.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.log_retain_entries,

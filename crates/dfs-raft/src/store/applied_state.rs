@@ -8,12 +8,12 @@ use dfs_fsm::{
 };
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_types::SessionId;
-use openraft::{EntryPayload, Membership};
+use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
 use super::StoreError;
 use crate::{
-    raft_types::{BatchOutcomes, Entry, LogId, MetaNode, RaftId, SnapshotMeta, StoredMembership},
+    raft_types::{BatchOutcomes, Entry, LogId, Membership, SnapshotMeta, StoredMembership},
     timeline::{Timeline, TimelineEntry},
 };
 
@@ -72,7 +72,7 @@ pub(crate) struct DecodedEntry {
 enum DecodedPayload {
     Blank,
     Normal { batch: CommandBatch, proposer: u64 },
-    Membership(Membership<RaftId, MetaNode>),
+    Membership(Membership),
 }
 
 impl DecodedEntry {

@@ -42,8 +42,7 @@ use super::{
     run_blocking,
 };
 use crate::raft_types::{
-    BatchOutcomes, Entry, LeaderId, LogId, MetaNode, RaftId, SnapshotMeta, StoredMembership,
-    TypeConfig,
+    BatchOutcomes, Entry, LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
 /// Maximum number of entries that are decoded at a time.
@@ -85,7 +84,7 @@ pub trait ChangeObserver: Send + Sync {
 }
 
 /// A Raft snapshot: its position in the log and its content.
-pub(crate) type Snapshot = openraft::Snapshot<LeaderId, RaftId, MetaNode, SnapshotData>;
+pub(crate) type Snapshot = openraft::Snapshot<LeaderId, Membership, SnapshotData>;
 
 /// The content of a Raft snapshot.
 pub(crate) enum SnapshotData {

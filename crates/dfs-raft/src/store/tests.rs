@@ -72,6 +72,31 @@ async fn openraft_storage_suite() {
 }
 
 #[tokio::test]
+async fn large_entries_are_read_ahead_without_their_commands() {
+    use futures::TryStreamExt as _;
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = LogStore::open(dir.path()).unwrap();
+    let entries = [blank(0), session(1, 100), session(2, 1 << 20)];
+    log.blocking_append(entries.clone()).await.unwrap();
+    log.close().await.unwrap();
+    drop(log);
+
+    let mut log = LogStore::open(dir.path()).unwrap();
+    let ahead: Vec<Entry> = log.entries_stream(..).await.try_collect().await.unwrap();
+    assert_eq!(ahead[..2], entries[..2]);
+    assert_eq!(
+        ahead[2].payload,
+        EntryPayload::Normal(SharedBatch::default())
+    );
+    for (ahead, entry) in ahead.iter().zip(entries) {
+        assert_eq!(log.load_deferred(ahead.clone()).await.unwrap(), entry);
+    }
+    log.purge(at(2)).await.unwrap();
+    log.load_deferred(ahead[2].clone()).await.unwrap_err();
+}
+
+#[tokio::test]
 async fn acknowledged_state_survives_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = LogStore::open(dir.path()).unwrap();

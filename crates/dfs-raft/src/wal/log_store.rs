@@ -23,7 +23,7 @@ use std::{
 use dfs_os::failpoint::{self, Failpoint};
 use futures::{Stream, TryStreamExt as _};
 use openraft::{
-    LogState, RaftLogReader,
+    EntryPayload, LogState, RaftLogReader,
     storage::{IOFlushed, RaftLogStorage},
 };
 use parking_lot::{Mutex, MutexGuard};
@@ -34,7 +34,7 @@ use super::{
     watermark::{DurableWatermark, WatermarkFile},
     writer::{Done, WalWriter, WriteRequest, WriterProgress},
 };
-use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
+use crate::raft_types::{Entry, LogId, SharedBatch, TypeConfig, Vote};
 
 /// Maximum encoded size of the cached entries.
 const TAIL_BYTES_MAX: u64 = 32 << 20;
@@ -42,6 +42,8 @@ const TAIL_BYTES_MAX: u64 = 32 << 20;
 const TAIL_ENTRIES_MAX: usize = 4096;
 /// Maximum encoded size of the entries in one append request, unless a single entry is larger.
 const MESSAGE_BYTES_MAX: u64 = 2 << 20;
+/// Larger batches of commands are left out of the entries that openraft reads ahead of apply.
+const READ_AHEAD_BATCH_BYTES_MAX: usize = 16 << 10;
 /// How long the committed log id waits for an append to carry it to the disk.
 const COMMITTED_DELAY: Duration = Duration::from_millis(200);
 
@@ -282,6 +284,26 @@ impl LogStore {
         Ok(())
     }
 
+    /// Puts the commands back into an entry from which [`RaftLogReader::entries_stream`] has
+    /// removed them. Returns any other entry unchanged.
+    ///
+    /// # Errors
+    /// The entry cannot be read, or is no longer in the log.
+    pub(crate) async fn load_deferred(&self, entry: Entry) -> io::Result<Entry> {
+        if !matches!(&entry.payload, EntryPayload::Normal(batch) if batch.size_bytes() == 0) {
+            return Ok(entry);
+        }
+        let id = entry.log_id;
+        let mut entries = self
+            .read(id.index, id.index + 1)
+            .await?
+            .map_err(|entry| entry.source)?;
+        entries
+            .pop()
+            .filter(|entry| entry.log_id == id)
+            .ok_or_else(|| io::Error::other(format!("cannot read log entry {id}: it was purged")))
+    }
+
     /// Durably discards the entries from index `since` on.
     async fn truncate_from(&self, since: u64) -> io::Result<()> {
         self.view().truncate(since);
@@ -475,6 +497,16 @@ impl LogView {
     }
 }
 
+/// Replaces a large batch of commands with an empty one.
+fn defer_large_batch(mut entry: Entry) -> Entry {
+    if let EntryPayload::Normal(batch) = &mut entry.payload
+        && batch.size_bytes() > READ_AHEAD_BATCH_BYTES_MAX
+    {
+        *batch = SharedBatch::default();
+    }
+    entry
+}
+
 /// Converts a range to its first index and the index after its last.
 fn index_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
@@ -500,6 +532,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     /// Reads the entries to be applied piece by piece, because a lagging node may have gigabytes.
+    /// openraft collects the whole stream, so large entries lack their commands until
+    /// [`LogStore::load_deferred`].
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: RB,
@@ -510,6 +544,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         futures::stream::try_unfold(from, move |from| log.read_piece(from, to))
             .map_ok(|entries| futures::stream::iter(entries.into_iter().map(Ok)))
             .try_flatten()
+            .map_ok(defer_large_batch)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

@@ -9,9 +9,9 @@ use openraft::{
     EntryPayload, Membership,
     entry::RaftEntry as _,
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-        StreamAppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-        VoteRequest, VoteResponse,
+        AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult,
+        TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+        VoteResponse,
     },
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -20,6 +20,7 @@ use crate::{
     raft::{
         peer::{decode, encode},
         snapshot_transfer::TransferHeader,
+        wire::{HeartbeatResponse, WireVoteRequest},
     },
     raft_types::{
         Entry, LeaderId, LogId, MetaNode, SharedBatch, SnapshotMeta, StoredMembership, TypeConfig,
@@ -52,7 +53,7 @@ fn vote_and_log_id() -> (Vote, LogId) {
 fn raft_payloads_keep_their_encoding() {
     let (vote, log_id) = vote_and_log_id();
 
-    let request = VoteRequest::<TypeConfig>::new(vote, Some(log_id));
+    let request = WireVoteRequest::from(VoteRequest::new(vote, Some(log_id)));
     assert_encoding(&request, &[VOTE, &[1], LOG_ID, &[0]]);
     let response = VoteResponse::<TypeConfig>::new(vote, Some(log_id), false);
     assert_encoding(&response, &[VOTE, &[0, 1], LOG_ID]);
@@ -70,10 +71,10 @@ fn raft_payloads_keep_their_encoding() {
     };
     let entries = [&[2], LOG_ID, &[0], LOG_ID, &[1, 2, 8, 7]].concat();
     assert_encoding(&request, &[VOTE, &[1], LOG_ID, &entries, &[0]]);
-    let responses: [AppendEntriesResponse<TypeConfig>; 3] = [
-        AppendEntriesResponse::Success,
-        AppendEntriesResponse::Conflict,
-        AppendEntriesResponse::HigherVote(vote),
+    let responses: [HeartbeatResponse; 3] = [
+        HeartbeatResponse::Success,
+        HeartbeatResponse::Conflict,
+        HeartbeatResponse::HigherVote(vote),
     ];
     assert_encoding(&responses, &[&[0, 2, 3], VOTE]);
     let results: [StreamAppendResult<TypeConfig>; 3] = [
@@ -110,9 +111,15 @@ fn leader_transfers_keep_their_encoding() {
     let request = VoteRequest::<TypeConfig> {
         vote: Vote::new(4, 6),
         last_log_id: Some(log_id),
-        leadership_transfer: true,
+        leadership_transfer_from: Some(Vote::new_committed(3, 4)),
     };
-    assert_encoding(&request, &[&[4, 6, 0, 1], LOG_ID, &[1]]);
+    let sent = WireVoteRequest::from(request.clone());
+    assert_encoding(&sent, &[&[4, 6, 0, 1], LOG_ID, &[1]]);
+    assert_eq!(
+        VoteRequest::from(sent),
+        request,
+        "the leader is derived from the log id"
+    );
 }
 
 #[test]

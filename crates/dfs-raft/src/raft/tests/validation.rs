@@ -20,7 +20,10 @@ use openraft::{
 
 use super::group::Group;
 use crate::{
-    raft::{RecoveryError, peer::encode, rescue, snapshot_transfer::TransferHeader},
+    raft::{
+        RecoveryError, peer::encode, rescue, snapshot_transfer::TransferHeader,
+        wire::WireVoteRequest,
+    },
     raft_types::{Entry, LeaderId, LogId, SnapshotMeta, TypeConfig, Vote},
     store::CheckpointHeader,
     test_support::issue,
@@ -62,7 +65,7 @@ fn request(group: &Group, at: usize, rpc: Rpc, vote: Vote) -> RaftRequest {
             entries: Vec::new(),
             leader_commit: None,
         }),
-        Rpc::PreVote | Rpc::Vote => encode(&VoteRequest::<TypeConfig>::new(vote, None)),
+        Rpc::PreVote | Rpc::Vote => encode(&WireVoteRequest::from(VoteRequest::new(vote, None))),
         Rpc::TransferLeader => encode(&TransferLeaderRequest::<TypeConfig>::new(
             vote, target, None,
         )),

@@ -4,7 +4,7 @@
 //! ```text
 //! RaftHandle ─ propose ─► proposer ─► openraft ─► wal; network ─► peers
 //!     │                                │  ▲  ▲
-//!     ├─ read ─► reader ◄─ lease ──────┼──┘  └─── service ◄────── peers
+//!     ├─ read ─► reader ◄─ read_lease ─┼──┘  └─── service ◄────── peers
 //!     └─ read_local ◄─ store ◄─ apply ─┘
 //! ```
 //!
@@ -19,7 +19,7 @@
 //! | `LocalNode` | settings, data directory, cluster id, whether this node may vote, and the trust in its history |
 //! | `Consensus` | the openraft instance and the published [`Leadership`] |
 //! | `Peers` | addresses of the other nodes, and connections to them |
-//! | `ReadLease` | quorum rounds, and the lease that they grant |
+//! | `ReadLease` | quorum rounds, and the read lease that they renew |
 //! | `Proposer`, `StateReader` | the queue of commands and cluster time; the staleness of the state |
 //! | `MemberAdmin`, `Bootstrap` | membership changes; forming or joining a cluster |
 
@@ -38,7 +38,6 @@ mod identity;
 mod latency;
 mod leader_transfer;
 mod leadership;
-mod lease;
 mod local_node;
 mod log_compaction;
 mod members;
@@ -48,6 +47,7 @@ mod peer;
 mod peers;
 mod proposal_queue;
 mod proposer;
+mod read_lease;
 mod reader;
 mod recovery;
 mod refill;

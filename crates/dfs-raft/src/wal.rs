@@ -68,7 +68,7 @@ const PREFIX: &str = "journal-";
 
 pub(crate) use log_store::LogStore;
 pub(crate) use repair::repair;
-pub(crate) use salvage::SalvagedLog;
+pub(crate) use salvage::SalvagedWal;
 
 pub(crate) struct Wal {
     root: PathBuf,

@@ -54,11 +54,11 @@ use super::{
     data_dir::DataDir,
     error::RaftNodeError,
     feature_version, identity, leadership,
-    lease::ReadLease,
     local_node::LocalNode,
     network::NetworkFactory,
     peers::Peers,
     proposer::Proposer,
+    read_lease::ReadLease,
     refill,
     settings::{Member, RaftSettings},
     tasks::RaftTasks,
@@ -102,7 +102,7 @@ pub(super) struct Bootstrap {
     local: Arc<LocalNode>,
     consensus: Arc<Consensus>,
     peers: Arc<Peers>,
-    lease: Arc<ReadLease>,
+    read_lease: Arc<ReadLease>,
     log: LogStore,
     state_machine: StateMachine,
     tasks: RaftTasks,
@@ -113,7 +113,7 @@ impl Bootstrap {
         local: Arc<LocalNode>,
         consensus: Arc<Consensus>,
         peers: Arc<Peers>,
-        lease: Arc<ReadLease>,
+        read_lease: Arc<ReadLease>,
         log: LogStore,
         state_machine: StateMachine,
         tasks: RaftTasks,
@@ -122,7 +122,7 @@ impl Bootstrap {
             local,
             consensus,
             peers,
-            lease,
+            read_lease,
             log,
             state_machine,
             tasks,
@@ -201,7 +201,7 @@ impl Bootstrap {
             NetworkFactory::new(
                 settings,
                 self.peers.clone(),
-                self.lease.clone(),
+                self.read_lease.clone(),
                 log.clone(),
             ),
             log.clone(),
@@ -214,7 +214,7 @@ impl Bootstrap {
             self.local.clone(),
             self.consensus.clone(),
             self.peers.clone(),
-            self.lease.watch_confirmed(),
+            self.read_lease.watch_confirmed(),
             self.log.clone(),
             self.state_machine.clone(),
         ));
@@ -330,10 +330,10 @@ impl Bootstrap {
     }
 }
 
-/// Enables elections once all leases granted before the restart have expired, and then lowers the
-/// recorded leader lease to the configured one.
+/// Enables elections once all leader leases granted before the restart have expired, and then
+/// lowers the recorded leader lease to the configured one.
 async fn enable_elections(local: Arc<LocalNode>, raft: Raft) {
-    // A sole voter cannot have granted a lease to another node.
+    // A sole voter cannot have granted a leader lease to another node.
     let me = local.id();
     let is_sole_voter =
         raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([me]));
@@ -344,10 +344,10 @@ async fn enable_elections(local: Arc<LocalNode>, raft: Raft) {
     }
     tokio::time::sleep_until(local.votes_from()).await;
     raft.runtime_config().elect(true);
-    let lease = local.settings().leader_lease();
-    if local.dir().leader_lease() > lease
+    let leader_lease = local.settings().leader_lease();
+    if local.dir().leader_lease() > leader_lease
         && let Err(error) = local
-            .update_dir(move |dir| dir.set_leader_lease(lease))
+            .update_dir(move |dir| dir.set_leader_lease(leader_lease))
             .await
     {
         tracing::warn!(

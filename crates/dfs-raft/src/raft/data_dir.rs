@@ -264,8 +264,8 @@ impl DataDir {
     }
 
     /// Sets [`DataDir::leader_lease`]. Blocks on the disk.
-    pub(crate) fn set_leader_lease(&self, lease: Duration) -> Result<(), DataDirError> {
-        self.update(|identity| identity.leader_lease_ms = millis(lease))
+    pub(crate) fn set_leader_lease(&self, leader_lease: Duration) -> Result<(), DataDirError> {
+        self.update(|identity| identity.leader_lease_ms = millis(leader_lease))
     }
 
     /// The recorded addresses of the other members.

@@ -44,7 +44,7 @@ pub struct RaftStatus {
     pub me: Member,
     /// `leader`, `candidate`, `follower`, `learner`, `joining` or `stopped`.
     pub role: &'static str,
-    /// Current term.
+    /// Current Raft term.
     pub term: u64,
     /// Index of the last entry in the log, 0 if there is none.
     pub last_log_index: u64,
@@ -348,8 +348,8 @@ impl RaftHandle {
         })
     }
 
-    /// Returns a clone of the local state with the index and term of its last entry, in constant
-    /// time.
+    /// Returns a clone of the local state with the index and Raft term of its last entry, in
+    /// constant time.
     #[must_use]
     pub fn clone_state(&self) -> (MetaState, u64, u64) {
         let published = self.state_machine.published();

@@ -11,7 +11,7 @@
 //! | `Stalled` | discards them, because storage nodes cannot report to a leader without a quorum |
 //! | `Disputed` | keeps them, until an administrator rescues this node or accepts the loss |
 //!
-//! A waiting follower still acknowledges heartbeats. The leader therefore keeps its lease, and
+//! A waiting follower still acknowledges heartbeats. The leader therefore keeps its read lease, and
 //! becomes `Stalled` if it needs that follower, so an ordinary crash never needs an administrator.
 
 use std::{
@@ -30,7 +30,7 @@ use crate::{raft_types::Vote, store::StateMachine, wal::LogStore};
 /// The code of a refusal to discard entries. It says nothing about the reachability of the node.
 pub(super) const KEEPS_ENTRIES: ErrorCode = ErrorCode::PreconditionFailed;
 
-/// What this process knows about its history. It outlives leadership terms.
+/// What this process knows about its history. It is kept across Raft terms.
 pub struct HistoryTrust {
     log: LogStore,
     state_machine: StateMachine,

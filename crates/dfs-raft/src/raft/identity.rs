@@ -10,8 +10,9 @@
 //!
 //! A removed node receives no more entries, so it may not learn of its removal from the log. The
 //! leader notifies it once, and a node without a leader polls its peers. Only a leader that holds
-//! its lease is trusted, and only if its membership is at least as new as the local one. Otherwise
-//! a node that leads from an old disk image would stop the nodes that have the current metadata.
+//! its read lease is trusted, and only if its membership is at least as new as the local one.
+//! Otherwise a node that leads from an old disk image would stop the nodes that have the current
+//! metadata.
 
 use std::{cmp::Ordering, collections::HashSet, sync::Arc, time::Duration};
 

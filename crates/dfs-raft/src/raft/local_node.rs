@@ -129,8 +129,8 @@ impl LocalNode {
         self.is_full_member.store(true, Ordering::Release);
     }
 
-    /// Until this instant the node neither votes nor campaigns, because a lease that it granted
-    /// before its restart may still be valid.
+    /// Until this instant the node neither votes nor campaigns, because a leader lease that it
+    /// granted before its restart may still be valid.
     pub(super) fn votes_from(&self) -> Instant {
         self.votes_from
     }

@@ -41,10 +41,10 @@ use super::{
     feature_version,
     identity::cluster_of,
     leader_transfer,
-    lease::ReadLease,
     local_node::LocalNode,
     peers::Peers,
     proposer::Proposer,
+    read_lease::ReadLease,
     settings::Member,
 };
 use crate::{
@@ -101,7 +101,7 @@ pub struct MemberAdmin {
     local: Arc<LocalNode>,
     consensus: Arc<Consensus>,
     peers: Arc<Peers>,
-    lease: Arc<ReadLease>,
+    read_lease: Arc<ReadLease>,
     proposer: Arc<Proposer>,
     log: LogStore,
     state_machine: StateMachine,
@@ -114,7 +114,7 @@ impl MemberAdmin {
         local: Arc<LocalNode>,
         consensus: Arc<Consensus>,
         peers: Arc<Peers>,
-        lease: Arc<ReadLease>,
+        read_lease: Arc<ReadLease>,
         proposer: Arc<Proposer>,
         log: LogStore,
         state_machine: StateMachine,
@@ -123,7 +123,7 @@ impl MemberAdmin {
             local,
             consensus,
             peers,
-            lease,
+            read_lease,
             proposer,
             log,
             state_machine,
@@ -348,7 +348,7 @@ impl MemberAdmin {
     /// Confirms the leadership, excludes other changes, and returns the effective membership.
     async fn begin_change(&self) -> Result<(MutexGuard<'_, ()>, Arc<StoredMembership>), RpcError> {
         self.consensus.admit().await?;
-        self.lease.renew().await?;
+        self.read_lease.renew().await?;
         let lock = self.change_lock.try_lock().map_err(|_| busy())?;
         let (_, membership) = self.consensus.leading()?;
         Ok((lock, membership))

@@ -21,9 +21,9 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     append_stream::AppendStream,
-    lease::ReadLease,
     peer::{Peer, UnaryRpc, decode, encode},
     peers::Peers,
+    read_lease::ReadLease,
     settings::RaftSettings,
     snapshot_transfer,
     wire::{HeartbeatResponse, WireVoteRequest},
@@ -43,7 +43,7 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 #[derive(Clone)]
 pub(super) struct NetworkFactory {
     peers: Arc<Peers>,
-    lease: Arc<ReadLease>,
+    read_lease: Arc<ReadLease>,
     log: LogStore,
     unary_timeout: Duration,
     append_timeout: Duration,
@@ -53,12 +53,12 @@ impl NetworkFactory {
     pub(super) fn new(
         settings: &RaftSettings,
         peers: Arc<Peers>,
-        lease: Arc<ReadLease>,
+        read_lease: Arc<ReadLease>,
         log: LogStore,
     ) -> Self {
         Self {
             peers,
-            lease,
+            read_lease,
             log,
             unary_timeout: settings.election_timeout_max * 2,
             append_timeout: settings.append_timeout(),
@@ -207,10 +207,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
-        // After a transfer request, voters may vote before the read lease expires, so revoke the
-        // lease first.
+        // After a transfer request, voters may vote before the read lease expires, so revoke it
+        // first.
         self.network
-            .lease
+            .read_lease
             .revoke(request.from_leader().leader_id.term);
         self.call(UnaryRpc::TransferLeader, &request).await
     }

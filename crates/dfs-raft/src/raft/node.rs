@@ -15,11 +15,11 @@ use super::{
     error::RaftNodeError,
     handle::RaftHandle,
     history::HistoryTrust,
-    lease::ReadLease,
     local_node::LocalNode,
     members::MemberAdmin,
     peers::Peers,
     proposer::Proposer,
+    read_lease::ReadLease,
     reader::StateReader,
     service::RaftRpcService,
     settings::RaftSettings,
@@ -90,12 +90,13 @@ impl RaftNode {
                 consensus.clone(),
                 state_machine.clone(),
             ));
-            let lease = ReadLease::new(settings, consensus.clone(), peers.clone(), log.clone());
-            let lease = Arc::new(lease);
+            let read_lease =
+                ReadLease::new(settings, consensus.clone(), peers.clone(), log.clone());
+            let read_lease = Arc::new(read_lease);
             let tasks = RaftTasks::default();
             let proposer = Proposer::start(
                 consensus.clone(),
-                lease.clone(),
+                read_lease.clone(),
                 log.clone(),
                 state_machine.clone(),
                 local.credentials().clone(),
@@ -104,21 +105,21 @@ impl RaftNode {
             let reader = Arc::new(StateReader::new(
                 local.clone(),
                 consensus.clone(),
-                lease.clone(),
+                read_lease.clone(),
                 state_machine.clone(),
             ));
             let members = Arc::new(MemberAdmin::new(
                 local.clone(),
                 consensus.clone(),
                 peers.clone(),
-                lease.clone(),
+                read_lease.clone(),
                 proposer.clone(),
                 log.clone(),
                 state_machine.clone(),
             ));
 
             tasks.spawn_graceful(|cancel| run_checkpoints(state_machine.clone(), cancel));
-            tasks.spawn(lease.clone().run());
+            tasks.spawn(read_lease.clone().run());
             tasks.spawn(reader.clone().run(peers.clone()));
             tasks.spawn(members.clone().run());
             tasks.spawn(bootstrap::init_cluster(
@@ -131,7 +132,7 @@ impl RaftNode {
                 local.clone(),
                 consensus.clone(),
                 peers.clone(),
-                lease.clone(),
+                read_lease.clone(),
                 log.clone(),
                 state_machine.clone(),
                 tasks.clone(),
@@ -140,7 +141,7 @@ impl RaftNode {
                 local.clone(),
                 consensus.clone(),
                 peers.clone(),
-                lease,
+                read_lease,
                 reader.clone(),
                 log.clone(),
                 state_machine.clone(),
@@ -346,8 +347,8 @@ mod inspection {
             &self.log
         }
 
-        pub(in crate::raft) fn lease(&self) -> &ReadLease {
-            self.service.lease()
+        pub(in crate::raft) fn read_lease(&self) -> &ReadLease {
+            self.service.read_lease()
         }
     }
 }

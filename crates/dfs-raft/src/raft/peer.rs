@@ -300,8 +300,8 @@ impl Peer {
         })
     }
 
-    /// Records the lease that a response grants. This must precede passing the response to
-    /// openraft, so that a quorum round never relies on an unknown lease.
+    /// Records the leader lease that a response grants. This must precede passing the response to
+    /// openraft, so that a quorum round never relies on one of unknown length.
     pub(super) fn record_leader_lease(&self, response: &RaftResponse) {
         self.state.lock().leader_lease = Some(Duration::from_millis(response.leader_lease_ms));
     }

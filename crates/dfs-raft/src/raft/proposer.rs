@@ -23,8 +23,8 @@ use tokio::{
 
 use super::{
     consensus::{Consensus, unavailable},
-    lease::ReadLease,
     proposal_queue::{Priority, Proposal, ProposalQueue, ProposalSender, Reply},
+    read_lease::ReadLease,
     tasks::RaftTasks,
 };
 use crate::{
@@ -59,7 +59,7 @@ struct InFlightBatch<'a> {
 /// Proposes commands and stamps them with the cluster time.
 pub(super) struct Proposer {
     consensus: Arc<Consensus>,
-    lease: Arc<ReadLease>,
+    read_lease: Arc<ReadLease>,
     state_machine: StateMachine,
     /// Random id of this process in the timeline.
     id: u64,
@@ -73,7 +73,7 @@ impl Proposer {
     /// Spawns the task that batches and proposes commands, and delivers their outcomes.
     pub(super) fn start(
         consensus: Arc<Consensus>,
-        lease: Arc<ReadLease>,
+        read_lease: Arc<ReadLease>,
         log: LogStore,
         state_machine: StateMachine,
         credentials: Credentials,
@@ -82,7 +82,7 @@ impl Proposer {
         let (queue, queued) = ProposalQueue::new();
         let proposer = Arc::new(Self {
             consensus,
-            lease,
+            read_lease,
             state_machine,
             id: rand::random(),
             credentials,
@@ -221,7 +221,7 @@ impl Proposer {
         let term = self.consensus.admit().await?;
         // openraft rejects proposals while no quorum has responded recently. Wait for a round
         // instead, which also fails if the disk is stalled.
-        self.lease.check().await?;
+        self.read_lease.check().await?;
         let (responder, response) = ProgressResponder::complete_only();
         // openraft preserves the order of these calls.
         self.consensus

@@ -33,9 +33,9 @@ use openraft::async_runtime::WatchReceiver as _;
 
 use super::{
     consensus::{Consensus, unavailable},
-    lease::ReadLease,
     local_node::LocalNode,
     peers::Peers,
+    read_lease::ReadLease,
 };
 use crate::{raft_types::index_or_zero, store::StateMachine};
 
@@ -50,7 +50,7 @@ const DRIFT_MARGIN_DIVISOR: u32 = 16;
 pub(super) struct StateReader {
     local: Arc<LocalNode>,
     consensus: Arc<Consensus>,
-    lease: Arc<ReadLease>,
+    read_lease: Arc<ReadLease>,
     state_machine: StateMachine,
     /// On the clock of [`boot_now_ns`]; 0 until the first confirmation after a start.
     fresh_as_of_ns: AtomicU64,
@@ -60,13 +60,13 @@ impl StateReader {
     pub(super) fn new(
         local: Arc<LocalNode>,
         consensus: Arc<Consensus>,
-        lease: Arc<ReadLease>,
+        read_lease: Arc<ReadLease>,
         state_machine: StateMachine,
     ) -> Self {
         Self {
             local,
             consensus,
-            lease,
+            read_lease,
             state_machine,
             fresh_as_of_ns: AtomicU64::new(0),
         }
@@ -79,9 +79,9 @@ impl StateReader {
     ) -> Result<R, RpcError> {
         let term = self.consensus.admit().await?;
         let result = catch_store_fault(|| self.state_machine.read_local(f))?;
-        // The order matters: if the lease holds now, it also held when the state was read. See the
-        // module `lease`.
-        self.lease.check().await?;
+        // The order matters: if the read lease holds now, it also held when the state was read.
+        // See the module `read_lease`.
+        self.read_lease.check().await?;
         if self.consensus.serving_term()? != term {
             return Err(self.consensus.not_leader());
         }

@@ -49,15 +49,16 @@ use crate::{
         StoreSettings, read_block,
     },
     timeline::Timeline,
-    wal::{self, LogStore, SalvagedLog},
+    wal::{self, LogStore, SalvagedWal},
 };
 
 /// An error from a restore or rescue.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// The recorded term has no successor.
+    /// The recorded Raft term has no successor.
     #[error(
-        "cannot start a new term: the recorded term is the largest possible one; restore an earlier backup"
+        "cannot start a new Raft term: the recorded one is the largest possible; restore an \
+         earlier backup"
     )]
     TermOverflow,
     /// The backup is invalid.
@@ -265,7 +266,7 @@ pub struct RescueReport {
     pub voters: Vec<String>,
     /// Index of the last log entry.
     pub last_index: u64,
-    /// Term of that entry.
+    /// Raft term of that entry.
     pub last_term: u64,
     /// Index of the last entry known to be committed.
     pub committed_index: u64,
@@ -359,7 +360,7 @@ fn replay(dir: &DataDir, store_dir: &StoreDir) -> Result<ReplayedLog, RecoveryEr
     let mut state = store.map(|store| store.state).unwrap_or_default();
     let covered = state.last_log_id().map(|id| id.index);
     let mut next = covered.map_or(0, |index| index + 1);
-    let log = SalvagedLog::open(&dir.path().join("raft"), next)?;
+    let log = SalvagedWal::open(&dir.path().join("raft"), next)?;
     loop {
         // Read in batches, because the log may not fit in memory.
         let entries = log.read(next)?;

@@ -40,10 +40,10 @@ use super::{
     consensus::{Consensus, Raft, unavailable},
     disk_space,
     identity::{IdentityClaim, verify_claim},
-    lease::ReadLease,
     local_node::LocalNode,
     peer::{decode, encode, encode_timeline, fork_index},
     peers::Peers,
+    read_lease::ReadLease,
     reader::StateReader,
     settings::millis,
     snapshot_transfer::{self, SnapshotReceiver, TransferHeader},
@@ -65,7 +65,7 @@ pub(super) struct RaftRpcService {
     local: Arc<LocalNode>,
     consensus: Arc<Consensus>,
     peers: Arc<Peers>,
-    lease: Arc<ReadLease>,
+    read_lease: Arc<ReadLease>,
     reader: Arc<StateReader>,
     log: LogStore,
     state_machine: StateMachine,
@@ -79,7 +79,7 @@ impl RaftRpcService {
         local: Arc<LocalNode>,
         consensus: Arc<Consensus>,
         peers: Arc<Peers>,
-        lease: Arc<ReadLease>,
+        read_lease: Arc<ReadLease>,
         reader: Arc<StateReader>,
         log: LogStore,
         state_machine: StateMachine,
@@ -88,7 +88,7 @@ impl RaftRpcService {
             local,
             consensus,
             peers,
-            lease,
+            read_lease,
             reader,
             log,
             receiver: Arc::new(SnapshotReceiver::new(state_machine.dir().clone())),
@@ -106,8 +106,8 @@ impl RaftRpcService {
     }
 
     #[cfg(test)]
-    pub(super) fn lease(&self) -> &ReadLease {
-        &self.lease
+    pub(super) fn read_lease(&self) -> &ReadLease {
+        &self.read_lease
     }
 
     #[cfg(test)]
@@ -161,7 +161,7 @@ impl RaftRpcService {
             }
         }
         // Otherwise requests would pile up in memory behind the disk.
-        self.lease.check_disk()?;
+        self.read_lease.check_disk()?;
         self.consensus
             .raft()
             .map_err(|_| self.unavailable("is starting"))
@@ -260,7 +260,7 @@ impl RaftRpcService {
             .leadership_transfer_from
             .is_some_and(|leader| self.log.vote() == Some(leader));
         if !is_released && Instant::now() < self.local.votes_from() {
-            return Err(self.unavailable("does not vote until its previous lease has expired"));
+            return Err(self.unavailable("does not vote until its last leader lease has expired"));
         }
         Ok((raft, vote))
     }
@@ -353,7 +353,7 @@ impl RaftRpcService {
                 .await
                 .unwrap_or_default();
         }
-        response.leading = self.consensus.is_serving() && self.lease.renew().await.is_ok();
+        response.leading = self.consensus.is_serving() && self.read_lease.renew().await.is_ok();
         response
     }
 }
@@ -369,7 +369,7 @@ fn check_term(raft: &Raft, vote: &Vote) -> Result<(), RpcError> {
     let term = vote.leader_id.term;
     if term.saturating_sub(local) > MAX_TERM_JUMP {
         let message = format!(
-            "cannot accept term {term}: it is implausibly far ahead of the local term {local}"
+            "cannot accept Raft term {term}: it is implausibly far ahead of the local term {local}"
         );
         return Err(invalid(message));
     }
@@ -545,8 +545,9 @@ impl RaftRpcService {
         let (raft, vote) = self.decode_vote(&request)?;
         let response = raft.vote(vote).await.map_err(stopped)?;
         if response.vote_granted {
-            // A deposed leader may still hold its lease, which must end before the candidate wins.
-            self.lease
+            // A deposed leader may still hold its read lease, which must end before the
+            // candidate wins.
+            self.read_lease
                 .revoke(response.vote.leader_id.term.saturating_sub(1));
         }
         self.encode_response(&response)

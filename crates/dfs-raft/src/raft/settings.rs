@@ -160,21 +160,21 @@ impl RaftSettings {
 
     /// Builds the openraft configuration.
     pub(crate) fn openraft(&self) -> openraft::Config {
-        let lease_ms = millis(self.leader_lease());
+        let leader_lease_ms = millis(self.leader_lease());
         let rpc_timeout_ms = millis(self.rpc_timeout());
         openraft::Config {
             cluster_name: "dfs".into(),
-            // The module `lease` triggers the heartbeats, so their interval is only a timeout.
+            // The module `read_lease` triggers the heartbeats, so their interval is only a timeout.
             enable_heartbeat: false,
             heartbeat_interval: rpc_timeout_ms - 1,
             election_timeout_min: rpc_timeout_ms,
-            election_timeout_max: lease_ms,
+            election_timeout_max: leader_lease_ms,
             // The module `bootstrap` enables elections once the node may vote.
             enable_elect: false,
             enable_pre_vote: Some(true),
             // A leader that reaches only a minority pauses its messages, so that this minority
             // can vote for a node that reaches a quorum.
-            quorum_loss_probe_interval: Some(2 * lease_ms),
+            quorum_loss_probe_interval: Some(2 * leader_lease_ms),
             // A former leader would campaign right after its restart, without a pre-vote and before
             // the module `bootstrap` has enabled elections.
             enable_leader_restore: Some(false),

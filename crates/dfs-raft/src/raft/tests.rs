@@ -750,8 +750,11 @@ async fn any_leader_transfer_revokes_the_read_lease() {
     let before_ns = boot_now_ns();
     let trigger = group.raft(leader).trigger();
     trigger.transfer_leader(target_id).await.unwrap();
-    let lease = group.node(leader).lease();
-    wait_until("the lease is revoked", || !lease.holds_at(before_ns)).await;
+    let read_lease = group.node(leader).read_lease();
+    wait_until("the read lease is revoked", || {
+        !read_lease.holds_at(before_ns)
+    })
+    .await;
     // The failed transfer costs an election.
     group.open_session().await;
     group.end().await;
@@ -829,9 +832,9 @@ async fn read_lease_is_bounded_by_shortest_voter_lease() {
     group.settings[0].election_timeout_max = Duration::from_secs(60);
     group.restart(0).await;
     feature_version::lead(&group, 0).await;
-    let lease = group.node(0).lease();
+    let read_lease = group.node(0).read_lease();
     timeout(TIMEOUT, async {
-        while lease.renew().await.is_err() {
+        while read_lease.renew().await.is_err() {
             tokio::task::yield_now().await;
         }
     })
@@ -839,7 +842,7 @@ async fn read_lease_is_bounded_by_shortest_voter_lease() {
     .expect("a quorum responds");
     // With its own settings, the lease would last 22 seconds.
     let voters = u64::try_from(group.settings(1).leader_lease().as_nanos()).unwrap();
-    assert!(!lease.holds_at(boot_now_ns() + voters));
+    assert!(!read_lease.holds_at(boot_now_ns() + voters));
     group.end().await;
 }
 

@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use openraft::entry::RaftEntry as _;
 
 use super::{
-    LogStore, SEGMENT_BYTES, SalvagedLog, Wal, codec, path_of,
+    LogStore, SEGMENT_BYTES, SalvagedWal, Wal, codec, path_of,
     record::{RecordKind, push, segment_header},
     repair,
     watermark::{self, DurableWatermark, WatermarkFile},
@@ -41,7 +41,7 @@ pub fn fuzz_wal(root: &Path, input: &[u8]) {
         .expect("the directory is writable");
     write_segments(root, instructions);
 
-    if let Ok(salvaged) = SalvagedLog::open(root, snapshot.index + 1) {
+    if let Ok(salvaged) = SalvagedWal::open(root, snapshot.index + 1) {
         drop(salvaged.read(snapshot.index + 1));
     }
     if LogStore::open(root).is_err() {

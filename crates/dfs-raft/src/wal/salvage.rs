@@ -1,4 +1,4 @@
-//! Read-only recovery of a corrupt log, for `dfs-meta rescue`.
+//! WAL salvage: read-only recovery of a corrupt log, for `dfs-meta rescue`.
 //!
 //! Corruption makes the rest of a segment unreadable, but the next segment can be read again, so
 //! each corruption splits the log into runs. Entries that look consecutive across such a gap may
@@ -20,7 +20,7 @@ use crate::{raft_types::Entry, store::StoreError, wal::watermark::WatermarkFile}
 const READ_BYTES_MAX: u64 = 2 << 20;
 
 /// The recoverable part of a log.
-pub(crate) struct SalvagedLog {
+pub(crate) struct SalvagedWal {
     root: PathBuf,
     entries: BTreeMap<u64, RecordLocation>,
     files: BTreeMap<u64, Arc<File>>,
@@ -31,7 +31,7 @@ pub(crate) struct SalvagedLog {
     pub(crate) lost: Option<(u64, u64)>,
 }
 
-impl SalvagedLog {
+impl SalvagedWal {
     /// Reads the log in `root`. The snapshot covers all entries before `next`. Blocks on the disk.
     ///
     /// # Errors

@@ -377,7 +377,7 @@ fn salvage_loses_nothing_if_snapshot_covers_corruption() -> Outcome {
     let second = next_file.ok_or("there is one file only")?;
     drop(wal);
     let salvaged = |next: u64| -> Outcome<_> {
-        let found = SalvagedLog::open(dir.path(), next)?;
+        let found = SalvagedWal::open(dir.path(), next)?;
         let indexes: Vec<u64> = found
             .read(next)?
             .iter()

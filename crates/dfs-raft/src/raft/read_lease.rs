@@ -1,16 +1,18 @@
-//! The leader's read lease, and the heartbeats that renew it.
+//! The leader's read lease, and the heartbeats that renew it. It is unrelated to the leases
+//! under which clients cache metadata.
 //!
-//! **Basis.** After a node has accepted a message from a leader, it neither votes nor campaigns for
-//! [`RaftSettings::leader_lease`], counted from when it *received* the message. openraft enforces
-//! this while the process runs. A restarted node abstains for the longest lease that it may have
-//! granted, which its identity file records (`LocalNode::votes_from`).
+//! **Basis.** A node that accepts a message from a leader grants it a *leader lease*: it neither
+//! campaigns nor votes for another node for [`RaftSettings::leader_lease`], counted from when it
+//! *received* the message. openraft enforces this while the process runs. A restarted node
+//! abstains for the longest leader lease that it may have granted, which its identity file records
+//! (`LocalNode::votes_from`).
 //!
 //! **Consequence.** If a quorum accepted a message that the leader *sent* at time T, no other
-//! leader can be elected before T plus the lease, because any two quorums intersect.
+//! leader can be elected before T plus the leader lease, because any two quorums intersect.
 //!
-//! **Why not openraft's lease read.** It relies on the whole lease of the leader's own
-//! configuration, measured on a clock that stops while the machine is suspended. This lease uses
-//! the shortest duration that any voter reports, because settings differ during a rolling change.
+//! **Why not openraft's lease read.** It relies on the whole leader lease of the leader's own
+//! configuration, measured on a clock that stops while the machine is suspended. The read lease
+//! uses the shortest one that any voter reports, because settings differ during a rolling change.
 //! It is measured on `CLOCK_BOOTTIME`, and the last quarter is a margin for clock drift.
 //!
 //! **Use.** The leader runs a quorum round, openraft's ReadIndex, every heartbeat interval. A read
@@ -58,7 +60,7 @@ pub(super) struct ReadLease {
     consensus: Arc<Consensus>,
     peers: Arc<Peers>,
     log: LogStore,
-    validity: Mutex<LeaseValidity>,
+    validity: Mutex<ReadLeaseValidity>,
     /// Locked while a round runs.
     last_round: tokio::sync::Mutex<LastRound>,
     /// Whether a quorum has recently confirmed this node as the leader.
@@ -67,7 +69,7 @@ pub(super) struct ReadLease {
 
 /// Times are on the clock of [`boot_now_ns`].
 #[derive(Debug, Default)]
-struct LeaseValidity {
+struct ReadLeaseValidity {
     /// The term of the last successful round.
     term: u64,
     /// Expiry of the lease from that round.
@@ -172,16 +174,16 @@ impl ReadLease {
         let (vote, membership) = self.consensus.leading()?;
         let raft = self.consensus.raft()?;
         let me = self.settings.me.raft_id;
-        let own_lease = self.settings.leader_lease();
+        let own_leader_lease = self.settings.leader_lease();
         if membership.voter_ids().all(|id| id == me) {
             // openraft skips the round for a single voter, but learners still need heartbeats.
             if membership.nodes().count() > 1 {
                 drop(raft.trigger().heartbeat().await);
             }
-            return Ok((vote.leader_id.term, own_lease));
+            return Ok((vote.leader_id.term, own_leader_lease));
         }
         self.check_disk()?;
-        tokio::time::timeout(own_lease, self.confirm(raft))
+        tokio::time::timeout(own_leader_lease, self.confirm(raft))
             .await
             .map_err(|_| no_quorum())??;
         // Read the membership again: the quorum may belong to one that took effect during the round.
@@ -191,7 +193,7 @@ impl ReadLease {
         }
         let shortest = (membership.voter_ids().chain(current.voter_ids()))
             .filter_map(|id| self.peers.contacted(id)?.leader_lease())
-            .fold(own_lease, Duration::min);
+            .fold(own_leader_lease, Duration::min);
         Ok((vote.leader_id.term, shortest))
     }
 

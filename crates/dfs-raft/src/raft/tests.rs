@@ -32,7 +32,7 @@ use tokio_stream::StreamExt as _;
 
 use super::{
     RaftHandle, RaftNode, RaftSettings, identity, inspect, log_compaction::LogCompaction, rescue,
-    snapshot_transfer::TransferHeader,
+    snapshot_transfer::TransferHeader, wire::WireVoteRequest,
 };
 use crate::{
     raft_types::{LeaderId, LogId, MetaNode, Vote},
@@ -1016,4 +1016,69 @@ async fn node_stops_when_peers_are_in_another_cluster() {
     for group in groups {
         group.end().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removal_of_one_voter_passes_through_a_joint_membership() {
+    use openraft::{RaftLogReader as _, entry::RaftEntry as _};
+
+    let group = Group::start(3).await;
+    let leader = timeout(TIMEOUT, async {
+        loop {
+            group.open_session().await;
+            let leader = group.leader().await;
+            let name = group.settings((leader + 1) % 3).me.name;
+            match group.handle(leader).member_admin().remove(&name).await {
+                Ok(_) => break leader,
+                Err(error) => assert!(error.code.is_retryable(), "{error}"),
+            }
+        }
+    })
+    .await
+    .expect("the voter is removed");
+    let mut log = group.node(leader).log().clone();
+    let entries = log.try_get_log_entries(..).await.unwrap();
+    let voter_sets_and_members: Vec<_> = entries
+        .iter()
+        .filter_map(|entry| entry.get_membership())
+        .map(|membership| {
+            (
+                membership.get_joint_config().len(),
+                membership.nodes().count(),
+            )
+        })
+        .collect();
+    assert_eq!(voter_sets_and_members, [(1, 3), (2, 3), (1, 2)]);
+    group.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transfer_overrides_only_the_leader_lease_of_the_leader_that_began_it() {
+    let group = Group::start_with(3, |settings| settings.election_timeout_max *= 8).await;
+    group.open_session().await;
+    let leader = group.leader().await;
+    let follower = (leader + 1) % 3;
+    group
+        .applied(follower, group.acknowledged_index().await)
+        .await;
+    let current = group
+        .node(follower)
+        .log()
+        .vote()
+        .expect("follows")
+        .leader_id;
+    let rival = LeaderId {
+        node_id: u64::MAX,
+        ..current
+    };
+    for (began_by, is_granted) in [(rival, false), (current, true)] {
+        let sent = WireVoteRequest::from(VoteRequest {
+            vote: Vote::new(current.term + 1, 9),
+            last_log_id: Some(LogId::new(began_by, 1 << 40)),
+            leadership_transfer_from: Some(Vote::new_committed(began_by.term, began_by.node_id)),
+        });
+        let response = group.raft(follower).vote(sent.into()).await.unwrap();
+        assert_eq!(response.vote_granted, is_granted, "{began_by}");
+    }
+    group.end().await;
 }

@@ -1,8 +1,9 @@
 //! The wire protocol: generated messages and clients, the table of RPCs, conversions to domain
-//! types, and the mapping between error codes and gRPC statuses.
+//! types, the footprint of a mutation, and the mapping between error codes and gRPC statuses.
 
 pub mod codec;
 pub mod convert;
+pub mod footprint;
 #[cfg(test)]
 mod frozen_schema;
 pub mod rpc_table;

@@ -16,6 +16,7 @@ mod content_model;
 mod deletion;
 mod events;
 pub(crate) mod fixture;
+mod footprint;
 mod frozen_schema;
 mod layers;
 mod mirror_model;

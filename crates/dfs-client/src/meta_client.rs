@@ -19,6 +19,7 @@ use dfs_lease::{HolderId, Target};
 use dfs_os::clock::boot_now_ns;
 use dfs_proto::{
     HOLDER_HEADER, UnaryRequest, codec, convert,
+    footprint::{Atomicity, Footprint, NameUse, NewEntry, OldEntry},
     status::RpcError,
     v1::{self, MutateRequest, MutateResponse, mutate_request::Op},
 };
@@ -613,9 +614,10 @@ impl MetaClient {
         if self.followers.is_some() {
             return Err(Error::rejected(ErrorCode::ReadOnly, operation));
         }
+        let footprint = Footprint::of(&op);
         if session
             .reservations()
-            .has_abandoned(|reservation| may_block(reservation, &op))
+            .has_abandoned(|reservation| may_block(reservation, &footprint))
         {
             Box::pin(self.report_abandoned(session)).await?;
         }
@@ -624,12 +626,12 @@ impl MetaClient {
             self.cache.update(|table, now| {
                 session
                     .reservations()
-                    .has_unconfirmed(|reservation| blocks(table, now, reservation, &op))
+                    .has_unconfirmed(|reservation| blocks(table, now, reservation, &footprint))
             })
         };
         if session
             .reservations()
-            .has_unconfirmed(|reservation| may_block(reservation, &op))
+            .has_unconfirmed(|reservation| may_block(reservation, &footprint))
             && is_unknown()
         {
             let reported = Box::pin(
@@ -661,13 +663,13 @@ impl MetaClient {
                 operation: operation.to_owned(),
             });
         };
-        let change = self.cache.begin_change(&op);
-        let route = match op {
-            Op::Unlink(_) | Op::Rmdir(_) | Op::RemoveTree(_) | Op::Rename(_) => {
+        let change = self.cache.begin_change(&footprint);
+        let route = match footprint.atomicity() {
+            Atomicity::Whole if footprint.names().iter().any(NameUse::is_vacated) => {
                 Route::Removal(change.holder())
             }
-            Op::Batch(_) => Route::Batch,
-            _ => Route::Mutation(change.holder()),
+            Atomicity::Whole | Atomicity::PerFile => Route::Mutation(change.holder()),
+            Atomicity::LogPrefix => Route::Batch,
         };
         let acked = session.request_ids().acked();
         let request = || MutateRequest {
@@ -895,38 +897,42 @@ impl MetaClient {
 }
 
 /// Like [`may_block`], but rules out the removals that are known to concern another directory.
-fn blocks(table: &mut LeaseCache, now: Duration, reservation: &NameReservation, op: &Op) -> bool {
-    let (parent, name) = match op {
-        Op::Rmdir(op) => (op.parent, &op.name),
-        Op::Rename(op)
-            if op.no_replace
-                && reservation.parent.0 == op.new_parent
-                && reservation.name == op.new_name =>
-        {
-            return true;
-        }
-        Op::Rename(op) => (op.new_parent, &op.new_name),
-        _ => return may_block(reservation, op),
-    };
-    let removed = table.entry(InodeId(parent), name, now);
-    removed.is_none_or(|removed| {
-        removed
-            .value
-            .is_some_and(|target| target.ino == reservation.parent)
+fn blocks(
+    table: &mut LeaseCache,
+    now: Duration,
+    reservation: &NameReservation,
+    footprint: &Footprint,
+) -> bool {
+    any_name_conflicts(reservation, footprint, |name| {
+        let cached = table.entry(name.entry.dir, &name.entry.name, now);
+        name.old == OldEntry::Detached
+            || cached.is_none_or(|cached| {
+                let target = cached.value;
+                target.is_some_and(|target| target.ino == reservation.parent)
+            })
     })
 }
 
-/// Returns whether the leader could reject `op` because of `reservation`.
-fn may_block(reservation: &NameReservation, op: &Op) -> bool {
-    let (parent, name) = match op {
-        Op::Mkdir(op) => (op.parent, &op.name),
-        Op::Symlink(op) => (op.parent, &op.name),
-        Op::Mknod(op) => (op.parent, &op.name),
-        Op::Link(op) => (op.parent, &op.name),
-        Op::Restore(op) => (op.parent, &op.name),
-        // The client does not know which directory these remove.
-        Op::Rmdir(_) | Op::RemoveTree(_) | Op::Rename(_) => return true,
-        _ => return false,
-    };
-    reservation.parent.0 == parent && reservation.name == name[..]
+/// Returns whether the leader could reject a mutation because of `reservation`.
+fn may_block(reservation: &NameReservation, footprint: &Footprint) -> bool {
+    any_name_conflicts(reservation, footprint, |_| true)
+}
+
+/// Returns whether a mutation needs the reserved name to be free, or removes or replaces an entry that
+/// `may_be_parent` takes for the directory of the reservation.
+fn any_name_conflicts(
+    reservation: &NameReservation,
+    footprint: &Footprint,
+    mut may_be_parent: impl FnMut(&NameUse) -> bool,
+) -> bool {
+    // The leader rejects neither a commit nor a batch as a whole.
+    footprint.atomicity() == Atomicity::Whole
+        && footprint.names().iter().any(|name| {
+            let is_reserved =
+                name.entry.dir == reservation.parent && *name.entry.name == *reservation.name;
+            let may_end_directory = matches!(name.old, OldEntry::Removed | OldEntry::Detached)
+                || name.new == NewEntry::Moved;
+            (is_reserved && name.old == OldEntry::Absent)
+                || (may_end_directory && may_be_parent(name))
+        })
 }

@@ -20,7 +20,8 @@ use dfs_proto::{
         self,
         lease::{exclusive_lease, lease},
     },
-    v1::{self, mutate_request::Op},
+    footprint::{Atomicity, Footprint, NewEntry},
+    v1,
 };
 use dfs_types::{Attr, FileKind, InodeId, commit::DirectoryClaim};
 use parking_lot::{Mutex, MutexGuard};
@@ -385,8 +386,8 @@ impl MetadataCache {
         self.state.lock().table.insert_xattr(attr, name, value);
     }
 
-    /// Prepares for sending the mutation `op`.
-    pub(crate) fn begin_change(&self, op: &Op) -> OwnChange<'_> {
+    /// Prepares for sending a mutation with this footprint.
+    pub(crate) fn begin_change(&self, footprint: &Footprint) -> OwnChange<'_> {
         let mut state = self.state.lock();
         let mut change = OwnChange {
             cache: self,
@@ -395,41 +396,36 @@ impl MetadataCache {
             inodes: Vec::new(),
             hidden: Vec::new(),
             // The sender of a batch updates the cache itself.
-            is_resolved: state.policy == CachePolicy::Nothing || matches!(op, Op::Batch(_)),
+            is_resolved: state.policy == CachePolicy::Nothing
+                || footprint.atomicity() == Atomicity::LogPrefix,
         };
         if change.is_resolved {
             return change;
         }
-        change.add_targets(op);
-        // The client shows what it commits already, and keeps using the file meanwhile.
-        if !matches!(op, Op::Commit(_)) {
+        let table = &mut state.table;
+        change.names = footprint.changed_names();
+        change.inodes.extend(footprint.changed_inodes());
+        // A commit hides nothing: the client already shows its content, and keeps using the file.
+        if footprint.atomicity() == Atomicity::Whole {
             let now = change.ticket.sent_at;
-            let named = change.names.iter().filter_map(|name| {
-                let target = state.table.entry(name.dir, &name.name, now)?.value?;
-                Some(target.ino)
-            });
-            change.inodes.extend(named);
+            let relinked = footprint
+                .relinked_inodes(|dir, name| Some(table.entry(dir, name, now)?.value?.ino));
+            change.inodes.extend(relinked);
             let names = change.names.iter().cloned().map(Target::Name);
             let inodes = change.inodes.iter().copied().map(Target::Inode);
             change.hidden = names.chain(inodes).collect();
-            state.table.begin_change(&change.hidden);
+            table.begin_change(&change.hidden);
         }
-        // Another client may be changing the inode that moves here. The response says whether the lease holds.
-        let destination = match op {
-            Op::Rename(op) => op
-                .exchange
-                .then_some(op.parent)
-                .into_iter()
-                .chain((op.parent != op.new_parent).then_some(op.new_parent))
-                .collect(),
-            Op::Link(op) => vec![op.parent],
-            Op::Restore(op) => vec![op.parent],
-            _ => Vec::new(),
-        };
-        for dir in destination {
-            state
-                .table
-                .set_exclusive(InodeId(dir), None, change.ticket.stamp);
+        // Another client may be changing an inode that arrives from elsewhere, and has recalled only
+        // the directory in which it found that inode. Nothing may be decided in the new directory
+        // until the response confirms the exclusive lease.
+        let is_within_directory = footprint
+            .renamed_between()
+            .is_some_and(|[from, to]| from == to);
+        for name in footprint.names() {
+            if matches!(name.new, NewEntry::Linked | NewEntry::Moved) && !is_within_directory {
+                table.set_exclusive(name.entry.dir, None, change.ticket.stamp);
+            }
         }
         change
     }
@@ -689,57 +685,6 @@ pub(crate) struct OwnChange<'a> {
 impl OwnChange<'_> {
     pub(crate) fn holder(&self) -> Option<HolderId> {
         self.ticket.holder()
-    }
-
-    fn add_name(&mut self, dir: u64, name: &[u8]) {
-        self.names.push(DentryName::new(InodeId(dir), name));
-    }
-
-    fn add_targets(&mut self, op: &Op) {
-        match op {
-            Op::LeaseInodes(_) | Op::Seal(_) | Op::Batch(_) | Op::Receive(_) => {}
-            Op::Mkdir(op) => self.add_name(op.parent, &op.name),
-            Op::Symlink(op) => self.add_name(op.parent, &op.name),
-            Op::Mknod(op) => self.add_name(op.parent, &op.name),
-            Op::Unlink(op) => self.add_name(op.parent, &op.name),
-            Op::Rmdir(op) => self.add_name(op.parent, &op.name),
-            Op::RemoveTree(op) => self.add_name(op.parent, &op.name),
-            Op::Link(op) => {
-                self.add_name(op.parent, &op.name);
-                self.inodes.push(InodeId(op.ino));
-            }
-            Op::Restore(op) => {
-                self.add_name(op.parent, &op.name);
-                self.inodes.push(InodeId(op.id));
-            }
-            Op::Rename(op) => {
-                self.add_name(op.parent, &op.name);
-                self.add_name(op.new_parent, &op.new_name);
-            }
-            Op::SetAttr(op) => self.inodes.push(InodeId(op.ino)),
-            Op::SetXattr(op) => self.inodes.push(InodeId(op.ino)),
-            Op::RemoveXattr(op) => self.inodes.push(InodeId(op.ino)),
-            Op::Commit(commit) => {
-                for file in &commit.files {
-                    self.inodes.push(InodeId(file.ino));
-                    self.inodes.extend(file.move_from.map(InodeId));
-                    let Some(new) = &file.create else {
-                        continue;
-                    };
-                    if !matches!(
-                        new.link(),
-                        v1::new_inode::Link::None | v1::new_inode::Link::Trash
-                    ) {
-                        self.add_name(new.parent, &new.name);
-                    }
-                    if let Some(superseded) = &new.supersedes {
-                        for name in &superseded.names {
-                            self.add_name(superseded.parent, name);
-                        }
-                    }
-                }
-            }
-        }
     }
 
     /// Updates the cache from the response, or from `None` if the mutation was rejected.

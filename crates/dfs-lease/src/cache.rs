@@ -771,6 +771,14 @@ impl<L> CacheTable<L> {
                 || self.is_logged(&Target::Name(DentryName::new(dir, name))))
     }
 
+    /// Returns the names that logged changes have added, replaced or removed.
+    pub fn logged_names(&self) -> impl Iterator<Item = &DentryName> {
+        self.logged.keys().filter_map(|target| match target {
+            Target::Name(name) => Some(name),
+            Target::Inode(_) => None,
+        })
+    }
+
     /// Whether the leader may lack any change.
     #[must_use]
     pub fn has_logged(&self) -> bool {

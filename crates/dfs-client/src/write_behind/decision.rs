@@ -3,12 +3,18 @@
 //! Each operation mirrors the state machine for the ordinary, successful case. It returns `None` before
 //! its first effect if anything is unknown or unusual, and the leader then decides. Errors are never
 //! decided here.
+//!
+//! The state machine fails a logged change that lacks one of the claims that its footprint requires,
+//! and the rest of the log is then lost. The client computes them with the same function. It relies
+//! on one invariant: if the cache has a file with one link under the lease of a directory, the name
+//! of the file is in that directory.
 
 use std::time::Duration;
 
 use dfs_lease::{DentryName, EntryTarget, ExclusiveLease, ExclusiveMode, LeaseKey, Target};
 use dfs_proto::{
     convert,
+    footprint::{ClaimResolver, Footprint},
     v1::{self, mutate_request::Op},
 };
 use dfs_types::{
@@ -31,6 +37,34 @@ const SYMLINK_TARGET_MAX: usize = 2048;
 
 /// The link count at which the leader decides about a further link.
 const LINKS_MAX: u32 = 1024;
+
+/// Resolves a footprint in the cache.
+struct CachedNamespace<'a> {
+    table: &'a mut LeaseCache,
+    now: Duration,
+    /// Whether the cache has had everything that was requested.
+    is_complete: bool,
+}
+
+impl ClaimResolver for CachedNamespace<'_> {
+    fn entry(&mut self, dir: InodeId, name: &[u8]) -> Option<InodeId> {
+        let cached = self.table.entry(dir, name, self.now);
+        self.is_complete &= cached.is_some();
+        Some(cached?.value?.ino)
+    }
+
+    /// Also returns a directory for a file with several links, for which the state machine requires
+    /// none. A change of such a file would otherwise not be fenced by any claim.
+    fn claimed_directory(&mut self, ino: InodeId, found_in: Option<InodeId>) -> Option<InodeId> {
+        let dir = match self.table.attr(ino, self.now).map(|attr| attr.value.kind) {
+            Some(FileKind::Directory) => Some(ino),
+            Some(_) => found_in.or_else(|| self.table.covering_directory(ino)),
+            None => None,
+        };
+        self.is_complete &= dir.is_some();
+        dir
+    }
+}
 
 /// One change that is being decided.
 pub(crate) struct Decision<'a> {
@@ -72,6 +106,27 @@ impl<'a> Decision<'a> {
 
     // Checks
 
+    /// Makes `op` the request of the change, and claims the directories that its footprint requires.
+    fn begin(&mut self, op: Op) -> Option<()> {
+        let mut namespace = CachedNamespace {
+            table: self.table,
+            now: self.now,
+            is_complete: true,
+        };
+        let dirs = Footprint::of(&op).required_claims(&mut namespace);
+        if !namespace.is_complete {
+            return None;
+        }
+        for dir in dirs {
+            self.claim(dir)?;
+        }
+        self.change.request = Some(v1::MutateRequest {
+            op: Some(op),
+            ..v1::MutateRequest::default()
+        });
+        Some(())
+    }
+
     /// Makes the change depend on a directory that is leased for write-behind, and returns the claim.
     fn claim(&mut self, dir: InodeId) -> Option<DirectoryClaim> {
         let leased = self.table.exclusive(dir, self.now)?;
@@ -97,11 +152,6 @@ impl<'a> Decision<'a> {
         (attr.nlink > 0).then(|| attr.clone())
     }
 
-    fn directory(&mut self, dir: u64) -> Option<Attr> {
-        self.claim(InodeId(dir))?;
-        self.attr(InodeId(dir))
-    }
-
     /// Returns the inode of a name, if it has one.
     fn entry(&mut self, dir: &Attr, name: &[u8]) -> Option<Option<InodeId>> {
         let found = self.table.entry(dir.ino, name, self.now)?.value;
@@ -116,37 +166,38 @@ impl<'a> Decision<'a> {
         is_free.then_some(())
     }
 
-    /// Returns an entry of a claimed directory, if no other client can reach it without a recall.
+    /// Returns an inode whose directory is claimed, if no other client can reach it without a recall.
     fn member(&mut self, ino: InodeId) -> Option<Attr> {
         let attr = self.attr(ino)?;
-        if attr.kind == FileKind::Directory {
-            self.claim(ino)?;
-        } else if attr.nlink > 1 && !self.table.is_logged(&Target::Inode(ino)) {
-            // Only links that are still in the log are known to be in claimed directories.
-            return None;
-        }
-        Some(attr)
+        // Only links that are still in the log are known to be in claimed directories.
+        let is_private = attr.kind == FileKind::Directory
+            || attr.nlink == 1
+            || self.table.is_logged(&Target::Inode(ino));
+        is_private.then_some(attr)
     }
 
-    /// Like [`Self::member`] for any inode, and returns the lease that covers it too.
-    fn inode(&mut self, ino: InodeId) -> Option<(Attr, LeaseKey)> {
-        let attr = self.member(ino)?;
-        if attr.kind == FileKind::Directory {
-            return Some((attr, LeaseKey::Inode(ino)));
+    /// Returns the attributes of a file after it has lost `name` in `dir`, and the lease that then
+    /// covers them.
+    ///
+    /// If one link remains, later changes of the file must claim the directory of that link, which
+    /// need not be `dir`. The cache does not record the names of an inode, so the link is only found
+    /// if it is in the log.
+    fn without_name(&mut self, file: Attr, dir: &Attr, name: &[u8]) -> Option<(Attr, LeaseKey)> {
+        let nlink = file.nlink - 1;
+        let mut parent = dir.ino;
+        if nlink == 1 {
+            let removed = DentryName::new(dir.ino, name);
+            let others = self.table.logged_names().filter(|other| **other != removed);
+            let others: Vec<_> = others.cloned().collect();
+            parent = others.iter().find_map(|other| {
+                let target = self.table.entry(other.dir, &other.name, self.now)?.value?;
+                (target.ino == file.ino).then_some(other.dir)
+            })?;
         }
-        let dir = self.table.covering_directory(ino)?;
-        self.claim(dir)?;
-        Some((attr, LeaseKey::Directory(dir)))
+        Some((Attr { nlink, ..file }, LeaseKey::Directory(parent)))
     }
 
     // Effects
-
-    fn send(&mut self, op: Op) {
-        self.change.request = Some(v1::MutateRequest {
-            op: Some(op),
-            ..v1::MutateRequest::default()
-        });
-    }
 
     fn set_entry(&mut self, dir: &Attr, name: &[u8], inode: Option<&Attr>) {
         let target = inode.map(|attr| EntryTarget {
@@ -232,6 +283,8 @@ impl<'a> Decision<'a> {
 
     // Operations
 
+    /// The commit is built when the batch is sent. It gives a new inode a free name, so it requires
+    /// only the claim on its directory.
     pub(super) fn create_file(&mut self, file: &LoggableFile) -> Option<()> {
         let claim = self.claim(file.parent)?;
         let dir = self.attr(file.parent)?;
@@ -253,8 +306,9 @@ impl<'a> Decision<'a> {
     }
 
     pub(crate) fn mkdir(&mut self, op: &v1::Mkdir, ino: InodeId) -> Option<NamespaceChange> {
+        self.begin(Op::Mkdir(op.clone()))?;
         let mut dir = self
-            .directory(op.parent)
+            .attr(InodeId(op.parent))
             .filter(|dir| !dir.xattrs.has_default_acl)?;
         self.check_free(&dir, &op.name)?;
         let attr = Attr {
@@ -272,15 +326,15 @@ impl<'a> Decision<'a> {
         let attr = self.add_inode(attr, &dir, &op.name);
         dir.nlink = dir.nlink.saturating_add(1);
         self.change.new_ino = ino.0;
-        self.send(Op::Mkdir(op.clone()));
         Some(self.result(attr, dir))
     }
 
     pub(crate) fn symlink(&mut self, op: &v1::Symlink, ino: InodeId) -> Option<NamespaceChange> {
+        self.begin(Op::Symlink(op.clone()))?;
         if !(1..=SYMLINK_TARGET_MAX).contains(&op.target.len()) || op.target.contains(&0) {
             return None;
         }
-        let dir = self.directory(op.parent)?;
+        let dir = self.attr(InodeId(op.parent))?;
         self.check_free(&dir, &op.name)?;
         let attr = Attr {
             size: op.target.len() as u64,
@@ -288,14 +342,14 @@ impl<'a> Decision<'a> {
         };
         let attr = self.add_inode(attr, &dir, &op.name);
         self.change.new_ino = ino.0;
-        self.send(Op::Symlink(op.clone()));
         Some(self.result(attr, dir))
     }
 
     pub(crate) fn link(&mut self, op: &v1::Link) -> Option<NamespaceChange> {
-        let dir = self.directory(op.parent)?;
+        self.begin(Op::Link(op.clone()))?;
+        let dir = self.attr(InodeId(op.parent))?;
         self.check_free(&dir, &op.name)?;
-        let (mut attr, _) = self.inode(InodeId(op.ino))?;
+        let mut attr = self.member(InodeId(op.ino))?;
         if attr.kind == FileKind::Directory
             || attr.subvolume != dir.subvolume
             || attr.nlink >= LINKS_MAX
@@ -305,26 +359,26 @@ impl<'a> Decision<'a> {
         attr.nlink += 1;
         self.set_entry(&dir, &op.name, Some(&attr));
         let attr = self.set_member(attr, &dir);
-        self.send(Op::Link(op.clone()));
         Some(self.result(attr, dir))
     }
 
     /// The kernel has checked the sticky bit, with attributes that no other client can have changed.
     pub(crate) fn unlink(&mut self, op: &v1::Unlink) -> Option<NamespaceChange> {
-        let dir = self.directory(op.parent)?;
+        self.begin(Op::Unlink(op.clone()))?;
+        let dir = self.attr(InodeId(op.parent))?;
         let ino = self.entry(&dir, &op.name)??;
-        let mut attr = self
+        let file = self
             .member(ino)
             .filter(|attr| attr.kind != FileKind::Directory)?;
-        attr.nlink -= 1;
+        let (attr, key) = self.without_name(file, &dir, &op.name)?;
         self.set_entry(&dir, &op.name, None);
-        let attr = self.set_member(attr, &dir);
-        self.send(Op::Unlink(op.clone()));
+        let attr = self.set_inode(attr, key);
         Some(self.result(attr, dir))
     }
 
     pub(crate) fn rmdir(&mut self, op: &v1::Rmdir) -> Option<NamespaceChange> {
-        let mut dir = self.directory(op.parent)?;
+        self.begin(Op::Rmdir(op.clone()))?;
+        let mut dir = self.attr(InodeId(op.parent))?;
         let ino = self.entry(&dir, &op.name)??;
         let mut attr = self.member(ino)?;
         let is_removable = attr.kind == FileKind::Directory
@@ -341,14 +395,14 @@ impl<'a> Decision<'a> {
         dir.nlink -= 1;
         self.set_entry(&dir, &op.name, None);
         let attr = self.set_member(attr, &dir);
-        self.send(Op::Rmdir(op.clone()));
         Some(self.result(attr, dir))
     }
 
     /// A directory is renamed only within its parent, because a move could create a cycle.
     pub(crate) fn rename(&mut self, op: &v1::Rename) -> Option<NamespaceChange> {
-        let from = self.directory(op.parent)?;
-        let to = self.directory(op.new_parent)?;
+        self.begin(Op::Rename(op.clone()))?;
+        let from = self.attr(InodeId(op.parent))?;
+        let to = self.attr(InodeId(op.new_parent))?;
         let ino = self.entry(&from, &op.name)??;
         let attr = self.member(ino)?;
         let replaced = match self.entry(&to, &op.new_name)? {
@@ -368,19 +422,14 @@ impl<'a> Decision<'a> {
         if !is_ordinary {
             return None;
         }
+        let replaced = match replaced {
+            Some(file) => Some(self.without_name(file, &to, &op.new_name)?),
+            None => None,
+        };
         self.set_entry(&from, &op.name, None);
         self.set_entry(&to, &op.new_name, Some(&attr));
         let attr = self.set_member(attr, &to);
-        let replaced = replaced.map(|replaced| {
-            self.set_member(
-                Attr {
-                    nlink: replaced.nlink - 1,
-                    ..replaced
-                },
-                &to,
-            )
-        });
-        self.send(Op::Rename(op.clone()));
+        let replaced = replaced.map(|(attr, key)| self.set_inode(attr, key));
         let other = (to.ino != from.ino).then(|| self.touch(to));
         let mut change = self.result(attr, from);
         change.dirs.extend(other);
@@ -388,7 +437,12 @@ impl<'a> Decision<'a> {
     }
 
     pub(crate) fn setattr(&mut self, ino: InodeId, change: &SetAttr) -> Option<Attr> {
-        let (mut attr, key) = self.inode(ino)?;
+        self.begin(Op::SetAttr(convert::set_attr_to_wire(ino, change)))?;
+        let mut attr = self.member(ino)?;
+        let key = match attr.kind {
+            FileKind::Directory => LeaseKey::Inode(ino),
+            _ => LeaseKey::Directory(self.table.covering_directory(ino)?),
+        };
         // A change of the owner removes them.
         if attr.xattrs.has_capability {
             return None;
@@ -398,7 +452,6 @@ impl<'a> Decision<'a> {
         attr.gid = change.gid.unwrap_or(attr.gid);
         attr.atime = change.atime.map_or(attr.atime, |time| time.at(self.time));
         attr.mtime = change.mtime.map_or(attr.mtime, |time| time.at(self.time));
-        self.send(Op::SetAttr(convert::set_attr_to_wire(ino, change)));
         Some(self.set_inode(attr, key))
     }
 }

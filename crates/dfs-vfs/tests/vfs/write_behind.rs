@@ -250,6 +250,54 @@ async fn logged_and_open_files_do_not_overwrite_the_time_of_their_directory() {
     assert!(b.getattr(ROOT).await.unwrap().attr.mtime > mtime);
 }
 
+#[tokio::test]
+async fn file_can_be_changed_after_it_has_lost_a_link_in_another_directory() {
+    let cluster = LocalCluster::start().await;
+    let a = write_behind(&cluster).await;
+    let b = Mount::new(&cluster).await;
+    let chmod = SetAttr {
+        mode: Some(0o700),
+        ..SetAttr::default()
+    };
+    for (round, (is_synced, is_replaced)) in
+        [(false, false), (false, true), (true, false), (true, true)]
+            .into_iter()
+            .enumerate()
+    {
+        let top = mkdir(&a, ROOT, &format!("top{round}")).await;
+        let sub = mkdir(&a, top, "sub").await;
+        let file = a
+            .create_as(top, "file", 0o644, CREATE_NEW, ROOT_USER)
+            .await
+            .unwrap();
+        let ino = file.ino;
+        file.close().await.unwrap();
+        if is_synced {
+            a.fsyncdir(ROOT).await.unwrap();
+        }
+        a.link(ino, sub, b"link").await.unwrap();
+        if is_replaced {
+            a.symlink(sub, b"new", b"target", ROOT_USER).await.unwrap();
+            a.rename(
+                (sub, b"new"),
+                (sub, b"link"),
+                RenameFlags::default(),
+                ROOT_USER,
+            )
+            .await
+            .unwrap();
+        } else {
+            a.unlink(sub, b"link", ROOT_USER).await.unwrap();
+        }
+        // Both need the claim on `top`, although the file was last seen in `sub`.
+        a.setattr(ino, None, None, chmod, ROOT_USER).await.unwrap();
+        a.link(ino, sub, b"again").await.unwrap();
+        a.fsyncdir(ROOT).await.unwrap();
+        let attr = b.lookup(sub, b"again", ROOT_USER).await.unwrap().attr;
+        assert_eq!((attr.ino, attr.mode, attr.nlink), (ino, 0o700, 2));
+    }
+}
+
 /// Makes one random change below `top`.
 async fn random_change(mount: &Mount, top: InodeId, mut rng: Rng) -> Result<(), Error> {
     let caller = Caller {

@@ -12,7 +12,7 @@
 //! | `disk_history` | positions that the disks of storage nodes have saved | commits them |
 //! | `sessions` | renewal times, pins | expires sessions |
 //! | `locks` | file locks | |
-//! | `reservations` | names of uncommitted files | resolves proposals with an unknown outcome |
+//! | `reservations` | names of uncommitted files, name locks | resolves proposals with an unknown outcome |
 //! | `leases` | what clients cache, recalls, changes in progress | |
 //! | `headroom` | growth of the mutations in progress | |
 //! | `placement` | bytes recently placed on each node | |

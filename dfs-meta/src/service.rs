@@ -13,6 +13,7 @@ mod admin;
 mod audit_trail;
 mod backup;
 mod capabilities;
+mod commits;
 mod credentials;
 mod disk_reserve;
 mod disk_usage;

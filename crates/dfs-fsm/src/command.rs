@@ -25,7 +25,11 @@ pub(crate) mod validation;
 
 /// A state transition: the `oneof` of the message `LogCommand`.
 pub use dfs_proto::v1::log_command::Kind as Command;
-use dfs_proto::{convert::id_bytes, status::RpcError, v1};
+use dfs_proto::{
+    convert::id_bytes,
+    status::RpcError,
+    v1::{self, mutate_request::Op},
+};
 use dfs_types::{
     Attr, ChunkId, ChunkRef, ClusterId, InodeId, NodeId, SessionId, SnapshotId, SubvolumeId,
 };
@@ -40,6 +44,31 @@ use crate::{
 
 /// The highest feature version that this release supports.
 pub const FEATURE_VERSION_MAX: u32 = 1;
+
+/// Returns the feature version that has introduced `op`. The leader must not propose it before that
+/// version is active, because a node of an earlier release stops at an entry that it cannot decode.
+#[must_use]
+pub fn feature_version_of(op: &Op) -> u32 {
+    match op {
+        Op::Commit(_)
+        | Op::Mkdir(_)
+        | Op::Symlink(_)
+        | Op::Mknod(_)
+        | Op::Link(_)
+        | Op::Unlink(_)
+        | Op::Rmdir(_)
+        | Op::Rename(_)
+        | Op::SetAttr(_)
+        | Op::SetXattr(_)
+        | Op::RemoveXattr(_)
+        | Op::Restore(_)
+        | Op::LeaseInodes(_)
+        | Op::RemoveTree(_)
+        | Op::Seal(_)
+        | Op::Batch(_)
+        | Op::Receive(_) => 1,
+    }
+}
 
 /// Decodes a value that occupies all of `bytes`. Postcard alone ignores trailing bytes, such as a
 /// field added by another release.

@@ -73,7 +73,7 @@ mod update;
 
 pub use command::{
     ApplyResult, Command, CommandBatch, CommandReply, DecodeError, FEATURE_VERSION_MAX,
-    compaction_command, decode_exact,
+    compaction_command, decode_exact, feature_version_of,
 };
 pub use components::{
     ChunkTotals, ClusterCounters, FinishedBackup, PendingDeleteStats, SecurityState, SessionRecord,

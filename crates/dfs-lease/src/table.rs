@@ -2,7 +2,8 @@
 //!
 //! A change takes these steps. The metadata is read between them, so never under the table's lock.
 //!
-//! 1. [`LeaseTable::begin_change`] locks the names, so that they keep referring to the same inodes.
+//! 1. [`LeaseTable::begin_change`] stops grants on the names. The caller has locked them, so that they
+//!    keep referring to the same inodes.
 //! 2. [`LeaseTable::add_inodes`] stops grants on the inodes, so that their leases stay where they are.
 //!    [`LeaseTable::visit`] recalls the exclusive leases on their directories. If there were any, the
 //!    names may refer to other inodes afterwards, and this step is repeated.
@@ -776,13 +777,8 @@ impl LeaseTable {
 
     // Changes
 
-    /// Begins a change, and stops grants on `names`. Returns `None` while another change of one of
-    /// them is in progress.
-    pub fn begin_change(
-        &mut self,
-        mut origin: ChangeOrigin,
-        names: &[DentryName],
-    ) -> Option<ChangeId> {
+    /// Begins a change, and stops grants on `names`.
+    pub fn begin_change(&mut self, mut origin: ChangeOrigin, names: &[DentryName]) -> ChangeId {
         // A holder gets leases during its own changes, so a client must not name another's.
         origin.holder.take_if(|id| {
             let holder = self.holders.get(id);
@@ -791,11 +787,11 @@ impl LeaseTable {
         self.changes.begin(origin, names)
     }
 
-    /// Begins a batch of logged changes, and stops grants on `names`. It waits for no other change,
-    /// because those wait for the batch. Whichever holder its session has needs no recall.
+    /// Begins a batch of logged changes, and stops grants on `names`. Whichever holder its session has
+    /// needs no recall.
     pub fn begin_batch(&mut self, mut origin: ChangeOrigin, names: &[DentryName]) -> ChangeId {
         origin.holder = self.by_session.get(&origin.session).copied();
-        self.changes.begin_unlocked(origin, names)
+        self.changes.begin(origin, names)
     }
 
     /// Stops grants on further inodes that a change affects.

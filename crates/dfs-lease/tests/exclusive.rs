@@ -266,7 +266,7 @@ impl System {
                         table.recall_for_read(&[DIR], None, OTHER.credential, state.now),
                     ),
                     Access::Change => {
-                        let change = table.begin_change(OTHER, &[])?;
+                        let change = table.begin_change(OTHER, &[]);
                         OtherAccess::Waiting(Some(change), table.visit(change, &[DIR], state.now))
                     }
                 }

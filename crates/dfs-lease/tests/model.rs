@@ -303,11 +303,18 @@ impl System {
         Some(match change {
             Change::Idle => {
                 let id = match &self.target {
-                    Target::Name(name) => state
-                        .table
-                        .begin_change(origin, std::slice::from_ref(name))?,
+                    Target::Name(name) => {
+                        // The leader's name lock lasts until the other change has been applied.
+                        let mut changes = [&state.other_change, &state.own_change].into_iter();
+                        if changes.any(|other| {
+                            matches!(other, Change::Recalling(..) | Change::Proposed(_))
+                        }) {
+                            return None;
+                        }
+                        state.table.begin_change(origin, std::slice::from_ref(name))
+                    }
                     Target::Inode(ino) => {
-                        let id = state.table.begin_change(origin, &[])?;
+                        let id = state.table.begin_change(origin, &[]);
                         state.table.add_inodes(id, &[*ino]);
                         id
                     }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_fsm::MetaState;
 use dfs_lease::ExclusiveMode;
+use dfs_proto::footprint::{Footprint, InodeUse};
 use dfs_types::{
     SessionId, SubvolumeId,
     commit::{
@@ -80,18 +81,27 @@ pub(crate) fn grantable_mode(
     fits_names(metadata, subvolume).then_some(ExclusiveMode::Names)
 }
 
-/// Returns when `subvolumes` can grow by `growth` without taking the room of a log.
-pub(crate) async fn make_room(
-    leader: &Leader,
-    subvolumes: BTreeSet<SubvolumeId>,
-    growth: Usage,
-) -> GrowthGuard<'_> {
+/// Returns when a mutation can grow its subvolumes without taking the room of a log. There is no
+/// guard if it adds nothing to any subvolume.
+pub(crate) async fn make_room<'a>(
+    leader: &'a Leader,
+    footprint: &Footprint,
+) -> Option<GrowthGuard<'a>> {
     let growth = Usage {
-        bytes: growth.bytes.min(GROWTH_MAX),
-        inodes: growth.inodes.min(GROWTH_MAX),
+        bytes: footprint.growth().bytes.min(GROWTH_MAX),
+        inodes: footprint.growth().inodes.min(GROWTH_MAX),
     };
-    let metadata = leader.term.snapshot();
-    let lineages = subvolumes.into_iter().flat_map(|id| metadata.lineage(id));
+    let is_growing = growth != Usage::default() || footprint.adds_metadata();
+    let metadata = leader.term.read_local(|metadata| {
+        (is_growing && metadata.subvolumes().next().is_some()).then(|| metadata.clone())
+    })?;
+    let inodes = footprint.inodes().iter();
+    let inodes = inodes.filter_map(|(ino, usage)| (*usage != InodeUse::Read).then_some(*ino));
+    let innermost: BTreeSet<_> = inodes
+        .chain(footprint.changed_directories())
+        .filter_map(|ino| Some(metadata.subvolume_of(ino)?.id))
+        .collect();
+    let lineages = innermost.into_iter().flat_map(|id| metadata.lineage(id));
     let subvolumes = lineages.map(|subvolume| subvolume.id).collect();
     let pending = &leader.pending_growth;
     pending.update(&subvolumes, growth, u64::wrapping_add);
@@ -107,7 +117,7 @@ pub(crate) async fn make_room(
     drop(metadata);
     let wait = leader.leases.recall_exclusive(displaced);
     leader.leases.wait_exclusive(wait).await;
-    guard
+    Some(guard)
 }
 
 /// Recalls the exclusive leases that would not be granted now.

@@ -7,13 +7,16 @@ use std::{
     time::Duration,
 };
 
-use dfs_fsm::{Invalidation, MetaState};
+use dfs_fsm::Invalidation;
 use dfs_lease::{
     ChangeId, ChangeOrigin, DentryName, ExclusiveMode, ExclusiveWait, HolderId, HolderOwner,
     HolderStats, LeaseKey, LeaseLimits, LeaseStats, LeaseTable, ReadStamp, RecallBatch, RecallWait,
     Target,
 };
-use dfs_proto::status::RpcError;
+use dfs_proto::{
+    footprint::{Atomicity, Footprint},
+    status::RpcError,
+};
 use dfs_raft::ChangeObserver;
 use dfs_types::{CredentialId, InodeId, SessionId, SubvolumeId};
 use parking_lot::{Mutex, MutexGuard};
@@ -23,36 +26,6 @@ use tokio::{
 };
 
 use super::{LeaderError, term::LeaderTerm};
-
-/// Maximum time that a change waits for other changes of the same name.
-const NAME_WAIT_MAX: Duration = Duration::from_secs(10);
-
-/// What a mutation may change, as far as its request says.
-#[derive(Default, Debug)]
-pub(crate) struct ChangeTargets {
-    /// The names that may be added, removed or replaced.
-    pub(crate) names: Vec<DentryName>,
-    /// The inodes that it changes by number.
-    pub(crate) inodes: Vec<InodeId>,
-    /// Whether the inodes, and those that the names refer to, may gain or lose a name.
-    pub(crate) moves_inodes: bool,
-    /// Whether the mutation is a batch of logged changes, which its exclusive leases protect.
-    pub(crate) is_batch: bool,
-}
-
-impl ChangeTargets {
-    /// Returns the inodes that may gain or lose a name.
-    fn moved_inodes(&self, metadata: &MetaState) -> Vec<InodeId> {
-        if !self.moves_inodes {
-            return Vec::new();
-        }
-        let named = self
-            .names
-            .iter()
-            .filter_map(|name| metadata.entry(name.dir, &name.name));
-        self.inodes.iter().copied().chain(named).collect()
-    }
-}
 
 /// A request for a term and for recalls.
 pub(crate) struct LeaseRenewal {
@@ -88,8 +61,6 @@ pub(crate) struct LeaseManager {
     state: Mutex<LeaseState>,
     /// Wakes the changes that wait for holders.
     acknowledged: Notify,
-    /// Wakes the changes that wait for a name.
-    change_ended: Notify,
 }
 
 /// The locked table. Unlocking it wakes the holders that have new recalls.
@@ -132,7 +103,6 @@ impl LeaseManager {
                 polls: BTreeMap::new(),
             }),
             acknowledged: Notify::new(),
-            change_ended: Notify::new(),
         });
         let observer = Arc::downgrade(&manager);
         term.raft().set_change_observer(observer);
@@ -222,36 +192,37 @@ impl LeaseManager {
     }
 
     /// Returns when no other client has a valid copy of anything that a mutation may change. None gets
-    /// one until the result is dropped.
+    /// one until the result is dropped. The caller has locked the names of `footprint`.
     pub(crate) async fn recall(
         &self,
         origin: ChangeOrigin,
-        targets: &ChangeTargets,
-    ) -> Result<RecalledChange<'_>, RpcError> {
-        let id = match targets.is_batch {
-            true => self.with_table(|table, _| table.begin_batch(origin, &targets.names)),
-            false => self.lock_names(origin, &targets.names).await?,
-        };
+        footprint: &Footprint,
+    ) -> RecalledChange<'_> {
+        let is_batch = footprint.atomicity() == Atomicity::LogPrefix;
+        let names = footprint.changed_names();
+        let id = self.with_table(|table, _| match is_batch {
+            true => table.begin_batch(origin, &names),
+            false => table.begin_change(origin, &names),
+        });
         let mut change = RecalledChange {
             manager: self,
             id: Some(id),
-            inodes: Vec::new(),
+            inodes: names.iter().map(|name| name.dir).collect(),
         };
+        change.inodes.extend(footprint.changed_inodes());
         let mut visited = BTreeSet::new();
-        let moved = loop {
+        let relinked = loop {
             let drained_logs = self.drained_logs();
-            let moved = self
-                .term
-                .read_local(|metadata| targets.moved_inodes(metadata));
-            let dirs = targets.names.iter().map(|name| name.dir);
-            change
-                .inodes
-                .extend(dirs.chain(targets.inodes.iter().chain(&moved).copied()));
+            let relinked = self.term.read_local(|metadata| {
+                footprint.relinked_inodes(|dir, name| metadata.entry(dir, name))
+            });
+            change.inodes.extend(&relinked);
             change.inodes.sort_unstable();
             change.inodes.dedup();
             self.with_table(|table, _| table.add_inodes(id, &change.inodes));
-            if targets.is_batch {
-                break moved;
+            // A batch stays within its claims, and any client that has recalled them waits for it.
+            if is_batch {
+                break relinked;
             }
             let dirs: Vec<_> = self.term.read_local(|metadata| {
                 let dirs = change
@@ -262,44 +233,39 @@ impl LeaseManager {
             });
             let wait = self.with_table(|table, now| table.visit(id, &dirs, now));
             self.wait_exclusive(wait).await;
-            // A log that was applied meanwhile may have changed what the names refer to.
+            // Batches do not wait for the name locks, so a log that was applied meanwhile may have
+            // changed what the names refer to.
             if dirs.is_empty() || self.drained_logs() == drained_logs {
-                break moved;
+                break relinked;
             }
         };
         let parents: BTreeMap<_, _> = self.term.read_local(|metadata| {
-            let children = targets.inodes.iter().chain(&moved);
+            let children = footprint.changed_inodes().chain(relinked.iter().copied());
             children
-                .filter_map(|ino| Some((*ino, metadata.sole_parent(*ino)?)))
+                .filter_map(|ino| Some((ino, metadata.sole_parent(ino)?)))
                 .collect()
         });
         let wait = self.with_table(|table, now| {
             // The response to a batch leases everything that it has moved.
-            for ino in moved.iter().filter(|_| !targets.is_batch) {
+            for ino in relinked.iter().filter(|_| !is_batch) {
                 if let Some(parent) = parents.get(ino) {
                     table.carry_over(id, LeaseKey::Directory(*parent), LeaseKey::Inode(*ino));
                 }
             }
-            if let [from, to] = targets.names.as_slice()
-                && targets.moves_inodes
-            {
-                let dirs = [from.dir, to.dir].map(LeaseKey::Directory);
-                table.carry_over(id, dirs[0], dirs[1]);
-                table.carry_over(id, dirs[1], dirs[0]);
+            if let Some(dirs) = footprint.renamed_between() {
+                let [from, to] = dirs.map(LeaseKey::Directory);
+                table.carry_over(id, from, to);
+                table.carry_over(id, to, from);
             }
             table.recall(id, &parents, now)
         });
         self.wait(wait).await;
-        Ok(change)
+        change
     }
 
     /// Returns when no other client reserves names in `dir` locally. None does until the result is dropped.
-    pub(crate) async fn visit(
-        &self,
-        origin: ChangeOrigin,
-        dir: InodeId,
-    ) -> Result<RecalledChange<'_>, RpcError> {
-        let id = self.lock_names(origin, &[]).await?;
+    pub(crate) async fn visit(&self, origin: ChangeOrigin, dir: InodeId) -> RecalledChange<'_> {
+        let id = self.with_table(|table, _| table.begin_change(origin, &[]));
         let change = RecalledChange {
             manager: self,
             id: Some(id),
@@ -307,7 +273,7 @@ impl LeaseManager {
         };
         let wait = self.with_table(|table, now| table.visit(id, &[dir], now));
         self.wait_exclusive(wait).await;
-        Ok(change)
+        change
     }
 
     /// Returns the session of `holder`, if that is one of `credential`.
@@ -404,23 +370,6 @@ impl LeaseManager {
         if !wait.is_empty() {
             self.wait_until(|table, now| table.poll_exclusive(&mut wait, now))
                 .await;
-        }
-    }
-
-    async fn lock_names(
-        &self,
-        origin: ChangeOrigin,
-        names: &[DentryName],
-    ) -> Result<ChangeId, RpcError> {
-        let deadline = Instant::now() + NAME_WAIT_MAX;
-        loop {
-            // Created before the attempt, so that a wakeup in between is not missed.
-            let ended = self.change_ended.notified();
-            if let Some(id) = self.with_table(|table, _| table.begin_change(origin, names)) {
-                return Ok(id);
-            }
-            let waited = timeout_at(deadline, ended).await;
-            waited.map_err(|_| LeaderError::NameBusy)?;
         }
     }
 
@@ -528,7 +477,6 @@ impl Drop for RecalledChange<'_> {
             self.manager
                 .with_table(|table, now| table.abandon_change(id, now));
         }
-        self.manager.change_ended.notify_waiters();
     }
 }
 

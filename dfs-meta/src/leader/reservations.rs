@@ -1,13 +1,14 @@
 //! Name reservations: names of files that clients have created but not committed yet.
 //!
 //! A reservation costs no Raft entry. It is not replicated, so a new leader restores the
-//! reservations from session renewals. Every mutation that creates a directory entry or removes a
-//! directory passes through this component, which orders it against the reservations. [`table`]
-//! has the rules; this module adds waiting and the connection to Raft.
+//! reservations from session renewals. Every mutation is proposed by this component, which orders it
+//! against the reservations and against other mutations of the same names. [`table`] and
+//! [`name_locks`] have the rules; this module adds waiting and the connection to Raft.
 //!
 //! A decision is returned to a client only after the leadership has been confirmed, so a deposed
 //! leader neither grants nor refuses a name.
 
+mod name_locks;
 mod sticky;
 pub mod table;
 
@@ -16,15 +17,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{Command, CommandReply, MetaState};
+use dfs_fsm::{ApplyResult, Command, MetaState};
 use dfs_proto::{
+    footprint::{Footprint, NameUse},
     status::RpcError,
-    v1::{self, mutate_request::Op},
+    v1,
 };
 use dfs_types::{ErrorCode, InodeId, SessionId, commit::NameReservation};
 use tokio::sync::Notify;
 
-use self::table::{Attempt, CreateMode, MutationId, NameLocks, ReservationTable, ReserveOutcome};
+use self::table::{Attempt, CreateMode, Mutation, MutationLocks, ReservationTable, ReserveOutcome};
 use super::{LeaderError, term::LeaderTerm};
 use crate::blocking::PlannerMutex;
 
@@ -96,54 +98,24 @@ impl ReservationManager {
         self.table.lock().abandon_all(session);
     }
 
-    /// Applies a client's mutation, unless it conflicts with a reservation or the sticky bit
-    /// forbids it to the user `caller_uid`.
+    /// Locks the names of `footprint`, the part of a mutation that its credential may change.
     ///
-    /// # Cancel safety
-    /// The mutation may still take effect. Its names stay locked until that is decided.
-    pub(crate) async fn mutate(
+    /// # Errors
+    /// Other mutations have kept a name locked for too long, or the term has ended.
+    pub(crate) async fn lock_names(
         &self,
-        id: MutationId,
-        acked: u64,
-        mut op: Op,
-        caller_uid: u32,
-    ) -> Result<CommandReply, RpcError> {
-        let locks = if table::affects_names(&op) || caller_uid != 0 {
-            self.term
-                .read_local(|metadata| table::prefetch_mutation(metadata, id.session, &op));
-            let admitted = self
-                .wait_for(|table, metadata, now| {
-                    table.admit(metadata, id, &mut op, caller_uid, now)
-                })
-                .await?;
-            match admitted {
-                Ok(locks) => Some(locks),
-                Err(error) => {
-                    self.term.read_linearizable(|_| ()).await?;
-                    return Err(error.into());
-                }
-            }
+        footprint: &Footprint,
+    ) -> Result<NameLockGuard<'_>, RpcError> {
+        let locks = if footprint.names().iter().any(NameUse::is_changed) {
+            self.wait_for(|table, _, _| table.lock_names(footprint))
+                .await?
         } else {
-            None
+            MutationLocks::default()
         };
-        let guard = NameLockGuard {
+        Ok(NameLockGuard {
             manager: self,
             locks,
-        };
-        let command = Command::Mutate(v1::MutateRequest {
-            session_id: id.session.0,
-            seq: id.seq,
-            acked,
-            op: Some(op),
-        });
-        let result = self.term.apply(command).await;
-        let is_indeterminate = result.as_ref().is_err_and(|error| {
-            matches!(error.code, ErrorCode::Indeterminate | ErrorCode::Internal)
-        });
-        if !is_indeterminate {
-            guard.release();
-        }
-        result
+        })
     }
 
     /// Runs `f` on the table and on the metadata as of after the table was locked.
@@ -243,17 +215,51 @@ impl ReservationManager {
     }
 }
 
-/// The name locks of a proposed mutation. If the guard is dropped, the outcome of the proposal is
-/// unknown, and the names stay locked until the next barrier.
-struct NameLockGuard<'a> {
+/// The name locks of a mutation. Dropping the guard releases them, unless the mutation may be in the
+/// Raft log. They are then kept until the next barrier.
+pub(crate) struct NameLockGuard<'a> {
     manager: &'a ReservationManager,
-    locks: Option<NameLocks>,
+    locks: MutationLocks,
 }
 
 impl NameLockGuard<'_> {
+    /// Proposes the mutation, whose whole footprint is `footprint`, and returns its outcome. That is a
+    /// rejection without a log entry if [`ReservationTable::admit`] refuses it.
+    ///
+    /// # Cancel safety
+    /// The mutation may still take effect. Its names stay locked until that is decided.
+    pub(crate) async fn propose(
+        mut self,
+        mut mutation: Mutation,
+        footprint: &Footprint,
+    ) -> Result<ApplyResult, RpcError> {
+        let manager = self.manager;
+        if !footprint.names().is_empty() || !footprint.claims().is_empty() {
+            let admitted = manager.wait_for(|table, metadata, now| {
+                table.admit(metadata, &mut mutation, footprint, &mut self.locks, now)
+            });
+            if let Err(refusal) = admitted.await? {
+                manager.term.read_linearizable(|_| ()).await?;
+                return Ok(Err(refusal));
+            }
+        }
+        let command = Command::Mutate(v1::MutateRequest {
+            session_id: mutation.id.session.0,
+            seq: mutation.id.seq,
+            acked: mutation.acked,
+            op: Some(mutation.op),
+        });
+        let result = manager.term.propose(command).await;
+        if !result.as_ref().is_err_and(is_outcome_unknown) {
+            self.release();
+        }
+        result
+    }
+
     /// Unlocks the names, because the mutation has been applied or never will be.
-    fn release(mut self) {
-        if let Some(locks) = self.locks.take() {
+    fn release(&mut self) {
+        let locks = std::mem::take(&mut self.locks);
+        if !locks.is_empty() {
             self.manager
                 .with_table(|table, metadata| table.release(metadata, locks));
             self.manager.unblocked.notify_waiters();
@@ -263,9 +269,17 @@ impl NameLockGuard<'_> {
 
 impl Drop for NameLockGuard<'_> {
     fn drop(&mut self) {
-        if let Some(locks) = self.locks.take() {
+        if self.locks.is_proposed() {
+            let locks = std::mem::take(&mut self.locks);
             self.manager.table.lock().release_after_barrier(locks);
             self.manager.barrier_needed.notify_one();
+        } else {
+            self.release();
         }
     }
+}
+
+/// Returns whether a proposal that has failed with `error` may still be applied.
+pub(crate) fn is_outcome_unknown(error: &RpcError) -> bool {
+    matches!(error.code, ErrorCode::Indeterminate | ErrorCode::Internal)
 }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use dfs_fsm::{Command, CommandReply, MetaState};
+use dfs_fsm::{ApplyResult, Command, CommandReply, MetaState};
 use dfs_proto::status::RpcError;
 use dfs_raft::{Leadership, RaftHandle};
 use dfs_types::SessionId;
@@ -133,6 +133,12 @@ impl LeaderTerm {
         } else {
             Err(LeaderError::SessionExpired { session }.into())
         }
+    }
+
+    /// Proposes `command`, and returns its outcome once it is applied.
+    pub(super) async fn propose(&self, command: Command) -> Result<ApplyResult, RpcError> {
+        self.ensure_active()?;
+        self.raft.propose(command).await
     }
 
     /// Proposes `command` and waits until it is applied. A rejection becomes an error.

@@ -162,7 +162,7 @@ pub(super) async fn read_inode<R>(
 
 /// Converts an error for a response, and logs it if it is a denial that the dispatcher cannot
 /// recognize by its code.
-fn reject(caller: &Caller, method: &str, error: &ApplyError) -> RpcError {
+pub(super) fn reject(caller: &Caller, method: &str, error: &ApplyError) -> RpcError {
     let code = error.code();
     if !matches!(code, ErrorCode::PermissionDenied | ErrorCode::ReadOnly) {
         audit_if_denial(caller, method, error);

@@ -116,14 +116,11 @@ pub(super) async fn authorize_commit(
     let Err(error) = verify_chunks(service, caller, files).await else {
         return Ok(());
     };
-    let is_applied = service
+    if !service
         .raft
-        .read_linearizable(|state| {
-            let session = state.session(id.session);
-            session.is_some_and(|session| session.has_outcome(id.seq))
-        })
-        .await?;
-    if !is_applied {
+        .read_linearizable(|state| id.is_applied(state))
+        .await?
+    {
         return Err(error);
     }
     // A retry of an applied mutation must get the cached result, for which it needs no chunks.

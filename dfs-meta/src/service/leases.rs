@@ -7,17 +7,16 @@ use std::{
 
 use bytes::Bytes;
 use dfs_fsm::{AccessChecker, MetaState};
-use dfs_lease::{
-    DentryName, ExclusiveLease, ExclusiveMode, HolderId, HolderOwner, LeaseKey, Recall, TERM,
-};
+use dfs_lease::{ExclusiveLease, ExclusiveMode, HolderId, HolderOwner, LeaseKey, Recall, TERM};
 use dfs_proto::{
     HOLDER_HEADER,
     convert::{
         self,
         lease::{exclusive_lease_to_wire, lease_to_wire},
     },
+    footprint::{Atomicity, Footprint},
     status::RpcError,
-    v1::{self, mutate_request::Op, new_inode::Link},
+    v1,
 };
 use dfs_rpc::security::Caller;
 use dfs_types::{Attr, ErrorCode, FileKind, InodeId, SessionId, credential::IdentityMapping};
@@ -26,7 +25,7 @@ use tonic::metadata::MetadataMap;
 use super::{MetaService, access, read_budget};
 use crate::leader::{
     Leader, headroom,
-    leases::{ChangeTargets, LeaseGranter, LeaseRenewal},
+    leases::{LeaseGranter, LeaseRenewal},
 };
 
 /// Maximum duration of a long poll.
@@ -137,107 +136,11 @@ async fn unlisted_directories(
     }
 }
 
-/// Returns what `op` may change. That excludes what the caller has no access to, so that a request
-/// which is going to be denied disturbs no other client.
-pub(super) fn targets_of(op: &Op, checker: &AccessChecker<'_>) -> ChangeTargets {
-    let mut targets = ChangeTargets::default();
-    if let Op::Batch(batch) = op {
-        targets.is_batch = true;
-        if checker.authorize(op).is_err() {
-            return targets;
-        }
-        add_file_targets(&mut targets, &batch.files);
-        for change in &batch.changes {
-            targets.inodes.extend(change.new_inode());
-            change
-                .op()
-                .iter()
-                .for_each(|op| add_targets(&mut targets, op));
-        }
-        targets.names.sort_unstable();
-        targets.names.dedup();
-    } else {
-        add_targets(&mut targets, op);
-    }
-    let is_batch = targets.is_batch;
-    targets.names.retain(|name| {
-        // A batch can create the directories of its names.
-        let is_accessible = match is_batch {
-            true => !checker.is_outside(name.dir),
-            false => checker.check_writable_directory(name.dir).is_ok(),
-        };
-        dfs_types::name::check(&name.name).is_ok() && is_accessible
-    });
-    targets.inodes.retain(|ino| !checker.is_outside(*ino));
-    targets
-}
-
-fn add_targets(targets: &mut ChangeTargets, op: &Op) {
-    let entry = |parent: u64, name: &[u8]| DentryName::new(InodeId(parent), name);
-    match op {
-        Op::LeaseInodes(_) | Op::Seal(_) | Op::Batch(_) => {}
-        // Readers do not see the tree that it changes.
-        Op::Receive(_) => {}
-        Op::Mkdir(v1::Mkdir { parent, name, .. })
-        | Op::Symlink(v1::Symlink { parent, name, .. })
-        | Op::Mknod(v1::Mknod { parent, name, .. }) => targets.names.push(entry(*parent, name)),
-        Op::Unlink(v1::Unlink { parent, name, .. })
-        | Op::Rmdir(v1::Rmdir { parent, name, .. })
-        | Op::RemoveTree(v1::RemoveTree { parent, name }) => {
-            targets.names.push(entry(*parent, name));
-            targets.moves_inodes = true;
-        }
-        Op::Link(v1::Link { ino, parent, name })
-        | Op::Restore(v1::Restore {
-            id: ino,
-            parent,
-            name,
-        }) => {
-            targets.names.push(entry(*parent, name));
-            targets.inodes.push(InodeId(*ino));
-            targets.moves_inodes = true;
-        }
-        Op::Rename(op) => {
-            targets.names.push(entry(op.parent, &op.name));
-            targets.names.push(entry(op.new_parent, &op.new_name));
-            targets.moves_inodes = true;
-        }
-        Op::SetAttr(v1::SetAttr { ino, .. })
-        | Op::SetXattr(v1::SetXattr { ino, .. })
-        | Op::RemoveXattr(v1::RemoveXattr { ino, .. }) => targets.inodes.push(InodeId(*ino)),
-        Op::Commit(commit) => add_file_targets(targets, &commit.files),
-    }
-}
-
-fn add_file_targets(targets: &mut ChangeTargets, files: &[v1::FileCommit]) {
-    for file in files {
-        targets.inodes.push(InodeId(file.ino));
-        targets.inodes.extend(file.move_from.map(InodeId));
-        let Some(new) = &file.create else {
-            continue;
-        };
-        let parent = InodeId(new.parent);
-        match new.link() {
-            Link::Shared | Link::Exclusive => {
-                targets.names.push(DentryName::new(parent, &new.name))
-            }
-            Link::Replacing => {
-                let entries = new.superseded_entries().chain([(parent, &new.name)]);
-                let names = entries.map(|(parent, name)| DentryName::new(parent, name));
-                targets.names.extend(names);
-                targets.moves_inodes = true;
-            }
-            // A file that has had a name ends the claim on its directory.
-            Link::None if !new.name.is_empty() => targets.inodes.push(parent),
-            Link::None | Link::Trash => {}
-        }
-    }
-}
-
 /// What an applied mutation has changed.
 pub(super) struct AppliedChange<'a> {
     pub(super) session: SessionId,
-    pub(super) targets: &'a ChangeTargets,
+    /// The part of its footprint that was recalled.
+    pub(super) footprint: &'a Footprint,
     /// The inodes that it may have changed, sorted.
     pub(super) inodes: &'a [InodeId],
     /// The directories that it has created.
@@ -253,9 +156,9 @@ pub(super) fn add_leases(
     change: &AppliedChange<'_>,
     response: &mut v1::MutateResponse,
 ) {
-    let names = &change.targets.names;
+    let names = &change.footprint.changed_names();
     let inodes = change.inodes;
-    let is_batch = change.targets.is_batch;
+    let is_batch = change.footprint.atomicity() == Atomicity::LogPrefix;
     let unleased = inodes.iter().map(|ino| v1::ChangedInode {
         ino: ino.0,
         ..v1::ChangedInode::default()
@@ -330,7 +233,7 @@ pub(super) fn add_leases(
         (dirs, new_dirs)
     });
     // Another client may be changing an inode that has just moved here, without having recalled anything.
-    let is_settled = is_batch || is_all_leased || !change.targets.moves_inodes;
+    let is_settled = is_batch || is_all_leased || !change.footprint.relinks_inodes();
     // Only the leader knows what an identity mapping allows.
     if is_settled && caller.credential().scope.identity == IdentityMapping::Trusted {
         response.exclusive_leases =

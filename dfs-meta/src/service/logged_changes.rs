@@ -1,15 +1,22 @@
-//! Makes reads include the changes that other clients have logged under exclusive leases.
+//! The changes that clients log under exclusive leases: how other requests wait for them, and what the
+//! leader does for the batches in which they arrive.
 //!
-//! Reads with a staleness bound do not, and never wait for a client.
+//! A read includes the changes that other clients have logged. A read with a staleness bound does
+//! not, and never waits for a client.
 
 use std::collections::BTreeSet;
 
-use dfs_fsm::{AccessChecker, MetaState};
-use dfs_proto::status::RpcError;
+use dfs_fsm::{AccessChecker, EventKind, MetaState};
+use dfs_proto::{
+    footprint::{Atomicity, Footprint},
+    status::RpcError,
+    v1::mutate_request::Op,
+};
 use dfs_rpc::security::Caller;
-use dfs_types::{InodeId, credential::SubtreePath};
+use dfs_types::{InodeId, SessionId, credential::SubtreePath};
 
 use super::{MetaService, read_budget};
+use crate::leader::Leader;
 
 /// Like [`read_budget::read`]. `revealed` returns the inodes on whose state a result depends. If a log
 /// may have changes of one, that log is applied and `f` runs again.
@@ -81,4 +88,68 @@ fn overlap(left: &SubtreePath, right: &SubtreePath) -> bool {
     left.components()
         .zip(right.components())
         .all(|(left, right)| left == right)
+}
+
+/// Returns whether a mutation is a batch of a session whose leases still allow it to write behind.
+///
+/// The client has reported these changes as successful, so they must not fail for lack of space.
+/// The leader keeps room for them, and recalls the leases before the room runs out.
+pub(super) fn is_promised_space(
+    leader: &Leader,
+    session: SessionId,
+    footprint: &Footprint,
+) -> bool {
+    footprint.atomicity() == Atomicity::LogPrefix
+        && leader.leases().writing_behind().contains(&session)
+}
+
+/// The directories of each change of a batch, which the leader needs after it has proposed the batch.
+pub(super) struct BatchDirectories(Vec<ChangeDirectories>);
+
+struct ChangeDirectories {
+    /// The first one on which the change depends.
+    first: Option<InodeId>,
+    created: Option<InodeId>,
+}
+
+impl BatchDirectories {
+    /// Any other operation than a batch has none.
+    pub(super) fn of(op: &Op) -> Self {
+        let Op::Batch(batch) = op else {
+            return Self(Vec::new());
+        };
+        let changes = batch.changes.iter().map(|change| ChangeDirectories {
+            first: change.directories.first().map(|dir| InodeId(dir.ino)),
+            created: change
+                .new_inode()
+                .filter(|_| matches!(change.op(), Some(Op::Mkdir(_)))),
+        });
+        Self(changes.collect())
+    }
+
+    /// Returns the directories that the first `applied` changes have created.
+    pub(super) fn created(&self, applied: u32) -> Vec<InodeId> {
+        let changes = self.0.iter().take(applied as usize);
+        changes.filter_map(|change| change.created).collect()
+    }
+
+    /// Returns the event which tells operators that `session` has lost all but the first `applied`
+    /// changes.
+    pub(super) fn failure_event(
+        &self,
+        state: &MetaState,
+        session: SessionId,
+        applied: u32,
+        reason: &str,
+    ) -> EventKind {
+        let failed = self.0.get(applied as usize);
+        let path = failed.and_then(|change| state.path_of(change.first?));
+        EventKind::WriteBehindFailed {
+            client: state
+                .session(session)
+                .map_or_else(String::new, |session| session.description.clone()),
+            path: path.map_or_else(|| "/".to_owned(), |path| path.escape_ascii().to_string()),
+            reason: reason.to_owned(),
+        }
+    }
 }

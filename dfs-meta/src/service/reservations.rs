@@ -49,7 +49,7 @@ pub(super) async fn handle_reserve_name(
         credential: caller.credential().id,
         holder: None,
     };
-    let _visit = leader.leases().visit(origin, reservation.parent).await?;
+    let _visit = leader.leases().visit(origin, reservation.parent).await;
     let reservations = leader.reservations();
     let size = ReadSize::of_checks(service, caller, |checker| {
         _ = checker.authorize_reservation(&reservation);

@@ -212,15 +212,6 @@ impl TryFrom<&v1::NewInode> for NewInode {
 }
 
 impl v1::NewInode {
-    /// Returns whether the commit is meant to add a directory entry.
-    #[must_use]
-    pub fn adds_name(&self) -> bool {
-        matches!(
-            self.link(),
-            Link::Shared | Link::Exclusive | Link::Replacing
-        )
-    }
-
     /// Like [`NewInode::superseded_entries`]: sorted by name, and without duplicates.
     pub fn superseded_entries(&self) -> impl Iterator<Item = (InodeId, &Bytes)> {
         self.supersedes.iter().flat_map(|files| {

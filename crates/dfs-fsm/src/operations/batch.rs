@@ -4,7 +4,10 @@
 
 use std::{borrow::Cow, collections::BTreeSet};
 
-use dfs_proto::v1::{self, mutate_request::Op};
+use dfs_proto::{
+    footprint::{ClaimResolver, Footprint},
+    v1::{self, mutate_request::Op},
+};
 use dfs_types::{Attr, ErrorCode, InodeId, SessionId, commit::DirectoryClaim};
 
 use crate::{
@@ -121,48 +124,27 @@ fn check_claims(
             .iter()
             .any(|claimed| claimed.ino == dir.0)
     };
-    match changed_directories(state, op)
-        .into_iter()
-        .find(|dir| !is_claimed(dir))
-    {
+    let required = Footprint::of(op).required_claims(&mut AppliedNamespace(state));
+    match required.into_iter().find(|dir| !is_claimed(dir)) {
         Some(dir) => Err(ApplyError::ClaimLost { dir }),
         None => Ok(()),
     }
 }
 
-/// Returns the directories whose claims `op` would end if they were another session's.
-fn changed_directories(state: &CoreState, op: &Op) -> Vec<InodeId> {
-    let (names, ino) = match op {
-        Op::Commit(v1::Commit { files }) => {
-            let created = files.iter().filter_map(|file| file.create.as_ref());
-            let names = created.flat_map(|new| {
-                let entry = (InodeId(new.parent), &new.name);
-                new.superseded_entries().chain([entry])
-            });
-            (names.collect(), files.first().map(|file| InodeId(file.ino)))
-        }
-        Op::Mkdir(v1::Mkdir { parent, name, .. })
-        | Op::Symlink(v1::Symlink { parent, name, .. })
-        | Op::Unlink(v1::Unlink { parent, name, .. })
-        | Op::Rmdir(v1::Rmdir { parent, name, .. }) => (vec![(InodeId(*parent), name)], None),
-        Op::Link(op) => (vec![(InodeId(op.parent), &op.name)], Some(InodeId(op.ino))),
-        Op::Rename(op) => {
-            let source = (InodeId(op.parent), &op.name);
-            (vec![source, (InodeId(op.new_parent), &op.new_name)], None)
-        }
-        Op::SetAttr(op) => (Vec::new(), Some(InodeId(op.ino))),
-        _ => (Vec::new(), None),
-    };
-    let named = names
-        .iter()
-        .filter_map(|(dir, name)| dentry::get(state, *dir, name));
-    let covering = named.chain(ino).filter_map(|ino| {
-        let inode = inode::get(state, ino)?;
+/// Resolves a footprint in the state to which a change is applied.
+struct AppliedNamespace<'a>(&'a CoreState);
+
+impl ClaimResolver for AppliedNamespace<'_> {
+    fn entry(&mut self, dir: InodeId, name: &[u8]) -> Option<InodeId> {
+        dentry::get(self.0, dir, name)
+    }
+
+    fn claimed_directory(&mut self, ino: InodeId, _: Option<InodeId>) -> Option<InodeId> {
+        let inode = inode::get(self.0, ino)?;
         if inode.is_directory() {
             Some(ino)
         } else {
             inode.sole_parent()
         }
-    });
-    names.iter().map(|(dir, _)| *dir).chain(covering).collect()
+    }
 }

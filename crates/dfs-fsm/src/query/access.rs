@@ -24,6 +24,7 @@ use std::{borrow::Cow, cell::RefCell, collections::BTreeMap};
 
 use dfs_proto::{
     convert,
+    footprint::{Atomicity, Footprint, InodeUse, NameUse, NewEntry, OldEntry},
     v1::{self, mutate_request::Op},
 };
 use dfs_types::{
@@ -502,6 +503,27 @@ impl<'a> AccessChecker<'a> {
 
     // Mutations
 
+    /// Returns the part of a footprint that the credential may change, and that has valid names.
+    ///
+    /// The leader locks and recalls only this part. A request that is going to be denied thus neither
+    /// delays other clients nor learns anything from them.
+    #[must_use]
+    pub fn permitted_part(&self, footprint: &Footprint) -> Footprint {
+        let is_batch = footprint.atomicity() == Atomicity::LogPrefix;
+        if is_batch && self.identity() != IdentityMapping::Trusted {
+            return Footprint::default();
+        }
+        footprint.filtered(
+            |entry| {
+                // A batch can create the directories of its names.
+                dfs_types::name::check(&entry.name).is_ok()
+                    && (self.check_writable_directory(entry.dir).is_ok()
+                        || (is_batch && !self.exists(entry.dir)))
+            },
+            |ino| !self.is_outside(ino),
+        )
+    }
+
     /// Checks a mutation, and returns it with the owners and modes that the identity mapping
     /// imposes. The files of a commit and the changes of a batch succeed or fail one by one, so
     /// they are not checked here.
@@ -517,22 +539,18 @@ impl<'a> AccessChecker<'a> {
         if !self.is_restricted || matches!(op, Op::Commit(_) | Op::Batch(_) | Op::Receive(_)) {
             return Ok(Cow::Borrowed(op));
         }
+        let footprint = Footprint::of(op);
+        self.check_names(&footprint)?;
         let mut op = op.clone();
         match &mut op {
-            Op::LeaseInodes(_) | Op::Commit(_) | Op::Seal(_) | Op::Batch(_) | Op::Receive(_) => {}
             Op::Mkdir(v1::Mkdir {
                 parent, uid, gid, ..
             })
             | Op::Symlink(v1::Symlink {
                 parent, uid, gid, ..
-            }) => {
-                let parent = InodeId(*parent);
-                self.check_writable_directory(parent)?;
-                (*uid, *gid) = self.new_owner(Some(parent), *uid, *gid);
-            }
+            }) => (*uid, *gid) = self.new_owner(Some(InodeId(*parent)), *uid, *gid),
             Op::Mknod(op) => {
                 let parent = InodeId(op.parent);
-                self.check_writable_directory(parent)?;
                 if matches!(
                     convert::kind(op.kind)?,
                     FileKind::CharDevice | FileKind::BlockDevice
@@ -543,31 +561,7 @@ impl<'a> AccessChecker<'a> {
                 (op.uid, op.gid) = self.new_owner(Some(parent), op.uid, op.gid);
                 op.mode = self.limit_mode(op.mode, op.gid);
             }
-            Op::Link(op) => {
-                self.check_writable_directory(InodeId(op.parent))?;
-                self.check_link_source(InodeId(op.ino))?;
-            }
-            Op::Unlink(v1::Unlink { parent, name, .. })
-            | Op::Rmdir(v1::Rmdir { parent, name, .. }) => {
-                self.check_removal(InodeId(*parent), name)?;
-            }
-            Op::RemoveTree(op) => {
-                self.check_removal(InodeId(op.parent), &op.name)?;
-                // The permissions of the directories below cannot be checked in constant time.
-                if self.identity() != IdentityMapping::Trusted {
-                    return Err(not_permitted(InodeId(op.parent)));
-                }
-            }
-            Op::Rename(op) => {
-                let source = self.check_removal(InodeId(op.parent), &op.name)?;
-                let target = self.check_removal(InodeId(op.new_parent), &op.new_name)?;
-                // A directory that gets another parent has its `..` entry changed.
-                for moved in source.into_iter().chain(target.filter(|_| op.exchange)) {
-                    if op.parent != op.new_parent && inode::directory(self.state, moved).is_ok() {
-                        self.check(moved, MAY_WRITE)?;
-                    }
-                }
-            }
+            Op::Link(op) => self.check_link_source(InodeId(op.ino))?,
             Op::SetAttr(op) => {
                 let ino = InodeId(op.ino);
                 let attrs =
@@ -584,13 +578,55 @@ impl<'a> AccessChecker<'a> {
             }
             Op::Restore(op) => {
                 let id = InodeId(op.id);
-                self.check_writable_directory(InodeId(op.parent))?;
                 if !self.owns(&self.inside(id)?) {
                     return Err(not_permitted(id));
                 }
             }
+            // It only gives up a right of the session.
+            Op::Seal(_) => {}
+            // An operation without a rule of its own needs the ordinary permissions.
+            _ => {
+                for &(ino, usage) in footprint.inodes() {
+                    let wanted = if usage == InodeUse::Read {
+                        MAY_READ
+                    } else {
+                        MAY_WRITE
+                    };
+                    self.check(ino, wanted)?;
+                }
+            }
         }
         Ok(Cow::Owned(op))
+    }
+
+    /// Checks that the credential may add, remove and move the names of one operation.
+    fn check_names(&self, footprint: &Footprint) -> Result<(), ApplyError> {
+        let mut moved = Vec::new();
+        for name @ NameUse { entry, old, new } in footprint.names() {
+            // The target of a rename is checked like a removal even if it must be free.
+            if !name.is_vacated() && *new != NewEntry::Moved {
+                self.check_writable_directory(entry.dir)?;
+                continue;
+            }
+            let found = self.check_removal(entry.dir, &entry.name)?;
+            moved.extend(found.filter(|_| *old == OldEntry::Moved));
+            // The permissions of the directories below cannot be checked in constant time.
+            if *old == OldEntry::Detached && self.identity() != IdentityMapping::Trusted {
+                return Err(not_permitted(entry.dir));
+            }
+        }
+        // A directory that gets another parent has its `..` entry changed.
+        if footprint
+            .renamed_between()
+            .is_some_and(|[from, to]| from != to)
+        {
+            for ino in moved {
+                if inode::directory(self.state, ino).is_ok() {
+                    self.check(ino, MAY_WRITE)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Checks a name reservation, except for its inode number, and returns it with the owner and

@@ -200,9 +200,7 @@ struct History {
 impl History {
     fn new() -> Self {
         let mut fixture = Fixture::new();
-        fixture.must(Command::SetTrashRetention {
-            retention_ns: 1 << 60,
-        });
+        fixture.must(Command::SetTrashRetentionNs(1 << 60));
         let writer = fixture.session(1);
         Self {
             other: fixture.session(2),

@@ -1,4 +1,6 @@
-//! The changes in progress, and which targets have changed recently.
+//! The changes in progress, and which targets have changed recently. Neither may be leased.
+//!
+//! This is no lock: several changes can have the same target.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -78,21 +80,7 @@ impl ChangeTracker {
         self.by_target.range(range).map(|(_, id)| &self.changes[id])
     }
 
-    /// Begins a change of `names`, unless another change of one of them is in progress.
-    pub(super) fn begin(&mut self, origin: ChangeOrigin, names: &[DentryName]) -> Option<ChangeId> {
-        let is_busy = names.iter().any(|name| {
-            let target = Target::Name(name.clone());
-            let mut others = self.changes_of(&target);
-            others.any(|other| !matches!(other.state, ChangeState::Abandoned { .. }))
-        });
-        (!is_busy).then(|| self.begin_unlocked(origin, names))
-    }
-
-    pub(super) fn begin_unlocked(
-        &mut self,
-        origin: ChangeOrigin,
-        names: &[DentryName],
-    ) -> ChangeId {
+    pub(super) fn begin(&mut self, origin: ChangeOrigin, names: &[DentryName]) -> ChangeId {
         self.clock += 1;
         let id = ChangeId(self.clock);
         let change = Change {

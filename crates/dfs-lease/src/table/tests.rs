@@ -39,9 +39,7 @@ fn change(
     mut now: Duration,
 ) -> Duration {
     let names = [DentryName::new(dir, b"name")];
-    let change = table
-        .begin_change(WRITER, &names)
-        .expect("the name is free");
+    let change = table.begin_change(WRITER, &names);
     let mut wait = table.recall(change, &BTreeMap::new(), now);
     for id in prompt {
         let position = table.batch(*id).expect("registered").position;
@@ -70,13 +68,15 @@ fn silent_holder_delays_changes_once() {
 }
 
 #[test]
-fn changes_of_one_name_take_turns() {
+fn name_is_not_leased_until_its_last_change_has_ended() {
     let mut table = table();
+    let id = active_holder(&mut table, 1, START);
     let names = [DentryName::new(DIR, b"name")];
-    let first = table.begin_change(WRITER, &names).expect("free");
-    assert_eq!(table.begin_change(WRITER, &names), None);
-    table.end_change(first);
-    assert!(table.begin_change(WRITER, &names).is_some());
+    for change in [(); 2].map(|()| table.begin_change(WRITER, &names)) {
+        assert!(!table.grant_name(id, names[0].clone(), table.stamp(), START));
+        table.end_change(change);
+    }
+    assert!(table.grant_name(id, names[0].clone(), table.stamp(), START));
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn large_change_outwaits_many_holders_instead_of_recalling_each_name() {
     let names: Vec<_> = (0..4096)
         .map(|number| DentryName::new(DIR, number.to_string().as_bytes()))
         .collect();
-    let change = table.begin_change(WRITER, &names).expect("free");
+    let change = table.begin_change(WRITER, &names);
     let mut wait = table.recall(change, &BTreeMap::new(), START);
     for id in holders {
         let batch = table.batch(id).expect("registered");
@@ -349,7 +349,7 @@ fn recall_waits_while_the_holder_is_in_contact() {
 fn change_in_progress_prevents_exclusive_leases() {
     let mut table = table();
     let writer = active_holder(&mut table, 1, START);
-    let change = table.begin_change(WRITER, &[]).expect("no names");
+    let change = table.begin_change(WRITER, &[]);
     assert!(table.visit(change, &[DIR], START).is_empty());
     assert_eq!(write_behind(&mut table, writer, START), None);
     table.end_change(change);

@@ -4,8 +4,8 @@
 //! do not include reserved names. The leader therefore applies it again, under name locks.
 
 use dfs_fsm::MetaState;
-use dfs_proto::v1::{self, mutate_request::Op};
-use dfs_types::{InodeId, SessionId, credential::IdentityMapping};
+use dfs_proto::footprint::NameUse;
+use dfs_types::{SessionId, credential::IdentityMapping};
 
 /// The sticky bit of a mode.
 const MODE_STICKY: u32 = 0o1000;
@@ -33,30 +33,13 @@ impl RemovingUser {
         (self.uid == 0 || self.uid == owner) && self.identity.allows_user(owner)
     }
 
-    /// Returns the entries that `op` may remove or replace only if the user owns them.
-    pub(super) fn protected_entries(
-        self,
-        metadata: &MetaState,
-        op: &Op,
-    ) -> Vec<(InodeId, Vec<u8>)> {
-        if self.uid == 0 && self.identity == IdentityMapping::Trusted {
-            return Vec::new();
-        }
-        let removed = match op {
-            Op::Unlink(v1::Unlink { parent, name, .. })
-            | Op::Rmdir(v1::Rmdir { parent, name, .. }) => vec![(*parent, name)],
-            Op::Rename(op) if op.no_replace => vec![(op.parent, &op.name)],
-            Op::Rename(op) => vec![(op.parent, &op.name), (op.new_parent, &op.new_name)],
-            _ => Vec::new(),
-        };
-        removed
-            .into_iter()
-            .filter(|(dir, _)| {
-                metadata
-                    .getattr(InodeId(*dir))
-                    .is_ok_and(|dir| dir.mode & MODE_STICKY != 0 && !self.acts_as(dir.uid))
-            })
-            .map(|(dir, name)| (InodeId(dir), name.to_vec()))
-            .collect()
+    /// Returns whether an operation may use `name` in this way only if the user owns its inode.
+    pub(super) fn must_own(self, metadata: &MetaState, name: &NameUse) -> bool {
+        let is_exempt = self.uid == 0 && self.identity == IdentityMapping::Trusted;
+        !is_exempt
+            && name.is_vacated()
+            && metadata
+                .getattr(name.entry.dir)
+                .is_ok_and(|dir| dir.mode & MODE_STICKY != 0 && !self.acts_as(dir.uid))
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! A name is taken if it is in the metadata or reserved. A mutation is checked before it is
 //! proposed, but changes the metadata only when it is applied. In between it holds **name locks**
-//! on the entries that it may create and on the directory that it may remove. No reservation is
+//! on the entries that it may change and on the directory that it may remove. No reservation is
 //! granted and no other mutation is checked for a locked name, so a check stays valid until its
 //! mutation is applied.
 //!
@@ -52,7 +52,11 @@ use std::{
 };
 
 use dfs_fsm::{AccessChecker, ApplyError, MetaState};
-use dfs_proto::v1::{self, mutate_request::Op, new_inode::Link};
+use dfs_lease::DentryName;
+use dfs_proto::{
+    footprint::{Atomicity, Footprint, OldEntry},
+    v1::{self, mutate_request::Op, new_inode::Link},
+};
 use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId, SessionId, SubvolumeId,
     acl::InitialPermissions,
@@ -62,7 +66,10 @@ use dfs_types::{
 };
 use lru::LruCache;
 
-use super::sticky::RemovingUser;
+use super::{
+    name_locks::{LockMode, LockTarget, NameLockTable, NameLocks},
+    sticky::RemovingUser,
+};
 use crate::leader::{LeaderError, LeaderSettings};
 
 /// Maximum number of reservations per session, and over all sessions of a restricted credential.
@@ -92,6 +99,18 @@ pub struct MutationId {
     pub seq: u64,
 }
 
+impl MutationId {
+    /// Returns whether the session has cached the outcome of the mutation.
+    ///
+    /// No check of the leader may reject such a request. It is a retry after a lost response, and its
+    /// client would take a change that has happened for one that has failed.
+    #[must_use]
+    pub fn is_applied(self, metadata: &MetaState) -> bool {
+        let session = metadata.session(self.session);
+        session.is_some_and(|session| session.has_outcome(self.seq))
+    }
+}
+
 /// The behavior of a create if the name is taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CreateMode {
@@ -119,32 +138,47 @@ pub enum Attempt<T> {
     Blocked,
 }
 
-/// The locks of an admitted mutation. They must be passed to [`ReservationTable::release`] or
-/// [`ReservationTable::release_after_barrier`].
-#[derive(Debug)]
+/// What a mutation in progress holds in the table. It must be passed to
+/// [`ReservationTable::release`] or [`ReservationTable::release_after_barrier`].
+#[derive(Debug, Default)]
 #[must_use]
-pub struct NameLocks {
-    session: SessionId,
-    targets: Vec<LockTarget>,
-    /// The inodes that the mutation creates.
-    created: Vec<InodeId>,
+pub struct MutationLocks {
+    names: NameLocks,
+    /// The files that the mutation creates, as keys of the holds that then end.
+    created: Vec<(SessionId, InodeId)>,
+}
+
+impl MutationLocks {
+    /// Returns whether there is nothing to release.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.names.is_empty() && self.created.is_empty()
+    }
+
+    /// Returns whether the mutation has been admitted, and so may be in the Raft log.
+    #[must_use]
+    pub fn is_proposed(&self) -> bool {
+        self.names.mode() == LockMode::Proposed
+    }
+}
+
+/// A client's mutation on its way to the Raft log.
+#[derive(Debug)]
+pub struct Mutation {
+    /// Identifies it across retries.
+    pub id: MutationId,
+    /// The client has received the responses up to this sequence number.
+    pub acked: u64,
+    /// The operation, which the leader may change before it is proposed.
+    pub op: Op,
+    /// The user for whom the sticky bit is enforced; 0 is exempt.
+    pub caller_uid: u32,
 }
 
 /// The proposals that a barrier decides: those whose outcome was unknown when it was proposed.
 #[derive(Debug)]
 pub struct ProposalBarrier {
     proposals: usize,
-}
-
-/// A directory and a name in it.
-type EntryKey = (InodeId, Vec<u8>);
-
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum LockTarget {
-    /// An entry that may be created, replaced or removed.
-    Entry(EntryKey),
-    /// A directory that may be removed, or in which a batch may change any name.
-    Directory(InodeId),
 }
 
 #[derive(Debug)]
@@ -163,7 +197,7 @@ impl ReservedName {
 /// The share of one session in a reservation.
 #[derive(Debug)]
 struct ReservationHold {
-    entry: EntryKey,
+    entry: DentryName,
     /// When the client last requested or listed the reservation.
     confirmed: Instant,
 }
@@ -172,16 +206,16 @@ struct ReservationHold {
 enum UndecidedProposal {
     /// Whatever this node proposed before the term began.
     BeforeTerm,
-    Mutation(NameLocks),
+    Mutation(MutationLocks),
 }
 
 /// Reserved names, and the locks of the mutations in flight.
 #[derive(Debug)]
 pub struct ReservationTable {
-    names: BTreeMap<EntryKey, ReservedName>,
+    names: BTreeMap<DentryName, ReservedName>,
     holds: BTreeMap<SessionId, BTreeMap<InodeId, ReservationHold>>,
     hold_count: usize,
-    locked: BTreeSet<LockTarget>,
+    locked: NameLockTable,
     /// Oldest first.
     undecided: VecDeque<UndecidedProposal>,
     /// Holds that ended without a commit. A delayed renewal must not restore them.
@@ -208,7 +242,7 @@ impl ReservationTable {
             names: BTreeMap::new(),
             holds: BTreeMap::new(),
             hold_count: 0,
-            locked: BTreeSet::new(),
+            locked: NameLockTable::default(),
             undecided: VecDeque::from([UndecidedProposal::BeforeTerm]),
             ended: LruCache::new(HISTORY_MAX),
             refused: LruCache::new(HISTORY_MAX),
@@ -306,7 +340,7 @@ impl ReservationTable {
             };
             return metadata.check_quota(target, new_file);
         };
-        let source = hold.entry.0;
+        let source = hold.entry.dir;
         if subvolume_id(metadata, source) != target && metadata.getattr(source).is_ok() {
             return Err(ApplyError::CrossSubvolume {
                 ino: request.ino,
@@ -346,7 +380,7 @@ impl ReservationTable {
         metadata: &MetaState,
         session: SessionId,
         ino: InodeId,
-        entry: &EntryKey,
+        entry: &DentryName,
     ) -> bool {
         let Some(credential) = metadata.restricted_credential(session) else {
             return true;
@@ -383,110 +417,153 @@ impl ReservationTable {
         }
     }
 
-    /// Checks a mutation against the reservations and, for the user `caller_uid`, against the sticky
-    /// bit. Locks its names.
+    /// Locks the names that a mutation may change, before its recalls. `footprint` is the part that
+    /// its credential may change. A batch is never blocked; see [`super::name_locks`].
+    pub fn lock_names(&mut self, footprint: &Footprint) -> Attempt<MutationLocks> {
+        let targets: Vec<_> = entry_locks(footprint).collect();
+        if footprint.atomicity() != Atomicity::LogPrefix
+            && targets.iter().any(|target| self.locked.is_locked(target))
+        {
+            return Attempt::Blocked;
+        }
+        Attempt::Done(MutationLocks {
+            names: self.locked.lock(targets, LockMode::Preparing),
+            created: Vec::new(),
+        })
+    }
+
+    /// Checks a mutation against the scope of its credential, the sticky bit and the reservations,
+    /// and upgrades the `locks` that it has from [`Self::lock_names`].
     ///
     /// A commit is never refused as a whole. Those of its new files whose names are reserved for
     /// other inodes are changed to fail or to go to the trash, as if the names existed.
     pub fn admit(
         &mut self,
         metadata: &MetaState,
-        id: MutationId,
-        op: &mut Op,
-        caller_uid: u32,
+        mutation: &mut Mutation,
+        footprint: &Footprint,
+        locks: &mut MutationLocks,
         now: Instant,
-    ) -> Attempt<Result<NameLocks, LeaderError>> {
-        let mut locks = NameLocks {
-            session: id.session,
-            targets: Vec::new(),
-            created: Vec::new(),
-        };
+    ) -> Attempt<Result<(), ApplyError>> {
+        let MutationId { session, seq } = mutation.id;
         // The state machine responds to these with a cached result or an error, and changes
         // nothing.
         let is_decided = metadata
-            .session(id.session)
-            .is_none_or(|session| id.seq <= session.acked || session.has_outcome(id.seq));
+            .session(session)
+            .is_none_or(|session| seq <= session.acked || session.has_outcome(seq));
         if is_decided {
-            return Attempt::Done(Ok(locks));
+            return Attempt::Done(Ok(()));
         }
-        if let Some(error) = self.refused.peek(&id) {
-            return Attempt::Done(Err(LeaderError::Rejected(error.clone())));
+        if let Some(error) = self.refused.peek(&mutation.id) {
+            return Attempt::Done(Err(error.clone()));
         }
 
         let checker = metadata
-            .restricted_credential(id.session)
+            .restricted_credential(session)
             .map(|credential| AccessChecker::new(metadata, credential));
-        let is_writable = |dir| {
-            let checker = checker.as_ref();
-            checker.is_none_or(|checker| checker.check_writable_directory(dir).is_ok())
-        };
-        let mut effects = NameEffects::of(metadata, op);
-        let user = RemovingUser::new(metadata, id.session, caller_uid);
-        let protected = user.protected_entries(metadata, op);
-        effects
-            .targets
-            .extend(protected.iter().cloned().map(LockTarget::Entry));
-        effects.targets.retain(|target| match target {
-            LockTarget::Entry((dir, _)) => is_writable(*dir),
-            LockTarget::Directory(dir) => checker
-                .as_ref()
-                .is_none_or(|checker| !checker.is_outside(*dir)),
-        });
-        if effects
-            .targets
-            .iter()
-            .any(|lock| self.locked.contains(lock))
-        {
+        // The credential may have gained access to further names since they were first locked.
+        let permitted = checker
+            .as_ref()
+            .map(|checker| checker.permitted_part(footprint));
+        let footprint = permitted.as_ref().unwrap_or(footprint);
+        let user = RemovingUser::new(metadata, session, mutation.caller_uid);
+        let (conditions, targets) = NameCondition::of(metadata, footprint, user);
+        if targets.iter().any(|target| self.locked.is_proposed(target)) {
             return Attempt::Blocked;
         }
         // Any other commit does not wait for the recovery, because its client has reserved its names.
-        let needs_recovery = effects.must_be_free.is_some()
-            || effects.must_be_empty.is_some()
-            || !protected.is_empty()
-            || op.files().iter().any(v1::FileCommit::requires_free_name);
-        if needs_recovery && self.is_recovering(now) {
+        let mut files = mutation.op.files().iter();
+        if self.is_recovering(now)
+            && (!conditions.is_empty() || files.any(v1::FileCommit::requires_free_name))
+        {
             return Attempt::Blocked;
         }
         let denial = checker
             .as_ref()
-            .and_then(|checker| checker.authorize(op).err())
-            .or_else(|| self.sticky_denial(metadata, user, &protected));
-        if let Some(error) = denial.or_else(|| self.conflict(metadata, &effects)) {
-            self.refused.put(id, error.clone());
-            return Attempt::Done(Err(LeaderError::Rejected(error)));
+            .and_then(|checker| checker.authorize(&mutation.op).err());
+        let mut violations = conditions
+            .iter()
+            .filter_map(|(entry, condition)| self.violation(metadata, entry, *condition));
+        if let Some(error) = denial.or_else(|| violations.next()) {
+            self.refused.put(mutation.id, error.clone());
+            return Attempt::Done(Err(error));
         }
-        if let Op::Commit(v1::Commit { files }) = op {
-            for file in files {
-                let Some(new) = &file.create else {
-                    continue;
-                };
-                let ino = InodeId(file.ino);
-                let is_writable = is_writable(InodeId(new.parent));
-                if checker.is_some() && metadata.getattr(ino).is_err() {
-                    // No reservation has the parent 0, so only the session's own numbers remain.
-                    let parent = if is_writable { new.parent } else { 0 };
-                    if !self.may_create(metadata, id.session, ino, &entry_key(parent, &new.name)) {
-                        // The commit now fails like that of a file that the session cannot reach.
-                        file.create = None;
-                        continue;
-                    }
-                }
-                locks.created.push(ino);
-                if is_writable {
-                    self.settle_claim(metadata, id.session, file);
-                    self.divert_if_reserved(metadata, file);
+
+        match &mut mutation.op {
+            Op::Batch(batch) => self.break_contested_claims(metadata, session, batch),
+            op => {
+                for file in op.files_mut() {
+                    self.admit_file(metadata, session, checker.as_ref(), file);
                 }
             }
         }
-        if let Op::Batch(batch) = op {
-            self.break_contested_claims(metadata, id.session, batch);
-            locks
-                .created
-                .extend(batch.files.iter().map(|file| InodeId(file.ino)));
+        let created = mutation
+            .op
+            .files()
+            .iter()
+            .filter(|file| file.create.is_some());
+        locks.created = created.map(|file| (session, InodeId(file.ino))).collect();
+        self.locked.unlock(std::mem::take(&mut locks.names));
+        locks.names = self.locked.lock(targets, LockMode::Proposed);
+        Attempt::Done(Ok(()))
+    }
+
+    /// Returns the error for an operation if `entry` does not meet `condition`.
+    fn violation(
+        &self,
+        metadata: &MetaState,
+        entry: &DentryName,
+        condition: NameCondition,
+    ) -> Option<ApplyError> {
+        let code = match condition {
+            NameCondition::OwnedBy(user) => {
+                let owner = match metadata.lookup(entry.dir, &entry.name) {
+                    Ok(attr) => attr.uid,
+                    Err(_) => self.live_reservation(metadata, entry)?.uid,
+                };
+                (!user.acts_as(owner)).then_some(ErrorCode::NotPermitted)
+            }
+            NameCondition::Unreserved => self
+                .live_reservation(metadata, entry)
+                .map(|_| ErrorCode::AlreadyExists),
+            NameCondition::NothingReservedIn(dir) => self
+                .names_in(dir)
+                .any(|name| is_live(metadata, &name.reservation))
+                .then_some(ErrorCode::NotEmpty),
+        };
+        Some(entry_error(entry.dir, &entry.name, code?))
+    }
+
+    /// Orders one file of a commit against the reservations, by changing it if necessary.
+    fn admit_file(
+        &self,
+        metadata: &MetaState,
+        session: SessionId,
+        checker: Option<&AccessChecker<'_>>,
+        file: &mut v1::FileCommit,
+    ) {
+        let Some(new) = &file.create else {
+            return;
+        };
+        let ino = InodeId(file.ino);
+        let is_writable = checker.is_none_or(|checker| {
+            checker
+                .check_writable_directory(InodeId(new.parent))
+                .is_ok()
+        });
+        if checker.is_some() && metadata.getattr(ino).is_err() {
+            // No reservation has the parent 0, so only the session's own numbers remain.
+            let parent = if is_writable { new.parent } else { 0 };
+            if !self.may_create(metadata, session, ino, &entry_key(parent, &new.name)) {
+                // The commit now fails like that of a file that the session cannot reach.
+                file.create = None;
+                return;
+            }
         }
-        self.locked.extend(effects.targets.iter().cloned());
-        locks.targets = effects.targets;
-        Attempt::Done(Ok(locks))
+        if is_writable {
+            self.settle_claim(metadata, session, file);
+            self.divert_if_reserved(metadata, file);
+        }
     }
 
     /// Removes the claim from the commit of a locally reserved name, unless that has to fence it.
@@ -552,35 +629,8 @@ impl ReservationTable {
     }
 
     fn names_in(&self, dir: InodeId) -> impl Iterator<Item = &ReservedName> {
-        let names = self.names.range((dir, Vec::new())..);
-        names.map_while(move |((parent, _), name)| (*parent == dir).then_some(name))
-    }
-
-    fn sticky_denial(
-        &self,
-        metadata: &MetaState,
-        user: RemovingUser,
-        protected: &[EntryKey],
-    ) -> Option<ApplyError> {
-        protected.iter().find_map(|entry| {
-            let owner = match metadata.lookup(entry.0, &entry.1) {
-                Ok(attr) => attr.uid,
-                Err(_) => self.live_reservation(metadata, entry)?.uid,
-            };
-            (!user.acts_as(owner)).then(|| entry_error(entry.0, &entry.1, ErrorCode::NotPermitted))
-        })
-    }
-
-    fn conflict(&self, metadata: &MetaState, effects: &NameEffects) -> Option<ApplyError> {
-        if let Some(entry) = &effects.must_be_free
-            && self.live_reservation(metadata, entry).is_some()
-        {
-            return Some(entry_error(entry.0, &entry.1, ErrorCode::AlreadyExists));
-        }
-        let (entry, dir) = effects.must_be_empty.as_ref()?;
-        self.names_in(*dir)
-            .any(|name| is_live(metadata, &name.reservation))
-            .then(|| entry_error(entry.0, &entry.1, ErrorCode::NotEmpty))
+        let names = self.names.range(DentryName::new(dir, b"")..);
+        names.map_while(move |(entry, name)| (entry.dir == dir).then_some(name))
     }
 
     fn divert_if_reserved(&self, metadata: &MetaState, file: &mut v1::FileCommit) {
@@ -607,19 +657,24 @@ impl ReservationTable {
 
     /// Unlocks the names of a mutation that has been applied or never will be, and removes the
     /// reservations that it has ended.
-    pub fn release(&mut self, metadata: &MetaState, locks: NameLocks) {
-        for ino in locks.created {
-            if let Some(hold) = self.hold(locks.session, ino)
+    pub fn release(&mut self, metadata: &MetaState, locks: MutationLocks) {
+        let was_proposed = locks.is_proposed();
+        let targets = self.locked.unlock(locks.names);
+        if !was_proposed {
+            return;
+        }
+        for (session, ino) in locks.created {
+            if let Some(hold) = self.hold(session, ino)
                 && metadata.getattr(ino).is_ok()
             {
                 self.remove_name(&hold.entry.clone());
             }
         }
-        for target in locks.targets {
-            self.locked.remove(&target);
+        for target in targets {
+            // A rename or a replacing commit has given a reserved name to another inode.
             if let LockTarget::Entry(entry) = target
                 && self.names.contains_key(&entry)
-                && metadata.lookup(entry.0, &entry.1).is_ok()
+                && metadata.lookup(entry.dir, &entry.name).is_ok()
             {
                 for hold in self.remove_name(&entry) {
                     self.ended.put(hold, ());
@@ -629,7 +684,7 @@ impl ReservationTable {
     }
 
     /// Keeps the locks of a mutation whose outcome is unknown until the next barrier.
-    pub fn release_after_barrier(&mut self, locks: NameLocks) {
+    pub fn release_after_barrier(&mut self, locks: MutationLocks) {
         self.undecided.push_back(UndecidedProposal::Mutation(locks));
     }
 
@@ -666,8 +721,8 @@ impl ReservationTable {
         if let Some(holds) = self.holds.get_mut(&session) {
             for reservation in listed {
                 if let Some(hold) = holds.get_mut(&reservation.ino)
-                    && hold.entry.0 == reservation.parent
-                    && hold.entry.1 == reservation.name
+                    && hold.entry.dir == reservation.parent
+                    && *hold.entry.name == *reservation.name
                 {
                     hold.confirmed = hold.confirmed.max(captured);
                 }
@@ -706,9 +761,9 @@ impl ReservationTable {
         let entry = entry_of(reservation);
         self.has_room(metadata, session)
             && check_request(metadata, session, reservation).is_ok()
-            && metadata.check_creatable(entry.0, &entry.1).is_ok()
+            && metadata.check_creatable(entry.dir, &entry.name).is_ok()
             && is_live(metadata, reservation)
-            && metadata.lookup(entry.0, &entry.1).is_err()
+            && metadata.lookup(entry.dir, &entry.name).is_err()
             && self
                 .live_reservation(metadata, &entry)
                 .is_none_or(|other| other.ino == ino)
@@ -746,12 +801,16 @@ impl ReservationTable {
             || (!self.awaited.is_empty() && now < self.recovery_end)
     }
 
-    fn is_locked(&self, entry: &EntryKey) -> bool {
-        self.locked.contains(&LockTarget::Directory(entry.0))
-            || self.locked.contains(&LockTarget::Entry(entry.clone()))
+    fn is_locked(&self, entry: &DentryName) -> bool {
+        self.locked.is_proposed(&LockTarget::Directory(entry.dir))
+            || self.locked.is_proposed(&LockTarget::Entry(entry.clone()))
     }
 
-    fn live_reservation(&self, metadata: &MetaState, entry: &EntryKey) -> Option<&NameReservation> {
+    fn live_reservation(
+        &self,
+        metadata: &MetaState,
+        entry: &DentryName,
+    ) -> Option<&NameReservation> {
         let reservation = &self.names.get(entry)?.reservation;
         is_live(metadata, reservation).then_some(reservation)
     }
@@ -816,7 +875,7 @@ impl ReservationTable {
     }
 
     /// Removes a reservation and returns its holds.
-    fn remove_name(&mut self, entry: &EntryKey) -> Vec<(SessionId, InodeId)> {
+    fn remove_name(&mut self, entry: &DentryName) -> Vec<(SessionId, InodeId)> {
         let Some(name) = self.names.remove(entry) else {
             return Vec::new();
         };
@@ -828,124 +887,62 @@ impl ReservationTable {
     }
 }
 
-/// The possible effect of a mutation on names.
-#[derive(Default)]
-struct NameEffects {
-    targets: Vec<LockTarget>,
-    /// An entry that must not be reserved.
-    must_be_free: Option<EntryKey>,
-    /// The entry and the inode of a directory that must not contain reservations.
-    must_be_empty: Option<(EntryKey, InodeId)>,
+/// What the reservations must satisfy for an operation to use a name.
+#[derive(Clone, Copy)]
+enum NameCondition {
+    /// The inode or the reservation that has the name belongs to this user.
+    OwnedBy(RemovingUser),
+    /// The name is not reserved.
+    Unreserved,
+    /// The name is that of this directory, which contains no reserved name.
+    NothingReservedIn(InodeId),
 }
 
-impl NameEffects {
-    fn of(metadata: &MetaState, op: &Op) -> Self {
-        match op {
-            Op::Mkdir(v1::Mkdir { parent, name, .. })
-            | Op::Symlink(v1::Symlink { parent, name, .. })
-            | Op::Mknod(v1::Mknod { parent, name, .. })
-            | Op::Link(v1::Link { parent, name, .. })
-            | Op::Restore(v1::Restore { parent, name, .. }) => {
-                Self::creating(entry_key(*parent, name))
+impl NameCondition {
+    /// Returns the conditions of a mutation in the order in which they are checked, and the locks
+    /// under which they stay true until it is applied.
+    fn of<'a>(
+        metadata: &MetaState,
+        footprint: &'a Footprint,
+        user: RemovingUser,
+    ) -> (Vec<(&'a DentryName, Self)>, Vec<LockTarget>) {
+        let claimed = footprint
+            .claims()
+            .iter()
+            .copied()
+            .map(LockTarget::Directory);
+        let mut targets: Vec<_> = entry_locks(footprint).chain(claimed).collect();
+        let mut conditions = Vec::new();
+        // The parts of a commit or a batch fail one by one, in the state machine.
+        if footprint.atomicity() != Atomicity::Whole {
+            return (conditions, targets);
+        }
+        for name in footprint.names() {
+            let entry = &name.entry;
+            if user.must_own(metadata, name) {
+                conditions.push((entry, Self::OwnedBy(user)));
             }
-            Op::Rmdir(op) => Self::removing(metadata, entry_key(op.parent, &op.name)),
-            Op::RemoveTree(op) => Self {
-                must_be_empty: None,
-                ..Self::removing(metadata, entry_key(op.parent, &op.name))
-            },
-            Op::Rename(op) => {
-                let source = entry_key(op.parent, &op.name);
-                let target = entry_key(op.new_parent, &op.new_name);
-                if source == target {
-                    Self::default()
-                } else if op.exchange {
-                    // An exchange can move a directory to an entry that another mutation removes.
-                    Self {
-                        targets: vec![LockTarget::Entry(source), LockTarget::Entry(target)],
-                        ..Self::default()
-                    }
-                } else if op.no_replace {
-                    Self::creating(target)
-                } else {
-                    Self::removing(metadata, target)
+            if name.old == OldEntry::Absent {
+                conditions.push((entry, Self::Unreserved));
+            }
+            // The lock on the entry keeps any other directory from taking its name in the meantime.
+            if matches!(name.old, OldEntry::Removed | OldEntry::Detached)
+                && let Ok(dir) = metadata.lookup(entry.dir, &entry.name)
+                && dir.kind == FileKind::Directory
+            {
+                targets.push(LockTarget::Directory(dir.ino));
+                if name.old == OldEntry::Removed {
+                    conditions.push((entry, Self::NothingReservedIn(dir.ino)));
                 }
             }
-            Op::Batch(batch) => {
-                let dirs: BTreeSet<_> = batch.directories().collect();
-                Self {
-                    targets: dirs.into_iter().map(LockTarget::Directory).collect(),
-                    ..Self::default()
-                }
-            }
-            Op::Commit(v1::Commit { files }) => {
-                let targets = files
-                    .iter()
-                    .filter_map(|file| file.create.as_ref())
-                    .filter(|new| new.adds_name())
-                    .map(|new| LockTarget::Entry(entry_key(new.parent, &new.name)))
-                    .collect();
-                Self {
-                    targets,
-                    ..Self::default()
-                }
-            }
-            Op::LeaseInodes(_)
-            | Op::Seal(_)
-            | Op::Receive(_)
-            | Op::Unlink(_)
-            | Op::SetAttr(_)
-            | Op::SetXattr(_)
-            | Op::RemoveXattr(_) => Self::default(),
         }
-    }
-
-    fn creating(entry: EntryKey) -> Self {
-        Self {
-            targets: vec![LockTarget::Entry(entry.clone())],
-            must_be_free: Some(entry),
-            must_be_empty: None,
-        }
-    }
-
-    /// The lock on the entry keeps any other directory from taking its name in the meantime.
-    fn removing(metadata: &MetaState, entry: EntryKey) -> Self {
-        let dir = metadata
-            .lookup(entry.0, &entry.1)
-            .ok()
-            .filter(|attr| attr.kind == FileKind::Directory)
-            .map(|attr| attr.ino);
-        let mut targets = vec![LockTarget::Entry(entry.clone())];
-        targets.extend(dir.map(LockTarget::Directory));
-        Self {
-            targets,
-            must_be_free: None,
-            must_be_empty: dir.map(|dir| (entry, dir)),
-        }
+        (conditions, targets)
     }
 }
 
-/// Returns whether `op` must pass through [`ReservationTable::admit`].
-#[must_use]
-pub fn affects_names(op: &Op) -> bool {
-    match op {
-        Op::Mkdir(_)
-        | Op::Symlink(_)
-        | Op::Mknod(_)
-        | Op::Link(_)
-        | Op::Restore(_)
-        | Op::Rmdir(_)
-        | Op::RemoveTree(_)
-        | Op::Batch(_)
-        | Op::Rename(_) => true,
-        Op::Commit(v1::Commit { files }) => files.iter().any(|file| file.create.is_some()),
-        Op::LeaseInodes(_)
-        | Op::Seal(_)
-        | Op::Receive(_)
-        | Op::Unlink(_)
-        | Op::SetAttr(_)
-        | Op::SetXattr(_)
-        | Op::RemoveXattr(_) => false,
-    }
+fn entry_locks(footprint: &Footprint) -> impl Iterator<Item = LockTarget> {
+    let changed = footprint.names().iter().filter(|name| name.is_changed());
+    changed.map(|name| LockTarget::Entry(name.entry.clone()))
 }
 
 /// Reads the records on which the decision about a reservation depends. Calling this before the table
@@ -956,22 +953,6 @@ pub fn prefetch_reservation(metadata: &MetaState, session: SessionId, request: &
     _ = metadata.check_creatable(request.parent, &request.name);
     if let Some(credential) = metadata.restricted_credential(session) {
         _ = AccessChecker::new(metadata, credential).authorize_reservation(request);
-    }
-}
-
-/// Like [`prefetch_reservation`], for a mutation. The reservations of a commit have already loaded
-/// its records.
-pub fn prefetch_mutation(metadata: &MetaState, session: SessionId, op: &Op) {
-    if matches!(op, Op::Commit(_) | Op::Batch(_)) {
-        return;
-    }
-    for target in NameEffects::of(metadata, op).targets {
-        if let LockTarget::Entry((parent, name)) = target {
-            _ = metadata.lookup(parent, &name);
-        }
-    }
-    if let Some(credential) = metadata.restricted_credential(session) {
-        _ = AccessChecker::new(metadata, credential).authorize(op);
     }
 }
 
@@ -1021,12 +1002,12 @@ fn subvolume_id(metadata: &MetaState, dir: InodeId) -> SubvolumeId {
     subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id)
 }
 
-fn entry_key(parent: u64, name: &[u8]) -> EntryKey {
-    (InodeId(parent), name.to_vec())
+fn entry_key(parent: u64, name: &[u8]) -> DentryName {
+    DentryName::new(InodeId(parent), name)
 }
 
-fn entry_of(reservation: &NameReservation) -> EntryKey {
-    (reservation.parent, reservation.name.clone())
+fn entry_of(reservation: &NameReservation) -> DentryName {
+    DentryName::new(reservation.parent, &reservation.name)
 }
 
 fn name_taken(request: &NameReservation) -> LeaderError {

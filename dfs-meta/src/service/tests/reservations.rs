@@ -2,7 +2,10 @@
 
 use std::{pin::pin, time::Duration};
 
-use dfs_proto::v1::{self, mutate_request::Op};
+use dfs_proto::{
+    footprint::Footprint,
+    v1::{self, mutate_request::Op},
+};
 use dfs_types::{
     ErrorCode, InodeId, SessionId,
     commit::{NameReservation, NewLink},
@@ -14,7 +17,7 @@ use super::cluster::{TestClient, TestCluster, commit, commit_results, fast_setti
 use crate::{
     leader::{
         LeaderSettings,
-        reservations::table::{CreateMode, MutationId},
+        reservations::table::{CreateMode, Mutation, MutationId},
     },
     test_support::new_file,
 };
@@ -79,7 +82,15 @@ async fn name_of_cancelled_mutation_stays_locked_until_its_outcome_is_known() {
             gid: 0,
         });
         {
-            let mut mutation = pin!(leader.reservations().mutate(id, 0, op, 0));
+            let footprint = Footprint::of(&op);
+            let locks = leader.reservations().lock_names(&footprint).await;
+            let mutation = Mutation {
+                id,
+                acked: 0,
+                op,
+                caller_uid: 0,
+            };
+            let mut mutation = pin!(locks.expect("is free").propose(mutation, &footprint));
             assert!(poll!(mutation.as_mut()).is_pending());
             for _ in 0..yields {
                 tokio::task::yield_now().await;

@@ -28,7 +28,7 @@ struct Fixture {
 struct InFlight {
     id: MutationId,
     op: Op,
-    locks: NameLocks,
+    locks: MutationLocks,
 }
 
 impl Fixture {
@@ -87,15 +87,51 @@ impl Fixture {
         }
     }
 
-    fn admit(&mut self, id: MutationId, mut op: Op) -> Attempt<Result<InFlight, ErrorCode>> {
-        match self
-            .table
-            .admit(&self.metadata, id, &mut op, self.caller_uid, self.now)
-        {
+    fn admit(&mut self, id: MutationId, op: Op) -> Attempt<Result<InFlight, ErrorCode>> {
+        match self.table.lock_names(&Footprint::of(&op)) {
             Attempt::Blocked => Attempt::Blocked,
-            Attempt::Done(Ok(locks)) => Attempt::Done(Ok(InFlight { id, op, locks })),
-            Attempt::Done(Err(error)) => Attempt::Done(Err(error.code())),
+            Attempt::Done(locks) => self.admit_locked(id, op, locks),
         }
+    }
+
+    /// Releases the locks unless the mutation is admitted.
+    fn admit_locked(
+        &mut self,
+        id: MutationId,
+        op: Op,
+        mut locks: MutationLocks,
+    ) -> Attempt<Result<InFlight, ErrorCode>> {
+        let footprint = Footprint::of(&op);
+        let mut mutation = Mutation {
+            id,
+            acked: 0,
+            op,
+            caller_uid: self.caller_uid,
+        };
+        let refusal = match self.table.admit(
+            &self.metadata,
+            &mut mutation,
+            &footprint,
+            &mut locks,
+            self.now,
+        ) {
+            Attempt::Done(Ok(())) => {
+                let op = mutation.op;
+                return Attempt::Done(Ok(InFlight { id, op, locks }));
+            }
+            Attempt::Done(Err(error)) => Attempt::Done(Err(error.code())),
+            Attempt::Blocked => Attempt::Blocked,
+        };
+        self.table.release(&self.metadata, locks);
+        refusal
+    }
+
+    /// Locks the names of a mutation that is about to recall leases.
+    fn prepare(&mut self, op: &Op) -> MutationLocks {
+        let Attempt::Done(locks) = self.table.lock_names(&Footprint::of(op)) else {
+            panic!("a name is locked");
+        };
+        locks
     }
 
     fn start(&mut self, session: SessionId, op: Op) -> InFlight {
@@ -352,6 +388,53 @@ fn mutation_in_flight_blocks_its_name() {
     assert_eq!(f.exclusive(B, &claim("other", 3)), granted(3));
     f.finish(in_flight).expect("creates");
     assert_eq!(f.exclusive(B, &claim("d", 2)), TAKEN);
+}
+
+#[test]
+fn changes_of_one_name_take_turns() {
+    let mut f = Fixture::new();
+    let first = f.prepare(&unlink("name"));
+    assert!(f.is_blocked(unlink("name")) && f.is_blocked(rename("name", "other")));
+    // The rename has not kept the lock that it could get.
+    f.run(B, mkdir("other")).expect("creates");
+    f.table.release(&f.metadata, first);
+    assert!(!f.is_blocked(unlink("name")));
+}
+
+#[test]
+fn lease_holder_does_not_wait_for_the_mutation_that_recalls_it() {
+    let mut f = Fixture::new();
+    f.make_dir("claimed");
+    let epoch = f.metadata.claim(ROOT).expect("is claimed").epoch;
+    let batch = Op::Batch(v1::Batch {
+        id: 1,
+        writer: A.0,
+        changes: vec![v1::LoggedChange {
+            directories: vec![v1::ClaimedDirectory { ino: ROOT.0, epoch }],
+            request: Some(v1::MutateRequest {
+                op: Some(mkdir("logged")),
+                ..Default::default()
+            }),
+            ..Default::default()
+        }],
+        files: Vec::new(),
+    });
+    let recalling = ["reserved", "logged"].map(|name| (name, f.prepare(&mkdir(name))));
+    assert_eq!(f.exclusive(A, &claim("reserved", 2)), granted(2));
+    let in_flight = f.start(A, batch);
+    assert_eq!(f.exclusive(B, &claim("other", 3)), Attempt::Blocked);
+    f.finish(in_flight).expect("is applied");
+
+    for (name, locks) in recalling {
+        assert!(f.is_blocked(rmdir(name)), "{name} is still locked");
+        let id = f.next_id(B);
+        let Attempt::Done(admitted) = f.admit_locked(id, mkdir(name), locks) else {
+            panic!("the mutation is blocked");
+        };
+        let result = admitted.and_then(|in_flight| f.finish(in_flight));
+        assert_eq!(result, Err(ErrorCode::AlreadyExists));
+    }
+    assert!(f.table.locked.is_empty());
 }
 
 #[test]

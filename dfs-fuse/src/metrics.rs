@@ -123,7 +123,7 @@ fn write_read_metrics(collector: &mut MetricWriter<'_>, dfs: &Client) {
     collector.counter("dfs_mount_disk_cache_evictions", help, cache.evictions);
     let help = "I/O errors, timeouts and checksum mismatches of the disk cache";
     collector.counter("dfs_mount_disk_cache_errors", help, cache.errors);
-    let help = "Bytes not cached because the write-behind queue was full";
+    let help = "Bytes not cached because the fill queue was full";
     collector.counter(
         "dfs_mount_disk_cache_dropped_bytes",
         help,

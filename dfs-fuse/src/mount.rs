@@ -121,7 +121,7 @@ pub(crate) async fn run(
         Err(error) => Err(error),
     };
     if timeout(CLOSE_TIMEOUT, dfs.close()).await.is_err() {
-        tracing::debug!("timed out closing the session; it will expire with its lease");
+        tracing::debug!("timed out closing the session; it will expire with its session lease");
     }
     outcome
 }

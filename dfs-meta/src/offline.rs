@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Parser, Subcommand};
-use dfs_process::backup::BackupHeader;
+use dfs_process::backup::MetadataBackupHeader;
 use dfs_raft::{Member, RescueReport, inspect, rescue, restore};
 use dfs_rpc::transport::check_address;
 use tokio::runtime::Runtime;
@@ -143,7 +143,7 @@ pub fn run(args: &[std::ffi::OsString]) -> anyhow::Result<()> {
 }
 
 fn print_restored(
-    (header, epoch): (BackupHeader, u64),
+    (header, epoch): (MetadataBackupHeader, u64),
     data_dir: &Path,
     me: &Member,
     credentials: Option<&Path>,
@@ -155,7 +155,7 @@ fn print_restored(
         return;
     }
     println!(
-        "restored cluster {} into {}, epoch {epoch}",
+        "restored cluster {} into {}, cluster epoch {epoch}",
         header.cluster_id,
         data_dir.display()
     );
@@ -217,7 +217,7 @@ fn run_rescue(
     let me = &report.me;
     let address = advertise.unwrap_or(&me.address);
     println!(
-        "{} is now the only metadata node, epoch {epoch}. Next steps:",
+        "{} is now the only metadata node, cluster epoch {epoch}. Next steps:",
         me.name
     );
     println!(
@@ -253,7 +253,7 @@ fn print_rescue_report(report: &RescueReport) {
         }
     );
     println!(
-        "  its log ends with entry {} of term {}",
+        "  its log ends with entry {} of Raft term {}",
         report.last_index, report.last_term
     );
     println!(

@@ -28,7 +28,7 @@ use crate::{
     request_limit::RequestLimiter,
     scrub::Scrubber,
     service::replicate_batch::BatchReplicator,
-    stats::TransferStats,
+    stats::ChunkTransferStats,
     task_group::TaskGroup,
     verify_queue::VerifyQueue,
     volume::{ReadVerification, Volume, dir::NodeMembership, set::VolumeSet},
@@ -43,7 +43,7 @@ const PEERS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 
 /// Options for chunk transfers.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct TransferOptions {
+pub(crate) struct ChunkTransferOptions {
     /// How long a peer or client may make no progress before the transfer is aborted.
     pub(crate) stall: Duration,
     /// Whether the node verifies block checksums before sending data. Clients always verify them.
@@ -70,8 +70,8 @@ pub struct StorageNode {
     replicator: BatchReplicator,
     changes: ReportTracker,
     last_heartbeat: Mutex<(Vec<DiskReport>, Option<Instant>)>,
-    stats: TransferStats,
-    transfers: TransferOptions,
+    stats: ChunkTransferStats,
+    transfers: ChunkTransferOptions,
     tasks: TaskGroup,
 }
 
@@ -83,7 +83,7 @@ impl StorageNode {
         scrubbers: Vec<Arc<Scrubber>>,
         pool: IoPool,
         memory: u64,
-        transfers: TransferOptions,
+        transfers: ChunkTransferOptions,
     ) -> Self {
         let volumes = Arc::new(VolumeSet::new(
             scrubbers
@@ -109,7 +109,7 @@ impl StorageNode {
             peers: ChannelPool::new(PEERS_MAX, dialer, CONNECT_TIMEOUT),
             changes: ReportTracker::default(),
             last_heartbeat: Mutex::default(),
-            stats: TransferStats::default(),
+            stats: ChunkTransferStats::default(),
             transfers,
             tasks: TaskGroup::default(),
         }
@@ -153,7 +153,7 @@ impl StorageNode {
 
     /// Returns the transfer counters.
     #[must_use]
-    pub fn stats(&self) -> &TransferStats {
+    pub fn stats(&self) -> &ChunkTransferStats {
         &self.stats
     }
 
@@ -181,7 +181,7 @@ impl StorageNode {
         &self.buffers
     }
 
-    pub(crate) fn transfers(&self) -> &TransferOptions {
+    pub(crate) fn transfers(&self) -> &ChunkTransferOptions {
         &self.transfers
     }
 

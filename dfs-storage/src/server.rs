@@ -28,7 +28,7 @@ use crate::{
     config::Config,
     engine::{self, VolumeLimits},
     io_pool::IoPool,
-    node::{StorageNode, TransferOptions},
+    node::{ChunkTransferOptions, StorageNode},
     parallel,
     report::{
         heartbeat::{FatalError, HeartbeatInterceptor, HeartbeatTask, Registration},
@@ -206,7 +206,7 @@ impl StorageServer {
                 .expect("opening does not panic")?;
         let listener = bound_socket.listen().await.map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
-        let transfers = TransferOptions {
+        let transfers = ChunkTransferOptions {
             stall: config.stall_timeout.0,
             verification: if config.verify_reads {
                 ReadVerification::Verify

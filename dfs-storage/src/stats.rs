@@ -15,7 +15,7 @@ use tonic::Code;
 
 /// Transfer counters since process start.
 #[derive(Debug, Default)]
-pub struct TransferStats {
+pub struct ChunkTransferStats {
     bytes_written: AtomicU64,
     bytes_read: AtomicU64,
     repair_bytes: AtomicU64,
@@ -26,7 +26,7 @@ pub struct TransferStats {
     requests: Arc<RequestCounters>,
 }
 
-impl TransferStats {
+impl ChunkTransferStats {
     /// Returns the bytes of chunks stored.
     #[must_use]
     pub fn bytes_written(&self) -> u64 {
@@ -39,13 +39,13 @@ impl TransferStats {
         self.bytes_read.load(Ordering::Relaxed)
     }
 
-    /// Returns the part of [`TransferStats::bytes_read`] that was sent to repair or move replicas.
+    /// Returns the part of [`ChunkTransferStats::bytes_read`] that was sent to repair or move replicas.
     #[must_use]
     pub fn repair_bytes(&self) -> u64 {
         self.repair_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the part of [`TransferStats::bytes_read`] that was decoded for degraded reads.
+    /// Returns the part of [`ChunkTransferStats::bytes_read`] that was decoded for degraded reads.
     #[must_use]
     pub fn decoded_bytes(&self) -> u64 {
         self.decoded_bytes.load(Ordering::Relaxed)

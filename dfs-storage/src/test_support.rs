@@ -8,7 +8,7 @@ use dfs_types::{ChunkId, UploadId, checksum, credential::Role};
 use crate::{
     engine::{ChunkInfo, VolumeLimits},
     io_pool::IoPool,
-    node::{StorageNode, TransferOptions},
+    node::{ChunkTransferOptions, StorageNode},
     scrub::{ScrubSettings, Scrubber},
     volume::{ReadVerification, Volume, node_dirs::NodeDirs},
 };
@@ -45,7 +45,7 @@ pub(crate) fn node_with_one_volume(dir: &Path) -> Arc<StorageNode> {
     let credentials = CertificateIssuer::generate(Duration::from_secs(3600))
         .and_then(|issuer| issuer.issue(name, Role::Storage, Default::default(), Vec::new()))
         .expect("issued");
-    let transfers = TransferOptions {
+    let transfers = ChunkTransferOptions {
         stall: Duration::from_secs(10),
         verification: ReadVerification::Skip,
     };

@@ -79,7 +79,7 @@ pub struct DiskCacheStatus {
     pub evictions: u64,
     /// Number of I/O errors, timeouts and checksum mismatches.
     pub errors: u64,
-    /// Bytes that were not cached because the write-behind queue was full.
+    /// Bytes that were not cached because the fill queue was full.
     pub dropped_bytes: u64,
     /// Why the cache currently serves no reads or accepts no new data.
     pub problem: Option<DiskCacheError>,
@@ -213,14 +213,14 @@ pub(crate) struct DiskCache {
     reads: mpsc::SyncSender<ReadJob>,
     /// Bounded by `queue_space`.
     writes: mpsc::Sender<WriterJob>,
-    /// One permit per byte of the write-behind queue.
+    /// One permit per byte of the fill queue.
     queue_space: Arc<Semaphore>,
     queue_bytes: u32,
 }
 
 impl DiskCache {
     /// Starts the cache's threads, which open the directory in the background. The index and the
-    /// write-behind queue are sized from `memory_bytes`. The disk counts as hung when one write takes
+    /// fill queue are sized from `memory_bytes`. The disk counts as hung when one write takes
     /// longer than `write_timeout`.
     ///
     /// # Errors
@@ -309,7 +309,7 @@ impl DiskCache {
     }
 
     /// Queues verified blocks that start at `offset` for writing. Drops them if the queue is full.
-    pub(crate) fn write_behind(&self, chunk: &ChunkRef, offset: usize, pieces: &[Bytes]) {
+    pub(crate) fn fill_in_background(&self, chunk: &ChunkRef, offset: usize, pieces: &[Bytes]) {
         if self.shared.health.is_bypassed() {
             return;
         }
@@ -376,7 +376,7 @@ impl DiskCache {
         len.clamp(BLOCK_BYTES, self.queue_bytes as usize) as u32
     }
 
-    /// Waits for `len` bytes of queue space. Waiters take precedence over [`Self::write_behind`].
+    /// Waits for `len` bytes of queue space. Waiters take precedence over [`Self::fill_in_background`].
     async fn reserve(&self, len: usize) -> Result<OwnedSemaphorePermit, DiskCacheError> {
         let space = Arc::clone(&self.queue_space).acquire_many_owned(self.queue_cost(len));
         let space = self.shared.health.while_writer_responds(space).await?;

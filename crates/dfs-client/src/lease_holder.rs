@@ -83,7 +83,7 @@ impl LeaseHolder {
                 Ok(recalls) if recalls.is_empty() => {}
                 Ok(recalls) => return recalls,
                 Err(error) => {
-                    tracing::debug!(%error, "cannot renew the leases");
+                    tracing::debug!(%error, "cannot renew the cache leases");
                     sleep(RETRY_DELAY).await;
                 }
             }
@@ -111,7 +111,12 @@ impl LeaseHolder {
         };
         let retry = Retry::Until(Instant::now() + wait + POLL_TIMEOUT);
         let response = meta
-            .call(Route::LongPoll(wait), retry, "renew the leases", request)
+            .call(
+                Route::LongPoll(wait),
+                retry,
+                "renew the cache leases",
+                request,
+            )
             .await
             .inspect_err(|error| meta.sessions().check_expiry(&session, error))?;
 
@@ -154,7 +159,7 @@ impl LeaseHolder {
                 let request = || self.request(session.id(), Some(holder), false, Duration::ZERO);
                 let retry = Retry::Until(Instant::now() + POLL_TIMEOUT);
                 if let Err(error) = meta
-                    .call(Route::Periodic, retry, "renew the leases", request)
+                    .call(Route::Periodic, retry, "renew the cache leases", request)
                     .await
                 {
                     tracing::debug!(%error, "cannot extend the recall of exclusive leases");

@@ -33,7 +33,7 @@ use dfs_rpc::{
 };
 use dfs_types::{
     Attr, ClusterId, ErrorCode, InodeId, SessionId, UploadId, XattrPresence,
-    commit::{INODE_LEASE_MAX, NameReservation},
+    commit::{INODE_NUMBER_LEASE_MAX, NameReservation},
     id::Pin,
 };
 use futures::future::BoxFuture;
@@ -65,7 +65,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time that a change waits to learn whether its session has expired.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Size of a session's first range of inode numbers. Each further range is twice as large.
-const INODE_LEASE_MIN: u32 = 1024;
+const INODE_NUMBER_LEASE_MIN: u32 = 1024;
 /// The deadline of a request that has none.
 const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// Maximum number of mutations in flight.
@@ -567,7 +567,7 @@ impl MetaClient {
         let operation = format!("close session {id}");
         let request = || v1::CloseSessionRequest { session_id: id.0 };
         if let Err(error) = self.call(Route::Leader, retry, &operation, request).await {
-            tracing::info!(%error, "cannot close the session; it will expire with its lease");
+            tracing::info!(%error, "cannot close the session; it will expire with its session lease");
         }
     }
 
@@ -748,7 +748,7 @@ impl MetaClient {
                 // Makes the renewal task start watching for reservations.
                 self.sessions.renew_now();
             }
-            let count = (lease.count * 2).clamp(INODE_LEASE_MIN, INODE_LEASE_MAX);
+            let count = (lease.count * 2).clamp(INODE_NUMBER_LEASE_MIN, INODE_NUMBER_LEASE_MAX);
             let op = Op::LeaseInodes(v1::LeaseInodes { count });
             let first = Box::pin(self.mutate_in_session(session, retry, operation, op))
                 .await?

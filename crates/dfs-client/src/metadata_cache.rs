@@ -12,7 +12,7 @@ use std::{
 
 use dfs_lease::{
     CacheStamp, CacheTable, CachedPage, DentryName, EntryTarget, ExclusiveLease, ExclusiveMode,
-    HolderId, LeaseKey, Leased, Recall, TERM, Target, Validity,
+    HolderId, LEASE_TERM, LeaseKey, Leased, Recall, Target, Validity,
 };
 use dfs_os::clock::boot_now_ns;
 use dfs_proto::{
@@ -129,7 +129,7 @@ impl MetadataCache {
                 policy: CachePolicy::Nothing,
                 holder: None,
                 // A process whose session this one resumes may have left its kernel with a term.
-                last_term_end: now + TERM,
+                last_term_end: now + LEASE_TERM,
                 used_at: now,
                 used_since: now,
             }),

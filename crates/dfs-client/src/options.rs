@@ -47,7 +47,7 @@ pub struct Options {
     /// This host's name in storage node addresses. Replicas on local nodes are preferred.
     pub local_host: Option<String>,
     /// Keep data that was read in a local directory, for this and later clients. A fault of the
-    /// cache never fails a read. Its index and its write-behind queue use up to three eighths of
+    /// cache never fails a read. Its index and its fill queue use up to three eighths of
     /// `memory_bytes` in addition.
     pub disk_cache: Option<DiskCacheOptions>,
     /// Read replicas on this host directly from their files, through descriptors that their storage

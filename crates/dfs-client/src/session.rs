@@ -50,7 +50,7 @@ pub(crate) struct Session {
     reservations: ReservationTable,
     /// The closed write-once files whose `Seal` has not been sent yet.
     unsealed: Mutex<Vec<u64>>,
-    inodes: tokio::sync::Mutex<InodeLease>,
+    inodes: tokio::sync::Mutex<InodeNumberLease>,
     /// Whether a new leader waits for this session's reservations.
     has_leased_inodes: AtomicBool,
     /// Whether the leader is told that this session writes behind.
@@ -62,7 +62,7 @@ pub(crate) struct Session {
 
 /// The most recent range of inode numbers that a session has leased.
 #[derive(Debug, Default)]
-pub(crate) struct InodeLease {
+pub(crate) struct InodeNumberLease {
     pub(crate) unused: Range<u64>,
     /// Size of the whole range.
     pub(crate) count: u32,
@@ -95,7 +95,7 @@ impl Session {
         &self.reservations
     }
 
-    pub(crate) async fn lock_inode_lease(&self) -> tokio::sync::MutexGuard<'_, InodeLease> {
+    pub(crate) async fn lock_inode_lease(&self) -> tokio::sync::MutexGuard<'_, InodeNumberLease> {
         self.inodes.lock().await
     }
 

@@ -6,7 +6,7 @@
 use dfs_proto::status::RpcError;
 use dfs_types::{
     ChunkId, CredentialId, ErrorCode, InodeId, NodeId, SessionId, StripeId, SubvolumeId,
-    commit::INODE_LEASE_MAX,
+    commit::INODE_NUMBER_LEASE_MAX,
     layout::FILE_SIZE_MAX,
     node::{NodeLiveness, NodeState},
 };
@@ -39,7 +39,7 @@ pub enum ApplyError {
     },
 
     #[error(
-        "cannot lease {count} inode numbers: the count must be between 1 and {INODE_LEASE_MAX}"
+        "cannot lease {count} inode numbers: the count must be between 1 and {INODE_NUMBER_LEASE_MAX}"
     )]
     InvalidLeaseCount { count: u32 },
     #[error("cannot create inode {ino}: the number has not been leased")]

@@ -49,7 +49,7 @@ pub use crate::{
 };
 
 /// Length of a term on the leader's clock. No holder delays a change for longer.
-pub const TERM: Duration = Duration::from_secs(2);
+pub const LEASE_TERM: Duration = Duration::from_secs(2);
 /// Length of a term on the holder's clock, which may run 1/16 slower than the leader's.
 pub const HOLDER_TERM: Duration = Duration::from_millis(1875);
 

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use dfs_types::InodeId;
 
-use crate::{DentryName, TERM};
+use crate::{DentryName, LEASE_TERM};
 
 /// Time that a thread in the kernel gets to process a reply. The kernel starts a timeout only then,
 /// and an earlier invalidation can miss the dentry or the inode of the reply.
@@ -46,13 +46,13 @@ impl KernelLoans {
     /// Returns the timeout for the kernel of something that is valid for `remaining`.
     #[must_use]
     pub fn timeout(remaining: Duration) -> Duration {
-        remaining.min(TERM).saturating_sub(KERNEL_DELAY_MAX)
+        remaining.min(LEASE_TERM).saturating_sub(KERNEL_DELAY_MAX)
     }
 
     fn current(&mut self, now: Duration) -> &mut LoanGeneration {
         if now >= self.generation_end {
             self.generations[1] = std::mem::take(&mut self.generations[0]);
-            self.generation_end = now + TERM;
+            self.generation_end = now + LEASE_TERM;
         }
         &mut self.generations[0]
     }

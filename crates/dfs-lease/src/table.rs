@@ -36,7 +36,7 @@ pub use self::{
     changes::{ChangeId, ChangeOrigin, ReadStamp},
     holder::{HolderOwner, HolderStats, RecallBatch},
 };
-use crate::{DentryName, ExclusiveMode, HolderId, LeaseKey, Recall, TERM, Target};
+use crate::{DentryName, ExclusiveMode, HolderId, LEASE_TERM, LeaseKey, Recall, Target};
 
 /// Number of recalls that one change queues, beyond one for each lease. Further leases are revoked and
 /// outwaited, which bounds the time for which the change locks the table.
@@ -193,7 +193,10 @@ impl LeaseTable {
             by_key: BTreeSet::new(),
             accounts: BTreeMap::new(),
             crowded_out: None,
-            inherited: sessions.into_iter().map(|id| (id, now + TERM)).collect(),
+            inherited: sessions
+                .into_iter()
+                .map(|id| (id, now + LEASE_TERM))
+                .collect(),
             changes: ChangeTracker::default(),
             contention: ContentionTracker::default(),
             exclusive: ExclusiveTracker::default(),
@@ -532,7 +535,7 @@ impl LeaseTable {
     /// Records that `session` may have exclusive leases in `mode` from an earlier leader, who was in office
     /// until `now` at the latest. Every conflicting access waits for their recall.
     pub fn inherit_exclusive(&mut self, session: SessionId, mode: ExclusiveMode, now: Duration) {
-        self.exclusive.inherit(session, mode, now + TERM, now);
+        self.exclusive.inherit(session, mode, now + LEASE_TERM, now);
     }
 
     /// Leases `dir` exclusively, in `wanted` or a lesser mode, to a holder that has a read lease on it.

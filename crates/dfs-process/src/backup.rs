@@ -21,7 +21,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 
 /// The header of a backup file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct BackupHeader {
+pub struct MetadataBackupHeader {
     /// Id of the cluster, in hexadecimal.
     pub cluster_id: String,
     /// Epoch of the metadata; incremented when the cluster is restored or rescued.
@@ -54,7 +54,7 @@ pub struct BackupHeader {
 
 /// An error in reading or verifying a backup.
 #[derive(Debug, thiserror::Error)]
-pub enum BackupError {
+pub enum MetadataBackupError {
     /// The file cannot be read.
     #[error("cannot read the backup: {0}")]
     Io(#[from] io::Error),
@@ -133,7 +133,7 @@ impl<W: Write> Write for ChecksumWriter<W> {
 /// Fails if `sink` or `state` fails.
 pub fn write<W: Write>(
     sink: W,
-    header: &BackupHeader,
+    header: &MetadataBackupHeader,
     state: impl FnOnce(&mut ChecksumWriter<W>) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut out = ChecksumWriter::new(sink);
@@ -154,7 +154,7 @@ pub fn write<W: Write>(
 ///
 /// # Errors
 /// Fails if `source` is not a backup or is corrupt.
-pub fn verify(source: impl Read) -> Result<(BackupHeader, u64), BackupError> {
+pub fn verify(source: impl Read) -> Result<(MetadataBackupHeader, u64), MetadataBackupError> {
     let mut source = io::BufReader::with_capacity(BUFFER_BYTES, source);
     let mut checksum = ChecksumWriter::new(io::sink());
     let header = read_header(&mut source, &mut checksum)?;
@@ -173,10 +173,10 @@ pub fn verify(source: impl Read) -> Result<(BackupHeader, u64), BackupError> {
         tail.drain(..hashed_len);
     }
     if tail.len() < TRAILER_BYTES || tail[..8] != checksum.length.to_le_bytes() {
-        return Err(BackupError::Corrupt("it is truncated"));
+        return Err(MetadataBackupError::Corrupt("it is truncated"));
     }
     if tail != checksum.trailer() {
-        return Err(BackupError::Corrupt("its checksum does not match"));
+        return Err(MetadataBackupError::Corrupt("its checksum does not match"));
     }
     Ok((header, checksum.length + TRAILER_BYTES as u64))
 }
@@ -186,42 +186,42 @@ pub fn verify(source: impl Read) -> Result<(BackupHeader, u64), BackupError> {
 ///
 /// # Errors
 /// Fails if `source` is not a backup.
-pub fn skip_header(source: &mut impl Read) -> Result<BackupHeader, BackupError> {
+pub fn skip_header(source: &mut impl Read) -> Result<MetadataBackupHeader, MetadataBackupError> {
     read_header(source, &mut ChecksumWriter::new(io::sink()))
 }
 
 fn read_header(
     source: &mut impl Read,
     checksum: &mut ChecksumWriter<io::Sink>,
-) -> Result<BackupHeader, BackupError> {
+) -> Result<MetadataBackupHeader, MetadataBackupError> {
     let map_eof = |error: io::Error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => BackupError::NotABackup,
+        io::ErrorKind::UnexpectedEof => MetadataBackupError::NotABackup,
         _ => error.into(),
     };
     let mut magic = [0; 8];
     source.read_exact(&mut magic).map_err(map_eof)?;
     if &magic != MAGIC {
-        return Err(BackupError::NotABackup);
+        return Err(MetadataBackupError::NotABackup);
     }
     let mut length = [0; 4];
     source.read_exact(&mut length).map_err(map_eof)?;
     if u32::from_le_bytes(length) > HEADER_BYTES_MAX {
-        return Err(BackupError::Corrupt("its header is too long"));
+        return Err(MetadataBackupError::Corrupt("its header is too long"));
     }
     let mut text = vec![0; u32::from_le_bytes(length) as usize];
     source.read_exact(&mut text).map_err(map_eof)?;
     [&magic[..], &length, &text]
         .into_iter()
         .for_each(|bytes| checksum.record(bytes));
-    toml::from_slice(&text).map_err(|error| BackupError::InvalidHeader(Box::new(error)))
+    toml::from_slice(&text).map_err(|error| MetadataBackupError::InvalidHeader(Box::new(error)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn header() -> BackupHeader {
-        BackupHeader {
+    fn header() -> MetadataBackupHeader {
+        MetadataBackupHeader {
             cluster_id: "00".repeat(16),
             epoch: 3,
             created_ns: 1_700_000_000_000_000_000,
@@ -268,7 +268,7 @@ mod tests {
         }
         assert!(matches!(
             verify(&b"something else"[..]),
-            Err(BackupError::NotABackup)
+            Err(MetadataBackupError::NotABackup)
         ));
         let longer: Vec<u8> = bytes.iter().copied().chain([0]).collect();
         assert!(verify(&longer[..]).is_err());

@@ -42,7 +42,7 @@ struct CounterState {
 
 /// Counts a transfer as in flight until dropped.
 #[derive(Debug)]
-pub struct TransferGuard {
+pub struct ChunkTransferGuard {
     traffic: TrafficCounter,
     bytes: u64,
 }
@@ -73,9 +73,9 @@ impl TrafficCounter {
 
     /// Records the start of a transfer of `bytes`.
     #[must_use]
-    pub fn begin(&self, bytes: u64) -> TransferGuard {
+    pub fn begin(&self, bytes: u64) -> ChunkTransferGuard {
         self.update_chain(|counter| counter.in_flight.fetch_add(bytes, Ordering::Relaxed));
-        TransferGuard {
+        ChunkTransferGuard {
             traffic: self.clone(),
             bytes,
         }
@@ -103,7 +103,7 @@ impl TrafficCounter {
     }
 }
 
-impl Drop for TransferGuard {
+impl Drop for ChunkTransferGuard {
     fn drop(&mut self) {
         self.traffic
             .update_chain(|counter| counter.in_flight.fetch_sub(self.bytes, Ordering::Relaxed));

@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tonic::{Code, Status, body::Body};
 
 use crate::{
-    stall_timeout::{TrafficCounter, TransferGuard},
+    stall_timeout::{ChunkTransferGuard, TrafficCounter},
     transport::Channel,
 };
 use dfs_proto::status::RpcError;
@@ -203,7 +203,7 @@ pub fn body(frames: usize) -> (BodySender, Body) {
 struct BufferedBody {
     frames: VecDeque<Frame<Bytes>>,
     /// Present until the last frame has been polled.
-    transfer: Option<TransferGuard>,
+    transfer: Option<ChunkTransferGuard>,
 }
 
 impl http_body::Body for BufferedBody {

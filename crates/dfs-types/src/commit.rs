@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Maximum number of inode numbers that a session can lease at once.
-pub const INODE_LEASE_MAX: u32 = 1 << 16;
+pub const INODE_NUMBER_LEASE_MAX: u32 = 1 << 16;
 
 /// Maximum number of changes that a client with write-behind has logged, and of one batch.
 pub const LOGGED_CHANGES_MAX: usize = 1024;

@@ -208,7 +208,7 @@ impl FileSystem {
 
     /// Returns when everything that the kernel has cached so far has timed out.
     pub async fn outlast_kernel_caches(&self) {
-        tokio::time::sleep(self.mount.options().attr_timeout.min(dfs_lease::TERM)).await;
+        tokio::time::sleep(self.mount.options().attr_timeout.min(dfs_lease::LEASE_TERM)).await;
     }
 
     /// Whether other mounts depend on directories of this one.

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use dfs_client::LeaseHolder;
-use dfs_lease::{Recall, TERM};
+use dfs_lease::{LEASE_TERM, Recall};
 use tokio::time::timeout;
 
 use crate::{context::MountContext, open_inode::OpenInodes};
@@ -19,7 +19,7 @@ pub(crate) async fn serve(
     loop {
         let recalls = holder.next_recalls().await;
         // By then every timeout that the kernel had has run out.
-        drop(timeout(TERM, apply(&mount, &inodes, recalls)).await);
+        drop(timeout(LEASE_TERM, apply(&mount, &inodes, recalls)).await);
     }
 }
 

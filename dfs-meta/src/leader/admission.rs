@@ -72,9 +72,9 @@ impl AdmissionMonitor {
         }
     }
 
-    /// Returns the epoch for storage nodes, which increases with a restore, a rescue, and
+    /// Returns the cluster epoch for storage nodes, which increases with a restore, a rescue, and
     /// [`Self::accept_timeline`].
-    pub(crate) fn epoch(&self) -> u64 {
+    pub(crate) fn cluster_epoch(&self) -> u64 {
         let accepted = self.term.read_local(MetaState::accepted_epoch);
         accepted.max(self.term.raft().epoch())
     }
@@ -83,7 +83,7 @@ impl AdmissionMonitor {
     pub(super) fn position(&self) -> Option<TimelinePosition> {
         let tip = self.term.raft().timeline().tip()?;
         Some(TimelinePosition {
-            epoch: self.epoch(),
+            epoch: self.cluster_epoch(),
             proposer: tip.proposer,
             index: tip.index,
         })
@@ -117,14 +117,14 @@ impl AdmissionMonitor {
     }
 
     fn find_conflict(&self, seen: TimelinePosition) -> Option<String> {
-        let epoch = self.epoch();
+        let epoch = self.cluster_epoch();
         let TimelinePosition {
             proposer, index, ..
         } = seen;
         let timeline = self.term.raft().timeline();
         if seen.epoch > epoch {
             return Some(format!(
-                "has seen metadata of epoch {}, but the leader is in epoch {epoch}",
+                "has seen metadata of cluster epoch {}, but the leader is in epoch {epoch}",
                 seen.epoch
             ));
         }
@@ -242,7 +242,7 @@ impl AdmissionMonitor {
         // Derived from the clock like that of a restore, so that the later of the two wins.
         let by_clock = u64::try_from(self.term.now_ns() / 1_000_000).unwrap_or(0);
         let command = Command::AcceptTimeline(v1::LogAcceptTimeline {
-            epoch: by_clock.max(self.epoch().saturating_add(1)),
+            epoch: by_clock.max(self.cluster_epoch().saturating_add(1)),
             leap: rand::random::<u16>().into(),
         });
         self.term.apply(command).await?;

@@ -47,7 +47,7 @@ pub enum LeaderError {
     #[error("cannot check the name yet: an earlier change is still waiting to be committed")]
     NameBusy,
     /// The leader has stopped sending recalls to a client, which has to register again.
-    #[error("cannot renew the leases: they have ended; register again")]
+    #[error("cannot renew the cache leases: they have ended; register again")]
     HolderRetired,
     /// The storage nodes cannot hold what an erasure coding policy asks for.
     #[error("{reason}; add storage nodes or choose another scheme")]

@@ -110,7 +110,7 @@ pub(crate) struct NodeCommands {
     /// Incarnation of the leader, by which the node detects a leader that restarted within its
     /// term.
     pub(crate) leader_incarnation: u64,
-    /// The epoch for storage nodes.
+    /// The cluster epoch for storage nodes.
     pub(crate) epoch: u64,
     /// How far the metadata has advanced; `None` if the node must keep the position that it has.
     pub(crate) position: Option<TimelinePosition>,
@@ -350,7 +350,7 @@ fn empty_response(leader: &Leader) -> NodeCommands {
     NodeCommands {
         term: leader.term.number(),
         leader_incarnation: leader.term.incarnation(),
-        epoch: leader.admission.epoch(),
+        epoch: leader.admission.cluster_epoch(),
         ..NodeCommands::default()
     }
 }

@@ -47,7 +47,7 @@ pub(crate) struct RenewalOutcome {
     pub(crate) has_term: bool,
 }
 
-struct LeaseState {
+struct LeaseManagerState {
     table: LeaseTable,
     /// Wakes the long poll of each holder that has one.
     polls: BTreeMap<HolderId, Weak<Notify>>,
@@ -58,14 +58,14 @@ pub(crate) struct LeaseManager {
     term: Arc<LeaderTerm>,
     /// The origin of the table's times.
     started: Instant,
-    state: Mutex<LeaseState>,
+    state: Mutex<LeaseManagerState>,
     /// Wakes the changes that wait for holders.
     acknowledged: Notify,
 }
 
 /// The locked table. Unlocking it wakes the holders that have new recalls.
 struct LockedTable<'a> {
-    state: MutexGuard<'a, LeaseState>,
+    state: MutexGuard<'a, LeaseManagerState>,
     now: Duration,
 }
 
@@ -98,7 +98,7 @@ impl LeaseManager {
         let manager = Arc::new(Self {
             term: Arc::clone(term),
             started: Instant::now(),
-            state: Mutex::new(LeaseState {
+            state: Mutex::new(LeaseManagerState {
                 table,
                 polls: BTreeMap::new(),
             }),
@@ -155,7 +155,7 @@ impl LeaseManager {
     fn register(&self, renewal: &LeaseRenewal, wakeup: &Arc<Notify>) -> (HolderId, bool) {
         let mut locked = self.lock();
         let now = locked.now;
-        let LeaseState { table, polls } = &mut *locked.state;
+        let LeaseManagerState { table, polls } = &mut *locked.state;
         let holder = table.register(renewal.owner, renewal.holder, now + renewal.previous_term);
         table.record_contact(renewal.owner.session, now);
         if renewal.holder == Some(holder) {
@@ -404,7 +404,7 @@ impl LeaseManager {
     pub(super) fn tick(&self) {
         let mut locked = self.lock();
         let now = locked.now;
-        let LeaseState { table, polls } = &mut *locked.state;
+        let LeaseManagerState { table, polls } = &mut *locked.state;
         // Read under the lock, so that the session of every holder is included.
         self.term
             .read_local(|metadata| table.tick(|id| metadata.session(id).is_some(), now));

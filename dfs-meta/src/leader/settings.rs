@@ -192,7 +192,7 @@ pub struct CompactionSettings {
     /// Maximum number of jobs in total, which bounds the leader's memory.
     pub jobs_max: usize,
     /// Time after which a job without a result is cancelled.
-    pub lease: Duration,
+    pub job_timeout: Duration,
     /// Time for which a file gets no new job after one has failed.
     pub backoff: Duration,
     /// Pause between two scans over all files.
@@ -214,7 +214,7 @@ impl CompactionSettings {
             idle_time: Duration::ZERO,
             busy: thresholds,
             idle: thresholds,
-            lease: Duration::from_secs(20),
+            job_timeout: Duration::from_secs(20),
             backoff: Duration::from_secs(1),
             scan_interval: Duration::from_secs(10),
             ..Self::default()
@@ -244,7 +244,7 @@ impl Default for CompactionSettings {
             },
             jobs_per_node: 2,
             jobs_max: 128,
-            lease: Duration::from_secs(60),
+            job_timeout: Duration::from_secs(60),
             backoff: Duration::from_secs(10),
             scan_interval: Duration::from_secs(3600),
         }

@@ -142,10 +142,10 @@ fn backup_header(
     state: &MetaState,
     last_index: u64,
     last_term: u64,
-) -> backup::BackupHeader {
+) -> backup::MetadataBackupHeader {
     let counters = state.counters();
     let settings = state.settings();
-    backup::BackupHeader {
+    backup::MetadataBackupHeader {
         cluster_id: state
             .cluster_id()
             .map(|id| id.to_string())

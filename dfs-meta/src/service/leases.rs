@@ -7,7 +7,9 @@ use std::{
 
 use bytes::Bytes;
 use dfs_fsm::{AccessChecker, MetaState};
-use dfs_lease::{ExclusiveLease, ExclusiveMode, HolderId, HolderOwner, LeaseKey, Recall, TERM};
+use dfs_lease::{
+    ExclusiveLease, ExclusiveMode, HolderId, HolderOwner, LEASE_TERM, LeaseKey, Recall,
+};
 use dfs_proto::{
     HOLDER_HEADER,
     convert::{
@@ -80,7 +82,7 @@ pub(super) async fn handle_renew_leases(
         holder: (request.holder != 0).then_some(HolderId(request.holder)),
         acked: request.acked,
         wants_term: request.wants_term,
-        previous_term: Duration::from_millis(request.previous_term_ms).min(TERM),
+        previous_term: Duration::from_millis(request.previous_term_ms).min(LEASE_TERM),
         wait: Duration::from_millis(request.wait_ms).min(WAIT_MAX),
     };
     let mut outcome = leader.leases().renew(renewal).await?;

@@ -79,7 +79,7 @@ pub(super) async fn handle_register_node(
         node_id: node.0,
         cluster_id: id_bytes(cluster_id.as_bytes()),
         heartbeat_ms: millis(service.controller.settings().heartbeat),
-        epoch: leader.admission().epoch(),
+        epoch: leader.admission().cluster_epoch(),
     })
 }
 

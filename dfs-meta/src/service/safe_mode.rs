@@ -27,7 +27,8 @@ pub(super) async fn handle_safe_mode(
             let command = Command::EnterSafeMode(reason);
             // An emergency does not wait for a log that is stuck. That is applied after safe mode.
             let _pause =
-                tokio::time::timeout(dfs_lease::TERM, leader.leases().pause_exclusive()).await;
+                tokio::time::timeout(dfs_lease::LEASE_TERM, leader.leases().pause_exclusive())
+                    .await;
             service.controller.apply(command).await?;
             audit_trail::record(service, caller, "entered safe mode").await;
         }

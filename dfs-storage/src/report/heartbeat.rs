@@ -122,7 +122,7 @@ pub(crate) struct HeartbeatTask {
     repairs: RepairRunner,
     derivations: DerivationRunner,
     interval: Duration,
-    /// Highest (metadata epoch, leader term) seen in a response.
+    /// Highest (cluster epoch, leader term) seen in a response.
     term: (u64, u64),
     /// Incarnation of the leader that sent the last response.
     leader_incarnation: u64,

@@ -31,13 +31,13 @@ const COMMAND_TTL: Duration = Duration::from_secs(30);
 /// Delay before a failed deletion is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Epoch and term of the leader that sent a command.
-type Term = (u64, u64);
+/// Cluster epoch and Raft term of the leader that sent a command.
+type FencingToken = (u64, u64);
 
 #[derive(Clone, Copy, Debug)]
 struct DeleteCommand {
     id: ChunkId,
-    term: Term,
+    term: FencingToken,
     received_at: Instant,
 }
 
@@ -54,7 +54,7 @@ struct DeleteState {
     /// Failed deletions and the times at which they may be retried.
     retry_after: HashMap<ChunkId, Instant>,
     /// Term of the latest leader that sent a command.
-    term: Term,
+    term: FencingToken,
 }
 
 impl DeleteState {
@@ -80,7 +80,7 @@ impl DeleteQueue {
     }
 
     /// Queues delete commands from the leader of `term`.
-    pub(crate) fn submit(&self, ids: impl IntoIterator<Item = ChunkId>, term: Term) {
+    pub(crate) fn submit(&self, ids: impl IntoIterator<Item = ChunkId>, term: FencingToken) {
         let mut queued = self.queued.lock();
         let at = Instant::now();
         queued.term = term;

@@ -78,7 +78,7 @@ impl DerivationRunner {
         let jobs = Arc::clone(&self.jobs);
         let span = tracing::error_span!(parent: None, "job", kind, id);
         self.writes.node().tasks().spawn_job(span, async move {
-            let expired = |_| Err(RpcError::new(ErrorCode::TimedOut, "the lease expired"));
+            let expired = |_| Err(RpcError::new(ErrorCode::TimedOut, "the job timed out"));
             let result = timeout(Duration::from_millis(lease_ms), work).await;
             let outcome = result.unwrap_or_else(expired).unwrap_or_else(|error| {
                 tracing::info!(%error, "job failed");

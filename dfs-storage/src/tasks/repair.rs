@@ -1,6 +1,6 @@
 //! Executes repair jobs: sends local replicas to other nodes on the leader's command.
 //!
-//! A job is dropped when its lease expires, because the leader then reassigns it. Concurrency is
+//! A job is dropped when its job timeout expires, because the leader then reassigns it. Concurrency is
 //! limited to protect client I/O. Urgent jobs (chunks with one replica left) have their own
 //! capacity and never wait behind normal jobs.
 //!
@@ -10,7 +10,7 @@
 //! than transfer.
 //!
 //! A result is dropped if the queue of results is full or the leader stays unreachable. That is
-//! safe, because repair leases expire.
+//! safe, because repair jobs time out.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -182,8 +182,8 @@ struct RepairTask {
     target: NodeId,
     address: String,
     urgent: bool,
-    /// Lease expiry.
-    lease_end: Instant,
+    /// When the job times out.
+    deadline: Instant,
 }
 
 impl RepairTask {
@@ -196,7 +196,7 @@ impl RepairTask {
             target: NodeId(wire.target),
             address: wire.target_address.clone(),
             urgent: wire.urgent,
-            lease_end: Instant::now() + Duration::from_millis(wire.lease_ms),
+            deadline: Instant::now() + Duration::from_millis(wire.lease_ms),
         })
     }
 
@@ -292,12 +292,12 @@ impl RepairRunner {
 
     async fn execute(&self, running: &RunningRepair) {
         let job = &running.job;
-        let result = timeout_at(job.lease_end, self.send_replica(running))
+        let result = timeout_at(job.deadline, self.send_replica(running))
             .await
             .unwrap_or_else(|_| {
                 Err(RpcError::new(
                     ErrorCode::TimedOut,
-                    "the repair lease expired",
+                    "the repair job timed out",
                 ))
             });
         if let Err(error) = &result {
@@ -469,7 +469,7 @@ async fn send_results(
         };
         let sent = meta.send_within(REPORT_TIMEOUT, &request).await;
         if let Err(error) = sent {
-            tracing::info!(%error, jobs = request.outcomes.len(), "cannot report repair results; their leases will expire");
+            tracing::info!(%error, jobs = request.outcomes.len(), "cannot report repair results; the jobs will time out");
         }
     }
 }
@@ -487,7 +487,7 @@ mod tests {
             target: NodeId(1),
             address: String::new(),
             urgent,
-            lease_end: Instant::now(),
+            deadline: Instant::now(),
         }
     }
 

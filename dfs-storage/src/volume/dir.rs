@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! DIR/IDENTITY   TOML: kind, format, cluster id, node uuid, id and name, volume uuid,
-//!                metadata epoch, and the mount point of each of the node's volumes
+//!                cluster epoch, and the mount point of each of the node's volumes
 //! DIR/METADATA   last known addresses of the metadata nodes, one per line (a hint)
 //! DIR/TIMELINE   how far the metadata had advanced: epoch, proposer and log index
 //! DIR/LOCK       locked while a process uses the directory
@@ -128,7 +128,7 @@ pub enum VolumeDirError {
     },
     /// The metadata nodes have an older epoch than the identity file.
     #[error(
-        "data directory {path} has metadata epoch {ours}, but the metadata nodes have epoch \
+        "data directory {path} has cluster epoch {ours}, but the metadata nodes have epoch \
          {theirs}: they were replaced by a restore or rescue. Stop them and check --meta. If \
          there are no other metadata nodes, a clock was wrong during the restore: stop one \
          and run `dfs-meta rescue --epoch-above {ours}` on it"
@@ -163,7 +163,7 @@ pub struct NodeMembership {
     pub cluster: ClusterId,
     /// Node id within the cluster.
     pub node: NodeId,
-    /// Metadata epoch; increases when the metadata is restored or rescued.
+    /// Cluster epoch; increases when the metadata is restored or rescued.
     pub epoch: u64,
 }
 

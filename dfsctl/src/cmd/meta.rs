@@ -97,7 +97,7 @@ pub enum MetaCommand {
         "dfsctl meta backup /backups/dfs-meta.bak",
         "dfsctl meta backup --verify /backups/dfs-meta.bak",
     ])]
-    Backup(BackupArgs),
+    Backup(MetadataBackupArgs),
     /// Delete the data that only metadata backups hold
     ///
     /// Existing backups can then no longer restore files that have been changed, compacted or
@@ -151,7 +151,7 @@ pub enum MetaCommand {
 
 /// `dfsctl meta backup`.
 #[derive(Args, Debug)]
-pub struct BackupArgs {
+pub struct MetadataBackupArgs {
     /// File to write, or `-` for standard output; with --verify, the file to check
     #[arg(value_name = "FILE")]
     pub file: PathBuf,

@@ -287,7 +287,7 @@ fn describe_cache(cache: CacheMode) -> String {
         CacheMode::Brief => "names and attributes are cached for a fixed timeout".to_owned(),
         CacheMode::Lost { since_ms } => {
             let since = HumanDuration(Duration::from_millis(since_ms));
-            format!("not in use, because the leader has not renewed the leases for {since}")
+            format!("not in use, because the leader has not renewed the cache leases for {since}")
         }
     }
 }

@@ -120,7 +120,7 @@ fn full_read_after_warmup_and_remount_fetches_nothing() -> Result<()> {
         .meta_flag("--compaction-rate", "0")
         .start()?;
     let dir = cluster.dir().join("cache");
-    // The write-behind queue is smaller than the data set, which is in the page cache.
+    // The fill queue is smaller than the data set, which is in the page cache.
     let options = format!("mem=64M,short_circuit=on,cache_dir={}", dir.display());
     let mut first = cluster.mount_with(&options)?;
     let set = write_data_set(first.path())?;
@@ -156,7 +156,7 @@ fn reads_fill_cache_with_only_the_fetched_blocks() -> Result<()> {
         File::open(mount.join("f"))?.read_exact_at(&mut block, CHUNK as u64 / 2)?;
         ensure!(block == content[CHUNK / 2..][..4096]);
         ensure!(expected_requests.contains(&stat(mount.path(), "/reads/storage_requests")?));
-        // Waits for the write-behind queue.
+        // Waits for the fill queue.
         warmup_ok(&mount.join("empty"))?;
         ensure!(stat(mount.path(), "/disk_cache/used_bytes")? < 64 << 10);
     }

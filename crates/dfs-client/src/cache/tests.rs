@@ -46,7 +46,7 @@ impl TestChunk {
     }
 
     async fn store_range(&self, cache: &DiskCache, range: Range<usize>) {
-        cache.write_behind(&self.chunk, range.start, &[self.data.slice(range)]);
+        cache.fill_in_background(&self.chunk, range.start, &[self.data.slice(range)]);
         cache.flush().await.expect("the cache is writable");
     }
 
@@ -222,7 +222,7 @@ async fn second_process_reads_and_takes_over_when_first_exits() {
     old.store(&first).await;
     let second = start(dir.path(), 1 << 20);
     assert!(old.is_cached(&second).await);
-    second.write_behind(&new.chunk, 0, std::slice::from_ref(&new.data));
+    second.fill_in_background(&new.chunk, 0, std::slice::from_ref(&new.data));
     let outcome = second.flush().await;
     assert!(matches!(outcome, Err(DiskCacheError::Locked { .. })));
     assert_eq!(usage(dir.path()).0, 1);

@@ -22,7 +22,7 @@ use super::{
     context::FileContext,
     layout_cache::LayoutCache,
     new_inode::PendingInode,
-    salvage::Salvage,
+    salvage::SalvagedWrites,
     transaction::{Cleanup, Transaction, UploadGroup},
 };
 use crate::{
@@ -240,7 +240,9 @@ impl<F: Clone> FileLayers<F> {
             let pending = self.pending_inode.as_ref().map(PendingInode::inode);
             let name = pending.map(|inode| DentryName::new(inode.parent, &inode.name));
             let base_size = self.attr.size;
-            if let Some(salvage) = Salvage::take(self.transactions_mut(), base_size, attr, name) {
+            if let Some(salvage) =
+                SalvagedWrites::take(self.transactions_mut(), base_size, attr, name)
+            {
                 salvage.start();
             }
         }

@@ -41,7 +41,7 @@ struct SalvagedChunk {
 }
 
 /// The data that a failed file has not committed.
-pub(super) struct Salvage {
+pub(super) struct SalvagedWrites {
     context: Arc<FileContext>,
     /// The attributes of the file, including its changes.
     attr: Attr,
@@ -50,7 +50,7 @@ pub(super) struct Salvage {
     chunks: Vec<SalvagedChunk>,
 }
 
-impl Salvage {
+impl SalvagedWrites {
     /// Takes the data out of `transactions`, lowest first, which lie on `base_size` committed bytes.
     /// Returns `None` if there is none.
     pub(super) fn take<'a, F: 'a>(

@@ -176,7 +176,7 @@ impl ChunkReader {
                 .fetcher
                 .fetch(chunk, missing.start, missing.len())
                 .await?;
-            disk_cache.write_behind(chunk, missing.start, fetched.as_slice());
+            disk_cache.fill_in_background(chunk, missing.start, fetched.as_slice());
             pieces.extend_from_slice(fetched.as_slice());
         }
         pieces.push(cached.tail);
@@ -220,7 +220,7 @@ impl ChunkReader {
             let first_block = range.offset / BLOCK_BYTES;
             self.blocks.put(range.chunk.id, first_block, &data);
             if let Some(disk_cache) = &self.disk_cache {
-                disk_cache.write_behind(&range.chunk, range.offset, data.as_slice());
+                disk_cache.fill_in_background(&range.chunk, range.offset, data.as_slice());
             }
         }
     }

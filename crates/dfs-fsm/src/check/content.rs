@@ -141,7 +141,7 @@ fn check_unlinked_inodes(state: &CoreState, tree: &CurrentTree, violations: &mut
     let mut trees = 0;
     for (ino, inode) in &tree.inodes {
         let has_valid_epoch = match inode.unlinked_in {
-            Some(epoch) => inode.nlink == 0 && epoch <= state.subvolumes().epoch(),
+            Some(epoch) => inode.nlink == 0 && epoch <= state.subvolumes().snapshot_epoch(),
             None => inode.nlink > 0,
         };
         violations.require(has_valid_epoch, || {

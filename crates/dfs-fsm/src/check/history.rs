@@ -56,7 +56,7 @@ fn read_versions<K: Key, V: TableValue>(
         let Range { start, end } = old.epochs;
         let current = history::written_in(state.tables(), table, &old.key);
         let is_valid = start < end
-            && end <= current.unwrap_or(state.subvolumes().epoch())
+            && end <= current.unwrap_or(state.subvolumes().snapshot_epoch())
             && previous.is_none_or(|(other, until)| other != key || until <= start);
         violations.require(is_valid, || {
             let table = table.id().name();

@@ -32,7 +32,7 @@ pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Viol
                 format!("snapshot {id}: the name is not unique")
             });
             let is_valid = id.slot() != 0
-                && id < state.subvolumes().epoch()
+                && id < state.subvolumes().snapshot_epoch()
                 && state.subvolumes().snapshot(id) == Some(snapshot)
                 && !subvolume.is_converting();
             violations.require(is_valid, || {

@@ -35,7 +35,7 @@ pub(crate) struct SubvolumeTable {
 struct StoredSubvolumeHeader {
     #[prost(uint32, tag = "1")]
     last_subvolume: u32,
-    /// See [`SubvolumeTable::epoch`].
+    /// See [`SubvolumeTable::snapshot_epoch`].
     #[prost(uint32, tag = "2")]
     epoch: u32,
     /// The highest generation of any `.snapshot` directory. One counter serves all of them, because
@@ -274,9 +274,9 @@ impl SubvolumeTable {
 
     // Snapshots
 
-    /// The current epoch. A snapshot contains the records written in the epochs up to its id, and
+    /// The current snapshot epoch. A snapshot contains the records written in the epochs up to its id, and
     /// taking it starts a new epoch.
-    pub(crate) fn epoch(&self) -> SnapshotId {
+    pub(crate) fn snapshot_epoch(&self) -> SnapshotId {
         SnapshotId(self.header.epoch)
     }
 
@@ -338,10 +338,12 @@ impl SubvolumeTable {
         new: &NewSnapshot<'_>,
         nested_targets: Vec<NestedTarget>,
     ) -> SnapshotId {
-        while self.epoch().slot() == 0 || self.by_slot.contains_key(&self.epoch().slot()) {
+        while self.snapshot_epoch().slot() == 0
+            || self.by_slot.contains_key(&self.snapshot_epoch().slot())
+        {
             self.header.epoch += 1;
         }
-        let id = self.epoch();
+        let id = self.snapshot_epoch();
         self.header.epoch += 1;
         let snapshot = Arc::new(SnapshotRecord {
             id,
@@ -403,8 +405,8 @@ impl SubvolumeTable {
 
     /// The id of the subvolume's next snapshot after `id`, or the current epoch if there is none.
     pub(crate) fn end_of(&self, subvolume: SubvolumeId, id: SnapshotId) -> SnapshotId {
-        self.first_snapshot_in(subvolume, SnapshotId(id.0 + 1)..self.epoch())
-            .unwrap_or(self.epoch())
+        self.first_snapshot_in(subvolume, SnapshotId(id.0 + 1)..self.snapshot_epoch())
+            .unwrap_or(self.snapshot_epoch())
     }
 
     fn touch_snapshot_directory(&mut self, now_ns: i64, id: SubvolumeId) {

@@ -12,7 +12,7 @@ use dfs_types::{
     Attr, ChunkRef, ChunkSlice, CredentialId, ErrorCode, InodeId, SessionId, SetAttr, SubvolumeId,
     Timestamp,
     attr::CAPABILITY_XATTR,
-    commit::{CommitPrecondition, Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
+    commit::{CommitPrecondition, Edit, FileCommit, INODE_NUMBER_LEASE_MAX, NewInode, NewLink},
     subvolume::Usage,
 };
 
@@ -578,7 +578,7 @@ pub(crate) fn lease_inodes(
     session: SessionId,
     count: u32,
 ) -> ApplyResult {
-    if !(1..=INODE_LEASE_MAX).contains(&count) {
+    if !(1..=INODE_NUMBER_LEASE_MAX).contains(&count) {
         return Err(ApplyError::InvalidLeaseCount { count });
     }
     let restricted = state.cluster().sessions().restricted_credential(session);

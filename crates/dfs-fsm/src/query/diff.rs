@@ -96,7 +96,7 @@ impl SnapshotComparison {
             },
             new: TreeVersion { root, snapshot: to },
             old_epoch: from,
-            new_epoch: to.unwrap_or(state.subvolumes().epoch()),
+            new_epoch: to.unwrap_or(state.subvolumes().snapshot_epoch()),
         })
     }
 

@@ -32,7 +32,7 @@ use crate::{
 
 /// The field that is appended to every versioned record.
 #[derive(Message)]
-pub(crate) struct EpochField {
+pub(crate) struct SnapshotEpochField {
     #[prost(uint32, tag = "15")]
     pub(crate) written_in: u32,
 }
@@ -235,8 +235,8 @@ pub(crate) fn history_key(table: TableId, key: &[u8], until: SnapshotId) -> KeyB
 }
 
 pub(crate) fn epoch_of(tables: &Tables, table: TableId, value: &[u8]) -> SnapshotId {
-    match EpochField::decode(value) {
+    match SnapshotEpochField::decode(value) {
         Ok(field) => SnapshotId(field.written_in),
-        Err(_) => tables.invalid(table, "the epoch of a record cannot be decoded"),
+        Err(_) => tables.invalid(table, "the snapshot epoch of a record cannot be decoded"),
     }
 }

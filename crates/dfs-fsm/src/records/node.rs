@@ -42,7 +42,7 @@ pub struct StorageNode {
 /// precedes every position.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct SavedPosition {
-    /// The epoch for storage nodes.
+    /// The cluster epoch for storage nodes.
     pub epoch: u64,
     /// A log index in that epoch.
     pub index: u64,

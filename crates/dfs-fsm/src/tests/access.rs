@@ -7,7 +7,7 @@ use dfs_proto::{
 use dfs_types::{
     Attr, CredentialId, ErrorCode, InodeId, SessionId, SetAttr, SetTime, Uuid,
     attr::CAPABILITY_XATTR,
-    commit::{Edit, FileCommit, INODE_LEASE_MAX, NewLink},
+    commit::{Edit, FileCommit, INODE_NUMBER_LEASE_MAX, NewLink},
     credential::{AccessScope, Credential, IdentityMapping, NOBODY},
     lock::LockMode,
 };
@@ -289,7 +289,7 @@ fn inode_numbers_come_from_a_pool_at_a_limited_rate() {
     let other = tenant.fixture.lease(tenant.admin, 10);
     let lease = || {
         Op::LeaseInodes(v1::LeaseInodes {
-            count: INODE_LEASE_MAX,
+            count: INODE_NUMBER_LEASE_MAX,
         })
     };
     let granted = (0..100).take_while(|_| tenant.fixture.run(tenant.session, lease()).is_ok());

@@ -8,7 +8,7 @@ use std::sync::{
 use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
     ChunkRef, ErrorCode, FileKind, InodeId, MetaGroupId, SessionId, SetAttr, SetTime, Timestamp,
-    commit::{CommitPrecondition, Edit, FileCommit, INODE_LEASE_MAX, NewInode, NewLink},
+    commit::{CommitPrecondition, Edit, FileCommit, INODE_NUMBER_LEASE_MAX, NewInode, NewLink},
     layout::FILE_SIZE_MAX,
 };
 
@@ -71,7 +71,7 @@ fn leases_are_disjoint_and_recorded_in_the_session() {
     let mut fixture = Fixture::new();
     let a = fixture.session(1);
     let b = fixture.session(2);
-    for count in [0, INODE_LEASE_MAX + 1] {
+    for count in [0, INODE_NUMBER_LEASE_MAX + 1] {
         let code = fixture.code(a, Op::LeaseInodes(v1::LeaseInodes { count }));
         assert_eq!(code, ErrorCode::InvalidArgument);
     }

@@ -88,7 +88,9 @@ impl Retirement {
 
     /// Adds the entry. The caller updates the references to the inode's chunks.
     pub(crate) fn record(self, state: &mut CoreState, inode: &mut InodeUpdate) {
-        inode.unlinked_in.get_or_insert(state.subvolumes().epoch());
+        inode
+            .unlinked_in
+            .get_or_insert(state.subvolumes().snapshot_epoch());
         let id = inode.ino();
         match self {
             Self::Trash(entry) => {

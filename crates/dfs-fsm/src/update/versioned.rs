@@ -6,7 +6,7 @@ use prost::Message;
 use crate::{
     core_state::CoreState,
     kv::{Key, RawBytes, TableId, TableSchema, TableValue, Tables, encode_key},
-    query::history::{self, EpochField, ReferencesField},
+    query::history::{self, ReferencesField, SnapshotEpochField},
     records::{ChangeEvent, ChangeKey, HistoryScope, change_index},
 };
 
@@ -27,8 +27,8 @@ pub(super) fn put<K: Key, V: TableValue>(
 ) {
     let key = encode_key(key);
     preserve(state, scope, table.id(), &key);
-    let epoch = EpochField {
-        written_in: state.subvolumes().epoch().0,
+    let epoch = SnapshotEpochField {
+        written_in: state.subvolumes().snapshot_epoch().0,
     };
     // Concatenated protobuf messages are one message with the fields of both.
     let mut value = value.encode();
@@ -45,7 +45,7 @@ pub(super) fn note_added<K: Key, V: TableValue>(
     scope: HistoryScope,
     key: &K,
 ) {
-    let epoch = state.subvolumes().epoch();
+    let epoch = state.subvolumes().snapshot_epoch();
     for subvolume in state.subvolumes().with_snapshots_of(scope.subvolume) {
         let change = ChangeKey::new(
             subvolume,
@@ -81,7 +81,7 @@ fn preserve(state: &mut CoreState, scope: HistoryScope, table: TableId, key: &[u
         return OldVersion::Dropped;
     };
     let since = history::epoch_of(state.tables(), table, &value);
-    let until = scope.until.unwrap_or(state.subvolumes().epoch());
+    let until = scope.until.unwrap_or(state.subvolumes().snapshot_epoch());
     let mut references = 0;
     for subvolume in subvolumes {
         let snapshot = state

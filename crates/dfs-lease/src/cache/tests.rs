@@ -1,12 +1,12 @@
 use super::*;
-use crate::TERM;
+use crate::LEASE_TERM;
 
 const DIR: InodeId = InodeId(1);
 const NOW: Duration = Duration::ZERO;
 
 fn table(bytes_max: usize) -> CacheTable<()> {
     let mut table = CacheTable::new(bytes_max);
-    table.begin_term(TERM);
+    table.begin_term(LEASE_TERM);
     table
 }
 
@@ -53,7 +53,7 @@ fn only_names_in_the_listed_range_are_known_to_be_absent() {
     insert(&mut table, "d", "fh", true, stamp);
     assert_eq!(list(&mut table).as_deref(), Some("bdfh"));
     assert_eq!(exists(&mut table, ".snapshot"), None);
-    assert_eq!(table.entry(DIR, b"b", TERM), None);
+    assert_eq!(table.entry(DIR, b"b", LEASE_TERM), None);
 }
 
 #[test]

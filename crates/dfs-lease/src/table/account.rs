@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::TERM;
+use crate::LEASE_TERM;
 
 /// Shorter delays are normal, and are not counted.
 const LATE: Duration = Duration::from_millis(200);
 /// The delay per [`PERIOD`] at which a credential is suspended. One crash stays below it.
-const DELAY_MAX: Duration = TERM.saturating_mul(3);
+const DELAY_MAX: Duration = LEASE_TERM.saturating_mul(3);
 /// The time over which delays add up, and the length of a suspension.
 const PERIOD: Duration = Duration::from_secs(60);
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use dfs_types::{InodeId, SessionId};
 
-use crate::TERM;
+use crate::LEASE_TERM;
 
 /// The cost within one term at which an inode is contended.
 const COST_MAX: u32 = 32;
@@ -62,7 +62,7 @@ impl ContentionTracker {
             Some(Contention::Contended { .. }) => return false,
             Some(Contention::Watched { cost, until }) => (cost + added, *until),
             None if added == 0 => return false,
-            None => (added, now + TERM),
+            None => (added, now + LEASE_TERM),
         };
         let next = if cost < COST_MAX {
             Contention::Watched { cost, until }

@@ -10,7 +10,7 @@ use std::{
 use dfs_types::{InodeId, SessionId, SubvolumeId};
 
 use super::HolderOwner;
-use crate::{ExclusiveMode, HolderId, TERM};
+use crate::{ExclusiveMode, HolderId, LEASE_TERM};
 
 /// Time after a recall during which its directory is not leased exclusively.
 const COOL_DOWN: Duration = Duration::from_secs(5);
@@ -229,7 +229,7 @@ impl ExclusiveTracker {
         if let Some(tenure) = self.tenures.get_mut(&session)
             && tenure.state != TenureState::Held
         {
-            tenure.alive_until = tenure.alive_until.max(now + TERM);
+            tenure.alive_until = tenure.alive_until.max(now + LEASE_TERM);
         }
     }
 

@@ -8,7 +8,7 @@ use std::{
 
 use dfs_types::{CredentialId, SessionId};
 
-use crate::{LeaseKey, Recall, TERM};
+use crate::{LEASE_TERM, LeaseKey, Recall};
 
 /// Number of recalls without a grant in between, after which a lease on a directory ends. Its holder
 /// has probably lost interest, and should stop delaying the writers there.
@@ -118,7 +118,7 @@ impl Holder {
     }
 
     pub(super) fn begin_term(&mut self, now: Duration) {
-        self.term_end = self.term_end.max(now + TERM);
+        self.term_end = self.term_end.max(now + LEASE_TERM);
     }
 
     pub(super) fn lease_count(&self) -> usize {

@@ -58,12 +58,12 @@ fn silent_holder_delays_changes_once() {
     let id = active_holder(&mut table, 1, START);
     assert!(lease(&mut table, id, DIR, START) && lease(&mut table, id, InodeId(2), START));
     assert_eq!(change(&mut table, InodeId(3), &[], START), START);
-    assert_eq!(change(&mut table, DIR, &[], START), TERM);
-    assert_eq!(change(&mut table, InodeId(2), &[], TERM), TERM);
+    assert_eq!(change(&mut table, DIR, &[], START), LEASE_TERM);
+    assert_eq!(change(&mut table, InodeId(2), &[], LEASE_TERM), LEASE_TERM);
     let stats = table.holder_stats(SessionId(1));
     assert_eq!(
         (stats.delay, stats.last_delayed),
-        (TERM, Some(WRITER.session))
+        (LEASE_TERM, Some(WRITER.session))
     );
 }
 
@@ -83,10 +83,10 @@ fn name_is_not_leased_until_its_last_change_has_ended() {
 fn new_leader_waits_until_the_terms_of_inherited_sessions_have_ended() {
     let sessions = [WRITER.session, SessionId(1), SessionId(2)];
     let mut table = LeaseTable::new(LeaseLimits::default(), 0, sessions, START);
-    table.register(owner(1), None, TERM / 4);
-    assert_eq!(change(&mut table.clone(), DIR, &[], START), TERM);
+    table.register(owner(1), None, LEASE_TERM / 4);
+    assert_eq!(change(&mut table.clone(), DIR, &[], START), LEASE_TERM);
     table.close_session(SessionId(2));
-    assert_eq!(change(&mut table, DIR, &[], START), TERM / 4);
+    assert_eq!(change(&mut table, DIR, &[], START), LEASE_TERM / 4);
 }
 
 #[test]
@@ -99,17 +99,17 @@ fn directory_of_many_readers_gets_no_leases_while_it_changes() {
     change(&mut table, DIR, &readers, START);
     let recalls = table.stats(START).recalls;
 
-    let mut now = TERM;
+    let mut now = LEASE_TERM;
     for _ in 0..10 {
         table.tick(|_| true, now);
         for id in &readers {
             assert!(table.begin_term(*id, now) && !lease(&mut table, *id, DIR, now));
         }
         assert_eq!(change(&mut table, DIR, &[], now), now);
-        now += TERM;
+        now += LEASE_TERM;
     }
     assert_eq!(table.stats(now).recalls, recalls);
-    assert!(lease(&mut table, readers[0], DIR, now + 5 * TERM));
+    assert!(lease(&mut table, readers[0], DIR, now + 5 * LEASE_TERM));
 }
 
 #[test]
@@ -120,9 +120,9 @@ fn unused_lease_stops_delaying_writers() {
     for _ in 0..100 {
         assert_eq!(change(&mut table, DIR, &[id], START), START);
     }
-    table.begin_term(id, TERM);
-    assert_eq!(change(&mut table, DIR, &[], TERM), TERM);
-    assert_eq!(table.stats(TERM).leases, 0);
+    table.begin_term(id, LEASE_TERM);
+    assert_eq!(change(&mut table, DIR, &[], LEASE_TERM), LEASE_TERM);
+    assert_eq!(table.stats(LEASE_TERM).leases, 0);
 }
 
 #[test]
@@ -173,10 +173,10 @@ fn leases_are_bounded_and_idle_holders_make_room() {
             .count()
     });
     assert_eq!(granted, [8, 2]);
-    table.begin_term(holders[1], TERM);
-    table.tick(|_| true, TERM);
+    table.begin_term(holders[1], LEASE_TERM);
+    table.tick(|_| true, LEASE_TERM);
     assert_eq!(table.batch(holders[0]), None);
-    assert!(lease(&mut table, holders[1], InodeId(99), TERM));
+    assert!(lease(&mut table, holders[1], InodeId(99), LEASE_TERM));
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn change_that_was_not_announced_is_recalled_before_its_response() {
     assert_eq!(table.grant_inode(id, file, Some(DIR), stamp, START), None);
 
     let mut wait = table.unannounced_wait(None, START);
-    assert_eq!(table.poll_wait(&mut wait, START), Some(TERM));
+    assert_eq!(table.poll_wait(&mut wait, START), Some(LEASE_TERM));
     let batch = table.batch(id).expect("registered");
     assert_eq!(batch.recalls, [Recall::Inode(file)]);
     table.acknowledge(id, batch.position);
@@ -202,8 +202,8 @@ fn replaced_holder_is_awaited_by_others_until_its_term_ends() {
     let mut table = table();
     let old = active_holder(&mut table, 1, START);
     assert!(lease(&mut table, old, DIR, START));
-    let new = active_holder(&mut table, 1, TERM / 2);
-    assert_eq!(change(&mut table, DIR, &[new], TERM / 2), TERM);
+    let new = active_holder(&mut table, 1, LEASE_TERM / 2);
+    assert_eq!(change(&mut table, DIR, &[new], LEASE_TERM / 2), LEASE_TERM);
 }
 
 #[test]
@@ -237,8 +237,8 @@ fn large_change_outwaits_many_holders_instead_of_recalling_each_name() {
         assert_eq!(batch.recalls, [Recall::Directory(DIR)]);
         table.acknowledge(id, batch.position);
     }
-    assert_eq!(table.poll_wait(&mut wait, START), Some(TERM));
-    assert_eq!(table.poll_wait(&mut wait, TERM), None);
+    assert_eq!(table.poll_wait(&mut wait, START), Some(LEASE_TERM));
+    assert_eq!(table.poll_wait(&mut wait, LEASE_TERM), None);
 }
 
 #[test]
@@ -294,12 +294,12 @@ fn reader_of_a_file_limits_the_mode_until_it_is_idle() {
     assert!(read(&mut table, START).is_empty());
 
     assert_eq!(
-        write_behind(&mut table, writer, TERM),
+        write_behind(&mut table, writer, LEASE_TERM),
         Some(ExclusiveMode::WriteBehind)
     );
     assert_eq!(acknowledge_all(&mut table, reader), [Recall::Inode(FILE)]);
-    assert_eq!(grant(&mut table, TERM), None);
-    assert!(!lease(&mut table, reader, DIR, TERM));
+    assert_eq!(grant(&mut table, LEASE_TERM), None);
+    assert!(!lease(&mut table, reader, DIR, LEASE_TERM));
 }
 
 #[test]
@@ -308,11 +308,11 @@ fn read_waits_for_the_log_and_cools_the_directory_down() {
     let writer = active_holder(&mut table, 1, START);
     write_behind(&mut table, writer, START);
     let mut wait = read(&mut table, START);
-    assert_eq!(table.poll_exclusive(&mut wait, START), Some(TERM));
+    assert_eq!(table.poll_exclusive(&mut wait, START), Some(LEASE_TERM));
     assert_eq!(acknowledge_all(&mut table, writer), [Recall::Exclusive]);
     assert_eq!(table.poll_exclusive(&mut wait, START), None);
-    assert_eq!(write_behind(&mut table, writer, TERM), None);
-    assert!(write_behind(&mut table, writer, 5 * TERM).is_some());
+    assert_eq!(write_behind(&mut table, writer, LEASE_TERM), None);
+    assert!(write_behind(&mut table, writer, 5 * LEASE_TERM).is_some());
 }
 
 /// Returns for how long a read waits for a holder that stays in contact for `alive`.
@@ -340,8 +340,8 @@ fn recall_time(is_restricted: bool, alive: Duration) -> Duration {
 #[test]
 fn recall_waits_while_the_holder_is_in_contact() {
     let minute = Duration::from_secs(60);
-    assert_eq!(recall_time(false, Duration::ZERO), TERM);
-    assert_eq!(recall_time(false, minute), minute + TERM);
+    assert_eq!(recall_time(false, Duration::ZERO), LEASE_TERM);
+    assert_eq!(recall_time(false, minute), minute + LEASE_TERM);
     assert_eq!(recall_time(true, minute), Duration::from_secs(20));
 }
 

@@ -27,7 +27,7 @@ use dfs_os::{
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
 };
-use dfs_process::backup::{self, BackupError};
+use dfs_process::backup::{self, MetadataBackupError};
 use dfs_rpc::security::{AuthorityError, CertificateIssuer, CredentialsError};
 use dfs_types::{
     ClusterId,
@@ -67,7 +67,7 @@ pub enum RecoveryError {
         /// The backup file.
         path: PathBuf,
         /// The cause.
-        source: BackupError,
+        source: MetadataBackupError,
     },
     /// The clock of this machine, or of the node that created the backup, is wrong.
     #[error(
@@ -161,9 +161,9 @@ pub fn restore<'a>(
     me: &'a Member,
     epoch_above: Option<u64>,
     credentials: Option<&'a Path>,
-) -> BoxFuture<'a, Result<(backup::BackupHeader, u64), RecoveryError>> {
+) -> BoxFuture<'a, Result<(backup::MetadataBackupHeader, u64), RecoveryError>> {
     Box::pin(async move {
-        let bad = |source: BackupError| RecoveryError::Backup {
+        let bad = |source: MetadataBackupError| RecoveryError::Backup {
             path: from.to_owned(),
             source,
         };
@@ -206,7 +206,7 @@ pub fn restore<'a>(
         let state = staged.state();
         let cluster = state
             .cluster_id()
-            .ok_or_else(|| bad(BackupError::Corrupt("it has no cluster id")))?;
+            .ok_or_else(|| bad(MetadataBackupError::Corrupt("it has no cluster id")))?;
         if let Some(path) = credentials {
             write_credentials(state, me, path)?;
         }
@@ -548,7 +548,7 @@ mod tests {
     }
 
     fn write(path: &Path, created_ns: i64, state: &MetaState) {
-        let head = backup::BackupHeader {
+        let head = backup::MetadataBackupHeader {
             cluster_id: CLUSTER.to_string(),
             epoch: 7,
             created_ns,

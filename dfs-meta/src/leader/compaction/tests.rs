@@ -468,12 +468,12 @@ fn verifier_is_another_node_unless_the_cluster_has_only_one() {
 fn result_is_accepted_once_and_only_from_the_running_job() {
     let mut cluster = cluster();
     cluster.create_fragmented("file", 1, 100);
-    let lease = CompactionSettings::default().lease;
+    let job_timeout = CompactionSettings::default().job_timeout;
 
     let expired = cluster.wait_for_jobs().remove(0);
     let node = expired.spec().runners()[0];
     assert!(cluster.table.job(expired.chunk()).is_some());
-    cluster.now += lease;
+    cluster.now += job_timeout;
     let accepted = cluster.table.accept_result(node, expired.id(), cluster.now);
     assert!(accepted.is_none());
 
@@ -499,8 +499,8 @@ fn result_is_accepted_once_and_only_from_the_running_job() {
     assert!(table.accept_result(node, job.id(), now).is_none());
 
     // The new chunk stays protected for as long as the proposal takes.
-    table.expire(now + lease * 2, |_| None);
-    table.fail_lost_derivations(node, &[], now + lease * 2);
+    table.expire(now + job_timeout * 2, |_| None);
+    table.fail_lost_derivations(node, &[], now + job_timeout * 2);
     assert!(table.job(job.chunk()).is_some());
 }
 
@@ -513,7 +513,7 @@ fn job_that_is_never_collected_delays_its_file() {
         cluster.plan_on(&NODES);
     }
     let settings = CompactionSettings::default();
-    cluster.now += settings.lease + TICK;
+    cluster.now += settings.job_timeout + TICK;
     let expired_at = cluster.now;
     cluster.plan_on(&NODES);
     assert_eq!(cluster.table.failures(JobKind::Compaction), 1);

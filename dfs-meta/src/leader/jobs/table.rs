@@ -668,7 +668,7 @@ impl JobTable {
                 self.settings.repair.job_timeout_for(copy.length) * (1 << doublings)
             }
             JobSpec::Trim(_) => TRIM_TIMEOUT,
-            JobSpec::Compaction(_) => self.settings.compaction.lease,
+            JobSpec::Compaction(_) => self.settings.compaction.job_timeout,
             JobSpec::Stripe(job) => {
                 // Twice the time of a copy per four chunks to read.
                 let reads = job.stripe.data_count().div_ceil(4) as u32;

@@ -88,7 +88,7 @@ const MODE_SETGID: u32 = 0o2000;
 const REFUSED_INODE: InodeId = InodeId(0);
 
 /// No claim on a directory has this epoch.
-const BROKEN_EPOCH: u64 = 0;
+const BROKEN_CLAIM_EPOCH: u64 = 0;
 
 /// Identifies a mutation across retries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -605,7 +605,7 @@ impl ReservationTable {
             .flat_map(|change| &mut change.directories)
         {
             if contested.contains(&InodeId(dir.ino)) {
-                dir.epoch = BROKEN_EPOCH;
+                dir.epoch = BROKEN_CLAIM_EPOCH;
             }
         }
     }

@@ -72,7 +72,7 @@ impl Scenario {
         let cluster = TestCluster::start(LeaderSettings {
             orphan_grace: ORPHAN_GRACE,
             compaction: CompactionSettings {
-                lease: 2 * TIMEOUT,
+                job_timeout: 2 * TIMEOUT,
                 backoff: 2 * TIMEOUT,
                 // Only the commit can make the file a candidate.
                 scan_interval: 10 * TIMEOUT,

@@ -18,19 +18,19 @@ use dfs_os::{
     atomic_file,
     failpoint::{self, Failpoint},
 };
-use dfs_process::backup::{self, BackupHeader};
+use dfs_process::backup::{self, MetadataBackupHeader};
 use dfs_proto::v1::{
     DeleteOrphansRequest, FinishBackupRequest, FinishRestoreRequest, ReleaseBackupsRequest,
 };
 use dfs_types::{ErrorCode, units::format_utc};
 use serde_json::json;
 
-use super::BackupArgs;
+use super::MetadataBackupArgs;
 use crate::{context::Context, local::find_program, output::Output, table::detail_lines};
 
 const BUFFER_BYTES: usize = 1 << 20;
 
-pub(super) fn backup(context: &Context, args: &BackupArgs) -> Result<(), CliError> {
+pub(super) fn backup(context: &Context, args: &MetadataBackupArgs) -> Result<(), CliError> {
     let hold_s = u32::try_from(args.hold.0.as_millis().div_ceil(1000)).map_err(|_| {
         CliError::usage(format!(
             "cannot hold a backup for {}: the limit is 136 years",
@@ -42,7 +42,7 @@ pub(super) fn backup(context: &Context, args: &BackupArgs) -> Result<(), CliErro
     Ok(())
 }
 
-fn store(context: &Context, args: &BackupArgs, hold_s: u32) -> Result<(), CliError> {
+fn store(context: &Context, args: &MetadataBackupArgs, hold_s: u32) -> Result<(), CliError> {
     let file = args.file.as_path();
     let write_error =
         |error: io::Error| CliError::io(format!("cannot write {}", file.display()), &error);
@@ -139,7 +139,7 @@ fn write(context: &Context, hold_s: u32, path: &Path) -> Result<(), CliError> {
     file.sync_all().map_err(write_error)
 }
 
-fn read(path: &Path) -> Result<(BackupHeader, u64), CliError> {
+fn read(path: &Path) -> Result<(MetadataBackupHeader, u64), CliError> {
     let file = File::open(path)
         .map_err(|error| CliError::io(format!("cannot read {}", path.display()), &error))?;
     backup::verify(file).map_err(|error| CliError::local(format!("{}: {error}", path.display())))
@@ -150,10 +150,15 @@ pub(super) fn verify(context: &Context, file: &Path) -> Result<(), CliError> {
     print(context.out, file, &header, length)
 }
 
-fn print(out: Output, file: &Path, header: &BackupHeader, length: u64) -> Result<(), CliError> {
+fn print(
+    out: Output,
+    file: &Path,
+    header: &MetadataBackupHeader,
+    length: u64,
+) -> Result<(), CliError> {
     let file = file.display().to_string();
     let as_of = format!(
-        "{} UTC, entry {} of term {}",
+        "{} UTC, entry {} of Raft term {}",
         format_utc(header.created_ns),
         header.last_index,
         header.last_term

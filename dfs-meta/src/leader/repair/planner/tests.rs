@@ -828,12 +828,12 @@ fn failed_source_is_not_chosen_again() {
 #[test]
 fn job_timeout_doubles_after_each_expiry() {
     let mut fixture = Fixture::new(&[Alive, Dead, Dead, Alive]);
-    let lease = settings().job_timeout;
+    let job_timeout = settings().job_timeout;
     for factor in [1, 2, 4, 4] {
         assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), Ok(()));
         fixture.issue(NodeId(1));
-        assert_eq!(fixture.job(1).timeout(), lease * factor);
-        assert_eq!(fixture.advance((lease * factor).as_secs()), 0);
+        assert_eq!(fixture.job(1).timeout(), job_timeout * factor);
+        assert_eq!(fixture.advance((job_timeout * factor).as_secs()), 0);
         assert_eq!(fixture.advance(1), 1, "the job has timed out");
         fixture.advance(60);
     }

@@ -356,6 +356,8 @@ fn relative_links_resolve() -> Result<()> {
                     .next()
                     .unwrap_or_default()
                     .trim_end_matches('`');
+                // A link to a method may name its type too.
+                let function = function.rsplit("::").next().unwrap_or(function);
                 let code = fs::read_to_string(&path)?;
                 let is_there = code
                     .split(&format!("fn {function}"))

@@ -14,6 +14,7 @@ mod error;
 mod file_count;
 mod file_store;
 pub mod footer;
+#[cfg(feature = "test-support")]
 pub mod inspect;
 mod listing;
 mod quarantine;

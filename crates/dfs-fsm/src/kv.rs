@@ -18,7 +18,6 @@
 
 mod fault;
 mod key;
-mod memory;
 mod meter;
 mod store;
 mod table;
@@ -26,7 +25,6 @@ mod tables;
 
 pub use fault::{StoreFault, catch_fault};
 pub(crate) use key::{Key, KeyBuffer};
-pub use memory::MemoryStore;
 pub(crate) use meter::catch_overrun;
 pub use store::{Direction, KeyRange, RawBytes, RawRecord, StoreView, WriteBatch};
 pub use table::TableId;

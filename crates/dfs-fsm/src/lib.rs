@@ -17,7 +17,7 @@
 //!
 //! | layer | content |
 //! |---|---|
-//! | [`check`] | verifies all invariants, for tests |
+//! | `test_support` | verifies all invariants, and stores tables in memory; only with the Cargo feature `test-support` |
 //! | `state` | [`MetaState`], the public interface |
 //! | `apply` | dispatches commands within their work budget, and runs each mutation exactly once |
 //! | `operations` | the commands: each checks its preconditions and then makes its updates |
@@ -53,9 +53,10 @@
 //! assert_eq!(state.counters().sessions, 1);
 //! ```
 
-pub mod check;
 pub mod command;
 pub mod kv;
+#[cfg(feature = "test-support")]
+pub mod test_support;
 
 mod apply;
 mod components;

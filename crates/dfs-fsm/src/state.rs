@@ -62,22 +62,6 @@ pub struct MetaState {
     core: CoreState,
 }
 
-impl Default for MetaState {
-    /// An empty root directory, in a cluster without an id.
-    fn default() -> Self {
-        Self::load(Tables::default())
-    }
-}
-
-/// Compares all records, so it is only suitable for tests.
-impl PartialEq for MetaState {
-    fn eq(&self, other: &Self) -> bool {
-        self.records().eq(other.records())
-    }
-}
-
-impl Eq for MetaState {}
-
 /// The store.
 impl MetaState {
     /// Opens the state that a store contains. An empty store has the default state.
@@ -104,6 +88,7 @@ impl MetaState {
         Self { core }
     }
 
+    #[cfg(feature = "test-support")]
     pub(crate) fn core(&self) -> &CoreState {
         &self.core
     }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_fsm::{MetaState, kv::MemoryStore};
+use dfs_fsm::{MetaState, test_support::MemoryStore};
 use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
 use dfs_types::{

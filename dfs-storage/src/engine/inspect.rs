@@ -1,4 +1,4 @@
-//! Locates the replicas in a data directory, for tests and recovery tools.
+//! Locates the replicas in a data directory, for tests.
 //!
 //! These functions only read and take no lock, so they can be used while a node is running. The
 //! result is then not a snapshot: a replica may be deleted or moved at any time.

@@ -12,8 +12,8 @@ use std::{
 
 use dfs_fsm::{
     ChunkRole, FileExtent, MetaState, StorageNode,
-    check::check,
-    kv::{MemoryStore, StoreFault, catch_fault},
+    kv::{StoreFault, catch_fault},
+    test_support::{MemoryStore, check},
 };
 use dfs_types::{
     ChunkId, ChunkRef, InodeId, StripeId, checksum::sha256, erasure::Stripe, node::NodeState,

@@ -54,6 +54,7 @@ impl ClusterState {
     }
 
     /// Returns one line for each violated invariant.
+    #[cfg(feature = "test-support")]
     pub(crate) fn violations(&self) -> Vec<String> {
         [
             self.nodes.violations(self.header.next_node),

@@ -67,6 +67,7 @@ impl EventLog {
         }
     }
 
+    #[cfg(feature = "test-support")]
     pub(crate) fn violations(&self) -> Vec<String> {
         let mut violations = Vec::new();
         let events = self.events.values();

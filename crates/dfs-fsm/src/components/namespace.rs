@@ -100,6 +100,7 @@ impl NamespaceState {
     }
 
     /// Whether all numbers in the pools are allocated.
+    #[cfg(feature = "test-support")]
     pub(crate) fn has_valid_pools(&self) -> bool {
         let mut pools = self.pools.values();
         pools.all(|pool| pool.is_below(self.next_ino()))

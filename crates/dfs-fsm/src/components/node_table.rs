@@ -102,6 +102,7 @@ impl NodeTable {
         Some((from, node))
     }
 
+    #[cfg(feature = "test-support")]
     pub(crate) fn violations(&self, next_node: u32) -> Vec<String> {
         let mut violations = Vec::new();
         let mut uuids = BTreeSet::new();

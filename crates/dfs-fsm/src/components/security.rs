@@ -325,6 +325,7 @@ impl SecurityState {
     }
 
     /// Returns the violated invariants.
+    #[cfg(feature = "test-support")]
     pub(crate) fn violations(&self) -> Vec<String> {
         let mut violations = Vec::new();
         if !self.keys.is_valid() && *self != Self::default() {

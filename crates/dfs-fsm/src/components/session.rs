@@ -345,6 +345,7 @@ impl SessionRegistry {
         }
     }
 
+    #[cfg(feature = "test-support")]
     pub(crate) fn violations(&self, next_session: u64) -> Vec<String> {
         let mut violations = Vec::new();
         let mut bytes: OrdMap<CredentialId, u64> = OrdMap::new();

@@ -7,7 +7,6 @@ use imbl::OrdMap;
 use super::{
     fault::StoreFault,
     key::{Key, KeyBuffer},
-    memory::MemoryStore,
     meter::WorkMeter,
     store::{Direction, KeyRange, RawBytes, RawRecord, StoreView, WriteBatch},
     table::{TableId, TableSchema, TableValue},
@@ -29,12 +28,6 @@ pub(crate) struct Tables {
     overlay: WriteBatch,
     frozen: WriteBatch,
     base: Arc<dyn StoreView>,
-}
-
-impl Default for Tables {
-    fn default() -> Self {
-        Self::new(Arc::new(MemoryStore::default()))
-    }
 }
 
 impl Tables {
@@ -570,6 +563,7 @@ mod tests {
 
     use super::*;
     use crate::kv::catch_fault;
+    use crate::test_support::MemoryStore;
 
     const SAMPLE: TableSchema<(u8, u8), u32> = TableSchema::new(TableId::Dentries);
 
@@ -602,7 +596,7 @@ mod tests {
             end in key(),
         ) {
             let mut store = MemoryStore::default();
-            let mut tables = Tables::default();
+            let mut tables = Tables::new(Arc::new(MemoryStore::default()));
             tables.set_raw(TableId::Inodes, &[255], Some([].into()));
             tables.set_raw(TableId::Links, &[], Some([].into()));
             let mut model = BTreeMap::new();
@@ -648,7 +642,7 @@ mod tests {
             steps in prop::collection::vec((0..4, 0..100_u8, 0..100_u8), 0..40),
         ) {
             let mut store = MemoryStore::default();
-            let mut tables = Tables::default();
+            let mut tables = Tables::new(Arc::new(MemoryStore::default()));
             (0..100).for_each(|n| tables.put(SAMPLE, &(0, n), &0));
             store.write(&tables.freeze());
             tables.rebase(Arc::new(store.clone()));

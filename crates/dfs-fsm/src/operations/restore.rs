@@ -69,7 +69,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, MetaState, check,
+        ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, MetaState,
+        test_support::check,
     };
 
     const RESTORED: RestoreInfo = RestoreInfo {
@@ -137,7 +138,7 @@ mod tests {
                 add_session_and_node(&mut state, 2),
                 (SessionId(skipped + 2), NodeId(NODES_SKIPPED + 2))
             );
-            check::check(&state).unwrap();
+            check(&state).unwrap();
         }
     }
 

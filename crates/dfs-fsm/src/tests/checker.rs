@@ -8,8 +8,8 @@ use dfs_types::SubvolumeId;
 use super::fixture::*;
 use crate::{
     Command, CommandReply, MetaState,
-    check::check,
-    kv::{MemoryStore, TableId},
+    kv::TableId,
+    test_support::{MemoryStore, check},
 };
 
 /// A state with hard links, trash, garbage, a snapshot with history, a pending reclaim and an

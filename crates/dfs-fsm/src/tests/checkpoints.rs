@@ -9,8 +9,8 @@ use super::{fixture::*, security::every_change};
 use crate::{
     Command, CommandBatch, EVENTS_MAX, EventKind, FEATURE_VERSION_MAX, MetaState, RepairLimits,
     RestoreInfo,
-    check::check,
-    kv::{MemoryStore, StoreFault, TableId},
+    kv::{StoreFault, TableId},
+    test_support::{MemoryStore, check},
 };
 
 /// Loads the records of `state` into a new store and opens it, like the receiver of a Raft snapshot.

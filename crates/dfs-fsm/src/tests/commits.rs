@@ -16,7 +16,8 @@ use super::{checkpoints::reopened, fixture::*};
 use crate::{
     ApplyError, COMMIT_FILES_MAX, Command, CommandBatch, CommandReply, Invalidation, LinkState,
     TrashReason,
-    kv::{Direction, KeyRange, MemoryStore, RawBytes, RawRecord, StoreFault, StoreView, TableId},
+    kv::{Direction, KeyRange, RawBytes, RawRecord, StoreFault, StoreView, TableId},
+    test_support::MemoryStore,
 };
 
 fn new_inode(commit: &mut FileCommit) -> &mut NewInode {

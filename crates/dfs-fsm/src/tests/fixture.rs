@@ -16,7 +16,7 @@ use dfs_types::{
 
 use crate::{
     ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply, FileExtent, Invalidation,
-    MetaState, StorageNode, check::check,
+    MetaState, StorageNode, test_support::check,
 };
 
 /// Bytes of a chunk in these tests.

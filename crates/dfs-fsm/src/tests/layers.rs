@@ -17,7 +17,7 @@ const LAYERS: [&str; 14] = [
     "operations",
     "apply",
     "state",
-    "check",
+    "test_support",
 ];
 
 /// The first segments of the paths in the `use crate::` declaration of a file.

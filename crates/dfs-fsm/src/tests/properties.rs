@@ -21,8 +21,10 @@ use super::{
     model::{Model, ModelResult, nodes::OUTDATED_VERSION},
 };
 use crate::{
-    ApplyResult, Command, CommandBatch, CommandReply, EventKind, MetaState, apply::run_operation,
-    check::check, kv::MemoryStore, query::inode,
+    ApplyResult, Command, CommandBatch, CommandReply, EventKind, MetaState,
+    apply::run_operation,
+    query::inode,
+    test_support::{MemoryStore, check},
 };
 
 /// A raw step. Its meaning depends on what exists when it is taken. Small numbers, so that proptest

@@ -7,7 +7,7 @@ use dfs_types::{InodeId, NodeId, SessionId};
 use super::{checkpoints::reopened, fixture::*};
 use crate::{
     ApplyError, ApplyResult, ChunkRecord, Command, CommandBatch, EventKind, MetaState,
-    RefcountUnderflow, RestoreInfo, check::check, update::chunk_store,
+    RefcountUnderflow, RestoreInfo, test_support::check, update::chunk_store,
     update::inode_update::InodeUpdate,
 };
 

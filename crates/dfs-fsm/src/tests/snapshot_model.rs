@@ -16,8 +16,8 @@ use super::{
     fixture::*,
 };
 use crate::{
-    ChangeKind, Command, CommandReply, FileExtent, MetaState,
-    kv::{MemoryStore, TableId},
+    ChangeKind, Command, CommandReply, FileExtent, MetaState, kv::TableId,
+    test_support::MemoryStore,
 };
 
 /// A step, whose meaning depends on what exists when it is taken.

@@ -114,7 +114,7 @@ fn records_of_snapshot(files: u64) -> usize {
     let files: Vec<_> = files.collect();
     data.ok(commit_all(&files));
     let state = &mut data.fixture.state;
-    let mut store = crate::kv::MemoryStore::default();
+    let mut store = crate::test_support::MemoryStore::default();
     super::checkpoints::checkpoint(state, &mut store);
     let commands = vec![Command::Subvolume(create_snapshot(data.id, "s", 1))];
     assert!(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dfs_fsm::{Command, EventKind, MetaState, check::check};
+use dfs_fsm::{Command, EventKind, MetaState, test_support::check};
 use dfs_proto::v1::{self, log_administer::Action};
 use dfs_types::{ChunkId, NodeId};
 

@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_fsm::{CommandBatch, MetaState, check::check, kv::MemoryStore};
+use dfs_fsm::{CommandBatch, MetaState, test_support::{MemoryStore, check}};
 use dfs_fuzz::{add_seed, protobuf};
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::stream::{self, ChunkStreamReader, MessageReader, StreamItem};

@@ -4,14 +4,11 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use imbl::OrdMap;
 
-use super::{
-    fault::StoreFault,
-    store::{Direction, KeyRange, RawBytes, RawRecord, StoreView, WriteBatch},
-    table::TableId,
+use crate::kv::{
+    Direction, KeyRange, RawBytes, RawRecord, StoreFault, StoreView, TableId, WriteBatch,
 };
 
-/// A store that is not durable: the base of a new state, and the store of tests. A clone is an
-/// independent view.
+/// A store that is not durable. A clone is an independent view.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStore {
     tables: BTreeMap<TableId, OrdMap<RawBytes, RawBytes>>,

@@ -1,6 +1,6 @@
 //! Verifies the invariants of the state by recomputing all derived data.
 //!
-//! The checker is for tests, the simulation and fuzzing. It reads the whole state into memory.
+//! The checker reads the whole state into memory.
 
 mod chunks;
 mod content;

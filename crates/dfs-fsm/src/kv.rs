@@ -16,6 +16,13 @@
 //! record. A failed read therefore never returns. It reports the fault to the store, which stops
 //! the node, and unwinds to the nearest [`catch_fault`], without invoking the panic hook.
 
+// A store fault and the end of a command's work budget both unwind. With `panic = "abort"`, a command
+// that exceeds its budget would kill every metadata node, and again each time that the log is replayed.
+#[cfg(not(panic = "unwind"))]
+compile_error!(
+    "dfs-fsm uses unwinding for control flow; remove `panic = \"abort\"` from the profile"
+);
+
 mod fault;
 mod key;
 mod meter;

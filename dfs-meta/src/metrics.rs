@@ -20,7 +20,9 @@ pub(crate) fn register(registry: &mut Registry, raft: RaftHandle, controller: le
         let report = leader.redundancy().latest();
         let (counters, nodes, is_outdated) = raft.read_local(|state| {
             let nodes: Vec<StorageNode> = state
+                .cluster()
                 .nodes()
+                .iter()
                 .filter(|node| node.is_member())
                 .cloned()
                 .collect();
@@ -53,8 +55,11 @@ fn collect_mirrors(collector: &mut MetricWriter<'_>, raft: &RaftHandle) {
     let now_ns = raft.now_ns();
     let mut sides = Vec::new();
     raft.read_local(|state| {
-        for subvolume in state.mirrored_subvolumes() {
-            let status = state.mirror_status(subvolume, now_ns).unwrap_or_default();
+        for subvolume in state.namespace().mirrored_subvolumes() {
+            let status = state
+                .namespace()
+                .mirror_status(subvolume, now_ns)
+                .unwrap_or_default();
             let sources = status.sources().map(|(repository, source)| {
                 let side = if repository.is_empty() {
                     "source"

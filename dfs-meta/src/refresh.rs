@@ -57,7 +57,7 @@ pub(crate) async fn run(raft: RaftHandle, leader: LeaderClient) -> Infallible {
 
 /// Also keeps the voters of `leader` current.
 async fn wait_for_new_bundle(raft: &RaftHandle, leader: &LeaderClient) {
-    let version = || raft.read_local(|state| state.security().bundle_version());
+    let version = || raft.read_local(|state| state.cluster().security().bundle_version());
     let initial_version = version();
     while version() == initial_version {
         leader.update_voters(&raft.voter_addresses());

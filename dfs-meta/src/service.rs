@@ -100,7 +100,7 @@ impl MetaService {
     /// Reads the security state linearizably.
     async fn security(&self) -> Result<SecurityState, RpcError> {
         self.raft
-            .read_linearizable(|state| state.security().clone())
+            .read_linearizable(|state| state.cluster().security().clone())
             .await
     }
 }
@@ -113,7 +113,7 @@ fn invalid(message: impl Into<String>) -> RpcError {
 fn addresses(state: &MetaState, ids: impl IntoIterator<Item = NodeId>) -> Vec<NodeAddress> {
     let ids: std::collections::BTreeSet<NodeId> = ids.into_iter().collect();
     ids.into_iter()
-        .filter_map(|id| state.node(id))
+        .filter_map(|id| state.cluster().node(id))
         .map(|node| NodeAddress {
             id: node.id,
             address: node.address.clone(),

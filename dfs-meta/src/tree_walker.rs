@@ -68,6 +68,7 @@ impl Iterator for TreeWalker {
             };
             let page = self
                 .state
+                .namespace()
                 .readdir(directory.ino, &after, PAGE_ENTRIES)
                 .expect("the directory was found in the same state");
             if !page.end {

@@ -58,7 +58,7 @@ pub(crate) fn apply_batch(
             Command::Mutate(request) => Some(SessionId(request.session_id)),
             _ => None,
         };
-        let record = session.and_then(|session| state.cluster().sessions().get(session));
+        let record = session.and_then(|session| state.cluster().session(session));
         let credential_work = record.map(|record| work.entry(record.credential.id).or_default());
         if credential_work.as_ref().is_some_and(|used| **used > share) {
             outcomes.push(Err(ApplyError::CredentialBusy));

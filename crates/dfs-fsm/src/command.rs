@@ -6,7 +6,7 @@
 //!
 //! All metadata nodes must derive the same state from the same log, also during a rolling upgrade.
 //! Behaviour therefore depends on the cluster's **feature version**,
-//! [`MetaState::feature_version`], never on the software release. The leader raises the feature
+//! [`ClusterHeader::feature_version`](crate::ClusterHeader::feature_version), never on the software release. The leader raises the feature
 //! version once every member supports the higher one. A release that changes any of the following
 //! increments [`FEATURE_VERSION_MAX`] and keeps the old behaviour until the new version is active:
 //!
@@ -17,7 +17,7 @@
 //!
 //! The `recorded` test detects most accidental changes.
 //!
-//! [`MetaState::feature_version`]: crate::MetaState::feature_version
+//! [`ClusterHeader::feature_version`]: crate::ClusterHeader::feature_version
 
 #[cfg(test)]
 mod tests;

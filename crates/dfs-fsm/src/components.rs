@@ -17,19 +17,18 @@ mod session;
 mod subvolume_table;
 mod trash_state;
 
-pub(crate) use self::{
-    backup_holds::BackupHolds,
-    chunk_summary::ChunkSummary,
+pub use self::{
+    backup_holds::{BackupHolds, FinishedBackup},
+    chunk_summary::{ChunkSummary, ChunkTotals, ClusterCounters, PendingDeleteStats},
     cluster::ClusterState,
+    event_log::EventLog,
+    node_table::NodeTable,
+    security::SecurityState,
+    session::{SessionRecord, SessionRegistry},
+    subvolume_table::SubvolumeTable,
+};
+pub(crate) use self::{
     mirror_table::{MirrorTable, optional_snapshot},
     namespace::NamespaceState,
-    node_table::NodeTable,
-    subvolume_table::SubvolumeTable,
     trash_state::TrashState,
-};
-pub use self::{
-    backup_holds::FinishedBackup,
-    chunk_summary::{ChunkTotals, ClusterCounters, PendingDeleteStats},
-    security::SecurityState,
-    session::SessionRecord,
 };

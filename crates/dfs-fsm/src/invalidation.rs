@@ -25,7 +25,7 @@ pub enum Invalidation {
     Inode {
         /// Its number.
         ino: InodeId,
-        /// Its [sole directory](crate::MetaState::sole_parent) before the change.
+        /// Its [sole directory](crate::NamespaceView::sole_parent) before the change.
         parent: Option<InodeId>,
     },
 }

@@ -19,6 +19,7 @@
 //! |---|---|
 //! | `test_support` | verifies all invariants, and stores tables in memory; only with the Cargo feature `test-support` |
 //! | `state` | [`MetaState`], the public interface |
+//! | `view` | [`NamespaceView`] and [`ChunkView`], the reads that the public interface offers |
 //! | `apply` | dispatches commands within their work budget, and runs each mutation exactly once |
 //! | `operations` | the commands: each checks its preconditions and then makes its updates |
 //! | `update` | changes that keep indexes, counts and the history of snapshots consistent |
@@ -71,13 +72,16 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod update;
+mod view;
 
 pub use command::{
     ApplyResult, Command, CommandBatch, CommandReply, DecodeError, FEATURE_VERSION_MAX,
     compaction_command, decode_exact, feature_version_of,
 };
 pub use components::{
-    ChunkTotals, ClusterCounters, FinishedBackup, PendingDeleteStats, SecurityState, SessionRecord,
+    BackupHolds, ChunkSummary, ChunkTotals, ClusterCounters, ClusterState, EventLog,
+    FinishedBackup, NodeTable, PendingDeleteStats, SecurityState, SessionRecord, SessionRegistry,
+    SubvolumeTable,
 };
 pub use error::{
     ApplyError, InvalidChunk, InvalidEdit, InvalidStripe, MirrorError, RefcountUnderflow,
@@ -96,11 +100,12 @@ pub use query::{
     stream::{StreamLimits, StreamPage},
 };
 pub use records::{
-    AccessKeyRecord, AdminState, ChunkGroup, ChunkRecord, ChunkRole, ChunkUsage, ClusterKeys,
-    ClusterSettings, CredentialRecord, Dentry, EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind,
-    FileExtent, FormerAncestor, LinkState, RebalanceState, RepairLimits, ReplicaClass, ReplicaSet,
-    RestoreInfo, SavedPosition, Sha256Digest, SnapshotRecord, StorageNode, StripeMember,
-    StripeMembership, StripeRecord, Subvolume, TokenRecord, TrashCursor, TrashEntry, TrashReason,
-    index_chunks,
+    AccessKeyRecord, AdminState, ChunkGroup, ChunkRecord, ChunkRole, ChunkUsage, ClusterHeader,
+    ClusterKeys, ClusterSettings, CredentialRecord, Dentry, EVENT_BYTES_MAX, EVENTS_MAX, Event,
+    EventKind, FileExtent, FormerAncestor, LinkState, RebalanceState, RepairLimits, ReplicaClass,
+    ReplicaSet, RestoreInfo, SavedPosition, Sha256Digest, SnapshotRecord, StorageNode,
+    StripeMember, StripeMembership, StripeRecord, Subvolume, TokenRecord, TrashCursor, TrashEntry,
+    TrashReason, index_chunks,
 };
 pub use state::MetaState;
+pub use view::{ChunkView, NamespaceView};

@@ -75,7 +75,9 @@ impl AdmissionMonitor {
     /// Returns the cluster epoch for storage nodes, which increases with a restore, a rescue, and
     /// [`Self::accept_timeline`].
     pub(crate) fn cluster_epoch(&self) -> u64 {
-        let accepted = self.term.read_local(MetaState::accepted_epoch);
+        let accepted = self
+            .term
+            .read_local(|state| state.cluster().header().accepted_epoch);
         accepted.max(self.term.raft().epoch())
     }
 
@@ -144,7 +146,11 @@ impl AdmissionMonitor {
             return None;
         }
         let conflicts = self.conflicts();
-        let mut members = metadata.nodes().filter(|node| node.is_member());
+        let mut members = metadata
+            .cluster()
+            .nodes()
+            .iter()
+            .filter(|node| node.is_member());
         let is_sufficient = match &conflicts[..] {
             [] => false,
             [only] => members.all(|node| node.name == only.name),
@@ -189,7 +195,11 @@ impl AdmissionMonitor {
     /// Fails with a retryable error while a mutation might be lost because this leader runs from old
     /// data. In safe mode, the state machine rejects the mutation instead.
     pub(crate) fn check_history(&self) -> Result<(), RpcError> {
-        if self.update_trust() || self.term.read_local(|state| state.safe_mode().is_some()) {
+        if self.update_trust()
+            || self
+                .term
+                .read_local(|state| state.cluster().header().safe_mode.is_some())
+        {
             return Ok(());
         }
         Err(LeaderError::HistoryUnconfirmed.into())
@@ -209,7 +219,7 @@ impl AdmissionMonitor {
 
     fn has_enough_confirmations(&self, metadata: &MetaState) -> bool {
         let state = self.state.lock();
-        let unheard = metadata.nodes().filter(|node| {
+        let unheard = metadata.cluster().nodes().iter().filter(|node| {
             node.is_member()
                 && node.health == NodeLiveness::Alive
                 && !state.confirmations.contains(&node.name)
@@ -252,7 +262,10 @@ impl AdmissionMonitor {
 
     /// Fails in safe mode, so that a writer learns of it before it uploads data.
     pub(crate) fn check_writable(&self) -> Result<(), RpcError> {
-        if self.term.read_local(|state| state.safe_mode().is_some()) {
+        if self
+            .term
+            .read_local(|state| state.cluster().header().safe_mode.is_some())
+        {
             return Err(LeaderError::Rejected(ApplyError::SafeMode).into());
         }
         Ok(())

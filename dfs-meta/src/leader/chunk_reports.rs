@@ -126,7 +126,7 @@ impl ChunkReportScheduler {
             // Failure detection takes this lock, so it must not be held while reading the disk.
             drop(state);
             let recorded = self.term.read_records(|metadata| {
-                let chunks = metadata.chunks_on(node, request.after);
+                let chunks = metadata.chunks().ids_on(node, request.after);
                 chunks.take(request.limit as usize).collect()
             });
             state = self.state.lock();
@@ -177,14 +177,14 @@ impl ChunkReportScheduler {
         // Read under the lock, so that a node that is just registering is included.
         let metadata = self.term.snapshot();
         let delay = self.term.settings().full_report_delay;
-        for node in metadata.nodes() {
+        for node in metadata.cluster().nodes().iter() {
             schedule.ensure_scheduled(
                 node.id,
                 schedule::first_due(self.term.started(), delay, node.id),
             );
         }
-        schedule.retain(|node| metadata.node(node).is_some());
-        losses.retain(|node, _| metadata.node(*node).is_some());
+        schedule.retain(|node| metadata.cluster().node(node).is_some());
+        losses.retain(|node, _| metadata.cluster().node(*node).is_some());
         if losses.is_empty() {
             return;
         }

@@ -82,7 +82,12 @@ impl ClockTracker {
             }
         }
         let metadata = self.term.snapshot();
-        for node in metadata.nodes().filter(|node| node.is_member()) {
+        for node in metadata
+            .cluster()
+            .nodes()
+            .iter()
+            .filter(|node| node.is_member())
+        {
             let is_expected = is_waiting && node.health != NodeLiveness::Dead;
             nodes.push(((Role::Storage, node.name.clone()), is_expected));
         }

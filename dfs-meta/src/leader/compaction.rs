@@ -123,7 +123,7 @@ impl Compactor {
         let mut table = self.jobs.table();
         let metadata = self.term.snapshot();
         // Without garbage collection, compaction would only consume space.
-        if table.count(JobKind::Repair) > 0 || !metadata.may_collect_garbage() {
+        if table.count(JobKind::Repair) > 0 || !metadata.chunks().may_collect_garbage() {
             return;
         }
         let mut candidates = self.placement.candidates(&metadata);
@@ -138,7 +138,7 @@ impl Compactor {
                 .pop()
         };
         let now = Instant::now();
-        table.refill(metadata.repair_limits(), now);
+        table.refill(metadata.cluster().header().repair_limits, now);
         let mut round = planner.begin_round(&metadata, &table, now, &mut place_chunk);
         while let Some(job) = planner.next_job(&mut round, &table) {
             let chunk = ChunkId::of_compaction(job.upload_id);

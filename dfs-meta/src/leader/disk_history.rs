@@ -92,9 +92,9 @@ pub(super) async fn record(leader: &Leader) -> Result<(), RpcError> {
     tokio::time::sleep(term.settings().suspect).await;
     let end = || leader.admission.position().unwrap_or_default().into();
     let metadata = term.snapshot();
-    let due = leader
-        .disk_history
-        .take_due(end(), |node| Some(metadata.node(node)?.saved_position));
+    let due = leader.disk_history.take_due(end(), |node| {
+        Some(metadata.cluster().node(node)?.saved_position)
+    });
     drop(metadata);
     for batch in due.chunks(BATCH_NODES_MAX) {
         let positions = batch.iter().map(|(node, saved)| v1::LogNodePosition {

@@ -3,7 +3,7 @@
 //!
 //! Nothing is collected after a restore from a backup until the administrator has finished it,
 //! because the restored metadata may be missing later references. A reference count underflow also
-//! stops garbage collection; see [`MetaState::gc_halt`].
+//! stops garbage collection; see [`ChunkSummary::gc_halt`](dfs_fsm::ChunkSummary::gc_halt).
 //!
 //! A removed tree is one trash entry. When it has become garbage, each release turns a bounded number
 //! of its entries into garbage, until the directory is empty. The size of a tree is not recorded, so
@@ -116,10 +116,16 @@ impl GarbageCollector {
     /// Runs all steps, even if one fails, and returns the first error.
     pub(super) async fn tick(&self) -> Result<(), RpcError> {
         let advanced = self.advance_cluster_time().await;
-        if let Some(cause) = self.term.read_local(MetaState::gc_halt) {
+        if let Some(cause) = self
+            .term
+            .read_local(|state| state.chunks().summary().gc_halt())
+        {
             self.halt_logged.call_once(|| { tracing::error!(%cause, "garbage collection is stopped to protect the data; this is a bug in dfs"); });
         }
-        if !self.term.read_local(MetaState::may_collect_garbage) {
+        if !self
+            .term
+            .read_local(|state| state.chunks().may_collect_garbage())
+        {
             return advanced;
         }
         let expired = self.expire_trash().await;
@@ -132,7 +138,10 @@ impl GarbageCollector {
     /// Updates the chunks of large files that have been unlinked, restored or assigned to a
     /// subvolume.
     pub(super) async fn update_references(&self) -> Result<(), RpcError> {
-        while self.term.read_local(MetaState::has_outdated_references) {
+        while self
+            .term
+            .read_local(|state| state.chunks().has_outdated_references())
+        {
             let command = Command::UpdateReferences(v1::LogEmpty {});
             self.term.apply_paced(command).await?;
         }
@@ -144,9 +153,11 @@ impl GarbageCollector {
         let count = self.term.settings().release_batch;
         for _ in 0..BATCHES_MAX {
             let metadata = self.term.snapshot();
-            if !metadata.may_collect_garbage()
+            if !metadata.chunks().may_collect_garbage()
                 || !metadata
+                    .namespace()
                     .subvolumes()
+                    .iter()
                     .any(metadata_pressure::is_under_pressure)
             {
                 break;
@@ -174,9 +185,11 @@ impl GarbageCollector {
         let started = tokio::time::Instant::now();
         let metadata = self.term.snapshot();
         let has_quota = metadata
+            .namespace()
             .subvolumes()
+            .iter()
             .any(|subvolume| subvolume.quota.bytes.is_some());
-        let excess = if has_quota && metadata.oldest_removal_ns().is_some() {
+        let excess = if has_quota && metadata.namespace().oldest_removal_ns().is_some() {
             let pins = self.sessions.pin_snapshot(&metadata);
             let sessions = Arc::clone(&self.sessions);
             let user_of = move |ino: InodeId| sessions.users(ino).first().map(|user| user.session);
@@ -197,7 +210,12 @@ impl GarbageCollector {
     /// The state machine decides with its own clock, which ignores jumps, what has expired.
     async fn expire_holds(&self) -> Result<(), RpcError> {
         for _ in 0..BATCHES_MAX {
-            if !self.term.snapshot().has_expired_holds(self.term.now_ns()) {
+            if !self
+                .term
+                .snapshot()
+                .chunks()
+                .has_expired_holds(self.term.now_ns())
+            {
                 break;
             }
             let command = Command::ExpireBackups(v1::LogEmpty {});
@@ -216,7 +234,8 @@ impl GarbageCollector {
             .saturating_sub(self.term.raft().applied_ns());
         if idle_ns > CLOCK_JUMP_MIN_NS / 2
             && self.term.read_local(|metadata| {
-                metadata.oldest_removal_ns().is_some() || metadata.held_generation().is_some()
+                metadata.namespace().oldest_removal_ns().is_some()
+                    || metadata.chunks().backup_holds().held_generation().is_some()
             })
         {
             let command = Command::RecordEvents(v1::LogEvents::default());
@@ -240,7 +259,7 @@ impl GarbageCollector {
         clock.observe(self.term.now_ns(), Instant::now());
         let offsets = self
             .liveness
-            .clock_offsets(self.term.snapshot().nodes(), now_ns)?;
+            .clock_offsets(self.term.snapshot().cluster().nodes().iter(), now_ns)?;
         let skew_ns = policy::median_skew_ns(offsets);
         if clock.should_warn_skew(skew_ns, Instant::now()) {
             tracing::error!(
@@ -277,9 +296,11 @@ impl GarbageCollector {
         let limit = self.term.settings().release_batch;
         run_scan(move || {
             let mut expired = Vec::new();
-            for (retention_ns, queue) in metadata.trash_queues() {
+            for (retention_ns, queue) in metadata.namespace().trash_queues() {
                 let queue = queue.take(EXPIRY_SCAN_MAX);
-                let aged = metadata.older_than(queue, time.now_ns, retention_ns);
+                let aged = metadata
+                    .namespace()
+                    .older_than(queue, time.now_ns, retention_ns);
                 let room = limit - expired.len();
                 expired.extend(policy::expired(aged, retention_ns, time, room));
             }
@@ -309,7 +330,10 @@ impl GarbageCollector {
         }
         let metadata = self.term.snapshot();
         let tree_bytes = run_scan(move || eviction::garbage_tree_bytes(&metadata)).await?;
-        if fits_one_write(self.term.read_local(MetaState::settings), tree_bytes) {
+        if fits_one_write(
+            self.term.read_local(|state| state.cluster().settings()),
+            tree_bytes,
+        ) {
             self.expect_free_space();
         }
         needed_bytes = needed_bytes.saturating_sub(tree_bytes);
@@ -394,7 +418,7 @@ impl GarbageCollector {
     /// Returns the replica bytes to free so that enough nodes have space for a few chunks plus
     /// `headroom_per_mille` of their capacity.
     fn bytes_to_free(&self, metadata: &MetaState, headroom_per_mille: u64) -> u64 {
-        let cluster = metadata.settings();
+        let cluster = metadata.cluster().settings();
         // At least two chunks, or a small node would be full before its space counts as low.
         let reserve_bytes = self.term.settings().reserve_bytes + 2 * u64::from(cluster.chunk_size);
         policy::bytes_to_free(
@@ -453,11 +477,15 @@ impl GarbageCollector {
             pin_report_age: pins.oldest_report_age(),
         };
         let limit = settings.release_batch;
-        let cluster = metadata.settings();
+        let cluster = metadata.cluster().settings();
         let (releasable, bytes, pinned) = run_scan(move || {
             let mut pinned = PinnedGarbage::default();
             let releasable = policy::releasable(
-                metadata.older_than(metadata.garbage(), time.now_ns, gc_policy.min_age_ns()),
+                metadata.namespace().older_than(
+                    metadata.namespace().garbage(),
+                    time.now_ns,
+                    gc_policy.min_age_ns(),
+                ),
                 gc_policy,
                 time,
                 |since_ns, file| {
@@ -471,7 +499,7 @@ impl GarbageCollector {
             );
             let bytes = releasable
                 .iter()
-                .filter_map(|file| metadata.getattr(*file).ok())
+                .filter_map(|file| metadata.namespace().getattr(*file).ok())
                 .map(|attr| eviction::replica_bytes(&metadata, &attr))
                 .fold(0, u64::saturating_add);
             (limit_to_one_entry(&metadata, releasable), bytes, pinned)
@@ -491,7 +519,10 @@ impl GarbageCollector {
 }
 
 fn allocated_bytes(metadata: &MetaState, ino: InodeId) -> u64 {
-    metadata.getattr(ino).map_or(0, |attr| attr.allocated_bytes)
+    metadata
+        .namespace()
+        .getattr(ino)
+        .map_or(0, |attr| attr.allocated_bytes)
 }
 
 /// Truncates `files` to what one log entry may free, but keeps at least one.
@@ -500,7 +531,7 @@ fn limit_to_one_entry(metadata: &MetaState, mut files: Vec<InodeId>) -> Vec<Inod
     let count = files
         .iter()
         .take_while(|ino| {
-            total_cost += metadata.release_cost(**ino);
+            total_cost += metadata.namespace().release_cost(**ino);
             total_cost <= ENTRY_COST_MAX
         })
         .count();

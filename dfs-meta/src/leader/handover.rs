@@ -39,7 +39,11 @@ async fn find_successor(term: &LeaderTerm) -> Option<String> {
     }
     let raft = term.raft();
     let members: BTreeSet<String> = term.read_local(|metadata| {
-        let members = metadata.nodes().filter(|node| node.is_member());
+        let members = metadata
+            .cluster()
+            .nodes()
+            .iter()
+            .filter(|node| node.is_member());
         members.map(|node| node.name.clone()).collect()
     });
     let own = raft.storage_contacts().list();

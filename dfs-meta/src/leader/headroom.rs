@@ -74,7 +74,7 @@ pub(crate) fn grantable_mode(
     subvolume: SubvolumeId,
 ) -> Option<ExclusiveMode> {
     let metadata = &leader.term.snapshot();
-    let writes_behind = metadata.session(session)?.writes_behind;
+    let writes_behind = metadata.cluster().session(session)?.writes_behind;
     if writes_behind && fits_logs(leader, metadata, subvolume, Some(session)) {
         return Some(ExclusiveMode::WriteBehind);
     }
@@ -93,15 +93,18 @@ pub(crate) async fn make_room<'a>(
     };
     let is_growing = growth != Usage::default() || footprint.adds_metadata();
     let metadata = leader.term.read_local(|metadata| {
-        (is_growing && metadata.subvolumes().next().is_some()).then(|| metadata.clone())
+        (is_growing && metadata.namespace().subvolumes().iter().next().is_some())
+            .then(|| metadata.clone())
     })?;
     let inodes = footprint.inodes().iter();
     let inodes = inodes.filter_map(|(ino, usage)| (*usage != InodeUse::Read).then_some(*ino));
     let innermost: BTreeSet<_> = inodes
         .chain(footprint.changed_directories())
-        .filter_map(|ino| Some(metadata.subvolume_of(ino)?.id))
+        .filter_map(|ino| Some(metadata.namespace().subvolume_of(ino)?.id))
         .collect();
-    let lineages = innermost.into_iter().flat_map(|id| metadata.lineage(id));
+    let lineages = innermost
+        .into_iter()
+        .flat_map(|id| metadata.namespace().subvolumes().lineage(id));
     let subvolumes = lineages.map(|subvolume| subvolume.id).collect();
     let pending = &leader.pending_growth;
     pending.update(&subvolumes, growth, u64::wrapping_add);
@@ -140,11 +143,14 @@ fn fits_names(metadata: &MetaState, subvolume: SubvolumeId) -> bool {
         bytes: 0,
         inodes: LOCAL_RESERVATIONS_MAX as u64,
     };
-    metadata.safe_mode().is_none()
-        && !metadata.subvolume(subvolume).is_some_and(|subvolume| {
-            subvolume.is_converting() || metadata.mirror_target(subvolume).is_some()
-        })
-        && metadata.check_quota(subvolume, names).is_ok()
+    metadata.cluster().header().safe_mode.is_none()
+        && !metadata
+            .namespace()
+            .subvolume(subvolume)
+            .is_some_and(|subvolume| {
+                subvolume.is_converting() || metadata.namespace().mirror_target(subvolume).is_some()
+            })
+        && metadata.namespace().check_quota(subvolume, names).is_ok()
 }
 
 /// Whether there is room for the logs of all holders in `subvolume`, and for that of `applicant`.
@@ -158,6 +164,8 @@ fn fits_logs(
     let bytes = holders.len() as u64 * LOGS_PER_HOLDER * LOGGED_BYTES_MAX;
     fits_names(metadata, subvolume)
         && metadata
+            .namespace()
+            .subvolumes()
             .lineage(subvolume)
             .all(|outer| holders_without_room(leader, metadata, outer.id, applicant).is_empty())
         && leader.unlinked_excess().check(subvolume).is_ok()
@@ -183,11 +191,11 @@ fn holders_without_room(
     id: SubvolumeId,
     applicant: Option<SessionId>,
 ) -> Vec<SessionId> {
-    let subvolume = metadata.subvolume(id);
+    let subvolume = metadata.namespace().subvolume(id);
     if subvolume.is_none_or(|subvolume| subvolume.quota == Quota::default()) {
         return Vec::new();
     }
-    let is_within = |other| metadata.is_within_subvolume(other, id);
+    let is_within = |other| metadata.namespace().subvolumes().is_within(other, id);
     let holders = holders_in(leader, is_within, applicant);
     if holders.is_empty() || fits_quota(leader, id, holders.len()) {
         return Vec::new();
@@ -199,7 +207,7 @@ fn fits_quota(leader: &Leader, id: SubvolumeId, holders: usize) -> bool {
     // In this order, so that a mutation that ends in between is counted.
     let growth = leader.pending_growth.of(id);
     let metadata = leader.term.snapshot();
-    let Some(subvolume) = metadata.subvolume(id) else {
+    let Some(subvolume) = metadata.namespace().subvolume(id) else {
         return true;
     };
     let logs = holders as u64 * LOGS_PER_HOLDER;
@@ -209,7 +217,7 @@ fn fits_quota(leader: &Leader, id: SubvolumeId, holders: usize) -> bool {
         inodes: growth.inodes.saturating_add(changes),
     };
     let metadata_bytes = subvolume.metadata_bytes + changes * LOGGED_METADATA_BYTES_MAX;
-    metadata.check_quota(id, needed).is_ok()
+    metadata.namespace().check_quota(id, needed).is_ok()
         && subvolume
             .metadata_limit()
             .is_none_or(|limit| metadata_bytes <= limit)

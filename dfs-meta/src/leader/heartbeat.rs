@@ -130,7 +130,7 @@ pub(crate) async fn handle(
     let name = leader
         .term
         .read_linearizable(|metadata| {
-            let record = metadata.node(node)?;
+            let record = metadata.cluster().node(node)?;
             let is_registered = record.incarnation == heartbeat.incarnation && record.is_member();
             is_registered.then(|| record.name.clone())
         })
@@ -199,8 +199,8 @@ fn record_status(leader: &Leader, heartbeat: &Heartbeat) {
     let node = heartbeat.node;
     let mut unreachable = heartbeat.unreachable.clone();
     let recorded_chunks = leader.term.read_local(|metadata| {
-        unreachable.retain(|peer| metadata.node(*peer).is_some());
-        metadata.replicas_on(node).chunks
+        unreachable.retain(|peer| metadata.cluster().node(*peer).is_some());
+        metadata.chunks().summary().replicas_on(node).chunks
     });
     let is_first =
         leader
@@ -335,10 +335,10 @@ async fn apply_report_page(
 fn may_get_jobs(leader: &Leader, node: NodeId) -> bool {
     let now_ns = leader.term.now_ns();
     let expects_repair = leader.term.read_local(|metadata| {
-        metadata.replicas_on(node).chunks > 0
-            && metadata.nodes().any(|other| {
+        metadata.chunks().summary().replicas_on(node).chunks > 0
+            && metadata.cluster().nodes().iter().any(|other| {
                 other.health == NodeLiveness::Suspect
-                    && metadata.replicas_on(other.id).chunks > 0
+                    && metadata.chunks().summary().replicas_on(other.id).chunks > 0
                     && !other.is_in_maintenance(now_ns)
             })
     });
@@ -363,15 +363,17 @@ fn collect_deletions(leader: &Leader, node: NodeId, confirmed: usize) -> Vec<Chu
     let metadata = leader.term.snapshot();
     // After a restore an older backup may still be needed, and it may reference these chunks.
     // After a refcount underflow, a file may still reference them.
-    let limit = if metadata.may_collect_garbage() {
+    let limit = if metadata.chunks().may_collect_garbage() {
         delete_max
     } else {
         0
     };
     let below_first = metadata
+        .chunks()
         .pending_deletes(node)
         .take_while(|(chunk, _)| *chunk < first);
     let mut delete: Vec<ChunkId> = metadata
+        .chunks()
         .pending_deletes_from(node, first)
         .chain(below_first)
         .map(|(chunk, _)| chunk)
@@ -386,7 +388,7 @@ fn collect_deletions(leader: &Leader, node: NodeId, confirmed: usize) -> Vec<Chu
         delete.clear();
     }
     leader.compactor.postpone_deletions(&mut delete);
-    if metadata.may_trim() {
+    if metadata.cluster().may_trim() {
         let limit = delete_max - delete.len();
         delete.extend(leader.trimmer.issue_deletions(node, limit));
     }

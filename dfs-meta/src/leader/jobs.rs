@@ -103,7 +103,7 @@ impl JobDispatcher {
         let mut table = self.table();
         let metadata = self.term.snapshot();
         table.expire(Instant::now(), |node| {
-            metadata.node(node).map(StorageNode::state)
+            metadata.cluster().node(node).map(StorageNode::state)
         });
     }
 }
@@ -114,10 +114,15 @@ fn is_needed(metadata: &MetaState, chunk: ChunkId, spec: &JobSpec) -> bool {
     let Some(copy) = spec.as_copy() else {
         return true;
     };
-    metadata.chunk(chunk).is_some_and(|record| {
-        let is_being_moved =
-            spec.kind() == JobKind::Move && metadata.rebalance().running && record.is_long_lived();
-        let is_missing = metadata.redundancy_of(&record).is_under_replicated() || copy.urgent;
+    metadata.chunks().get(chunk).is_some_and(|record| {
+        let is_being_moved = spec.kind() == JobKind::Move
+            && metadata.cluster().header().rebalance.running
+            && record.is_long_lived();
+        let is_missing = metadata
+            .chunks()
+            .redundancy_of(&record)
+            .is_under_replicated()
+            || copy.urgent;
         (is_missing || is_being_moved)
             && record.replicas.contains(&copy.source)
             && !record.replicas.contains(&copy.target)

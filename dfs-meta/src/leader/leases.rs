@@ -82,10 +82,14 @@ impl Drop for LockedTable<'_> {
 impl LeaseManager {
     pub(super) fn new(term: &Arc<LeaderTerm>) -> Arc<Self> {
         let table = term.read_local(|metadata| {
-            let sessions = metadata.sessions().map(|session| session.id);
+            let sessions = metadata
+                .cluster()
+                .sessions()
+                .iter()
+                .map(|session| session.id);
             let limits = LeaseLimits::default();
             let mut table = LeaseTable::new(limits, term.incarnation(), sessions, Duration::ZERO);
-            for session in metadata.sessions() {
+            for session in metadata.cluster().sessions().iter() {
                 let mode = match (session.writes_behind, session.has_leased_inodes) {
                     (true, _) => ExclusiveMode::WriteBehind,
                     (false, true) => ExclusiveMode::Names,
@@ -214,7 +218,7 @@ impl LeaseManager {
         let relinked = loop {
             let drained_logs = self.drained_logs();
             let relinked = self.term.read_local(|metadata| {
-                footprint.relinked_inodes(|dir, name| metadata.entry(dir, name))
+                footprint.relinked_inodes(|dir, name| metadata.namespace().entry(dir, name))
             });
             change.inodes.extend(&relinked);
             change.inodes.sort_unstable();
@@ -228,7 +232,7 @@ impl LeaseManager {
                 let dirs = change
                     .inodes
                     .iter()
-                    .filter_map(|ino| metadata.covering_directory(*ino));
+                    .filter_map(|ino| metadata.namespace().covering_directory(*ino));
                 dirs.filter(|dir| visited.insert(*dir)).collect()
             });
             let wait = self.with_table(|table, now| table.visit(id, &dirs, now));
@@ -242,7 +246,7 @@ impl LeaseManager {
         let parents: BTreeMap<_, _> = self.term.read_local(|metadata| {
             let children = footprint.changed_inodes().chain(relinked.iter().copied());
             children
-                .filter_map(|ino| Some((ino, metadata.sole_parent(ino)?)))
+                .filter_map(|ino| Some((ino, metadata.namespace().sole_parent(ino)?)))
                 .collect()
         });
         let wait = self.with_table(|table, now| {
@@ -407,7 +411,7 @@ impl LeaseManager {
         let LeaseManagerState { table, polls } = &mut *locked.state;
         // Read under the lock, so that the session of every holder is included.
         self.term
-            .read_local(|metadata| table.tick(|id| metadata.session(id).is_some(), now));
+            .read_local(|metadata| table.tick(|id| metadata.cluster().session(id).is_some(), now));
         polls.retain(|_, poll| poll.strong_count() > 0);
     }
 

@@ -286,8 +286,8 @@ impl LivenessMonitor {
                 load: state.reports.get(&node.id).map_or(
                     NodeLoad {
                         capacity_bytes: node.capacity_bytes,
-                        used_bytes: metadata.replicas_on(node.id).bytes,
-                        chunk_count: metadata.replicas_on(node.id).chunks,
+                        used_bytes: metadata.chunks().summary().replicas_on(node.id).bytes,
+                        chunk_count: metadata.chunks().summary().replicas_on(node.id).chunks,
                         active_streams: 0,
                     },
                     |report| report.load,
@@ -335,9 +335,14 @@ impl LivenessMonitor {
 
     /// Ends expired maintenance periods and updates the liveness of all nodes.
     pub(super) async fn tick(&self) -> Result<(), RpcError> {
-        let nodes: Vec<(NodeId, AdminState)> = self
-            .term
-            .read_local(|state| state.nodes().map(|node| (node.id, node.admin)).collect());
+        let nodes: Vec<(NodeId, AdminState)> = self.term.read_local(|state| {
+            state
+                .cluster()
+                .nodes()
+                .iter()
+                .map(|node| (node.id, node.admin))
+                .collect()
+        });
         self.drop_unregistered_nodes();
         let now_ns = self.term.now_ns();
         let mut result = Ok(());
@@ -356,13 +361,15 @@ impl LivenessMonitor {
         let (mut state, _) = self.lock();
         // Read under the lock, so that a node that is just registering is included.
         let metadata = self.term.snapshot();
-        state.detector.retain(|node| metadata.node(node).is_some());
+        state
+            .detector
+            .retain(|node| metadata.cluster().node(node).is_some());
         state
             .reports
-            .retain(|node, _| metadata.node(*node).is_some());
+            .retain(|node, _| metadata.cluster().node(*node).is_some());
         state
             .nearly_full
-            .retain(|node| metadata.node(*node).is_some());
+            .retain(|node| metadata.cluster().node(*node).is_some());
     }
 
     async fn end_maintenance(&self, node: NodeId) -> Result<(), RpcError> {
@@ -381,7 +388,7 @@ impl LivenessMonitor {
     pub(super) async fn evaluate(&self, node: NodeId) -> Result<(), RpcError> {
         let now_ns = self.term.now_ns();
         let current = self.term.read_local(|state| {
-            let node = state.node(node).filter(|node| node.is_member())?;
+            let node = state.cluster().node(node).filter(|node| node.is_member())?;
             Some((node.health, node.is_in_maintenance(now_ns)))
         });
         let Some((from, in_maintenance)) = current else {

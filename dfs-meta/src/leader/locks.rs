@@ -123,8 +123,14 @@ impl LockManager {
     pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
         Self {
             term: Arc::clone(term),
-            inherited: term
-                .read_local(|metadata| metadata.sessions().map(|session| session.id).collect()),
+            inherited: term.read_local(|metadata| {
+                metadata
+                    .cluster()
+                    .sessions()
+                    .iter()
+                    .map(|session| session.id)
+                    .collect()
+            }),
             state: Mutex::default(),
             waiters: WaitQueues::new(),
         }
@@ -205,9 +211,11 @@ impl LockManager {
     fn restricted_count(&self, state: &LockState, session: SessionId) -> usize {
         self.term.read_local(|metadata| {
             metadata
+                .cluster()
+                .sessions()
                 .restricted_credential(session)
                 .map_or(0, |credential| {
-                    let sessions = metadata.sessions_of(credential.id);
+                    let sessions = metadata.cluster().sessions().of_credential(credential.id);
                     sessions.map(|session| state.table.len_of(session)).sum()
                 })
         })
@@ -219,7 +227,8 @@ impl LockManager {
         if !state.is_complete {
             state.is_complete = self.term.read_local(|metadata| {
                 self.inherited.iter().all(|session| {
-                    state.recovered.contains(session) || metadata.session(*session).is_none()
+                    state.recovered.contains(session)
+                        || metadata.cluster().session(*session).is_none()
                 })
             });
         }
@@ -237,14 +246,17 @@ impl LockManager {
         }
         // The access checks may read from disk, so they run before the table is locked.
         let metadata = self.term.snapshot();
-        let restricted = metadata.restricted_credential(session);
+        let restricted = metadata.cluster().sessions().restricted_credential(session);
         if let Some(credential) = restricted {
             let checker = AccessChecker::new(&metadata, credential);
             locks.truncate(RESTRICTED_LOCKS_MAX);
             locks.retain(|(ino, lock)| checker.check_lock(*ino, lock.kind).is_ok());
         }
         let mut state = self.state.lock();
-        if self.term.read_local(|now| now.session(session).is_none()) {
+        if self
+            .term
+            .read_local(|now| now.cluster().session(session).is_none())
+        {
             locks.clear();
         } else if restricted.is_some() {
             let held = self.restricted_count(&state, session);
@@ -274,7 +286,7 @@ impl LockManager {
         let mut state = self.state.lock();
         // Read under the lock, so that a session that was just opened is included.
         let metadata = self.term.snapshot();
-        if state.retain_sessions(|session| metadata.session(session).is_some()) {
+        if state.retain_sessions(|session| metadata.cluster().session(session).is_some()) {
             self.waiters.wake_all();
         }
     }

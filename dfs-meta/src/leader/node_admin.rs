@@ -1,7 +1,7 @@
 //! Drain, maintenance and removal of storage nodes, with a preview of their effects.
 //!
 //! Whether chunks depend on a node is decided here, on a clone of the state. The command carries
-//! the node's [`MetaState::dependency_version`], so it is rejected if that decision is out of date.
+//! the node's [`ChunkSummary::dependency_version`](dfs_fsm::ChunkSummary::dependency_version), so it is rejected if that decision is out of date.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -133,7 +133,7 @@ async fn try_change_node(
     let id = node.id;
     let is_removal = matches!(change, NodeChange::Remove { .. });
     let now_ns = term.now_ns();
-    let version = metadata.dependency_version(id);
+    let version = metadata.chunks().summary().dependency_version(id);
     let unscanned = admin_change(id, change, now_ns, version, &NodeImpact::default());
     check_admin_action(now_ns, &node, &unscanned).map_err(LeaderError::Rejected)?;
 
@@ -222,6 +222,7 @@ fn check_forced_removal(leader: &Leader, preview: &NodeChangePreview) -> Result<
     // Not taken from the preview, which may be seconds old.
     let is_alive = leader.term.read_local(|metadata| {
         metadata
+            .cluster()
             .node(node)
             .is_some_and(|node| node.health == NodeLiveness::Alive)
     });
@@ -248,7 +249,7 @@ pub(crate) async fn drain_remaining(
     // Until the first scan since the start of the drain, assume that every replica has to move.
     remaining += report
         .drain_remaining(node.id)
-        .unwrap_or_else(|| metadata.replicas_on(node.id));
+        .unwrap_or_else(|| metadata.chunks().summary().replicas_on(node.id));
     Ok(remaining)
 }
 
@@ -262,9 +263,9 @@ fn uncommitted_chunks(leader: &Leader, node: NodeId) -> (MetaState, ChunkTotals)
     let unrecorded = orphans
         .chunks
         .iter()
-        .filter(|chunk| metadata.chunk(**chunk).is_none());
+        .filter(|chunk| metadata.chunks().get(**chunk).is_none());
     let chunks = unrecorded.count() as u64 + orphans.untracked;
-    let bytes = chunks * u64::from(metadata.settings().chunk_size);
+    let bytes = chunks * u64::from(metadata.cluster().settings().chunk_size);
     (metadata, ChunkTotals { chunks, bytes })
 }
 
@@ -278,14 +279,21 @@ pub(super) async fn finish_drains(leader: &Leader) -> Result<(), RpcError> {
     let report = leader.redundancy.latest();
     let empty_nodes: Vec<(NodeId, u64)> = term.read_local(|metadata| {
         metadata
+            .cluster()
             .nodes()
+            .iter()
             .filter(|node| {
                 node.admin == AdminState::Draining
                     && node.state() == NodeState::Draining
                     && node.since_ns <= started_before_ns
                     && report.proves_drained(metadata, node.id)
             })
-            .map(|node| (node.id, metadata.dependency_version(node.id)))
+            .map(|node| {
+                (
+                    node.id,
+                    metadata.chunks().summary().dependency_version(node.id),
+                )
+            })
             .collect()
     });
     for (node, version) in empty_nodes {
@@ -317,7 +325,7 @@ pub(super) async fn forget_replicas(leader: &Leader) -> Result<(), RpcError> {
     let mut newest_event = term.raft().newest_event();
     newest_event.mark_unchanged();
     loop {
-        if let Some(node) = term.read_local(MetaState::node_to_forget) {
+        if let Some(node) = term.read_local(|state| state.chunks().node_to_forget()) {
             term.apply(Command::ForgetReplicas(node.0)).await?;
             return Ok(());
         }
@@ -360,7 +368,9 @@ fn admin_change(
 /// Finds a member by its name.
 fn find<'a>(state: &'a MetaState, name: &str) -> Result<&'a StorageNode, LeaderError> {
     let (members, removed): (Vec<&StorageNode>, Vec<&StorageNode>) = state
+        .cluster()
         .nodes()
+        .iter()
         .filter(|node| node.name == name)
         .partition(|node| node.is_member());
     let name = name.to_owned();
@@ -368,7 +378,9 @@ fn find<'a>(state: &'a MetaState, name: &str) -> Result<&'a StorageNode, LeaderE
         [node, ..] => Ok(node),
         [] if removed.is_empty() => {
             let mut known: Vec<String> = state
+                .cluster()
                 .nodes()
+                .iter()
                 .filter(|node| node.is_member())
                 .map(|node| node.name.clone())
                 .collect();
@@ -409,6 +421,7 @@ fn scan_chunks(
     };
     let mut budget = ScanBudget::new(time_limit);
     for (id, chunk) in state
+        .chunks()
         .records_on(node, None)
         .take_while(|_| budget.try_step())
         .flat_map(|(id, chunk)| with_dependent_members(state, node, id, chunk))
@@ -417,7 +430,7 @@ fn scan_chunks(
             RemovalEffect::Tolerable => continue,
             RemovalEffect::Endangered => &mut scan.endangered,
             RemovalEffect::Lost => {
-                scan.peers_unresponsive += u64::from(state.redundancy_of(&chunk).live > 1);
+                scan.peers_unresponsive += u64::from(state.chunks().redundancy_of(&chunk).live > 1);
                 &mut scan.lost
             }
         };
@@ -427,7 +440,7 @@ fn scan_chunks(
     }
     if budget.is_exhausted() {
         let impact = &mut scan.impact;
-        impact.stored = state.replicas_on(node);
+        impact.stored = state.chunks().summary().replicas_on(node);
         scan.accuracy = ImpactAccuracy::LowerBound;
         if let Some(background) = background {
             impact.lost = larger(impact.lost, background.lost);
@@ -447,7 +460,9 @@ fn with_dependent_members(
     id: ChunkId,
     chunk: ChunkRecord,
 ) -> impl Iterator<Item = (ChunkId, ChunkRecord)> {
-    let members = chunk.stripe.map(|stripe| state.stripe_members(stripe.id));
+    let members = chunk
+        .stripe
+        .map(|stripe| state.chunks().stripe_members(stripe.id));
     let dependent = members.into_iter().flatten().filter(move |(_, member)| {
         !member.replicas.contains(&node) && nodes_relied_on(state, member).contains(&node)
     });
@@ -499,7 +514,7 @@ fn preview(
     let warnings = match change {
         NodeChange::Undrain | NodeChange::EndMaintenance | NodeChange::Accept => Vec::new(),
         NodeChange::Drain | NodeChange::Maintenance(_) | NodeChange::Remove { .. } => {
-            let settings = state.settings();
+            let settings = state.cluster().settings();
             let writes = write_warning(
                 settings.replication as usize,
                 settings.write_quorum as usize,
@@ -604,7 +619,9 @@ fn removal_blocker(
 
 fn unresponsive_nodes(state: &MetaState) -> String {
     let unresponsive = state
+        .cluster()
         .nodes()
+        .iter()
         .filter(|node| node.health == NodeLiveness::Suspect)
         .map(|node| node.name.as_str());
     unresponsive.collect::<Vec<_>>().join(", ")
@@ -645,7 +662,7 @@ fn drain_blockers(
     targets: usize,
 ) -> Vec<String> {
     let mut blockers = Vec::new();
-    let replication = state.settings().replication as usize;
+    let replication = state.cluster().settings().replication as usize;
     if impact.to_copy.chunks > 0 && targets < replication {
         blockers.push(format!(
             "every chunk needs {replication} replicas, but only {} alive and in service",
@@ -653,7 +670,9 @@ fn drain_blockers(
         ));
     }
     let schemes = state
-        .chunk_groups()
+        .chunks()
+        .summary()
+        .groups()
         .filter_map(|(group, ..)| group.role.scheme());
     if let Some(scheme) = schemes.max_by_key(|scheme| scheme.width())
         && impact.to_copy.chunks > 0
@@ -689,10 +708,10 @@ fn paths_of(
     }
     let mut files = 0;
     let mut paths = Vec::new();
-    for id in state.files_with(chunks, || budget.try_step()) {
+    for id in state.namespace().files_with(chunks, || budget.try_step()) {
         files += 1;
         if paths.len() < limit {
-            paths.extend(state.path_of_file(id));
+            paths.extend(state.namespace().path_of_file(id));
         }
     }
     paths.sort();
@@ -789,7 +808,11 @@ mod tests {
         background: &RiskReport,
         time_limit: Duration,
     ) -> NodeChangePreview {
-        let node = state.node(NodeId(1)).cloned().expect("registered");
+        let node = state
+            .cluster()
+            .node(NodeId(1))
+            .cloned()
+            .expect("registered");
         let background = background.impact(state, node.id);
         let scan = scan_chunks(state, node.id, background, time_limit);
         let change = NodeChange::Remove { force: false };
@@ -835,7 +858,11 @@ mod tests {
     #[test]
     fn removal_after_partial_scan_needs_a_valid_background_scan() {
         let mut state = state();
-        let chunk = state.chunks_on(NodeId(1), None).next().expect("stored");
+        let chunk = state
+            .chunks()
+            .ids_on(NodeId(1), None)
+            .next()
+            .expect("stored");
         let drain = Command::Administer(v1::LogAdminister::new(NodeId(1), Action::Drain));
         let copy = Command::ReplicasAdded(v1::LogReplicas::new(&[(chunk, NodeId(4))]));
         apply(&mut state, vec![drain, copy]);
@@ -887,8 +914,13 @@ mod tests {
     fn file_scan_stops_when_budget_is_exhausted() {
         let state = state();
         let chunks = BTreeSet::from([ChunkId([9; ChunkId::LEN])]);
-        assert_eq!(state.paths_of_chunks(&chunks, || true).len(), 1);
-        assert!(state.paths_of_chunks(&chunks, || false).is_empty());
+        assert_eq!(state.namespace().paths_of_chunks(&chunks, || true).len(), 1);
+        assert!(
+            state
+                .namespace()
+                .paths_of_chunks(&chunks, || false)
+                .is_empty()
+        );
     }
 
     #[test]

@@ -88,23 +88,31 @@ impl ChunkAllocator {
             local_host,
         } = request;
         let metadata = self.term.read_linearizable(MetaState::clone).await?;
-        if metadata.session(session).is_none() {
+        if metadata.cluster().session(session).is_none() {
             return Err(LeaderError::SessionExpired { session }.into());
         }
-        let quota_remaining_bytes = metadata.subvolume(subvolume).and_then(|subvolume| {
-            let limit = metadata.effective_quota(subvolume).bytes?;
-            Some(limit.saturating_sub(subvolume.usage.bytes))
-        });
+        let quota_remaining_bytes =
+            metadata
+                .namespace()
+                .subvolume(subvolume)
+                .and_then(|subvolume| {
+                    let limit = metadata.namespace().effective_quota(subvolume).bytes?;
+                    Some(limit.saturating_sub(subvolume.usage.bytes))
+                });
         if quota_remaining_bytes.is_some_and(|remaining| additional_bytes > remaining) {
             let additional = Usage {
                 bytes: additional_bytes,
                 inodes: 0,
             };
             metadata
+                .namespace()
                 .check_quota(subvolume, additional)
                 .map_err(LeaderError::Rejected)?;
         }
-        for node in avoid.iter().filter(|node| metadata.node(**node).is_some()) {
+        for node in avoid
+            .iter()
+            .filter(|node| metadata.cluster().node(**node).is_some())
+        {
             self.liveness.report_failure(*node, FailureReporter::Client);
         }
         let rules = PlacementRules {
@@ -165,8 +173,10 @@ impl ChunkAllocator {
     ) -> Vec<Candidate> {
         let window = self.term.settings().placement_ttl;
         metadata
+            .cluster()
             .nodes()
-            .zip(self.liveness.observe(metadata.nodes()))
+            .iter()
+            .zip(self.liveness.observe(metadata.cluster().nodes().iter()))
             .map(|(node, observed)| Candidate {
                 id: node.id,
                 state: node.state(),
@@ -189,9 +199,9 @@ impl ChunkAllocator {
         subvolume: SubvolumeId,
     ) -> PlacementRules<'static> {
         PlacementRules {
-            replication: metadata.replication_of(subvolume) as usize,
-            write_quorum: metadata.write_quorum_in(subvolume) as usize,
-            chunk_bytes: metadata.settings().chunk_size.into(),
+            replication: metadata.chunks().replication_of(subvolume) as usize,
+            write_quorum: metadata.chunks().write_quorum_in(subvolume) as usize,
+            chunk_bytes: metadata.cluster().settings().chunk_size.into(),
             reserve_bytes: self.term.settings().reserve_bytes,
             avoid: &[],
             local_host: "",

@@ -75,7 +75,8 @@ struct ClusterView {
 impl ClusterView {
     fn has_replica(&self, node: NodeId, chunk: ChunkId) -> bool {
         self.metadata
-            .chunk(chunk)
+            .chunks()
+            .get(chunk)
             .is_some_and(|record| record.replicas.contains(&node))
     }
 
@@ -83,24 +84,28 @@ impl ClusterView {
     fn projected_usage(&self, planner: &RebalancePlanner) -> ClusterUsage {
         let nodes = self
             .metadata
+            .cluster()
             .nodes()
+            .iter()
             .zip(&self.candidates)
             .filter(|(_, candidate)| candidate.state == NodeState::Alive)
             .map(|(node, candidate)| NodeUsage {
                 node: node.id,
-                bytes: self.metadata.replicas_on(node.id).bytes,
+                bytes: self.metadata.chunks().summary().replicas_on(node.id).bytes,
                 capacity_bytes: candidate.capacity_bytes,
             });
-        planner.projected_usage(nodes, self.metadata.settings().chunk_size, |node, chunk| {
-            self.has_replica(node, chunk)
-        })
+        planner.projected_usage(
+            nodes,
+            self.metadata.cluster().settings().chunk_size,
+            |node, chunk| self.has_replica(node, chunk),
+        )
     }
 
     /// Returns whether a replica of the chunk can be moved. The chunk must belong to a linked file,
     /// a snapshot or a stripe, because no others are trimmed. It must also be fully replicated, with
     /// no replica on a draining node.
     fn can_spare_replica(&self, record: &ChunkRecord) -> bool {
-        let redundancy = self.metadata.redundancy_of(record);
+        let redundancy = self.metadata.chunks().redundancy_of(record);
         record.is_long_lived()
             && redundancy.level() == RedundancyLevel::Safe
             && redundancy.live == redundancy.counted
@@ -109,7 +114,10 @@ impl ClusterView {
     /// Returns whether one of the chunk's replicas can be moved now.
     fn is_movable(&self, record: &ChunkRecord) -> bool {
         self.can_spare_replica(record)
-            && replica_states_known(&self.metadata.supporting_nodes(record), &self.candidates)
+            && replica_states_known(
+                &self.metadata.chunks().supporting_nodes(record),
+                &self.candidates,
+            )
     }
 
     /// Returns the move of a replica of this chunk that improves its spread, or that of its stripe.
@@ -118,7 +126,7 @@ impl ClusterView {
         topology: &Topology<'_>,
         record: &ChunkRecord,
     ) -> Option<(NodeId, NodeId)> {
-        let best = topology.improving_move(&self.metadata.supporting_nodes(record));
+        let best = topology.improving_move(&self.metadata.chunks().supporting_nodes(record));
         best.filter(|(from, _)| record.replicas.contains(from))
     }
 
@@ -131,9 +139,14 @@ impl ClusterView {
             .over_replicated(None)
             .filter(|chunk| planner.moved_from(*chunk).is_none())
             .take(WINDOW_CHUNKS)
-            .filter_map(|chunk| self.metadata.chunk(chunk))
+            .filter_map(|chunk| self.metadata.chunks().get(chunk))
             .any(|record| {
-                record.is_long_lived() && self.metadata.redundancy_of(&record).is_over_replicated()
+                record.is_long_lived()
+                    && self
+                        .metadata
+                        .chunks()
+                        .redundancy_of(&record)
+                        .is_over_replicated()
             })
     }
 }
@@ -196,7 +209,7 @@ impl Rebalancer {
         let view = self.view();
         let usage = allow_blocking(|| view.projected_usage(&state.planner));
         Ok(RebalanceStatus {
-            rebalance: view.metadata.rebalance(),
+            rebalance: view.metadata.cluster().header().rebalance,
             nodes: usage
                 .nodes()
                 .iter()
@@ -259,7 +272,7 @@ impl Rebalancer {
             running,
             started_ns,
             ..
-        } = view.metadata.rebalance();
+        } = view.metadata.cluster().header().rebalance;
         if !audit.resume(&view.candidates, running.then_some(started_ns), now) {
             return;
         }
@@ -267,7 +280,12 @@ impl Rebalancer {
         let topology = Topology::new(&view.candidates, &usage, |node| self.has_space(&view, node));
         let mut last_chunk = None;
         let mut scanned = 0;
-        for (chunk, record) in view.metadata.chunks(audit.cursor()).take(AUDIT_CHUNKS) {
+        for (chunk, record) in view
+            .metadata
+            .chunks()
+            .records_after(audit.cursor())
+            .take(AUDIT_CHUNKS)
+        {
             if view.can_spare_replica(&record) && view.improving_move(&topology, &record).is_some()
             {
                 audit.record_misplaced(chunk);
@@ -287,7 +305,7 @@ impl Rebalancer {
         let settings = self.term.settings();
         let headroom_bytes = node.capacity_bytes / 1000 * settings.trash_headroom_per_mille;
         node.has_space(
-            view.metadata.settings().chunk_size.into(),
+            view.metadata.cluster().settings().chunk_size.into(),
             settings.reserve_bytes.max(headroom_bytes),
         )
     }
@@ -307,7 +325,10 @@ impl Rebalancer {
 
         let metadata = &view.metadata;
         // A move ends with a trim.
-        if metadata.rebalance().running && !is_repair_busy && metadata.may_trim() {
+        if metadata.cluster().header().rebalance.running
+            && !is_repair_busy
+            && metadata.cluster().may_trim()
+        {
             self.plan_moves(&mut state, &view)
         } else {
             // A chunk that could not be moved may be movable in the next rebalance, or after repair.
@@ -326,11 +347,15 @@ impl Rebalancer {
     ) {
         let completed = planner.remove_finished(
             |chunk, replica_move| {
-                let awaits_trim = view.metadata.chunk(chunk).is_some_and(|record| {
+                let awaits_trim = view.metadata.chunks().get(chunk).is_some_and(|record| {
                     record.replicas.contains(&replica_move.to)
                         && record.replicas.contains(&replica_move.from)
                         && record.is_long_lived()
-                        && view.metadata.redundancy_of(&record).is_over_replicated()
+                        && view
+                            .metadata
+                            .chunks()
+                            .redundancy_of(&record)
+                            .is_over_replicated()
                 });
                 is_copying(chunk) || awaits_trim
             },
@@ -416,7 +441,12 @@ impl Rebalancer {
         for source in sources {
             let mut last_chunk = planner.resume_scan(source);
             let mut scanned = 0;
-            for (chunk, record) in view.metadata.records_on(source, last_chunk).take(window) {
+            for (chunk, record) in view
+                .metadata
+                .chunks()
+                .records_on(source, last_chunk)
+                .take(window)
+            {
                 if !self.has_capacity(planner, usage) {
                     planner.suspend_scan(source, last_chunk);
                     return;
@@ -427,7 +457,7 @@ impl Rebalancer {
                     continue;
                 }
                 let Some(to) = destination(
-                    &view.metadata.supporting_nodes(&record),
+                    &view.metadata.chunks().supporting_nodes(&record),
                     record.length,
                     source,
                     usage,
@@ -467,7 +497,7 @@ impl Rebalancer {
             let Some(chunk) = state.audit.take_misplaced() else {
                 return;
             };
-            let record = view.metadata.chunk(chunk);
+            let record = view.metadata.chunks().get(chunk);
             let Some(record) = record.filter(|record| view.is_movable(record)) else {
                 continue;
             };

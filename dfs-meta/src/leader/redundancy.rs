@@ -189,7 +189,7 @@ impl RedundancyMonitor {
         let has_node_changed = report
             .basis()
             .changed_nodes(replaced.basis())
-            .any(|node| state.replicas_on(node).chunks > 0);
+            .any(|node| state.chunks().summary().replicas_on(node).chunks > 0);
         if has_node_changed {
             self.events.record(EventKind::RedundancyRecomputed {
                 endangered: stats.endangered,

@@ -130,7 +130,7 @@ async fn try_register(leader: &Leader, request: NodeRegistration) -> Result<Node
     leader.replicas.node_registered(node);
     let recorded_chunks = leader
         .term
-        .read_local(|metadata| metadata.replicas_on(node).chunks);
+        .read_local(|metadata| metadata.chunks().summary().replicas_on(node).chunks);
     if load.chunk_count < recorded_chunks {
         leader.chunk_reports.volume_lost(node);
     }
@@ -165,16 +165,21 @@ pub(crate) async fn deregister(
 }
 
 fn find_by_uuid(leader: &Leader, uuid: Uuid) -> Option<StorageNode> {
-    leader
-        .term
-        .read_local(|metadata| metadata.nodes().find(|node| node.uuid == uuid).cloned())
+    leader.term.read_local(|metadata| {
+        metadata
+            .cluster()
+            .nodes()
+            .iter()
+            .find(|node| node.uuid == uuid)
+            .cloned()
+    })
 }
 
 /// Reports the nodes that have either the identity or the address of a rejected registration, for
 /// example the same node before it moved. If such a node has missed a heartbeat it
 /// becomes suspect at once, and the next attempt to register replaces it.
 fn report_conflict(leader: &Leader, uuid: Uuid, address: &str) {
-    for node in leader.term.snapshot().nodes() {
+    for node in leader.term.snapshot().cluster().nodes().iter() {
         if (node.uuid == uuid) != (node.address == address) {
             leader
                 .liveness

@@ -224,7 +224,7 @@ impl RepairScheduler {
     pub(super) fn plan_move(&self, chunk: ChunkId, target: NodeId) -> bool {
         let mut table = self.jobs.table();
         let metadata = self.term.snapshot();
-        let copy = metadata.chunk(chunk).and_then(|record| {
+        let copy = metadata.chunks().get(chunk).and_then(|record| {
             let request = RepairRequest::new(&metadata, chunk, &record);
             self.with_planner(&table, &metadata, &[], |planner| {
                 planner.plan_move(&request, target, &mut rand::rng())
@@ -299,9 +299,10 @@ impl RepairScheduler {
         if matches!(spec, Some(JobSpec::Move(_))) {
             return None;
         }
-        let record = metadata.chunk(result.chunk)?;
+        let record = metadata.chunks().get(result.chunk)?;
         // The target may already have reported the new replica itself.
         let mut live = metadata
+            .chunks()
             .redundancy_among(&record, |node| node.id != result.target)
             .live;
         // An urgent chunk had one readable replica, however many are on unresponsive nodes.
@@ -327,7 +328,10 @@ impl RepairScheduler {
     ) -> Result<JobOutcome, RpcError> {
         let CopyResult { chunk, target, .. } = *result;
         // A job may fail only because its chunk was overwritten and deleted in the meantime.
-        if self.term.read_records(|state| state.chunk(chunk).is_none()) {
+        if self
+            .term
+            .read_records(|state| state.chunks().get(chunk).is_none())
+        {
             return Ok(JobOutcome::Cancelled);
         }
         if cause.code == ErrorCode::ChunkMissing {
@@ -358,7 +362,7 @@ impl RepairScheduler {
         let explain = |chunk: &ChunkId| {
             let table = self.jobs.table();
             let metadata = self.term.snapshot();
-            let request = self.request(&metadata, *chunk, &metadata.chunk(*chunk)?);
+            let request = self.request(&metadata, *chunk, &metadata.chunks().get(*chunk)?);
             let planned = self.with_planner(&table, &metadata, &candidates, |planner| {
                 planner.plan(&request, &mut rand::rng())
             });
@@ -431,8 +435,8 @@ impl RepairScheduler {
     ) -> Vec<ChunkId> {
         self.term.read_records(|metadata| {
             let current = positions.filter(|(listed_live, chunk)| {
-                metadata.chunk(*chunk).is_some_and(|record| {
-                    let redundancy = metadata.redundancy_of(&record);
+                metadata.chunks().get(*chunk).is_some_and(|record| {
+                    let redundancy = metadata.chunks().redundancy_of(&record);
                     redundancy.is_under_replicated() && redundancy.live == *listed_live
                 })
             });
@@ -458,7 +462,7 @@ impl RepairScheduler {
             settings: self.term.settings(),
             table,
             candidates,
-            is_pending_delete: &|node, chunk| metadata.is_pending_delete(node, chunk),
+            is_pending_delete: &|node, chunk| metadata.chunks().is_pending_delete(node, chunk),
             now: Instant::now(),
         })
     }
@@ -481,7 +485,7 @@ impl<'a> PlanningRound<'a> {
     fn begin(scheduler: &'a RepairScheduler) -> Self {
         let mut table = scheduler.jobs.table();
         let metadata = scheduler.term.snapshot();
-        table.refill(metadata.repair_limits(), Instant::now());
+        table.refill(metadata.cluster().header().repair_limits, Instant::now());
         Self {
             scheduler,
             candidates: scheduler.placement.candidates(&metadata),
@@ -495,7 +499,9 @@ impl<'a> PlanningRound<'a> {
         let now = Instant::now();
         let suspects: Vec<NodeId> = self
             .metadata
+            .cluster()
             .nodes()
+            .iter()
             .filter(|node| node.state() == NodeState::Suspect)
             .map(|node| node.id)
             .collect();
@@ -523,7 +529,12 @@ impl<'a> PlanningRound<'a> {
         let mut table = self.scheduler.jobs.table();
         let is_complete = report.stats().missing_replicas == 0
             && !report.is_outdated(&self.metadata)
-            && self.metadata.nodes().any(StorageNode::is_responsive)
+            && self
+                .metadata
+                .cluster()
+                .nodes()
+                .iter()
+                .any(StorageNode::is_responsive)
             && (!may_be_endangered || table.meter(JobKind::Repair).is_idle(now));
         if is_complete {
             table.finish_repair_run()
@@ -544,8 +555,8 @@ impl<'a> PlanningRound<'a> {
             .under_replicated(Some(start))
             .take(self.window())
             .take_while(|(listed_live, chunk)| {
-                self.metadata.chunk(*chunk).is_none_or(|record| {
-                    !is_candidate_valid(self.metadata.redundancy_of(&record), *listed_live)
+                self.metadata.chunks().get(*chunk).is_none_or(|record| {
+                    !is_candidate_valid(self.metadata.chunks().redundancy_of(&record), *listed_live)
                 })
             })
             .last()
@@ -593,6 +604,7 @@ impl<'a> PlanningRound<'a> {
         let mut last = None;
         let records = self
             .metadata
+            .chunks()
             .records_on(node, start.map(|(_, chunk)| chunk));
         for (chunk, record) in records.take(SUSPECT_WINDOW) {
             if planner::is_urgent(&self.metadata, &record) {
@@ -623,7 +635,7 @@ impl<'a> PlanningRound<'a> {
         let mut table = scheduler.jobs.table();
         // Taken under the lock, so that it contains the replica of every finished job.
         let metadata = scheduler.term.snapshot();
-        let record = metadata.chunk(chunk)?;
+        let record = metadata.chunks().get(chunk)?;
         let request = scheduler.request(&metadata, chunk, &record);
         if !is_eligible(&record, request.redundancy) {
             return None;
@@ -680,12 +692,16 @@ fn suspects_may_endanger_chunks(
         return false;
     }
     let schemes = metadata
-        .chunk_groups()
+        .chunks()
+        .summary()
+        .groups()
         .filter_map(|(group, ..)| group.role.scheme());
     let lowest_redundant_target = metadata
+        .namespace()
         .subvolumes()
-        .map(|subvolume| metadata.replication_of(subvolume.id))
-        .chain([metadata.settings().replication])
+        .iter()
+        .map(|subvolume| metadata.chunks().replication_of(subvolume.id))
+        .chain([metadata.cluster().settings().replication])
         .chain(schemes.map(ErasureScheme::equivalent_replicas))
         .filter(|target| *target >= 2)
         .min();

@@ -172,7 +172,9 @@ impl ReplicaTracker {
         let metadata = self.term.snapshot();
         let table = self.orphans();
         metadata
+            .cluster()
             .nodes()
+            .iter()
             .any(|node| node.is_responsive() && table.contains(node.id, chunk))
     }
 
@@ -192,7 +194,7 @@ impl ReplicaTracker {
     /// their target. Chunks that are already committed are skipped.
     pub(crate) fn start_grace(&self, mut chunks: Vec<ChunkId>) {
         self.term
-            .read_local(|metadata| chunks.retain(|chunk| metadata.chunk(*chunk).is_none()));
+            .read_local(|metadata| chunks.retain(|chunk| metadata.chunks().get(*chunk).is_none()));
         let mut commits = self.commits.lock();
         let now = Instant::now();
         for chunk in chunks {
@@ -219,9 +221,11 @@ impl ReplicaTracker {
     /// health.
     pub(crate) fn count_replicating(&self, metadata: &MetaState) -> u64 {
         let chunks = self.commits.lock().new_chunks(Instant::now());
-        let records = chunks.into_iter().filter_map(|chunk| metadata.chunk(chunk));
+        let records = chunks
+            .into_iter()
+            .filter_map(|chunk| metadata.chunks().get(chunk));
         let replicating = records.filter(|record| {
-            let redundancy = metadata.redundancy_of(record);
+            let redundancy = metadata.chunks().redundancy_of(record);
             record.is_retained()
                 && redundancy.live as usize == record.replicas.len()
                 && matches!(
@@ -247,7 +251,7 @@ impl ReplicaTracker {
         let was_pinned = self.sessions.unpin_upload(session, upload);
         // A hostile client could pin another client's upload before that client does.
         let is_trusted = self.term.read_local(|metadata| {
-            let record = metadata.session(session);
+            let record = metadata.cluster().session(session);
             record.is_some_and(|record| record.credential.scope.is_unrestricted())
         });
         let ownership = if was_pinned && is_trusted {
@@ -296,18 +300,22 @@ impl ReplicaTracker {
         self.term.read_records(|metadata| {
             for replica in replicas {
                 let ReportedReplica { chunk, length, .. } = *replica;
-                match metadata.chunk(chunk) {
+                match metadata.chunks().get(chunk) {
                     Some(record) if record.length != length => {
                         tracing::warn!(%node, %chunk, length, "a replica has the wrong length");
                     }
                     Some(record) if record.replicas.contains(&node) => {}
                     Some(record) => {
-                        if !metadata.redundancy_of(&record).is_under_replicated() {
+                        if !metadata
+                            .chunks()
+                            .redundancy_of(&record)
+                            .is_under_replicated()
+                        {
                             self.surplus.lock().put(chunk, node);
                         }
                         unrecorded.push(*replica);
                     }
-                    None if metadata.is_pending_delete(node, chunk) => {}
+                    None if metadata.chunks().is_pending_delete(node, chunk) => {}
                     None => orphans.push(*replica),
                 }
             }
@@ -361,7 +369,7 @@ impl ReplicaTracker {
         let mut forged = Vec::new();
         self.term.read_records(|metadata| {
             for (chunk, sha256) in replicas {
-                match metadata.chunk(*chunk) {
+                match metadata.chunks().get(*chunk) {
                     Some(record) if record.sha256 != *sha256 => forged.push(*chunk),
                     Some(_) | None => chunks.push(*chunk),
                 }
@@ -408,7 +416,7 @@ impl ReplicaTracker {
 
         let mut confirmed = deleted.to_vec();
         self.term.read_records(|metadata| {
-            confirmed.retain(|chunk| metadata.is_pending_delete(node, *chunk));
+            confirmed.retain(|chunk| metadata.chunks().is_pending_delete(node, *chunk));
         });
         for batch in confirmed.chunks(COMMAND_CHUNKS_MAX) {
             failpoint::hit(Failpoint::DeletionReported);
@@ -436,8 +444,10 @@ impl ReplicaTracker {
 
         let levels_after: HashMap<ChunkId, RedundancyLevel> = self.term.read_records(|metadata| {
             let level_after = |chunk: &ChunkId| {
-                let record = metadata.chunk(*chunk)?;
-                let others = metadata.redundancy_among(&record, |other| other.id != node);
+                let record = metadata.chunks().get(*chunk)?;
+                let others = metadata
+                    .chunks()
+                    .redundancy_among(&record, |other| other.id != node);
                 let is_recorded = record.replicas.contains(&node);
                 is_recorded.then(|| (*chunk, others.level()))
             };
@@ -570,7 +580,7 @@ impl ReplicaTracker {
             self.term.read_records(|metadata| {
                 batch
                     .into_iter()
-                    .partition(|chunk| metadata.chunk(*chunk).is_some())
+                    .partition(|chunk| metadata.chunks().get(*chunk).is_some())
             });
         let by_node = {
             let mut commits = self.commits.lock();
@@ -664,13 +674,16 @@ impl ReplicaTracker {
         let metadata = self.term.snapshot();
         let pins = self.sessions.pin_snapshot(&metadata);
         // After a restore, the orphans may be chunks that were written since the backup.
-        let may_delete = metadata.may_collect_garbage();
+        let may_delete = metadata.chunks().may_collect_garbage();
         let mut result = LookupResult::default();
         for orphan in due {
             let DueOrphan { node, chunk, .. } = orphan;
-            let is_member = metadata.node(node).is_some_and(StorageNode::is_member);
-            match metadata.chunk(chunk) {
-                _ if !is_member || metadata.is_pending_delete(node, chunk) => {
+            let is_member = metadata
+                .cluster()
+                .node(node)
+                .is_some_and(StorageNode::is_member);
+            match metadata.chunks().get(chunk) {
+                _ if !is_member || metadata.chunks().is_pending_delete(node, chunk) => {
                     result.resolved.push((chunk, node));
                 }
                 Some(record) if record.replicas.contains(&node) => {
@@ -791,7 +804,7 @@ impl ReplicaTracker {
         let mut uncommitted = chunks.to_vec();
         if !uncommitted.is_empty() {
             self.term.read_records(|metadata| {
-                uncommitted.retain(|chunk| metadata.chunk(*chunk).is_none());
+                uncommitted.retain(|chunk| metadata.chunks().get(*chunk).is_none());
             });
         }
         self.commits
@@ -856,7 +869,8 @@ impl ReplicaTracker {
 
 fn is_recorded(metadata: &MetaState, node: NodeId, chunk: ChunkId) -> bool {
     metadata
-        .chunk(chunk)
+        .chunks()
+        .get(chunk)
         .is_some_and(|record| record.replicas.contains(&node))
 }
 

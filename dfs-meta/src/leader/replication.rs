@@ -40,7 +40,7 @@ pub(crate) async fn change(
     dry_run: bool,
 ) -> Result<(dfs_fsm::ClusterSettings, ReplicationPreview), RpcError> {
     let metadata = leader.term.read_linearizable(MetaState::clone).await?;
-    let before = metadata.settings();
+    let before = metadata.cluster().settings();
     let after = before
         .with_replication(replication, write_quorum)
         .ok_or(LeaderError::Rejected(
@@ -49,11 +49,13 @@ pub(crate) async fn change(
                 write_quorum,
             },
         ))?;
-    let wanted = |id: SubvolumeId| metadata.replication_with(id, replication);
+    let wanted = |id: SubvolumeId| metadata.chunks().replication_with(id, replication);
     let report = leader.redundancy.report(&metadata).await?;
     let demand = ReplicaDemand {
         bytes_by_factor: metadata
-            .chunk_groups()
+            .chunks()
+            .summary()
+            .groups()
             .map(|(group, _, totals)| match group.role.scheme() {
                 Some(_) => (1, totals.bytes),
                 None => (wanted(group.subvolume), totals.bytes),
@@ -66,7 +68,7 @@ pub(crate) async fn change(
         after,
         &demand,
         &leader.placement.candidates(&metadata),
-        |id| metadata.replicas_on(id).bytes,
+        |id| metadata.chunks().summary().replicas_on(id).bytes,
         leader.term.settings(),
     )?;
     if dry_run || after == before {

@@ -104,7 +104,9 @@ impl SecurityManager {
     /// Proposes the changes that are due, and forgets ended sessions and pruned credentials.
     pub(crate) async fn tick(&self) -> Result<(), RpcError> {
         self.forget_ended_sessions();
-        let security = self.term.read_local(|state| state.security().clone());
+        let security = self
+            .term
+            .read_local(|state| state.cluster().security().clone());
         self.refreshes.lock().retain(|id, refresh| {
             security.credential(*id).is_some() || refresh.at.elapsed() < REFRESH_GAP_MAX
         });
@@ -143,7 +145,7 @@ impl SecurityManager {
         let mut addresses = self.session_addresses.lock();
         // Read under the lock, so that a session that was just opened is included.
         let state = self.term.snapshot();
-        addresses.retain(|session, _| state.session(*session).is_some());
+        addresses.retain(|session, _| state.cluster().session(*session).is_some());
     }
 }
 

@@ -50,8 +50,14 @@ impl SessionManager {
             term: Arc::clone(term),
             locks: Arc::clone(locks),
             reservations: Arc::clone(reservations),
-            inherited: term
-                .read_local(|metadata| metadata.sessions().map(|session| session.id).collect()),
+            inherited: term.read_local(|metadata| {
+                metadata
+                    .cluster()
+                    .sessions()
+                    .iter()
+                    .map(|session| session.id)
+                    .collect()
+            }),
             state: PlannerMutex::new(state),
         }
     }
@@ -75,7 +81,11 @@ impl SessionManager {
     }
 
     fn established(&self, table: &SessionTable, metadata: &MetaState) -> Vec<SessionId> {
-        let sessions = metadata.sessions().map(|session| session.id);
+        let sessions = metadata
+            .cluster()
+            .sessions()
+            .iter()
+            .map(|session| session.id);
         sessions
             .filter(|session| self.is_established(table, *session))
             .collect()
@@ -148,7 +158,10 @@ impl SessionManager {
     /// and the recovery of locks wait for complete and recent reports of all sessions.
     fn apply_scope(&self, session: SessionId, report: &mut PinReport) -> Result<(), LeaderError> {
         let snapshot = self.term.read_local(|metadata| {
-            let credential = metadata.restricted_credential(session)?;
+            let credential = metadata
+                .cluster()
+                .sessions()
+                .restricted_credential(session)?;
             Some((credential.clone(), metadata.clone()))
         });
         let Some((credential, metadata)) = snapshot else {
@@ -164,7 +177,9 @@ impl SessionManager {
                 return Err(LeaderError::SessionExpired { session });
             }
             let others = metadata
-                .sessions_of(credential.id)
+                .cluster()
+                .sessions()
+                .of_credential(credential.id)
                 .filter(|other| *other != session || !report.full);
             let retained: usize = others.map(|other| table.pin_count(other)).sum();
             if retained + report.pins.len() > PINS_MAX {
@@ -250,13 +265,25 @@ impl SessionManager {
             let (mut state, now) = self.lock();
             // Read under the lock, so that a session that was just opened is included.
             let metadata = self.term.snapshot();
-            state.table.retain(|id| metadata.session(id).is_some());
             state
                 .table
-                .start_leases(metadata.sessions().map(|session| session.id), now);
-            let expired = state
-                .table
-                .expired(metadata.sessions().map(|session| session.id), now);
+                .retain(|id| metadata.cluster().session(id).is_some());
+            state.table.start_leases(
+                metadata
+                    .cluster()
+                    .sessions()
+                    .iter()
+                    .map(|session| session.id),
+                now,
+            );
+            let expired = state.table.expired(
+                metadata
+                    .cluster()
+                    .sessions()
+                    .iter()
+                    .map(|session| session.id),
+                now,
+            );
             (metadata, expired)
         };
         if expired.is_empty() {
@@ -264,6 +291,7 @@ impl SessionManager {
         }
         for session in &expired {
             let client = metadata
+                .cluster()
                 .session(*session)
                 .map(|session| session.description.as_str());
             tracing::info!(%session, client = client.unwrap_or_default(), "session expired");

@@ -138,7 +138,7 @@ impl StripeManager {
         let metadata = self.term.snapshot();
         let latest = Arc::clone(&self.backlog.lock().survey);
         if Instant::now() < *self.next_survey.lock()
-            || !metadata.may_collect_garbage()
+            || !metadata.chunks().may_collect_garbage()
             || StripeSurvey::size(&metadata) == 0
             || latest.is_final(&metadata, self.term.now_ns())
         {
@@ -174,7 +174,7 @@ impl StripeManager {
     fn obstacle(&self, metadata: &MetaState) -> Option<&'static str> {
         if self.term.settings().erasure_bytes_per_s == 0 {
             Some("the metadata leader runs with `--erasure-rate 0`")
-        } else if !metadata.may_collect_garbage() {
+        } else if !metadata.chunks().may_collect_garbage() {
             Some(DELETIONS_SUSPENDED)
         } else if self.redundancy.latest().stats().missing > 0 {
             // Storage nodes may be running from old disk images. Parity on those disks is gone when
@@ -252,7 +252,7 @@ impl StripeManager {
             return next;
         };
         if let StripePurpose::Rebuild { .. } = spec.purpose {
-            let exists = |state: &MetaState| state.stripe(spec.stripe.id).is_some();
+            let exists = |state: &MetaState| state.chunks().stripe(spec.stripe.id).is_some();
             if let Some((member, target)) = spec.new_replicas().next()
                 && self.term.read_records(exists)
             {
@@ -355,7 +355,7 @@ impl StripeManager {
         }
         let dropped: Vec<(NodeId, ChunkId)> = self.term.read_records(|metadata| {
             let replicas = stripe.data().iter().flat_map(|member| {
-                let record = metadata.chunk(member.id);
+                let record = metadata.chunks().get(member.id);
                 let nodes = record.map_or_else(Replicas::new, |record| record.replicas[..].into());
                 let others = nodes.into_iter().filter(|n| !member.replicas.contains(n));
                 others.map(|node| (node, member.id))
@@ -383,9 +383,9 @@ impl StripeManager {
     /// Returns why the nodes cannot hold the stripes of a policy that applies to some chunks. Repair
     /// then puts members wherever they fit. Nodes that are expected back count.
     pub(crate) fn topology_problem(&self, metadata: &MetaState) -> Option<String> {
-        let schemes: BTreeSet<ErasureScheme> = (metadata.chunk_groups())
+        let schemes: BTreeSet<ErasureScheme> = (metadata.chunks().summary().groups())
             .filter(|(group, ..)| group.role != ChunkRole::Small)
-            .filter_map(|(group, ..)| metadata.erasure_scheme_of(group.subvolume))
+            .filter_map(|(group, ..)| metadata.chunks().erasure_scheme_of(group.subvolume))
             .collect();
         schemes.first()?;
         let mut candidates = self.placement.candidates(metadata);
@@ -431,13 +431,18 @@ impl StripeManager {
         }
         let report = self.redundancy.report(metadata).await?;
         let table = self.jobs.table();
-        let is_responsive = |node| metadata.node(node).is_some_and(StorageNode::is_responsive);
+        let is_responsive = |node| {
+            metadata
+                .cluster()
+                .node(node)
+                .is_some_and(StorageNode::is_responsive)
+        };
         let replicas = table.deletion_count(is_responsive) as u64 + report.stats().over_replicated;
         if replicas == 0 && table.count(JobKind::Encoding) == 0 {
             return Ok(None);
         }
         let work = format!("{} to delete", pluralize(replicas, "excess replica"));
-        Ok(Some(match metadata.may_collect_garbage() {
+        Ok(Some(match metadata.chunks().may_collect_garbage() {
             true => work,
             false => format!("{work}, but {DELETIONS_SUSPENDED}"),
         }))
@@ -476,9 +481,14 @@ pub(crate) fn totals(metadata: &MetaState) -> v1::ErasureTotals {
     // Each stripe has M parity chunks, and every M divides this number.
     const SHARES_PER_STRIPE: u64 = 12;
     let mut shares = 0;
-    for (group, _, ChunkTotals { chunks, bytes }) in metadata.chunk_groups() {
+    for (group, _, ChunkTotals { chunks, bytes }) in metadata.chunks().summary().groups() {
         match group.role {
-            ChunkRole::Large if metadata.erasure_scheme_of(group.subvolume).is_some() => {
+            ChunkRole::Large
+                if metadata
+                    .chunks()
+                    .erasure_scheme_of(group.subvolume)
+                    .is_some() =>
+            {
                 sums.replicated_bytes += bytes;
             }
             ChunkRole::Small | ChunkRole::Large => {}

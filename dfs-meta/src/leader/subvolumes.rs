@@ -71,7 +71,7 @@ impl SubvolumeManager {
         let _guard = self.update_lock.lock().await;
         let change = self
             .term
-            .read_linearizable(|state| state.subvolume(id).map(derive))
+            .read_linearizable(|state| state.namespace().subvolume(id).map(derive))
             .await?
             .ok_or(LeaderError::Rejected(ApplyError::UnknownSubvolume { id }))?;
         let change = v1::LogSubvolume::new(id, change);
@@ -116,8 +116,12 @@ impl SubvolumeManager {
     fn runnable_conversions(&self) -> Vec<SubvolumeId> {
         let mut converting: Vec<SubvolumeId> = self.term.read_local(|state| {
             state
+                .namespace()
                 .subvolumes()
-                .filter(|subvolume| subvolume.is_converting() && state.safe_mode().is_none())
+                .iter()
+                .filter(|subvolume| {
+                    subvolume.is_converting() && state.cluster().header().safe_mode.is_none()
+                })
                 .map(|subvolume| subvolume.id)
                 .collect()
         });
@@ -140,10 +144,9 @@ impl SubvolumeManager {
     /// Frees everything that only deleted snapshots have referenced, unless garbage collection is
     /// suspended.
     pub(super) async fn reclaim(&self) -> Result<(), RpcError> {
-        while self
-            .term
-            .read_local(|state| state.is_reclaiming() && state.may_collect_garbage())
-        {
+        while self.term.read_local(|state| {
+            state.namespace().subvolumes().is_reclaiming() && state.chunks().may_collect_garbage()
+        }) {
             let step = log_subvolume::Change::Reclaim(v1::LogEmpty {});
             self.apply_paced(v1::LogSubvolume::new(SubvolumeId::NONE, step))
                 .await?;
@@ -176,8 +179,11 @@ impl SubvolumeManager {
     pub(super) async fn advance_mirrors(&self) -> Result<(), RpcError> {
         loop {
             let busy: Vec<SubvolumeId> = self.term.read_local(|state| {
-                let ids = state.mirrored_subvolumes().map(|subvolume| subvolume.id);
-                ids.filter(|id| state.safe_mode().is_none() && is_busy(state, *id))
+                let ids = state
+                    .namespace()
+                    .mirrored_subvolumes()
+                    .map(|subvolume| subvolume.id);
+                ids.filter(|id| state.cluster().header().safe_mode.is_none() && is_busy(state, *id))
                     .collect()
             });
             if busy.is_empty() {
@@ -231,29 +237,32 @@ impl SubvolumeManager {
 /// Whether the subvolume `id` is the target of a mirror, and needs the leader's work.
 pub(crate) fn is_busy(state: &MetaState, id: SubvolumeId) -> bool {
     let target = state
+        .namespace()
         .subvolume(id)
-        .and_then(|subvolume| state.mirror_target(subvolume));
+        .and_then(|subvolume| state.namespace().mirror_target(subvolume));
     target.is_some_and(v1::MirrorTarget::is_busy)
 }
 
 /// Returns the changes that the schedules of all subvolumes require at `now_ns`.
 fn due_changes(state: &MetaState, now_ns: i64) -> Vec<v1::LogSubvolume> {
     let mut changes = Vec::new();
-    if state.safe_mode().is_some() {
+    if state.cluster().header().safe_mode.is_some() {
         return changes;
     }
-    for subvolume in state.subvolumes() {
+    for subvolume in state.namespace().subvolumes().iter() {
         if subvolume.schedule == SnapshotSchedule::default() || subvolume.is_converting() {
             continue;
         }
         // The snapshots are taken as soon as the transfer has ended.
         if state
+            .namespace()
             .mirror_target(subvolume)
             .is_some_and(|target| target.transfer.is_some())
         {
             continue;
         }
         let snapshots: Vec<_> = state
+            .namespace()
             .snapshots(subvolume.id)
             .map(|snapshot| ExistingSnapshot {
                 id: snapshot.id,

@@ -126,7 +126,7 @@ impl LeaderTerm {
     /// Checks linearizably that `session` exists.
     pub(super) async fn check_session(&self, session: SessionId) -> Result<(), RpcError> {
         if self
-            .read_linearizable(|state| state.session(session).is_some())
+            .read_linearizable(|state| state.cluster().session(session).is_some())
             .await?
         {
             Ok(())

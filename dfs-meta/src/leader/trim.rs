@@ -103,7 +103,10 @@ impl ReplicaTrimmer {
         let mut table = self.jobs.table();
         let metadata = self.term.snapshot();
         let nodes = table.abandon_deletions(Instant::now(), |node, chunk| {
-            metadata.node(node).is_some_and(StorageNode::is_responsive)
+            metadata
+                .cluster()
+                .node(node)
+                .is_some_and(StorageNode::is_responsive)
                 && may_delete(&metadata, node, chunk)
         });
         if !nodes.is_empty() {
@@ -122,7 +125,7 @@ impl ReplicaTrimmer {
         let metadata = self.term.snapshot();
         let report = self.redundancy.latest();
         let grace = self.term.settings().trim_grace;
-        if !metadata.may_trim()
+        if !metadata.cluster().may_trim()
             || report.stats().over_replicated == 0
             || self.term.started().elapsed() < grace
             || !self.jobs.table().has_capacity(JobKind::Trim)
@@ -132,7 +135,9 @@ impl ReplicaTrimmer {
         let candidates = self.placement.candidates(&metadata);
         let stable_since_ns = self.term.now_ns().saturating_sub(nanos(grace));
         let stable: HashSet<NodeId> = metadata
+            .cluster()
             .nodes()
+            .iter()
             .filter(|node| {
                 node.since_ns <= stable_since_ns && self.volumes.is_stable(node.id, grace)
             })
@@ -148,10 +153,10 @@ impl ReplicaTrimmer {
             let mut table = self.jobs.table();
             // Taken under the lock, so that it lacks every replica whose deletion has completed.
             let metadata = self.term.snapshot();
-            let Some(record) = metadata.chunk(chunk) else {
+            let Some(record) = metadata.chunks().get(chunk) else {
                 continue;
             };
-            let redundancy = metadata.redundancy_of(&record);
+            let redundancy = metadata.chunks().redundancy_of(&record);
             let replicas = &record.replicas;
             if !redundancy.is_over_replicated()
                 || !replicas.iter().all(|node| stable.contains(node))
@@ -160,7 +165,7 @@ impl ReplicaTrimmer {
             {
                 continue;
             }
-            let trim = match record.stripe.zip(metadata.stripe_of(&record)) {
+            let trim = match record.stripe.zip(metadata.chunks().stripe_of(&record)) {
                 None => planner::plan(replicas, redundancy.wanted, &candidates, preferred),
                 // Two trims could each leave a member on the same node.
                 Some((_, stripe))
@@ -251,7 +256,7 @@ impl ReplicaTrimmer {
         let bytes = self.term.read_records(|metadata| {
             chunks
                 .iter()
-                .filter_map(|chunk| metadata.chunk(*chunk))
+                .filter_map(|chunk| metadata.chunks().get(*chunk))
                 .map(|record| u64::from(record.length))
                 .sum()
         });
@@ -281,35 +286,41 @@ fn is_safe_to_trim(
     victim: NodeId,
     verified: &[NodeId],
 ) -> bool {
-    metadata.chunk(chunk).is_some_and(|record| {
+    metadata.chunks().get(chunk).is_some_and(|record| {
         let mut remaining = Replicas::from_slice(&record.replicas);
         remaining.retain(|node| verified.contains(node) && is_in_service(metadata, *node));
-        let is_enough = match record.stripe.zip(metadata.stripe_of(&record)) {
+        let is_enough = match record.stripe.zip(metadata.chunks().stripe_of(&record)) {
             Some((membership, stripe)) => {
                 let mut holders = stripe.holders(|node| is_in_service(metadata, node));
                 holders.set(membership.index, remaining);
                 holders.is_complete()
             }
             None => !metadata
+                .chunks()
                 .redundancy_among(&record, |node| remaining.contains(&node.id))
                 .is_under_replicated(),
         };
         record.replicas.contains(&victim)
-            && metadata.redundancy_of(&record).is_over_replicated()
+            && metadata
+                .chunks()
+                .redundancy_of(&record)
+                .is_over_replicated()
             && is_enough
     })
 }
 
 fn is_in_service(metadata: &MetaState, node: NodeId) -> bool {
-    metadata.node(node).map(StorageNode::state) == Some(NodeState::Alive)
+    metadata.cluster().node(node).map(StorageNode::state) == Some(NodeState::Alive)
 }
 
 /// Returns whether the replica on `node` may be deleted now: either the chunk no longer exists, or
 /// this replica is unrecorded and enough others are on responsive nodes. The chunk's replica target
 /// may have been raised since the trim.
 fn may_delete(metadata: &MetaState, node: NodeId, chunk: ChunkId) -> bool {
-    metadata.chunk(chunk).is_none_or(|record| {
-        let readable = metadata.redundancy_among(&record, StorageNode::is_responsive);
+    metadata.chunks().get(chunk).is_none_or(|record| {
+        let readable = metadata
+            .chunks()
+            .redundancy_among(&record, StorageNode::is_responsive);
         !record.replicas.contains(&node) && readable.has_enough_live()
     })
 }

@@ -246,7 +246,14 @@ impl VolumeMonitor {
     ) -> Result<(u64, Vec<NodeId>), RpcError> {
         let registered: Vec<NodeId> = self
             .term
-            .read_linearizable(|metadata| metadata.nodes().map(|node| node.id).collect())
+            .read_linearizable(|metadata| {
+                metadata
+                    .cluster()
+                    .nodes()
+                    .iter()
+                    .map(|node| node.id)
+                    .collect()
+            })
             .await?;
         if let Some(node) = nodes.iter().find(|node| !registered.contains(node)) {
             return Err(LeaderError::UnknownNodeId { node: *node }.into());
@@ -270,7 +277,9 @@ impl VolumeMonitor {
     pub(super) fn tick(&self) {
         let mut table = self.table.lock();
         let metadata = self.term.snapshot();
-        table.nodes.retain(|node, _| metadata.node(*node).is_some());
+        table
+            .nodes
+            .retain(|node, _| metadata.cluster().node(*node).is_some());
     }
 }
 

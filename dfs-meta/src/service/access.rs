@@ -20,7 +20,7 @@ pub(super) fn check_session(
     caller: &Caller,
     session: SessionId,
 ) -> Result<(), RpcError> {
-    match state.session(session) {
+    match state.cluster().session(session) {
         Some(record) if owns(caller, record) => Ok(()),
         Some(_) | None => Err(LeaderError::SessionExpired { session }.into()),
     }
@@ -59,7 +59,7 @@ pub(super) fn subvolume_in_scope(
     caller: &Caller,
     id: SubvolumeId,
 ) -> SubvolumeId {
-    let Some(subvolume) = state.subvolume(id) else {
+    let Some(subvolume) = state.namespace().subvolume(id) else {
         return SubvolumeId::NONE;
     };
     let credential = caller.credential();
@@ -75,7 +75,7 @@ pub(super) fn subvolume_in_scope(
         if dir == subvolume.root {
             return id;
         }
-        let Ok(child) = state.lookup(dir, name) else {
+        let Ok(child) = state.namespace().lookup(dir, name) else {
             break;
         };
         dir = child.ino;
@@ -88,7 +88,7 @@ pub(super) fn subvolume_in_scope(
 pub(super) fn upload_limit(state: &MetaState, caller: &Caller) -> Option<v1::UploadLimit> {
     let mut path = caller.credential().scope.path.components();
     let root = path.try_fold(InodeId::ROOT, |dir, name| {
-        state.lookup(dir, name).map(|child| child.ino)
+        state.namespace().lookup(dir, name).map(|child| child.ino)
     });
     let Ok(root) = root else {
         // Deleting the directory of a tenant must not lift its limit.
@@ -97,7 +97,10 @@ pub(super) fn upload_limit(state: &MetaState, caller: &Caller) -> Option<v1::Upl
             bytes: TRANSIENT_BYTES_MIN,
         });
     };
-    let lineage = state.lineage(state.subvolume_of(root)?.id);
+    let lineage = state
+        .namespace()
+        .subvolumes()
+        .lineage(state.namespace().subvolume_of(root)?.id);
     let limits = lineage.filter_map(|subvolume| {
         Some(v1::UploadLimit {
             subvolume: subvolume.id.0,

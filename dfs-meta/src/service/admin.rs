@@ -47,18 +47,24 @@ pub(super) async fn handle_cluster_status(
     _: v1::ClusterStatusRequest,
 ) -> Result<v1::ClusterStatusResponse, RpcError> {
     let state = service.raft.read_linearizable(MetaState::clone).await?;
-    let settings = state.settings();
+    let settings = state.cluster().settings();
     let counters = state.counters();
     let nodes: Vec<StorageNode> = state
+        .cluster()
         .nodes()
+        .iter()
         .filter(|node| node.is_member())
         .cloned()
         .collect();
-    let pending_deletes: Vec<_> = state.pending_delete_stats().collect();
+    let pending_deletes: Vec<_> = state.chunks().summary().pending_delete_stats().collect();
     let leader = service.controller.try_leader()?;
-    let gc_halted = state.gc_halt().map(|cause| cause.to_string());
+    let gc_halted = state
+        .chunks()
+        .summary()
+        .gc_halt()
+        .map(|cause| cause.to_string());
     let expiring_credentials = security::expiring_credentials(service, &leader, &state);
-    let authority_expires_ns = security::authority_expires_ns(state.security())?;
+    let authority_expires_ns = security::authority_expires_ns(state.cluster().security())?;
     let replicating = leader.replicas().count_replicating(&state);
     let report = leader.redundancy().report(&state).await?;
     let redundancy = report.stats();
@@ -83,11 +89,11 @@ pub(super) async fn handle_cluster_status(
     let client = held.holder.and_then(|id| {
         service
             .raft
-            .read_local(|s| s.session(id).map(|s| s.description.clone()))
+            .read_local(|s| s.cluster().session(id).map(|s| s.description.clone()))
     });
     let reclaimable_space = v1::ReclaimableSpace {
         untracked_bytes,
-        protected_trash_bytes: state.protected_trash_bytes(),
+        protected_trash_bytes: state.chunks().protected_trash_bytes(),
         ..reclaimable_to_wire(
             counters,
             redundancy,
@@ -101,9 +107,10 @@ pub(super) async fn handle_cluster_status(
     let repair_active = repair.active_replicas;
     let out_of_space = leader.placement().out_of_space().unwrap_or_default();
     let overdue_mirrors = state
+        .namespace()
         .mirrored_subvolumes()
         .filter(|subvolume| {
-            let status = state.mirror_status(subvolume, leader.now_ns());
+            let status = state.namespace().mirror_status(subvolume, leader.now_ns());
             status.is_some_and(|status| status.is_overdue())
         })
         .take(OVERDUE_MIRRORS_MAX)
@@ -120,12 +127,17 @@ pub(super) async fn handle_cluster_status(
         misplaced: leader.rebalance().misplaced().map(misplaced_to_wire),
         restored: restored(service),
         reclaimable: Some(reclaimable_space),
-        last_backup: state.last_backup().map(|last| v1::LastBackup {
-            at_ns: last.at_ns,
-            hold_s: last.hold_s,
-        }),
+        last_backup: state
+            .chunks()
+            .backup_holds()
+            .last_finished()
+            .map(|last| v1::LastBackup {
+                at_ns: last.at_ns,
+                hold_s: last.hold_s,
+            }),
         cluster_id: state
-            .cluster_id()
+            .cluster()
+            .id()
             .map(|id| id_bytes(id.as_bytes()))
             .unwrap_or_default(),
         leader: leader_name,
@@ -154,7 +166,7 @@ pub(super) async fn handle_cluster_status(
         replica_histogram: replica_histogram(redundancy),
         now_ns: service.raft.now_ns(),
         gc_halted: gc_halted.unwrap_or_default(),
-        safe_mode: state.safe_mode().cloned(),
+        safe_mode: state.cluster().header().safe_mode.clone(),
         timeline_conflicts: leader.admission().conflicts(),
         derivation_mismatches: leader.jobs().mismatches().recent(&state),
         erasure: Some(stripes::totals(&state)),
@@ -230,7 +242,7 @@ pub(super) async fn handle_file_users(
                 .filter_map(|user| {
                     Some(v1::FileUser {
                         session_id: user.session.0,
-                        client: state.session(user.session)?.description.clone(),
+                        client: state.cluster().session(user.session)?.description.clone(),
                         writing: user.is_writing,
                     })
                 })
@@ -242,7 +254,9 @@ pub(super) async fn handle_file_users(
 }
 
 fn restored(service: &MetaService) -> Option<v1::RestoreInfo> {
-    let restored = service.raft.read_local(|state| state.restored())?;
+    let restored = service
+        .raft
+        .read_local(|state| state.cluster().header().restored)?;
     Some(v1::RestoreInfo {
         as_of_ns: (restored.as_of_ns != 0).then_some(restored.as_of_ns),
         done_ns: restored.done_ns,
@@ -465,7 +479,7 @@ fn untracked_bytes(
             .saturating_add(checksums);
         stats
             .used_bytes
-            .saturating_sub(state.replicas_on(node.id).bytes)
+            .saturating_sub(state.chunks().summary().replicas_on(node.id).bytes)
             .saturating_sub(pending_deletes)
             .saturating_sub(footers)
     };

@@ -82,12 +82,14 @@ async fn freeze_for_backup(
     hold_s: u32,
 ) -> Result<(MetaState, u64, u64), RpcError> {
     loop {
-        let generation = service.raft.read_local(MetaState::backup_generation);
+        let generation = service
+            .raft
+            .read_local(|state| state.chunks().backup_holds().generation());
         let begin = Command::BeginBackupHoldS(hold_s);
         service.controller.apply(begin).await?;
         let frozen = service.raft.clone_state();
         // The hold does not cover the chunks of a later generation.
-        if frozen.0.backup_generation() == generation {
+        if frozen.0.chunks().backup_holds().generation() == generation {
             return Ok(frozen);
         }
     }
@@ -144,10 +146,11 @@ fn backup_header(
     last_term: u64,
 ) -> backup::MetadataBackupHeader {
     let counters = state.counters();
-    let settings = state.settings();
+    let settings = state.cluster().settings();
     backup::MetadataBackupHeader {
         cluster_id: state
-            .cluster_id()
+            .cluster()
+            .id()
             .map(|id| id.to_string())
             .unwrap_or_default(),
         epoch: service.raft.epoch(),
@@ -161,7 +164,12 @@ fn backup_header(
         write_quorum: settings.write_quorum,
         inodes: counters.inodes,
         chunks: counters.chunks,
-        nodes: state.nodes().filter(|node| node.is_member()).count() as u64,
+        nodes: state
+            .cluster()
+            .nodes()
+            .iter()
+            .filter(|node| node.is_member())
+            .count() as u64,
         pending: service
             .controller
             .try_leader()

@@ -153,7 +153,7 @@ async fn verify_chunks(
         // be deleted as excess.
         service.raft.read_local(|state| {
             for (chunk, id) in batch.iter_mut().zip(ids) {
-                if state.chunk(id).is_some() {
+                if state.chunks().get(id).is_some() {
                     chunk.replicas.clear();
                 }
             }

@@ -209,9 +209,10 @@ async fn track_incomplete_chunks(
         }
         let member = file.create.as_ref().map_or(file.ino, |new| new.parent);
         let subvolume = state
+            .namespace()
             .subvolume_of(InodeId(member))
             .map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
-        let wanted = state.replication_of(subvolume);
+        let wanted = state.chunks().replication_of(subvolume);
         let chunks = file.chunks.iter().filter(|chunk| {
             ChunkRedundancy::with_replicas(chunk.replicas.len() as u32, wanted)
                 .is_under_replicated()
@@ -306,10 +307,10 @@ fn is_lost(
     let mut nodes = chunk
         .replicas
         .iter()
-        .filter_map(|node| state.node(*node))
+        .filter_map(|node| state.cluster().node(*node))
         .peekable();
     nodes.peek().is_some()
         && nodes
             .all(|node| node.replica_class() == ReplicaClass::Lost || lost_on.contains(&node.id))
-        && state.chunk(chunk.id).is_none()
+        && state.chunks().get(chunk.id).is_none()
 }

@@ -21,7 +21,10 @@ pub(super) async fn handle_disk_usage(
     logged_changes::drain_subtree(service, caller).await?;
     let ino = InodeId(request.ino);
     let state = service.raft.read_linearizable(MetaState::clone).await?;
-    let root = state.getattr(ino).map_err(|code| inode_error(code, ino))?;
+    let root = state
+        .namespace()
+        .getattr(ino)
+        .map_err(|code| inode_error(code, ino))?;
     if !request.traverse
         && let Some(usage) = recorded_usage(&state, ino)
     {
@@ -50,11 +53,11 @@ pub(super) async fn handle_disk_usage(
 
 /// Returns the usage of `ino` if it is the root of a snapshot or of a fully converted subvolume.
 fn recorded_usage(state: &MetaState, ino: InodeId) -> Option<Usage> {
-    let subvolume = state.subvolume_of(ino)?;
+    let subvolume = state.namespace().subvolume_of(ino)?;
     if subvolume.root == ino {
         return (!subvolume.is_converting()).then_some(subvolume.usage);
     }
-    let snapshot = state.snapshot_of(ino)?;
+    let snapshot = state.namespace().snapshot_of(ino)?;
     (subvolume.root.in_snapshot(snapshot.id) == ino).then_some(snapshot.usage)
 }
 

@@ -130,7 +130,7 @@ fn authenticate(
     let caller = Caller::of(extensions)?;
     service
         .raft
-        .read_local(|state| check_not_revoked(state.security(), caller.credential()))
+        .read_local(|state| check_not_revoked(state.cluster().security(), caller.credential()))
         .inspect_err(|error| audit::denial(&caller, method, error))?;
     let credential = caller.credential();
     if credential.role == Role::Storage {

@@ -47,7 +47,7 @@ pub(super) async fn handle_change_node(
     let id = preview.node.id;
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     let risk = leader.redundancy().risks(&state).await?.risk(id);
-    let updated_node = state.node(id).unwrap_or(&preview.node).clone();
+    let updated_node = state.cluster().node(id).unwrap_or(&preview.node).clone();
     let drain_remaining = node_admin::drain_remaining(&leader, &updated_node).await?;
     let stats = stats::node_stats(&leader, std::slice::from_ref(&updated_node));
     let disks = leader.volumes().reports(id);
@@ -114,7 +114,7 @@ pub(super) async fn handle_rebalance(
     let name = |id: NodeId| {
         service
             .raft
-            .read_local(|state| state.node(id).map(|node| node.name.clone()))
+            .read_local(|state| state.cluster().node(id).map(|node| node.name.clone()))
     };
     let fill = |(fill, balanced): (NodeUsage, bool)| v1::NodeUtilization {
         node_id: fill.node.0,

@@ -27,7 +27,10 @@ pub(super) async fn handle_set_erasure(
     }
     policy::apply(&leader, id, erasure).await?;
     let state = service.raft.read_local(MetaState::clone);
-    let path = state.subvolume(id).map(|found| display_path(&state, found));
+    let path = state
+        .namespace()
+        .subvolume(id)
+        .map(|found| display_path(&state, found));
     let ErasurePolicy { mode, after_s } = erasure;
     let after = after_s.map(|seconds| HumanDuration(Duration::from_secs(seconds.into())));
     let action = format!(
@@ -66,8 +69,8 @@ pub(super) async fn handle_erasure_status(
 /// Returns the settings that apply to a subvolume, none of them absent.
 pub(super) fn effective_policy(state: &MetaState, id: SubvolumeId) -> v1::ErasurePolicy {
     let policy = ErasurePolicy {
-        mode: Some(state.erasure_scheme_of(id).into()),
-        after_s: Some(state.erasure_after_s(id)),
+        mode: Some(state.chunks().erasure_scheme_of(id).into()),
+        after_s: Some(state.chunks().erasure_after_s(id)),
     };
     policy.into()
 }

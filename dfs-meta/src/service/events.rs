@@ -58,34 +58,34 @@ fn page(state: &MetaState, request: &v1::ListEventsRequest) -> v1::ListEventsRes
         limit => limit.min(PAGE_MAX),
     };
     // A cursor from before a restore may be ahead of the log and must not hide new events.
-    let after = request.after.min(state.last_event());
+    let after = request.after.min(state.cluster().events().last_seq());
     let matches_filter = |event: &&Event| {
         event.at_ns >= request.since_ns
             && (request.kinds.is_empty()
                 || request.kinds.iter().any(|kind| kind == event.kind.name()))
     };
-    let matching = state.events_after(after).filter(matches_filter);
+    let matching = state.cluster().events().after(after).filter(matches_filter);
     let events: Vec<v1::Event> = if request.newest {
         let mut all: Vec<&Event> = matching.collect();
         all.drain(..all.len().saturating_sub(limit));
         all.into_iter()
-            .map(|event| state.describe_event(event))
+            .map(|event| state.cluster().describe_event(event))
             .collect()
     } else {
         matching
             .take(limit)
-            .map(|event| state.describe_event(event))
+            .map(|event| state.cluster().describe_event(event))
             .collect()
     };
     let is_full = !request.newest && events.len() == limit;
     let next = events
         .last()
         .filter(|_| is_full)
-        .map_or(state.last_event(), |event| event.seq);
+        .map_or(state.cluster().events().last_seq(), |event| event.seq);
     v1::ListEventsResponse {
         events,
         next,
-        oldest: state.first_event(),
-        newest: state.last_event(),
+        oldest: state.cluster().events().first_seq(),
+        newest: state.cluster().events().last_seq(),
     }
 }

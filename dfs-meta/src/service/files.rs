@@ -61,7 +61,9 @@ pub(super) async fn handle_get_layout(
             check_readable(state, caller, ino)?;
             let (attr, page) =
                 read_layout(state, &request).map_err(|code| inode_error(code, ino))?;
-            let parent = granter.as_ref().and_then(|_| state.sole_parent(ino));
+            let parent = granter
+                .as_ref()
+                .and_then(|_| state.namespace().sole_parent(ino));
             Ok::<_, RpcError>((attr, page, parent))
         },
         |_| vec![ino],
@@ -144,7 +146,10 @@ pub(super) async fn handle_get_layouts(
 /// Returns the complete layout of `ino` if it is a file with few extents. `GetLayout` reports the
 /// error when the client opens any other inode.
 fn read_small_layout(state: &MetaState, ino: InodeId) -> Option<LayoutWithAttr> {
-    let mut file = state.layout(ino, 0, BATCH_FILE_EXTENTS_MAX).ok()?;
+    let mut file = state
+        .namespace()
+        .layout(ino, 0, BATCH_FILE_EXTENTS_MAX)
+        .ok()?;
     for chunk in &mut file.layout.chunks {
         sort_healthiest_first(state, &mut chunk.replicas);
     }
@@ -164,7 +169,7 @@ fn read_layout(
 ) -> Result<(Attr, Option<LayoutPage>), ErrorCode> {
     let ino = InodeId(request.ino);
     if let Some(cached_version) = request.unless_data_version {
-        let attr = state.getattr(ino)?;
+        let attr = state.namespace().getattr(ino)?;
         if attr.kind == FileKind::File && attr.data_version == cached_version {
             return Ok((attr, None));
         }
@@ -173,7 +178,8 @@ fn read_layout(
         0 => LAYOUT_EXTENTS_MAX,
         limit => limit,
     };
-    let LayoutWithAttr { attr, mut layout } = state.layout(ino, request.offset, limit)?;
+    let LayoutWithAttr { attr, mut layout } =
+        state.namespace().layout(ino, request.offset, limit)?;
     for chunk in &mut layout.chunks {
         sort_healthiest_first(state, &mut chunk.replicas);
     }
@@ -279,8 +285,11 @@ pub(super) async fn handle_get_chunk_locations(
         let mut response = v1::GetChunkLocationsResponse::default();
         let mut nodes: Vec<NodeId> = request.node_ids.iter().copied().map(NodeId).collect();
         let mut stripes = BTreeSet::new();
-        for (id, record) in ids.iter().filter_map(|id| Some((*id, state.chunk(*id)?))) {
-            let mut supporting = state.supporting_nodes(&record);
+        for (id, record) in ids
+            .iter()
+            .filter_map(|id| Some((*id, state.chunks().get(*id)?)))
+        {
+            let mut supporting = state.chunks().supporting_nodes(&record);
             nodes.extend(&supporting);
             if let Some(stripe) = record.stripe {
                 stripes.insert(stripe.id);
@@ -295,7 +304,10 @@ pub(super) async fn handle_get_chunk_locations(
             response.chunks.push((&chunk).into());
         }
         if capabilities.may_locate_any_chunk() {
-            for mut stripe in stripes.into_iter().filter_map(|id| state.stripe(id)) {
+            for mut stripe in stripes
+                .into_iter()
+                .filter_map(|id| state.chunks().stripe(id))
+            {
                 // No layout has the capabilities with which `fsck` checks parity and dead members.
                 if caller.credential().role == Role::Admin {
                     for member in &mut stripe.members {
@@ -308,7 +320,7 @@ pub(super) async fn handle_get_chunk_locations(
         let subvolume = subvolume_in_scope(state, caller, SubvolumeId(request.subvolume));
         v1::GetChunkLocationsResponse {
             nodes: addresses(state, nodes).iter().map(Into::into).collect(),
-            write_quorum: state.write_quorum_in(subvolume),
+            write_quorum: state.chunks().write_quorum_in(subvolume),
             ..response
         }
     })
@@ -347,6 +359,7 @@ pub(super) async fn handle_report_corruption(
 pub(super) fn sort_healthiest_first(state: &MetaState, replicas: &mut Replicas) {
     let state_of = |id: &NodeId| {
         state
+            .cluster()
             .node(*id)
             .map_or(NodeState::Decommissioned, |node| node.state())
     };

@@ -178,7 +178,7 @@ pub(super) fn add_leases(
             {
                 continue;
             }
-            let found = state.lookup(name.dir, &name.name).ok();
+            let found = state.namespace().lookup(name.dir, &name.name).ok();
             let kind = found.as_ref().map_or(FileKind::File, |attr| attr.kind);
             response.leased_names.push(v1::LeasedName {
                 parent: name.dir.0,
@@ -201,7 +201,7 @@ pub(super) fn add_leases(
             };
             let parent = match attr.kind {
                 FileKind::Directory => None,
-                _ => state.sole_parent(ino),
+                _ => state.namespace().sole_parent(ino),
             };
             changed.lease = grant_inode(Some(&granter), ino, parent);
             changed.attr = (changed.lease != 0).then(|| (&attr).into());
@@ -220,7 +220,7 @@ pub(super) fn add_leases(
         for dir in &new_dirs {
             // The client knows the entries of the directories that its batch has created.
             let is_known = is_batch
-                || state.readdir(*dir, b"", 1).is_ok_and(|page| {
+                || state.namespace().readdir(*dir, b"", 1).is_ok_and(|page| {
                     page.entries.is_empty() && names.iter().any(|name| name.dir == page.parent)
                 });
             let is_leased =
@@ -270,7 +270,7 @@ fn grant_exclusive(
     let granted = dirs.into_iter().filter_map(|dir| {
         let subvolume = service
             .raft
-            .read_local(|state| state.getattr(dir))
+            .read_local(|state| state.namespace().getattr(dir))
             .ok()?
             .subvolume;
         let mode = granter.grant_exclusive(dir, subvolume, grantable(&mut modes, subvolume)?)?;
@@ -281,7 +281,9 @@ fn grant_exclusive(
     modes.retain(|_, mode| *mode != Some(ExclusiveMode::WriteBehind));
     let granted = granted.into_iter().filter_map(|(dir, subvolume, mode)| {
         let mode = mode.min(grantable(&mut modes, subvolume)?);
-        let claim = service.raft.read_local(|state| state.claim(dir))?;
+        let claim = service
+            .raft
+            .read_local(|state| state.namespace().claim(dir))?;
         let is_sole_writer =
             claim.writer == session && leader.reservations().is_sole_creator(session, dir);
         is_sole_writer.then(|| exclusive_lease_to_wire(dir, ExclusiveLease { mode, claim }))

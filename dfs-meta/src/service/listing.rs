@@ -213,7 +213,9 @@ fn list(
             ScanStep::Directory(name, ino) => {
                 path.extend(name);
                 path.push(b'/');
-                if query.depth != Depth::Files && add_entry(path.clone(), &state.getattr(ino)?) {
+                if query.depth != Depth::Files
+                    && add_entry(path.clone(), &state.namespace().getattr(ino)?)
+                {
                     return Ok(page);
                 }
                 if remaining_budget == 0 || state.is_step_spent() {
@@ -249,7 +251,7 @@ fn find_directory(state: &MetaState, path: &[u8]) -> Result<Option<InodeId>, Err
 
 fn lookup_directory(state: &MetaState, parent: InodeId, name: &[u8]) -> Option<InodeId> {
     dfs_types::name::check(name).ok()?;
-    let attr = state.lookup(parent, name).ok()?;
+    let attr = state.namespace().lookup(parent, name).ok()?;
     (attr.kind == FileKind::Directory).then_some(attr.ino)
 }
 
@@ -304,7 +306,7 @@ impl DirScan {
             return;
         }
         self.after.clone_from(&self.name_prefix);
-        if let Ok(attr) = state.lookup(self.ino, &self.name_prefix)
+        if let Ok(attr) = state.namespace().lookup(self.ino, &self.name_prefix)
             && dfs_types::name::check(&self.name_prefix).is_ok()
         {
             self.buffer.push_back((self.name_prefix.clone(), attr));
@@ -370,7 +372,10 @@ impl DirScan {
 
     /// Fetches the next entries and returns their number.
     fn refill(&mut self, state: &MetaState) -> Result<usize, ErrorCode> {
-        let page = match state.readdir(self.ino, &self.after, READDIR_PAGE_ENTRIES) {
+        let page = match state
+            .namespace()
+            .readdir(self.ino, &self.after, READDIR_PAGE_ENTRIES)
+        {
             Ok(page) => page,
             // The directory was removed since its parent was read.
             Err(ErrorCode::NotFound | ErrorCode::NotDirectory) => {

@@ -39,7 +39,7 @@ pub(super) async fn handle_report_load(
         leader.load().record_client(
             session,
             report,
-            |ino| state.parent_of(ino),
+            |ino| state.namespace().parent_of(ino),
             // Not a denial for the audit log: the directory may just have been moved or removed.
             |dir| checker.check_reachable(dir).is_ok(),
             Instant::now(),
@@ -66,7 +66,7 @@ pub(super) async fn handle_get_load(
     service
         .scan_state(move |state| {
             let monitor = leader.load();
-            let load = monitor.snapshot(|session| state.session(session).is_some());
+            let load = monitor.snapshot(|session| state.cluster().session(session).is_some());
             let history = request.history_after_ns.map(|after| monitor.history(after));
             v1::GetLoadResponse {
                 now_ns,
@@ -88,7 +88,7 @@ fn client_rows(state: &MetaState, load: &LoadSnapshot, limit: usize) -> Vec<v1::
         .filter_map(|(session, rates)| {
             Some(v1::ClientLoad {
                 session_id: session.0,
-                description: state.session(session)?.description.clone(),
+                description: state.cluster().session(session)?.description.clone(),
                 load: Some(rates.to_wire()),
             })
         })
@@ -99,7 +99,7 @@ fn directory_rows(state: &MetaState, load: &LoadSnapshot, limit: usize) -> Vec<v
     let busiest = load.busiest_directories(limit).into_iter();
     busiest
         .map(|(dir, rates)| {
-            let path = match state.path_of(dir) {
+            let path = match state.namespace().path_of(dir) {
                 Some(path) => path.to_vec(),
                 None if dir == InodeId::ROOT => b"/".to_vec(),
                 None => Vec::new(),
@@ -114,14 +114,18 @@ fn directory_rows(state: &MetaState, load: &LoadSnapshot, limit: usize) -> Vec<v
 }
 
 fn node_rows(state: &MetaState, load: &LoadSnapshot, limit: usize) -> Vec<v1::NodeLoad> {
-    let members = state.nodes().filter(|node| node.is_member());
+    let members = state
+        .cluster()
+        .nodes()
+        .iter()
+        .filter(|node| node.is_member());
     let busiest = load.busiest_nodes(members.map(|node| node.id), limit);
     busiest
         .into_iter()
         .filter_map(|(node, rates)| {
             Some(v1::NodeLoad {
                 node_id: node.0,
-                name: state.node(node)?.name.clone(),
+                name: state.cluster().node(node)?.name.clone(),
                 load: Some(rates.to_wire()),
             })
         })

@@ -87,7 +87,7 @@ async fn check_lock(
         .reservations()
         .holds(session, ino);
     access::read(service, caller, "Lock", |state, checker| {
-        if is_reserved && state.link_state(ino).is_none() {
+        if is_reserved && state.namespace().link_state(ino).is_none() {
             return Ok(());
         }
         checker.check_lock(ino, mode)

@@ -45,7 +45,7 @@ pub(super) async fn read<R>(
                 .into_iter()
                 .filter(|ino| checker.getattr(*ino).is_ok());
             let dirs: Vec<_> = visible
-                .filter_map(|ino| state.covering_directory(ino))
+                .filter_map(|ino| state.namespace().covering_directory(ino))
                 .collect();
             (result, dirs)
         })
@@ -75,6 +75,7 @@ pub(super) async fn drain_subtree(service: &MetaService, caller: &Caller) -> Res
     service.raft.read_local(|state| {
         sessions.retain(|id| {
             state
+                .cluster()
                 .session(*id)
                 .is_some_and(|session| overlap(own, &session.credential.scope.path))
         });
@@ -143,9 +144,10 @@ impl BatchDirectories {
         reason: &str,
     ) -> EventKind {
         let failed = self.0.get(applied as usize);
-        let path = failed.and_then(|change| state.path_of(change.first?));
+        let path = failed.and_then(|change| state.namespace().path_of(change.first?));
         EventKind::WriteBehindFailed {
             client: state
+                .cluster()
                 .session(session)
                 .map_or_else(String::new, |session| session.description.clone()),
             path: path.map_or_else(|| "/".to_owned(), |path| path.escape_ascii().to_string()),

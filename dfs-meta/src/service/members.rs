@@ -44,10 +44,14 @@ fn removal_delay(service: &MetaService, leaving_name: &str) -> Duration {
     let settings = service.controller.settings();
     let propagation_time = (settings.renewal.max(settings.heartbeat) * 2).min(ANNOUNCE_WAIT_MAX);
     let join_times_ns: BTreeMap<String, i64> = raft.read_local(|state| {
-        let added = state.events_after(0).filter_map(|event| match &event.kind {
-            EventKind::MemberAdded { name, .. } => Some((name.clone(), event.at_ns)),
-            _ => None,
-        });
+        let added = state
+            .cluster()
+            .events()
+            .after(0)
+            .filter_map(|event| match &event.kind {
+                EventKind::MemberAdded { name, .. } => Some((name.clone(), event.at_ns)),
+                _ => None,
+            });
         added.collect()
     });
     let remaining_voters = raft

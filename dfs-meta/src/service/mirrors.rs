@@ -33,7 +33,12 @@ pub(super) async fn handle_read_stream(
     };
     let capabilities = CallerCapabilities::new(service, caller);
     let read = move |state: &MetaState| {
-        let page = state.read_stream(base, SnapshotId(request.snapshot), &request.cursor, limits);
+        let page = state.namespace().read_stream(
+            base,
+            SnapshotId(request.snapshot),
+            &request.cursor,
+            limits,
+        );
         let mut page = page.map_err(LeaderError::Rejected)?;
         for chunk in &mut page.chunks {
             chunk.capability = capabilities.issue_read(chunk.id);
@@ -98,7 +103,7 @@ fn describe(
     repository: &str,
     change: &Change,
 ) -> Option<String> {
-    let subvolume = state.subvolume(id)?;
+    let subvolume = state.namespace().subvolume(id)?;
     let path = display_path(state, subvolume);
     let url = repository.escape_debug();
     Some(match change {
@@ -115,7 +120,7 @@ fn describe(
         Change::SetPaused(true) => format!("paused the mirror from {path}"),
         Change::SetPaused(false) => format!("resumed the mirror from {path}"),
         Change::SetTarget(_) => format!("made {path} the target of a mirror"),
-        Change::Promote(_) if !state.mirror_target(subvolume)?.is_promoting => {
+        Change::Promote(_) if !state.namespace().mirror_target(subvolume)?.is_promoting => {
             format!("promoted the mirror {path}")
         }
         Change::Promote(_)
@@ -134,7 +139,10 @@ pub(super) async fn handle_get_mirror_credentials(
 ) -> Result<v1::GetMirrorCredentialsResponse, RpcError> {
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     let subvolume = find_subvolume(&state, SubvolumeId(request.subvolume))?;
-    match state.mirror_credentials(subvolume, &request.repository) {
+    match state
+        .namespace()
+        .mirror_credentials(subvolume, &request.repository)
+    {
         Some(credentials) => Ok(v1::GetMirrorCredentialsResponse {
             credentials: Some(credentials.clone()),
         }),
@@ -155,10 +163,16 @@ pub(super) async fn handle_get_mirror_target(
     let not_target = || rejection(credential.scope.path.to_string(), MirrorError::NotTarget);
     let found = read_budget::read(service, caller, |state| {
         let root = match credential.role {
-            Role::Admin => state.subvolume(SubvolumeId(request.subvolume))?.root,
+            Role::Admin => {
+                state
+                    .namespace()
+                    .subvolume(SubvolumeId(request.subvolume))?
+                    .root
+            }
             _ => AccessChecker::new(state, credential).subtree_root()?,
         };
         let subvolume = state
+            .namespace()
             .subvolume_of(root)
             .filter(|subvolume| subvolume.root == root)?;
         Some((subvolume.id, root))
@@ -167,7 +181,10 @@ pub(super) async fn handle_get_mirror_target(
     let leader = service.controller.leader().await?;
     let state = leader.subvolumes().settle_mirror(id).await?;
     leader.leases().recall_unannounced(None).await;
-    state.describe_mirror_target(root).ok_or_else(not_target)
+    state
+        .namespace()
+        .describe_mirror_target(root)
+        .ok_or_else(not_target)
 }
 
 fn rejection(path: String, source: MirrorError) -> RpcError {

@@ -6,7 +6,7 @@
 //! The leader's checks keep a request from disturbing other clients, and order it against what only
 //! the leader knows. Whether the change is allowed and possible is finally decided by the state machine.
 
-use dfs_fsm::{AccessChecker, CommandReply, MetaState, feature_version_of};
+use dfs_fsm::{AccessChecker, CommandReply, feature_version_of};
 use dfs_lease::ChangeOrigin;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
@@ -159,7 +159,11 @@ impl<'a> MutationContext<'a> {
         access::verify_session(service, caller, self.session).await?;
         access::check_not_read_only(caller)?;
         leader.admission().check_history()?;
-        if feature_version_of(&mutation.op) > service.raft.read_local(MetaState::feature_version) {
+        if feature_version_of(&mutation.op)
+            > service
+                .raft
+                .read_local(|state| state.cluster().header().feature_version)
+        {
             return Err(invalid(
                 "cannot make this change until all metadata nodes are upgraded",
             ));
@@ -309,7 +313,7 @@ impl<'a> MutationContext<'a> {
             let checker = AccessChecker::new(state, self.caller.credential());
             let dirs = self.footprint.changed_directories().into_iter();
             dirs.filter(|dir| checker.check_reachable(*dir).is_ok())
-                .filter_map(|dir| state.getattr(dir).ok())
+                .filter_map(|dir| state.namespace().getattr(dir).ok())
                 .map(|attr| (&attr).into())
                 .collect()
         })

@@ -37,7 +37,7 @@ pub(super) async fn handle_lookup(
                 Err(error)
                     if may_lease
                         && error.code() == ErrorCode::NotFound
-                        && state.getattr(parent).is_ok() =>
+                        && state.namespace().getattr(parent).is_ok() =>
                 {
                     Ok((Err(error), may_lease))
                 }
@@ -136,7 +136,9 @@ pub(super) async fn handle_get_attr(
     let (attr, parent, is_inside) =
         access::read_inode(service, caller, "GetAttr", ino, |state, checker| {
             let attr = checker.getattr(ino)?;
-            let parent = granter.as_ref().and_then(|_| state.sole_parent(ino));
+            let parent = granter
+                .as_ref()
+                .and_then(|_| state.namespace().sole_parent(ino));
             // The ancestors of a subtree have attributes too, but their changes are hidden.
             Ok((attr, parent, checker.check_reachable(ino).is_ok()))
         })
@@ -167,7 +169,7 @@ pub(super) async fn handle_get_names(
         for mut ino in request.inodes.into_iter().map(InodeId) {
             while names.len() < NAMES_MAX
                 && visited.insert(ino)
-                && let Some((parent, name)) = state.name_of(ino)
+                && let Some((parent, name)) = state.namespace().name_of(ino)
                 && checker.check_listable(parent).is_ok()
             {
                 names.push(v1::InodeName {
@@ -197,7 +199,7 @@ pub(super) async fn handle_read_dir(
     if !request.with_attrs {
         let page = access::read_inode(service, caller, "ReadDir", ino, |state, checker| {
             checker.check_listable(ino)?;
-            let page = state.read_names(ino, &request.after, limit);
+            let page = state.namespace().read_names(ino, &request.after, limit);
             page.map_err(|code| ApplyError::Inode { ino, code })
         })
         .await?;
@@ -221,7 +223,7 @@ pub(super) async fn handle_read_dir(
         ino,
         |state, checker| {
             checker.check_listable(ino)?;
-            let page = state.readdir(ino, &request.after, limit);
+            let page = state.namespace().readdir(ino, &request.after, limit);
             page.map_err(|code| ApplyError::Inode { ino, code })
         },
         |page| {
@@ -260,7 +262,7 @@ pub(super) async fn handle_read_link(
     let ino = InodeId(request.ino);
     let target = access::read_inode(service, caller, "ReadLink", ino, |state, checker| {
         checker.check_reachable(ino)?;
-        let target = state.readlink(ino);
+        let target = state.namespace().readlink(ino);
         target.map_err(|code| ApplyError::Inode { ino, code })
     })
     .await?;
@@ -311,19 +313,33 @@ pub(super) async fn handle_stat_fs(
     let (nodes, counters, protected_bytes, (replication, erasure), limits) =
         read_budget::read(service, caller, |state| {
             let counted = |node: &&StorageNode| node.replica_class() == ReplicaClass::Counted;
-            let nodes: Vec<StorageNode> = state.nodes().filter(counted).cloned().collect();
+            let nodes: Vec<StorageNode> = state
+                .cluster()
+                .nodes()
+                .iter()
+                .filter(counted)
+                .cloned()
+                .collect();
             let checker = AccessChecker::new(state, caller.credential());
             let subvolume = state
+                .namespace()
                 .subvolume_of(ino)
                 .filter(|_| checker.check_reachable(ino).is_ok());
             let id = subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
-            let limits =
-                subvolume.map(|subvolume| (state.effective_quota(subvolume), subvolume.usage));
+            let limits = subvolume.map(|subvolume| {
+                (
+                    state.namespace().effective_quota(subvolume),
+                    subvolume.usage,
+                )
+            });
             (
                 nodes,
                 state.counters(),
-                state.protected_trash_bytes(),
-                (state.replication_of(id), state.erasure_scheme_of(id)),
+                state.chunks().protected_trash_bytes(),
+                (
+                    state.chunks().replication_of(id),
+                    state.chunks().erasure_scheme_of(id),
+                ),
                 limits,
             )
         })
@@ -362,7 +378,7 @@ fn node_space(service: &MetaService, nodes: &[StorageNode]) -> Result<Vec<NodeSp
             capacity_bytes: node.capacity_bytes,
             used_bytes: service
                 .raft
-                .read_local(|state| state.replicas_on(node.id).bytes),
+                .read_local(|state| state.chunks().summary().replicas_on(node.id).bytes),
         });
         return Ok(recorded.collect());
     }

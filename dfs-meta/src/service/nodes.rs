@@ -154,6 +154,7 @@ pub(super) async fn handle_report_repair_result(
         .raft
         .read_linearizable(|state| {
             state
+                .cluster()
                 .node(node)
                 .is_some_and(|record| record.incarnation == incarnation && record.is_member())
         })
@@ -235,7 +236,7 @@ fn copy_to_wire(state: &MetaState, job: &Job, copy: &CopySpec) -> Option<v1::Rep
         length: copy.length,
         sha256: id_bytes(&copy.sha256),
         target: copy.target.0,
-        target_address: state.node(copy.target)?.address.clone(),
+        target_address: state.cluster().node(copy.target)?.address.clone(),
         lease_ms: millis(job.timeout()),
         urgent: copy.urgent,
     })

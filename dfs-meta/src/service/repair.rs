@@ -39,7 +39,7 @@ pub(super) async fn handle_repair_status(
     let failures = table.backoffs().all_active(Instant::now());
     let failures_limit = (request.failures_limit as usize).min(FAILURES_MAX);
     Ok(v1::RepairStatusResponse {
-        limits: Some(limits_to_wire(state.repair_limits())),
+        limits: Some(limits_to_wire(state.cluster().header().repair_limits)),
         progress: Some(progress),
         chunks: Some(chunks_to_wire(report.stats())),
         failures: failures
@@ -48,7 +48,9 @@ pub(super) async fn handle_repair_status(
             .map(failure_to_wire)
             .collect(),
         nodes: state
+            .cluster()
             .nodes()
+            .iter()
             .map(|node| load_to_wire(&table, node))
             .filter(|load| load.sending + load.receiving > 0)
             .collect(),
@@ -77,7 +79,9 @@ pub(super) async fn handle_repair_queue(
     // Finding the paths scans all files, so it runs on the blocking pool.
     let find_paths = move |state: &MetaState| {
         let mut budget = ScanBudget::new(FILE_SCAN_BUDGET);
-        let paths = state.paths_of_chunks(&listed_chunks, || budget.try_step());
+        let paths = state
+            .namespace()
+            .paths_of_chunks(&listed_chunks, || budget.try_step());
         (paths, budget.is_exhausted())
     };
     let (paths, paths_incomplete) = service.raft.read_blocking(find_paths).await?;
@@ -133,7 +137,7 @@ pub(super) async fn handle_set_repair_limits(
     let leader = service.controller.leader().await?;
     let old = service
         .raft
-        .read_linearizable(MetaState::repair_limits)
+        .read_linearizable(|state| state.cluster().header().repair_limits)
         .await?;
     let limits = RepairLimits {
         streams_per_node: streams_per_node.unwrap_or(old.streams_per_node),

@@ -64,11 +64,19 @@ pub(super) async fn handle_reserve_name(
         ReserveOutcome::Existing(attr) => reserve_name_response::Result::Existing(attr.into()),
     };
     let (subvolume, write_once) = service.raft.read_local(|state| {
-        state
-            .subvolume_of(reservation.parent)
-            .map_or((SubvolumeId::NONE, false), |subvolume| {
-                (subvolume.id, state.policy_of(subvolume.id).write_once)
-            })
+        state.namespace().subvolume_of(reservation.parent).map_or(
+            (SubvolumeId::NONE, false),
+            |subvolume| {
+                (
+                    subvolume.id,
+                    state
+                        .namespace()
+                        .subvolumes()
+                        .policy_of(subvolume.id)
+                        .write_once,
+                )
+            },
+        )
     });
     Ok(v1::ReserveNameResponse {
         subvolume: subvolume.0,

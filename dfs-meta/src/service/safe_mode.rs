@@ -43,14 +43,14 @@ pub(super) async fn handle_safe_mode(
         }
     }
     let state = service.raft.read_linearizable(MetaState::clone).await?;
-    let pending_deletes = state.pending_delete_stats();
+    let pending_deletes = state.chunks().summary().pending_delete_stats();
     Ok(v1::SafeModeResponse {
-        safe_mode: state.safe_mode().cloned(),
+        safe_mode: state.cluster().header().safe_mode.clone(),
         timeline_conflicts: admission.conflicts(),
         orphan_replicas: leader.replicas().total_orphans(),
         pending_deletes: pending_deletes.map(|(_, stats)| stats.replicas).sum(),
         garbage_bytes: state.counters().garbage_bytes,
-        restore_unfinished: state.restored().is_some(),
+        restore_unfinished: state.cluster().header().restored.is_some(),
     })
 }
 
@@ -62,7 +62,7 @@ pub(super) async fn handle_delete_orphans(
     let leader = service.controller.leader().await?;
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     leader.admission().check_writable()?;
-    if state.restored().is_some() {
+    if state.cluster().header().restored.is_some() {
         return Err(LeaderError::Rejected(ApplyError::RestoreUnfinished).into());
     }
     let replicas = leader.replicas().unexplained_orphans();

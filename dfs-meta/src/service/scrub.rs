@@ -20,7 +20,7 @@ pub(super) async fn handle_scrub_status(
 ) -> Result<v1::ScrubStatusResponse, RpcError> {
     let nodes: Vec<StorageNode> = service
         .raft
-        .read_linearizable(|state| state.nodes().cloned().collect())
+        .read_linearizable(|state| state.cluster().nodes().iter().cloned().collect())
         .await?;
     let leader = service.controller.try_leader()?;
     let nodes = nodes

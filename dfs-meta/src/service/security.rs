@@ -153,7 +153,7 @@ pub(super) async fn handle_revoke_credential(
     let leader = service.controller.try_leader()?;
     let sessions: Vec<SessionId> = service
         .raft
-        .read_local(|state| state.sessions_of(id).collect());
+        .read_local(|state| state.cluster().sessions().of_credential(id).collect());
     let command = Command::RevokeCredential(id_bytes(id.as_bytes()));
     service.controller.apply(command).await?;
     for session in sessions {
@@ -285,7 +285,7 @@ async fn wait_for_adoption(service: &MetaService) {
     while tokio::time::Instant::now() < deadline {
         let version = service
             .raft
-            .read_local(|state| state.security().bundle_version());
+            .read_local(|state| state.cluster().security().bundle_version());
         if service.raft.credentials().trust_bundle().version == version {
             return;
         }
@@ -301,7 +301,7 @@ pub(super) async fn handle_list_clients(
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     let leader = service.controller.try_leader()?;
     let locks = leader.locks().counts();
-    let clients = state.sessions().map(|session| {
+    let clients = state.cluster().sessions().iter().map(|session| {
         let address = leader.security().session_address(session.id);
         let leases = leader.leases().holder_stats(session.id);
         v1::ClientStatus {
@@ -333,7 +333,7 @@ pub(super) async fn handle_evict_client(
     let session = SessionId(request.session_id);
     let owner = service
         .raft
-        .read_linearizable(|state| Some(state.session(session)?.credential.clone()))
+        .read_linearizable(|state| Some(state.cluster().session(session)?.credential.clone()))
         .await?;
     let owner = owner.ok_or_else(|| {
         let message = format!(
@@ -360,7 +360,7 @@ pub(super) fn expiring_credentials(
     leader: &Leader,
     state: &MetaState,
 ) -> Vec<v1::CredentialStatus> {
-    let security = state.security();
+    let security = state.cluster().security();
     let mut latest: HashMap<(Role, &str), &CredentialRecord> = HashMap::new();
     for record in security.credentials() {
         let Credential { role, name, id, .. } = &record.credential;
@@ -375,12 +375,22 @@ pub(super) fn expiring_credentials(
     let members = members
         .iter()
         .map(|status| (Role::Meta, &*status.member.name));
-    let storage_nodes = state.nodes().filter(|node| node.is_member());
+    let storage_nodes = state
+        .cluster()
+        .nodes()
+        .iter()
+        .filter(|node| node.is_member());
     let storage_nodes = storage_nodes.map(|node| (Role::Storage, &*node.name));
     let in_use: BTreeSet<CredentialId> = members
         .chain(storage_nodes)
         .filter_map(|node| Some(latest.get(&node)?.credential.id))
-        .chain(state.sessions().map(|session| session.credential.id))
+        .chain(
+            state
+                .cluster()
+                .sessions()
+                .iter()
+                .map(|session| session.credential.id),
+        )
         .collect();
     let lifetime_s = security.keys().certificate_lifetime_s;
     let now_ns = service.raft.credentials().cluster_time_ns();

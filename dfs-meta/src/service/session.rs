@@ -1,6 +1,6 @@
 //! Sessions: open, renew, close.
 
-use dfs_fsm::{AccessChecker, ClusterSettings, Command, CommandReply, MetaState};
+use dfs_fsm::{AccessChecker, ClusterSettings, Command, CommandReply};
 use dfs_proto::{
     convert::{self, id_bytes},
     status::RpcError,
@@ -65,7 +65,7 @@ async fn open(
             "unexpected reply to OpenSession",
         ));
     };
-    let settings = service.raft.read_local(MetaState::settings);
+    let settings = service.raft.read_local(|state| state.cluster().settings());
     let leader = service.controller.try_leader()?;
     leader.security().record_session_address(session, caller);
     leader.sessions().opened(session, pins)?;
@@ -153,7 +153,7 @@ async fn renew(
         let reservation = NameReservation::from(reservation);
         let current = service
             .raft
-            .read_local(|state| state.claim(reservation.parent));
+            .read_local(|state| state.namespace().claim(reservation.parent));
         if current == Some(claim.into()) || leader.reservations().holds(session, reservation.ino) {
             local_inodes.push(reservation.ino);
             reservations.push(reservation);
@@ -170,7 +170,7 @@ async fn renew(
         need_full,
         bundle_version: service
             .raft
-            .read_local(|state| state.security().bundle_version()),
+            .read_local(|state| state.cluster().security().bundle_version()),
         lease_ms: lease_ms(service),
         meta_addresses: leader.admission().meta_addresses(),
         now_ns: service.raft.now_ns(),
@@ -205,7 +205,7 @@ pub(super) async fn handle_close_session(
 pub(super) async fn cluster_id(service: &MetaService) -> Result<ClusterId, RpcError> {
     let found = service
         .raft
-        .read_linearizable(|state| state.cluster_id())
+        .read_linearizable(|state| state.cluster().id())
         .await?;
     found.ok_or_else(|| RpcError::new(ErrorCode::Unavailable, "the cluster is still bootstrapping"))
 }

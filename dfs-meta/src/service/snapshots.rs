@@ -96,6 +96,7 @@ fn list_snapshots(
 ) -> Result<v1::ListSnapshotsResponse, RpcError> {
     let subvolume = find_subvolume(state, SubvolumeId(request.subvolume))?;
     let mut selected = state
+        .namespace()
         .snapshots(subvolume.id)
         .filter(|snapshot| snapshot.id.0 > request.after)
         .filter(|snapshot| request.name.is_empty() || snapshot.name == request.name);
@@ -104,7 +105,7 @@ fn list_snapshots(
     for snapshot in selected.by_ref().take(PAGE_MAX) {
         let mut info = snapshot_to_wire(subvolume, snapshot);
         if request.with_exclusive_bytes {
-            info.exclusive_bytes = Some(state.exclusive_bytes(snapshot.id));
+            info.exclusive_bytes = Some(state.namespace().exclusive_bytes(snapshot.id));
         }
         snapshots.push(info);
         if Instant::now() >= deadline {
@@ -129,9 +130,9 @@ pub(super) async fn handle_diff_snapshots(
             // The live tree of a mirror's target is its published snapshot.
             let to = to.or_else(|| {
                 let (subvolume, _) = find_snapshot(state, from).ok()?;
-                Some(SnapshotId(state.mirror_target(subvolume)?.published).max(from))
+                Some(SnapshotId(state.namespace().mirror_target(subvolume)?.published).max(from))
             });
-            check_comparable(state, from, to).map(|()| state.snapshot_diff(from, to))
+            check_comparable(state, from, to).map(|()| state.namespace().snapshot_diff(from, to))
         })
         .await??;
     Ok(scan_stream::spawn(move |mut budget| {
@@ -179,7 +180,7 @@ fn find_snapshot(
     state: &MetaState,
     id: SnapshotId,
 ) -> Result<(&Subvolume, &SnapshotRecord), RpcError> {
-    let snapshot = state.snapshot(id).ok_or_else(|| {
+    let snapshot = state.namespace().subvolumes().snapshot(id).ok_or_else(|| {
         RpcError::new(ErrorCode::NotFound, format!("snapshot {id} does not exist"))
     })?;
     Ok((find_subvolume(state, snapshot.subvolume)?, snapshot))

@@ -45,7 +45,7 @@ pub(super) async fn handle_create_subvolume(
     let root = InodeId(request.root);
     let leader = service.controller.leader().await?;
     let existed = service.raft.read_local(|state| {
-        let subvolume = state.subvolume_of(root);
+        let subvolume = state.namespace().subvolume_of(root);
         subvolume.is_some_and(|subvolume| subvolume.root == root)
     });
     let reply = apply_change(service, SubvolumeId::NONE, Change::Create(root.0)).await?;
@@ -74,7 +74,7 @@ pub(super) async fn handle_remove_subvolume(
     let id = SubvolumeId(request.subvolume);
     let path = service
         .raft
-        .read_linearizable(|state| Some(display_path(state, state.subvolume(id)?)))
+        .read_linearizable(|state| Some(display_path(state, state.namespace().subvolume(id)?)))
         .await?;
     // A retry finds no subvolume, and succeeds.
     if let Some(path) = path {
@@ -101,13 +101,16 @@ fn list_subvolumes(
     request: v1::ListSubvolumesRequest,
 ) -> Result<v1::ListSubvolumesResponse, RpcError> {
     let mut selected: Vec<&Subvolume> = if request.only_mirrors {
-        state.mirrored_subvolumes().collect()
+        state.namespace().mirrored_subvolumes().collect()
     } else if request.containing == 0 {
-        state.subvolumes().collect()
+        state.namespace().subvolumes().iter().collect()
     } else {
         let ino = InodeId(request.containing);
-        state.getattr(ino).map_err(|code| inode_error(code, ino))?;
-        state.subvolume_of(ino).into_iter().collect()
+        state
+            .namespace()
+            .getattr(ino)
+            .map_err(|code| inode_error(code, ino))?;
+        state.namespace().subvolume_of(ino).into_iter().collect()
     };
     selected.retain(|subvolume| subvolume.id.0 > request.after);
     Ok(v1::ListSubvolumesResponse {
@@ -244,12 +247,13 @@ async fn update(
 
 pub(super) fn find_subvolume(state: &MetaState, id: SubvolumeId) -> Result<&Subvolume, RpcError> {
     state
+        .namespace()
         .subvolume(id)
         .ok_or_else(|| LeaderError::Rejected(ApplyError::UnknownSubvolume { id }).into())
 }
 
 fn root_path(state: &MetaState, subvolume: &Subvolume) -> Vec<u8> {
-    let path = state.path_of(subvolume.root);
+    let path = state.namespace().path_of(subvolume.root);
     path.as_deref().unwrap_or(b"/").to_vec()
 }
 
@@ -279,14 +283,14 @@ pub(super) fn subvolume_to_wire(
         metadata_bytes: subvolume.metadata_bytes,
         metadata_limit_bytes: subvolume.metadata_limit(),
         policy: Some(subvolume.policy.into()),
-        combined_policy: Some(state.policy_of(id).into()),
-        effective_replicas: state.replication_of(id),
-        effective_write_quorum: state.write_quorum_in(id),
-        effective_trash_retention_ns: state.trash_retention_of(id),
+        combined_policy: Some(state.namespace().subvolumes().policy_of(id).into()),
+        effective_replicas: state.chunks().replication_of(id),
+        effective_write_quorum: state.chunks().write_quorum_in(id),
+        effective_trash_retention_ns: state.namespace().trash_retention_of(id),
         effective_erasure: Some(super::erasure::effective_policy(state, id)),
         schedule: Some(subvolume.schedule.into()),
-        snapshots: state.snapshots(id).count() as u64,
-        mirror: state.mirror_status(subvolume, leader.now_ns()),
+        snapshots: state.namespace().snapshots(id).count() as u64,
+        mirror: state.namespace().mirror_status(subvolume, leader.now_ns()),
         converting: subvolume.is_converting(),
         conversion_blocked: blocker
             .filter(|_| subvolume.is_converting())

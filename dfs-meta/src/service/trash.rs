@@ -49,13 +49,14 @@ pub(super) async fn handle_list_trash(
             let page = filter.page(state, after, limit);
             let visible = page.ids.iter().filter(|id| checker.may_restore(**id));
             let entries = visible.filter_map(|id| {
-                let (mut entry, attr) = state.trashed(*id)?;
+                let (mut entry, attr) = state.namespace().trashed(*id)?;
                 entry
                     .ancestors
                     .truncate(checker.depth_in_subtree(&entry.path));
                 let effective_retention_ns = state
+                    .namespace()
                     .trash_retention_of(attr.subvolume)
-                    .saturating_add(state.clock_jumps_since_ns(entry.at_ns));
+                    .saturating_add(state.namespace().clock_jumps_since_ns(entry.at_ns));
                 Some(entry_to_wire(&entry, &attr, effective_retention_ns))
             });
             (entries.collect::<Vec<_>>(), page.next)
@@ -92,7 +93,11 @@ pub(super) async fn handle_empty_trash(
             let page = filter.page(state, after, PAGE_MAX);
             let mut bytes = 0_u64;
             let mut trees = 0;
-            for (_, attr) in page.ids.iter().filter_map(|id| state.trashed(*id)) {
+            for (_, attr) in page
+                .ids
+                .iter()
+                .filter_map(|id| state.namespace().trashed(*id))
+            {
                 bytes = bytes.saturating_add(attr.allocated_bytes);
                 trees += u64::from(attr.kind == FileKind::Directory);
             }
@@ -177,7 +182,7 @@ pub(super) fn checked_retention_ns(retention: Duration) -> Result<i64, RpcError>
 /// Returns the trash retention in milliseconds.
 pub(super) fn retention_ms(state: &MetaState) -> u64 {
     millis(Duration::from_nanos(
-        u64::try_from(state.trash_retention_ns()).unwrap_or(0),
+        u64::try_from(state.namespace().trash_retention_ns()).unwrap_or(0),
     ))
 }
 
@@ -244,14 +249,19 @@ impl TrashFilter {
     }
 
     fn matches(&self, state: &MetaState, position: &TrashCursor) -> bool {
-        if self.ino.is_some() && self.ino != state.trashed(position.id).map(|(entry, _)| entry.ino)
+        if self.ino.is_some()
+            && self.ino
+                != state
+                    .namespace()
+                    .trashed(position.id)
+                    .map(|(entry, _)| entry.ino)
         {
             return false;
         }
         // Clock jumps do not count towards the age of an entry.
         let removed_ns = position
             .at_ns
-            .saturating_add(state.clock_jumps_since_ns(position.at_ns));
+            .saturating_add(state.namespace().clock_jumps_since_ns(position.at_ns));
         let in_time_range =
             removed_ns < self.until_ns && (self.since_ns == 0 || self.since_ns <= removed_ns);
         in_time_range
@@ -262,7 +272,12 @@ impl TrashFilter {
     fn page(&self, state: &MetaState, after: Option<TrashCursor>, limit: usize) -> TrashPage {
         if let Some(id) = self.id {
             return TrashPage {
-                ids: state.trashed(id).map(|_| id).into_iter().collect(),
+                ids: state
+                    .namespace()
+                    .trashed(id)
+                    .map(|_| id)
+                    .into_iter()
+                    .collect(),
                 next: None,
             };
         }
@@ -270,6 +285,7 @@ impl TrashFilter {
         let first = TrashCursor::before(&self.path);
         let start = after.filter(|after| *after > first).unwrap_or(first);
         let entries = state
+            .namespace()
             .trash_after(start)
             .take_while(|position| position.path.starts_with(&self.path));
         let mut budget = PageBudget::default();

@@ -78,10 +78,11 @@ impl RefusedFiles {
 
 fn subvolume_of(state: &MetaState, file: &v1::FileCommit) -> Option<SubvolumeId> {
     let member = match &file.create {
-        Some(new) if state.getattr(InodeId(file.ino)).is_err() => new.parent,
+        Some(new) if state.namespace().getattr(InodeId(file.ino)).is_err() => new.parent,
         Some(_) | None => file.ino,
     };
     state
+        .namespace()
         .subvolume_of(InodeId(member))
         .map(|subvolume| subvolume.id)
 }

@@ -753,7 +753,11 @@ async fn remove_wiped_nodes(raft: RaftHandle, shared: Arc<WorkloadState>) {
         for name in wiped {
             // A disk is replaced at most once, so the first node with the name has lost it.
             let former = raft.read_local(|state| {
-                let first = state.nodes().find(|node| node.name == name)?;
+                let first = state
+                    .cluster()
+                    .nodes()
+                    .iter()
+                    .find(|node| node.name == name)?;
                 first.is_member().then_some(first.id)
             });
             if let Some(node) = former {
@@ -787,10 +791,10 @@ async fn compact_unchecked(raft: RaftHandle, shared: Arc<WorkloadState>) {
 /// Returns a compaction that names the current extents of a cell as its sources, instead of those
 /// that were copied. That defeats the compare-and-swap.
 fn unchecked_compaction(state: &MetaState, cell: CellCopy) -> Option<Command> {
-    let id = state.extents(cell.copy, 0).next()?.chunk;
-    let record = state.chunk(id)?;
+    let id = state.namespace().extents(cell.copy, 0).next()?.chunk;
+    let record = state.chunks().get(id)?;
     let end = cell.offset + CELL_BYTES as u64;
-    let extents = state.extents(cell.original, cell.offset);
+    let extents = state.namespace().extents(cell.original, cell.offset);
     Some(dfs_fsm::compaction_command(
         cell.original,
         &ChunkRef {

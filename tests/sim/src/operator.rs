@@ -147,7 +147,10 @@ impl Operator {
 
 /// Returns whether `state` is at least as new as the markers.
 pub(crate) fn has_markers(state: &MetaState) -> bool {
-    state.lookup(InodeId::ROOT, &marker_name(MARKERS)).is_ok()
+    state
+        .namespace()
+        .lookup(InodeId::ROOT, &marker_name(MARKERS))
+        .is_ok()
 }
 
 fn marker_name(number: u64) -> Vec<u8> {

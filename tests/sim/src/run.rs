@@ -256,9 +256,11 @@ pub fn directory(process: u32) -> PathBuf {
 /// All nodes except those whose disk was replaced. A node with a new disk is registered as a new
 /// node with the same name.
 fn current_nodes(state: &MetaState) -> impl Iterator<Item = &StorageNode> {
-    state.nodes().filter(|node| {
+    state.cluster().nodes().iter().filter(|node| {
         !state
+            .cluster()
             .nodes()
+            .iter()
             .any(|other| other.name == node.name && other.id > node.id)
     })
 }
@@ -423,7 +425,7 @@ impl Run {
             return;
         };
         let exceeded = leader.read_local(|state| {
-            let subvolume = state.subvolumes().find(|subvolume| {
+            let subvolume = state.namespace().subvolumes().iter().find(|subvolume| {
                 subvolume.usage.bytes > subvolume.quota.bytes.unwrap_or(u64::MAX)
                     || subvolume.usage.inodes > subvolume.quota.inodes.unwrap_or(u64::MAX)
             })?;
@@ -455,7 +457,7 @@ impl Run {
 
     fn safe_mode_reason(&self) -> Option<String> {
         let leader = self.cluster.leader()?;
-        leader.read_local(|state| Some(state.safe_mode()?.reason.clone()))
+        leader.read_local(|state| Some(state.cluster().header().safe_mode.as_ref()?.reason.clone()))
     }
 
     fn record_once(&mut self, violation: Option<String>) {
@@ -474,8 +476,11 @@ impl Run {
         let files = self.cluster.shared.lock().shared_files();
         leader.read_local(|state| {
             for ino in files {
-                let version = state.getattr(ino).map_or(0, |attr| attr.data_version);
-                let extents: Vec<FileExtent> = state.extents(ino, 0).collect();
+                let version = state
+                    .namespace()
+                    .getattr(ino)
+                    .map_or(0, |attr| attr.data_version);
+                let extents: Vec<FileExtent> = state.namespace().extents(ino, 0).collect();
                 let known = self.layouts.entry(ino).or_default();
                 // A deposed leader may be behind.
                 if version >= known.0 {
@@ -492,15 +497,15 @@ impl Run {
             return;
         };
         let new_stripes: Vec<Stripe> = leader.read_local(|state| {
-            let groups = state.chunk_groups().map(|(group, ..)| group);
+            let groups = state.chunks().summary().groups().map(|(group, ..)| group);
             groups
                 .filter(|group| {
                     matches!(group.role, ChunkRole::Parity(_) | ChunkRole::ShortParity(_))
                 })
-                .flat_map(|group| state.records_in(group))
+                .flat_map(|group| state.chunks().records_in(group))
                 .filter_map(|(_, chunk)| chunk.stripe)
                 .filter(|membership| self.stripes.insert(membership.id))
-                .filter_map(|membership| state.stripe(membership.id))
+                .filter_map(|membership| state.chunks().stripe(membership.id))
                 .collect()
         });
         for stripe in new_stripes {
@@ -547,9 +552,9 @@ impl Run {
         }
         let storages = self.cluster.with_role(Role::Storage).len();
         let up = self.wait_for(world, STARTUP_TIMEOUT, |run| {
-            run.cluster
-                .leader()
-                .is_some_and(|leader| leader.read_local(|state| state.nodes().count()) == storages)
+            run.cluster.leader().is_some_and(|leader| {
+                leader.read_local(|state| state.cluster().nodes().iter().count()) == storages
+            })
         });
         if !up {
             return Err("the cluster did not come up".into());
@@ -729,17 +734,18 @@ impl Run {
             if let Some(node) = current_nodes(state).find(|node| node.state() != NodeState::Alive) {
                 return Some(format!("node {} is {}", node.name, node.state()));
             }
-            let under_replicated = state.chunks(None).find(|(_, record)| {
-                record.is_long_lived() && state.redundancy_of(record).is_under_replicated()
+            let under_replicated = state.chunks().records_after(None).find(|(_, record)| {
+                record.is_long_lived() && state.chunks().redundancy_of(record).is_under_replicated()
             });
             if let Some((chunk, record)) = under_replicated {
                 return Some(format!("chunk {chunk} is under-replicated: {record:?}"));
             }
-            if let Some((_, ino)) = state.garbage().next() {
+            if let Some((_, ino)) = state.namespace().garbage().next() {
                 return Some(format!("inode {ino} is not released"));
             }
             let pending_delete = current_nodes(state).find_map(|node| {
                 state
+                    .chunks()
                     .pending_deletes(node.id)
                     .next()
                     .map(|(chunk, _)| (node.id, chunk))
@@ -769,7 +775,9 @@ impl Run {
     fn find_unfinished_mirror(&self, state: &MetaState) -> Option<String> {
         let admin = self.cluster.mirror_admin.as_ref()?;
         admin.unfinished_reason().or_else(|| {
-            let status = state.mirror_status(state.mirrored_subvolumes().next()?, 0)?;
+            let status = state
+                .namespace()
+                .mirror_status(state.namespace().mirrored_subvolumes().next()?, 0)?;
             Some(format!("the mirror has not ended: {status:?}"))
         })
     }
@@ -780,13 +788,13 @@ impl Run {
         if let Some(reason) = admin.unfinished_reason() {
             return Some(reason);
         }
-        for subvolume in state.subvolumes() {
-            if let Some(snapshot) = state.snapshots(subvolume.id).next() {
+        for subvolume in state.namespace().subvolumes().iter() {
+            if let Some(snapshot) = state.namespace().snapshots(subvolume.id).next() {
                 let error = admin.last_error();
                 return Some(format!("{} is not deleted: {error}", snapshot.name));
             }
         }
-        if state.is_reclaiming() {
+        if state.namespace().subvolumes().is_reclaiming() {
             return Some("the space of deleted snapshots is not reclaimed".into());
         }
         let chunks = state.counters().snapshot_chunks;
@@ -800,7 +808,7 @@ impl Run {
             let Some(node) = current_nodes(state).find(|node| node.name == *name) else {
                 continue;
             };
-            let recorded: BTreeSet<ChunkId> = state.chunks_on(node.id, None).collect();
+            let recorded: BTreeSet<ChunkId> = state.chunks().ids_on(node.id, None).collect();
             let mut replicas = self.cluster.replicas(at);
             replicas.retain(|replica| !self.cluster.is_deleted_record(at, replica));
             let on_disk: BTreeSet<ChunkId> = replicas.iter().map(|replica| replica.id).collect();

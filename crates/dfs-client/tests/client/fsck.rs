@@ -93,7 +93,7 @@ async fn fsck_finds_replicas_on_node_that_joins_during_check() {
     let ino = put(&dfs, "f", &pattern(8 * CHUNK, 1)).await.ino();
     eventually("every node has every chunk", || {
         let layout = cluster
-            .state(|state| state.layout(ino, 0, 8))
+            .state(|state| state.namespace().layout(ino, 0, 8))
             .expect("exists")
             .layout;
         layout.chunks.iter().all(|chunk| chunk.replicas.len() == 3)

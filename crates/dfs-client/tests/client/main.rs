@@ -125,8 +125,14 @@ impl Cluster {
     }
 
     pub(crate) async fn expire_sessions(&self) {
-        let sessions: Vec<_> =
-            self.state(|state| state.sessions().map(|session| session.id).collect());
+        let sessions: Vec<_> = self.state(|state| {
+            state
+                .cluster()
+                .sessions()
+                .iter()
+                .map(|session| session.id)
+                .collect()
+        });
         let expired = self
             .nodes
             .raft(0)

@@ -239,7 +239,7 @@ async fn corrupt_or_missing_replicas_are_reported_and_never_returned() {
         let ino = put(&dfs, "f", &data).await.ino();
         eventually("the leader knows all replicas", || {
             let layout = cluster
-                .state(|state| state.layout(ino, 0, 2))
+                .state(|state| state.namespace().layout(ino, 0, 2))
                 .expect("exists")
                 .layout;
             layout.chunks.iter().all(|chunk| chunk.replicas.len() == 3)
@@ -282,7 +282,7 @@ async fn replica_that_the_layout_lacks_is_found_through_the_leader() {
     cluster.nodes.start_storage(2).await;
     eventually("the chunk is repaired", || {
         let layout = cluster
-            .state(|state| state.layout(file.ino(), 0, 1))
+            .state(|state| state.namespace().layout(file.ino(), 0, 1))
             .expect("exists")
             .layout;
         layout.chunks[0].replicas.len() == 3

@@ -63,7 +63,10 @@ async fn namespace_changes_return_the_changed_attributes() {
         made.attr.ino
     );
     dfs.close().await;
-    assert_eq!(cluster.state(|state| state.sessions().count()), 0);
+    assert_eq!(
+        cluster.state(|state| state.cluster().sessions().iter().count()),
+        0
+    );
 }
 
 #[tokio::test]
@@ -114,7 +117,7 @@ async fn concurrent_mutations_apply_once_across_failover() {
         tasks.spawn(async move { mkdir(&dfs, &format!("d{number}")).await });
     }
     eventually("some are applied", || {
-        cluster.state(|state| state.lookup(ROOT, b"d0").is_ok())
+        cluster.state(|state| state.namespace().lookup(ROOT, b"d0").is_ok())
     })
     .await;
     cluster.nodes.stop_meta(leader).await;
@@ -185,7 +188,7 @@ async fn mutation_continues_after_its_caller_is_dropped() {
     );
     cluster.heal();
     eventually("it is applied", || {
-        cluster.state(|state| state.lookup(ROOT, b"d").is_ok())
+        cluster.state(|state| state.namespace().lookup(ROOT, b"d").is_ok())
     })
     .await;
 }
@@ -324,7 +327,8 @@ async fn append_is_not_repeated_if_its_session_expires_after_a_lost_response() {
         .expect("appended");
     cluster.meta().inject("Mutate", Fault::LoseResponse, ALWAYS);
     let expire = async {
-        let size = || cluster.state(|state| state.getattr(log.ino()).expect("exists").size);
+        let size =
+            || cluster.state(|state| state.namespace().getattr(log.ino()).expect("exists").size);
         eventually("the commit is applied", || size() == 2).await;
         cluster.expire_sessions().await;
         cluster.meta().heal();
@@ -484,7 +488,10 @@ fn next_process_resumes_the_session_without_its_leftovers() {
                 .expect("the name is free"),
         );
         assert!(create(&dfs, "g").await.ino() > reserved_ino);
-        assert_eq!(cluster.state(|state| state.sessions().count()), 1);
+        assert_eq!(
+            cluster.state(|state| state.cluster().sessions().iter().count()),
+            1
+        );
 
         eventually("only the session is recorded", || {
             reopen_records().1.len() == 1

@@ -195,7 +195,8 @@ async fn reads_and_writes_continue_while_a_commit_is_unresolved() {
         .expect("appended");
     cluster.meta().inject("Mutate", Fault::HoldResponse, 1);
     let meanwhile = async {
-        let size = || cluster.state(|state| state.getattr(file.ino()).expect("exists").size);
+        let size =
+            || cluster.state(|state| state.namespace().getattr(file.ino()).expect("exists").size);
         eventually("the commit is applied", || size() == 6).await;
         file.write_at(0, b"A").await.expect("written");
         file.append(b"g", AppendEnd::Complete)

@@ -31,7 +31,7 @@ pub struct FinishedBackup {
 
 /// The holds of all backups. Cloning is O(1).
 #[derive(Clone, Debug)]
-pub(crate) struct BackupHolds(Arc<StoredBackupHolds>);
+pub struct BackupHolds(Arc<StoredBackupHolds>);
 
 #[derive(Clone, PartialEq, Message)]
 struct StoredBackupHolds {
@@ -70,20 +70,28 @@ impl BackupHolds {
         }
     }
 
-    pub(crate) fn generation(&self) -> u32 {
+    /// The generation of new chunks. [`Command::BeginBackupHoldS`](crate::Command::BeginBackupHoldS) holds all
+    /// chunks of every state that has the generation in which it was applied.
+    #[must_use]
+    pub fn generation(&self) -> u32 {
         self.0.generation
     }
 
-    pub(crate) fn generation_end_ns(&self) -> i64 {
+    /// The cluster time, in nanoseconds, before which the last backup was made; 0 without a backup.
+    #[must_use]
+    pub fn generation_end_ns(&self) -> i64 {
         self.0.generation_end_ns
     }
 
-    pub(crate) fn last_finished(&self) -> Option<FinishedBackup> {
+    /// The last backup with a hold that was stored completely, unless the holds were released since.
+    #[must_use]
+    pub fn last_finished(&self) -> Option<FinishedBackup> {
         self.0.last_finished
     }
 
-    /// The newest generation that a backup holds.
-    pub(crate) fn held_generation(&self) -> Option<u32> {
+    /// The newest generation of chunks that a backup holds; `None` if there is no hold.
+    #[must_use]
+    pub fn held_generation(&self) -> Option<u32> {
         self.0.deadlines.keys().next_back().copied()
     }
 

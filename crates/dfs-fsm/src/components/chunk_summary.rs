@@ -122,7 +122,7 @@ pub struct ClusterCounters {
 
 /// Sums and counters of the chunk tables. Cloning is O(1).
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ChunkSummary {
+pub struct ChunkSummary {
     header: SummaryHeader,
     nodes: OrdMap<NodeId, NodeSummary>,
     /// Contains no empty totals.
@@ -135,9 +135,9 @@ pub(crate) struct ChunkSummary {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct SummaryHeader {
-    /// See [`MetaState::chunks_version`](crate::MetaState::chunks_version).
+    /// See [`ChunkSummary::chunks_version`](crate::ChunkSummary::chunks_version).
     chunks_version: u64,
-    /// The part of [`MetaState::dependency_version`](crate::MetaState::dependency_version) that all nodes share.
+    /// The part of [`ChunkSummary::dependency_version`](crate::ChunkSummary::dependency_version) that all nodes share.
     cluster_version: u64,
     /// Set by the first reference count underflow; see `update::refcount`.
     gc_halt: Option<RefcountUnderflow>,
@@ -149,7 +149,7 @@ struct SummaryHeader {
 struct NodeSummary {
     replicas: ChunkTotals,
     pending_deletes: ChunkTotals,
-    /// The node's own part of [`MetaState::dependency_version`](crate::MetaState::dependency_version).
+    /// The node's own part of [`ChunkSummary::dependency_version`](crate::ChunkSummary::dependency_version).
     version: u64,
 }
 
@@ -219,7 +219,9 @@ impl ChunkSummary {
         }
     }
 
-    pub(crate) fn replicas_on(&self, node: NodeId) -> ChunkTotals {
+    /// The totals of [`ChunkView::records_on`](crate::ChunkView::records_on), without a scan.
+    #[must_use]
+    pub fn replicas_on(&self, node: NodeId) -> ChunkTotals {
         self.node(node).replicas
     }
 
@@ -231,28 +233,34 @@ impl ChunkSummary {
         }
     }
 
-    pub(crate) fn pending_delete_stats(
-        &self,
-    ) -> impl Iterator<Item = (NodeId, PendingDeleteStats)> + '_ {
+    /// Returns the pending delete totals of each node that has any.
+    pub fn pending_delete_stats(&self) -> impl Iterator<Item = (NodeId, PendingDeleteStats)> + '_ {
         self.nodes
             .keys()
             .map(|node| (*node, self.pending_deletes_on(*node)))
             .filter(|(_, stats)| stats.replicas > 0)
     }
 
-    pub(crate) fn groups(
-        &self,
-    ) -> impl Iterator<Item = (ChunkGroup, ChunkUsage, ChunkTotals)> + '_ {
+    /// The totals of all chunks by group and usage, sorted, without a scan. None is empty.
+    pub fn groups(&self) -> impl Iterator<Item = (ChunkGroup, ChunkUsage, ChunkTotals)> + '_ {
         self.groups
             .iter()
             .map(|((group, usage), totals)| (*group, *usage, *totals))
     }
 
-    pub(crate) fn chunks_version(&self) -> u64 {
+    /// A counter that advances whenever a chunk record is created, changed or removed, or a policy
+    /// of erasure coding changes.
+    #[must_use]
+    pub fn chunks_version(&self) -> u64 {
         self.header.chunks_version
     }
 
-    pub(crate) fn dependency_version(&self, node: NodeId) -> u64 {
+    /// A counter that advances whenever a chunk may have come to depend on a dead or draining node:
+    /// the node gains a replica, one of its chunks loses a replica or changes its subvolume and is
+    /// then under-replicated, any node changes its `ReplicaClass`, or a replication factor
+    /// changes. Writes to other nodes and deletions do not advance it.
+    #[must_use]
+    pub fn dependency_version(&self, node: NodeId) -> u64 {
         self.header.cluster_version + self.node(node).version
     }
 
@@ -272,7 +280,9 @@ impl ChunkSummary {
         self.header.chunks_version += 1;
     }
 
-    pub(crate) fn crowded_stripes(&self) -> u64 {
+    /// The number of [`ChunkView::crowded_stripes`](crate::ChunkView::crowded_stripes), without a scan.
+    #[must_use]
+    pub fn crowded_stripes(&self) -> u64 {
         self.header.crowded_stripes
     }
 
@@ -280,7 +290,9 @@ impl ChunkSummary {
         self.header.crowded_stripes = self.header.crowded_stripes.saturating_add_signed(count);
     }
 
-    pub(crate) fn gc_halt(&self) -> Option<RefcountUnderflow> {
+    /// Returns the underflow that halted garbage collection, if any.
+    #[must_use]
+    pub fn gc_halt(&self) -> Option<RefcountUnderflow> {
         self.header.gc_halt
     }
 

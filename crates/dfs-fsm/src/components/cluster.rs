@@ -9,21 +9,24 @@ use dfs_types::{
 };
 
 use super::{
-    event_log::EventLog, node_table::NodeTable, security::SecurityState, session::SessionRegistry,
+    event_log::EventLog,
+    node_table::NodeTable,
+    security::SecurityState,
+    session::{SessionRecord, SessionRegistry},
 };
 use crate::{
     command::{ApplyResult, CommandReply},
     error::{ApplyError, SecurityError},
     kv::Tables,
     records::{
-        AdminState, ClusterHeader, ClusterSettings, EventKind, RegistrationRequest, RepairLimits,
-        RestoreInfo, SavedPosition,
+        AdminState, ClusterHeader, ClusterSettings, Event, EventKind, RegistrationRequest,
+        RepairLimits, RestoreInfo, SavedPosition, StorageNode, event_text,
     },
 };
 
 /// The resident state of the cluster. Cloning increments six reference counts.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ClusterState {
+pub struct ClusterState {
     header: Arc<ClusterHeader>,
     nodes: NodeTable,
     sessions: SessionRegistry,
@@ -71,8 +74,29 @@ impl ClusterState {
 
     // Settings
 
-    pub(crate) fn header(&self) -> &ClusterHeader {
+    /// The id of the cluster; `None` until it is initialized.
+    #[must_use]
+    pub fn id(&self) -> Option<ClusterId> {
+        self.header.cluster_id
+    }
+
+    /// The chunk size, the replication factor and the write quorum.
+    #[must_use]
+    pub fn settings(&self) -> ClusterSettings {
+        self.header.settings
+    }
+
+    /// The settings, and the modes that the cluster is in.
+    #[must_use]
+    pub fn header(&self) -> &ClusterHeader {
         &self.header
+    }
+
+    /// Returns whether excess replicas may be deleted: false while a restore is unfinished or the
+    /// cluster is in safe mode, because a later state may have had a higher replication factor.
+    #[must_use]
+    pub fn may_trim(&self) -> bool {
+        self.header.restored.is_none() && self.header.safe_mode.is_none()
     }
 
     /// Sets the id and the settings of a new cluster.
@@ -151,7 +175,15 @@ impl ClusterState {
 
     // Storage nodes
 
-    pub(crate) fn nodes(&self) -> &NodeTable {
+    /// A storage node, which may be decommissioned.
+    #[must_use]
+    pub fn node(&self, id: NodeId) -> Option<&StorageNode> {
+        self.nodes.get(id)
+    }
+
+    /// The storage nodes.
+    #[must_use]
+    pub fn nodes(&self) -> &NodeTable {
         &self.nodes
     }
 
@@ -232,7 +264,15 @@ impl ClusterState {
 
     // Sessions
 
-    pub(crate) fn sessions(&self) -> &SessionRegistry {
+    /// An open session.
+    #[must_use]
+    pub fn session(&self, id: SessionId) -> Option<&SessionRecord> {
+        self.sessions.get(id)
+    }
+
+    /// The sessions of clients.
+    #[must_use]
+    pub fn sessions(&self) -> &SessionRegistry {
         &self.sessions
     }
 
@@ -259,7 +299,9 @@ impl ClusterState {
 
     // Security
 
-    pub(crate) fn security(&self) -> &SecurityState {
+    /// Keys, tokens, credentials and revocations.
+    #[must_use]
+    pub fn security(&self) -> &SecurityState {
         &self.security
     }
 
@@ -292,7 +334,23 @@ impl ClusterState {
 
     // Events
 
-    pub(crate) fn events(&self) -> &EventLog {
+    /// An event as administrators see it, with the current names of its storage nodes.
+    #[must_use]
+    pub fn describe_event(&self, event: &Event) -> v1::Event {
+        let names = |id| self.nodes.get(id).map(|node| node.name.clone());
+        v1::Event {
+            seq: event.seq,
+            time_ns: event.at_ns,
+            kind: event.kind.name().to_owned(),
+            severity: event.kind.severity().into(),
+            text: event_text::describe(&event.kind, &names),
+            fields: event.kind.fields(&names),
+        }
+    }
+
+    /// The event log.
+    #[must_use]
+    pub fn events(&self) -> &EventLog {
         &self.events
     }
 

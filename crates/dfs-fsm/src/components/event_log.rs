@@ -16,7 +16,7 @@ const EVENTS: TableSchema<u64, Arc<Event>> = TableSchema::new(TableId::Events);
 
 /// The newest events. Texts are clipped, so the newest event always fits and is never dropped.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct EventLog {
+pub struct EventLog {
     events: OrdMap<u64, Arc<Event>>,
     /// The encoded size of `events`.
     bytes: u64,
@@ -34,19 +34,21 @@ impl EventLog {
     }
 
     /// Returns the events after the sequence number `after`, oldest first.
-    pub(crate) fn after(&self, after: u64) -> impl Iterator<Item = &Event> {
+    pub fn after(&self, after: u64) -> impl Iterator<Item = &Event> {
         self.events
             .range::<_, u64>((Bound::Excluded(after), Bound::Unbounded))
             .map(|(_, event)| event.as_ref())
     }
 
     /// Returns the sequence number of the oldest event, or 0 if there is none.
-    pub(crate) fn first_seq(&self) -> u64 {
+    #[must_use]
+    pub fn first_seq(&self) -> u64 {
         self.events.get_min().map_or(0, |(seq, _)| *seq)
     }
 
     /// Returns the sequence number of the newest event, or 0 if there is none.
-    pub(crate) fn last_seq(&self) -> u64 {
+    #[must_use]
+    pub fn last_seq(&self) -> u64 {
         self.events.get_max().map_or(0, |(seq, _)| *seq)
     }
 

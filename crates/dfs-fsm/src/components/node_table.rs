@@ -16,7 +16,7 @@ use crate::{
 
 /// All storage nodes that have ever registered. Records are never deleted.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct NodeTable {
+pub struct NodeTable {
     nodes: OrdMap<NodeId, Arc<StorageNode>>,
 }
 
@@ -31,12 +31,14 @@ impl NodeTable {
         tables.save_map(NODES, &saved.nodes, &self.nodes);
     }
 
-    pub(crate) fn get(&self, id: NodeId) -> Option<&StorageNode> {
+    /// A storage node.
+    #[must_use]
+    pub fn get(&self, id: NodeId) -> Option<&StorageNode> {
         self.nodes.get(&id).map(Arc::as_ref)
     }
 
     /// Returns all nodes, including decommissioned ones, sorted by id.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &StorageNode> {
+    pub fn iter(&self) -> impl Iterator<Item = &StorageNode> {
         self.nodes.values().map(Arc::as_ref)
     }
 
@@ -46,7 +48,8 @@ impl NodeTable {
     }
 
     /// How the replicas on a node count. Those on an unknown node are lost.
-    pub(crate) fn replica_class(&self, id: NodeId) -> ReplicaClass {
+    #[must_use]
+    pub fn replica_class(&self, id: NodeId) -> ReplicaClass {
         self.get(id)
             .map_or(ReplicaClass::Lost, StorageNode::replica_class)
     }

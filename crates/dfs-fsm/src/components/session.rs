@@ -114,7 +114,7 @@ const OUTCOMES: TableSchema<(SessionId, u64), Arc<ApplyResult>> =
 
 /// The open sessions.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SessionRegistry {
+pub struct SessionRegistry {
     sessions: OrdMap<SessionId, Arc<SessionRecord>>,
     /// Index of `sessions`, which is not stored.
     by_client: OrdMap<(CredentialId, Uuid), SessionId>,
@@ -163,24 +163,27 @@ impl SessionRegistry {
         self.sessions.len() as u64
     }
 
-    pub(crate) fn get(&self, id: SessionId) -> Option<&SessionRecord> {
+    /// A session.
+    #[must_use]
+    pub fn get(&self, id: SessionId) -> Option<&SessionRecord> {
         self.sessions.get(&id).map(Arc::as_ref)
     }
 
     /// Returns all sessions, sorted by id.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &SessionRecord> {
+    pub fn iter(&self) -> impl Iterator<Item = &SessionRecord> {
         self.sessions.values().map(Arc::as_ref)
     }
 
     /// Returns the sessions that a credential has opened.
-    pub(crate) fn of_credential(&self, id: CredentialId) -> impl Iterator<Item = SessionId> {
+    pub fn of_credential(&self, id: CredentialId) -> impl Iterator<Item = SessionId> {
         self.by_client
             .range((id, Uuid([0; 16]))..=(id, Uuid([0xff; 16])))
             .map(|(_, session)| *session)
     }
 
     /// Returns the credential of a session, if the session exists and the credential is restricted.
-    pub(crate) fn restricted_credential(&self, id: SessionId) -> Option<&Credential> {
+    #[must_use]
+    pub fn restricted_credential(&self, id: SessionId) -> Option<&Credential> {
         let credential = &self.get(id)?.credential;
         (!credential.scope.is_unrestricted()).then_some(credential)
     }

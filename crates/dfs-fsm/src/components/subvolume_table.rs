@@ -19,7 +19,7 @@ use crate::{
 
 /// All subvolumes, snapshots and pending reclaims. It checks no rules; the operations do.
 #[derive(Clone, Debug)]
-pub(crate) struct SubvolumeTable {
+pub struct SubvolumeTable {
     header: StoredSubvolumeHeader,
     subvolumes: OrdMap<SubvolumeId, Subvolume>,
     /// Index of `subvolumes`: the parent and the id of those that are being converted.
@@ -90,7 +90,9 @@ impl SubvolumeTable {
 
     // Subvolumes
 
-    pub(crate) fn get(&self, id: SubvolumeId) -> Option<&Subvolume> {
+    /// A subvolume.
+    #[must_use]
+    pub fn get(&self, id: SubvolumeId) -> Option<&Subvolume> {
         self.subvolumes.get(&id)
     }
 
@@ -101,8 +103,9 @@ impl SubvolumeTable {
         subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id)
     }
 
-    /// The subvolume that `id` stands for and those that enclose it, innermost first.
-    pub(crate) fn lineage(&self, id: SubvolumeId) -> impl Iterator<Item = &Subvolume> {
+    /// The subvolume `id` and those that enclose it, innermost first. The id of a removed subvolume
+    /// stands for the one that enclosed it.
+    pub fn lineage(&self, id: SubvolumeId) -> impl Iterator<Item = &Subvolume> {
         let innermost = self
             .get(id)
             .or_else(|| self.get(SubvolumeId(*self.removed.get(&id)?)));
@@ -110,7 +113,8 @@ impl SubvolumeTable {
     }
 
     /// Whether `id` stands for `outer` or for a subvolume in it. [`SubvolumeId::NONE`] encloses all.
-    pub(crate) fn is_within(&self, id: SubvolumeId, outer: SubvolumeId) -> bool {
+    #[must_use]
+    pub fn is_within(&self, id: SubvolumeId, outer: SubvolumeId) -> bool {
         outer == SubvolumeId::NONE || self.lineage(id).any(|subvolume| subvolume.id == outer)
     }
 
@@ -120,8 +124,9 @@ impl SubvolumeTable {
             .filter(move |subvolume| subvolume.parent == parent)
     }
 
-    /// The settings of a subvolume together with those that it inherits.
-    pub(crate) fn policy_of(&self, id: SubvolumeId) -> SubvolumePolicy {
+    /// The settings of a subvolume together with those that it inherits from enclosing ones.
+    #[must_use]
+    pub fn policy_of(&self, id: SubvolumeId) -> SubvolumePolicy {
         self.lineage(id)
             .map(|subvolume| subvolume.policy)
             .fold(SubvolumePolicy::default(), SubvolumePolicy::inheriting)
@@ -133,7 +138,8 @@ impl SubvolumeTable {
         removed.map(|(id, heir)| (*id, SubvolumeId(*heir)))
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Subvolume> {
+    /// All subvolumes, sorted by id.
+    pub fn iter(&self) -> impl Iterator<Item = &Subvolume> {
         self.subvolumes.values()
     }
 
@@ -147,7 +153,10 @@ impl SubvolumeTable {
         next.is_some_and(|(other, _)| *other == parent)
     }
 
-    pub(crate) fn policy_generation(&self) -> u64 {
+    /// Increases whenever `Attr::subvolume` or `Attr::write_once` of a whole tree changes. No
+    /// `Invalidation` reports that, so clients must then discard all cached attributes.
+    #[must_use]
+    pub fn policy_generation(&self) -> u64 {
         self.header.policy_generation
     }
 
@@ -316,7 +325,9 @@ impl SubvolumeTable {
         (*subvolume == id && *snapshot < epochs.end).then_some(*snapshot)
     }
 
-    pub(crate) fn snapshot(&self, id: SnapshotId) -> Option<&SnapshotRecord> {
+    /// A snapshot.
+    #[must_use]
+    pub fn snapshot(&self, id: SnapshotId) -> Option<&SnapshotRecord> {
         let snapshot = self.snapshot_in_slot(id.slot());
         snapshot.filter(|snapshot| snapshot.id == id)
     }
@@ -325,7 +336,9 @@ impl SubvolumeTable {
         self.by_slot.get(&slot).map(AsRef::as_ref)
     }
 
-    pub(crate) fn snapshot_named(&self, id: SubvolumeId, name: &[u8]) -> Option<&SnapshotRecord> {
+    /// The snapshot of a subvolume that has this name.
+    #[must_use]
+    pub fn snapshot_named(&self, id: SubvolumeId, name: &[u8]) -> Option<&SnapshotRecord> {
         let mut snapshots = self.snapshots(id);
         snapshots.find(|snapshot| snapshot.name.as_bytes() == name)
     }
@@ -420,7 +433,9 @@ impl SubvolumeTable {
 
     // Reclaims
 
-    pub(crate) fn is_reclaiming(&self) -> bool {
+    /// Whether deleted snapshots still occupy space.
+    #[must_use]
+    pub fn is_reclaiming(&self) -> bool {
         !self.reclaims.is_empty()
     }
 

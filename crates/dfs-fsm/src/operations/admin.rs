@@ -15,7 +15,7 @@
 //! stopped.
 //!
 //! Whether a chunk depends on a node takes a scan, which the leader runs on a clone of the state.
-//! The command carries the node's [`MetaState::dependency_version`](crate::MetaState::dependency_version) in that clone, and is rejected
+//! The command carries the node's [`ChunkSummary::dependency_version`](crate::ChunkSummary::dependency_version) in that clone, and is rejected
 //! if a chunk may have come to depend on the node since.
 
 use dfs_proto::{

@@ -32,7 +32,7 @@ pub(crate) fn apply(
     run: impl Fn(&mut CoreState, i64, &Op, Option<InodeId>) -> ApplyResult,
 ) -> ApplyResult {
     let writer = SessionId(batch.writer);
-    if writer != session && state.cluster().sessions().get(writer).is_some() {
+    if writer != session && state.cluster().session(writer).is_some() {
         return Err(ApplyError::inode(ErrorCode::NotPermitted, InodeId::ROOT));
     }
     state

@@ -44,7 +44,7 @@ pub(crate) fn set_replication(
     replication: u32,
     write_quorum: u32,
 ) -> ApplyResult {
-    let before = state.cluster().header().settings.replication;
+    let before = state.cluster().settings().replication;
     let reply = state
         .cluster_mut()
         .set_replication(now_ns, replication, write_quorum)?;
@@ -60,7 +60,7 @@ pub(crate) fn init_cluster(
     now_ns: i64,
     command: &v1::LogInitCluster,
 ) -> ApplyResult {
-    if let Some(cluster_id) = state.cluster().header().cluster_id {
+    if let Some(cluster_id) = state.cluster().id() {
         return Ok(CommandReply::Cluster { cluster_id });
     }
     let cluster_id = convert::cluster_id(&command.cluster_id)?;

@@ -69,7 +69,7 @@ pub(crate) fn commit_files(
         let count = files.len() as u64;
         return Err(ApplyError::TooManyFiles { count });
     }
-    let record = state.cluster().sessions().get(session);
+    let record = state.cluster().session(session);
     let record = record.ok_or(ApplyError::SessionExpired { session })?;
     let context = CommitContext {
         now_ns,

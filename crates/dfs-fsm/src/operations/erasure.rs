@@ -78,7 +78,7 @@ fn check_stripe(
         return Err(InvalidStripe::Malformed);
     }
     if let Some(node) = stripe.members.iter().map(home_of).find(|node| {
-        let node = state.cluster().nodes().get(*node);
+        let node = state.cluster().node(*node);
         node.is_none_or(|node| {
             !node.is_responsive() || node.replica_class() != ReplicaClass::Counted
         })

@@ -65,7 +65,7 @@ pub(crate) fn apply(
 /// The session that transfers from `source`, if it still exists.
 pub(crate) fn owner_of(state: &CoreState, source: &v1::MirrorSource) -> Option<SessionId> {
     let session = SessionId(source.owner);
-    state.cluster().sessions().get(session).map(|_| session)
+    state.cluster().session(session).map(|_| session)
 }
 
 /// A change of the record of one mirror or backup.

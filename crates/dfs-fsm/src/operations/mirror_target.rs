@@ -104,7 +104,7 @@ pub(crate) fn receive(
     request: &v1::Receive,
 ) -> ApplyResult {
     let root = InodeId(request.root);
-    let record = state.cluster().sessions().get(session);
+    let record = state.cluster().session(session);
     let credential = &record
         .ok_or(ApplyError::SessionExpired { session })?
         .credential;

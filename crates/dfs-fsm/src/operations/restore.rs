@@ -130,10 +130,10 @@ mod tests {
         for (generation, inodes) in [(1, 1 << 32), (2, (1 << 32) + (1 << 22))] {
             let mut state = populated();
             state.resume_from(77, RESTORED, generation);
-            assert_eq!(state.sessions().count(), 0);
+            assert_eq!(state.cluster().sessions().iter().count(), 0);
             let skipped = generation * NUMBERS_SKIPPED;
-            assert!(state.is_inode_allocated(InodeId(inodes + 1)));
-            assert!(!state.is_inode_allocated(InodeId(inodes + 2)));
+            assert!(state.namespace().is_inode_allocated(InodeId(inodes + 1)));
+            assert!(!state.namespace().is_inode_allocated(InodeId(inodes + 2)));
             assert_eq!(
                 add_session_and_node(&mut state, 2),
                 (SessionId(skipped + 2), NodeId(NODES_SKIPPED + 2))
@@ -149,14 +149,14 @@ mod tests {
             state.resume_from(77, RESTORED, 1 << 16);
         }
         let last = InodeId(MetaGroupId::ROOT.inodes().end.0 - 1);
-        assert!(!state.is_inode_allocated(last));
+        assert!(!state.namespace().is_inode_allocated(last));
     }
 
     #[test]
     fn orphans_are_kept_until_restore_finishes() {
         let mut state = populated();
         state.resume_from(77, RESTORED, 1);
-        let node = state.nodes().next().unwrap().id;
+        let node = state.cluster().nodes().iter().next().unwrap().id;
         let delete_command = || {
             Command::DeleteOrphans(v1::LogNodeChunks::new(
                 node,
@@ -165,7 +165,11 @@ mod tests {
         };
         let error = apply(&mut state, delete_command()).unwrap_err();
         assert_eq!(error.code(), ErrorCode::NotPermitted);
-        assert!(!state.is_pending_delete(node, ChunkId([3; ChunkId::LEN])));
+        assert!(
+            !state
+                .chunks()
+                .is_pending_delete(node, ChunkId([3; ChunkId::LEN]))
+        );
         apply(&mut state, Command::FinishRestore(v1::LogEmpty {})).unwrap();
         assert_eq!(
             apply(&mut state, Command::FinishRestore(v1::LogEmpty {}))
@@ -174,6 +178,10 @@ mod tests {
             ErrorCode::NotFound
         );
         apply(&mut state, delete_command()).unwrap();
-        assert!(state.is_pending_delete(node, ChunkId([3; ChunkId::LEN])));
+        assert!(
+            state
+                .chunks()
+                .is_pending_delete(node, ChunkId([3; ChunkId::LEN]))
+        );
     }
 }

@@ -410,7 +410,7 @@ impl<'a> AccessChecker<'a> {
         !self.is_restricted || self.inside(id).is_ok_and(|inode| self.owns(&inode))
     }
 
-    /// Like [`MetaState::getattr`](crate::MetaState::getattr), as the credential sees the inode.
+    /// Like [`NamespaceView::getattr`](crate::NamespaceView::getattr), as the credential sees the inode.
     ///
     /// # Errors
     /// See [`AccessChecker`].
@@ -422,10 +422,10 @@ impl<'a> AccessChecker<'a> {
         Ok(self.state.attr_of(ino, &inode::require(self.state, ino)?))
     }
 
-    /// Like [`MetaState::lookup`](crate::MetaState::lookup), as the credential sees the directory.
+    /// Like [`NamespaceView::lookup`](crate::NamespaceView::lookup), as the credential sees the directory.
     ///
     /// # Errors
-    /// Those of [`MetaState::lookup`](crate::MetaState::lookup) and of [`AccessChecker`].
+    /// Those of [`NamespaceView::lookup`](crate::NamespaceView::lookup) and of [`AccessChecker`].
     pub fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr, ApplyError> {
         let error = |code| ApplyError::entry(code, parent, name);
         if !self.is_restricted {
@@ -444,10 +444,10 @@ impl<'a> AccessChecker<'a> {
             .map_err(|_| error(ErrorCode::NotFound))
     }
 
-    /// Like [`MetaState::getxattr`](crate::MetaState::getxattr), as the credential sees the inode.
+    /// Like [`NamespaceView::getxattr`](crate::NamespaceView::getxattr), as the credential sees the inode.
     ///
     /// # Errors
-    /// Those of [`MetaState::getxattr`](crate::MetaState::getxattr) and of [`AccessChecker`].
+    /// Those of [`NamespaceView::getxattr`](crate::NamespaceView::getxattr) and of [`AccessChecker`].
     pub fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, ApplyError> {
         if name.starts_with(b"user.") {
             self.check_readable(ino)?;
@@ -462,7 +462,7 @@ impl<'a> AccessChecker<'a> {
         value.map_err(|code| ApplyError::inode(code, ino))
     }
 
-    /// Like [`MetaState::listxattr`](crate::MetaState::listxattr), as the credential sees the inode.
+    /// Like [`NamespaceView::listxattr`](crate::NamespaceView::listxattr), as the credential sees the inode.
     ///
     /// # Errors
     /// See [`AccessChecker`].

@@ -92,7 +92,7 @@ pub(crate) fn overlapping(
         return Box::new(std::iter::empty());
     }
     // No extent is longer than a chunk.
-    let earliest = start.saturating_sub(state.cluster().header().settings.chunk_size.into());
+    let earliest = start.saturating_sub(state.cluster().settings().chunk_size.into());
     let tables = state.tables();
     if let Some(InodeOrigin::Snapshot { snapshot, original }) = InodeOrigin::of(state, ino) {
         let Some(epoch) = inode::epoch_in(state, snapshot, original) else {

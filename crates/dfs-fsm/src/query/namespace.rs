@@ -10,7 +10,7 @@ use super::{dentry, inode, path, subvolume};
 use crate::{
     core_state::CoreState,
     error::ApplyError,
-    records::{Dentry, Inode, InodeKind},
+    records::{Dentry, Inode},
 };
 
 /// Maximum number of entries in one page of a directory: with attributes about 1 MiB on the wire.
@@ -54,18 +54,6 @@ pub(crate) fn getattr(state: &CoreState, ino: InodeId) -> Result<Attr, ErrorCode
     Ok(state.attr_of(ino, &inode))
 }
 
-pub(crate) fn readdir(
-    state: &CoreState,
-    ino: InodeId,
-    after: &[u8],
-    limit: usize,
-) -> Result<DirPage, ErrorCode> {
-    read_page(state, ino, after, limit, |name, dentry| {
-        let attr = getattr(state, dentry.ino)?;
-        Ok(DirEntry { name, attr })
-    })
-}
-
 /// Reads a page of a directory, with each entry converted by `convert`.
 pub(crate) fn read_page<E>(
     state: &CoreState,
@@ -88,15 +76,6 @@ pub(crate) fn read_page<E>(
         end: names.next().is_none(),
         parent,
     })
-}
-
-pub(crate) fn readlink(state: &CoreState, ino: InodeId) -> Result<Vec<u8>, ErrorCode> {
-    match inode::get(state, ino).ok_or(ErrorCode::NotFound)?.kind {
-        InodeKind::Symlink { target } => Ok(target),
-        InodeKind::File(_) | InodeKind::Directory { .. } | InodeKind::Special { .. } => {
-            Err(ErrorCode::InvalidArgument)
-        }
-    }
 }
 
 pub(crate) fn getxattr(state: &CoreState, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, ErrorCode> {

@@ -1,4 +1,4 @@
-//! Decides which replicas may be recorded, and which have to be forgotten.
+//! Decides which replicas may be recorded.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ fn validate_new_chunk(
     if chunk.id.is_zero() {
         return Err(InvalidChunk::ZeroId);
     }
-    let chunk_size = state.cluster().header().settings.chunk_size;
+    let chunk_size = state.cluster().settings().chunk_size;
     if !(1..=chunk_size).contains(&chunk.length) {
         let length = chunk.length;
         return Err(InvalidChunk::InvalidLength { length, chunk_size });
@@ -65,19 +65,6 @@ fn validate_new_chunk(
         });
     }
     Ok(())
-}
-
-/// Returns a removed node that still has replicas or pending deletes.
-pub(crate) fn node_to_forget(state: &CoreState) -> Option<NodeId> {
-    let removed = state
-        .cluster()
-        .nodes()
-        .iter()
-        .filter(|node| !node.is_member());
-    removed.map(|node| node.id).find(|node| {
-        state.chunks().replicas_on(*node).chunks > 0
-            || state.chunks().pending_deletes_on(*node).replicas > 0
-    })
 }
 
 pub(crate) fn is_pending_delete(state: &CoreState, node: NodeId, id: ChunkId) -> bool {

@@ -20,7 +20,7 @@ pub(crate) fn redundancy_among(
     includes: impl Fn(&StorageNode) -> bool,
 ) -> ChunkRedundancy {
     let class_of = |node: NodeId| {
-        let node = state.cluster().nodes().get(node);
+        let node = state.cluster().node(node);
         node.filter(|node| includes(node))
             .map_or(ReplicaClass::Lost, StorageNode::replica_class)
     };
@@ -72,7 +72,7 @@ fn in_parent(subvolume: &Subvolume, id: SubvolumeId) -> SubvolumeId {
 
 /// The replication factor for the id of a subvolume, or for the one in a chunk record.
 pub(crate) fn factor_of(state: &CoreState, id: SubvolumeId) -> u32 {
-    let cluster = state.cluster().header().settings.replication;
+    let cluster = state.cluster().settings().replication;
     factor_with(state, id, cluster)
 }
 
@@ -145,8 +145,7 @@ pub(crate) fn share(state: &CoreState, current: SubvolumeId, joining: SubvolumeI
 pub(crate) fn write_quorum_in(state: &CoreState, id: SubvolumeId) -> u32 {
     state
         .cluster()
-        .header()
-        .settings
+        .settings()
         .write_quorum
         .min(factor_of(state, id))
 }

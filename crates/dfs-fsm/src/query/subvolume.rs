@@ -9,10 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_types::{
-    InodeId, SubvolumeId,
-    subvolume::{Quota, Usage},
-};
+use dfs_types::{InodeId, SubvolumeId, subvolume::Usage};
 
 use super::{dentry, inode, path};
 use crate::{
@@ -91,22 +88,6 @@ pub(crate) fn check_metadata_limit(
         }
     }
     Ok(())
-}
-
-/// The usage that `subvolume` can reach while everything outside of it stays as it is.
-pub(crate) fn effective_quota(state: &CoreState, subvolume: &Subvolume) -> Quota {
-    let least = |limit_of: fn(Quota) -> Option<u64>, used_of: fn(Usage) -> u64| {
-        let lineage = state.subvolumes().lineage(subvolume.id);
-        let limits = lineage.filter_map(|outer| {
-            let others = used_of(outer.usage).saturating_sub(used_of(subvolume.usage));
-            Some(limit_of(outer.quota)?.saturating_sub(others))
-        });
-        limits.min()
-    };
-    Quota {
-        bytes: least(|quota| quota.bytes, |usage| usage.bytes),
-        inodes: least(|quota| quota.inodes, |usage| usage.inodes),
-    }
 }
 
 /// The innermost subvolume that makes the files in `id` write-once.

@@ -129,7 +129,7 @@ pub struct ChunkRecord {
     pub sha256: [u8; 32],
     /// All nodes that hold it, whatever their state.
     pub replicas: ReplicaSet,
-    /// The argument of [`MetaState::replication_of`](crate::MetaState::replication_of): the id of a
+    /// The argument of [`ChunkView::replication_of`](crate::ChunkView::replication_of): the id of a
     /// subvolume, which may no longer exist, with a flag if clones outside share the chunk.
     pub subvolume: SubvolumeId,
     /// The cluster time of its commit, in seconds. Only a data chunk that is large enough to be

@@ -15,22 +15,27 @@ const CLUSTER_HEADER: TableSchema<(), ClusterHeader> = TableSchema::new(TableId:
 
 /// The fixed-size part of the cluster state.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct ClusterHeader {
-    pub(crate) feature_version: u32,
+pub struct ClusterHeader {
+    /// The active [feature version](crate::command), which never decreases.
+    pub feature_version: u32,
     /// `None` until the cluster is initialized.
     pub(crate) cluster_id: Option<ClusterId>,
     pub(crate) settings: ClusterSettings,
-    pub(crate) repair_limits: RepairLimits,
-    pub(crate) erasure: ErasurePolicy,
+    /// The limits on the streams and the rate of repairs.
+    pub repair_limits: RepairLimits,
+    /// The settings for erasure coding, which subvolumes can override.
+    pub erasure: ErasurePolicy,
     pub(crate) next_session: u64,
     pub(crate) next_node: u32,
     /// The running rebalance, or the last one.
-    pub(crate) rebalance: RebalanceState,
+    pub rebalance: RebalanceState,
     /// Set from a restore or rescue until an administrator finishes it.
-    pub(crate) restored: Option<RestoreInfo>,
-    pub(crate) safe_mode: Option<v1::SafeModeState>,
-    /// The epoch in which an administrator last accepted this history; 0 if none has.
-    pub(crate) accepted_epoch: u64,
+    pub restored: Option<RestoreInfo>,
+    /// Why the cluster is in safe mode; `None` if it is not.
+    pub safe_mode: Option<v1::SafeModeState>,
+    /// The epoch in which an administrator last accepted this history despite a timeline conflict;
+    /// 0 if none has.
+    pub accepted_epoch: u64,
 }
 
 impl Default for ClusterHeader {

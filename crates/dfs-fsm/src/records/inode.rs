@@ -256,7 +256,7 @@ impl Inode {
         }
     }
 
-    /// See [`MetaState::sole_parent`](crate::MetaState::sole_parent).
+    /// See [`NamespaceView::sole_parent`](crate::NamespaceView::sole_parent).
     pub(crate) fn sole_parent(&self) -> Option<InodeId> {
         let name = self.name.as_ref()?;
         (self.nlink == 1 && !self.is_directory()).then_some(name.parent)

@@ -40,7 +40,7 @@ pub struct Subvolume {
     pub metadata_bytes: u64,
     /// The limits on `usage`.
     pub quota: Quota,
-    /// Its own settings. See [`MetaState::policy_of`](crate::MetaState::policy_of).
+    /// Its own settings. See [`SubvolumeTable::policy_of`](crate::SubvolumeTable::policy_of).
     pub policy: SubvolumePolicy,
     /// The snapshots that the leader takes by itself.
     pub schedule: SnapshotSchedule,

@@ -300,7 +300,7 @@ fn inode_numbers_come_from_a_pool_at_a_limited_rate() {
     let session = tenant.session;
     tenant.fixture.must(Command::CloseSession(session.0));
     let state = reopened(&tenant.fixture.state);
-    assert!(state.is_leased_to(id, own) && !state.is_leased_to(id, other));
+    assert!(state.namespace().is_leased_to(id, own) && !state.namespace().is_leased_to(id, other));
 }
 
 #[test]

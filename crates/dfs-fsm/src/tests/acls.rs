@@ -92,12 +92,12 @@ fn access_acl_and_mode_stay_consistent() {
     assert!(attr.xattrs.has_access_acl);
 
     fixture.ok(s, chmod(ino, 0o640));
-    let stored = fixture.state.getxattr(ino, ACCESS_ACL_XATTR);
+    let stored = fixture.state.namespace().getxattr(ino, ACCESS_ACL_XATTR);
     assert_eq!(stored, Ok(extended_acl(0o640)));
 
     let attr = fixture.attr(s, set_xattr(ino, ACCESS_ACL_XATTR, minimal_acl(0o604)));
     assert_eq!(attr.mode, 0o604);
-    assert_eq!(fixture.state.listxattr(ino), Ok(Vec::new()));
+    assert_eq!(fixture.state.namespace().listxattr(ino), Ok(Vec::new()));
 
     let name = ACCESS_ACL_XATTR.to_vec();
     assert_eq!(
@@ -141,11 +141,11 @@ fn default_acl_is_inherited_instead_of_the_umask() {
     assert_eq!(dir.mode, 0o750);
     let state = &fixture.state;
     assert_eq!(
-        state.getxattr(dir.ino, ACCESS_ACL_XATTR),
+        state.namespace().getxattr(dir.ino, ACCESS_ACL_XATTR),
         Ok(extended_acl(0o750))
     );
     assert_eq!(
-        state.getxattr(dir.ino, DEFAULT_ACL_XATTR),
+        state.namespace().getxattr(dir.ino, DEFAULT_ACL_XATTR),
         Ok(extended_acl(0o770))
     );
 

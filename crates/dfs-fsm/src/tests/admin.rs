@@ -22,7 +22,9 @@ fn rejected(fixture: &mut Fixture, node: u32, action: v1::LogAdminister) -> Stri
 fn kinds(fixture: &Fixture) -> Vec<&'static str> {
     fixture
         .state
-        .events_after(0)
+        .cluster()
+        .events()
+        .after(0)
         .map(|event| event.kind.name())
         .collect()
 }
@@ -44,7 +46,11 @@ fn lose(fixture: &mut Fixture, n: u8, node: u32) {
 
 /// The actions that finish the drain of node 1 and remove it, as of the current state.
 fn verified_actions(fixture: &Fixture) -> [v1::LogAdminister; 2] {
-    let version = fixture.state.dependency_version(NodeId(1));
+    let version = fixture
+        .state
+        .chunks()
+        .summary()
+        .dependency_version(NodeId(1));
     let remove = v1::LogAdminister {
         version,
         ..admin(Action::Remove)
@@ -169,13 +175,13 @@ fn replicas_of_removed_node_are_dropped_in_steps() {
         .administer(1, admin(Action::ForceRemove))
         .expect("has no precondition");
     for expected in [(6, 3), (2, 3), (0, 1)] {
-        let replicas = fixture.state.replicas_on(node).chunks;
+        let replicas = fixture.state.chunks().summary().replicas_on(node).chunks;
         assert_eq!((replicas, fixture.to_delete(1).len()), expected);
-        assert_eq!(fixture.state.node_to_forget(), Some(node));
+        assert_eq!(fixture.state.chunks().node_to_forget(), Some(node));
         fixture.must(Command::ForgetReplicas(node.0));
     }
-    assert_eq!(fixture.state.node_to_forget(), None);
-    let mut chunks = fixture.state.chunks(None);
+    assert_eq!(fixture.state.chunks().node_to_forget(), None);
+    let mut chunks = fixture.state.chunks().records_after(None);
     assert!(chunks.all(|(_, chunk)| *chunk.replicas == [NodeId(2), NodeId(3)]));
 }
 
@@ -208,7 +214,8 @@ fn removed_node_cannot_rejoin() {
     assert_eq!(
         fixture
             .state
-            .chunk(chunk_id(1))
+            .chunks()
+            .get(chunk_id(1))
             .map(|chunk| chunk.replicas.len()),
         Some(3),
         "it holds nothing any more"
@@ -216,7 +223,9 @@ fn removed_node_cannot_rejoin() {
     fixture.must(register(9, "storage-1", "host-1:4000"));
     let removed = fixture
         .state
-        .events_after(0)
+        .cluster()
+        .events()
+        .after(0)
         .filter(|event| event.kind.name() == "node-removed")
         .count();
     assert_eq!(removed, 1);
@@ -247,7 +256,7 @@ fn maintenance_is_bounded_and_ends() {
     assert_eq!(early.code(), ErrorCode::NodeStateConflict);
     let restored = reopened(&fixture.state);
     assert_eq!(
-        restored.node(NodeId(1)).map(|node| node.admin),
+        restored.cluster().node(NodeId(1)).map(|node| node.admin),
         Some(AdminState::Maintenance { until_ns })
     );
     fixture.set_health(1, NodeLiveness::Suspect);
@@ -293,9 +302,12 @@ fn rebalance_accumulates_progress_until_ended() {
     let mut fixture = Fixture::new();
     let change = |change| change;
     fixture.must(change(Command::EndRebalance("nothing runs".into())));
-    assert_eq!(fixture.state.rebalance(), RebalanceState::default());
+    assert_eq!(
+        fixture.state.cluster().header().rebalance,
+        RebalanceState::default()
+    );
     fixture.must(change(Command::StartRebalance(v1::LogEmpty {})));
-    let started_ns = fixture.state.rebalance().started_ns;
+    let started_ns = fixture.state.cluster().header().rebalance.started_ns;
     let moved = EventKind::RebalanceProgress {
         chunks: 2,
         bytes: 10,
@@ -306,7 +318,7 @@ fn rebalance_accumulates_progress_until_ended() {
         [moved.clone(), moved.clone()].iter().collect(),
     ));
     fixture.must(change(Command::StartRebalance(v1::LogEmpty {})));
-    let restored = reopened(&fixture.state).rebalance();
+    let restored = reopened(&fixture.state).cluster().header().rebalance;
     let wanted = RebalanceState {
         running: true,
         started_ns,
@@ -315,13 +327,13 @@ fn rebalance_accumulates_progress_until_ended() {
         bytes: 20,
     };
     assert_eq!(
-        (fixture.state.rebalance(), restored),
+        (fixture.state.cluster().header().rebalance, restored),
         (wanted, wanted),
         "a second start changes nothing"
     );
     fixture.must(change(Command::EndRebalance(String::new())));
     fixture.must(Command::RecordEvents([moved].iter().collect()));
-    let ended = fixture.state.rebalance();
+    let ended = fixture.state.cluster().header().rebalance;
     assert_eq!(
         (ended.running, ended.chunks, ended.ended_ns > started_ns),
         (false, 4, true)

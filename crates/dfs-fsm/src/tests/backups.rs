@@ -33,7 +33,7 @@ fn overwrite(fixture: &mut Fixture, session: SessionId, ino: InodeId, chunk: u8)
 /// Waits, and expires holds as the leader does. Returns all chunks that have been deleted.
 fn deleted_after(fixture: &mut Fixture, seconds: i64) -> Vec<u8> {
     fixture.now_ns += seconds * SECOND_NS;
-    while fixture.state.has_expired_holds(fixture.now_ns) {
+    while fixture.state.chunks().has_expired_holds(fixture.now_ns) {
         fixture.must(Command::ExpireBackups(v1::LogEmpty {}));
     }
     fixture.to_delete(1)
@@ -68,19 +68,28 @@ fn chunks_are_held_however_they_lose_their_references() {
     assert_eq!(deleted_after(&mut fixture, 99), [11]);
     assert_eq!(deleted_after(&mut fixture, 2), [1, 2, 3, 4, 5, 11]);
     assert_eq!(fixture.to_delete(4), [1]);
-    assert_eq!(fixture.state.held_generation(), None);
+    assert_eq!(
+        fixture.state.chunks().backup_holds().held_generation(),
+        None
+    );
 }
 
 #[test]
 fn chunks_committed_while_the_state_is_copied_are_held() {
     let (mut fixture, s, ino) = with_file();
-    let generation = fixture.state.backup_generation();
+    let generation = fixture.state.chunks().backup_holds().generation();
     fixture.must(Command::BeginBackupHoldS(100));
     overwrite(&mut fixture, s, ino, 2);
-    assert_eq!(fixture.state.backup_generation(), generation);
+    assert_eq!(
+        fixture.state.chunks().backup_holds().generation(),
+        generation
+    );
     fixture.now_ns += SECOND_NS;
     overwrite(&mut fixture, s, ino, 3);
-    assert_ne!(fixture.state.backup_generation(), generation);
+    assert_ne!(
+        fixture.state.chunks().backup_holds().generation(),
+        generation
+    );
     assert_eq!(fixture.to_delete(1), [0; 0]);
 }
 
@@ -110,7 +119,11 @@ fn held_chunk_that_is_referenced_again_outlives_the_hold() {
     overwrite(&mut fixture, s, ino, 2);
     overwrite(&mut fixture, s, ino, 1);
     assert_eq!(deleted_after(&mut fixture, 200), [2]);
-    let usage = fixture.state.chunk(chunk_id(1)).map(|chunk| chunk.usage());
+    let usage = fixture
+        .state
+        .chunks()
+        .get(chunk_id(1))
+        .map(|chunk| chunk.usage());
     assert_eq!(usage, Some(ChunkUsage::Linked));
 }
 
@@ -132,7 +145,12 @@ fn short_hold_does_not_hide_the_rest_of_a_longer_one() {
     let mut finish_after = |seconds: i64, hold_s: u32| {
         fixture.now_ns += seconds * SECOND_NS;
         fixture.must(Command::FinishBackupHoldS(hold_s));
-        fixture.state.last_backup().map(|last| last.hold_s)
+        fixture
+            .state
+            .chunks()
+            .backup_holds()
+            .last_finished()
+            .map(|last| last.hold_s)
     };
     assert_eq!(finish_after(0, 1000), Some(1000));
     assert_eq!(finish_after(100, 10), Some(900));
@@ -145,12 +163,17 @@ fn release_ends_only_the_existing_holds() {
     back_up(&mut fixture, 1000);
     fixture.must(Command::FinishBackupHoldS(1000));
     assert_eq!(
-        fixture.state.last_backup().map(|last| last.hold_s),
+        fixture
+            .state
+            .chunks()
+            .backup_holds()
+            .last_finished()
+            .map(|last| last.hold_s),
         Some(1000)
     );
     overwrite(&mut fixture, s, ino, 2);
     fixture.must(Command::ReleaseBackups(v1::LogEmpty {}));
-    assert_eq!(fixture.state.last_backup(), None);
+    assert_eq!(fixture.state.chunks().backup_holds().last_finished(), None);
     back_up(&mut fixture, 10);
     overwrite(&mut fixture, s, ino, 3);
     assert_eq!(deleted_after(&mut fixture, 0), [1]);

@@ -68,7 +68,13 @@ impl Writer {
 
     /// Ends the writer's session, and returns its next one.
     fn expire(&mut self, number: u8) -> SessionId {
-        let sessions = self.fixture.state.sessions().map(|session| session.id);
+        let sessions = self
+            .fixture
+            .state
+            .cluster()
+            .sessions()
+            .iter()
+            .map(|session| session.id);
         let sessions: Vec<_> = sessions.filter(|id| *id != self.other).collect();
         self.fixture
             .must(Command::ExpireSessions(sessions.as_slice().into()));
@@ -152,7 +158,7 @@ fn every_change_of_another_session_ends_the_claim() {
         let mut writer = Writer::new();
         let dir = writer.dir;
         let batch = writer.batch();
-        let claim = writer.fixture.state.claim(dir).unwrap();
+        let claim = writer.fixture.state.namespace().claim(dir).unwrap();
         let op = interference(&mut writer);
         writer.fixture.ok(writer.other, op);
         // A later claim of the same session is another one.

@@ -42,7 +42,7 @@ impl BudgetFixture {
             SubvolumeId::NONE,
             Change::Create(dir.0),
         )));
-        let subvolume = fixture.state.subvolume_of(dir).unwrap().id;
+        let subvolume = fixture.state.namespace().subvolume_of(dir).unwrap().id;
         Self {
             fixture,
             session,
@@ -136,33 +136,42 @@ impl BudgetFixture {
 
     /// Runs all background work, and releases all garbage.
     fn settle(&mut self) {
-        while self.fixture.state.has_outdated_references() {
+        while self.fixture.state.chunks().has_outdated_references() {
             self.must(Command::UpdateReferences(v1::LogEmpty {}));
         }
-        while self.fixture.state.garbage().next().is_some() {
+        while self.fixture.state.namespace().garbage().next().is_some() {
             self.must(self.release());
         }
     }
 
     fn release(&self) -> Command {
-        let inodes: Vec<_> = self.fixture.state.garbage().map(|(_, ino)| ino).collect();
+        let inodes: Vec<_> = self
+            .fixture
+            .state
+            .namespace()
+            .garbage()
+            .map(|(_, ino)| ino)
+            .collect();
         Command::ReleaseInodes(inodes.as_slice().into())
     }
 
     fn newest_trash(&self) -> InodeId {
-        let newest = self.fixture.state.trash_by_age().last();
+        let newest = self.fixture.state.namespace().trash_by_age().last();
         newest.map_or(InodeId(9999), |(_, id)| id)
     }
 
     /// The sizes and extents of the files, their versions in snapshots, and the trash.
     fn visible_content(&self) -> Vec<(u64, Vec<FileExtent>)> {
         let state = &self.fixture.state;
-        let snapshots = state.snapshots(self.subvolume);
+        let snapshots = state.namespace().snapshots(self.subvolume);
         let dirs = snapshots.map(|snapshot| self.dir.in_snapshot(snapshot.id));
         let named = dirs
             .chain([self.dir])
             .flat_map(|dir| NAMES.map(|name| self.fixture.look(dir, name)));
-        let trash = state.trash_by_age().map(|(_, id)| state.getattr(id));
+        let trash = state
+            .namespace()
+            .trash_by_age()
+            .map(|(_, id)| state.namespace().getattr(id));
         let files = named.chain(trash).flatten();
         files
             .map(|attr| (attr.size, self.fixture.extents(attr.ino)))
@@ -225,7 +234,12 @@ impl BudgetFixture {
                 )));
             }
             16 => {
-                let oldest = self.fixture.state.snapshots(self.subvolume).next();
+                let oldest = self
+                    .fixture
+                    .state
+                    .namespace()
+                    .snapshots(self.subvolume)
+                    .next();
                 let change = oldest.map_or(
                     v1::LogSubvolume::new(SubvolumeId::NONE, Change::Reclaim(v1::LogEmpty {})),
                     |oldest| {
@@ -292,20 +306,20 @@ proptest! {
         }
         let mut chunks = Vec::new();
         for mut cluster in [limited, reference] {
-            while let Some((_, id)) = cluster.fixture.state.trash_by_age().next() {
+            while let Some((_, id)) = cluster.fixture.state.namespace().trash_by_age().next() {
                 cluster.fixture.must(Command::DropTrash([id].as_slice().into()));
             }
-            let snapshots = cluster.fixture.state.snapshots(cluster.subvolume);
+            let snapshots = cluster.fixture.state.namespace().snapshots(cluster.subvolume);
             for snapshot in snapshots.map(|snapshot| snapshot.id).collect::<Vec<_>>() {
                 let change = v1::LogSubvolume::new(SubvolumeId::NONE, Change::DeleteSnapshot(snapshot.0));
                 cluster.fixture.must(Command::Subvolume(change));
             }
             cluster.fixture.reclaim();
             cluster.fixture.update_references();
-            while cluster.fixture.state.garbage().next().is_some() {
+            while cluster.fixture.state.namespace().garbage().next().is_some() {
                 cluster.fixture.release();
             }
-            chunks.push(cluster.fixture.state.chunks(None).collect::<Vec<_>>());
+            chunks.push(cluster.fixture.state.chunks().records_after(None).collect::<Vec<_>>());
         }
         prop_assert_eq!(&chunks[0], &chunks[1]);
     }
@@ -327,7 +341,10 @@ fn large_file_is_unlinked_restored_and_released_in_steps() {
     cluster.ok(unlink(dir, "b"));
     cluster.must(Command::DropTrash([id].as_slice().into()));
     cluster.settle();
-    assert_eq!(cluster.fixture.state.chunks(None).count(), 0);
+    assert_eq!(
+        cluster.fixture.state.chunks().records_after(None).count(),
+        0
+    );
 }
 
 #[test]
@@ -346,7 +363,7 @@ fn large_file_is_replaced_and_emptied_by_one_command() {
 
     cluster.ok(commit(editing(ino, &[], &[Edit::Truncate { size: 0 }])));
     cluster.settle();
-    let chunks = cluster.fixture.state.chunks(None);
+    let chunks = cluster.fixture.state.chunks().records_after(None);
     let usage: Vec<_> = chunks.map(|(_, chunk)| chunk.usage()).collect();
     assert_eq!(usage, [ChunkUsage::Trash; 16]);
 }
@@ -355,7 +372,13 @@ fn large_file_is_replaced_and_emptied_by_one_command() {
 fn staged_change_in_place_requires_its_base_and_leaves_no_trash() {
     let mut cluster = BudgetFixture::limited();
     let ino = cluster.large_file(cluster.dir, "a");
-    let base = cluster.fixture.state.getattr(ino).unwrap().data_version;
+    let base = cluster
+        .fixture
+        .state
+        .namespace()
+        .getattr(ino)
+        .unwrap()
+        .data_version;
     let staged = cluster.unnamed_file(cluster.dir);
     let staged = cluster.fill(staged);
     let new = cluster.fixture.extents(staged);
@@ -372,9 +395,12 @@ fn staged_change_in_place_requires_its_base_and_leaves_no_trash() {
     let attr = cluster.fixture.attr(cluster.session, based_on(base));
     assert_eq!(attr.data_version, base + 1);
     assert_eq!(cluster.fixture.extents(ino), new);
-    assert_eq!(cluster.fixture.state.trash_by_age().count(), 0);
+    assert_eq!(cluster.fixture.state.namespace().trash_by_age().count(), 0);
     cluster.settle();
-    assert_eq!(cluster.fixture.state.chunks(None).count(), 16);
+    assert_eq!(
+        cluster.fixture.state.chunks().records_after(None).count(),
+        16
+    );
 }
 
 #[test]
@@ -387,7 +413,7 @@ fn large_file_joins_a_subvolume_in_steps() {
         Change::Create(root.0),
     )));
     cluster.settle();
-    let mut chunks = cluster.fixture.state.chunks(None);
+    let mut chunks = cluster.fixture.state.chunks().records_after(None);
     assert!(chunks.all(|(_, chunk)| chunk.subvolume != SubvolumeId::NONE));
 }
 
@@ -468,9 +494,9 @@ fn aborted_command_affects_only_its_own_credential() {
     ));
     // A name and a directory for each mkdir.
     assert_eq!(invalidations, 4);
-    let session = state.session(cluster.session).unwrap();
+    let session = state.cluster().session(cluster.session).unwrap();
     assert!(session.has_outcome(1000) && !session.has_outcome(1001));
-    assert_eq!(state.extent_count(ino), 400);
+    assert_eq!(state.namespace().extent_count(ino), 400);
     assert_eq!(cluster.fixture.names(ROOT), ["after", "before", "v"]);
 }
 

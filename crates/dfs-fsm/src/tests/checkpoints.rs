@@ -103,16 +103,43 @@ fn reopened_state_has_the_same_resident_values() {
     let assert_same = |state: &MetaState| {
         let reopened = reopened(state);
         assert_eq!(check(&reopened), Ok(()));
-        assert_eq!(reopened.cluster_id(), state.cluster_id());
-        assert_eq!(reopened.settings(), state.settings());
-        assert_eq!(reopened.repair_limits(), state.repair_limits());
-        assert_eq!(reopened.rebalance(), state.rebalance());
-        assert_eq!(reopened.restored(), state.restored());
+        assert_eq!(reopened.cluster().id(), state.cluster().id());
+        assert_eq!(reopened.cluster().settings(), state.cluster().settings());
+        assert_eq!(
+            reopened.cluster().header().repair_limits,
+            state.cluster().header().repair_limits
+        );
+        assert_eq!(
+            reopened.cluster().header().rebalance,
+            state.cluster().header().rebalance
+        );
+        assert_eq!(
+            reopened.cluster().header().restored,
+            state.cluster().header().restored
+        );
         assert_eq!(reopened.counters(), state.counters());
-        assert_eq!(reopened.security(), state.security());
-        assert!(reopened.nodes().eq(state.nodes()));
-        assert!(reopened.sessions().eq(state.sessions()));
-        assert!(reopened.events_after(0).eq(state.events_after(0)));
+        assert_eq!(reopened.cluster().security(), state.cluster().security());
+        assert!(
+            reopened
+                .cluster()
+                .nodes()
+                .iter()
+                .eq(state.cluster().nodes().iter())
+        );
+        assert!(
+            reopened
+                .cluster()
+                .sessions()
+                .iter()
+                .eq(state.cluster().sessions().iter())
+        );
+        assert!(
+            reopened
+                .cluster()
+                .events()
+                .after(0)
+                .eq(state.cluster().events().after(0))
+        );
     };
     assert_same(&state);
     let restored = RestoreInfo {
@@ -202,7 +229,7 @@ fn evicted_events_are_deleted_from_the_store() {
             .collect(),
     ));
     checkpoint(&mut fixture.state, &mut store);
-    assert_eq!(open(&store).events_after(0).count(), EVENTS_MAX);
+    assert_eq!(open(&store).cluster().events().after(0).count(), EVENTS_MAX);
 }
 
 #[test]
@@ -246,7 +273,10 @@ fn feature_version_is_monotonic_and_stored() {
     let next = FEATURE_VERSION_MAX + 1;
     for version in [next, 1, next] {
         fixture.must(Command::SetFeatureVersion(version));
-        assert_eq!(reopened(&fixture.state).feature_version(), next);
+        assert_eq!(
+            reopened(&fixture.state).cluster().header().feature_version,
+            next
+        );
     }
 }
 

@@ -16,7 +16,8 @@ fn skipped(reply: CommandReply) -> Vec<u8> {
 fn held_on(fixture: &Fixture, n: u8) -> Vec<u32> {
     fixture
         .state
-        .chunk(chunk_id(n))
+        .chunks()
+        .get(chunk_id(n))
         .expect("known")
         .replicas
         .iter()
@@ -51,7 +52,11 @@ fn unreferenced_chunk_is_pending_delete_until_acknowledged() {
     assert_eq!(fixture.content(file), [1], "a linked file is not released");
     fixture.release();
     assert_eq!(
-        fixture.state.chunk(chunk_id(1)).map(|chunk| chunk.refs()),
+        fixture
+            .state
+            .chunks()
+            .get(chunk_id(1))
+            .map(|chunk| chunk.refs()),
         Some(1)
     );
     assert_eq!(
@@ -140,20 +145,26 @@ fn orphan_replicas_are_returned() {
     assert_eq!(skipped(fixture.must(lost)), [7]);
     assert_eq!(held_on(&fixture, 1), [1, 3, 4]);
     assert_eq!(
-        fixture.state.chunks_on(NodeId(4), None).collect::<Vec<_>>(),
+        fixture
+            .state
+            .chunks()
+            .ids_on(NodeId(4), None)
+            .collect::<Vec<_>>(),
         [chunk_id(1)]
     );
     assert_eq!(
         fixture
             .state
-            .chunks_on(NodeId(4), Some(chunk_id(1)))
+            .chunks()
+            .ids_on(NodeId(4), Some(chunk_id(1)))
             .count(),
         0
     );
     assert_eq!(
         fixture
             .state
-            .chunks_on(NodeId(4), Some(ChunkId::MAX))
+            .chunks()
+            .ids_on(NodeId(4), Some(ChunkId::MAX))
             .count(),
         0
     );
@@ -164,16 +175,20 @@ fn node_state_changes_the_redundancy_but_no_record() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
     fixture.publish(s, ROOT, "f", &[1]);
-    let version = fixture.state.chunks_version();
+    let version = fixture.state.chunks().summary().chunks_version();
     fixture.set_health(1, NodeLiveness::Dead);
     fixture.set_health(2, NodeLiveness::Suspect);
     fixture
         .administer(3, admin(Action::Drain))
         .expect("may be drained");
-    let chunk = fixture.state.chunk(chunk_id(1)).expect("is recorded");
+    let chunk = fixture
+        .state
+        .chunks()
+        .get(chunk_id(1))
+        .expect("is recorded");
     let expected = dfs_types::redundancy::ChunkRedundancy::new(2, 1, 3);
-    assert_eq!(fixture.state.redundancy_of(&chunk), expected);
-    assert_eq!(fixture.state.chunks_version(), version);
+    assert_eq!(fixture.state.chunks().redundancy_of(&chunk), expected);
+    assert_eq!(fixture.state.chunks().summary().chunks_version(), version);
 }
 
 #[test]
@@ -192,7 +207,7 @@ fn chunks_with_the_same_prefix_share_index_entries() {
     let chunks = [chunk(a, &[1, 2]), chunk(b, &[2, 3]), chunk(c, &[1, 2])];
     fixture.publish_chunks(s, ROOT, "f", &chunks);
     let on_first = |fixture: &Fixture, after| -> Vec<ChunkId> {
-        fixture.state.chunks_on(NodeId(1), after).collect()
+        fixture.state.chunks().ids_on(NodeId(1), after).collect()
     };
     let with_replicas = |fixture: &Fixture, replicas| -> Vec<ChunkId> {
         let group = ChunkGroup {
@@ -200,7 +215,12 @@ fn chunks_with_the_same_prefix_share_index_entries() {
             replicas,
             role: crate::ChunkRole::Large,
         };
-        fixture.state.records_in(group).map(|(id, _)| id).collect()
+        fixture
+            .state
+            .chunks()
+            .records_in(group)
+            .map(|(id, _)| id)
+            .collect()
     };
     assert_eq!(on_first(&fixture, None), [a, c]);
     assert_eq!(on_first(&fixture, Some(a)), [c]);
@@ -213,8 +233,16 @@ fn chunks_with_the_same_prefix_share_index_entries() {
     assert_eq!(with_replicas(&fixture, 2), [b, c]);
     fixture.ok(s, unlink(ROOT, "f"));
     fixture.release();
-    assert_eq!(fixture.state.chunk_groups().count(), 0);
-    assert_eq!(fixture.state.replicas_on(NodeId(2)).chunks, 0);
+    assert_eq!(fixture.state.chunks().summary().groups().count(), 0);
+    assert_eq!(
+        fixture
+            .state
+            .chunks()
+            .summary()
+            .replicas_on(NodeId(2))
+            .chunks,
+        0
+    );
 }
 
 #[test]
@@ -224,7 +252,7 @@ fn commit_writes_a_new_chunk_record_once() {
     let listed_twice = [stored(1, &[1, 2]), stored(1, &[3])];
     fixture.publish_chunks(s, ROOT, "f", &listed_twice);
     assert_eq!(held_on(&fixture, 1), [1, 2, 3]);
-    assert_eq!(fixture.state.chunks_version(), 1);
+    assert_eq!(fixture.state.chunks().summary().chunks_version(), 1);
 }
 
 #[test]
@@ -247,7 +275,7 @@ fn repair_limits_are_stored_and_validated() {
             .expect_err("rejected");
         assert_eq!(error.code(), ErrorCode::InvalidArgument);
     }
-    assert_eq!(fixture.state.repair_limits(), limits);
+    assert_eq!(fixture.state.cluster().header().repair_limits, limits);
     let restored = reopened(&fixture.state);
-    assert_eq!(restored.repair_limits(), limits);
+    assert_eq!(restored.cluster().header().repair_limits, limits);
 }

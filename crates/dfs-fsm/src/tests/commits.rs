@@ -64,7 +64,7 @@ fn inode_numbers_never_leave_the_range_of_the_group() {
         .core_mut()
         .namespace_mut()
         .skip_inodes(u64::MAX);
-    assert!(!fixture.state.is_inode_allocated(end));
+    assert!(!fixture.state.namespace().is_inode_allocated(end));
 }
 
 #[test]
@@ -79,16 +79,30 @@ fn leases_are_disjoint_and_recorded_in_the_session() {
     assert!(
         !fixture
             .state
+            .cluster()
             .sessions()
+            .iter()
             .any(|session| session.has_leased_inodes)
     );
     let first = fixture.lease(a, 10);
     assert_eq!(fixture.mkdir(b, ROOT, "d").0, first.0 + 10);
-    assert!(fixture.state.is_inode_allocated(InodeId(first.0 + 9)));
-    assert!(!fixture.state.is_inode_allocated(InodeId(first.0 + 11)));
+    assert!(
+        fixture
+            .state
+            .namespace()
+            .is_inode_allocated(InodeId(first.0 + 9))
+    );
+    assert!(
+        !fixture
+            .state
+            .namespace()
+            .is_inode_allocated(InodeId(first.0 + 11))
+    );
     let leased = fixture
         .state
+        .cluster()
         .sessions()
+        .iter()
         .map(|session| session.has_leased_inodes);
     assert_eq!(leased.collect::<Vec<_>>(), [true, false]);
 }
@@ -113,7 +127,7 @@ fn first_commit_creates_name_attributes_and_content() {
     assert_eq!((attr.btime, attr.atime), (BTIME, BTIME));
     assert_eq!((attr.mtime, attr.ctime), (fixture.now(), fixture.now()));
     assert_eq!(
-        fixture.state.getxattr(attr.ino, b"user.a"),
+        fixture.state.namespace().getxattr(attr.ino, b"user.a"),
         Ok(b"v".to_vec())
     );
     assert_eq!(fixture.changes.len(), 3);
@@ -168,7 +182,7 @@ fn link_mode_decides_what_happens_to_the_name() {
         let file = linked_as(fixture.new_file(s, ROOT, name), link);
         let attr = fixture.attr(s, commit(appending(file, &[stored(2, &[1, 2])])));
         assert_eq!((attr.nlink, attr.size), (0, 100), "{link:?}");
-        let entry = fixture.state.trashed(attr.ino);
+        let entry = fixture.state.namespace().trashed(attr.ino);
         assert_eq!(entry.map(|(entry, _)| entry.reason), reason, "{link:?}");
     }
     assert_eq!(fixture.look(ROOT, "f"), Ok(winner));
@@ -249,7 +263,7 @@ fn overwrite_splits_extents_and_contiguous_slices_merge() {
             extent(60, 1, 60, 40)
         ]
     );
-    let chunk = fixture.state.chunk(chunk_id(1)).expect("referenced");
+    let chunk = fixture.state.chunks().get(chunk_id(1)).expect("referenced");
     assert_eq!((chunk.refs(), chunk.referenced_bytes()), (3, 180));
     fixture.ok(s, commit(editing(ino, &[], &[copy(clone, 30, 30, 40)])));
     assert_eq!(fixture.extents(ino), [extent(0, 1, 0, 100)]);
@@ -330,12 +344,21 @@ fn unlinked_file_stays_writable_until_released() {
     let file = appending(FileCommit::new(ino), &[stored(2, &[1, 2])]);
     let attr = fixture.attr(s, commit(file));
     assert_eq!((attr.kind, attr.nlink, attr.size), (FileKind::File, 0, 200));
-    assert_eq!(fixture.state.link_state(ino), Some(LinkState::Garbage));
-    assert_eq!(fixture.state.files(None).collect::<Vec<_>>(), [ino]);
+    assert_eq!(
+        fixture.state.namespace().link_state(ino),
+        Some(LinkState::Garbage)
+    );
+    assert_eq!(
+        fixture.state.namespace().files(None).collect::<Vec<_>>(),
+        [ino]
+    );
     assert_eq!(fixture.state.counters().garbage_bytes, 200);
     assert_eq!(fixture.code(s, link(ino, ROOT, "g")), ErrorCode::NotFound);
     fixture.release();
-    assert_eq!(fixture.state.getattr(ino), Err(ErrorCode::NotFound));
+    assert_eq!(
+        fixture.state.namespace().getattr(ino),
+        Err(ErrorCode::NotFound)
+    );
     assert_eq!(fixture.to_delete(1), [1, 2]);
 }
 
@@ -370,7 +393,12 @@ fn layout_covers_a_range_and_lists_each_chunk_once() {
         length: 100,
     };
     fixture.ok(s, commit(editing(ino, &[], &[hole])));
-    let layout = fixture.state.layout(ino, 50, 3).expect("a file").layout;
+    let layout = fixture
+        .state
+        .namespace()
+        .layout(ino, 50, 3)
+        .expect("a file")
+        .layout;
     assert_eq!((layout.start, layout.end), (50, 400));
     let extents: Vec<_> = layout
         .extents
@@ -379,16 +407,22 @@ fn layout_covers_a_range_and_lists_each_chunk_once() {
         .collect();
     assert_eq!(extents, [(0, 0), (100, 1), (200, 0)]);
     assert_eq!(layout.chunks, [1, 2].map(|n| stored(n, &[1, 2, 3])));
-    let rest = fixture.state.layout(ino, 300, 1).expect("a file").layout;
+    let rest = fixture
+        .state
+        .namespace()
+        .layout(ino, 300, 1)
+        .expect("a file")
+        .layout;
     assert_eq!((rest.extents.len(), rest.end), (1, u64::MAX));
     let beyond = fixture
         .state
+        .namespace()
         .layout(ino, u64::MAX, 0)
         .expect("a file")
         .layout;
     assert_eq!((beyond.extents.len(), beyond.end), (0, u64::MAX));
     assert_eq!(
-        fixture.state.layout(ROOT, 0, 1),
+        fixture.state.namespace().layout(ROOT, 0, 1),
         Err(ErrorCode::IsDirectory)
     );
 }
@@ -574,7 +608,10 @@ fn work_of_small_commit(extents: usize) -> (usize, usize) {
     let batch = mutation(s, commit(editing(ino, &[stored(2, &[1, 2, 3])], &edits)));
     fixture.state.apply(&batch);
     let reads = store.reads.load(Ordering::Relaxed);
-    assert_eq!(fixture.state.extent_count(ino), extents as u64 + 4);
+    assert_eq!(
+        fixture.state.namespace().extent_count(ino),
+        extents as u64 + 4
+    );
     (reads, fixture.state.core().tables().overlay().len())
 }
 
@@ -599,7 +636,7 @@ fn commands_that_change_many_extents_are_expensive() {
     assert!(is_expensive(unlink(ROOT, "f")));
     assert!(!is_expensive(edit(write(0, 0, 0, 1))));
     assert!(!is_expensive(mkdir(ROOT, "d")));
-    assert_eq!(fixture.state.release_cost(ino), 1001);
+    assert_eq!(fixture.state.namespace().release_cost(ino), 1001);
 }
 
 #[test]
@@ -690,7 +727,14 @@ fn replacing_commit_takes_the_name_only_if_its_precondition_holds() {
         (attr.mode, fixture.look(ROOT, "f")),
         (0o600, Ok(attr.clone()))
     );
-    assert_eq!(fixture.state.getattr(first).map(|old| old.nlink), Ok(0));
+    assert_eq!(
+        fixture
+            .state
+            .namespace()
+            .getattr(first)
+            .map(|old| old.nlink),
+        Ok(0)
+    );
 }
 
 #[test]

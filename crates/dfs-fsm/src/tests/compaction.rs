@@ -25,14 +25,14 @@ fn compact(ino: InodeId, sources: Vec<FileExtent>) -> Command {
 #[test]
 fn compaction_changes_neither_attributes_nor_caches() {
     let (mut fixture, _, ino) = fragmented();
-    let before = fixture.state.getattr(ino);
+    let before = fixture.state.namespace().getattr(ino);
     let reply = fixture.must(compact(ino, fixture.extents(ino)));
     assert_eq!(reply, CommandReply::Compacted { bytes: 100 });
     assert_eq!(
         fixture.extents(ino),
         [extent(0, 9, 0, 50), extent(60, 9, 50, 50)]
     );
-    assert_eq!(fixture.state.getattr(ino), before);
+    assert_eq!(fixture.state.namespace().getattr(ino), before);
     assert_eq!(fixture.changes, []);
     assert_eq!(fixture.to_delete(1), [1, 2, 3, 4]);
 }
@@ -67,9 +67,9 @@ fn unused_result_is_deleted() {
     for target in [ino, ROOT, InodeId(99)] {
         let reply = fixture.must(compact(target, sources.clone()));
         assert_eq!(reply, CommandReply::Compacted { bytes: 0 });
-        assert!(fixture.state.chunk(chunk_id(9)).is_none());
+        assert!(fixture.state.chunks().get(chunk_id(9)).is_none());
         for node in replicas(&[1, 2]) {
-            assert!(fixture.state.is_pending_delete(node, chunk_id(9)));
+            assert!(fixture.state.chunks().is_pending_delete(node, chunk_id(9)));
             let chunks = vec![chunk_id(9)];
             fixture.must(Command::ConfirmDeleted(v1::LogNodeChunks::new(
                 node, &chunks,

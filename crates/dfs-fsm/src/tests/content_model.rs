@@ -338,7 +338,7 @@ impl ContentModel {
 
     /// Copies the extents of one window to a new chunk, as a storage node does.
     fn plan_compaction(&mut self, ino: InodeId, offset: u64) {
-        let extents = self.fixture.state.extents(ino, offset);
+        let extents = self.fixture.state.namespace().extents(ino, offset);
         let sources: Vec<FileExtent> = extents
             .filter_map(|extent| extent.clip(offset, offset + u64::from(CHUNK_SIZE)))
             .collect();
@@ -362,6 +362,7 @@ impl ContentModel {
             let layout = self
                 .fixture
                 .state
+                .namespace()
                 .layout(ino, offset, 20)
                 .expect("a file")
                 .layout;
@@ -377,14 +378,14 @@ impl ContentModel {
 
     fn compare(&self) -> Result<(), TestCaseError> {
         let state = &self.fixture.state;
-        prop_assert!(state.files(None).eq(self.files.keys().copied()));
+        prop_assert!(state.namespace().files(None).eq(self.files.keys().copied()));
         for (&ino, file) in &self.files {
-            let attr = state.getattr(ino)?;
+            let attr = state.namespace().getattr(ino)?;
             let allocated = file.bytes.iter().filter(|byte| **byte != HOLE).count();
             prop_assert_eq!(&self.read(ino, attr.size), &file.bytes, "file {}", ino);
             prop_assert_eq!(attr.allocated_bytes, allocated as u64);
             prop_assert_eq!(attr.data_version, file.data_version);
-            prop_assert_eq!(state.link_state(ino), Some(file.state));
+            prop_assert_eq!(state.namespace().link_state(ino), Some(file.state));
         }
         Ok(())
     }
@@ -392,8 +393,8 @@ impl ContentModel {
     /// Every chunk that was committed is either referenced or being deleted.
     fn check_no_leaks(&self) -> Result<(), TestCaseError> {
         let state = &self.fixture.state;
-        let deleted = state.pending_deletes(NodeId(1)).count();
-        let referenced = state.chunks(None).count();
+        let deleted = state.chunks().pending_deletes(NodeId(1)).count();
+        let referenced = state.chunks().records_after(None).count();
         prop_assert_eq!(referenced + deleted + self.plans.len(), self.chunks.len());
         Ok(())
     }

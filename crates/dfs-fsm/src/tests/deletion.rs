@@ -126,6 +126,7 @@ impl World {
         let trash: Vec<InodeId> = self
             .fixture
             .state
+            .namespace()
             .trash_by_age()
             .map(|(_, id)| id)
             .collect();
@@ -165,7 +166,8 @@ impl World {
         let is_counted = self
             .fixture
             .state
-            .chunk(chunk_id(n))
+            .chunks()
+            .get(chunk_id(n))
             .is_some_and(|c| c.replicas.contains(&NodeId(node)));
         assert!(
             !is_counted,
@@ -186,7 +188,7 @@ impl World {
         let held = self.disks.get(&node).cloned().unwrap_or_default();
         let (known, unknown): (Vec<u8>, Vec<u8>) = held
             .into_iter()
-            .partition(|n| self.fixture.state.chunk(chunk_id(*n)).is_some());
+            .partition(|n| self.fixture.state.chunks().get(chunk_id(*n)).is_some());
         self.messages
             .push(Command::ReplicasAdded(v1::LogReplicas::new(
                 &known.iter().map(|n| (chunk_id(*n), id)).collect::<Vec<_>>(),
@@ -243,7 +245,7 @@ impl World {
 
     fn check(&self) -> Result<(), TestCaseError> {
         for n in 1..self.next_chunk {
-            let Some(chunk) = self.fixture.state.chunk(chunk_id(n)) else {
+            let Some(chunk) = self.fixture.state.chunks().get(chunk_id(n)) else {
                 continue;
             };
             for node in &chunk.replicas {

@@ -15,7 +15,9 @@ use crate::{
 fn events_since(fixture: &Fixture, after: u64) -> Vec<EventKind> {
     fixture
         .state
-        .events_after(after)
+        .cluster()
+        .events()
+        .after(after)
         .map(|event| event.kind.clone())
         .collect()
 }
@@ -52,7 +54,7 @@ fn node_death_event_reports_its_replicas() {
     let mut fixture = Fixture::new();
     let session = fixture.session(1);
     fixture.publish(session, ROOT, "f", &[1, 2]);
-    let before = fixture.state.last_event();
+    let before = fixture.state.cluster().events().last_seq();
     fixture.set_health(1, NodeLiveness::Dead);
     fixture.set_health(2, NodeLiveness::Dead);
     fixture.set_health(3, NodeLiveness::Dead);
@@ -68,7 +70,7 @@ fn node_death_event_reports_its_replicas() {
 #[test]
 fn registration_event_is_recorded_once_per_incarnation() {
     let mut fixture = Fixture::new();
-    let before = fixture.state.last_event();
+    let before = fixture.state.cluster().events().last_seq();
     fixture.must(fixture.register(1));
     assert_eq!(events_since(&fixture, before), []);
     let Command::RegisterNode(request) = fixture.register(1) else {
@@ -92,7 +94,7 @@ fn registration_event_is_recorded_once_per_incarnation() {
 #[test]
 fn sequence_numbers_continue_after_eviction() {
     let mut fixture = Fixture::new();
-    let before = fixture.state.last_event();
+    let before = fixture.state.cluster().events().last_seq();
     let kind = |n: u64| EventKind::EventsDropped { events: n };
     fixture.must(Command::RecordEvents(
         (0..EVENTS_MAX as u64 + 10)
@@ -101,15 +103,21 @@ fn sequence_numbers_continue_after_eviction() {
             .iter()
             .collect(),
     ));
-    assert_eq!(fixture.state.events_after(0).count(), EVENTS_MAX);
-    assert_eq!(fixture.state.last_event(), before + EVENTS_MAX as u64 + 10);
     assert_eq!(
-        fixture.state.first_event(),
-        fixture.state.last_event() - EVENTS_MAX as u64 + 1
+        fixture.state.cluster().events().after(0).count(),
+        EVENTS_MAX
     );
     assert_eq!(
-        reopened(&fixture.state).last_event(),
-        fixture.state.last_event()
+        fixture.state.cluster().events().last_seq(),
+        before + EVENTS_MAX as u64 + 10
+    );
+    assert_eq!(
+        fixture.state.cluster().events().first_seq(),
+        fixture.state.cluster().events().last_seq() - EVENTS_MAX as u64 + 1
+    );
+    assert_eq!(
+        reopened(&fixture.state).cluster().events().last_seq(),
+        fixture.state.cluster().events().last_seq()
     );
 }
 
@@ -123,7 +131,7 @@ fn event_text_and_log_size_are_bounded() {
         reason: long,
     };
     fixture.must(Command::RecordEvents(vec![kind; 4000].iter().collect()));
-    let kept = fixture.state.events_after(0).count() as u64;
+    let kept = fixture.state.cluster().events().after(0).count() as u64;
     assert!(
         (EVENT_BYTES_MAX / 500..4000).contains(&kept),
         "{kept} events kept"

@@ -409,12 +409,16 @@ impl Fixture {
     }
 
     pub(super) fn look(&self, parent: InodeId, name: &str) -> Result<Attr, ErrorCode> {
-        self.state.lookup(parent, name.as_bytes())
+        self.state.namespace().lookup(parent, name.as_bytes())
     }
 
     /// Names in a directory.
     pub(super) fn names(&self, ino: InodeId) -> Vec<String> {
-        let page = self.state.readdir(ino, b"", 4096).expect("a directory");
+        let page = self
+            .state
+            .namespace()
+            .readdir(ino, b"", 4096)
+            .expect("a directory");
         page.entries
             .into_iter()
             .map(|entry| String::from_utf8(entry.name).expect("text"))
@@ -422,19 +426,25 @@ impl Fixture {
     }
 
     pub(super) fn extents(&self, ino: InodeId) -> Vec<FileExtent> {
-        self.state.extents(ino, 0).collect()
+        self.state.namespace().extents(ino, 0).collect()
     }
 
     /// The chunk number of each extent of a file.
     pub(super) fn content(&self, ino: InodeId) -> Vec<u8> {
         self.state
+            .namespace()
             .extents(ino, 0)
             .map(|extent| extent.chunk.0[0])
             .collect()
     }
 
     pub(super) fn set_health(&mut self, node: u32, health: NodeLiveness) {
-        let from = self.state.node(NodeId(node)).expect("registered").health;
+        let from = self
+            .state
+            .cluster()
+            .node(NodeId(node))
+            .expect("registered")
+            .health;
         self.must(Command::SetNodeHealth(v1::LogNodeHealth {
             node_id: node,
             health: state_to_wire(health.into()).into(),
@@ -450,18 +460,18 @@ impl Fixture {
     }
 
     pub(super) fn node(&self, node: u32) -> &StorageNode {
-        self.state.node(NodeId(node)).expect("registered")
+        self.state.cluster().node(NodeId(node)).expect("registered")
     }
 
     /// Releases all garbage.
     pub(super) fn release(&mut self) {
-        let inodes: Vec<_> = self.state.garbage().map(|(_, id)| id).collect();
+        let inodes: Vec<_> = self.state.namespace().garbage().map(|(_, id)| id).collect();
         self.must(Command::ReleaseInodes(inodes.as_slice().into()));
     }
 
     /// Frees everything that only deleted snapshots needed.
     pub(super) fn reclaim(&mut self) {
-        while self.state.is_reclaiming() {
+        while self.state.namespace().subvolumes().is_reclaiming() {
             self.must(Command::Subvolume(v1::LogSubvolume::new(
                 SubvolumeId::NONE,
                 Change::Reclaim(v1::LogEmpty {}),
@@ -471,13 +481,14 @@ impl Fixture {
 
     /// Finishes the updates of the chunks of large files.
     pub(super) fn update_references(&mut self) {
-        while self.state.has_outdated_references() {
+        while self.state.chunks().has_outdated_references() {
             self.must(Command::UpdateReferences(v1::LogEmpty {}));
         }
     }
 
     pub(super) fn to_delete(&self, node: u32) -> Vec<u8> {
         self.state
+            .chunks()
             .pending_deletes(NodeId(node))
             .map(|(id, _)| id.0[0])
             .collect()

@@ -47,7 +47,9 @@ impl Namespace {
             .keys()
             .flat_map(|dir| NAMES.map(|name| (*dir, name.as_bytes())));
         let entries = names
-            .filter_map(|(dir, name)| Some(((dir, name.to_vec()), state.entry(dir, name)?)))
+            .filter_map(|(dir, name)| {
+                Some(((dir, name.to_vec()), state.namespace().entry(dir, name)?))
+            })
             .collect();
         Self { inodes, entries }
     }
@@ -107,7 +109,7 @@ impl Bounds {
     fn of(op: &Op, state: &MetaState) -> Self {
         let footprint = Footprint::of(op);
         let names = footprint.changed_names().into_iter();
-        let relinked = footprint.relinked_inodes(|dir, name| state.entry(dir, name));
+        let relinked = footprint.relinked_inodes(|dir, name| state.namespace().entry(dir, name));
         let hidden = footprint
             .inodes()
             .iter()
@@ -318,12 +320,12 @@ impl History {
                 .keys()
                 .filter(|ino| bounds.has_inode(**ino));
             let dirs: BTreeSet<_> = inodes
-                .filter_map(|ino| state.covering_directory(*ino))
+                .filter_map(|ino| state.namespace().covering_directory(*ino))
                 .collect();
             let claims = dirs.into_iter().filter_map(|dir| {
                 Some(v1::ClaimedDirectory {
                     ino: dir.0,
-                    epoch: state.claim(dir)?.epoch,
+                    epoch: state.namespace().claim(dir)?.epoch,
                 })
             });
             change.directories = claims.take(4).collect();

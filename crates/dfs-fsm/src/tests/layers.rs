@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 /// The top-level modules, from the bottom up.
-const LAYERS: [&str; 14] = [
+const LAYERS: &[&str] = &[
     "kv",
     "limits",
     "records",
@@ -16,6 +16,7 @@ const LAYERS: [&str; 14] = [
     "update",
     "operations",
     "apply",
+    "view",
     "state",
     "test_support",
 ];

@@ -42,21 +42,27 @@ fn copy_paths(state: &MetaState, root: InodeId) -> PathCopies {
     let mut inodes = BTreeMap::new();
     let mut pending = vec![(Vec::new(), root)];
     while let Some((path, ino)) = pending.pop() {
-        let entries = state.readdir(ino, b"", 1000).map(|page| page.entries);
+        let entries = state
+            .namespace()
+            .readdir(ino, b"", 1000)
+            .map(|page| page.entries);
         let entries = entries.unwrap_or_default().into_iter();
         pending.extend(entries.map(|entry| (join(&path, &entry.name), entry.attr.ino)));
         inodes.insert(path, ino);
     }
     let copy = |ino: InodeId| {
-        let attr = state.getattr(ino).expect("the entry has an inode");
+        let attr = state
+            .namespace()
+            .getattr(ino)
+            .expect("the entry has an inode");
         let size = if attr.kind == FileKind::File {
             attr.size
         } else {
             0
         };
         let mut content = vec![None; size as usize];
-        for extent in state.extents(ino, 0) {
-            let sha256 = state.chunk(extent.chunk).expect("referenced").sha256;
+        for extent in state.namespace().extents(ino, 0) {
+            let sha256 = state.chunks().get(extent.chunk).expect("referenced").sha256;
             for index in 0..extent.length {
                 content[extent.offset as usize + index as usize] =
                     Some(model_byte(&sha256, extent.chunk_offset + index));
@@ -121,13 +127,22 @@ impl Site {
 
     fn subvolume(&self) -> &Subvolume {
         self.state()
+            .namespace()
             .subvolume_of(self.root)
             .expect("a mirror keeps it")
     }
 
     fn finish_conversions(&mut self) {
-        let converting =
-            |state: &MetaState| Some(state.subvolumes().find(|found| found.is_converting())?.id);
+        let converting = |state: &MetaState| {
+            Some(
+                state
+                    .namespace()
+                    .subvolumes()
+                    .iter()
+                    .find(|found| found.is_converting())?
+                    .id,
+            )
+        };
         while let Some(id) = converting(self.state()) {
             let fixture = self.history.fixture_mut();
             // A hard link across its boundary blocks a conversion.
@@ -158,12 +173,13 @@ impl Site {
     }
 
     fn source(&self) -> v1::MirrorSource {
-        let status = self.state().mirror_status(self.subvolume(), 0);
+        let status = self.state().namespace().mirror_status(self.subvolume(), 0);
         status.and_then(|status| status.source).expect("a source")
     }
 
     fn target(&self) -> v1::GetMirrorTargetResponse {
         self.state()
+            .namespace()
             .describe_mirror_target(self.root)
             .expect("a target")
     }
@@ -180,7 +196,12 @@ impl Site {
     fn become_target(&mut self, token: u64) {
         self.finish_conversions();
         let own = self.subvolume().id;
-        let others = self.state().subvolumes().map(|found| found.id);
+        let others = self
+            .state()
+            .namespace()
+            .subvolumes()
+            .iter()
+            .map(|found| found.id);
         for id in others
             .filter(|id| *id > own)
             .collect::<Vec<SubvolumeId>>()
@@ -210,7 +231,13 @@ impl Site {
     }
 
     fn remove_quotas(&mut self) {
-        let ids: Vec<_> = self.state().subvolumes().map(|found| found.id).collect();
+        let ids: Vec<_> = self
+            .state()
+            .namespace()
+            .subvolumes()
+            .iter()
+            .map(|found| found.id)
+            .collect();
         for id in ids {
             let quota = Quota::default();
             drop(
@@ -274,7 +301,12 @@ impl MirrorHistory {
 
     fn record_arrival(&mut self) {
         let pending = self.source.source().pending;
-        let snapshot = self.source.state().snapshot(SnapshotId(pending));
+        let snapshot = self
+            .source
+            .state()
+            .namespace()
+            .subvolumes()
+            .snapshot(SnapshotId(pending));
         if snapshot.is_some_and(|snapshot| snapshot.token == self.target.target().published_token) {
             self.source.change(Change::Complete(Complete {
                 session: self.source.session.0,
@@ -290,9 +322,12 @@ impl MirrorHistory {
         let described = self.target.target();
         let target = described.target.expect("a target");
         let source = self.source.state();
-        let pending = source.snapshot(SnapshotId(self.source.source().pending));
+        let pending = source
+            .namespace()
+            .subvolumes()
+            .snapshot(SnapshotId(self.source.source().pending));
         let pending = pending.filter(|_| !target.is_busy())?;
-        let mut snapshots = source.snapshots(self.source.subvolume().id);
+        let mut snapshots = source.namespace().snapshots(self.source.subvolume().id);
         let base = snapshots.rfind(|base| {
             self.snapshots.contains_key(&base.token) && described.tokens.contains(&base.token)
         });
@@ -312,7 +347,7 @@ impl MirrorHistory {
         let Some(transfer) = transfer else {
             return Some((request, Vec::new()));
         };
-        let page = source.read_stream(
+        let page = source.namespace().read_stream(
             base.map(|base| base.id),
             pending.id,
             &transfer.cursor,
@@ -384,6 +419,7 @@ impl MirrorHistory {
         while self
             .target
             .state()
+            .namespace()
             .mirror_target(self.target.subvolume())
             .is_some()
         {
@@ -495,6 +531,7 @@ fn target_may_publish_a_snapshot_that_the_source_has_abandoned() {
     let snapshots = history
         .source
         .state()
+        .namespace()
         .snapshots(history.source.subvolume().id);
     assert_eq!(snapshots.count(), 1);
 }
@@ -567,7 +604,7 @@ proptest! {
             // The source reads a cursor that has passed through the target.
             let source = history.source.source();
             let cursor = page.as_ref().map(|page| page.cursor.clone()).unwrap_or_default();
-            drop(history.source.state().read_stream(Some(SnapshotId(source.base)), SnapshotId(source.pending), &cursor, limits));
+            drop(history.source.state().namespace().read_stream(Some(SnapshotId(source.base)), SnapshotId(source.pending), &cursor, limits));
             request.page = page.map(|page| v1::StreamPage {
                 cursor: request.previous_cursor.clone(),
                 is_last: false,

@@ -47,17 +47,42 @@ fn directories_count_their_subdirectories() {
     fixture.publish(s, a, "f", &[1]);
     assert_eq!(fixture.look(ROOT, "a").map(|attr| attr.nlink), Ok(3));
     fixture.ok(s, rename((a, "b"), (ROOT, "b")));
-    assert_eq!(fixture.state.getattr(a).map(|attr| attr.nlink), Ok(2));
-    assert_eq!(fixture.state.getattr(ROOT).map(|attr| attr.nlink), Ok(4));
     assert_eq!(
-        fixture.state.lookup(b, b"..").map(|attr| attr.ino),
+        fixture.state.namespace().getattr(a).map(|attr| attr.nlink),
+        Ok(2)
+    );
+    assert_eq!(
+        fixture
+            .state
+            .namespace()
+            .getattr(ROOT)
+            .map(|attr| attr.nlink),
+        Ok(4)
+    );
+    assert_eq!(
+        fixture
+            .state
+            .namespace()
+            .lookup(b, b"..")
+            .map(|attr| attr.ino),
         Ok(ROOT)
     );
     assert_eq!(
-        fixture.state.lookup(ROOT, b"..").map(|attr| attr.ino),
+        fixture
+            .state
+            .namespace()
+            .lookup(ROOT, b"..")
+            .map(|attr| attr.ino),
         Ok(ROOT)
     );
-    assert_eq!(fixture.state.lookup(b, b".").map(|attr| attr.ino), Ok(b));
+    assert_eq!(
+        fixture
+            .state
+            .namespace()
+            .lookup(b, b".")
+            .map(|attr| attr.ino),
+        Ok(b)
+    );
 }
 
 #[test]
@@ -104,7 +129,11 @@ fn entries_are_listed_in_byte_order_and_pages() {
     let mut after = Vec::new();
     let mut seen = Vec::new();
     loop {
-        let page = fixture.state.readdir(ROOT, &after, 2).expect("a directory");
+        let page = fixture
+            .state
+            .namespace()
+            .readdir(ROOT, &after, 2)
+            .expect("a directory");
         seen.extend(
             page.entries
                 .iter()
@@ -144,6 +173,7 @@ fn a_rename_replaces_a_file_and_its_content_becomes_garbage() {
     assert_eq!(
         fixture
             .state
+            .namespace()
             .garbage()
             .map(|(_, id)| id)
             .collect::<Vec<_>>(),
@@ -173,8 +203,18 @@ fn rename_checks_kinds_and_emptiness() {
     );
     fixture.ok(s, rename((ROOT, "b"), (ROOT, "a")));
     assert_eq!(fixture.look(ROOT, "a").map(|attr| attr.ino), Ok(b));
-    assert_eq!(fixture.state.getattr(a), Err(ErrorCode::NotFound));
-    assert_eq!(fixture.state.getattr(ROOT).map(|attr| attr.nlink), Ok(3));
+    assert_eq!(
+        fixture.state.namespace().getattr(a),
+        Err(ErrorCode::NotFound)
+    );
+    assert_eq!(
+        fixture
+            .state
+            .namespace()
+            .getattr(ROOT)
+            .map(|attr| attr.nlink),
+        Ok(3)
+    );
 }
 
 #[test]
@@ -242,8 +282,18 @@ fn rename_honors_flags() {
     fixture.ok(s, rename_with((d, "f"), (ROOT, "e"), false, true));
     assert_eq!(fixture.look(d, "f").map(|attr| attr.ino), Ok(e));
     assert_eq!(fixture.look(ROOT, "e").map(|attr| attr.ino), Ok(f));
-    assert_eq!(fixture.state.getattr(ROOT).map(|attr| attr.nlink), Ok(3));
-    assert_eq!(fixture.state.getattr(d).map(|attr| attr.nlink), Ok(3));
+    assert_eq!(
+        fixture
+            .state
+            .namespace()
+            .getattr(ROOT)
+            .map(|attr| attr.nlink),
+        Ok(3)
+    );
+    assert_eq!(
+        fixture.state.namespace().getattr(d).map(|attr| attr.nlink),
+        Ok(3)
+    );
 }
 
 #[test]
@@ -262,7 +312,10 @@ fn hard_links_share_inode_until_last_unlink() {
     assert_eq!(fixture.content(file), [1]);
     assert_eq!(fixture.attr(s, unlink(d, "b")).nlink, 0);
     fixture.release();
-    assert_eq!(fixture.state.getattr(file), Err(ErrorCode::NotFound));
+    assert_eq!(
+        fixture.state.namespace().getattr(file),
+        Err(ErrorCode::NotFound)
+    );
 }
 
 #[test]
@@ -299,14 +352,14 @@ fn mutations_update_timestamps() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
     let d = fixture.mkdir(s, ROOT, "d");
-    let made = fixture.state.getattr(d).expect("made");
+    let made = fixture.state.namespace().getattr(d).expect("made");
     assert_eq!(
         (made.atime, made.mtime, made.ctime),
         (fixture.now(), fixture.now(), fixture.now())
     );
     fixture.mkdir(s, d, "x");
     assert_eq!(
-        fixture.state.getattr(d).map(|attr| attr.mtime),
+        fixture.state.namespace().getattr(d).map(|attr| attr.mtime),
         Ok(fixture.now())
     );
     let distant = Timestamp::new(i64::MIN, 999_999_999).expect("valid");
@@ -373,15 +426,18 @@ fn special_files_and_symlinks() {
         (FileKind::Symlink, 8, 0o777)
     );
     assert_eq!(
-        fixture.state.readlink(link.ino),
+        fixture.state.namespace().readlink(link.ino),
         Ok(b"../else\xff".to_vec())
     );
     assert_eq!(
-        fixture.state.readlink(device.ino),
+        fixture.state.namespace().readlink(device.ino),
         Err(ErrorCode::InvalidArgument)
     );
     fixture.ok(s, unlink(ROOT, "dev"));
-    assert_eq!(fixture.state.getattr(device.ino), Err(ErrorCode::NotFound));
+    assert_eq!(
+        fixture.state.namespace().getattr(device.ino),
+        Err(ErrorCode::NotFound)
+    );
 }
 
 #[test]
@@ -427,7 +483,10 @@ fn xattr_flags_and_limits_are_enforced() {
         fixture.code(s, set(b"user.f", 64 << 10, false, false)),
         ErrorCode::NoSpace
     );
-    assert_eq!(fixture.state.getxattr(ROOT, b"user.a"), Ok(vec![7; 2]));
+    assert_eq!(
+        fixture.state.namespace().getxattr(ROOT, b"user.a"),
+        Ok(vec![7; 2])
+    );
     fixture.ok(
         s,
         Op::RemoveXattr(v1::RemoveXattr {
@@ -446,11 +505,15 @@ fn xattr_flags_and_limits_are_enforced() {
         ErrorCode::NoAttribute
     );
     assert_eq!(
-        fixture.state.getxattr(ROOT, b"user.a"),
+        fixture.state.namespace().getxattr(ROOT, b"user.a"),
         Err(ErrorCode::NoAttribute)
     );
     assert_eq!(
-        fixture.state.listxattr(ROOT).map(|names| names[0].clone()),
+        fixture
+            .state
+            .namespace()
+            .listxattr(ROOT)
+            .map(|names| names[0].clone()),
         Ok(b"user.b".to_vec())
     );
 }

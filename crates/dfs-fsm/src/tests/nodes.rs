@@ -35,7 +35,7 @@ fn node_id_is_stable_for_uuid() {
             created: false
         }
     );
-    let node = fixture.state.node(NodeId(1)).expect("registered");
+    let node = fixture.state.cluster().node(NodeId(1)).expect("registered");
     assert_eq!(
         (node.name.as_str(), node.rack.as_str(), node.incarnation),
         ("storage-1", "r", 77)
@@ -155,9 +155,9 @@ fn node_tracks_chunk_count_and_bytes() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
     fixture.publish(s, ROOT, "f", &[1, 2]);
-    let on_holder = fixture.state.replicas_on(NodeId(1));
+    let on_holder = fixture.state.chunks().summary().replicas_on(NodeId(1));
     assert_eq!((on_holder.chunks, on_holder.bytes), (2, 200));
-    let on_other = fixture.state.replicas_on(NodeId(4));
+    let on_other = fixture.state.chunks().summary().replicas_on(NodeId(4));
     assert_eq!((on_other.chunks, on_other.bytes), (0, 0));
 }
 
@@ -166,7 +166,14 @@ fn health_change_does_not_change_chunk_records() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);
     fixture.publish(s, ROOT, "f", &[1, 2]);
-    let before: Vec<_> = fixture.state.chunks(None).collect();
+    let before: Vec<_> = fixture.state.chunks().records_after(None).collect();
     fixture.set_health(1, NodeLiveness::Dead);
-    assert_eq!(fixture.state.chunks(None).collect::<Vec<_>>(), before);
+    assert_eq!(
+        fixture
+            .state
+            .chunks()
+            .records_after(None)
+            .collect::<Vec<_>>(),
+        before
+    );
 }

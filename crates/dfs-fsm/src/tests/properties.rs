@@ -57,7 +57,7 @@ impl History {
         let sessions = std::array::from_fn(|n| fixture.session(u8::try_from(n).expect("few") + 1));
         model.retention_ns = 1;
         fixture.must(Command::SetTrashRetentionNs(1));
-        let first_event = fixture.state.last_event();
+        let first_event = fixture.state.cluster().events().last_seq();
         Self {
             fixture,
             store: MemoryStore::default(),
@@ -221,7 +221,12 @@ impl History {
 
     /// A decision about a node. Irreversible ones are rare.
     fn action(&self, node: NodeId, raw: &Raw) -> v1::LogAdminister {
-        let current = self.fixture.state.dependency_version(node);
+        let current = self
+            .fixture
+            .state
+            .chunks()
+            .summary()
+            .dependency_version(node);
         let version = |is_current| {
             if is_current {
                 current
@@ -322,9 +327,12 @@ impl History {
         let batch_ns = self.now_ns();
         let state = &mut self.fixture.state;
         for node in (1..=4).map(NodeId) {
-            while state.node(node).is_some_and(|node| !node.is_member())
-                && (state.replicas_on(node).chunks > 0
-                    || state.pending_deletes(node).next().is_some())
+            while state
+                .cluster()
+                .node(node)
+                .is_some_and(|node| !node.is_member())
+                && (state.chunks().summary().replicas_on(node).chunks > 0
+                    || state.chunks().pending_deletes(node).next().is_some())
             {
                 let batch = CommandBatch {
                     now_ns: batch_ns,
@@ -375,14 +383,17 @@ impl History {
         );
         for &number in self.model.inodes.keys() {
             let ino = InodeId(number);
-            let attr = state.getattr(ino)?;
+            let attr = state.namespace().getattr(ino)?;
             prop_assert_eq!(
                 attr.nlink as usize,
                 self.model.nlink(number),
                 "inode {}",
                 ino
             );
-            prop_assert_eq!(state.link_state(ino), self.model.link_state(number));
+            prop_assert_eq!(
+                state.namespace().link_state(ino),
+                self.model.link_state(number)
+            );
             prop_assert_eq!(self.fixture.content(ino), self.model.content(number));
             if attr.kind != FileKind::Directory {
                 continue;
@@ -391,10 +402,14 @@ impl History {
             for name in NAMES.map(str::as_bytes) {
                 let child = self.model.dentries.get(&(number, name.to_vec())).copied();
                 expected.extend(child.map(|child| (name.to_vec(), child)));
-                let found = state.lookup(ino, name).map(|attr| attr.ino.0);
+                let found = state.namespace().lookup(ino, name).map(|attr| attr.ino.0);
                 prop_assert_eq!(found, child.ok_or(ErrorCode::NotFound));
             }
-            let entries = state.readdir(ino, b"", 100)?.entries.into_iter();
+            let entries = state
+                .namespace()
+                .readdir(ino, b"", 100)?
+                .entries
+                .into_iter();
             let entries: Vec<_> = entries
                 .map(|entry| (entry.name, entry.attr.ino.0))
                 .collect();
@@ -406,7 +421,7 @@ impl History {
     fn compare_chunks(&self) -> Result<(), TestCaseError> {
         let state = &self.fixture.state;
         for n in 1..=6 {
-            let real = state.chunk(chunk_id(n));
+            let real = state.chunks().get(chunk_id(n));
             let holders = real
                 .as_ref()
                 .map(|chunk| chunk.replicas.iter().map(|node| node.0).collect());
@@ -435,7 +450,7 @@ impl History {
                     .count()
             };
             let counters = real.map_or((0, 0), |chunk| {
-                let redundancy = state.redundancy_of(&chunk);
+                let redundancy = state.chunks().redundancy_of(&chunk);
                 (redundancy.live as usize, redundancy.counted as usize)
             });
             prop_assert_eq!(
@@ -454,7 +469,10 @@ impl History {
                 id
             );
         }
-        prop_assert_eq!(state.rebalance().running, self.model.is_rebalancing);
+        prop_assert_eq!(
+            state.cluster().header().rebalance.running,
+            self.model.is_rebalancing
+        );
         let to_delete: Vec<_> = (1..=4)
             .flat_map(|node| {
                 self.fixture
@@ -467,9 +485,12 @@ impl History {
             to_delete,
             self.model.to_delete.iter().copied().collect::<Vec<_>>()
         );
-        prop_assert_eq!(state.trash_by_age().count(), self.model.trash.len());
-        for (_, id) in state.trash_by_age() {
-            let (entry, _) = state.trashed(id).expect("indexed");
+        prop_assert_eq!(
+            state.namespace().trash_by_age().count(),
+            self.model.trash.len()
+        );
+        for (_, id) in state.namespace().trash_by_age() {
+            let (entry, _) = state.namespace().trashed(id).expect("indexed");
             let origin = (entry.path.to_vec(), entry.reason);
             prop_assert_eq!(Some(&origin), self.model.trash.get(&id.0), "trash {}", id);
         }
@@ -481,7 +502,9 @@ impl History {
         let changes = self
             .fixture
             .state
-            .events_after(self.first_event)
+            .cluster()
+            .events()
+            .after(self.first_event)
             .filter_map(|event| match event.kind {
                 EventKind::NodeState { node, from, to, .. } => Some((node.0, from, to)),
                 _ => None,

@@ -132,7 +132,10 @@ fn recorded_log_replays_to_same_states() {
         tables.extend(state.records().map(|(table, _, _)| table));
         commands.extend(batch.commands);
     }
-    assert_eq!(state.feature_version(), FEATURE_VERSION_MAX + 1);
+    assert_eq!(
+        state.cluster().header().feature_version,
+        FEATURE_VERSION_MAX + 1
+    );
     check_complete(&commands, &tables);
 }
 
@@ -431,7 +434,11 @@ fn script() -> Vec<CommandBatch> {
     fixture
         .administer(5, admin(Action::Drain))
         .expect("may be drained");
-    let version = fixture.state.dependency_version(NodeId(5));
+    let version = fixture
+        .state
+        .chunks()
+        .summary()
+        .dependency_version(NodeId(5));
     fixture
         .administer(
             5,
@@ -442,7 +449,11 @@ fn script() -> Vec<CommandBatch> {
         )
         .expect("is empty");
     let removal = v1::LogAdminister {
-        version: fixture.state.dependency_version(NodeId(5)),
+        version: fixture
+            .state
+            .chunks()
+            .summary()
+            .dependency_version(NodeId(5)),
         endangered: 1,
         lost: 2,
         ..admin(Action::Remove)
@@ -495,7 +506,14 @@ fn script() -> Vec<CommandBatch> {
     fixture
         .administer(3, admin(Action::ForceRemove))
         .expect("is a member");
-    while fixture.state.replicas_on(NodeId(3)).chunks > 0 {
+    while fixture
+        .state
+        .chunks()
+        .summary()
+        .replicas_on(NodeId(3))
+        .chunks
+        > 0
+    {
         fixture.must(Command::ForgetReplicas(3));
     }
 
@@ -562,7 +580,7 @@ fn script_large_file(fixture: &mut Fixture, session: SessionId) {
     )));
     fixture.ok(session, unlink(root, "f"));
     fixture.update_references();
-    while fixture.state.garbage().next().is_some() {
+    while fixture.state.namespace().garbage().next().is_some() {
         fixture.release();
     }
 }
@@ -613,7 +631,13 @@ fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
     let CommandReply::Subvolume { id } = created else {
         panic!("{created:?}");
     };
-    while fixture.state.subvolume(id).expect("exists").is_converting() {
+    while fixture
+        .state
+        .namespace()
+        .subvolume(id)
+        .expect("exists")
+        .is_converting()
+    {
         fixture.must(Command::Subvolume(v1::LogSubvolume::new(
             id,
             log_subvolume::Change::Convert(v1::LogEmpty {}),
@@ -688,7 +712,12 @@ fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
         time_ns: 0,
         directories: vec![v1::ClaimedDirectory {
             ino: root.0,
-            epoch: fixture.state.claim(root).expect("claimed").epoch,
+            epoch: fixture
+                .state
+                .namespace()
+                .claim(root)
+                .expect("claimed")
+                .epoch,
         }],
         new_ino: 0,
         request: Some(v1::MutateRequest {
@@ -712,12 +741,13 @@ fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
         name: "tree".into(),
     });
     fixture.ok(session, remove_tree);
-    while fixture.state.garbage().next().is_some() {
+    while fixture.state.namespace().garbage().next().is_some() {
         fixture.release();
     }
 
     let snapshots: Vec<_> = fixture
         .state
+        .namespace()
         .snapshots(id)
         .map(|record| record.id)
         .collect();
@@ -763,7 +793,10 @@ fn script_mirror(fixture: &mut Fixture, session: SessionId) {
         }));
     };
     let settle = |fixture: &mut Fixture| {
-        while let Some(described) = fixture.state.describe_mirror_target(target_root)
+        while let Some(described) = fixture
+            .state
+            .namespace()
+            .describe_mirror_target(target_root)
             && described.target.is_some_and(|target| target.is_busy())
         {
             change(fixture, target, Change::Advance(Empty {}));
@@ -801,6 +834,7 @@ fn script_mirror(fixture: &mut Fixture, session: SessionId) {
         change(fixture, source, Change::TakeSnapshot(request));
         let snapshot = fixture
             .state
+            .namespace()
             .snapshots(source)
             .next_back()
             .expect("just taken")
@@ -811,6 +845,7 @@ fn script_mirror(fixture: &mut Fixture, session: SessionId) {
         };
         let page = fixture
             .state
+            .namespace()
             .read_stream(base, snapshot, b"", limits)
             .expect("both exist");
         // The last transfer remains incomplete, so that the promotion rewinds it.

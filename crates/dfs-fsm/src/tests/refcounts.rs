@@ -21,7 +21,7 @@ fn apply(state: &mut MetaState, command: Command) -> ApplyResult {
 }
 
 fn mutate(state: &mut MetaState, session: SessionId, op: Op) {
-    let acked = state.session(session).expect("is open").acked + 100;
+    let acked = state.cluster().session(session).expect("is open").acked + 100;
     let command = Command::Mutate(v1::MutateRequest {
         session_id: session.0,
         seq: acked + 1,
@@ -32,7 +32,7 @@ fn mutate(state: &mut MetaState, session: SessionId, op: Op) {
 }
 
 fn corrupt(state: &mut MetaState, chunk: u8, change: impl FnOnce(&mut ChunkRecord)) {
-    let before = state.chunk(chunk_id(chunk)).expect("is recorded");
+    let before = state.chunks().get(chunk_id(chunk)).expect("is recorded");
     let mut after = before.clone();
     change(&mut after);
     chunk_store::store(
@@ -44,13 +44,15 @@ fn corrupt(state: &mut MetaState, chunk: u8, change: impl FnOnce(&mut ChunkRecor
 }
 
 fn release_all(state: &mut MetaState) -> ApplyResult {
-    let inodes: Vec<_> = state.garbage().map(|(_, id)| id).collect();
+    let inodes: Vec<_> = state.namespace().garbage().map(|(_, id)| id).collect();
     apply(state, Command::ReleaseInodes(inodes.as_slice().into()))
 }
 
 fn halt_events(state: &MetaState) -> usize {
     state
-        .events_after(0)
+        .cluster()
+        .events()
+        .after(0)
         .filter(|event| matches!(event.kind, EventKind::GcHalted { .. }))
         .inspect(|event| assert_eq!(event.kind.severity(), dfs_proto::v1::Severity::Error))
         .count()
@@ -73,10 +75,14 @@ fn underflowed() -> (MetaState, SessionId, InodeId) {
 #[test]
 fn chunk_underflow_raises_event_and_deletes_nothing() {
     let (state, _, survivor) = underflowed();
-    assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Chunk(chunk_id(1))));
+    assert_eq!(
+        state.chunks().summary().gc_halt(),
+        Some(RefcountUnderflow::Chunk(chunk_id(1)))
+    );
     assert_eq!(halt_events(&state), 1);
     assert_eq!(state.counters().pending_deletes, 0);
     let chunks = state
+        .namespace()
         .layout(survivor, 0, 1)
         .expect("is readable")
         .layout
@@ -107,7 +113,10 @@ fn halt_rejects_deletions_but_not_mutations() {
 fn halt_survives_restart_and_is_lifted_by_restore() {
     let (state, ..) = underflowed();
     let loaded = reopened(&state);
-    assert_eq!(loaded.gc_halt(), state.gc_halt());
+    assert_eq!(
+        loaded.chunks().summary().gc_halt(),
+        state.chunks().summary().gc_halt()
+    );
     for mut state in [state, loaded] {
         let restore = RestoreInfo {
             as_of_ns: 1_000_000,
@@ -116,8 +125,11 @@ fn halt_survives_restart_and_is_lifted_by_restore() {
         };
         state.resume_from(1, restore, 1);
         assert_eq!(check(&state), Ok(()));
-        assert_eq!(state.chunk(chunk_id(1)).map(|chunk| chunk.refs()), Some(1));
-        assert_eq!(state.chunk(chunk_id(2)), None, "it is an orphan now");
+        assert_eq!(
+            state.chunks().get(chunk_id(1)).map(|chunk| chunk.refs()),
+            Some(1)
+        );
+        assert_eq!(state.chunks().get(chunk_id(2)), None, "it is an orphan now");
         assert_eq!(state.counters().pending_deletes, 0);
     }
 }
@@ -130,7 +142,10 @@ fn underflow_in_commit_halts_gc() {
     let mut state = fixture.state;
     corrupt(&mut state, 1, |chunk| chunk.referenced_bytes = 99);
     mutate(&mut state, session, commit(replacing(ino, &[])));
-    assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Chunk(chunk_id(1))));
+    assert_eq!(
+        state.chunks().summary().gc_halt(),
+        Some(RefcountUnderflow::Chunk(chunk_id(1)))
+    );
     assert_eq!(state.counters().pending_deletes, 0);
 }
 
@@ -144,5 +159,8 @@ fn link_count_underflow_halts_gc() {
     inode.nlink = 0;
     inode.store(state.core_mut());
     mutate(&mut state, session, unlink(ROOT, "f"));
-    assert_eq!(state.gc_halt(), Some(RefcountUnderflow::Inode(ino)));
+    assert_eq!(
+        state.chunks().summary().gc_halt(),
+        Some(RefcountUnderflow::Inode(ino))
+    );
 }

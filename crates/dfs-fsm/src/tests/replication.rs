@@ -17,14 +17,14 @@ fn set(replication: u32, write_quorum: u32) -> Command {
 #[test]
 fn invalid_replication_is_rejected() {
     let mut fixture = Fixture::new();
-    let before = fixture.state.settings();
+    let before = fixture.state.cluster().settings();
     for (replication, write_quorum) in [(0, 0), (3, 0), (3, 4), (17, 2)] {
         let rejected = fixture
             .apply(set(replication, write_quorum))
             .expect_err("impossible");
         assert_eq!(rejected.code(), ErrorCode::InvalidArgument, "{rejected}");
     }
-    assert_eq!(fixture.state.settings(), before);
+    assert_eq!(fixture.state.cluster().settings(), before);
 }
 
 #[test]
@@ -58,11 +58,27 @@ fn new_replication_factor_applies_without_changing_a_chunk() {
     let mut fixture = Fixture::new();
     let session = fixture.session(1);
     fixture.publish(session, ROOT, "f", &[1]);
-    let version = fixture.state.chunks_version();
-    let chunk = fixture.state.chunk(chunk_id(1)).expect("is recorded");
+    let version = fixture.state.chunks().summary().chunks_version();
+    let chunk = fixture
+        .state
+        .chunks()
+        .get(chunk_id(1))
+        .expect("is recorded");
     fixture.must(set(4, 2));
-    assert!(fixture.state.redundancy_of(&chunk).is_under_replicated());
+    assert!(
+        fixture
+            .state
+            .chunks()
+            .redundancy_of(&chunk)
+            .is_under_replicated()
+    );
     fixture.must(set(1, 1));
-    assert!(fixture.state.redundancy_of(&chunk).is_over_replicated());
-    assert_eq!(fixture.state.chunks_version(), version);
+    assert!(
+        fixture
+            .state
+            .chunks()
+            .redundancy_of(&chunk)
+            .is_over_replicated()
+    );
+    assert_eq!(fixture.state.chunks().summary().chunks_version(), version);
 }

@@ -16,8 +16,14 @@ fn safe_mode_rejects_changes_and_deletions_until_it_is_left() {
     let session = fixture.session(1);
     let dir = fixture.mkdir(session, InodeId::ROOT, "dir");
     fixture.must(enter());
-    assert!(reopened(&fixture.state).safe_mode().is_some());
-    assert!(!fixture.state.may_collect_garbage() && !fixture.state.may_trim());
+    assert!(
+        reopened(&fixture.state)
+            .cluster()
+            .header()
+            .safe_mode
+            .is_some()
+    );
+    assert!(!fixture.state.chunks().may_collect_garbage() && !fixture.state.cluster().may_trim());
     assert_eq!(fixture.code(session, mkdir(dir, "a")), ErrorCode::ReadOnly);
     for command in [
         Command::ReleaseInodes([dir].as_slice().into()),
@@ -35,7 +41,7 @@ fn safe_mode_rejects_changes_and_deletions_until_it_is_left() {
 
     fixture.must(Command::LeaveSafeMode(v1::LogEmpty {}));
     fixture.mkdir(session, dir, "a");
-    assert!(fixture.state.may_collect_garbage());
+    assert!(fixture.state.chunks().may_collect_garbage());
 }
 
 #[test]
@@ -53,11 +59,25 @@ fn timeline_conflict_ends_only_by_accepting_the_loss() {
 
     let accept = Command::AcceptTimeline(v1::LogAcceptTimeline { epoch: 5, leap: 0 });
     fixture.must(accept.clone());
-    assert_eq!(fixture.state.safe_mode(), None);
-    assert_eq!(reopened(&fixture.state).accepted_epoch(), 5);
-    assert_eq!(fixture.state.restored().map(|info| info.as_of_ns), Some(0));
-    assert!(fixture.state.session(session).is_none());
-    assert!(!fixture.state.may_collect_garbage(), "orphans are kept");
+    assert_eq!(fixture.state.cluster().header().safe_mode.as_ref(), None);
+    assert_eq!(
+        reopened(&fixture.state).cluster().header().accepted_epoch,
+        5
+    );
+    assert_eq!(
+        fixture
+            .state
+            .cluster()
+            .header()
+            .restored
+            .map(|info| info.as_of_ns),
+        Some(0)
+    );
+    assert!(fixture.state.cluster().session(session).is_none());
+    assert!(
+        !fixture.state.chunks().may_collect_garbage(),
+        "orphans are kept"
+    );
 
     let session = fixture.session(2);
     fixture.must(accept);

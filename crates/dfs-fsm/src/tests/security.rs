@@ -138,10 +138,19 @@ fn rejection(fixture: &mut Fixture, change: Command) -> ErrorCode {
 #[test]
 fn expired_certificates_are_renewable_only_while_the_window_is_open() {
     let mut fixture = seeded();
-    assert_eq!(fixture.state.security().renewal_cutoff_ns(400), 400);
+    assert_eq!(
+        fixture.state.cluster().security().renewal_cutoff_ns(400),
+        400
+    );
     must(&mut fixture, renewal_window());
-    assert_eq!(fixture.state.security().renewal_cutoff_ns(400), 100);
-    assert_eq!(fixture.state.security().renewal_cutoff_ns(500), 500);
+    assert_eq!(
+        fixture.state.cluster().security().renewal_cutoff_ns(400),
+        100
+    );
+    assert_eq!(
+        fixture.state.cluster().security().renewal_cutoff_ns(500),
+        500
+    );
 }
 
 #[test]
@@ -151,7 +160,7 @@ fn only_the_first_seed_counts() {
     assert_eq!(rejection(&mut fixture, early), ErrorCode::Unavailable);
     must(&mut fixture, seed(1));
     must(&mut fixture, seed(2));
-    let security = fixture.state.security();
+    let security = fixture.state.cluster().security();
     assert_eq!(security.keys().authorities, [authority(1)]);
     assert_eq!(security.token(&[1; 32]), Some(&token(1, 100)));
     assert!(security.is_revoked(CredentialId([200; 16])));
@@ -165,13 +174,20 @@ fn every_change_is_idempotent_and_survives_a_restart() {
         let once = fixture.state.clone();
         must(&mut fixture, change);
         assert_eq!(fixture.state, once);
-        assert_eq!(reopened(&once).security(), once.security());
+        assert_eq!(
+            reopened(&once).cluster().security(),
+            once.cluster().security()
+        );
     }
 }
 
 #[test]
 fn debug_output_has_no_secret() {
-    let text = format!("{:?} {:?}", every_change(), seeded().state.security());
+    let text = format!(
+        "{:?} {:?}",
+        every_change(),
+        seeded().state.cluster().security()
+    );
     assert!(!text.contains(&format!("{SECRET_BYTE}, {SECRET_BYTE}")));
     assert!(!text.contains(&[SECRET_BYTE; 2].escape_ascii().to_string()));
 }
@@ -181,9 +197,9 @@ fn bundle_version_changes_only_with_the_bundle() {
     let mut fixture = Fixture::new();
     for change in every_change() {
         fixture.now_ns += DAY_NS;
-        let before = fixture.state.security().trust_bundle();
+        let before = fixture.state.cluster().security().trust_bundle();
         must(&mut fixture, change);
-        let mut after = fixture.state.security().trust_bundle();
+        let mut after = fixture.state.cluster().security().trust_bundle();
         let has_same_version = after.version == before.version;
         after.version = before.version;
         assert_eq!(has_same_version, after == before);
@@ -194,7 +210,7 @@ fn bundle_version_changes_only_with_the_bundle() {
 fn revocation_ends_sessions_and_is_permanent() {
     let mut fixture = seeded();
     let session = fixture.session(1);
-    let owner = fixture.state.session(session).expect("open");
+    let owner = fixture.state.cluster().session(session).expect("open");
     let owner = CredentialRecord {
         credential: owner.credential.clone(),
         ..record(1, 100)
@@ -206,16 +222,19 @@ fn revocation_ends_sessions_and_is_permanent() {
         &mut fixture,
         Command::RevokeCredential(id_bytes(other.as_bytes())),
     );
-    assert!(fixture.state.session(session).is_some());
+    assert!(fixture.state.cluster().session(session).is_some());
     must(
         &mut fixture,
         Command::RevokeCredential(id_bytes(id.as_bytes())),
     );
-    assert!(fixture.state.session(session).is_none());
+    assert!(fixture.state.cluster().session(session).is_none());
 
     let prune = Command::PruneExpiredBeforeNs(i64::MAX);
     must(&mut fixture, prune);
-    assert_eq!(fixture.state.security().credential(id), Some(&owner));
+    assert_eq!(
+        fixture.state.cluster().security().credential(id),
+        Some(&owner)
+    );
     let again = Command::RecordCredential((&owner).into());
     assert_eq!(rejection(&mut fixture, again), ErrorCode::Unauthenticated);
 }
@@ -227,7 +246,7 @@ fn retried_creation_does_not_reinstate_a_revoked_access_key() {
     let create = Command::CreateAccessKey((&access_key(202)).into());
     must(&mut fixture, create.clone());
     assert_eq!(
-        fixture.state.security().access_key(id),
+        fixture.state.cluster().security().access_key(id),
         Some(&access_key(202))
     );
     must(
@@ -235,7 +254,7 @@ fn retried_creation_does_not_reinstate_a_revoked_access_key() {
         Command::RevokeCredential(id_bytes(id.as_bytes())),
     );
     assert_eq!(rejection(&mut fixture, create), ErrorCode::Unauthenticated);
-    assert_eq!(fixture.state.security().access_key(id), None);
+    assert_eq!(fixture.state.cluster().security().access_key(id), None);
 }
 
 #[test]
@@ -243,7 +262,7 @@ fn retried_creation_does_not_reinstate_a_revoked_token() {
     let mut fixture = seeded();
     must(&mut fixture, Command::RevokeToken(id_bytes(&[1; 32])));
     must(&mut fixture, Command::CreateToken((&token(1, 100)).into()));
-    let security = fixture.state.security();
+    let security = fixture.state.cluster().security();
     assert!(security.token(&[1; 32]).expect("kept").revoked);
     let unknown = Command::RevokeToken(id_bytes(&[9; 32]));
     assert_eq!(rejection(&mut fixture, unknown), ErrorCode::NotFound);
@@ -261,9 +280,9 @@ fn pruning_drops_only_expired_records() {
         &mut fixture,
         Command::RecordCredential((&record(2, 300)).into()),
     );
-    assert!(fixture.state.security().has_expired_before(200));
+    assert!(fixture.state.cluster().security().has_expired_before(200));
     must(&mut fixture, Command::PruneExpiredBeforeNs(200));
-    let security = fixture.state.security();
+    let security = fixture.state.cluster().security();
     assert!(!security.has_expired_before(200));
     assert!(security.tokens().eq([&token(2, 300)]));
     assert!(security.credentials().eq([&record(2, 300)]));
@@ -279,7 +298,10 @@ fn one_rotation_runs_at_a_time() {
     assert_eq!(rejection(&mut fixture, stale), ErrorCode::NotPermitted);
     let retire = Command::RetireAuthorities(id_bytes(&authority(2).fingerprint()));
     must(&mut fixture, retire);
-    assert_eq!(fixture.state.security().keys().authorities, [authority(2)]);
+    assert_eq!(
+        fixture.state.cluster().security().keys().authorities,
+        [authority(2)]
+    );
 }
 
 #[test]
@@ -288,7 +310,7 @@ fn capability_keys_rotate_daily_and_survive_clock_jumps() {
     let mut add_after = |elapsed_ns, id| {
         fixture.now_ns += elapsed_ns;
         must(&mut fixture, Command::AddCapabilityKey(capability_key(id)));
-        let keys = &fixture.state.security().keys().capability_keys;
+        let keys = &fixture.state.cluster().security().keys().capability_keys;
         keys.iter().map(|key| key.id).collect::<Vec<_>>()
     };
     assert_eq!(add_after(DAY_NS / 2, 2), [1]);

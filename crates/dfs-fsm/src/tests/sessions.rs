@@ -148,7 +148,9 @@ fn one_client_has_one_session_until_it_ends() {
     assert!(
         fixture
             .state
+            .cluster()
             .sessions()
+            .iter()
             .all(|session| session.description.len() <= 1024)
     );
 }
@@ -156,11 +158,11 @@ fn one_client_has_one_session_until_it_ends() {
 #[test]
 fn cluster_is_initialized_once() {
     let mut fixture = Fixture::new();
-    let cluster_id = fixture.state.cluster_id().expect("named");
+    let cluster_id = fixture.state.cluster().id().expect("named");
     let other = Command::InitCluster(v1::LogInitCluster {
         cluster_id: id_bytes(&[8; 16]),
         settings: Some(crate::ClusterSettings::default().into()),
     });
     assert_eq!(fixture.must(other), CommandReply::Cluster { cluster_id });
-    assert_eq!(fixture.state.settings().chunk_size, CHUNK_SIZE);
+    assert_eq!(fixture.state.cluster().settings().chunk_size, CHUNK_SIZE);
 }

@@ -60,11 +60,19 @@ fn copy_tree(state: &MetaState, root: InodeId) -> TreeCopy {
     let mut tree = TreeCopy::new();
     let mut pending = vec![(root, Vec::new())];
     while let Some((ino, path)) = pending.pop() {
-        let attr = state.getattr(ino).expect("the entry has an inode");
+        let attr = state
+            .namespace()
+            .getattr(ino)
+            .expect("the entry has an inode");
         let mut entries = BTreeMap::new();
         if attr.kind == FileKind::Directory {
-            let listed = state.readdir(ino, b"", 100).expect("a directory").entries;
+            let listed = state
+                .namespace()
+                .readdir(ino, b"", 100)
+                .expect("a directory")
+                .entries;
             let names = state
+                .namespace()
                 .read_names(ino, b"", 100)
                 .expect("a directory")
                 .entries;
@@ -74,17 +82,23 @@ fn copy_tree(state: &MetaState, root: InodeId) -> TreeCopy {
                     (&name, dentry.ino, dentry.kind),
                     (&entry.name, entry.attr.ino, entry.attr.kind)
                 );
-                assert_eq!(state.lookup(ino, &entry.name).as_ref(), Ok(&entry.attr));
+                assert_eq!(
+                    state.namespace().lookup(ino, &entry.name).as_ref(),
+                    Ok(&entry.attr)
+                );
                 pending.push((entry.attr.ino, join(&path, &entry.name)));
                 entries.insert(entry.name, original(entry.attr.ino));
             }
         } else {
             // This fails if a chunk has been deleted.
-            state.layout(ino, 0, 1000).expect("a readable file");
+            state
+                .namespace()
+                .layout(ino, 0, 1000)
+                .expect("a readable file");
         }
-        let extents: Vec<_> = state.extents(ino, 0).collect();
+        let extents: Vec<_> = state.namespace().extents(ino, 0).collect();
         let tail = extents.iter().copied().filter(|extent| extent.end() > 130);
-        assert!(state.extents(ino, 130).eq(tail));
+        assert!(state.namespace().extents(ino, 130).eq(tail));
         let ino = original(ino);
         let copy = tree.entry(ino).or_insert(InodeCopy {
             attr: comparable(attr),
@@ -174,7 +188,7 @@ impl SnapshotHistory {
 
     fn subvolume_change(&self, raw: &RawStep) -> v1::LogSubvolume {
         let root = self.roots[usize::from(raw[2]) % self.roots.len()];
-        let subvolume = self.state().subvolume_of(root);
+        let subvolume = self.state().namespace().subvolume_of(root);
         let Some(subvolume) = subvolume.filter(|subvolume| subvolume.root == root) else {
             return v1::LogSubvolume::new(SubvolumeId::NONE, Change::Create(root.0));
         };
@@ -222,9 +236,9 @@ impl SnapshotHistory {
         let name = NAMES[usize::from(raw[2] % 3)];
         let other_name = NAMES[usize::from(raw[3] % 3)];
         // This includes unlinked files and those in removed trees.
-        let files: Vec<_> = state.files(None).collect();
+        let files: Vec<_> = state.namespace().files(None).collect();
         let file = pick(&files, raw[3]).unwrap_or(ROOT);
-        let trash: Vec<_> = state.trash_by_age().map(|(_, id)| id).collect();
+        let trash: Vec<_> = state.namespace().trash_by_age().map(|(_, id)| id).collect();
         let trashed = pick(&trash, raw[3]).unwrap_or(ROOT);
         let offset = u64::from(raw[2]);
 
@@ -289,9 +303,10 @@ impl SnapshotHistory {
                 "a rejected operation changed the state"
             );
         }
-        for old in before.subvolumes() {
+        for old in before.namespace().subvolumes().iter() {
             let new = self
                 .state()
+                .namespace()
                 .subvolume(old.id)
                 .expect("the roots are never removed");
             let limit = |limit: Option<u64>, used: u64| limit.unwrap_or(u64::MAX).max(used);
@@ -301,11 +316,16 @@ impl SnapshotHistory {
     }
 
     fn compact(&mut self, ino: InodeId) {
-        let sources: Vec<_> = self.state().extents(ino, 0).take(1).collect();
+        let sources: Vec<_> = self.state().namespace().extents(ino, 0).take(1).collect();
         if let [source] = sources[..] {
             let mut chunk = self.new_chunk();
             chunk.length = source.length;
-            chunk.sha256 = self.state().chunk(source.chunk).expect("referenced").sha256;
+            chunk.sha256 = self
+                .state()
+                .chunks()
+                .get(source.chunk)
+                .expect("referenced")
+                .sha256;
             chunk.sha256[1] = model_byte(&chunk.sha256, source.chunk_offset)[1];
             self.fixture
                 .must(crate::compaction_command(ino, &chunk, &sources));
@@ -319,9 +339,16 @@ impl SnapshotHistory {
             self.snapshots.remove(&snapshot);
         }
         if let Ok(CommandReply::Snapshot { id }) = self.fixture.apply(Command::Subvolume(change)) {
-            let subvolume = self.state().snapshot(id).expect("just taken").subvolume;
+            let subvolume = self
+                .state()
+                .namespace()
+                .subvolumes()
+                .snapshot(id)
+                .expect("just taken")
+                .subvolume;
             let root = self
                 .state()
+                .namespace()
                 .subvolume(subvolume)
                 .expect("has a snapshot")
                 .root;
@@ -333,7 +360,8 @@ impl SnapshotHistory {
     fn check_exclusive_bytes(&self, snapshot: SnapshotId) {
         let stored_bytes = |state: &MetaState| -> u64 {
             state
-                .chunks(None)
+                .chunks()
+                .records_after(None)
                 .map(|(_, chunk)| u64::from(chunk.length))
                 .sum()
         };
@@ -341,7 +369,7 @@ impl SnapshotHistory {
         trial.state = self.state().clone();
         trial.reclaim();
         let before = stored_bytes(&trial.state);
-        let predicted = trial.state.exclusive_bytes(snapshot);
+        let predicted = trial.state.namespace().exclusive_bytes(snapshot);
         trial.must(Command::Subvolume(v1::LogSubvolume::new(
             SubvolumeId::NONE,
             Change::DeleteSnapshot(snapshot.0),
@@ -373,7 +401,7 @@ impl SnapshotHistory {
 
     fn check_diff(&self, from: SnapshotId, old: &TreeCopy, to: Option<SnapshotId>, new: &TreeCopy) {
         let mut listed = BTreeSet::new();
-        for change in self.state().snapshot_diff(from, to) {
+        for change in self.state().namespace().snapshot_diff(from, to) {
             let ino = original(change.attr.ino);
             let tree = if change.kind == ChangeKind::Removed {
                 old
@@ -420,9 +448,14 @@ impl SnapshotHistory {
     /// Deletes all snapshots, empties the trash, and checks that only the current tree remains.
     fn check_cleanup(&mut self) {
         self.delete_snapshots();
-        let ids: Vec<_> = self.state().trash_by_age().map(|(_, id)| id).collect();
+        let ids: Vec<_> = self
+            .state()
+            .namespace()
+            .trash_by_age()
+            .map(|(_, id)| id)
+            .collect();
         self.fixture.must(Command::DropTrash(ids.as_slice().into()));
-        while self.state().garbage().next().is_some() {
+        while self.state().namespace().garbage().next().is_some() {
             self.fixture.release();
         }
         let state = self.state();
@@ -437,8 +470,14 @@ impl SnapshotHistory {
             .flat_map(|copy| &copy.extents)
             .map(|extent| extent.chunk)
             .collect();
-        assert!(state.chunks(None).map(|(id, _)| id).eq(used));
-        for subvolume in state.subvolumes() {
+        assert!(
+            state
+                .chunks()
+                .records_after(None)
+                .map(|(id, _)| id)
+                .eq(used)
+        );
+        for subvolume in state.namespace().subvolumes().iter() {
             let tree = copy_tree(state, subvolume.root);
             let usage = Usage {
                 bytes: tree.values().map(|copy| copy.attr.allocated_bytes).sum(),

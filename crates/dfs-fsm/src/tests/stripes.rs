@@ -58,7 +58,7 @@ fn rejection(fixture: &mut Fixture, stripe: &Stripe, replaces: &[&Stripe]) -> In
 /// Asks for the removal of `stripe`, and returns whether it is gone.
 fn try_remove(fixture: &mut Fixture, stripe: &Stripe) -> bool {
     fixture.must(Command::RemoveStripes(v1::LogStripeIds::new(&[stripe.id])));
-    fixture.state.stripe(stripe.id).is_none()
+    fixture.state.chunks().stripe(stripe.id).is_none()
 }
 
 /// Drops the only reference to chunk `n`.
@@ -68,8 +68,12 @@ fn truncate(fixture: &mut Fixture, session: SessionId, n: u8) {
 }
 
 fn level(fixture: &Fixture, n: u8) -> RedundancyLevel {
-    let chunk = fixture.state.chunk(chunk_id(n)).expect("is recorded");
-    fixture.state.redundancy_of(&chunk).level()
+    let chunk = fixture
+        .state
+        .chunks()
+        .get(chunk_id(n))
+        .expect("is recorded");
+    fixture.state.chunks().redundancy_of(&chunk).level()
 }
 
 /// A cluster at 2+2 with the chunks 1 to 4, each in a file of its own and on all nodes.
@@ -95,7 +99,7 @@ fn with_stripe() -> (Fixture, SessionId, Stripe) {
 fn stripe_leaves_one_replica_of_each_member() {
     let (mut fixture, _, stripe) = with_stripe();
     fixture.state = with_test_limits(reopened(&fixture.state));
-    assert_eq!(fixture.state.stripe(stripe.id), Some(stripe));
+    assert_eq!(fixture.state.chunks().stripe(stripe.id), Some(stripe));
     assert_eq!(level(&fixture, 1), RedundancyLevel::Safe);
     // The leader deletes the other replicas, and only while the stripe is intact.
     assert_eq!(fixture.to_delete(2), [0; 0]);
@@ -150,12 +154,12 @@ fn member_is_lost_only_with_more_than_m_members() {
 fn dead_member_stays_until_the_last_one_dies() {
     let (mut fixture, session, stripe) = with_stripe();
     truncate(&mut fixture, session, 1);
-    let dead = fixture.state.chunk(chunk_id(1)).expect("is kept");
+    let dead = fixture.state.chunks().get(chunk_id(1)).expect("is kept");
     assert_eq!(dead.usage(), ChunkUsage::Stripe);
     assert!(!try_remove(&mut fixture, &stripe));
     assert_eq!(fixture.to_delete(1), [0; 0]);
     truncate(&mut fixture, session, 2);
-    assert_eq!(fixture.state.stripe(stripe.id), None);
+    assert_eq!(fixture.state.chunks().stripe(stripe.id), None);
     assert_eq!(ALL_NODES.map(|node| fixture.to_delete(node).len()), [1; 4]);
 }
 
@@ -165,7 +169,7 @@ fn commit_that_revives_a_dead_member_keeps_the_stripe() {
     truncate(&mut fixture, session, 2);
     let ino = fixture.look(ROOT, "1").expect("exists").ino;
     fixture.ok(session, commit(replacing(ino, &[stored(2, &[1, 2])])));
-    assert!(fixture.state.stripe(stripe.id).is_some());
+    assert!(fixture.state.chunks().stripe(stripe.id).is_some());
     assert_eq!(ALL_NODES.map(|node| fixture.to_delete(node).len()), [0; 4]);
 }
 
@@ -198,7 +202,7 @@ fn repacking_must_take_every_needed_member() {
     );
     truncate(&mut fixture, session, 4);
     create(&mut fixture, &merged, &[&first, &second]).expect("valid");
-    assert_eq!(fixture.state.stripe(merged.id), Some(merged));
+    assert_eq!(fixture.state.chunks().stripe(merged.id), Some(merged));
     assert_eq!(
         ALL_NODES.map(|node| fixture.to_delete(node).len()),
         [1, 2, 1, 2]
@@ -215,10 +219,10 @@ fn member_that_a_backup_holds_keeps_its_stripe() {
     truncate(&mut fixture, session, 2);
     assert!(!try_remove(&mut fixture, &stripe));
     fixture.now_ns += 101 * SECOND_NS;
-    while fixture.state.has_expired_holds(fixture.now_ns) {
+    while fixture.state.chunks().has_expired_holds(fixture.now_ns) {
         fixture.must(Command::ExpireBackups(v1::LogEmpty {}));
     }
-    assert_eq!(fixture.state.stripe(stripe.id), None);
+    assert_eq!(fixture.state.chunks().stripe(stripe.id), None);
 }
 
 #[test]
@@ -247,8 +251,12 @@ fn policy_does_not_weaken_clones_outside() {
             Change::SetPolicy(policy.into()),
         )));
         let modes = [1, 2].map(|n| {
-            let chunk = fixture.state.chunk(chunk_id(n)).expect("is recorded");
-            ErasureMode::from(fixture.state.erasure_scheme_of(chunk.subvolume)).to_string()
+            let chunk = fixture
+                .state
+                .chunks()
+                .get(chunk_id(n))
+                .expect("is recorded");
+            ErasureMode::from(fixture.state.chunks().erasure_scheme_of(chunk.subvolume)).to_string()
         });
         assert_eq!(modes, expected);
     }

@@ -102,7 +102,12 @@ impl SubvolumeFixture {
     }
 
     fn usage(&self) -> Usage {
-        self.fixture.state.subvolume(self.id).unwrap().usage
+        self.fixture
+            .state
+            .namespace()
+            .subvolume(self.id)
+            .unwrap()
+            .usage
     }
 }
 
@@ -148,7 +153,7 @@ fn snapshot_is_hidden_and_read_only() {
     );
     let old = file.in_snapshot(id);
     assert_eq!(
-        &*data.fixture.state.path_of(old).unwrap(),
+        &*data.fixture.state.namespace().path_of(old).unwrap(),
         b"/data/.snapshot/s/f"
     );
     for op in [
@@ -191,10 +196,13 @@ fn snapshot_does_not_expose_inodes_outside_of_its_subvolume_or_scope() {
     let id = data.snapshot("s");
     let state = &data.fixture.state;
     assert_eq!(
-        state.getattr(secret.in_snapshot(id)),
+        state.namespace().getattr(secret.in_snapshot(id)),
         Err(ErrorCode::NotFound)
     );
-    assert_eq!(state.extents(secret.in_snapshot(id), 0).count(), 0);
+    assert_eq!(
+        state.namespace().extents(secret.in_snapshot(id), 0).count(),
+        0
+    );
     for (path, may_read) in [
         ("/data", true),
         ("/data/.snapshot/s", true),
@@ -243,14 +251,19 @@ fn snapshot_covers_nested_subvolumes_even_after_their_removal() {
     let (home, inner) = data.nest("home");
     let file = data.fixture.publish(data.session, home, "f", &[1]).ino;
     let outer_snapshot = data.snapshot("s");
-    assert_eq!(data.fixture.state.snapshots(inner).count(), 0);
+    assert_eq!(data.fixture.state.namespace().snapshots(inner).count(), 0);
     let Ok(CommandReply::Snapshot { id: inner_snapshot }) =
         change(&mut data.fixture, create_snapshot(inner, "s", 1))
     else {
         panic!("the name is free in the nested subvolume")
     };
     data.ok(commit(replacing(file, &[stored(2, &[1, 2, 3])])));
-    let exclusive = |data: &SubvolumeFixture| data.fixture.state.exclusive_bytes(outer_snapshot);
+    let exclusive = |data: &SubvolumeFixture| {
+        data.fixture
+            .state
+            .namespace()
+            .exclusive_bytes(outer_snapshot)
+    };
     assert_eq!(exclusive(&data), 0);
 
     let snapshot = inner_snapshot;
@@ -280,7 +293,11 @@ fn snapshot_of_a_nested_subvolume_does_not_expose_the_enclosing_one() {
     else {
         panic!("the subvolume is converted")
     };
-    let attr = data.fixture.state.getattr(secret.in_snapshot(id));
+    let attr = data
+        .fixture
+        .state
+        .namespace()
+        .getattr(secret.in_snapshot(id));
     assert_eq!(attr, Err(ErrorCode::NotFound));
 }
 
@@ -309,7 +326,9 @@ fn quota_bounds_all_nested_subvolumes_together() {
         assert!(matches!(error, ApplyError::QuotaExceeded { path, .. } if path == full));
     }
     let state = &data.fixture.state;
-    let quota = state.effective_quota(state.subvolume(two_id).unwrap());
+    let quota = state
+        .namespace()
+        .effective_quota(state.namespace().subvolume(two_id).unwrap());
     assert_eq!(quota.bytes, Some(100));
 }
 
@@ -331,7 +350,8 @@ fn nested_subvolume_inherits_the_settings_that_it_lacks() {
         let state = &data.fixture.state;
         [1, 2].map(|n| {
             state
-                .redundancy_of(&state.chunk(chunk_id(n)).unwrap())
+                .chunks()
+                .redundancy_of(&state.chunks().get(chunk_id(n)).unwrap())
                 .wanted
         })
     };
@@ -347,7 +367,7 @@ fn nested_subvolume_inherits_the_settings_that_it_lacks() {
     )
     .unwrap();
     assert_eq!(wanted(&data), [5, 1]);
-    assert_eq!(data.fixture.state.trash_retention_of(id), 7);
+    assert_eq!(data.fixture.state.namespace().trash_retention_of(id), 7);
     assert_eq!(
         data.code(commit(replacing(file, &[]))),
         ErrorCode::NotPermitted
@@ -467,7 +487,14 @@ fn conversion_waits_for_a_link_outside() {
         )
         .unwrap();
     }
-    assert!(!fixture.state.subvolume(id).unwrap().is_converting());
+    assert!(
+        !fixture
+            .state
+            .namespace()
+            .subvolume(id)
+            .unwrap()
+            .is_converting()
+    );
 
     let policy = SubvolumePolicy {
         replicas: Some(1),
@@ -479,10 +506,14 @@ fn conversion_waits_for_a_link_outside() {
     )
     .unwrap();
     let state = &fixture.state;
-    assert_eq!(state.getattr(file).unwrap().subvolume, SubvolumeId::NONE);
+    assert_eq!(
+        state.namespace().getattr(file).unwrap().subvolume,
+        SubvolumeId::NONE
+    );
     let wanted = |n| {
         state
-            .redundancy_of(&state.chunk(chunk_id(n)).unwrap())
+            .chunks()
+            .redundancy_of(&state.chunks().get(chunk_id(n)).unwrap())
             .wanted
     };
     assert_eq!([1, 2, 3].map(wanted), [3, 1, 3]);
@@ -644,7 +675,13 @@ fn byte_quota_bounds_the_metadata_of_named_and_removed_files() {
         };
         assert!(matches!(error, ApplyError::MetadataLimitExceeded { .. }));
     }
-    let used = data.fixture.state.subvolume(id).unwrap().metadata_bytes;
+    let used = data
+        .fixture
+        .state
+        .namespace()
+        .subvolume(id)
+        .unwrap()
+        .metadata_bytes;
     assert!((16 << 20..=(16 << 20) + (1 << 17)).contains(&used));
 
     let scatter: Vec<_> = (1..10).map(|n| copy(file, 0, 200 * n, 1)).collect();
@@ -666,7 +703,13 @@ fn byte_quota_bounds_the_metadata_of_named_and_removed_files() {
     }
     data.ok(commit(editing(file, &[], &[Edit::Truncate { size: 1 }])));
 
-    let ids: Vec<_> = data.fixture.state.trash_in(id).take(1).collect();
+    let ids: Vec<_> = data
+        .fixture
+        .state
+        .namespace()
+        .trash_in(id)
+        .take(1)
+        .collect();
     data.fixture.must(Command::DropTrash(ids.as_slice().into()));
     data.fixture.release();
     for op in growth {
@@ -717,7 +760,8 @@ fn policy_sets_replicas_and_trash_retention() {
     let wanted = |fixture: &Fixture| {
         let state = &fixture.state;
         state
-            .redundancy_of(&state.chunk(chunk_id(1)).unwrap())
+            .chunks()
+            .redundancy_of(&state.chunks().get(chunk_id(1)).unwrap())
             .wanted
     };
     assert_eq!(wanted(&data.fixture), 1);
@@ -728,7 +772,7 @@ fn policy_sets_replicas_and_trash_retention() {
 
     data.ok(unlink(data.root, "f"));
     data.ok(unlink(ROOT, "clone"));
-    let queues = data.fixture.state.trash_queues().into_iter();
+    let queues = data.fixture.state.namespace().trash_queues().into_iter();
     let queues: Vec<_> = queues
         .map(|(retention_ns, queue)| (retention_ns, queue.count()))
         .collect();
@@ -758,7 +802,7 @@ fn removed_tree_is_frozen_and_restored_as_a_whole() {
         name: "back".into(),
     }));
     assert_eq!(
-        &*data.fixture.state.path_of(file).unwrap(),
+        &*data.fixture.state.namespace().path_of(file).unwrap(),
         b"/data/back/sub/f"
     );
 }
@@ -774,10 +818,10 @@ fn snapshot_taken_after_the_removal_of_a_tree_does_not_keep_its_data() {
     }
     data.ok(remove_tree(data.root, "top"));
     data.snapshot("s");
-    while data.fixture.state.garbage().next().is_some() {
+    while data.fixture.state.namespace().garbage().next().is_some() {
         data.fixture.release();
     }
-    assert_eq!(data.fixture.state.chunks(None).count(), 0);
+    assert_eq!(data.fixture.state.chunks().records_after(None).count(), 0);
     assert_eq!(
         data.usage(),
         Usage {
@@ -820,7 +864,8 @@ fn policy_does_not_lower_the_replicas_of_clones_outside() {
         let state = &fixture.state;
         let wanted = [1, 2, 3].map(|n| {
             state
-                .redundancy_of(&state.chunk(chunk_id(n)).unwrap())
+                .chunks()
+                .redundancy_of(&state.chunks().get(chunk_id(n)).unwrap())
                 .wanted
         });
         assert_eq!(wanted, expected);

@@ -23,9 +23,9 @@ fn wait(fixture: &mut Fixture, seconds: i64) {
 
 /// Paths and reasons, sorted by path.
 fn listed(state: &MetaState) -> Vec<(String, TrashReason)> {
-    let entries = state.trash_after(TrashCursor::before(b""));
+    let entries = state.namespace().trash_after(TrashCursor::before(b""));
     let shown = entries.map(|at| {
-        let (entry, _) = state.trashed(at.id).expect("indexed");
+        let (entry, _) = state.namespace().trashed(at.id).expect("indexed");
         (
             String::from_utf8_lossy(&entry.path).into_owned(),
             entry.reason,
@@ -74,10 +74,14 @@ fn restore_preserves_content_and_attributes() {
     );
     let id = file.ino;
     assert_eq!(
-        fixture.state.trashed(id).map(|(_, attr)| attr.size),
+        fixture
+            .state
+            .namespace()
+            .trashed(id)
+            .map(|(_, attr)| attr.size),
         Some(200)
     );
-    assert_eq!(fixture.state.garbage().count(), 0);
+    assert_eq!(fixture.state.namespace().garbage().count(), 0);
     let after = fixture.attr(s, restore(id, ROOT, "back"));
     let expected = dfs_types::Attr {
         ctime: fixture.now(),
@@ -86,7 +90,7 @@ fn restore_preserves_content_and_attributes() {
     };
     assert_eq!(after, expected);
     assert_eq!(
-        fixture.state.getxattr(after.ino, b"user.a"),
+        fixture.state.namespace().getxattr(after.ino, b"user.a"),
         Ok(b"v".to_vec())
     );
     assert_eq!(fixture.content(after.ino), [1, 2]);
@@ -161,9 +165,14 @@ fn replace_moves_old_content_to_a_new_inode() {
     let old = fixture.publish(s, ROOT, "f", &[1]);
     fixture.ok(s, commit(replacing(old.ino, &[])));
     fixture.ok(s, commit(replacing(old.ino, &[stored(2, &[1, 2])])));
-    let ids: Vec<InodeId> = fixture.state.trash_by_age().map(|(_, id)| id).collect();
+    let ids: Vec<InodeId> = fixture
+        .state
+        .namespace()
+        .trash_by_age()
+        .map(|(_, id)| id)
+        .collect();
     assert_eq!(ids.len(), 1, "empty content is not kept");
-    let (entry, attr) = fixture.state.trashed(ids[0]).expect("indexed");
+    let (entry, attr) = fixture.state.namespace().trashed(ids[0]).expect("indexed");
     assert_eq!(entry.ino, old.ino);
     assert_eq!(
         attr,
@@ -207,6 +216,7 @@ fn frequent_rewrites_do_not_fill_trash() {
     assert!(
         fixture
             .state
+            .namespace()
             .trash_by_age()
             .any(|(_, id)| fixture.content(id) == [1]),
         "the first content is among them"
@@ -232,7 +242,10 @@ fn trash_entry_includes_writes_after_the_unlink() {
         )),
     );
     fixture.must(Command::ReleaseInodes([ino].as_slice().into()));
-    assert_eq!(fixture.state.link_state(ino), Some(LinkState::Trashed));
+    assert_eq!(
+        fixture.state.namespace().link_state(ino),
+        Some(LinkState::Trashed)
+    );
     assert_eq!(fixture.state.counters().trash_bytes, 200);
     assert_eq!(fixture.attr(s, restore(ino, ROOT, "f")).size, 200);
 }
@@ -247,7 +260,7 @@ fn zero_retention_disables_trash() {
     assert_eq!(
         (
             listed(&fixture.state).len(),
-            fixture.state.garbage().count()
+            fixture.state.namespace().garbage().count()
         ),
         (0, 1)
     );
@@ -271,12 +284,17 @@ fn garbage_age_includes_time_in_trash() {
             bytes: 200
         }
     );
-    assert_eq!(fixture.state.garbage().collect::<Vec<_>>(), [(at_ns, id)]);
+    assert_eq!(
+        fixture.state.namespace().garbage().collect::<Vec<_>>(),
+        [(at_ns, id)]
+    );
     fixture.release();
     assert_eq!(fixture.to_delete(1), [1, 2]);
     assert_eq!(
         fixture
             .state
+            .chunks()
+            .summary()
             .pending_delete_stats()
             .map(|(node, on)| (node.0, on.replicas, on.bytes))
             .collect::<Vec<_>>(),
@@ -345,5 +363,5 @@ fn trash_survives_snapshot() {
     let restored = reopened(&fixture.state);
     assert!(restored == fixture.state);
     assert_eq!(listed(&restored), [("/f".into(), TrashReason::Removed)]);
-    assert_eq!(restored.trash_retention_ns(), 60 * SECOND_NS);
+    assert_eq!(restored.namespace().trash_retention_ns(), 60 * SECOND_NS);
 }

@@ -122,7 +122,7 @@ fn new_record(
     subvolume: SubvolumeId,
     now_ns: i64,
 ) -> ChunkRecord {
-    let is_large = upload.length >= state.cluster().header().settings.encoded_bytes_min();
+    let is_large = upload.length >= state.cluster().settings().encoded_bytes_min();
     let now_s = u32::try_from(now_ns.max(0) / 1_000_000_000).unwrap_or(u32::MAX);
     ChunkRecord {
         written_s: is_large.then_some(now_s),

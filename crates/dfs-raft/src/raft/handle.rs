@@ -259,7 +259,7 @@ impl RaftHandle {
             role: "joining",
             log_disk_bytes: self.log.size_bytes(),
             leader: self.consensus.leader(),
-            feature_version: self.read_local(MetaState::feature_version),
+            feature_version: self.read_local(|state| state.cluster().header().feature_version),
             feature_version_max: self.local.settings().feature_version_max,
             ..RaftStatus::default()
         };

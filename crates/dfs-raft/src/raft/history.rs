@@ -146,11 +146,15 @@ impl HistoryTrust {
 
 /// Returns whether the cluster is in safe mode because storage nodes have seen another history.
 pub fn is_disputed(metadata: &MetaState) -> bool {
-    let safe_mode = metadata.safe_mode();
+    let safe_mode = metadata.cluster().header().safe_mode.as_ref();
     safe_mode.is_some_and(|state| state.timeline_conflict)
 }
 
 /// Returns whether any storage node could confirm or dispute the history.
 pub fn has_witnesses(metadata: &MetaState) -> bool {
-    metadata.nodes().any(StorageNode::is_member)
+    metadata
+        .cluster()
+        .nodes()
+        .iter()
+        .any(StorageNode::is_member)
 }

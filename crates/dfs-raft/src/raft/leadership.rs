@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use dfs_fsm::{ClusterSettings, MetaState};
+use dfs_fsm::ClusterSettings;
 use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use tokio::sync::watch;
 
@@ -78,7 +78,7 @@ pub(super) async fn run(
             };
             log_change(last, current, &leadership);
             if current.serves && !last.serves {
-                let agreed = state_machine.read_local(MetaState::settings);
+                let agreed = state_machine.read_local(|state| state.cluster().settings());
                 log_ignored_options(agreed, settings.cluster);
             }
             consensus.publish(leadership);
@@ -173,7 +173,7 @@ async fn record_cluster_id(
     state_machine: &StateMachine,
 ) -> Result<(), RaftNodeError> {
     if local.cluster().id().is_none()
-        && let Some(cluster) = state_machine.read_local(MetaState::cluster_id)
+        && let Some(cluster) = state_machine.read_local(|state| state.cluster().id())
     {
         tracing::info!(%cluster, "this node belongs to a cluster");
         let epoch = local.cluster().epoch();

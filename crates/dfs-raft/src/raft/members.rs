@@ -20,7 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{Command, MetaState};
+use dfs_fsm::Command;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
@@ -576,7 +576,8 @@ impl MemberAdmin {
     }
 
     fn feature_version(&self) -> u32 {
-        self.state_machine.read_local(MetaState::feature_version)
+        self.state_machine
+            .read_local(|state| state.cluster().header().feature_version)
     }
 
     // Background work

@@ -205,7 +205,8 @@ pub fn restore<'a>(
         let staged = incoming.finish(&CheckpointHeader::default())?;
         let state = staged.state();
         let cluster = state
-            .cluster_id()
+            .cluster()
+            .id()
             .ok_or_else(|| bad(MetadataBackupError::Corrupt("it has no cluster id")))?;
         if let Some(path) = credentials {
             write_credentials(state, me, path)?;
@@ -219,7 +220,9 @@ pub fn restore<'a>(
         );
         // Cluster time may have been ahead of the wall clock. Deletion times must not lie in the
         // future, or the deleted data would be retained until then.
-        let now_ns = head.created_ns.max(state.backup_ns());
+        let now_ns = head
+            .created_ns
+            .max(state.chunks().backup_holds().generation_end_ns());
         let epoch = head.epoch.max(epoch_above.unwrap_or(0));
         let origin = RecoveryOrigin {
             last,
@@ -248,7 +251,7 @@ fn open_store_dir(dir: &DataDir) -> Result<StoreDir, StoreError> {
 }
 
 fn write_credentials(state: &MetaState, me: &Member, path: &Path) -> Result<(), RecoveryError> {
-    let issuer = CertificateIssuer::from_bundle(state.security().trust_bundle())?;
+    let issuer = CertificateIssuer::from_bundle(state.cluster().security().trust_bundle())?;
     let name: String = me.name.chars().take(CREDENTIAL_NAME_MAX).collect();
     let addresses = vec![me.address.clone()];
     let credentials = issuer.issue(&name, Role::Meta, AccessScope::default(), addresses)?;
@@ -371,7 +374,7 @@ fn replay(dir: &DataDir, store_dir: &StoreDir) -> Result<ReplayedLog, RecoveryEr
             .apply(&mut entries, usize::MAX)
             .map_err(StoreError::from)?;
     }
-    let (Some(last), Some(cluster)) = (state.last_log_id(), state.state().cluster_id()) else {
+    let (Some(last), Some(cluster)) = (state.last_log_id(), state.state().cluster().id()) else {
         return Err(match log.hard_state.purged {
             Some(purged) => StoreError::NoStore {
                 path: store_dir.path().to_owned(),
@@ -455,7 +458,7 @@ async fn bootstrap_single_node(
         .ok_or(RecoveryError::TermOverflow)?;
     failpoint::hit(Failpoint::RecoveryStarted);
     let done_ns = restored.done_ns.max(now_ns);
-    let epoch = epoch.max(staged.state().accepted_epoch());
+    let epoch = epoch.max(staged.state().cluster().header().accepted_epoch);
     let membership = Membership::new(
         vec![BTreeSet::from([me.raft_id])],
         BTreeMap::from([(me.raft_id, me.to_node())]),
@@ -672,8 +675,12 @@ mod tests {
         let last_ns = replayed.report.last_ns;
         let state = replayed.state.state();
         assert!(last_ns > removed_ns + YEAR_NS / 2);
-        assert_eq!(state.trash_by_age().count(), 1);
-        let aged = state.older_than(state.trash_by_age(), last_ns, 3_600_000_000_000);
+        assert_eq!(state.namespace().trash_by_age().count(), 1);
+        let aged = state.namespace().older_than(
+            state.namespace().trash_by_age(),
+            last_ns,
+            3_600_000_000_000,
+        );
         assert_eq!(
             aged.count(),
             0,

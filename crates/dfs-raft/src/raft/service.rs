@@ -7,7 +7,6 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use dfs_fsm::MetaState;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     WIRE_VERSION,
@@ -295,7 +294,9 @@ impl RaftRpcService {
             ready: local.is_full_member(),
             incarnation: local.incarnation(),
             recorded_address: self.peers.recorded_address(),
-            feature_version: self.state_machine.read_local(MetaState::feature_version),
+            feature_version: self
+                .state_machine
+                .read_local(|state| state.cluster().header().feature_version),
             feature_version_max: local.settings().feature_version_max,
             credential_id: id_bytes(local.credentials().credential().id.as_bytes()),
             timeline: encode_timeline(self.state_machine.published().timeline()),

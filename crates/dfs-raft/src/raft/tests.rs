@@ -60,7 +60,7 @@ fn short_log(settings: &mut RaftSettings, snapshot_threshold: u64) {
 fn sessions(group: &Group, at: usize) -> usize {
     group
         .handle(at)
-        .read_local(|state| state.sessions().count())
+        .read_local(|state| state.cluster().sessions().iter().count())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -77,7 +77,7 @@ async fn single_node_forms_serves_and_restarts() {
     assert_eq!(group.handle(0).cluster_id(), Some(cluster));
     let there = group
         .handle(0)
-        .read_linearizable(|state| state.session(session).is_some())
+        .read_linearizable(|state| state.cluster().session(session).is_some())
         .await
         .unwrap();
     assert!(there, "acknowledged changes survive");
@@ -132,7 +132,7 @@ async fn three_nodes_elect_commit_and_fail_over() {
     assert_ne!(next, leader);
     let there = group
         .handle(next)
-        .read_linearizable(|state| state.session(first).is_some())
+        .read_linearizable(|state| state.cluster().session(first).is_some())
         .await
         .unwrap();
     assert!(there, "the new leader has what the old one acknowledged");
@@ -160,7 +160,7 @@ async fn whole_group_restarts() {
     assert!(
         group
             .handle(leader)
-            .read_linearizable(|state| state.session(session).is_some())
+            .read_linearizable(|state| state.cluster().session(session).is_some())
             .await
             .unwrap()
     );
@@ -390,7 +390,7 @@ async fn wiped_node_does_not_elect_leader_that_lacks_entries() {
     assert!(
         group
             .handle(leader)
-            .read_linearizable(|state| state.session(session).is_some())
+            .read_linearizable(|state| state.cluster().session(session).is_some())
             .await
             .unwrap()
     );
@@ -450,7 +450,7 @@ async fn member_without_log_requires_rescue() {
     assert_eq!(
         group
             .handle(leader)
-            .read_linearizable(|state| state.nodes().count())
+            .read_linearizable(|state| state.cluster().nodes().iter().count())
             .await,
         Ok(1)
     );
@@ -529,7 +529,8 @@ async fn rescue_of_corrupt_log_reports_lost_entries() {
         .expect("leads")
         .unwrap();
     assert_eq!(
-        node.handle.read_local(|state| state.nodes().count()),
+        node.handle
+            .read_local(|state| state.cluster().nodes().iter().count()),
         2,
         "the third one was lost"
     );
@@ -544,7 +545,7 @@ async fn rescue_of_corrupt_log_reports_lost_entries() {
     assert_eq!(
         group
             .handle(leader)
-            .read_linearizable(|state| state.nodes().count())
+            .read_linearizable(|state| state.cluster().nodes().iter().count())
             .await,
         Ok(3)
     );
@@ -975,7 +976,7 @@ async fn members_tolerate_one_peer_in_another_cluster() {
     assert!(
         group
             .handle(leader)
-            .read_linearizable(|state| state.session(session).is_some())
+            .read_linearizable(|state| state.cluster().session(session).is_some())
             .await
             .unwrap()
     );

@@ -176,7 +176,7 @@ impl AppliedState {
             let entry = DecodedEntry::decode(entry)?;
             let found = match entry.batch() {
                 Some(batch) => self.state.feature_version_after(batch),
-                None => self.state.feature_version(),
+                None => self.state.cluster().header().feature_version,
             };
             if found > known {
                 return Err(StoreError::FeatureVersion { found, known });

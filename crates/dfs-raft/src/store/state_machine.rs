@@ -138,7 +138,7 @@ impl StateMachine {
         let shared = StateMachineInner {
             dir,
             settings,
-            newest_event: watch::Sender::new(store.state.state().last_event()),
+            newest_event: watch::Sender::new(store.state.state().cluster().events().last_seq()),
             published: Mutex::new(Arc::new(store.state)),
             writer_lock: tokio::sync::Mutex::default(),
             file_lock: tokio::sync::Mutex::default(),
@@ -215,7 +215,7 @@ impl StateMachine {
 
     /// Replaces the published state, and returns the previous one. The caller holds the writer lock.
     fn publish(&self, state: AppliedState) -> Arc<AppliedState> {
-        let last_event = state.state().last_event();
+        let last_event = state.state().cluster().events().last_seq();
         let previous = std::mem::replace(&mut *self.shared.published.lock(), Arc::new(state));
         self.shared
             .newest_event
@@ -258,7 +258,7 @@ impl StateMachine {
         let _writer = self.shared.writer_lock.lock().await;
         let overlay_bytes_max = self.shared.settings.overlay_bytes_max;
         let current = self.published();
-        let policy_generation = current.state().policy_generation();
+        let policy_generation = current.state().namespace().subvolumes().policy_generation();
         let (next, output) = if current.is_expensive(entries)? {
             let mut moved = std::mem::take(entries);
             let (applied, rest) = run_blocking(move || {
@@ -275,7 +275,8 @@ impl StateMachine {
             outcomes,
             invalidations,
         } = output;
-        let has_new_policy = next.state().policy_generation() != policy_generation;
+        let has_new_policy =
+            next.state().namespace().subvolumes().policy_generation() != policy_generation;
         self.publish(next);
         let observer = self.shared.observer.lock().as_ref().and_then(Weak::upgrade);
         if let Some(observer) = observer {

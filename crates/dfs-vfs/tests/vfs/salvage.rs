@@ -18,8 +18,9 @@ use crate::{
 async fn salvaged(cluster: &LocalCluster, mount: &Mount) -> BTreeMap<String, Vec<u8>> {
     mount.fsyncdir(ROOT).await.unwrap();
     let entries: Vec<_> = cluster.raft(0).read_local(|state| {
-        let ids = state.trash_by_age();
-        ids.map(|(_, id)| state.trashed(id).unwrap()).collect()
+        let ids = state.namespace().trash_by_age();
+        ids.map(|(_, id)| state.namespace().trashed(id).unwrap())
+            .collect()
     });
     let client = connect(cluster, Duration::from_secs(30)).await;
     let mut contents = BTreeMap::new();
@@ -100,8 +101,14 @@ async fn data_over_the_quota_is_saved() {
 
 async fn expire_sessions(cluster: &LocalCluster) {
     let raft = cluster.raft(0);
-    let sessions: Vec<_> =
-        raft.read_local(|state| state.sessions().map(|session| session.id).collect());
+    let sessions: Vec<_> = raft.read_local(|state| {
+        state
+            .cluster()
+            .sessions()
+            .iter()
+            .map(|session| session.id)
+            .collect()
+    });
     let expired = raft
         .propose(Command::ExpireSessions(sessions.as_slice().into()))
         .await;

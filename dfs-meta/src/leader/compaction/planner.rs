@@ -150,7 +150,7 @@ impl CompactionPlanner {
         if self.files.len() > FILES_MAX / 2 {
             return;
         }
-        let found: Vec<InodeId> = metadata.files(after).take(SCAN_FILES).collect();
+        let found: Vec<InodeId> = metadata.namespace().files(after).take(SCAN_FILES).collect();
         self.scan = match found.last() {
             Some(last) if found.len() == SCAN_FILES => FileScan::Running { after: Some(*last) },
             _ => FileScan::Waiting {
@@ -203,7 +203,7 @@ impl CompactionPlanner {
     ) -> Option<CompactionSpec> {
         while let Some(&ino) = round.due.front() {
             self.last_examined = ino;
-            if round.metadata.link_state(ino) != Some(LinkState::Linked) {
+            if round.metadata.namespace().link_state(ino) != Some(LinkState::Linked) {
                 self.files.remove(&ino);
             }
             match self.continue_pass(ino, round, table) {
@@ -283,21 +283,35 @@ fn plan_job(
     let length = sources.iter().map(|extent| extent.length).sum();
     let metadata = round.metadata;
     let subvolume = metadata
+        .namespace()
         .subvolume_of(ino)
         .map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
     let mut targets = (round.place)(length, subvolume)?;
     // While a node is briefly away or full, a copy could have fewer replicas than its sources.
     let chunks = sources.iter().map(|extent| extent.chunk);
     let live = chunks
-        .filter_map(|id| Some(metadata.redundancy_of(&metadata.chunk(id)?).live))
+        .filter_map(|id| {
+            Some(
+                metadata
+                    .chunks()
+                    .redundancy_of(&metadata.chunks().get(id)?)
+                    .live,
+            )
+        })
         .max();
-    if (targets.len() as u32) < live.unwrap_or(0).min(metadata.replication_of(subvolume)) {
+    if (targets.len() as u32)
+        < live
+            .unwrap_or(0)
+            .min(metadata.chunks().replication_of(subvolume))
+    {
         return None;
     }
     targets.sort_by_key(|node| table.loads().compactions(*node));
     let writer = *targets.first()?;
     let others = metadata
+        .cluster()
         .nodes()
+        .iter()
         .filter(|node| node.is_member() && node.id != writer);
     let mut others = others.peekable();
     let verifier = match targets.get(1) {
@@ -322,7 +336,10 @@ fn plan_job(
 fn source_chunks(metadata: &MetaState, sources: &[FileExtent]) -> Vec<ChunkRef> {
     let (ids, _) = index_chunks(sources);
     let chunks = ids.into_iter().map(|id| {
-        let record = metadata.chunk(id).expect("`read_window` found the record");
+        let record = metadata
+            .chunks()
+            .get(id)
+            .expect("`read_window` found the record");
         ChunkRef {
             id,
             length: record.length,
@@ -335,7 +352,7 @@ fn source_chunks(metadata: &MetaState, sources: &[FileExtent]) -> Vec<ChunkRef> 
 }
 
 fn pass_delay(metadata: &MetaState, ino: InodeId) -> Duration {
-    DELAY_PER_EXTENT * u32::try_from(metadata.extent_count(ino)).unwrap_or(u32::MAX)
+    DELAY_PER_EXTENT * u32::try_from(metadata.namespace().extent_count(ino)).unwrap_or(u32::MAX)
 }
 
 /// Returns the readable extents of the first window with data at or after `offset`, and the offset
@@ -345,8 +362,8 @@ fn read_window(
     ino: InodeId,
     offset: u64,
 ) -> Option<(Vec<WindowExtent>, u64)> {
-    let window_bytes = u64::from(metadata.settings().chunk_size);
-    let mut extents = metadata.extents(ino, offset).peekable();
+    let window_bytes = u64::from(metadata.cluster().settings().chunk_size);
+    let mut extents = metadata.namespace().extents(ino, offset).peekable();
     let start = extents.peek()?.offset.max(offset);
     let end = (start / window_bytes + 1) * window_bytes;
     let mut window = Vec::new();
@@ -355,9 +372,11 @@ fn read_window(
             return Some((window, extent.offset));
         }
         // A lost member of a stripe has to be rebuilt first.
-        let is_live = |node: &NodeId| metadata.replica_class(*node) != ReplicaClass::Lost;
+        let is_live =
+            |node: &NodeId| metadata.cluster().nodes().replica_class(*node) != ReplicaClass::Lost;
         let Some(chunk) = metadata
-            .chunk(extent.chunk)
+            .chunks()
+            .get(extent.chunk)
             .filter(|chunk| chunk.replicas.iter().any(is_live))
         else {
             continue;

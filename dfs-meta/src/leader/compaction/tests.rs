@@ -197,7 +197,7 @@ impl Cluster {
             ..
         } = self;
         table.expire(*now, |_| None);
-        table.refill(state.repair_limits(), *now);
+        table.refill(state.cluster().header().repair_limits, *now);
         planner.scan(state, *now);
         let mut place = |_, _| Some(Replicas::from(targets));
         let mut round = planner.begin_round(state, table, *now, &mut place);
@@ -272,7 +272,10 @@ impl Cluster {
     }
 
     fn stored_bytes(&self) -> u64 {
-        let records = self.chunks.iter().filter_map(|id| self.state.chunk(*id));
+        let records = self
+            .chunks
+            .iter()
+            .filter_map(|id| self.state.chunks().get(*id));
         records.map(|record| u64::from(record.length)).sum()
     }
 }
@@ -294,7 +297,7 @@ fn random_overwrites_have_bounded_write_and_space_amplification() {
         cluster.write(ino, &[random_page(&mut rng, 64 * MIB)], PAGE);
         if count % 200 == 0 {
             cluster.tick();
-            assert!(cluster.state.extent_count(ino) < 16 * 700);
+            assert!(cluster.state.namespace().extent_count(ino) < 16 * 700);
         }
     }
     cluster.settle();
@@ -302,7 +305,7 @@ fn random_overwrites_have_bounded_write_and_space_amplification() {
     let written = 20_000 * u64::from(PAGE);
     assert!(cluster.compacted_bytes() <= 4 * written);
     assert!(cluster.stored_bytes() <= 80 * MIB);
-    assert!(cluster.state.extent_count(ino) <= 16 * 65);
+    assert!(cluster.state.namespace().extent_count(ino) <= 16 * 65);
 }
 
 #[test]
@@ -318,7 +321,7 @@ fn packed_scattered_writes_do_not_keep_dead_chunks() {
     let packed = cluster.chunks[cluster.chunks.len() - 1];
     cluster.write(ino, &everywhere[1..], 256 << 10);
     cluster.settle();
-    assert!(cluster.state.chunk(packed).is_none());
+    assert!(cluster.state.chunks().get(packed).is_none());
     assert_eq!(cluster.compacted_bytes(), 256 << 10);
 }
 
@@ -338,7 +341,7 @@ fn log_is_not_rewritten_quadratically() {
         let size = records * 200;
         assert!(cluster.compacted_bytes() <= 8 * size);
         assert_eq!(cluster.stored_bytes(), size);
-        assert!(cluster.state.extent_count(ino) <= 64);
+        assert!(cluster.state.namespace().extent_count(ino) <= 64);
     }
 }
 
@@ -405,7 +408,7 @@ fn new_leader_compacts_files_that_nobody_writes() {
     cluster.planner = CompactionPlanner::new(CompactionSettings::default(), cluster.now);
     (0..25).for_each(|_| cluster.tick());
     cluster.settle();
-    assert_eq!(cluster.state.extent_count(ino), 3);
+    assert_eq!(cluster.state.namespace().extent_count(ino), 3);
 }
 
 #[test]

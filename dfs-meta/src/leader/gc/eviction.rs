@@ -22,11 +22,15 @@ const GARBAGE_SCAN_MAX: usize = 1 << 14;
 
 /// Returns whether a backup holds a file's content, judging by its first and last extent.
 fn is_in_backup(metadata: &MetaState, attr: &Attr) -> bool {
-    metadata.held_generation().is_some()
+    metadata.chunks().backup_holds().held_generation().is_some()
         && [0, attr.size.saturating_sub(1)]
             .into_iter()
-            .filter_map(|offset| metadata.chunk(metadata.extents(attr.ino, offset).next()?.chunk))
-            .all(|chunk| metadata.is_in_backup(&chunk))
+            .filter_map(|offset| {
+                metadata
+                    .chunks()
+                    .get(metadata.namespace().extents(attr.ino, offset).next()?.chunk)
+            })
+            .all(|chunk| metadata.chunks().is_in_backup(&chunk))
 }
 
 /// Returns the size of all replicas that releasing a file frees.
@@ -34,7 +38,7 @@ pub(super) fn replica_bytes(metadata: &MetaState, attr: &Attr) -> u64 {
     if is_in_backup(metadata, attr) {
         return 0;
     }
-    let replication = metadata.replication_of(attr.subvolume);
+    let replication = metadata.chunks().replication_of(attr.subvolume);
     attr.allocated_bytes.saturating_mul(replication.into())
 }
 
@@ -50,7 +54,8 @@ fn measure(metadata: &MetaState, root: Attr, budget: &mut usize) -> u64 {
     let mut bytes = 0_u64;
     for attr in TreeWalker::new(metadata.clone(), root) {
         let Some(remaining) = budget.checked_sub(1) else {
-            let is_held = bytes == 0 && metadata.held_generation().is_some();
+            let is_held =
+                bytes == 0 && metadata.chunks().backup_holds().held_generation().is_some();
             return if is_held { 0 } else { u64::MAX };
         };
         *budget = remaining;
@@ -64,8 +69,8 @@ fn measure(metadata: &MetaState, root: Attr, budget: &mut usize) -> u64 {
 pub(super) fn garbage_tree_bytes(metadata: &MetaState) -> u64 {
     let mut budget = TREE_INODES_MAX;
     let mut bytes = 0_u64;
-    for (_, ino) in metadata.garbage().take(GARBAGE_SCAN_MAX) {
-        if let Ok(attr) = metadata.getattr(ino)
+    for (_, ino) in metadata.namespace().garbage().take(GARBAGE_SCAN_MAX) {
+        if let Ok(attr) = metadata.namespace().getattr(ino)
             && attr.kind == FileKind::Directory
         {
             bytes = bytes.saturating_add(measure(metadata, attr, &mut budget));
@@ -90,7 +95,7 @@ pub(super) struct EvictionBatch {
 /// How far each trash queue is known to be held by backups, so that later rounds skip that part.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HeldTrash {
-    /// The [`MetaState::held_generation`] for which `last_entries` is valid.
+    /// The [`BackupHolds::held_generation`](dfs_fsm::BackupHolds::held_generation) for which `last_entries` is valid.
     generation: Option<u32>,
     last_entries: BTreeMap<SubvolumeId, (i64, InodeId)>,
 }
@@ -104,28 +109,28 @@ pub(super) fn select(
     needed_bytes: u64,
     limit: usize,
 ) -> EvictionBatch {
-    if held.generation != metadata.held_generation() {
-        held.generation = metadata.held_generation();
+    if held.generation != metadata.chunks().backup_holds().held_generation() {
+        held.generation = metadata.chunks().backup_holds().held_generation();
         held.last_entries.clear();
     }
-    let mut subvolumes: Vec<_> = metadata.evictable_trash().collect();
+    let mut subvolumes: Vec<_> = metadata.namespace().evictable_trash().collect();
     subvolumes.sort_by_key(|(id, oldest_ns)| (Reverse(growth.of(metadata, *id)), *oldest_ns));
     let mut batch = EvictionBatch::default();
     let mut visited = 0;
     let mut total_cost = 0;
     for (subvolume, _) in subvolumes {
         let after = held.last_entries.get(&subvolume).copied();
-        for (at_ns, id) in metadata.trash_queue(subvolume, after) {
+        for (at_ns, id) in metadata.namespace().trash_queue(subvolume, after) {
             let is_full = batch.ids.len() == limit || total_cost >= ENTRY_COST_MAX;
             if batch.bytes >= needed_bytes || is_full || visited >= TREE_INODES_MAX {
                 return batch;
             }
             let mut budget = TREE_INODES_MAX;
-            let attr = metadata.getattr(id);
+            let attr = metadata.namespace().getattr(id);
             let bytes = attr.map_or(0, |attr| measure(metadata, attr, &mut budget));
             visited += 1 + TREE_INODES_MAX - budget;
             if bytes > 0 || held.generation.is_none() {
-                total_cost += metadata.release_cost(id);
+                total_cost += metadata.namespace().release_cost(id);
                 batch.bytes = batch.bytes.saturating_add(bytes);
                 batch.ids.push(id);
             } else if batch.ids.is_empty() {
@@ -234,6 +239,7 @@ mod tests {
                 gid: 0,
             }));
             self.state
+                .namespace()
                 .lookup(ROOT, name.as_bytes())
                 .expect("exists")
                 .ino
@@ -346,6 +352,6 @@ mod tests {
             is_last: true,
         };
         assert_eq!(f.select(u64::MAX), expected);
-        assert_eq!(f.state.protected_trash_bytes(), FILE_BYTES);
+        assert_eq!(f.state.chunks().protected_trash_bytes(), FILE_BYTES);
     }
 }

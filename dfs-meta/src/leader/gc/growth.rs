@@ -32,14 +32,14 @@ impl SubvolumeGrowth {
     pub(super) fn new(metadata: &MetaState, now: Instant) -> Self {
         Self {
             subvolumes: stored_bytes(metadata),
-            chunks_version: metadata.chunks_version(),
+            chunks_version: metadata.chunks().summary().chunks_version(),
             observed: now,
         }
     }
 
     /// Adds the growth since the last call. It costs O(subvolumes) if any chunk has changed.
     pub(super) fn observe(&mut self, metadata: &MetaState, now: Instant) {
-        if metadata.chunks_version() == self.chunks_version {
+        if metadata.chunks().summary().chunks_version() == self.chunks_version {
             return;
         }
         let elapsed = now.saturating_duration_since(self.observed);
@@ -56,6 +56,7 @@ impl SubvolumeGrowth {
     /// the files outside.
     pub(super) fn of(&self, metadata: &MetaState, id: SubvolumeId) -> u64 {
         let id = metadata
+            .namespace()
             .subvolume(id)
             .map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
         self.subvolumes
@@ -66,8 +67,9 @@ impl SubvolumeGrowth {
 
 fn stored_bytes(metadata: &MetaState) -> BTreeMap<SubvolumeId, StoredBytes> {
     let mut subvolumes: BTreeMap<SubvolumeId, StoredBytes> = BTreeMap::new();
-    for (group, _, totals) in metadata.chunk_groups() {
+    for (group, _, totals) in metadata.chunks().summary().groups() {
         let id = metadata
+            .chunks()
             .subvolume_of_group(group)
             .map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
         let stored = subvolumes.entry(id).or_default();

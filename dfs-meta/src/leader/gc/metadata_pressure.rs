@@ -26,7 +26,9 @@ impl<'a> MetadataExcess<'a> {
     /// Measures the distance to 3/4 of each limit.
     fn new(metadata: &'a MetaState) -> Self {
         let bytes = metadata
+            .namespace()
             .subvolumes()
+            .iter()
             .filter(|subvolume| is_under_pressure(subvolume))
             .filter_map(|subvolume| {
                 let target = subvolume.metadata_limit()? / 4 * 3;
@@ -38,15 +40,15 @@ impl<'a> MetadataExcess<'a> {
 
     /// Whether the subvolume `id`, or one that encloses it, has an excess.
     fn concerns(&self, id: SubvolumeId) -> bool {
-        let mut lineage = self.metadata.lineage(id);
+        let mut lineage = self.metadata.namespace().subvolumes().lineage(id);
         lineage.any(|subvolume| self.bytes.get(&subvolume.id) > Some(&0))
     }
 
     fn subtract(&mut self, ino: InodeId) {
-        let Some((id, bytes)) = self.metadata.metadata_bytes_of(ino) else {
+        let Some((id, bytes)) = self.metadata.namespace().metadata_bytes_of(ino) else {
             return;
         };
-        for subvolume in self.metadata.lineage(id) {
+        for subvolume in self.metadata.namespace().subvolumes().lineage(id) {
             if let Some(excess) = self.bytes.get_mut(&subvolume.id) {
                 *excess = excess.saturating_sub(bytes);
             }
@@ -60,6 +62,7 @@ impl<'a> MetadataExcess<'a> {
 pub(super) fn oldest_trash(metadata: &MetaState, count: usize) -> Vec<InodeId> {
     let mut excess = MetadataExcess::new(metadata);
     let mut queues: Vec<_> = metadata
+        .namespace()
         .evictable_trash()
         .filter(|(id, _)| excess.concerns(*id))
         .collect();
@@ -67,12 +70,12 @@ pub(super) fn oldest_trash(metadata: &MetaState, count: usize) -> Vec<InodeId> {
         return Vec::new();
     }
     queues.sort_by_key(|(_, oldest_ns)| *oldest_ns);
-    for (_, ino) in metadata.garbage().take(GARBAGE_SCAN_MAX) {
+    for (_, ino) in metadata.namespace().garbage().take(GARBAGE_SCAN_MAX) {
         excess.subtract(ino);
     }
     let mut ids = Vec::new();
     for (subvolume, _) in queues {
-        for id in metadata.trash_in(subvolume) {
+        for id in metadata.namespace().trash_in(subvolume) {
             if !excess.concerns(subvolume) || ids.len() == count {
                 break;
             }

@@ -71,10 +71,11 @@ impl GcStatus {
         if self.freeing_until.is_some_and(|until| now < until) {
             return true;
         }
-        if !metadata.may_collect_garbage() {
+        if !metadata.chunks().may_collect_garbage() {
             return false;
         }
         let has_recent_garbage = metadata
+            .namespace()
             .garbage_newest_first()
             .next()
             .is_some_and(|(since_ns, _)| now_ns.saturating_sub(since_ns) < nanos(FREEING_TIME_MAX));
@@ -84,7 +85,7 @@ impl GcStatus {
             0
         };
         fits_one_write(
-            metadata.settings(),
+            metadata.cluster().settings(),
             metadata
                 .counters()
                 .trash_replica_bytes
@@ -99,7 +100,7 @@ impl GcStatus {
         let pinned_bytes = self
             .pinned
             .bytes
-            .saturating_mul(metadata.settings().replication.into());
+            .saturating_mul(metadata.cluster().settings().replication.into());
         metadata
             .counters()
             .garbage_replica_bytes
@@ -115,9 +116,12 @@ pub(super) fn fits_one_write(cluster: ClusterSettings, replica_bytes: u64) -> bo
 /// Returns the bytes of pending deletes on nodes that are not dead.
 pub(super) fn pending_delete_bytes(metadata: &MetaState) -> u64 {
     metadata
+        .chunks()
+        .summary()
         .pending_delete_stats()
         .filter(|(node, _)| {
             metadata
+                .cluster()
                 .node(*node)
                 .is_some_and(|node| node.health != NodeLiveness::Dead)
         })

@@ -33,22 +33,22 @@ impl UnlinkedExcess {
         user_of: impl Fn(InodeId) -> Option<SessionId>,
     ) -> Self {
         let mut unlinked: HashMap<SubvolumeId, Vec<(u64, InodeId)>> = HashMap::new();
-        let attrs = open.filter_map(|ino| metadata.getattr(ino).ok());
+        let attrs = open.filter_map(|ino| metadata.namespace().getattr(ino).ok());
         for attr in attrs.filter(|attr| attr.nlink == 0) {
-            for subvolume in metadata.lineage(attr.subvolume) {
+            for subvolume in metadata.namespace().subvolumes().lineage(attr.subvolume) {
                 let files = unlinked.entry(subvolume.id).or_default();
                 files.push((attr.allocated_bytes, attr.ino));
             }
         }
         let exceeded = unlinked.into_iter().filter_map(|(id, files)| {
-            let subvolume = metadata.subvolume(id)?;
+            let subvolume = metadata.namespace().subvolume(id)?;
             let limit_bytes = subvolume.transient_limit()?;
             let bytes = files.iter().map(|file| file.0).fold(0, u64::saturating_add);
             if bytes <= limit_bytes {
                 return None;
             }
             let (_, largest) = files.into_iter().max()?;
-            let path = metadata.path_of(subvolume.root);
+            let path = metadata.namespace().path_of(subvolume.root);
             let excess = SubvolumeExcess {
                 path: String::from_utf8_lossy(path.as_deref().unwrap_or(b"/")).into_owned(),
                 bytes,
@@ -58,11 +58,15 @@ impl UnlinkedExcess {
             Some((id, excess))
         });
         let exceeded: HashMap<_, _> = exceeded.collect();
-        let subvolumes = metadata.subvolumes().filter_map(|subvolume| {
-            let mut lineage = metadata.lineage(subvolume.id);
-            let excess = lineage.find_map(|outer| exceeded.get(&outer.id))?;
-            Some((subvolume.id, excess.clone()))
-        });
+        let subvolumes = metadata
+            .namespace()
+            .subvolumes()
+            .iter()
+            .filter_map(|subvolume| {
+                let mut lineage = metadata.namespace().subvolumes().lineage(subvolume.id);
+                let excess = lineage.find_map(|outer| exceeded.get(&outer.id))?;
+                Some((subvolume.id, excess.clone()))
+            });
         Self {
             subvolumes: subvolumes.collect(),
         }

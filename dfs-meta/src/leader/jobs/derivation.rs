@@ -128,6 +128,7 @@ impl MismatchLog {
     pub(crate) fn recent(&self, metadata: &MetaState) -> Vec<NodeObjection> {
         let name_of = |id| {
             metadata
+                .cluster()
                 .node(id)
                 .filter(|node| node.is_member())
                 .map(|node| &node.name)

@@ -36,13 +36,15 @@ impl NodeImpact {
         chunk: &ChunkRecord,
     ) -> RemovalEffect {
         let totals = ChunkTotals::one(chunk.length);
-        let class = state.replica_class(node);
+        let class = state.cluster().nodes().replica_class(node);
         let is_holder = chunk.replicas.contains(&node);
         if is_holder {
             self.stored += totals;
         }
 
-        let without_node = state.redundancy_among(chunk, |other| other.id != node);
+        let without_node = state
+            .chunks()
+            .redundancy_among(chunk, |other| other.id != node);
         let needs_copy = match class {
             ReplicaClass::Lost => !without_node.has_enough_live(),
             ReplicaClass::Draining | ReplicaClass::Counted => without_node.is_under_replicated(),
@@ -80,20 +82,30 @@ pub(in crate::leader) enum RemovalEffect {
 /// Returns the holders of `chunk`. If it can be read only through its stripe, also returns the
 /// responsive nodes of that.
 pub(in crate::leader) fn nodes_relied_on(state: &MetaState, chunk: &ChunkRecord) -> Replicas {
-    let is_responsive = |node: &NodeId| state.node(*node).is_some_and(StorageNode::is_responsive);
+    let is_responsive = |node: &NodeId| {
+        state
+            .cluster()
+            .node(*node)
+            .is_some_and(StorageNode::is_responsive)
+    };
     let is_decoded = chunk.stripe.is_some()
         && !chunk.replicas.iter().any(is_responsive)
-        && (state.redundancy_among(chunk, StorageNode::is_responsive)).level()
+        && (state
+            .chunks()
+            .redundancy_among(chunk, StorageNode::is_responsive))
+        .level()
             != RedundancyLevel::Lost;
     if !is_decoded {
         return chunk.replicas[..].into();
     }
-    let mut nodes = state.supporting_nodes(chunk);
+    let mut nodes = state.chunks().supporting_nodes(chunk);
     nodes.retain(|node| is_responsive(node) || chunk.replicas.contains(node));
     nodes
 }
 
 /// Returns the redundancy of `chunk` without `node` and without the unresponsive nodes.
 pub(super) fn survivors(state: &MetaState, chunk: &ChunkRecord, node: NodeId) -> ChunkRedundancy {
-    state.redundancy_among(chunk, |other| other.id != node && other.is_responsive())
+    state
+        .chunks()
+        .redundancy_among(chunk, |other| other.id != node && other.is_responsive())
 }

@@ -120,10 +120,14 @@ struct RedundancyHistogram(BTreeMap<(ChunkGroup, ChunkUsage, ChunkRedundancy), C
 impl RedundancyHistogram {
     /// Assumes that all recorded replicas are counted, which needs no scan.
     fn from_totals(state: &MetaState) -> Self {
-        let buckets = state.chunk_groups().map(|(group, usage, totals)| {
-            let redundancy = assumed_redundancy(state, group);
-            ((group, usage, redundancy), totals)
-        });
+        let buckets = state
+            .chunks()
+            .summary()
+            .groups()
+            .map(|(group, usage, totals)| {
+                let redundancy = assumed_redundancy(state, group);
+                ((group, usage, redundancy), totals)
+            });
         Self(buckets.collect())
     }
 
@@ -173,12 +177,14 @@ impl RedundancyReport {
         let mut over_replicated =
             CandidateSelector::following(Some(&self.over_replicated), CANDIDATES_MAX);
         let mut drain_remaining: BTreeMap<NodeId, ChunkTotals> = state
+            .cluster()
             .nodes()
+            .iter()
             .filter(|node| node.replica_class() == ReplicaClass::Draining)
             .map(|node| (node.id, ChunkTotals::default()))
             .collect();
         Self::plan(state).run(state, |id, chunk| {
-            let redundancy = state.redundancy_of(chunk);
+            let redundancy = state.chunks().redundancy_of(chunk);
             histogram.correct(state, chunk, redundancy);
             if chunk.usage() == ChunkUsage::Unreferenced {
                 return;

@@ -39,15 +39,18 @@ impl RiskReport {
             ..Self::default()
         };
         Self::plan(state).run(state, |_, chunk| {
-            let readable = state.redundancy_among(chunk, StorageNode::is_responsive);
+            let readable = state
+                .chunks()
+                .redundancy_among(chunk, StorageNode::is_responsive);
             let is_unreadable = readable.level() == RedundancyLevel::Lost
-                && state.redundancy_of(chunk).level() != RedundancyLevel::Lost;
+                && state.chunks().redundancy_of(chunk).level() != RedundancyLevel::Lost;
             let is_retained = chunk.is_retained();
             report.unreadable += u64::from(is_retained && is_unreadable);
             for node in nodes_relied_on(state, chunk) {
                 let impact = report.impacts.entry(node).or_default();
                 impact.add(state, node, chunk);
-                if is_retained && state.replica_class(node) != ReplicaClass::Lost {
+                if is_retained && state.cluster().nodes().replica_class(node) != ReplicaClass::Lost
+                {
                     let risk = report.risks.entry(node).or_default();
                     match survivors(state, chunk, node).live {
                         0 => risk.lost += ChunkTotals::one(chunk.length),
@@ -107,7 +110,7 @@ impl RiskReport {
     /// such a node.
     pub(crate) fn impact(&self, state: &MetaState, node: NodeId) -> Option<NodeImpact> {
         let is_valid = !self.is_outdated(state)
-            && (state.replica_class(node) == ReplicaClass::Counted
+            && (state.cluster().nodes().replica_class(node) == ReplicaClass::Counted
                 || self.basis.covers_dependents(state, node));
         is_valid.then(|| self.impacts.get(&node).copied().unwrap_or_default())
     }
@@ -115,7 +118,9 @@ impl RiskReport {
 
 fn suspects(state: &MetaState) -> impl Iterator<Item = NodeId> {
     state
+        .cluster()
         .nodes()
+        .iter()
         .filter(|node| node.is_member() && node.health == NodeLiveness::Suspect)
         .map(|node| node.id)
 }

@@ -22,16 +22,21 @@ impl ScanPlan {
         let mut plan = Self {
             nodes: BTreeSet::new(),
             groups: BTreeSet::new(),
-            size: state.crowded_stripe_count(),
+            size: state.chunks().summary().crowded_stripes(),
         };
-        for node in state.nodes().filter(|node| includes_node(node)) {
-            let replicas = state.replicas_on(node.id).chunks;
+        for node in state
+            .cluster()
+            .nodes()
+            .iter()
+            .filter(|node| includes_node(node))
+        {
+            let replicas = state.chunks().summary().replicas_on(node.id).chunks;
             if replicas > 0 {
                 plan.nodes.insert(node.id);
                 plan.size += replicas;
             }
         }
-        for (group, _, totals) in state.chunk_groups() {
+        for (group, _, totals) in state.chunks().summary().groups() {
             if includes_group(group) {
                 plan.groups.insert(group);
                 plan.size += totals.chunks;
@@ -52,28 +57,28 @@ impl ScanPlan {
                 return visit(id, &chunk);
             };
             // A stripe is visited in the turn of its first selected member.
-            let members = state.stripe_members(membership.id);
+            let members = state.chunks().stripe_members(membership.id);
             let mut earlier = members.iter().take(membership.index);
             if !earlier.any(|(_, member)| self.selects(member)) {
                 members.iter().for_each(|(id, member)| visit(*id, member));
             }
         };
         for node in &self.nodes {
-            for (id, chunk) in state.records_on(*node, None) {
+            for (id, chunk) in state.chunks().records_on(*node, None) {
                 if self.first_holder(&chunk) == Some(*node) {
                     visit_with_stripe(id, chunk);
                 }
             }
         }
         for group in &self.groups {
-            for (id, chunk) in state.records_in(*group) {
+            for (id, chunk) in state.chunks().records_in(*group) {
                 if self.first_holder(&chunk).is_none() {
                     visit_with_stripe(id, chunk);
                 }
             }
         }
-        for stripe in state.crowded_stripes() {
-            let members = state.stripe_members(stripe);
+        for stripe in state.chunks().crowded_stripes() {
+            let members = state.chunks().stripe_members(stripe);
             if !members.iter().any(|(_, member)| self.selects(member)) {
                 members.iter().for_each(|(id, member)| visit(*id, member));
             }
@@ -99,7 +104,9 @@ pub(super) fn assumed_redundancy(state: &MetaState, group: ChunkGroup) -> ChunkR
         Some(scheme) => {
             ChunkRedundancy::with_replicas(replicas + scheme.parity(), scheme.equivalent_replicas())
         }
-        None => ChunkRedundancy::with_replicas(replicas, state.replication_of(group.subvolume)),
+        None => {
+            ChunkRedundancy::with_replicas(replicas, state.chunks().replication_of(group.subvolume))
+        }
     }
 }
 
@@ -120,11 +127,11 @@ pub(super) struct ScanBasis {
 impl ScanBasis {
     pub(super) fn of(state: &MetaState) -> Self {
         Self {
-            chunks_version: Some(state.chunks_version()),
-            newest_event: state.last_event(),
+            chunks_version: Some(state.chunks().summary().chunks_version()),
+            newest_event: state.cluster().events().last_seq(),
             classes: uncounted_nodes(state).collect(),
             versions: uncounted_nodes(state)
-                .map(|(node, _)| (node, state.dependency_version(node)))
+                .map(|(node, _)| (node, state.chunks().summary().dependency_version(node)))
                 .collect(),
             factors: replication_factors(state).collect(),
         }
@@ -148,7 +155,7 @@ impl ScanBasis {
 
     /// Whether no chunk record differs in `state`.
     pub(super) fn has_same_chunks(&self, state: &MetaState) -> bool {
-        self.chunks_version == Some(state.chunks_version())
+        self.chunks_version == Some(state.chunks().summary().chunks_version())
     }
 
     pub(super) fn is_older_than(&self, other: &Self) -> bool {
@@ -157,7 +164,7 @@ impl ScanBasis {
 
     /// Whether the node was dead or draining, and no chunk has come to depend on it since.
     pub(super) fn covers_dependents(&self, state: &MetaState, node: NodeId) -> bool {
-        self.versions.get(&node) == Some(&state.dependency_version(node))
+        self.versions.get(&node) == Some(&state.chunks().summary().dependency_version(node))
     }
 
     /// The nodes whose replica class differs in `other`, possibly more than once.
@@ -172,7 +179,9 @@ impl ScanBasis {
 
 fn uncounted_nodes(state: &MetaState) -> impl Iterator<Item = (NodeId, ReplicaClass)> {
     state
+        .cluster()
         .nodes()
+        .iter()
         .map(|node| (node.id, node.replica_class()))
         .filter(|(_, class)| *class != ReplicaClass::Counted)
 }
@@ -180,7 +189,9 @@ fn uncounted_nodes(state: &MetaState) -> impl Iterator<Item = (NodeId, ReplicaCl
 /// The factor of the cluster, and those of the subvolumes that have their own.
 fn replication_factors(state: &MetaState) -> impl Iterator<Item = (SubvolumeId, u32)> {
     let policies = state
+        .namespace()
         .subvolumes()
+        .iter()
         .filter_map(|subvolume| Some((subvolume.id, subvolume.policy.replicas?)));
-    std::iter::once((SubvolumeId::NONE, state.settings().replication)).chain(policies)
+    std::iter::once((SubvolumeId::NONE, state.cluster().settings().replication)).chain(policies)
 }

@@ -144,7 +144,12 @@ impl Cluster {
 
     fn set_health(&mut self, node: u32, health: NodeLiveness) -> ApplyResult {
         let node = NodeId(node);
-        let from = self.state.node(node).expect("is registered").health;
+        let from = self
+            .state
+            .cluster()
+            .node(node)
+            .expect("is registered")
+            .health;
         self.apply(Command::SetNodeHealth(v1::LogNodeHealth {
             node_id: node.0,
             health: state_to_wire(health.into()).into(),
@@ -262,7 +267,12 @@ fn snapshot_chunks_count_as_missing_but_garbage_is_only_repaired() {
     cluster.write(2, &[1]);
     cluster.snapshot();
     cluster.unlink(1).expect("exists");
-    let inodes: Vec<_> = cluster.state.garbage().map(|(_, ino)| ino).collect();
+    let inodes: Vec<_> = cluster
+        .state
+        .namespace()
+        .garbage()
+        .map(|(_, ino)| ino)
+        .collect();
     cluster.must(Command::ReleaseInodes(inodes.as_slice().into()));
     cluster.unlink(2).expect("exists");
     cluster.kill(1);
@@ -360,7 +370,9 @@ fn count_replicas(
     condition: impl Fn(&dfs_fsm::StorageNode) -> bool,
 ) -> u64 {
     let holders = state
+        .cluster()
         .nodes()
+        .iter()
         .filter(|node| chunk.replicas.contains(&node.id));
     holders.filter(|node| condition(node)).count() as u64
 }
@@ -375,8 +387,8 @@ fn verify_redundancy(state: &MetaState) {
     let mut under_replicated = Vec::new();
     let mut over_replicated = Vec::new();
     let bytes = u64::from(CHUNK_LENGTH);
-    for (id, chunk) in state.chunks(None) {
-        let wanted = u64::from(state.replication_of(chunk.subvolume));
+    for (id, chunk) in state.chunks().records_after(None) {
+        let wanted = u64::from(state.chunks().replication_of(chunk.subvolume));
         let live = count_replicas(state, &chunk, is_live);
         let counted = count_replicas(state, &chunk, |node| is_live(node) && !node.is_draining());
         let is_degraded = (1..wanted).contains(&live);
@@ -418,8 +430,8 @@ fn verify_redundancy(state: &MetaState) {
         Vec::from_iter(report.over_replicated(None)),
         over_replicated
     );
-    for node in state.nodes() {
-        let held = |id: &ChunkId| state.chunks_on(node.id, None).any(|held| held == *id);
+    for node in state.cluster().nodes().iter() {
+        let held = |id: &ChunkId| state.chunks().ids_on(node.id, None).any(|held| held == *id);
         let remaining = under_replicated.iter().filter(|(_, id)| held(id)).count();
         assert_eq!(
             report.drain_remaining(node.id).map(|totals| totals.chunks),
@@ -431,10 +443,10 @@ fn verify_redundancy(state: &MetaState) {
 /// Compares the risk report with a count over all chunks of each node.
 fn verify_risks(state: &MetaState) {
     let report = RiskReport::scan(state);
-    for node in state.nodes() {
+    for node in state.cluster().nodes().iter() {
         let mut risk = NodeRisk::default();
         let mut impact = NodeImpact::default();
-        for (_, chunk) in state.records_on(node.id, None) {
+        for (_, chunk) in state.chunks().records_on(node.id, None) {
             impact.add(state, node.id, &chunk);
             let survivors = count_replicas(state, &chunk, |other| {
                 other.id != node.id && other.is_member() && other.health == NodeLiveness::Alive
@@ -459,13 +471,20 @@ fn verify_risks(state: &MetaState) {
 /// The dead and draining nodes on which no chunk depends, with their dependency versions.
 fn removable_nodes(state: &MetaState) -> Vec<(NodeId, u64)> {
     state
+        .cluster()
         .nodes()
+        .iter()
         .filter(|node| node.replica_class() != ReplicaClass::Counted)
         .filter(|node| {
-            let mut chunks = state.records_on(node.id, None);
-            chunks.all(|(_, chunk)| !state.redundancy_of(&chunk).is_under_replicated())
+            let mut chunks = state.chunks().records_on(node.id, None);
+            chunks.all(|(_, chunk)| !state.chunks().redundancy_of(&chunk).is_under_replicated())
         })
-        .map(|node| (node.id, state.dependency_version(node.id)))
+        .map(|node| {
+            (
+                node.id,
+                state.chunks().summary().dependency_version(node.id),
+            )
+        })
         .collect()
 }
 
@@ -504,7 +523,7 @@ proptest! {
             let still_removable = removable_nodes(&cluster.state);
             for (node, version) in removable {
                 prop_assert!(
-                    cluster.state.dependency_version(node) != version
+                    cluster.state.chunks().summary().dependency_version(node) != version
                         || still_removable.contains(&(node, version)),
                     "a chunk depends on node {}, but its version is unchanged", node
                 );

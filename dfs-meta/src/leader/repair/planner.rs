@@ -71,16 +71,20 @@ pub(crate) struct MemberRequest {
 impl MemberRequest {
     fn new(metadata: &MetaState, record: &ChunkRecord) -> Option<Self> {
         let membership = record.stripe?;
-        let stored = metadata.stripe_of(record)?;
-        let mut stripe = metadata.stripe(membership.id)?;
+        let stored = metadata.chunks().stripe_of(record)?;
+        let mut stripe = metadata.chunks().stripe(membership.id)?;
         for member in &mut stripe.members {
             member.replicas = responsive(metadata, &member.replicas);
         }
         Some(Self {
             stripe,
             index: membership.index,
-            live: stored.holders(|node| metadata.replica_class(node) != ReplicaClass::Lost),
-            counted: stored.holders(|node| metadata.replica_class(node) == ReplicaClass::Counted),
+            live: stored.holders(|node| {
+                metadata.cluster().nodes().replica_class(node) != ReplicaClass::Lost
+            }),
+            counted: stored.holders(|node| {
+                metadata.cluster().nodes().replica_class(node) == ReplicaClass::Counted
+            }),
             recorded: stored.holders(|_| true),
         })
     }
@@ -88,7 +92,7 @@ impl MemberRequest {
 
 /// Returns those of `nodes` whose replicas can be read.
 pub(in crate::leader) fn responsive(metadata: &MetaState, nodes: &[NodeId]) -> Replicas {
-    let nodes = nodes.iter().filter_map(|id| metadata.node(*id));
+    let nodes = nodes.iter().filter_map(|id| metadata.cluster().node(*id));
     let readable = nodes.filter(|node| node.is_member() && node.is_responsive());
     readable.map(|node| node.id).collect()
 }
@@ -102,7 +106,7 @@ impl RepairRequest {
             sha256: record.sha256,
             replicas: record.replicas.iter().copied().collect(),
             sources: responsive(metadata, &record.replicas),
-            redundancy: metadata.redundancy_of(record),
+            redundancy: metadata.chunks().redundancy_of(record),
             urgent: is_urgent(metadata, record),
             is_new: false,
             member: MemberRequest::new(metadata, record),
@@ -133,12 +137,17 @@ impl RepairRequest {
 
 /// Returns whether a chunk is endangered if only the replicas on responsive nodes count.
 pub(super) fn is_urgent(metadata: &MetaState, record: &ChunkRecord) -> bool {
-    let readable = metadata.redundancy_among(record, StorageNode::is_responsive);
+    let readable = metadata
+        .chunks()
+        .redundancy_among(record, StorageNode::is_responsive);
     // An intact member of an endangered stripe gains more from a rebuild of the others.
     readable.level() == RedundancyLevel::Endangered
         && (record.stripe.is_none()
             || responsive(metadata, &record.replicas).is_empty()
-            || metadata.redundancy_of(record).is_under_replicated())
+            || metadata
+                .chunks()
+                .redundancy_of(record)
+                .is_under_replicated())
 }
 
 /// Why a chunk gets no repair job now.

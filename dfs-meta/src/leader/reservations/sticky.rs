@@ -21,6 +21,8 @@ pub(super) struct RemovingUser {
 impl RemovingUser {
     pub(super) fn new(metadata: &MetaState, session: SessionId, uid: u32) -> Self {
         let identity = metadata
+            .cluster()
+            .sessions()
             .restricted_credential(session)
             .map_or(IdentityMapping::Trusted, |credential| {
                 credential.scope.identity
@@ -39,6 +41,7 @@ impl RemovingUser {
         !is_exempt
             && name.is_vacated()
             && metadata
+                .namespace()
                 .getattr(name.entry.dir)
                 .is_ok_and(|dir| dir.mode & MODE_STICKY != 0 && !self.acts_as(dir.uid))
     }

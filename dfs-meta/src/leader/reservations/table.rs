@@ -106,7 +106,7 @@ impl MutationId {
     /// client would take a change that has happened for one that has failed.
     #[must_use]
     pub fn is_applied(self, metadata: &MetaState) -> bool {
-        let session = metadata.session(self.session);
+        let session = metadata.cluster().session(self.session);
         session.is_some_and(|session| session.has_outcome(self.seq))
     }
 }
@@ -234,7 +234,9 @@ impl ReservationTable {
     #[must_use]
     pub fn new(metadata: &MetaState, settings: &LeaderSettings, term_start: Instant) -> Self {
         let awaited = metadata
+            .cluster()
             .sessions()
+            .iter()
             .filter(|session| session.has_leased_inodes)
             .map(|session| session.id)
             .collect();
@@ -276,7 +278,7 @@ impl ReservationTable {
         if parent.mode & MODE_SETGID != 0 {
             reservation.gid = parent.gid;
         }
-        let default_acl = metadata.default_acl(request.parent);
+        let default_acl = metadata.namespace().default_acl(request.parent);
         let permissions =
             InitialPermissions::new(request.mode, request.umask, default_acl.as_ref());
         reservation.mode = permissions.mode;
@@ -287,13 +289,16 @@ impl ReservationTable {
             // A retry: a session that shares the reservation has committed the file since.
             return Attempt::Done(Ok(ReserveOutcome::Reserved(reservation)));
         }
-        if let Ok(existing) = metadata.lookup(request.parent, &request.name) {
+        if let Ok(existing) = metadata.namespace().lookup(request.parent, &request.name) {
             return Attempt::Done(match mode {
                 CreateMode::Exclusive => Err(name_taken(request)),
                 CreateMode::Shared => Ok(ReserveOutcome::Existing(existing)),
             });
         }
-        if let Err(error) = metadata.check_creatable(request.parent, &request.name) {
+        if let Err(error) = metadata
+            .namespace()
+            .check_creatable(request.parent, &request.name)
+        {
             return Attempt::Done(Err(LeaderError::Rejected(error)));
         }
         let entry = entry_of(request);
@@ -304,7 +309,7 @@ impl ReservationTable {
             if mode == CreateMode::Exclusive && earlier.ino != request.ino {
                 return Attempt::Done(Err(name_taken(request)));
             }
-            if let Some(credential) = metadata.restricted_credential(session)
+            if let Some(credential) = metadata.cluster().sessions().restricted_credential(session)
                 && !may_share(credential, earlier)
             {
                 let code = ErrorCode::PermissionDenied;
@@ -338,10 +343,11 @@ impl ReservationTable {
                 bytes: 0,
                 inodes: 1,
             };
-            return metadata.check_quota(target, new_file);
+            return metadata.namespace().check_quota(target, new_file);
         };
         let source = hold.entry.dir;
-        if subvolume_id(metadata, source) != target && metadata.getattr(source).is_ok() {
+        if subvolume_id(metadata, source) != target && metadata.namespace().getattr(source).is_ok()
+        {
             return Err(ApplyError::CrossSubvolume {
                 ino: request.ino,
                 parent: request.parent,
@@ -357,7 +363,7 @@ impl ReservationTable {
         session: SessionId,
         request: &'r NameReservation,
     ) -> Result<Cow<'r, NameReservation>, ApplyError> {
-        let Some(credential) = metadata.restricted_credential(session) else {
+        let Some(credential) = metadata.cluster().sessions().restricted_credential(session) else {
             return Ok(Cow::Borrowed(request));
         };
         let checker = AccessChecker::new(metadata, credential);
@@ -382,10 +388,10 @@ impl ReservationTable {
         ino: InodeId,
         entry: &DentryName,
     ) -> bool {
-        let Some(credential) = metadata.restricted_credential(session) else {
+        let Some(credential) = metadata.cluster().sessions().restricted_credential(session) else {
             return true;
         };
-        metadata.is_leased_to(credential.id, ino)
+        metadata.namespace().is_leased_to(credential.id, ino)
             || self.holds(session, ino)
             || self
                 .live_reservation(metadata, entry)
@@ -449,6 +455,7 @@ impl ReservationTable {
         // The state machine responds to these with a cached result or an error, and changes
         // nothing.
         let is_decided = metadata
+            .cluster()
             .session(session)
             .is_none_or(|session| seq <= session.acked || session.has_outcome(seq));
         if is_decided {
@@ -459,6 +466,8 @@ impl ReservationTable {
         }
 
         let checker = metadata
+            .cluster()
+            .sessions()
             .restricted_credential(session)
             .map(|credential| AccessChecker::new(metadata, credential));
         // The credential may have gained access to further names since they were first locked.
@@ -517,7 +526,7 @@ impl ReservationTable {
     ) -> Option<ApplyError> {
         let code = match condition {
             NameCondition::OwnedBy(user) => {
-                let owner = match metadata.lookup(entry.dir, &entry.name) {
+                let owner = match metadata.namespace().lookup(entry.dir, &entry.name) {
                     Ok(attr) => attr.uid,
                     Err(_) => self.live_reservation(metadata, entry)?.uid,
                 };
@@ -551,7 +560,7 @@ impl ReservationTable {
                 .check_writable_directory(InodeId(new.parent))
                 .is_ok()
         });
-        if checker.is_some() && metadata.getattr(ino).is_err() {
+        if checker.is_some() && metadata.namespace().getattr(ino).is_err() {
             // No reservation has the parent 0, so only the session's own numbers remain.
             let parent = if is_writable { new.parent } else { 0 };
             if !self.may_create(metadata, session, ino, &entry_key(parent, &new.name)) {
@@ -574,11 +583,11 @@ impl ReservationTable {
             return;
         };
         let ino = InodeId(file.ino);
-        let is_uncontested = metadata.claim(InodeId(new.parent)) == Some(claim)
+        let is_uncontested = metadata.namespace().claim(InodeId(new.parent)) == Some(claim)
             && self
                 .live_reservation(metadata, &entry_key(new.parent, &new.name))
                 .is_none();
-        if self.holds(session, ino) || is_uncontested || metadata.getattr(ino).is_ok() {
+        if self.holds(session, ino) || is_uncontested || metadata.namespace().getattr(ino).is_ok() {
             file.precondition = None;
         } else if new.link() == Link::Shared {
             // The file is no lock, so it only needs a free name. It must not go to the trash unnoticed.
@@ -642,7 +651,7 @@ impl ReservationTable {
         let is_taken = self
             .live_reservation(metadata, &entry_key(new.parent, &new.name))
             .is_some_and(|reservation| reservation.ino != ino);
-        if !is_taken || metadata.getattr(ino).is_ok() {
+        if !is_taken || metadata.namespace().getattr(ino).is_ok() {
             return;
         }
         let refused = || v1::FileCommit::from(&FileCommit::new(REFUSED_INODE));
@@ -665,7 +674,7 @@ impl ReservationTable {
         }
         for (session, ino) in locks.created {
             if let Some(hold) = self.hold(session, ino)
-                && metadata.getattr(ino).is_ok()
+                && metadata.namespace().getattr(ino).is_ok()
             {
                 self.remove_name(&hold.entry.clone());
             }
@@ -674,7 +683,7 @@ impl ReservationTable {
             // A rename or a replacing commit has given a reserved name to another inode.
             if let LockTarget::Entry(entry) = target
                 && self.names.contains_key(&entry)
-                && metadata.lookup(entry.dir, &entry.name).is_ok()
+                && metadata.namespace().lookup(entry.dir, &entry.name).is_ok()
             {
                 for hold in self.remove_name(&entry) {
                     self.ended.put(hold, ());
@@ -761,9 +770,12 @@ impl ReservationTable {
         let entry = entry_of(reservation);
         self.has_room(metadata, session)
             && check_request(metadata, session, reservation).is_ok()
-            && metadata.check_creatable(entry.dir, &entry.name).is_ok()
+            && metadata
+                .namespace()
+                .check_creatable(entry.dir, &entry.name)
+                .is_ok()
             && is_live(metadata, reservation)
-            && metadata.lookup(entry.dir, &entry.name).is_err()
+            && metadata.namespace().lookup(entry.dir, &entry.name).is_err()
             && self
                 .live_reservation(metadata, &entry)
                 .is_none_or(|other| other.ino == ino)
@@ -778,11 +790,11 @@ impl ReservationTable {
     /// Drops the reservations of sessions that are not in `metadata`.
     pub fn drop_ended_sessions(&mut self, metadata: &MetaState) {
         self.awaited
-            .retain(|session| metadata.session(*session).is_some());
+            .retain(|session| metadata.cluster().session(*session).is_some());
         let ended: Vec<(SessionId, InodeId)> = self
             .holds
             .iter()
-            .filter(|(session, _)| metadata.session(**session).is_none())
+            .filter(|(session, _)| metadata.cluster().session(**session).is_none())
             .flat_map(|(session, holds)| holds.keys().map(|ino| (*session, *ino)))
             .collect();
         for (session, ino) in ended {
@@ -824,8 +836,13 @@ impl ReservationTable {
             return true;
         }
         let count = |session| self.holds.get(&session).map_or(0, BTreeMap::len);
-        let held = match metadata.restricted_credential(session) {
-            Some(credential) => metadata.sessions_of(credential.id).map(count).sum(),
+        let held = match metadata.cluster().sessions().restricted_credential(session) {
+            Some(credential) => metadata
+                .cluster()
+                .sessions()
+                .of_credential(credential.id)
+                .map(count)
+                .sum(),
             None => count(session),
         };
         self.hold_count < RESERVATIONS_MAX && held < SESSION_RESERVATIONS_MAX
@@ -927,7 +944,7 @@ impl NameCondition {
             }
             // The lock on the entry keeps any other directory from taking its name in the meantime.
             if matches!(name.old, OldEntry::Removed | OldEntry::Detached)
-                && let Ok(dir) = metadata.lookup(entry.dir, &entry.name)
+                && let Ok(dir) = metadata.namespace().lookup(entry.dir, &entry.name)
                 && dir.kind == FileKind::Directory
             {
                 targets.push(LockTarget::Directory(dir.ino));
@@ -948,10 +965,12 @@ fn entry_locks(footprint: &Footprint) -> impl Iterator<Item = LockTarget> {
 /// Reads the records on which the decision about a reservation depends. Calling this before the table
 /// is locked keeps a cache miss from delaying other requests.
 pub fn prefetch_reservation(metadata: &MetaState, session: SessionId, request: &NameReservation) {
-    _ = metadata.getattr(request.ino);
-    _ = metadata.lookup(request.parent, &request.name);
-    _ = metadata.check_creatable(request.parent, &request.name);
-    if let Some(credential) = metadata.restricted_credential(session) {
+    _ = metadata.namespace().getattr(request.ino);
+    _ = metadata.namespace().lookup(request.parent, &request.name);
+    _ = metadata
+        .namespace()
+        .check_creatable(request.parent, &request.name);
+    if let Some(credential) = metadata.cluster().sessions().restricted_credential(session) {
         _ = AccessChecker::new(metadata, credential).authorize_reservation(request);
     }
 }
@@ -968,18 +987,19 @@ fn check_request(
     session: SessionId,
     request: &NameReservation,
 ) -> Result<Attr, LeaderError> {
-    if metadata.session(session).is_none() {
+    if metadata.cluster().session(session).is_none() {
         return Err(LeaderError::SessionExpired { session });
     }
     let ino = request.ino;
     let is_other_kind = metadata
+        .namespace()
         .getattr(ino)
         .is_ok_and(|attr| attr.kind != FileKind::File);
-    if !metadata.is_inode_allocated(ino) || is_other_kind {
+    if !metadata.namespace().is_inode_allocated(ino) || is_other_kind {
         return Err(LeaderError::Rejected(ApplyError::InodeNotLeased { ino }));
     }
     dfs_types::name::check(&request.name)
-        .and_then(|()| metadata.getattr(request.parent))
+        .and_then(|()| metadata.namespace().getattr(request.parent))
         .and_then(|parent| match parent.kind {
             FileKind::Directory => Ok(parent),
             _ => Err(ErrorCode::NotDirectory),
@@ -994,11 +1014,11 @@ fn may_share(credential: &Credential, reservation: &NameReservation) -> bool {
 }
 
 fn is_live(metadata: &MetaState, reservation: &NameReservation) -> bool {
-    metadata.link_state(reservation.ino).is_none()
+    metadata.namespace().link_state(reservation.ino).is_none()
 }
 
 fn subvolume_id(metadata: &MetaState, dir: InodeId) -> SubvolumeId {
-    let subvolume = metadata.subvolume_of(dir);
+    let subvolume = metadata.namespace().subvolume_of(dir);
     subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id)
 }
 

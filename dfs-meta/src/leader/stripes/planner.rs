@@ -179,11 +179,11 @@ impl<'a> StripePlanner<'a> {
         let metadata = self.metadata;
         let mut members = Vec::new();
         for id in chunks {
-            let record = metadata.chunk(*id).ok_or(TaskObstacle::Outdated)?;
+            let record = metadata.chunks().get(*id).ok_or(TaskObstacle::Outdated)?;
             let readable = responsive(metadata, &record.replicas);
             if readable.is_empty()
                 || record.stripe.is_some_and(|old| !replaces.contains(&old.id))
-                || metadata.erasure_scheme_of(record.subvolume) != Some(scheme)
+                || metadata.chunks().erasure_scheme_of(record.subvolume) != Some(scheme)
                 || self.table.is_busy(*id)
                 || self.table.is_deleting(*id, &record.replicas)
             {
@@ -243,7 +243,7 @@ impl<'a> StripePlanner<'a> {
     fn relieved_nodes(&self, stripe: &Stripe, replaces: &[StripeId]) -> Vec<NodeId> {
         let old_members = replaces
             .iter()
-            .flat_map(|id| self.metadata.stripe_members(*id));
+            .flat_map(|id| self.metadata.chunks().stripe_members(*id));
         let released = old_members.flat_map(|(_, chunk)| chunk.replicas.to_vec());
         let replicas = stripe
             .data()
@@ -312,9 +312,10 @@ impl<'a> StripePlanner<'a> {
         rng: &mut impl Rng,
     ) -> Result<StripeSpec, TaskObstacle> {
         let metadata = self.metadata;
-        let mut stripe = metadata.stripe(id).ok_or(TaskObstacle::Outdated)?;
+        let mut stripe = metadata.chunks().stripe(id).ok_or(TaskObstacle::Outdated)?;
         let mut outputs = Vec::new();
-        for (index, (chunk, record)) in metadata.stripe_members(id).into_iter().enumerate() {
+        for (index, (chunk, record)) in metadata.chunks().stripe_members(id).into_iter().enumerate()
+        {
             if self.table.is_busy(chunk) || self.table.is_deleting(chunk, &record.replicas) {
                 return Err(TaskObstacle::Outdated);
             }
@@ -323,10 +324,11 @@ impl<'a> StripePlanner<'a> {
                 continue;
             }
             let mut holders = record.replicas.to_vec();
-            let is_counted =
-                |node: &&NodeId| metadata.replica_class(**node) == ReplicaClass::Counted;
+            let is_counted = |node: &&NodeId| {
+                metadata.cluster().nodes().replica_class(**node) == ReplicaClass::Counted
+            };
             let counted = holders.iter().filter(is_counted).count();
-            for _ in counted..metadata.replication_of(record.subvolume) as usize {
+            for _ in counted..metadata.chunks().replication_of(record.subvolume) as usize {
                 let target = self.choose_target(chunk, record.length, &holders, rng);
                 let target = target.ok_or(TaskObstacle::NoSpace)?;
                 holders.push(target);

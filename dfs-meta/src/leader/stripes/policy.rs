@@ -26,8 +26,8 @@ pub(crate) async fn preview(
     policy: ErasurePolicy,
 ) -> Result<v1::SetErasureResponse, RpcError> {
     let metadata = leader.term.read_linearizable(MetaState::clone).await?;
-    let inherited = match metadata.subvolume(subvolume) {
-        Some(own) => metadata.erasure_scheme_of(own.parent),
+    let inherited = match metadata.namespace().subvolume(subvolume) {
+        Some(own) => metadata.chunks().erasure_scheme_of(own.parent),
         None if subvolume == SubvolumeId::NONE => None,
         None => {
             let error = ApplyError::UnknownSubvolume { id: subvolume };
@@ -36,7 +36,7 @@ pub(crate) async fn preview(
     };
     let scheme = policy.mode.map_or(inherited, ErasureMode::scheme);
     let (space, stored_bytes_after) = estimate_space(&metadata, subvolume, scheme);
-    if scheme == metadata.erasure_scheme_of(subvolume) {
+    if scheme == metadata.chunks().erasure_scheme_of(subvolume) {
         return Ok(space);
     }
     let candidates = leader.placement.candidates(&metadata);
@@ -91,16 +91,18 @@ fn estimate_space(
 ) -> (v1::SetErasureResponse, u64) {
     let mut stored_bytes_after = 0;
     let mut space = v1::SetErasureResponse {
-        chunk_bytes_min: metadata.settings().encoded_bytes_min(),
+        chunk_bytes_min: metadata.cluster().settings().encoded_bytes_min(),
         ..v1::SetErasureResponse::default()
     };
-    for (group, _, totals) in metadata.chunk_groups() {
-        let governing = metadata.subvolume_of_group(group);
+    for (group, _, totals) in metadata.chunks().summary().groups() {
+        let governing = metadata.chunks().subvolume_of_group(group);
         let deciding = metadata
+            .namespace()
+            .subvolumes()
             .lineage(governing.map_or(SubvolumeId::NONE, |own| own.id))
             .find(|outer| outer.id == subvolume || outer.policy.erasure.mode.is_some());
         let is_affected = deciding.map_or(SubvolumeId::NONE, |outer| outer.id) == subvolume;
-        let replicas = metadata.replication_of(group.subvolume);
+        let replicas = metadata.chunks().replication_of(group.subvolume);
         match group.role {
             _ if !is_affected => continue,
             ChunkRole::Small => continue,

@@ -70,7 +70,7 @@ struct ChunkClass {
 
 impl ChunkClass {
     fn new(metadata: &MetaState, scheme: ErasureScheme, chunk: &ChunkRecord) -> Self {
-        let subvolume = metadata.subvolume_of_group(ChunkGroup::of(chunk));
+        let subvolume = metadata.chunks().subvolume_of_group(ChunkGroup::of(chunk));
         Self {
             subvolume: subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id),
             scheme,
@@ -128,7 +128,7 @@ pub(super) struct StripeSurvey {
 impl StripeSurvey {
     /// The number of chunks from which a complete survey of `metadata` starts.
     pub(super) fn size(metadata: &MetaState) -> u64 {
-        let groups = metadata.chunk_groups();
+        let groups = metadata.chunks().summary().groups();
         let selected = groups.filter(|(group, ..)| may_need_work(metadata, *group));
         selected.map(|(_, _, totals)| totals.chunks).sum()
     }
@@ -143,8 +143,12 @@ impl StripeSurvey {
         seed: u64,
     ) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut groups: Vec<ChunkGroup> =
-            metadata.chunk_groups().map(|(group, ..)| group).collect();
+        let mut groups: Vec<ChunkGroup> = metadata
+            .chunks()
+            .summary()
+            .groups()
+            .map(|(group, ..)| group)
+            .collect();
         groups.dedup();
         groups.retain(|group| may_need_work(metadata, *group));
         groups.shuffle(&mut rng);
@@ -226,11 +230,14 @@ impl StripeSurvey {
 }
 
 fn basis_of(metadata: &MetaState) -> (u64, u64) {
-    (metadata.chunks_version(), metadata.last_event())
+    (
+        metadata.chunks().summary().chunks_version(),
+        metadata.cluster().events().last_seq(),
+    )
 }
 
 fn may_need_work(metadata: &MetaState, group: ChunkGroup) -> bool {
-    let policy = || metadata.erasure_scheme_of(group.subvolume);
+    let policy = || metadata.chunks().erasure_scheme_of(group.subvolume);
     match group.role {
         ChunkRole::Small | ChunkRole::Parity(_) => false,
         ChunkRole::Large => policy().is_some(),
@@ -266,19 +273,19 @@ impl Surveyor<'_> {
 
     fn visit_replicated(&mut self, group: ChunkGroup, first: ChunkId) {
         let metadata = self.metadata;
-        let Some(scheme) = metadata.erasure_scheme_of(group.subvolume) else {
+        let Some(scheme) = metadata.chunks().erasure_scheme_of(group.subvolume) else {
             return;
         };
         if !self.is_placeable(scheme) {
             return;
         }
-        let mut after_s = metadata.erasure_after_s(group.subvolume);
-        if u32::from(group.replicas) < metadata.replication_of(group.subvolume) {
+        let mut after_s = metadata.chunks().erasure_after_s(group.subvolume);
+        if u32::from(group.replicas) < metadata.chunks().replication_of(group.subvolume) {
             after_s = after_s.max(REPLICATION_TIME_S);
         }
         let mut file: Option<InodeId> = None;
         let mut of_file: BTreeMap<ChunkClass, Vec<ChunkId>> = BTreeMap::new();
-        for (id, chunk) in metadata.records_around(group, first) {
+        for (id, chunk) in metadata.chunks().records_around(group, first) {
             if self.survey.tasks.len() >= STRIPES_MAX {
                 return;
             }
@@ -321,7 +328,7 @@ impl Surveyor<'_> {
     }
 
     fn visit_members(&mut self, group: ChunkGroup, first: ChunkId) {
-        for (_, chunk) in self.metadata.records_around(group, first) {
+        for (_, chunk) in self.metadata.chunks().records_around(group, first) {
             let found = match group.role {
                 ChunkRole::Data(_) => self.mismatched.len(),
                 _ => self.sparse_count,
@@ -342,7 +349,7 @@ impl Surveyor<'_> {
     /// Lists a stripe for the work that it needs. Returns `false` if it needs none, or cannot get it.
     fn classify(&mut self, id: StripeId, scheme: ErasureScheme) -> bool {
         let metadata = self.metadata;
-        let members = metadata.stripe_members(id);
+        let members = metadata.chunks().stripe_members(id);
         self.survey.records += members.len() as u64;
         let needed: Vec<&(ChunkId, ChunkRecord)> = (members.iter())
             .filter(|(_, chunk)| chunk.need() == MemberNeed::Content)
@@ -357,7 +364,7 @@ impl Surveyor<'_> {
         let data_count = members.len() - scheme.parity() as usize;
         let policies = needed
             .iter()
-            .map(|(_, chunk)| metadata.erasure_scheme_of(chunk.subvolume));
+            .map(|(_, chunk)| metadata.chunks().erasure_scheme_of(chunk.subvolume));
         if let Some(policy) = policies.into_iter().find(|policy| *policy != Some(scheme)) {
             let readable = members.iter().filter(|(_, chunk)| is_readable(chunk));
             let is_possible = (are_readable || readable.count() >= data_count)
@@ -366,8 +373,8 @@ impl Surveyor<'_> {
             self.mismatched.extend(is_possible.then_some(id));
             return is_possible;
         }
-        let is_live = |node| metadata.replica_class(node) != ReplicaClass::Lost;
-        let stripe = metadata.stripe_of(longest);
+        let is_live = |node| metadata.cluster().nodes().replica_class(node) != ReplicaClass::Lost;
+        let stripe = metadata.chunks().stripe_of(longest);
         let is_broken = stripe.is_some_and(|stripe| !stripe.holders(is_live).is_decodable());
         let is_sparse = members.len() * scheme.data() as usize * REPACK_DIVISOR
             > needed.len() * scheme.width() as usize * (REPACK_DIVISOR + 1);
@@ -394,7 +401,7 @@ impl Surveyor<'_> {
         let mut slots: BTreeMap<ChunkClass, Vec<&mut ChunkId>> = BTreeMap::new();
         for task in &mut self.survey.tasks {
             if let StripeTask::Encode { scheme, chunks, .. } = task
-                && let Some(first) = metadata.chunk(chunks[0])
+                && let Some(first) = metadata.chunks().get(chunks[0])
             {
                 let class = ChunkClass::new(metadata, *scheme, &first);
                 slots.entry(class).or_default().extend(chunks);

@@ -88,7 +88,7 @@ impl Tree {
         let (name, ancestors) = parts.split_last().expect("a path has a name");
         let mut parent = InodeId::ROOT;
         for part in ancestors {
-            parent = match self.state.lookup(parent, part) {
+            parent = match self.state.namespace().lookup(parent, part) {
                 Ok(attr) if attr.kind == FileKind::Directory => attr.ino,
                 Ok(_) => return false,
                 Err(_) => {

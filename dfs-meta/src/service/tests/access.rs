@@ -538,19 +538,22 @@ impl Attacker {
 fn describe(cluster: &TestCluster, inodes: &[u64]) -> Vec<String> {
     cluster.raft().read_local(|state| {
         let described = inodes.iter().copied().map(InodeId).map(|ino| {
-            let entries = state.readdir(ino, b"", 100).map(|page| page.entries);
+            let entries = state
+                .namespace()
+                .readdir(ino, b"", 100)
+                .map(|page| page.entries);
             let names: Vec<_> = entries
                 .into_iter()
                 .flatten()
                 .map(|entry| entry.name)
                 .collect();
-            let extents: Vec<_> = state.extents(ino, 0).collect();
-            let xattrs = state.listxattr(ino);
+            let extents: Vec<_> = state.namespace().extents(ino, 0).collect();
+            let xattrs = state.namespace().listxattr(ino);
             format!(
                 "{:?}",
                 (
-                    state.getattr(ino),
-                    state.trashed(ino),
+                    state.namespace().getattr(ino),
+                    state.namespace().trashed(ino),
                     names,
                     extents,
                     xattrs

@@ -26,11 +26,16 @@ async fn chunks_of_a_backup_are_held_and_repaired() {
     backup::skip_header(&mut source).expect("backup has a header");
     let saved = crate::test_support::read_records(source);
     let ino = saved
+        .namespace()
         .lookup(InodeId::ROOT, b"log")
         .expect("file is in the backup")
         .ino;
     assert_eq!(
-        saved.extents(ino, 0).next().map(|extent| extent.chunk),
+        saved
+            .namespace()
+            .extents(ino, 0)
+            .next()
+            .map(|extent| extent.chunk),
         Some(old)
     );
 
@@ -40,7 +45,7 @@ async fn chunks_of_a_backup_are_held_and_repaired() {
         .expect("commits");
     let state = cluster.raft().read_local(Clone::clone);
     assert_eq!(
-        state.chunk(old).map(|chunk| chunk.usage()),
+        state.chunks().get(old).map(|chunk| chunk.usage()),
         Some(ChunkUsage::Backup)
     );
     let leader = cluster.controller().leader().await.expect("leads");

@@ -80,7 +80,9 @@ async fn client_uses_only_chunks_that_it_wrote_or_may_read() {
         let response = client.send(10, op).await.expect("commits");
         assert_eq!(commit_results(&response), [Ok(ino)]);
     }
-    let recorded = cluster.raft().read_local(|state| state.chunk_ref(chunk));
+    let recorded = cluster
+        .raft()
+        .read_local(|state| state.chunks().chunk_ref(chunk));
     let replicas = recorded.expect("recorded").replicas;
     assert!(
         !replicas.contains(&NodeId(4)),

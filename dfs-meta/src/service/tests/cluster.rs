@@ -129,7 +129,7 @@ impl TestCluster {
         let handle = cluster.node.handle();
         for _ in 0..12_000 {
             let is_formed = handle
-                .read_linearizable(|state| state.cluster_id().is_some())
+                .read_linearizable(|state| state.cluster().id().is_some())
                 .await;
             // A leader that began after `add_storage` would wait for those nodes to report.
             if is_formed == Ok(true) && cluster.controller.try_leader().is_ok() {

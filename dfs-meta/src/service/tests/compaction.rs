@@ -167,7 +167,7 @@ impl Scenario {
 
     fn extents(&self) -> Vec<FileExtent> {
         let raft = self.cluster.raft();
-        raft.read_local(|state| state.extents(self.ino, 0).collect())
+        raft.read_local(|state| state.namespace().extents(self.ino, 0).collect())
     }
 }
 

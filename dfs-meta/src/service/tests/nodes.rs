@@ -749,7 +749,9 @@ async fn unlinked_files_are_collected_unless_pinned() {
     nodes.until_released(&cluster, &mut client, 1).await;
     nodes
         .until(&cluster, &[], |_| {
-            let record = cluster.raft().read_local(|state| state.chunk(kept_chunk));
+            let record = cluster
+                .raft()
+                .read_local(|state| state.chunks().get(kept_chunk));
             record.is_some_and(|record| record.replicas.len() == 3)
         })
         .await;

@@ -85,7 +85,13 @@ async fn large_scan_runs_in_the_background_and_records_an_event() {
         endangered: count,
         missing: 0,
     };
-    let is_recorded = |state: &MetaState| state.events_after(0).any(|event| event.kind == expected);
+    let is_recorded = |state: &MetaState| {
+        state
+            .cluster()
+            .events()
+            .after(0)
+            .any(|event| event.kind == expected)
+    };
     wait_until(async || cluster.raft().read_local(is_recorded)).await;
     cluster.stop().await;
 }
@@ -100,7 +106,7 @@ async fn leader_drops_all_replicas_of_a_removed_node() {
         Command::Administer(v1::LogAdminister::new(node, action)),
     )
     .await;
-    let is_forgotten = |state: &MetaState| state.replicas_on(node).chunks == 0;
+    let is_forgotten = |state: &MetaState| state.chunks().summary().replicas_on(node).chunks == 0;
     wait_until(async || cluster.raft().read_local(is_forgotten)).await;
     let chunks = cluster.status().await.chunks.expect("present");
     assert_eq!(chunks.under_replicated, count);

@@ -105,7 +105,7 @@ async fn name_of_cancelled_mutation_stays_locked_until_its_outcome_is_known() {
             .expect("creates");
         let exists = cluster
             .raft()
-            .read_local(|state| state.lookup(InodeId::ROOT, &name).is_ok());
+            .read_local(|state| state.namespace().lookup(InodeId::ROOT, &name).is_ok());
         assert_ne!(exists, reserved.is_ok(), "{yields} yields: {reserved:?}");
         applied += u64::from(exists);
     }

@@ -61,9 +61,11 @@ pub(super) async fn refresh(address: String, credentials: &Credentials) -> Resul
 pub(super) fn audit_trail(raft: &RaftHandle) -> Vec<String> {
     raft.read_local(|state| {
         state
-            .events_after(0)
+            .cluster()
+            .events()
+            .after(0)
             .filter(|event| matches!(event.kind, EventKind::Audit { .. }))
-            .map(|event| state.describe_event(event).text)
+            .map(|event| state.cluster().describe_event(event).text)
             .collect()
     })
 }
@@ -73,7 +75,7 @@ async fn start() -> TestCluster {
     let cluster = TestCluster::start(fast_settings()).await;
     wait_until("the leader has announced itself", || {
         cluster.raft().read_local(|state| {
-            let mut events = state.events_after(0);
+            let mut events = state.cluster().events().after(0);
             events.any(|event| matches!(event.kind, EventKind::LeaderChanged { .. }))
         })
     })
@@ -253,7 +255,10 @@ async fn refresh_appends_an_entry_only_for_a_change() {
     let client = cluster.client_credentials(AccessScope::default());
     let recorded_expiry = || {
         cluster.raft().read_local(|state| {
-            let record = state.security().credential(client.credential().id);
+            let record = state
+                .cluster()
+                .security()
+                .credential(client.credential().id);
             record.map(|record| record.expires_ns)
         })
     };
@@ -331,7 +336,9 @@ async fn leader_applies_the_lifetime_rotates_keys_and_prunes_tokens() {
     store_token(&cluster, "recent", wall_clock_ns() - 1, false).await;
     cluster.raft().set_clock_ahead(DAY * 2);
     wait_until("the security state is maintained", || {
-        let security = cluster.raft().read_local(|state| state.security().clone());
+        let security = cluster
+            .raft()
+            .read_local(|state| state.cluster().security().clone());
         security.keys().certificate_lifetime_s == DAY.as_secs()
             && security.keys().capability_keys.len() == 2
             && security.tokens().count() == 1
@@ -344,7 +351,7 @@ async fn leader_applies_the_lifetime_rotates_keys_and_prunes_tokens() {
 async fn expired_credentials_stay_listed_until_the_cluster_is_back() {
     let cluster = TestCluster::start(fast_settings()).await;
     // A round that seeds the keys does not prune.
-    let is_seeded = |state: &dfs_fsm::MetaState| state.security().is_seeded();
+    let is_seeded = |state: &dfs_fsm::MetaState| state.cluster().security().is_seeded();
     wait_until("the keys are seeded", || {
         cluster.raft().read_local(is_seeded)
     })
@@ -368,13 +375,14 @@ async fn expired_credentials_stay_listed_until_the_cluster_is_back() {
     let tokens = || {
         cluster
             .raft()
-            .read_local(|state| state.security().tokens().count())
+            .read_local(|state| state.cluster().security().tokens().count())
     };
     apply(&cluster, record(1)).await;
     store_token(&cluster, "ancient", 1, false).await;
     leader.security().tick().await.expect("runs");
     assert_eq!(tokens(), 1);
-    let is_listed = |state: &dfs_fsm::MetaState| state.security().credential(storage.id).is_some();
+    let is_listed =
+        |state: &dfs_fsm::MetaState| state.cluster().security().credential(storage.id).is_some();
     assert!(cluster.raft().read_local(is_listed));
 
     apply(&cluster, record(i64::MAX)).await;
@@ -532,7 +540,10 @@ async fn time_and_certificates_follow_the_majority_of_the_members() {
         assert_eq!(days_from_start(response.now_ns), days);
         assert_eq!(days_from_start(cluster.raft().now_ns()), days.max(0));
         let expires_ns = cluster.raft().read_local(|state| {
-            let record = state.security().credential(second.credential().id);
+            let record = state
+                .cluster()
+                .security()
+                .credential(second.credential().id);
             record.expect("recorded").expires_ns
         });
         assert_eq!(days_from_start(expires_ns), days + 30);

@@ -98,7 +98,7 @@ async fn cluster_grows_unattended_and_rotates_its_authority() {
     let newest = Some(dfs_types::checksum::sha256(&authority.certificate));
     wait_until("the nodes and the administrator have confirmed", || {
         raft.read_local(|state| {
-            let records = state.security().credentials();
+            let records = state.cluster().security().credentials();
             records
                 .filter(|record| record.confirmed_authority == newest)
                 .count()

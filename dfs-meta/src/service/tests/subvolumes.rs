@@ -204,7 +204,7 @@ impl Fixture {
 
     async fn wait_until_converted(&mut self, id: u32) {
         self.wait_until("the conversion is finished", |state| {
-            let subvolume = state.subvolume(SubvolumeId(id));
+            let subvolume = state.namespace().subvolume(SubvolumeId(id));
             !subvolume.expect("exists").is_converting()
         })
         .await;
@@ -304,7 +304,7 @@ impl Fixture {
 
     fn has_chunk(&self, n: u8) -> bool {
         let raft = self.cluster.raft();
-        raft.read_local(|state| state.chunk(chunk(n)).is_some())
+        raft.read_local(|state| state.chunks().get(chunk(n)).is_some())
     }
 
     fn fail_over(&self) {
@@ -497,7 +497,7 @@ async fn snapshot_retains_data_until_it_is_deleted_and_reclaimed() {
     }
 
     fixture.run(unlink(root, "removed")).await;
-    let is_released = |state: &MetaState| state.getattr(InodeId(removed)).is_err();
+    let is_released = |state: &MetaState| state.namespace().getattr(InodeId(removed)).is_err();
     fixture
         .wait_until("the file is released", is_released)
         .await;
@@ -519,8 +519,9 @@ async fn snapshot_retains_data_until_it_is_deleted_and_reclaimed() {
         let deleted = fixture.cluster.admin().delete_snapshot(request).await;
         deleted.expect("deletes");
     }
-    let is_reclaimed =
-        |state: &MetaState| !state.is_reclaiming() && state.chunk(chunk(1)).is_none();
+    let is_reclaimed = |state: &MetaState| {
+        !state.namespace().subvolumes().is_reclaiming() && state.chunks().get(chunk(1)).is_none()
+    };
     fixture.wait_until("the space is free", is_reclaimed).await;
     assert!(fixture.has_chunk(2));
     assert_eq!(fixture.snapshots(id).await, []);
@@ -623,8 +624,11 @@ async fn schedule_rotates_snapshots_across_failovers_and_clock_jumps() {
             fixture.cluster.raft().set_clock_ahead(day);
         }
         let is_rotated = |state: &MetaState| {
-            state.snapshots(id).any(|snapshot| snapshot.id.0 > newest)
-                && state.snapshots(id).count() <= 3
+            state
+                .namespace()
+                .snapshots(id)
+                .any(|snapshot| snapshot.id.0 > newest)
+                && state.namespace().snapshots(id).count() <= 3
         };
         fixture.wait_until("a snapshot is taken", is_rotated).await;
         let snapshots = fixture.snapshots(subvolume).await;
@@ -890,7 +894,7 @@ async fn removed_tree_is_restored_as_a_whole_and_expires_with_its_subvolumes_ret
     let outside = fixture.mkdir(ROOT, "outside").await;
     fixture.write(outside, "f", 2).await.expect("writes");
     fixture.run(remove_tree(ROOT, "outside")).await;
-    let is_released = |state: &MetaState| state.chunk(chunk(2)).is_none();
+    let is_released = |state: &MetaState| state.chunks().get(chunk(2)).is_none();
     fixture
         .wait_until("the tree is released", is_released)
         .await;
@@ -912,7 +916,7 @@ async fn removed_tree_is_restored_as_a_whole_and_expires_with_its_subvolumes_ret
     let updated = fixture.set_policy(retention(1)).await;
     updated.expect("sets the policy");
     let is_released =
-        |state: &MetaState| state.counters().inodes == 2 && state.chunk(chunk(1)).is_none();
+        |state: &MetaState| state.counters().inodes == 2 && state.chunks().get(chunk(1)).is_none();
     fixture
         .wait_until("the tree is released", is_released)
         .await;

@@ -75,7 +75,7 @@ async fn clock_jump_does_not_expire_trash() {
         })
         .await;
     };
-    let kept = || raft.read_local(|state: &MetaState| state.trash_by_age().count());
+    let kept = || raft.read_local(|state: &MetaState| state.namespace().trash_by_age().count());
     // The clock was two days behind.
     pass(MINUTE * 60 * 48).await;
     let until_ns = raft.now_ns() - 12 * 3_600_000_000_000;

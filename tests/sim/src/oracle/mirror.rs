@@ -58,8 +58,10 @@ impl MirrorOracle {
         state: &MetaState,
         read_chunks: impl FnOnce(&[ChunkRef]) -> Vec<Option<Vec<u8>>>,
     ) -> Result<(), String> {
-        let mut sides = state.mirrored_subvolumes();
-        let Some(target) = sides.find_map(|side| state.describe_mirror_target(side.root)) else {
+        let mut sides = state.namespace().mirrored_subvolumes();
+        let Some(target) =
+            sides.find_map(|side| state.namespace().describe_mirror_target(side.root))
+        else {
             return Ok(());
         };
         let transfer = target.target.and_then(|target| target.transfer);
@@ -81,10 +83,12 @@ impl MirrorOracle {
         }
         // If the source has lost the snapshot and needs it, the mirror does not converge.
         let Some((root, snapshot)) = state
+            .namespace()
             .mirrored_subvolumes()
             .filter(|side| side.root != target_root)
             .flat_map(|side| {
                 state
+                    .namespace()
                     .snapshots(side.id)
                     .map(move |found| (side.root, found))
             })
@@ -100,7 +104,7 @@ impl MirrorOracle {
         let unread: BTreeMap<ChunkId, ChunkRef> = entries
             .flat_map(|entry| &entry.extents)
             .filter(|extent| !self.chunks.contains_key(&extent.chunk))
-            .filter_map(|extent| Some((extent.chunk, state.chunk_ref(extent.chunk)?)))
+            .filter_map(|extent| Some((extent.chunk, state.chunks().chunk_ref(extent.chunk)?)))
             .collect();
         let unread: Vec<ChunkRef> = unread.into_values().collect();
         for (chunk, content) in unread.iter().zip(read_chunks(&unread)) {
@@ -153,7 +157,9 @@ fn read_tree(state: &MetaState, root: InodeId) -> Result<Tree, ErrorCode> {
     // Each directory with the name after which its listing continues.
     let mut pending = vec![(String::new(), root, Vec::new())];
     while let Some((dir_path, dir, after)) = pending.pop() {
-        let page = state.readdir(dir, &after, dfs_fsm::READDIR_MAX)?;
+        let page = state
+            .namespace()
+            .readdir(dir, &after, dfs_fsm::READDIR_MAX)?;
         if let Some(last) = page.entries.last().filter(|_| !page.end) {
             pending.push((dir_path.clone(), dir, last.name.clone()));
         }
@@ -163,7 +169,7 @@ fn read_tree(state: &MetaState, root: InodeId) -> Result<Tree, ErrorCode> {
             if attr.kind == FileKind::Directory {
                 pending.push((path.clone(), attr.ino, Vec::new()));
             }
-            let extents: Vec<FileExtent> = state.extents(attr.ino, 0).collect();
+            let extents: Vec<FileExtent> = state.namespace().extents(attr.ino, 0).collect();
             let first_link: &String = first_links.entry(attr.ino).or_insert_with(|| path.clone());
             let metadata = PreservedMetadata {
                 kind: attr.kind,

@@ -132,7 +132,7 @@ fn purge_log_and_lose_power(run: &mut Run, world: &World, meta: usize) -> Result
     let leader = run.cluster.leader().expect("the node leads");
     let last = DIRECTORIES.to_string();
     leader
-        .read_local(|state| state.lookup(InodeId::ROOT, last.as_bytes()))
+        .read_local(|state| state.namespace().lookup(InodeId::ROOT, last.as_bytes()))
         .map(drop)
         .map_err(|code| format!("an acknowledged directory is lost: {code}"))
 }
@@ -163,7 +163,7 @@ fn kill_client_before_response(run: &mut Run, world: &World) -> Result<(), Strin
     let leader = run.cluster.leader().ok_or("there is no leader")?;
     let directories = run.cluster.shared.lock().shared_directories();
     let is_empty = |dir: &InodeId| {
-        let page = leader.read_local(|state| state.readdir(*dir, b"", 1));
+        let page = leader.read_local(|state| state.namespace().readdir(*dir, b"", 1));
         page.expect("the directory exists").entries.is_empty()
     };
     let deadline = world.now() + 60 * SECOND;
@@ -206,8 +206,14 @@ fn change_after_missed_failover(run: &mut Run, world: &World) -> Result<(), Stri
         ensure!(is_cached(), "the term has ended before the change");
 
         if defect == Some(Defect::NoWaitAfterFailover) {
-            let sessions: Vec<_> =
-                raft.read_local(|state| state.sessions().map(|session| session.id).collect());
+            let sessions: Vec<_> = raft.read_local(|state| {
+                state
+                    .cluster()
+                    .sessions()
+                    .iter()
+                    .map(|session| session.id)
+                    .collect()
+            });
             for session in sessions {
                 let no_earlier_term = RenewLeasesRequest {
                     session_id: session.0,

@@ -152,7 +152,7 @@ fn check_pending_deletes(state: &CoreState, violations: &mut Vec<String>) {
     }
     for node in counted
         .keys()
-        .filter(|node| state.cluster().nodes().get(**node).is_none())
+        .filter(|node| state.cluster().node(**node).is_none())
     {
         violations.push(format!("pending deletes on the unknown node {node}"));
     }

@@ -56,8 +56,11 @@ async fn refilled_node_keeps_acknowledged_entries_and_needs_no_quorum() {
     group.restart(behind).await;
     group.open_session().await;
     let elected = group.handle(group.leader().await);
-    assert!(elected.read_local(|state| state.session(session).is_some()));
-    assert_eq!(elected.read_local(|state| state.sessions().count()), 3);
+    assert!(elected.read_local(|state| state.cluster().session(session).is_some()));
+    assert_eq!(
+        elected.read_local(|state| state.cluster().sessions().iter().count()),
+        3
+    );
     group.end().await;
 }
 

@@ -3,7 +3,7 @@
 
 use std::{fs, time::Duration};
 
-use dfs_fsm::{FEATURE_VERSION_MAX, MetaState};
+use dfs_fsm::FEATURE_VERSION_MAX;
 use dfs_proto::status::RpcError;
 use dfs_types::ErrorCode;
 use tokio::time::timeout;
@@ -110,9 +110,14 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
     group.restart(1).await;
     let applied = group.acknowledged_index().await;
     group.applied(1, applied).await;
-    assert!(group.handle(1).read_local(
-        |state| state.feature_version() == NEXT_VERSION && state.session(session).is_some()
-    ));
+    assert!(
+        group
+            .handle(1)
+            .read_local(
+                |state| state.cluster().header().feature_version == NEXT_VERSION
+                    && state.cluster().session(session).is_some()
+            )
+    );
     group.stop(1).await;
     fs::remove_dir_all(group.path(1)).expect("it was there");
     let message = fatal_error(old).await;
@@ -157,7 +162,9 @@ async fn feature_version_is_raised_after_upgrade_and_rejects_old_releases() {
         "{error}"
     );
     assert_eq!(
-        group.handle(leader).read_local(MetaState::feature_version),
+        group
+            .handle(leader)
+            .read_local(|state| state.cluster().header().feature_version),
         NEXT_VERSION
     );
     new.stop().await;

@@ -196,7 +196,10 @@ async fn unsupported_feature_version_stops_apply() {
     // Applying continues from the same position.
     let resumed = state_machine.apply_entries(vec![session(2, 5)]).await;
     resumed.unwrap();
-    assert_eq!(state_of(&state_machine).sessions().count(), 2);
+    assert_eq!(
+        state_of(&state_machine).cluster().sessions().iter().count(),
+        2
+    );
 }
 
 #[tokio::test]
@@ -252,8 +255,11 @@ async fn clock_jump_does_not_age_garbage() {
         let entries = vec![entry(index, now_ns, commands)];
         state_machine.apply_entries(entries).await.unwrap();
         let state = state_of(&state_machine);
-        assert_eq!(state.garbage().count(), 1);
-        let older = state.older_than(state.garbage(), now_ns, 60 * SECOND_NS);
+        assert_eq!(state.namespace().garbage().count(), 1);
+        let older =
+            state
+                .namespace()
+                .older_than(state.namespace().garbage(), now_ns, 60 * SECOND_NS);
         assert_eq!(older.count(), aged, "entry {index}");
     }
 }
@@ -283,7 +289,7 @@ async fn state_on_disk_matches_state_in_memory() {
     assert!(expensive > 0, "the blocking pool is used too");
     assert!(state_of(&state_machine) == reference);
     let newest_event = *state_machine.newest_event().borrow();
-    assert_eq!(newest_event, reference.last_event());
+    assert_eq!(newest_event, reference.cluster().events().last_seq());
 
     checkpoint(&state_machine).await;
     assert!(state_of(&open(tmp.path(), TINY_OVERLAY_BYTES)) == reference);

@@ -177,7 +177,7 @@ impl Fixture {
 
     fn make_dir(&mut self, name: &str) -> InodeId {
         self.run(A, mkdir(name)).expect("creates");
-        let attr = self.metadata.lookup(ROOT, name.as_bytes());
+        let attr = self.metadata.namespace().lookup(ROOT, name.as_bytes());
         attr.expect("exists").ino
     }
 
@@ -303,8 +303,17 @@ fn reserved_name_is_taken_for_every_exclusive_operation() {
         assert_eq!(f.run(B, op), Err(ErrorCode::AlreadyExists));
     }
     f.run(B, commit("f", 4, NewLink::Shared)).expect("applied");
-    assert_eq!(f.metadata.lookup(ROOT, b"f"), Err(ErrorCode::NotFound));
-    assert_eq!(f.metadata.getattr(InodeId(4)).map(|attr| attr.nlink), Ok(0));
+    assert_eq!(
+        f.metadata.namespace().lookup(ROOT, b"f"),
+        Err(ErrorCode::NotFound)
+    );
+    assert_eq!(
+        f.metadata
+            .namespace()
+            .getattr(InodeId(4))
+            .map(|attr| attr.nlink),
+        Ok(0)
+    );
     f.run(A, commit("f", 2, NewLink::Exclusive)).expect("ok");
     assert_eq!(f.table.reservation_count(), 0);
     assert_eq!(f.reserve(B, &claim("f", 3), CreateMode::Shared), granted(2));
@@ -405,7 +414,12 @@ fn changes_of_one_name_take_turns() {
 fn lease_holder_does_not_wait_for_the_mutation_that_recalls_it() {
     let mut f = Fixture::new();
     f.make_dir("claimed");
-    let epoch = f.metadata.claim(ROOT).expect("is claimed").epoch;
+    let epoch = f
+        .metadata
+        .namespace()
+        .claim(ROOT)
+        .expect("is claimed")
+        .epoch;
     let batch = Op::Batch(v1::Batch {
         id: 1,
         writer: A.0,
@@ -522,7 +536,10 @@ fn duplicate_gets_the_result_of_the_original() {
     assert_eq!(f.run_as(refused, mkdir("d")), Err(ErrorCode::AlreadyExists));
     f.table.abandon(A, InodeId(2));
     assert_eq!(f.run_as(refused, mkdir("d")), Err(ErrorCode::AlreadyExists));
-    assert_eq!(f.metadata.lookup(ROOT, b"d"), Err(ErrorCode::NotFound));
+    assert_eq!(
+        f.metadata.namespace().lookup(ROOT, b"d"),
+        Err(ErrorCode::NotFound)
+    );
 }
 
 #[test]

@@ -33,7 +33,7 @@ async fn raising_replication_cancels_pending_trim() {
         .await;
     let recorded = cluster
         .raft()
-        .read_local(|state| state.chunk(chunk).map(|chunk| chunk.replicas.len()));
+        .read_local(|state| state.chunks().get(chunk).map(|chunk| chunk.replicas.len()));
     assert_eq!(recorded, Some(2));
     set(&cluster, 3).await;
     nodes.heartbeat_round(&[]).await;

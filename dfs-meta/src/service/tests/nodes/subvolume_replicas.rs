@@ -72,7 +72,10 @@ impl Scenario {
     }
 
     fn recorded_replicas(&self, chunk: ChunkId) -> usize {
-        let record = self.cluster.raft().read_local(|state| state.chunk(chunk));
+        let record = self
+            .cluster
+            .raft()
+            .read_local(|state| state.chunks().get(chunk));
         record.expect("is referenced").replicas.len()
     }
 

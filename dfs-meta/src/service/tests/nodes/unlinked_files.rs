@@ -119,7 +119,7 @@ async fn excess_stops_new_data_and_open_files_are_never_released() {
     let exists = |ino| {
         cluster
             .raft()
-            .read_local(|state| state.getattr(ino).is_ok())
+            .read_local(|state| state.namespace().getattr(ino).is_ok())
     };
     assert!(files.into_iter().all(exists));
 

@@ -1,0 +1,7 @@
+//! Read-only views of the state, each for one subject. The third subject, the cluster, needs no view
+//! type, because one component holds all of it.
+
+mod chunks;
+mod namespace;
+
+pub use self::{chunks::ChunkView, namespace::NamespaceView};

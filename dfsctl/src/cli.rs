@@ -9,7 +9,7 @@ use dfs_types::ChunkId;
 
 use crate::{
     cmd::{
-        backup, bench, ca, clients, clone, console, credential, dev, doctor, erasure, events,
+        backup, bench, ca, clients, clone, console, copy, credential, dev, doctor, erasure, events,
         explain, fs, fsck, meta, mirror, mount, namespace, node,
         policy::{self, PolicyCommand},
         quota::{self, QuotaCommand},
@@ -18,7 +18,7 @@ use crate::{
         replication, s3, safe_mode, scrub, setup,
         snapshot::{self, SnapshotCommand},
         subvolume::{self, SubvolumeCommand},
-        token, top, transfer,
+        token, top,
         trash::{self, TrashCommand},
         wait, warmup,
     },
@@ -55,7 +55,7 @@ pub enum Command {
         "dfsctl upload --file model.bin --name /models/v2.bin --resume",
         "dfsctl upload -r --file ./images --name /datasets/images",
     ])]
-    Upload(transfer::UploadArgs),
+    Upload(copy::UploadArgs),
     /// Download a file or directory tree
     ///
     /// Each file is replaced atomically. If a file changes during its download, the download
@@ -67,16 +67,16 @@ pub enum Command {
         "dfsctl download --name /models/v2.bin --out model.bin",
         "dfsctl download -r --name /datasets/images --out ./images",
     ])]
-    Download(transfer::DownloadArgs),
+    Download(copy::DownloadArgs),
     /// List files recursively by path prefix, with their ids
     #[command(after_help = examples!["dfsctl list --prefix /models/"])]
-    List(transfer::ListArgs),
+    List(copy::ListArgs),
     /// Delete a file by name or id
     #[command(after_help = examples![
         "dfsctl delete --name /models/v1.bin",
         "dfsctl delete --id 1027",
     ])]
-    Delete(transfer::DeleteArgs),
+    Delete(copy::DeleteArgs),
     /// List a directory
     #[command(after_help = examples!["dfsctl ls -l /datasets", "dfsctl ls /mnt/dfs/datasets"])]
     Ls(namespace::LsArgs),

@@ -7,6 +7,7 @@ pub mod clients;
 pub mod clone;
 pub mod cluster;
 pub mod console;
+pub mod copy;
 pub mod credential;
 pub mod dev;
 pub mod doctor;
@@ -33,7 +34,6 @@ pub mod snapshot;
 pub mod subvolume;
 pub mod token;
 pub mod top;
-pub mod transfer;
 pub mod trash;
 pub mod wait;
 pub mod warmup;
@@ -60,10 +60,10 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
     context::init_logging(&cli.global)?;
     let context = Context::new(cli.global, cli.command.translate_paths()?)?;
     match cli.command {
-        Command::Upload(args) => transfer::upload(&context, &args),
-        Command::Download(args) => transfer::download(&context, &args),
-        Command::List(args) => transfer::list(&context, &args),
-        Command::Delete(args) => transfer::delete(&context, &args),
+        Command::Upload(args) => copy::upload(&context, &args),
+        Command::Download(args) => copy::download(&context, &args),
+        Command::List(args) => copy::list(&context, &args),
+        Command::Delete(args) => copy::delete(&context, &args),
         Command::Ls(args) => namespace::ls(&context, &args),
         Command::Stat(args) => namespace::stat(&context, &args),
         Command::Cat(args) => namespace::cat(&context, &args),

@@ -29,7 +29,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Files",
         &["ls, stat, cat", "mkdir, rm, mv", "clone", "trash"],
     ),
-    ("Transfer", &["upload, download", "list, delete"]),
+    ("Copy", &["upload, download", "list, delete"]),
     (
         "Directories",
         &[

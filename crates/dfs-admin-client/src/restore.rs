@@ -13,7 +13,7 @@ mod walk;
 
 use std::{collections::HashMap, ffi::OsStr, fmt, os::unix::ffi::OsStrExt as _};
 
-use dfs_client::{Client, Error, transfer};
+use dfs_client::{Client, Error, copy};
 use dfs_types::{Attr, ErrorCode, FileKind, InodeId};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
@@ -235,7 +235,7 @@ impl SnapshotRestore<'_> {
             None => false,
         };
         if !is_linked {
-            transfer::clone_tree(self.client, source, entry.parent, &entry.name, |_| {}).await?;
+            copy::clone_tree(self.client, source, entry.parent, &entry.name, |_| {}).await?;
             let clone = self.client.lookup(entry.parent, &entry.name).await?;
             // A set-group-id directory overrides the group of the clone.
             if clone.gid != source.gid {

@@ -266,7 +266,7 @@ pub enum Error {
 
     /// An upload, download or clone has failed because of the state of the cluster.
     #[error(transparent)]
-    Transfer(#[from] TransferError),
+    Copy(#[from] CopyError),
     /// An upload or download has failed because of a local file.
     #[error(transparent)]
     LocalFile(#[from] LocalFileError),
@@ -299,7 +299,7 @@ impl Error {
             Self::Path { source, .. } => source.code(),
             Self::SymlinkLoop => ErrorCode::InvalidArgument,
             Self::Credentials(_) => ErrorCode::Unauthenticated,
-            Self::Transfer(error) => error.code(),
+            Self::Copy(error) => error.code(),
             Self::LocalFile(error) => error.code(),
             Self::DiskCache(error) => error.code(),
             Self::ChunkUpload {
@@ -439,7 +439,7 @@ pub(crate) fn is_permanent_upload_error(code: ErrorCode) -> bool {
 /// Cluster paths and names have their non-ASCII bytes escaped.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum TransferError {
+pub enum CopyError {
     /// The source of a download is a symbolic link, FIFO, socket or device.
     #[error("cannot download \"{path}\": not a regular file")]
     NotRegularFile {
@@ -501,7 +501,7 @@ pub enum TransferError {
     },
 }
 
-impl TransferError {
+impl CopyError {
     fn code(&self) -> ErrorCode {
         match self {
             Self::NotRegularFile { .. } => ErrorCode::InvalidArgument,
@@ -515,7 +515,7 @@ impl TransferError {
     }
 }
 
-/// A local file cannot be used as the source or destination of a transfer.
+/// A local file cannot be used as the source or destination of a copy.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LocalFileError {

@@ -69,17 +69,17 @@ mod write_behind;
 // 6. The inode-level API (`Client`), which creates and connects the components of layers 1 to 5.
 mod client;
 
-// 7. The path-based API (`Dfs`), transfers, and the data path of mirrors.
+// 7. The path-based API (`Dfs`), copies of files and trees, and the data path of mirrors.
+pub mod copy;
 pub mod fs;
 #[cfg(feature = "snapshot-stream")]
 pub mod snapshot_stream;
-pub mod transfer;
 
 pub use cache::{DiskCacheError, DiskCacheOptions, DiskCacheStatus};
 pub use dfs_rpc::security::{Credentials, CredentialsError};
 #[doc(no_inline)]
 pub use dfs_types::{Attr, ErrorCode, FileKind, commit::SupersededFiles};
-pub use error::{Error, LocalFileError, TransferError};
+pub use error::{CopyError, Error, LocalFileError};
 #[doc(inline)]
 pub use fs::{Dfs, File, FileVersion, Metadata, OpenOptions, PutCondition};
 pub use options::{ClusterSettings, Options};

@@ -11,7 +11,7 @@ use dfs_admin_views::{
     format::{bytes, escape, pluralize},
     path::{cluster_path, join_path, parent_and_name, to_path},
 };
-use dfs_client::transfer::CloneStats;
+use dfs_client::copy::CloneStats;
 use dfs_types::{ErrorCode, FileKind};
 
 use super::fs::check_parent;

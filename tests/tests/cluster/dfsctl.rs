@@ -1,4 +1,4 @@
-//! The command line: transfers, subcommands, JSON and exit codes.
+//! The command line: uploads and downloads, subcommands, JSON and exit codes.
 
 use std::{fs, os::unix::fs::FileTypeExt as _, path::Path, process::Stdio};
 

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     Client, ClusterFile, CommitMode, Credentials, Error, FileReader, Options, RenameFlags, StatFs,
-    transfer::{self, CloneStats, TreeEvent, TreeStats, UploadMode, UploadSummary},
+    copy::{self, CloneStats, TreeEvent, TreeStats, UploadMode, UploadSummary},
 };
 
 /// A connection to a cluster, with the operations of [`std::fs`]. Clones are cheap and share one
@@ -574,7 +574,7 @@ impl Dfs {
     /// attributes, and without transferring data. `progress` receives cumulative statistics.
     ///
     /// # Errors
-    /// Same as [`transfer::clone_tree`].
+    /// Same as [`copy::clone_tree`].
     pub async fn clone_tree(
         &self,
         from: impl AsRef<Path>,
@@ -587,16 +587,16 @@ impl Dfs {
         let source = with_path("clone", from, source).await?;
         with_path("clone to", to, async {
             let (parent, name) = self.resolver().parent(to).await?;
-            transfer::clone_tree(&self.client, &source, parent, name, progress).await
+            copy::clone_tree(&self.client, &source, parent, name, progress).await
         })
         .await
     }
 
-    /// Uploads a local file atomically and resumably. See [`transfer::upload()`]. Like the other
-    /// transfers, it resolves neither symbolic links nor `..` in `remote`.
+    /// Uploads a local file atomically and resumably. See [`copy::upload()`]. Like the other
+    /// uploads and downloads, it resolves neither symbolic links nor `..` in `remote`.
     ///
     /// # Errors
-    /// Same as [`transfer::upload()`].
+    /// Same as [`copy::upload()`].
     pub async fn upload(
         &self,
         local: impl AsRef<Path>,
@@ -605,8 +605,8 @@ impl Dfs {
         mode: UploadMode,
         progress: impl Fn(u64, u64) + Send + Sync,
     ) -> Result<UploadSummary, Error> {
-        let remote = transfer_path(remote.as_ref());
-        transfer::upload(
+        let remote = copy_path(remote.as_ref());
+        copy::upload(
             &self.client,
             local.as_ref(),
             remote,
@@ -618,47 +618,47 @@ impl Dfs {
     }
 
     /// Downloads a file, and returns the attributes of the downloaded version. See
-    /// [`transfer::download()`].
+    /// [`copy::download()`].
     ///
     /// # Errors
-    /// Same as [`transfer::download()`].
+    /// Same as [`copy::download()`].
     pub async fn download(
         &self,
         remote: impl AsRef<Path>,
         local: impl AsRef<Path>,
         progress: impl Fn(u64, u64) + Send + Sync,
     ) -> Result<Metadata, Error> {
-        let remote = transfer_path(remote.as_ref());
-        let attr = transfer::download(&self.client, remote, local.as_ref(), progress).await?;
+        let remote = copy_path(remote.as_ref());
+        let attr = copy::download(&self.client, remote, local.as_ref(), progress).await?;
         Ok(Metadata::new(attr))
     }
 
-    /// Uploads a local directory and everything in it. See [`transfer::upload_tree`].
+    /// Uploads a local directory and everything in it. See [`copy::upload_tree`].
     ///
     /// # Errors
-    /// Same as [`transfer::upload_tree`].
+    /// Same as [`copy::upload_tree`].
     pub async fn upload_tree(
         &self,
         local: impl AsRef<Path>,
         remote: impl AsRef<Path>,
         on_event: impl Fn(TreeEvent<'_>) + Sync,
     ) -> Result<TreeStats, Error> {
-        let remote = transfer_path(remote.as_ref());
-        transfer::upload_tree(&self.client, local.as_ref(), remote, on_event).await
+        let remote = copy_path(remote.as_ref());
+        copy::upload_tree(&self.client, local.as_ref(), remote, on_event).await
     }
 
-    /// Downloads a directory and everything in it. See [`transfer::download_tree`].
+    /// Downloads a directory and everything in it. See [`copy::download_tree`].
     ///
     /// # Errors
-    /// Same as [`transfer::download_tree`].
+    /// Same as [`copy::download_tree`].
     pub async fn download_tree(
         &self,
         remote: impl AsRef<Path>,
         local: impl AsRef<Path>,
         on_event: impl Fn(TreeEvent<'_>) + Sync,
     ) -> Result<TreeStats, Error> {
-        let remote = transfer_path(remote.as_ref());
-        transfer::download_tree(&self.client, remote, local.as_ref(), on_event).await
+        let remote = copy_path(remote.as_ref());
+        copy::download_tree(&self.client, remote, local.as_ref(), on_event).await
     }
 }
 
@@ -670,7 +670,7 @@ fn replacing() -> OpenOptions {
 }
 
 /// Returns `path` without its leading slash, so that both spellings share an upload manifest.
-fn transfer_path(path: &Path) -> &[u8] {
+fn copy_path(path: &Path) -> &[u8] {
     let bytes = path.as_os_str().as_bytes();
     bytes.strip_prefix(b"/").unwrap_or(bytes)
 }

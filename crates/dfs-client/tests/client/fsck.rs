@@ -4,7 +4,7 @@ use dfs_admin_client::fsck::{ChunkFinding, Fsck, FsckEvent, FsckStats, FsckTarge
 use dfs_client::ClusterFile;
 use dfs_storage::engine::inspect;
 
-use crate::{CHUNK, Cluster, commit, create, eventually, pattern, put, transfer::block_on};
+use crate::{CHUNK, Cluster, commit, copy::block_on, create, eventually, pattern, put};
 
 /// Checks `file`. `after_listing` runs once its first layout page has been fetched.
 async fn check(

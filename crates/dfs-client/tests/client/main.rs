@@ -1,6 +1,7 @@
 //! Tests of the client against real metadata and storage nodes in this process. A proxy in front of
 //! each node counts requests and injects faults.
 
+mod copy;
 mod fs;
 mod fsck;
 mod model;
@@ -10,7 +11,6 @@ mod read;
 mod session;
 mod short_circuit;
 mod subvolumes;
-mod transfer;
 mod tree;
 mod write;
 

@@ -3,7 +3,7 @@
 use std::io;
 
 use dfs_client::{
-    CommitMode, CreateOutcome, Dfs, Error, ErrorCode, NewFile, OpenOptions, transfer::UploadMode,
+    CommitMode, CreateOutcome, Dfs, Error, ErrorCode, NewFile, OpenOptions, copy::UploadMode,
 };
 use dfs_fsm::{Command, CommandReply};
 use dfs_proto::v1::{self, log_subvolume::Change};

@@ -15,14 +15,14 @@ use std::{
 
 use dfs_client::{
     Client,
-    transfer::{self, TreeEvent, TreeStats},
+    copy::{self, TreeEvent, TreeStats},
 };
 use dfs_types::{ErrorCode, SetAttr};
 use parking_lot::Mutex;
 
 use crate::{CHUNK, Cluster, pattern};
 
-/// The events of one transfer.
+/// The events of one copy.
 #[derive(Default, Debug)]
 struct EventLog {
     files: u64,
@@ -47,15 +47,13 @@ impl EventLog {
 
 async fn upload(dfs: &Client, local: &Path) -> (TreeStats, EventLog) {
     let log = Mutex::new(EventLog::default());
-    let stats =
-        transfer::upload_tree(dfs, local, b"a/tree", |event| log.lock().record(event)).await;
+    let stats = copy::upload_tree(dfs, local, b"a/tree", |event| log.lock().record(event)).await;
     (stats.expect("uploads"), log.into_inner())
 }
 
 async fn download(dfs: &Client, local: &Path) -> (TreeStats, EventLog) {
     let log = Mutex::new(EventLog::default());
-    let stats =
-        transfer::download_tree(dfs, b"a/tree", local, |event| log.lock().record(event)).await;
+    let stats = copy::download_tree(dfs, b"a/tree", local, |event| log.lock().record(event)).await;
     (stats.expect("downloads"), log.into_inner())
 }
 
@@ -186,7 +184,7 @@ async fn failed_entries_are_reported_and_do_not_stop_an_upload() {
     assert_eq!(log.failed, ["x", "y", "z/socket"]);
     assert_eq!((stats.files, stats.failed), (1, 3));
 
-    let error = transfer::upload_tree(&dfs, &source.join("x"), b"b", |_| {}).await;
+    let error = copy::upload_tree(&dfs, &source.join("x"), b"b", |_| {}).await;
     assert_eq!(error.expect_err("a file").code(), ErrorCode::NotDirectory);
 }
 

@@ -13,7 +13,7 @@ use dfs_admin_views::{
     error::CliError,
     format::{bytes, describe_restored_state, pluralize},
 };
-use dfs_client::transfer::is_stdout;
+use dfs_client::copy::is_stdout;
 use dfs_os::{
     atomic_file,
     failpoint::{self, Failpoint},

@@ -22,7 +22,7 @@ use dfs_os::atomic_file;
 use dfs_types::{Attr, ErrorCode, FileKind};
 
 use super::{local_io_error, run_blocking};
-use crate::{Client, ClusterFile, Error, LocalFileError, Seek, TransferError};
+use crate::{Client, ClusterFile, CopyError, Error, LocalFileError, Seek};
 
 /// Bytes per read: one chunk of the default size, so that each read needs one fetch.
 const READ_BYTES: usize = 4 << 20;
@@ -85,7 +85,7 @@ impl ContentSink {
             return Ok(after);
         }
         let path = remote.escape_ascii().to_string();
-        Err(TransferError::SourceChanged { path }.into())
+        Err(CopyError::SourceChanged { path }.into())
     }
 
     /// Copies the first `size` bytes, or fewer if the file shrinks. Returns the end of the last
@@ -334,7 +334,7 @@ pub async fn download(
         return Err(if attr.kind == FileKind::Directory {
             Error::rejected(ErrorCode::IsDirectory, format!("download \"{path}\""))
         } else {
-            TransferError::NotRegularFile { path }.into()
+            CopyError::NotRegularFile { path }.into()
         });
     }
     let source = dfs.open_file(attr.ino).await?;

@@ -35,7 +35,7 @@ use super::{
     source::{SourceFile, SourceWindow, mtime},
 };
 use crate::{
-    Client, Error, TransferError,
+    Client, CopyError, Error,
     meta_client::Retry,
     session::Session,
     types::{check_modifiable, check_not_snapshot},
@@ -256,7 +256,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             return Ok(self.summary(attr, &windows, notices));
         }
         let path = self.remote.escape_ascii().to_string();
-        Err(TransferError::ChunksCollected { path }.into())
+        Err(CopyError::ChunksCollected { path }.into())
     }
 
     /// Adds every window of the file that `windows` lacks.
@@ -359,7 +359,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
     fn check_session(&self) -> Result<(), Error> {
         if self.session.is_lost() {
             let path = self.remote.escape_ascii().to_string();
-            return Err(TransferError::SessionExpired { path }.into());
+            return Err(CopyError::SessionExpired { path }.into());
         }
         Ok(())
     }

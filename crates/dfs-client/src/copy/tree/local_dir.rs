@@ -23,7 +23,7 @@ use rustix::{
 
 use crate::{
     Error,
-    transfer::{
+    copy::{
         download::{ContentSink, MODE_BITS, SinkKind},
         local_io_error,
     },

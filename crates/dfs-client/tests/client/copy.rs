@@ -11,7 +11,7 @@ use std::{
 use dfs_admin_client::AdminClient;
 use dfs_client::{
     Client, ClusterFile, CreateOutcome, Error, NewFile, Options, RenameFlags, XattrMode,
-    transfer::{self, UploadMode, UploadSummary},
+    copy::{self, UploadMode, UploadSummary},
 };
 use dfs_proto::{convert, v1};
 use dfs_types::{ErrorCode, InodeId, UploadId, id::Pin};
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::{CHUNK, Cluster, ROOT, commit, content, eventually, pattern, proxy::Fault, put};
 
-/// Runs `work` inside a progress callback, so that it happens at an exact point of a transfer. Needs
+/// Runs `work` inside a progress callback, so that it happens at an exact point of a copy. Needs
 /// a multi-threaded runtime.
 pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> T {
     tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(work))
@@ -51,12 +51,12 @@ impl LocalFile {
         mode: UploadMode,
         progress: impl Fn(u64, u64) + Send + Sync,
     ) -> Result<UploadSummary, Error> {
-        transfer::upload(dfs, &self.path("in"), b"f", &self.path("m"), mode, progress).await
+        copy::upload(dfs, &self.path("in"), b"f", &self.path("m"), mode, progress).await
     }
 
     fn manifest(&self) -> PathBuf {
         let source = self.path("in").canonicalize().expect("exists");
-        transfer::manifest_path(&self.path("m"), &source, b"f")
+        copy::manifest_path(&self.path("m"), &source, b"f")
     }
 
     /// Uploads the file, and then restores the manifest as if the process had crashed after the
@@ -118,7 +118,7 @@ async fn upload_download_round_trip() {
         fs::write(&source, &data).expect("write");
         let last = AtomicU64::new(u64::MAX);
         let progress = |done, _| last.store(done, Ordering::SeqCst);
-        let attr = transfer::upload(
+        let attr = copy::upload(
             &dfs,
             &source,
             b"/a/b c/f",
@@ -134,7 +134,7 @@ async fn upload_download_round_trip() {
             (len as u64, len as u64)
         );
         let steps = Mutex::new(vec![]);
-        transfer::download(&dfs, b"a/b c/f", &out, |done, total| {
+        copy::download(&dfs, b"a/b c/f", &out, |done, total| {
             steps.lock().push((done, total))
         })
         .await
@@ -147,7 +147,7 @@ async fn upload_download_round_trip() {
         0,
         "no manifest is left"
     );
-    let error = transfer::download(&dfs, b"a", &dir.path().join("x"), |_, _| {})
+    let error = copy::download(&dfs, b"a", &dir.path().join("x"), |_, _| {})
         .await
         .expect_err("a directory cannot be downloaded");
     assert_eq!(error.code(), ErrorCode::IsDirectory);
@@ -297,13 +297,13 @@ async fn download_restarts_when_the_file_changes() {
             once.call_once(|| block_on(overwrite(&writer, b"shorter")));
         }
     };
-    transfer::download(&dfs, b"f", &out, change_once)
+    copy::download(&dfs, b"f", &out, change_once)
         .await
         .expect("downloads");
     assert_eq!(fs::read(&out).expect("read"), b"shorter");
 
     let change_always = |_, _| block_on(overwrite(&writer, b"again"));
-    let error = transfer::download(&dfs, b"f", &out, change_always)
+    let error = copy::download(&dfs, b"f", &out, change_always)
         .await
         .expect_err("changes");
     assert!(
@@ -321,7 +321,7 @@ async fn failed_download_leaves_no_temporary_file() {
     let dir = tempfile::tempdir().expect("tmp");
     let source = dir.path().join("in");
     fs::write(&source, pattern(3 * CHUNK, 1)).expect("write");
-    transfer::upload(
+    copy::upload(
         &dfs,
         &source,
         b"f",
@@ -335,7 +335,7 @@ async fn failed_download_leaves_no_temporary_file() {
     let dfs = cluster.connect_impatient().await;
     let out = dir.path().join("out");
     fs::write(&out, "old").expect("write");
-    transfer::download(&dfs, b"f", &out, |_, _| {})
+    copy::download(&dfs, b"f", &out, |_, _| {})
         .await
         .expect_err("every response is corrupt");
     assert_eq!(fs::read(&out).expect("read"), b"old");
@@ -357,7 +357,7 @@ async fn download_does_not_widen_permissions() {
         |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).expect("set");
     fs::write(&source, "private").expect("write");
     set_mode(&source, 0o4700);
-    transfer::upload(
+    copy::upload(
         &dfs,
         &source,
         b"f",
@@ -367,7 +367,7 @@ async fn download_does_not_widen_permissions() {
     )
     .await
     .expect("uploads");
-    transfer::download(&dfs, b"f", &out, |_, _| {})
+    copy::download(&dfs, b"f", &out, |_, _| {})
         .await
         .expect("downloads");
     assert_eq!(
@@ -383,7 +383,7 @@ async fn download_does_not_widen_permissions() {
         } else {
             None
         };
-        transfer::download(&dfs, b"f", &out, |_, _| {})
+        copy::download(&dfs, b"f", &out, |_, _| {})
             .await
             .expect("downloads");
         let meta = fs::metadata(&out).expect("file exists");
@@ -417,7 +417,7 @@ async fn holes_are_neither_sent_nor_written() {
         file.write_all_at(&pattern(length, offset), offset)
             .expect("written");
     }
-    let uploaded = transfer::upload(
+    let uploaded = copy::upload(
         &dfs,
         &source,
         b"f",
@@ -434,7 +434,7 @@ async fn holes_are_neither_sent_nor_written() {
     );
     let last = AtomicU64::new(0);
     let progress = |done, _| last.store(done, Ordering::SeqCst);
-    transfer::download(&dfs, b"f", &out, progress)
+    copy::download(&dfs, b"f", &out, progress)
         .await
         .expect("downloads");
     assert_eq!(last.load(Ordering::SeqCst), size);
@@ -461,7 +461,7 @@ async fn upload_succeeds_without_manifest() {
     let source = dir.path().join("in");
     fs::write(&source, pattern(3 * CHUNK, 1)).expect("write");
     // A directory cannot be created under a regular file.
-    let uploaded = transfer::upload(
+    let uploaded = copy::upload(
         &dfs,
         &source,
         b"f",
@@ -511,7 +511,7 @@ async fn clone_shares_chunks_and_keeps_attributes() {
         .setxattr(file.ino(), b"user.a", b"b", XattrMode::Any)
         .await
         .expect("set");
-    let stats = transfer::clone_tree(&dfs, &source, ROOT, b"g", |_| {})
+    let stats = copy::clone_tree(&dfs, &source, ROOT, b"g", |_| {})
         .await
         .expect("cloned");
     assert_eq!((stats.files, stats.shared_bytes), (1, 2 * CHUNK as u64 + 1));
@@ -532,7 +532,7 @@ async fn clone_shares_chunks_and_keeps_attributes() {
         dfs.getxattr(clone.ino, b"user.a").await.expect("copied"),
         b"b"
     );
-    let error = transfer::clone_tree(&dfs, &source, ROOT, b"g", |_| {})
+    let error = copy::clone_tree(&dfs, &source, ROOT, b"g", |_| {})
         .await
         .expect_err("exists");
     assert_eq!(error.code(), ErrorCode::AlreadyExists);
@@ -569,7 +569,7 @@ async fn clone_follows_replaced_directories_and_skips_removed_ones() {
             block_on(dfs.rmdir(tree.ino, b"b")).expect("removed");
         });
     };
-    let stats = transfer::clone_tree(&dfs, &tree, ROOT, b"copy", progress)
+    let stats = copy::clone_tree(&dfs, &tree, ROOT, b"copy", progress)
         .await
         .expect("cloned");
     assert_eq!(stats.files, 1);
@@ -627,7 +627,7 @@ async fn clone_follows_replaced_entries_and_skips_removed_ones() {
             .expect("removed");
         cluster.heal();
     };
-    let clone = transfer::clone_tree(&dfs, &source, ROOT, b"copy", |_| {});
+    let clone = copy::clone_tree(&dfs, &source, ROOT, b"copy", |_| {});
     let cloned = tokio::join!(clone, change_after_listing).0.expect("cloned");
     assert_eq!((cloned.files, cloned.directories), (2, 1));
     for name in [&b"copy/saved"[..], b"copy/now a file"] {

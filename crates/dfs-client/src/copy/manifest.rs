@@ -28,7 +28,7 @@ use super::{
     UploadMode, local_io_error,
     source::{SourceFile, mtime},
 };
-use crate::{Error, TransferError};
+use crate::{CopyError, Error};
 
 /// Version of the format. A manifest of another version is not resumed.
 const FORMAT_VERSION: u32 = 4;
@@ -309,7 +309,7 @@ fn read(path: &Path, header: &ManifestHeader) -> Result<ResumeState, Error> {
         ));
     }
     if saved_header.cluster_id != header.cluster_id {
-        return Err(TransferError::ForeignManifest {
+        return Err(CopyError::ForeignManifest {
             manifest: path.to_owned(),
             recorded: saved_header.cluster_id,
             current: header.cluster_id.clone(),

@@ -24,7 +24,7 @@ use dfs_admin_views::{
     json::{NameField, serialize_file_time},
     path::{cluster_path, parent_and_name, to_path},
 };
-use dfs_client::{fs::DirEntry, transfer::UploadMode};
+use dfs_client::{copy::UploadMode, fs::DirEntry};
 use dfs_types::{Attr, InodeId, Timestamp};
 use futures::TryStreamExt as _;
 use indicatif::ProgressBar;
@@ -104,7 +104,7 @@ pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliErro
         UploadMode::Restart
     };
     let manifests = manifest_dir(context)?;
-    let bar = transfer_bar(context.out, &args.name);
+    let bar = copy_bar(context.out, &args.name);
     let uploaded = context.with_client(async |dfs| {
         let progress = |done, total| set_progress(&bar, done, total);
         Ok(dfs
@@ -151,8 +151,8 @@ fn is_resumable(error: &CliError, local: &Path, remote: &[u8], manifests: &Path)
     );
     !is_permanent
         && local.canonicalize().is_ok_and(|local| {
-            let manifest = dfs_client::transfer::manifest_path(manifests, &local, remote);
-            dfs_client::transfer::lists_chunks(&manifest)
+            let manifest = dfs_client::copy::manifest_path(manifests, &local, remote);
+            dfs_client::copy::lists_chunks(&manifest)
         })
 }
 
@@ -184,7 +184,7 @@ pub(super) fn download(context: &Context, args: &DownloadArgs) -> Result<(), Cli
     if args.recursive {
         return tree::download(context, &remote, &out);
     }
-    let bar = transfer_bar(context.out, &args.name);
+    let bar = copy_bar(context.out, &args.name);
     let attr = context.with_client(async |dfs| {
         let progress = |done, total| set_progress(&bar, done, total);
         Ok(dfs
@@ -194,7 +194,7 @@ pub(super) fn download(context: &Context, args: &DownloadArgs) -> Result<(), Cli
     });
     bar.finish_and_clear();
     let attr = attr?;
-    if dfs_client::transfer::is_stdout(&out) {
+    if dfs_client::copy::is_stdout(&out) {
         // Standard output must contain only the bytes of the file.
         return Ok(());
     }
@@ -363,7 +363,7 @@ async fn names_of(dfs: &Connection, id: InodeId) -> Result<Vec<OsString>, CliErr
 }
 
 /// Returns a progress bar that is labeled with the last component of `name`.
-fn transfer_bar(out: Output, name: &OsStr) -> ProgressBar {
+fn copy_bar(out: Output, name: &OsStr) -> ProgressBar {
     let name = Path::new(name).file_name().unwrap_or(name);
     progress_bar(out, BYTES_TEMPLATE).with_message(escape(name.as_bytes()))
 }

@@ -18,10 +18,10 @@ use dfs_types::{Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime, name};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::Semaphore;
 
-use super::{TransferLedger, TreeEvent, TreeStats, child_path, walk};
+use super::{CopyLedger, TreeEvent, TreeStats, child_path, walk};
 use crate::{
     Client, ClusterFile, CommitMode, CreateOutcome, Error, LocalFileError,
-    transfer::{
+    copy::{
         local_io_error, remote, run_blocking,
         source::{SourceFile, mtime},
     },
@@ -77,7 +77,7 @@ pub async fn upload_tree(
     let upload = TreeUpload {
         dfs,
         root: local,
-        ledger: TransferLedger::new(&on_event),
+        ledger: CopyLedger::new(&on_event),
         open_files: Semaphore::new(OPEN_FILES_MAX),
     };
     let root = PendingDirectory {
@@ -95,7 +95,7 @@ pub async fn upload_tree(
 struct TreeUpload<'a> {
     dfs: &'a Client,
     root: &'a Path,
-    ledger: TransferLedger<'a>,
+    ledger: CopyLedger<'a>,
     open_files: Semaphore,
 }
 

@@ -18,7 +18,7 @@ use dfs_admin_views::{
     json::NameField,
     path::{join_path, to_path},
 };
-use dfs_client::transfer::{TreeEvent, TreeStats};
+use dfs_client::copy::{TreeEvent, TreeStats};
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -90,7 +90,7 @@ fn measure_local_tree(root: PathBuf, reporter: &TreeReporter) {
     }
 }
 
-/// Shows the progress, the errors and the result of a tree transfer.
+/// Shows the progress, the errors and the result of a tree copy.
 struct TreeReporter {
     out: Output,
     /// `upload` or `download`.
@@ -119,7 +119,7 @@ impl TreeReporter {
         }
     }
 
-    /// Adds a file to the totals, which are counted while the transfer is already running.
+    /// Adds a file to the totals, which are counted while the copy is already running.
     fn expect_file(&self, size: u64) {
         self.files_total.fetch_add(1, Ordering::Relaxed);
         self.bar.inc_length(size);
@@ -200,7 +200,7 @@ impl TreeResult {
     }
 }
 
-/// A source path that was not transferred.
+/// A source path that was not copied.
 #[derive(Serialize)]
 struct FailedPath {
     #[serde(flatten)]

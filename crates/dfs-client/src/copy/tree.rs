@@ -1,12 +1,12 @@
-//! Transfers of whole directory trees.
+//! Copies of whole directory trees.
 //!
-//! The unit of work is a directory: its files and links are transferred, its subdirectories are
+//! The unit of work is a directory: its files and links are copied, its subdirectories are
 //! created, and then its own attributes are set, because each new entry changes its modification
 //! time. Several directories are in progress at once. Memory grows only with the number of
 //! directories that have been found but not started, which a depth-first order keeps small.
 //!
 //! An entry that fails is reported and skipped. Errors that every other entry would also hit end
-//! the transfer.
+//! the copy.
 
 mod download;
 mod local_dir;
@@ -24,16 +24,16 @@ use crate::Error;
 
 /// Number of directories in progress at a time.
 const DIRECTORIES_PARALLEL: usize = 16;
-/// Total size of the transfers in progress, in MiB.
+/// Total size of the copies in progress, in MiB.
 const IN_FLIGHT_MIB: usize = 64;
-/// The most that one transfer counts towards [`IN_FLIGHT_MIB`]. A larger file is streamed through
+/// The most that one copy counts towards [`IN_FLIGHT_MIB`]. A larger file is streamed through
 /// the client's memory budget.
-const TRANSFER_MIB_MAX: u64 = 16;
+const COPY_MIB_MAX: u64 = 16;
 
-/// Result of a tree transfer.
+/// Result of a tree copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub struct TreeStats {
-    /// Number of regular files that were transferred.
+    /// Number of regular files that were copied.
     pub files: u64,
     /// Total size of these files in bytes, including holes.
     pub bytes: u64,
@@ -47,7 +47,7 @@ pub struct TreeStats {
     pub failed: u64,
 }
 
-/// A notification during a tree transfer.
+/// A notification during a tree copy.
 #[derive(Clone, Copy, Debug)]
 pub enum TreeEvent<'a> {
     /// The work done since the previous such event, including unchanged files and holes.
@@ -57,7 +57,7 @@ pub enum TreeEvent<'a> {
         /// Bytes of regular files.
         bytes: u64,
     },
-    /// An entry cannot be transferred. The transfer continues.
+    /// An entry cannot be copied. The copy continues.
     Failed {
         /// Path relative to the root of the tree; empty for the root.
         path: &'a [u8],
@@ -66,15 +66,15 @@ pub enum TreeEvent<'a> {
     },
 }
 
-/// The statistics and limits that all parts of one transfer share.
-struct TransferLedger<'a> {
+/// The statistics and limits that all parts of one copy share.
+struct CopyLedger<'a> {
     on_event: &'a (dyn Fn(TreeEvent<'_>) + Sync),
     stats: Mutex<TreeStats>,
     /// One permit per MiB.
     in_flight: Semaphore,
 }
 
-impl<'a> TransferLedger<'a> {
+impl<'a> CopyLedger<'a> {
     fn new(on_event: &'a (dyn Fn(TreeEvent<'_>) + Sync)) -> Self {
         Self {
             on_event,
@@ -83,10 +83,10 @@ impl<'a> TransferLedger<'a> {
         }
     }
 
-    /// Waits until a transfer of `bytes` may start. Each counts as at least 1 MiB, which also
-    /// limits the number of small transfers.
+    /// Waits until a copy of `bytes` may start. Each counts as at least 1 MiB, which also
+    /// limits the number of small copies.
     async fn admit(&self, bytes: u64) -> SemaphorePermit<'_> {
-        let mib = (bytes >> 20).clamp(1, TRANSFER_MIB_MAX) as u32;
+        let mib = (bytes >> 20).clamp(1, COPY_MIB_MAX) as u32;
         let permit = self.in_flight.acquire_many(mib).await;
         permit.expect("the semaphore is never closed")
     }
@@ -95,7 +95,7 @@ impl<'a> TransferLedger<'a> {
         (self.on_event)(TreeEvent::Progress { files: 0, bytes });
     }
 
-    /// Counts a transferred file, whose bytes have been passed to [`Self::record_bytes`].
+    /// Counts a copied file, whose bytes have been passed to [`Self::record_bytes`].
     fn record_file(&self, size: u64) {
         let mut stats = self.stats.lock();
         stats.files += 1;

@@ -14,11 +14,11 @@ use futures::{TryStreamExt as _, stream};
 use parking_lot::Mutex;
 
 use super::{
-    TransferLedger, TreeEvent, TreeStats, child_path,
+    CopyLedger, TreeEvent, TreeStats, child_path,
     local_dir::{EntryName, LocalDir, PartialFile},
     walk,
 };
-use crate::{Client, DirEntry, Error, TransferError, transfer::run_blocking};
+use crate::{Client, CopyError, DirEntry, Error, copy::run_blocking};
 
 /// Directory entries per RPC.
 const PAGE_ENTRIES: u32 = 1024;
@@ -54,7 +54,7 @@ pub async fn download_tree(
     let download = TreeDownload {
         dfs,
         root: Arc::new(run_blocking(move || LocalDir::create_root(&local, mode)).await?),
-        ledger: TransferLedger::new(&on_event),
+        ledger: CopyLedger::new(&on_event),
         deferred_modes: Mutex::default(),
     };
     let root = PendingDirectory {
@@ -69,7 +69,7 @@ pub async fn download_tree(
 struct TreeDownload<'a> {
     dfs: &'a Client,
     root: Arc<LocalDir>,
-    ledger: TransferLedger<'a>,
+    ledger: CopyLedger<'a>,
     /// Paths and modes of directories that their owner may not list or search, parents first. The
     /// modes are set last, because they would block the way to the subdirectories.
     deferred_modes: Mutex<Vec<(Vec<u8>, u32)>>,
@@ -208,7 +208,7 @@ impl TreeDownload<'_> {
             }
             FileKind::Fifo | FileKind::Socket | FileKind::CharDevice | FileKind::BlockDevice => {
                 let path = path.escape_ascii().to_string();
-                return Err(TransferError::NotRegularFile { path }.into());
+                return Err(CopyError::NotRegularFile { path }.into());
             }
         }
         Ok(None)

@@ -13,7 +13,7 @@ use dfs_types::{
 use tokio::task::JoinSet;
 
 use super::remote::{self, lookup_optional};
-use crate::{Client, DirEntry, DirPage, Error, MknodOptions, NewFile, TransferError, XattrMode};
+use crate::{Client, CopyError, DirEntry, DirPage, Error, MknodOptions, NewFile, XattrMode};
 
 /// Directory entries per RPC.
 const PAGE_ENTRIES: u32 = 1024;
@@ -174,7 +174,7 @@ async fn clone_entry(
 }
 
 fn source_replaced_error(name: &[u8]) -> Error {
-    TransferError::SourceReplaced {
+    CopyError::SourceReplaced {
         name: name.escape_ascii().to_string(),
     }
     .into()
@@ -196,7 +196,7 @@ impl PendingDirectory {
                 Some(attr) if attr.kind == FileKind::Directory => self.attr = attr,
                 Some(_) => {
                     let name = name.escape_ascii().to_string();
-                    return Err(TransferError::DirectoryReplaced { name }.into());
+                    return Err(CopyError::DirectoryReplaced { name }.into());
                 }
                 None => return Ok(None),
             }

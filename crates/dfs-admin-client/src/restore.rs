@@ -9,20 +9,18 @@
 //! Memory use is one page per directory level, plus two inode numbers per hard-linked file.
 
 mod attributes;
-mod walk;
 
 use std::{collections::HashMap, ffi::OsStr, fmt, os::unix::ffi::OsStrExt as _};
 
-use dfs_client::{Client, Error, copy};
+use dfs_client::{
+    Client, DirPage, Error, copy,
+    walk::{
+        ENTRIES_PARALLEL, NextStep, PAGE_ENTRIES, TreeVisitor, child_path, pair_pages, walk_tree,
+    },
+};
 use dfs_types::{Attr, ErrorCode, FileKind, InodeId};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
-
-use self::walk::DirectoryPair;
-
-/// Number of entries restored concurrently. The leader batches concurrent commands into one log
-/// entry.
-const ENTRIES_PARALLEL: usize = 64;
 
 /// One name in the live tree, with the inodes that it refers to now and in the snapshot.
 #[derive(Clone, Debug)]
@@ -72,22 +70,21 @@ impl fmt::Display for RestoreStats {
 pub async fn restore_snapshot(
     client: &Client,
     mut root: RestoreEntry,
-    mut progress: impl FnMut(RestoreStats),
+    progress: impl FnMut(RestoreStats),
 ) -> Result<RestoreStats, Error> {
-    let restore = SnapshotRestore {
+    let mut restore = SnapshotRestore {
         client,
+        pass: RestorePass::Remove,
         hard_links: tokio::sync::Mutex::default(),
         stats: Mutex::default(),
+        progress: Mutex::new(progress),
     };
-    restore
-        .walk(RestorePass::Remove, root.clone(), &mut progress)
-        .await?;
+    restore.run_pass(root.clone()).await?;
     if !root.is_reusable() {
         root.live = None;
     }
-    restore
-        .walk(RestorePass::Create, root, &mut progress)
-        .await?;
+    restore.pass = RestorePass::Create;
+    restore.run_pass(root).await?;
     Ok(restore.stats.into_inner())
 }
 
@@ -101,6 +98,12 @@ impl RestoreEntry {
             return live.kind == FileKind::Directory;
         }
         is_same_inode(source, live) && source.data_version == live.data_version
+    }
+
+    /// The inode in the snapshot, if it is a directory.
+    fn source_directory(&self) -> Option<&Attr> {
+        let source = self.source.as_ref();
+        source.filter(|source| source.kind == FileKind::Directory)
     }
 
     fn add_path(&self, error: Error) -> Error {
@@ -128,57 +131,92 @@ enum RestorePass {
     Create,
 }
 
-struct SnapshotRestore<'a> {
+/// A live directory, and the inode with the same path in the snapshot if there is one.
+struct DirectoryPair {
+    entry: RestoreEntry,
+    /// The directory that has the name of `entry` now.
+    live: InodeId,
+}
+
+struct SnapshotRestore<'a, P> {
     client: &'a Client,
+    pass: RestorePass,
     /// The live inode of each snapshot inode that has several names. Locked while such a name is
     /// restored, so that the inode is created only once.
     hard_links: tokio::sync::Mutex<HashMap<InodeId, InodeId>>,
     stats: Mutex<RestoreStats>,
+    progress: Mutex<P>,
 }
 
-impl SnapshotRestore<'_> {
-    /// Walks depth first. The stack is explicit, because the depth of a tree is not limited.
-    async fn walk(
+impl<P: FnMut(RestoreStats)> TreeVisitor for SnapshotRestore<'_, P> {
+    type Directory = DirectoryPair;
+    type Error = Error;
+
+    async fn visit(
         &self,
-        pass: RestorePass,
-        root: RestoreEntry,
-        progress: &mut impl FnMut(RestoreStats),
-    ) -> Result<(), Error> {
-        let mut stack = Vec::from_iter(self.visit(pass, root).await?);
-        while let Some(mut directory) = stack.pop() {
-            if let Some(subdirectory) = directory.pop_subdirectory() {
-                stack.extend([directory, subdirectory]);
-            } else if let Some(entries) = directory.next_page(self.client).await? {
-                let subdirectories: Vec<_> = stream::iter(entries)
-                    .map(|entry| self.visit(pass, entry))
-                    .buffer_unordered(ENTRIES_PARALLEL)
-                    .try_collect()
-                    .await?;
-                directory.push_subdirectories(subdirectories.into_iter().flatten());
-                stack.push(directory);
-            } else {
-                self.leave(pass, &directory)
-                    .await
-                    .map_err(|error| directory.entry().add_path(error))?;
-            }
-            let stats = *self.stats.lock();
-            progress(stats);
+        directory: &mut DirectoryPair,
+        after: &[u8],
+        subdirectories: &mut Vec<DirectoryPair>,
+    ) -> Result<NextStep, Error> {
+        let pages = self.list(directory, after).await;
+        let (pairs, next) = pair_pages(pages.map_err(|error| directory.entry.add_path(error))?)?;
+        let mut restored = stream::iter(pairs)
+            .map(|(name, [source, live])| {
+                self.restore_entry(RestoreEntry {
+                    path: child_path(&directory.entry.path, &name),
+                    parent: directory.live,
+                    name,
+                    source,
+                    live,
+                })
+            })
+            .buffer_unordered(ENTRIES_PARALLEL);
+        while let Some(subdirectory) = restored.try_next().await? {
+            subdirectories.extend(subdirectory);
         }
+        self.progress.lock()(*self.stats.lock());
+        Ok(next)
+    }
+
+    async fn leave(&self, directory: &DirectoryPair) -> Result<(), Error> {
+        let finished = self.finish_directory(directory).await;
+        finished.map_err(|error| directory.entry.add_path(error))?;
+        self.progress.lock()(*self.stats.lock());
         Ok(())
+    }
+}
+
+impl<P: FnMut(RestoreStats)> SnapshotRestore<'_, P> {
+    async fn run_pass(&self, root: RestoreEntry) -> Result<(), Error> {
+        match self.restore_entry(root).await? {
+            Some(directory) => walk_tree(self, directory).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the pages after the name `after` in the snapshot and in the live directory.
+    async fn list(
+        &self,
+        directory: &DirectoryPair,
+        after: &[u8],
+    ) -> Result<[Option<DirPage>; 2], Error> {
+        let list = |ino| self.client.readdir(ino, after, PAGE_ENTRIES, true);
+        let live = list(directory.live).await?;
+        let source = match directory.entry.source_directory() {
+            Some(source) => Some(list(source.ino).await?),
+            None => None,
+        };
+        Ok([source, Some(live)])
     }
 
     /// Handles one name. Returns the directory to descend into, if there is one.
-    async fn visit(
-        &self,
-        pass: RestorePass,
-        entry: RestoreEntry,
-    ) -> Result<Option<DirectoryPair>, Error> {
-        let directory = match pass {
+    async fn restore_entry(&self, entry: RestoreEntry) -> Result<Option<DirectoryPair>, Error> {
+        let directory = match self.pass {
             RestorePass::Remove => self.remove(&entry).await,
             RestorePass::Create => self.create(&entry).await,
         };
         let directory = directory.map_err(|error| entry.add_path(error))?;
-        Ok(directory.map(|live| DirectoryPair::new(entry, live)))
+        Ok(directory.map(|live| DirectoryPair { entry, live }))
     }
 
     /// Removes the entry unless it is reusable. A directory is returned instead.
@@ -249,7 +287,8 @@ impl SnapshotRestore<'_> {
         Ok(None)
     }
 
-    /// The directory stays private to its owner until [`Self::leave`] sets its mode and ACLs.
+    /// The directory stays private to its owner until [`Self::finish_directory`] sets its mode and
+    /// ACLs.
     async fn create_directory(
         &self,
         entry: &RestoreEntry,
@@ -264,16 +303,16 @@ impl SnapshotRestore<'_> {
     }
 
     /// Finishes a directory after all its entries.
-    async fn leave(&self, pass: RestorePass, directory: &DirectoryPair) -> Result<(), Error> {
-        let entry = directory.entry();
-        match (pass, directory.source()) {
+    async fn finish_directory(&self, directory: &DirectoryPair) -> Result<(), Error> {
+        let entry = &directory.entry;
+        match (self.pass, entry.source_directory()) {
             // Not `remove_tree`, because a tree in the trash still counts against the quota.
             (RestorePass::Remove, None) => {
                 self.client.rmdir(entry.parent, &entry.name).await?;
                 self.stats.lock().removed += 1;
             }
             (RestorePass::Create, Some(source)) => {
-                let changes = attributes::reset(self.client, source, directory.live()).await?;
+                let changes = attributes::reset(self.client, source, directory.live).await?;
                 self.stats.lock().updated += u64::from(changes > 0 && entry.live.is_some());
             }
             (RestorePass::Remove, Some(_)) | (RestorePass::Create, None) => {}

@@ -782,6 +782,20 @@ impl Client {
         self.meta().listxattr(ino).await
     }
 
+    /// Returns the names and values of an inode's extended attributes, sorted by name.
+    ///
+    /// # Errors
+    /// `NotFound`, `NoAttribute` if one is removed meanwhile, or the deadline expired.
+    pub async fn xattrs(&self, ino: InodeId) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Error> {
+        let mut xattrs = Vec::new();
+        for name in self.listxattr(ino).await? {
+            let value = self.getxattr(ino, &name).await?;
+            xattrs.push((name, value));
+        }
+        xattrs.sort_unstable();
+        Ok(xattrs)
+    }
+
     /// Returns the cluster's space usage and inode count, with the replication factor, quota and
     /// usage of the subvolume that contains `ino`.
     ///

@@ -2,6 +2,7 @@
 
 mod clone;
 mod download;
+pub mod local;
 mod manifest;
 mod remote;
 mod source;
@@ -33,4 +34,14 @@ async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     dfs_rpc::sim_hooks::spawn_blocking(work).await?
+}
+
+/// Runs `work` on a blocking thread. Its error becomes that of `operation` on the local file `path`.
+async fn run_local<T: Send + 'static>(
+    operation: &'static str,
+    path: &Path,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Error> {
+    let result = dfs_rpc::sim_hooks::spawn_blocking(work).await?;
+    result.map_err(|error| local_io_error(operation, path, error))
 }

@@ -69,11 +69,12 @@ mod write_behind;
 // 6. The inode-level API (`Client`), which creates and connects the components of layers 1 to 5.
 mod client;
 
-// 7. The path-based API (`Dfs`), copies of files and trees, and the data path of mirrors.
+// 7. The path-based API (`Dfs`), walks and copies of trees, and the data path of mirrors.
 pub mod copy;
 pub mod fs;
 #[cfg(feature = "snapshot-stream")]
 pub mod snapshot_stream;
+pub mod walk;
 
 pub use cache::{DiskCacheError, DiskCacheOptions, DiskCacheStatus};
 pub use dfs_rpc::security::{Credentials, CredentialsError};

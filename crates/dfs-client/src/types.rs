@@ -207,6 +207,15 @@ pub struct DirPage {
     pub parent: InodeId,
 }
 
+impl DirPage {
+    /// Returns the name after which the next page starts, or `None` if this is the last page.
+    #[must_use]
+    pub fn next_cursor(&self) -> Option<&[u8]> {
+        let last = self.entries.last().filter(|_| !self.end);
+        last.map(|entry| entry.name.as_slice())
+    }
+}
+
 /// Space usage and inode count of the cluster, and the settings of one subvolume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StatFs {

@@ -200,6 +200,29 @@ fn repository_and_key_restore_everything_or_a_part() -> Result<()> {
 }
 
 #[test]
+fn local_restore_creates_paths_beyond_path_max() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(Cluster::builder())?;
+    let name = "d".repeat(250);
+    // No single system call may get the whole path, so each half is a relative path of its own.
+    let half = [name.as_str(); 10].join("/");
+    run(
+        &site.data(),
+        &format!(
+            "mkdir -p {half} lower/{half}; echo deep > lower/{half}/leaf; ln lower/{half}/leaf link
+             mkfifo -m 640 lower/{half}/pipe; mv lower {half}"
+        ),
+    )?;
+    repository.create(&site)?;
+    let found = run(
+        &repository.restore_locally("")?,
+        "cat link; find . -name leaf -printf '%d %n\\n'; find . -name pipe -printf '%y %m\\n'",
+    )?;
+    ensure!(found.lines().eq(["deep", "22 2", "p 640"]), "{found}");
+    site.finish()
+}
+
+#[test]
 fn backup_uploads_only_what_has_changed() -> Result<()> {
     let repository = TestRepository::new()?;
     let site = start_with_data(Cluster::builder())?;

@@ -25,8 +25,8 @@ pub(super) async fn reset(client: &Client, source: &Attr, ino: InodeId) -> Resul
         mutations += 1;
     }
 
-    let wanted = read_xattrs(client, source.ino).await?;
-    let found = read_xattrs(client, ino).await?;
+    let wanted = BTreeMap::from_iter(client.xattrs(source.ino).await?);
+    let found = BTreeMap::from_iter(client.xattrs(ino).await?);
     for name in found.keys().filter(|name| !wanted.contains_key(*name)) {
         live = client.removexattr(ino, name).await?;
         mutations += 1;
@@ -49,13 +49,4 @@ pub(super) async fn reset(client: &Client, source: &Attr, ino: InodeId) -> Resul
         mutations += 1;
     }
     Ok(mutations)
-}
-
-async fn read_xattrs(client: &Client, ino: InodeId) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Error> {
-    let mut xattrs = BTreeMap::new();
-    for name in client.listxattr(ino).await? {
-        let value = client.getxattr(ino, &name).await?;
-        xattrs.insert(name, value);
-    }
-    Ok(xattrs)
 }

@@ -10,16 +10,15 @@ use dfs_types::{
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
     commit::{Edit, FileCommit},
 };
-use tokio::task::JoinSet;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
 
 use super::remote::{self, lookup_optional};
-use crate::{Client, CopyError, DirEntry, DirPage, Error, MknodOptions, NewFile, XattrMode};
+use crate::{
+    Client, CopyError, DirEntry, DirPage, Error, MknodOptions, NewFile, XattrMode,
+    walk::{ENTRIES_PARALLEL, NextStep, PAGE_ENTRIES, TreeVisitor, walk_tree},
+};
 
-/// Directory entries per RPC.
-const PAGE_ENTRIES: u32 = 1024;
-/// Number of entries cloned concurrently. The leader batches concurrent commands into one log
-/// entry.
-const CLONES_PARALLEL: usize = 64;
 /// Maximum attempts to read an entry that keeps being replaced. Each takes only a few RPCs, so real
 /// workloads never reach the limit.
 const ATTEMPTS_MAX: u32 = 10;
@@ -40,11 +39,16 @@ pub struct CloneStats {
 }
 
 impl CloneStats {
-    fn add(&mut self, other: Self) {
-        self.files += other.files;
-        self.directories += other.directories;
-        self.others += other.others;
-        self.shared_bytes += other.shared_bytes;
+    /// Counts the new inode `clone`.
+    fn record(&mut self, clone: &Attr) {
+        match clone.kind {
+            FileKind::File => {
+                self.files += 1;
+                self.shared_bytes += clone.allocated_bytes;
+            }
+            FileKind::Directory => self.directories += 1,
+            _ => self.others += 1,
+        }
     }
 }
 
@@ -77,100 +81,92 @@ pub async fn clone_tree(
     source: &Attr,
     parent: InodeId,
     name: &[u8],
-    mut progress: impl FnMut(CloneStats),
+    progress: impl FnMut(CloneStats),
 ) -> Result<CloneStats, Error> {
     let original = CloneSource::read(dfs, source.clone()).await?;
-    // The destination may lie inside the source, and must not be cloned into itself.
-    let (root_clone, mut stats) = original.copy(dfs, parent, name).await?;
+    let root = original.copy(dfs, parent, name).await?;
+    let mut stats = CloneStats::default();
+    stats.record(&root);
     if source.kind != FileKind::Directory {
         return Ok(stats);
     }
-    let mut directory_times = Vec::new();
-    let mut pending_directories = vec![PendingDirectory {
+    let clone = TreeClone {
+        dfs,
+        root: root.ino,
+        stats: Mutex::new(stats),
+        progress: Mutex::new(progress),
+    };
+    let root = PendingDirectory {
         location: None,
         attr: original.attr,
-        copy: root_clone,
-    }];
-    while let Some(mut directory) = pending_directories.pop() {
-        let mut after = Vec::new();
-        while let Some(page) = directory.list(dfs, &after).await? {
-            let mut tasks = JoinSet::new();
-            for entry in page.entries {
-                after.clone_from(&entry.name);
-                let DirEntry {
-                    name,
-                    attr: Some(attr),
-                    ..
-                } = entry
-                else {
-                    continue;
-                };
-                if attr.ino == root_clone {
-                    continue;
-                }
-                if tasks.len() >= CLONES_PARALLEL {
-                    let (cloned, subdirectory) = join_next(&mut tasks).await?;
-                    stats.add(cloned);
-                    pending_directories.extend(subdirectory);
-                }
-                tasks.spawn(clone_entry(
-                    dfs.clone(),
-                    (directory.attr.ino, name),
-                    attr,
-                    directory.copy,
-                ));
-            }
-            while !tasks.is_empty() {
-                let (cloned, subdirectory) = join_next(&mut tasks).await?;
-                stats.add(cloned);
-                pending_directories.extend(subdirectory);
-            }
-            progress(stats);
-            if page.end || after.is_empty() {
-                break;
-            }
-        }
-        directory_times.push((directory.copy, times(&directory.attr)));
-    }
-    // Set timestamps last, because every new entry updates those of its directory.
-    for (directory_ino, times) in directory_times {
-        dfs.setattr(directory_ino, times).await?;
-    }
-    Ok(stats)
-}
-
-type Outcome = Result<(CloneStats, Option<PendingDirectory>), Error>;
-
-async fn join_next(tasks: &mut JoinSet<Outcome>) -> Outcome {
-    match tasks.join_next().await {
-        Some(Ok(outcome)) => outcome,
-        Some(Err(error)) => Err(error.into()),
-        None => Ok(Default::default()),
-    }
-}
-
-/// Clones the entry at `location`, listed with `attr`, into directory `destination`. A directory is
-/// returned, so that the caller clones its entries.
-async fn clone_entry(
-    dfs: Client,
-    location: (InodeId, Vec<u8>),
-    attr: Attr,
-    destination: InodeId,
-) -> Outcome {
-    let Some(original) = CloneSource::find(&dfs, &location, attr).await? else {
-        return Ok(Default::default());
+        copy: root.ino,
     };
-    let (copy, cloned) = original.copy(&dfs, destination, &location.1).await?;
-    let attr = original.attr;
-    let is_directory = attr.kind == FileKind::Directory;
-    Ok((
-        cloned,
-        is_directory.then_some(PendingDirectory {
-            location: Some(location),
-            attr,
-            copy,
-        }),
-    ))
+    walk_tree(&clone, root).await?;
+    Ok(clone.stats.into_inner())
+}
+
+struct TreeClone<'a, P> {
+    dfs: &'a Client,
+    /// The top directory of the clone. It may lie inside the source, and is not cloned into itself.
+    root: InodeId,
+    stats: Mutex<CloneStats>,
+    progress: Mutex<P>,
+}
+
+impl<P: FnMut(CloneStats)> TreeVisitor for TreeClone<'_, P> {
+    type Directory = PendingDirectory;
+    type Error = Error;
+
+    async fn visit(
+        &self,
+        directory: &mut PendingDirectory,
+        after: &[u8],
+        subdirectories: &mut Vec<PendingDirectory>,
+    ) -> Result<NextStep, Error> {
+        let Some(page) = directory.list(self.dfs, after).await? else {
+            return Ok(NextStep::Leave);
+        };
+        let next = NextStep::after(&page);
+        let mut cloned = stream::iter(page.entries)
+            .map(|entry| self.clone_entry(directory, entry))
+            .buffer_unordered(ENTRIES_PARALLEL);
+        while let Some(subdirectory) = cloned.try_next().await? {
+            subdirectories.extend(subdirectory);
+        }
+        self.progress.lock()(*self.stats.lock());
+        Ok(next)
+    }
+
+    async fn leave(&self, directory: &PendingDirectory) -> Result<(), Error> {
+        let times = times(&directory.attr);
+        self.dfs.setattr(directory.copy, times).await.map(drop)
+    }
+}
+
+impl<P> TreeClone<'_, P> {
+    /// Clones an entry of `directory`. A subdirectory is created empty and returned.
+    async fn clone_entry(
+        &self,
+        directory: &PendingDirectory,
+        entry: DirEntry,
+    ) -> Result<Option<PendingDirectory>, Error> {
+        let Some(attr) = entry.attr.filter(|attr| attr.ino != self.root) else {
+            return Ok(None);
+        };
+        let location = (directory.attr.ino, entry.name);
+        let Some(original) = CloneSource::find(self.dfs, &location, attr).await? else {
+            return Ok(None);
+        };
+        let clone = original.copy(self.dfs, directory.copy, &location.1).await?;
+        self.stats.lock().record(&clone);
+        Ok(
+            (clone.kind == FileKind::Directory).then_some(PendingDirectory {
+                location: Some(location),
+                attr: original.attr,
+                copy: clone.ino,
+            }),
+        )
+    }
 }
 
 fn source_replaced_error(name: &[u8]) -> Error {
@@ -241,16 +237,8 @@ impl CloneSource {
             FileKind::Symlink => dfs.readlink(attr.ino).await?,
             _ => Vec::new(),
         };
-        let mut xattrs = Vec::new();
-        for name in dfs
-            .listxattr(attr.ino)
-            .await?
-            .into_iter()
-            .filter(|name| !name.starts_with(DERIVED_PREFIX))
-        {
-            let value = dfs.getxattr(attr.ino, &name).await?;
-            xattrs.push((name, value));
-        }
+        let mut xattrs = dfs.xattrs(attr.ino).await?;
+        xattrs.retain(|(name, _)| !name.starts_with(DERIVED_PREFIX));
         Ok(Self {
             attr,
             target,
@@ -258,13 +246,9 @@ impl CloneSource {
         })
     }
 
-    /// Creates the clone `name` in directory `parent`. A directory is created empty.
-    async fn copy(
-        &self,
-        dfs: &Client,
-        parent: InodeId,
-        name: &[u8],
-    ) -> Result<(InodeId, CloneStats), Error> {
+    /// Creates the clone `name` in directory `parent`, and returns the attributes with which it was
+    /// created. A directory is created empty.
+    async fn copy(&self, dfs: &Client, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
         let Attr {
             kind,
             mode,
@@ -311,31 +295,13 @@ impl CloneSource {
             dfs.setxattr(created.ino, name, value, XattrMode::Any)
                 .await?;
         }
-        if kind == FileKind::Directory {
-            return Ok((
-                created.ino,
-                CloneStats {
-                    directories: 1,
-                    ..CloneStats::default()
-                },
-            ));
+        if kind != FileKind::Directory {
+            dfs.setattr(created.ino, times(&self.attr)).await?;
         }
-        dfs.setattr(created.ino, times(&self.attr)).await?;
-        Ok((
-            created.ino,
-            CloneStats {
-                others: 1,
-                ..CloneStats::default()
-            },
-        ))
+        Ok(created)
     }
 
-    async fn copy_file(
-        &self,
-        dfs: &Client,
-        parent: InodeId,
-        name: &[u8],
-    ) -> Result<(InodeId, CloneStats), Error> {
+    async fn copy_file(&self, dfs: &Client, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
         let file = NewFile {
             mode: self.attr.mode,
             umask: 0,
@@ -360,13 +326,7 @@ impl CloneSource {
             },
             ..FileCommit::new(destination.ino())
         };
-        let attr = destination.commit(dfs, &session, commit).await?;
-        let cloned = CloneStats {
-            files: 1,
-            shared_bytes: attr.allocated_bytes,
-            ..CloneStats::default()
-        };
-        Ok((attr.ino, cloned))
+        destination.commit(dfs, &session, commit).await
     }
 }
 

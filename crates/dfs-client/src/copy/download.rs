@@ -9,9 +9,7 @@ use std::{
     os::{
         fd::AsFd as _,
         unix::ffi::OsStrExt as _,
-        unix::fs::{
-            FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown,
-        },
+        unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, fchown},
     },
     path::{Path, PathBuf},
     sync::Arc,
@@ -21,7 +19,10 @@ use bytes::Bytes;
 use dfs_os::atomic_file;
 use dfs_types::{Attr, ErrorCode, FileKind};
 
-use super::{local_io_error, run_blocking};
+use super::{
+    local::{LocalEntry, PartialFile},
+    local_io_error, run_blocking, run_local,
+};
 use crate::{Client, ClusterFile, CopyError, Error, LocalFileError, Seek};
 
 /// Bytes per read: one chunk of the default size, so that each read needs one fetch.
@@ -125,15 +126,13 @@ impl ContentSink {
     /// Writes `pieces` at `offset` and returns the end offset.
     async fn write(&self, pieces: Vec<Bytes>, mut offset: u64) -> Result<u64, Error> {
         let file = Arc::clone(&self.file);
-        let path = self.path.clone();
         let kind = self.kind;
-        run_blocking(move || {
+        run_local("write", &self.path, move || {
             for piece in pieces {
-                let written = match kind {
-                    SinkKind::File => file.write_all_at(&piece, offset),
-                    SinkKind::Stream => (&*file).write_all(&piece),
-                };
-                written.map_err(|e| local_io_error("write", &path, e))?;
+                match kind {
+                    SinkKind::File => file.write_all_at(&piece, offset)?,
+                    SinkKind::Stream => (&*file).write_all(&piece)?,
+                }
                 offset += piece.len() as u64;
             }
             Ok(offset)
@@ -143,25 +142,23 @@ impl ContentSink {
 
     async fn set_len(&self, size: u64) -> Result<(), Error> {
         let file = Arc::clone(&self.file);
-        let path = self.path.clone();
-        run_blocking(move || {
-            file.set_len(size)
-                .map_err(|e| local_io_error("write", &path, e))
-        })
-        .await
+        run_local("write", &self.path, move || file.set_len(size)).await
     }
 }
 
 /// The destination of the download of a single file.
 #[derive(Debug)]
-struct DownloadTarget {
-    file: Arc<File>,
-    path: PathBuf,
-    /// Final path of the file, set until the download completes. If it is still set on drop, the
-    /// temporary file is removed.
-    target: Option<PathBuf>,
-    /// Metadata of the existing file at the final path.
-    replaced: Option<Metadata>,
+enum DownloadTarget {
+    /// A pipe, a device or standard output, which is written directly.
+    Stream(Arc<File>),
+    /// A regular file, which is replaced when the download is complete.
+    File {
+        partial: PartialFile,
+        /// The final path, after symbolic links.
+        path: PathBuf,
+        /// Metadata of the existing file at that path.
+        replaced: Option<Box<Metadata>>,
+    },
 }
 
 /// Whether `out` is the standard output of this process.
@@ -184,9 +181,9 @@ impl DownloadTarget {
                 .as_fd()
                 .try_clone_to_owned()
                 .map_err(|e| local_io_error("write to", out, e))?;
-            return Ok(Self::direct(stdout_fd.into(), out));
+            return Ok(Self::Stream(Arc::new(stdout_fd.into())));
         }
-        let (target, replaced) = match fs::metadata(out) {
+        let (path, replaced) = match fs::metadata(out) {
             Ok(meta) if meta.is_dir() => {
                 return Err(LocalFileError::DestinationIsDirectory {
                     path: out.to_owned(),
@@ -200,12 +197,12 @@ impl DownloadTarget {
                     .write(true)
                     .open(out)
                     .map_err(|e| local_io_error("open", out, e))?;
-                return Ok(Self::direct(opened, out));
+                return Ok(Self::Stream(Arc::new(opened)));
             }
             // If `out` is a symbolic link, the link stays and its target is replaced.
             Ok(meta) => (
                 fs::canonicalize(out).map_err(|e| local_io_error("resolve", out, e))?,
-                Some(meta),
+                Some(Box::new(meta)),
             ),
             // Fail now, rather than at the rename after the whole download.
             Err(_) if out.as_os_str().as_bytes().ends_with(b"/") => {
@@ -216,7 +213,6 @@ impl DownloadTarget {
             }
             Err(_) => (out.to_owned(), None),
         };
-        let path = target.with_file_name(format!(".dfs-download-{:08x}", rand::random::<u32>()));
         // The umask applies to a new file. A replacement stays private until it gets the old file's
         // permissions at the end.
         let mode = if replaced.is_some() {
@@ -224,60 +220,46 @@ impl DownloadTarget {
         } else {
             mode & MODE_BITS
         };
-        let opened = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(mode)
-            .open(&path);
-        let file = Arc::new(opened.map_err(|e| local_io_error("create", &path, e))?);
-        Ok(Self {
-            file,
+        let partial = LocalEntry::at(&path)
+            .and_then(|entry| PartialFile::create(entry, mode))
+            .map_err(|e| local_io_error("create", &path, e))?;
+        Ok(Self::File {
+            partial,
             path,
-            target: Some(target),
             replaced,
         })
     }
 
-    fn direct(file: File, out: &Path) -> Self {
-        Self {
-            file: Arc::new(file),
-            path: out.to_owned(),
-            target: None,
-            replaced: None,
-        }
-    }
-
-    fn sink(&self) -> ContentSink {
-        let kind = match self.target {
-            Some(_) => SinkKind::File,
-            None => SinkKind::Stream,
+    fn sink(&self, out: &Path) -> ContentSink {
+        let (file, kind) = match self {
+            Self::Stream(file) => (file, SinkKind::Stream),
+            Self::File { partial, .. } => (partial.file(), SinkKind::File),
         };
-        ContentSink::new(Arc::clone(&self.file), self.path.clone(), kind)
+        ContentSink::new(Arc::clone(file), out.to_owned(), kind)
     }
 
-    /// Returns a closure that finalizes the file. The caller keeps `self`, so that the
-    /// temporary file is removed even if the download is interrupted during a long fsync.
-    fn completion(&self) -> impl FnOnce() -> Result<(), Error> + Send + use<> {
-        let file = self.file.clone();
-        let path = self.path.clone();
-        let target = self.target.clone();
-        let replaced = self.replaced.clone();
-        move || {
-            let Some(target) = target else {
-                return match file.sync_all() {
+    /// Makes the content durable, and gives a regular file its permissions and its name.
+    async fn finish(self, out: &Path) -> Result<(), Error> {
+        match self {
+            Self::Stream(file) => {
+                let sync = move || match file.sync_all() {
                     // Pipes and terminals cannot be synced.
                     Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
-                    synced => synced.map_err(|e| local_io_error("sync", &path, e)),
+                    synced => synced,
                 };
-            };
-            if let Some(replaced) = &replaced {
-                copy_ownership_and_mode(&file, replaced)
-                    .map_err(|e| local_io_error("set the permissions of", &path, e))?;
+                run_local("sync", out, sync).await
             }
-            file.sync_all()
-                .map_err(|e| local_io_error("sync", &path, e))?;
-            atomic_file::rename(&path, &target)
-                .map_err(|e| local_io_error("rename the download to", &target, e))
+            Self::File {
+                partial,
+                path,
+                replaced,
+            } => {
+                let publish = partial.publication(move |file| {
+                    replaced.map_or(Ok(()), |replaced| copy_ownership_and_mode(file, &replaced))
+                });
+                let finish = move || publish().and_then(|()| atomic_file::sync_parent(&path));
+                run_local("write", out, finish).await
+            }
         }
     }
 }
@@ -300,15 +282,6 @@ fn copy_ownership_and_mode(file: &File, replaced: &Metadata) -> io::Result<()> {
         file.set_permissions(Permissions::from_mode(mode))?;
     }
     Ok(())
-}
-
-impl Drop for DownloadTarget {
-    fn drop(&mut self) {
-        if self.target.is_some() {
-            // The download has failed already, and a second error would not help.
-            let _ = fs::remove_file(&self.path);
-        }
-    }
 }
 
 /// Downloads the file `remote` to `out`, verifying every chunk. The data goes to a temporary file
@@ -338,14 +311,9 @@ pub async fn download(
         });
     }
     let source = dfs.open_file(attr.ino).await?;
-    let out = out.to_owned();
-    let mode = attr.mode;
-    let mut destination = run_blocking(move || DownloadTarget::open(&out, mode)).await?;
-    let attr = destination
-        .sink()
-        .receive(&source, remote, progress)
-        .await?;
-    run_blocking(destination.completion()).await?;
-    destination.target = None;
+    let path = out.to_owned();
+    let target = run_blocking(move || DownloadTarget::open(&path, attr.mode)).await?;
+    let attr = target.sink(out).receive(&source, remote, progress).await?;
+    target.finish(out).await?;
     Ok(attr)
 }

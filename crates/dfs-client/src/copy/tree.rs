@@ -1,22 +1,15 @@
-//! Copies of whole directory trees.
-//!
-//! The unit of work is a directory: its files and links are copied, its subdirectories are
-//! created, and then its own attributes are set, because each new entry changes its modification
-//! time. Several directories are in progress at once. Memory grows only with the number of
-//! directories that have been found but not started, which a depth-first order keeps small.
+//! What the upload and the download of a tree share: statistics, limits and the handling of errors.
 //!
 //! An entry that fails is reported and skipped. Errors that every other entry would also hit end
 //! the copy.
 
 mod download;
-mod local_dir;
 mod upload;
 
 pub use download::download_tree;
 pub use upload::upload_tree;
 
 use dfs_types::ErrorCode;
-use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -117,19 +110,24 @@ impl<'a> CopyLedger<'a> {
         self.stats.lock().symlinks += 1;
     }
 
-    /// Reports the error of the entry at `path` and returns `None`, unless the error is fatal.
+    /// Reports the error of the entry at `path`. Returns the error instead if it is fatal.
+    fn report(&self, path: &[u8], error: Error) -> Result<(), Error> {
+        if is_fatal(&error) {
+            return Err(error);
+        }
+        self.stats.lock().failed += 1;
+        (self.on_event)(TreeEvent::Failed {
+            path,
+            error: &error,
+        });
+        Ok(())
+    }
+
+    /// Returns the value of `result`, or `None` after [`Self::report`] has handled its error.
     fn recover<T>(&self, path: &[u8], result: Result<T, Error>) -> Result<Option<T>, Error> {
         match result {
             Ok(value) => Ok(Some(value)),
-            Err(error) if is_fatal(&error) => Err(error),
-            Err(error) => {
-                self.stats.lock().failed += 1;
-                (self.on_event)(TreeEvent::Failed {
-                    path,
-                    error: &error,
-                });
-                Ok(None)
-            }
+            Err(error) => self.report(path, error).map(|()| None),
         }
     }
 
@@ -145,34 +143,5 @@ fn is_fatal(error: &Error) -> bool {
         _ if matches!(error, Error::ChunkUnavailable { .. }) => false,
         ErrorCode::NoSpace | ErrorCode::QuotaExceeded | ErrorCode::SessionExpired => true,
         code => code.is_retryable(),
-    }
-}
-
-/// Calls `visit` for `root` and for every directory that a call returns. Stops at the first error.
-async fn walk<D, F>(root: D, visit: impl Fn(D) -> F) -> Result<(), Error>
-where
-    F: Future<Output = Result<Vec<D>, Error>>,
-{
-    let mut pending = vec![root];
-    let mut running = FuturesUnordered::new();
-    loop {
-        while running.len() < DIRECTORIES_PARALLEL
-            && let Some(directory) = pending.pop()
-        {
-            running.push(visit(directory));
-        }
-        match running.next().await {
-            Some(subdirectories) => pending.extend(subdirectories?),
-            None => return Ok(()),
-        }
-    }
-}
-
-/// The path of `name` in the directory with the relative path `directory`.
-fn child_path(directory: &[u8], name: &[u8]) -> Vec<u8> {
-    if directory.is_empty() {
-        name.to_vec()
-    } else {
-        [directory, b"/", name].concat()
     }
 }

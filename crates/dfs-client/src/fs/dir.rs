@@ -16,14 +16,15 @@ use futures::{
 };
 
 use super::{Dfs, Metadata, process_owner, with_path};
-use crate::{Client, Error, ListQuery};
+use crate::{
+    Client, Error, InodeName, ListQuery,
+    walk::{self, ENTRIES_PARALLEL, NextStep, TreeVisitor, walk_tree},
+};
 
 /// Directory entries per request; the server's maximum.
 const PAGE_ENTRIES: u32 = 4096;
-/// Entries per request when a listing spans directories, or several are held at once.
+/// Entries per request when a listing spans directories.
 const TREE_PAGE_ENTRIES: u32 = 1000;
-/// Maximum number of concurrent removals. The leader batches them into one log entry.
-const REMOVALS_IN_FLIGHT_MAX: usize = 64;
 
 /// An entry of a [`ReadDir`], with the attributes that it had when it was listed.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -149,8 +150,7 @@ async fn directory_page(
     after: &[u8],
 ) -> Result<EntryPage, Error> {
     let page = client.readdir(ino, after, PAGE_ENTRIES, true).await?;
-    let last = page.entries.last().filter(|_| !page.end);
-    let next = last.map(|entry| entry.name.clone());
+    let next = page.next_cursor().map(<[u8]>::to_vec);
     let mut entries = Vec::with_capacity(page.entries.len());
     for entry in page.entries {
         let attr = entry.attr.ok_or(Error::MissingField { field: "attr" })?;
@@ -279,73 +279,77 @@ impl DirBuilder {
     }
 }
 
-/// A directory that is being emptied.
-struct RemovalFrame {
-    parent: InodeId,
-    name: Vec<u8>,
-    ino: InodeId,
-    /// The cursor for the next page; `None` after the last one.
-    after: Option<Vec<u8>>,
-    /// The subdirectories of the current page that remain.
-    directories: Vec<(Vec<u8>, InodeId)>,
-}
-
-impl RemovalFrame {
-    fn new(parent: InodeId, name: Vec<u8>, ino: InodeId) -> Self {
-        Self {
-            parent,
-            name,
-            ino,
-            after: Some(Vec::new()),
-            directories: Vec::new(),
-        }
-    }
-}
-
-/// Removes the directory `ino`, which is `name` in `parent`, depth first. Uses an explicit stack
-/// instead of recursion, because the depth of a tree is not limited but the thread's stack is.
+/// Removes the directory `ino`, which is `name` in `parent`, entry by entry.
 pub(super) async fn remove_tree(
     client: &Client,
     parent: InodeId,
     name: &[u8],
     ino: InodeId,
 ) -> Result<(), Error> {
-    let mut stack = vec![RemovalFrame::new(parent, name.to_vec(), ino)];
-    while let Some(frame) = stack.last_mut() {
-        let dir = frame.ino;
-        if let Some((name, ino)) = frame.directories.pop() {
-            // Another client may have moved the directory since the page was read. In that case it
-            // must not be emptied.
-            match client.lookup(dir, &name).await {
-                Ok(attr) if attr.ino == ino => stack.push(RemovalFrame::new(dir, name, ino)),
-                other => ignore_not_found(other)?,
+    let name = name.to_vec();
+    walk_tree(
+        &TreeRemoval { client, root: ino },
+        InodeName { ino, parent, name },
+    )
+    .await
+}
+
+struct TreeRemoval<'a> {
+    client: &'a Client,
+    root: InodeId,
+}
+
+impl TreeVisitor for TreeRemoval<'_> {
+    type Directory = InodeName;
+    type Error = Error;
+
+    async fn visit(
+        &self,
+        directory: &mut InodeName,
+        after: &[u8],
+        subdirectories: &mut Vec<InodeName>,
+    ) -> Result<NextStep, Error> {
+        let client = self.client;
+        let dir = directory.ino;
+        // Another client may have moved the directory since its parent was listed. In that case it
+        // must not be emptied.
+        if after.is_empty() && dir != self.root {
+            match client.lookup(directory.parent, &directory.name).await {
+                Ok(attr) if attr.ino == dir => {}
+                other => return ignore_not_found(other).map(|()| NextStep::Done),
             }
-        } else if let Some(after) = frame.after.take() {
-            let page = match client.readdir(dir, &after, TREE_PAGE_ENTRIES, false).await {
-                Err(error) if error.code() == ErrorCode::NotFound => continue,
-                page => page?,
-            };
-            let last = page.entries.last().filter(|_| !page.end);
-            frame.after = last.map(|entry| entry.name.clone());
-            let mut removals = Vec::new();
-            for entry in page.entries {
-                if entry.kind == FileKind::Directory {
-                    frame.directories.push((entry.name, entry.ino));
-                } else {
-                    removals.push(entry.name);
-                }
-            }
-            stream::iter(removals)
-                .map(|name| async move { ignore_not_found(client.unlink(dir, &name).await) })
-                .buffer_unordered(REMOVALS_IN_FLIGHT_MAX)
-                .try_collect::<()>()
-                .await?;
-        } else {
-            ignore_not_found(client.rmdir(frame.parent, &frame.name).await)?;
-            stack.pop();
         }
+        let page = match client.readdir(dir, after, walk::PAGE_ENTRIES, false).await {
+            Err(error) if error.code() == ErrorCode::NotFound => return Ok(NextStep::Leave),
+            page => page?,
+        };
+        let next = NextStep::after(&page);
+        let mut removals = Vec::new();
+        for crate::DirEntry {
+            name, ino, kind, ..
+        } in page.entries
+        {
+            if kind == FileKind::Directory {
+                subdirectories.push(InodeName {
+                    ino,
+                    parent: dir,
+                    name,
+                });
+            } else {
+                removals.push(name);
+            }
+        }
+        stream::iter(removals)
+            .map(|name| async move { ignore_not_found(client.unlink(dir, &name).await) })
+            .buffer_unordered(ENTRIES_PARALLEL)
+            .try_collect::<()>()
+            .await?;
+        Ok(next)
     }
-    Ok(())
+
+    async fn leave(&self, directory: &InodeName) -> Result<(), Error> {
+        ignore_not_found(self.client.rmdir(directory.parent, &directory.name).await)
+    }
 }
 
 /// Treats an entry that another client has removed in the meantime as removed.

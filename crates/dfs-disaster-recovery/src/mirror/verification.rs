@@ -1,17 +1,19 @@
 //! Compares a mirror's published snapshot with the source's copy, by ordinary reads of both. It shares
 //! no code with the stream, and so detects its mistakes.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
-use dfs_client::{Client, DirPage, Error, snapshot_stream};
+use dfs_client::{
+    Client, Error, snapshot_stream,
+    walk::{NextStep, PAGE_ENTRIES, TreeVisitor, child_path, pair_pages, walk_tree},
+};
 use dfs_types::{Attr, ErrorCode, FileKind, InodeId, Timestamp};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
 
 use super::with_claim;
 use crate::{TransferError, error::failure, source::ClaimedSource, target::TargetSite};
 
-/// Number of entries that are requested at a time.
-const PAGE_ENTRIES: u32 = 1024;
 /// Number of inodes that are compared concurrently.
 const INODES_PARALLEL: usize = 16;
 
@@ -75,24 +77,20 @@ async fn verify_with(
         target: target.client(),
     };
     let roots = [InodeId(snapshot.root), InodeId(state.published_root)];
-    let [source_root, target_root] = sites.on_both(roots, Client::getattr).await?;
-    let mut comparison = TreeComparison {
-        sites,
+    let roots = sites.on_both(roots, Client::getattr).await?;
+    let findings = Mutex::new(Findings {
         stats: VerifyStats {
             snapshot: snapshot.name,
             ..VerifyStats::default()
         },
         hard_links: Default::default(),
-        directories: Vec::new(),
         on_progress,
-    };
-    comparison
-        .compare_inodes(vec![(Vec::new(), [source_root, target_root])])
-        .await?;
-    while let Some((path, dirs)) = comparison.directories.pop() {
-        comparison.compare_entries(&path, dirs).await?;
+    });
+    let comparison = TreeComparison { sites, findings };
+    if let Some(root) = comparison.compare(Vec::new(), roots.map(Some)).await? {
+        walk_tree(&comparison, root).await?;
     }
-    Ok(comparison.stats)
+    Ok(comparison.findings.into_inner().stats)
 }
 
 #[derive(Clone, Copy)]
@@ -123,7 +121,7 @@ impl<'a> Sites<'a> {
             return Ok(Some("the type, size, mode, owner or times differ"));
         }
         let [source, target] = self
-            .on_both(attrs.each_ref().map(|attr| attr.ino), xattrs_of)
+            .on_both(attrs.each_ref().map(|attr| attr.ino), Client::xattrs)
             .await?;
         if source != target {
             return Ok(Some("the extended attributes differ"));
@@ -144,15 +142,6 @@ fn comparable(attr: &Attr) -> (FileKind, u64, [u32; 4], [Timestamp; 3]) {
     )
 }
 
-async fn xattrs_of(client: &Client, ino: InodeId) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Error> {
-    let mut xattrs = BTreeMap::new();
-    for name in client.listxattr(ino).await? {
-        let value = client.getxattr(ino, &name).await?;
-        xattrs.insert(name, value);
-    }
-    Ok(xattrs)
-}
-
 async fn content_of(client: &Client, attr: &Attr) -> Result<Vec<u8>, Error> {
     match attr.kind {
         FileKind::File => Ok(snapshot_stream::content_digest(client, attr.ino)
@@ -163,91 +152,81 @@ async fn content_of(client: &Client, attr: &Attr) -> Result<Vec<u8>, Error> {
     }
 }
 
+/// The two copies of a directory, with their path.
+type DirectoryCopies = (Vec<u8>, [InodeId; 2]);
+
 struct TreeComparison<'a, P> {
     sites: Sites<'a>,
-    stats: VerifyStats,
-    /// For each side, the counterparts of its inodes with several names.
-    hard_links: [HashMap<InodeId, InodeId>; 2],
-    /// The directories whose entries remain to be compared.
-    directories: Vec<(Vec<u8>, [InodeId; 2])>,
-    on_progress: P,
+    findings: Mutex<Findings<P>>,
+}
+
+impl<P: FnMut(&VerifyStats, Option<Mismatch>)> TreeVisitor for TreeComparison<'_, P> {
+    type Directory = DirectoryCopies;
+    type Error = TransferError;
+
+    async fn visit(
+        &self,
+        (path, dirs): &mut DirectoryCopies,
+        after: &[u8],
+        subdirectories: &mut Vec<DirectoryCopies>,
+    ) -> Result<NextStep, TransferError> {
+        let read = |client, dir| Client::readdir(client, dir, after, PAGE_ENTRIES, true);
+        let (pairs, next) = pair_pages(self.sites.on_both(*dirs, read).await?.map(Some))?;
+        let mut compared = stream::iter(pairs)
+            .map(|(name, attrs)| self.compare(child_path(path, &name), attrs))
+            .buffer_unordered(INODES_PARALLEL);
+        while let Some(subdirectory) = compared.try_next().await? {
+            subdirectories.extend(subdirectory);
+        }
+        Ok(next)
+    }
 }
 
 impl<P: FnMut(&VerifyStats, Option<Mismatch>)> TreeComparison<'_, P> {
-    fn report(&mut self, path: Vec<u8>, reason: &'static str) {
-        self.stats.mismatches += 1;
-        (self.on_progress)(&self.stats, Some(Mismatch { path, reason }));
-    }
-
-    async fn compare_entries(
-        &mut self,
-        path: &[u8],
-        dirs: [InodeId; 2],
-    ) -> Result<(), TransferError> {
-        let mut after = Vec::new();
-        loop {
-            let read = |client, dir| Client::readdir(client, dir, &after, PAGE_ENTRIES, true);
-            let pages: [DirPage; 2] = self.sites.on_both(dirs, read).await?;
-            // Both pages are complete only up to this name.
-            let unfinished = pages.iter().filter(|page| !page.end);
-            let last = unfinished
-                .filter_map(|page| Some(page.entries.last()?.name.clone()))
-                .min();
-            let mut entries: BTreeMap<Vec<u8>, [Option<Attr>; 2]> = BTreeMap::new();
-            for (side, page) in pages.into_iter().enumerate() {
-                for entry in page.entries {
-                    if last.as_ref().is_none_or(|last| entry.name <= *last) {
-                        entries.entry(entry.name).or_default()[side] = entry.attr;
-                    }
-                }
+    /// Compares the inodes that `path` names on both sides. Returns them if both are directories.
+    async fn compare(
+        &self,
+        path: Vec<u8>,
+        attrs: [Option<Attr>; 2],
+    ) -> Result<Option<DirectoryCopies>, TransferError> {
+        let attrs = match attrs {
+            [Some(source), Some(target)] => [source, target],
+            [source, _] => {
+                let reason = source.map_or("the source lacks it", |_| "the target lacks it");
+                self.findings.lock().report(&path, Some(reason));
+                return Ok(None);
             }
-            let mut pairs = Vec::new();
-            for (name, attrs) in entries {
-                let path = if path.is_empty() {
-                    name
-                } else {
-                    [path, b"/", &name].concat()
-                };
-                match attrs {
-                    [Some(source), Some(target)] => pairs.push((path, [source, target])),
-                    [Some(_), None] => self.report(path, "the target lacks it"),
-                    [None, _] => self.report(path, "the source lacks it"),
-                }
-            }
-            self.compare_inodes(pairs).await?;
-            match last {
-                Some(last) => after = last,
-                None => return Ok(()),
-            }
+        };
+        let difference = self.sites.difference(&attrs).await?;
+        let mut findings = self.findings.lock();
+        findings.stats.names += 1;
+        findings.stats.bytes += attrs[0].allocated_bytes;
+        let are_directories = attrs.iter().all(|attr| attr.kind == FileKind::Directory);
+        if !are_directories && !findings.has_same_links(&attrs) {
+            findings.report(&path, Some("the hard links differ"));
         }
+        findings.report(&path, difference);
+        Ok(are_directories.then(|| (path, attrs.map(|attr| attr.ino))))
     }
+}
 
-    async fn compare_inodes(
-        &mut self,
-        pairs: Vec<(Vec<u8>, [Attr; 2])>,
-    ) -> Result<(), TransferError> {
-        let sites = self.sites;
-        let mut compared = stream::iter(pairs)
-            .map(|(path, attrs)| async move {
-                let difference = sites.difference(&attrs).await?;
-                Ok::<_, TransferError>((path, attrs, difference))
-            })
-            .buffer_unordered(INODES_PARALLEL);
-        while let Some((path, attrs, difference)) = compared.try_next().await? {
-            self.stats.names += 1;
-            self.stats.bytes += attrs[0].allocated_bytes;
-            if attrs.iter().all(|attr| attr.kind == FileKind::Directory) {
-                self.directories
-                    .push((path.clone(), attrs.each_ref().map(|attr| attr.ino)));
-            } else if !self.has_same_links(&attrs) {
-                self.report(path.clone(), "the hard links differ");
-            }
-            match difference {
-                Some(reason) => self.report(path, reason),
-                None => (self.on_progress)(&self.stats, None),
-            }
-        }
-        Ok(())
+/// What a comparison has found so far.
+struct Findings<P> {
+    stats: VerifyStats,
+    /// For each side, the counterparts of its inodes with several names.
+    hard_links: [HashMap<InodeId, InodeId>; 2],
+    on_progress: P,
+}
+
+impl<P: FnMut(&VerifyStats, Option<Mismatch>)> Findings<P> {
+    /// Reports the progress, and the `difference` at `path` if there is one.
+    fn report(&mut self, path: &[u8], difference: Option<&'static str>) {
+        self.stats.mismatches += u64::from(difference.is_some());
+        let mismatch = difference.map(|reason| Mismatch {
+            path: path.to_vec(),
+            reason,
+        });
+        (self.on_progress)(&self.stats, mismatch);
     }
 
     /// Whether each inode has the same counterpart as under its earlier names.

@@ -7,22 +7,21 @@
 use std::{
     collections::HashMap,
     ffi::OsStr,
-    fs::{self, DirBuilder, File, Permissions},
+    fs::File,
     io,
-    os::unix::{
-        ffi::OsStrExt as _,
-        fs::{
-            DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _, lchown,
-            symlink,
-        },
-    },
-    path::{Path, PathBuf},
+    os::unix::{ffi::OsStrExt as _, fs::FileExt as _},
+    path::Path,
 };
 
 use bytes::Bytes;
+use dfs_client::{
+    copy::local::{LocalAttributes, LocalDir, LocalEntry, LocalInode},
+    walk::child_path,
+};
 use dfs_proto::v1;
+use dfs_types::Timestamp;
 use futures::{TryStreamExt as _, stream};
-use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
+use rustix::fs::FileType;
 
 use super::{BackupSelection, READS_PARALLEL};
 use crate::{
@@ -42,8 +41,10 @@ pub async fn to_local(
     on_progress: impl FnMut(StreamStats, Option<(&Path, io::Error)>),
 ) -> Result<StreamStats, RepositoryError> {
     let repository = selection.repository;
-    let mut writer = LocalWriter {
+    let mut restore = LocalRestore {
         destination,
+        top: None,
+        current: None,
         stack: Vec::new(),
         first_names: HashMap::new(),
         stats: StreamStats::default(),
@@ -70,54 +71,55 @@ pub async fn to_local(
         };
         let mut steps = Box::pin(steps.map_ok(with_data).try_buffered(READS_PARALLEL));
         while let Some((step, data)) = steps.try_next().await? {
-            writer.apply(step, data);
+            restore.apply(step, data);
         }
         Ok(())
     };
     let result = selection.hold(read).await;
-    let stats = writer.finish();
+    let stats = restore.finish();
     result.map(|()| stats)
 }
 
 /// An inode that the walk has entered.
 struct OpenPath {
-    path: PathBuf,
+    /// Relative to the destination.
+    path: Vec<u8>,
     inode: Box<v1::CatalogInode>,
     state: PathState,
 }
 
 enum PathState {
     /// A regular file that is being written.
-    Writing(File),
-    /// Any other kind.
-    Created,
+    Writing(File, LocalEntry),
+    Directory,
+    Symlink(LocalEntry),
+    Node(LocalEntry),
     /// It does not exist, and that has been reported for it or for an ancestor.
     Failed,
 }
 
-struct LocalWriter<'a, P> {
+struct LocalRestore<'a, P> {
     destination: &'a Path,
+    /// The destination, once it has been created as a directory.
+    top: Option<LocalDir>,
+    /// The innermost directory of `stack`, if it is open. The others are opened again when needed.
+    current: Option<LocalDir>,
     stack: Vec<OpenPath>,
     /// The paths of the inodes that have several names.
-    first_names: HashMap<u64, PathBuf>,
+    first_names: HashMap<u64, Vec<u8>>,
     stats: StreamStats,
     on_progress: P,
 }
 
-impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalWriter<'_, P> {
+impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
     fn apply(&mut self, step: WalkStep, data: io::Result<Bytes>) {
-        let has_failed = self
-            .stack
-            .last()
-            .is_some_and(|open| matches!(open.state, PathState::Failed));
-        let path_of = |name: &[u8]| match self.stack.last() {
-            Some(parent) => parent.path.join(OsStr::from_bytes(name)),
-            None => self.destination.to_owned(),
-        };
+        let innermost = self.stack.last();
+        let has_failed = innermost.is_some_and(|open| matches!(open.state, PathState::Failed));
+        let parent_path = innermost.map_or(&[][..], |open| &open.path);
         match step {
             WalkStep::Enter { name, ino, inode } => {
-                let path = path_of(&name);
-                let created = (!has_failed).then(|| create(&path, &inode));
+                let path = child_path(parent_path, &name);
+                let created = (!has_failed).then(|| self.create(&name, &inode));
                 let state = created
                     .and_then(|result| self.check(&path, result))
                     .unwrap_or(PathState::Failed);
@@ -129,150 +131,144 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalWriter<'_, P> {
             }
             WalkStep::Link { .. } | WalkStep::Extent(_) if has_failed => {}
             WalkStep::Link { name, ino, .. } => {
-                let path = path_of(&name);
-                let first = self
-                    .first_names
-                    .get(&ino)
-                    .ok_or_else(|| io::Error::other("its other name was not restored"));
-                let result = first.and_then(|first| fs::hard_link(first, &path));
+                let path = child_path(parent_path, &name);
+                let result = self.link(&name, ino);
                 self.stats.names += 1;
                 self.check(&path, result);
             }
             WalkStep::Extent(extent) => {
                 self.stats.bytes += u64::from(extent.length);
-                if let Some(OpenPath {
-                    state: PathState::Writing(file),
-                    ..
-                }) = self.stack.last()
-                    && let Err(error) =
-                        data.and_then(|data| file.write_all_at(&data, extent.offset))
-                {
-                    self.discard_file(error);
-                }
+                self.write(|file, _| file.write_all_at(&data?, extent.offset));
             }
             WalkStep::Leave => {
-                if let Some(OpenPath {
-                    state: PathState::Writing(file),
-                    inode,
-                    ..
-                }) = self.stack.last()
-                    && let Err(error) = file.set_len(inode.size)
-                {
-                    self.discard_file(error);
-                }
-                if let Some(open) = self
-                    .stack
-                    .pop()
-                    .filter(|open| !matches!(open.state, PathState::Failed))
-                {
-                    self.check(&open.path, set_attributes(&open.path, &open.inode));
+                self.write(|file, inode| file.set_len(inode.size));
+                if let Some(open) = self.stack.pop() {
+                    let result = self.set_attributes(&open);
+                    self.check(&open.path, result);
                 }
             }
         }
         (self.on_progress)(self.stats, None);
     }
 
-    fn check<T>(&mut self, path: &Path, result: io::Result<T>) -> Option<T> {
-        result
-            .map_err(|error| (self.on_progress)(self.stats, Some((path, error))))
-            .ok()
+    /// Reports the error of `result` for the relative `path`.
+    fn check<T>(&mut self, path: &[u8], result: io::Result<T>) -> Option<T> {
+        let report = |error| {
+            let mut local = self.destination.to_owned();
+            local.extend(Path::new(OsStr::from_bytes(path)));
+            (self.on_progress)(self.stats, Some((&local, error)));
+        };
+        result.map_err(report).ok()
     }
 
-    /// Removes the file that is being written, if there is one, so that it is not taken for complete.
-    fn discard_file(&mut self, error: io::Error) {
-        if let Some(open) = self
-            .stack
-            .last_mut()
-            .filter(|open| matches!(open.state, PathState::Writing(_)))
+    /// Returns the entry `name` of the innermost directory. The first entry is the destination.
+    fn entry(&mut self, name: &[u8]) -> io::Result<LocalEntry> {
+        let (Some(top), Some(parent)) = (&self.top, self.stack.last()) else {
+            return LocalEntry::at(self.destination);
+        };
+        let directory = self
+            .current
+            .take()
+            .map_or_else(|| top.open_below(&parent.path), Ok)?;
+        self.current.insert(directory).entry(name)
+    }
+
+    fn create(&mut self, name: &[u8], inode: &v1::CatalogInode) -> io::Result<PathState> {
+        let entry = self.entry(name)?;
+        let identity = inode.identity.clone().unwrap_or_default();
+        let kind = match inode.kind() {
+            v1::FileKind::File => return Ok(PathState::Writing(entry.create_file()?, entry)),
+            v1::FileKind::Directory => {
+                entry.create_directory()?;
+                let directory = entry.open_directory()?;
+                self.top.get_or_insert_with(|| directory.clone());
+                self.current = Some(directory);
+                return Ok(PathState::Directory);
+            }
+            v1::FileKind::Symlink => {
+                entry.create_symlink(&identity.target)?;
+                return Ok(PathState::Symlink(entry));
+            }
+            v1::FileKind::Fifo => FileType::Fifo,
+            v1::FileKind::Socket => FileType::Socket,
+            v1::FileKind::CharDevice => FileType::CharacterDevice,
+            v1::FileKind::BlockDevice => FileType::BlockDevice,
+            v1::FileKind::Unspecified => return Err(io::ErrorKind::Unsupported.into()),
+        };
+        entry.create_node(kind, identity.rdev)?;
+        Ok(PathState::Node(entry))
+    }
+
+    /// Creates `name` as a further name of the inode `ino` of the backup.
+    fn link(&mut self, name: &[u8], ino: u64) -> io::Result<()> {
+        let (Some(top), Some(first)) = (&self.top, self.first_names.get(&ino)) else {
+            return Err(io::Error::other("its other name was not restored"));
+        };
+        let original = top.entry_below(first)?;
+        self.entry(name)?.create_hard_link(&original)
+    }
+
+    /// Calls `write` for the file that is being written, if there is one. If that fails, removes the
+    /// file, so that it is not taken for complete.
+    fn write(&mut self, write: impl FnOnce(&File, &v1::CatalogInode) -> io::Result<()>) {
+        if let Some(open) = self.stack.last_mut()
+            && let PathState::Writing(file, entry) = &open.state
+            && let Err(error) = write(file, &open.inode)
         {
+            let removed = entry.remove();
             open.state = PathState::Failed;
             let path = open.path.clone();
             self.check::<()>(&path, Err(error));
-            self.check(&path, fs::remove_file(&path));
+            self.check(&path, removed);
         }
+    }
+
+    /// Sets the attributes of an inode that the walk has left.
+    fn set_attributes(&mut self, open: &OpenPath) -> io::Result<()> {
+        let stored = open.inode.attributes.clone().unwrap_or_default();
+        let time = |time: Option<v1::Timestamp>| {
+            Timestamp::try_from(time.unwrap_or_default()).map_err(io::Error::other)
+        };
+        let directory;
+        let inode = match &open.state {
+            PathState::Writing(file, _) => LocalInode::File(file),
+            PathState::Symlink(entry) => LocalInode::Symlink(entry),
+            PathState::Node(entry) => LocalInode::Node(entry),
+            PathState::Directory => {
+                let top = self.top.as_ref().ok_or(io::ErrorKind::NotFound)?;
+                directory = self
+                    .current
+                    .take()
+                    .map_or_else(|| top.open_below(&open.path), Ok)?;
+                LocalInode::Directory(&directory)
+            }
+            PathState::Failed => return Ok(()),
+        };
+        let xattrs = stored.xattrs.iter();
+        let attributes = LocalAttributes {
+            owner: rustix::process::geteuid()
+                .is_root()
+                .then_some((stored.uid, stored.gid)),
+            xattrs: xattrs
+                .map(|xattr| (&xattr.name[..], &xattr.value[..]))
+                .collect(),
+            mode: Some(stored.mode),
+            atime: Some(time(stored.atime)?),
+            mtime: Some(time(stored.mtime)?),
+        };
+        attributes.apply(inode)
     }
 
     /// Makes the files durable.
     fn finish(mut self) -> StreamStats {
-        self.discard_file(io::Error::other("the restore has ended before this file"));
+        self.write(|_, _| Err(io::Error::other("the restore has ended before this file")));
         let parent = self
             .destination
             .parent()
             .filter(|parent| !parent.as_os_str().is_empty());
         let synced = File::open(parent.unwrap_or(Path::new(".")))
             .and_then(|parent| Ok(rustix::fs::syncfs(parent)?));
-        self.check(self.destination, synced);
+        self.check(b"", synced);
         self.stats
     }
-}
-
-fn create(path: &Path, inode: &v1::CatalogInode) -> io::Result<PathState> {
-    let identity = inode.identity.clone().unwrap_or_default();
-    let make_node = |kind| {
-        let device = rustix::fs::Dev::from(identity.rdev);
-        io::Result::Ok(rustix::fs::mknodat(
-            CWD,
-            path,
-            kind,
-            Mode::RUSR | Mode::WUSR,
-            device,
-        )?)
-    };
-    match inode.kind() {
-        v1::FileKind::File => {
-            let file = File::options()
-                .write(true)
-                .create_new(true)
-                .mode(0o600)
-                .open(path)?;
-            return Ok(PathState::Writing(file));
-        }
-        v1::FileKind::Directory => DirBuilder::new().mode(0o700).create(path)?,
-        v1::FileKind::Symlink => symlink(OsStr::from_bytes(&identity.target), path)?,
-        v1::FileKind::Fifo => make_node(FileType::Fifo)?,
-        v1::FileKind::Socket => make_node(FileType::Socket)?,
-        v1::FileKind::CharDevice => make_node(FileType::CharacterDevice)?,
-        v1::FileKind::BlockDevice => make_node(FileType::BlockDevice)?,
-        v1::FileKind::Unspecified => return Err(io::ErrorKind::Unsupported.into()),
-    }
-    Ok(PathState::Created)
-}
-
-/// Sets as many attributes as possible, and returns the first error.
-fn set_attributes(path: &Path, inode: &v1::CatalogInode) -> io::Result<()> {
-    let attributes = inode.attributes.clone().unwrap_or_default();
-    let mut result = Ok(());
-    let mut mode = attributes.mode;
-    // First, because a change of the owner clears the set-user-ID bit and capabilities.
-    if rustix::process::geteuid().is_root() {
-        result = lchown(path, Some(attributes.uid), Some(attributes.gid));
-    }
-    if inode.kind() == v1::FileKind::File
-        && (result.is_err() || !rustix::process::geteuid().is_root())
-    {
-        // The program would run as this user.
-        mode &= !0o6000;
-    }
-    for xattr in &attributes.xattrs {
-        let set = rustix::fs::lsetxattr(path, &xattr.name[..], &xattr.value, XattrFlags::empty());
-        result = result.and(set.map_err(|error| {
-            io::Error::other(format!("cannot set {}: {error}", xattr.name.escape_ascii()))
-        }));
-    }
-    if inode.kind() != v1::FileKind::Symlink {
-        result = result.and(fs::set_permissions(path, Permissions::from_mode(mode)));
-    }
-    let timespec = |time: Option<v1::Timestamp>| {
-        let time = time.unwrap_or_default();
-        Timespec {
-            tv_sec: time.seconds,
-            tv_nsec: time.nanos.into(),
-        }
-    };
-    let times = Timestamps {
-        last_access: timespec(attributes.atime),
-        last_modification: timespec(attributes.mtime),
-    };
-    let set = rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW);
-    result.and(set.map_err(Into::into))
 }

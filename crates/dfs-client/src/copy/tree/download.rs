@@ -1,29 +1,26 @@
 //! Downloads a tree of the cluster.
 
 use std::{
-    path::Path,
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    ffi::OsStr,
+    fs, io,
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicU64, Ordering},
 };
 
 use dfs_types::{Attr, ErrorCode, FileKind};
-use futures::{TryStreamExt as _, stream};
-use parking_lot::Mutex;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::{
-    CopyLedger, TreeEvent, TreeStats, child_path,
-    local_dir::{EntryName, LocalDir, PartialFile},
-    walk,
+use super::{CopyLedger, DIRECTORIES_PARALLEL, TreeEvent, TreeStats};
+use crate::{
+    Client, CopyError, DirEntry, Error,
+    copy::{
+        download::{ContentSink, MODE_BITS, SinkKind},
+        local::{LocalAttributes, LocalDir, LocalEntry, LocalInode, PartialFile},
+        local_io_error, run_local,
+    },
+    walk::{ENTRIES_PARALLEL, NextStep, PAGE_ENTRIES, TreeVisitor, child_path, walk_tree},
 };
-use crate::{Client, CopyError, DirEntry, Error, copy::run_blocking};
-
-/// Directory entries per RPC.
-const PAGE_ENTRIES: u32 = 1024;
-/// Entries in progress per directory.
-const ENTRIES_PARALLEL: usize = 64;
 
 /// Makes the local directory `local` a copy of the cluster directory `remote`, creating it and its
 /// parents if necessary. Regular files, directories and symbolic links are downloaded with their
@@ -49,30 +46,49 @@ pub async fn download_tree(
         let operation = format!("download the tree \"{}\"", remote.escape_ascii());
         return Err(Error::rejected(ErrorCode::NotDirectory, operation));
     }
-    let local = local.to_owned();
-    let mode = attr.mode;
+    let path = local.to_owned();
     let download = TreeDownload {
         dfs,
-        root: Arc::new(run_blocking(move || LocalDir::create_root(&local, mode)).await?),
+        root: run_local("create", local, move || create_root(&path, attr.mode)).await?,
+        root_path: local,
         ledger: CopyLedger::new(&on_event),
-        deferred_modes: Mutex::default(),
     };
-    let root = PendingDirectory {
-        path: Vec::new(),
-        attr,
-    };
-    walk(root, |directory| download.visit(directory)).await?;
-    download.set_deferred_modes().await?;
+    let path = Vec::new();
+    walk_tree(&download, PendingDirectory { path, attr }).await?;
     Ok(download.ledger.stats())
+}
+
+/// Opens the target directory. If it is missing, creates it with its parents and gives it `mode`, plus
+/// full access for the owner.
+fn create_root(path: &Path, mode: u32) -> io::Result<LocalDir> {
+    if path.exists() {
+        return LocalDir::open(path);
+    }
+    fs::create_dir_all(path)?;
+    let root = LocalDir::open(path)?;
+    let attributes = LocalAttributes {
+        mode: Some(mode | 0o700),
+        ..LocalAttributes::default()
+    };
+    attributes.apply(LocalInode::Directory(&root))?;
+    Ok(root)
+}
+
+/// The attributes that a download preserves: `mode`, and the modification time of `attr`.
+fn preserved(attr: &Attr, mode: Option<u32>) -> LocalAttributes<'static> {
+    LocalAttributes {
+        mode,
+        mtime: Some(attr.mtime),
+        ..LocalAttributes::default()
+    }
 }
 
 struct TreeDownload<'a> {
     dfs: &'a Client,
-    root: Arc<LocalDir>,
+    root: LocalDir,
+    /// Only shown in errors.
+    root_path: &'a Path,
     ledger: CopyLedger<'a>,
-    /// Paths and modes of directories that their owner may not list or search, parents first. The
-    /// modes are set last, because they would block the way to the subdirectories.
-    deferred_modes: Mutex<Vec<(Vec<u8>, u32)>>,
 }
 
 /// A directory that exists locally, but whose entries have not been downloaded yet.
@@ -82,112 +98,87 @@ struct PendingDirectory {
     attr: Attr,
 }
 
-impl TreeDownload<'_> {
-    /// Downloads the entries of `directory` and returns its subdirectories.
-    async fn visit(&self, directory: PendingDirectory) -> Result<Vec<PendingDirectory>, Error> {
-        let mut subdirectories = Vec::new();
-        let result = self
-            .download_directory(&directory, &mut subdirectories)
-            .await;
-        self.ledger.recover(&directory.path, result)?;
-        Ok(subdirectories)
-    }
+impl TreeVisitor for TreeDownload<'_> {
+    type Directory = PendingDirectory;
+    type Error = Error;
+    const DIRECTORIES_PARALLEL: usize = DIRECTORIES_PARALLEL;
 
-    async fn download_directory(
+    async fn visit(
         &self,
-        directory: &PendingDirectory,
+        directory: &mut PendingDirectory,
+        after: &[u8],
         subdirectories: &mut Vec<PendingDirectory>,
-    ) -> Result<(), Error> {
-        let root = Arc::clone(&self.root);
-        let path = directory.path.clone();
-        let local = run_blocking(move || {
-            let local = root.open_below(&path)?;
-            if !path.is_empty() {
+    ) -> Result<NextStep, Error> {
+        let PendingDirectory { path, attr } = &*directory;
+        let root = self.root.clone();
+        let below = path.clone();
+        let open = move || {
+            let local = root.open_below(&below)?;
+            if !below.is_empty() {
                 local.make_writable()?;
             }
-            Ok(Arc::new(local))
-        })
-        .await?;
-
-        let mut after = Vec::new();
-        loop {
-            let page = self
-                .dfs
-                .readdir(directory.attr.ino, &after, PAGE_ENTRIES, true)
-                .await?;
-            let last_name = page.entries.last().map(|entry| entry.name.clone());
-            let local = &local;
-            let mut downloaded = pin!(
-                stream::iter(page.entries.into_iter().map(Ok))
-                    .map_ok(|entry| async move {
-                        let path = child_path(&directory.path, &entry.name);
-                        let result = self.download_entry(local, &path, entry).await;
-                        self.ledger.recover(&path, result)
-                    })
-                    .try_buffer_unordered(ENTRIES_PARALLEL)
-            );
-            while let Some(subdirectory) = downloaded.try_next().await? {
-                subdirectories.extend(subdirectory.flatten());
-            }
-            match last_name {
-                Some(name) if !page.end => after = name,
-                _ => break,
-            }
+            Ok(local)
+        };
+        let local = &run_local("open the directory", &self.local_path(path), open).await?;
+        let page = self
+            .dfs
+            .readdir(attr.ino, after, PAGE_ENTRIES, true)
+            .await?;
+        let next = NextStep::after(&page);
+        let mut downloaded = stream::iter(page.entries)
+            .map(|entry| async move {
+                let path = child_path(path, &entry.name);
+                let result = self.download_entry(local, &path, entry).await;
+                self.ledger.recover(&path, result)
+            })
+            .buffer_unordered(ENTRIES_PARALLEL);
+        while let Some(subdirectory) = downloaded.try_next().await? {
+            subdirectories.extend(subdirectory.flatten());
         }
-        self.finish_directory(directory, local).await
+        Ok(next)
     }
 
-    /// Sets the attributes of a directory whose entries have all been created.
-    async fn finish_directory(
-        &self,
-        directory: &PendingDirectory,
-        local: Arc<LocalDir>,
-    ) -> Result<(), Error> {
-        let Attr { mode, mtime, .. } = directory.attr;
-        let is_root = directory.path.is_empty();
-        let is_deferred = !is_root && mode & 0o500 != 0o500;
-        if is_deferred {
-            self.deferred_modes
-                .lock()
-                .push((directory.path.clone(), mode));
-        }
-        run_blocking(move || {
-            match local.set_mtime(mtime) {
+    async fn leave(&self, PendingDirectory { path, attr }: &PendingDirectory) -> Result<(), Error> {
+        let root = self.root.clone();
+        let below = path.clone();
+        let is_root = path.is_empty();
+        let attributes = preserved(attr, (!is_root).then_some(attr.mode));
+        let finish = move || {
+            let local = root.open_below(&below)?;
+            match attributes.apply(LocalInode::Directory(&local)) {
                 // The target may be a shared directory of another user, such as /tmp.
-                Err(error) if is_root && error.code() == ErrorCode::PermissionDenied => {}
+                Err(error) if is_root && error.kind() == io::ErrorKind::PermissionDenied => {}
                 result => result?,
             }
-            if !is_root && !is_deferred {
-                local.set_mode(mode)?;
-            }
             local.sync()
-        })
-        .await?;
+        };
+        run_local("finish the directory", &self.local_path(path), finish).await?;
         self.ledger.record_directory();
         Ok(())
     }
 
-    async fn set_deferred_modes(&self) -> Result<(), Error> {
-        let deferred_modes = std::mem::take(&mut *self.deferred_modes.lock());
-        for (path, mode) in deferred_modes.into_iter().rev() {
-            let root = Arc::clone(&self.root);
-            let directory = path.clone();
-            let result = run_blocking(move || root.open_below(&directory)?.set_mode(mode)).await;
-            self.ledger.recover(&path, result)?;
-        }
-        Ok(())
+    fn recover(&self, directory: &PendingDirectory, error: Error) -> Result<(), Error> {
+        self.ledger.report(&directory.path, error)
+    }
+}
+
+impl TreeDownload<'_> {
+    fn local_path(&self, path: &[u8]) -> PathBuf {
+        self.root_path.join(OsStr::from_bytes(path))
     }
 
     /// Downloads `entry` into `directory`. A subdirectory is created empty and returned.
     async fn download_entry(
         &self,
-        directory: &Arc<LocalDir>,
+        directory: &LocalDir,
         path: &[u8],
         entry: DirEntry,
     ) -> Result<Option<PendingDirectory>, Error> {
-        let name = EntryName::new(&entry.name)?;
+        let local_path = self.local_path(path);
+        let local = directory
+            .entry(&entry.name)
+            .map_err(|error| local_io_error("create", &local_path, error))?;
         let attr = entry.attr.ok_or(Error::MissingField { field: "attr" })?;
-        let directory = Arc::clone(directory);
         let size = if attr.kind == FileKind::File {
             attr.allocated_bytes
         } else {
@@ -195,15 +186,24 @@ impl TreeDownload<'_> {
         };
         let _permit = self.ledger.admit(size).await;
         match attr.kind {
-            FileKind::File => self.download_file(directory, name, path, attr).await?,
+            FileKind::File => self.download_file(local, path, attr).await?,
             FileKind::Directory => {
-                run_blocking(move || directory.create_subdirectory(&name)).await?;
+                let create = move || match local.create_directory() {
+                    // If the name is not a directory, its visit fails.
+                    Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+                    result => result,
+                };
+                run_local("create", &local_path, create).await?;
                 let path = path.to_vec();
                 return Ok(Some(PendingDirectory { path, attr }));
             }
             FileKind::Symlink => {
                 let target = self.dfs.readlink(attr.ino).await?;
-                run_blocking(move || directory.put_symlink(&name, &target, attr.mtime)).await?;
+                let create = move || {
+                    local.replace_with_symlink(&target)?;
+                    preserved(&attr, None).apply(LocalInode::Symlink(&local))
+                };
+                run_local("create the symbolic link", &local_path, create).await?;
                 self.ledger.record_symlink();
             }
             FileKind::Fifo | FileKind::Socket | FileKind::CharDevice | FileKind::BlockDevice => {
@@ -216,19 +216,19 @@ impl TreeDownload<'_> {
 
     async fn download_file(
         &self,
-        directory: Arc<LocalDir>,
-        name: EntryName,
+        local: LocalEntry,
         path: &[u8],
         listed: Attr,
     ) -> Result<(), Error> {
         let Attr { ino, size, .. } = listed;
-        let partial = run_blocking(move || {
-            if directory.has_file(&name, &listed)? {
+        let local_path = self.local_path(path);
+        let create = move || {
+            if local.is_up_to_date(&listed)? {
                 return Ok(None);
             }
-            PartialFile::create(directory, name).map(Some)
-        });
-        let Some(partial) = partial.await? else {
+            PartialFile::create(local, 0o600).map(Some)
+        };
+        let Some(partial) = run_local("create", &local_path, create).await? else {
             self.ledger.record_unchanged_file(size);
             return Ok(());
         };
@@ -239,10 +239,12 @@ impl TreeDownload<'_> {
             let before = reported_bytes.fetch_max(done, Ordering::Relaxed);
             self.ledger.record_bytes(done.saturating_sub(before));
         };
-        let attr = partial.sink().receive(&source, path, progress).await?;
-        let size = attr.size;
-        run_blocking(partial.publication(attr)).await?;
-        self.ledger.record_file(size);
+        let sink = ContentSink::new(partial.file().clone(), local_path.clone(), SinkKind::File);
+        let attr = sink.receive(&source, path, progress).await?;
+        let attributes = preserved(&attr, Some(attr.mode & MODE_BITS));
+        let publish = partial.publication(move |file| attributes.apply(LocalInode::File(file)));
+        run_local("write", &local_path, publish).await?;
+        self.ledger.record_file(attr.size);
         Ok(())
     }
 }

@@ -18,18 +18,18 @@ use dfs_types::{Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime, name};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::Semaphore;
 
-use super::{CopyLedger, TreeEvent, TreeStats, child_path, walk};
+use super::{CopyLedger, DIRECTORIES_PARALLEL, TreeEvent, TreeStats};
 use crate::{
     Client, ClusterFile, CommitMode, CreateOutcome, Error, LocalFileError,
     copy::{
-        local_io_error, remote, run_blocking,
+        local::SET_ID_BITS,
+        local_io_error, remote, run_blocking, run_local,
         source::{SourceFile, mtime},
     },
     types::check_modifiable,
+    walk::{NextStep, TreeVisitor, child_path, walk_tree},
 };
 
-/// The set-user-id and set-group-id bits of a mode.
-const SET_ID_BITS: u32 = 0o6000;
 /// Maximum number of directory entries per batch.
 const BATCH_ENTRIES_MAX: usize = 256;
 /// A batch ends with the file that takes it to this size.
@@ -59,12 +59,8 @@ pub async fn upload_tree(
     on_event: impl Fn(TreeEvent<'_>) + Sync,
 ) -> Result<TreeStats, Error> {
     let root = local.to_owned();
-    let metadata = run_blocking(move || {
-        fs::read_dir(&root)
-            .and_then(|_| fs::metadata(&root))
-            .map_err(|e| local_io_error("list", &root, e))
-    })
-    .await?;
+    let metadata = move || fs::read_dir(&root).and_then(|_| fs::metadata(&root));
+    let metadata = run_local("list", local, metadata).await?;
     let names = name::split(remote).map_err(|code| {
         Error::rejected(code, format!("upload to \"{}\"", remote.escape_ascii()))
     })?;
@@ -88,7 +84,7 @@ pub async fn upload_tree(
             ..preserved_attrs(&metadata)
         },
     };
-    walk(root, |directory| upload.visit(directory)).await?;
+    walk_tree(&upload, root).await?;
     Ok(upload.ledger.stats())
 }
 
@@ -109,7 +105,7 @@ struct PendingDirectory {
 }
 
 /// An entry of a local directory.
-struct LocalEntry {
+struct SourceEntry {
     name: Vec<u8>,
     /// Does not follow symbolic links.
     metadata: io::Result<Metadata>,
@@ -122,26 +118,23 @@ enum Remainder {
     Descend(PendingDirectory),
 }
 
-impl TreeUpload<'_> {
-    /// Uploads the entries of `directory` and returns its subdirectories.
-    async fn visit(&self, directory: PendingDirectory) -> Result<Vec<PendingDirectory>, Error> {
-        let mut subdirectories = Vec::new();
-        let result = self.upload_directory(&directory, &mut subdirectories).await;
-        self.ledger.recover(&directory.path, result)?;
-        Ok(subdirectories)
-    }
+impl TreeVisitor for TreeUpload<'_> {
+    type Directory = PendingDirectory;
+    type Error = Error;
+    const DIRECTORIES_PARALLEL: usize = DIRECTORIES_PARALLEL;
 
-    async fn upload_directory(
+    /// Uploads the whole directory as one page, because a local listing cannot continue after a name.
+    async fn visit(
         &self,
-        directory: &PendingDirectory,
+        directory: &mut PendingDirectory,
+        _after: &[u8],
         subdirectories: &mut Vec<PendingDirectory>,
-    ) -> Result<(), Error> {
+    ) -> Result<NextStep, Error> {
+        let directory = &*directory;
         let local = self.local_path(&directory.path);
         let batches = stream::try_unfold(None, |listing| {
-            let local = local.clone();
-            run_blocking(move || {
-                read_batch(&local, listing).map_err(|e| local_io_error("list", &local, e))
-            })
+            let path = local.clone();
+            run_local("list", &local, move || read_batch(&path, listing))
         });
         let mut uploaded = pin!(
             batches
@@ -151,6 +144,10 @@ impl TreeUpload<'_> {
         while let Some(found) = uploaded.try_next().await? {
             subdirectories.extend(found);
         }
+        Ok(NextStep::Leave)
+    }
+
+    async fn leave(&self, directory: &PendingDirectory) -> Result<(), Error> {
         let attr = self.dfs.getattr(directory.ino).await?;
         let attrs = directory.attrs;
         if attrs.mtime != Some(SetTime::At(attr.mtime))
@@ -162,15 +159,21 @@ impl TreeUpload<'_> {
         Ok(())
     }
 
+    fn recover(&self, directory: &PendingDirectory, error: Error) -> Result<(), Error> {
+        self.ledger.report(&directory.path, error)
+    }
+}
+
+impl TreeUpload<'_> {
     /// Uploads some entries of `directory` and returns the subdirectories among them.
     async fn upload_batch(
         &self,
         directory: &PendingDirectory,
-        batch: Vec<LocalEntry>,
+        batch: Vec<SourceEntry>,
     ) -> Result<Vec<PendingDirectory>, Error> {
         let bytes = batch
             .iter()
-            .map(LocalEntry::size)
+            .map(SourceEntry::size)
             .fold(0, u64::saturating_add);
         let _permit = self.ledger.admit(bytes).await;
         let mut remainders = stream::iter(batch)
@@ -206,7 +209,7 @@ impl TreeUpload<'_> {
         &self,
         parent: InodeId,
         path: &[u8],
-        entry: LocalEntry,
+        entry: SourceEntry,
     ) -> Result<Remainder, Error> {
         let local = self.local_path(path);
         let name = &entry.name;
@@ -358,7 +361,7 @@ impl TreeUpload<'_> {
     }
 }
 
-impl LocalEntry {
+impl SourceEntry {
     /// Bytes to upload at most.
     fn size(&self) -> u64 {
         match &self.metadata {
@@ -373,7 +376,7 @@ impl LocalEntry {
 fn read_batch(
     path: &Path,
     listing: Option<ReadDir>,
-) -> io::Result<Option<(Vec<LocalEntry>, Option<ReadDir>)>> {
+) -> io::Result<Option<(Vec<SourceEntry>, Option<ReadDir>)>> {
     let mut listing = listing.map_or_else(|| fs::read_dir(path), Ok)?;
     let mut batch = Vec::new();
     let mut bytes = 0;
@@ -381,7 +384,7 @@ fn read_batch(
         && bytes < BATCH_BYTES
         && let Some(entry) = listing.next().transpose()?
     {
-        let entry = LocalEntry {
+        let entry = SourceEntry {
             name: entry.file_name().into_vec(),
             metadata: entry.metadata(),
         };

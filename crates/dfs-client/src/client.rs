@@ -26,7 +26,7 @@ use crate::{
     PinGuard, ReadStats, RenameFlags, SavedSession, StatFs, XattrMode,
     budget::ClientMemory,
     cache::{DiskCache, DiskCacheStatus},
-    file::{FileContext, SharedFileState},
+    file::{self, FileContext, SharedFileState},
     hash::HashPool,
     meta_client::{MetaClient, Retry, Route},
     metadata_cache::CacheTicket,
@@ -911,7 +911,7 @@ impl Client {
         files: &[ClusterFile],
         mode: CommitMode,
     ) -> Vec<Result<CommitOutcome, Error>> {
-        ClusterFile::commit_all(&self.inner.files, files, mode).await
+        file::commit_files(&self.inner.files, files, mode).await
     }
 
     /// Keeps a file from being deleted after it is unlinked, as if it were open.

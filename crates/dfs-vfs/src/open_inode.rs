@@ -628,7 +628,7 @@ impl OpenInode {
         if let Some(file) = self.file.get()
             && error.errno() != libc::ENOSPC
         {
-            file.salvage();
+            file.salvage_writes();
         }
         self.discard_locked(inner);
     }

@@ -60,7 +60,7 @@ const LOGGED_EXTENTS_MAX: usize = 24;
 /// Maximum bytes of extended attributes of such a file.
 const LOGGED_XATTR_BYTES_MAX: usize = 2048;
 
-/// The place of a file's first commit in the log of write-behind.
+/// The place of a file's first commit in the write-behind log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LogState {
     Unlogged,
@@ -222,7 +222,7 @@ impl<F: Clone> FileLayers<F> {
             error.code() != ErrorCode::NoSpace && !matches!(error, Error::QuotaFull { .. });
         let first = self.failure.take().unwrap_or(error);
         if is_salvaged {
-            self.salvage();
+            self.salvage_writes();
         } else {
             self.discard();
         }
@@ -231,7 +231,7 @@ impl<F: Clone> FileLayers<F> {
 
     /// Like [`Self::discard`], but saves the data to the trash if the client does that and the file
     /// has a name.
-    pub(super) fn salvage(&mut self) {
+    pub(super) fn salvage_writes(&mut self) {
         let attr = self.attr();
         let is_enabled = self
             .transactions()

@@ -1,4 +1,7 @@
-//! The first commit of a file, as the log of write-behind sends it.
+//! The first commit of a file, as the write-behind log sends it.
+//!
+//! With the mount option `write_behind`, close(2) of a new and small file only appends the file to that
+//! log. The log later takes the changes as an ordinary commit does, and sends them in its own request.
 
 use std::sync::Arc;
 
@@ -8,7 +11,10 @@ use dfs_types::{
 };
 use tokio::sync::OwnedMutexGuard;
 
-use super::{ClusterFile, CommitOutcome, FileContext, resubmit, transaction::UploadGroup};
+use super::{
+    ClusterFile, CommitOutcome, FileContext, commit::upload_begun, resubmit,
+    transaction::UploadGroup,
+};
 use crate::{
     Error,
     meta_client::Retry,
@@ -30,21 +36,23 @@ pub(crate) struct LoggedCommit {
 impl LoggedCommit {
     /// Takes the changes of a logged file, and waits until its chunks are stored.
     pub(crate) async fn upload(file: ClusterFile) -> Self {
-        let commit_guard = Arc::clone(&file.inner.commit_lock).lock_owned().await;
-        let write_guard = file.inner.write_lock.lock().await;
+        let commit_guard = Arc::clone(file.commit_lock()).lock_owned().await;
+        let write_guard = file.write_lock().lock().await;
         let (bytes, begun) = {
-            let mut state = file.state();
-            let bytes = state.begin_sending();
+            let mut layers = file.layers();
+            let bytes = layers.begin_sending();
             (
                 bytes,
-                state.check().map(|()| state.begin_commit(file.context())),
+                layers
+                    .check()
+                    .map(|()| layers.begin_commit(file.state().context())),
             )
         };
         drop(write_guard);
         let prepare = async {
-            let uploads = file.upload_begun(begun?).await?;
+            let uploads = upload_begun(file.state(), begun?).await?;
             let uploads = uploads.ok_or(Error::ChangesDiscarded { ino: file.ino() })?;
-            Ok((file.checked_state()?.send_commit()?, uploads))
+            Ok((file.state().lock_checked()?.send_commit()?, uploads))
         };
         let prepared = prepare.await;
         Self {
@@ -76,10 +84,10 @@ impl LoggedCommit {
         if !uploads.session().is_lost() {
             return;
         }
-        let request = self.file.state().placement_request(uploads);
-        match resubmit::store_again(self.file.context(), commit, request).await {
+        let request = self.file.layers().placement_request(uploads);
+        match resubmit::store_again(self.file.state().context(), commit, request).await {
             Ok(copies) => {
-                self.file.state().continue_in(copies.session().clone());
+                self.file.layers().continue_in(copies.session().clone());
                 *uploads = copies;
             }
             Err(error) => self.prepared = Err(error),
@@ -89,7 +97,7 @@ impl LoggedCommit {
     /// Ends the commit, which has given the file the attributes `attr`. They are unknown if it was
     /// applied in an earlier session.
     pub(crate) fn finish(self, attr: Option<Attr>) -> Result<CommitOutcome, Error> {
-        let attr = attr.unwrap_or_else(|| self.file.state().expected_attr());
+        let attr = attr.unwrap_or_else(|| self.file.layers().expected_attr());
         self.end(Ok(Committed { attr, parent: None }))
     }
 
@@ -142,16 +150,16 @@ impl LoggedCommit {
             .commit()
             .cloned()
             .unwrap_or_else(|_| FileCommit::new(self.file.ino()));
-        let mut state = self.file.state();
-        state.leave_log();
-        state.finish_commit(commit, result)
+        let mut layers = self.file.layers();
+        layers.leave_log();
+        layers.finish_commit(commit, result)
     }
 }
 
 impl Drop for LoggedCommit {
     fn drop(&mut self) {
-        self.file.state().leave_log();
+        self.file.layers().leave_log();
         self.file.meta().log().release(self.bytes);
-        self.file.inner.changed.notify_waiters();
+        self.file.state().notify_changed();
     }
 }

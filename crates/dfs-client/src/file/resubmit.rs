@@ -15,24 +15,91 @@ use dfs_types::{
 use super::{
     changes::SealedChunk,
     context::FileContext,
+    state::OpenFileState,
     transaction::{Cleanup, UploadGroup},
 };
-use crate::{Error, meta_client::Retry, write::PlacementRequest};
+use crate::{
+    Error,
+    meta_client::Retry,
+    write::{Committed, PlacementRequest, send_commits},
+};
 
 /// Pause before a step that has missed its deadline is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// What is known about a commit that the expiry of its session has interrupted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum EarlierAttempts {
+enum EarlierAttempts {
     NotApplied,
     MaybeApplied,
+}
+
+/// Repeats `commit`, which has failed with `expiry`, in the current session. Updates `commit` to
+/// what was sent.
+pub(super) async fn resubmit(
+    state: &OpenFileState,
+    uploads: &Arc<UploadGroup>,
+    commit: &mut FileCommit,
+    expiry: &Error,
+) -> Result<Committed, Error> {
+    let has_own_precondition = !matches!(
+        commit.precondition,
+        None | Some(CommitPrecondition::Claimed(_))
+    );
+    let mut expiry = expiry.clone();
+    loop {
+        let earlier = match expiry.is_ambiguous() {
+            true => EarlierAttempts::MaybeApplied,
+            false => EarlierAttempts::NotApplied,
+        };
+        let error = match resubmit_once(state, uploads, commit, earlier).await {
+            Ok(committed) => return Ok(committed),
+            Err(error) => error,
+        };
+        match (error.code(), earlier) {
+            (ErrorCode::SessionExpired, EarlierAttempts::NotApplied) => expiry = error,
+            (ErrorCode::SessionExpired, EarlierAttempts::MaybeApplied) => {}
+            // The commit may conflict with its own earlier attempt.
+            (_, EarlierAttempts::MaybeApplied) => return Err(expiry),
+            (ErrorCode::PreconditionFailed | ErrorCode::AlreadyExists, _)
+                if !has_own_precondition =>
+            {
+                return Err(Error::WritesLost { ino: state.ino() });
+            }
+            _ => return Err(error),
+        }
+    }
+}
+
+async fn resubmit_once(
+    state: &OpenFileState,
+    uploads: &Arc<UploadGroup>,
+    commit: &mut FileCommit,
+    earlier: EarlierAttempts,
+) -> Result<Committed, Error> {
+    let lost = Error::WritesLost { ino: state.ino() };
+    let (base_version, request) = {
+        let layers = state.lock_checked()?;
+        (layers.base_version(), layers.placement_request(uploads))
+    };
+    if !guard_against_conflicts(commit, base_version, earlier) {
+        return Err(lost);
+    }
+    let copies = match store_again(state.context(), commit, request).await {
+        Err(Error::ChunkLost { .. } | Error::CapabilityRejected { .. }) => return Err(lost),
+        result => result?,
+    };
+    // Checked again, because further sessions may have expired with their locks.
+    state.lock_checked()?.continue_in(copies.session().clone());
+    let commits = vec![commit.clone()];
+    let mut responses = send_commits(state.meta(), copies.session(), commits, Retry::Forever).await;
+    responses.remove(0)
 }
 
 /// Changes `commit` so that it applies only if it conflicts with nothing. `base_version` is the
 /// data version that the changes were made on, or `None` if another client has replaced it.
 /// Returns false if the commit must not be repeated.
-pub(super) fn guard_against_conflicts(
+fn guard_against_conflicts(
     commit: &mut FileCommit,
     base_version: Option<u64>,
     earlier: EarlierAttempts,

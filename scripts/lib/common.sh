@@ -154,7 +154,8 @@ need_fsx() {
 # instead, because another selection of packages would resolve other features and compile the dependencies again.
 build() {
     if [ "$BUILD_PROFILE" = release ]; then
-        build_packages -p dfs-meta -p dfs-storage -p dfs-fuse -p dfsctl "$@"
+        # The feature builds nothing here, but gives the dependencies the features that they have with the gateway.
+        build_packages --features dfs-s3/gateway --bin dfs-meta --bin dfs-storage --bin mount-dfs --bin dfsctl "$@"
     else
         build_all "$@"
     fi
@@ -163,17 +164,17 @@ build() {
 # Like build, but with the CSI driver and the S3 gateway.
 build_programs() {
     if [ "$BUILD_PROFILE" = release ]; then
-        build -p dfs-csi -p dfs-s3 --features dfs-s3/gateway --ignore-rust-version "$@"
+        build_packages --features dfs-s3/gateway --ignore-rust-version --bins "$@"
     else
         build_all "$@"
     fi
 }
 
 # Builds all programs and the test tools: sim, dfs-chaos and dfs-scale.
-build_all() { build_packages "${WORKSPACE[@]}" "$@"; }
+build_all() { build_packages "${WORKSPACE[@]}" --bins "$@"; }
 
 build_packages() {
-    cargo build --profile "$BUILD_PROFILE" --bins "$@"
+    cargo build --profile "$BUILD_PROFILE" "$@"
     # Cargo does not allow a dot in the name of a binary, and mount(8) requires one.
     ln -sfn mount-dfs "$BIN/mount.dfs"
 }

@@ -10,7 +10,8 @@ use dfs_proto::{
 };
 use dfs_rpc::security::Caller;
 use dfs_types::{
-    Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId, redundancy::ChunkRedundancy,
+    Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId, commit::SUPERSEDED_FILES_MAX,
+    redundancy::ChunkRedundancy,
 };
 
 use super::{
@@ -50,6 +51,20 @@ fn check_commit_size(commits: &[v1::FileCommit]) -> Result<(), RpcError> {
             "cannot commit {files} files with {chunks} chunks and {edits} edits: the limits are \
              {COMMIT_FILES_MAX}, {COMMIT_CHUNKS_MAX} and {COMMIT_EDITS_MAX}; split the commit"
         )));
+    }
+    // Each of these names is locked under the mutex of the reservations, for which all tenants wait.
+    // The error is `TooLarge` because a client responds to that by sending its files separately.
+    let superseded: usize = commits
+        .iter()
+        .filter_map(|file| file.create.as_ref()?.supersedes.as_ref())
+        .map(|files| files.names.len())
+        .sum();
+    if files > 1 && superseded > SUPERSEDED_FILES_MAX {
+        let message = format!(
+            "cannot supersede {superseded} files at once: the limit is {SUPERSEDED_FILES_MAX}; \
+             split the commit"
+        );
+        return Err(RpcError::new(ErrorCode::TooLarge, message));
     }
     let replicas_max = ClusterSettings::REPLICATION_MAX as usize;
     for file in commits {

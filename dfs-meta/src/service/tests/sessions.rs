@@ -227,6 +227,22 @@ async fn malformed_requests_are_rejected() {
         .await
         .expect_err("too many files");
     assert!(error.message.contains("split the commit"), "{error}");
+    let superseding = v1::FileCommit {
+        create: Some(v1::NewInode {
+            supersedes: Some(v1::SupersededFiles {
+                parent: 1,
+                names: vec!["part".into(); dfs_types::commit::SUPERSEDED_FILES_MAX],
+            }),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let files = vec![superseding; 2];
+    let error = a
+        .mutate(Op::Commit(v1::Commit { files }))
+        .await
+        .expect_err("too many superseded files");
+    assert_eq!(error.code, ErrorCode::TooLarge, "{error}");
     assert_eq!(a.reserve("a/b").await, Err(ErrorCode::InvalidArgument));
     let unknown = v1::GetChunkLocationsRequest {
         chunk_ids: vec![id_bytes(ChunkId([1; ChunkId::LEN]).as_bytes())],

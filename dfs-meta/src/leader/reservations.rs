@@ -242,6 +242,11 @@ impl NameLockGuard<'_> {
                 manager.term.read_linearizable(|_| ()).await?;
                 return Ok(Err(refusal));
             }
+            // If the credential has lost access to all its names during the recalls, `admit` has
+            // unlocked them, and `release` will have no reason to wake those who wait for them.
+            if self.locks.is_empty() {
+                manager.unblocked.notify_waiters();
+            }
         }
         let command = Command::Mutate(v1::MutateRequest {
             session_id: mutation.id.session.0,

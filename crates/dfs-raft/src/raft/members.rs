@@ -689,11 +689,12 @@ fn joint_membership(
     current: &StoredMembership,
     voters: &BTreeSet<RaftId>,
 ) -> Result<Option<Membership>, RpcError> {
-    let mut voter_sets = current.get_joint_config().clone();
-    if voter_sets.last() == Some(voters) {
+    let last = current.get_joint_config().last();
+    if last == Some(voters) {
         return Ok(None);
     }
-    voter_sets.push(voters.clone());
+    // If `current` is joint itself, its older set is left behind. Keeping it would need a third majority.
+    let voter_sets = last.into_iter().chain([voters]).cloned().collect();
     let nodes: BTreeMap<_, _> = current
         .nodes()
         .map(|(id, node)| (*id, node.clone()))

@@ -19,6 +19,11 @@ use std::{io, path::Path, sync::Arc};
 
 use crate::{Error, LocalFileError};
 
+/// Returns `mode` without the permissions of the group and of others that `final_mode` lacks.
+fn without_excess_access(mode: u32, final_mode: u32) -> u32 {
+    mode & (final_mode | !0o077)
+}
+
 /// The error of an operation on a local file.
 fn local_io_error(operation: &'static str, path: &Path, error: impl Into<io::Error>) -> Error {
     LocalFileError::Io {

@@ -76,11 +76,14 @@ impl LocalDir {
         self.entry_below(path)?.open_directory()
     }
 
-    /// Gives the owner full access, which an earlier download may have taken away.
-    pub(super) fn make_writable(&self) -> io::Result<()> {
+    /// Prepares the directory for new entries. Its owner gets full access, which an earlier download
+    /// may have taken away. Other users lose the access that `final_mode` denies them, or they could
+    /// read the entries until the directory is complete.
+    pub(super) fn prepare_for_entries(&self, final_mode: u32) -> io::Result<()> {
         let mode = fs::fstat(&self.0)?.st_mode;
-        if mode & 0o700 != 0o700 {
-            fs::fchmod(&self.0, Mode::from_raw_mode(mode | 0o700))?;
+        let prepared = super::without_excess_access(mode, final_mode) | 0o700;
+        if prepared != mode {
+            fs::fchmod(&self.0, Mode::from_raw_mode(prepared))?;
         }
         Ok(())
     }

@@ -112,10 +112,11 @@ impl TreeVisitor for TreeDownload<'_> {
         let PendingDirectory { path, attr } = &*directory;
         let root = self.root.clone();
         let below = path.clone();
+        let mode = attr.mode;
         let open = move || {
             let local = root.open_below(&below)?;
             if !below.is_empty() {
-                local.make_writable()?;
+                local.prepare_for_entries(mode)?;
             }
             Ok(local)
         };

@@ -131,6 +131,7 @@ impl TreeVisitor for TreeUpload<'_> {
         subdirectories: &mut Vec<PendingDirectory>,
     ) -> Result<NextStep, Error> {
         let directory = &*directory;
+        self.revoke_excess_access(directory).await?;
         let local = self.local_path(&directory.path);
         let batches = stream::try_unfold(None, |listing| {
             let path = local.clone();
@@ -165,6 +166,24 @@ impl TreeVisitor for TreeUpload<'_> {
 }
 
 impl TreeUpload<'_> {
+    /// Takes from other users the access to an existing directory that its source denies them. The
+    /// final mode is set only after the whole subtree, and they could read the new files until then.
+    async fn revoke_excess_access(&self, directory: &PendingDirectory) -> Result<(), Error> {
+        let Some(final_mode) = directory.attrs.mode else {
+            return Ok(());
+        };
+        let current = self.dfs.getattr(directory.ino).await?.mode;
+        let mode = crate::copy::without_excess_access(current, final_mode);
+        if mode != current {
+            let attrs = SetAttr {
+                mode: Some(mode),
+                ..SetAttr::default()
+            };
+            self.dfs.setattr(directory.ino, attrs).await?;
+        }
+        Ok(())
+    }
+
     /// Uploads some entries of `directory` and returns the subdirectories among them.
     async fn upload_batch(
         &self,

@@ -245,6 +245,8 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
             PathState::Failed => return Ok(()),
         };
         let xattrs = stored.xattrs.iter();
+        let atime = time(stored.atime);
+        let mtime = time(stored.mtime);
         let attributes = LocalAttributes {
             owner: rustix::process::geteuid()
                 .is_root()
@@ -253,10 +255,11 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
                 .map(|xattr| (&xattr.name[..], &xattr.value[..]))
                 .collect(),
             mode: Some(stored.mode),
-            atime: Some(time(stored.atime)?),
-            mtime: Some(time(stored.mtime)?),
+            atime: atime.as_ref().ok().copied(),
+            mtime: mtime.as_ref().ok().copied(),
         };
-        attributes.apply(inode)
+        attributes.apply(inode)?;
+        atime.and(mtime).map(drop)
     }
 
     /// Makes the files durable.

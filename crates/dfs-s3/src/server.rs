@@ -199,6 +199,10 @@ fn build_service(config: &Config, sessions: &Arc<SessionTable>) -> Result<S3Serv
     let mut limits = S3Config::default();
     limits.xml_max_body_size = BUFFERED_BODY_BYTES_MAX;
     limits.aws_chunked_stream_max_chunk_size = BUFFERED_BODY_BYTES_MAX;
+    // Forms never reach s3s, because of `refuse_form_upload`. These limits are a second barrier.
+    limits.allow_post_signature = false;
+    limits.form_max_fields_size = CONNECTION_BUFFER_BYTES;
+    limits.post_object_max_file_size = 0;
     // s3s reads the body of an STS request before it has verified the signature.
     limits.sig_v4_allowed_services = vec!["s3".to_owned()];
 

@@ -241,3 +241,38 @@ async fn upload_over_a_file_of_another_owner_clears_set_id_bits() {
     let attr = dfs.getattr(ino).await.expect("exists");
     assert_eq!((attr.size, attr.mode), (7, 0o755));
 }
+
+#[tokio::test]
+async fn existing_directory_becomes_private_before_it_gets_new_files() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    let dir = tempfile::tempdir().expect("tmp");
+    let source = dir.path().join("in");
+    let out = dir.path().join("out");
+    fs::create_dir_all(source.join("home")).expect("created");
+    set_mode(source.join("home"), 0o755);
+    upload(&dfs, &source).await;
+    download(&dfs, &out).await;
+    let home = dfs.resolve(b"a/tree/home").await.expect("uploaded").ino;
+
+    set_mode(source.join("home"), 0o700);
+    write(source.join("home/mail/inbox"), "secret");
+    let modes = Mutex::new(Vec::new());
+    let record_remote = |_: TreeEvent<'_>| {
+        let attr = cluster.state(|state| state.namespace().getattr(home));
+        modes.lock().push(attr.expect("exists").mode & 0o777);
+    };
+    copy::upload_tree(&dfs, &source, b"a/tree", record_remote)
+        .await
+        .expect("uploads");
+    let record_local = |_: TreeEvent<'_>| {
+        let metadata = fs::metadata(out.join("home")).expect("exists");
+        modes.lock().push(metadata.mode() & 0o777);
+    };
+    copy::download_tree(&dfs, b"a/tree", &out, record_local)
+        .await
+        .expect("downloads");
+    let modes = modes.into_inner();
+    assert!(modes.len() >= 2, "{modes:?}");
+    assert!(modes.iter().all(|mode| *mode == 0o700), "{modes:?}");
+}

@@ -340,7 +340,7 @@ impl HttpServer {
             Ok(()) => self.service.call(request).await?,
             Err(error) => S3Error::from(error)
                 .to_http_response()
-                .map_err(|error| HttpError::new(error.into()))?,
+                .map_err(|error| HttpError::from_std_error(error.into()))?,
         };
         // s3s does this for a GET, but not for a HEAD.
         if response.status() == StatusCode::OK

@@ -1,6 +1,9 @@
 //! The layers that the crate documentation lists.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 /// The top-level modules, from the bottom up.
 const LAYERS: &[&str] = &[
@@ -46,17 +49,24 @@ fn imported_modules(source: &str) -> Vec<String> {
         .collect()
 }
 
+/// The files of the module at `path`, which has no extension, and of its submodules other than tests.
+fn source_files(path: &Path) -> Vec<PathBuf> {
+    let children = fs::read_dir(path).into_iter().flatten();
+    let modules = children
+        .map(|entry| entry.expect("is readable").path())
+        .filter(|child| child.is_file() && !child.ends_with("tests.rs"));
+    modules
+        .flat_map(|module| source_files(&module.with_extension("")))
+        .chain([path.with_extension("rs")])
+        .collect()
+}
+
 #[test]
 fn modules_import_only_from_lower_layers() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut imports = 0;
     for (height, layer) in LAYERS.iter().enumerate() {
-        let children = fs::read_dir(root.join(layer)).into_iter().flatten();
-        let files = children
-            .map(|entry| entry.expect("is readable").path())
-            .filter(|file| !file.ends_with("tests.rs"))
-            .chain([root.join(format!("{layer}.rs"))]);
-        for file in files {
+        for file in source_files(&root.join(layer)) {
             for module in imported_modules(&fs::read_to_string(&file).expect("is readable")) {
                 assert!(
                     LAYERS[..height].contains(&module.as_str()),

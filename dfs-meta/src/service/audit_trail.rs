@@ -17,7 +17,7 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 /// failure is only logged, since the action has taken effect.
 pub(super) async fn record(service: &MetaService, caller: impl Display, action: impl Display) {
     audit::action(&caller, &action);
-    let events = vec![EventKind::Audit {
+    let events = [EventKind::Audit {
         caller: caller.to_string(),
         action: action.to_string(),
     }];

@@ -2,7 +2,7 @@
 //! protoc is needed.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo:rerun-if-changed=../proto/csi/csi.proto");
+    println!("cargo:rerun-if-changed=../../proto/csi/csi.proto");
     println!("cargo:rerun-if-changed=proto/registration.proto");
     let files = ["csi.proto", "registration.proto"];
     let mut descriptors = protox::compile(files, ["../../proto/csi", "proto"])?;

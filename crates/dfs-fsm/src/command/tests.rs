@@ -292,7 +292,7 @@ fn commands() -> Vec<Command> {
         chunk: chunk(byte),
         chunk_offset: 2,
     });
-    let events = vec![
+    let events = [
         EventKind::NodeState {
             node: NODE,
             from: NodeState::Draining,

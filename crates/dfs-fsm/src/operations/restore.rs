@@ -157,12 +157,8 @@ mod tests {
         let mut state = populated();
         state.resume_from(77, RESTORED, 1);
         let node = state.cluster().nodes().iter().next().unwrap().id;
-        let delete_command = || {
-            Command::DeleteOrphans(v1::LogNodeChunks::new(
-                node,
-                &vec![ChunkId([3; ChunkId::LEN])],
-            ))
-        };
+        let delete_command =
+            || Command::DeleteOrphans(v1::LogNodeChunks::new(node, &[ChunkId([3; ChunkId::LEN])]));
         let error = apply(&mut state, delete_command()).unwrap_err();
         assert_eq!(error.code(), ErrorCode::NotPermitted);
         assert!(

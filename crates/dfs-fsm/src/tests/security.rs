@@ -79,7 +79,7 @@ fn access_key(n: u8) -> AccessKeyRecord {
 fn seed(n: u8) -> Command {
     Command::SeedSecurity(v1::TrustBundle {
         initial_tokens: [token(1, 100)].iter().map(Into::into).collect(),
-        revoked: vec![CredentialId([200; 16])]
+        revoked: [CredentialId([200; 16])]
             .iter()
             .map(|id| id_bytes(id.as_bytes()))
             .collect(),

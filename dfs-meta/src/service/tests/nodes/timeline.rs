@@ -17,7 +17,7 @@ async fn one_witness_protects_its_chunks_and_two_stop_the_cluster() {
     let schedule_deletion = async |node: u32, byte: u8| {
         let command = Command::DeleteOrphans(v1::LogNodeChunks::new(
             NodeId(node),
-            &vec![ChunkId([byte; ChunkId::LEN])],
+            &[ChunkId([byte; ChunkId::LEN])],
         ));
         cluster
             .controller()

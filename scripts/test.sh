@@ -25,7 +25,11 @@ nextest() {
 step_fmt() { cargo fmt --all --check; }
 
 # The same profile everywhere, so that the dependencies are built only once.
-step_clippy() { cargo clippy --profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --all-targets --locked -- -D warnings; }
+step_clippy() {
+    cargo clippy --profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --all-targets --locked -- -D warnings
+    # The workspace as a whole always has the feature test-support, so only this shows that a release compiles without it.
+    cargo clippy --profile "$BUILD_PROFILE" --features dfs-s3/gateway --bin dfs-meta --bin dfs-storage --locked -- -D warnings
+}
 
 step_deny() {
     # Building cargo-deny takes minutes, so prefer the binary from conda-forge.

@@ -56,6 +56,7 @@ impl InodePool {
         blocks.any(|block| (block.start..block.end()).contains(&ino.0))
     }
 
+    #[cfg(feature = "test-support")]
     pub(super) fn is_below(&self, next_ino: InodeId) -> bool {
         self.blocks.iter().all(|block| block.end() <= next_ino.0)
     }

@@ -1,6 +1,6 @@
 //! The table of storage nodes.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use dfs_types::{
     NodeId,
@@ -108,7 +108,7 @@ impl NodeTable {
     #[cfg(feature = "test-support")]
     pub(crate) fn violations(&self, next_node: u32) -> Vec<String> {
         let mut violations = Vec::new();
-        let mut uuids = BTreeSet::new();
+        let mut uuids = std::collections::BTreeSet::new();
         for (id, node) in &self.nodes {
             if node.id != *id || id.0 >= next_node {
                 violations.push(format!("node {id}: the id is wrong or not allocated"));

@@ -445,6 +445,7 @@ impl SubvolumeTable {
     }
 
     /// All deleted snapshots whose records have not been reclaimed.
+    #[cfg(feature = "test-support")]
     pub(crate) fn reclaims(&self) -> impl Iterator<Item = (SnapshotId, &ReclaimTask)> {
         self.reclaims.iter().map(|(id, task)| (*id, task))
     }

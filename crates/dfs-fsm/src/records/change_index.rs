@@ -151,6 +151,7 @@ impl ReclaimTask {
     }
 
     /// Whether the scan for the snapshot `deleted` has yet to reach `change`.
+    #[cfg(feature = "test-support")]
     pub(crate) fn will_visit(
         &self,
         tables: &Tables,

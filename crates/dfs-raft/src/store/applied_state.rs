@@ -4,7 +4,10 @@ use std::{collections::VecDeque, sync::Arc};
 
 use dfs_fsm::{
     CommandBatch, Invalidation, MetaState,
-    kv::{StoreFault, StoreView, WriteBatch, catch_fault},
+    kv::{
+        Direction, KeyRange, RawBytes, RawRecord, StoreFault, StoreView, TableId, WriteBatch,
+        catch_fault,
+    },
 };
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_types::SessionId;
@@ -45,7 +48,7 @@ impl CheckpointHeader {
 }
 
 /// The state after some log entry. Cloning is O(1).
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct AppliedState {
     state: MetaState,
     last_log_id: Option<LogId>,
@@ -53,6 +56,41 @@ pub(crate) struct AppliedState {
     /// Timestamp of the last batch, in nanoseconds since the Unix epoch.
     now_ns: i64,
     timeline: Timeline,
+}
+
+impl Default for AppliedState {
+    /// The state before the first entry, from which a rescue replays a log whose store is lost.
+    fn default() -> Self {
+        Self {
+            state: MetaState::open(Arc::new(EmptyStore)).expect("an empty store has no faults"),
+            last_log_id: None,
+            membership: Arc::default(),
+            now_ns: 0,
+            timeline: Timeline::default(),
+        }
+    }
+}
+
+/// A store without records.
+#[derive(Debug)]
+struct EmptyStore;
+
+impl StoreView for EmptyStore {
+    fn get(&self, _: TableId, _: &[u8]) -> Result<Option<RawBytes>, StoreFault> {
+        Ok(None)
+    }
+
+    fn scan(
+        &self,
+        _: TableId,
+        _: KeyRange<'_>,
+        _: Direction,
+        _: usize,
+    ) -> Result<Vec<RawRecord>, StoreFault> {
+        Ok(Vec::new())
+    }
+
+    fn report(&self, _: &StoreFault) {}
 }
 
 /// The result of applying entries.

@@ -1,4 +1,4 @@
-//! The client of a mount's control socket. [`mount_control`] describes the protocol.
+//! The client of a mount's control socket. [`protocol`] describes the protocol.
 
 use std::{
     io,

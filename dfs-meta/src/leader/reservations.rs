@@ -3,7 +3,7 @@
 //! A reservation costs no Raft entry. It is not replicated, so a new leader restores the
 //! reservations from session renewals. Every mutation is proposed by this component, which orders it
 //! against the reservations and against other mutations of the same names. [`table`] and
-//! [`name_locks`] have the rules; this module adds waiting and the connection to Raft.
+//! `name_locks` have the rules; this module adds waiting and the connection to Raft.
 //!
 //! A decision is returned to a client only after the leadership has been confirmed, so a deposed
 //! leader neither grants nor refuses a name.

@@ -1,7 +1,7 @@
 //! The local writer of downloads and local restores, which never writes outside its destination.
 //!
 //! Names and symbolic links come from a cluster or a backup and are not trusted, nor are the links
-//! that the destination already contains. Only [`LocalDir::open`] and [`LocalEntry::at`] take a path,
+//! that the destination already contains. Only `LocalDir::open` and [`LocalEntry::at`] take a path,
 //! which the user has chosen. Every other system call takes a descriptor and at most one validated
 //! name, and follows no link, so paths may also be longer than `PATH_MAX`. An existing file is never
 //! opened for writing, so a hard link to a file elsewhere is not written through.

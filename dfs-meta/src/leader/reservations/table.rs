@@ -424,7 +424,7 @@ impl ReservationTable {
     }
 
     /// Locks the names that a mutation may change, before its recalls. `footprint` is the part that
-    /// its credential may change. A batch is never blocked; see [`super::name_locks`].
+    /// its credential may change. A batch is never blocked; see `super::name_locks`.
     pub fn lock_names(&mut self, footprint: &Footprint) -> Attempt<MutationLocks> {
         let targets: Vec<_> = entry_locks(footprint).collect();
         if footprint.atomicity() != Atomicity::LogPrefix

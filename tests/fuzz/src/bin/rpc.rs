@@ -13,7 +13,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_fsm::{CommandBatch, MetaState, test_support::{MemoryStore, check}};
+use dfs_fsm::{
+    CommandBatch, MetaState,
+    test_support::{MemoryStore, check},
+};
 use dfs_fuzz::{add_seed, protobuf};
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::stream::{self, ChunkStreamReader, MessageReader, StreamItem};
@@ -85,15 +88,19 @@ fn apply(state: usize, bytes: &[u8]) {
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
         std::hint::black_box(error.to_string());
     }
-    for event in state.events_after(before.last_event()) {
-        std::hint::black_box(state.describe_event(event));
+    for event in state
+        .cluster()
+        .events()
+        .after(before.cluster().events().last_seq())
+    {
+        std::hint::black_box(state.cluster().describe_event(event));
     }
     if !results.iter().any(Result::is_ok) {
         return;
     }
     check(&state).expect("the invariants hold");
     // A node stops before it applies a feature version that it does not support.
-    if state.feature_version() <= dfs_fsm::FEATURE_VERSION_MAX {
+    if state.cluster().header().feature_version <= dfs_fsm::FEATURE_VERSION_MAX {
         let mut store = MemoryStore::default();
         for (table, key, value) in state.records() {
             store.insert(table, &key, &value);

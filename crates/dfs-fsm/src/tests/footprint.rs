@@ -180,7 +180,8 @@ impl Bounds {
                 return Err(format!("{invalidation:?} was not announced"));
             }
         }
-        let (old, new) = (before.usage(), after.usage());
+        let old = before.usage();
+        let new = after.usage();
         if new.bytes.saturating_sub(old.bytes) > self.growth.bytes
             || new.inodes.saturating_sub(old.inodes) > self.growth.inodes
         {

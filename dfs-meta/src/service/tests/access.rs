@@ -781,7 +781,8 @@ async fn hostile_client_cannot_reach_anything_outside_of_its_subtree() {
 
     // The credential service returns nothing about files.
     for rpc in RPC_TABLE {
-        let (path, access) = (rpc.path, rpc.access);
+        let path = rpc.path;
+        let access = rpc.access;
         let is_allowed = matches!(access, Access::Roles(roles) if roles.contains(&Role::Client));
         let (service, method) = path.rsplit_once('/').expect("a path");
         if is_allowed

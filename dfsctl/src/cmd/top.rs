@@ -24,10 +24,10 @@ use std::{
 };
 
 use clap::Args;
+use crossterm::event::Event;
 use dfs_admin_views::{connection::Connection, error::CliError, exit::ExitStatus};
 use dfs_types::units::HumanDuration;
 use futures::{StreamExt as _, stream};
-use ratatui::crossterm::event::Event;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{self, MissedTickBehavior},

@@ -445,9 +445,10 @@ fn elide(text: &str, width: usize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use crossterm::event::KeyCode;
     use dfs_admin_views::{error::CliError, status::ClusterStatus};
     use dfs_proto::v1::{ClusterStatusResponse, DirectoryLoad, GetLoadResponse, Load};
-    use ratatui::{Terminal, backend::TestBackend, crossterm::event::KeyCode};
+    use ratatui::{Terminal, backend::TestBackend};
 
     use super::*;
 

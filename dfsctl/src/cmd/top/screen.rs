@@ -2,10 +2,8 @@
 
 use std::{io, mem::ManuallyDrop, thread, time::Duration};
 
-use ratatui::{
-    DefaultTerminal, Frame,
-    crossterm::event::{self, Event},
-};
+use crossterm::event::{self, Event};
+use ratatui::{DefaultTerminal, Frame};
 use rustix::process::{Signal, kill_current_process_group};
 use tokio::sync::mpsc;
 

@@ -2,9 +2,9 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use dfs_admin_views::error::CliError;
 use dfs_proto::v1::Load;
-use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use strum::VariantArray;
 use tokio::time::Instant;
 

@@ -5,6 +5,9 @@
 //! `proptest-regressions/model.txt`. Later runs begin with the stored seeds. `DFS_TEST_CASES=1000`
 //! runs more cases.
 //!
+//! With `write_behind`, those comparisons would make the mount send its log after every operation.
+//! Long sequences therefore also run at full speed, and are compared only at their end.
+//!
 //! Concurrent writes from two mounts have no single expected result, so they are checked against
 //! the set of results that F4 allows.
 
@@ -29,6 +32,8 @@ use proptest::{
 
 /// Number of cases per test. Each has about 40 operations.
 const CASES: u32 = 20;
+/// The tests that compare only at the end of a case run this many times as many.
+const FULL_SPEED_CASES_FACTOR: u32 = 10;
 /// Few names, so that operations often hit the same ones: four in each of four directories.
 const DIRS: [&str; 4] = ["", "a", "b", "a/d"];
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
@@ -265,6 +270,89 @@ fn two_mounts_match_local_directory() -> Result<()> {
     let scratch = cluster.scratch()?;
     check(&[one.path(), other.path()], &scratch)?;
     cluster.finish([one, other])
+}
+
+/// Mostly changes of names, on so few names that files get links in several directories, lose them,
+/// and get them back while all of that is still in the log.
+fn namespace_op() -> impl Strategy<Value = Op> {
+    let file = || {
+        (0..DIRS.len(), prop_oneof![Just("f"), Just("g")])
+            .prop_map(|(dir, name)| Path::new(DIRS[dir]).join(name))
+    };
+    let dir = || (1..DIRS.len()).prop_map(|dir| PathBuf::from(DIRS[dir]));
+    let mode = prop_oneof![Just(0o700u32), Just(0o755), Just(0o2770)];
+    prop_oneof![
+        4 => (file(), 0..300usize, any::<u8>()).prop_map(|(p, n, b)| Op::Write(p, n, b)),
+        1 => (file(), 1..300usize, any::<u8>()).prop_map(|(p, n, b)| Op::Append(p, n, b)),
+        4 => dir().prop_map(Op::Mkdir),
+        2 => dir().prop_map(Op::Rmdir),
+        5 => file().prop_map(Op::Unlink),
+        7 => (file(), file()).prop_map(|(p, q)| Op::Link(p, q)),
+        4 => (file(), file()).prop_map(|(p, q)| Op::Rename(p, q)),
+        1 => (dir(), dir()).prop_map(|(p, q)| Op::Rename(p, q)),
+        2 => (prop_oneof![file(), dir()], mode).prop_map(|(p, m)| Op::Chmod(p, m)),
+        2 => op(),
+    ]
+}
+
+/// Runs each case through `mount` without a pause. A sync must then succeed, and `mount` and `other`
+/// must show the same tree as the local directory.
+fn check_at_full_speed(mount: &Path, other: &Path, scratch: &Path) -> Result<()> {
+    let number = Cell::new(0);
+    let config = Config {
+        cases: config().cases * FULL_SPEED_CASES_FACTOR,
+        ..config()
+    };
+    let steps = proptest::collection::vec(namespace_op(), 1..60);
+    let outcome = TestRunner::new(config).run(&steps, |steps| {
+        number.set(number.get() + 1);
+        let name = format!("case-{}", number.get());
+        let local = scratch.join(&name);
+        let dir = mount.join(&name);
+        fs::create_dir(&local).map_err(fail)?;
+        fs::create_dir(&dir).map_err(fail)?;
+        let mismatch = steps.iter().enumerate().find_map(|(i, op)| {
+            let wanted = summarize(&run(&local, op));
+            let found = summarize(&run(&dir, op));
+            (wanted != found).then(|| format!("step {i}, {op:?}: {found:?} instead of {wanted:?}"))
+        });
+        // Also after a mismatch, because a failed log would otherwise fail the following cases.
+        let synced = File::open(mount).and_then(|root| root.sync_all());
+        if let Some(mismatch) = mismatch {
+            return Err(fail(mismatch));
+        }
+        synced.map_err(|error| fail(format!("the sync has failed: {error}")))?;
+        let wanted = tree(&local).map_err(fail)?;
+        for dir in [dir, other.join(&name)] {
+            let found = tree(&dir).map_err(fail)?;
+            if wanted != found {
+                let dir = dir.display();
+                return Err(fail(format!(
+                    "{dir} has {found:#?}\ninstead of {wanted:#?}"
+                )));
+            }
+        }
+        fs::remove_dir_all(&local).map_err(fail)
+    });
+    Ok(outcome?)
+}
+
+fn check_mount_at_full_speed(options: &str) -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount_with(options)?;
+    let other = cluster.mount()?;
+    check_at_full_speed(mount.path(), other.path(), &cluster.scratch()?)?;
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn default_mount_matches_local_directory_at_full_speed() -> Result<()> {
+    check_mount_at_full_speed("rw")
+}
+
+#[test]
+fn write_behind_matches_local_directory_at_full_speed() -> Result<()> {
+    check_mount_at_full_speed("write_behind")
 }
 
 /// A step of one of two concurrent writers.

@@ -31,7 +31,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_proto::{UnaryRequest, codec, status::RpcError, v1::GetAttrRequest};
+use dfs_proto::{
+    UnaryRequest, codec,
+    status::RpcError,
+    v1::{GetAttrRequest, RenewSessionRequest},
+};
 use dfs_types::{ErrorCode, InodeId};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use prost::Message as _;
@@ -440,16 +444,17 @@ impl LeaderClient {
         }
     }
 
-    /// Returns `address` if that node is the leader. Only a leader with a valid lease serves reads.
+    /// Returns `address` if that node is the leader.
+    ///
+    /// The probe renews a session that does not exist, which only a leader with a quorum can tell. It
+    /// must not read an inode: a new leader holds such reads back until the clients that write behind
+    /// have sent it their logs, and those clients would be waiting for their own probes.
     async fn probe(&self, address: Arc<str>) -> Option<Arc<str>> {
         let channel = self.channels.get(&address).ok()?;
-        let response = unary::send(
-            channel,
-            GetAttrRequest::PATH,
-            Request::new(get_root_request()),
-        );
-        let response = with_timeout(PROBE_TIMEOUT, response).await;
-        response.is_ok().then_some(address)
+        let request = Request::new(RenewSessionRequest::default().encode_to_vec().into());
+        let response = unary::send(channel, RenewSessionRequest::PATH, request);
+        let error = with_timeout(PROBE_TIMEOUT, response).await.err()?;
+        (error.code == ErrorCode::SessionExpired).then_some(address)
     }
 }
 

@@ -141,8 +141,8 @@ impl LeaseHolder {
         Ok(recalls)
     }
 
-    /// Sends the leader what this client has decided under exclusive leases. The leader waits for as long
-    /// as it hears from this client, which meanwhile takes no new term and so delays nothing else.
+    /// Sends the leader what this client has decided under exclusive leases. The leader waits for up to
+    /// two terms if it hears from this client, which meanwhile takes no new term and so delays nothing else.
     async fn hand_over(&self, session: &Session, holder: HolderId) {
         let meta = &self.meta;
         let send = async {

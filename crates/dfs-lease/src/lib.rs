@@ -23,7 +23,8 @@
 //! The only client that changes a directory also gets an [`ExclusiveLease`], under which it decides
 //! changes without a request. An access that conflicts with one first recalls all exclusive leases
 //! of that client, which then sends what it has decided. This is the only case in which a read waits.
-//! If the client stays silent for a term, the lease's claim fences what it sends later.
+//! The wait ends after two terms, or after one if the client is silent. The claim of the lease then
+//! decides whether what the client sends later can still be applied.
 //!
 //! # Time
 //!

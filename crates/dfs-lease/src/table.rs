@@ -554,6 +554,8 @@ impl LeaseTable {
         let session = holder.owner().session;
         if !holder.is_active(LeaseKey::Directory(dir))
             || self.exclusive_pauses > 0
+            // With new leases, a slow holder would make the same readers wait again.
+            || holder.handing_over_since().is_some()
             || self
                 .accounts
                 .get(&holder.owner().credential)
@@ -718,10 +720,10 @@ impl LeaseTable {
         let Some(holder) = self.holders.get_mut(&id) else {
             return;
         };
-        let position = self.exclusive.queue_recall(session, id, || {
+        let position = self.exclusive.queue_recall(session, id, |since| {
             self.recalls += 1;
             self.notified.insert(id);
-            holder.push(Recall::Exclusive)
+            holder.push_exclusive(since)
         });
         if position.is_some_and(|position| holder.has_acked(position)) {
             self.exclusive.end(session);
@@ -735,9 +737,7 @@ impl LeaseTable {
             .get(&session)
             .and_then(|id| self.holders.get(id));
         let term_end = holder.map(Holder::term_end).unwrap_or_default();
-        let deadline = self
-            .exclusive
-            .deadline(session, term_end, holder.map(Holder::owner))?;
+        let deadline = self.exclusive.deadline(session, term_end)?;
         if deadline <= now {
             self.exclusive.end(session);
             return None;
@@ -745,8 +745,9 @@ impl LeaseTable {
         Some(deadline)
     }
 
-    /// Like [`Self::poll_wait`], for exclusive leases. A holder is awaited for as long as it stays in
-    /// contact, because what it has not sent by then may be lost. Its storage nodes may merely be slow.
+    /// Like [`Self::poll_wait`], for exclusive leases. A holder that stays in contact is awaited for two
+    /// terms. The access then sees the part of the holder's log that has arrived, and the holder applies
+    /// the rest later.
     pub fn poll_exclusive(&mut self, wait: &mut ExclusiveWait, now: Duration) -> Option<Duration> {
         let waited = now.saturating_sub(wait.since);
         let was_waiting = !wait.is_empty();
@@ -1048,6 +1049,14 @@ impl LeaseTable {
             exclusive: self.exclusive.directory_count(session) as u64,
             ..holder.map(Holder::stats).unwrap_or_default()
         }
+    }
+
+    /// Whether `session` has failed to answer a recall of its exclusive leases in time, and still has not.
+    #[must_use]
+    pub fn is_handover_overdue(&self, session: SessionId, now: Duration) -> bool {
+        let id = self.by_session.get(&session);
+        let since = id.and_then(|id| self.holders.get(id)?.handing_over_since());
+        since.is_some_and(|since| now >= since + exclusive::RECALL_MAX)
     }
 
     /// Returns the totals.

@@ -369,7 +369,7 @@ impl LeaseManager {
         pause
     }
 
-    /// Takes at most one term for a client that is dead. A live one may have to wait for storage nodes.
+    /// Takes at most one term for a client that is dead, and two for one that is slow.
     pub(crate) async fn wait_exclusive(&self, mut wait: ExclusiveWait) {
         if !wait.is_empty() {
             self.wait_until(|table, now| table.poll_exclusive(&mut wait, now))

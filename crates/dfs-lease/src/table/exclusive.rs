@@ -9,17 +9,14 @@ use std::{
 
 use dfs_types::{InodeId, SessionId, SubvolumeId};
 
-use super::HolderOwner;
 use crate::{ExclusiveMode, HolderId, LEASE_TERM};
 
 /// Time after a recall during which its directory is not leased exclusively.
 const COOL_DOWN: Duration = Duration::from_secs(5);
 
-/// Maximum duration of a recall from a restricted credential, which must not block others for good.
-const RESTRICTED_RECALL_MAX: Duration = Duration::from_secs(20);
-
-/// Maximum duration of the recall of inherited leases, which blocks all directories.
-const INHERITED_RECALL_MAX: Duration = Duration::from_secs(5);
+/// Maximum duration of a recall. A client that reaches the leader, but not the storage nodes, would
+/// otherwise block every access to its directories.
+pub(super) const RECALL_MAX: Duration = LEASE_TERM.saturating_mul(2);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct GrantedLease {
@@ -187,41 +184,29 @@ impl ExclusiveTracker {
         Some(tenure.serial)
     }
 
-    /// Returns the position of the recall of `session` in the queue of `holder`. `push` queues it if
-    /// necessary. Returns `None` if there is no recall.
+    /// Returns the position of the recall of `session` in the queue of `holder`. If necessary,
+    /// `push` queues it, given the time at which it has begun. Returns `None` if there is no recall.
     pub(super) fn queue_recall(
         &mut self,
         session: SessionId,
         holder: HolderId,
-        push: impl FnOnce() -> u64,
+        push: impl FnOnce(Duration) -> u64,
     ) -> Option<u64> {
-        let TenureState::Recalled { queued, .. } = &mut self.tenures.get_mut(&session)?.state
+        let TenureState::Recalled { since, queued } = &mut self.tenures.get_mut(&session)?.state
         else {
             return None;
         };
         queued.take_if(|(known, _)| *known != holder);
-        Some(queued.get_or_insert_with(|| (holder, push())).1)
+        Some(queued.get_or_insert_with(|| (holder, push(*since))).1)
     }
 
     /// Returns when the recall of `session` is given up, if its newest holder's term ends at `term_end`.
-    pub(super) fn deadline(
-        &self,
-        session: SessionId,
-        term_end: Duration,
-        owner: Option<HolderOwner>,
-    ) -> Option<Duration> {
+    pub(super) fn deadline(&self, session: SessionId, term_end: Duration) -> Option<Duration> {
         let tenure = self.tenures.get(&session)?;
         let TenureState::Recalled { since, .. } = tenure.state else {
             return None;
         };
-        let limit = if self.inherited.contains_key(&session) {
-            since + INHERITED_RECALL_MAX
-        } else if owner.is_some_and(|owner| owner.is_restricted) {
-            since + RESTRICTED_RECALL_MAX
-        } else {
-            Duration::MAX
-        };
-        Some(term_end.max(tenure.alive_until).min(limit))
+        Some(term_end.max(tenure.alive_until).min(since + RECALL_MAX))
     }
 
     /// Records a request of `session`, which extends a recall of its leases by one term.

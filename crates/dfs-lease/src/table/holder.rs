@@ -82,6 +82,8 @@ pub(super) struct Holder {
     /// recalls, and changes wait for the end of its term.
     queue: Option<VecDeque<Recall>>,
     acked: u64,
+    /// The position and the time of the latest [`Recall::Exclusive`].
+    exclusive_recall: (u64, Duration),
     delay: Duration,
     last_delayed: Option<SessionId>,
 }
@@ -96,6 +98,7 @@ impl Holder {
             evicted: None,
             queue: Some(VecDeque::new()),
             acked: 0,
+            exclusive_recall: (0, Duration::ZERO),
             delay: Duration::ZERO,
             last_delayed: None,
         }
@@ -210,6 +213,19 @@ impl Holder {
                 u64::MAX
             }
         }
+    }
+
+    /// Like [`Self::push`], for the recall of all exclusive leases that has begun at `since`.
+    pub(super) fn push_exclusive(&mut self, since: Duration) -> u64 {
+        let position = self.push(Recall::Exclusive);
+        self.exclusive_recall = (position, since);
+        position
+    }
+
+    /// Returns since when the holder has owed the leader what it has decided under exclusive leases.
+    pub(super) fn handing_over_since(&self) -> Option<Duration> {
+        let (position, since) = self.exclusive_recall;
+        (!self.has_acked(position)).then_some(since)
     }
 
     /// Queues a recall of something that the lease `key` covers. Returns its position, and the time

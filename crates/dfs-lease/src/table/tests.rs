@@ -338,11 +338,11 @@ fn recall_time(is_restricted: bool, alive: Duration) -> Duration {
 }
 
 #[test]
-fn recall_waits_while_the_holder_is_in_contact() {
+fn recall_waits_for_at_most_two_terms() {
     let minute = Duration::from_secs(60);
     assert_eq!(recall_time(false, Duration::ZERO), LEASE_TERM);
-    assert_eq!(recall_time(false, minute), minute + LEASE_TERM);
-    assert_eq!(recall_time(true, minute), Duration::from_secs(20));
+    assert_eq!(recall_time(false, minute), 2 * LEASE_TERM);
+    assert_eq!(recall_time(true, minute), 2 * LEASE_TERM);
 }
 
 #[test]

@@ -389,6 +389,7 @@ impl StatusService {
             rejected,
             failed,
             last_error: self.dispatcher.observer().stats().last_error(),
+            write_behind_error: dfs.check_log().err().map(|error| error.to_string()),
             reads: read_report(dfs),
             disk_cache: disk_cache_report(dfs),
             cache: cache(self.dispatcher.fs().cache_status()),

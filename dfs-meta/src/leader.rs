@@ -13,7 +13,7 @@
 //! | `sessions` | renewal times, pins | expires sessions |
 //! | `locks` | file locks | |
 //! | `reservations` | names of uncommitted files, name locks | resolves proposals with an unknown outcome |
-//! | `leases` | what clients cache, recalls, changes in progress | |
+//! | `leases` | what clients cache, recalls, changes in progress, health of logs | |
 //! | `headroom` | growth of the mutations in progress | |
 //! | `placement` | bytes recently placed on each node | |
 //! | `volumes` | volume status, scrub commands | |

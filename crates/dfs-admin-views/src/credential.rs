@@ -92,6 +92,9 @@ pub struct ClientView {
     pub delay_ms: u64,
     /// The session that has waited last; `null` if none has.
     pub last_delayed_session: Option<u64>,
+    /// `stalled` or `dropped` if changes that the client has logged under `write_behind` do not reach
+    /// the cluster; otherwise `null`.
+    pub log_problem: Option<&'static str>,
 }
 
 /// All client sessions at one time.
@@ -123,6 +126,11 @@ impl TryFrom<v1::ListClientsResponse> for ClientList {
         let clients = wire.clients.into_iter().map(|client| {
             Ok(ClientView {
                 session: client.session_id,
+                log_problem: match client.log_health() {
+                    v1::LogHealth::Ok => None,
+                    v1::LogHealth::Stalled => Some("stalled"),
+                    v1::LogHealth::Dropped => Some("dropped"),
+                },
                 credential: client.credential.try_into()?,
                 description: client.description,
                 address: Some(client.address).filter(|address| !address.is_empty()),

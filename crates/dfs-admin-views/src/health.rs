@@ -10,8 +10,8 @@ mod tests;
 use std::{cmp::Reverse, fmt};
 
 use dfs_proto::v1::{
-    AdminState, ClusterStatusResponse, DiskReport, MetaMember, MetaStatusResponse, MisplacedChunks,
-    NodeObjection, NodeState, NodeStatus, ScrubState,
+    AdminState, ClusterStatusResponse, DiskReport, LogHealth, MetaMember, MetaStatusResponse,
+    MisplacedChunks, NodeObjection, NodeState, NodeStatus, ScrubState,
 };
 use dfs_types::{credential::Credential, disk_report::FileSystemUsage};
 use serde::Serialize;
@@ -146,6 +146,10 @@ pub enum CheckCode {
     BackupOverdue,
     /// The last complete snapshot of a mirror or of a scheduled backup is much older than its interval.
     TransferOverdue,
+    /// A mount with `write_behind` has changes that do not reach the cluster.
+    WriteBehindStalled,
+    /// A mount with `write_behind` has dropped changes that it had accepted.
+    WriteBehindFailed,
     /// A metadata restore has not been finished.
     RestoreUnfinished,
     /// The certificate of a node or of a client with a session is not being renewed.
@@ -200,6 +204,8 @@ impl CheckCode {
             | Self::ScrubPaused
             | Self::BackupOverdue
             | Self::TransferOverdue
+            | Self::WriteBehindStalled
+            | Self::WriteBehindFailed
             | Self::RestoreUnfinished
             | Self::CertificateExpiring
             | Self::AuthorityExpiring => HealthLevel::Warn,
@@ -214,7 +220,7 @@ pub struct HealthCheck {
     pub code: CheckCode,
     /// `WARN` or `ERR`, as determined by `code`.
     pub level: HealthLevel,
-    /// `cluster`, the name of a node or credential, the path of a directory, or `NODE:PATH` for a disk
+    /// `cluster`, the name of a node or credential, the path of a directory, `session N`, or `NODE:PATH` for a disk
     /// of a storage node.
     pub object: String,
     /// Human-readable description, which names the object.
@@ -278,6 +284,7 @@ pub fn evaluate(
             check_certificates(&mut checks, status);
             check_backups(&mut checks, status);
             check_mirrors(&mut checks, status);
+            check_clients(&mut checks, status);
             check_first_heartbeats(&mut checks, status);
             for node in &status.nodes {
                 check_storage_node(&mut checks, status, node);
@@ -759,6 +766,28 @@ fn check_mirrors(checks: &mut CheckList, status: &ClusterStatusResponse) {
             mirror.describe_age()
         );
         checks.add(CheckCode::TransferOverdue, &path, message, next_step);
+    }
+}
+
+fn check_clients(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    for client in &status.unhealthy_clients {
+        let (code, problem, next_step) = match client.log_health() {
+            LogHealth::Ok => continue,
+            LogHealth::Stalled => (
+                CheckCode::WriteBehindStalled,
+                "cannot deliver its logged changes, so other clients do not see them",
+                "check that its host is running and reaches the storage nodes",
+            ),
+            LogHealth::Dropped => (
+                CheckCode::WriteBehindFailed,
+                "has dropped logged changes, and accepts no further ones",
+                "see `dfsctl mount status` on its host, restore its files with `dfsctl trash`, and run `sync MOUNTPOINT` there",
+            ),
+        };
+        let object = format!("session {}", client.session_id);
+        let description = client.description.escape_debug();
+        let message = format!("the client {description} ({object}) {problem}");
+        checks.add(code, &object, message, next_step);
     }
 }
 

@@ -466,6 +466,7 @@ impl Client {
     /// Records that the process whose session this client resumes has lost logged changes.
     pub fn inherit_log_failure(&self) {
         self.meta().log().replace_failure(Some(Error::LogLost));
+        self.meta().sessions().renew_now();
     }
 
     /// Logs the first commit of a small file if that is possible, and returns whether it is. The file then

@@ -2,11 +2,16 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use dfs_os::clock::boot_now_ns;
+use dfs_proto::v1::LogHealth;
 use dfs_types::commit::LOGGED_BYTES_MAX;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::Error;
+
+/// Time without progress after which a log counts as stalled, in nanoseconds. It exceeds a failover.
+const STALL_NS: u64 = 5_000_000_000;
 
 /// A position in the log is the number of changes up to it.
 #[derive(Default)]
@@ -19,6 +24,8 @@ pub(crate) struct LogProgress {
     awaited: AtomicU64,
     /// The file data of the changes that are not processed.
     bytes: AtomicU64,
+    /// When a change was last processed, or was added to an empty log, according to [`boot_now_ns`].
+    progressed_ns: AtomicU64,
     sender_needed: Notify,
     /// Why changes were dropped, until that is acknowledged.
     failure: Mutex<Option<Error>>,
@@ -51,6 +58,9 @@ impl LogProgress {
 
     /// Counts a change that has been added to the log.
     pub(crate) fn record_append(&self) {
+        if self.end() == self.processed() {
+            self.progressed_ns.store(boot_now_ns(), Ordering::SeqCst);
+        }
         self.end.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -71,6 +81,7 @@ impl LogProgress {
 
     /// Counts changes that have been applied, or have failed.
     pub(crate) fn record_processed(&self, changes: usize) {
+        self.progressed_ns.store(boot_now_ns(), Ordering::SeqCst);
         self.processed
             .send_modify(|processed| *processed += changes as u64);
     }
@@ -90,6 +101,19 @@ impl LogProgress {
     /// removal of the files that were copied.
     pub(crate) fn check(&self) -> Result<(), Error> {
         self.failure.lock().clone().map_or(Ok(()), Err)
+    }
+
+    /// Returns what the leader is told about the log.
+    pub(crate) fn health(&self) -> LogHealth {
+        let has_changes = self.end() > self.processed();
+        let waited_ns = boot_now_ns().saturating_sub(self.progressed_ns.load(Ordering::SeqCst));
+        if self.check().is_err() {
+            LogHealth::Dropped
+        } else if has_changes && waited_ns >= STALL_NS {
+            LogHealth::Stalled
+        } else {
+            LogHealth::Ok
+        }
     }
 
     /// Returns the previous failure.

@@ -161,6 +161,7 @@ impl SessionRenewer {
                 age_ms: u32::try_from(age.as_millis()).unwrap_or(u32::MAX),
                 reservations,
                 local_reservations,
+                log_health: meta.log().health().into(),
             }
         };
         let retry = Retry::Until(created + self.lease.min(meta.options().deadline));

@@ -268,7 +268,11 @@ impl ChangeLog {
         {
             observer.on_clean();
         }
+        let previous_health = progress.health();
         progress.record_processed(changes);
+        if progress.health() != previous_health {
+            self.meta.sessions().renew_now();
+        }
     }
 
     /// See [`Client::acknowledge_log_failure`](crate::Client::acknowledge_log_failure).
@@ -280,6 +284,7 @@ impl ChangeLog {
         if let Some(observer) = &queue.observer {
             observer.on_clean();
         }
+        self.meta.sessions().renew_now();
         Err(failure)
     }
 

@@ -136,6 +136,9 @@ pub struct MountStatus {
     pub rejected: u64,
     /// Number of operations that failed unexpectedly.
     pub failed: u64,
+    /// Why the mount has dropped changes that it had logged under `write_behind`, until its root is
+    /// synced.
+    pub write_behind_error: Option<String>,
     /// The last failed operation.
     pub last_error: Option<LastError>,
     /// How a mount caches names and attributes.

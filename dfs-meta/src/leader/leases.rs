@@ -16,6 +16,7 @@ use dfs_lease::{
 use dfs_proto::{
     footprint::{Atomicity, Footprint},
     status::RpcError,
+    v1::LogHealth,
 };
 use dfs_raft::ChangeObserver;
 use dfs_types::{CredentialId, InodeId, SessionId, SubvolumeId};
@@ -51,6 +52,8 @@ struct LeaseManagerState {
     table: LeaseTable,
     /// Wakes the long poll of each holder that has one.
     polls: BTreeMap<HolderId, Weak<Notify>>,
+    /// What each session has last reported about its write-behind log.
+    log_health: BTreeMap<SessionId, LogHealth>,
 }
 
 /// The leases of all clients.
@@ -105,6 +108,7 @@ impl LeaseManager {
             state: Mutex::new(LeaseManagerState {
                 table,
                 polls: BTreeMap::new(),
+                log_health: BTreeMap::new(),
             }),
             acknowledged: Notify::new(),
         });
@@ -159,7 +163,7 @@ impl LeaseManager {
     fn register(&self, renewal: &LeaseRenewal, wakeup: &Arc<Notify>) -> (HolderId, bool) {
         let mut locked = self.lock();
         let now = locked.now;
-        let LeaseManagerState { table, polls } = &mut *locked.state;
+        let LeaseManagerState { table, polls, .. } = &mut *locked.state;
         let holder = table.register(renewal.owner, renewal.holder, now + renewal.previous_term);
         table.record_contact(renewal.owner.session, now);
         if renewal.holder == Some(holder) {
@@ -408,11 +412,35 @@ impl LeaseManager {
     pub(super) fn tick(&self) {
         let mut locked = self.lock();
         let now = locked.now;
-        let LeaseManagerState { table, polls } = &mut *locked.state;
+        let state = &mut *locked.state;
         // Read under the lock, so that the session of every holder is included.
-        self.term
-            .read_local(|metadata| table.tick(|id| metadata.cluster().session(id).is_some(), now));
-        polls.retain(|_, poll| poll.strong_count() > 0);
+        self.term.read_local(|metadata| {
+            let has_session = |id| metadata.cluster().session(id).is_some();
+            state.table.tick(has_session, now);
+            state.log_health.retain(|id, _| has_session(*id));
+        });
+        state.polls.retain(|_, poll| poll.strong_count() > 0);
+    }
+
+    pub(crate) fn record_log_health(&self, session: SessionId, health: LogHealth) {
+        self.state.lock().log_health.insert(session, health);
+    }
+
+    /// Returns what `session` has reported about its log. A frozen client reports nothing, so the log
+    /// also counts as stalled if other clients have waited for it in vain.
+    pub(crate) fn log_health(&self, session: &dfs_fsm::SessionRecord) -> LogHealth {
+        let locked = self.lock();
+        let LeaseManagerState {
+            table, log_health, ..
+        } = &*locked.state;
+        match log_health.get(&session.id).copied().unwrap_or_default() {
+            LogHealth::Ok
+                if session.writes_behind && table.is_handover_overdue(session.id, locked.now) =>
+            {
+                LogHealth::Stalled
+            }
+            reported => reported,
+        }
     }
 
     pub(crate) fn holder_stats(&self, session: SessionId) -> HolderStats {

@@ -37,6 +37,8 @@ const USERS_MAX: usize = 1000;
 
 /// Maximum number of overdue mirrors in the status.
 const OVERDUE_MIRRORS_MAX: usize = 100;
+/// Maximum number of clients with an unhealthy log that the status lists.
+const UNHEALTHY_CLIENTS_MAX: usize = 100;
 
 /// Approximate overhead of a replica on disk, without its block checksums.
 const FOOTER_BYTES: u64 = 512;
@@ -116,7 +118,14 @@ pub(super) async fn handle_cluster_status(
         .take(OVERDUE_MIRRORS_MAX)
         .map(|subvolume| super::subvolumes::subvolume_to_wire(&leader, &state, subvolume))
         .collect();
+    let unhealthy_sessions = state
+        .cluster()
+        .sessions()
+        .iter()
+        .filter(|session| leader.leases().log_health(session) != v1::LogHealth::Ok)
+        .take(UNHEALTHY_CLIENTS_MAX);
     Ok(v1::ClusterStatusResponse {
+        unhealthy_clients: super::security::clients_to_wire(&leader, unhealthy_sessions),
         out_of_space,
         overdue_mirrors,
         metadata_out_of_space: service

@@ -300,8 +300,18 @@ pub(super) async fn handle_list_clients(
 ) -> Result<v1::ListClientsResponse, RpcError> {
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     let leader = service.controller.try_leader()?;
+    Ok(v1::ListClientsResponse {
+        clients: clients_to_wire(&leader, state.cluster().sessions().iter()),
+        now_ns: service.raft.now_ns(),
+    })
+}
+
+pub(super) fn clients_to_wire<'a>(
+    leader: &Leader,
+    sessions: impl Iterator<Item = &'a dfs_fsm::SessionRecord>,
+) -> Vec<v1::ClientStatus> {
     let locks = leader.locks().counts();
-    let clients = state.cluster().sessions().iter().map(|session| {
+    let clients = sessions.map(|session| {
         let address = leader.security().session_address(session.id);
         let leases = leader.leases().holder_stats(session.id);
         v1::ClientStatus {
@@ -317,12 +327,10 @@ pub(super) async fn handle_list_clients(
             recalls: leases.recalls,
             delay_ms: super::session::millis(leases.delay),
             last_delayed_session: leases.last_delayed.map_or(0, |session| session.0),
+            log_health: leader.leases().log_health(session).into(),
         }
     });
-    Ok(v1::ListClientsResponse {
-        clients: clients.collect(),
-        now_ns: service.raft.now_ns(),
-    })
+    clients.collect()
 }
 
 pub(super) async fn handle_evict_client(

@@ -131,6 +131,7 @@ async fn renew(
         age: std::time::Duration::from_millis(request.age_ms.into()),
     };
     let session = SessionId(request.session_id);
+    let log_health = request.log_health();
     let locks = request
         .locks
         .iter()
@@ -139,6 +140,7 @@ async fn renew(
     let leader = service.controller.leader().await?;
     access::verify_session(service, caller, session).await?;
     leader.security().record_session_address(session, caller);
+    leader.leases().record_log_health(session, log_health);
     let mut reservations: Vec<NameReservation> =
         request.reservations.into_iter().map(Into::into).collect();
     let mut local_inodes = Vec::new();

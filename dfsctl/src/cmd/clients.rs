@@ -64,7 +64,10 @@ fn list(out: Output, list: &ClientList) -> Result<(), CliError> {
             Some(session) => format!("{} ms, last {session}", client.delay_ms),
             None => "-".to_owned(),
         })
-        .left("CLIENT", |client| escape(&client.description));
+        .left("CLIENT", |client| match client.log_problem {
+            Some(problem) => format!("{} [changes {problem}]", escape(&client.description)),
+            None => escape(&client.description).to_string(),
+        });
     out.print(&list.clients, &table.lines())
 }
 

@@ -208,6 +208,9 @@ fn lines(mount: &MountView) -> Vec<String> {
     if let Some(reason) = &report.upgrade_error {
         lines.push(format!("  upgrade    {reason}"));
     }
+    if let Some(reason) = &report.write_behind_error {
+        lines.push(format!("  changes    DROPPED: {reason}"));
+    }
     if let Some(reason) = &report.log_error {
         lines.push(format!("  log        unavailable: {reason}"));
     }

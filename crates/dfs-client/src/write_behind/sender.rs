@@ -211,6 +211,9 @@ impl LogSender {
         };
         tracing::error!(%error, "write-behind has failed");
         self.meta().log().replace_failure(Some(error));
+        // The cluster's health must show the loss by the time that a sync reports it. The first renewal
+        // to finish may have started before the failure.
+        self.meta().sessions().renew_until(2, || false).await;
         self.log.record_processed(changes);
     }
 }

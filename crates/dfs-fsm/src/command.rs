@@ -43,7 +43,14 @@ use crate::{
 };
 
 /// The highest feature version that this release supports.
-pub const FEATURE_VERSION_MAX: u32 = 1;
+///
+/// Version 2 behaves like version 1. The frozen log of 0.2.0 in `tests/recorded.txt` activates it, so
+/// it cannot be given an effect.
+pub const FEATURE_VERSION_MAX: u32 = 3;
+
+/// The feature version from which a directory remembers what other sessions have changed since the
+/// claim of a session that writes behind.
+pub(crate) const CLAIM_HISTORY_VERSION: u32 = 3;
 
 /// Returns the feature version that has introduced `op`. The leader must not propose it before that
 /// version is active, because a node of an earlier release stops at an entry that it cannot decode.

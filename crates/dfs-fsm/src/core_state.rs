@@ -234,9 +234,19 @@ impl CoreState {
         }
     }
 
-    /// Returns the invalidations of the command that is being applied, in order.
-    pub(crate) fn invalidations(&self) -> &[Invalidation] {
-        &self.invalidations
+    /// Runs `operation`, and also returns all of its invalidations, even one that repeats an earlier one.
+    pub(crate) fn with_invalidations<R>(
+        &mut self,
+        operation: impl FnOnce(&mut Self) -> R,
+    ) -> (R, &[Invalidation]) {
+        let mut earlier = std::mem::take(&mut self.invalidations);
+        let first = earlier.len();
+        let result = operation(self);
+        if first > 0 {
+            earlier.append(&mut self.invalidations);
+            self.invalidations = earlier;
+        }
+        (result, &self.invalidations[first..])
     }
 
     /// Removes the invalidations of the command that was just applied.

@@ -5,6 +5,7 @@
 pub(crate) mod change_index;
 pub(crate) mod chunk;
 pub(crate) mod chunk_index;
+mod claim;
 mod dentry;
 mod event;
 mod event_field;
@@ -28,10 +29,11 @@ pub(crate) use self::{
     change_index::{CHANGE_INDEX, ChangeEvent, ChangeKey, RECLAIM_QUEUE, ReclaimTask},
     chunk::CHUNKS,
     chunk_index::{CHUNKS_BY_GROUP, CHUNKS_BY_NODE, HELD_CHUNKS, PENDING_DELETES},
+    claim::{ClaimKey, Claimant, DirectoryWriter},
     dentry::{DENTRIES, DentryKey, LINKS},
     extent::{EXTENTS, ExtentMapId, resolve_chunks},
     garbage::{GARBAGE, GARBAGE_BY_AGE, GarbageEntry, GarbageOrigin},
-    inode::{DirectoryWriter, FileContent, HistoryScope, INODES, Inode, InodeKind, S_ISGID},
+    inode::{FileContent, HistoryScope, INODES, Inode, InodeKind, S_ISGID},
     node::{NODES, RegistrationRequest},
     reference_update::{ADOPTIONS, Adoption, RECOUNTS, ReferenceStates},
     security::{

@@ -228,17 +228,27 @@ impl LeaseManager {
             change.inodes.sort_unstable();
             change.inodes.dedup();
             self.with_table(|table, _| table.add_inodes(id, &change.inodes));
-            // A batch stays within its claims, and any client that has recalled them waits for it.
-            if is_batch {
+            let mut dirs: Vec<_> = self.term.read_local(|metadata| {
+                let namespace = metadata.namespace();
+                if is_batch {
+                    // Another client can have an exclusive lease only where it has taken the claim
+                    // over. Visiting the others too would make the batches that a new leader awaits
+                    // wait for each other.
+                    let mut dirs: Vec<_> = footprint.claims().iter().copied().collect();
+                    dirs.retain(|dir| {
+                        (namespace.claim(*dir)).is_some_and(|claim| claim.writer != origin.session)
+                    });
+                    return dirs;
+                }
+                let inodes = change.inodes.iter();
+                inodes
+                    .filter_map(|ino| namespace.covering_directory(*ino))
+                    .collect()
+            });
+            dirs.retain(|dir| visited.insert(*dir));
+            if is_batch && dirs.is_empty() {
                 break relinked;
             }
-            let dirs: Vec<_> = self.term.read_local(|metadata| {
-                let dirs = change
-                    .inodes
-                    .iter()
-                    .filter_map(|ino| metadata.namespace().covering_directory(*ino));
-                dirs.filter(|dir| visited.insert(*dir)).collect()
-            });
             let wait = self.with_table(|table, now| table.visit(id, &dirs, now));
             self.wait_exclusive(wait).await;
             // Batches do not wait for the name locks, so a log that was applied meanwhile may have

@@ -153,10 +153,11 @@ async fn renew(
             return Err(invalid("a local reservation needs a name and a claim"));
         };
         let reservation = NameReservation::from(reservation);
-        let current = service
-            .raft
-            .read_local(|state| state.namespace().claim(reservation.parent));
-        if current == Some(claim.into()) || leader.reservations().holds(session, reservation.ino) {
+        let is_covered = service.raft.read_local(|state| {
+            let NameReservation { parent, name, .. } = &reservation;
+            state.namespace().claim_covers(*parent, claim.into(), name)
+        });
+        if is_covered || leader.reservations().holds(session, reservation.ino) {
             local_inodes.push(reservation.ino);
             reservations.push(reservation);
         }

@@ -18,7 +18,7 @@ use crate::{
         access::{AccessChecker, ReachCache},
         dentry, inode,
     },
-    records::observed_or_now,
+    records::{ClaimKey, observed_or_now},
     update::claim,
 };
 
@@ -72,13 +72,13 @@ pub(crate) fn apply(
         if let Err(error) = applied {
             // If the response is lost with the session, a repetition must fail at its first change.
             for dir in reachable(state, session, &dirs) {
-                claim::update(state, dir, |known| known.retaining(|id| id != writer));
+                claim::update(state, dir, |known| known.revoke(writer));
             }
             return Ok(reply(index, files, Some(error)));
         }
     }
     for dir in reachable(state, session, &dirs) {
-        claim::update(state, dir, |known| known.after_batch(batch.id));
+        claim::update(state, dir, |known| known.record_batch(batch.id));
     }
     Ok(reply(batch.changes.len(), files, None))
 }
@@ -108,27 +108,39 @@ fn check_claims(
     change: &v1::LoggedChange,
     op: &Op,
 ) -> Result<(), ApplyError> {
+    let footprint = Footprint::of(op);
     for &v1::ClaimedDirectory { ino, epoch } in &change.directories {
         let dir = InodeId(ino);
-        let claim = inode::get(state, dir).and_then(|dir| dir.writer.claim());
-        if claim != Some(DirectoryClaim { writer, epoch })
-            || reachable(state, session, &BTreeSet::from([dir])).is_empty()
-        {
+        let claim = DirectoryClaim { writer, epoch };
+        let keys = || dependencies(state, &footprint, dir);
+        let is_allowed = inode::get(state, dir).is_some_and(|dir| dir.writer.allows(claim, keys));
+        if !is_allowed || reachable(state, session, &BTreeSet::from([dir])).is_empty() {
             return Err(ApplyError::ClaimLost { dir });
         }
     }
-    // A batch recalls no exclusive lease and ignores reservations, so it must stay within its claims.
+    // The leader looks for exclusive leases and reservations only in the directories that a batch claims.
     let is_claimed = |dir: &InodeId| {
         change
             .directories
             .iter()
             .any(|claimed| claimed.ino == dir.0)
     };
-    let required = Footprint::of(op).required_claims(&mut AppliedNamespace(state));
+    let required = footprint.required_claims(&mut AppliedNamespace(state));
     match required.into_iter().find(|dir| !is_claimed(dir)) {
         Some(dir) => Err(ApplyError::ClaimLost { dir }),
         None => Ok(()),
     }
+}
+
+/// Returns what no other session may have changed in `dir` before a logged change with `footprint`.
+fn dependencies(state: &CoreState, footprint: &Footprint, dir: InodeId) -> Vec<ClaimKey> {
+    let entries = footprint.names().iter().map(|name| &name.entry);
+    let names = entries
+        .filter(|entry| entry.dir == dir)
+        .map(|entry| ClaimKey::Name(entry.name.clone()));
+    let relinked = footprint.relinked_inodes(|dir, name| dentry::get(state, dir, name));
+    let inodes = footprint.changed_inodes().chain(relinked);
+    names.chain(inodes.map(ClaimKey::Inode)).collect()
 }
 
 /// Resolves a footprint in the state to which a change is applied.

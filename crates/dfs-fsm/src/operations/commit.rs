@@ -29,7 +29,7 @@ use crate::{
         inode, namespace, path, replicas, replication, subvolume,
     },
     records::{
-        DentryKey, FileContent, FileExtent, GarbageOrigin, Inode, InodeKind, LinkState,
+        ClaimKey, DentryKey, FileContent, FileExtent, GarbageOrigin, Inode, InodeKind, LinkState,
         TrashReason, garbage,
         time::{observed_ctime, seconds},
     },
@@ -210,8 +210,9 @@ fn commit_file(
                 .as_ref()
                 .filter(|new| new.link == NewLink::None && !new.name.is_empty())
             {
+                let keys = [ClaimKey::Name(new.name[..].into())];
                 claim::update(state, new.parent, |known| {
-                    known.retaining(|session| session == context.session)
+                    known.touch(context.session, &keys)
                 });
             }
         }
@@ -292,7 +293,8 @@ fn check_precondition(state: &CoreState, commit: &FileCommit) -> Result<(), Appl
         None => true,
         Some(CommitPrecondition::Uncreated) => inode::get(state, ino).is_none(),
         Some(CommitPrecondition::Claimed(claim)) => commit.create.as_ref().is_some_and(|new| {
-            inode::get(state, new.parent).is_some_and(|dir| dir.writer.claim() == Some(*claim))
+            let keys = || vec![ClaimKey::Name(new.name[..].into())];
+            inode::get(state, new.parent).is_some_and(|dir| dir.writer.allows(*claim, keys))
         }),
         Some(CommitPrecondition::DataVersion(data_version)) => has_version(ino, *data_version),
         Some(CommitPrecondition::Entry { parent, name, file }) => {

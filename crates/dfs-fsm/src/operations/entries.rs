@@ -17,7 +17,7 @@ use crate::{
     limits::LINK_METADATA_BYTES,
     query::{dentry, inode, namespace, path, subvolume},
     records::{DentryKey, DirectoryWriter, Inode, InodeKind, S_ISGID, TrashReason},
-    update::{adoption, inode_update::InodeUpdate, link, retirement},
+    update::{adoption, claim, inode_update::InodeUpdate, link, retirement},
 };
 
 /// Maximum number of names of one inode, as on ext4.
@@ -127,7 +127,8 @@ pub(crate) fn mkdir(
         uid: op.uid,
         gid: op.gid,
     };
-    let writer = DirectoryWriter::default().claimed_by(creator);
+    let mut writer = DirectoryWriter::default();
+    writer.claim_for(claim::claimant(state, creator), &[]);
     create(state, now_ns, &new, InodeKind::EMPTY_DIRECTORY, writer)
 }
 

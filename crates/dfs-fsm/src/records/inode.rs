@@ -6,13 +6,13 @@ use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId, SessionId, SetAttr, SnapshotId, SubvolumeId, Timestamp,
     XattrPresence,
     acl::{DEFAULT_ACL_XATTR, PosixAcl},
-    commit::DirectoryClaim,
     name,
     subvolume::{SubvolumePolicy, Usage},
 };
 use prost::Message;
 
 use super::{
+    claim::DirectoryWriter,
     dentry::DentryKey,
     extent::ExtentMapId,
     time::{observed_ctime, seconds},
@@ -187,53 +187,6 @@ pub(crate) struct Inode {
     pub(crate) writer: DirectoryWriter,
 }
 
-/// The session that has changed a directory last.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(crate) struct DirectoryWriter {
-    /// `None` once another session has changed the attributes or a file of the directory.
-    #[prost(uint64, optional, tag = "1")]
-    session: Option<u64>,
-    #[prost(uint64, tag = "2")]
-    epoch: u64,
-    /// The id of the last batch that depended on the directory and was applied completely.
-    #[prost(fixed64, tag = "3")]
-    batch: u64,
-}
-
-impl DirectoryWriter {
-    pub(crate) fn claim(self) -> Option<DirectoryClaim> {
-        Some(DirectoryClaim {
-            writer: SessionId(self.session?),
-            epoch: self.epoch,
-        })
-    }
-
-    pub(crate) fn has_applied(self, batch: u64) -> bool {
-        self.batch == batch
-    }
-
-    /// Returns the record after `session` has changed a name.
-    pub(crate) fn claimed_by(self, session: SessionId) -> Self {
-        Self {
-            session: Some(session.0),
-            epoch: self.epoch + u64::from(self.session != Some(session.0)),
-            ..self
-        }
-    }
-
-    /// Returns the record with no claim except one for which `is_kept` holds.
-    pub(crate) fn retaining(self, is_kept: impl FnOnce(SessionId) -> bool) -> Self {
-        Self {
-            session: self.session.filter(|id| is_kept(SessionId(*id))),
-            ..self
-        }
-    }
-
-    pub(crate) fn after_batch(self, batch: u64) -> Self {
-        Self { batch, ..self }
-    }
-}
-
 impl Inode {
     /// An inode without a name, whose times are all `btime`.
     pub(crate) fn new(kind: InodeKind, mode: u32, uid: u32, gid: u32, btime: Timestamp) -> Self {
@@ -309,7 +262,8 @@ impl Inode {
         let content_bytes = match &self.kind {
             InodeKind::File(content) => content.extent_metadata_bytes(),
             InodeKind::Symlink { target } => target.len() as u64,
-            InodeKind::Directory { .. } | InodeKind::Special { .. } => 0,
+            InodeKind::Directory { .. } => self.writer.history_bytes(),
+            InodeKind::Special { .. } => 0,
         };
         INODE_METADATA_BYTES + xattr_bytes as u64 + link_bytes + content_bytes
     }
@@ -478,7 +432,7 @@ impl TableValue for Inode {
             subvolume: self.subvolume.0,
             xattrs: xattrs.collect(),
             unlinked_in: self.unlinked_in.map(|epoch| epoch.0),
-            writer: self.is_directory().then_some(self.writer),
+            writer: self.is_directory().then(|| self.writer.clone()),
             ..StoredInode::default()
         };
         match &self.kind {

@@ -26,6 +26,19 @@ impl Writer {
     fn new() -> Self {
         let mut fixture = Fixture::new();
         let session = fixture.session(1);
+        Self::with(fixture, session)
+    }
+
+    /// Returns a writer whose directories remember the changes of other sessions.
+    fn with_history() -> Self {
+        let mut fixture = Fixture::new();
+        fixture.must(Command::SetFeatureVersion(3));
+        let session = fixture.session(1);
+        announce_write_behind(&mut fixture, session);
+        Self::with(fixture, session)
+    }
+
+    fn with(mut fixture: Fixture, session: SessionId) -> Self {
         let dir = fixture.mkdir(session, ROOT, "dir");
         Self {
             other: fixture.session(2),
@@ -111,6 +124,34 @@ fn change(dirs: &[InodeId], op: Option<Op>) -> v1::LoggedChange {
     }
 }
 
+fn announce_write_behind(fixture: &mut Fixture, session: SessionId) {
+    let batch = v1::Batch {
+        id: u64::MAX,
+        writer: session.0,
+        ..v1::Batch::default()
+    };
+    fixture.ok(session, Op::Batch(batch));
+}
+
+/// Returns the commit of a file that was unlinked before it was closed.
+fn removed_lock_file(writer: &mut Writer, name: &str) -> Op {
+    let mut lock = creating(writer.fixture.lease(writer.other, 1), writer.dir, name);
+    lock.create.as_mut().unwrap().link = NewLink::None;
+    commit(lock)
+}
+
+/// Makes `session` use the names `PREFIX-0` to `PREFIX-COUNT`. The state, which the fixture checks after
+/// every command, stays small.
+fn change_names(writer: &mut Writer, session: SessionId, prefix: &str, count: usize) {
+    let dir = writer.dir;
+    let name = |number: usize| format!("{prefix}-{number}");
+    writer.fixture.mkdir(session, dir, &name(0));
+    for number in 0..count {
+        let op = rename((dir, &name(number)), (dir, &name(number + 1)));
+        writer.fixture.ok(session, op);
+    }
+}
+
 fn chmod(ino: InodeId) -> Op {
     let attrs = SetAttr {
         mode: Some(0o700),
@@ -137,7 +178,7 @@ fn batch_is_applied_once_across_sessions() {
 }
 
 #[test]
-fn every_change_of_another_session_ends_the_claim() {
+fn every_change_of_another_session_ends_a_claim_without_history() {
     let interferences: [fn(&mut Writer) -> Op; 5] = [
         |writer| mkdir(writer.dir, "theirs"),
         |writer| chmod(writer.dir),
@@ -148,11 +189,7 @@ fn every_change_of_another_session_ends_the_claim() {
                 &[stored(2, &[1, 2, 3])],
             ))
         },
-        |writer| {
-            let mut lock = creating(writer.fixture.lease(writer.other, 1), writer.dir, "lock");
-            lock.create.as_mut().unwrap().link = NewLink::None;
-            commit(lock)
-        },
+        |writer| removed_lock_file(writer, "lock"),
     ];
     for interference in interferences {
         let mut writer = Writer::new();
@@ -276,4 +313,119 @@ fn mapped_identity_cannot_send_batches() {
         writer.fixture.code(tenant, Op::Batch(batch)),
         ErrorCode::NotPermitted
     );
+}
+
+#[test]
+fn only_changes_of_the_same_names_and_inodes_fail_a_log() {
+    type Interference = fn(&mut Writer) -> Vec<Op>;
+    // Each with the number of changes that can still be applied.
+    let interferences: [(Interference, u32); 8] = [
+        (|writer| vec![mkdir(writer.dir, "theirs")], 3),
+        (|writer| vec![chmod(writer.dir)], 3),
+        (|writer| vec![removed_lock_file(writer, "lock")], 3),
+        (|_| vec![rename((ROOT, "dir"), (ROOT, "moved"))], 3),
+        (|writer| vec![chmod(writer.old)], 2),
+        (|writer| vec![unlink(writer.dir, "old")], 2),
+        (
+            |writer| vec![mkdir(writer.dir, "sub"), rmdir(writer.dir, "sub")],
+            0,
+        ),
+        (|writer| vec![removed_lock_file(writer, "sub")], 0),
+    ];
+    for (index, (interference, expected)) in interferences.into_iter().enumerate() {
+        let mut writer = Writer::with_history();
+        let batch = writer.batch();
+        for op in interference(&mut writer) {
+            writer.fixture.ok(writer.other, op);
+        }
+        writer.fixture.mkdir(writer.session, writer.dir, "later");
+        writer.fixture.state = reopened(&writer.fixture.state);
+        let (changes, error) = writer.send(writer.session, batch);
+        assert_eq!(
+            (changes, error.is_none()),
+            (expected, expected == 3),
+            "{index}"
+        );
+    }
+}
+
+#[test]
+fn history_overflow_fails_only_the_logs_of_other_sessions() {
+    for is_own in [false, true] {
+        let mut writer = Writer::with_history();
+        let dir = writer.dir;
+        let batch = writer.batch();
+        announce_write_behind(&mut writer.fixture, writer.other);
+        writer.fixture.mkdir(writer.other, dir, "theirs");
+        let busy = if is_own { writer.session } else { writer.other };
+        change_names(&mut writer, busy, "name", 1100);
+        let (changes, _) = writer.send(writer.session, batch);
+        assert_eq!(changes, if is_own { 3 } else { 0 });
+    }
+}
+
+#[test]
+fn batch_is_not_repeated_after_a_batch_of_another_session() {
+    let mut writer = Writer::with_history();
+    let dir = writer.dir;
+    let ours = v1::Batch {
+        id: 7,
+        writer: writer.session.0,
+        changes: vec![change(&[dir], Some(unlink(dir, "old")))],
+        files: Vec::new(),
+    };
+    assert_eq!(writer.send(writer.session, ours.clone()), (1, None));
+    writer.fixture.mkdir(writer.other, dir, "theirs");
+    let mut theirs = v1::Batch {
+        id: 8,
+        writer: writer.other.0,
+        changes: vec![change(&[dir], Some(chmod(dir)))],
+        files: Vec::new(),
+    };
+    theirs.changes[0].directories[0].epoch += 1;
+    assert_eq!(writer.send(writer.other, theirs), (1, None));
+    let session = writer.expire(3);
+    assert_eq!(writer.send(session, ours), (1, None));
+}
+
+#[test]
+fn changes_from_before_a_claim_do_not_count_against_it() {
+    let mut writer = Writer::with_history();
+    let dir = writer.dir;
+    let other = writer.other;
+    change_names(&mut writer, other, "old", 1020);
+    writer.fixture.mkdir(writer.session, dir, "ours");
+    let claim = writer.fixture.state.namespace().claim(dir).unwrap();
+    change_names(&mut writer, other, "new", 200);
+    let namespace = writer.fixture.state.namespace();
+    assert!(namespace.claim_covers(dir, claim, b"unrelated"));
+    assert!(!namespace.claim_covers(dir, claim, b"new-0"));
+}
+
+#[test]
+fn history_fences_a_session_that_does_not_write_behind() {
+    let mut writer = Writer::with_history();
+    let dir = writer.dir;
+    writer.fixture.mkdir(writer.other, dir, "theirs");
+    let claim = writer.fixture.state.namespace().claim(dir).unwrap();
+    writer.fixture.mkdir(writer.session, dir, "lock");
+    writer.fixture.ok(writer.session, rmdir(dir, "lock"));
+    let third = writer.fixture.session(3);
+    writer.fixture.mkdir(third, dir, "later");
+    let namespace = writer.fixture.state.namespace();
+    assert!(!namespace.claim_covers(dir, claim, b"lock"));
+}
+
+#[test]
+fn failed_batch_revokes_only_the_claims_of_its_session() {
+    let mut writer = Writer::with_history();
+    let dir = writer.dir;
+    let ours = writer.fixture.state.namespace().claim(dir).unwrap();
+    let batch = writer.batch();
+    writer.fixture.ok(writer.other, unlink(dir, "old"));
+    let theirs = writer.fixture.state.namespace().claim(dir).unwrap();
+    assert!(writer.send(writer.session, batch).1.is_some());
+    let namespace = writer.fixture.state.namespace();
+    assert!(!namespace.claim_covers(dir, ours, b"unrelated"));
+    assert!(namespace.claim_covers(dir, theirs, b"unrelated"));
 }

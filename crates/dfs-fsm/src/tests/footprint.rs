@@ -153,7 +153,7 @@ impl Bounds {
                     let mut entries = before.entries.iter();
                     let has_new_writer_only = *new
                         == Inode {
-                            writer: new.writer,
+                            writer: new.writer.clone(),
                             ..old.clone()
                         };
                     has_new_writer_only

@@ -134,7 +134,7 @@ fn recorded_log_replays_to_same_states() {
     }
     assert_eq!(
         state.cluster().header().feature_version,
-        FEATURE_VERSION_MAX + 1
+        FEATURE_VERSION_MAX
     );
     check_complete(&commands, &tables);
 }
@@ -542,7 +542,42 @@ fn script() -> Vec<CommandBatch> {
     }));
     fixture.must(Command::FinishRestore(v1::LogEmpty {}));
     script_stripes(&mut fixture);
+    fixture.must(Command::SetFeatureVersion(3));
+    script_claim_history(&mut fixture);
     fixture.batches
+}
+
+/// A batch that is applied after another session has changed its directory.
+fn script_claim_history(fixture: &mut Fixture) {
+    let session = fixture.session(21);
+    let announcement = v1::Batch {
+        id: 1,
+        writer: session.0,
+        ..Default::default()
+    };
+    fixture.ok(session, Op::Batch(announcement));
+    let dir = fixture.mkdir(session, ROOT, "claimed");
+    let other = fixture.session(20);
+    fixture.mkdir(other, dir, "theirs");
+    let change = v1::LoggedChange {
+        directories: vec![v1::ClaimedDirectory {
+            ino: dir.0,
+            epoch: 1,
+        }],
+        request: Some(v1::MutateRequest {
+            op: Some(mkdir(dir, "logged")),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let batch = v1::Batch {
+        id: 2,
+        writer: session.0,
+        changes: vec![change],
+        files: Vec::new(),
+    };
+    fixture.ok(session, Op::Batch(batch));
+    assert!(fixture.state.namespace().entry(dir, b"logged").is_some());
 }
 
 /// A backup that holds a chunk until it is released.

@@ -1,29 +1,48 @@
-//! Records which session has changed a directory last.
+//! Records which session has changed a directory last, and what it has changed.
 //!
 //! Exclusive leases exist only in the leader's memory, and can lapse. A change that a client has
 //! decided under one therefore names the [claim](dfs_types::commit::DirectoryClaim) that came with
-//! the lease, and is applied only if no other session has interfered since.
+//! the lease, and is applied only if no other session has interfered with it since.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_types::{InodeId, SessionId};
 
 use super::inode_update::InodeUpdate;
-use crate::{core_state::CoreState, invalidation::Invalidation, records::DirectoryWriter};
+use crate::{
+    command::CLAIM_HISTORY_VERSION,
+    core_state::CoreState,
+    invalidation::Invalidation,
+    records::{ClaimKey, Claimant, DirectoryWriter},
+};
 
-/// Replaces the writer of `dir`, if that is a directory.
+/// Changes the writer of `dir`, if that is a directory.
 pub(crate) fn update(
     state: &mut CoreState,
     dir: InodeId,
-    change: impl FnOnce(DirectoryWriter) -> DirectoryWriter,
+    change: impl FnOnce(&mut DirectoryWriter),
 ) {
     if let Ok(mut dir) = InodeUpdate::load(state, dir)
         && dir.is_directory()
     {
-        let writer = change(dir.writer);
-        if std::mem::replace(&mut dir.writer, writer) != writer {
+        let previous = dir.writer.clone();
+        change(&mut dir.writer);
+        if dir.writer != previous {
             dir.store(state);
         }
+    }
+}
+
+/// Describes the session `writer`. If it has expired, it acts through a batch of a later one.
+pub(crate) fn claimant(state: &CoreState, writer: SessionId) -> Claimant {
+    let cluster = state.cluster();
+    let writes_behind = cluster.header().feature_version >= CLAIM_HISTORY_VERSION
+        && cluster
+            .session(writer)
+            .is_none_or(|session| session.writes_behind);
+    Claimant {
+        session: writer,
+        writes_behind,
     }
 }
 
@@ -34,26 +53,29 @@ pub(crate) fn track<R>(
     writer: SessionId,
     operation: impl FnOnce(&mut CoreState) -> R,
 ) -> R {
-    let earlier = state.invalidations().len();
-    let result = operation(state);
+    let (result, invalidations) = state.with_invalidations(operation);
     let mut claimed = BTreeSet::new();
-    let mut touched = BTreeSet::new();
-    // A change that repeats the last invalidation adds none, and has no effect on claims either.
-    for invalidation in &state.invalidations()[earlier..] {
-        match invalidation {
-            Invalidation::Entry { parent, .. } | Invalidation::Directory { dir: parent } => {
-                claimed.insert(*parent)
-            }
-            Invalidation::Inode { ino, parent } => touched.insert(parent.unwrap_or(*ino)),
+    let mut changed = BTreeMap::<InodeId, Vec<ClaimKey>>::new();
+    for invalidation in invalidations {
+        let (dir, key) = match invalidation {
+            Invalidation::Entry { parent, name } => (*parent, ClaimKey::Name(name.clone())),
+            Invalidation::Directory { dir } => (*dir, ClaimKey::All),
+            Invalidation::Inode { ino, parent } => (parent.unwrap_or(*ino), ClaimKey::Inode(*ino)),
         };
+        if !matches!(key, ClaimKey::Inode(_)) {
+            claimed.insert(dir);
+        }
+        changed.entry(dir).or_default().push(key);
     }
-    for dir in &claimed {
-        update(state, *dir, |known| known.claimed_by(writer));
+    let claimant = claimant(state, writer);
+    for dir in claimed {
+        let mut keys = changed.remove(&dir).unwrap_or_default();
+        // The new times of the directory do not conflict with a logged change of its attributes.
+        keys.retain(|key| *key != ClaimKey::Inode(dir));
+        update(state, dir, |known| known.claim_for(claimant, &keys));
     }
-    for dir in touched.difference(&claimed) {
-        update(state, *dir, |known| {
-            known.retaining(|session| session == writer)
-        });
+    for (dir, keys) in changed {
+        update(state, dir, |known| known.touch(writer, &keys));
     }
     result
 }

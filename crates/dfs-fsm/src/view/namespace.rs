@@ -32,7 +32,7 @@ use crate::{
         subvolume,
     },
     records::{
-        Dentry, FileExtent, InodeKind, LinkState, SnapshotRecord, Subvolume, TrashCursor,
+        ClaimKey, Dentry, FileExtent, InodeKind, LinkState, SnapshotRecord, Subvolume, TrashCursor,
         TrashEntry, garbage, trash,
     },
 };
@@ -166,6 +166,13 @@ impl<'a> NamespaceView<'a> {
     #[must_use]
     pub fn claim(self, dir: InodeId) -> Option<DirectoryClaim> {
         inode::get(self.core, dir)?.writer.claim()
+    }
+
+    /// Whether no other session has changed `name` in `dir` since `claim` was current.
+    #[must_use]
+    pub fn claim_covers(self, dir: InodeId, claim: DirectoryClaim, name: &[u8]) -> bool {
+        let keys = || vec![ClaimKey::Name(name.into())];
+        inode::get(self.core, dir).is_some_and(|dir| dir.writer.allows(claim, keys))
     }
 
     /// The inode that a name refers to.

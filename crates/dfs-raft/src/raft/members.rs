@@ -590,6 +590,10 @@ impl MemberAdmin {
         loop {
             ticks.tick().await;
             if !self.consensus.is_serving() {
+                // A new cluster starts at version 1, and should have left it when its first client comes.
+                if self.feature_version() < self.local.settings().feature_version_max {
+                    ticks.reset_after(POLL_INTERVAL);
+                }
                 continue;
             }
             if let Err(error) = self.raise_feature_version().await {

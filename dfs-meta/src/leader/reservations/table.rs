@@ -33,7 +33,7 @@
 //!
 //! The holder of an exclusive lease reserves names locally, and reports them only if they last or the
 //! lease is recalled. A commit of such a name, and a batch, carry the claim on their directory. They
-//! fail if the lease has lapsed and another session has changed the directory or reserved a name in it.
+//! fail if the lease has lapsed and another session has changed or reserved one of their names.
 //!
 //! # Restricted credentials
 //!
@@ -583,10 +583,13 @@ impl ReservationTable {
             return;
         };
         let ino = InodeId(file.ino);
-        let is_uncontested = metadata.namespace().claim(InodeId(new.parent)) == Some(claim)
-            && self
-                .live_reservation(metadata, &entry_key(new.parent, &new.name))
-                .is_none();
+        let is_uncontested =
+            metadata
+                .namespace()
+                .claim_covers(InodeId(new.parent), claim, &new.name)
+                && self
+                    .live_reservation(metadata, &entry_key(new.parent, &new.name))
+                    .is_none();
         if self.holds(session, ino) || is_uncontested || metadata.namespace().getattr(ino).is_ok() {
             file.precondition = None;
         } else if new.link() == Link::Shared {
@@ -596,24 +599,32 @@ impl ReservationTable {
         }
     }
 
-    /// Makes the changes of a batch fail in the directories in which other sessions have reserved names.
+    /// Makes those changes of a batch fail that conflict with the reservations of other sessions: they
+    /// use a reserved name, or remove a directory that has one.
     fn break_contested_claims(
         &self,
         metadata: &MetaState,
         session: SessionId,
         batch: &mut v1::Batch,
     ) {
+        let is_foreign = |name: &ReservedName| name.is_foreign(metadata, session);
         let mut contested: BTreeSet<_> = batch.directories().collect();
-        contested.retain(|dir| {
-            self.names_in(*dir)
-                .any(|name| name.is_foreign(metadata, session))
-        });
-        for dir in batch
-            .changes
-            .iter_mut()
-            .flat_map(|change| &mut change.directories)
-        {
-            if contested.contains(&InodeId(dir.ino)) {
+        contested.retain(|dir| self.names_in(*dir).any(is_foreign));
+        if contested.is_empty() {
+            return;
+        }
+        let is_reserved = |entry: &DentryName| self.names.get(entry).is_some_and(is_foreign);
+        let mut files = batch.files.iter();
+        for change in &mut batch.changes {
+            let conflicts = match change.op() {
+                // The other claim of this change is the one on the directory that it removes.
+                Some(Op::Rmdir(op)) => (change.directories.iter())
+                    .any(|dir| dir.ino != op.parent && contested.contains(&InodeId(dir.ino))),
+                Some(op) => (Footprint::of(op).names().iter()).any(|name| is_reserved(&name.entry)),
+                None => (files.next().and_then(|file| file.create.as_ref()))
+                    .is_some_and(|new| is_reserved(&entry_key(new.parent, &new.name))),
+            };
+            for dir in change.directories.iter_mut().filter(|_| conflicts) {
                 dir.epoch = BROKEN_CLAIM_EPOCH;
             }
         }

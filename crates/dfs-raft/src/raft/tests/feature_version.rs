@@ -3,7 +3,6 @@
 
 use std::{fs, time::Duration};
 
-use dfs_fsm::FEATURE_VERSION_MAX;
 use dfs_proto::status::RpcError;
 use dfs_types::ErrorCode;
 use tokio::time::timeout;
@@ -11,8 +10,8 @@ use tokio::time::timeout;
 use super::group::{Group, TIMEOUT, run, start};
 use crate::{raft::RaftSettings, test_support::listen_as};
 
-/// The feature version of a hypothetical next release.
-const NEXT_VERSION: u32 = FEATURE_VERSION_MAX + 1;
+/// The feature version of a hypothetical next release. The nodes of a group start with version 1.
+const NEXT_VERSION: u32 = 2;
 
 /// Restarts a node as a release that supports the given feature version.
 async fn install(group: &mut Group, at: usize, version: u32) {

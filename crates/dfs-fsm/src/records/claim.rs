@@ -1,0 +1,292 @@
+//! The part of a directory's inode that decides whether a client's logged changes can be applied.
+//!
+//! A client logs changes under a [`DirectoryClaim`], which ends when another session changes the
+//! directory. That normally happens after the client has delivered its log. If the client is frozen or
+//! cut off, it happens before. The directory therefore remembers what other sessions have changed
+//! since, and a logged change fails only if it uses one of those names or inodes. Comparing the
+//! current entries would not suffice: a lock file may have been taken and removed in between.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use dfs_types::{InodeId, SessionId, checksum::sha256, commit::DirectoryClaim};
+use prost::{Message, bytes::Bytes};
+
+/// Maximum number of changes that a directory remembers. One takes [`CHANGE_BYTES`].
+const CHANGES_MAX: usize = 1024;
+const CHANGE_BYTES: usize = 24;
+
+/// Owns the remembered ids of batches, and changes whose session is forgotten. No session has this id.
+const NO_SESSION: u64 = 0;
+
+/// Something in a directory that a session has changed, or on which a logged change depends.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum ClaimKey {
+    /// What a name refers to.
+    Name(Arc<[u8]>),
+    /// The attributes or the content of a file in the directory, or the attributes of the directory.
+    Inode(InodeId),
+    /// No change, but the fact that the batch with this id has been applied.
+    Batch(u64),
+    /// No change, but the fact that a batch of the session has failed.
+    Revocation,
+    /// Anything.
+    All,
+}
+
+impl ClaimKey {
+    /// The hash of [`ClaimKey::All`].
+    const ALL: u64 = 0;
+    /// The hash of [`ClaimKey::Revocation`].
+    const REVOCATION: u64 = 1;
+
+    /// A collision can only fail a change that could have been applied.
+    fn hash(&self) -> u64 {
+        let tagged = match self {
+            Self::Name(name) => [b"n", &name[..]].concat(),
+            Self::Inode(ino) => [&b"i"[..], &ino.0.to_le_bytes()].concat(),
+            Self::Batch(id) => [&b"b"[..], &id.to_le_bytes()].concat(),
+            Self::Revocation => return Self::REVOCATION,
+            Self::All => return Self::ALL,
+        };
+        u64::from_le_bytes(*sha256(&tagged).first_chunk().expect("32 bytes"))
+    }
+}
+
+/// A session that changes a directory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Claimant {
+    pub(crate) session: SessionId,
+    /// Whether it may log changes under its claim, which must then outlast those of other sessions.
+    pub(crate) writes_behind: bool,
+}
+
+/// The session that has changed a directory last.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct DirectoryWriter {
+    /// `None` once another session has changed the attributes or a file of the directory.
+    #[prost(uint64, optional, tag = "1")]
+    session: Option<u64>,
+    #[prost(uint64, tag = "2")]
+    epoch: u64,
+    /// The id of the last batch that depended on the directory and was applied completely.
+    #[prost(fixed64, tag = "3")]
+    batch: u64,
+    /// See [`Claimant::writes_behind`]. Since feature version 3.
+    #[prost(bool, tag = "4")]
+    writes_behind: bool,
+    /// Absent until the claim of a session that writes behind has ended.
+    #[prost(message, optional, boxed, tag = "5")]
+    history: Option<Box<ClaimHistory>>,
+}
+
+impl DirectoryWriter {
+    pub(crate) fn claim(&self) -> Option<DirectoryClaim> {
+        Some(DirectoryClaim {
+            writer: SessionId(self.session?),
+            epoch: self.epoch,
+        })
+    }
+
+    /// Whether no other session has changed any of `keys` since `claim` was current. `keys` is called
+    /// only if the claim has ended.
+    pub(crate) fn allows(
+        &self,
+        claim: DirectoryClaim,
+        keys: impl FnOnce() -> Vec<ClaimKey>,
+    ) -> bool {
+        self.claim() == Some(claim)
+            || (self.history.as_ref()).is_some_and(|history| history.allows(claim, &keys()))
+    }
+
+    pub(crate) fn has_applied(&self, batch: u64) -> bool {
+        self.batch == batch
+            || self.history.as_ref().is_some_and(|history| {
+                let key = ClaimKey::Batch(batch).hash();
+                history.changes().any(|change| change.key == key)
+            })
+    }
+
+    /// The bytes that the remembered changes take.
+    pub(crate) fn history_bytes(&self) -> u64 {
+        (self.history.as_ref()).map_or(0, |history| history.changes.len() as u64)
+    }
+
+    /// Records that `claimant` has changed `keys`, among which is a name.
+    pub(crate) fn claim_for(&mut self, claimant: Claimant, keys: &[ClaimKey]) {
+        self.touch(claimant.session, keys);
+        self.epoch += u64::from(self.session.is_none());
+        self.session = Some(claimant.session.0);
+        self.writes_behind = claimant.writes_behind;
+    }
+
+    /// Records that `session` has changed `keys`, which ends the claim of any other session.
+    pub(crate) fn touch(&mut self, session: SessionId, keys: &[ClaimKey]) {
+        if self.session.is_some_and(|owner| owner != session.0) {
+            if self.writes_behind && self.history.is_none() {
+                self.history = Some(Box::new(ClaimHistory {
+                    first_epoch: self.epoch,
+                    ..ClaimHistory::default()
+                }));
+            }
+            self.end_claim();
+        }
+        for key in keys {
+            self.remember(session.0, key);
+        }
+    }
+
+    /// Makes every change fail that `session` has logged.
+    pub(crate) fn revoke(&mut self, session: SessionId) {
+        if self.session == Some(session.0) {
+            self.end_claim();
+        }
+        self.remember(session.0, &ClaimKey::Revocation);
+    }
+
+    fn end_claim(&mut self) {
+        self.session = None;
+        self.writes_behind = false;
+        // Also for a session that does not write behind. The history covers its epoch once a later claim
+        // has ended, and would then take the changes since for older than its claim.
+        if let Some(history) = &mut self.history {
+            history.last_epoch = self.epoch;
+        }
+    }
+
+    /// Records that the batch `id` has been applied completely.
+    pub(crate) fn record_batch(&mut self, id: u64) {
+        // The sender of the previous batch may have lost the response with its session. If its claim
+        // still allowed the changes, they would be applied a second time.
+        let previous = std::mem::replace(&mut self.batch, id);
+        self.remember(NO_SESSION, &ClaimKey::Batch(previous));
+    }
+
+    fn remember(&mut self, session: u64, key: &ClaimKey) {
+        if let Some(history) = &mut self.history {
+            history.add(session, key);
+        }
+    }
+}
+
+/// What sessions have changed since the claim of a session that writes behind has first ended.
+#[derive(Clone, PartialEq, Eq, Message)]
+struct ClaimHistory {
+    /// The epoch of that claim.
+    #[prost(uint64, tag = "1")]
+    first_epoch: u64,
+    /// The epoch of the claim that has ended last.
+    #[prost(uint64, tag = "2")]
+    last_epoch: u64,
+    /// [`RememberedChange`]s, oldest first. They are not messages, because every read of the directory
+    /// would have to decode them.
+    #[prost(bytes = "bytes", tag = "3")]
+    changes: Bytes,
+}
+
+#[derive(Clone, Copy)]
+struct RememberedChange {
+    session: u64,
+    /// The change concerns the claims up to this epoch.
+    epoch: u64,
+    /// See [`ClaimKey::hash`].
+    key: u64,
+}
+
+impl RememberedChange {
+    fn decode(bytes: &[u8; CHANGE_BYTES]) -> Self {
+        let words = bytes.as_chunks().0;
+        let [session, epoch, key] = [0, 1, 2].map(|index| u64::from_le_bytes(words[index]));
+        Self {
+            session,
+            epoch,
+            key,
+        }
+    }
+
+    fn append_to(self, bytes: &mut Vec<u8>) {
+        bytes.extend(
+            [self.session, self.epoch, self.key]
+                .map(u64::to_le_bytes)
+                .as_flattened(),
+        );
+    }
+
+    fn includes(self, key: u64) -> bool {
+        self.key == key || (self.key == ClaimKey::ALL && key != ClaimKey::REVOCATION)
+    }
+}
+
+impl ClaimHistory {
+    fn changes(&self) -> impl Iterator<Item = RememberedChange> {
+        self.changes
+            .as_chunks()
+            .0
+            .iter()
+            .map(RememberedChange::decode)
+    }
+
+    fn allows(&self, claim: DirectoryClaim, keys: &[ClaimKey]) -> bool {
+        let keys: Vec<_> = keys.iter().map(ClaimKey::hash).collect();
+        (self.first_epoch..=self.last_epoch).contains(&claim.epoch)
+            && (self.changes().filter(|change| change.epoch >= claim.epoch)).all(|change| {
+                if change.session == claim.writer.0 {
+                    change.key != ClaimKey::REVOCATION
+                } else {
+                    !keys.iter().any(|key| change.includes(*key))
+                }
+            })
+    }
+
+    fn add(&mut self, session: u64, key: &ClaimKey) {
+        let epoch = self.last_epoch;
+        let key = key.hash();
+        if (self.changes())
+            .any(|known| (known.session, known.epoch) == (session, epoch) && known.includes(key))
+        {
+            return;
+        }
+        let mut changes: Vec<_> = self.changes().collect();
+        changes.push(RememberedChange {
+            session,
+            epoch,
+            key,
+        });
+        if changes.len() > CHANGES_MAX {
+            merge_oldest(&mut changes);
+        }
+        let mut bytes = Vec::with_capacity(changes.len() * CHANGE_BYTES);
+        for change in changes {
+            change.append_to(&mut bytes);
+        }
+        self.changes = bytes.into();
+    }
+}
+
+/// Replaces a quarter of `changes` with one change of everything, which fails the claims that are as old.
+///
+/// If one session has made half of the changes, only its own are merged. Otherwise a client would fail its
+/// own log by delivering a long one: a session never conflicts with itself, whatever it has changed.
+fn merge_oldest(changes: &mut Vec<RememberedChange>) {
+    let mut counts = BTreeMap::<u64, usize>::new();
+    for change in changes
+        .iter()
+        .filter(|change| change.key != ClaimKey::REVOCATION)
+    {
+        *counts.entry(change.session).or_default() += 1;
+    }
+    let busy = (counts.into_iter())
+        .find_map(|(session, count)| (count >= CHANGES_MAX / 2).then_some(session));
+    let mut remaining = CHANGES_MAX / 4;
+    changes.retain_mut(|change| {
+        let is_merged = remaining > 0
+            && busy.is_none_or(|busy| change.session == busy && change.key != ClaimKey::REVOCATION);
+        if !is_merged {
+            return true;
+        }
+        remaining -= 1;
+        // The newest one stands for all of them.
+        change.session = busy.unwrap_or(NO_SESSION);
+        change.key = ClaimKey::ALL;
+        remaining == 0
+    });
+}

@@ -476,13 +476,14 @@ impl Filesystem for FuseAdapter {
         let from = name(entry);
         let to = name(newname);
         let caller = self.remover(req);
+        let Caller { uid, gid, .. } = convert::caller(req);
         let work = async move {
-            if flags.contains(fuser::RenameFlags::RENAME_WHITEOUT) {
-                return Err(Error::InvalidArgument("RENAME_WHITEOUT"));
-            }
             let flags = RenameFlags {
                 no_replace: flags.contains(fuser::RenameFlags::RENAME_NOREPLACE),
                 exchange: flags.contains(fuser::RenameFlags::RENAME_EXCHANGE),
+                whiteout: flags
+                    .contains(fuser::RenameFlags::RENAME_WHITEOUT)
+                    .then_some((uid, gid)),
             };
             fs.rename(
                 (fs.inode(parent.0), &from),

@@ -217,6 +217,13 @@ impl Footprint {
         } else {
             (NewEntry::None, OldEntry::Removed)
         };
+        let at_source = if op.whiteout.is_some() {
+            self.add_growth(0, 1);
+            self.adds_metadata = true;
+            NewEntry::Created
+        } else {
+            at_source
+        };
         self.add_name(op.parent, &op.name, OldEntry::Moved, at_source);
         self.add_name(op.new_parent, &op.new_name, at_target, NewEntry::Moved);
     }

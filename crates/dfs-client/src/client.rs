@@ -1177,6 +1177,7 @@ impl Client {
             new_name: bytes(new_name),
             no_replace: flags.no_replace,
             exchange: flags.exchange,
+            whiteout: flags.whiteout.map(|(uid, gid)| v1::Whiteout { uid, gid }),
             caller_uid,
         });
         let operation = format!(

@@ -170,6 +170,8 @@ pub struct RenameFlags {
     pub no_replace: bool,
     /// Swap the two names.
     pub exchange: bool,
+    /// Give the old name to a whiteout of overlayfs, which belongs to this user and group.
+    pub whiteout: Option<(u32, u32)>,
 }
 
 /// An entry of a directory.

@@ -57,6 +57,11 @@ pub(crate) const CLAIM_HISTORY_VERSION: u32 = 3;
 #[must_use]
 pub fn feature_version_of(op: &Op) -> u32 {
     match op {
+        Op::Rename(op) if op.whiteout.is_some() => 3,
+        Op::Batch(batch) => {
+            let ops = batch.changes.iter().filter_map(v1::LoggedChange::op);
+            ops.map(feature_version_of).fold(1, u32::max)
+        }
         Op::Commit(_)
         | Op::Mkdir(_)
         | Op::Symlink(_)
@@ -72,7 +77,6 @@ pub fn feature_version_of(op: &Op) -> u32 {
         | Op::LeaseInodes(_)
         | Op::RemoveTree(_)
         | Op::Seal(_)
-        | Op::Batch(_)
         | Op::Receive(_) => 1,
     }
 }

@@ -252,9 +252,9 @@ impl<'a> MutationContext<'a> {
             CommandReply::Done => files.notify_committed(leader, |_| true),
             CommandReply::InodesLeased { first } => response.first_ino = first.0,
             CommandReply::Mutated { attr, replaced } => {
-                let mut names = self.footprint.names().iter();
-                if attr.kind == FileKind::Directory
-                    && names.any(|name| name.new == NewEntry::Created)
+                if let [name] = self.footprint.names()
+                    && name.new == NewEntry::Created
+                    && attr.kind == FileKind::Directory
                 {
                     new_dirs.push(attr.ino);
                 }

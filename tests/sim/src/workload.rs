@@ -791,6 +791,7 @@ impl WorkloadClient {
         let flags = RenameFlags {
             no_replace,
             exchange,
+            whiteout: None,
         };
         let result = self
             .mount

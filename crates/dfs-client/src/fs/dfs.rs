@@ -464,6 +464,7 @@ impl Dfs {
         let flags = RenameFlags {
             no_replace: true,
             exchange: false,
+            whiteout: None,
         };
         self.rename_with(from.as_ref(), to.as_ref(), flags).await
     }

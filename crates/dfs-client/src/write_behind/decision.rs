@@ -411,6 +411,7 @@ impl<'a> Decision<'a> {
         };
         let is_directory = attr.kind == FileKind::Directory;
         let is_ordinary = !op.exchange
+            && op.whiteout.is_none()
             && from.subvolume == to.subvolume
             && (!is_directory || from.ino == to.ino)
             && replaced.as_ref().is_none_or(|replaced| {

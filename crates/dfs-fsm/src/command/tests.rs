@@ -158,6 +158,7 @@ fn operations() -> Vec<Op> {
             no_replace: true,
             exchange: false,
             caller_uid: 0,
+            whiteout: None,
         }),
         Op::SetAttr(set_attr_to_wire(INO, &attrs)),
         Op::SetXattr(v1::SetXattr {

@@ -88,7 +88,23 @@ fn create(
     writer: DirectoryWriter,
 ) -> ApplyResult {
     let parent = namespace::check_free(state, new.parent, new.name)?;
-    let subvolume = subvolume::containing(state, &parent);
+    let mut inode = new_inode(state, now_ns, new, &parent, kind)?;
+    inode.writer = writer;
+    link::add_name(state, &mut inode, DentryKey::new(new.parent, new.name));
+    link::entries_changed(state, now_ns, new.parent);
+    inode.reply(state)
+}
+
+/// Returns an inode without a name for the directory `parent`. If it has no number yet, this allocates
+/// one, so the caller must not fail afterwards.
+fn new_inode(
+    state: &mut CoreState,
+    now_ns: i64,
+    new: &NewEntry<'_>,
+    parent: &Inode,
+    kind: InodeKind,
+) -> Result<InodeUpdate, ApplyError> {
+    let subvolume = subvolume::containing(state, parent);
     let one_inode = Usage {
         bytes: 0,
         inodes: 1,
@@ -97,17 +113,37 @@ fn create(
     let now = Timestamp::from_ns(now_ns);
     let mut inode = Inode::new(kind, new.mode, new.uid, new.gid, now);
     inode.subvolume = subvolume;
-    inode.writer = writer;
-    inherit_permissions(&mut inode, &parent, new.umask);
+    inherit_permissions(&mut inode, parent, new.umask);
     subvolume::check_metadata_limit(state, subvolume, inode.metadata_bytes())?;
     let ino = match new.ino {
         Some(ino) => inode::check_unused(state, ino).map(|()| ino)?,
         None => state.namespace_mut().allocate(1)?,
     };
-    let mut inode = InodeUpdate::create(ino, inode);
-    link::add_name(state, &mut inode, DentryKey::new(new.parent, new.name));
-    link::entries_changed(state, now_ns, new.parent);
-    inode.reply(state)
+    Ok(InodeUpdate::create(ino, inode))
+}
+
+/// Like [`new_inode`], for the whiteout that `op` leaves in `parent`, if it leaves one.
+pub(super) fn new_whiteout(
+    state: &mut CoreState,
+    now_ns: i64,
+    op: &v1::Rename,
+    parent: &Inode,
+) -> Result<Option<InodeUpdate>, ApplyError> {
+    let Some(v1::Whiteout { uid, gid }) = op.whiteout else {
+        return Ok(None);
+    };
+    let new = NewEntry {
+        ino: None,
+        parent: InodeId(op.parent),
+        name: &op.name,
+        mode: 0,
+        umask: 0,
+        uid,
+        gid,
+    };
+    let kind =
+        InodeKind::new(now_ns, FileKind::CharDevice, 0, b"").map_err(|code| new.error(code))?;
+    new_inode(state, now_ns, &new, parent, kind).map(Some)
 }
 
 /// Creates a directory that the session `creator` claims. `ino` is a leased number for it.

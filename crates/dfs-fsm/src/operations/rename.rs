@@ -1,4 +1,5 @@
-//! Rename, including `RENAME_NOREPLACE` and `RENAME_EXCHANGE`. Never creates a directory cycle.
+//! Rename, including `RENAME_NOREPLACE`, `RENAME_EXCHANGE` and `RENAME_WHITEOUT`. Never
+//! creates a directory cycle.
 
 use dfs_proto::v1;
 use dfs_types::{Attr, ErrorCode, InodeId, SubvolumeId, Timestamp};
@@ -50,8 +51,8 @@ pub(crate) fn rename(state: &mut CoreState, now_ns: i64, op: &v1::Rename) -> App
     let mode = match (op.no_replace, op.exchange) {
         (false, false) => RenameMode::Replace,
         (true, false) => RenameMode::NoReplace,
-        (false, true) => RenameMode::Exchange,
-        (true, true) => return Err(from.error(ErrorCode::InvalidArgument)),
+        (false, true) if op.whiteout.is_none() => RenameMode::Exchange,
+        (_, true) => return Err(from.error(ErrorCode::InvalidArgument)),
     };
     let from_dir = check_entry(state, from.parent, from.name)?;
     let to_dir = check_entry(state, to.parent, to.name)?;
@@ -71,9 +72,13 @@ pub(crate) fn rename(state: &mut CoreState, now_ns: i64, op: &v1::Rename) -> App
     // Once the checks have passed, neither inode is the directory of either name, so the changes to
     // these directories do not conflict with the two updates.
     let mut replaced = None;
+    let mut whiteout = None;
     match (target, mode) {
         (None, RenameMode::Exchange) => return Err(to.error(ErrorCode::NotFound)),
-        (None, _) => link::remove_name(state, &mut source, &from.key()),
+        (None, _) => {
+            whiteout = entries::new_whiteout(state, now_ns, op, &from_dir)?;
+            link::remove_name(state, &mut source, &from.key());
+        }
         (Some(target), _) if target == source.ino() => {
             let attr = state.attr_of(target, &source);
             return Ok(CommandReply::Mutated { attr, replaced });
@@ -92,6 +97,7 @@ pub(crate) fn rename(state: &mut CoreState, now_ns: i64, op: &v1::Rename) -> App
             } else if target.is_directory() {
                 return Err(to.error(ErrorCode::IsDirectory));
             }
+            whiteout = entries::new_whiteout(state, now_ns, op, &from_dir)?;
             let entry = to.key();
             let attr = retirement::drop_link(state, now_ns, target, &entry, |state, inode| {
                 retirement::retire(state, now_ns, inode, &entry, TrashReason::Replaced);
@@ -101,6 +107,10 @@ pub(crate) fn rename(state: &mut CoreState, now_ns: i64, op: &v1::Rename) -> App
         }
     }
     let attr = attach(state, now_ns, source, to, subvolume);
+    if let Some(mut whiteout) = whiteout {
+        link::add_name(state, &mut whiteout, from.key());
+        whiteout.store(state);
+    }
     link::entries_changed(state, now_ns, from.parent);
     if to.parent != from.parent {
         link::entries_changed(state, now_ns, to.parent);

@@ -561,6 +561,11 @@ impl<'a> AccessChecker<'a> {
                 (op.uid, op.gid) = self.new_owner(Some(parent), op.uid, op.gid);
                 op.mode = self.limit_mode(op.mode, op.gid);
             }
+            Op::Rename(v1::Rename {
+                parent,
+                whiteout: Some(v1::Whiteout { uid, gid }),
+                ..
+            }) => (*uid, *gid) = self.new_owner(Some(InodeId(*parent)), *uid, *gid),
             Op::Link(op) => self.check_link_source(InodeId(op.ino))?,
             Op::SetAttr(op) => {
                 let ino = InodeId(op.ino);

@@ -107,6 +107,7 @@ pub(super) fn rename_with(
         no_replace,
         exchange,
         caller_uid: 0,
+        whiteout: None,
     })
 }
 

@@ -71,6 +71,7 @@ fn rename(from: (u64, &str), to: (u64, &str), exchange: bool) -> Op {
         no_replace: false,
         exchange,
         caller_uid: 0,
+        whiteout: None,
     })
 }
 

@@ -49,7 +49,10 @@ pub(super) fn invalid_renames_fail(case: &mut Case) -> Result<()> {
         Errno::INVAL,
         with("f", "x", RenameFlags::NOREPLACE | RenameFlags::EXCHANGE),
     )?;
-    ensure_errno(Errno::INVAL, with("f", "x", RenameFlags::WHITEOUT))?;
+    ensure_errno(
+        Errno::INVAL,
+        with("f", "empty", RenameFlags::WHITEOUT | RenameFlags::EXCHANGE),
+    )?;
     ensure_denied_to_other_user("ermission denied", "mv \"$1\"/f \"$1\"/x", mount.path())?;
     ensure!(dfs_tests::files::names(mount.path())? == ["empty", "f", "full"]);
     case.finish([mount, other])

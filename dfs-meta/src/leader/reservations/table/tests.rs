@@ -274,6 +274,7 @@ fn rename(from: &str, to: &str) -> Op {
         no_replace: false,
         exchange: false,
         caller_uid: 0,
+        whiteout: None,
     })
 }
 
@@ -298,6 +299,7 @@ fn reserved_name_is_taken_for_every_exclusive_operation() {
         no_replace: true,
         exchange: false,
         caller_uid: 0,
+        whiteout: None,
     });
     for op in [mkdir("f"), link, rename_no_replace] {
         assert_eq!(f.run(B, op), Err(ErrorCode::AlreadyExists));

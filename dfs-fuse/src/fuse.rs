@@ -1040,7 +1040,8 @@ impl Filesystem for FuseAdapter {
         let request = self.begin(Operation::Removexattr, ino, req).with_xattr(key);
         let fs = Arc::clone(&self.fs);
         let key = name(key);
-        let work = async move { fs.removexattr(fs.inode(ino.0), &key).await };
+        let caller = convert::caller(req);
+        let work = async move { fs.removexattr(fs.inode(ino.0), &key, caller).await };
         self.dispatcher
             .run(request, work, replies::empty_for_inode(reply));
     }

@@ -59,8 +59,8 @@ use crate::{
 
 /// Number of files remembered to avoid logging a rejected write repeatedly.
 const LOGGED_REJECTIONS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
-/// Number of threads whose open(2) can be between its first attempt and its retry.
-const RETRIED_OPENS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
+/// Number of threads whose system call can be between its first attempt and its retry.
+const RETRIED_CALLS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 /// Maximum number of concurrent commits when all files are committed.
 const COMMITS_MAX: usize = 16;
 /// The smallest page size of Linux, bytes.
@@ -87,9 +87,9 @@ pub struct FileSystem {
     sha256s: Sha256Cache,
     /// Files for which a write rejected as write-once has been logged.
     logged_rejections: Mutex<LruCache<InodeId, ()>>,
-    /// Threads whose open(2) got ESTALE, each with the inode that its retry may open even if that
+    /// Threads whose system call got ESTALE, each with the inode that its retry may use even if that
     /// is unlinked.
-    retried_opens: Mutex<LruCache<u32, InodeId>>,
+    retried_calls: Mutex<LruCache<u32, InodeId>>,
     rename_races: RenameRaceDetector,
 }
 
@@ -107,6 +107,18 @@ struct FileHandle {
     /// The inode's page epoch when it was opened. Any request with this handle proves that the
     /// kernel has dropped older pages.
     page_epoch: u64,
+}
+
+/// One of the two attempts that the kernel makes at a system call on a path.
+///
+/// Another mount can replace a file between the lookup and the request that uses it. The first attempt
+/// then fails with ESTALE, because its name may have come from the kernel's cache. The retry has looked
+/// the name up during the call, so it acts on the replaced file, as it would on a local file system.
+/// There is no third attempt: the program would get the error.
+#[derive(Clone, Copy)]
+enum Attempt {
+    First { thread: u32 },
+    Retry,
 }
 
 impl FileSystem {
@@ -135,7 +147,7 @@ impl FileSystem {
             statfs_cache: StatfsCache::new(log),
             sha256s: Sha256Cache::new(),
             logged_rejections: Mutex::new(LruCache::sparse(LOGGED_REJECTIONS_MAX)),
-            retried_opens: Mutex::new(LruCache::sparse(RETRIED_OPENS_MAX)),
+            retried_calls: Mutex::new(LruCache::sparse(RETRIED_CALLS_MAX)),
             rename_races: RenameRaceDetector::new(),
             mount,
         })
@@ -245,10 +257,10 @@ impl FileSystem {
         {
             return Err(Error::Stale(attr.ino));
         }
-        let mut retried_opens = self.retried_opens.lock();
-        match (&outcome, retried_opens.peek_mut(&caller.pid)) {
+        let mut retried_calls = self.retried_calls.lock();
+        match (&outcome, retried_calls.peek_mut(&caller.pid)) {
             (Ok(found), Some(ino)) if found.attr.kind == FileKind::File => *ino = found.attr.ino,
-            (Err(_), Some(_)) => drop(retried_opens.pop(&caller.pid)),
+            (Err(_), Some(_)) => drop(retried_calls.pop(&caller.pid)),
             _ => {}
         }
         outcome
@@ -401,6 +413,24 @@ impl FileSystem {
         }
     }
 
+    fn begin_attempt(&self, ino: InodeId, caller: Caller) -> Attempt {
+        if self.retried_calls.lock().pop(&caller.pid) == Some(ino) {
+            Attempt::Retry
+        } else {
+            Attempt::First { thread: caller.pid }
+        }
+    }
+
+    /// Like [`Self::check_reachable`], but never fails the retry of a system call.
+    fn check_attempt(&self, attempt: Attempt, attr: &Attr) -> Result<(), Error> {
+        let Attempt::First { thread } = attempt else {
+            return Ok(());
+        };
+        self.check_reachable(attr).inspect_err(|_| {
+            self.retried_calls.lock().put(thread, attr.ino);
+        })
+    }
+
     async fn getattr_root(&self) -> Result<AttrReply, Error> {
         let root = self.mount.options().root;
         Ok(
@@ -452,37 +482,27 @@ impl FileSystem {
         change: SetAttr,
         caller: Caller,
     ) -> Result<AttrReply, Error> {
-        let attr = self
-            .apply_attrs(ino, handle, size, change, caller)
-            .await?
-            .attr;
-        // Older kernels adopt this reply even if the inode was invalidated since the request.
-        let ttl = Duration::ZERO;
-        Ok(AttrReply { attr, ttl })
-    }
-
-    async fn apply_attrs(
-        &self,
-        ino: InodeId,
-        handle: Option<u64>,
-        size: Option<u64>,
-        change: SetAttr,
-        caller: Caller,
-    ) -> Result<AttrReply, Error> {
+        let attempt = self.begin_attempt(ino, caller);
         check_not_snapshot(ino)?;
-        let Some(size) = size else {
+        let AttrReply { attr, .. } = if let Some(size) = size {
+            let inode = self.inode_to_truncate(ino, handle, attempt).await?;
+            let resize = async {
+                self.truncate(&inode, handle, size, caller).await?;
+                self.set_other_attrs(ino, change, false, caller).await
+            };
+            inode.resize(caller, resize).await?
+        } else {
             // chown(2) with both ids -1 arrives as an empty change. So does the kernel's notice
             // before a write to a set-id file, so it cannot be refused, and only the owner's has an
             // effect.
             let is_empty = change == SetAttr::default();
-            return self.set_other_attrs(ino, change, is_empty, caller).await;
+            let reply = self.set_other_attrs(ino, change, is_empty, caller).await?;
+            self.check_attempt(attempt, &reply.attr)?;
+            reply
         };
-        let inode = self.inode_to_truncate(ino, handle).await?;
-        let resize = async {
-            self.truncate(&inode, handle, size, caller).await?;
-            self.set_other_attrs(ino, change, false, caller).await
-        };
-        inode.resize(caller, resize).await
+        // Older kernels adopt this reply even if the inode was invalidated since the request.
+        let ttl = Duration::ZERO;
+        Ok(AttrReply { attr, ttl })
     }
 
     /// Changes the attributes other than the size. `is_empty` says that the request has no changes.
@@ -539,7 +559,6 @@ impl FileSystem {
 
     async fn send_attr_change(&self, ino: InodeId, change: SetAttr) -> Result<AttrReply, Error> {
         let attr = self.client().setattr(ino, change).boxed().await?;
-        self.check_reachable(&attr)?;
         Ok(self.inodes.attr_reply(attr))
     }
 
@@ -559,13 +578,14 @@ impl FileSystem {
         &self,
         ino: InodeId,
         handle: Option<u64>,
+        attempt: Attempt,
     ) -> Result<Arc<OpenInode>, Error> {
         if let Some(handle) = handle {
             return Ok(Arc::clone(&self.writable(handle)?.inode));
         }
         let inode = self.fetch_inode(ino).await?;
         let attr = inode.file().await?.attr();
-        self.check_reachable(&attr)?;
+        self.check_attempt(attempt, &attr)?;
         self.check_write_once(&attr)?;
         permissions::check_scope_allows_write(self.mount.scope(), &attr)?;
         cancellation::check()?;
@@ -695,6 +715,7 @@ impl FileSystem {
         mode: XattrSetMode,
         caller: Caller,
     ) -> Result<(), Error> {
+        let attempt = self.begin_attempt(ino, caller);
         xattr::check_writable(name)?;
         check_not_snapshot(ino)?;
         if !dfs_types::attr::may_set_xattr(self.mount.scope().identity, name) {
@@ -702,7 +723,7 @@ impl FileSystem {
         }
         let mode = mode.try_into()?;
         if name == ACCESS_ACL_XATTR {
-            return Box::pin(self.set_access_acl(ino, value, caller)).await;
+            return Box::pin(self.set_access_acl(ino, value, caller, attempt)).await;
         }
         if name == DEFAULT_ACL_XATTR {
             decode_acl(value)?;
@@ -715,7 +736,7 @@ impl FileSystem {
                 .commit(FileEvent::Sync, None, StalledCommit::Fail)
                 .await?;
         }
-        self.store_xattr(ino, name, value, mode).await
+        self.store_xattr(ino, name, value, mode, attempt).await
     }
 
     /// Sets the access ACL of an inode, and the permission bits that correspond to it.
@@ -724,6 +745,7 @@ impl FileSystem {
         ino: InodeId,
         value: &[u8],
         caller: Caller,
+        attempt: Attempt,
     ) -> Result<(), Error> {
         let acl = decode_acl(value)?;
         let attr = self.getattr(ino).await?.attr;
@@ -734,12 +756,13 @@ impl FileSystem {
         let change = mode_change(acl.apply_to_mode(mode));
         if acl.is_minimal() && !attr.xattrs.has_access_acl {
             // `cp -p` and `sed -i` set the mode of every file this way.
-            self.change_attr(ino, change).await?;
+            let changed = self.change_attr(ino, change).await?;
+            self.check_attempt(attempt, &changed.attr)?;
         } else {
             if mode != attr.mode {
                 self.change_attr(ino, mode_change(mode)).await?;
             }
-            self.store_xattr(ino, ACCESS_ACL_XATTR, value, XattrMode::Any)
+            self.store_xattr(ino, ACCESS_ACL_XATTR, value, XattrMode::Any, attempt)
                 .await?;
             // An uncommitted chmod(2) must not undo the new mode.
             if let Some(inode) = self.inodes.get(ino)
@@ -758,6 +781,7 @@ impl FileSystem {
         name: &[u8],
         value: &[u8],
         mode: XattrMode,
+        attempt: Attempt,
     ) -> Result<(), Error> {
         if let Some(file) = self.new_file(ino).await? {
             file.setxattr(name, value, mode).boxed().await?;
@@ -769,11 +793,17 @@ impl FileSystem {
             .boxed()
             .await?;
         self.record_mutation(&attr);
-        self.check_reachable(&attr)
+        self.check_attempt(attempt, &attr)
     }
 
     /// Removes an extended attribute.
-    pub async fn removexattr(&self, ino: InodeId, name: &[u8]) -> Result<(), Error> {
+    pub async fn removexattr(
+        &self,
+        ino: InodeId,
+        name: &[u8],
+        caller: Caller,
+    ) -> Result<(), Error> {
+        let attempt = self.begin_attempt(ino, caller);
         xattr::check_writable(name)?;
         check_not_snapshot(ino)?;
         // `cp -a` removes the default ACL of every directory that it creates.
@@ -788,7 +818,7 @@ impl FileSystem {
         }
         let attr = self.client().removexattr(ino, name).boxed().await?;
         self.record_mutation(&attr);
-        self.check_reachable(&attr)
+        self.check_attempt(attempt, &attr)
     }
 
     // Names
@@ -1031,7 +1061,7 @@ impl FileSystem {
         mode: OpenMode,
         caller: Caller,
     ) -> Result<OpenReply, Error> {
-        let is_retry = self.retried_opens.lock().pop(&caller.pid) == Some(ino);
+        let attempt = self.begin_attempt(ino, caller);
         if mode.modifies() {
             check_not_snapshot(ino)?;
         }
@@ -1042,8 +1072,10 @@ impl FileSystem {
             return Err(Error::Stale(ino));
         }
         let file = inode.file().await?;
-        if file.attr().nlink == 0 && !is_retry {
-            self.retried_opens.lock().put(caller.pid, ino);
+        if file.attr().nlink == 0
+            && let Attempt::First { thread } = attempt
+        {
+            self.retried_calls.lock().put(thread, ino);
             return Err(Error::Stale(ino));
         }
         if mode.modifies() {

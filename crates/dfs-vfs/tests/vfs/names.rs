@@ -155,6 +155,7 @@ async fn open_of_an_unlinked_file_is_stale_until_it_is_retried() {
         errno(b.setattr(old, None, None, chmod, ROOT_USER).await),
         ESTALE
     );
+    b.setattr(old, None, None, chmod, ROOT_USER).await.unwrap();
     assert_eq!(errno(b.open_inode(old, O_RDONLY).await), ESTALE);
     assert_eq!(b.cat("f").await.unwrap(), "new");
 

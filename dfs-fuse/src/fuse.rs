@@ -27,10 +27,10 @@ use std::{
 };
 
 use dfs_client::{LockRequest, MknodOptions, RenameFlags, Seek};
-use dfs_types::{FileKind, SetAttr, lock::LockClass};
+use dfs_types::{FileKind, InodeId, SetAttr, lock::LockClass};
 use dfs_vfs::{
-    Caller, EntryReply, Error, FallocateMode, FileSystem, LockWait, OpenMode, OpenReply,
-    WRITE_BYTES_MAX, WriteOffset, XattrSetMode,
+    Caller, EntryReply, Error, FallocateMode, FileSystem, InodeNumbering, LockWait, OpenMode,
+    OpenReply, WRITE_BYTES_MAX, WriteOffset, XattrSetMode,
 };
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, Generation,
@@ -39,6 +39,7 @@ use fuser::{
     ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask,
     TimeOrNow, WriteFlags,
 };
+use futures::FutureExt as _;
 
 use self::{
     inflight::RequestContext,
@@ -125,8 +126,51 @@ impl FuseAdapter {
 
     /// Starts to observe a request for `ino`.
     fn begin(&self, operation: Operation, ino: INodeNo, req: &Request) -> ObservedRequest {
+        self.fs.record_request(ino.0, req.pid());
         let context = RequestContext::new(operation, ino, req);
         self.dispatcher.observer().begin(context)
+    }
+
+    /// Returns the callback that replies with an entry of `parent`.
+    fn entry_reply(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        reply: ReplyEntry,
+    ) -> impl FnOnce(Result<EntryReply, Errno>) + Send + 'static {
+        let fs = Arc::clone(&self.fs);
+        let thread = req.pid();
+        move |outcome| match outcome {
+            Ok(entry) => {
+                let entry = fs.assign_node(parent.0, entry, thread);
+                replies::send_entry(fs.numbering(), &entry, reply);
+            }
+            Err(errno) => reply.error(errno),
+        }
+    }
+
+    /// Wraps `work`, which changes the given nodes, and removes or replaces the names given with them. If
+    /// one of the nodes is an alias, the kernel's copies under the real node ids are then out of date.
+    fn changing<T: Send, W: Future<Output = Result<T, Error>> + Send>(
+        &self,
+        nodes: &[(INodeNo, Option<&OsStr>)],
+        work: W,
+    ) -> impl Future<Output = Result<T, Error>> + Send + use<T, W> {
+        let has_alias = nodes
+            .iter()
+            .any(|(node, _)| InodeNumbering::is_alias(node.0));
+        let outdated = has_alias.then(|| {
+            let changed = (nodes.iter())
+                .map(|(node, entry)| (self.fs.inode(node.0), entry.map(name)))
+                .collect();
+            (Arc::clone(&self.fs), changed)
+        });
+        work.then(|outcome| async move {
+            if let Some((fs, changed)) = outdated {
+                Box::pin(fs.expire_real_nodes(changed)).await;
+            }
+            outcome
+        })
     }
 
     /// The caller of a request that removes a name. Without permission checks it counts as root,
@@ -186,16 +230,23 @@ impl FuseAdapter {
         let cleanup = move |(_, opened): (EntryReply, OpenReply)| async move {
             fs.release_orphan_handle(opened.handle).await;
         };
-        let numbering = self.fs.numbering();
+        let fs = Arc::clone(&self.fs);
+        let RequestContext {
+            ino: parent, pid, ..
+        } = request.context();
+        let work = self.changing(&[(parent, None)], work);
         let send = move |outcome: Result<(EntryReply, OpenReply), Errno>| match outcome {
-            Ok((created, opened)) => reply.created_with_ttls(
-                &created.attr_ttl,
-                &created.entry_ttl,
-                &convert::attr(numbering, &created.attr),
-                Generation(0),
-                FileHandle(opened.handle),
-                convert::fopen_flags(opened),
-            ),
+            Ok((created, opened)) => {
+                let created = fs.assign_node(parent.0, created, pid);
+                reply.created_with_ttls(
+                    &created.attr_ttl,
+                    &created.entry_ttl,
+                    &convert::attr(fs.numbering(), &created.attr),
+                    Generation(0),
+                    FileHandle(opened.handle),
+                    convert::fopen_flags(opened),
+                );
+            }
             Err(errno) => reply.error(errno),
         };
         self.dispatcher
@@ -260,11 +311,23 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         let caller = convert::caller(req);
+        // These names resolve file handles, and say nothing about the position of a directory.
+        let is_by_number = entry == b"." || entry == b"..";
+        let is_alias_handle = entry == b"." && InodeNumbering::is_alias(parent.0);
         let work = async move { fs.lookup(fs.inode(parent.0), &entry, caller).await };
         let fs = Arc::clone(&self.fs);
         self.dispatcher
             .run(request, work, move |outcome| match outcome {
-                Ok(found) => replies::send_entry(fs.numbering(), &found, reply),
+                // The kernel rejects any other node id than the one in the handle.
+                Ok(mut found) if is_alias_handle => {
+                    found.attr.ino = InodeId(parent.0);
+                    replies::send_entry(fs.numbering(), &found, reply);
+                }
+                Ok(found) if is_by_number => replies::send_entry(fs.numbering(), &found, reply),
+                Ok(found) => {
+                    let found = fs.assign_node(parent.0, found, caller.pid);
+                    replies::send_entry(fs.numbering(), &found, reply);
+                }
                 // On any error other than ENOMEM, the kernel drops the dentry and detaches its
                 // submounts.
                 Err(errno) if errno.code() == libc::EIO && fs.has_submounts() => {
@@ -274,13 +337,17 @@ impl Filesystem for FuseAdapter {
             });
     }
 
+    fn forget(&self, _req: &Request, ino: INodeNo, _nlookup: u64) {
+        self.fs.forget(ino.0);
+    }
+
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         let fs = Arc::clone(&self.fs);
         let work = async move { fs.getattr(fs.inode(ino.0)).await };
         self.dispatcher.run(
             self.begin(Operation::Getattr, ino, req),
             work,
-            replies::attr(self.fs.numbering(), reply),
+            replies::attr(self.fs.numbering(), ino, reply),
         );
     }
 
@@ -299,7 +366,10 @@ impl Filesystem for FuseAdapter {
             self.begin(Operation::Statx, ino, req),
             async move { fs.getattr(fs.inode(ino.0)).await },
             move |outcome| match outcome {
-                Ok(found) => reply.statx(&found.ttl, &convert::statx_attr(numbering, &found.attr)),
+                Ok(found) => reply.statx(
+                    &replies::attr_ttl(ino, &found),
+                    &convert::statx_attr(numbering, &found.attr),
+                ),
                 Err(errno) => reply.error(stale_if_missing(errno)),
             },
         );
@@ -336,11 +406,11 @@ impl Filesystem for FuseAdapter {
         let handle = fh.map(|fh| fh.0);
         self.dispatcher.run(
             self.begin(Operation::Setattr, ino, req).with_size(size),
-            async move {
+            self.changing(&[(ino, None)], async move {
                 fs.setattr(fs.inode(ino.0), handle, size, change, caller)
                     .await
-            },
-            replies::attr(self.fs.numbering(), reply),
+            }),
+            replies::attr(self.fs.numbering(), ino, reply),
         );
     }
 
@@ -387,8 +457,9 @@ impl Filesystem for FuseAdapter {
             )
             .await
         };
+        let work = self.changing(&[(parent, None)], work);
         self.dispatcher
-            .run(request, work, replies::entry(self.fs.numbering(), reply));
+            .run(request, work, self.entry_reply(req, parent, reply));
     }
 
     fn mkdir(
@@ -407,8 +478,10 @@ impl Filesystem for FuseAdapter {
         let caller = convert::creator(req, umask);
         self.dispatcher.run(
             request,
-            async move { fs.mkdir(fs.inode(parent.0), &entry, mode, caller).await },
-            replies::entry(self.fs.numbering(), reply),
+            self.changing(&[(parent, None)], async move {
+                fs.mkdir(fs.inode(parent.0), &entry, mode, caller).await
+            }),
+            self.entry_reply(req, parent, reply),
         );
     }
 
@@ -416,10 +489,12 @@ impl Filesystem for FuseAdapter {
         let request = self.begin(Operation::Unlink, parent, req).with_name(entry);
         let caller = self.remover(req);
         let fs = Arc::clone(&self.fs);
-        let entry = name(entry);
+        let removed = name(entry);
         self.dispatcher.run(
             request,
-            async move { fs.unlink(fs.inode(parent.0), &entry, caller).await },
+            self.changing(&[(parent, Some(entry))], async move {
+                fs.unlink(fs.inode(parent.0), &removed, caller).await
+            }),
             replies::empty(reply),
         );
     }
@@ -428,10 +503,12 @@ impl Filesystem for FuseAdapter {
         let request = self.begin(Operation::Rmdir, parent, req).with_name(entry);
         let caller = self.remover(req);
         let fs = Arc::clone(&self.fs);
-        let entry = name(entry);
+        let removed = name(entry);
         self.dispatcher.run(
             request,
-            async move { fs.rmdir(fs.inode(parent.0), &entry, caller).await },
+            self.changing(&[(parent, Some(entry))], async move {
+                fs.rmdir(fs.inode(parent.0), &removed, caller).await
+            }),
             replies::empty(reply),
         );
     }
@@ -452,8 +529,10 @@ impl Filesystem for FuseAdapter {
         let target = name(target.as_os_str());
         self.dispatcher.run(
             request,
-            async move { fs.symlink(fs.inode(parent.0), &link, &target, caller).await },
-            replies::entry(self.fs.numbering(), reply),
+            self.changing(&[(parent, None)], async move {
+                fs.symlink(fs.inode(parent.0), &link, &target, caller).await
+            }),
+            self.entry_reply(req, parent, reply),
         );
     }
 
@@ -493,6 +572,7 @@ impl Filesystem for FuseAdapter {
             )
             .await
         };
+        let work = self.changing(&[(parent, Some(entry)), (newparent, Some(newname))], work);
         let load = Arc::clone(self.dispatcher.observer().load());
         let source = self.fs.inode(parent.0);
         self.dispatcher.run(request, work, move |outcome| {
@@ -520,12 +600,11 @@ impl Filesystem for FuseAdapter {
             fs.link(fs.inode(ino.0), fs.inode(newparent.0), &entry)
                 .await
         };
-        let numbering = self.fs.numbering();
-        self.dispatcher
-            .run(request, work, move |outcome| match outcome {
-                Ok(linked) => replies::send_entry(numbering, &linked, reply),
-                Err(errno) => reply.error(stale_if_missing(errno)),
-            });
+        let work = self.changing(&[(newparent, None)], work);
+        let send = self.entry_reply(req, newparent, reply);
+        self.dispatcher.run(request, work, move |outcome| {
+            send(outcome.map_err(stale_if_missing))
+        });
     }
 
     fn open(
@@ -907,11 +986,16 @@ impl Filesystem for FuseAdapter {
                         return false;
                     };
                     let name = OsStr::from_bytes(entry.name);
-                    // The kernel sends no lookup for these entries.
+                    let mut attr = convert::attr(fs.numbering(), &found.attr);
                     if name != "." && name != ".." {
+                        // The kernel sends no lookup for these entries.
                         load.record_parent(entry.ino, dir);
+                        if !fs.admit_listed(ino.0, &found.attr) {
+                            // The kernel lists a name with invalid attributes, but creates no dentry. The
+                            // node id 0 has the same effect, but fuser would also report it as `d_ino`.
+                            attr.size = u64::MAX;
+                        }
                     }
-                    let attr = convert::attr(fs.numbering(), &found.attr);
                     reply.add(
                         INodeNo(fs.numbering().number(entry.ino)),
                         entry.next,
@@ -1010,6 +1094,7 @@ impl Filesystem for FuseAdapter {
             fs.setxattr(fs.inode(ino.0), &key, &value, mode, caller)
                 .await
         };
+        let work = self.changing(&[(ino, None)], work);
         self.dispatcher
             .run(request, work, replies::empty_for_inode(reply));
     }
@@ -1042,6 +1127,7 @@ impl Filesystem for FuseAdapter {
         let key = name(key);
         let caller = convert::caller(req);
         let work = async move { fs.removexattr(fs.inode(ino.0), &key, caller).await };
+        let work = self.changing(&[(ino, None)], work);
         self.dispatcher
             .run(request, work, replies::empty_for_inode(reply));
     }

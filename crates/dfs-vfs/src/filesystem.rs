@@ -10,7 +10,7 @@ use std::{
     collections::BTreeMap,
     num::NonZeroUsize,
     sync::{Arc, OnceLock, atomic::AtomicBool},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use dfs_client::{
     AppendEnd, CacheStatus, Client, ClusterFile, CreateOutcome, FileLayout, FileReader,
     LockRequest, LogObserver, MknodOptions, NamespaceChange, NewFile, RenameFlags, Seek, XattrMode,
 };
+use dfs_lease::DentryName;
 use dfs_os::{
     failpoint::{self, Failpoint},
     record_file::InheritedRecords,
@@ -38,6 +39,7 @@ use crate::{
     context::MountContext,
     descriptor::{Access, Descriptor, Origin, Syscall},
     dir::{self, OpenDirs, ReaddirEntry},
+    directory_nodes::{self, DirectoryNode, DirectoryPositions},
     error::Error,
     file_state::{FileEvent, FileState},
     handles::HandleTable,
@@ -91,6 +93,7 @@ pub struct FileSystem {
     /// is unlinked.
     retried_calls: Mutex<LruCache<u32, InodeId>>,
     rename_races: RenameRaceDetector,
+    positions: Mutex<DirectoryPositions>,
 }
 
 /// An open file description.
@@ -149,6 +152,7 @@ impl FileSystem {
             logged_rejections: Mutex::new(LruCache::sparse(LOGGED_REJECTIONS_MAX)),
             retried_calls: Mutex::new(LruCache::sparse(RETRIED_CALLS_MAX)),
             rename_races: RenameRaceDetector::new(),
+            positions: Mutex::new(DirectoryPositions::new()),
             mount,
         })
     }
@@ -232,6 +236,83 @@ impl FileSystem {
         self.mount.client()
     }
 
+    // Node ids
+
+    /// Prepares the reply to a request of `thread` that has found or created `entry` in the node `parent`.
+    /// For an alias, this replaces the inode number with the node id.
+    pub fn assign_node(&self, parent: u64, mut entry: EntryReply, thread: u32) -> EntryReply {
+        let ino = entry.attr.ino;
+        let is_in_alias = InodeNumbering::is_alias(parent);
+        if is_in_alias {
+            entry.entry_ttl = Duration::ZERO;
+        }
+        if entry.attr.kind != FileKind::Directory || ino.is_snapshot() {
+            return entry;
+        }
+        let node = if is_in_alias {
+            DirectoryNode::Alias
+        } else {
+            // An alias would hide the mounts below the real dentry, or detach them if that has moved.
+            let may_alias = || !self.has_submounts();
+            let found = (ino, self.inode(parent));
+            (self.positions.lock()).resolve(thread, found, Instant::now(), may_alias)
+        };
+        match node {
+            DirectoryNode::Real => entry,
+            DirectoryNode::Moving => entry.without_attr_ttl(),
+            DirectoryNode::Alias => {
+                // The root has the node id 1, whatever its number.
+                let parent = if is_in_alias {
+                    parent
+                } else {
+                    self.inode(parent).0
+                };
+                entry.attr.ino = InodeId(directory_nodes::alias(ino, parent));
+                EntryReply::uncached(entry.attr)
+            }
+        }
+    }
+
+    /// Returns whether a listing of the node `parent` may give the kernel a dentry for `attr`, and records
+    /// it if so. Only a lookup can tell whether the kernel has failed to move a dentry.
+    pub fn admit_listed(&self, parent: u64, attr: &Attr) -> bool {
+        if InodeNumbering::is_alias(parent) {
+            return false;
+        }
+        if attr.kind != FileKind::Directory || attr.ino.is_snapshot() {
+            return true;
+        }
+        let mut positions = self.positions.lock();
+        let is_admitted = !positions.is_elsewhere(attr.ino, self.inode(parent));
+        if is_admitted {
+            positions.record(attr.ino, self.inode(parent));
+        }
+        is_admitted
+    }
+
+    /// Records that `thread` has sent a request for `node`.
+    pub fn record_request(&self, node: u64, thread: u32) {
+        self.positions.lock().confirm(thread, InodeId(node));
+    }
+
+    /// Records that the kernel has dropped `node`.
+    pub fn forget(&self, node: u64) {
+        if InodeNumbering::is_alias(node) {
+            self.positions.lock().forget_alias(node);
+        }
+    }
+
+    /// Makes the kernel notice a change that it has made through an alias, since it updates only the node
+    /// that it has used. Each of the `changed` directories comes with the name that it has lost, if any.
+    pub async fn expire_real_nodes(&self, changed: Vec<(InodeId, Option<Vec<u8>>)>) {
+        let dirs: Vec<_> = changed.iter().map(|(dir, _)| *dir).collect();
+        let names = (changed.into_iter())
+            .filter_map(|(dir, name)| Some(DentryName::new(dir, &name?)))
+            .collect();
+        self.mount.kernel().expire_entries(names).await;
+        self.mount.kernel().recall_attrs(&dirs).await;
+    }
+
     // Attributes
 
     /// Looks up `name` in the directory `parent`. To resolve file handles, `name` may also be `..`,
@@ -254,6 +335,9 @@ impl FileSystem {
             .rename_races
             .has_moved(caller.pid, (parent, name), found)
             && let Some(attr) = found
+            // A rename between directories holds the lock that the kernel needs to move this dentry, so
+            // it is repeated anyway. Any other call needs its only retry in case the move fails.
+            && !self.positions.lock().is_elsewhere(attr.ino, parent)
         {
             return Err(Error::Stale(attr.ino));
         }
@@ -974,6 +1058,9 @@ impl FileSystem {
             .boxed()
             .await?;
         self.record_namespace_change(&change);
+        if change.attr.kind == FileKind::Directory {
+            (self.positions.lock()).record_rename(change.attr.ino, from.0, to.0);
+        }
         if let Some(replaced) = target {
             replaced.unlink_new().await?;
         }

@@ -16,8 +16,8 @@
 //! options), `open_inode` (open files and their commits), `scan` (prefetching), `dir` and `recalls`.
 //! `filesystem` creates them and delegates to them.
 //!
-//! Inode numbers are the cluster's and are never reused. No state is kept for inodes that were only
-//! looked up, so lookup counts and FORGET need no bookkeeping.
+//! Inode numbers are the cluster's and are never reused. Only bounded caches hold inodes that were
+//! merely looked up, so lookup counts need no bookkeeping.
 //!
 //! ```no_run
 //! use dfs_types::InodeId;
@@ -42,6 +42,7 @@ mod context;
 mod deferred;
 mod descriptor;
 mod dir;
+mod directory_nodes;
 mod error;
 mod file_state;
 mod filesystem;

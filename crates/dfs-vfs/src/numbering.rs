@@ -1,6 +1,6 @@
 //! The inode numbers that the kernel and applications see.
 
-use dfs_types::InodeId;
+use dfs_types::{InodeId, SnapshotId};
 
 /// Maps between the inodes of the cluster and their numbers on one mount.
 ///
@@ -12,7 +12,23 @@ pub struct InodeNumbering {
     root: InodeId,
 }
 
+/// The number of aliases of a directory. They use the bits in which the inodes of snapshots have a slot.
+const ALIASES: u64 = SnapshotId::SLOTS as u64 - 1;
+const ALIAS_SHIFT: u32 = 48;
+
 impl InodeNumbering {
+    /// Returns the node id of one of the aliases of `dir`, which is not in a snapshot.
+    pub(crate) fn alias(dir: InodeId, hash: u64) -> u64 {
+        dir.0 | (hash % ALIASES + 1) << ALIAS_SHIFT
+    }
+
+    /// Whether `node` is a second node id of a directory, which the kernel was given because it could not
+    /// move the directory's dentry. Nothing may be cached under it.
+    #[must_use]
+    pub fn is_alias(node: u64) -> bool {
+        !InodeId(node).is_snapshot() && node >> ALIAS_SHIFT != 0
+    }
+
     /// The numbering of a mount of the directory `root`.
     #[must_use]
     pub fn new(root: InodeId) -> Self {
@@ -39,6 +55,8 @@ impl InodeNumbering {
     pub fn inode(self, number: u64) -> InodeId {
         if number == InodeId::ROOT.0 {
             self.root
+        } else if Self::is_alias(number) {
+            InodeId(number).original()
         } else if self.root.is_in_snapshot() {
             InodeId(number).in_snapshot_of(self.root)
         } else {

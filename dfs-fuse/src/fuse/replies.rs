@@ -1,11 +1,12 @@
 //! Builds the callbacks that send the result of a request to the kernel.
 
-use std::io::IoSlice;
+use std::{io::IoSlice, time::Duration};
 
 use bytes::Bytes;
 use dfs_vfs::{AttrReply, EntryReply, Error, InodeNumbering};
 use fuser::{
-    Errno, Generation, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, ReplyXattr,
+    Errno, Generation, INodeNo, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite,
+    ReplyXattr,
 };
 
 use super::{convert, observer::BytesWritten};
@@ -40,17 +41,6 @@ pub(super) fn empty_for_inode(
     move |outcome| empty(reply)(outcome.map_err(stale_if_missing))
 }
 
-/// Replies with a directory entry.
-pub(super) fn entry(
-    numbering: InodeNumbering,
-    reply: ReplyEntry,
-) -> impl FnOnce(Result<EntryReply, Errno>) + Send + 'static {
-    move |outcome| match outcome {
-        Ok(entry) => send_entry(numbering, &entry, reply),
-        Err(errno) => reply.error(errno),
-    }
-}
-
 /// Sends a directory entry.
 pub(super) fn send_entry(numbering: InodeNumbering, entry: &EntryReply, reply: ReplyEntry) {
     let attr = convert::attr(numbering, &entry.attr);
@@ -58,13 +48,26 @@ pub(super) fn send_entry(numbering: InodeNumbering, entry: &EntryReply, reply: R
     reply.entry_with_ttls(&entry.attr_ttl, &entry.entry_ttl, &attr, Generation(0));
 }
 
-/// Replies with attributes.
+/// How long the kernel may keep `found` as the attributes of `node`.
+pub(super) fn attr_ttl(node: INodeNo, found: &AttrReply) -> Duration {
+    if InodeNumbering::is_alias(node.0) {
+        Duration::ZERO
+    } else {
+        found.ttl
+    }
+}
+
+/// Replies with the attributes of `node`.
 pub(super) fn attr(
     numbering: InodeNumbering,
+    node: INodeNo,
     reply: ReplyAttr,
 ) -> impl FnOnce(Result<AttrReply, Errno>) + Send + 'static {
     move |outcome| match outcome {
-        Ok(attr_reply) => reply.attr(&attr_reply.ttl, &convert::attr(numbering, &attr_reply.attr)),
+        Ok(found) => reply.attr(
+            &attr_ttl(node, &found),
+            &convert::attr(numbering, &found.attr),
+        ),
         Err(errno) => reply.error(stale_if_missing(errno)),
     }
 }

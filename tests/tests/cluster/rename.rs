@@ -1,6 +1,17 @@
 //! Rename in all its forms.
 
-use std::{ffi::CString, fs, io, os::unix::ffi::OsStrExt, path::Path};
+use std::{
+    ffi::CString,
+    fs::{self, File},
+    io,
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{DirEntryExt, FileTypeExt, MetadataExt, PermissionsExt},
+    },
+    path::Path,
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+};
 
 use anyhow::{Result, ensure};
 use dfs_tests::{Cluster, files};
@@ -73,6 +84,132 @@ fn no_replace_and_exchange() -> Result<()> {
     ensure!(fs::read(mount.join("d/sub"))? == b"a");
     ensure!(fs::metadata(&b)?.is_dir());
     cluster.finish([mount])
+}
+
+/// Runs `check` while another thread repeats `disturb`.
+fn beside(
+    disturb: impl Fn() -> io::Result<()> + Sync,
+    check: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    const REPETITIONS_MAX: usize = 1_000_000;
+    let is_done = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let disturber = scope.spawn(|| {
+            (0..REPETITIONS_MAX)
+                .take_while(|_| !is_done.load(Ordering::Relaxed))
+                .try_for_each(|_| disturb())
+        });
+        let checked = check();
+        is_done.store(true, Ordering::Relaxed);
+        disturber.join().expect("does not panic")?;
+        checked
+    })
+}
+
+#[test]
+fn directory_that_another_mount_has_moved_resolves_during_local_changes() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount()?;
+    let other = cluster.mount()?;
+    for dir in ["staging", "table", "one", "two"] {
+        fs::create_dir(mount.join(dir))?;
+    }
+    files::write(&mount.join("one/f"), b"")?;
+    // To move a dentry, the kernel needs the rename lock and the lock of the old parent.
+    let hold_locks = || {
+        fs::rename(mount.join("one/f"), mount.join("two/f"))?;
+        fs::create_dir(mount.join("staging/busy"))?;
+        fs::rename(mount.join("two/f"), mount.join("one/f"))?;
+        fs::remove_dir(mount.join("staging/busy"))
+    };
+    let publish = |number: usize| {
+        let old = format!("staging/{number}");
+        let new = format!("table/{number}");
+        fs::create_dir_all(mount.join(&old).join("sub"))?;
+        files::write(&mount.join(&old).join("sub/part"), b"result")?;
+        let ino = fs::metadata(mount.join(&old))?.ino();
+        let old_view = File::open(mount.join(&old).join("sub"))?;
+        let old_part = format!(
+            "/proc/self/fd/{}/part",
+            std::os::fd::AsRawFd::as_raw_fd(&old_view)
+        );
+        fs::rename(other.join(&old), other.join(&new))?;
+
+        let sub = mount.join(&new).join("sub");
+        ensure!(fs::read(sub.join("part"))? == b"result");
+        ensure!(fs::metadata(mount.join(&new))?.ino() == ino);
+        let entry = fs::read_dir(&sub)?.next().expect("not empty")?;
+        ensure!(entry.ino() == fs::metadata(&old_part)?.ino());
+        // Both paths show every change, whichever mount makes it.
+        fs::remove_file(sub.join("part"))?;
+        ensure!(!fs::exists(&old_part)?);
+        files::write(&sub.join("part"), b"")?;
+        fs::remove_file(other.join(&new).join("sub/part"))?;
+        ensure!(!fs::exists(sub.join("part"))?);
+        Ok(())
+    };
+    beside(hold_locks, || (0..20).try_for_each(publish))?;
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn directory_resolves_below_its_former_subdirectory() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount()?;
+    let other = cluster.mount()?;
+    fs::create_dir_all(mount.join("outer/inner"))?;
+    files::write(&mount.join("outer/f"), b"f")?;
+    let inner = File::open(mount.join("outer/inner"))?;
+    fs::rename(other.join("outer/inner"), other.join("inner"))?;
+    fs::rename(other.join("outer"), other.join("inner/outer"))?;
+    rustix::fs::statat(&inner, "outer/f", rustix::fs::AtFlags::empty())?;
+    ensure!(fs::read(mount.join("inner/outer/f"))? == b"f");
+    drop(inner);
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn calls_on_a_file_that_another_mount_keeps_replacing_succeed() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount()?;
+    let other = cluster.mount()?;
+    let replace = || {
+        files::write(&other.join("new"), b"")?;
+        fs::rename(other.join("new"), other.join("f"))
+    };
+    replace()?;
+    let path = mount.join("f");
+    beside(replace, || {
+        for _ in 0..300 {
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
+            rustix::fs::setxattr(&path, "user.a", b"", rustix::fs::XattrFlags::empty())?;
+            fs::read(&path)?;
+        }
+        Ok(())
+    })?;
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn whiteout_takes_the_old_name() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount_with("write_behind")?;
+    let other = cluster.mount()?;
+    fs::create_dir_all(mount.join("d/dir"))?;
+    files::write(&mount.join("d/file"), b"moved")?;
+    files::write(&mount.join("d/new-file"), b"replaced")?;
+    for name in ["file", "dir"] {
+        let from = mount.join("d").join(name);
+        let to = mount.join("d").join(format!("new-{name}"));
+        renameat2(&from, &to, libc::RENAME_WHITEOUT)?;
+        for mount in [&mount, &other] {
+            let whiteout = fs::metadata(mount.join("d").join(name))?;
+            ensure!(whiteout.file_type().is_char_device() && whiteout.rdev() == 0);
+        }
+    }
+    ensure!(fs::read(other.join("d/new-file"))? == b"moved");
+    ensure!(other.join("d/new-dir").is_dir());
+    cluster.finish([mount, other])
 }
 
 #[test]

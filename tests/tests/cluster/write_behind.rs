@@ -44,6 +44,11 @@ fn check_applied(dir: &Path) -> Result<()> {
     Ok(())
 }
 
+fn has_check(cluster: &Cluster, code: &str) -> Result<bool> {
+    let output = cluster.dfsctl(&["status", "--json"])?;
+    Ok(output.stdout.contains(code))
+}
+
 #[test]
 fn changes_are_durable_after_fsync_and_unmount() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
@@ -103,15 +108,37 @@ fn new_leader_waits_for_the_log() -> Result<()> {
 }
 
 #[test]
-fn other_mounts_wait_while_the_log_waits_for_storage() -> Result<()> {
+fn silent_leader_costs_no_change() -> Result<()> {
+    let mut cluster = Cluster::builder().metas(3).faults().start()?;
+    let mount = cluster.mount_with("write_behind")?;
+    let other = cluster.mount()?;
+    let dir = own_directory(&mount, "dir")?;
+    log_changes(&mut cluster, &dir)?;
+    // Unlike a process that is killed, a frozen one does not close its connections.
+    let leader = cluster.leader()?;
+    cluster.node(&leader).signal(SIGSTOP)?;
+    signal_storage(&mut cluster, SIGCONT)?;
+    fs::create_dir(other.join("dir/theirs"))?;
+    sync(&dir)?;
+    fs::remove_dir(other.join("dir/theirs"))?;
+    check_applied(&other.join("dir"))?;
+    cluster.node(&leader).signal(SIGCONT)?;
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn log_that_waits_for_storage_fails_no_other_mount() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount_with("write_behind")?;
     let other = cluster.mount_with("timeout=7s")?;
     let dir = own_directory(&mount, "dir")?;
     log_changes(&mut cluster, &dir)?;
-    ensure!(files::errno(fs::create_dir(other.join("dir/sub"))) == libc::EIO);
+    ensure!(files::names(&other.join("dir"))?.is_empty());
+    ensure!(has_check(&cluster, "WRITE_BEHIND_STALLED")?);
+    fs::create_dir(other.join("dir/theirs"))?;
     signal_storage(&mut cluster, SIGCONT)?;
     sync(&dir)?;
+    fs::remove_dir(other.join("dir/theirs"))?;
     check_applied(&other.join("dir"))?;
     cluster.finish([mount, other])
 }
@@ -128,9 +155,10 @@ fn log_outlasts_its_lease_and_its_session() -> Result<()> {
     log_changes(&mut cluster, &dir)?;
     mount.process().signal(SIGSTOP)?;
     signal_storage(&mut cluster, SIGCONT)?;
-    // Neither reading the directory nor changing another one conflicts with the log.
+    // Neither reading the directory nor changing another name conflicts with the log.
     ensure!(files::names(&other.join("dir"))?.is_empty());
-    files::write(&other.join("elsewhere"), b"")?;
+    files::write(&other.join("dir/theirs"), b"")?;
+    fs::remove_file(other.join("dir/theirs"))?;
     let description = mount.path().to_string_lossy();
     wait::until("the session has expired", || {
         cluster
@@ -155,10 +183,17 @@ fn conflicting_log_goes_to_the_trash() -> Result<()> {
     log_changes(&mut cluster, &dir)?;
     mount.process().signal(SIGSTOP)?;
     signal_storage(&mut cluster, SIGCONT)?;
-    fs::create_dir(other.join("dir/theirs"))?;
+    fs::create_dir(other.join("dir/new"))?;
+    fs::rename(other.join("dir/new"), other.join("dir/theirs"))?;
     mount.process().signal(SIGCONT)?;
 
     ensure!(files::errno(sync(&dir)) == libc::EIO);
+    ensure!(has_check(&cluster, "WRITE_BEHIND_FAILED")?);
+    ensure!(
+        cluster
+            .dfsctl_ok(&["clients"])?
+            .contains("[changes dropped]")
+    );
     ensure!(files::errno(fs::remove_dir(dir.join("theirs"))) == libc::EIO);
     ensure!(files::errno(File::create(mount.join("done"))) == libc::EIO);
     ensure!(files::errno(sync(mount.path())) == libc::EIO);

@@ -2,13 +2,14 @@
 //! many of its changes have been applied. Other mounts list it, and sometimes change it.
 //!
 //! The directory must always hold a prefix of the script, and everything that has been synced. A reader
-//! must see every change that has returned, unless the writer's lease may have lapsed.
+//! must see every change that has returned, unless the writer's lease may have lapsed. The other mounts
+//! change only a name that the script does not use, so no change may be dropped because of a conflict.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use dfs_client::{Credentials, RenameFlags};
 use dfs_test_model::rng::Rng;
-use dfs_types::InodeId;
+use dfs_types::{ErrorCode, InodeId};
 use dfs_vfs::Error;
 use tokio::time::sleep;
 
@@ -38,7 +39,7 @@ pub(super) struct Journal {
     returned: Vec<Ns>,
     /// Number of changes that a successful sync has covered.
     synced: usize,
-    /// Whether the writer has been told of a failure, or another mount may have caused one.
+    /// Whether the writer has been told of a failure.
     may_have_failed: bool,
     listings: Vec<Listing>,
 }
@@ -156,6 +157,11 @@ async fn write_journal(mount: &Mount, rng: &mut Rng, shared: &WorkloadState) -> 
         }
         if changed.is_err() || step + 1 == STEPS || rng.once_in(25) {
             let synced = sync(mount).await;
+            if let Err(Error::Cluster(dfs_client::Error::LogFailed { source, .. })) = &synced
+                && source.code() == ErrorCode::PreconditionFailed
+            {
+                shared.record_violation(format!("journal {dir} has a false conflict: {source}"));
+            }
             let journal = &mut shared.lock().journals[index];
             match synced {
                 Ok(()) => journal.synced = journal.returned.len(),
@@ -185,7 +191,6 @@ pub(super) async fn visit(mount: Mount, seed: u64, shared: Arc<WorkloadState>) {
         };
         let dir = shared.lock().journals[index].dir;
         let outcome = if rng.once_in(4) {
-            shared.lock().journals[index].may_have_failed = true;
             mount.fs.mknod(dir, MARKER, EMPTY_FILE).await.map(drop)
         } else {
             list(&mount, dir)

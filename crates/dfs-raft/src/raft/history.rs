@@ -25,7 +25,11 @@ use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{raft_types::Vote, store::StateMachine, wal::LogStore};
+use crate::{
+    raft_types::{LogId, Vote},
+    store::StateMachine,
+    wal::LogStore,
+};
 
 /// The code of a refusal to discard entries. It says nothing about the reachability of the node.
 pub(super) const KEEPS_ENTRIES: ErrorCode = ErrorCode::PreconditionFailed;
@@ -37,7 +41,6 @@ pub struct HistoryTrust {
     /// How long an entry may stay uncommitted before the leader is stalled.
     stall_limit: Duration,
     is_established: AtomicBool,
-    has_followed_confirmed_leader: AtomicBool,
     has_logged_dispute: AtomicBool,
     awaited: Mutex<Option<AwaitedCommit>>,
 }
@@ -57,7 +60,6 @@ impl HistoryTrust {
             state_machine,
             stall_limit,
             is_established: AtomicBool::new(false),
-            has_followed_confirmed_leader: AtomicBool::new(false),
             has_logged_dispute: AtomicBool::new(false),
             awaited: Mutex::default(),
         }
@@ -66,14 +68,6 @@ impl HistoryTrust {
     /// Records that the metadata of this process is current.
     pub fn establish(&self) {
         self.is_established.store(true, Ordering::Relaxed);
-    }
-
-    /// Establishes the trust of a node that has had time to catch up with a leader, if the storage
-    /// nodes had confirmed that leader.
-    pub fn inherit(&self) {
-        if self.has_followed_confirmed_leader.load(Ordering::Relaxed) {
-            self.establish();
-        }
     }
 
     /// Returns whether the metadata of this process is known to be current.
@@ -113,11 +107,18 @@ impl HistoryTrust {
         false
     }
 
-    /// Records the status in a message of the current leader.
-    pub(super) fn record_leader(&self, leader: HistoryStatus) {
-        if leader == HistoryStatus::Confirmed {
-            self.has_followed_confirmed_leader
-                .store(true, Ordering::Relaxed);
+    /// Records a message of the current leader, which has the given status and has `committed` an entry
+    /// of its own term.
+    ///
+    /// If the storage nodes have confirmed that leader and this node has the entry, this node is current
+    /// too. Should it become the next leader, it need not wait for their heartbeats, which take seconds
+    /// to find it if its predecessor has gone silent.
+    pub(super) fn record_leader(&self, leader: HistoryStatus, committed: LogId) {
+        if leader == HistoryStatus::Confirmed
+            && !self.is_established()
+            && self.log.id_at(committed.index) == Some(committed)
+        {
+            self.establish();
         }
     }
 

@@ -178,7 +178,11 @@ impl RaftRpcService {
         // openraft discards nothing for a deposed leader.
         if append.vote.leader_id.term >= current_term(raft) {
             let history = self.local.history();
-            history.record_leader(request.history());
+            if let Some(committed) = append.leader_commit
+                && committed.leader_id.term == append.vote.leader_id.term
+            {
+                history.record_leader(request.history(), committed);
+            }
             let entries = append.entries.iter().map(|entry| entry.log_id);
             let mut ids = append.prev_log_id.into_iter().chain(entries);
             if ids.any(|id| self.log.id_at(id.index).is_some_and(|ours| ours != id)) {

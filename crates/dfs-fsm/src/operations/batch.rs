@@ -8,15 +8,15 @@ use dfs_proto::{
     footprint::{ClaimResolver, Footprint},
     v1::{self, mutate_request::Op},
 };
-use dfs_types::{Attr, ErrorCode, InodeId, SessionId, commit::DirectoryClaim};
+use dfs_types::{Attr, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId, commit::DirectoryClaim};
 
 use crate::{
-    command::{ApplyResult, CommandReply},
+    command::{ApplyResult, CLAIM_HISTORY_VERSION, CommandReply},
     core_state::CoreState,
     error::ApplyError,
     query::{
         access::{AccessChecker, ReachCache},
-        dentry, inode,
+        dentry, inode, replication, subvolume,
     },
     records::{ClaimKey, observed_or_now},
     update::claim,
@@ -46,6 +46,9 @@ pub(crate) fn apply(
         .any(|dir| dir.writer.has_applied(batch.id));
     if is_repeated {
         return Ok(reply(batch.changes.len(), Vec::new(), None));
+    }
+    if state.cluster().header().feature_version >= CLAIM_HISTORY_VERSION {
+        (batch.files.iter()).try_for_each(|file| check_replicas(state, file))?;
     }
     let mut commits = batch.files.iter();
     let mut files = Vec::new();
@@ -81,6 +84,27 @@ pub(crate) fn apply(
         claim::update(state, dir, |known| known.record_batch(batch.id));
     }
     Ok(reply(batch.changes.len(), files, None))
+}
+
+/// Fails with `ChunkMissing` if the removal of a storage node has left a chunk of `file` with less than a
+/// write quorum. Finding that out at the file's turn would end the log. Nothing has been applied yet, so
+/// the client can store the chunks again and repeat the batch.
+fn check_replicas(state: &CoreState, file: &v1::FileCommit) -> Result<(), ApplyError> {
+    let is_member = |node: &&u32| state.cluster().nodes().is_member(NodeId(**node));
+    let reduced = file.chunks.iter().filter_map(|chunk| {
+        let members = chunk.replicas.iter().filter(is_member).count();
+        (members < chunk.replicas.len()).then_some(members)
+    });
+    let Some(fewest) = reduced.min() else {
+        return Ok(());
+    };
+    let parent = (file.create.as_ref()).and_then(|new| inode::get(state, InodeId(new.parent)));
+    let subvolume = parent.map_or(SubvolumeId::NONE, |dir| subvolume::assigned(state, &dir));
+    if fewest < replication::write_quorum_in(state, subvolume) as usize {
+        let ino = InodeId(file.ino);
+        return Err(ApplyError::inode(ErrorCode::ChunkMissing, ino));
+    }
+    Ok(())
 }
 
 fn reply(changes: usize, files: Vec<Attr>, error: Option<ApplyError>) -> CommandReply {

@@ -117,6 +117,9 @@ impl DirectoryWriter {
         self.epoch += u64::from(self.session.is_none());
         self.session = Some(claimant.session.0);
         self.writes_behind = claimant.writes_behind;
+        // The history would enlarge every later change of the directory.
+        self.history
+            .take_if(|history| !claimant.writes_behind && history.fails_all_logs(claimant.session));
     }
 
     /// Records that `session` has changed `keys`, which ends the claim of any other session.
@@ -145,11 +148,14 @@ impl DirectoryWriter {
 
     fn end_claim(&mut self) {
         self.session = None;
-        self.writes_behind = false;
+        let was_logging = std::mem::take(&mut self.writes_behind);
         // Also for a session that does not write behind. The history covers its epoch once a later claim
         // has ended, and would then take the changes since for older than its claim.
         if let Some(history) = &mut self.history {
             history.last_epoch = self.epoch;
+            if was_logging {
+                history.last_logging_epoch = self.epoch;
+            }
         }
     }
 
@@ -181,6 +187,9 @@ struct ClaimHistory {
     /// would have to decode them.
     #[prost(bytes = "bytes", tag = "3")]
     changes: Bytes,
+    /// The epoch of the last claim of a session that writes behind that has ended.
+    #[prost(uint64, tag = "4")]
+    last_logging_epoch: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -235,6 +244,16 @@ impl ClaimHistory {
                     !keys.iter().any(|key| change.includes(*key))
                 }
             })
+    }
+
+    /// Whether every logged change conflicts, because the history has overflowed since its claim.
+    /// `direct` is a session that does not write behind.
+    fn fails_all_logs(&self, direct: SessionId) -> bool {
+        self.changes().any(|change| {
+            change.key == ClaimKey::ALL
+                && change.epoch >= self.last_logging_epoch
+                && [NO_SESSION, direct.0].contains(&change.session)
+        })
     }
 
     fn add(&mut self, session: u64, key: &ClaimKey) {

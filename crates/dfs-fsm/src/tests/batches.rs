@@ -365,6 +365,40 @@ fn history_overflow_fails_only_the_logs_of_other_sessions() {
 }
 
 #[test]
+fn batch_whose_chunk_has_lost_its_quorum_can_be_repeated_with_a_copy() {
+    const REMOVED_NODE: u32 = 99;
+    let mut writer = Writer::with_history();
+    let batch = writer.batch();
+    let with_chunk = |chunk| {
+        let mut batch = batch.clone();
+        let file = FileCommit::try_from(&batch.files[0]).unwrap();
+        batch.files[0] = (&appending(file, &[chunk])).into();
+        batch
+    };
+    let op = Op::Batch(with_chunk(stored(8, &[1, REMOVED_NODE])));
+    let code = writer.fixture.code(writer.session, op);
+    assert_eq!(code, ErrorCode::ChunkMissing);
+    assert_eq!(writer.fixture.names(writer.dir), ["old"]);
+    let repeated = with_chunk(stored(9, &[1, 2]));
+    assert_eq!(writer.send(writer.session, repeated), (3, None));
+}
+
+#[test]
+fn history_ends_when_no_log_can_use_it() {
+    let mut writer = Writer::with_history();
+    let dir = writer.dir;
+    let other = writer.other;
+    let batch = writer.batch();
+    let record_bytes = |writer: &Writer| writer.fixture.state.namespace().metadata_bytes_of(dir);
+    let without_history = record_bytes(&writer);
+    change_names(&mut writer, other, "first", 100);
+    assert!(record_bytes(&writer) > without_history);
+    change_names(&mut writer, other, "second", 1000);
+    assert_eq!(record_bytes(&writer), without_history);
+    assert_eq!(writer.send(writer.session, batch).0, 0);
+}
+
+#[test]
 fn batch_is_not_repeated_after_a_batch_of_another_session() {
     let mut writer = Writer::with_history();
     let dir = writer.dir;

@@ -167,6 +167,11 @@ pub struct Config {
     /// Options that every server has
     #[command(flatten)]
     pub daemon: DaemonOptions,
+
+    /// The highest feature version that this node supports. Not an option: a test lowers it to get the
+    /// behavior of an earlier release.
+    #[arg(skip = dfs_fsm::FEATURE_VERSION_MAX)]
+    pub feature_version_max: u32,
 }
 
 /// Name, default port and process settings of `dfs-meta`.
@@ -229,7 +234,7 @@ impl Config {
             log_segment_bytes: self.log_file_size.0,
             log_bytes_max: LOG_BYTES_MAX,
             snapshot_catch_up_time: SNAPSHOT_CATCH_UP_TIME,
-            feature_version_max: dfs_fsm::FEATURE_VERSION_MAX,
+            feature_version_max: self.feature_version_max,
             trash_retention: self.trash_retention.0,
             cluster: dfs_fsm::ClusterSettings {
                 chunk_size: u32::try_from(self.chunk_size.0).unwrap_or(CHUNK_SIZE_MAX),

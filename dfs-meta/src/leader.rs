@@ -14,8 +14,8 @@
 //! | `locks` | file locks | |
 //! | `reservations` | names of uncommitted files, name locks | resolves proposals with an unknown outcome |
 //! | `leases` | what clients cache, recalls, changes in progress, health of logs | |
-//! | `headroom` | growth of the mutations in progress | |
 //! | `placement` | bytes recently placed on each node | |
+//! | `space` | space grants, growth of the mutations in progress | |
 //! | `volumes` | volume status, scrub commands | |
 //! | `chunk_reports` | full chunk reports | |
 //! | `jobs` | the jobs of all planners, with their limits and backoffs | |
@@ -64,9 +64,9 @@ mod controller;
 mod disk_history;
 mod error;
 mod events;
+pub(crate) mod exclusive_mode;
 mod gc;
 mod handover;
-pub(crate) mod headroom;
 pub(crate) mod heartbeat;
 pub(crate) mod jobs;
 pub(crate) mod leases;
@@ -87,6 +87,7 @@ pub(crate) mod scan_budget;
 mod security;
 pub mod sessions;
 pub mod settings;
+pub(crate) mod space;
 pub(crate) mod stats;
 pub(crate) mod stripes;
 pub(crate) mod subvolumes;
@@ -125,6 +126,7 @@ use self::{
     reservations::ReservationManager,
     security::SecurityManager,
     sessions::SessionManager,
+    space::SpaceManager,
     stripes::StripeManager,
     subvolumes::SubvolumeManager,
     term::LeaderTerm,
@@ -148,8 +150,8 @@ pub(crate) struct Leader {
     reservations: Arc<ReservationManager>,
     sessions: Arc<SessionManager>,
     leases: Arc<LeaseManager>,
-    pending_growth: headroom::PendingGrowth,
     placement: Arc<ChunkAllocator>,
+    space: SpaceManager,
     gc: GarbageCollector,
     jobs: Arc<JobDispatcher>,
     replicas: Arc<ReplicaTracker>,
@@ -230,7 +232,7 @@ impl Leader {
             compactor: Compactor::new(&term, &redundancy, &placement, &jobs, &replicas),
             stripes: StripeManager::new(&term, &events, &redundancy, &placement, &jobs, &replicas),
             leases: LeaseManager::new(&term),
-            pending_growth: headroom::PendingGrowth::default(),
+            space: SpaceManager::new(&term, &reservations, &placement),
             admission: AdmissionMonitor::new(&term),
             disk_history: DiskHistory::default(),
             security: SecurityManager::new(&term),
@@ -301,6 +303,10 @@ impl Leader {
 
     pub(crate) fn placement(&self) -> &ChunkAllocator {
         &self.placement
+    }
+
+    pub(crate) fn space(&self) -> &SpaceManager {
+        &self.space
     }
 
     pub(crate) fn compactor(&self) -> &Compactor {

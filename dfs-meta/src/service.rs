@@ -45,6 +45,7 @@ mod scrub;
 mod security;
 mod session;
 mod snapshots;
+mod space;
 mod subvolumes;
 #[cfg(test)]
 mod tests;

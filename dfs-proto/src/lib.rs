@@ -7,6 +7,7 @@ pub mod footprint;
 #[cfg(test)]
 mod frozen_schema;
 pub mod rpc_table;
+pub mod space;
 pub mod status;
 
 /// Generated from `proto/dfs/v1/*.proto`.

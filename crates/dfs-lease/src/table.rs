@@ -640,15 +640,6 @@ impl LeaseTable {
         self.exclusive.writing_behind()
     }
 
-    /// Returns the sessions that may have logged changes in a subvolume that `includes` accepts.
-    pub fn writing_behind_in(
-        &self,
-        includes: impl Fn(SubvolumeId) -> bool,
-    ) -> impl Iterator<Item = SessionId> {
-        let sessions = self.writing_behind().iter().copied();
-        sessions.filter(move |session| self.exclusive.writes_behind_in(*session, &includes))
-    }
-
     /// Counts how often a session has left [`Self::writing_behind`]. A read during which this changes may
     /// lack changes that were logged before it began.
     #[must_use]

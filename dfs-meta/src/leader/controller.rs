@@ -128,22 +128,12 @@ impl Controller {
 /// group stops.
 pub async fn run(controller: Controller, cancel: CancellationToken) {
     let mut leadership = controller.inner.leadership.clone();
-    let me = controller.inner.raft.status().me.raft_id;
     while !cancel.is_cancelled() && leadership.has_changed().is_ok() {
         leadership.mark_unchanged();
         match controller.try_leader() {
             Ok(leader) => controller.lead(leader, &cancel).await,
             // The loop condition handles cancellation and a closed channel.
-            Err(_) => {
-                let since = Instant::now();
-                let leader = leadership.borrow().leader.clone();
-                let is_follower = leader.is_some_and(|leader| leader.raft_id != me);
-                cancel.run_until_cancelled(leadership.changed()).await;
-                // If the storage nodes have checked that leader, a failover need not wait for them.
-                if is_follower && since.elapsed() >= controller.settings().suspect {
-                    controller.inner.raft.history().inherit();
-                }
-            }
+            Err(_) => _ = cancel.run_until_cancelled(leadership.changed()).await,
         }
     }
 }
@@ -223,7 +213,8 @@ fn housekeeping(leader: &Leader) {
     leader.clocks.tick();
     leader.locks.tick();
     leader.leases.tick();
-    super::headroom::review(leader);
+    leader.space.drop_ended_sessions();
+    super::exclusive_mode::review(leader);
     leader.volumes.tick();
     leader.chunk_reports.tick(leader.sessions.upload_horizon());
     leader.replicas.verify_queue().expire(now);

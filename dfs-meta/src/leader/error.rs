@@ -86,6 +86,21 @@ pub enum LeaderError {
         /// Replicas that a write needs.
         write_quorum: usize,
     },
+    /// The free space of the storage nodes is used up or granted.
+    #[error(
+        "the storage nodes have no free space, apart from what files that are being written need; \
+         delete files or add storage nodes"
+    )]
+    StorageExhausted,
+    /// The sessions of a credential have been granted all the storage that its quota allows them.
+    #[error(
+        "the files that are being written with this credential exceed what its quota allows; close \
+         some of them or raise the quota"
+    )]
+    TooManyUploads,
+    /// A mutation needs quota that is granted to sessions, which may be about to return it.
+    #[error("the rest of the quota is reserved for files that are being written")]
+    QuotaContended,
     /// There is no space now, but garbage collection is about to free some.
     #[error("{source}; removed data is being deleted to make room")]
     NoSpaceYet {
@@ -223,15 +238,16 @@ impl LeaderError {
             Self::Rejected(error) => error.code(),
             Self::SessionExpired { .. } => ErrorCode::SessionExpired,
             Self::TooManyPins { .. } => ErrorCode::TooLarge,
-            Self::TooManyUnlinkedBytes { .. } => ErrorCode::QuotaExceeded,
+            Self::TooManyUnlinkedBytes { .. } | Self::TooManyUploads => ErrorCode::QuotaExceeded,
             Self::TooManyLocks
             | Self::TooManyReservations
             | Self::NameBusy
+            | Self::QuotaContended
             | Self::HolderRetired
             | Self::LocksNotRecovered
             | Self::RemovalUnchecked { .. } => ErrorCode::Overloaded,
             Self::NotEnoughNodes { .. } => ErrorCode::NotEnoughNodes,
-            Self::NoSpace { .. } => ErrorCode::NoSpace,
+            Self::NoSpace { .. } | Self::StorageExhausted => ErrorCode::NoSpace,
             Self::NoSpaceYet { .. } => ErrorCode::NoSpaceYet,
             // Makes the node try the other metadata nodes.
             Self::NodeFromOtherTimeline { .. } => ErrorCode::Unavailable,

@@ -340,14 +340,6 @@ impl LeaseManager {
         self.with_table(|table, _| table.writing_behind().clone())
     }
 
-    /// Returns the sessions that may have logged changes in a subvolume that `includes` accepts.
-    pub(crate) fn writing_behind_in(
-        &self,
-        includes: impl Fn(SubvolumeId) -> bool,
-    ) -> Vec<SessionId> {
-        self.with_table(|table, _| table.writing_behind_in(includes).collect())
-    }
-
     /// Returns the sessions with exclusive leases, by their subvolume and mode.
     pub(super) fn exclusive_users(&self) -> BTreeMap<(SubvolumeId, ExclusiveMode), Vec<SessionId>> {
         let mut users: BTreeMap<_, Vec<_>> = BTreeMap::new();

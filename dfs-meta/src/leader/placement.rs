@@ -20,7 +20,7 @@ use super::{
 };
 
 struct AllocatorState {
-    outstanding: OutstandingBytes,
+    outstanding: OutstandingBytes<NodeId>,
     rng: StdRng,
 }
 
@@ -73,8 +73,8 @@ impl ChunkAllocator {
         }
     }
 
-    /// Chooses the nodes for new chunks. The quota check reserves nothing: it only spares the
-    /// client an upload whose commit would fail.
+    /// Chooses the nodes for new chunks. The quota check is for clients without space grants. It
+    /// reserves nothing, and only spares them an upload whose commit would fail.
     pub(crate) async fn allocate(
         &self,
         request: AllocationRequest<'_>,
@@ -137,24 +137,32 @@ impl ChunkAllocator {
         })
     }
 
-    /// Whether enough nodes for a chunk of `subvolume` have `bytes` of free space each.
-    pub(super) fn has_space(
+    /// Returns the bytes of chunks of `subvolume` that clients may be granted, on the candidates `nodes`.
+    pub(super) fn grantable(
         &self,
         metadata: &MetaState,
+        nodes: &[Candidate],
         subvolume: SubvolumeId,
-        bytes: u64,
-    ) -> bool {
-        let rules = PlacementRules {
-            chunk_bytes: bytes,
-            ..self.rules(metadata, subvolume)
-        };
-        policy::has_space(&self.candidates(metadata), rules).is_ok()
+    ) -> u64 {
+        let storable = |id| policy::storable_bytes(nodes, self.grant_rules(metadata, id));
+        // Grants do not count replicas, so a subvolume with fewer of them would otherwise be given the
+        // space that the grants of the others need.
+        storable(subvolume).min(storable(SubvolumeId::NONE))
+    }
+
+    /// Like [`Self::rules`], with a larger reserve. A node gets no placement unless it has room for a
+    /// full chunk, so grants must end before that. The rest is for the records around the data, and for
+    /// writes that need no grant, such as repairs.
+    fn grant_rules(&self, metadata: &MetaState, subvolume: SubvolumeId) -> PlacementRules<'static> {
+        let mut rules = self.rules(metadata, subvolume);
+        rules.reserve_bytes += rules.chunk_bytes + rules.chunk_bytes / 4;
+        rules
     }
 
     /// Returns why a new chunk does not fit; `None` if there is space, or soon will be.
     pub(crate) fn out_of_space(&self) -> Option<String> {
         let metadata = self.term.snapshot();
-        let rules = self.rules(&metadata, SubvolumeId::NONE);
+        let rules = self.grant_rules(&metadata, SubvolumeId::NONE);
         let error = policy::has_space(&self.candidates(&metadata), rules).err()?;
         let error = self.account_for_gc(error, &metadata);
         matches!(error, LeaderError::NoSpace { .. }).then(|| error.to_string())
@@ -167,7 +175,7 @@ impl ChunkAllocator {
 
     fn candidates_with(
         &self,
-        outstanding: &mut OutstandingBytes,
+        outstanding: &mut OutstandingBytes<NodeId>,
         metadata: &MetaState,
         now: Instant,
     ) -> Vec<Candidate> {
@@ -208,12 +216,15 @@ impl ChunkAllocator {
         }
     }
 
+    /// Returns whether garbage collection is about to free space for a chunk.
+    pub(super) fn expects_free_space(&self, metadata: &MetaState) -> bool {
+        let gc = *self.gc_status.borrow();
+        gc.expects_free_space(metadata, self.term.now_ns(), Instant::now())
+    }
+
     /// Makes `NoSpace` retryable if the cluster is full only because of removed data.
     fn account_for_gc(&self, error: LeaderError, metadata: &MetaState) -> LeaderError {
-        let gc = *self.gc_status.borrow();
-        if matches!(error, LeaderError::NoSpace { .. })
-            && gc.expects_free_space(metadata, self.term.now_ns(), Instant::now())
-        {
+        if matches!(error, LeaderError::NoSpace { .. }) && self.expects_free_space(metadata) {
             LeaderError::NoSpaceYet {
                 source: Box::new(error),
             }

@@ -118,6 +118,11 @@ impl ReservationManager {
         })
     }
 
+    /// Returns whether this leader still waits for sessions to report what its predecessor granted.
+    pub(super) fn is_recovering(&self) -> bool {
+        self.table.lock().is_recovering(Instant::now())
+    }
+
     /// Runs `f` on the table and on the metadata as of after the table was locked.
     fn with_table<R>(&self, f: impl FnOnce(&mut ReservationTable, &MetaState) -> R) -> R {
         let mut table = self.table.lock();

@@ -83,24 +83,28 @@ pub(super) fn subvolume_in_scope(
     SubvolumeId::NONE
 }
 
-/// Returns the limit on the caller's uncommitted uploads. It follows from the subtree and not from a
-/// request, because a client may commit a chunk anywhere in its subtree.
-pub(super) fn upload_limit(state: &MetaState, caller: &Caller) -> Option<v1::UploadLimit> {
+/// Returns the innermost subvolume that contains the top of the caller's subtree, or
+/// [`SubvolumeId::NONE`]. Returns `None` if the subtree does not exist.
+pub(super) fn subtree_subvolume(state: &MetaState, caller: &Caller) -> Option<SubvolumeId> {
     let mut path = caller.credential().scope.path.components();
     let root = path.try_fold(InodeId::ROOT, |dir, name| {
         state.namespace().lookup(dir, name).map(|child| child.ino)
     });
-    let Ok(root) = root else {
+    let subvolume = state.namespace().subvolume_of(root.ok()?);
+    Some(subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id))
+}
+
+/// Returns the limit on the caller's uncommitted uploads. It follows from the subtree and not from a
+/// request, because a client may commit a chunk anywhere in its subtree.
+pub(super) fn upload_limit(state: &MetaState, caller: &Caller) -> Option<v1::UploadLimit> {
+    let Some(subvolume) = subtree_subvolume(state, caller) else {
         // Deleting the directory of a tenant must not lift its limit.
         return Some(v1::UploadLimit {
             subvolume: SubvolumeId::NONE.0,
             bytes: TRANSIENT_BYTES_MIN,
         });
     };
-    let lineage = state
-        .namespace()
-        .subvolumes()
-        .lineage(state.namespace().subvolume_of(root)?.id);
+    let lineage = state.namespace().subvolumes().lineage(subvolume);
     let limits = lineage.filter_map(|subvolume| {
         Some(v1::UploadLimit {
             subvolume: subvolume.id.0,

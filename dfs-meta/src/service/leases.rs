@@ -7,9 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use dfs_fsm::{AccessChecker, MetaState};
-use dfs_lease::{
-    ExclusiveLease, ExclusiveMode, HolderId, HolderOwner, LEASE_TERM, LeaseKey, Recall,
-};
+use dfs_lease::{ExclusiveLease, HolderId, HolderOwner, LEASE_TERM, LeaseKey, Recall};
 use dfs_proto::{
     HOLDER_HEADER,
     convert::{
@@ -26,7 +24,7 @@ use tonic::metadata::MetadataMap;
 
 use super::{MetaService, access, read_budget};
 use crate::leader::{
-    Leader, headroom,
+    Leader, exclusive_mode,
     leases::{LeaseGranter, LeaseRenewal},
 };
 
@@ -261,11 +259,6 @@ fn grant_exclusive(
     session: SessionId,
     dirs: BTreeSet<InodeId>,
 ) -> Vec<v1::ExclusiveLease> {
-    let grantable = |modes: &mut BTreeMap<_, _>, subvolume| {
-        *modes
-            .entry(subvolume)
-            .or_insert_with(|| headroom::grantable_mode(leader, session, subvolume))
-    };
     let mut modes = BTreeMap::new();
     let granted = dirs.into_iter().filter_map(|dir| {
         let subvolume = service
@@ -273,14 +266,12 @@ fn grant_exclusive(
             .read_local(|state| state.namespace().getattr(dir))
             .ok()?
             .subvolume;
-        let mode = granter.grant_exclusive(dir, subvolume, grantable(&mut modes, subvolume)?)?;
-        Some((dir, subvolume, mode))
-    });
-    let granted: Vec<_> = granted.collect();
-    // Checked after the grants: another client has either been counted by now, or recalls the lease.
-    modes.retain(|_, mode| *mode != Some(ExclusiveMode::WriteBehind));
-    let granted = granted.into_iter().filter_map(|(dir, subvolume, mode)| {
-        let mode = mode.min(grantable(&mut modes, subvolume)?);
+        let grantable = modes
+            .entry(subvolume)
+            .or_insert_with(|| exclusive_mode::grantable(leader, session, subvolume));
+        let mode = granter.grant_exclusive(dir, subvolume, (*grantable)?)?;
+        // Checked after the grant: another client has either changed the claim by now, or recalls the
+        // lease.
         let claim = service
             .raft
             .read_local(|state| state.namespace().claim(dir))?;

@@ -93,8 +93,8 @@ fn overlap(left: &SubtreePath, right: &SubtreePath) -> bool {
 
 /// Returns whether a mutation is a batch of a session whose leases still allow it to write behind.
 ///
-/// The client has reported these changes as successful, so they must not fail for lack of space.
-/// The leader keeps room for them, and recalls the leases before the room runs out.
+/// The client has reported these changes as successful, so they may use the reserve of the metadata
+/// disks. The leader recalls the leases when only the reserve is left.
 pub(super) fn is_promised_space(
     leader: &Leader,
     session: SessionId,

@@ -15,9 +15,7 @@ use dfs_proto::{
     v1::{self, mutate_request::Op},
 };
 use dfs_rpc::security::Caller;
-use dfs_types::{
-    ErrorCode, FileKind, InodeId, SessionId, commit::LOGGED_BYTES_MAX, credential::Role,
-};
+use dfs_types::{ErrorCode, FileKind, InodeId, SessionId, credential::Role};
 use prost::Message as _;
 
 use super::{
@@ -27,15 +25,16 @@ use super::{
     leases::{self, AppliedChange},
     logged_changes::{self, BatchDirectories},
     read_budget::{self, ReadSize},
+    space,
 };
 use crate::leader::{
     Leader, LeaderError,
-    headroom::{self, GrowthGuard},
     leases::RecalledChange,
     reservations::{
         NameLockGuard, is_outcome_unknown,
         table::{Mutation, MutationId},
     },
+    space::GrowthGuard,
 };
 
 pub(super) async fn handle_mutate(
@@ -68,8 +67,8 @@ pub(super) async fn handle_mutate(
     let admitted = context.admit(&mut mutation);
     let (files, permitted) = read_budget::with_checks(service, caller, size, admitted).await?;
 
-    // 3. Wait for the logs of other clients that it could make fail from a distance.
-    let _growth = context.make_room(&permitted).await?;
+    // 3. Keep it from making changes fail that other clients have accepted and not sent yet.
+    let _growth = context.make_room(&mutation, &permitted).await?;
 
     // 4. Lock its names, so that they refer to the same inodes from the recalls until it is applied.
     let locks = leader.reservations().lock_names(&permitted).await?;
@@ -178,15 +177,14 @@ impl<'a> MutationContext<'a> {
         Ok((files, permitted))
     }
 
-    /// Waits for the logs of other clients that the mutation could make fail without touching their
+    /// Protects the changes of other clients that the mutation could make fail without touching their
     /// directories: by removing a tree around them, or by using up their quota. The growth of the
     /// mutation counts as used until the result is dropped.
-    async fn make_room(&self, permitted: &Footprint) -> Result<Option<GrowthGuard<'a>>, RpcError> {
-        if logged_changes::is_promised_space(self.leader, self.session, permitted)
-            && permitted.growth().bytes <= LOGGED_BYTES_MAX
-        {
-            return Ok(None);
-        }
+    async fn make_room(
+        &self,
+        mutation: &Mutation,
+        permitted: &Footprint,
+    ) -> Result<Option<GrowthGuard<'a>>, RpcError> {
         if permitted
             .names()
             .iter()
@@ -194,7 +192,7 @@ impl<'a> MutationContext<'a> {
         {
             logged_changes::drain_subtree(self.service, self.caller).await?;
         }
-        Ok(headroom::make_room(self.leader, permitted).await)
+        space::admit(self.service, self.caller, self.leader, mutation, permitted).await
     }
 
     /// Proposes the mutation within the credential's share of the queue. Returns the reply of the

@@ -15,8 +15,9 @@ use dfs_types::{
 use super::{
     MetaService, access, invalid,
     read_budget::{self, ReadSize},
+    space,
 };
-use crate::leader::sessions::table::PinReport;
+use crate::leader::{sessions::table::PinReport, space::SpaceRequest};
 
 /// Maximum length of a client description in bytes.
 const DESCRIPTION_MAX: usize = 1024;
@@ -82,8 +83,12 @@ async fn open(
 pub(super) async fn handle_renew_session(
     service: &MetaService,
     caller: &Caller,
-    request: v1::RenewSessionRequest,
+    mut request: v1::RenewSessionRequest,
 ) -> Result<v1::RenewSessionResponse, RpcError> {
+    let space = match request.space.take() {
+        Some(report) => Some(space::scoped_request(service, caller, report).await?),
+        None => None,
+    };
     // On the wire form, because converting the lists is part of the work.
     let size = ReadSize::of_checks(service, caller, |checker| {
         check_pins(checker, request.pins.as_ref());
@@ -102,7 +107,8 @@ pub(super) async fn handle_renew_session(
             _ = checker.check_reachable(InodeId(ino));
         }
     });
-    read_budget::with_checks(service, caller, size, renew(service, caller, request)).await
+    let renewal = renew(service, caller, request, space);
+    read_budget::with_checks(service, caller, size, renewal).await
 }
 
 fn check_pins(checker: &AccessChecker<'_>, pins: Option<&v1::PinSet>) {
@@ -123,6 +129,7 @@ async fn renew(
     service: &MetaService,
     caller: &Caller,
     request: v1::RenewSessionRequest,
+    space: Option<SpaceRequest>,
 ) -> Result<v1::RenewSessionResponse, RpcError> {
     let renewal = PinReport {
         full: request.full,
@@ -167,7 +174,9 @@ async fn renew(
         .renew(session, renewal, locks, &reservations)
         .await?;
     local_inodes.retain(|ino| leader.reservations().holds(session, *ino));
+    let space_grants = space.map(|space| leader.space().renew(session, &space));
     Ok(v1::RenewSessionResponse {
+        space_grants: space_grants.unwrap_or_default(),
         confirmed_reservations: local_inodes.iter().map(|ino| ino.0).collect(),
         leader_term: service.controller.term(),
         need_full,
@@ -201,6 +210,7 @@ pub(super) async fn handle_close_session(
     let leader = service.controller.try_leader()?;
     leader.sessions().closed(session);
     leader.leases().close_session(session);
+    leader.space().drop_ended_sessions();
     Ok(v1::CloseSessionResponse {})
 }
 

@@ -7,6 +7,7 @@ use dfs_proto::{
     status::RpcError,
     v1::{self, log_subvolume::Change},
 };
+use dfs_raft::ChangeObserver as _;
 use dfs_rpc::security::Caller;
 use dfs_types::{
     InodeId, SubvolumeId,
@@ -233,7 +234,16 @@ async fn update(
 ) -> Result<v1::UpdateSubvolumeResponse, RpcError> {
     let leader = service.controller.leader().await?;
     let pause = leader.leases().pause_exclusive().await;
+    let quota = || {
+        let quota_in = |state: &MetaState| Some(state.namespace().subvolume(id)?.quota);
+        service.raft.read_local(quota_in)
+    };
+    let previous_quota = quota();
     leader.subvolumes().update(id, derive).await?;
+    if quota() != previous_quota && leader.space().has_grants_in(id) {
+        // Mounts would go on accepting writes under the old quota until their next renewals.
+        leader.leases().all_changed();
+    }
     drop(pause);
     leader.leases().recall_unannounced(None).await;
     let state = service.raft.read_local(MetaState::clone);

@@ -264,18 +264,6 @@ impl ExclusiveTracker {
             .map(|(id, mode)| (*id, *mode))
     }
 
-    /// Whether `session` may have logged changes in a subvolume that `includes` accepts.
-    pub(super) fn writes_behind_in(
-        &self,
-        session: SessionId,
-        includes: impl Fn(SubvolumeId) -> bool,
-    ) -> bool {
-        self.inherited.get(&session) == Some(&ExclusiveMode::WriteBehind)
-            || self
-                .subvolumes(session)
-                .any(|(id, mode)| mode == ExclusiveMode::WriteBehind && includes(id))
-    }
-
     pub(super) fn directory_count(&self, session: SessionId) -> usize {
         self.tenures
             .get(&session)

@@ -180,6 +180,25 @@ pub(crate) fn has_space(
     eligible(candidates, rules).map(drop)
 }
 
+/// Returns how many bytes of chunks certainly fit, whichever nodes are chosen for them. A node that is
+/// down for a while counts, and with too few nodes there is no limit, because writes wait out an outage.
+pub(crate) fn storable_bytes(candidates: &[Candidate], rules: PlacementRules<'_>) -> u64 {
+    let mut free: Vec<u64> = candidates
+        .iter()
+        .filter(|c| !c.is_gone() && !c.draining)
+        .map(|c| c.capacity_bytes.saturating_sub(c.used_bytes))
+        .map(|bytes| bytes.saturating_sub(rules.reserve_bytes))
+        .collect();
+    free.sort_unstable_by(|a, b| b.cmp(a));
+    // Writes fail once all nodes but `write_quorum - 1` are full. Each byte takes at most one byte of a
+    // node, and at most `replication` bytes in total.
+    let Some(filling @ [largest, ..]) = free.get(rules.write_quorum.saturating_sub(1)..) else {
+        return u64::MAX;
+    };
+    let total = filling.iter().copied().fold(0, u64::saturating_add);
+    (total / rules.replication.max(1) as u64).max(*largest)
+}
+
 /// Returns the best target for an additional replica of a chunk, with its availability. The
 /// callback can exclude candidates.
 pub(crate) fn choose_target<'a, R: Rng>(
@@ -275,28 +294,36 @@ fn eligible(
     })
 }
 
-/// Bytes recently placed on each node that its heartbeats do not reflect yet.
-#[derive(Debug, Default)]
-pub(crate) struct OutstandingBytes {
-    /// Per node, in buckets of one second.
-    placed: BTreeMap<NodeId, VecDeque<(Instant, u64)>>,
+/// Bytes recently sent to each `K`, such as a node, that the heartbeats do not reflect yet.
+#[derive(Debug)]
+pub(crate) struct OutstandingBytes<K> {
+    /// In buckets of one second.
+    placed: BTreeMap<K, VecDeque<(Instant, u64)>>,
 }
 
-impl OutstandingBytes {
-    /// Records `bytes` placed on `node`.
-    pub(crate) fn add(&mut self, node: NodeId, bytes: u64, now: Instant) {
-        let placed = self.placed.entry(node).or_default();
+impl<K> Default for OutstandingBytes<K> {
+    fn default() -> Self {
+        Self {
+            placed: BTreeMap::new(),
+        }
+    }
+}
+
+impl<K: Ord> OutstandingBytes<K> {
+    /// Records `bytes` placed on `target`.
+    pub(crate) fn add(&mut self, target: K, bytes: u64, now: Instant) {
+        let placed = self.placed.entry(target).or_default();
         match placed.back_mut() {
             Some((at, sum)) if now.saturating_duration_since(*at) < Duration::from_secs(1) => {
-                *sum += bytes
+                *sum = sum.saturating_add(bytes)
             }
             _ => placed.push_back((now, bytes)),
         }
     }
 
-    /// Returns the bytes placed on `node` within `window`.
-    pub(crate) fn bytes(&mut self, node: NodeId, window: Duration, now: Instant) -> u64 {
-        let Some(placed) = self.placed.get_mut(&node) else {
+    /// Returns the bytes placed on `target` within `window`.
+    pub(crate) fn bytes(&mut self, target: K, window: Duration, now: Instant) -> u64 {
+        let Some(placed) = self.placed.get_mut(&target) else {
             return 0;
         };
         while placed
@@ -305,7 +332,10 @@ impl OutstandingBytes {
         {
             placed.pop_front();
         }
-        placed.iter().map(|(_, bytes)| bytes).sum()
+        placed
+            .iter()
+            .map(|(_, bytes)| *bytes)
+            .fold(0, u64::saturating_add)
     }
 }
 

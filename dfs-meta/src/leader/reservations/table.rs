@@ -819,7 +819,7 @@ impl ReservationTable {
         self.names.len()
     }
 
-    fn is_recovering(&self, now: Instant) -> bool {
+    pub(super) fn is_recovering(&self, now: Instant) -> bool {
         matches!(self.undecided.front(), Some(UndecidedProposal::BeforeTerm))
             || (!self.awaited.is_empty() && now < self.recovery_end)
     }

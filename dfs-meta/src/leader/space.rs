@@ -1,0 +1,303 @@
+//! Space grants: promises of cluster space and of quota, which a client obtains before it accepts a
+//! write. The model is the grant of Lustre.
+//!
+//! A client uploads and commits data after `write()` has returned, and with write-behind even after
+//! `close()`. Hardly any program would notice an error at that point. So a session reports with each
+//! renewal what it uses and wants, and gets a limit in return. The limit includes some slack, so that
+//! writes need no request. The slack shrinks with the free space, and is taken back when another
+//! session waits.
+//!
+//! Grants are not replicated. A new leader learns them from the reports, and they end with their
+//! session. [`ledger`] has the rules; this module measures the free space and words the errors.
+
+mod ledger;
+
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
+
+use dfs_fsm::{MetaState, Subvolume};
+use dfs_proto::{
+    space::SpacePool,
+    status::RpcError,
+    v1::{self, SpaceKind},
+};
+use dfs_types::{
+    CredentialId, SessionId, SubvolumeId, commit::LOGGED_METADATA_BYTES_MAX, subvolume::Usage,
+};
+use parking_lot::Mutex;
+
+use self::ledger::{FreeSpace, GrantDecision, LedgerState, SpaceLedger};
+pub(crate) use self::ledger::{GrowthSource, Shortage, SpaceLimit};
+use super::{
+    LeaderError,
+    placement::{ChunkAllocator, policy::Candidate},
+    reservations::ReservationManager,
+    term::LeaderTerm,
+};
+
+/// The report of a session, and what its credential allows.
+pub(crate) struct SpaceRequest {
+    pub(crate) serial: u64,
+    pub(crate) accounts: Vec<v1::SpaceAccount>,
+    /// The pools of `accounts` that the credential may draw on. The others are granted nothing.
+    pub(crate) permitted: BTreeSet<SpacePool>,
+    /// The credential and its limit on uncommitted uploads in bytes, if it has one.
+    pub(crate) upload_limit: Option<(CredentialId, u64)>,
+}
+
+/// The space grants of all sessions.
+pub(crate) struct SpaceManager {
+    term: Arc<LeaderTerm>,
+    reservations: Arc<ReservationManager>,
+    placement: Arc<ChunkAllocator>,
+    /// The usage of a quota must be read under this lock. Otherwise another session could commit a
+    /// file and report that its grant has shrunk after the read, and the file would count nowhere.
+    ledger: Mutex<SpaceLedger>,
+}
+
+impl SpaceManager {
+    pub(super) fn new(
+        term: &Arc<LeaderTerm>,
+        reservations: &Arc<ReservationManager>,
+        placement: &Arc<ChunkAllocator>,
+    ) -> Self {
+        Self {
+            term: Arc::clone(term),
+            reservations: Arc::clone(reservations),
+            placement: Arc::clone(placement),
+            ledger: Mutex::new(SpaceLedger::new(term.settings())),
+        }
+    }
+
+    /// Replaces the grants of `session`, and returns one for each account.
+    pub(crate) fn renew(&self, session: SessionId, request: &SpaceRequest) -> Vec<v1::SpaceGrant> {
+        // The sessions that create files report to a new leader at once, with their reservations.
+        let state = match self.reservations.is_recovering() {
+            true => LedgerState::Recovering,
+            false => LedgerState::Complete,
+        };
+        let nodes = match request.accounts.is_empty() {
+            true => Vec::new(),
+            false => self.placement.candidates(&self.term.snapshot()),
+        };
+        if request.accounts.iter().any(|account| account.wanted > 0) {
+            self.drop_ended_sessions();
+        }
+
+        let mut ledger = self.ledger.lock();
+        let metadata = self.term.snapshot();
+        let now = Instant::now();
+        if !ledger.begin_report(session, request.serial, &request.permitted, now) {
+            // The client no longer waits for this response.
+            return Vec::new();
+        }
+        let mut undecided = request.permitted.clone();
+        let decisions = request.accounts.iter().map(|account| {
+            let pool = account.pool();
+            if !undecided.remove(&pool) {
+                // An open file's subvolume may have been removed. Its upload and commit are then checked
+                // like those of a client without grants, so the client need not hold back.
+                let asked = account.used.saturating_add(account.wanted);
+                return GrantDecision {
+                    limit: asked.saturating_add(pool.slack_max()),
+                    is_scarce: false,
+                    shortage: None,
+                };
+            }
+            let mut free = self.free_space(&metadata, &nodes, pool);
+            if let (SpaceKind::Storage, Some((id, amount))) = (pool.kind, request.upload_limit) {
+                let limit = SpaceLimit::Uploads(id);
+                free.push(FreeSpace { limit, amount });
+            }
+            ledger.grant(session, account, &free, state, now)
+        });
+        let decisions: Vec<_> = decisions.collect();
+        drop(ledger);
+
+        let grants = decisions.into_iter().map(|decision| {
+            let shortage = decision.shortage;
+            let may_retry = shortage.is_some_and(|shortage| {
+                shortage.may_retry
+                    || (shortage.limit == SpaceLimit::Storage
+                        && self.placement.expects_free_space(&metadata))
+            });
+            shortage.inspect(|shortage| {
+                tracing::debug!(%session, limit = ?shortage.limit, may_retry, "cannot grant space");
+            });
+            v1::SpaceGrant {
+                limit: decision.limit,
+                is_scarce: decision.is_scarce,
+                shortage: shortage.map(|shortage| explain(&metadata, shortage.limit).into()),
+                may_retry,
+            }
+        });
+        grants.collect()
+    }
+
+    fn free_space(
+        &self,
+        metadata: &MetaState,
+        nodes: &[Candidate],
+        pool: SpacePool,
+    ) -> Vec<FreeSpace> {
+        let limit_of = match pool.kind {
+            SpaceKind::Storage => {
+                return vec![FreeSpace {
+                    limit: SpaceLimit::Storage,
+                    amount: self.placement.grantable(metadata, nodes, pool.subvolume),
+                }];
+            }
+            SpaceKind::Bytes => SpaceLimit::Bytes,
+            SpaceKind::Inodes => SpaceLimit::Inodes,
+        };
+        // Also those without a quota, so that the grant counts as soon as they get one.
+        let lineage = metadata.namespace().subvolumes().lineage(pool.subvolume);
+        lineage
+            .map(|subvolume| free_quota(metadata, limit_of(subvolume.id)))
+            .collect()
+    }
+
+    /// Returns whether the changes that `session` logs in `subvolume` are going to fit. A client of
+    /// release 0.2.0 has no grants, so for it that is only likely, and only while space is plentiful.
+    pub(super) fn covers_log(&self, session: SessionId, subvolume: SubvolumeId) -> bool {
+        let mut ledger = self.ledger.lock();
+        if ledger.has_reported(session) {
+            return true;
+        }
+        let metadata = self.term.snapshot();
+        let nodes = self.placement.candidates(&metadata);
+        SpacePool::all_of(subvolume).all(|pool| {
+            let free = self.free_space(&metadata, &nodes, pool);
+            ledger.is_roomy(pool, &free, Instant::now())
+        })
+    }
+
+    /// Returns whether a session has a grant that counts against the quota of `subvolume`.
+    pub(crate) fn has_grants_in(&self, subvolume: SubvolumeId) -> bool {
+        let ledger = self.ledger.lock();
+        ledger.has_holders(SpaceLimit::Bytes(subvolume))
+            || ledger.has_holders(SpaceLimit::Inodes(subvolume))
+    }
+
+    /// Admits a mutation that adds `growth` to each listed subvolume, and that has waited `since`. No
+    /// session is granted that space until the result is dropped.
+    ///
+    /// # Errors
+    /// The growth exceeds a quota, or needs space that is granted.
+    pub(crate) fn admit(
+        &self,
+        source: GrowthSource,
+        growth: &[(SubvolumeId, Usage)],
+        since: Instant,
+    ) -> Result<GrowthGuard<'_>, Shortage> {
+        let mut ledger = self.ledger.lock();
+        self.begin_growth(&mut ledger, source, growth)
+            .map_err(|(free, amount)| {
+                let now = Instant::now();
+                let shortage = ledger.shortage(free, amount, source.owner(), since, now);
+                ledger.starve(shortage, now);
+                shortage
+            })
+    }
+
+    /// Like [`Self::admit`], for an upper bound of the growth. No session loses its slack if that fails.
+    pub(crate) fn try_admit(
+        &self,
+        source: GrowthSource,
+        growth_max: &[(SubvolumeId, Usage)],
+    ) -> Option<GrowthGuard<'_>> {
+        self.begin_growth(&mut self.ledger.lock(), source, growth_max)
+            .ok()
+    }
+
+    fn begin_growth(
+        &self,
+        ledger: &mut SpaceLedger,
+        source: GrowthSource,
+        growth: &[(SubvolumeId, Usage)],
+    ) -> Result<GrowthGuard<'_>, (FreeSpace, u64)> {
+        let amounts = growth.iter().flat_map(|(id, usage)| {
+            [
+                (SpaceLimit::Bytes(*id), usage.bytes),
+                (SpaceLimit::Inodes(*id), usage.inodes),
+            ]
+        });
+        let amounts: Vec<_> = self.term.read_local(|metadata| {
+            amounts
+                .map(|(limit, amount)| (free_quota(metadata, limit), amount))
+                .filter(|(free, amount)| *amount > 0 && free.amount < u64::MAX)
+                .collect()
+        });
+        let uncovered = ledger.begin_growth(source, &amounts, Instant::now())?;
+        Ok(GrowthGuard {
+            manager: self,
+            uncovered,
+        })
+    }
+
+    /// Frees the grants of the sessions that have ended.
+    pub(crate) fn drop_ended_sessions(&self) {
+        let mut ledger = self.ledger.lock();
+        self.term.read_local(|metadata| {
+            let exists = |id| metadata.cluster().session(id).is_some();
+            ledger.retain(exists, Instant::now());
+        });
+    }
+}
+
+/// Keeps the growth of one mutation from being granted, until it is dropped.
+pub(crate) struct GrowthGuard<'a> {
+    manager: &'a SpaceManager,
+    uncovered: Vec<(SpaceLimit, u64)>,
+}
+
+impl Drop for GrowthGuard<'_> {
+    fn drop(&mut self) {
+        self.manager.ledger.lock().end_growth(&self.uncovered);
+    }
+}
+
+fn free_quota(metadata: &MetaState, limit: SpaceLimit) -> FreeSpace {
+    let namespace = metadata.namespace();
+    let amount = match limit {
+        SpaceLimit::Bytes(id) => namespace.subvolume(id).and_then(free_bytes),
+        SpaceLimit::Inodes(id) => namespace.subvolume(id).and_then(free_inodes),
+        SpaceLimit::Storage | SpaceLimit::Uploads(_) => None,
+    };
+    FreeSpace {
+        limit,
+        amount: amount.unwrap_or(u64::MAX),
+    }
+}
+
+fn free_bytes(subvolume: &Subvolume) -> Option<u64> {
+    Some(subvolume.quota.bytes?.saturating_sub(subvolume.usage.bytes))
+}
+
+/// A new file needs an inode and some metadata, so both limits count in units of files.
+fn free_inodes(subvolume: &Subvolume) -> Option<u64> {
+    let inodes = (subvolume.quota.inodes).map(|limit| limit.saturating_sub(subvolume.usage.inodes));
+    let records = (subvolume.metadata_limit())
+        .map(|limit| limit.saturating_sub(subvolume.metadata_bytes) / LOGGED_METADATA_BYTES_MAX);
+    inodes.into_iter().chain(records).min()
+}
+
+/// Returns the error for a request that `limit` has no room for.
+pub(crate) fn explain(metadata: &MetaState, limit: SpaceLimit) -> RpcError {
+    let exceed = |id, bytes, inodes| {
+        let added = Usage { bytes, inodes };
+        metadata.namespace().check_quota(id, added).err()
+    };
+    let free = free_quota(metadata, limit).amount;
+    let exceeded = match limit {
+        SpaceLimit::Storage => return LeaderError::StorageExhausted.into(),
+        SpaceLimit::Uploads(_) => return LeaderError::TooManyUploads.into(),
+        SpaceLimit::Bytes(id) => exceed(id, u64::MAX, 0),
+        // The first attempt tells the inode quota from the metadata limit.
+        SpaceLimit::Inodes(id) => {
+            exceed(id, 0, free.saturating_add(1)).or_else(|| exceed(id, 0, u64::MAX))
+        }
+    };
+    exceeded
+        .map_or(LeaderError::QuotaContended, LeaderError::Rejected)
+        .into()
+}

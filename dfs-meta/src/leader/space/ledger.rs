@@ -1,0 +1,594 @@
+//! The grants of all sessions, and the rules for changing them. Pure: the caller passes the time and
+//! the free space.
+//!
+//! The ledger errs on one side only. What a client has committed counts as used at once, and also as
+//! granted until the client's next report. A request that fails for such a reason, or because of
+//! grants that their holders do not need, is told to wait instead of being refused.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use dfs_proto::{space::SpacePool, v1::SpaceAccount};
+use dfs_types::{CredentialId, SessionId, SubvolumeId};
+
+use crate::leader::{LeaderSettings, placement::policy::OutstandingBytes};
+
+/// All sessions together get at most this fraction of the free space beyond their needs.
+const SLACK_DIVISOR: u64 = 4;
+
+/// For how long no session gets slack after a request had to wait. It exceeds the interval at which
+/// clients report on scarce space, so that each of them is asked to return its slack.
+const STARVATION_TIME: Duration = Duration::from_secs(2);
+
+/// A bound that the grants of several pools share.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum SpaceLimit {
+    /// The free space of the storage nodes.
+    Storage,
+    /// The uploads of a credential whose subtree has a quota. Asking for space costs nothing, so a
+    /// tenant could otherwise claim all of the cluster's.
+    Uploads(CredentialId),
+    /// The byte quota of a subvolume, which includes the nested ones.
+    Bytes(SubvolumeId),
+    /// The inode quota and the metadata limit of a subvolume.
+    Inodes(SubvolumeId),
+}
+
+/// What is free under a limit, regardless of grants.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FreeSpace {
+    pub(super) limit: SpaceLimit,
+    /// In bytes or inodes; `u64::MAX` if nothing bounds it at present.
+    pub(super) amount: u64,
+}
+
+/// The reason why a request does not fit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Shortage {
+    pub(crate) limit: SpaceLimit,
+    /// Whether the next reports of sessions or storage nodes may show that it does fit.
+    pub(crate) may_retry: bool,
+}
+
+/// The answer to one account of a report.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct GrantDecision {
+    /// See [`dfs_proto::v1::SpaceGrant::limit`].
+    pub(super) limit: u64,
+    pub(super) is_scarce: bool,
+    pub(super) shortage: Option<Shortage>,
+}
+
+/// Whether the ledger has the grants of the previous leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum LedgerState {
+    /// Some sessions that write have not reported since the failover.
+    Recovering,
+    Complete,
+}
+
+/// The space from which a mutation may grow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum GrowthSource {
+    /// The grant of this session, or what is granted to no other. For commits of files.
+    Grant(SessionId),
+    /// Only what is not granted. The session of a `mkdir` may need its own grant for an open file.
+    Unpromised,
+}
+
+impl GrowthSource {
+    pub(super) fn owner(self) -> Option<SessionId> {
+        match self {
+            Self::Grant(session) => Some(session),
+            Self::Unpromised => None,
+        }
+    }
+}
+
+struct Grant {
+    limits: Vec<SpaceLimit>,
+    /// The most that the session can use, whether or not it has received the last response.
+    held: u64,
+    /// The part of `held` that the session has a use for. The rest is slack.
+    needed: u64,
+}
+
+struct SessionGrants {
+    serial: u64,
+    reported_at: Instant,
+    grants: BTreeMap<SpacePool, Grant>,
+    /// The most that its commits have used up since the report.
+    spent: BTreeMap<SpaceLimit, u64>,
+    /// The same for the time before the report, which may not have known of these commits yet.
+    spent_before: BTreeMap<SpaceLimit, u64>,
+}
+
+impl SessionGrants {
+    /// Returns how much of its needs under `limit` may be part of the usage already.
+    fn committed(&self, limit: SpaceLimit) -> u64 {
+        let spent = [&self.spent, &self.spent_before].map(|spent| spent.get(&limit));
+        spent
+            .into_iter()
+            .flatten()
+            .copied()
+            .fold(0, u64::saturating_add)
+    }
+
+    /// Returns the amounts that are held and needed under `limit`.
+    fn under(&self, limit: SpaceLimit) -> (u64, u64) {
+        let grants = self.grants.values();
+        grants.filter(|grant| grant.limits.contains(&limit)).fold(
+            (0, 0),
+            |(held, needed), grant| {
+                (
+                    grant.held.saturating_add(held),
+                    grant.needed.saturating_add(needed),
+                )
+            },
+        )
+    }
+}
+
+/// The sums for one limit, so that a request that fits does not visit the other sessions.
+#[derive(Default)]
+struct LimitTotals {
+    /// The grants, and the growth of the mutations in progress that no grant covers.
+    promised: u128,
+    holders: u64,
+    starved_until: Option<Instant>,
+}
+
+pub(super) struct SpaceLedger {
+    sessions: BTreeMap<SessionId, SessionGrants>,
+    totals: BTreeMap<SpaceLimit, LimitTotals>,
+    /// Bytes that clients have stored, and that the heartbeats may not include yet.
+    stored: OutstandingBytes<SpaceLimit>,
+    heartbeat_delay: Duration,
+    /// Time without a report after which nobody waits for a session to return its slack.
+    silence: Duration,
+}
+
+impl SpaceLedger {
+    pub(super) fn new(settings: &LeaderSettings) -> Self {
+        Self {
+            sessions: BTreeMap::new(),
+            totals: BTreeMap::new(),
+            stored: OutstandingBytes::default(),
+            heartbeat_delay: settings.heartbeat * 2,
+            silence: settings.renewal * 3 / 2,
+        }
+    }
+
+    pub(super) fn has_reported(&self, session: SessionId) -> bool {
+        self.sessions.contains_key(&session)
+    }
+
+    pub(super) fn has_holders(&self, limit: SpaceLimit) -> bool {
+        (self.totals.get(&limit)).is_some_and(|totals| totals.holders > 0)
+    }
+
+    /// Begins a report of `session`, and ends its grants for all pools but the `listed` ones. Returns
+    /// false if a later report has overtaken this one, which must then be ignored.
+    pub(super) fn begin_report(
+        &mut self,
+        session: SessionId,
+        serial: u64,
+        listed: &BTreeSet<SpacePool>,
+        now: Instant,
+    ) -> bool {
+        let known = self.sessions.get(&session);
+        if known.is_some_and(|known| serial < known.serial) {
+            return false;
+        }
+        let previous = self.sessions.remove(&session);
+        let (mut grants, spent_before) = previous
+            .map(|known| (known.grants, known.spent))
+            .unwrap_or_default();
+        for (_, grant) in grants.extract_if(.., |pool, _| !listed.contains(pool)) {
+            self.subtract(&grant);
+        }
+        let reported = SessionGrants {
+            serial,
+            reported_at: now,
+            grants,
+            spent: BTreeMap::new(),
+            spent_before,
+        };
+        self.sessions.insert(session, reported);
+        true
+    }
+
+    /// Replaces the grant for one account of the report that has begun. `free` has all limits that
+    /// apply to its pool.
+    pub(super) fn grant(
+        &mut self,
+        session: SessionId,
+        account: &SpaceAccount,
+        free: &[FreeSpace],
+        state: LedgerState,
+        now: Instant,
+    ) -> GrantDecision {
+        let pool = account.pool();
+        let recorded = self.end_grant(session, account, now);
+        let mut available = self.unpromised_min(free, now);
+        // The client goes on using what it holds until the response arrives, which may be never. Its
+        // word counts only as far as the space is free: that restores the grants of a previous leader,
+        // and gives a lying client nothing that it could not have asked for.
+        let kept = account.held.min(recorded.max(available));
+        let is_roomy = self.slack(free, available, now) >= pool.slack_max();
+        let is_uncertain = state == LedgerState::Recovering && !is_roomy;
+        if is_uncertain {
+            available = available.min(kept);
+        }
+
+        let asked = account.used.saturating_add(account.wanted);
+        let (needed, slack, shortage) = if asked <= available {
+            let slack = self.slack(free, available - asked, now);
+            (asked, slack.min(pool.slack_max()), None)
+        } else if account.wanted == 0 {
+            (account.used, 0, None)
+        } else {
+            let waited = Duration::from_millis(account.waited_ms.into());
+            let since = now.checked_sub(waited).unwrap_or(now);
+            let own = self.sessions.get(&session);
+            let committed = own
+                .zip(free.first())
+                .map(|(own, free)| own.committed(free.limit));
+            let uncommitted = asked - account.used.min(committed.unwrap_or(0));
+            let shortage = self.tightest_shortage(free, uncommitted, since, now);
+            (account.used, 0, shortage)
+        };
+        let limit = needed.min(available) + slack;
+        let held = limit.max(kept);
+        let grant = Grant {
+            limits: free.iter().map(|free| free.limit).collect(),
+            held,
+            needed: needed.min(held),
+        };
+        self.add(session, pool, grant);
+        GrantDecision {
+            limit,
+            is_scarce: slack < pool.slack_max(),
+            shortage,
+        }
+    }
+
+    /// Removes the grant that `account` reports on, and returns its size.
+    fn end_grant(&mut self, session: SessionId, account: &SpaceAccount, now: Instant) -> u64 {
+        let grants = self.sessions.get_mut(&session);
+        let Some(grant) = grants.and_then(|known| known.grants.remove(&account.pool())) else {
+            return 0;
+        };
+        self.subtract(&grant);
+        for limit in &grant.limits {
+            if matches!(limit, SpaceLimit::Storage | SpaceLimit::Uploads(_)) && account.consumed > 0
+            {
+                let bytes = account.consumed.min(grant.held);
+                self.stored.add(*limit, bytes, now);
+            }
+        }
+        grant.held
+    }
+
+    fn add(&mut self, session: SessionId, pool: SpacePool, grant: Grant) {
+        let Some(known) = self.sessions.get_mut(&session) else {
+            return;
+        };
+        for limit in &grant.limits {
+            let totals = self.totals.entry(*limit).or_default();
+            totals.promised += u128::from(grant.held);
+            totals.holders += 1;
+        }
+        known.grants.insert(pool, grant);
+    }
+
+    fn subtract(&mut self, grant: &Grant) {
+        for limit in &grant.limits {
+            let totals = self.totals.entry(*limit).or_default();
+            totals.promised -= u128::from(grant.held);
+            totals.holders -= 1;
+        }
+    }
+
+    /// Returns the part of `free` that nobody can have used or be about to use.
+    fn unpromised(&mut self, free: FreeSpace, now: Instant) -> u64 {
+        if free.amount == u64::MAX {
+            return u64::MAX;
+        }
+        let promised = (self.totals.get(&free.limit)).map_or(0, |totals| totals.promised);
+        let stored = self.stored.bytes(free.limit, self.heartbeat_delay, now);
+        free.amount
+            .saturating_sub(u64::try_from(promised).unwrap_or(u64::MAX))
+            .saturating_sub(stored)
+    }
+
+    fn unpromised_min(&mut self, free: &[FreeSpace], now: Instant) -> u64 {
+        let amounts = free.iter().map(|free| self.unpromised(*free, now));
+        amounts.min().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the share of `spare` that one more holder may have without needing it.
+    fn slack(&self, free: &[FreeSpace], spare: u64, now: Instant) -> u64 {
+        let mut holders = 0;
+        // An enclosing subvolume without a quota has holders that do not compete.
+        let bounded = free.iter().filter(|free| free.amount < u64::MAX);
+        for totals in bounded.filter_map(|free| self.totals.get(&free.limit)) {
+            if totals.starved_until.is_some_and(|until| now < until) {
+                return 0;
+            }
+            holders = holders.max(totals.holders);
+        }
+        spare / (SLACK_DIVISOR * (holders + 1))
+    }
+
+    /// Returns whether `pool` has so much free space that one more session would get the full slack.
+    pub(super) fn is_roomy(&mut self, pool: SpacePool, free: &[FreeSpace], now: Instant) -> bool {
+        let available = self.unpromised_min(free, now);
+        self.slack(free, available, now) >= pool.slack_max()
+    }
+
+    /// Explains why `asked` was not available, preferring a limit for which waiting is of no use.
+    fn tightest_shortage(
+        &mut self,
+        free: &[FreeSpace],
+        asked: u64,
+        since: Instant,
+        now: Instant,
+    ) -> Option<Shortage> {
+        let mut tightest_first = free.to_vec();
+        tightest_first.sort_by_cached_key(|free| self.unpromised(*free, now));
+        let shortages = tightest_first.iter();
+        let shortages = shortages.map(|free| self.shortage(*free, asked, None, since, now));
+        let shortage = shortages.min_by_key(|shortage| shortage.may_retry)?;
+        self.starve(shortage, now);
+        Some(shortage)
+    }
+
+    /// Makes the holders lose their slack with their next reports, if a request waits for it.
+    pub(super) fn starve(&mut self, shortage: Shortage, now: Instant) {
+        if shortage.may_retry {
+            let totals = self.totals.entry(shortage.limit).or_default();
+            totals.starved_until = Some(now + STARVATION_TIME);
+        }
+    }
+
+    /// Decides whether a request for `asked` that has waited `since` should go on waiting. The grants of
+    /// `except` are left out.
+    pub(super) fn shortage(
+        &self,
+        free: FreeSpace,
+        asked: u64,
+        except: Option<SessionId>,
+        since: Instant,
+        now: Instant,
+    ) -> Shortage {
+        let others = self.sessions.iter().filter(|(id, _)| Some(**id) != except);
+        let certain = others.map(|(_, other)| {
+            let (held, needed) = other.under(free.limit);
+            if now.saturating_duration_since(other.reported_at) >= self.silence {
+                // The session may have accepted writes for all of it before it went silent.
+                held
+            } else if other.reported_at >= since {
+                needed.saturating_sub(other.committed(free.limit))
+            } else {
+                // It may have committed or discarded its files before this request began.
+                0
+            }
+        });
+        Shortage {
+            limit: free.limit,
+            may_retry: certain.fold(asked, u64::saturating_add) <= free.amount,
+        }
+    }
+
+    /// Admits a mutation that adds at most the given amount under each limit. Returns the amounts that
+    /// no grant covers, which count as promised until [`Self::end_growth`].
+    ///
+    /// # Errors
+    /// The element of `growth` that does not fit.
+    pub(super) fn begin_growth(
+        &mut self,
+        source: GrowthSource,
+        growth: &[(FreeSpace, u64)],
+        now: Instant,
+    ) -> Result<Vec<(SpaceLimit, u64)>, (FreeSpace, u64)> {
+        let owner = source.owner();
+        let mut uncovered = Vec::new();
+        for &(free, amount) in growth {
+            let own = owner.and_then(|session| self.sessions.get(&session));
+            let held = own.map_or(0, |own| own.under(free.limit).0);
+            let spent = own.and_then(|own| own.spent.get(&free.limit).copied());
+            let covered = amount.min(held.saturating_sub(spent.unwrap_or(0)));
+            if amount > free.amount || amount - covered > self.unpromised(free, now) {
+                return Err((free, amount));
+            }
+            uncovered.push((free.limit, amount - covered));
+        }
+        for ((_, amount), (limit, rest)) in growth.iter().zip(&uncovered) {
+            self.totals.entry(*limit).or_default().promised += u128::from(*rest);
+            if let Some(own) = owner.and_then(|session| self.sessions.get_mut(&session)) {
+                *own.spent.entry(*limit).or_default() += amount - rest;
+            }
+        }
+        Ok(uncovered)
+    }
+
+    /// Records that a mutation has been applied or has failed.
+    pub(super) fn end_growth(&mut self, uncovered: &[(SpaceLimit, u64)]) {
+        for (limit, amount) in uncovered {
+            self.totals.entry(*limit).or_default().promised -= u128::from(*amount);
+        }
+    }
+
+    /// Ends the grants of the sessions for which `exists` does not hold.
+    pub(super) fn retain(&mut self, exists: impl Fn(SessionId) -> bool, now: Instant) {
+        let ended: Vec<_> = (self.sessions.extract_if(.., |id, _| !exists(*id))).collect();
+        for grant in ended.iter().flat_map(|(_, known)| known.grants.values()) {
+            self.subtract(grant);
+        }
+        self.totals.retain(|_, totals| {
+            totals.promised > 0
+                || totals.holders > 0
+                || totals.starved_until.is_some_and(|until| now < until)
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::v1::SpaceKind;
+
+    use super::*;
+
+    const QUOTA: SpaceLimit = SpaceLimit::Bytes(SubvolumeId(1));
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// A ledger with one limit.
+    struct Fixture {
+        ledger: SpaceLedger,
+        free: FreeSpace,
+        state: LedgerState,
+        now: Instant,
+    }
+
+    impl Fixture {
+        fn new(limit: SpaceLimit, amount: u64) -> Self {
+            Self {
+                ledger: SpaceLedger::new(&LeaderSettings::default()),
+                free: FreeSpace { limit, amount },
+                state: LedgerState::Complete,
+                now: Instant::now(),
+            }
+        }
+
+        fn report(&mut self, session: u64, account: SpaceAccount) -> GrantDecision {
+            let session = SessionId(session);
+            let listed = BTreeSet::from([account.pool()]);
+            assert!(self.ledger.begin_report(session, 1, &listed, self.now));
+            (self.ledger).grant(session, &account, &[self.free], self.state, self.now)
+        }
+
+        fn grow(&mut self, source: GrowthSource, amount: u64) -> bool {
+            let growth = [(self.free, amount)];
+            self.ledger.begin_growth(source, &growth, self.now).is_ok()
+        }
+    }
+
+    fn account(held: u64, used: u64, wanted: u64) -> SpaceAccount {
+        SpaceAccount {
+            kind: SpaceKind::Bytes.into(),
+            subvolume: 1,
+            held,
+            used,
+            wanted,
+            ..SpaceAccount::default()
+        }
+    }
+
+    fn may_retry(decision: GrantDecision) -> Option<bool> {
+        decision.shortage.map(|shortage| shortage.may_retry)
+    }
+
+    #[test]
+    fn slack_shrinks_with_the_free_space() {
+        let mut roomy = Fixture::new(QUOTA, 1 << 40);
+        let decision = roomy.report(1, account(0, 0, 0));
+        assert_eq!((decision.limit, decision.is_scarce), (256 << 20, false));
+
+        let mut scarce = Fixture::new(QUOTA, 1000);
+        let decision = scarce.report(1, account(0, 0, 200));
+        assert_eq!((decision.limit, decision.is_scarce), (400, true));
+        assert_eq!(scarce.report(2, account(0, 0, 0)).limit, 75);
+    }
+
+    #[test]
+    fn slack_goes_to_a_waiting_session_once_its_holder_has_confirmed_the_loss() {
+        let mut fixture = Fixture::new(QUOTA, 1000);
+        assert_eq!(fixture.report(1, account(0, 0, 200)).limit, 400);
+        assert_eq!(may_retry(fixture.report(2, account(0, 0, 800))), Some(true));
+        assert_eq!(fixture.report(1, account(400, 200, 0)).limit, 200);
+        // That response may have been lost.
+        assert_eq!(may_retry(fixture.report(2, account(0, 0, 800))), Some(true));
+        fixture.report(1, account(200, 200, 0));
+        assert_eq!(fixture.report(2, account(0, 0, 800)).limit, 800);
+    }
+
+    #[test]
+    fn refusal_rests_on_reports_from_after_the_request() {
+        let mut fixture = Fixture::new(QUOTA, 1000);
+        fixture.report(1, account(0, 0, 1000));
+        fixture.now += SECOND;
+        assert_eq!(may_retry(fixture.report(2, account(0, 0, 1))), Some(true));
+        fixture.report(1, account(1000, 1000, 0));
+        assert_eq!(may_retry(fixture.report(2, account(0, 0, 1))), Some(false));
+    }
+
+    #[test]
+    fn silent_session_keeps_its_grant_until_it_ends_but_delays_nobody() {
+        let mut fixture = Fixture::new(QUOTA, 1000);
+        fixture.report(1, account(0, 0, 0));
+        fixture.now += 15 * SECOND;
+        assert_eq!(
+            may_retry(fixture.report(2, account(0, 0, 800))),
+            Some(false)
+        );
+        (fixture.ledger).retain(|session| session != SessionId(1), fixture.now);
+        assert_eq!(may_retry(fixture.report(2, account(0, 0, 800))), None);
+    }
+
+    #[test]
+    fn claimed_grant_cannot_displace_a_real_one() {
+        let mut fixture = Fixture::new(QUOTA, 1000);
+        fixture.report(1, account(0, 0, 1000));
+        assert_eq!(fixture.report(2, account(u64::MAX, u64::MAX, 0)).limit, 0);
+        assert!(!fixture.grow(GrowthSource::Grant(SessionId(2)), 1));
+        assert!(!fixture.grow(GrowthSource::Unpromised, 1));
+        assert!(fixture.grow(GrowthSource::Grant(SessionId(1)), 1000));
+    }
+
+    #[test]
+    fn growth_in_progress_is_not_granted() {
+        let mut fixture = Fixture::new(QUOTA, 1000);
+        assert!(fixture.grow(GrowthSource::Unpromised, 600));
+        assert_eq!(may_retry(fixture.report(1, account(0, 0, 500))), Some(true));
+        fixture.ledger.end_growth(&[(QUOTA, 600)]);
+        assert_eq!(may_retry(fixture.report(1, account(0, 0, 500))), None);
+    }
+
+    #[test]
+    fn stored_bytes_count_until_heartbeats_include_them() {
+        let mut fixture = Fixture::new(SpaceLimit::Storage, 1000);
+        fixture.report(1, account(0, 0, 1000));
+        let stored = SpaceAccount {
+            consumed: 1000,
+            ..account(0, 0, 1)
+        };
+        assert_eq!(may_retry(fixture.report(1, stored)), Some(true));
+        fixture.now += 7 * SECOND;
+        assert_eq!(may_retry(fixture.report(1, account(0, 0, 1))), None);
+    }
+
+    #[test]
+    fn new_leader_restores_grants_before_it_makes_new_ones() {
+        let mut fixture = Fixture::new(QUOTA, 1000);
+        fixture.state = LedgerState::Recovering;
+        assert_eq!(may_retry(fixture.report(2, account(0, 0, 500))), Some(true));
+        assert_eq!(fixture.report(1, account(900, 900, 0)).limit, 900);
+        fixture.state = LedgerState::Complete;
+        assert_eq!(
+            may_retry(fixture.report(2, account(0, 0, 500))),
+            Some(false)
+        );
+    }
+
+    #[test]
+    fn overtaken_report_is_ignored() {
+        let mut fixture = Fixture::new(QUOTA, 1000);
+        fixture.report(1, account(0, 0, 1000));
+        let none = BTreeSet::new();
+        assert!(!(fixture.ledger).begin_report(SessionId(1), 0, &none, fixture.now));
+        assert!(fixture.ledger.has_holders(QUOTA));
+    }
+}

@@ -31,7 +31,8 @@ impl CallingThread {
     }
 
     /// Returns the thread of the current scope, if there is one.
-    pub(crate) fn current() -> Option<Self> {
+    #[must_use]
+    pub fn current() -> Option<Self> {
         THREAD.try_with(|thread| *thread).ok()
     }
 

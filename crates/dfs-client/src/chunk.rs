@@ -64,8 +64,6 @@ pub(crate) struct Placement {
     pub(crate) write_quorum: u32,
     /// The limit for which the capabilities are valid.
     pub(crate) upload_limit: Option<v1::UploadLimit>,
-    /// Bytes that the quota allowed when the placement was fetched.
-    pub(crate) quota_remaining_bytes: u64,
 }
 
 impl Placement {

@@ -10,6 +10,7 @@ use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     UnaryRequest,
     convert::{self, NodeAddress},
+    space::SpacePool,
     v1::{self, list_files_request::Depth, mutate_request::Op},
 };
 use dfs_rpc::{security::Dialer, stall_timeout::StallTimeout};
@@ -35,7 +36,7 @@ use crate::{
     reservation::{Reservation, ReserveOutcome},
     storage_pool::StoragePool,
     types::{EntryName, check_name, check_not_snapshot, required_attr},
-    write::ChunkWriter,
+    write::{ChunkWriter, charge_space},
     write_behind::{ChangeLog, CommitCallback, LogObserver, LogSender},
 };
 
@@ -421,7 +422,7 @@ impl Client {
     /// `NAME.uncommitted-ID`, with each written range at its offset and holes elsewhere.
     ///
     /// Nothing is saved if the file has no name, if the cluster is full, or if a write has returned
-    /// [`Error::QuotaFull`]. Clones are left out.
+    /// [`Error::SpaceRefused`]. Clones are left out.
     pub fn enable_salvage(&self) {
         self.inner.files.enable_salvage();
     }
@@ -453,6 +454,14 @@ impl Client {
     /// The loss. Until [`Self::acknowledge_log_failure`], so do all changes of names and attributes.
     pub fn check_log(&self) -> Result<(), Error> {
         self.meta().log().check()
+    }
+
+    /// Returns whether the cluster or the quota is known to be so full that a write of `bytes` to the file
+    /// with the attributes `attr` might be refused. Sends no request.
+    #[must_use]
+    pub fn is_short_of_space(&self, attr: &Attr, bytes: u64) -> bool {
+        let space = self.meta().sessions().space();
+        space.may_refuse(attr.subvolume, bytes)
     }
 
     /// Like [`Self::check_log`], but allows changes again.
@@ -855,7 +864,14 @@ impl Client {
         };
         failpoint::hit(Failpoint::CreateAcknowledged);
         let is_joined = reservation.is_joined();
-        let file = ClusterFile::new_named(&self.inner.files, reservation);
+        let pool = SpacePool {
+            kind: v1::SpaceKind::Inodes,
+            subvolume: reservation.inherited().subvolume,
+        };
+        // The first creator of the name has been charged for the inode.
+        let inodes = u64::from(!is_joined);
+        let charge = charge_space(self.meta(), pool, inodes, async { Ok(()) }).await?;
+        let file = ClusterFile::new_named(&self.inner.files, reservation, charge);
         Ok(if is_joined {
             CreateOutcome::Joined(file)
         } else {

@@ -228,16 +228,9 @@ pub enum Error {
         /// Why the first change has failed.
         source: Box<Error>,
     },
-    /// A write was rejected because the commit of its file would exceed the quota.
-    #[error(
-        "cannot write: the quota of {limit} bytes has {free} bytes free; delete files or raise the quota"
-    )]
-    QuotaFull {
-        /// The quota in bytes.
-        limit: u64,
-        /// Bytes of the quota that committed data does not use.
-        free: u64,
-    },
+    /// A change was not accepted, because the cluster or a quota has no room for it.
+    #[error("cannot write: {}", .0.message)]
+    SpaceRefused(#[source] RpcError),
     /// A lock has ended with an expired session, so another client may hold it now.
     #[error(
         "cannot continue without the lock on inode {ino}, which was lost when the session expired: close the file and open it again"
@@ -293,7 +286,9 @@ impl Error {
     pub fn code(&self) -> ErrorCode {
         match self {
             Self::Leader { source, .. } => source.code(),
-            Self::Rpc { source, .. } | Self::InvalidResponse(source) => source.code,
+            Self::Rpc { source, .. }
+            | Self::InvalidResponse(source)
+            | Self::SpaceRefused(source) => source.code,
             Self::Rejected { source, .. } => *source,
             Self::Context { source, .. } | Self::Placement { source, .. } => source.code(),
             Self::Path { source, .. } => source.code(),
@@ -336,7 +331,6 @@ impl Error {
             Self::ChunkUnavailable { .. } => ErrorCode::Unavailable,
             Self::CapabilityRejected { .. } => ErrorCode::CapabilityExpired,
             Self::FileTooLarge { .. } => ErrorCode::TooLarge,
-            Self::QuotaFull { .. } => ErrorCode::QuotaExceeded,
             Self::MissingField { .. } | Self::Task(_) | Self::Internal(_) => ErrorCode::Internal,
         }
     }
@@ -392,6 +386,11 @@ impl Error {
     /// Returns whether a request to the leader may have been applied despite this error.
     pub(crate) fn is_ambiguous(&self) -> bool {
         matches!(self, Self::Leader { source, .. } if source.is_ambiguous())
+    }
+
+    /// Returns whether the cluster or a quota is full.
+    pub(crate) fn is_lack_of_space(&self) -> bool {
+        matches!(self.code(), ErrorCode::NoSpace | ErrorCode::QuotaExceeded)
     }
 
     /// Returns whether a chunk upload has failed only because nodes are unavailable.

@@ -80,7 +80,7 @@ use crate::{
     meta_client::MetaClient,
     read::{Span, SpanSource},
     reservation::{InheritedAttr, Reservation},
-    session::Session,
+    session::{Session, SpaceCharge},
     types::{check_name, check_not_snapshot},
     write::{new_staging_inode, send_commit},
 };
@@ -140,8 +140,9 @@ enum FileOrigin {
 ///
 /// # Failure
 /// Uploads and commits are retried through an outage of any length. A caller that is waiting for
-/// them gets [`Error::Stalled`] at its deadline, and the changes are kept. If instead the cluster
-/// or the quota is full, or the cluster rejects a commit, the file *fails*: its changes are dropped,
+/// them gets [`Error::Stalled`] at its deadline, and the changes are kept. Space is set aside
+/// before a write is accepted. If the cluster rejects an upload or a commit, the file *fails*: its
+/// changes are dropped,
 /// and reads, writes and commits return the error until [`ClusterFile::discard`] is called. After
 /// [`Client::enable_salvage`](crate::Client::enable_salvage), the dropped data goes to the trash.
 ///
@@ -233,12 +234,17 @@ impl ClusterFile {
         Ok(file)
     }
 
-    /// Returns an empty file that its first commit creates with the reserved name.
-    pub(crate) fn new_named(context: &Arc<FileContext>, reservation: Reservation) -> Self {
+    /// Returns an empty file that its first commit creates with the reserved name. `charge` is for its
+    /// inode.
+    pub(crate) fn new_named(
+        context: &Arc<FileContext>,
+        reservation: Reservation,
+        charge: SpaceCharge,
+    ) -> Self {
         let session = reservation.session().clone();
         let ino = reservation.get().ino;
         let inherited = reservation.inherited();
-        let pending = PendingInode::new(reservation.new_inode(), Some(reservation));
+        let pending = PendingInode::new(reservation.new_inode(), Some(reservation), charge);
         Self::new_uncreated(context, session, ino, inherited, pending)
     }
 
@@ -259,7 +265,7 @@ impl ClusterFile {
             gid: file.gid,
             ..new_staging_inode(context.meta(), dir.ino)
         };
-        let pending = PendingInode::new(inode, None);
+        let pending = PendingInode::new(inode, None, SpaceCharge::default());
         Ok(Self::new_uncreated(
             context, session, ino, inherited, pending,
         ))
@@ -353,6 +359,12 @@ impl ClusterFile {
     #[must_use]
     pub fn is_dirty(&self) -> bool {
         self.layers().is_dirty()
+    }
+
+    /// Returns whether there is appended data whose offset is not final, because it is not committed.
+    #[must_use]
+    pub fn has_uncommitted_appends(&self) -> bool {
+        self.layers().has_appends()
     }
 
     /// Returns whether the inode is known to exist in the cluster.
@@ -466,9 +478,24 @@ impl ClusterFile {
     /// The deadline expired, or `NotFound` if the file was deleted while the client had no session.
     /// The file keeps its attributes and layout.
     pub async fn refresh(&self) -> Result<bool, Error> {
+        self.refresh_if(std::future::ready(true)).await
+    }
+
+    /// Like [`ClusterFile::refresh`]. If another client has replaced the beginning of the content, as a
+    /// rewrite does and an append does not, first awaits `adopts_rewrite`, and keeps the old content if
+    /// that yields false.
+    ///
+    /// # Errors
+    /// Same as [`ClusterFile::refresh`].
+    pub async fn refresh_if(
+        &self,
+        adopts_rewrite: impl Future<Output = bool> + Send,
+    ) -> Result<bool, Error> {
         let epoch = self.content_epoch();
         let was_created = self.is_created();
-        match read_plan::fetch_layout(self.state(), LayoutRequest::Revalidate).await {
+        match read_plan::fetch_layout_if(self.state(), LayoutRequest::Revalidate, adopts_rewrite)
+            .await
+        {
             Err(error) if error.code() == ErrorCode::NotFound && !was_created => {}
             result => drop(result?),
         }
@@ -495,7 +522,7 @@ impl ClusterFile {
     ///
     /// # Errors
     /// `TooLarge`, `ReadOnly` in a snapshot, [`Error::Stalled`], or the file has [failed](Self#failure).
-    /// [`Error::QuotaFull`], with which the file fails only if it is new or its content was replaced.
+    /// [`Error::SpaceRefused`], with which the file fails only if it is new or its content was replaced.
     pub async fn write_at(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
         ContentWriter::write(self, WritePosition::At(offset), data).await
     }
@@ -585,18 +612,7 @@ impl ClusterFile {
         let attr = staging.attr();
         let cloned = attr.size;
         if cloned > 0 {
-            let end = self.state().checked_end(offset, cloned)?;
-            let overwritten_bytes = self.size().saturating_sub(offset);
-            let added_bytes = attr.allocated_bytes.saturating_sub(overwritten_bytes);
-            // The clones in a file without a name count only when it gets one.
-            if self.attr().nlink > 0 {
-                writer::check_quota(self.state(), added_bytes).await?;
-            }
-            ContentWriter::edit(self, end, |transaction| {
-                transaction.record_growth(added_bytes);
-                transaction.insert_staged(offset, staging, &attr)
-            })
-            .await?;
+            ContentWriter::insert_staged(self, offset, staging, &attr).await?;
         }
         Ok(Some(cloned))
     }

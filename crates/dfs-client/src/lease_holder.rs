@@ -130,6 +130,10 @@ impl LeaseHolder {
             self.position = 0;
             meta.sessions().report_to_new_leader();
         }
+        if recalls.contains(&Recall::All) {
+            // A quota may have been lowered.
+            meta.sessions().space().revoke();
+        }
         if recalls.contains(&Recall::Exclusive) {
             self.hand_over(&session, holder).await;
         }

@@ -32,7 +32,7 @@ use dfs_rpc::{
     unary,
 };
 use dfs_types::{
-    Attr, ClusterId, ErrorCode, InodeId, SessionId, UploadId, XattrPresence,
+    Attr, ClusterId, ErrorCode, InodeId, SessionId, SubvolumeId, UploadId, XattrPresence,
     commit::{INODE_NUMBER_LEASE_MAX, NameReservation},
     id::Pin,
 };
@@ -72,6 +72,8 @@ const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 const MUTATIONS_MAX: usize = 512;
 /// Time during which closed write-once files are collected for one `Seal` request.
 const SEAL_DELAY: Duration = Duration::from_millis(100);
+/// Delay between two attempts to store or commit accepted data for which there is no space.
+const SPACE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of files per `Seal` request.
 const SEAL_FILES_MAX: usize = 1024;
 
@@ -445,6 +447,15 @@ impl MetaClient {
         *self.last_retried.lock() = Some((Instant::now(), error));
     }
 
+    /// Delays the retry of a request that has found no space for data that must not be dropped. Returns
+    /// false if the client is closing.
+    pub(crate) async fn wait_for_space(&self, error: &Error) -> bool {
+        tracing::debug!(%error, "no space for accepted data; retrying");
+        self.record_retry(RpcError::new(error.code(), error.to_string()));
+        tokio::time::sleep(SPACE_RETRY_DELAY).await;
+        self.keeps_retrying(Retry::Forever)
+    }
+
     /// Returns the error for an operation whose deadline expired while it waited for other requests.
     pub(crate) fn stalled(&self, operation: String) -> Error {
         let deadline = self.options.deadline;
@@ -745,8 +756,9 @@ impl MetaClient {
             if session.mark_leased_inodes() {
                 // From now on, a new leader waits for this session.
                 self.leader.probe_during_long_polls();
-                // Makes the renewal task start watching for reservations.
-                self.sessions.renew_now();
+                // The first write needs a grant. This renewal also makes the renewal task start watching
+                // for reservations.
+                self.sessions.space().prefetch(SubvolumeId::NONE);
             }
             let count = (lease.count * 2).clamp(INODE_NUMBER_LEASE_MIN, INODE_NUMBER_LEASE_MAX);
             let op = Op::LeaseInodes(v1::LeaseInodes { count });

@@ -1,6 +1,7 @@
 //! Renews the session six times per lease period, and replaces it after it expires.
 //!
-//! A renewal also reports what only the leader's memory holds: pins, locks and name reservations.
+//! A renewal also reports what only the leader's memory holds: pins, locks, name reservations and
+//! space grants.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,6 +21,8 @@ use crate::{
 const RENEWALS_PER_LEASE: u32 = 6;
 /// Renewal interval while the session holds a reservation, which a new leader must learn quickly.
 const RESERVATION_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// Renewal interval while the session holds scarce space, which another client may be waiting for.
+const SCARCE_SPACE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the tasks that keep the session and the credentials of `meta` current.
 pub(crate) fn start(meta: &Arc<MetaClient>) {
@@ -60,9 +63,14 @@ impl SessionRenewer {
         loop {
             // Up to 10% jitter spreads the renewals of clients that started together.
             let jitter = rand::rng().random_range(0.9..1.0);
-            let delay = (self.lease / RENEWALS_PER_LEASE).mul_f64(jitter);
+            let space = self.meta.sessions().space();
+            let mut interval = self.lease / RENEWALS_PER_LEASE;
+            if space.holds_scarce_space() {
+                interval = interval.min(SCARCE_SPACE_RENEWAL_INTERVAL);
+            }
             tokio::select! {
-                () = self.renewal_due(Instant::now() + delay) => {}
+                () = self.renewal_due(Instant::now() + interval.mul_f64(jitter)) => {}
+                () = space.report_needed() => {}
                 () = self.meta.sessions().renewal_requested() => {}
             }
             self.renew().await;
@@ -134,6 +142,7 @@ impl SessionRenewer {
         let meta = &self.meta;
         let sessions = meta.sessions();
         let delta = sessions.pins().delta(self.needs_full_report);
+        let space = sessions.space().report();
         let created = Instant::now();
         let sent_ns = boot_now_ns();
         let locks = if delta.full {
@@ -162,6 +171,7 @@ impl SessionRenewer {
                 reservations,
                 local_reservations,
                 log_health: meta.log().health().into(),
+                space: Some(space.to_wire()),
             }
         };
         let retry = Retry::Until(created + self.lease.min(meta.options().deadline));
@@ -171,6 +181,17 @@ impl SessionRenewer {
         session
             .reservations()
             .confirm(&response.confirmed_reservations);
+        sessions.space().apply(&space, response.space_grants);
+        if sessions.space().holds_scarce_space() && !session.has_leased_inodes() {
+            // A new leader waits only for the reports of sessions that have leased inode numbers. It could
+            // otherwise give away the grant of a client that just appends to existing files.
+            let client = meta.clone();
+            meta.tasks().spawn_until_stopped(Box::pin(async move {
+                if let Err(error) = client.allocate_inode().await {
+                    tracing::debug!(%error, "cannot lease inode numbers");
+                }
+            }));
+        }
         meta.leader().update_voters(&response.meta_addresses);
         meta.clock().observe(sent_ns, response.now_ns);
         self.bundle_version.send_replace(response.bundle_version);

@@ -1,7 +1,8 @@
 //! The local state of a client's sessions. Nothing in this module sends a request.
 //!
 //! A [`Session`] holds what is lost when it expires. The [`SessionTracker`] holds the current
-//! session and what outlives it: the pins, the locks and the checkpoint for the next process.
+//! session and what outlives it: the pins, the locks, the space charges and the checkpoint for the next
+//! process.
 
 mod held_locks;
 mod lost_locks;
@@ -9,6 +10,7 @@ mod pins;
 mod request_ids;
 mod reservation_table;
 mod resume;
+mod space_grants;
 
 use std::{
     ops::Range,
@@ -33,6 +35,7 @@ pub(crate) use lost_locks::{LockLoss, LostLocks};
 pub use pins::PinGuard;
 pub(crate) use reservation_table::ReservationOrigin;
 pub use resume::{RESERVED_RECORD_KINDS, SavedSession};
+pub(crate) use space_grants::{GrantOutcome, SpaceCharge, SpaceGrants};
 
 use crate::{ClusterSettings, Error};
 use held_locks::HeldLocks;
@@ -170,6 +173,7 @@ pub(crate) struct SessionTracker {
     renewals: watch::Sender<u64>,
     pins: Arc<PinSet>,
     locks: HeldLocks,
+    space: Arc<SpaceGrants>,
     checkpoint: SessionCheckpoint,
 }
 
@@ -261,6 +265,7 @@ impl SessionTracker {
         if !session.is_lost() {
             let mark_session = || session.mark_lost();
             let locks = self.locks.lose(&self.checkpoint, session.id, mark_session);
+            self.space.revoke();
             tracing::warn!(session = %session.id, locks, "session expired: its locks are lost");
         }
     }
@@ -278,6 +283,10 @@ impl SessionTracker {
 
     pub(crate) fn pins(&self) -> &PinSet {
         &self.pins
+    }
+
+    pub(crate) fn space(&self) -> &Arc<SpaceGrants> {
+        &self.space
     }
 
     pub(crate) fn locks(&self) -> &HeldLocks {

@@ -33,7 +33,6 @@ use crate::{
     meta_client::{Retry, Route},
     read::ChunkRange,
     session::Session,
-    write::PlacementRequest,
 };
 
 /// The number of records that a page may have, unless the target finds that too much work.
@@ -410,13 +409,9 @@ impl StreamSender<'_> {
     ) -> Result<ChunkRef, Error> {
         self.limiter.wait(data.len()).await;
         // Only the target knows which ranges replace data, so it checks the quota with the page.
-        let request = PlacementRequest {
-            subvolume: self.plan.target_subvolume,
-            additional_bytes: 0,
-        };
         let writer = self.target.writer();
         writer
-            .store(Retry::UntilDeadline, request, upload_id, index, data)
+            .charge_and_store(self.plan.target_subvolume, upload_id, index, data)
             .await
     }
 

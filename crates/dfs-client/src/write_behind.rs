@@ -6,7 +6,7 @@
 //! always holds a prefix of what the client has done. If logged changes are lost, the client refuses further
 //! ones until that is acknowledged.
 //!
-//! Locks are taken in this order: the state of a file, the cache, the queue.
+//! Locks are taken in this order: the state of a file, the cache, the queue, the space grants.
 
 mod decision;
 mod sender;
@@ -31,7 +31,7 @@ use crate::{
     file::{ClusterFile, CommitOutcome, LOGGED_FILE_BYTES_MAX},
     meta_client::MetaClient,
     metadata_cache::LoggedTargets,
-    session::LockLossCursor,
+    session::{LockLossCursor, SpaceCharge},
 };
 
 /// How long a change waits for others to join its batch.
@@ -62,6 +62,8 @@ struct LogEntry {
     change: v1::LoggedChange,
     targets: LoggedTargets,
     file: Option<LoggedFile>,
+    /// For the inode or link that it adds. A file has its own charges.
+    charge: SpaceCharge,
 }
 
 /// The new file that a logged change commits.
@@ -193,9 +195,10 @@ impl ChangeLog {
             if changes >= LOGGED_CHANGES_MAX as u64 || progress.check().is_err() {
                 return None;
             }
-            let mut decision = Decision::new(table, now, &session, self.meta.clock().now());
+            let space = self.meta.sessions().space();
+            let mut decision = Decision::new(table, now, &session, space, self.meta.clock().now());
             let (result, file) = decide(&mut decision)?;
-            let (change, targets) = decision.finish();
+            let (change, targets, charge) = decision.finish();
             if changes == 0 {
                 observer.on_dirty();
             }
@@ -207,6 +210,7 @@ impl ChangeLog {
                 change,
                 targets,
                 file,
+                charge,
             });
             progress.record_append();
             if queue.entries.len() == 1 || self.is_batch_full(&queue) {

@@ -1,8 +1,14 @@
 //! Full disks.
 
-use std::{fs, io::Write as _, net::TcpStream, os::unix::fs::symlink};
+use std::{
+    fs::{self, File},
+    io::Write as _,
+    net::TcpStream,
+    os::unix::fs::symlink,
+    thread,
+};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use dfs_tests::{
     Cluster, Mount, bins, cluster,
     files::{self, CHUNK},
@@ -61,6 +67,55 @@ fn full_storage_is_enospc_and_leaves_nothing_half_visible() -> Result<()> {
             .is_ok_and(|status| matches!(status.code, 0 | 9))
     })?;
     cluster.finish([mount])
+}
+
+/// Writes files of `size` bytes into the new directory `name` until a write fails. Returns their number.
+fn fill(mount: &Mount, name: &str, size: usize) -> Result<u64> {
+    fs::create_dir(mount.join(name))?;
+    for count in 0..1000 {
+        let mut file = File::create(mount.join(format!("{name}/{count}")))?;
+        let written = file.write_all(&files::noise(count, size));
+        if written.is_err() {
+            ensure!(files::errno(written) == libc::ENOSPC);
+            return Ok(count);
+        }
+        files::close(file).context("only close(2) has reported an error")?;
+    }
+    bail!("the cluster never became full")
+}
+
+#[test]
+fn full_cluster_fails_writes_and_keeps_every_closed_file() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .storage_flag("--capacity", "48MiB")
+        .faults()
+        .expect_log("space")
+        .start()?;
+    let writers = [
+        (cluster.mount_with("write_behind")?, "first", 200_000),
+        (cluster.mount_with("write_behind")?, "second", 300_000),
+        (cluster.mount()?, "third", CHUNK + 1),
+    ];
+    let counts: Vec<Result<u64>> = thread::scope(|scope| {
+        let threads = (writers.each_ref())
+            .map(|(mount, name, size)| scope.spawn(move || fill(mount, name, *size)));
+        let joined = threads.map(|thread| thread.join().expect("does not panic"));
+        joined.into()
+    });
+    let reader = cluster.mount()?;
+    let mut stored_bytes = 0;
+    for ((mount, name, size), count) in writers.iter().zip(counts) {
+        for number in 0..count? {
+            let path = format!("{name}/{number}");
+            ensure!(fs::read(reader.join(&path))? == files::noise(number, *size));
+            stored_bytes += size;
+        }
+        fs::rename(mount.join(name), mount.join(format!("{name}.done")))?;
+        File::open(mount.path())?.sync_all()?;
+    }
+    ensure!(stored_bytes > 32 << 20, "only {stored_bytes} bytes fitted");
+    let mounts = writers.map(|(mount, ..)| mount);
+    cluster.finish(mounts.into_iter().chain([reader]))
 }
 
 #[test]

@@ -3,14 +3,15 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::Write as _,
-    os::unix::fs::MetadataExt as _,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
     path::Path,
+    process::Stdio,
     thread,
 };
 
 use anyhow::{Result, ensure};
 use dfs_tests::{
-    Cluster, Mount,
+    Cluster, Mount, bins,
     files::{self, CHUNK},
     wait,
 };
@@ -136,9 +137,21 @@ fn data_that_close_cannot_commit_is_in_the_trash() -> Result<()> {
     let mut mount = cluster.mount()?;
     let other = cluster.mount()?;
     let data = files::noise(1, CHUNK + 7);
+    // No other writer can take the space of an accepted write, but an administrator can. The shell starts
+    // first, because a new process would close its copy of the descriptor, and so commit the file.
+    let mut admin = cluster.admin_command(Path::new("sh"))?;
+    admin.args([
+        "-c",
+        "read -r _; \"$0\" --meta \"$1\" quota set /v --bytes 1M",
+    ]);
+    admin
+        .arg(bins::path("dfsctl")?)
+        .arg(cluster.meta_addresses());
+    let mut admin = admin.stdin(Stdio::piped()).spawn()?;
     let mut late = File::create(mount.join("v/late"))?;
     late.write_all(&data)?;
-    files::write(&other.join("v/first"), &files::noise(2, 2 * CHUNK))?;
+    // This closes the pipe on which the shell waits.
+    ensure!(admin.wait()?.success());
     ensure!(files::errno(files::close(late)) == libc::EDQUOT);
     mount.stop()?;
 
@@ -146,10 +159,50 @@ fn data_that_close_cannot_commit_is_in_the_trash() -> Result<()> {
     let entries: serde_json::Value = serde_json::from_str(&listed.stdout)?;
     let path = entries[0]["path"].as_str().unwrap_or_default();
     ensure!(path.starts_with("/v/late.uncommitted-"), "{entries}");
-    fs::remove_file(other.join("v/first"))?;
+    limit_bytes(&cluster, 2 * CHUNK)?;
     cluster.dfsctl_ok(&["trash", "restore", path, "--to", "/v/late"])?;
     ensure!(fs::read(other.join("v/late"))? == data);
     cluster.finish([other])
+}
+
+#[test]
+fn accepted_write_keeps_its_quota_against_other_mounts() -> Result<()> {
+    let mut cluster = start()?;
+    limit_bytes(&cluster, 2 * CHUNK)?;
+    cluster.dfsctl_ok(&["quota", "set", "/v", "--inodes", "3"])?;
+    let mount = cluster.mount()?;
+    let other = cluster.mount()?;
+    let data = files::noise(1, CHUNK + 7);
+    let mut open = File::create(mount.join("v/open"))?;
+    open.write_all(&data)?;
+
+    let too_large = fs::write(other.join("v/large"), files::noise(2, CHUNK));
+    ensure!(files::errno(too_large) == libc::EDQUOT);
+    // The first mount gives up what it has been granted beyond its needs.
+    files::write(&other.join("v/rest"), &files::noise(3, CHUNK - 7))?;
+    ensure!(files::errno(fs::create_dir(other.join("v/dir"))) == libc::EDQUOT);
+    ensure!(files::errno(fs::create_dir(mount.join("v/dir"))) == libc::EDQUOT);
+
+    files::close(open)?;
+    ensure!(fs::read(other.join("v/open"))? == data);
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn write_into_a_hole_needs_quota_and_a_rewrite_does_not() -> Result<()> {
+    let mut cluster = start()?;
+    limit_bytes(&cluster, 8)?;
+    let mount = cluster.mount()?;
+    let path = mount.join("v/sparse");
+    files::write(&path, b"12345678")?;
+    let file = File::options().write(true).open(&path)?;
+    file.set_len(1 << 20)?;
+    file.sync_all()?;
+    file.write_all_at(b"abcd", 2)?;
+    ensure!(files::errno(file.write_all_at(b"x", 4096)) == libc::EDQUOT);
+    files::close(file)?;
+    ensure!(fs::read(&path)?.starts_with(b"12abcd78\0"));
+    cluster.finish([mount])
 }
 
 #[test]

@@ -172,6 +172,39 @@ fn log_outlasts_its_lease_and_its_session() -> Result<()> {
 }
 
 #[test]
+fn log_that_has_lost_its_quota_with_its_session_waits_for_room() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .meta_flag("--session-lease", "3s")
+        .faults()
+        .start()?;
+    cluster.dfsctl_ok(&["mkdir", "/v"])?;
+    cluster.dfsctl_ok(&["quota", "set", "/v", "--bytes", "1000"])?;
+    let mount = cluster.mount_with("write_behind")?;
+    let other = cluster.mount()?;
+    // The first file makes the mount obtain its grants.
+    files::write(&mount.join("v/empty"), b"")?;
+    let dir = own_directory(&mount, "v/dir")?;
+    log_changes(&mut cluster, &dir)?;
+    mount.process().signal(SIGSTOP)?;
+    signal_storage(&mut cluster, SIGCONT)?;
+    let description = mount.path().to_string_lossy();
+    wait::until("the session has expired", || {
+        cluster
+            .dfsctl_ok(&["clients"])
+            .is_ok_and(|clients| !clients.contains(&*description))
+    })?;
+    files::write(&other.join("v/full"), &[0; 1000])?;
+    mount.process().signal(SIGCONT)?;
+    wait::until("health names the log", || {
+        has_check(&cluster, "WRITE_BEHIND_STALLED").unwrap_or(false)
+    })?;
+    fs::remove_file(other.join("v/full"))?;
+    sync(&dir)?;
+    check_applied(&other.join("v/dir"))?;
+    cluster.finish([mount, other])
+}
+
+#[test]
 fn conflicting_log_goes_to_the_trash() -> Result<()> {
     let mut cluster = Cluster::builder()
         .faults()

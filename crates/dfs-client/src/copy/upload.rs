@@ -24,6 +24,7 @@ use dfs_types::{
 };
 
 use dfs_os::failpoint::{self, Failpoint};
+use dfs_proto::{space::SpacePool, v1::SpaceKind};
 use futures::{TryStreamExt as _, future, stream};
 use parking_lot::Mutex;
 
@@ -36,10 +37,9 @@ use super::{
 };
 use crate::{
     Client, CopyError, Error,
-    meta_client::Retry,
-    session::Session,
+    session::{Session, SpaceCharge},
     types::{check_modifiable, check_not_snapshot},
-    write::PlacementRequest,
+    write::charge_space,
 };
 
 /// Maximum number of chunks per RPC.
@@ -151,6 +151,7 @@ pub async fn upload(
         replaced_bytes,
         chunk_size,
         upload_id,
+        quota: tokio::sync::Mutex::default(),
         manifest: Arc::new(Mutex::new(manifest)),
         progress,
     };
@@ -189,6 +190,8 @@ struct FileUpload<'a, P> {
     replaced_bytes: u64,
     chunk_size: u32,
     upload_id: UploadId,
+    /// The quota that the commit needs for the windows that have been read.
+    quota: tokio::sync::Mutex<SpaceCharge>,
     manifest: Arc<Mutex<UploadManifest>>,
     progress: P,
 }
@@ -282,15 +285,13 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         })
         .map_ok(|(window, covered_bytes)| {
             data_bytes += window.data.len() as u64;
-            let request = PlacementRequest {
-                subvolume: self.subvolume,
-                additional_bytes: data_bytes.saturating_sub(self.replaced_bytes),
-            };
+            let growth_bytes = data_bytes.saturating_sub(self.replaced_bytes);
             async move {
+                self.charge_quota(growth_bytes).await?;
                 let mut stored = None;
                 if !finished.contains(&window.index) {
                     let previous = reusable.get(&window.index);
-                    stored = Some((window.index, self.store(&window, previous, request).await?));
+                    stored = Some((window.index, self.store(&window, previous).await?));
                 }
                 Ok::<_, Error>((stored, covered_bytes))
             }
@@ -311,12 +312,23 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         Ok(())
     }
 
+    /// Makes the charge on the quota at least `bytes`.
+    async fn charge_quota(&self, bytes: u64) -> Result<(), Error> {
+        let pool = SpacePool {
+            kind: SpaceKind::Bytes,
+            subvolume: self.subvolume,
+        };
+        let mut charge = self.quota.lock().await;
+        let missing = bytes.saturating_sub(charge.amount());
+        charge.merge(charge_space(self.dfs.meta(), pool, missing, async { Ok(()) }).await?);
+        Ok(())
+    }
+
     /// Stores the data of `window`, unless the chunk of a `previous` run has the same bytes.
     async fn store(
         &self,
         window: &SourceWindow,
         previous: Option<&ChunkRef>,
-        request: PlacementRequest,
     ) -> Result<StoredWindow, Error> {
         self.check_session()?;
         let mut origin = ChunkOrigin::Sent;
@@ -337,13 +349,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         let chunk = self
             .dfs
             .writer()
-            .store(
-                Retry::UntilDeadline,
-                request,
-                upload_id,
-                index,
-                &window.data,
-            )
+            .charge_and_store(self.subvolume, upload_id, index, &window.data)
             .await?;
         failpoint::hit(Failpoint::UploadStored);
         let manifest = Arc::clone(&self.manifest);
@@ -389,7 +395,9 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
                 commit.edits.push(Edit::Write(extent));
             }
         }
-        destination.commit(self.dfs, &self.session, commit).await
+        let attr = destination.commit(self.dfs, &self.session, commit).await?;
+        self.quota.lock().await.consume_all();
+        Ok(attr)
     }
 
     /// Removes the reused chunks that no longer exist, and updates the replica lists of the others.

@@ -24,6 +24,7 @@ use dfs_types::{
 use crate::{
     budget::{ClientMemory, WriteBuffer},
     range_map::{Lookup, Mapping, RangeMap},
+    write::CHUNK_OVERHEAD_BYTES,
 };
 
 /// Appended data has no file offset before the commit. The maps hold it from this position on,
@@ -90,6 +91,8 @@ pub(super) struct Changes {
     holes: RangeMap<()>,
     chunks: Vec<DirtyChunk>,
     uploads_in_flight: usize,
+    /// Total length of the chunks in flight.
+    uploading_bytes: u64,
     /// Number of ranges at which [`Self::is_oversized`] counts the edits again.
     next_edit_count_at: usize,
 }
@@ -108,6 +111,7 @@ impl Changes {
             holes: RangeMap::default(),
             chunks: Vec::new(),
             uploads_in_flight: 0,
+            uploading_bytes: 0,
             next_edit_count_at: EDITS_MAX,
         }
     }
@@ -166,9 +170,13 @@ impl Changes {
         self.base == BaseContent::Replaced
     }
 
-    /// Returns whether the changes may remove data of the content below.
-    pub(super) fn may_free_space(&self) -> bool {
-        self.base != BaseContent::Kept || self.holes.bytes() > 0
+    /// Returns the cluster space that the buffer and the chunks in flight are going to take, in bytes.
+    pub(super) fn unstored_bytes(&self) -> u64 {
+        let buffer = self.buffer.as_ref();
+        let chunks = self.uploads_in_flight as u64 + u64::from(buffer.is_some());
+        self.uploading_bytes
+            + buffer.map_or(0, WriteBuffer::len) as u64
+            + chunks * CHUNK_OVERHEAD_BYTES
     }
 
     pub(super) fn uploads_in_flight(&self) -> usize {
@@ -396,10 +404,12 @@ impl Changes {
         }
         self.chunks.push(DirtyChunk::Uploading(data.clone()));
         self.uploads_in_flight += 1;
+        self.uploading_bytes += data.len() as u64;
         Some(SealedChunk { index, data })
     }
 
     pub(super) fn chunk_uploaded(&mut self, index: u32, chunk: ChunkRef) {
+        self.uploading_bytes -= u64::from(chunk.length);
         self.chunks[index as usize] = DirtyChunk::Uploaded(Arc::new(chunk));
         self.uploads_in_flight -= 1;
     }

@@ -197,12 +197,7 @@ impl CommitBatch {
         if let Err(error) = &response
             && error.code() == ErrorCode::SessionExpired
         {
-            let resubmit = Box::pin(resubmit::resubmit(
-                state,
-                &prepared.uploads,
-                &mut commit,
-                error,
-            ));
+            let resubmit = Box::pin(resubmit::resubmit(state, &mut commit, error));
             response = tokio::select! {
                 biased;
                 response = resubmit => response,
@@ -250,8 +245,8 @@ pub(super) async fn upload_begun(
     // The last chunk is uploaded on this task, so that a small file needs no other.
     if let Some(chunk) = last_chunk {
         let index = chunk.index;
-        let request = state.lock().placement_request(&uploads);
-        if let Some(result) = uploads.upload(chunk, request).await {
+        let subvolume = state.lock().subvolume();
+        if let Some(result) = uploads.upload(chunk, subvolume).await {
             state.finish_upload(&uploads, index, result);
         }
     }

@@ -9,7 +9,7 @@ use crate::{
     budget::ClientMemory,
     meta_client::MetaClient,
     read::{ChunkLocator, ChunkReader, ReadAhead, ReadAheadPool},
-    write::{ChunkWriter, QuotaCache},
+    write::ChunkWriter,
 };
 
 /// The memory budget, and the open files that use it. Clones are shared, also between clients.
@@ -40,7 +40,6 @@ pub(crate) struct FileContext {
     locator: Arc<ChunkLocator>,
     readers: Arc<ReadAheadPool>,
     writer: ChunkWriter,
-    quotas: QuotaCache,
     /// The tasks that save the data of failed files. Empty if the client drops such data.
     salvages: OnceLock<TaskTracker>,
 }
@@ -56,7 +55,6 @@ impl FileContext {
     ) -> Arc<Self> {
         Arc::new(Self {
             readers: ReadAheadPool::start(meta.clone(), reader, shared.memory.clone()),
-            quotas: QuotaCache::new(meta.clone()),
             meta,
             shared,
             locator,
@@ -87,10 +85,6 @@ impl FileContext {
 
     pub(crate) fn writer(&self) -> &ChunkWriter {
         &self.writer
-    }
-
-    pub(super) fn quotas(&self) -> &QuotaCache {
-        &self.quotas
     }
 
     pub(crate) fn enable_salvage(&self) {

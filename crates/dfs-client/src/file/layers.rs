@@ -29,7 +29,7 @@ use crate::{
     Error,
     reservation::Reservation,
     session::{LockLoss, LockLossCursor, LostLocks, Session},
-    write::{Committed, FileGrowth, PlacementRequest},
+    write::Committed,
 };
 
 /// The result of a commit.
@@ -217,9 +217,9 @@ impl<F: Clone> FileLayers<F> {
     }
 
     fn fail(&mut self, error: Error) {
-        // A full cluster has no room for the data, and `QuotaFull` is the result of a write.
+        // A full cluster has no room for the data, and `SpaceRefused` is the result of a write.
         let is_salvaged =
-            error.code() != ErrorCode::NoSpace && !matches!(error, Error::QuotaFull { .. });
+            error.code() != ErrorCode::NoSpace && !matches!(error, Error::SpaceRefused(_));
         let first = self.failure.take().unwrap_or(error);
         if is_salvaged {
             self.salvage_writes();
@@ -286,8 +286,13 @@ impl<F: Clone> FileLayers<F> {
         if self.transactions().next().is_none() {
             self.is_overtaken = false;
         }
-        self.dirty
-            .get_or_insert_with(|| Transaction::new(context, self.session.clone(), self.attr.ino))
+        self.dirty.get_or_insert_with(|| {
+            let transaction = Transaction::new(context, self.session.clone(), self.attr.ino);
+            if self.log != LogState::Unlogged {
+                transaction.uploads().wait_for_space();
+            }
+            transaction
+        })
     }
 
     /// Returns whether a commit must precede a change of the bytes before the offset `reach`. The
@@ -306,6 +311,24 @@ impl<F: Clone> FileLayers<F> {
             .is_some_and(|dirty| dirty.changes.is_oversized())
     }
 
+    pub(super) fn has_appends(&self) -> bool {
+        self.transactions()
+            .any(|transaction| transaction.changes.append_start(0).is_some())
+    }
+
+    /// Returns whether the file is clean, and `layout` has its first byte in another chunk or nowhere.
+    pub(super) fn is_rewritten_by(&self, layout: &Layout) -> bool {
+        if self.is_dirty() || self.attr.size == 0 || layout.start > 0 {
+            return false;
+        }
+        let (Location::Stored(known, _), _) = self.locate(0) else {
+            return false;
+        };
+        let first = layout.extents.first();
+        let chunk = first.and_then(|extent| layout.chunks.get(extent.data.chunk as usize));
+        chunk.is_none_or(|chunk| chunk.id != known.id)
+    }
+
     pub(super) fn has_capacity_for(&self, length: usize) -> bool {
         let dirty = self.dirty.as_ref();
         dirty.is_some_and(|dirty| dirty.changes.has_capacity_for(length))
@@ -317,50 +340,58 @@ impl<F: Clone> FileLayers<F> {
             .sum()
     }
 
-    /// Returns the placement request for a chunk of `uploads`. Its `additional_bytes` assume that
-    /// the changes overwrite all existing data, so that it never fails where the commit would not.
-    pub(super) fn placement_request(&self, uploads: &Arc<UploadGroup>) -> PlacementRequest {
-        let mut additional_bytes = 0;
-        // The leader may or may not have applied a lower transaction when it checks the quota.
-        let mut base_bytes = self.attr.allocated_bytes;
-        for transaction in self.transactions() {
-            if Arc::ptr_eq(transaction.uploads(), uploads) {
-                additional_bytes = transaction.allocated_bytes_min().saturating_sub(base_bytes);
-            }
-            base_bytes = base_bytes.saturating_add(transaction.changes.dirty_bytes());
-        }
-        PlacementRequest {
-            subvolume: self.attr.subvolume,
-            additional_bytes,
-        }
+    pub(super) fn subvolume(&self) -> SubvolumeId {
+        self.attr.subvolume
     }
 
-    /// Describes a write that adds `written_bytes` beyond the end, unless no quota can reject it.
-    pub(super) fn growth(&self, written_bytes: u64) -> Option<FileGrowth> {
-        // The leader may or may not have applied the commit in progress when it reports the usage.
-        let committing = self.committing.as_ref();
-        let is_unknown = committing.is_some_and(|(lower, _)| lower.changes.may_free_space());
-        if self.attr.subvolume == SubvolumeId::NONE || written_bytes == 0 || is_unknown {
-            return None;
-        }
-        let lower_bytes = committing.map_or(0, |(lower, _)| lower.changes.dirty_bytes());
-        let base_bytes = self.attr.allocated_bytes.saturating_add(lower_bytes);
-        let pending = self.pending_inode.as_ref();
-        Some(FileGrowth {
-            subvolume: self.attr.subvolume,
-            existing_inode: pending.map_or(self.attr.ino, |pending| pending.inode().parent),
-            written_bytes,
-            additional_bytes: self.dirty.as_ref().map_or(written_bytes, |dirty| {
-                dirty.additional_bytes_min(base_bytes, written_bytes)
-            }),
-        })
+    /// Returns whether no upload and no commit is in flight.
+    pub(super) fn is_settled(&self) -> bool {
+        self.committing.is_none() && self.uploads_in_flight() == 0
     }
 
-    /// Handles a write that the quota has rejected. A new or rewritten file fails, so that it is
-    /// not published in part. Any other keeps its earlier writes.
+    /// Returns how many bytes of `range` are not known to hold data. A quota applies only within a
+    /// subvolume, so this is 0 elsewhere.
+    pub(super) fn unallocated_bytes(&self, range: Range<u64>) -> u64 {
+        if self.attr.subvolume == SubvolumeId::NONE {
+            return 0;
+        }
+        let size = self.size();
+        let mut bytes = range.end.saturating_sub(size.max(range.start));
+        let mut at = range.start;
+        while at < range.end.min(size) {
+            let (location, length) = self.locate(at);
+            let length = length.min(range.end - at);
+            let may_be_hole = match location {
+                Location::Hole => true,
+                Location::Unknown => self.attr.allocated_bytes < self.attr.size,
+                _ => false,
+            };
+            bytes += if may_be_hole { length } else { 0 };
+            at += length;
+        }
+        bytes
+    }
+
+    /// Returns the quota that has yet to be charged if `added_bytes` are put where the file has no data.
+    pub(super) fn missing_quota(&self, added_bytes: u64) -> u64 {
+        let Some(dirty) = self.dirty.as_ref().filter(|_| added_bytes > 0) else {
+            return added_bytes;
+        };
+        let mut base = self.attr.clone();
+        if let Some((lower, _)) = &self.committing {
+            lower.apply_to(&mut base);
+        }
+        dirty.missing_quota(&base, added_bytes)
+    }
+
+    /// Handles a write for which there is no space. A new or rewritten file fails, so that it is not
+    /// published in part. Any other keeps its earlier writes, and so does one that counts as closed.
     pub(super) fn reject_write(&mut self, error: &Error) {
         let dirty = self.dirty.as_ref();
         let is_new = self.pending_inode.is_some() && self.committing.is_none();
+        if self.is_logged() {
+            return;
+        }
         if is_new || dirty.is_some_and(|dirty| dirty.changes.replaces_content()) {
             self.fail(error.clone());
         }
@@ -520,7 +551,7 @@ impl<F: Clone> FileLayers<F> {
             return;
         };
         match result {
-            Ok(chunk) => transaction.changes.chunk_uploaded(index, chunk),
+            Ok(chunk) => transaction.chunk_uploaded(index, chunk),
             Err(error) => self.fail(error.context(format!("write inode {}", self.attr.ino))),
         }
     }
@@ -623,6 +654,9 @@ impl<F: Clone> FileLayers<F> {
     pub(super) fn enter_log(&mut self, bytes: u64) {
         self.log = LogState::Waiting { bytes };
         self.attr.nlink = 1;
+        if let Some(dirty) = &self.dirty {
+            dirty.uploads().wait_for_space();
+        }
         if let Some(pending) = &mut self.pending_inode {
             pending.log_name();
         }
@@ -713,6 +747,7 @@ impl<F: Clone> FileLayers<F> {
                 return Err(error);
             }
         };
+        transaction.committed();
         let changes_content = commit.create.is_some() || commit.replace || !commit.edits.is_empty();
         let intervened = attr.data_version != self.attr.data_version + u64::from(changes_content);
         if intervened {

@@ -78,14 +78,18 @@ impl LoggedCommit {
 
     /// Stores the chunks again if the session that has pinned them has expired.
     pub(crate) async fn revive(&mut self) {
+        if (self.prepared.as_ref()).is_ok_and(|(_, uploads)| uploads.session().is_lost()) {
+            self.store_again().await;
+        }
+    }
+
+    /// Replaces the chunks with copies in the current session, on nodes that the leader chooses now.
+    pub(crate) async fn store_again(&mut self) {
         let Ok((commit, uploads)) = &mut self.prepared else {
             return;
         };
-        if !uploads.session().is_lost() {
-            return;
-        }
-        let request = self.file.layers().placement_request(uploads);
-        match resubmit::store_again(self.file.state().context(), commit, request).await {
+        let subvolume = self.file.layers().subvolume();
+        match resubmit::store_again(self.file.state().context(), commit, subvolume).await {
             Ok(copies) => {
                 self.file.layers().continue_in(copies.session().clone());
                 *uploads = copies;

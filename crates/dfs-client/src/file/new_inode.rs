@@ -10,16 +10,30 @@ use dfs_types::{
     xattr,
 };
 
-use crate::{XattrMode, reservation::Reservation, session::Session};
+use crate::{
+    XattrMode,
+    reservation::Reservation,
+    session::{Session, SpaceCharge},
+};
 
 pub(super) struct PendingInode {
     inode: NewInode,
     reservation: Option<Reservation>,
+    /// Its share of the inode quota. Empty for a file that was opened without a name.
+    charge: SpaceCharge,
 }
 
 impl PendingInode {
-    pub(super) fn new(inode: NewInode, reservation: Option<Reservation>) -> Self {
-        Self { inode, reservation }
+    pub(super) fn new(
+        inode: NewInode,
+        reservation: Option<Reservation>,
+        charge: SpaceCharge,
+    ) -> Self {
+        Self {
+            inode,
+            reservation,
+            charge,
+        }
     }
 
     pub(super) fn inode(&self) -> &NewInode {
@@ -110,7 +124,8 @@ impl PendingInode {
     }
 
     /// Records that the inode exists, which has ended the reservation.
-    pub(super) fn created(self) {
+    pub(super) fn created(mut self) {
+        self.charge.consume_all();
         if let Some(reservation) = self.reservation {
             reservation.end();
         }

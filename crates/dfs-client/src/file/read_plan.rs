@@ -121,6 +121,15 @@ pub(super) async fn fetch_layout(
     state: &OpenFileState,
     request: LayoutRequest,
 ) -> Result<u64, Error> {
+    fetch_layout_if(state, request, std::future::ready(true)).await
+}
+
+/// See [`ClusterFile::refresh_if`](super::ClusterFile::refresh_if).
+pub(super) async fn fetch_layout_if(
+    state: &OpenFileState,
+    request: LayoutRequest,
+    adopts_rewrite: impl Future<Output = bool>,
+) -> Result<u64, Error> {
     let requested_at = state.lock().data_version();
     let (offset, needed, unless_version) = match request {
         LayoutRequest::Revalidate => (0, 0..0, Some(requested_at)),
@@ -132,6 +141,11 @@ pub(super) async fn fetch_layout(
         .layout_page(state.ino(), offset, PAGE_EXTENTS, unless_version)
         .await?;
     let end = page.layout.as_ref().map_or(u64::MAX, |layout| layout.end);
+    let is_rewrite =
+        (page.layout.as_ref()).is_some_and(|layout| state.lock().is_rewritten_by(layout));
+    if is_rewrite && !adopts_rewrite.await {
+        return Ok(end);
+    }
     let install = async {
         loop {
             let changed = state.changed();

@@ -52,6 +52,14 @@ impl FileRegistry {
         self.buffering.lock().remove(&serial);
     }
 
+    /// Starts the upload of all partly filled buffers.
+    pub(super) fn upload_all(&self) {
+        let files = std::mem::take(&mut *self.buffering.lock());
+        for file in files.values().filter_map(Weak::upgrade) {
+            file.upload_buffers();
+        }
+    }
+
     /// Waits until a writer may allocate. Starts the upload of partly filled buffers, those of the
     /// oldest files first, so that idle files cannot hold the budget forever.
     pub(super) async fn wait_for_memory(&self, memory: &ClientMemory) {

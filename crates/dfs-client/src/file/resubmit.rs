@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_types::{
-    ChunkRef, ErrorCode,
+    ChunkRef, ErrorCode, SubvolumeId,
     commit::{CommitPrecondition, Edit, FileCommit, NewLink},
 };
 
@@ -21,7 +21,7 @@ use super::{
 use crate::{
     Error,
     meta_client::Retry,
-    write::{Committed, PlacementRequest, send_commits},
+    write::{Committed, send_commits},
 };
 
 /// Pause before a step that has missed its deadline is repeated.
@@ -38,7 +38,6 @@ enum EarlierAttempts {
 /// what was sent.
 pub(super) async fn resubmit(
     state: &OpenFileState,
-    uploads: &Arc<UploadGroup>,
     commit: &mut FileCommit,
     expiry: &Error,
 ) -> Result<Committed, Error> {
@@ -52,7 +51,7 @@ pub(super) async fn resubmit(
             true => EarlierAttempts::MaybeApplied,
             false => EarlierAttempts::NotApplied,
         };
-        let error = match resubmit_once(state, uploads, commit, earlier).await {
+        let error = match resubmit_once(state, commit, earlier).await {
             Ok(committed) => return Ok(committed),
             Err(error) => error,
         };
@@ -73,19 +72,18 @@ pub(super) async fn resubmit(
 
 async fn resubmit_once(
     state: &OpenFileState,
-    uploads: &Arc<UploadGroup>,
     commit: &mut FileCommit,
     earlier: EarlierAttempts,
 ) -> Result<Committed, Error> {
     let lost = Error::WritesLost { ino: state.ino() };
-    let (base_version, request) = {
+    let (base_version, subvolume) = {
         let layers = state.lock_checked()?;
-        (layers.base_version(), layers.placement_request(uploads))
+        (layers.base_version(), layers.subvolume())
     };
     if !guard_against_conflicts(commit, base_version, earlier) {
         return Err(lost);
     }
-    let copies = match store_again(state.context(), commit, request).await {
+    let copies = match store_again(state.context(), commit, subvolume).await {
         Err(Error::ChunkLost { .. } | Error::CapabilityRejected { .. }) => return Err(lost),
         result => result?,
     };
@@ -134,20 +132,21 @@ fn guard_against_conflicts(
 }
 
 /// Stores the chunks of `commit` again in the current session, and makes `commit` refer to the
-/// copies. Waits through an outage of any length.
+/// copies. Waits through an outage of any length, and for space.
 ///
 /// # Errors
-/// A chunk has been deleted, or the cluster has no space for its copy.
+/// A chunk has been deleted.
 pub(super) async fn store_again(
     context: &Arc<FileContext>,
     commit: &mut FileCommit,
-    request: PlacementRequest,
+    subvolume: SubvolumeId,
 ) -> Result<Arc<UploadGroup>, Error> {
     let session = retry_forever(context, || context.meta().session()).await?;
     let uploads = UploadGroup::new(context, session, commit.ino);
+    uploads.wait_for_space();
     for (index, chunk) in (0..).zip(&mut commit.chunks) {
         let data = retry_forever(context, || read_chunk(context, chunk)).await?;
-        let stored = uploads.upload(SealedChunk { index, data }, request).await;
+        let stored = uploads.upload(SealedChunk { index, data }, subvolume).await;
         *chunk = stored.ok_or(Error::ChangesDiscarded { ino: commit.ino })??;
     }
     uploads.set_cleanup(Cleanup::None);

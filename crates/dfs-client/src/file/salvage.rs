@@ -25,7 +25,7 @@ use crate::{
     Error,
     meta_client::{Retry, Route},
     range_map::RangeMap,
-    write::{PlacementRequest, new_staging_inode, send_commits},
+    write::{new_staging_inode, send_commits},
 };
 
 /// Maximum number of extents of one commit. A much larger one would be staged, which needs free quota.
@@ -257,11 +257,8 @@ impl SalvagedWrites {
                 }
             }
         };
-        let request = PlacementRequest {
-            subvolume: self.attr.subvolume,
-            additional_bytes: 0,
-        };
-        let stored = copies.upload(SealedChunk { index, data }, request).await;
+        let chunk = SealedChunk { index, data };
+        let stored = copies.upload(chunk, self.attr.subvolume).await;
         let stored = stored.ok_or(Error::ChangesDiscarded { ino: self.attr.ino })??;
         Ok(Some((stored, copies)))
     }

@@ -1,9 +1,15 @@
 //! Everything that one commit of a file will contain, and the uploads that belong to it.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use dfs_types::{
-    Attr, ChunkRef, InodeId, SetAttr, SetTime, Timestamp, UploadId,
+    Attr, ChunkRef, InodeId, SetAttr, SetTime, SubvolumeId, Timestamp, UploadId,
     commit::{FileCommit, NewInode},
     id::Pin,
 };
@@ -14,7 +20,21 @@ use super::{
     changes::{Changes, SealedChunk},
     context::FileContext,
 };
-use crate::{Error, PinGuard, meta_client::Retry, session::Session, write::PlacementRequest};
+use crate::{
+    Error, PinGuard,
+    meta_client::Retry,
+    session::{Session, SpaceCharge},
+    write::CHUNK_OVERHEAD_BYTES,
+};
+
+/// The space that is set aside for changes of a file's content.
+#[derive(Default)]
+pub(super) struct ContentCharges {
+    /// For the data that is not stored yet.
+    pub(super) storage: SpaceCharge,
+    /// For the growth of the file, until its commit.
+    pub(super) quota: SpaceCharge,
+}
 
 /// The changes for one commit. Dropping it cancels its uploads. `F` is an open staging inode.
 pub(super) struct Transaction<F> {
@@ -27,8 +47,9 @@ pub(super) struct Transaction<F> {
     staging: BTreeMap<InodeId, F>,
     /// Bytes of the staging inodes that are holes.
     staged_hole_bytes: u64,
-    /// Bytes of data that were added beyond the end of the file.
+    /// Bytes of data that were put where the file was not known to have any.
     grown_bytes: u64,
+    charges: ContentCharges,
     uploads: Arc<UploadGroup>,
 }
 
@@ -44,6 +65,7 @@ impl<F> Transaction<F> {
             staging: BTreeMap::new(),
             staged_hole_bytes: 0,
             grown_bytes: 0,
+            charges: ContentCharges::default(),
             uploads: UploadGroup::new(context, session, ino),
         }
     }
@@ -79,27 +101,46 @@ impl<F> Transaction<F> {
         self.staging.insert(attr.ino, staging);
     }
 
-    /// Returns a lower bound of the bytes of the file that are not holes after the commit.
-    pub(super) fn allocated_bytes_min(&self) -> u64 {
-        self.changes
-            .dirty_bytes()
-            .saturating_sub(self.staged_hole_bytes)
+    /// Returns the quota that the transaction has yet to be charged if `added_bytes` more are put where
+    /// the file has no data. `base` describes the content below.
+    pub(super) fn missing_quota(&self, base: &Attr, added_bytes: u64) -> u64 {
+        // Both are upper bounds of the growth. The first one credits what has been cut off or replaced,
+        // and the second one is exact for a rewrite within a sparse file.
+        let allocated = self
+            .changes
+            .allocated_bytes(base.size, base.allocated_bytes);
+        let by_size = (allocated.saturating_sub(self.staged_hole_bytes) + added_bytes)
+            .saturating_sub(base.allocated_bytes);
+        let by_writes = self.grown_bytes.saturating_add(added_bytes);
+        by_size
+            .min(by_writes)
+            .saturating_sub(self.charges.quota.amount())
     }
 
-    /// Records that `bytes` of data have been added beyond the end of the file.
-    pub(super) fn record_growth(&mut self, bytes: u64) {
-        self.grown_bytes = self.grown_bytes.saturating_add(bytes);
+    /// Takes over the `charges` for a change that has just been made, and that has put `added_bytes`
+    /// where the file had no data.
+    pub(super) fn add_charges(&mut self, charges: ContentCharges, added_bytes: u64) {
+        self.grown_bytes = self.grown_bytes.saturating_add(added_bytes);
+        self.charges.quota.merge(charges.quota);
+        self.charges.storage.merge(charges.storage);
+        // A write is charged as if it began a chunk, but most extend or overwrite the buffer.
+        self.charges
+            .storage
+            .shrink_to(self.changes.unstored_bytes());
     }
 
-    /// Returns a lower bound of the space that the commit needs if `added_bytes` more are added
-    /// beyond the end. The content below has `base_bytes` that are not holes.
-    pub(super) fn additional_bytes_min(&self, base_bytes: u64, added_bytes: u64) -> u64 {
-        if self.changes.may_free_space() {
-            let allocated = self.allocated_bytes_min().saturating_add(added_bytes);
-            allocated.saturating_sub(base_bytes)
-        } else {
-            self.grown_bytes.saturating_add(added_bytes)
-        }
+    pub(super) fn chunk_uploaded(&mut self, index: u32, chunk: ChunkRef) {
+        let bytes = u64::from(chunk.length) + CHUNK_OVERHEAD_BYTES;
+        self.changes.chunk_uploaded(index, chunk);
+        self.charges.storage.consume(bytes);
+        self.charges
+            .storage
+            .shrink_to(self.changes.unstored_bytes());
+    }
+
+    /// Ends a transaction whose commit has been applied.
+    pub(super) fn committed(mut self) {
+        self.charges.quota.consume_all();
     }
 
     pub(super) fn staging_file(&self, ino: InodeId) -> Option<&F> {
@@ -163,6 +204,7 @@ pub(super) struct UploadGroup {
     upload_id: UploadId,
     cancel: CancellationToken,
     cleanup: Mutex<Cleanup>,
+    waits_for_space: AtomicBool,
     _pin: PinGuard,
 }
 
@@ -179,6 +221,7 @@ impl UploadGroup {
             upload_id,
             cancel: CancellationToken::new(),
             cleanup: Mutex::new(Cleanup::None),
+            waits_for_space: AtomicBool::new(false),
             _pin: context.meta().sessions().pin(Pin::Upload(upload_id)),
         })
     }
@@ -201,6 +244,12 @@ impl UploadGroup {
         *self.cleanup.lock() = cleanup;
     }
 
+    /// Makes the uploads treat a lack of space like an outage. A grant does not rule that out, because
+    /// a node can fail or the session can expire, and the file may already count as closed.
+    pub(super) fn wait_for_space(&self) {
+        self.waits_for_space.store(true, Ordering::Relaxed);
+    }
+
     /// Completes when the transaction has been dropped.
     pub(super) async fn cancelled(&self) {
         self.cancel.cancelled().await;
@@ -210,16 +259,28 @@ impl UploadGroup {
     pub(super) async fn upload(
         &self,
         chunk: SealedChunk,
-        request: PlacementRequest,
+        subvolume: SubvolumeId,
     ) -> Option<Result<ChunkRef, Error>> {
         self.set_cleanup(Cleanup::Abandon);
-        let upload = self.context.writer().store(
-            Retry::Forever,
-            request,
-            self.upload_id,
-            chunk.index.into(),
-            &chunk.data,
-        );
+        let retry = Retry::Forever;
+        let index = chunk.index.into();
+        let upload = async {
+            loop {
+                let writer = self.context.writer();
+                let stored = writer.store(retry, subvolume, self.upload_id, index, &chunk.data);
+                match stored.await {
+                    Err(error)
+                        if error.is_lack_of_space()
+                            && self.waits_for_space.load(Ordering::Relaxed) =>
+                    {
+                        if !self.context.meta().wait_for_space(&error).await {
+                            return Err(error);
+                        }
+                    }
+                    result => return result,
+                }
+            }
+        };
         self.cancel.run_until_cancelled(upload).await
     }
 }

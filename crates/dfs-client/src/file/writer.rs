@@ -3,19 +3,28 @@
 //! A write is copied into a chunk buffer of the dirty layer. A buffer that is full, or whose memory
 //! another writer needs, is uploaded in the background. That write-back only stores chunks: no other
 //! client sees them before the commit.
+//!
+//! A change is accepted only once the space for its upload and its commit is set aside, because shells
+//! and many other programs ignore the error of close(2).
 
 use std::sync::Arc;
 
+use dfs_proto::{space::SpacePool, v1::SpaceKind};
 use dfs_rpc::request_id;
+use dfs_types::Attr;
 
 use super::{
     AppendEnd, ClusterFile, CommitMode,
     changes::SealedChunk,
     state::OpenFileState,
-    transaction::{Transaction, UploadGroup},
+    transaction::{ContentCharges, Transaction, UploadGroup},
     write_lock::WriteGuard,
 };
-use crate::{Error, types::check_not_snapshot};
+use crate::{
+    Error,
+    types::check_not_snapshot,
+    write::{CHUNK_OVERHEAD_BYTES, charge_space},
+};
 
 /// A write of up to this many bytes is applied entirely or not at all.
 const ATOMIC_WRITE_BYTES: usize = 1 << 20;
@@ -26,6 +35,118 @@ pub(super) enum WritePosition {
     End(AppendEnd),
 }
 
+/// One atomic step of a change, as far as space and the write-behind log are concerned.
+#[derive(Clone, Copy)]
+enum ContentStep {
+    /// Buffers this many bytes.
+    Write(WritePosition, u64),
+    /// Puts a clone of `length` bytes at `offset`, of which `data_bytes` count towards the quota.
+    Clone {
+        offset: u64,
+        length: u64,
+        data_bytes: u64,
+    },
+    /// Adds no data.
+    Edit,
+}
+
+/// What a step had to wait for without the write lock.
+enum LockOutcome<'a> {
+    Locked(WriteGuard<'a>),
+    /// This much is missing from the grant for the pool.
+    NeedsSpace(SpacePool, u64),
+}
+
+/// The space that is set aside for the next step.
+#[derive(Default)]
+struct StepCharges {
+    charges: ContentCharges,
+    /// Bytes that the step puts where the file has no data.
+    added_bytes: u64,
+}
+
+impl StepCharges {
+    /// Takes what `step` needs from the grants. Returns the first pool that has too little, with the
+    /// amount. The result is valid for as long as the caller holds the write lock.
+    fn try_complete(
+        &mut self,
+        state: &OpenFileState,
+        step: ContentStep,
+    ) -> Option<(SpacePool, u64)> {
+        let layers = state.lock();
+        let (storage_bytes, added_bytes) = match step {
+            ContentStep::Write(position, length) => {
+                let offset = match position {
+                    WritePosition::At(offset) => offset,
+                    WritePosition::End(_) => layers.size(),
+                };
+                let added_bytes = layers.unallocated_bytes(offset..offset + length);
+                (length + CHUNK_OVERHEAD_BYTES, added_bytes)
+            }
+            ContentStep::Clone {
+                offset,
+                length,
+                data_bytes,
+            } => (
+                0,
+                data_bytes.min(layers.unallocated_bytes(offset..offset + length)),
+            ),
+            ContentStep::Edit => return None,
+        };
+        self.added_bytes = added_bytes;
+        let subvolume = layers.subvolume();
+        let quota_bytes = layers.missing_quota(added_bytes);
+        drop(layers);
+        let needs = [
+            (SpaceKind::Bytes, quota_bytes, &mut self.charges.quota),
+            (SpaceKind::Storage, storage_bytes, &mut self.charges.storage),
+        ];
+        for (kind, bytes, charge) in needs {
+            let pool = SpacePool { kind, subvolume };
+            let missing = bytes.saturating_sub(charge.amount());
+            match state.meta().sessions().space().try_charge(pool, missing) {
+                Some(added) => charge.merge(added),
+                None => return Some((pool, missing)),
+            }
+        }
+        None
+    }
+
+    /// Waits for the amount that [`Self::try_complete`] has found missing.
+    async fn wait(
+        &mut self,
+        state: &OpenFileState,
+        pool: SpacePool,
+        amount: u64,
+    ) -> Result<(), Error> {
+        let settled = async {
+            if pool.kind == SpaceKind::Storage {
+                // The leader evicts trash only for data that the storage nodes have, not for grants.
+                state.context().registry().upload_all();
+            }
+            let settled = state.wait_for(|layers| layers.is_settled().then_some(()));
+            state.within_deadline("write", settled).await
+        };
+        let charged = charge_space(state.meta(), pool, amount, settled).await;
+        let added = charged.inspect_err(|error| {
+            if matches!(error, Error::SpaceRefused(_)) {
+                state.lock().reject_write(error);
+                state.notify_changed();
+            }
+        })?;
+        match pool.kind {
+            SpaceKind::Storage => self.charges.storage.merge(added),
+            SpaceKind::Bytes | SpaceKind::Inodes => self.charges.quota.merge(added),
+        }
+        Ok(())
+    }
+
+    /// Hands the charges to the `transaction` in which the step has been made.
+    fn settle(&mut self, transaction: &mut Transaction<ClusterFile>) {
+        transaction.add_charges(std::mem::take(&mut self.charges), self.added_bytes);
+    }
+}
+
 /// The right to make one change of a file's content. It holds the write lock.
 ///
 /// A write is applied in pieces of [`ATOMIC_WRITE_BYTES`]. All waiting for a piece comes before the
@@ -33,6 +154,7 @@ pub(super) enum WritePosition {
 pub(super) struct ContentWriter<'a> {
     file: &'a ClusterFile,
     state: &'a OpenFileState,
+    space: StepCharges,
     _write_guard: WriteGuard<'a>,
 }
 
@@ -46,85 +168,131 @@ impl<'a> ContentWriter<'a> {
         if data.is_empty() {
             return file.state().lock_checked().map(drop);
         }
+        let length = data.len() as u64;
         let reach = match position {
-            WritePosition::At(offset) => file.state().checked_end(offset, data.len() as u64)?,
+            WritePosition::At(offset) => file.state().checked_end(offset, length)?,
             WritePosition::End(_) => 0,
         };
-        let writer = Self::lock(file, reach, Some(data.len() as u64)).await?;
+        let first = ContentStep::Write(position, length.min(ATOMIC_WRITE_BYTES as u64));
+        let mut writer = Self::lock(file, reach, Some(length), first).await?;
         writer.write_pieces(position, data).await
     }
 
-    /// Applies a change of the bytes before the offset `reach` that needs no buffer.
+    /// Applies a change of the bytes before the offset `reach` that adds no data.
     pub(super) async fn edit(
         file: &'a ClusterFile,
         reach: u64,
         apply: impl FnOnce(&mut Transaction<ClusterFile>),
     ) -> Result<(), Error> {
-        let context = file.state().context();
-        let writer = Self::lock(file, reach, None).await?;
-        let mut layers = writer.state.lock_checked()?;
-        writer.state.check_caller()?;
+        let mut writer = Self::lock(file, reach, None, ContentStep::Edit).await?;
+        writer.apply(apply)
+    }
+
+    /// Places the whole content of `staging`, which has the attributes `attr`, at `offset`.
+    pub(super) async fn insert_staged(
+        file: &'a ClusterFile,
+        offset: u64,
+        staging: ClusterFile,
+        attr: &Attr,
+    ) -> Result<(), Error> {
+        let reach = file.state().checked_end(offset, attr.size)?;
+        // The clones in a file without a name count only when it gets one.
+        let has_name = file.attr().nlink > 0;
+        let step = ContentStep::Clone {
+            offset,
+            length: attr.size,
+            data_bytes: if has_name { attr.allocated_bytes } else { 0 },
+        };
+        let mut writer = Self::lock(file, reach, None, step).await?;
+        writer.apply(|transaction| transaction.insert_staged(offset, staging, attr))
+    }
+
+    fn apply(&mut self, apply: impl FnOnce(&mut Transaction<ClusterFile>)) -> Result<(), Error> {
+        let context = self.state.context();
+        let mut layers = self.state.lock_checked()?;
+        self.state.check_caller()?;
         let transaction = layers.dirty(context);
         transaction.touch(context.meta().clock().now());
         apply(transaction);
+        self.space.settle(transaction);
         Ok(())
     }
 
-    /// Takes the write lock for a change of the bytes before the offset `reach`. A write passes the
-    /// number of its bytes.
+    /// Takes the write lock for a change of the bytes before the offset `reach`, and the space for its
+    /// `first` step. A write passes the number of its bytes.
     ///
-    /// The change may have to wait for a commit, or for the write-behind log. Both take the write lock
-    /// themselves, so it is released meanwhile, and the conditions are checked again afterwards.
+    /// The change may have to wait for a commit, or for the write-behind log, also when it waits for
+    /// space. Both take the write lock themselves, so it is released meanwhile, and the conditions are
+    /// checked again afterwards.
     async fn lock(
         file: &'a ClusterFile,
         reach: u64,
         written_bytes: Option<u64>,
+        first: ContentStep,
     ) -> Result<Self, Error> {
         let state = file.state();
         check_not_snapshot(state.ino())?;
-        let lock = async {
-            loop {
-                let guard = file.write_lock().lock().await;
-                if state.lock_checked()?.must_commit_before(reach) {
-                    drop(guard);
-                    Box::pin(file.commit(CommitMode::Background)).await?;
-                    continue;
-                }
-                let reserve = |bytes| state.meta().log().reserve(bytes);
-                if !state.lock().admit_change(written_bytes, reserve) {
+        let mut space = StepCharges::default();
+        loop {
+            let lock = async {
+                loop {
+                    let guard = file.write_lock().lock().await;
+                    if state.lock_checked()?.must_commit_before(reach) {
+                        drop(guard);
+                        Box::pin(file.commit(CommitMode::Background)).await?;
+                        continue;
+                    }
+                    // First, because the grants end with the session.
+                    state.ensure_session().await?;
+                    if let Some((pool, amount)) = space.try_complete(state, first) {
+                        return Ok(LockOutcome::NeedsSpace(pool, amount));
+                    }
+                    let reserve = |bytes| state.meta().log().reserve(bytes);
+                    if state.lock().admit_change(written_bytes, reserve) {
+                        return Ok(LockOutcome::Locked(guard));
+                    }
                     drop(guard);
                     state.meta().drain_log().await?;
-                    continue;
                 }
-                state.ensure_session().await?;
-                return Ok(guard);
+            };
+            match state.within_deadline("write", lock).await? {
+                LockOutcome::Locked(guard) => {
+                    return Ok(Self {
+                        file,
+                        state,
+                        space,
+                        _write_guard: guard,
+                    });
+                }
+                LockOutcome::NeedsSpace(pool, amount) => {
+                    Box::pin(space.wait(state, pool, amount)).await?;
+                }
             }
-        };
-        Ok(Self {
-            file,
-            state,
-            _write_guard: state.within_deadline("write", lock).await?,
-        })
+        }
     }
 
-    async fn write_pieces(&self, mut position: WritePosition, data: &[u8]) -> Result<(), Error> {
+    async fn write_pieces(
+        &mut self,
+        mut position: WritePosition,
+        data: &[u8],
+    ) -> Result<(), Error> {
         if let WritePosition::End(_) = position {
             self.state
                 .checked_end(self.file.size(), data.len() as u64)?;
         }
-        for piece in data.chunks(ATOMIC_WRITE_BYTES) {
+        for (index, piece) in data.chunks(ATOMIC_WRITE_BYTES).enumerate() {
+            // A write of several pieces is too large for the log, so the log does not need this file's
+            // write lock while the write waits for space.
+            let step = ContentStep::Write(position, piece.len() as u64);
+            while index > 0
+                && let Some((pool, amount)) = self.space.try_complete(self.state, step)
+            {
+                Box::pin(self.space.wait(self.state, pool, amount)).await?;
+            }
             self.state
                 .within_deadline("write", self.wait_for_capacity(piece.len()))
                 .await?;
-            let added_bytes = match position {
-                WritePosition::At(offset) => {
-                    let end = offset + piece.len() as u64;
-                    end.saturating_sub(self.file.size().max(offset))
-                }
-                WritePosition::End(_) => piece.len() as u64,
-            };
-            check_quota(self.state, added_bytes).await?;
-            self.buffer(position, piece, added_bytes)?;
+            self.buffer(position, piece)?;
             if let WritePosition::At(offset) = &mut position {
                 *offset += piece.len() as u64;
             }
@@ -155,19 +323,18 @@ impl<'a> ContentWriter<'a> {
         Ok(())
     }
 
-    /// Buffers `data`, of which `added_bytes` lie beyond the end of the file.
-    fn buffer(&self, position: WritePosition, data: &[u8], added_bytes: u64) -> Result<(), Error> {
+    fn buffer(&mut self, position: WritePosition, data: &[u8]) -> Result<(), Error> {
         let context = self.state.context();
         let mut layers = self.state.lock_checked()?;
         self.state.check_caller()?;
         let allocates = !layers.has_capacity_for(data.len());
         let transaction = layers.dirty(context);
         transaction.touch(context.meta().clock().now());
-        transaction.record_growth(added_bytes);
         let filled = match position {
             WritePosition::At(offset) => transaction.changes.write(offset, data),
             WritePosition::End(_) => transaction.changes.append(data),
         };
+        self.space.settle(transaction);
         let uploads = transaction.uploads().clone();
         drop(layers);
         if allocates {
@@ -182,27 +349,15 @@ impl<'a> ContentWriter<'a> {
     }
 }
 
-/// Rejects a change that adds `added_bytes` of data beyond the end, if it exceeds the quota.
-pub(super) async fn check_quota(state: &OpenFileState, added_bytes: u64) -> Result<(), Error> {
-    let Some(growth) = state.lock().growth(added_bytes) else {
-        return Ok(());
-    };
-    let quotas = state.context().quotas();
-    quotas.admit(growth).await.inspect_err(|error| {
-        state.lock().reject_write(error);
-        state.notify_changed();
-    })
-}
-
 /// Uploads `chunk` in the background.
 pub(super) fn start_write_back(file: &ClusterFile, uploads: Arc<UploadGroup>, chunk: SealedChunk) {
     let state = file.state();
-    let request = state.lock().placement_request(&uploads);
+    let subvolume = state.lock().subvolume();
     // The task must not keep the file open: dropping the file cancels the upload.
     let file = file.downgrade();
     let upload = async move {
         let index = chunk.index;
-        if let Some(result) = uploads.upload(chunk, request).await
+        if let Some(result) = uploads.upload(chunk, subvolume).await
             && let Some(inner) = file.upgrade()
         {
             inner.state.finish_upload(&uploads, index, result);

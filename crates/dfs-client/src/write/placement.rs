@@ -1,8 +1,6 @@
 //! Placements for new chunks, prefetched in batches so that a small file needs no allocation RPC.
 //!
-//! Each subvolume has its own batch, because it has its own replica count and quota. A cached
-//! placement serves only a file that fitted into the quota when it was fetched. For any other file
-//! the leader decides again, so an outdated cache never causes `QuotaExceeded`.
+//! Each subvolume has its own batch, because it has its own replica count.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -37,15 +35,6 @@ const BATCH_MAX: u32 = 64;
 /// Maximum number of subvolumes whose placements are cached.
 const SUBVOLUMES_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
 
-/// The properties of a file that determine whether and where its next chunk may be stored.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PlacementRequest {
-    pub(crate) subvolume: SubvolumeId,
-    /// The least number of bytes by which the commit of the file will increase the usage of the
-    /// subvolume.
-    pub(crate) additional_bytes: u64,
-}
-
 /// The placements of all subvolumes that were written to recently.
 pub(crate) struct PlacementCache {
     meta: Arc<MetaClient>,
@@ -65,11 +54,9 @@ impl PlacementCache {
     /// Returns a placement for one large chunk or one batch of small chunks.
     ///
     /// # Errors
-    /// The cluster is out of space, the file exceeds the quota, or there are too few nodes until the
-    /// deadline.
-    pub(crate) async fn take(&self, request: PlacementRequest) -> Result<Placement, Error> {
-        let placements = self.placements_of(request.subvolume);
-        placements.take(request.additional_bytes).await
+    /// The cluster is out of space, or there are too few nodes until the deadline.
+    pub(crate) async fn take(&self, subvolume: SubvolumeId) -> Result<Placement, Error> {
+        self.placements_of(subvolume).take().await
     }
 
     fn placements_of(&self, subvolume: SubvolumeId) -> Arc<SubvolumePlacements> {
@@ -105,9 +92,8 @@ struct CachedPlacement {
 }
 
 impl PlacementQueue {
-    /// Takes a placement that is still valid, allows `additional_bytes` and contains none of the
-    /// nodes in `avoid`.
-    fn take(&mut self, avoid: &[NodeId], additional_bytes: u64) -> Option<Placement> {
+    /// Takes a placement that is still valid and contains none of the nodes in `avoid`.
+    fn take(&mut self, avoid: &[NodeId]) -> Option<Placement> {
         let now = Instant::now();
         let previous_len = self.ready.len();
         self.ready.retain(|ready| ready.expires_at > now);
@@ -116,8 +102,7 @@ impl PlacementQueue {
             self.batch_size = (self.batch_size / 2).max(BATCH_MIN);
         }
         let index = self.ready.iter().position(|ready: &CachedPlacement| {
-            additional_bytes <= ready.placement.quota_remaining_bytes
-                && !ready.placement.nodes().any(|node| avoid.contains(&node))
+            !ready.placement.nodes().any(|node| avoid.contains(&node))
         })?;
         self.ready.remove(index).map(|ready| ready.placement)
     }
@@ -143,26 +128,24 @@ impl SubvolumePlacements {
     }
 
     // A separate function, so that the lock is released before the caller looks at the result.
-    fn pop(&self, avoid: &[NodeId], additional_bytes: u64) -> Option<Placement> {
-        self.pool().take(avoid, additional_bytes)
+    fn pop(&self, avoid: &[NodeId]) -> Option<Placement> {
+        self.pool().take(avoid)
     }
 
-    async fn take(self: &Arc<Self>, additional_bytes: u64) -> Result<Placement, Error> {
+    async fn take(self: &Arc<Self>) -> Result<Placement, Error> {
         let avoid = self.nodes.recently_failed();
-        if let Some(placement) = self.pop(&avoid, additional_bytes) {
+        if let Some(placement) = self.pop(&avoid) {
             self.prefetch();
             return Ok(placement);
         }
         let _guard = self.fetch_lock.lock().await;
         // The previous holder of the lock may have fetched enough for this caller too.
-        if let Some(placement) = self.pop(&avoid, additional_bytes) {
+        if let Some(placement) = self.pop(&avoid) {
             return Ok(placement);
         }
         self.pool().ready.clear();
-        self.fetch(&avoid, additional_bytes).await?;
-        let placement_found = self
-            .pop(&avoid, additional_bytes)
-            .or_else(|| self.pop(&[], additional_bytes));
+        self.fetch(&avoid).await?;
+        let placement_found = self.pop(&avoid).or_else(|| self.pop(&[]));
         placement_found.ok_or_else(|| {
             Error::rejected(
                 ErrorCode::NotEnoughNodes,
@@ -185,14 +168,14 @@ impl SubvolumePlacements {
         self.meta.tasks().spawn(async move {
             let _guard = this.fetch_lock.lock().await;
             let avoid = this.nodes.recently_failed();
-            if let Err(error) = this.fetch(&avoid, 0).await {
+            if let Err(error) = this.fetch(&avoid).await {
                 // The next writer that needs a placement retries and reports the error.
                 tracing::debug!(%error, "cannot prefetch placements");
             }
         });
     }
 
-    async fn fetch(&self, avoid: &[NodeId], additional_bytes: u64) -> Result<(), Error> {
+    async fn fetch(&self, avoid: &[NodeId]) -> Result<(), Error> {
         let session = self.meta.session().await?;
         let count = {
             let mut pool = self.pool();
@@ -211,7 +194,7 @@ impl SubvolumePlacements {
             },
             local_host: self.meta.options().local_host.clone().unwrap_or_default(),
             subvolume: self.subvolume.0,
-            additional_bytes,
+            additional_bytes: 0,
         };
         let operation = "allocate storage nodes for new chunks";
         let response = self
@@ -247,7 +230,6 @@ impl SubvolumePlacements {
                 targets: known.cloned().collect(),
                 write_quorum: response.write_quorum,
                 upload_limit: response.upload_limit,
-                quota_remaining_bytes: response.quota_remaining_bytes.unwrap_or(u64::MAX),
             };
             (!placement.targets.is_empty()).then_some(CachedPlacement {
                 placement,
@@ -276,7 +258,6 @@ mod tests {
                 targets: targets.collect(),
                 write_quorum: 1,
                 upload_limit: None,
-                quota_remaining_bytes: 100,
             },
             expires_at: Instant::now() + valid,
         }
@@ -295,15 +276,14 @@ mod tests {
             batch_size: BATCH_MAX,
         };
         assert_eq!(
-            pool.take(&[NodeId(3)], 0)
+            pool.take(&[NodeId(3)])
                 .expect("one placement avoids node 3")
                 .nodes()
                 .collect::<Vec<_>>(),
             [NodeId(1), NodeId(4)]
         );
         assert_eq!(pool.batch_size, BATCH_MAX / 2, "one placement expired");
-        assert!(pool.take(&[NodeId(3)], 0).is_none());
-        assert!(pool.take(&[], 101).is_none(), "the leader must decide");
-        assert!(pool.take(&[], 100).is_some());
+        assert!(pool.take(&[NodeId(3)]).is_none());
+        assert!(pool.take(&[]).is_some());
     }
 }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_proto::{BATCH_CHUNKS_MAX, status::RpcError};
+use dfs_proto::{BATCH_CHUNKS_MAX, space::SpacePool, status::RpcError, v1::SpaceKind};
 use dfs_rpc::AttemptLog;
 use dfs_rpc::{
     backoff::Backoff,
@@ -24,7 +24,7 @@ use dfs_types::{
     ChunkRef, ClusterId, ErrorCode, NodeId, SubvolumeId, UploadId, layout::PACKED_BYTES_LIMIT,
 };
 
-use super::placement::{PlacementCache, PlacementRequest};
+use super::{charge_space, placement::PlacementCache};
 use crate::{
     Error,
     budget::ClientMemory,
@@ -42,12 +42,15 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
 /// Delay between two rounds of attempts, each of which lasts until the deadline.
 const ROUND_DELAY: Duration = Duration::from_millis(250);
 
+/// What a chunk is charged beyond its length, for its header, checksums and index entry.
+pub(crate) const CHUNK_OVERHEAD_BYTES: u64 = 512;
+
 /// Stores the chunks of one client.
 pub(crate) struct ChunkWriter {
     meta: Arc<MetaClient>,
     storage: Arc<StoragePool>,
     sender: Arc<PutSender>,
-    batcher: WriteBatcher<SubvolumeId, SmallPut, BatchReply>,
+    batcher: WriteBatcher<SubvolumeId, PutRequest, BatchReply>,
     memory: Arc<ClientMemory>,
     hash_pool: HashPool,
 }
@@ -97,6 +100,25 @@ impl ChunkWriter {
         }
     }
 
+    /// Like [`Self::store`] until the deadline, for data that has no space charge yet.
+    ///
+    /// # Errors
+    /// [`Error::SpaceRefused`], and those of [`Self::store`].
+    pub(crate) async fn charge_and_store(
+        &self,
+        subvolume: SubvolumeId,
+        upload_id: UploadId,
+        index: u64,
+        data: &Bytes,
+    ) -> Result<ChunkRef, Error> {
+        let kind = SpaceKind::Storage;
+        let pool = SpacePool { kind, subvolume };
+        let bytes = data.len() as u64 + CHUNK_OVERHEAD_BYTES;
+        let mut charge = charge_space(&self.meta, pool, bytes, async { Ok(()) }).await?;
+        let stored = self.store(Retry::UntilDeadline, subvolume, upload_id, index, data);
+        stored.await.inspect(|_| charge.consume_all())
+    }
+
     /// Stores `data` as chunk `index` of `upload_id`. Every attempt uses a new chunk id: the bytes of an
     /// id never change, and after a lost response it is unknown which nodes have them.
     ///
@@ -109,7 +131,7 @@ impl ChunkWriter {
     pub(crate) async fn store(
         &self,
         retry: Retry,
-        request: PlacementRequest,
+        subvolume: SubvolumeId,
         upload_id: UploadId,
         index: u64,
         data: &Bytes,
@@ -117,7 +139,7 @@ impl ChunkWriter {
         let sums = self.hash_pool.checksums(data).await;
         loop {
             match self
-                .store_until_deadline(request, upload_id, index, data, &sums)
+                .store_until_deadline(subvolume, upload_id, index, data, &sums)
                 .await
             {
                 Err(error) if error.is_upload_outage() && self.meta.keeps_retrying(retry) => {
@@ -131,7 +153,7 @@ impl ChunkWriter {
 
     async fn store_until_deadline(
         &self,
-        request: PlacementRequest,
+        subvolume: SubvolumeId,
         upload_id: UploadId,
         index: u64,
         data: &Bytes,
@@ -150,7 +172,7 @@ impl ChunkWriter {
             .stall_timeout(options.deadline.max(attempt_timeout * 2));
         let mut state = ChunkUpload {
             writer: self,
-            request,
+            subvolume,
             backoff: Backoff::new(options.retry),
             attempts_left: options.retry_attempts_max.unwrap_or(u32::MAX).max(1),
             tried: AttemptLog::default(),
@@ -196,19 +218,10 @@ enum UnsentPut {
     NoPrimary(RpcError),
 }
 
-/// A small chunk in a batch.
-struct SmallPut {
-    request: PlacementRequest,
-    put: PutRequest,
-}
-
 /// What a batch did with one of its chunks.
 #[derive(Clone)]
 enum BatchReply {
     Attempted(Result<SentPut, UnsentPut>),
-    /// The file does not fit into the quota that the placement of the batch allows. The chunk must
-    /// join another batch, for which the leader decides again.
-    ExceedsPlacement,
     /// There are too many framed connections. The chunk must be streamed.
     NoConnection,
 }
@@ -233,9 +246,9 @@ impl PutSender {
     /// Takes a placement and chooses its primary.
     async fn place(
         &self,
-        request: PlacementRequest,
+        subvolume: SubvolumeId,
     ) -> Result<(Placement, Arc<StorageNode>), UnsentPut> {
-        let placement = self.placements.take(request).await;
+        let placement = self.placements.take(subvolume).await;
         let placement = placement.map_err(UnsentPut::NoPlacement)?;
         let failed_quorum = |id: &NodeId| {
             let node = self.storage.get(*id);
@@ -257,10 +270,10 @@ impl PutSender {
     async fn stream(
         &self,
         cluster_id: ClusterId,
-        request: PlacementRequest,
+        subvolume: SubvolumeId,
         put: PutRequest,
     ) -> Result<SentPut, UnsentPut> {
-        let (placement, primary) = self.place(request).await?;
+        let (placement, primary) = self.place(subvolume).await?;
         let timeout = self.attempt_timeout(put.data.len());
         let outcome = chunk::put(
             &self.storage,
@@ -281,20 +294,15 @@ impl PutSender {
     async fn send_batch(
         self: Arc<Self>,
         cluster_id: ClusterId,
-        batch: BatchWrites<SmallPut>,
+        subvolume: SubvolumeId,
+        batch: BatchWrites<PutRequest>,
     ) -> Vec<BatchReply> {
         let batch = batch.close();
-        // If the smallest file exceeds the quota then all do, so no file fails because of another.
-        let requests = batch.iter().map(|small| small.request);
-        let request = requests.min_by_key(|request| request.additional_bytes);
-        let (placement, primary) = match self.place(request.expect("not empty")).await {
+        let (placement, primary) = match self.place(subvolume).await {
             Ok(placed) => placed,
             Err(error) => return vec![BatchReply::Attempted(Err(error)); batch.len()],
         };
-        let fits =
-            |small: &SmallPut| small.request.additional_bytes <= placement.quota_remaining_bytes;
-        let fitting = batch.iter().filter(|small| fits(small));
-        let puts: Vec<&PutRequest> = fitting.map(|small| &small.put).collect();
+        let puts: Vec<&PutRequest> = batch.iter().collect();
         let timeout = self.attempt_timeout(puts.iter().map(|put| put.data.len()).sum());
         let nodes = &self.storage;
         let sent = chunk::put_batch(nodes, &primary, &placement, cluster_id, timeout, &puts);
@@ -305,25 +313,21 @@ impl PutSender {
         };
         self.is_sequential
             .store(batch.len() == 1, Ordering::Relaxed);
-        let mut outcomes = outcomes.into_iter();
-        let reply = |small: &SmallPut| {
-            if !fits(small) {
-                return BatchReply::ExceedsPlacement;
-            }
+        let reply = |outcome| {
             BatchReply::Attempted(Ok(SentPut {
                 primary: primary.clone(),
                 quorum: placement.write_quorum,
-                outcome: outcomes.next().expect("one for each chunk that was sent"),
+                outcome,
             }))
         };
-        batch.iter().map(reply).collect()
+        outcomes.into_iter().map(reply).collect()
     }
 }
 
 /// State of storing one chunk.
 struct ChunkUpload<'a> {
     writer: &'a ChunkWriter,
-    request: PlacementRequest,
+    subvolume: SubvolumeId,
     backoff: Backoff,
     attempts_left: u32,
     tried: AttemptLog,
@@ -357,32 +361,26 @@ impl ChunkUpload<'_> {
 
     async fn send(&self, cluster_id: ClusterId, put: PutRequest) -> Result<SentPut, UnsentPut> {
         let sender = &self.writer.sender;
-        if put.data.len() < PACKED_BYTES_LIMIT as usize {
-            loop {
-                match self.send_in_batch(cluster_id, put.clone()).await {
-                    BatchReply::Attempted(result) => return result,
-                    BatchReply::ExceedsPlacement => {}
-                    BatchReply::NoConnection => break,
-                }
-            }
+        if put.data.len() < PACKED_BYTES_LIMIT as usize
+            && let BatchReply::Attempted(result) = self.send_in_batch(cluster_id, put.clone()).await
+        {
+            return result;
         }
         // Boxed, so that the future of a small upload stays small.
-        Box::pin(sender.stream(cluster_id, self.request, put)).await
+        Box::pin(sender.stream(cluster_id, self.subvolume, put)).await
     }
 
     async fn send_in_batch(&self, cluster_id: ClusterId, put: PutRequest) -> BatchReply {
         let writer = self.writer;
-        let request = self.request;
+        let subvolume = self.subvolume;
         let size = BatchSize {
             chunks: 1,
             bytes: put.data.len(),
         };
-        let small = SmallPut { request, put };
-        let reply = writer
-            .batcher
-            .submit(request.subvolume, small, size, |batch| {
-                Box::pin(writer.sender.clone().send_batch(cluster_id, batch))
-            });
+        let reply = writer.batcher.submit(subvolume, put, size, |batch| {
+            let sender = writer.sender.clone();
+            Box::pin(sender.send_batch(cluster_id, subvolume, batch))
+        });
         // Polling the reply closes the batch, so the other uploads that can run go first. Yielding
         // moves a FUSE request to another thread, which a sequential writer is spared.
         let is_sequential = &writer.sender.is_sequential;

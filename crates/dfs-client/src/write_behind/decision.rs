@@ -9,13 +9,14 @@
 //! on one invariant: if the cache has a file with one link under the lease of a directory, the name
 //! of the file is in that directory.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use dfs_lease::{DentryName, EntryTarget, ExclusiveLease, ExclusiveMode, LeaseKey, Target};
 use dfs_proto::{
     convert,
     footprint::{ClaimResolver, Footprint},
-    v1::{self, mutate_request::Op},
+    space::SpacePool,
+    v1::{self, SpaceKind, mutate_request::Op},
 };
 use dfs_types::{
     Attr, FileKind, InodeId, SetAttr, Timestamp, XattrPresence, commit::DirectoryClaim,
@@ -25,7 +26,7 @@ use dfs_types::{
 use crate::{
     file::LoggableFile,
     metadata_cache::{LeaseCache, LoggedTargets},
-    session::Session,
+    session::{Session, SpaceCharge, SpaceGrants},
     types::{NamespaceChange, S_ISGID, inherited_gid},
 };
 
@@ -72,6 +73,8 @@ pub(crate) struct Decision<'a> {
     /// On the clock of the cache.
     now: Duration,
     session: &'a Session,
+    space: &'a Arc<SpaceGrants>,
+    charge: SpaceCharge,
     time: Timestamp,
     change: v1::LoggedChange,
     targets: LoggedTargets,
@@ -82,6 +85,7 @@ impl<'a> Decision<'a> {
         table: &'a mut LeaseCache,
         now: Duration,
         session: &'a Session,
+        space: &'a Arc<SpaceGrants>,
         time: Timestamp,
     ) -> Self {
         let change = v1::LoggedChange {
@@ -92,6 +96,8 @@ impl<'a> Decision<'a> {
             table,
             now,
             session,
+            space,
+            charge: SpaceCharge::default(),
             time,
             change,
             targets: LoggedTargets::default(),
@@ -99,9 +105,9 @@ impl<'a> Decision<'a> {
     }
 
     /// Ends a decision that has succeeded.
-    pub(super) fn finish(self) -> (v1::LoggedChange, LoggedTargets) {
+    pub(super) fn finish(self) -> (v1::LoggedChange, LoggedTargets, SpaceCharge) {
         self.table.begin_logged(&self.targets.targets);
-        (self.change, self.targets)
+        (self.change, self.targets, self.charge)
     }
 
     // Checks
@@ -164,6 +170,20 @@ impl<'a> Decision<'a> {
         let is_free = self.entry(dir, name)?.is_none()
             && !reservations.may_have(|other| other.parent == dir.ino && other.name == name);
         is_free.then_some(())
+    }
+
+    /// Sets aside the quota for a new inode or link in `dir`.
+    fn charge_inode(&mut self, dir: &Attr) -> Option<()> {
+        let pool = SpacePool {
+            kind: SpaceKind::Inodes,
+            subvolume: dir.subvolume,
+        };
+        let Some(charge) = self.space.try_charge(pool, 1) else {
+            self.space.prefetch(dir.subvolume);
+            return None;
+        };
+        self.charge = charge;
+        Some(())
     }
 
     /// Returns an inode whose directory is claimed, if no other client can reach it without a recall.
@@ -291,6 +311,7 @@ impl<'a> Decision<'a> {
         // A name from a lease that has lapsed is fenced by its own commit.
         if self.entry(&dir, &file.name)?.is_some()
             || file.claim.is_some_and(|reserved| reserved != claim)
+            || !self.space.covers(file.attr.subvolume)
         {
             return None;
         }
@@ -311,6 +332,7 @@ impl<'a> Decision<'a> {
             .attr(InodeId(op.parent))
             .filter(|dir| !dir.xattrs.has_default_acl)?;
         self.check_free(&dir, &op.name)?;
+        self.charge_inode(&dir)?;
         let attr = Attr {
             mode: (op.mode & !op.umask & 0o7777) | (dir.mode & S_ISGID),
             nlink: 2,
@@ -336,6 +358,7 @@ impl<'a> Decision<'a> {
         }
         let dir = self.attr(InodeId(op.parent))?;
         self.check_free(&dir, &op.name)?;
+        self.charge_inode(&dir)?;
         let attr = Attr {
             size: op.target.len() as u64,
             ..self.new_attr(ino, FileKind::Symlink, &dir, (op.uid, op.gid))
@@ -349,6 +372,7 @@ impl<'a> Decision<'a> {
         self.begin(Op::Link(op.clone()))?;
         let dir = self.attr(InodeId(op.parent))?;
         self.check_free(&dir, &op.name)?;
+        self.charge_inode(&dir)?;
         let mut attr = self.member(InodeId(op.ino))?;
         if attr.kind == FileKind::Directory
             || attr.subvolume != dir.subvolume

@@ -1,7 +1,7 @@
 //! Sends the log in batches, one at a time. A batch uploads its files together and takes one Raft entry.
 //!
-//! A batch outlasts outages and the expiry of its session. If a change fails, it and all later ones are
-//! dropped, because they may depend on it, and their new files go to the trash.
+//! A batch outlasts outages, a lack of space and the expiry of its session. If a change fails, it and all
+//! later ones are dropped, because they may depend on it, and their new files go to the trash.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -114,6 +114,12 @@ impl LogSender {
                 Err(error) if error.code() == ErrorCode::ReadOnly => {
                     tokio::time::sleep(SAFE_MODE_DELAY).await
                 }
+                Err(error) if error.code() == ErrorCode::ChunkMissing => {
+                    tracing::info!(%error, "storing the files of a batch again");
+                    let commits = entries.iter_mut().filter_map(|entry| entry.commit.as_mut());
+                    futures::future::join_all(commits.map(LoggedCommit::store_again)).await;
+                }
+                Err(error) if error.is_lack_of_space() && meta.wait_for_space(&error).await => {}
                 Err(error) => return Err(error),
             }
         };
@@ -125,7 +131,8 @@ impl LogSender {
         let mut attrs = std::mem::take(&mut response.commits)
             .into_iter()
             .map(committed_attr);
-        for UploadedEntry { entry, commit } in applied {
+        for UploadedEntry { mut entry, commit } in applied {
+            entry.charge.consume_all();
             if let (Some(file), Some(commit)) = (entry.file, commit) {
                 (file.on_commit)(commit.finish(attrs.next().flatten()));
             }

@@ -124,7 +124,6 @@ async fn file_over_the_quota_does_not_fail_others_in_its_batch() -> io::Result<(
     let results = client.commit_files(&files, CommitMode::Foreground).await;
     let errors = results.iter().map(|r| r.as_ref().err().map(Error::code));
     assert!(errors.eq([Some(ErrorCode::QuotaExceeded), None, None]));
-    assert_eq!(fixture.cluster.puts(), 2, "refused at allocation");
     Ok(())
 }
 
@@ -245,7 +244,7 @@ async fn restricted_credential_sees_only_the_quota_of_its_scope() -> io::Result<
         if expected.is_some() {
             let written = dfs.write("/v/team/f", pattern(50 * CHUNK, 1)).await;
             assert_eq!(code(written), ErrorCode::QuotaExceeded);
-            assert!(fixture.cluster.puts() <= 3, "refused at allocation");
+            assert!(fixture.cluster.puts() <= 3, "refused before the upload");
         }
     }
     Ok(())

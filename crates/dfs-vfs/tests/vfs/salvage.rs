@@ -55,20 +55,19 @@ async fn data_over_the_quota_is_saved() {
     let mount = Mount::new(&cluster).await;
     let (root, id) = subvolume(&cluster, &mount).await;
     let text = large_text();
-    let quota = Quota {
-        bytes: Some(text.len() as u64 + 100),
-        inodes: None,
+    let limit_bytes = |bytes: usize| {
+        let quota = Quota {
+            bytes: Some(bytes as u64),
+            inodes: None,
+        };
+        let change = v1::LogSubvolume::new(id, Change::SetQuota(quota.into()));
+        propose(&cluster, change)
     };
-    propose(
-        &cluster,
-        v1::LogSubvolume::new(id, Change::SetQuota(quota.into())),
-    )
-    .await;
+    limit_bytes(text.len() + 10_000).await;
     // A file whose write has failed is not saved.
     let rejected = create(&mount, root, "rejected").await.unwrap();
     rejected.pwrite(0, "first").await.unwrap();
     assert_eq!(errno(rejected.pwrite(5, &text.repeat(2)).await), EDQUOT);
-    let winner = create(&mount, root, "winner").await.unwrap();
     let large = create(&mount, root, "large").await.unwrap();
     let log = create(&mount, root, "log").await.unwrap();
     log.pwrite(0, "old").await.unwrap();
@@ -80,11 +79,8 @@ async fn data_over_the_quota_is_saved() {
         scattered.pwrite(2 * index + 1, "x").await.unwrap();
     }
     large.pwrite(0, &text).await.unwrap();
-    winner
-        .pwrite(0, &"w".repeat(text.len() + 97))
-        .await
-        .unwrap();
-    winner.close().await.unwrap();
+    // Accepted writes have their space, unless the quota is lowered.
+    limit_bytes(3).await;
 
     for file in [large, log, scattered] {
         assert_eq!(errno(file.close().await), EDQUOT);
@@ -96,7 +92,7 @@ async fn data_over_the_quota_is_saved() {
     ];
     let saved = salvaged(&cluster, &mount).await;
     assert!(saved == expected(&files), "{:?}", saved.keys());
-    assert_eq!(mount.list(root).await, ["log", "winner"]);
+    assert_eq!(mount.list(root).await, ["log"]);
 }
 
 async fn expire_sessions(cluster: &LocalCluster) {

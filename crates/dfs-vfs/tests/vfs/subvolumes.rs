@@ -106,7 +106,7 @@ async fn snapshot_is_hidden_read_only_and_can_be_cloned() {
 }
 
 #[tokio::test]
-async fn write_behind_is_synchronous_near_the_quota() {
+async fn write_fails_if_an_open_file_has_the_rest_of_the_quota() {
     let cluster = LocalCluster::start().await;
     let options = MountOptions {
         write_behind: true,
@@ -123,11 +123,12 @@ async fn write_behind_is_synchronous_near_the_quota() {
         v1::LogSubvolume::new(id, Change::SetQuota(quota.into())),
     )
     .await;
-    // Each file fits when it is written.
+    let first = create(&mount, root, "a").await.unwrap();
+    first.pwrite(0, "123").await.unwrap();
     let late = create(&mount, root, "b").await.unwrap();
-    late.pwrite(0, "456").await.unwrap();
-    put(&mount, root, "a", "123").await;
+    assert_eq!(errno(late.pwrite(0, "456").await), libc::EDQUOT);
     assert_eq!(errno(late.close().await), libc::EDQUOT);
+    first.close().await.unwrap();
     assert_eq!(mount.list(root).await, ["a"]);
     let space = mount.statfs(root).await;
     assert_eq!((space.total_bytes, space.available_bytes), (4, 1));
@@ -169,10 +170,9 @@ async fn writer_cannot_take_the_quota_of_logged_files() {
         .attr
         .ino;
     let large = create(&other, root, "large").await.unwrap();
-    large.pwrite(0, &"x".repeat(limit as usize)).await.unwrap();
-
     put(&behind, dir, "logged", "data").await;
-    assert_eq!(errno(large.close().await), libc::EDQUOT);
+    let written = large.pwrite(0, &"x".repeat(limit as usize)).await;
+    assert_eq!(errno(written), libc::EDQUOT);
     behind.fsyncdir(ROOT).await.unwrap();
     assert_eq!(other.list(dir).await, ["logged"]);
 }

@@ -1,0 +1,412 @@
+//! The cluster space and quota that the leader has granted to this client, and what they are used for.
+//!
+//! Whoever accepts a change first takes a [`SpaceCharge`] from the grant, which needs no request. The
+//! charge ends in one of two ways. An upload or a commit *consumes* it, and the grant shrinks by as
+//! much. If the change is discarded, dropping the charge returns it to the grant.
+//!
+//! Each renewal of the session reports all accounts, and its response replaces their grants. Charges
+//! outlive a session, so the next session asks for what they need.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use dfs_os::clock::boot_now_ns;
+use dfs_proto::{space::SpacePool, status::RpcError, v1};
+use dfs_types::SubvolumeId;
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time::Instant};
+
+/// Time without a charge after which a grant of scarce space is given up.
+const SCARCE_IDLE_TIME: Duration = Duration::from_secs(2);
+
+/// Time without a charge after which any grant is given up.
+const IDLE_TIME: Duration = Duration::from_secs(300);
+
+/// The state of one pool. Amounts are in its unit.
+#[derive(Debug)]
+struct Account {
+    /// The bound on `used`. It is less than `used` if the leader cannot cover all charges.
+    granted: u64,
+    /// The sum of the charges.
+    used: u64,
+    /// What has been consumed since the last report that got a response.
+    consumed: u64,
+    /// More is requested in the background once less than this is left.
+    low_mark: u64,
+    /// The smallest amount that somebody waits for, and since when. The next report takes it.
+    wanted: Option<(u64, Instant)>,
+    refusal: Option<Refusal>,
+    is_scarce: bool,
+    /// Whether the leader may have a grant on record, which only a report can end.
+    is_reported: bool,
+    active_at: Instant,
+}
+
+impl Account {
+    fn new(now: Instant) -> Self {
+        Self {
+            granted: 0,
+            used: 0,
+            consumed: 0,
+            low_mark: 0,
+            wanted: None,
+            refusal: None,
+            is_scarce: false,
+            is_reported: false,
+            active_at: now,
+        }
+    }
+
+    fn fits(&self, amount: u64) -> bool {
+        amount <= self.granted.saturating_sub(self.used)
+    }
+
+    fn is_idle_for(&self, time: Duration, now: Instant) -> bool {
+        self.used == 0
+            && self.consumed == 0
+            && self.wanted.is_none()
+            && now.saturating_duration_since(self.active_at) >= time
+    }
+
+    /// Applies the leader's response to `reported`. Returns whether that has taken away all slack.
+    fn update(&mut self, reported: &v1::SpaceAccount, grant: v1::SpaceGrant) -> bool {
+        let had_slack = self.fits(1);
+        let was_unchanged = self.consumed == reported.consumed && self.used >= reported.used;
+        self.consumed -= reported.consumed;
+        self.granted = grant.limit.saturating_sub(self.consumed);
+        self.low_mark = grant.limit.saturating_sub(reported.used + reported.wanted) / 2;
+        self.is_scarce = grant.is_scarce;
+        // If a charge has ended since the report, the leader may have counted it twice.
+        self.refusal = grant
+            .shortage
+            .filter(|_| was_unchanged)
+            .map(|detail| Refusal {
+                amount: reported.wanted,
+                error: detail.into(),
+                may_retry: grant.may_retry,
+            });
+        had_slack && !self.fits(1)
+    }
+}
+
+#[derive(Debug)]
+struct Refusal {
+    amount: u64,
+    error: RpcError,
+    may_retry: bool,
+}
+
+#[derive(Debug, Default)]
+struct GrantsState {
+    accounts: BTreeMap<SpacePool, Account>,
+    /// The number of reports that have been made.
+    reports: u64,
+    /// The number of the last report that got a response.
+    answered: u64,
+    /// The responses to the reports up to this number are outdated.
+    revoked: u64,
+}
+
+impl GrantsState {
+    /// Makes the next report ask for all pools of `subvolume`. A new file needs all of them, one after
+    /// the other, and shall wait for at most one response.
+    fn open(&mut self, subvolume: SubvolumeId, now: Instant) {
+        for pool in SpacePool::all_of(subvolume) {
+            let account = self.accounts.entry(pool);
+            account.or_insert_with(|| Account::new(now)).active_at = now;
+        }
+    }
+}
+
+/// A report that is being sent.
+pub(crate) struct SpaceReport {
+    number: u64,
+    wire: v1::SpaceReport,
+}
+
+impl SpaceReport {
+    pub(crate) fn to_wire(&self) -> v1::SpaceReport {
+        self.wire.clone()
+    }
+}
+
+/// A request for more than the grant has left.
+pub(crate) struct GrantRequest {
+    pool: SpacePool,
+    amount: u64,
+    /// The number of the report that carries it.
+    report: u64,
+}
+
+/// The state of a [`GrantRequest`].
+pub(crate) enum GrantOutcome {
+    Granted(SpaceCharge),
+    Refused {
+        error: RpcError,
+        /// See [`v1::SpaceGrant::may_retry`].
+        may_retry: bool,
+    },
+    /// The leader has decided about a smaller request, or the account has changed since.
+    Outdated,
+    Unanswered,
+}
+
+/// The accounts of one client.
+#[derive(Debug, Default)]
+pub(crate) struct SpaceGrants {
+    state: Mutex<GrantsState>,
+    report_needed: Notify,
+}
+
+impl SpaceGrants {
+    /// Takes `amount` from the grant for `pool`, unless too little is left.
+    pub(crate) fn try_charge(
+        self: &Arc<Self>,
+        pool: SpacePool,
+        amount: u64,
+    ) -> Option<SpaceCharge> {
+        if amount == 0 || !pool.is_limited() {
+            return Some(SpaceCharge::default());
+        }
+        let mut state = self.state.lock();
+        let account = state.accounts.get_mut(&pool)?;
+        if !account.fits(amount) {
+            return None;
+        }
+        account.used += amount;
+        account.active_at = Instant::now();
+        if !account.fits(account.low_mark) {
+            account.low_mark = 0;
+            self.report_needed.notify_one();
+        }
+        let source = Some((Arc::clone(self), pool));
+        Some(SpaceCharge { source, amount })
+    }
+
+    /// Asks in the background for grants in `subvolume`.
+    pub(crate) fn prefetch(&self, subvolume: SubvolumeId) {
+        self.state.lock().open(subvolume, Instant::now());
+        self.report_needed.notify_one();
+    }
+
+    /// Returns whether the grants cover all charges in `subvolume`.
+    pub(crate) fn covers(&self, subvolume: SubvolumeId) -> bool {
+        let state = self.state.lock();
+        SpacePool::all_of(subvolume)
+            .filter_map(|pool| state.accounts.get(&pool))
+            .all(|account| account.used <= account.granted)
+    }
+
+    /// Returns whether a write of `bytes` in `subvolume` would have to ask for scarce space.
+    pub(crate) fn may_refuse(&self, subvolume: SubvolumeId, bytes: u64) -> bool {
+        let state = self.state.lock();
+        SpacePool::all_of(subvolume)
+            .filter(|pool| pool.kind != v1::SpaceKind::Inodes)
+            .filter_map(|pool| state.accounts.get(&pool))
+            .any(|account| account.is_scarce && !account.fits(bytes))
+    }
+
+    /// Makes the next report ask for `amount`, for an operation that has waited `since`.
+    pub(crate) fn request(&self, pool: SpacePool, amount: u64, since: Instant) -> GrantRequest {
+        let mut state = self.state.lock();
+        state.open(pool.subvolume, Instant::now());
+        if let Some(account) = state.accounts.get_mut(&pool) {
+            // The leader grants all or nothing. If it granted parts, two clients could each hold half
+            // of the space for a write, and both fail.
+            let wanted = account.wanted.get_or_insert((amount, since));
+            *wanted = (wanted.0.min(amount), wanted.1.max(since));
+        }
+        GrantRequest {
+            pool,
+            amount,
+            report: state.reports + 1,
+        }
+    }
+
+    pub(crate) fn is_answered(&self, request: &GrantRequest) -> bool {
+        let state = self.state.lock();
+        let account = state.accounts.get(&request.pool);
+        state.answered >= request.report
+            || account.is_some_and(|account| account.fits(request.amount))
+    }
+
+    pub(crate) fn outcome(self: &Arc<Self>, request: &GrantRequest) -> GrantOutcome {
+        if let Some(charge) = self.try_charge(request.pool, request.amount) {
+            return GrantOutcome::Granted(charge);
+        }
+        let state = self.state.lock();
+        if state.answered < request.report {
+            return GrantOutcome::Unanswered;
+        }
+        let account = state.accounts.get(&request.pool);
+        match account.and_then(|account| account.refusal.as_ref()) {
+            Some(refusal) if refusal.amount <= request.amount => GrantOutcome::Refused {
+                error: refusal.error.clone(),
+                may_retry: refusal.may_retry,
+            },
+            Some(_) | None => GrantOutcome::Outdated,
+        }
+    }
+
+    /// Acts as if the leader had granted `request`, unless the space is known to be scarce. Returns
+    /// whether it has. The next response corrects the grants.
+    pub(crate) fn assume_grant(&self, request: &GrantRequest) -> bool {
+        let mut state = self.state.lock();
+        let mut is_assumed = false;
+        for pool in SpacePool::all_of(request.pool.subvolume) {
+            let account = state.accounts.get_mut(&pool);
+            if let Some(account) = account.filter(|account| !account.is_scarce) {
+                let wanted = if pool == request.pool {
+                    request.amount
+                } else {
+                    0
+                };
+                let assumed = account.used + wanted + pool.slack_max();
+                account.granted = account.granted.max(assumed);
+                is_assumed |= pool == request.pool;
+            }
+        }
+        is_assumed
+    }
+
+    /// Gives up all grants, because a quota has changed or the session has expired, and asks for new ones.
+    pub(crate) fn revoke(&self) {
+        let mut state = self.state.lock();
+        state.revoked = state.reports;
+        for account in state.accounts.values_mut() {
+            account.granted = 0;
+        }
+        if !state.accounts.is_empty() {
+            self.report_needed.notify_one();
+        }
+    }
+
+    /// Completes when a report should be sent without delay.
+    pub(crate) async fn report_needed(&self) {
+        self.report_needed.notified().await;
+    }
+
+    /// Returns whether the leader has granted space that other clients may soon wait for.
+    pub(crate) fn holds_scarce_space(&self) -> bool {
+        let state = self.state.lock();
+        let mut accounts = state.accounts.values();
+        accounts.any(|account| account.is_scarce && account.is_reported)
+    }
+
+    /// Gives up the idle grants, and describes the others. Only one report may be in flight.
+    pub(crate) fn report(&self) -> SpaceReport {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        state.reports += 1;
+        (state.accounts).retain(|_, account| !account.is_idle_for(IDLE_TIME, now));
+        let accounts = state.accounts.iter_mut().filter_map(|(pool, account)| {
+            account.is_reported =
+                !(account.is_scarce && account.is_idle_for(SCARCE_IDLE_TIME, now));
+            if !account.is_reported {
+                account.granted = 0;
+                return None;
+            }
+            let (wanted, since) = account.wanted.take().unwrap_or((0, now));
+            let waited = now.saturating_duration_since(since);
+            Some(v1::SpaceAccount {
+                kind: pool.kind.into(),
+                subvolume: pool.subvolume.0,
+                held: account.granted.max(account.used),
+                used: account.used,
+                consumed: account.consumed,
+                wanted,
+                waited_ms: u32::try_from(waited.as_millis()).unwrap_or(u32::MAX),
+            })
+        });
+        let wire = v1::SpaceReport {
+            // Unlike a counter, it goes on in a process that resumes the session.
+            serial: boot_now_ns(),
+            accounts: accounts.collect(),
+        };
+        let number = state.reports;
+        SpaceReport { number, wire }
+    }
+
+    /// Applies the response to `report`.
+    pub(crate) fn apply(&self, report: &SpaceReport, grants: Vec<v1::SpaceGrant>) {
+        let mut state = self.state.lock();
+        if report.number <= state.revoked {
+            return;
+        }
+        state.answered = report.number;
+        let mut grants = grants.into_iter();
+        for reported in &report.wire.accounts {
+            // A leader of release 0.2.0 grants nothing, and checks space only at the upload and commit.
+            let grant = grants.next().unwrap_or_else(|| v1::SpaceGrant {
+                limit: reported.used + reported.wanted + reported.pool().slack_max(),
+                ..v1::SpaceGrant::default()
+            });
+            let account = state.accounts.get_mut(&reported.pool());
+            if account.is_some_and(|account| account.update(reported, grant)) {
+                // The leader gives the slack to another client only once it knows that this one has
+                // stopped using it.
+                self.report_needed.notify_one();
+            }
+        }
+    }
+
+    fn end_charge(&self, pool: SpacePool, amount: u64, consumed: u64) {
+        if let Some(account) = self.state.lock().accounts.get_mut(&pool) {
+            account.used -= amount;
+            account.consumed += consumed;
+            account.granted = account.granted.saturating_sub(consumed);
+        }
+    }
+}
+
+/// A part of a grant that is set aside for changes that the client has accepted. The default is empty.
+#[derive(Debug, Default)]
+pub(crate) struct SpaceCharge {
+    source: Option<(Arc<SpaceGrants>, SpacePool)>,
+    amount: u64,
+}
+
+impl SpaceCharge {
+    pub(crate) fn amount(&self) -> u64 {
+        self.amount
+    }
+
+    /// Adds `other` to this charge. If that is from another pool, because the directory of a file has
+    /// become a subvolume, it replaces this one.
+    pub(crate) fn merge(&mut self, mut other: Self) {
+        let pool_of = |charge: &Self| charge.source.as_ref().map(|(_, pool)| *pool);
+        if pool_of(self) == pool_of(&other) {
+            self.amount += std::mem::take(&mut other.amount);
+        } else if other.amount > 0 {
+            *self = other;
+        }
+    }
+
+    /// Records that up to `amount` of the charge has been stored or committed.
+    pub(crate) fn consume(&mut self, amount: u64) {
+        let amount = amount.min(self.amount);
+        self.end(amount, amount);
+    }
+
+    /// Like [`Self::consume`], for the whole charge.
+    pub(crate) fn consume_all(&mut self) {
+        self.consume(self.amount);
+    }
+
+    /// Returns what exceeds `amount` to the grant.
+    pub(crate) fn shrink_to(&mut self, amount: u64) {
+        self.end(self.amount.saturating_sub(amount), 0);
+    }
+
+    fn end(&mut self, amount: u64, consumed: u64) {
+        if let Some((grants, pool)) = self.source.as_ref().filter(|_| amount > 0) {
+            self.amount -= amount;
+            grants.end_charge(*pool, amount, consumed);
+        }
+    }
+}
+
+impl Drop for SpaceCharge {
+    fn drop(&mut self) {
+        self.shrink_to(0);
+    }
+}

@@ -131,19 +131,20 @@ impl FuseAdapter {
         self.dispatcher.observer().begin(context)
     }
 
-    /// Returns the callback that replies with an entry of `parent`.
+    /// Returns the callback that replies with the new entry of `parent`. Only that of a directory needs
+    /// its name.
     fn entry_reply(
         &self,
         req: &Request,
-        parent: INodeNo,
+        (parent, directory_name): (INodeNo, Vec<u8>),
         reply: ReplyEntry,
     ) -> impl FnOnce(Result<EntryReply, Errno>) + Send + 'static {
         let fs = Arc::clone(&self.fs);
         let thread = req.pid();
         move |outcome| match outcome {
             Ok(entry) => {
-                let entry = fs.assign_node(parent.0, entry, thread);
-                replies::send_entry(fs.numbering(), &entry, reply);
+                let entry = fs.assign_node((parent.0, &directory_name), entry, thread);
+                replies::send_entry(&fs, &entry, reply);
             }
             Err(errno) => reply.error(errno),
         }
@@ -237,11 +238,11 @@ impl FuseAdapter {
         let work = self.changing(&[(parent, None)], work);
         let send = move |outcome: Result<(EntryReply, OpenReply), Errno>| match outcome {
             Ok((created, opened)) => {
-                let created = fs.assign_node(parent.0, created, pid);
+                let created = fs.assign_node((parent.0, b""), created, pid);
                 reply.created_with_ttls(
                     &created.attr_ttl,
                     &created.entry_ttl,
-                    &convert::attr(fs.numbering(), &created.attr),
+                    &convert::attr(&fs, &created.attr),
                     Generation(0),
                     FileHandle(opened.handle),
                     convert::fopen_flags(opened),
@@ -314,6 +315,7 @@ impl Filesystem for FuseAdapter {
         // These names resolve file handles, and say nothing about the position of a directory.
         let is_by_number = entry == b"." || entry == b"..";
         let is_alias_handle = entry == b"." && InodeNumbering::is_alias(parent.0);
+        let found_name = entry.clone();
         let work = async move { fs.lookup(fs.inode(parent.0), &entry, caller).await };
         let fs = Arc::clone(&self.fs);
         self.dispatcher
@@ -321,12 +323,12 @@ impl Filesystem for FuseAdapter {
                 // The kernel rejects any other node id than the one in the handle.
                 Ok(mut found) if is_alias_handle => {
                     found.attr.ino = InodeId(parent.0);
-                    replies::send_entry(fs.numbering(), &found, reply);
+                    replies::send_entry(&fs, &found, reply);
                 }
-                Ok(found) if is_by_number => replies::send_entry(fs.numbering(), &found, reply),
+                Ok(found) if is_by_number => replies::send_entry(&fs, &found, reply),
                 Ok(found) => {
-                    let found = fs.assign_node(parent.0, found, caller.pid);
-                    replies::send_entry(fs.numbering(), &found, reply);
+                    let found = fs.assign_node((parent.0, &found_name), found, caller.pid);
+                    replies::send_entry(&fs, &found, reply);
                 }
                 // On any error other than ENOMEM, the kernel drops the dentry and detaches its
                 // submounts.
@@ -341,13 +343,18 @@ impl Filesystem for FuseAdapter {
         self.fs.forget(ino.0);
     }
 
-    fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+    fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
         let fs = Arc::clone(&self.fs);
-        let work = async move { fs.getattr(fs.inode(ino.0)).await };
+        let work = async move {
+            match fh {
+                Some(fh) => fs.getattr_of_handle(fs.inode(ino.0), fh.0).await,
+                None => fs.getattr(fs.inode(ino.0)).await,
+            }
+        };
         self.dispatcher.run(
             self.begin(Operation::Getattr, ino, req),
             work,
-            replies::attr(self.fs.numbering(), ino, reply),
+            replies::attr(Arc::clone(&self.fs), ino, reply),
         );
     }
 
@@ -361,14 +368,14 @@ impl Filesystem for FuseAdapter {
         reply: ReplyStatx,
     ) {
         let fs = Arc::clone(&self.fs);
-        let numbering = fs.numbering();
+        let replying = Arc::clone(&fs);
         self.dispatcher.run(
             self.begin(Operation::Statx, ino, req),
             async move { fs.getattr(fs.inode(ino.0)).await },
             move |outcome| match outcome {
                 Ok(found) => reply.statx(
                     &replies::attr_ttl(ino, &found),
-                    &convert::statx_attr(numbering, &found.attr),
+                    &convert::statx_attr(&replying, &found.attr),
                 ),
                 Err(errno) => reply.error(stale_if_missing(errno)),
             },
@@ -410,7 +417,7 @@ impl Filesystem for FuseAdapter {
                 fs.setattr(fs.inode(ino.0), handle, size, change, caller)
                     .await
             }),
-            replies::attr(self.fs.numbering(), ino, reply),
+            replies::attr(Arc::clone(&self.fs), ino, reply),
         );
     }
 
@@ -458,8 +465,11 @@ impl Filesystem for FuseAdapter {
             .await
         };
         let work = self.changing(&[(parent, None)], work);
-        self.dispatcher
-            .run(request, work, self.entry_reply(req, parent, reply));
+        self.dispatcher.run(
+            request,
+            work,
+            self.entry_reply(req, (parent, Vec::new()), reply),
+        );
     }
 
     fn mkdir(
@@ -476,12 +486,13 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         let caller = convert::creator(req, umask);
+        let send = self.entry_reply(req, (parent, entry.to_vec()), reply);
         self.dispatcher.run(
             request,
             self.changing(&[(parent, None)], async move {
                 fs.mkdir(fs.inode(parent.0), &entry, mode, caller).await
             }),
-            self.entry_reply(req, parent, reply),
+            send,
         );
     }
 
@@ -532,7 +543,7 @@ impl Filesystem for FuseAdapter {
             self.changing(&[(parent, None)], async move {
                 fs.symlink(fs.inode(parent.0), &link, &target, caller).await
             }),
-            self.entry_reply(req, parent, reply),
+            self.entry_reply(req, (parent, Vec::new()), reply),
         );
     }
 
@@ -601,7 +612,7 @@ impl Filesystem for FuseAdapter {
                 .await
         };
         let work = self.changing(&[(newparent, None)], work);
-        let send = self.entry_reply(req, newparent, reply);
+        let send = self.entry_reply(req, (newparent, Vec::new()), reply);
         self.dispatcher.run(request, work, move |outcome| {
             send(outcome.map_err(stale_if_missing))
         });
@@ -986,11 +997,11 @@ impl Filesystem for FuseAdapter {
                         return false;
                     };
                     let name = OsStr::from_bytes(entry.name);
-                    let mut attr = convert::attr(fs.numbering(), &found.attr);
+                    let mut attr = convert::attr(&fs, &found.attr);
                     if name != "." && name != ".." {
                         // The kernel sends no lookup for these entries.
                         load.record_parent(entry.ino, dir);
-                        if !fs.admit_listed(ino.0, &found.attr) {
+                        if !fs.admit_listed((ino.0, entry.name), &found.attr) {
                             // The kernel lists a name with invalid attributes, but creates no dentry. The
                             // node id 0 has the same effect, but fuser would also report it as `d_ino`.
                             attr.size = u64::MAX;

@@ -6,9 +6,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use dfs_types::InodeId;
+use dfs_types::{FileKind, InodeId};
 
-use crate::{DentryName, LEASE_TERM};
+use crate::{DentryName, EntryTarget, LEASE_TERM};
 
 /// Time that a thread in the kernel gets to process a reply. The kernel starts a timeout only then,
 /// and an earlier invalidation can miss the dentry or the inode of the reply.
@@ -23,6 +23,8 @@ pub struct Loan {
     pub settled_at: Duration,
     /// From this time on, none is needed.
     pub ends_at: Duration,
+    /// The inode of the dentry, unless that may be a directory.
+    pub file: Option<InodeId>,
 }
 
 /// The loans that have begun within one term.
@@ -62,7 +64,7 @@ impl KernelLoans {
     pub fn lend(
         &mut self,
         name: DentryName,
-        ino: InodeId,
+        target: EntryTarget,
         timeout: Duration,
         now: Duration,
     ) -> bool {
@@ -71,10 +73,11 @@ impl KernelLoans {
             return false;
         }
         let settled_at = now + KERNEL_DELAY_MAX;
-        current.inodes.insert(ino, settled_at);
+        current.inodes.insert(target.ino, settled_at);
         let loan = Loan {
             settled_at,
             ends_at: settled_at + timeout,
+            file: (target.kind != FileKind::Directory).then_some(target.ino),
         };
         self.extend(name, loan, now);
         true
@@ -134,6 +137,15 @@ impl KernelLoans {
 
 fn merge(left: Loan, right: Loan) -> Loan {
     Loan {
+        // A lookup that has found another file has replaced the dentry of the first one.
+        file: left
+            .file
+            .and(right.file)
+            .and(if left.settled_at > right.settled_at {
+                left.file
+            } else {
+                right.file
+            }),
         settled_at: left.settled_at.max(right.settled_at),
         ends_at: left.ends_at.max(right.ends_at),
     }

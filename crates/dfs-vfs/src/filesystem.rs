@@ -15,8 +15,9 @@ use std::{
 
 use bytes::Bytes;
 use dfs_client::{
-    AppendEnd, CacheStatus, Client, ClusterFile, CreateOutcome, FileLayout, FileReader,
-    LockRequest, LogObserver, MknodOptions, NamespaceChange, NewFile, RenameFlags, Seek, XattrMode,
+    AppendEnd, CacheStatus, CallingThread, Client, ClusterFile, CreateOutcome, FileLayout,
+    FileReader, LockRequest, LogObserver, MknodOptions, NamespaceChange, NewFile, RenameFlags,
+    Seek, XattrMode,
 };
 use dfs_lease::DentryName;
 use dfs_os::{
@@ -67,6 +68,9 @@ const RETRIED_CALLS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero
 const COMMITS_MAX: usize = 16;
 /// The smallest page size of Linux, bytes.
 const PAGE_BYTES: u64 = 4096;
+/// Preferred I/O size reported by stat(2), bytes. `cp` uses this size anyway, and it makes stdio
+/// buffers large enough that line-by-line writers do not send a request per 4 KiB.
+const IO_BLOCK_BYTES: u32 = 128 << 10;
 
 /// One mount of a cluster.
 ///
@@ -238,9 +242,14 @@ impl FileSystem {
 
     // Node ids
 
-    /// Prepares the reply to a request of `thread` that has found or created `entry` in the node `parent`.
-    /// For an alias, this replaces the inode number with the node id.
-    pub fn assign_node(&self, parent: u64, mut entry: EntryReply, thread: u32) -> EntryReply {
+    /// Prepares the reply to a request of `thread` that has found or created `entry` as `name` in the node
+    /// `parent`. For an alias, this replaces the inode number with the node id.
+    pub fn assign_node(
+        &self,
+        (parent, name): (u64, &[u8]),
+        mut entry: EntryReply,
+        thread: u32,
+    ) -> EntryReply {
         let ino = entry.attr.ino;
         let is_in_alias = InodeNumbering::is_alias(parent);
         if is_in_alias {
@@ -253,8 +262,8 @@ impl FileSystem {
             DirectoryNode::Alias
         } else {
             // An alias would hide the mounts below the real dentry, or detach them if that has moved.
-            let may_alias = || !self.has_submounts();
-            let found = (ino, self.inode(parent));
+            let may_alias = |old_name: &[u8]| !self.mount.kernel().is_on_submount_path(old_name);
+            let found = (ino, DentryName::new(self.inode(parent), name));
             (self.positions.lock()).resolve(thread, found, Instant::now(), may_alias)
         };
         match node {
@@ -275,7 +284,7 @@ impl FileSystem {
 
     /// Returns whether a listing of the node `parent` may give the kernel a dentry for `attr`, and records
     /// it if so. Only a lookup can tell whether the kernel has failed to move a dentry.
-    pub fn admit_listed(&self, parent: u64, attr: &Attr) -> bool {
+    pub fn admit_listed(&self, (parent, name): (u64, &[u8]), attr: &Attr) -> bool {
         if InodeNumbering::is_alias(parent) {
             return false;
         }
@@ -285,7 +294,7 @@ impl FileSystem {
         let mut positions = self.positions.lock();
         let is_admitted = !positions.is_elsewhere(attr.ino, self.inode(parent));
         if is_admitted {
-            positions.record(attr.ino, self.inode(parent));
+            positions.record(attr.ino, DentryName::new(self.inode(parent), name));
         }
         is_admitted
     }
@@ -454,7 +463,7 @@ impl FileSystem {
         if let Some(inode) = self.inodes.get(ino)
             && (inode.handle_count() > 0 || inode.state() != FileState::Clean)
         {
-            return inode.getattr().await;
+            return inode.getattr(None).await;
         }
         let is_root = ino == self.mount.options().root;
         if let Some(cached) = self.mount.cache().attr(ino) {
@@ -482,6 +491,15 @@ impl FileSystem {
                 ttl: Duration::ZERO,
             }),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Like [`Self::getattr`], for a request that a call on the file descriptor `handle` has caused,
+    /// usually a read at the end of the file. fstat(2) does not name its handle.
+    pub async fn getattr_of_handle(&self, ino: InodeId, handle: u64) -> Result<AttrReply, Error> {
+        match self.files.get(handle) {
+            Ok(open) => open.inode.getattr(Some(handle)).await,
+            Err(_) => self.getattr(ino).await,
         }
     }
 
@@ -549,6 +567,20 @@ impl FileSystem {
     /// becomes unreachable.
     pub async fn prime_statfs_cache(&self) {
         let _ = tokio::join!(self.getattr_root(), self.statfs(self.mount.options().root));
+    }
+
+    /// Returns the `st_blksize` of an inode, in bytes.
+    ///
+    /// stdio and Python buffer this much. A program that leaves its buffer to be flushed at exit never
+    /// learns that the write has failed, so where that is likely, the size is that of a local disk.
+    pub fn io_block_bytes(&self, attr: &Attr) -> u32 {
+        let is_short = attr.kind == FileKind::File
+            && self.client().is_short_of_space(attr, IO_BLOCK_BYTES.into());
+        if is_short {
+            PAGE_BYTES as u32
+        } else {
+            IO_BLOCK_BYTES
+        }
     }
 
     /// Whether attribute changes of a file are deferred to its commit and so need no RPC.
@@ -748,7 +780,7 @@ impl FileSystem {
     /// This does not use [`Self::getattr`], which records that the kernel receives its result.
     async fn xattr_presence(&self, ino: InodeId) -> Result<XattrPresence, Error> {
         if let Some(inode) = self.inodes.get(ino) {
-            return Ok(inode.refreshed_file().await?.attr().xattrs);
+            return Ok(inode.refreshed_file(None).await?.attr().xattrs);
         }
         // These directories have attributes even during an outage, or after their removal.
         if ino == self.mount.options().root || self.dirs.contains(ino) {
@@ -1059,7 +1091,11 @@ impl FileSystem {
             .await?;
         self.record_namespace_change(&change);
         if change.attr.kind == FileKind::Directory {
-            (self.positions.lock()).record_rename(change.attr.ino, from.0, to.0);
+            (self.positions.lock()).record_rename(
+                change.attr.ino,
+                from.0,
+                DentryName::new(to.0, to.1),
+            );
         }
         if let Some(replaced) = target {
             replaced.unlink_new().await?;
@@ -1168,10 +1204,15 @@ impl FileSystem {
         if mode.modifies() {
             self.check_write_once(&file.attr())?;
         }
+        let handle = self.files.allocate();
+        if !mode.modifies() {
+            // Before the kernel is told the size, which must belong to the version that is read.
+            (inode.fresh_readers()).add(handle, CallingThread::new(caller.pid));
+        }
         if !mode.truncates() {
             inode.update_kernel_attr(file).await;
         }
-        self.add_handle(&inode, mode, Origin::Unchanged, caller)
+        self.add_handle(&inode, handle, mode, Origin::Unchanged, caller)
             .await
     }
 
@@ -1247,7 +1288,7 @@ impl FileSystem {
             .uncommitted_names()
             .insert(parent, name, file.ino());
         let opened = self
-            .add_handle(&inode, open, Origin::Emptied, caller)
+            .add_handle(&inode, self.files.allocate(), open, Origin::Emptied, caller)
             .await?;
         Ok((self.inodes.entry_reply(parent, name, file.attr()), opened))
     }
@@ -1268,7 +1309,13 @@ impl FileSystem {
         let inode = self.fetch_inode(attr.ino).await?;
         let file = inode.file().await?;
         let opened = self
-            .add_handle(&inode, mode, Origin::Unchanged, caller)
+            .add_handle(
+                &inode,
+                self.files.allocate(),
+                mode,
+                Origin::Unchanged,
+                caller,
+            )
             .await?;
         Ok((EntryReply::uncached(inode.attr_reply(file).attr), opened))
     }
@@ -1311,7 +1358,7 @@ impl FileSystem {
         }
         let inode = self.inodes.register(&file, FileState::Unnamed);
         let opened = self
-            .add_handle(&inode, open, Origin::Emptied, caller)
+            .add_handle(&inode, self.files.allocate(), open, Origin::Emptied, caller)
             .await?;
         let attr = Attr {
             nlink: 1,
@@ -1335,6 +1382,7 @@ impl FileSystem {
     async fn add_handle(
         &self,
         inode: &Arc<OpenInode>,
+        handle: u64,
         mode: OpenMode,
         mut origin: Origin,
         caller: Caller,
@@ -1353,7 +1401,6 @@ impl FileSystem {
             }
             origin = Origin::Emptied;
         }
-        let handle = self.files.allocate();
         let access = Access::of(mode, origin);
         inode.add_handle(handle, access)?;
         // A new file is replaced too, because another mount that shares it may commit first.

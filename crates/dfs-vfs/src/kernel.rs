@@ -15,7 +15,7 @@ use std::{
 };
 
 use dfs_client::{Client, MetadataCache};
-use dfs_lease::{DentryName, KernelLoans};
+use dfs_lease::{DentryName, EntryTarget, KernelLoans};
 use dfs_types::{Attr, InodeId};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
@@ -37,8 +37,13 @@ pub trait KernelCache: Send + Sync {
     /// Makes the kernel look a name up again before its next use, without detaching what is mounted
     /// on it. Waits for operations in the directory.
     fn expire_entry(&self, parent: InodeId, name: &[u8]);
+    /// Removes a name from the kernel's cache, and detaches what is mounted on it. Waits for operations
+    /// in the directory.
+    fn drop_entry(&self, parent: InodeId, name: &[u8]);
     /// Whether there are submounts or bind mounts of this mount's directories.
     fn has_submounts(&self) -> bool;
+    /// Whether something is mounted on or below a directory whose dentry has this name.
+    fn is_on_submount_path(&self, name: &[u8]) -> bool;
 }
 
 /// Whether a file has its name in the cluster.
@@ -87,6 +92,11 @@ impl KernelState {
         kernel.is_some_and(|kernel| kernel.has_submounts())
     }
 
+    pub(crate) fn is_on_submount_path(&self, name: &[u8]) -> bool {
+        let kernel = self.kernel.get();
+        kernel.is_some_and(|kernel| kernel.is_on_submount_path(name))
+    }
+
     pub(crate) fn size_corrections(&self) -> &SizeCorrections {
         &self.size_corrections
     }
@@ -128,9 +138,13 @@ impl KernelState {
             // The name would vanish with this process, whose successor could not invalidate it.
             NameState::Uncommitted => (Duration::ZERO, self.name_ttl(dir, name, None)),
         };
+        let target = EntryTarget {
+            ino: attr.ino,
+            kind: attr.kind,
+        };
         let is_lent = !entry_ttl.max(attr_ttl).is_zero()
             && (!self.is_connected()
-                || loans.lend(DentryName::new(dir, name), attr.ino, entry_ttl, now));
+                || loans.lend(DentryName::new(dir, name), target, entry_ttl, now));
         if is_lent {
             EntryReply {
                 attr,
@@ -160,6 +174,20 @@ impl KernelState {
 
     /// Returns when the kernel has expired `names`, or their loans have run out.
     pub(crate) async fn expire_entries(&self, names: Vec<DentryName>) {
+        self.recall_entries(names, |_| false).await;
+    }
+
+    /// Like [`Self::expire_entries`], but drops the dentries of the files for which `may_drop` holds.
+    ///
+    /// A thread that revalidates a dentry sets its timeout only when it runs again after the reply. On a
+    /// busy machine that can be after the expiry, which it then undoes. It cannot bring back a dentry that
+    /// was dropped. But the name may survive the recall, if the change fails, and dropping is then visible:
+    /// mounts on the name are detached, and `/proc` shows an open file as deleted.
+    pub(crate) async fn recall_entries(
+        &self,
+        names: Vec<DentryName>,
+        may_drop: impl Fn(InodeId) -> bool,
+    ) {
         let now = MetadataCache::now();
         let lent: Arc<[_]> = {
             let loans = self.loans.lock();
@@ -175,9 +203,17 @@ impl KernelState {
         };
         sleep_until(settled_at).await;
         let names = Arc::clone(&lent);
+        let unused = lent
+            .iter()
+            .map(|(loan, _)| loan.file.is_some_and(&may_drop));
+        let unused: Vec<_> = unused.collect();
         let expiry = dfs_rpc::sim_hooks::spawn_blocking(move || {
-            for (_, name) in names.iter() {
-                kernel.expire_entry(name.dir, &name.name);
+            for ((_, name), is_unused) in names.iter().zip(unused) {
+                if is_unused && !kernel.has_submounts() {
+                    kernel.drop_entry(name.dir, &name.name);
+                } else {
+                    kernel.expire_entry(name.dir, &name.name);
+                }
             }
         });
         match timeout(ends_at.saturating_sub(MetadataCache::now()), expiry).await {

@@ -46,6 +46,7 @@ mod directory_nodes;
 mod error;
 mod file_state;
 mod filesystem;
+mod fresh_readers;
 mod handles;
 mod holes;
 mod kernel;

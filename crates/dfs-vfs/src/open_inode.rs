@@ -23,7 +23,7 @@ use dfs_types::{Attr, ErrorCode, FileKind, InodeId, SetAttr};
 use futures::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
-    sync::{OnceCell, OwnedRwLockReadGuard, RwLock, Semaphore},
+    sync::{OnceCell, OwnedRwLockReadGuard, RwLock, Semaphore, oneshot},
     time::{Instant, sleep, sleep_until, timeout},
 };
 
@@ -34,6 +34,7 @@ use crate::{
     descriptor::{Access, Descriptor, Syscall},
     error::Error,
     file_state::{FileAction, FileEvent, FileState, Remaining},
+    fresh_readers::FreshReaders,
     kernel::NameState,
     page_cache::PageCacheTracker,
     size_correction::{INVALIDATION_PAUSE, SETTLE_TIME, ShortReadVerdict},
@@ -54,6 +55,8 @@ const RECALL_ATTEMPTS: u32 = 8;
 /// How long open(2) waits for the kernel to accept a larger size. That waits for reads in progress,
 /// and one may be stuck on an unresponsive storage node.
 const EXTEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of commits for one reader of a file to which more is appended during each of them.
+const SETTLE_ATTEMPTS: u32 = 3;
 /// Maximum number of open files that are refreshed concurrently in the background.
 const REFRESHES_MAX: usize = 32;
 
@@ -256,6 +259,7 @@ pub(crate) struct OpenInode {
     invalidating: tokio::sync::Mutex<()>,
     /// The last request of this mount's kernel to change the size. Locked while it is in progress.
     last_resize: tokio::sync::Mutex<Option<FinishedResize>>,
+    fresh_readers: FreshReaders,
 }
 
 /// A change of the size whose reply the kernel may not have processed yet.
@@ -339,6 +343,7 @@ impl OpenInode {
             commits: Arc::default(),
             invalidating: tokio::sync::Mutex::default(),
             last_resize: tokio::sync::Mutex::default(),
+            fresh_readers: FreshReaders::default(),
         }
     }
 
@@ -348,6 +353,10 @@ impl OpenInode {
 
     pub(crate) fn state(&self) -> FileState {
         self.inner.lock().state
+    }
+
+    pub(crate) fn fresh_readers(&self) -> &FreshReaders {
+        &self.fresh_readers
     }
 
     /// The attributes with all uncommitted changes, if they are known without an RPC.
@@ -507,6 +516,7 @@ impl OpenInode {
     pub(crate) fn remove_handle(&self, handle: u64) -> bool {
         let corrections = self.mount.kernel().size_corrections();
         corrections.record_release(self.ino, handle);
+        self.fresh_readers.remove(handle);
         let mut inner = self.inner.lock();
         let removed = inner.descriptors.remove(&handle);
         removed.is_some_and(|(descriptor, _)| descriptor.is_writer()) && !inner.has_writer()
@@ -994,10 +1004,18 @@ impl OpenInode {
 
     /// Fetches the commits of other mounts (F5). The caller must see to the kernel's caches.
     pub(crate) async fn refresh(self: &Arc<Self>) -> Result<(), Error> {
+        self.refresh_for(None).await
+    }
+
+    /// Like [`Self::refresh`], for a call that reads through the handle `reader` if it has one.
+    async fn refresh_for(self: &Arc<Self>, reader: Option<u64>) -> Result<(), Error> {
         self.check_failure();
         let was_loaded = self.file.initialized();
         match self.file().await {
-            Ok(file) if was_loaded => drop(file.refresh().boxed().await?),
+            Ok(file) if was_loaded => {
+                let adopts_rewrite = self.fresh_readers.admit_rewrite(reader);
+                file.refresh_if(adopts_rewrite).boxed().await?;
+            }
             // An inherited file that was never committed stays lost.
             Ok(_) | Err(Error::DataLost) => {}
             Err(error) => return Err(error),
@@ -1056,26 +1074,76 @@ impl OpenInode {
 
     /// Returns the attributes. If they may be outdated and the cluster does not respond promptly,
     /// returns the known ones, so that open files stay usable during an outage.
-    pub(crate) async fn getattr(self: &Arc<Self>) -> Result<AttrReply, Error> {
-        Ok(self.attr_reply(self.refreshed_file().await?))
+    ///
+    /// `reader` is the handle of a read that has reached the end of the file.
+    pub(crate) async fn getattr(self: &Arc<Self>, reader: Option<u64>) -> Result<AttrReply, Error> {
+        self.settle_appends().await;
+        let file = self.refreshed_file(reader).await?;
+        if file.content_epoch() > 0 && !self.fresh_readers.is_empty() {
+            // The caller may be about to read as many bytes as the new version has, from the old pages.
+            // If another read holds those up, they are dropped in the background.
+            drop(timeout(REFRESH_WAIT, self.invalidate_pages().boxed()).await);
+        }
+        Ok(self.attr_reply(file))
     }
 
-    /// Returns the file, after waiting briefly for a refresh if its attributes may be outdated.
-    pub(crate) async fn refreshed_file(self: &Arc<Self>) -> Result<&ClusterFile, Error> {
-        let file = self.file().await?;
-        let is_stalled = self.inner.lock().background_refresh == BackgroundRefresh::Stalled;
-        if !file.is_created() || self.is_current() || is_stalled {
-            return Ok(file);
+    /// Commits appended data that a reader on this mount is about to learn of.
+    ///
+    /// The commit puts it after whatever other mounts have appended meanwhile. A reader such as `tail -f`
+    /// that had seen it at its provisional offset would skip the lines of those mounts, and print these
+    /// again. Every write invalidates the size in the kernel, so such a reader first asks for attributes.
+    async fn settle_appends(self: &Arc<Self>) {
+        let is_due = || {
+            let inner = self.inner.lock();
+            let mut descriptors = inner.descriptors.values();
+            inner.state == FileState::Shared
+                && inner.background_refresh != BackgroundRefresh::Stalled
+                && descriptors.any(|(descriptor, _)| descriptor.access() == Access::Read)
+                && (self.file.get()).is_some_and(ClusterFile::has_uncommitted_appends)
+        };
+        for _ in 0..SETTLE_ATTEMPTS {
+            if !is_due() {
+                return;
+            }
+            let (settled, is_settled) = oneshot::channel();
+            let inode = Arc::clone(self);
+            self.mount.spawn(async move {
+                // The inode logs a failure and reports it through its handles.
+                let _ = (inode.commit(FileEvent::Tick, None, StalledCommit::Keep)).await;
+                inode.invalidate_pages().await;
+                // The reader may have stopped waiting.
+                let _ = settled.send(());
+            });
+            if timeout(REFRESH_WAIT, is_settled).await.is_err() {
+                return self.begin_stall();
+            }
         }
-        if let Ok(Ok(())) = timeout(REFRESH_WAIT, self.refresh().boxed()).await {
-            self.invalidate_stale_pages();
-            return Ok(file);
-        }
+    }
+
+    /// Records that the cluster has not responded promptly, and refreshes the file once it does.
+    fn begin_stall(self: &Arc<Self>) {
         self.mark_outdated();
         let mut inner = self.inner.lock();
         if inner.background_refresh == BackgroundRefresh::Running {
             inner.background_refresh = BackgroundRefresh::Stalled;
         }
+    }
+
+    /// Returns the file, after waiting briefly for a refresh if its attributes may be outdated.
+    pub(crate) async fn refreshed_file(
+        self: &Arc<Self>,
+        reader: Option<u64>,
+    ) -> Result<&ClusterFile, Error> {
+        let file = self.file().await?;
+        let is_stalled = self.inner.lock().background_refresh == BackgroundRefresh::Stalled;
+        if !file.is_created() || self.is_current() || is_stalled {
+            return Ok(file);
+        }
+        if let Ok(Ok(())) = timeout(REFRESH_WAIT, self.refresh_for(reader).boxed()).await {
+            self.invalidate_stale_pages();
+            return Ok(file);
+        }
+        self.begin_stall();
         Ok(file)
     }
 
@@ -1324,7 +1392,8 @@ impl ContentChange<'_> {
     /// it now, so that close(2) cannot commit a partial file.
     pub(crate) fn finish<T>(self, outcome: Result<T, dfs_client::Error>) -> Result<T, Error> {
         if let Err(error) = &outcome {
-            let has_stalled = matches!(error.code(), ErrorCode::TimedOut | ErrorCode::NoSpace);
+            let has_stalled = error.code() == ErrorCode::TimedOut
+                || matches!(error, dfs_client::Error::Stalled { .. });
             if has_stalled || self.file.failure().is_some() {
                 self.inode.fail(self.failures, &error.clone().into());
             }

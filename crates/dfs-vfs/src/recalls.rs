@@ -50,7 +50,7 @@ async fn apply(mount: &MountContext, inodes: &OpenInodes, recalls: Vec<Recall>) 
     let kernel = mount.kernel();
     tokio::join!(
         kernel.recall_attrs(&changed_inodes),
-        kernel.expire_entries(changed_names),
+        kernel.recall_entries(changed_names, |ino| inodes.get(ino).is_none()),
     );
     if has_unlisted_change {
         kernel.outlast_loans().await;

@@ -3,12 +3,9 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dfs_types::{Attr, FileKind, SetTime, Timestamp, layout::FILE_BLOCK_BYTES, lock::LockMode};
-use dfs_vfs::{CacheMode, Caller, FileSystemSpace, InodeNumbering, OpenReply};
+use dfs_vfs::{CacheMode, Caller, FileSystem, FileSystemSpace, OpenReply};
 use fuser::{FileAttr, FileType, FopenFlags, INodeNo, ReplyStatfs, Request, StatxAttr, TimeOrNow};
 
-/// Preferred I/O size reported by stat(2), bytes. `cp` uses this size anyway, and it makes stdio
-/// buffers large enough that line-by-line writers do not send a request per 4 KiB.
-const BLOCK_BYTES: u32 = 128 << 10;
 /// Block size reported by statfs(2), bytes.
 const SPACE_UNIT_BYTES: u64 = 4096;
 
@@ -104,16 +101,16 @@ pub(super) fn set_time(time: TimeOrNow) -> SetTime {
 }
 
 /// Attributes for statx(2), which also reports the birth time.
-pub(super) fn statx_attr(numbering: InodeNumbering, inode: &Attr) -> StatxAttr {
+pub(super) fn statx_attr(fs: &FileSystem, inode: &Attr) -> StatxAttr {
     StatxAttr {
         btime: Some(system_time(inode.btime)),
-        ..attr(numbering, inode).into()
+        ..attr(fs, inode).into()
     }
 }
 
-pub(super) fn attr(numbering: InodeNumbering, attr: &Attr) -> FileAttr {
+pub(super) fn attr(fs: &FileSystem, attr: &Attr) -> FileAttr {
     FileAttr {
-        ino: INodeNo(numbering.number(attr.ino)),
+        ino: INodeNo(fs.numbering().number(attr.ino)),
         size: attr.size,
         blocks: attr.allocated_blocks * (FILE_BLOCK_BYTES / 512),
         atime: system_time(attr.atime),
@@ -126,7 +123,7 @@ pub(super) fn attr(numbering: InodeNumbering, attr: &Attr) -> FileAttr {
         uid: attr.uid,
         gid: attr.gid,
         rdev: attr.rdev,
-        blksize: BLOCK_BYTES,
+        blksize: fs.io_block_bytes(attr),
         flags: 0,
     }
 }

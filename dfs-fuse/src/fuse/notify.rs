@@ -1,15 +1,13 @@
 //! Sends FUSE notifications that invalidate or update the kernel's caches.
 
 use std::{
-    ffi::OsStr,
+    collections::HashSet,
+    ffi::{OsStr, OsString},
     fs::File,
     io,
     os::{fd::AsRawFd as _, unix::ffi::OsStrExt as _},
     path::{Path, PathBuf},
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -33,16 +31,32 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 struct SubmountProbe {
     mountpoint: PathBuf,
     /// The open mount table, which can be polled for changes, and the result of the last check.
-    cached: Mutex<Option<(File, bool)>>,
+    cached: Mutex<Option<(File, Submounts)>>,
     /// Result of the last scan of other mount namespaces.
-    found_in_other_namespace: Arc<AtomicBool>,
+    in_other_namespaces: Arc<Mutex<Submounts>>,
+}
+
+/// What depends on the dentries of this mount, in one or more mount namespaces.
+#[derive(Default)]
+struct Submounts {
+    exist: bool,
+    /// See [`mount_table::submount_path_names`].
+    path_names: HashSet<OsString>,
+}
+
+impl Submounts {
+    fn add(&mut self, mounts: &[Mount], device: (u32, u32), mountpoint: &Path) {
+        self.exist |= mount_table::has_submounts(mounts, device, mountpoint);
+        self.path_names
+            .extend(mount_table::submount_path_names(mounts, device));
+    }
 }
 
 impl SubmountProbe {
     fn new(mountpoint: PathBuf) -> Self {
-        let found_in_other_namespace = Arc::default();
+        let in_other_namespaces = Arc::default();
         let scanned_mountpoint = mountpoint.clone();
-        let found = Arc::downgrade(&found_in_other_namespace);
+        let found = Arc::downgrade(&in_other_namespaces);
         // The scan is slow with many containers, so it must not run on the request path.
         let scan_thread = std::thread::Builder::new()
             .name("mounts".into())
@@ -54,32 +68,31 @@ impl SubmountProbe {
         Self {
             mountpoint,
             cached: Mutex::new(None),
-            found_in_other_namespace,
+            in_other_namespaces,
         }
     }
 
-    fn has_submounts(&self) -> bool {
-        self.found_in_other_namespace.load(Ordering::Relaxed) || self.check_own_namespace()
-    }
-
-    fn check_own_namespace(&self) -> bool {
+    /// Returns whether `matches` holds for the submounts of this namespace or those of the others.
+    fn any(&self, matches: impl Fn(&Submounts) -> bool) -> bool {
+        if matches(&self.in_other_namespaces.lock()) {
+            return true;
+        }
         let mut cache = self.cached.lock();
         if let Some((table, found)) = &*cache
             && !has_changed(table)
         {
-            return *found;
+            return matches(found);
         }
         // Open before reading, so that a change in between is detected by the next poll.
         let read =
             File::open(mount_table::TABLE).and_then(|table| Ok((table, mount_table::read()?)));
         match read {
             Ok((table, mounts)) => {
-                let device = device_at(&mounts, &self.mountpoint);
-                let found = device.is_some_and(|device| {
-                    mount_table::has_submounts(&mounts, device, &self.mountpoint)
-                });
-                *cache = Some((table, found));
-                found
+                let mut found = Submounts::default();
+                if let Some(device) = device_at(&mounts, &self.mountpoint) {
+                    found.add(&mounts, device, &self.mountpoint);
+                }
+                matches(&cache.insert((table, found)).1)
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot read the mount table");
@@ -97,16 +110,18 @@ fn device_at(mounts: &[Mount], mountpoint: &Path) -> Option<(u32, u32)> {
 }
 
 /// Scans other mount namespaces until `found` is dropped.
-fn scan_other_namespaces(mountpoint: &Path, found: &Weak<AtomicBool>) {
+fn scan_other_namespaces(mountpoint: &Path, found: &Weak<Mutex<Submounts>>) {
     while let Some(found) = found.upgrade() {
         let device = mount_table::read()
             .ok()
             .and_then(|mounts| device_at(&mounts, mountpoint));
-        let has_submounts = device.is_some_and(|device| {
-            mount_table::read_other_namespaces()
-                .any(|mounts| mount_table::has_submounts(&mounts, device, mountpoint))
-        });
-        found.store(has_submounts, Ordering::Relaxed);
+        let mut submounts = Submounts::default();
+        if let Some(device) = device {
+            for mounts in mount_table::read_other_namespaces() {
+                submounts.add(&mounts, device, mountpoint);
+            }
+        }
+        *found.lock() = submounts;
         drop(found);
         std::thread::sleep(SCAN_INTERVAL);
     }
@@ -189,7 +204,19 @@ impl KernelCache for KernelNotifier {
         log_failure("a dentry", parent, outcome);
     }
 
+    fn drop_entry(&self, parent: InodeId, name: &[u8]) {
+        let outcome = self
+            .notifier
+            .inval_entry(self.kernel_ino(parent), OsStr::from_bytes(name));
+        log_failure("a dentry", parent, outcome);
+    }
+
     fn has_submounts(&self) -> bool {
-        self.submounts.has_submounts()
+        self.submounts.any(|found| found.exist)
+    }
+
+    fn is_on_submount_path(&self, name: &[u8]) -> bool {
+        let name = OsStr::from_bytes(name);
+        self.submounts.any(|found| found.path_names.contains(name))
     }
 }

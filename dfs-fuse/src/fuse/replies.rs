@@ -1,9 +1,9 @@
 //! Builds the callbacks that send the result of a request to the kernel.
 
-use std::{io::IoSlice, time::Duration};
+use std::{io::IoSlice, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_vfs::{AttrReply, EntryReply, Error, InodeNumbering};
+use dfs_vfs::{AttrReply, EntryReply, Error, FileSystem, InodeNumbering};
 use fuser::{
     Errno, Generation, INodeNo, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite,
     ReplyXattr,
@@ -42,8 +42,8 @@ pub(super) fn empty_for_inode(
 }
 
 /// Sends a directory entry.
-pub(super) fn send_entry(numbering: InodeNumbering, entry: &EntryReply, reply: ReplyEntry) {
-    let attr = convert::attr(numbering, &entry.attr);
+pub(super) fn send_entry(fs: &FileSystem, entry: &EntryReply, reply: ReplyEntry) {
+    let attr = convert::attr(fs, &entry.attr);
     // Inode numbers are never reused, so file handles need no generation.
     reply.entry_with_ttls(&entry.attr_ttl, &entry.entry_ttl, &attr, Generation(0));
 }
@@ -59,15 +59,12 @@ pub(super) fn attr_ttl(node: INodeNo, found: &AttrReply) -> Duration {
 
 /// Replies with the attributes of `node`.
 pub(super) fn attr(
-    numbering: InodeNumbering,
+    fs: Arc<FileSystem>,
     node: INodeNo,
     reply: ReplyAttr,
 ) -> impl FnOnce(Result<AttrReply, Errno>) + Send + 'static {
     move |outcome| match outcome {
-        Ok(found) => reply.attr(
-            &attr_ttl(node, &found),
-            &convert::attr(numbering, &found.attr),
-        ),
+        Ok(found) => reply.attr(&attr_ttl(node, &found), &convert::attr(&fs, &found.attr)),
         Err(errno) => reply.error(stale_if_missing(errno)),
     }
 }

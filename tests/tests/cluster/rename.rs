@@ -148,7 +148,13 @@ fn directory_that_another_mount_has_moved_resolves_during_local_changes() -> Res
         ensure!(!fs::exists(sub.join("part"))?);
         Ok(())
     };
-    beside(hold_locks, || (0..20).try_for_each(publish))?;
+    // A submount elsewhere makes no difference, and stays attached.
+    let inner = mount.join("inner");
+    fs::create_dir(&inner)?;
+    files::sh("mount -t tmpfs tmpfs \"$1\"", &[&inner])?;
+    let published = beside(hold_locks, || (0..20).try_for_each(publish));
+    files::sh("umount \"$1\"", &[&inner])?;
+    published?;
     cluster.finish([mount, other])
 }
 

@@ -11,6 +11,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -450,6 +451,56 @@ fn writes_commit_after_remote_rename() -> Result<()> {
     wait::within("the renamed file has both writes", wait::SEEN_WITHIN, seen)?;
     ensure!(fs::read(there.join("log"))? == b"new");
     cluster.finish([here, there])
+}
+
+#[test]
+fn reader_sees_appends_of_its_own_mount_only_at_their_final_offsets() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mounts = [cluster.mount()?, cluster.mount()?];
+    files::write(&mounts[0].join("log"), b"")?;
+    let append = |mount: &Mount| File::options().append(true).open(mount.join("log"));
+    let mut local = append(&mounts[0])?;
+    let mut reader = File::open(mounts[0].join("log"))?;
+    let mut seen = String::new();
+    for round in 0..20 {
+        local.write_all(format!("local {round}\n").as_bytes())?;
+        reader.read_to_string(&mut seen)?;
+        let mut remote = append(&mounts[1])?;
+        remote.write_all(format!("a remote line {round}\n").as_bytes())?;
+        files::close(remote)?;
+    }
+    local.write_all(b"end\n")?;
+    reader.read_to_string(&mut seen)?;
+    files::close(local)?;
+    ensure!(seen == fs::read_to_string(mounts[1].join("log"))?, "{seen}");
+    drop(reader);
+    cluster.finish(mounts)
+}
+
+#[test]
+fn short_lived_reader_gets_one_version_of_a_rewritten_file() -> Result<()> {
+    const FRESH_TIME: Duration = Duration::from_millis(100);
+    let mut cluster = Cluster::builder().start()?;
+    let writer = cluster.mount()?;
+    let reader = cluster.mount()?;
+    let mut in_time = 0;
+    for round in 0..20 {
+        let name = format!("status{round}");
+        files::write(&writer.join(&name), b"old")?;
+        let opened_at = Instant::now();
+        let mut file = File::open(reader.join(&name))?;
+        let mut content = [0; 64];
+        let mut length = file.read(&mut content)?;
+        files::write(&writer.join(&name), b"new and longer")?;
+        length += file.read(&mut content[length..])?;
+        if opened_at.elapsed() < FRESH_TIME {
+            ensure!(&content[..length] == b"old", "round {round}");
+            in_time += 1;
+        }
+        ensure!(fs::read(reader.join(&name))? == b"new and longer");
+    }
+    ensure!(in_time > 0, "no rewrite took less than {FRESH_TIME:?}");
+    cluster.finish([writer, reader])
 }
 
 #[test]

@@ -65,7 +65,13 @@ impl KernelCache for RecordingKernel {
     fn has_submounts(&self) -> bool {
         false
     }
+    fn is_on_submount_path(&self, _: &[u8]) -> bool {
+        false
+    }
+
     fn expire_entry(&self, _: InodeId, _: &[u8]) {}
+
+    fn drop_entry(&self, _: InodeId, _: &[u8]) {}
 }
 
 pub(crate) async fn connect(cluster: &LocalCluster, deadline: Duration) -> Client {

@@ -11,16 +11,21 @@
 //! During faults, operations may fail, but only within their deadline. The following always fail
 //! the test: corrupt data, loss of acknowledged data, operations that exceed their deadline,
 //! processes that cannot be killed or that exit unexpectedly, and panics.
+//!
+//! [`run_gray`] injects only [`gray`] faults, one at a time, and is stricter: a healthy mount must
+//! get no error, and closed files must survive without a sync (`shared_dirs`).
 
 mod audit;
 mod checker;
 mod damage;
+pub mod gray;
 pub mod journal;
 mod nemesis;
 mod quota;
 mod recovery;
 mod register;
 pub mod schedule;
+mod shared_dirs;
 mod snapshots;
 mod tree;
 pub mod worker;
@@ -141,38 +146,73 @@ impl fmt::Display for ChaosReport {
 const SMALL_DISKS: [(&str, u64); 2] = [("storage-4", 768 << 20), ("meta-3", 256 << 20)];
 /// The `timeout` option of the mounts. The deadline of an operation is four times as long.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The `timeout` option of the mounts under gray faults. It is longer than the pause that a failover
+/// or a sick mount may cause, but shorter than many faults, so waiting for a fault to end is an error.
+const GRAY_MOUNT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Capacity of each storage node under gray faults, small enough to be filled within seconds.
+const GRAY_STORAGE_CAPACITY: &str = "256M";
+/// Number of mounts.
+const MOUNT_COUNT: usize = 3;
 /// The mounts that have a supervisor.
 const SUPERVISED_MOUNTS: [&str; 2] = ["mnt-2", "mnt-3"];
 /// The index of the mount with `write_behind`, which is the last one.
 const WRITE_BEHIND_MOUNT: usize = 2;
+
+/// The faults of a run, which also determine its cluster and its workloads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum FaultMode {
+    /// Crashes, partitions and damage, several at a time.
+    Mixed,
+    /// Gray faults, one at a time.
+    Gray,
+}
 
 /// Runs all rounds on a new cluster. Requires root and FUSE.
 ///
 /// # Errors
 /// The cluster does not come up, or something outside of the cluster fails.
 pub fn run(settings: &ChaosSettings) -> Result<ChaosReport> {
+    run_in_mode(settings, FaultMode::Mixed)
+}
+
+/// As [`run`], with [`gray`] faults.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_gray(settings: &ChaosSettings) -> Result<ChaosReport> {
+    run_in_mode(settings, FaultMode::Gray)
+}
+
+fn run_in_mode(settings: &ChaosSettings, mode: FaultMode) -> Result<ChaosReport> {
     let builder = Cluster::builder()
         .metas(3)
         .storages(4)
-        .network_namespaces_for_mounts(3)
+        .network_namespaces_for_mounts(MOUNT_COUNT)
         .faults()
         .meta_flag("--session-lease", "12s")
         .meta_flag("--gc-grace", "5s")
         .meta_flag("--trash-retention", "2s")
         .meta_flag("--trim-grace", "5s")
         .meta_flag("--snapshot-threshold", "400");
+    let (builder, timeout) = match mode {
+        FaultMode::Mixed => (builder, MOUNT_TIMEOUT),
+        FaultMode::Gray => (
+            builder.storage_flag("--capacity", GRAY_STORAGE_CAPACITY),
+            GRAY_MOUNT_TIMEOUT,
+        ),
+    };
     let mut cluster = builder.build()?;
     for (name, bytes) in SMALL_DISKS {
         cluster.small_disk(name, bytes)?;
     }
     cluster.start_all().context("start")?;
-    let options = format!("timeout={}s", MOUNT_TIMEOUT.as_secs());
+    let options = format!("timeout={}s", timeout.as_secs());
     let mounts = vec![
         cluster.mount_with(&format!("{options},short_circuit=on"))?,
         cluster.mount_supervised(&options)?,
         cluster.mount_supervised(&format!("{options},write_behind"))?,
     ];
-    let mut nemesis = nemesis::Nemesis::new(cluster, mounts, settings.verbose)?;
+    let mut nemesis = nemesis::Nemesis::new(cluster, mounts, mode, settings.verbose)?;
     for round in 0..settings.rounds {
         nemesis.round(
             settings.seed + round,

@@ -226,10 +226,7 @@ impl Network {
     /// # Errors
     /// There is no such machine, or `tc`, which comes with `ip`, is missing.
     pub fn slow_down(&self, host: &str, megabits: u32) -> Result<()> {
-        for (host, device) in [
-            (host, "eth0".to_owned()),
-            (HUB, format!("port{}", self.number(host)?)),
-        ] {
+        for (host, device) in self.link_ends(host)? {
             let namespace_name = self.namespace_name(host);
             // A packet of several segments would not fit into the token bucket.
             ip(
@@ -242,6 +239,31 @@ impl Network {
             tc(&namespace_name, &rule)?;
         }
         Ok(())
+    }
+
+    /// Lifts the limit of [`Network::slow_down`].
+    ///
+    /// # Errors
+    /// The connection of `host` is not limited.
+    pub fn restore_speed(&self, host: &str) -> Result<()> {
+        for (host, device) in self.link_ends(host)? {
+            let namespace_name = self.namespace_name(host);
+            tc(&namespace_name, &format!("qdisc delete dev {device} root"))?;
+            // The kernel's default.
+            ip(
+                Some(&namespace_name),
+                &format!("link set {device} gso_max_segs 65535\n"),
+            )?;
+        }
+        Ok(())
+    }
+
+    /// The machine and the device at each end of the connection between `host` and the hub.
+    fn link_ends<'a>(&self, host: &'a str) -> Result<[(&'a str, String); 2]> {
+        Ok([
+            (host, "eth0".to_owned()),
+            (HUB, format!("port{}", self.number(host)?)),
+        ])
     }
 
     /// Moves the calling thread to the hub, with the processes that it starts from now on.

@@ -33,6 +33,9 @@ enum Command {
         /// Rounds per cluster
         #[arg(long, default_value_t = 4)]
         rounds: u64,
+        /// Inject gray faults, one at a time, and allow no error on a healthy mount
+        #[arg(long)]
+        gray: bool,
         /// Do not print each fault
         #[arg(long)]
         quiet: bool,
@@ -53,6 +56,7 @@ fn main() -> Result<ExitCode> {
             seed,
             round,
             rounds,
+            gray,
             quiet,
         } => {
             let seed = seed.unwrap_or_else(new_seed);
@@ -63,7 +67,11 @@ fn main() -> Result<ExitCode> {
                 script: None,
                 verbose: !quiet,
             };
-            run(minutes, settings)
+            if gray {
+                run(minutes, settings, chaos::run_gray, " --gray")
+            } else {
+                run(minutes, settings, chaos::run, "")
+            }
         }
     }
 }
@@ -73,14 +81,20 @@ fn new_seed() -> u64 {
     chaos::journal::now() / 1_000_000 % 1_000_000
 }
 
-fn run(minutes: f64, mut settings: ChaosSettings) -> Result<ExitCode> {
+/// Calls `run_cluster` until the time is up. `options` select it on the command line.
+fn run(
+    minutes: f64,
+    mut settings: ChaosSettings,
+    run_cluster: fn(&ChaosSettings) -> Result<ChaosReport>,
+    options: &str,
+) -> Result<ExitCode> {
     let start_time = Instant::now();
     let mut total = ChaosReport::default();
     let first = settings.seed;
     let max = Duration::from_secs_f64(minutes.max(0.0) * 60.0);
     println!("seed {first}");
     while start_time.elapsed() < max && total.findings.is_empty() {
-        let report = chaos::run(&settings)?;
+        let report = run_cluster(&settings)?;
         settings.seed += settings.rounds;
         total.add(report);
     }
@@ -93,7 +107,7 @@ fn run(minutes: f64, mut settings: ChaosSettings) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     println!(
-        "reproduce the schedule with: scripts/suites/chaos.sh 1 --seed {} --rounds 1",
+        "reproduce the schedule with: scripts/suites/chaos.sh 1 --seed {} --rounds 1{options}",
         first + total.rounds.max(1) - 1
     );
     Ok(ExitCode::from(VIOLATED))

@@ -1,5 +1,5 @@
-//! Final check after recovery: reads the files of the register and tree workloads through all
-//! mounts. Any failure is a finding.
+//! Final check after recovery: reads the files of the register, tree and shared directory workloads
+//! through all mounts. Any failure is a finding.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result};
 
 use super::{
     journal::{self, JournalRecord, TreeState, now},
-    register, tree,
+    register, shared_dirs, tree,
     worker::{MountDir, Worker},
 };
 use crate::history::{Call, Object, Outcome};
@@ -30,6 +30,7 @@ pub(super) fn work(mut worker: Worker) -> Result<()> {
         };
         audit_registers(&mut worker, &mount_dir).context("read small files")?;
         audit_trees(&mut worker, &mount_dir).context("read trees")?;
+        shared_dirs::audit(&mut worker, &mount_dir).context("read shared directories")?;
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    ChaosReport,
+    ChaosReport, FaultMode,
     journal::{self, JournalRecord, TreeState},
 };
 use crate::{
@@ -12,8 +12,8 @@ use crate::{
 };
 
 /// ERROR lines that the faults are expected to cause.
-pub(super) fn expected_logs() -> ExpectedLogs {
-    let lines = [
+pub(super) fn expected_logs(mode: FaultMode) -> ExpectedLogs {
+    let mut lines = vec![
         "corrupt",
         "checksum",
         "damaged",
@@ -24,9 +24,13 @@ pub(super) fn expected_logs() -> ExpectedLogs {
         // A mount that starts during a fault may not reach the cluster. It is started again.
         "cannot reach the cluster",
     ];
+    if mode == FaultMode::Gray {
+        // The shared directory workload provokes conflicts, and reports any other drop itself.
+        lines.push("write-behind has failed");
+    }
     ExpectedLogs {
         warnings: true,
-        lines: lines.map(str::to_owned).to_vec(),
+        lines: lines.into_iter().map(str::to_owned).collect(),
     }
 }
 

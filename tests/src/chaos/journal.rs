@@ -4,6 +4,7 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write as _},
+    ops::Range,
     path::{Path, PathBuf},
 };
 
@@ -47,8 +48,53 @@ pub enum JournalRecord {
         /// Whether the command succeeded.
         succeeded: bool,
     },
+    /// A file of the shared directory workload was written and closed without an error.
+    Closed {
+        /// Number of the file, which determines its name and its content.
+        id: u64,
+        /// Size in bytes.
+        length: usize,
+    },
+    /// A call of the shared directory workload failed.
+    Failed(FailedCall),
     /// A guarantee was violated.
     Violation(String),
+}
+
+/// A call that returned an error.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FailedCall {
+    /// Name of the mount, such as `mnt-1`.
+    pub mount: String,
+    /// The call.
+    pub call: FileCall,
+    /// Name of the file or directory.
+    pub name: String,
+    /// The error.
+    pub errno: i32,
+    /// From the call to its return.
+    pub period: Range<Ns>,
+}
+
+/// A call of the shared directory workload.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum FileCall {
+    /// Creates and opens a directory.
+    Mkdir,
+    /// Opens a directory.
+    Open,
+    /// Lists a directory.
+    List,
+    /// Moves a directory.
+    Rename,
+    /// Creates a file.
+    Create,
+    /// Writes to a file.
+    Write,
+    /// Closes a file after all writes have succeeded.
+    Close,
+    /// Removes a file.
+    Unlink,
 }
 
 /// What is known about a tree.
@@ -153,6 +199,8 @@ pub fn operations(client: &str, lines: &[JournalRecord]) -> Vec<Operation> {
             }
             JournalRecord::Tree { .. }
             | JournalRecord::Step { .. }
+            | JournalRecord::Closed { .. }
+            | JournalRecord::Failed(_)
             | JournalRecord::Violation(_) => {}
         }
     }

@@ -12,8 +12,11 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 use super::{
-    ChaosReport, SMALL_DISKS, SUPERVISED_MOUNTS, damage,
+    ChaosReport, FaultMode, SMALL_DISKS, SUPERVISED_MOUNTS, damage,
+    gray::{GrayFault, GrayFaultHistory},
+    journal,
     schedule::{self, ClusterShape, Fault, ScheduledFault},
+    shared_dirs,
     workers::Workers,
 };
 use crate::{
@@ -31,6 +34,8 @@ const RESTART_DELAY: Duration = Duration::from_millis(700);
 const EXIT_GRACE: Duration = Duration::from_secs(5);
 /// Longest time until a process is gone after `kill -9`.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Longest time that it takes to fill the cluster.
+const FILL_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Sends a signal to a process that may have ended in the meantime.
 fn signal_if_running(pid: u32, signal: i32) -> Result<()> {
@@ -47,6 +52,8 @@ enum Recovery {
     Continue(String),
     Heal(u64),
     Free(String),
+    RestoreSpeed(String),
+    FreeCluster,
 }
 
 /// The cluster, its mounts, and the faults currently in effect.
@@ -56,6 +63,8 @@ pub(super) struct Nemesis {
     pub(super) cluster: Cluster,
     pub(super) report: ChaosReport,
     pub(super) workers: Workers,
+    pub(super) gray_faults: GrayFaultHistory,
+    mode: FaultMode,
     shape: ClusterShape,
     recoveries: Vec<(Instant, Recovery)>,
     cuts: BTreeMap<u64, Vec<(String, String)>>,
@@ -71,7 +80,12 @@ pub(super) struct Nemesis {
 }
 
 impl Nemesis {
-    pub(super) fn new(cluster: Cluster, mounts: Vec<Mount>, verbose: bool) -> Result<Self> {
+    pub(super) fn new(
+        cluster: Cluster,
+        mounts: Vec<Mount>,
+        mode: FaultMode,
+        verbose: bool,
+    ) -> Result<Self> {
         let names = |kind: &str, count: usize| (1..=count).map(|i| format!("{kind}-{i}")).collect();
         let small_disks = SMALL_DISKS
             .iter()
@@ -91,6 +105,8 @@ impl Nemesis {
             cluster,
             report: ChaosReport::default(),
             workers,
+            gray_faults: GrayFaultHistory::default(),
+            mode,
             shape,
             recoveries: Vec::new(),
             cuts: BTreeMap::new(),
@@ -133,10 +149,13 @@ impl Nemesis {
         let erasure = ["2+1", "2+2"][(seed % 2) as usize];
         self.cluster
             .dfsctl_ok(&["erasure", "set", erasure, "--after", "0", "--yes"])?;
-        self.workers.start(&self.cluster, seed)?;
+        self.workers.start(&self.cluster, self.mode, seed)?;
         let mut start_time = Instant::now();
         for scheduled in script.map_or_else(
-            || schedule::plan(seed, &self.shape, length),
+            || match self.mode {
+                FaultMode::Mixed => schedule::plan(seed, &self.shape, length),
+                FaultMode::Gray => schedule::plan_gray(seed, &self.shape, length),
+            },
             <[ScheduledFault]>::to_vec,
         ) {
             while start_time.elapsed() < scheduled.at {
@@ -155,12 +174,15 @@ impl Nemesis {
                 );
                 self.tick()?;
             }
-            // Delay the rest of the script too, so that no fault is cut short.
-            if script.is_some() {
+            // Delay the rest of the script too, so that no fault is cut short and no gray faults overlap.
+            if script.is_some() || self.mode == FaultMode::Gray {
                 start_time += due.elapsed();
             }
         }
-        while start_time.elapsed() < length {
+        // A gray fault excuses errors for its whole duration, so it is never cut short.
+        while start_time.elapsed() < length
+            || (self.mode == FaultMode::Gray && !self.recoveries.is_empty())
+        {
             self.tick()?;
         }
         self.log("the faults end");
@@ -238,6 +260,7 @@ impl Nemesis {
             }
             Fault::FlipLog(name) => self.damage_log(name, scheduled, damage::flip_log)?,
             Fault::CutLog(name) => self.damage_log(name, scheduled, damage::truncate_log)?,
+            Fault::Gray(fault) => self.inject_gray(fault, scheduled)?,
         };
         let duration = scheduled.duration.as_secs_f64();
         if injected {
@@ -249,6 +272,39 @@ impl Nemesis {
             self.log(&format!("{} ({duration:.1} s)", scheduled.fault));
         } else {
             self.log(&format!("not possible now: {}", scheduled.fault));
+        }
+        Ok(injected)
+    }
+
+    fn inject_gray(&mut self, fault: &GrayFault, scheduled: &ScheduledFault) -> Result<bool> {
+        let start = journal::now();
+        let duration = scheduled.duration;
+        let storages = self.shape.storages.clone();
+        let hosts = [&self.shape.metas[..], &storages, &self.shape.mounts].concat();
+        let injected = match fault {
+            GrayFault::SilentLeader => match self.leader() {
+                Some(name) => self.cut(&name, Direction::Both, &hosts, scheduled)?,
+                None => false,
+            },
+            GrayFault::SilentStorage(name) => self.cut(name, Direction::Both, &hosts, scheduled)?,
+            GrayFault::MetadataOnly(name) => {
+                self.cut(name, Direction::Both, &storages, scheduled)?
+            }
+            GrayFault::FrozenMount(name) => self.stop(name, duration)?,
+            GrayFault::SlowLink(name) => {
+                self.cluster.network()?.slow_down(name, 1)?;
+                self.schedule_recovery(duration, Recovery::RestoreSpeed(name.clone()));
+                true
+            }
+            GrayFault::FullCluster => {
+                self.fill_cluster()?;
+                self.schedule_recovery(duration, Recovery::FreeCluster);
+                true
+            }
+        };
+        if injected {
+            let end = journal::now() + u64::try_from(duration.as_nanos())?;
+            self.gray_faults.record(fault, start, end);
         }
         Ok(injected)
     }
@@ -345,6 +401,26 @@ impl Nemesis {
         Ok(true)
     }
 
+    /// Has a worker fill the cluster, and waits until it is full.
+    fn fill_cluster(&mut self) -> Result<()> {
+        let start_time = Instant::now();
+        let marker = shared_dirs::full_marker(&self.workers.state);
+        // An earlier fault of this round may have left the marker.
+        if marker.exists() {
+            fs::remove_file(&marker)?;
+        }
+        self.log("the cluster is being filled");
+        fs::write(shared_dirs::fill_request(&self.workers.state), "")?;
+        while !marker.exists() {
+            ensure!(
+                start_time.elapsed() < FILL_TIMEOUT,
+                "the cluster is not full after {FILL_TIMEOUT:?}"
+            );
+            self.tick()?;
+        }
+        Ok(())
+    }
+
     fn wipe(&mut self, name: &str, downtime: Duration) -> Result<bool> {
         if self.is_up(name) {
             self.kill_and_wait(name)?;
@@ -394,6 +470,10 @@ impl Nemesis {
                 self.set_cuts()
             }
             Recovery::Free(name) => self.cluster.disk(&name)?.free(),
+            Recovery::RestoreSpeed(name) => self.cluster.network()?.restore_speed(&name),
+            Recovery::FreeCluster => Ok(fs::remove_file(shared_dirs::fill_request(
+                &self.workers.state,
+            ))?),
         }
     }
 
@@ -489,7 +569,7 @@ impl Nemesis {
     pub(super) fn finish(mut self) -> Result<ChaosReport> {
         for path in fs::read_dir(self.cluster.dir().join("log"))? {
             let path = path?.path();
-            for line in logs::unexpected(&path, &super::checker::expected_logs()) {
+            for line in logs::unexpected(&path, &super::checker::expected_logs(self.mode)) {
                 self.record_finding(format!("{}: {line}", path.display()));
             }
         }

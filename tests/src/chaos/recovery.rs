@@ -96,7 +96,13 @@ impl Nemesis {
         for finding in self.workers.collect()? {
             self.record_finding(finding);
         }
-        let mut verdict = checker::check_journals(&workers::journals(&self.workers.state)?);
+        let journals = workers::journals(&self.workers.state)?;
+        let mut verdict = checker::check_journals(&journals);
+        for (_, lines) in &journals {
+            verdict
+                .findings
+                .extend(self.gray_faults.unexcused_errors(lines));
+        }
         for finding in std::mem::take(&mut verdict.findings) {
             self.record_finding(finding);
         }
@@ -187,7 +193,7 @@ impl Nemesis {
         let path = self.mount_path();
         // A directory in which a killed mount has reserved a name cannot be removed until that
         // session expires.
-        let script = "cd \"$1\" && { timeout 60 sh -c 'until rm -rf trees registers quota snapshots 2>/dev/null; do sleep 1; done' || rm -rf trees registers quota snapshots; }";
+        let script = "cd \"$1\" && { timeout 60 sh -c 'until rm -rf trees registers quota snapshots shared 2>/dev/null; do sleep 1; done' || rm -rf trees registers quota snapshots shared; }";
         if let Err(error) = files::sh(script, &[&path]) {
             self.record_finding(format!(
                 "the files of the round cannot be removed: {error:#}"

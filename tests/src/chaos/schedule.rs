@@ -2,10 +2,12 @@
 //!
 //! Faults that destroy data hit only one storage node and one metadata node per round, because the
 //! cluster tolerates the loss of only one replica until that replica is replaced. All other faults
-//! hit any node, several at a time.
+//! hit any node, several at a time. Gray faults have a schedule of their own, in which no two
+//! faults overlap.
 
 use std::{fmt, time::Duration};
 
+use super::{WRITE_BEHIND_MOUNT, gray::GrayFault};
 use crate::{network::Direction, rng::Rng};
 
 /// Longest time that a process is frozen.
@@ -64,6 +66,8 @@ pub enum Fault {
     CutLog(String),
     /// A metadata node gets an empty disk.
     WipeMeta(String),
+    /// A gray fault.
+    Gray(GrayFault),
 }
 
 impl Fault {
@@ -89,6 +93,7 @@ impl Fault {
             Self::FlipLog(_) => "flip bits of log",
             Self::CutLog(_) => "truncate log",
             Self::WipeMeta(_) => "wipe metadata",
+            Self::Gray(fault) => fault.kind(),
         }
     }
 }
@@ -114,6 +119,7 @@ impl fmt::Display for Fault {
             | Self::FlipLog(name)
             | Self::CutLog(name)
             | Self::WipeMeta(name) => write!(f, "{} {name}", self.kind()),
+            Self::Gray(fault) => write!(f, "{fault}"),
         }
     }
 }
@@ -146,6 +152,46 @@ pub fn plan(seed: u64, shape: &ClusterShape, length: Duration) -> Vec<ScheduledF
     while at < length {
         faults.push(planner.next_fault(at));
         at += planner.random_duration(1200, 4500);
+    }
+    faults
+}
+
+/// The gray faults of a round of the given length, sorted by time. The kinds take turns, so that a
+/// few rounds cover all of them.
+pub(super) fn plan_gray(seed: u64, shape: &ClusterShape, length: Duration) -> Vec<ScheduledFault> {
+    let mut rng = Rng::new(seed, 2);
+    let mut faults = Vec::new();
+    let mut at = Duration::from_millis(rng.range(2000, 4000));
+    let mut turn = rng.below(6);
+    while at < length {
+        // The mount with write-behind has the most to lose, and makes other mounts wait.
+        let mount = if rng.once_in(2) {
+            shape.mounts[WRITE_BEHIND_MOUNT].clone()
+        } else {
+            rng.pick(&shape.mounts).clone()
+        };
+        let fault = match turn % 6 {
+            0 => GrayFault::SilentLeader,
+            1 => GrayFault::SlowLink(mount),
+            2 => GrayFault::SilentStorage(rng.pick(&shape.storages).clone()),
+            3 => GrayFault::FrozenMount(mount),
+            4 => GrayFault::MetadataOnly(mount),
+            _ => GrayFault::FullCluster,
+        };
+        let duration = Duration::from_millis(match fault {
+            // This counts from the first refused write. Near the limit, each write can wait for seconds.
+            GrayFault::FullCluster => rng.range(15_000, 30_000),
+            _ => rng.range(4000, 16_000),
+        });
+        let next_at = at + duration + fault.recovery_time();
+        faults.push(ScheduledFault {
+            at,
+            fault: Fault::Gray(fault),
+            duration,
+            salt: rng.next(),
+        });
+        at = next_at;
+        turn += 1;
     }
     faults
 }

@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result};
 
 use super::{
     journal::{Journal, JournalRecord, now},
-    quota, register, snapshots, tree,
+    quota, register, shared_dirs, snapshots, tree,
 };
 use crate::{history::Ns, rng::Rng};
 
@@ -32,6 +32,12 @@ pub enum WorkerKind {
     Snapshot,
     /// Files in a subvolume with a quota.
     Quota,
+    /// Files in directories that all mounts use and move.
+    Shared,
+    /// The same on the mount with write-behind.
+    SharedLogged,
+    /// Fills the cluster on request.
+    Fill,
     /// Reads everything once more after recovery.
     Audit,
 }
@@ -105,6 +111,9 @@ pub fn work(task: WorkerArgs) -> Result<()> {
         WorkerKind::Tree | WorkerKind::Logged => tree::work(worker),
         WorkerKind::Snapshot => snapshots::work(worker),
         WorkerKind::Quota => quota::work(worker),
+        WorkerKind::Shared | WorkerKind::SharedLogged | WorkerKind::Fill => {
+            shared_dirs::work(worker)
+        }
         WorkerKind::Audit => super::audit::work(worker),
     }
 }

@@ -9,11 +9,12 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
+use clap::ValueEnum as _;
 
 use super::{
-    MOUNT_TIMEOUT, WRITE_BEHIND_MOUNT,
+    FaultMode, MOUNT_TIMEOUT, WRITE_BEHIND_MOUNT,
     journal::{self, JournalRecord, now},
-    quota, snapshots,
+    quota, shared_dirs, snapshots,
     worker::{self, WorkerArgs, WorkerKind},
 };
 use crate::{Cluster, bins, history::Outcome, process, wait};
@@ -26,6 +27,17 @@ const WORKERS: [(WorkerKind, usize); 5] = [
     (WorkerKind::Snapshot, 1),
     // A sync acknowledges the loss of a log for the whole mount, so there can be only one.
     (WorkerKind::Logged, 1),
+];
+/// The workers under gray faults. [`WorkerKind::Logged`] is absent, because its syncs would
+/// acknowledge a drop before the cluster's health is checked.
+const GRAY_WORKERS: [(WorkerKind, usize); 7] = [
+    (WorkerKind::Register, 2),
+    (WorkerKind::Tree, 2),
+    (WorkerKind::Quota, 2),
+    (WorkerKind::Snapshot, 1),
+    (WorkerKind::Shared, 2),
+    (WorkerKind::SharedLogged, 1),
+    (WorkerKind::Fill, 1),
 ];
 /// Longest time that an operation may take. The kernel makes up to three requests for an operation
 /// (two lookups and one change), each of which may take four timeouts. The mount may also be frozen
@@ -55,15 +67,22 @@ impl Workers {
     }
 
     /// Creates the subvolumes of a round and starts its workers.
-    pub(super) fn start(&mut self, cluster: &Cluster, seed: u64) -> Result<()> {
+    pub(super) fn start(&mut self, cluster: &Cluster, mode: FaultMode, seed: u64) -> Result<()> {
         self.state = self.scratch.join(format!("round-{seed}"));
         fs::create_dir_all(&self.state)?;
         self.hung.clear();
         quota::prepare(cluster)?;
         snapshots::prepare(cluster)?;
-        let kinds = WORKERS
-            .into_iter()
-            .flat_map(|(kind, count)| std::iter::repeat_n(kind, count));
+        let counts = match mode {
+            FaultMode::Mixed => WORKERS.as_slice(),
+            FaultMode::Gray => {
+                shared_dirs::prepare(cluster)?;
+                GRAY_WORKERS.as_slice()
+            }
+        };
+        let kinds = counts
+            .iter()
+            .flat_map(|&(kind, count)| std::iter::repeat_n(kind, count));
         for (number, kind) in (0..).zip(kinds) {
             self.launch(cluster, kind, number, seed)?;
         }
@@ -80,7 +99,12 @@ impl Workers {
     ) -> Result<()> {
         let mut mounts = self.mounts.clone();
         match kind {
-            WorkerKind::Logged | WorkerKind::Audit => mounts.rotate_left(WRITE_BEHIND_MOUNT),
+            WorkerKind::Logged | WorkerKind::SharedLogged | WorkerKind::Audit => {
+                mounts.rotate_left(WRITE_BEHIND_MOUNT);
+            }
+            WorkerKind::Shared | WorkerKind::Fill => {
+                mounts.rotate_left(usize::try_from(number)? % WRITE_BEHIND_MOUNT);
+            }
             WorkerKind::Register | WorkerKind::Tree | WorkerKind::Snapshot | WorkerKind::Quota => {
                 mounts.truncate(WRITE_BEHIND_MOUNT);
                 mounts.rotate_left(usize::try_from(number)? % WRITE_BEHIND_MOUNT);
@@ -105,7 +129,7 @@ impl Workers {
             .args([
                 "worker",
                 "--kind",
-                &format!("{kind:?}").to_lowercase(),
+                kind.to_possible_value().context("hidden kind")?.get_name(),
                 "--number",
                 &number.to_string(),
             ])
@@ -224,9 +248,11 @@ fn is_success(line: &JournalRecord) -> bool {
             answer: outcome, ..
         } => *outcome != Outcome::Unknown,
         JournalRecord::Step { succeeded, .. } => *succeeded,
-        JournalRecord::Called { .. } | JournalRecord::Tree { .. } | JournalRecord::Violation(_) => {
-            false
-        }
+        JournalRecord::Called { .. }
+        | JournalRecord::Tree { .. }
+        | JournalRecord::Closed { .. }
+        | JournalRecord::Failed(_)
+        | JournalRecord::Violation(_) => false,
     }
 }
 

@@ -137,6 +137,8 @@ pub(crate) struct SimCluster {
     seed: u64,
     defect: Option<Defect>,
     metas: u32,
+    /// The `--capacity` of the storage nodes that start from now on.
+    pub(crate) disk_capacity: &'static str,
     pub(crate) false_reports: FalseReports,
     pub(crate) admin: Option<Arc<Administrator>>,
     pub(crate) subvolume_admin: Option<Arc<SubvolumeAdministrator>>,
@@ -277,6 +279,7 @@ impl SimCluster {
             seed,
             defect,
             metas,
+            disk_capacity: "64M",
             false_reports: FalseReports::new(seed, defect),
             admin: has_admin.then(|| Arc::new(Administrator::new(layout))),
             subvolume_admin,
@@ -439,7 +442,7 @@ impl SimCluster {
                 );
             }
             Role::Storage => {
-                let args = storage_args(process, &meta, &disk, seed);
+                let args = storage_args(process, &meta, &disk, self.disk_capacity, seed);
                 let interceptor = self.false_reports.interceptor(index);
                 world.boot(
                     process.node,
@@ -631,7 +634,13 @@ fn data_dirs(disk: &Path, seed: u64) -> Vec<PathBuf> {
     }
 }
 
-fn storage_args(process: &Process, meta: &[String], disk: &Path, seed: u64) -> Vec<OsString> {
+fn storage_args(
+    process: &Process,
+    meta: &[String],
+    disk: &Path,
+    capacity: &str,
+    seed: u64,
+) -> Vec<OsString> {
     let name = &process.credentials.credential().name;
     let listen = process.address.to_string();
     let meta = meta.join(",");
@@ -647,7 +656,7 @@ fn storage_args(process: &Process, meta: &[String], disk: &Path, seed: u64) -> V
         "--rack",
         &rack,
         "--capacity",
-        "64M",
+        capacity,
         "--reserve",
         "64K",
         "--memory",
@@ -723,6 +732,10 @@ async fn meta_process(
     let mut config = dfs_meta::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
     config.log_file_size = LOG_FILE_SIZE;
     config.cache_size = cache_size(seed);
+    if defect == Some(Defect::ConflictsByDirectory) {
+        // The last version in which a directory does not remember which names have changed.
+        config.feature_version_max = 2;
+    }
     let started = dfs_meta::server::MetaServer::start_with(
         &config,
         credentials,

@@ -40,6 +40,29 @@ pub(crate) enum FaultMix {
     AbsentLockHolder,
 }
 
+/// A fault of a machine that keeps running, so that none of its connections is closed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum GrayFault {
+    /// All packets from and to the machine are dropped.
+    Silent,
+    /// Its link has 1 Mbit/s.
+    SlowLink,
+    /// Its process is stopped.
+    Frozen,
+    /// It reaches only the metadata nodes.
+    MetadataOnly,
+}
+
+impl GrayFault {
+    pub(crate) const OF_SERVERS: [Self; 2] = [Self::Silent, Self::SlowLink];
+    pub(crate) const OF_HOSTS: [Self; 4] = [
+        Self::Silent,
+        Self::SlowLink,
+        Self::Frozen,
+        Self::MetadataOnly,
+    ];
+}
+
 /// The faults of a run.
 pub(crate) struct FaultInjector {
     rng: Rng,
@@ -260,7 +283,7 @@ impl FaultInjector {
         let process_index = self.rng.below(cluster.processes.len() as u64) as usize;
         let node = cluster.processes[process_index].node;
         let name = cluster.processes[process_index].name.clone();
-        match self.rng.below(24) {
+        match self.rng.below(27) {
             0..=3 => self.crash(world, cluster, process_index),
             19..=21 => self.schedule_crash(world, cluster, process_index),
             // All nodes fail at once.
@@ -308,8 +331,46 @@ impl FaultInjector {
             16 => self.pause_leader(world, cluster),
             17 => self.corrupt_chunks(world, cluster),
             18 | 22 | 23 => self.wipe(world, cluster),
+            24..=26 => {
+                let leader = cluster.leader_index().filter(|_| self.rng.once_in(3));
+                let target = leader.unwrap_or(process_index);
+                let fault = match cluster.processes[target].role {
+                    Role::Client => *self.rng.pick(&GrayFault::OF_HOSTS),
+                    _ => *self.rng.pick(&GrayFault::OF_SERVERS),
+                };
+                let duration = self.rng.range(SECOND, 7 * SECOND);
+                self.inject_gray_fault(world, cluster, target, fault, duration);
+            }
             _ => {}
         }
+    }
+
+    /// Injects `fault` into a process, for at least `duration`.
+    pub(crate) fn inject_gray_fault(
+        &mut self,
+        world: &World,
+        cluster: &SimCluster,
+        process_index: usize,
+        fault: GrayFault,
+        duration: Ns,
+    ) {
+        let Process { node, name, .. } = &cluster.processes[process_index];
+        match fault {
+            GrayFault::SlowLink => world.net().throttle(*node),
+            GrayFault::Frozen if world.is_up(*node) => world.pause(*node, duration),
+            GrayFault::Frozen => return,
+            GrayFault::Silent | GrayFault::MetadataOnly => {
+                for other in &cluster.processes {
+                    if fault == GrayFault::Silent || other.role != Role::Meta {
+                        world.net().cut(*node, other.node);
+                        world.net().cut(other.node, *node);
+                    }
+                }
+            }
+        }
+        self.record(world, format!("{name}: {fault:?} for {} ms", duration / MS));
+        let recovery = Recovery::HealNetwork(process_index);
+        self.recoveries.push((world.now() + duration, recovery));
     }
 
     fn crash(&mut self, world: &World, cluster: &mut SimCluster, process_index: usize) {

@@ -30,6 +30,8 @@ const WINDOW_BYTES: usize = 1 << 20;
 /// Interval and maximum number of connection attempts while the network is cut.
 const CONNECT_RETRY: std::time::Duration = std::time::Duration::from_millis(500);
 const CONNECT_TRIES: u32 = 20;
+/// Time for one byte on a throttled link, which has 1 Mbit/s in each direction.
+const THROTTLED_BYTE_NS: Ns = 8_000;
 
 #[derive(Debug)]
 enum Segment {
@@ -72,6 +74,8 @@ pub(crate) struct Net {
     powered_off_nodes: BTreeSet<NodeIndex>,
     /// Typical delay of each slow link, by (sender, receiver).
     slow_links: BTreeMap<(NodeIndex, NodeIndex), Ns>,
+    /// Machines whose link has little bandwidth.
+    throttled_nodes: BTreeSet<NodeIndex>,
     pub(crate) typical_ns: Ns,
 }
 
@@ -86,6 +90,7 @@ impl Net {
             cut: BTreeSet::new(),
             powered_off_nodes: BTreeSet::new(),
             slow_links: BTreeMap::new(),
+            throttled_nodes: BTreeSet::new(),
             typical_ns: MS / 2,
         }
     }
@@ -109,8 +114,51 @@ impl Net {
         self.slow_links.insert((from, to), typical_ns);
     }
 
+    /// Limits the link of a machine to 1 Mbit/s.
+    pub(crate) fn throttle(&mut self, node: NodeIndex) {
+        self.throttled_nodes.insert(node);
+    }
+
+    /// Restores the bandwidth of a machine, also for the data that is already queued.
+    fn unthrottle(&mut self, world: &World, node: NodeIndex) {
+        if !self.throttled_nodes.remove(&node) {
+            return;
+        }
+        let links = self.links.values_mut();
+        let links = links.filter(|ends| ends.iter().any(|end| end.node == node));
+        for (arrival, ..) in links.flatten().flat_map(|end| &mut end.in_flight) {
+            *arrival = world.now().min(*arrival);
+        }
+    }
+
+    /// Returns the time that `bytes` occupy a throttled link on their way to one end of a connection.
+    /// As with TCP, the busy connections share the link, so a small request overtakes an upload.
+    fn transmission_time(&self, link: u64, to: usize, bytes: usize) -> Ns {
+        let Some(ends) = self.links.get(&link) else {
+            return 0;
+        };
+        let source = ends[1 - to].node;
+        let target = ends[to].node;
+        let is_outward = self.throttled_nodes.contains(&source);
+        if !is_outward && !self.throttled_nodes.contains(&target) {
+            return 0;
+        }
+        let others = self.links.iter().filter(|(other, _)| **other != link);
+        let busy = others
+            .flat_map(|(_, [first, second])| [(first, second), (second, first)])
+            .filter(|(sender, receiver)| match is_outward {
+                true => sender.node == source && !receiver.closed,
+                false => receiver.node == target && !receiver.closed,
+            })
+            .filter(|(_, receiver)| receiver.in_flight_bytes > 0);
+        (busy.count() as u64 + 1) * bytes as u64 * THROTTLED_BYTE_NS
+    }
+
     /// Ends all cuts and delays.
     pub(crate) fn heal(&mut self, world: &World) {
+        for node in self.throttled_nodes.clone() {
+            self.unthrottle(world, node);
+        }
         self.cut.clear();
         self.slow_links.clear();
         for link in self.links.keys().copied().collect::<Vec<_>>() {
@@ -120,6 +168,7 @@ impl Net {
 
     /// Ends the cuts and delays of one machine.
     pub(crate) fn heal_node(&mut self, world: &World, node: NodeIndex) {
+        self.unthrottle(world, node);
         self.cut.retain(|(from, to)| *from != node && *to != node);
         self.slow_links
             .retain(|(from, to), _| *from != node && *to != node);
@@ -246,6 +295,10 @@ impl Net {
     }
 
     fn send(&mut self, world: &World, link: u64, from: usize, segment: Segment) {
+        let transmission = match &segment {
+            Segment::Bytes(bytes) => self.transmission_time(link, 1 - from, bytes.len()),
+            Segment::End => 0,
+        };
         let Some(ends) = self.links.get_mut(&link) else {
             return;
         };
@@ -260,6 +313,7 @@ impl Net {
             to.in_flight_bytes += bytes.len();
             if let Some((_, sent, Segment::Bytes(last))) = to.in_flight.back_mut()
                 && *sent == now
+                && transmission == 0
             {
                 last.extend_from_slice(bytes);
                 return;
@@ -267,7 +321,7 @@ impl Net {
         }
         let earliest = to.in_flight.back().map_or(0, |(at, ..)| *at);
         let delay = self.delay(source, target);
-        let at = (now + delay).max(earliest);
+        let at = (now + delay).max(earliest) + transmission;
         let cut = self.is_cut(source, target);
         self.links.get_mut(&link).expect("looked up")[1 - from]
             .in_flight

@@ -1,5 +1,6 @@
 //! A single run: start, chaos, recovery and evaluation.
 
+mod gray;
 mod mistake;
 mod scenario;
 
@@ -31,6 +32,7 @@ use crate::{
     world::{MS, NodeIndex, Ns, SECOND, World},
 };
 
+use gray::GrayPlan;
 use mistake::Mistake;
 pub use scenario::Scenario;
 
@@ -77,6 +79,13 @@ pub enum Defect {
     LockNotFenced,
     /// The source of a mirror starts a stream from a later snapshot than the target has.
     MirrorBaseMistaken,
+    /// Mounts accept writes without a grant, so only the upload or the commit finds that space has
+    /// run out.
+    SpaceNotGranted,
+    /// Any change in a directory conflicts with the changes that another mount has logged there.
+    ConflictsByDirectory,
+    /// The clocks of all metadata nodes run at a quarter of the speed, so a recall lasts 16 s.
+    RecallsOverdue,
 }
 
 /// Settings of a run.
@@ -101,7 +110,7 @@ pub struct SubvolumeCounts {
     pub snapshot_checks: u64,
     /// Acknowledged removals of a tree.
     pub removed_trees: u64,
-    /// Files that were rejected with `EDQUOT`.
+    /// Files that were rejected with `EDQUOT` or `ENOSPC`.
     pub quota_rejections: u64,
     /// Complete comparisons of a mirror's target with a snapshot of its source.
     pub mirror_checks: u64,
@@ -270,6 +279,7 @@ struct Run {
     faults: FaultInjector,
     settings: RunSettings,
     mistake: Option<Mistake>,
+    gray_plan: Option<GrayPlan>,
     /// Whether a majority of the metadata nodes runs from wrong disks. Nothing else may cause safe
     /// mode.
     may_enter_safe_mode: bool,
@@ -311,6 +321,7 @@ impl Run {
             .map_or([3, 4, 3], Scenario::process_counts);
         let is_random = settings.scenario.is_none() && settings.defect.is_none();
         let mistake = Mistake::of_seed(seed).filter(|_| is_random);
+        let gray_plan = GrayPlan::of_seed(seed).filter(|_| is_random && mistake.is_none());
         // A defect must be detected by the workload, and a rotation would lock out the operator.
         let may_rotate = is_random && mistake.is_none();
         let extra = if may_rotate && seed % 13 < 4 {
@@ -351,6 +362,7 @@ impl Run {
             faults,
             settings,
             mistake,
+            gray_plan,
             may_enter_safe_mode: false,
             replaced_nodes: Vec::new(),
             violations: Vec::new(),
@@ -376,16 +388,18 @@ impl Run {
                 (Some(Defect::SlowClock), Role::Meta) if at % 2 == 0 => {
                     machine.drift_ppm = -900_000
                 }
+                (Some(Defect::RecallsOverdue), Role::Meta) => machine.drift_ppm = -750_000,
                 _ => {}
             }
         }
     }
 
     fn execute(&mut self, world: &World) {
-        let outcome = match (self.settings.scenario, self.mistake) {
-            (Some(scenario), _) => scenario.play(self, world),
-            (None, Some(mistake)) => mistake.play(self, world),
-            (None, None) => self.start(world).map(|()| {
+        let outcome = match (self.settings.scenario, self.mistake, self.gray_plan) {
+            (Some(scenario), ..) => scenario.play(self, world),
+            (None, Some(mistake), _) => mistake.play(self, world),
+            (None, None, Some(plan)) => plan.play(self, world),
+            (None, None, None) => self.start(world).map(|()| {
                 self.chaos(world, CHAOS_TIME);
                 self.recover_and_audit(world);
             }),
@@ -540,8 +554,8 @@ impl Run {
         done(self)
     }
 
-    /// Starts all processes. The error describes a violation.
-    fn start(&mut self, world: &World) -> Result<(), String> {
+    /// Starts the metadata and storage nodes. The error describes a violation.
+    fn start_servers(&mut self, world: &World) -> Result<(), String> {
         for at in [
             self.cluster.with_role(Role::Meta),
             self.cluster.with_role(Role::Storage),
@@ -559,6 +573,12 @@ impl Run {
         if !up {
             return Err("the cluster did not come up".into());
         }
+        Ok(())
+    }
+
+    /// Starts all processes. The error describes a violation.
+    fn start(&mut self, world: &World) -> Result<(), String> {
+        self.start_servers(world)?;
         if let Some(&mode) = self.cluster.shared.erasure.get() {
             let credentials = self.cluster.issue_admin_credentials("erasure");
             let metas = credentials.meta_addresses();

@@ -1,5 +1,6 @@
 //! The client workload, which uses the public API of dfs-vfs, and the checks that run during it.
 
+pub(crate) mod hosts;
 mod journals;
 mod locks;
 pub(crate) mod mirror_admin;
@@ -125,6 +126,7 @@ pub(crate) struct WorkloadRecords {
     pub(crate) counter_history: CounterHistory,
     pub(crate) locked_counter: LockedCounter,
     journals: Vec<journals::Journal>,
+    pub(crate) hosts: hosts::HostHistory,
     /// The directory with the quota, once the quota is in effect.
     quota_dir: Option<InodeId>,
     quota_history: QuotaHistory,
@@ -188,7 +190,7 @@ impl WorkloadRecords {
             )
         }));
         (
-            unknown.len(),
+            unknown.len() + self.hosts.calls,
             unknown.iter().filter(|is_unknown| **is_unknown).count(),
         )
     }
@@ -198,7 +200,7 @@ impl WorkloadRecords {
             snapshots: self.snapshots.len() as u64,
             snapshot_checks: self.snapshot_reads,
             removed_trees: self.removed_trees,
-            quota_rejections: self.quota_history.rejections(),
+            quota_rejections: self.quota_history.rejections() + self.hosts.refusals,
             mirror_checks,
         }
     }
@@ -952,7 +954,14 @@ impl WorkloadClient {
             }
             _ => {}
         }
-        let written = self.write_cells(handle, edits).await?;
+        // Any write may have to wait for a space grant, and a background commit would then take the
+        // first change alone. Such a write has changed nothing yet, so it is abandoned.
+        let may_wait = edits.is_empty();
+        let written = tokio::select! {
+            biased;
+            written = self.write_cells(handle, edits) => written?,
+            () = std::future::ready(()), if !may_wait => return Ok(()),
+        };
         // A hole ends at the size that the mount knows, so it must precede the written cells.
         if kind == 4 && written > 0 && now() == started {
             let first = self.index_below(written);
@@ -978,13 +987,8 @@ impl WorkloadClient {
         handle: u64,
         edits: &mut Vec<CellEdit>,
     ) -> Result<usize, Error> {
-        // Only the first change may extend the file, because that can wait for the quota check.
-        let end = match edits.first() {
-            Some(CellEdit::Write { first, values }) => first + values.len(),
-            _ => CELLS,
-        };
-        let count = 1 + self.index_below(end.min(4));
-        let first = self.index_below(end - count + 1);
+        let count = 1 + self.index_below(4);
+        let first = self.index_below(CELLS - count + 1);
         let values: Vec<u64> = (0..count).map(|_| self.shared.next_value()).collect();
         self.mount
             .write_at(handle, cell_offset(first), &ranges::encode(&values))

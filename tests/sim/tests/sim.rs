@@ -106,6 +106,21 @@ fn new_leader_is_not_healthy_before_the_storage_nodes_report() {
     assert_scenario_passes("silent-storage");
 }
 
+#[test]
+fn silent_leader_drops_no_log_and_fails_no_call() {
+    assert_scenario_passes("silent-leader");
+}
+
+#[test]
+fn health_shows_a_log_that_a_conflict_has_dropped() {
+    assert_scenario_passes("conflicting-log");
+}
+
+#[test]
+fn full_cluster_fails_no_close() {
+    assert_scenario_passes("full-cluster");
+}
+
 /// Searches for injected defects. Each test may run hundreds of seeds.
 mod mutants {
     use super::{sim, text};
@@ -230,6 +245,31 @@ mod mutants {
             12,
             "still cached",
         );
+    }
+
+    #[test]
+    fn detects_writes_without_a_space_grant() {
+        assert_detected_in(
+            "full-quota",
+            "space-not-granted",
+            12,
+            "lacks space in Close",
+        );
+    }
+
+    #[test]
+    fn detects_false_conflicts() {
+        assert_detected_in(
+            "stalled-log",
+            "conflicts-by-directory",
+            16,
+            "without a conflict",
+        );
+    }
+
+    #[test]
+    fn detects_long_waits_for_a_sick_host() {
+        assert_detected_in("stalled-log", "recalls-overdue", 12, "for a sick host");
     }
 
     #[test]

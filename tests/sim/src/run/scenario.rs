@@ -13,13 +13,18 @@ use dfs_types::InodeId;
 
 use super::{
     Defect, Mistake, Run, STARTUP_TIMEOUT,
+    gray::{GrayPlan, GrayTarget},
     mistake::{self, DiskMistake},
 };
 use crate::{
     admin::leader_client,
     cluster::Role,
+    faults::GrayFault,
     mount::{CALLER, Mount},
-    workload,
+    workload::{
+        self,
+        hosts::{NameConflicts, SpaceLimit},
+    },
     world::{MS, SECOND, ScheduledCrash, World},
 };
 
@@ -47,6 +52,16 @@ pub enum Scenario {
     MissedFailover,
     /// The leader changes just after all storage nodes have lost power.
     SilentStorage,
+    /// A host with write-behind reaches only the metadata nodes, while others use its directories.
+    StalledLog,
+    /// A host with write-behind is frozen, and others create the names that are in its log.
+    ConflictingLog,
+    /// The packets of the leader are dropped, while hosts write behind.
+    SilentLeader,
+    /// Mounts of both modes exhaust a quota, while one host has a slow link.
+    FullQuota,
+    /// The same with the space of the cluster.
+    FullCluster,
 }
 
 impl Scenario {
@@ -79,8 +94,40 @@ impl Scenario {
             Self::FalseReports | Self::WrongParity => Mistake::FalseReports.play(run, world),
             Self::MissedFailover => change_after_missed_failover(run, world),
             Self::SilentStorage => check_health_of_new_leader(run, world),
+            Self::StalledLog => GrayPlan::STALLED_HOST.play(run, world),
+            Self::ConflictingLog => drop_conflicting_log(run, world),
+            Self::SilentLeader => {
+                let plan = GrayPlan {
+                    target: GrayTarget::Leader,
+                    faults: &[GrayFault::Silent],
+                    ..GrayPlan::STALLED_HOST
+                };
+                plan.play(run, world)
+            }
+            Self::FullQuota => exhaust_space(run, world, SpaceLimit::Quota),
+            Self::FullCluster => exhaust_space(run, world, SpaceLimit::Cluster),
         }
     }
+}
+
+fn drop_conflicting_log(run: &mut Run, world: &World) -> Result<(), String> {
+    let plan = GrayPlan {
+        faults: &[GrayFault::Frozen],
+        conflicts: NameConflicts::Provoked,
+        ..GrayPlan::STALLED_HOST
+    };
+    plan.play(run, world)?;
+    plan.check_goals(run)
+}
+
+fn exhaust_space(run: &mut Run, world: &World, limit: SpaceLimit) -> Result<(), String> {
+    let plan = GrayPlan {
+        faults: &[GrayFault::SlowLink],
+        limit: Some(limit),
+        ..GrayPlan::STALLED_HOST
+    };
+    plan.play(run, world)?;
+    plan.check_goals(run)
 }
 
 /// Timeout of a request that no fault delays.

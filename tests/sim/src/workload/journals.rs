@@ -3,13 +3,13 @@
 //!
 //! The directory must always hold a prefix of the script, and everything that has been synced. A reader
 //! must see every change that has returned, unless the writer's lease may have lapsed. The other mounts
-//! change only a name that the script does not use, so no change may be dropped because of a conflict.
+//! change only a name that the script does not use, so no change may be dropped, whatever the faults.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use dfs_client::{Credentials, RenameFlags};
 use dfs_test_model::rng::Rng;
-use dfs_types::{ErrorCode, InodeId};
+use dfs_types::InodeId;
 use dfs_vfs::Error;
 use tokio::time::sleep;
 
@@ -157,10 +157,10 @@ async fn write_journal(mount: &Mount, rng: &mut Rng, shared: &WorkloadState) -> 
         }
         if changed.is_err() || step + 1 == STEPS || rng.once_in(25) {
             let synced = sync(mount).await;
-            if let Err(Error::Cluster(dfs_client::Error::LogFailed { source, .. })) = &synced
-                && source.code() == ErrorCode::PreconditionFailed
-            {
-                shared.record_violation(format!("journal {dir} has a false conflict: {source}"));
+            if let Err(Error::Cluster(dfs_client::Error::LogFailed { source, .. })) = &synced {
+                shared.record_violation(format!(
+                    "journal {dir} is dropped without a conflict: {source}"
+                ));
             }
             let journal = &mut shared.lock().journals[index];
             match synced {

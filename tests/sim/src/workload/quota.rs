@@ -1,4 +1,6 @@
 //! The quota workload. Every client creates and unlinks files in a subvolume that is usually full.
+//!
+//! Once all writes of a file have succeeded, its `close` must not fail for lack of quota.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,32 +9,42 @@ use dfs_types::InodeId;
 use dfs_vfs::Error;
 use tokio::time::sleep;
 
-use super::{WorkloadState, trace};
+use super::{WorkloadState, now, trace};
 use crate::{
     mount::{CALLER, Mount},
     oracle::{
         pattern,
         quota::{CreateOutcome, QuotaFile},
     },
+    world::{Ns, SECOND},
 };
+
+/// A mount can be left without a valid grant only if it has not reached a leader for at least this
+/// long: its session has expired, a new leader has stopped waiting for its report, or a write has
+/// stopped waiting for a response.
+const OUTAGE_MIN: Ns = 3 * SECOND;
 
 /// Creates and unlinks files from the time that the quota is set until the workload stops.
 pub(super) async fn work(mount: Mount, seed: u64, shared: Arc<WorkloadState>) {
     let mut rng = Rng::new(seed, 300);
+    // When the last successful operation began. Any outage that still matters has begun later.
+    let mut reachable_at = 0;
     while !shared.stopped() {
         sleep(Duration::from_millis(rng.range(200, 1600))).await;
         let Some(dir) = shared.lock().quota_dir else {
             continue;
         };
+        let called = now();
         let (operation, result) = if rng.once_in(4) {
             let result = check_and_unlink(&mount, dir, &mut rng, &shared).await;
             ("unlink under quota", result)
         } else {
-            let result = create(&mount, dir, &mut rng, &shared).await;
+            let result = create(&mount, dir, reachable_at, &mut rng, &shared).await;
             ("create under quota", result)
         };
-        if let Err(error) = result {
-            shared.record_failure(operation, &error);
+        match result {
+            Ok(()) => reachable_at = called,
+            Err(error) => shared.record_failure(operation, &error),
         }
     }
 }
@@ -41,6 +53,7 @@ pub(super) async fn work(mount: Mount, seed: u64, shared: Arc<WorkloadState>) {
 async fn create(
     mount: &Mount,
     dir: InodeId,
+    reachable_at: Ns,
     rng: &mut Rng,
     shared: &WorkloadState,
 ) -> Result<(), Error> {
@@ -52,7 +65,15 @@ async fn create(
         outcome: CreateOutcome::Unknown,
     };
     shared.lock().quota_history.files.insert(id, file);
-    file.outcome = match write_file(mount, dir, id, length, rng).await {
+    let closed = async {
+        let handle = write_file(mount, dir, id, length, rng).await?;
+        mount.close(handle).await.inspect_err(|error| {
+            if error.errno() == libc::EDQUOT && now() < reachable_at + OUTAGE_MIN {
+                shared.record_violation(format!("file {id} lacks space in close: {error}"));
+            }
+        })
+    };
+    file.outcome = match closed.await {
         Ok(()) => CreateOutcome::Committed,
         Err(error) if error.errno() == libc::EDQUOT => CreateOutcome::Rejected,
         Err(error) => return Err(error),
@@ -62,13 +83,14 @@ async fn create(
     Ok(())
 }
 
+/// Creates and writes a file, and returns its handle.
 async fn write_file(
     mount: &Mount,
     dir: InodeId,
     id: u64,
     length: u64,
     rng: &mut Rng,
-) -> Result<(), Error> {
+) -> Result<u64, Error> {
     let bytes = pattern(id, length as usize);
     let (head, tail) = bytes.split_at(bytes.len() / 2);
     let (_, handle) = mount.create(dir, id.to_string().as_bytes()).await?;
@@ -78,8 +100,11 @@ async fn write_file(
     if written.is_ok() {
         written = mount.write_at(handle, head.len() as u64, tail).await;
     }
-    let closed = mount.close(handle).await;
-    written.and(closed)
+    if written.is_err() {
+        // The error of the write is the one that counts.
+        _ = mount.close(handle).await;
+    }
+    written.map(|()| handle)
 }
 
 /// Checks and unlinks a random file. Fails if another client unlinks it first.

@@ -233,15 +233,7 @@ impl SubvolumeAdministrator {
     /// Sets the quota, and then lets the clients write under it.
     async fn set_quota(&self, leader: &LeaderClient) -> anyhow::Result<()> {
         let dir = self.shared.lock().top_dirs[QUOTA_DIR_NAME];
-        let request = v1::SetQuotaRequest {
-            subvolume: create_subvolume(leader, dir).await?,
-            bytes: Some(set_to(QUOTA_BYTES)),
-            inodes: Some(set_to(QUOTA_INODES)),
-        };
-        call(leader, request, |mut service, request| async move {
-            service.set_quota(request).await
-        })
-        .await?;
+        create_with_quota(leader, dir, QUOTA_BYTES, Some(QUOTA_INODES)).await?;
         trace("the quota is set");
         self.shared.lock().quota_dir = Some(dir);
         Ok(())
@@ -568,6 +560,25 @@ where
 
 fn set_to(value: u64) -> v1::SettingUpdate {
     v1::SettingUpdate { value: Some(value) }
+}
+
+/// Makes `root` a subvolume with a quota.
+pub(crate) async fn create_with_quota(
+    leader: &LeaderClient,
+    root: InodeId,
+    bytes: u64,
+    inodes: Option<u64>,
+) -> anyhow::Result<()> {
+    let request = v1::SetQuotaRequest {
+        subvolume: create_subvolume(leader, root).await?,
+        bytes: Some(set_to(bytes)),
+        inodes: inodes.map(set_to),
+    };
+    call(leader, request, |mut service, request| async move {
+        service.set_quota(request).await
+    })
+    .await?;
+    Ok(())
 }
 
 /// Returns the id of the subvolume. Requests that need a finished conversion fail until then.

@@ -131,19 +131,18 @@ impl FuseAdapter {
         self.dispatcher.observer().begin(context)
     }
 
-    /// Returns the callback that replies with the new entry of `parent`. Only that of a directory needs
-    /// its name.
+    /// Returns the callback that replies with an entry of `parent`.
     fn entry_reply(
         &self,
         req: &Request,
-        (parent, directory_name): (INodeNo, Vec<u8>),
+        parent: INodeNo,
         reply: ReplyEntry,
     ) -> impl FnOnce(Result<EntryReply, Errno>) + Send + 'static {
         let fs = Arc::clone(&self.fs);
         let thread = req.pid();
         move |outcome| match outcome {
             Ok(entry) => {
-                let entry = fs.assign_node((parent.0, &directory_name), entry, thread);
+                let entry = fs.assign_node(parent.0, entry, thread);
                 replies::send_entry(&fs, &entry, reply);
             }
             Err(errno) => reply.error(errno),
@@ -238,7 +237,7 @@ impl FuseAdapter {
         let work = self.changing(&[(parent, None)], work);
         let send = move |outcome: Result<(EntryReply, OpenReply), Errno>| match outcome {
             Ok((created, opened)) => {
-                let created = fs.assign_node((parent.0, b""), created, pid);
+                let created = fs.assign_node(parent.0, created, pid);
                 reply.created_with_ttls(
                     &created.attr_ttl,
                     &created.entry_ttl,
@@ -315,7 +314,6 @@ impl Filesystem for FuseAdapter {
         // These names resolve file handles, and say nothing about the position of a directory.
         let is_by_number = entry == b"." || entry == b"..";
         let is_alias_handle = entry == b"." && InodeNumbering::is_alias(parent.0);
-        let found_name = entry.clone();
         let work = async move { fs.lookup(fs.inode(parent.0), &entry, caller).await };
         let fs = Arc::clone(&self.fs);
         self.dispatcher
@@ -327,7 +325,7 @@ impl Filesystem for FuseAdapter {
                 }
                 Ok(found) if is_by_number => replies::send_entry(&fs, &found, reply),
                 Ok(found) => {
-                    let found = fs.assign_node((parent.0, &found_name), found, caller.pid);
+                    let found = fs.assign_node(parent.0, found, caller.pid);
                     replies::send_entry(&fs, &found, reply);
                 }
                 // On any error other than ENOMEM, the kernel drops the dentry and detaches its
@@ -465,11 +463,8 @@ impl Filesystem for FuseAdapter {
             .await
         };
         let work = self.changing(&[(parent, None)], work);
-        self.dispatcher.run(
-            request,
-            work,
-            self.entry_reply(req, (parent, Vec::new()), reply),
-        );
+        self.dispatcher
+            .run(request, work, self.entry_reply(req, parent, reply));
     }
 
     fn mkdir(
@@ -486,13 +481,12 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         let caller = convert::creator(req, umask);
-        let send = self.entry_reply(req, (parent, entry.to_vec()), reply);
         self.dispatcher.run(
             request,
             self.changing(&[(parent, None)], async move {
                 fs.mkdir(fs.inode(parent.0), &entry, mode, caller).await
             }),
-            send,
+            self.entry_reply(req, parent, reply),
         );
     }
 
@@ -543,7 +537,7 @@ impl Filesystem for FuseAdapter {
             self.changing(&[(parent, None)], async move {
                 fs.symlink(fs.inode(parent.0), &link, &target, caller).await
             }),
-            self.entry_reply(req, (parent, Vec::new()), reply),
+            self.entry_reply(req, parent, reply),
         );
     }
 
@@ -612,7 +606,7 @@ impl Filesystem for FuseAdapter {
                 .await
         };
         let work = self.changing(&[(newparent, None)], work);
-        let send = self.entry_reply(req, (newparent, Vec::new()), reply);
+        let send = self.entry_reply(req, newparent, reply);
         self.dispatcher.run(request, work, move |outcome| {
             send(outcome.map_err(stale_if_missing))
         });
@@ -1001,7 +995,7 @@ impl Filesystem for FuseAdapter {
                     if name != "." && name != ".." {
                         // The kernel sends no lookup for these entries.
                         load.record_parent(entry.ino, dir);
-                        if !fs.admit_listed((ino.0, entry.name), &found.attr) {
+                        if !fs.admit_listed(ino.0, &found.attr) {
                             // The kernel lists a name with invalid attributes, but creates no dentry. The
                             // node id 0 has the same effect, but fuser would also report it as `d_ino`.
                             attr.size = u64::MAX;

@@ -776,7 +776,7 @@ fn check_clients(checks: &mut CheckList, status: &ClusterStatusResponse) {
             LogHealth::Stalled => (
                 CheckCode::WriteBehindStalled,
                 "cannot deliver its logged changes, so other clients do not see them",
-                "check that its host is running and reaches the storage nodes",
+                "check that its host is running and reaches the storage nodes, and that neither the cluster nor its quota is full",
             ),
             LogHealth::Dropped => (
                 CheckCode::WriteBehindFailed,

@@ -59,6 +59,7 @@ use std::{
 };
 
 use dfs_os::failpoint::{self, Failpoint};
+use dfs_proto::{space::SpacePool, v1::SpaceKind};
 use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId, SetAttr, XattrPresence,
     acl::{ACCESS_ACL_XATTR, PosixAcl},
@@ -82,7 +83,7 @@ use crate::{
     reservation::{InheritedAttr, Reservation},
     session::{Session, SpaceCharge},
     types::{check_name, check_not_snapshot},
-    write::{new_staging_inode, send_commit},
+    write::{charge_space, new_staging_inode, send_commit},
 };
 use changes::Location;
 use layers::FileLayers;
@@ -527,11 +528,36 @@ impl ClusterFile {
         ContentWriter::write(self, WritePosition::At(offset), data).await
     }
 
+    /// Like [`ClusterFile::write_at`], for data whose writer cannot be told of an error, such as the pages
+    /// of a mapping. If the quota has no room, the data is accepted nevertheless, and its commit fails.
+    ///
+    /// # Errors
+    /// Same as [`ClusterFile::write_at`].
+    pub async fn write_back_at(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
+        ContentWriter::write(self, WritePosition::Unattended(offset), data).await
+    }
+
+    /// Checks that the quota has room at present for filling the holes in `range`. Sets nothing aside.
+    ///
+    /// # Errors
+    /// [`Error::SpaceRefused`], which does not fail the file, or the deadline expired.
+    pub async fn check_quota(&self, range: Range<u64>) -> Result<(), Error> {
+        let (subvolume, bytes) = {
+            let layers = self.state().lock_checked()?;
+            let holes = layers.unallocated_bytes(range);
+            (layers.subvolume(), layers.missing_quota(holes))
+        };
+        let kind = SpaceKind::Bytes;
+        let pool = SpacePool { kind, subvolume };
+        let charge = charge_space(self.meta(), pool, bytes, async { Ok(()) });
+        charge.await.map(drop)
+    }
+
     /// Writes `data` at the end of the file. The commit places it after whatever other clients have
     /// added by then.
     ///
     /// # Errors
-    /// Same as [`ClusterFile::write_at`].
+    /// Same as [`ClusterFile::write_at`], but [`Error::SpaceRefused`] never fails the file.
     pub async fn append(&self, data: &[u8], end: AppendEnd) -> Result<(), Error> {
         ContentWriter::write(self, WritePosition::End(end), data).await
     }

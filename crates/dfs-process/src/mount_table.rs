@@ -193,21 +193,6 @@ pub fn has_submounts(mounts: &[Mount], device: (u32, u32), path: &Path) -> bool 
     false
 }
 
-/// Returns the names of the directories that lead to a submount of the dfs mount that has `device`,
-/// including the mount points.
-#[must_use]
-pub fn submount_path_names(mounts: &[Mount], device: (u32, u32)) -> HashSet<OsString> {
-    let mut names = HashSet::new();
-    for parent in mounts.iter().filter(|mount| mount.device == device) {
-        for mount in mounts.iter().filter(|mount| mount.parent == parent.id) {
-            let below = mount.path.strip_prefix(&parent.path);
-            let path = parent.root.join(below.unwrap_or(&mount.path));
-            names.extend(path.iter().map(ToOwned::to_owned));
-        }
-    }
-    names
-}
-
 /// Returns the mount that `path` resolves to: the last one with the longest matching mount point.
 fn resolve<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     mounts

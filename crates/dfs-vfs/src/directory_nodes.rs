@@ -22,7 +22,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_lease::DentryName;
 use dfs_types::InodeId;
 use lru::LruCache;
 
@@ -48,17 +47,19 @@ pub(crate) enum DirectoryNode {
     Alias,
 }
 
+#[derive(Clone, Copy)]
 struct Position {
     /// Where the kernel has the real dentry.
-    entry: DentryName,
+    parent: InodeId,
     /// Where it has an alias. Answering with the real id there would remove the alias from the tree, and
     /// getcwd(3) would fail inside it.
     alias_parent: Option<InodeId>,
 }
 
+#[derive(Clone, Copy)]
 struct AttemptedMove {
     dir: InodeId,
-    to: DentryName,
+    parent: InodeId,
     at: Instant,
 }
 
@@ -80,75 +81,71 @@ impl DirectoryPositions {
     /// Whether the kernel has the dentry of `dir` in another directory than `parent`, or an alias there.
     pub(crate) fn is_elsewhere(&self, dir: InodeId, parent: InodeId) -> bool {
         (self.positions.peek(&dir)).is_some_and(|position| {
-            position.entry.dir != parent || position.alias_parent == Some(parent)
+            position.parent != parent || position.alias_parent == Some(parent)
         })
     }
 
-    /// Records that the kernel has the dentry of `dir` at `entry`.
-    pub(crate) fn record(&mut self, dir: InodeId, entry: DentryName) {
+    /// Records that the kernel has the dentry of `dir` in `parent`.
+    pub(crate) fn record(&mut self, dir: InodeId, parent: InodeId) {
         let position = Position {
-            entry,
+            parent,
             alias_parent: None,
         };
         self.positions.put(dir, position);
     }
 
     /// Records that this mount has moved `dir`. If it has moved an alias, the real dentry stays.
-    pub(crate) fn record_rename(&mut self, dir: InodeId, from: InodeId, to: DentryName) {
+    pub(crate) fn record_rename(&mut self, dir: InodeId, from: InodeId, to: InodeId) {
         if !self.is_elsewhere(dir, from) {
             self.record(dir, to);
         }
     }
 
-    /// Decides the reply to a lookup by `thread` that has found `dir` at `entry`. Before an alias is
-    /// created, `may_alias` is asked with the name that the real dentry has.
+    /// Decides the reply to a lookup by `thread` that has found `dir` in `parent`. `may_alias` is asked
+    /// before an alias is created.
     pub(crate) fn resolve(
         &mut self,
         thread: u32,
-        (dir, entry): (InodeId, DentryName),
+        (dir, parent): (InodeId, InodeId),
         now: Instant,
-        may_alias: impl FnOnce(&[u8]) -> bool,
+        may_alias: impl FnOnce() -> bool,
     ) -> DirectoryNode {
-        let parent = entry.dir;
         if !self.is_elsewhere(dir, parent) {
-            self.record(dir, entry);
+            self.record(dir, parent);
             return DirectoryNode::Real;
         }
         let is_repeated = self.attempts.pop(&thread).is_some_and(|attempt| {
-            (attempt.dir, attempt.to.dir) == (dir, parent) && now - attempt.at < RETRY_WINDOW
+            (attempt.dir, attempt.parent) == (dir, parent) && now - attempt.at < RETRY_WINDOW
         });
         // The kernel refuses to move a dentry below itself, with ELOOP and without a retry.
         let cannot_move = is_repeated || self.is_below(parent, dir);
         if let Some(position) = self.positions.get_mut(&dir)
-            && (position.alias_parent == Some(parent)
-                || cannot_move && may_alias(&position.entry.name))
+            && (position.alias_parent == Some(parent) || cannot_move && may_alias())
         {
             position.alias_parent = Some(parent);
             return DirectoryNode::Alias;
         }
-        let attempt = AttemptedMove {
-            dir,
-            to: entry,
-            at: now,
-        };
-        self.attempts.put(thread, attempt);
+        let at = now;
+        self.attempts.put(thread, AttemptedMove { dir, parent, at });
         DirectoryNode::Moving
     }
 
     fn is_below(&self, dir: InodeId, ancestor: InodeId) -> bool {
-        std::iter::successors(Some(dir), |dir| Some(self.positions.peek(dir)?.entry.dir))
+        std::iter::successors(Some(dir), |dir| Some(self.positions.peek(dir)?.parent))
             .take(DEPTH_MAX)
             .any(|dir| dir == ancestor)
     }
 
     /// Records a request of `thread` for the real node of `ino`, which proves that its move has succeeded.
     pub(crate) fn confirm(&mut self, thread: u32, ino: InodeId) {
-        // Another thread may have been given an alias meanwhile and be working in it, so that stays.
-        if (self.attempts.peek(&thread)).is_some_and(|attempt| attempt.dir == ino)
-            && let Some(attempt) = self.attempts.pop(&thread)
-            && let Some(position) = self.positions.peek_mut(&ino)
+        if let Some(&AttemptedMove { dir, parent, .. }) = self.attempts.peek(&thread)
+            && dir == ino
         {
-            position.entry = attempt.to;
+            self.attempts.pop(&thread);
+            // Another thread may have been given an alias meanwhile, and be working in it.
+            if let Some(position) = self.positions.peek_mut(&dir) {
+                position.parent = parent;
+            }
         }
     }
 
@@ -176,13 +173,9 @@ mod tests {
     const NEW: InodeId = InodeId(3);
     const DIR: InodeId = InodeId(4);
 
-    fn entry(parent: InodeId) -> DentryName {
-        DentryName::new(parent, b"name")
-    }
-
     fn positions() -> DirectoryPositions {
         let mut positions = DirectoryPositions::new();
-        positions.record(DIR, entry(OLD));
+        positions.record(DIR, OLD);
         positions
     }
 
@@ -190,16 +183,16 @@ mod tests {
     fn repeated_lookup_gets_an_alias_until_the_kernel_forgets_it() {
         let mut positions = positions();
         let now = Instant::now();
-        let mut look_up = |thread| positions.resolve(thread, (DIR, entry(NEW)), now, |_| true);
+        let mut look_up = |thread| positions.resolve(thread, (DIR, NEW), now, || true);
         assert_eq!(look_up(1), DirectoryNode::Moving);
         assert_eq!(look_up(2), DirectoryNode::Moving);
         assert_eq!(look_up(1), DirectoryNode::Alias);
         assert_eq!(look_up(3), DirectoryNode::Alias);
         positions.forget_alias(alias(DIR, OLD.0));
-        let node = positions.resolve(3, (DIR, entry(NEW)), now, |_| true);
+        let node = positions.resolve(3, (DIR, NEW), now, || true);
         assert_eq!(node, DirectoryNode::Alias);
         positions.forget_alias(alias(DIR, NEW.0));
-        let node = positions.resolve(3, (DIR, entry(NEW)), now, |_| true);
+        let node = positions.resolve(3, (DIR, NEW), now, || true);
         assert_eq!(node, DirectoryNode::Moving);
     }
 
@@ -207,9 +200,9 @@ mod tests {
     fn directory_that_has_moved_keeps_its_real_node() {
         let mut positions = positions();
         let now = Instant::now();
-        positions.resolve(1, (DIR, entry(NEW)), now, |_| true);
+        positions.resolve(1, (DIR, NEW), now, || true);
         positions.confirm(1, DIR);
-        let node = positions.resolve(1, (DIR, entry(NEW)), now, |_| true);
+        let node = positions.resolve(1, (DIR, NEW), now, || true);
         assert_eq!(node, DirectoryNode::Real);
     }
 
@@ -218,8 +211,8 @@ mod tests {
         for (may_alias, expected) in [(true, DirectoryNode::Alias), (false, DirectoryNode::Moving)]
         {
             let mut positions = positions();
-            positions.record(OLD, entry(InodeId::ROOT));
-            let node = positions.resolve(1, (OLD, entry(DIR)), Instant::now(), |_| may_alias);
+            positions.record(OLD, InodeId::ROOT);
+            let node = positions.resolve(1, (OLD, DIR), Instant::now(), || may_alias);
             assert_eq!(node, expected);
         }
     }

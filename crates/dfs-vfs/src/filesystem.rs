@@ -242,14 +242,9 @@ impl FileSystem {
 
     // Node ids
 
-    /// Prepares the reply to a request of `thread` that has found or created `entry` as `name` in the node
-    /// `parent`. For an alias, this replaces the inode number with the node id.
-    pub fn assign_node(
-        &self,
-        (parent, name): (u64, &[u8]),
-        mut entry: EntryReply,
-        thread: u32,
-    ) -> EntryReply {
+    /// Prepares the reply to a request of `thread` that has found or created `entry` in the node `parent`.
+    /// For an alias, this replaces the inode number with the node id.
+    pub fn assign_node(&self, parent: u64, mut entry: EntryReply, thread: u32) -> EntryReply {
         let ino = entry.attr.ino;
         let is_in_alias = InodeNumbering::is_alias(parent);
         if is_in_alias {
@@ -262,8 +257,8 @@ impl FileSystem {
             DirectoryNode::Alias
         } else {
             // An alias would hide the mounts below the real dentry, or detach them if that has moved.
-            let may_alias = |old_name: &[u8]| !self.mount.kernel().is_on_submount_path(old_name);
-            let found = (ino, DentryName::new(self.inode(parent), name));
+            let may_alias = || !self.has_submounts();
+            let found = (ino, self.inode(parent));
             (self.positions.lock()).resolve(thread, found, Instant::now(), may_alias)
         };
         match node {
@@ -284,7 +279,7 @@ impl FileSystem {
 
     /// Returns whether a listing of the node `parent` may give the kernel a dentry for `attr`, and records
     /// it if so. Only a lookup can tell whether the kernel has failed to move a dentry.
-    pub fn admit_listed(&self, (parent, name): (u64, &[u8]), attr: &Attr) -> bool {
+    pub fn admit_listed(&self, parent: u64, attr: &Attr) -> bool {
         if InodeNumbering::is_alias(parent) {
             return false;
         }
@@ -294,7 +289,7 @@ impl FileSystem {
         let mut positions = self.positions.lock();
         let is_admitted = !positions.is_elsewhere(attr.ino, self.inode(parent));
         if is_admitted {
-            positions.record(attr.ino, DentryName::new(self.inode(parent), name));
+            positions.record(attr.ino, self.inode(parent));
         }
         is_admitted
     }
@@ -1091,11 +1086,7 @@ impl FileSystem {
             .await?;
         self.record_namespace_change(&change);
         if change.attr.kind == FileKind::Directory {
-            (self.positions.lock()).record_rename(
-                change.attr.ino,
-                from.0,
-                DentryName::new(to.0, to.1),
-            );
+            (self.positions.lock()).record_rename(change.attr.ino, from.0, to.0);
         }
         if let Some(replaced) = target {
             replaced.unlink_new().await?;
@@ -1559,8 +1550,13 @@ impl FileSystem {
     pub async fn write(&self, handle: u64, offset: WriteOffset, data: &[u8]) -> Result<(), Error> {
         let open = self.writable(handle)?;
         let outcome = Self::write_inode(&open.inode, handle, offset, data).await;
-        if outcome.is_err() {
+        if let Err(error) = &outcome {
             open.inode.drop_rejected_write();
+            if matches!(offset, WriteOffset::Mapped(_)) && error.errno() == libc::ENOSPC {
+                // The program may have exited long ago.
+                tracing::warn!(ino = open.inode.ino().0, %error, "cannot write back a mapped page");
+                self.inodes.deferred().record_error(error);
+            }
         }
         outcome
     }
@@ -1582,9 +1578,8 @@ impl FileSystem {
         let change = inode.begin_write(on_behalf_of).await?;
         let file = change.file();
         let outcome = match offset {
-            WriteOffset::At(offset) | WriteOffset::Mapped(offset) => {
-                file.write_at(offset, data).await
-            }
+            WriteOffset::At(offset) => file.write_at(offset, data).await,
+            WriteOffset::Mapped(offset) => file.write_back_at(offset, data).await,
             WriteOffset::End { expected } => {
                 let expected_end = expected.saturating_add(data.len() as u64);
                 // The kernel splits a write(2) at the request size limit and after a page that it
@@ -1614,7 +1609,8 @@ impl FileSystem {
         }
     }
 
-    /// Extends a file, or fills a range with zeros. No space is reserved.
+    /// Extends a file, or fills a range with zeros. No space is reserved, but an extension fails if the
+    /// quota has no room for it, because programs rely on that before they map a file.
     pub async fn allocate(
         &self,
         handle: u64,
@@ -1626,6 +1622,10 @@ impl FileSystem {
         let open = self.writable(handle)?;
         let end = offset.checked_add(len).filter(|end| *end <= FILE_SIZE_MAX);
         let end = end.ok_or(Error::FileTooLarge)?;
+        if mode == FallocateMode::Extend {
+            let file = open.inode.file().await?;
+            file.check_quota(offset..end).boxed().await?;
+        }
         let change = self
             .begin_unprivileged_write(&open.inode, Some(handle), caller)
             .await?;

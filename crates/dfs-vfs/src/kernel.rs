@@ -42,8 +42,6 @@ pub trait KernelCache: Send + Sync {
     fn drop_entry(&self, parent: InodeId, name: &[u8]);
     /// Whether there are submounts or bind mounts of this mount's directories.
     fn has_submounts(&self) -> bool;
-    /// Whether something is mounted on or below a directory whose dentry has this name.
-    fn is_on_submount_path(&self, name: &[u8]) -> bool;
 }
 
 /// Whether a file has its name in the cluster.
@@ -90,11 +88,6 @@ impl KernelState {
     pub(crate) fn has_submounts(&self) -> bool {
         let kernel = self.kernel.get();
         kernel.is_some_and(|kernel| kernel.has_submounts())
-    }
-
-    pub(crate) fn is_on_submount_path(&self, name: &[u8]) -> bool {
-        let kernel = self.kernel.get();
-        kernel.is_some_and(|kernel| kernel.is_on_submount_path(name))
     }
 
     pub(crate) fn size_corrections(&self) -> &SizeCorrections {

@@ -1,13 +1,15 @@
 //! Sends FUSE notifications that invalidate or update the kernel's caches.
 
 use std::{
-    collections::HashSet,
-    ffi::{OsStr, OsString},
+    ffi::OsStr,
     fs::File,
     io,
     os::{fd::AsRawFd as _, unix::ffi::OsStrExt as _},
     path::{Path, PathBuf},
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -31,32 +33,16 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 struct SubmountProbe {
     mountpoint: PathBuf,
     /// The open mount table, which can be polled for changes, and the result of the last check.
-    cached: Mutex<Option<(File, Submounts)>>,
+    cached: Mutex<Option<(File, bool)>>,
     /// Result of the last scan of other mount namespaces.
-    in_other_namespaces: Arc<Mutex<Submounts>>,
-}
-
-/// What depends on the dentries of this mount, in one or more mount namespaces.
-#[derive(Default)]
-struct Submounts {
-    exist: bool,
-    /// See [`mount_table::submount_path_names`].
-    path_names: HashSet<OsString>,
-}
-
-impl Submounts {
-    fn add(&mut self, mounts: &[Mount], device: (u32, u32), mountpoint: &Path) {
-        self.exist |= mount_table::has_submounts(mounts, device, mountpoint);
-        self.path_names
-            .extend(mount_table::submount_path_names(mounts, device));
-    }
+    found_in_other_namespace: Arc<AtomicBool>,
 }
 
 impl SubmountProbe {
     fn new(mountpoint: PathBuf) -> Self {
-        let in_other_namespaces = Arc::default();
+        let found_in_other_namespace = Arc::default();
         let scanned_mountpoint = mountpoint.clone();
-        let found = Arc::downgrade(&in_other_namespaces);
+        let found = Arc::downgrade(&found_in_other_namespace);
         // The scan is slow with many containers, so it must not run on the request path.
         let scan_thread = std::thread::Builder::new()
             .name("mounts".into())
@@ -68,31 +54,32 @@ impl SubmountProbe {
         Self {
             mountpoint,
             cached: Mutex::new(None),
-            in_other_namespaces,
+            found_in_other_namespace,
         }
     }
 
-    /// Returns whether `matches` holds for the submounts of this namespace or those of the others.
-    fn any(&self, matches: impl Fn(&Submounts) -> bool) -> bool {
-        if matches(&self.in_other_namespaces.lock()) {
-            return true;
-        }
+    fn has_submounts(&self) -> bool {
+        self.found_in_other_namespace.load(Ordering::Relaxed) || self.check_own_namespace()
+    }
+
+    fn check_own_namespace(&self) -> bool {
         let mut cache = self.cached.lock();
         if let Some((table, found)) = &*cache
             && !has_changed(table)
         {
-            return matches(found);
+            return *found;
         }
         // Open before reading, so that a change in between is detected by the next poll.
         let read =
             File::open(mount_table::TABLE).and_then(|table| Ok((table, mount_table::read()?)));
         match read {
             Ok((table, mounts)) => {
-                let mut found = Submounts::default();
-                if let Some(device) = device_at(&mounts, &self.mountpoint) {
-                    found.add(&mounts, device, &self.mountpoint);
-                }
-                matches(&cache.insert((table, found)).1)
+                let device = device_at(&mounts, &self.mountpoint);
+                let found = device.is_some_and(|device| {
+                    mount_table::has_submounts(&mounts, device, &self.mountpoint)
+                });
+                *cache = Some((table, found));
+                found
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot read the mount table");
@@ -110,18 +97,16 @@ fn device_at(mounts: &[Mount], mountpoint: &Path) -> Option<(u32, u32)> {
 }
 
 /// Scans other mount namespaces until `found` is dropped.
-fn scan_other_namespaces(mountpoint: &Path, found: &Weak<Mutex<Submounts>>) {
+fn scan_other_namespaces(mountpoint: &Path, found: &Weak<AtomicBool>) {
     while let Some(found) = found.upgrade() {
         let device = mount_table::read()
             .ok()
             .and_then(|mounts| device_at(&mounts, mountpoint));
-        let mut submounts = Submounts::default();
-        if let Some(device) = device {
-            for mounts in mount_table::read_other_namespaces() {
-                submounts.add(&mounts, device, mountpoint);
-            }
-        }
-        *found.lock() = submounts;
+        let has_submounts = device.is_some_and(|device| {
+            mount_table::read_other_namespaces()
+                .any(|mounts| mount_table::has_submounts(&mounts, device, mountpoint))
+        });
+        found.store(has_submounts, Ordering::Relaxed);
         drop(found);
         std::thread::sleep(SCAN_INTERVAL);
     }
@@ -212,11 +197,6 @@ impl KernelCache for KernelNotifier {
     }
 
     fn has_submounts(&self) -> bool {
-        self.submounts.any(|found| found.exist)
-    }
-
-    fn is_on_submount_path(&self, name: &[u8]) -> bool {
-        let name = OsStr::from_bytes(name);
-        self.submounts.any(|found| found.path_names.contains(name))
+        self.submounts.has_submounts()
     }
 }

@@ -126,7 +126,7 @@ impl SpaceManager {
             v1::SpaceGrant {
                 limit: decision.limit,
                 is_scarce: decision.is_scarce,
-                shortage: shortage.map(|shortage| explain(&metadata, shortage.limit).into()),
+                shortage: shortage.map(|shortage| explain(&metadata, shortage).into()),
                 may_retry,
             }
         });
@@ -281,8 +281,21 @@ fn free_inodes(subvolume: &Subvolume) -> Option<u64> {
     inodes.into_iter().chain(records).min()
 }
 
-/// Returns the error for a request that `limit` has no room for.
-pub(crate) fn explain(metadata: &MetaState, limit: SpaceLimit) -> RpcError {
+/// Returns the error for a request that does not fit.
+pub(crate) fn explain(metadata: &MetaState, shortage: Shortage) -> RpcError {
+    let mut error = limit_error(metadata, shortage.limit);
+    // Neither `df` nor the usage shows grants, so the limit would seem to be far away.
+    if let Some(session) = shortage.holder {
+        error.message = format!(
+            "{}; session {session} has set space aside for files that it is writing, which \
+             `dfsctl clients evict {session}` frees if its host is dead",
+            error.message
+        );
+    }
+    error
+}
+
+fn limit_error(metadata: &MetaState, limit: SpaceLimit) -> RpcError {
     let exceed = |id, bytes, inodes| {
         let added = Usage { bytes, inodes };
         metadata.namespace().check_quota(id, added).err()

@@ -114,7 +114,7 @@ pub(super) async fn admit<'a>(
         match leader.space().admit(source, &growth, since) {
             Ok(guard) => return Ok(Some(guard)),
             Err(shortage) if !shortage.may_retry => {
-                return Err(space::explain(&state, shortage.limit));
+                return Err(space::explain(&state, shortage));
             }
             Err(_) if since.elapsed() >= WAIT_MAX => {
                 return Err(LeaderError::QuotaContended.into());

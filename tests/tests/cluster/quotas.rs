@@ -206,6 +206,49 @@ fn write_into_a_hole_needs_quota_and_a_rewrite_does_not() -> Result<()> {
 }
 
 #[test]
+fn new_log_keeps_its_lines_at_the_quota_and_continues() -> Result<()> {
+    let mut cluster = start()?;
+    limit_bytes(&cluster, 8)?;
+    let mount = cluster.mount()?;
+    files::write(&mount.join("v/other"), b"1234")?;
+    let path = mount.join("v/log");
+    let mut log = File::options().append(true).create(true).open(&path)?;
+    log.write_all(b"one\n")?;
+    ensure!(files::errno(log.write_all(b"two\n")) == libc::EDQUOT);
+    fs::remove_file(mount.join("v/other"))?;
+    log.write_all(b"two\n")?;
+    files::close(log)?;
+    ensure!(fs::read(path)? == b"one\ntwo\n");
+    cluster.finish([mount])
+}
+
+#[test]
+fn fallocate_checks_the_quota_and_mapped_pages_beyond_it_go_to_the_trash() -> Result<()> {
+    let mut cluster = start()?;
+    limit_bytes(&cluster, 8192)?;
+    let mut mount = cluster.mount()?;
+    let script = "
+import mmap, os, sys
+fd = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
+os.posix_fallocate(fd, 0, 8192)
+try:
+    os.posix_fallocate(fd, 0, 16384)
+    sys.exit('fallocate has ignored the quota')
+except OSError:
+    os.ftruncate(fd, 16384)
+pages = mmap.mmap(fd, 16384)
+os.close(fd)
+pages[:] = b'x' * 16384
+os._exit(0)";
+    let path = mount.join("v/mapped").display().to_string();
+    files::run("python3", &["-c", script, &path])?;
+    mount.stop()?;
+    let trash = cluster.dfsctl_ok(&["trash", "list"])?;
+    ensure!(trash.contains("/v/mapped.uncommitted-"), "{trash}");
+    cluster.finish([])
+}
+
+#[test]
 fn inode_quota_fails_creation() -> Result<()> {
     let mut cluster = start()?;
     // The root of the subvolume counts.

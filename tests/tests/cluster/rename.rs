@@ -148,13 +148,7 @@ fn directory_that_another_mount_has_moved_resolves_during_local_changes() -> Res
         ensure!(!fs::exists(sub.join("part"))?);
         Ok(())
     };
-    // A submount elsewhere makes no difference, and stays attached.
-    let inner = mount.join("inner");
-    fs::create_dir(&inner)?;
-    files::sh("mount -t tmpfs tmpfs \"$1\"", &[&inner])?;
-    let published = beside(hold_locks, || (0..20).try_for_each(publish));
-    files::sh("umount \"$1\"", &[&inner])?;
-    published?;
+    beside(hold_locks, || (0..20).try_for_each(publish))?;
     cluster.finish([mount, other])
 }
 

@@ -32,6 +32,8 @@ const ATOMIC_WRITE_BYTES: usize = 1 << 20;
 #[derive(Clone, Copy)]
 pub(super) enum WritePosition {
     At(u64),
+    /// Like `At`, for data whose writer cannot be told of an error.
+    Unattended(u64),
     End(AppendEnd),
 }
 
@@ -63,6 +65,8 @@ struct StepCharges {
     charges: ContentCharges,
     /// Bytes that the step puts where the file has no data.
     added_bytes: u64,
+    /// Whether the step goes ahead although the quota has no room for it.
+    is_over_quota: bool,
 }
 
 impl StepCharges {
@@ -77,7 +81,7 @@ impl StepCharges {
         let (storage_bytes, added_bytes) = match step {
             ContentStep::Write(position, length) => {
                 let offset = match position {
-                    WritePosition::At(offset) => offset,
+                    WritePosition::At(offset) | WritePosition::Unattended(offset) => offset,
                     WritePosition::End(_) => layers.size(),
                 };
                 let added_bytes = layers.unallocated_bytes(offset..offset + length);
@@ -95,7 +99,10 @@ impl StepCharges {
         };
         self.added_bytes = added_bytes;
         let subvolume = layers.subvolume();
-        let quota_bytes = layers.missing_quota(added_bytes);
+        let quota_bytes = match self.is_over_quota {
+            true => 0,
+            false => layers.missing_quota(added_bytes),
+        };
         drop(layers);
         let needs = [
             (SpaceKind::Bytes, quota_bytes, &mut self.charges.quota),
@@ -116,6 +123,7 @@ impl StepCharges {
     async fn wait(
         &mut self,
         state: &OpenFileState,
+        step: ContentStep,
         pool: SpacePool,
         amount: u64,
     ) -> Result<(), Error> {
@@ -128,12 +136,23 @@ impl StepCharges {
             state.within_deadline("write", settled).await
         };
         let charged = charge_space(state.meta(), pool, amount, settled).await;
-        let added = charged.inspect_err(|error| {
-            if matches!(error, Error::SpaceRefused(_)) {
-                state.lock().reject_write(error);
-                state.notify_changed();
+        let added = match (charged, step) {
+            // Refusing would drop the data unnoticed. A commit that fails at least saves it to the trash.
+            (Err(Error::SpaceRefused(_)), ContentStep::Write(WritePosition::Unattended(_), _))
+                if pool.kind == SpaceKind::Bytes =>
+            {
+                self.is_over_quota = true;
+                return Ok(());
             }
-        })?;
+            // A log is complete at any length, so it keeps its lines and can go on later.
+            (charged, ContentStep::Write(WritePosition::End(_), _)) => charged?,
+            (Err(error @ Error::SpaceRefused(_)), _) => {
+                state.lock().reject_write(&error);
+                state.notify_changed();
+                return Err(error);
+            }
+            (charged, _) => charged?,
+        };
         match pool.kind {
             SpaceKind::Storage => self.charges.storage.merge(added),
             SpaceKind::Bytes | SpaceKind::Inodes => self.charges.quota.merge(added),
@@ -170,7 +189,9 @@ impl<'a> ContentWriter<'a> {
         }
         let length = data.len() as u64;
         let reach = match position {
-            WritePosition::At(offset) => file.state().checked_end(offset, length)?,
+            WritePosition::At(offset) | WritePosition::Unattended(offset) => {
+                file.state().checked_end(offset, length)?
+            }
             WritePosition::End(_) => 0,
         };
         let first = ContentStep::Write(position, length.min(ATOMIC_WRITE_BYTES as u64));
@@ -265,7 +286,7 @@ impl<'a> ContentWriter<'a> {
                     });
                 }
                 LockOutcome::NeedsSpace(pool, amount) => {
-                    Box::pin(space.wait(state, pool, amount)).await?;
+                    Box::pin(space.wait(state, first, pool, amount)).await?;
                 }
             }
         }
@@ -287,18 +308,18 @@ impl<'a> ContentWriter<'a> {
             while index > 0
                 && let Some((pool, amount)) = self.space.try_complete(self.state, step)
             {
-                Box::pin(self.space.wait(self.state, pool, amount)).await?;
+                Box::pin(self.space.wait(self.state, step, pool, amount)).await?;
             }
             self.state
                 .within_deadline("write", self.wait_for_capacity(piece.len()))
                 .await?;
             self.buffer(position, piece)?;
-            if let WritePosition::At(offset) = &mut position {
+            if let WritePosition::At(offset) | WritePosition::Unattended(offset) = &mut position {
                 *offset += piece.len() as u64;
             }
         }
         match position {
-            WritePosition::At(_) => {}
+            WritePosition::At(_) | WritePosition::Unattended(_) => {}
             WritePosition::End(AppendEnd::Complete) => self.file.complete_append(),
             WritePosition::End(AppendEnd::MayContinue) => {
                 self.file.write_lock().expect_continuation()
@@ -331,7 +352,9 @@ impl<'a> ContentWriter<'a> {
         let transaction = layers.dirty(context);
         transaction.touch(context.meta().clock().now());
         let filled = match position {
-            WritePosition::At(offset) => transaction.changes.write(offset, data),
+            WritePosition::At(offset) | WritePosition::Unattended(offset) => {
+                transaction.changes.write(offset, data)
+            }
             WritePosition::End(_) => transaction.changes.append(data),
         };
         self.space.settle(transaction);

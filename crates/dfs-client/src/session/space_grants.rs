@@ -73,7 +73,10 @@ impl Account {
         let was_unchanged = self.consumed == reported.consumed && self.used >= reported.used;
         self.consumed -= reported.consumed;
         self.granted = grant.limit.saturating_sub(self.consumed);
-        self.low_mark = grant.limit.saturating_sub(reported.used + reported.wanted) / 2;
+        self.low_mark = grant
+            .limit
+            .saturating_sub(reported.used.saturating_add(reported.wanted))
+            / 2;
         self.is_scarce = grant.is_scarce;
         // If a charge has ended since the report, the leader may have counted it twice.
         self.refusal = grant

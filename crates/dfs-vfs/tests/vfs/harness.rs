@@ -65,10 +65,6 @@ impl KernelCache for RecordingKernel {
     fn has_submounts(&self) -> bool {
         false
     }
-    fn is_on_submount_path(&self, _: &[u8]) -> bool {
-        false
-    }
-
     fn expire_entry(&self, _: InodeId, _: &[u8]) {}
 
     fn drop_entry(&self, _: InodeId, _: &[u8]) {}

@@ -50,6 +50,8 @@ pub(crate) struct Shortage {
     pub(crate) limit: SpaceLimit,
     /// Whether the next reports of sessions or storage nodes may show that it does fit.
     pub(crate) may_retry: bool,
+    /// The session that needs the most, if the request would fit without the grants.
+    pub(crate) holder: Option<SessionId>,
 }
 
 /// The answer to one account of a report.
@@ -365,9 +367,9 @@ impl SpaceLedger {
         now: Instant,
     ) -> Shortage {
         let others = self.sessions.iter().filter(|(id, _)| Some(**id) != except);
-        let certain = others.map(|(_, other)| {
+        let certain = others.map(|(id, other)| {
             let (held, needed) = other.under(free.limit);
-            if now.saturating_duration_since(other.reported_at) >= self.silence {
+            let amount = if now.saturating_duration_since(other.reported_at) >= self.silence {
                 // The session may have accepted writes for all of it before it went silent.
                 held
             } else if other.reported_at >= since {
@@ -375,11 +377,17 @@ impl SpaceLedger {
             } else {
                 // It may have committed or discarded its files before this request began.
                 0
-            }
+            };
+            (amount, *id)
         });
+        let largest = certain.clone().max();
+        let total = certain.fold(asked, |sum, (amount, _)| sum.saturating_add(amount));
         Shortage {
             limit: free.limit,
-            may_retry: certain.fold(asked, u64::saturating_add) <= free.amount,
+            may_retry: total <= free.amount,
+            holder: largest
+                .filter(|(amount, _)| *amount > 0 && asked <= free.amount)
+                .map(|(_, session)| session),
         }
     }
 

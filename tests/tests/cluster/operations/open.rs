@@ -91,7 +91,8 @@ pub(super) fn local_tar_sees_uncommitted_appends(case: &mut Case) -> Result<()> 
     let other = case.mount()?;
     write_file(&mount.join("log"), b"one")?;
     let tar = |mount: &Mount| start_gated_script("exec tar -C \"$1\" -cf - log", &[mount.path()]);
-    let backups = [(tar(&mount)?, "one more"), (tar(&other)?, "one")];
+    // The other mount goes first, because a local reader makes its mount commit the appended data.
+    let backups = [(tar(&other)?, "one"), (tar(&mount)?, "one more")];
     let writer = open(&mount.join("log"), OFlags::WRONLY | OFlags::APPEND)?;
     write_all(&writer, b" more", 0)?;
     for (tar, expected) in backups {

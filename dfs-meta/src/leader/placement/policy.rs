@@ -294,10 +294,13 @@ fn eligible(
     })
 }
 
+/// The resolution of [`OutstandingBytes`], which can forget bytes this much before their window ends.
+pub(crate) const BUCKET_TIME: Duration = Duration::from_secs(1);
+
 /// Bytes recently sent to each `K`, such as a node, that the heartbeats do not reflect yet.
 #[derive(Debug)]
 pub(crate) struct OutstandingBytes<K> {
-    /// In buckets of one second.
+    /// In buckets of [`BUCKET_TIME`].
     placed: BTreeMap<K, VecDeque<(Instant, u64)>>,
 }
 
@@ -314,7 +317,7 @@ impl<K: Ord> OutstandingBytes<K> {
     pub(crate) fn add(&mut self, target: K, bytes: u64, now: Instant) {
         let placed = self.placed.entry(target).or_default();
         match placed.back_mut() {
-            Some((at, sum)) if now.saturating_duration_since(*at) < Duration::from_secs(1) => {
+            Some((at, sum)) if now.saturating_duration_since(*at) < BUCKET_TIME => {
                 *sum = sum.saturating_add(bytes)
             }
             _ => placed.push_back((now, bytes)),

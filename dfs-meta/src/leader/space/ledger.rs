@@ -13,7 +13,10 @@ use std::{
 use dfs_proto::{space::SpacePool, v1::SpaceAccount};
 use dfs_types::{CredentialId, SessionId, SubvolumeId};
 
-use crate::leader::{LeaderSettings, placement::policy::OutstandingBytes};
+use crate::leader::{
+    LeaderSettings,
+    placement::policy::{BUCKET_TIME, OutstandingBytes},
+};
 
 /// All sessions together get at most this fraction of the free space beyond their needs.
 const SLACK_DIVISOR: u64 = 4;
@@ -158,7 +161,7 @@ impl SpaceLedger {
             sessions: BTreeMap::new(),
             totals: BTreeMap::new(),
             stored: OutstandingBytes::default(),
-            heartbeat_delay: settings.heartbeat * 2,
+            heartbeat_delay: settings.heartbeat * 2 + BUCKET_TIME,
             silence: settings.renewal * 3 / 2,
         }
     }
@@ -574,7 +577,7 @@ mod tests {
             ..account(0, 0, 1)
         };
         assert_eq!(may_retry(fixture.report(1, stored)), Some(true));
-        fixture.now += 7 * SECOND;
+        fixture.now += 8 * SECOND;
         assert_eq!(may_retry(fixture.report(1, account(0, 0, 1))), None);
     }
 

@@ -49,7 +49,7 @@ use crate::{
 pub const FEATURE_VERSION_MAX: u32 = 3;
 
 /// The feature version from which a directory remembers what other sessions have changed since the
-/// claim of a session that writes behind, and a batch whose chunks have lost their quorum can be repeated.
+/// claim of a session that writes behind, and a commit whose chunks have lost their quorum can be repeated.
 pub(crate) const CLAIM_HISTORY_VERSION: u32 = 3;
 
 /// Returns the feature version that has introduced `op`. The leader must not propose it before that

@@ -4,7 +4,7 @@
 //! 2. Take the commit locks.
 //! 3. For each file, take the dirty changes under the write lock, and wait until their chunks are
 //!    stored. Writes continue meanwhile, in a new dirty layer.
-//! 4. Send the commits. Repeat those whose session has expired; see [`resubmit`].
+//! 4. Send the commits. Repeat those whose chunks are no longer safe; see [`resubmit`].
 //! 5. Merge each result into the committed layer, or fail the file.
 //!
 //! A caller that is cancelled before step 3 has changed nothing. From there on, the commit runs to
@@ -186,7 +186,7 @@ impl CommitBatch {
     }
 
     /// Applies the `response` to one commit to its file, after repeating the commit if its session has
-    /// expired.
+    /// expired or a storage node has been removed.
     async fn finish(
         &self,
         prepared: &PreparedCommit,
@@ -195,9 +195,13 @@ impl CommitBatch {
         let state = self.files[prepared.index].state();
         let mut commit = prepared.commit.clone();
         if let Err(error) = &response
-            && error.code() == ErrorCode::SessionExpired
+            && matches!(
+                error.code(),
+                ErrorCode::SessionExpired | ErrorCode::ChunkMissing
+            )
         {
-            let resubmit = Box::pin(resubmit::resubmit(state, &mut commit, error));
+            let session = prepared.uploads.session();
+            let resubmit = Box::pin(resubmit::resubmit(state, session, &mut commit, error));
             response = tokio::select! {
                 biased;
                 response = resubmit => response,

@@ -3,6 +3,9 @@
 //! The expired session no longer pins the uploaded chunks, so the leader may be deleting them. They
 //! are read back and stored again. The commit then gets a precondition, so that it neither
 //! overwrites what another client has committed meanwhile nor is applied twice.
+//!
+//! The chunks are also stored again if the removal of a storage node has left one of them with less than
+//! a write quorum. The session still protects that commit, so it needs no precondition.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,6 +14,7 @@ use dfs_types::{
     ChunkRef, ErrorCode, SubvolumeId,
     commit::{CommitPrecondition, Edit, FileCommit, NewLink},
 };
+use tokio::time::sleep;
 
 use super::{
     changes::SealedChunk,
@@ -21,6 +25,7 @@ use super::{
 use crate::{
     Error,
     meta_client::Retry,
+    session::Session,
     write::{Committed, send_commits},
 };
 
@@ -34,18 +39,32 @@ enum EarlierAttempts {
     MaybeApplied,
 }
 
-/// Repeats `commit`, which has failed with `expiry`, in the current session. Updates `commit` to
-/// what was sent.
+/// Repeats `commit`, which has failed in `session` with `failure`, in the current session. Updates
+/// `commit` to what was sent.
 pub(super) async fn resubmit(
     state: &OpenFileState,
+    session: &Arc<Session>,
     commit: &mut FileCommit,
-    expiry: &Error,
+    failure: &Error,
 ) -> Result<Committed, Error> {
+    let mut expiry = failure.clone();
+    while expiry.code() == ErrorCode::ChunkMissing {
+        let subvolume = state.lock_checked()?.subvolume();
+        let _copies = store_again(state.context(), commit, subvolume).await?;
+        // If the session has expired since, the leader says so, and the copies are not used.
+        let commits = vec![commit.clone()];
+        let mut responses = send_commits(state.meta(), session, commits, Retry::Forever).await;
+        match responses.remove(0) {
+            Err(error) if error.code() == ErrorCode::SessionExpired => expiry = error,
+            // A cached placement has named the removed node again.
+            Err(error) if error.code() == ErrorCode::ChunkMissing => sleep(RETRY_DELAY).await,
+            response => return response,
+        }
+    }
     let has_own_precondition = !matches!(
         commit.precondition,
         None | Some(CommitPrecondition::Claimed(_))
     );
-    let mut expiry = expiry.clone();
     loop {
         let earlier = match expiry.is_ambiguous() {
             true => EarlierAttempts::MaybeApplied,
@@ -171,7 +190,7 @@ pub(super) async fn retry_forever<T, F: Future<Output = Result<T, Error>>>(
                 if (error.code().is_retryable() || error.code() == ErrorCode::TimedOut)
                     && context.meta().keeps_retrying(Retry::Forever) =>
             {
-                tokio::time::sleep(RETRY_DELAY).await;
+                sleep(RETRY_DELAY).await;
             }
             result => return result,
         }

@@ -1,11 +1,12 @@
 //! Writes and commits: merging, staging, failures and memory use.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use dfs_client::{
     AppendEnd, Client, CommitMode, CreateOutcome, Error, NewFile, Options, Seek, XattrMode,
 };
-use dfs_proto::v1;
+use dfs_fsm::Command;
+use dfs_proto::v1::{self, log_administer::Action};
 use dfs_types::{ErrorCode, SetAttr};
 use tokio::time::{sleep, timeout};
 
@@ -455,6 +456,30 @@ async fn discard_gives_up_a_stalled_commit() {
         "{result:?}"
     );
     assert_eq!(read_all(&file).await, b"old");
+}
+
+#[tokio::test]
+async fn commit_stores_a_chunk_again_after_the_removal_of_its_nodes() {
+    let mut cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    let file = create(&dfs, "f").await;
+    let data = pattern(CHUNK + 1, 5);
+    file.write_at(0, &data).await.expect("buffered");
+    eventually("the first chunk is stored", || cluster.replica_count() == 3).await;
+    let nodes: Vec<_> = cluster.state(|state| {
+        let nodes = state.cluster().nodes().iter();
+        nodes.map(|node| (node.name.clone(), node.id)).collect()
+    });
+    for (index, (_, node)) in BTreeMap::from_iter(nodes).into_iter().enumerate().take(2) {
+        cluster.nodes.add_storage().await;
+        cluster.nodes.stop_storage(index).await;
+        let removal = v1::LogAdminister::new(node, Action::ForceRemove);
+        let raft = cluster.nodes.raft(0);
+        let removed = raft.propose(Command::Administer(removal)).await;
+        removed.expect("proposed").expect("applied");
+    }
+    commit(&file).await;
+    assert_eq!(content(&cluster.connect().await, file.ino()).await, data);
 }
 
 #[tokio::test]

@@ -11,12 +11,12 @@ use dfs_proto::{
 use dfs_types::{Attr, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId, commit::DirectoryClaim};
 
 use crate::{
-    command::{ApplyResult, CLAIM_HISTORY_VERSION, CommandReply},
+    command::{ApplyResult, CommandReply},
     core_state::CoreState,
     error::ApplyError,
     query::{
         access::{AccessChecker, ReachCache},
-        dentry, inode, replication, subvolume,
+        dentry, inode, replicas, replication, subvolume,
     },
     records::{ClaimKey, observed_or_now},
     update::claim,
@@ -47,9 +47,7 @@ pub(crate) fn apply(
     if is_repeated {
         return Ok(reply(batch.changes.len(), Vec::new(), None));
     }
-    if state.cluster().header().feature_version >= CLAIM_HISTORY_VERSION {
-        (batch.files.iter()).try_for_each(|file| check_replicas(state, file))?;
-    }
+    (batch.files.iter()).try_for_each(|file| check_replicas(state, file))?;
     let mut commits = batch.files.iter();
     let mut files = Vec::new();
     for (index, change) in batch.changes.iter().enumerate() {
@@ -90,21 +88,16 @@ pub(crate) fn apply(
 /// write quorum. Finding that out at the file's turn would end the log. Nothing has been applied yet, so
 /// the client can store the chunks again and repeat the batch.
 fn check_replicas(state: &CoreState, file: &v1::FileCommit) -> Result<(), ApplyError> {
-    let is_member = |node: &&u32| state.cluster().nodes().is_member(NodeId(**node));
-    let reduced = file.chunks.iter().filter_map(|chunk| {
-        let members = chunk.replicas.iter().filter(is_member).count();
-        (members < chunk.replicas.len()).then_some(members)
-    });
-    let Some(fewest) = reduced.min() else {
-        return Ok(());
-    };
-    let parent = (file.create.as_ref()).and_then(|new| inode::get(state, InodeId(new.parent)));
-    let subvolume = parent.map_or(SubvolumeId::NONE, |dir| subvolume::assigned(state, &dir));
-    if fewest < replication::write_quorum_in(state, subvolume) as usize {
-        let ino = InodeId(file.ino);
-        return Err(ApplyError::inode(ErrorCode::ChunkMissing, ino));
-    }
-    Ok(())
+    let is_member = |node: &u32| state.cluster().nodes().is_member(NodeId(*node));
+    // Nearly always there is no such chunk, which saves the lookup of the directory.
+    let mut reduced = (file.chunks.iter()).filter(|chunk| !chunk.replicas.iter().all(is_member));
+    reduced.try_for_each(|chunk| {
+        let parent = (file.create.as_ref()).and_then(|new| inode::get(state, InodeId(new.parent)));
+        let subvolume = parent.map_or(SubvolumeId::NONE, |dir| subvolume::assigned(state, &dir));
+        let write_quorum = replication::write_quorum_in(state, subvolume);
+        let nodes = chunk.replicas.iter().copied().map(NodeId);
+        replicas::check_removed_nodes(state, InodeId(file.ino), nodes, write_quorum)
+    })
 }
 
 fn reply(changes: usize, files: Vec<Attr>, error: Option<ApplyError>) -> CommandReply {

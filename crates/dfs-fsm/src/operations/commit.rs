@@ -125,6 +125,11 @@ fn commit_file(
         .cluster()
         .sessions()
         .write_quorum_of(context.session, write_quorum);
+    for chunk in &commit.chunks {
+        let nodes = chunk.replicas.iter().copied();
+        replicas::check_removed_nodes(state, ino, nodes, write_quorum)
+            .or_else(|error| state.chunk(chunk.id).map(drop).ok_or(error))?;
+    }
     replicas::validate_chunks(state, &commit.chunks, write_quorum)?;
 
     let link_state = match &target {

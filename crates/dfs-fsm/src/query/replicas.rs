@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use dfs_types::{ChunkId, ChunkRef, NodeId};
+use dfs_types::{ChunkId, ChunkRef, ErrorCode, InodeId, NodeId};
 
 use crate::{
+    command::CLAIM_HISTORY_VERSION,
     core_state::CoreState,
     error::{ApplyError, InvalidChunk},
     records::PENDING_DELETES,
@@ -13,6 +14,24 @@ use crate::{
 /// Whether a node may be recorded as a holder: it exists and is not about to delete its replica.
 pub(crate) fn may_hold(state: &CoreState, node: NodeId, id: ChunkId) -> bool {
     state.cluster().nodes().is_member(node) && !is_pending_delete(state, node, id)
+}
+
+/// Fails with `ChunkMissing` if the removal of storage nodes has left a new chunk of the file `ino` with
+/// less than `write_quorum` of its `replicas`. The client can then store the chunk again.
+pub(crate) fn check_removed_nodes(
+    state: &CoreState,
+    ino: InodeId,
+    replicas: impl ExactSizeIterator<Item = NodeId>,
+    write_quorum: u32,
+) -> Result<(), ApplyError> {
+    let cluster = state.cluster();
+    let listed = replicas.len();
+    let members = replicas.filter(|node| cluster.nodes().is_member(*node));
+    let is_short = members.count() < listed.min(write_quorum as usize);
+    if is_short && cluster.header().feature_version >= CLAIM_HISTORY_VERSION {
+        return Err(ApplyError::inode(ErrorCode::ChunkMissing, ino));
+    }
+    Ok(())
 }
 
 /// Validates uploaded chunks. A chunk that is already recorded needs no further replicas.

@@ -689,6 +689,21 @@ impl Cluster {
         Ok(last)
     }
 
+    /// Ends the session of `mount`, as its expiry would.
+    ///
+    /// # Errors
+    /// The mount has no session.
+    pub fn end_session(&self, mount: &Mount) -> Result<()> {
+        let clients: Vec<Value> = serde_json::from_str(&self.dfsctl_ok(&["clients", "--json"])?)?;
+        let path = mount.path().to_str().context("a UTF-8 path")?;
+        let client = clients.iter().find(|client| {
+            let description = client["description"].as_str();
+            description.is_some_and(|description| description.contains(path))
+        });
+        let session = client.context("the session of the mount")?["session"].to_string();
+        self.dfsctl_ok(&["clients", "evict", &session]).map(drop)
+    }
+
     /// Waits for a metadata leader and returns its name.
     ///
     /// # Errors

@@ -13,7 +13,6 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{Cluster, Mount, files, process, wait};
-use serde_json::Value;
 
 fn check_return_code(outcome: i32) -> io::Result<()> {
     if outcome == 0 {
@@ -312,17 +311,6 @@ fn locks_of_dead_mount_are_released() -> Result<()> {
 }
 
 /// Ends the session of `mount`, which learns of that only from a later request.
-fn end_session(cluster: &Cluster, mount: &Mount) -> Result<()> {
-    let clients: Vec<Value> = serde_json::from_str(&cluster.dfsctl_ok(&["clients", "--json"])?)?;
-    let path = mount.path().to_str().context("a UTF-8 path")?;
-    let client = clients.iter().find(|client| {
-        let description = client["description"].as_str();
-        description.is_some_and(|description| description.contains(path))
-    });
-    let session = client.context("the session of the mount")?["session"].to_string();
-    cluster.dfsctl_ok(&["clients", "evict", &session]).map(drop)
-}
-
 #[test]
 fn descriptors_of_a_lost_lock_fail_until_reopened() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
@@ -330,7 +318,7 @@ fn descriptors_of_a_lost_lock_fail_until_reopened() -> Result<()> {
     let holder = open(&one)?;
     let mut appender = File::options().append(true).open(one.join("f"))?;
     record_lock(&holder, libc::F_SETLK, libc::F_WRLCK, 0, 0)?;
-    end_session(&cluster, &one)?;
+    cluster.end_session(&one)?;
     let successor = open(&two)?;
     record_lock(&successor, libc::F_SETLKW, libc::F_WRLCK, 0, 0)?;
     successor.write_all_at(b"second", 0)?;
@@ -366,7 +354,7 @@ fn process_that_lost_an_exclusive_lock_changes_nothing_until_it_unlocks() -> Res
     files::write(&journal, b"kept")?;
     let holder = open(&one)?;
     flock(&holder, libc::LOCK_EX)?;
-    end_session(&cluster, &one)?;
+    cluster.end_session(&one)?;
 
     ensure!(files::errno(fs::remove_file(&journal)) == libc::EIO);
     ensure!(files::errno(File::create(&journal)) == libc::EIO);

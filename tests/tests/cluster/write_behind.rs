@@ -173,10 +173,7 @@ fn log_outlasts_its_lease_and_its_session() -> Result<()> {
 
 #[test]
 fn log_that_has_lost_its_quota_with_its_session_waits_for_room() -> Result<()> {
-    let mut cluster = Cluster::builder()
-        .meta_flag("--session-lease", "3s")
-        .faults()
-        .start()?;
+    let mut cluster = Cluster::builder().faults().start()?;
     cluster.dfsctl_ok(&["mkdir", "/v"])?;
     cluster.dfsctl_ok(&["quota", "set", "/v", "--bytes", "1000"])?;
     let mount = cluster.mount_with("write_behind")?;
@@ -187,12 +184,7 @@ fn log_that_has_lost_its_quota_with_its_session_waits_for_room() -> Result<()> {
     log_changes(&mut cluster, &dir)?;
     mount.process().signal(SIGSTOP)?;
     signal_storage(&mut cluster, SIGCONT)?;
-    let description = mount.path().to_string_lossy();
-    wait::until("the session has expired", || {
-        cluster
-            .dfsctl_ok(&["clients"])
-            .is_ok_and(|clients| !clients.contains(&*description))
-    })?;
+    cluster.end_session(&mount)?;
     files::write(&other.join("v/full"), &[0; 1000])?;
     mount.process().signal(SIGCONT)?;
     wait::until("health names the log", || {

@@ -119,6 +119,41 @@ fn full_cluster_fails_writes_and_keeps_every_closed_file() -> Result<()> {
 }
 
 #[test]
+fn accepted_data_whose_space_is_taken_waits_for_room_in_the_trash() -> Result<()> {
+    const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
+    let mut cluster = Cluster::builder()
+        .faults()
+        .storage_flag("--reserve", "0")
+        .expect_log("space")
+        .build()?;
+    for name in NODES {
+        cluster.small_disk(name, 64 << 20)?;
+    }
+    cluster.start_all()?;
+    let mount = cluster.mount_with("timeout=5s")?;
+    let data = files::noise(1, CHUNK / 2);
+    let mut file = File::create(mount.join("late"))?;
+    file.write_all(&data)?;
+    // No grant protects against another program on the disks of the storage nodes.
+    for name in NODES {
+        cluster.disk(name)?.fill()?;
+    }
+    ensure!(files::close(file).is_err());
+    for name in NODES {
+        cluster.disk(name)?.free()?;
+    }
+    cluster.dfsctl_ok(&["wait", "healthy", "--timeout", "2m"])?;
+    File::open(mount.path())?.sync_all()?;
+
+    let entries: serde_json::Value =
+        serde_json::from_str(&cluster.dfsctl_ok(&["trash", "list", "--json"])?)?;
+    let path = entries[0]["path"].as_str().context("an empty trash")?;
+    cluster.dfsctl_ok(&["trash", "restore", path, "--to", "/saved"])?;
+    ensure!(fs::read(mount.join("saved"))? == data);
+    cluster.finish([mount])
+}
+
+#[test]
 fn metadata_node_recovers_from_full_disk() -> Result<()> {
     let mut cluster = Cluster::builder()
         .meta_flag("--snapshot-threshold", "100")

@@ -16,6 +16,7 @@ use dfs_types::{
     Attr, ChunkRef, ErrorCode, InodeId, Layout, SubvolumeId,
     commit::{CommitPrecondition, DirectoryClaim, FileCommit, NewLink, SupersededFiles},
 };
+use tokio_util::sync::CancellationToken;
 
 use super::{
     changes::{Location, SealedChunk},
@@ -99,6 +100,8 @@ pub(super) struct FileLayers<F> {
     /// The lock losses that have been taken into account.
     lock_losses: LockLossCursor,
     failure: Option<Error>,
+    /// Stops saving a new or rewritten file for which the cluster had no room.
+    blocked_salvage: Option<CancellationToken>,
     content_epoch: u64,
     /// Sent with the next commit.
     precondition: Option<CommitPrecondition>,
@@ -123,6 +126,7 @@ impl<F: Clone> FileLayers<F> {
             session,
             lock_losses,
             failure: None,
+            blocked_salvage: None,
             content_epoch: 0,
             precondition: None,
             log: LogState::Unlogged,
@@ -217,36 +221,50 @@ impl<F: Clone> FileLayers<F> {
     }
 
     fn fail(&mut self, error: Error) {
-        // A full cluster has no room for the data, and `SpaceRefused` is the result of a write.
-        let is_salvaged =
-            error.code() != ErrorCode::NoSpace && !matches!(error, Error::SpaceRefused(_));
+        // `SpaceRefused` is the result of a write, so the program knows that its file is incomplete.
+        let is_salvaged = !matches!(error, Error::SpaceRefused(_));
+        let is_blocked = error.code() == ErrorCode::NoSpace && self.writes_whole_content();
         let first = self.failure.take().unwrap_or(error);
-        if is_salvaged {
-            self.salvage_writes();
-        } else {
-            self.discard();
-        }
+        let salvage = is_salvaged.then(|| self.start_salvage()).flatten();
+        self.discard();
+        self.blocked_salvage = salvage.filter(|_| is_blocked);
         self.failure = Some(first);
+    }
+
+    /// Records that a write has returned the error of this file. If the program thereby knows that all of
+    /// its output is lost, a full cluster is not made to keep the fragment until there is room for its end.
+    pub(super) fn record_failed_write(&mut self) {
+        if let Some(salvage) = self.blocked_salvage.take() {
+            salvage.cancel();
+        }
+    }
+
+    /// Returns whether the dirty changes are all of a new or rewritten file.
+    fn writes_whole_content(&self) -> bool {
+        let is_new = self.pending_inode.is_some() && self.committing.is_none();
+        is_new || (self.dirty.as_ref()).is_some_and(|dirty| dirty.changes.replaces_content())
     }
 
     /// Like [`Self::discard`], but saves the data to the trash if the client does that and the file
     /// has a name.
     pub(super) fn salvage_writes(&mut self) {
+        self.start_salvage();
+        self.discard();
+    }
+
+    fn start_salvage(&mut self) -> Option<CancellationToken> {
         let attr = self.attr();
         let is_enabled = self
             .transactions()
             .any(|transaction| transaction.uploads().context().is_salvage_enabled());
-        if is_enabled && attr.nlink > 0 {
-            let pending = self.pending_inode.as_ref().map(PendingInode::inode);
-            let name = pending.map(|inode| DentryName::new(inode.parent, &inode.name));
-            let base_size = self.attr.size;
-            if let Some(salvage) =
-                SalvagedWrites::take(self.transactions_mut(), base_size, attr, name)
-            {
-                salvage.start();
-            }
+        if !is_enabled || attr.nlink == 0 {
+            return None;
         }
-        self.discard();
+        let pending = self.pending_inode.as_ref().map(PendingInode::inode);
+        let name = pending.map(|inode| DentryName::new(inode.parent, &inode.name));
+        let base_size = self.attr.size;
+        SalvagedWrites::take(self.transactions_mut(), base_size, attr, name)
+            .map(SalvagedWrites::start)
     }
 
     pub(super) fn discard(&mut self) {
@@ -254,6 +272,7 @@ impl<F: Clone> FileLayers<F> {
         self.committing = None;
         self.dirty = None;
         self.failure = None;
+        self.blocked_salvage = None;
         if let Some(pending) = &mut self.pending_inode {
             pending.drop_name();
         }
@@ -387,12 +406,7 @@ impl<F: Clone> FileLayers<F> {
     /// Handles a write for which there is no space. A new or rewritten file fails, so that it is not
     /// published in part. Any other keeps its earlier writes, and so does one that counts as closed.
     pub(super) fn reject_write(&mut self, error: &Error) {
-        let dirty = self.dirty.as_ref();
-        let is_new = self.pending_inode.is_some() && self.committing.is_none();
-        if self.is_logged() {
-            return;
-        }
-        if is_new || dirty.is_some_and(|dirty| dirty.changes.replaces_content()) {
+        if !self.is_logged() && self.writes_whole_content() {
             self.fail(error.clone());
         }
     }

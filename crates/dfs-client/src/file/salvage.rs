@@ -3,7 +3,7 @@
 //!
 //! The data becomes a new inode, so it conflicts with nothing and needs no lock. Every range keeps its
 //! offset, and the rest of the inode is a hole. The commits that write it are idempotent, and are
-//! repeated through outages and in later sessions.
+//! repeated through outages, in later sessions, and until a full cluster has room for them.
 
 use std::sync::Arc;
 
@@ -14,6 +14,7 @@ use dfs_types::{
     commit::{Edit, FileCommit, NewInode, NewLink},
     name::NAME_MAX,
 };
+use tokio_util::sync::CancellationToken;
 
 use super::{
     changes::{DirtyChunk, SealedChunk},
@@ -88,15 +89,18 @@ impl SalvagedWrites {
         })
     }
 
-    /// Saves the data in the background.
-    pub(super) fn start(self) {
+    /// Saves the data in the background, unless the result is cancelled.
+    pub(super) fn start(self) -> CancellationToken {
         let context = self.context.clone();
+        let ino = self.attr.ino.0;
+        let cancel = CancellationToken::new();
+        let run = cancel.clone().run_until_cancelled_owned(self.run());
         context.spawn_salvage(async move {
-            let ino = self.attr.ino.0;
-            if let Err(error) = self.run().await {
+            if let Some(Err(error)) = run.await {
                 tracing::warn!(ino, %error, "cannot save the uncommitted data of a file to the trash");
             }
         });
+        cancel
     }
 
     async fn run(mut self) -> Result<(), Error> {
@@ -194,6 +198,7 @@ impl SalvagedWrites {
         loop {
             let session = retry_forever(context, || meta.session()).await?;
             let copies = UploadGroup::new(context, session.clone(), id);
+            copies.wait_for_space();
             let mut commit = FileCommit::new(id);
             commit.create = Some(inode.clone());
             let mut groups = Vec::new();
@@ -222,6 +227,11 @@ impl SalvagedWrites {
             let result = send_commits(meta, &session, vec![commit], Retry::Forever)
                 .await
                 .remove(0);
+            if (result.as_ref()).is_err_and(|error| error.code() == ErrorCode::ChunkMissing) {
+                // A storage node has been removed. Without a cleanup, the groups count as unusable, so
+                // the next round copies their chunks.
+                continue;
+            }
             if !result.as_ref().is_err_and(Error::is_ambiguous) {
                 for uploads in &groups {
                     uploads.set_cleanup(Cleanup::Abandon);
@@ -229,6 +239,8 @@ impl SalvagedWrites {
             }
             match result {
                 Err(_) if session.is_lost() && meta.keeps_retrying(Retry::Forever) => {}
+                Err(error)
+                    if error.code() == ErrorCode::NoSpace && meta.wait_for_space(&error).await => {}
                 result => return result.map(|_| lost_bytes),
             }
         }

@@ -195,8 +195,15 @@ impl<'a> ContentWriter<'a> {
             WritePosition::End(_) => 0,
         };
         let first = ContentStep::Write(position, length.min(ATOMIC_WRITE_BYTES as u64));
-        let mut writer = Self::lock(file, reach, Some(length), first).await?;
-        writer.write_pieces(position, data).await
+        let written = async {
+            let mut writer = Self::lock(file, reach, Some(length), first).await?;
+            writer.write_pieces(position, data).await
+        };
+        let result = written.await;
+        if result.is_err() && !matches!(position, WritePosition::Unattended(_)) {
+            file.state().lock().record_failed_write();
+        }
+        result
     }
 
     /// Applies a change of the bytes before the offset `reach` that adds no data.

@@ -276,6 +276,28 @@ pub enum LocalInode<'a> {
     Node(&'a LocalEntry),
 }
 
+impl LocalInode<'_> {
+    /// Removes the ACLs that a new inode has inherited from its directory. They grant nothing while its
+    /// mode is private, but would grant other users access once it has its final mode.
+    pub fn remove_acls(self) -> io::Result<()> {
+        for name in ["system.posix_acl_default", "system.posix_acl_access"] {
+            let unless_absent = |result| match result {
+                Err(Errno::NODATA | Errno::NOTSUP) => Ok(()),
+                result => result,
+            };
+            match self {
+                Self::File(file) => unless_absent(fs::fremovexattr(file, name))?,
+                Self::Directory(directory) => unless_absent(fs::fremovexattr(&directory.0, name))?,
+                Self::Node(entry) => {
+                    entry.with_proc_path(|path| unless_absent(fs::removexattr(path, name)))?
+                }
+                Self::Symlink(_) => {}
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Attributes for a [`LocalInode`]. Those that are `None` stay as they are.
 #[derive(Debug, Default)]
 pub struct LocalAttributes<'a> {

@@ -175,12 +175,24 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
 
     fn create(&mut self, name: &[u8], inode: &v1::CatalogInode) -> io::Result<PathState> {
         let entry = self.entry(name)?;
+        // Only the destination can inherit ACLs. The directories in it get their own default ACLs after
+        // their entries.
+        let is_destination = self.stack.is_empty();
+        let disinherit = |inode: LocalInode<'_>| match is_destination {
+            true => inode.remove_acls(),
+            false => Ok(()),
+        };
         let identity = inode.identity.clone().unwrap_or_default();
         let kind = match inode.kind() {
-            v1::FileKind::File => return Ok(PathState::Writing(entry.create_file()?, entry)),
+            v1::FileKind::File => {
+                let file = entry.create_file()?;
+                disinherit(LocalInode::File(&file))?;
+                return Ok(PathState::Writing(file, entry));
+            }
             v1::FileKind::Directory => {
                 entry.create_directory()?;
                 let directory = entry.open_directory()?;
+                disinherit(LocalInode::Directory(&directory))?;
                 self.top.get_or_insert_with(|| directory.clone());
                 self.current = Some(directory);
                 return Ok(PathState::Directory);
@@ -196,6 +208,7 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
             v1::FileKind::Unspecified => return Err(io::ErrorKind::Unsupported.into()),
         };
         entry.create_node(kind, identity.rdev)?;
+        disinherit(LocalInode::Node(&entry))?;
         Ok(PathState::Node(entry))
     }
 

@@ -54,12 +54,27 @@ pub(crate) fn register(registry: &mut Registry, raft: RaftHandle, controller: le
 fn collect_mirrors(collector: &mut MetricWriter<'_>, raft: &RaftHandle) {
     let now_ns = raft.now_ns();
     let mut sides = Vec::new();
+    let mut problems = Vec::new();
     raft.read_local(|state| {
         for subvolume in state.namespace().mirrored_subvolumes() {
             let status = state
                 .namespace()
                 .mirror_status(subvolume, now_ns)
                 .unwrap_or_default();
+            for backup in &status.backups {
+                for (problem, is_present) in [
+                    ("failed", !backup.error.is_empty()),
+                    ("damaged", backup.damage().is_some()),
+                    ("unverified", status.is_unverified(backup)),
+                ] {
+                    let labels = [
+                        ("subvolume", subvolume.id.to_string()),
+                        ("repository", url_label(&backup.destination)),
+                        ("problem", problem.to_owned()),
+                    ];
+                    problems.push((labels, u64::from(is_present)));
+                }
+            }
             let sources = status.sources().map(|(repository, source)| {
                 let side = if repository.is_empty() {
                     "source"
@@ -74,7 +89,7 @@ fn collect_mirrors(collector: &mut MetricWriter<'_>, raft: &RaftHandle) {
                 let labels = [
                     ("subvolume", subvolume.id.to_string()),
                     ("side", side.to_owned()),
-                    ("repository", repository.replace(['"', '\\', '\n'], "_")),
+                    ("repository", url_label(repository)),
                 ];
                 sides.extend(progress.map(|progress| (labels, progress)));
             }
@@ -94,6 +109,15 @@ fn collect_mirrors(collector: &mut MetricWriter<'_>, raft: &RaftHandle) {
             .iter()
             .map(|(labels, progress)| (labels.clone(), u64::from(progress.is_overdue(now_ns)))),
     );
+    collector.gauges(
+        "dfs_backup_problem",
+        "1 if the backups to a repository have failed, are damaged or are unverified",
+        problems,
+    );
+}
+
+fn url_label(url: &str) -> String {
+    url.replace(['"', '\\', '\n'], "_")
 }
 
 /// Collects the metrics that every metadata node exports.

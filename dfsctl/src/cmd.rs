@@ -26,6 +26,7 @@ pub mod quota;
 pub mod rebalance;
 pub mod repair;
 pub mod replication;
+pub mod retention;
 pub mod s3;
 pub mod safe_mode;
 pub mod scrub;

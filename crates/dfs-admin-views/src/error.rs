@@ -142,6 +142,7 @@ impl From<TransferError> for CliError {
             }
             TransferError::Target(ref cause) => Self::from_code(cause.code(), &error),
             TransferError::Repository(error) => error.into(),
+            TransferError::Lost { .. } => Self::damaged(error),
         }
     }
 }

@@ -146,6 +146,12 @@ pub enum CheckCode {
     BackupOverdue,
     /// The last complete snapshot of a mirror or of a scheduled backup is much older than its interval.
     TransferOverdue,
+    /// The last run of a backup has failed.
+    RepositoryRunFailed,
+    /// A repository has files that cannot be restored.
+    RepositoryDamaged,
+    /// The scheduled runs of a backup have not verified its repository for much longer than their interval.
+    RepositoryUnverified,
     /// A mount with `write_behind` has changes that do not reach the cluster.
     WriteBehindStalled,
     /// A mount with `write_behind` has dropped changes that it had accepted.
@@ -204,6 +210,9 @@ impl CheckCode {
             | Self::ScrubPaused
             | Self::BackupOverdue
             | Self::TransferOverdue
+            | Self::RepositoryRunFailed
+            | Self::RepositoryDamaged
+            | Self::RepositoryUnverified
             | Self::WriteBehindStalled
             | Self::WriteBehindFailed
             | Self::RestoreUnfinished
@@ -284,6 +293,7 @@ pub fn evaluate(
             check_certificates(&mut checks, status);
             check_backups(&mut checks, status);
             check_mirrors(&mut checks, status);
+            check_repositories(&mut checks, status);
             check_clients(&mut checks, status);
             check_first_heartbeats(&mut checks, status);
             for node in &status.nodes {
@@ -752,7 +762,7 @@ fn check_mirrors(checks: &mut CheckList, status: &ClusterStatusResponse) {
                 "run `dfsctl mirror status` on the source; if that site is lost, run `dfsctl mirror promote`"
             }
             MirrorState::Paused => "run `dfsctl mirror resume`",
-            MirrorState::Idle => "start `dfsctl worker`, or check its log",
+            MirrorState::Idle | MirrorState::Damaged => "start `dfsctl worker`, or check its log",
             _ if mirror.side == MirrorSide::Backup => "see `dfsctl backup status`",
             _ => "see `dfsctl mirror status`",
         };
@@ -766,6 +776,42 @@ fn check_mirrors(checks: &mut CheckList, status: &ClusterStatusResponse) {
             mirror.describe_age()
         );
         checks.add(CheckCode::TransferOverdue, &path, message, next_step);
+    }
+}
+
+fn check_repositories(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let views = status.overdue_mirrors.iter().flat_map(MirrorView::all_of);
+    for backup in views.filter(|view| view.side == MirrorSide::Backup) {
+        let path = backup.path.to_string();
+        let url = backup.destination.as_deref().unwrap_or_default();
+        let subject = format!("the backup of {path} to {}", url.escape_debug());
+        if let Some(error) = &backup.error {
+            checks.add(
+                CheckCode::RepositoryRunFailed,
+                &path,
+                format!("{subject} has failed: {}", crate::format::escape(error)),
+                "remove the cause; a schedule then retries by itself, and `dfsctl backup create` does so now",
+            );
+        }
+        if let Some(damage) = &backup.damage {
+            checks.add(
+                CheckCode::RepositoryDamaged,
+                &path,
+                format!("{subject} is incomplete: {}", crate::format::escape(damage)),
+                "see `dfsctl backup verify`; restore or delete the files that the cluster has lost, delete damaged \
+                 backups with `dfsctl backup prune --id`, and run `dfsctl backup create`",
+            );
+        }
+        // Without any runs, the overdue transfer says it all.
+        if backup.unverified && !backup.overdue {
+            let age = backup.describe_verification().unwrap_or_default();
+            checks.add(
+                CheckCode::RepositoryUnverified,
+                &path,
+                format!("{subject} was last verified: {age}"),
+                "upgrade `dfsctl worker`, or check its log",
+            );
+        }
     }
 }
 

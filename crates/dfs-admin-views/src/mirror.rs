@@ -1,6 +1,7 @@
 //! Mirrors and backups, as commands and the console show them.
 
 use dfs_proto::v1;
+use dfs_types::subvolume::SnapshotSchedule;
 use serde::Serialize;
 
 use crate::{format::format_age, json::NameField};
@@ -18,6 +19,8 @@ pub enum MirrorState {
     Paused,
     /// The last run of the source has failed, and will be repeated.
     Failed,
+    /// The repository has files that cannot be restored.
+    Damaged,
     /// The target has part of a snapshot. The transfer may have been interrupted.
     Receiving,
     /// The target is discarding changes.
@@ -66,6 +69,14 @@ pub struct MirrorView {
     pub error: Option<String>,
     /// The number of snapshots that a target retains, or of backups that a schedule does.
     pub keep: Option<u32>,
+    /// The numbers of hourly, daily and weekly ones that are retained in addition.
+    pub periodic: Option<[u32; 3]>,
+    /// Of a backup: the files that cannot be restored.
+    pub damage: Option<String>,
+    /// Of a backup: when a scheduled run last read its share of the repository.
+    pub verified_ns: Option<i64>,
+    /// Of a backup: whether that is much longer ago than the interval allows.
+    pub unverified: bool,
     #[serde(skip)]
     now_ns: i64,
 }
@@ -91,11 +102,24 @@ impl MirrorView {
                 sent_bytes: None,
                 error: None,
                 keep: None,
+                periodic: None,
+                damage: None,
+                verified_ns: None,
+                unverified: false,
                 now_ns: status.now_ns,
             }
         };
+        // A cluster of release 0.2.0 retains only by count.
+        let counts = |periodic: SnapshotSchedule| {
+            (status.records_conditions).then_some([
+                periodic.hourly,
+                periodic.daily,
+                periodic.weekly,
+            ])
+        };
         let target = status.target.as_ref().map(|target| Self {
             keep: Some(target.keep),
+            periodic: counts(target.periodic_or_default()),
             ..view(MirrorSide::Target, target.progress, target_state(target))
         });
         let side_of = |repository: &str| {
@@ -107,6 +131,10 @@ impl MirrorView {
         };
         let sources = status.sources().map(|(repository, source)| Self {
             keep: (source.keep != 0).then_some(source.keep),
+            periodic: counts(source.periodic_or_default()).filter(|_| source.keep != 0),
+            damage: source.damage().map(str::to_owned),
+            verified_ns: Some(source.verified_ns()).filter(|at_ns| *at_ns != 0),
+            unverified: !repository.is_empty() && status.is_unverified(source),
             destination: Some(source.destination.clone()),
             rate_limit: (source.rate_limit != 0).then_some(source.rate_limit),
             sent_bytes: (source.sent_bytes != 0).then_some(source.sent_bytes),
@@ -125,6 +153,14 @@ impl MirrorView {
         }
     }
 
+    /// Describes the last verification of a scheduled backup, such as `12 s ago` or `never`.
+    #[must_use]
+    pub fn describe_verification(&self) -> Option<String> {
+        let age = self.verified_ns.map(|at_ns| format_age(self.now_ns, at_ns));
+        (self.side == MirrorSide::Backup && self.interval_s > 0)
+            .then(|| age.unwrap_or_else(|| "never".to_owned()))
+    }
+
     /// Describes the last complete snapshot, such as `12 s ago` or `never (overdue)`.
     #[must_use]
     pub fn describe_age(&self) -> String {
@@ -139,10 +175,12 @@ fn source_state(source: &v1::MirrorSource) -> MirrorState {
         MirrorState::Running
     } else if source.is_paused {
         MirrorState::Paused
-    } else if source.error.is_empty() {
-        MirrorState::Idle
-    } else {
+    } else if !source.error.is_empty() {
         MirrorState::Failed
+    } else if source.damage().is_some() {
+        MirrorState::Damaged
+    } else {
+        MirrorState::Idle
     }
 }
 

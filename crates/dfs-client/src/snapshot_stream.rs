@@ -18,7 +18,7 @@ use dfs_proto::v1::{self, mutate_request::Op, stream_range::Content, stream_reco
 use dfs_types::{
     ChunkRef, ErrorCode, InodeId, SessionId, SnapshotId, SubvolumeId, UploadId, id::Pin,
 };
-use futures::{Stream, TryStreamExt as _, future::try_join_all, stream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use parking_lot::Mutex;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
@@ -47,6 +47,11 @@ const PAGES_STORED_MAX: usize = 3;
 /// The number of extents that are read at a time for a digest.
 const DIGEST_EXTENTS: usize = 2;
 
+/// The chunk index of a range in a [`PackedPage`] whose data the source has lost.
+pub const LOST_CHUNK: u32 = u32::MAX;
+/// The number of ranges that are read at a time to find the lost ones.
+const PROBES_MAX: usize = 32;
+
 /// An error of one end of a stream.
 #[derive(Debug)]
 pub enum SendError<E> {
@@ -54,6 +59,8 @@ pub enum SendError<E> {
     Source(E),
     /// Of the cluster that receives.
     Target(Error),
+    /// The source has lost data of the file with this relative path.
+    Lost(Vec<u8>),
 }
 
 /// Where the pages of one stream and their data come from.
@@ -68,12 +75,13 @@ pub trait StreamSource {
         records_max: u32,
     ) -> impl Stream<Item = Result<v1::StreamPage, Self::Error>>;
 
-    /// Returns the bytes of each of `slices`, which refer to the `chunks` of one page.
+    /// Returns the bytes of each of `slices`, which refer to the `chunks` of one page. They are `None` if
+    /// the source has lost them.
     fn read_data(
         &self,
         chunks: Vec<v1::ChunkRef>,
         slices: &[v1::ChunkSlice],
-    ) -> impl Future<Output = Result<Vec<Bytes>, Self::Error>>;
+    ) -> impl Future<Output = Result<Vec<Option<Bytes>>, Self::Error>>;
 }
 
 /// The stream between two snapshots of a cluster.
@@ -91,6 +99,19 @@ impl<'a> SnapshotReader<'a> {
             client,
             base,
             snapshot,
+        }
+    }
+
+    /// Whether `error` shows that the cluster lacks `range`. A read that fails although the leader still
+    /// hears from a replica is an outage of this client, and must not make a backup skip the file.
+    fn is_lost(&self, range: &ChunkRange, error: &Error) -> bool {
+        let is_gone = |id| (self.client.storage().get(id)).is_none_or(|node| node.is_dead());
+        match error {
+            Error::ChunkLost { chunk, .. } => *chunk == range.chunk.id,
+            Error::ChunkUnavailable { chunk, .. } => {
+                *chunk == range.chunk.id && range.chunk.replicas.iter().copied().all(is_gone)
+            }
+            _ => false,
         }
     }
 }
@@ -129,7 +150,7 @@ impl StreamSource for SnapshotReader<'_> {
         &self,
         chunks: Vec<v1::ChunkRef>,
         slices: &[v1::ChunkSlice],
-    ) -> Result<Vec<Bytes>, Error> {
+    ) -> Result<Vec<Option<Bytes>>, Error> {
         let chunks = chunks
             .into_iter()
             .map(|chunk| ChunkRef::try_from(chunk).map(Arc::new));
@@ -143,7 +164,24 @@ impl StreamSource for SnapshotReader<'_> {
                 len: slice.length as usize,
             });
         }
-        self.client.reader().read_all(&ranges).await
+        let reader = self.client.reader();
+        match reader.read_all(&ranges).await {
+            Ok(data) => return Ok(data.into_iter().map(Some).collect()),
+            Err(error) if ranges.iter().any(|range| self.is_lost(range, &error)) => {}
+            Err(error) => return Err(error),
+        }
+        let probes = ranges.iter().map(|range| async move {
+            match reader.read_all(std::slice::from_ref(range)).await {
+                Ok(mut data) => Ok(data.pop()),
+                Err(error) if self.is_lost(range, &error) => Ok(None),
+                Err(error) => Err(error),
+            }
+        });
+        let probes: Vec<_> = probes.collect();
+        stream::iter(probes)
+            .buffered(PROBES_MAX)
+            .try_collect()
+            .await
     }
 }
 
@@ -154,6 +192,31 @@ pub struct PackedPage {
     pub page: v1::StreamPage,
     /// The chunks that its ranges refer to. Each has data of one file.
     pub chunks: Vec<Bytes>,
+}
+
+impl PackedPage {
+    /// Returns the relative path of the first file that has a range in [`LOST_CHUNK`].
+    #[must_use]
+    pub fn first_lost_file(&self) -> Option<Vec<u8>> {
+        let lost = self
+            .page
+            .records
+            .iter()
+            .find_map(|record| match &record.kind {
+                Some(Kind::Range(v1::StreamRange {
+                    inode,
+                    content: Some(Content::Data(slice)),
+                    ..
+                })) if slice.chunk == LOST_CHUNK => Some(*inode),
+                _ => None,
+            })?;
+        let locator = |index: u32| self.page.inodes.get(index.checked_sub(1)? as usize);
+        let ancestry = std::iter::successors(locator(lost), |inode| locator(inode.directory));
+        let ancestry = ancestry.take(self.page.inodes.len());
+        let mut names: Vec<_> = ancestry.map(|inode| &inode.name[..]).collect();
+        names.reverse();
+        Some(names.join(&b'/'))
+    }
 }
 
 /// Reads the stream from `cursor` on. The pages omit the data that the base or an earlier page has.
@@ -195,10 +258,15 @@ async fn pack_page<S: StreamSource>(
     let mut packer = PagePacker::new(chunk_bytes_max);
     for record in std::mem::take(&mut page.records) {
         match &record.kind {
-            Some(Kind::Range(range)) if matches!(range.content, Some(Content::Data(_))) => {
+            Some(Kind::Range(range)) if let Some(Content::Data(slice)) = range.content => {
                 let data = next_data();
-                let previous = range.previous.map(|_| next_data());
-                packer.add_data(range.inode, range.offset, &data, previous.as_deref());
+                let previous = range.previous.and_then(|_| next_data());
+                match data {
+                    Some(data) => {
+                        packer.add_data(range.inode, range.offset, &data, previous.as_deref())
+                    }
+                    None => packer.add_lost(range.inode, range.offset, slice.length),
+                }
             }
             _ => packer.add_record(record),
         }
@@ -357,7 +425,12 @@ impl StreamSender<'_> {
         let chunk_bytes_max = self.target.settings().chunk_size as usize;
         let pages = read(source, cursor.clone(), self.records_max, chunk_bytes_max)
             .map_err(SendError::Source)
-            .map_ok(|packed| async { self.store_page(packed).await.map_err(SendError::Target) })
+            .map_ok(|packed| async {
+                match packed.first_lost_file() {
+                    Some(path) => Err(SendError::Lost(path)),
+                    None => self.store_page(packed).await.map_err(SendError::Target),
+                }
+            })
             .try_buffered(PAGES_STORED_MAX);
         let (sender, mut receiver) = mpsc::channel(1);
         let store = async move {

@@ -405,6 +405,12 @@ impl StorageNode {
             .is_some_and(|when| when.elapsed() < AVOID_TIME)
     }
 
+    /// Returns whether the leader has last reported the node as dead.
+    #[cfg(feature = "snapshot-stream")]
+    pub(crate) fn is_dead(&self) -> bool {
+        self.lock().state == NodeState::Dead
+    }
+
     /// Returns whether `connection` is still used for new RPCs.
     fn uses_connection(&self, connection: &Connection) -> bool {
         self.lock()

@@ -1,22 +1,56 @@
 //! Backs up a subvolume to a repository.
+//!
+//! A scheduled run has four steps. It verifies a share of the repository, takes the backup, prunes, and
+//! records the files that cannot be restored. The verification comes first, so that the backup stores again
+//! what it finds damaged. A step that fails does not prevent the others, and the repetition of the run
+//! takes no backup that is not due.
 
 use std::num::{NonZeroU64, NonZeroUsize};
 
 use bytes::Bytes;
 use dfs_client::{
-    Client,
+    Client, FileReader,
     snapshot_stream::{self, PAGE_RECORDS_MAX, RateLimiter},
 };
 use dfs_proto::v1;
-use dfs_types::InodeId;
+use dfs_types::{ErrorCode, InodeId};
 use futures::TryStreamExt as _;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 
 use crate::{
     StreamStats, SyncMode, TransferError,
-    repository::{self, BLOB_BYTES_MAX, BackupWriter, Repository, RepositoryAccess},
+    error::failure,
+    repository::{
+        self, BLOB_BYTES_MAX, BackupWriter, Damage, PackSample, Repository, RepositoryAccess,
+        RepositoryError, Retention, SnapshotFiles,
+    },
     source::{ClaimedSource, Destination},
 };
+
+const SECOND_NS: i64 = 1_000_000_000;
+const DAY_NS: i64 = 24 * 3600 * SECOND_NS;
+/// The time in which a schedule reads its whole repository, unless it sets another.
+const VERIFICATION_PERIOD_NS: i64 = 30 * DAY_NS;
+/// The number of files that the summary of the damage names.
+const NAMED_FILES_MAX: usize = 5;
+
+/// The files of a directory's backups that cannot be restored.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DamageSummary {
+    /// Names the first few, starting with the newest backup.
+    pub text: String,
+    /// Whether the newest backup has any of them.
+    pub affects_newest: bool,
+}
+
+/// The result of [`create`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BackupOutcome {
+    /// What was uploaded.
+    pub stats: StreamStats,
+    /// `None` if no damage is known.
+    pub damage: Option<DamageSummary>,
+}
 
 /// What a backup uploads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,7 +67,8 @@ pub enum BackupScope {
 /// outcome. Returns `None` if another process is running the backup. `progress` receives cumulative
 /// statistics.
 ///
-/// An incremental backup first completes an interrupted one.
+/// An incremental backup first completes an interrupted one. Data that the cluster has lost is skipped,
+/// and tried again by each later backup.
 ///
 /// # Errors
 /// The cluster or the repository fails. The earlier backups remain usable.
@@ -43,7 +78,7 @@ pub async fn create(
     repository: &Repository,
     scope: BackupScope,
     progress: impl FnMut(StreamStats),
-) -> Result<Option<StreamStats>, TransferError> {
+) -> Result<Option<BackupOutcome>, TransferError> {
     let Some(source) = ClaimedSource::claim(client, root, repository.url()).await? else {
         return Ok(None);
     };
@@ -55,16 +90,20 @@ pub async fn create(
         if scope == BackupScope::Restart {
             repository::discard_partial_backup(repository, &source_id(&source)).await?;
         }
-        source
-            .send(&BackupDestination { repository, scope }, mode, progress)
-            .await
+        let destination = BackupDestination { repository, scope };
+        let stats = source.send(&destination, mode, progress).await?;
+        let damage = find_damage(&source, repository, PackSample::Suspects).await?;
+        Ok(BackupOutcome { stats, damage })
     }
     .await;
-    source.release(result, None).await.map(Some)
+    let condition = result.as_ref().ok().map(|outcome| v1::BackupCondition {
+        damage: (outcome.damage.clone()).map_or_else(String::new, |damage| damage.text),
+        verified_ns: 0,
+    });
+    source.release(result, None, condition).await.map(Some)
 }
 
-/// Like [`create`], with the key that the cluster stores. Then prunes the backups of the subvolume.
-/// If only the prune of the previous run is unfinished, takes no new backup.
+/// Runs the steps of a schedule, with the key that the cluster stores.
 pub(crate) async fn run_scheduled(
     client: &Client,
     root: InodeId,
@@ -73,48 +112,143 @@ pub(crate) async fn run_scheduled(
     let Some(source) = ClaimedSource::claim(client, root, url).await? else {
         return Ok(None);
     };
+    let mut condition = None;
     let result = async {
-        let repository = Repository::open(&RepositoryAccess::import(
-            url,
-            &source.credentials().await?,
-        )?)
-        .await?;
-        let destination = BackupDestination {
-            repository: &repository,
-            scope: BackupScope::Incremental,
-        };
+        let access = RepositoryAccess::import(url, &source.credentials().await?)?;
+        let repository = Repository::open(&access).await?;
+        let record = source.record().await?;
         let now_ns = client.options().credentials.cluster_time_ns();
-        let stats = if is_backup_due(&source.record().await?, now_ns) {
-            source
-                .send(&destination, SyncMode::Scheduled, |_| {})
-                .await?
+
+        let verified = find_damage(&source, &repository, due_sample(&record, now_ns)).await;
+        let sent = if is_backup_due(&record, now_ns) {
+            let destination = BackupDestination {
+                repository: &repository,
+                scope: BackupScope::Incremental,
+            };
+            source.send(&destination, SyncMode::Scheduled, |_| {}).await
         } else {
             tracing::debug!(
                 url,
-                "the last backup is current, so only its prune is repeated"
+                "the last backup is current, so only the other steps are repeated"
             );
-            StreamStats::default()
+            Ok(StreamStats::default())
         };
-        if let Some(keep) = NonZeroUsize::new(source.record().await?.keep as usize) {
-            let mut backups = repository.backups().await?;
-            backups.retain(|backup| backup.source == source_id(&source));
-            repository::prune(&repository, &repository::all_but_newest(&backups, keep)).await?;
-        }
+        let (pruned, obstacle) = match prune_expired(&source, &repository).await {
+            // Nothing is freed while any catalog is damaged, and a repetition cannot change that.
+            Err(TransferError::Repository(error)) if error.is_damage() => (
+                Ok(()),
+                Some(format!("no space is freed: {}", error.problem())),
+            ),
+            pruned => (pruned, None),
+        };
+        let damage = find_damage(&source, &repository, PackSample::Suspects).await;
+        let damage = damage.map(|damage| damage.map(|damage| damage.text).or(obstacle));
+
+        condition = damage.as_ref().ok().map(|damage| v1::BackupCondition {
+            damage: damage.clone().unwrap_or_default(),
+            verified_ns: if verified.is_ok() { now_ns } else { 0 },
+        });
+        let stats = sent?;
+        verified?;
+        pruned?;
+        damage?;
         Ok(stats)
     }
     .await;
-    source.release(result, None).await.map(Some)
+    source.release(result, None, condition).await.map(Some)
+}
+
+/// Returns the packs whose turn has come since the last verification. After an outage, the missed ones wait
+/// for their next turn, because reading them all would delay the backup that is overdue.
+fn due_sample(record: &v1::MirrorSource, now_ns: i64) -> PackSample {
+    let interval_ns = i64::from(record.progress.unwrap_or_default().interval_s) * SECOND_NS;
+    let earliest_ns = now_ns.saturating_sub(DAY_NS.max(interval_ns.saturating_mul(2)));
+    PackSample::Due {
+        since_ns: record.verified_ns().max(earliest_ns),
+        until_ns: now_ns,
+        period_ns: match record.verification_period_s {
+            0 => VERIFICATION_PERIOD_NS,
+            seconds => i64::from(seconds) * SECOND_NS,
+        },
+    }
+}
+
+async fn prune_expired(
+    source: &ClaimedSource<'_>,
+    repository: &Repository,
+) -> Result<(), TransferError> {
+    let record = source.record().await?;
+    let Some(latest) = NonZeroUsize::new(record.keep as usize) else {
+        return Ok(());
+    };
+    if source.status().await?.is_safe_mode {
+        tracing::debug!(url = repository.url(), "no backup is pruned in safe mode");
+        return Ok(());
+    }
+    let periodic = record.periodic_or_default();
+    let mut backups = repository.backups().await?;
+    backups.retain(|backup| backup.source == source_id(source));
+    let expired =
+        repository::expired_backups(repository, &backups, Retention { latest, periodic }).await?;
+    repository::prune(repository, &expired).await?;
+    Ok(())
+}
+
+/// Examines the backups of `source`. Files that an earlier backup has skipped do not count: nothing can be
+/// done about them, and they were reported while that backup was the newest.
+async fn find_damage(
+    source: &ClaimedSource<'_>,
+    repository: &Repository,
+    sample: PackSample,
+) -> Result<Option<DamageSummary>, RepositoryError> {
+    let id = source_id(source);
+    let is_own = |backup: &v1::StoredBackup| backup.source == id;
+    let backups = repository.backups().await?;
+    let newest = backups.into_iter().rfind(is_own).map(|backup| backup.token);
+    let mut named = Vec::new();
+    let mut count = 0;
+    let mut affects_newest = false;
+    let on_progress = |_, damage: Option<Damage>| {
+        if let Some(
+            file @ Damage::File {
+                backup, is_skipped, ..
+            },
+        ) = &damage
+            && (Some(*backup) == newest || !is_skipped)
+        {
+            affects_newest |= Some(*backup) == newest;
+            count += 1;
+            named.extend((count <= NAMED_FILES_MAX).then(|| file.to_string()));
+        }
+    };
+    // The claim allows one check at a time, so each may take the place of an interrupted one.
+    let digest = ring::digest::digest(&ring::digest::SHA256, &id);
+    let run = u64::from_be_bytes(*digest.as_ref().first_chunk().expect("32 bytes"));
+    Box::pin(repository::check(
+        repository,
+        run,
+        is_own,
+        sample,
+        on_progress,
+    ))
+    .await?;
+    named
+        .extend((count > NAMED_FILES_MAX).then(|| format!("and {} more", count - NAMED_FILES_MAX)));
+    Ok((count > 0).then(|| DamageSummary {
+        text: named.join("; "),
+        affects_newest,
+    }))
 }
 
 /// Returns whether a scheduled run must take a backup before it prunes.
 ///
 /// A run that has failed, or whose worker has died, is repeated within seconds, even if its backup was
 /// complete. A prune removes the expired backups first, and can fail afterwards, for example on a
-/// damaged pack. If every repetition took another backup, each would expire one more of the older
+/// full disk. If every repetition took another backup, each would expire one more of the older
 /// ones, and a daily schedule would lose its whole history in minutes.
 fn is_backup_due(record: &v1::MirrorSource, now_ns: i64) -> bool {
     let progress = record.progress.unwrap_or_default();
-    let interval_ns = i64::from(progress.interval_s) * 1_000_000_000;
+    let interval_ns = i64::from(progress.interval_s) * SECOND_NS;
     let has_interval_passed = progress.complete_ns.saturating_add(interval_ns) <= now_ns;
     // Setting a schedule asks for a backup at once. After a failure, `next_run_ns` is only the time of
     // the repetition.
@@ -175,6 +309,7 @@ impl Destination for BackupDestination<'_> {
         };
         let base_token = base.as_ref().map_or(0, |base| base.token);
         let mut writer = BackupWriter::begin(self.repository, backup, base_token).await?;
+        let base = base.filter(|base| base.token == writer.base_token());
         if let Some(cursor) = writer.cursor() {
             let limiter = RateLimiter::new(NonZeroU64::new(source.record().await?.rate_limit));
             let reader = source.reader(base.as_ref(), snapshot);
@@ -200,9 +335,60 @@ impl Destination for BackupDestination<'_> {
             };
             tokio::try_join!(read, write)?;
         }
-        writer.finish().await?;
+        let files = SnapshotTree {
+            client: source.client(),
+            root: InodeId(snapshot.root),
+            last: Mutex::default(),
+        };
+        Box::pin(writer.finish(&files)).await?;
         report(0);
         Ok(())
+    }
+}
+
+/// Reads the files of a snapshot by their names.
+struct SnapshotTree<'a> {
+    client: &'a Client,
+    root: InodeId,
+    /// The file that was read last.
+    last: Mutex<Option<(Vec<Bytes>, FileReader)>>,
+}
+
+impl SnapshotFiles for SnapshotTree<'_> {
+    type Error = TransferError;
+
+    async fn read(
+        &self,
+        names: &[Bytes],
+        offset: u64,
+        length: u32,
+    ) -> Result<Option<Bytes>, TransferError> {
+        let mut last = self.last.lock().await;
+        let open = match last.take().filter(|(last_names, _)| last_names == names) {
+            Some(open) => open,
+            None => {
+                let mut ino = self.root;
+                for name in names {
+                    ino = self.client.lookup(ino, name).await?.ino;
+                }
+                (names.to_vec(), self.client.open_file(ino).await?.reader())
+            }
+        };
+        let (_, reader) = last.insert(open);
+        let data = match reader.read_at(offset, length as usize).await {
+            Ok(pieces) => pieces.concat(),
+            // Even in an outage this loses nothing, because the next backup tries again.
+            Err(error) if matches!(error.code(), ErrorCode::Io | ErrorCode::Unavailable) => {
+                tracing::debug!(%error, "a file remains incomplete in the backup");
+                return Ok(None);
+            }
+            Err(error) => return Err(error.into()),
+        };
+        if data.len() != length as usize {
+            let reason = "a file is shorter than in the catalog; run `dfsctl backup create --full`";
+            return Err(failure(ErrorCode::Corrupt, reason).into());
+        }
+        Ok(Some(data.into()))
     }
 }
 
@@ -210,7 +396,6 @@ impl Destination for BackupDestination<'_> {
 mod tests {
     use super::*;
 
-    const SECOND_NS: i64 = 1_000_000_000;
     const DAY_S: u32 = 24 * 3600;
     const BACKUP_NS: i64 = 1_800_000_000 * SECOND_NS;
 

@@ -18,6 +18,15 @@ pub enum TransferError {
     /// In the repository of a backup.
     #[error(transparent)]
     Repository(#[from] RepositoryError),
+    /// The sender cannot read a file.
+    #[error(
+        "cannot send {}: its data is lost; restore or delete the file, and run `dfsctl mirror sync --restart`",
+        path.escape_ascii()
+    )]
+    Lost {
+        /// Relative to the directory that is sent.
+        path: Vec<u8>,
+    },
 }
 
 impl<E: Into<Self>> From<SendError<E>> for TransferError {
@@ -25,6 +34,7 @@ impl<E: Into<Self>> From<SendError<E>> for TransferError {
         match error {
             SendError::Source(error) => error.into(),
             SendError::Target(error) => Self::Target(error),
+            SendError::Lost(path) => Self::Lost { path },
         }
     }
 }

@@ -55,6 +55,11 @@ pub async fn sync(
     progress: impl FnMut(StreamStats),
 ) -> Result<Option<StreamStats>, TransferError> {
     with_claim(client, root, async |source, target| {
+        // The cluster would refuse a new snapshot, but the one in transit may have the mistake too.
+        if source.status().await?.is_safe_mode {
+            let reason = "the cluster is in safe mode; run `dfsctl safe-mode leave` first";
+            return Err(failure(ErrorCode::ReadOnly, reason).into());
+        }
         source.send(target, mode, progress).await
     })
     .await
@@ -82,7 +87,7 @@ async fn with_claim<T>(
         result
     }
     .await;
-    source.release(result, renewed).await.map(Some)
+    source.release(result, renewed, None).await.map(Some)
 }
 
 impl Destination for TargetSite<'_> {

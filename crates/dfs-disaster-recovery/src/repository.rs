@@ -1,6 +1,6 @@
 //! An encrypted repository of backups, in a directory or an S3 bucket.
 //!
-//! Apart from a reserve of space, it has two kinds of objects, and none is ever modified:
+//! Apart from a reserve of space, it has three kinds of objects, and none is ever modified:
 //!
 //! - `packs/RUN-N` is a sequence of *blobs*, each encrypted and authenticated on its own. A blob is a
 //!   piece of a file, or a node of a *catalog*: the tree with all metadata of one backup. Backups share
@@ -8,6 +8,8 @@
 //! - `index/N` lists the backups, and the *runs*: the processes that use the repository. Only the
 //!   highest number counts. A change creates the next number with a conditional write, so changes are
 //!   serialized without locks, and their safety does not depend on time.
+//! - `suspects/RUN-N` is empty, and says that a read of that pack has failed. Every later
+//!   [`check`] reads the pack, so the object need not be authentic, and losing it costs nothing but time.
 //!
 //! An index or a node with an unknown field is refused, because the field may refer to blobs that a
 //! prune must keep, or to attributes that a restore must set.
@@ -19,10 +21,12 @@ mod pack;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod verification;
 mod walk;
 mod writer;
 
 use std::{
+    collections::BTreeSet,
     io,
     num::NonZeroUsize,
     path::PathBuf,
@@ -44,16 +48,27 @@ use tokio::{sync::OnceCell, task::JoinSet};
 use self::pack::PackId;
 pub use self::{
     access::{RepositoryAccess, RepositoryKey},
-    maintenance::{CheckStats, PruneStats, all_but_newest, check, prune},
+    maintenance::{PruneStats, Retention, expired_backups, prune},
+    verification::{CheckStats, Damage, PackSample, check},
 };
 pub(crate) use self::{
     maintenance::discard_partial_backup,
-    walk::{CatalogWalk, WalkStep},
-    writer::BackupWriter,
+    verification::{DamagedBlobs, read_selection},
+    walk::{CatalogWalk, FileLoss, WalkStep},
+    writer::{BackupWriter, SnapshotFiles},
 };
 
 /// The most file data in one blob. A blob is read and freed as a whole.
 pub(crate) const BLOB_BYTES_MAX: usize = 1 << 20;
+
+/// The blob of an extent that the backup could not read. No pack has this name, so a reader of any release
+/// treats the file as damaged.
+const SKIPPED_BLOB: v1::BlobRef = v1::BlobRef {
+    run: 0,
+    pack: 0,
+    offset: 0,
+    length: 0,
+};
 
 /// The start of an index, with the version of the format. The id of the key follows.
 const INDEX_MAGIC: &[u8; 12] = b"dfs-backup-1";
@@ -97,6 +112,7 @@ impl RepositoryError {
         matches!(
             self.problem,
             RepositoryProblem::DamagedPack { .. }
+                | RepositoryProblem::DamagedFile(_)
                 | RepositoryProblem::DamagedIndex { .. }
                 | RepositoryProblem::InvalidCatalog(_)
         )
@@ -121,8 +137,11 @@ pub enum RepositoryProblem {
     NoConditionalWrites,
     #[error("{object} is damaged or missing; `dfsctl backup verify` lists the affected files")]
     DamagedPack { object: String },
+    #[error("cannot restore the selection: {0}; choose another backup with --id")]
+    DamagedFile(String),
     #[error(
-        "{object} is damaged; if an earlier version exists, delete the object to return to that"
+        "{object} is damaged; an earlier version is read instead, and if changes fail, deleting the damaged \
+         versions returns to it"
     )]
     DamagedIndex { object: String },
     #[error("its catalog does not match the snapshot: {0}; run `dfsctl backup create --full`")]
@@ -133,16 +152,19 @@ pub enum RepositoryProblem {
     Superseded,
     #[error("{0}")]
     NotFound(String),
-    #[error("{0}")]
+    #[error("{}", access::describe_store_error(.0))]
     Store(Box<object_store::Error>),
 }
 
 /// The newest version of the index that can be read.
 struct IndexVersion {
+    /// The highest number that exists.
     number: u64,
     index: v1::RepositoryIndex,
     /// The newest version, if that is damaged.
     damaged: Option<Path>,
+    /// The number of damaged versions that are newer than `index`.
+    skipped: usize,
     /// The versions that are no longer needed.
     expired: Vec<Path>,
 }
@@ -159,6 +181,8 @@ pub struct Repository {
     key: RepositoryKey,
     windows: Mutex<LruCache<(PackId, u32), SharedWindow>>,
     nodes: Mutex<LruCache<v1::BlobRef, Arc<v1::CatalogNode>>>,
+    /// The packs that this process has failed to read. The repository may be read-only.
+    suspects: Mutex<BTreeSet<PackId>>,
     uploaded_bytes: AtomicU64,
 }
 
@@ -207,6 +231,7 @@ impl Repository {
             key: access.key().clone(),
             windows: Mutex::new(LruCache::new(CACHED_WINDOWS)),
             nodes: Mutex::new(LruCache::new(CACHED_NODES)),
+            suspects: Mutex::default(),
             uploaded_bytes: AtomicU64::new(0),
         })
     }
@@ -225,8 +250,8 @@ impl Repository {
         Ok(self.read_index().await?.index.backups)
     }
 
-    /// Returns the error that changes fail with, if the newest index is damaged. Readers then use the
-    /// version before it.
+    /// Returns an error that describes the newest index, if that is damaged. Readers then use the version
+    /// before it, and the next change continues from that.
     ///
     /// # Errors
     /// No version of the index can be read.
@@ -268,11 +293,13 @@ impl Repository {
         listed.map_err(|error| self.store_error(error))
     }
 
-    /// Returns `None` if the object does not exist.
+    /// Returns `None` if the object does not exist. If its disk cannot read it, returns no bytes, which
+    /// the caller finds damaged.
     async fn get(&self, path: &Path) -> Result<Option<Bytes>, RepositoryError> {
         match async { self.store.get(path).await?.bytes().await }.await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) if access::is_media_error(&error) => Ok(Some(Bytes::new())),
             Err(error) => Err(self.store_error(error)),
         }
     }
@@ -361,15 +388,16 @@ impl Repository {
                 .collect();
             numbers.sort_unstable_by(|a, b| b.cmp(a));
             let mut first_error = None;
-            for &number in &numbers {
+            for (skipped, &number) in numbers.iter().enumerate() {
                 let Some(bytes) = self.get(&index_path(number)).await? else {
                     continue 'listing;
                 };
                 match self.decode_index(number, &bytes) {
                     Ok(index) => {
                         return Ok(IndexVersion {
-                            number,
+                            number: numbers[0],
                             index,
+                            skipped,
                             damaged: first_error.map(|_| index_path(numbers[0])),
                             expired: numbers
                                 .iter()
@@ -427,18 +455,24 @@ impl Repository {
 
     /// Applies `change`, which must be idempotent, until the newest index contains it. The result of a
     /// write proves nothing: a process that was frozen can create a number that has expired.
+    ///
+    /// One damaged version is replaced by a copy of the one before it. That loses no backup, because two
+    /// versions list each. A run whose registration is lost fails at its next change. A backup that returns
+    /// after a prune lacks its packs, which a check reports like any other damage.
     async fn update<T>(
         &self,
         mut change: impl FnMut(&mut v1::RepositoryIndex) -> Result<T, RepositoryProblem>,
     ) -> Result<T, RepositoryError> {
         for _ in 0..UPDATE_ATTEMPTS_MAX {
             let version = self.read_index().await?;
-            if let Some(path) = &version.damaged {
+            // An older version may refer to packs that were rewritten, and the next sweep would then
+            // delete their replacements.
+            if let Some(path) = version.damaged.as_ref().filter(|_| version.skipped > 1) {
                 return Err(self.damaged_index(path));
             }
             let mut index = version.index.clone();
             let value = change(&mut index).map_err(|problem| self.error(problem))?;
-            if index == version.index {
+            if index == version.index && version.damaged.is_none() {
                 for path in &version.expired {
                     self.delete(path).await?;
                 }
@@ -449,12 +483,13 @@ impl Repository {
         Err(self.error(RepositoryProblem::Superseded))
     }
 
-    /// Registers a run that holds the backups which are `wanted`, and returns its id with them.
+    /// Registers the run `id`, in place of any other with that id. It holds the backups which are `wanted`,
+    /// and these are returned.
     async fn begin_run(
         &self,
+        id: u64,
         wanted: impl Fn(&v1::StoredBackup) -> bool,
-    ) -> Result<(u64, Vec<v1::StoredBackup>), RepositoryError> {
-        let id = rand::random();
+    ) -> Result<Vec<v1::StoredBackup>, RepositoryError> {
         let updated_ns = dfs_os::clock::unix_now_ns();
         self.update(|index| {
             let backups: Vec<_> = index
@@ -473,7 +508,7 @@ impl Repository {
                 Some(registered) => *registered = run,
                 None => index.runs.push(run),
             }
-            Ok((id, backups))
+            Ok(backups)
         })
         .await
     }
@@ -486,15 +521,16 @@ impl Repository {
         .await
     }
 
-    /// Runs `read` on the backups that are `wanted`. If the repository is writable, a concurrent prune
+    /// Runs `read` on the backups that are `wanted`, as the run `id`. If the repository is writable, a concurrent prune
     /// keeps their data. Otherwise the read may fail, but never returns wrong data.
     pub(crate) async fn hold<T, E: From<RepositoryError>>(
         &self,
+        id: u64,
         wanted: impl Fn(&v1::StoredBackup) -> bool,
         read: impl AsyncFnOnce(&[v1::StoredBackup]) -> Result<T, E>,
     ) -> Result<T, E> {
-        match self.begin_run(&wanted).await {
-            Ok((id, backups)) => {
+        match self.begin_run(id, &wanted).await {
+            Ok(backups) => {
                 let result = read(&backups).await;
                 if let Err(error) = self.end_run(id).await {
                     tracing::warn!(%error, "the backups remain held for a week");
@@ -514,6 +550,32 @@ impl Repository {
 
     /// Reads and authenticates a blob.
     async fn read_blob(&self, blob: v1::BlobRef) -> Result<Bytes, RepositoryError> {
+        let result = self.fetch_blob(blob).await;
+        if result.as_ref().is_err_and(RepositoryError::is_damage) {
+            Box::pin(self.mark_suspect(PackId::of(blob))).await;
+        }
+        result
+    }
+
+    /// Makes every later check read `pack`, so that the next backup stores again what it has lost.
+    async fn mark_suspect(&self, pack: PackId) {
+        let is_new = self.suspects.lock().insert(pack);
+        if is_new && let Err(error) = self.put_new(&pack.suspect_path(), Bytes::new()).await {
+            tracing::debug!(%error, pack = %pack.path(), "cannot record that a pack is damaged");
+        }
+    }
+
+    async fn list_suspects(&self) -> Result<BTreeSet<PackId>, RepositoryError> {
+        let objects = self.list("suspects").await?;
+        let names = objects
+            .iter()
+            .filter_map(|object| object.location.filename());
+        let mut suspects = self.suspects.lock().clone();
+        suspects.extend(names.filter_map(|name| PackId::parse(&format!("packs/{name}").into())));
+        Ok(suspects)
+    }
+
+    async fn fetch_blob(&self, blob: v1::BlobRef) -> Result<Bytes, RepositoryError> {
         let pack = PackId::of(blob);
         if blob.length > SMALL_BLOB_BYTES {
             let bytes = self.read_range(pack, blob.offset, blob.length).await?;
@@ -577,6 +639,7 @@ impl Repository {
         let range = u64::from(offset)..u64::from(offset) + u64::from(length);
         match self.store.get_range(&pack.path(), range).await {
             Ok(bytes) => Ok(bytes),
+            Err(error) if access::is_media_error(&error) => Err(self.damaged_pack(pack)),
             Err(error) => match self.store.head(&pack.path()).await {
                 Err(object_store::Error::NotFound { .. }) => Err(self.damaged_pack(pack)),
                 Ok(object) if object.size <= u64::from(offset) => Err(self.damaged_pack(pack)),

@@ -8,10 +8,10 @@ use dfs_proto::v1;
 use dfs_types::SubvolumeId;
 
 pub use self::local::to_local;
-use self::stream::BackupReader;
+use self::stream::{BackupReader, DamagePolicy};
 use crate::{
     StreamStats, TransferError,
-    repository::{Repository, RepositoryError, RepositoryProblem},
+    repository::{self, CatalogWalk, DamagedBlobs, Repository, RepositoryError, RepositoryProblem},
     snapshot_name,
     target::TargetSite,
 };
@@ -50,7 +50,8 @@ impl BackupSelection<'_> {
     /// It does not, or the repository fails.
     pub async fn check_exists(&self) -> Result<(), RepositoryError> {
         let backups = self.repository.backups().await?;
-        crate::repository::CatalogWalk::new(self.repository, self.find(&backups)?, self.path)
+        let none = DamagedBlobs::default();
+        CatalogWalk::new(self.repository, self.find(&backups)?, self.path, &none)
             .await
             .map(drop)
     }
@@ -74,7 +75,9 @@ impl BackupSelection<'_> {
     ) -> Result<T, E> {
         let wanted = |backup: &v1::StoredBackup| backup.token == self.token;
         self.repository
-            .hold(wanted, async |backups| read(self.find(backups)?).await)
+            .hold(rand::random(), wanted, async |backups| {
+                read(self.find(backups)?).await
+            })
             .await
     }
 }
@@ -85,31 +88,53 @@ pub const PART_NAME: &str = "restored";
 /// Sends the selection to `subvolume`, which must be the target of a mirror, and returns once that has
 /// published it. A complete backup becomes the content of the subvolume, and a part becomes its entry
 /// [`PART_NAME`]. A repetition resumes an interrupted restore. `progress` receives cumulative
-/// statistics.
+/// statistics, and `on_loss` each relative path that is not restored exactly, with the reason.
+///
+/// A stream cannot take back a file that it has begun. At the first damage, the restore therefore reads the
+/// whole selection, and starts again without the affected files. That second attempt is not resumed.
 ///
 /// # Errors
-/// The cluster refuses the data, or the repository fails or is damaged. Nothing is then published.
+/// The cluster refuses the data, the repository fails, or all of the selection is lost. Nothing is then
+/// published.
 pub async fn to_cluster(
     selection: BackupSelection<'_>,
     client: &Client,
     subvolume: SubvolumeId,
     mut progress: impl FnMut(StreamStats),
+    on_loss: impl Fn(&[u8], &str),
 ) -> Result<StreamStats, TransferError> {
     let mut total = StreamStats::default();
-    let mut on_page = |page: StreamStats| {
-        total += page;
-        progress(total);
-    };
+    let target = TargetSite::new(client, subvolume);
     let send = async |backup: &v1::StoredBackup| {
-        let snapshot = v1::IncomingSnapshot {
-            token: selection.id(),
-            name: snapshot_name("backup", backup.taken_ns, backup.token),
-            taken_ns: backup.taken_ns,
-            interval_s: 0,
+        let mut attempt = async |token, policy: DamagePolicy<'_>| {
+            let snapshot = v1::IncomingSnapshot {
+                token,
+                name: snapshot_name("backup", backup.taken_ns, backup.token),
+                taken_ns: backup.taken_ns,
+                interval_s: 0,
+            };
+            total = StreamStats::default();
+            let mut on_page = |page: StreamStats| {
+                total += page;
+                progress(total);
+            };
+            let reader = BackupReader::new(selection.repository, backup, selection.path, policy);
+            Box::pin(target.receive_stream(&reader, 0, snapshot, None, &mut on_page)).await
         };
-        let reader = BackupReader::new(selection.repository, backup, selection.path);
-        let target = TargetSite::new(client, subvolume);
-        Box::pin(target.receive_stream(&reader, 0, snapshot, None, &mut on_page)).await
+        match attempt(selection.id(), DamagePolicy::Fail).await {
+            Err(TransferError::Repository(error)) if error.is_damage() => {
+                tracing::info!(%error, "looking for the files that can be restored");
+            }
+            result => return result,
+        }
+        let damaged =
+            repository::read_selection(selection.repository, backup, selection.path).await?;
+        let policy = DamagePolicy::Omit {
+            damaged: &damaged,
+            on_loss: &on_loss,
+        };
+        // The result is no copy of the snapshot, so no later backup may take it for its base.
+        attempt(rand::random_range(1..=u64::MAX), policy).await
     };
     selection.hold(send).await?;
     Ok(total)

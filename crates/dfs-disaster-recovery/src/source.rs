@@ -82,12 +82,15 @@ impl<'a> ClaimedSource<'a> {
         }
     }
 
-    /// Records `result` and returns it. `renewed` replaces the credentials.
+    /// Records `result` and returns it. `renewed` replaces the credentials, and `condition` that of a backup.
     pub(crate) async fn release<T>(
         self,
         result: Result<T, TransferError>,
         renewed: Option<String>,
+        condition: Option<v1::BackupCondition>,
     ) -> Result<T, TransferError> {
+        let status = self.subvolume.mirror.as_ref();
+        let is_recorded = status.is_some_and(|status| status.records_conditions);
         let request = Release {
             session: self.session,
             error: result
@@ -96,6 +99,7 @@ impl<'a> ClaimedSource<'a> {
                 .map(ToString::to_string)
                 .unwrap_or_default(),
             credentials: renewed.map(|text| v1::MirrorCredentials { text }),
+            condition: condition.filter(|_| is_recorded),
         };
         let released = self.change(Change::Release(request)).await;
         let value = result?;
@@ -111,16 +115,16 @@ impl<'a> ClaimedSource<'a> {
         &self.subvolume
     }
 
+    pub(crate) async fn status(&self) -> Result<v1::MirrorStatus, Error> {
+        let root = InodeId(self.subvolume.root);
+        let info = self.admin.subvolume_of(root).await?;
+        Ok(info.and_then(|info| info.mirror).unwrap_or_default())
+    }
+
     pub(crate) async fn record(&self) -> Result<v1::MirrorSource, Error> {
-        let info = self
-            .admin
-            .subvolume_of(InodeId(self.subvolume.root))
-            .await?;
-        let status = info.and_then(|info| info.mirror).unwrap_or_default();
-        status
-            .source_for(self.repository)
-            .cloned()
-            .ok_or_else(removed)
+        let status = self.status().await?;
+        let record = status.source_for(self.repository);
+        record.cloned().ok_or_else(removed)
     }
 
     pub(crate) async fn credentials(&self) -> Result<String, Error> {

@@ -28,7 +28,7 @@ pub use dfs_proto::v1::log_command::Kind as Command;
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
-    v1::{self, mutate_request::Op},
+    v1::{self, change_mirror_request::Change as MirrorChange, mutate_request::Op},
 };
 use dfs_types::{
     Attr, ChunkId, ChunkRef, ClusterId, InodeId, NodeId, SessionId, SnapshotId, SubvolumeId,
@@ -51,6 +51,28 @@ pub const FEATURE_VERSION_MAX: u32 = 3;
 /// The feature version from which a directory remembers what other sessions have changed since the
 /// claim of a session that writes behind, and a commit whose chunks have lost their quorum can be repeated.
 pub(crate) const CLAIM_HISTORY_VERSION: u32 = 3;
+
+/// The feature version from which mirrors and backups are retained by age, the record of a backup has its
+/// condition, and safe mode allows rescue.
+pub(crate) const RESCUE_VERSION: u32 = 3;
+
+/// The feature version from which other events cannot displace audit events.
+pub(crate) const AUDIT_LIMITS_VERSION: u32 = 3;
+
+/// Like [`feature_version_of`], for a change of a mirror or backup. A node of an earlier release would
+/// ignore the new fields, and so derive another state.
+#[must_use]
+pub fn feature_version_of_mirror_change(change: &MirrorChange) -> u32 {
+    let is_new = match change {
+        MirrorChange::SetSource(settings) => {
+            settings.periodic.is_some() || settings.verification_period_s != 0
+        }
+        MirrorChange::SetTarget(settings) => settings.periodic.is_some(),
+        MirrorChange::Release(release) => release.condition.is_some(),
+        _ => false,
+    };
+    if is_new { RESCUE_VERSION } else { 1 }
+}
 
 /// Returns the feature version that has introduced `op`. The leader must not propose it before that
 /// version is active, because a node of an earlier release stops at an entry that it cannot decode.

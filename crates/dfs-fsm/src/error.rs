@@ -330,8 +330,9 @@ pub enum MirrorError {
     #[error("a target cannot contain a subvolume; run `dfsctl subvolume remove {nested}` first")]
     NestedSubvolume { nested: String },
     #[error(
-        "the source lacks the last snapshot of the target, so it is older or unrelated; to replace \
-         the target anyway, run `dfsctl mirror promote` and `dfsctl mirror reverse` there"
+        "the source lacks the last snapshot of the target, so the metadata of one side has been restored, \
+         or they are unrelated; compare `dfsctl snapshot list` on both, and to replace the target, run \
+         `dfsctl mirror promote` and `dfsctl mirror reverse` there"
     )]
     NoCommonSnapshot,
     #[error("a snapshot of the target would be incomplete during a transfer; try again after it")]

@@ -76,7 +76,7 @@ mod view;
 
 pub use command::{
     ApplyResult, Command, CommandBatch, CommandReply, DecodeError, FEATURE_VERSION_MAX,
-    compaction_command, decode_exact, feature_version_of,
+    compaction_command, decode_exact, feature_version_of, feature_version_of_mirror_change,
 };
 pub use components::{
     BackupHolds, ChunkSummary, ChunkTotals, ClusterCounters, ClusterState, EventLog,

@@ -20,6 +20,7 @@ pub mod name;
 pub mod node;
 pub mod ports;
 pub mod redundancy;
+pub mod retention;
 pub mod subvolume;
 pub mod text;
 pub mod time;

@@ -113,7 +113,7 @@ pub(super) async fn handle_cluster_status(
         .mirrored_subvolumes()
         .filter(|subvolume| {
             let status = state.namespace().mirror_status(subvolume, leader.now_ns());
-            status.is_some_and(|status| status.is_overdue())
+            status.is_some_and(|status| status.needs_attention())
         })
         .take(OVERDUE_MIRRORS_MAX)
         .map(|subvolume| super::subvolumes::subvolume_to_wire(&leader, &state, subvolume))

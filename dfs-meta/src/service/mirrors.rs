@@ -1,6 +1,9 @@
 //! Serves the snapshot stream, and both sides of mirrors. The pages arrive through `Mutate`.
 
-use dfs_fsm::{AccessChecker, ApplyError, Command, MetaState, MirrorError, StreamLimits};
+use dfs_fsm::{
+    AccessChecker, ApplyError, Command, MetaState, MirrorError, StreamLimits,
+    feature_version_of_mirror_change,
+};
 use dfs_proto::{
     status::RpcError,
     v1::{self, change_mirror_request::Change},
@@ -70,6 +73,13 @@ pub(super) async fn handle_change_mirror(
     let change =
         change.ok_or_else(|| invalid("cannot change the mirror: the change is unknown"))?;
     let leader = service.controller.leader().await?;
+    let active_version =
+        (service.raft).read_local(|state| state.cluster().header().feature_version);
+    if feature_version_of_mirror_change(&change) > active_version {
+        return Err(invalid(
+            "cannot use these settings until all metadata nodes are upgraded",
+        ));
+    }
     let action = service
         .raft
         .read_local(|state| describe(state, id, &request.repository, &change));

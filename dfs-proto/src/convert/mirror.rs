@@ -1,5 +1,7 @@
 //! What follows from the records of mirrors and backups.
 
+use dfs_types::{retention::PERIODIC_DEFAULT, subvolume::SnapshotSchedule};
+
 use crate::v1;
 
 const SECOND_NS: i64 = 1_000_000_000;
@@ -26,6 +28,27 @@ impl v1::MirrorProgress {
     }
 }
 
+impl v1::MirrorSource {
+    /// The hourly, daily and weekly backups that a schedule keeps.
+    #[must_use]
+    pub fn periodic_or_default(&self) -> SnapshotSchedule {
+        self.periodic.map_or(PERIODIC_DEFAULT, Into::into)
+    }
+
+    /// The files of the repository that cannot be restored, if the last run has found any.
+    #[must_use]
+    pub fn damage(&self) -> Option<&str> {
+        let condition = self.condition.as_ref()?;
+        Some(condition.damage.as_str()).filter(|damage| !damage.is_empty())
+    }
+
+    /// When a scheduled run last verified its share of the repository; 0 if none has.
+    #[must_use]
+    pub fn verified_ns(&self) -> i64 {
+        (self.condition.as_ref()).map_or(0, |condition| condition.verified_ns)
+    }
+}
+
 impl v1::MirrorStatus {
     /// The mirror from the subvolume with an empty string, and its backups with their URLs.
     pub fn sources(&self) -> impl Iterator<Item = (&str, &v1::MirrorSource)> {
@@ -49,17 +72,37 @@ impl v1::MirrorStatus {
         self.target.as_ref()?.progress
     }
 
-    /// Whether any transfer from or to the subvolume is overdue.
+    /// Whether the verification of `backup` is overdue, like a transfer.
     #[must_use]
-    pub fn is_overdue(&self) -> bool {
+    pub fn is_unverified(&self, backup: &v1::MirrorSource) -> bool {
+        let verification = v1::MirrorProgress {
+            complete_ns: backup.verified_ns(),
+            ..backup.progress.unwrap_or_default()
+        };
+        self.records_conditions && verification.is_overdue(self.now_ns)
+    }
+
+    /// Whether any transfer from or to the subvolume is overdue, or a backup has failed, is damaged or is
+    /// unverified.
+    #[must_use]
+    pub fn needs_attention(&self) -> bool {
+        let is_unhealthy = |backup: &v1::MirrorSource| {
+            !backup.error.is_empty() || backup.damage().is_some() || self.is_unverified(backup)
+        };
         let sources = self.sources().filter_map(|(_, source)| source.progress);
-        sources
-            .chain(self.target_progress())
-            .any(|progress| progress.is_overdue(self.now_ns))
+        let mut transfers = sources.chain(self.target_progress());
+        transfers.any(|progress| progress.is_overdue(self.now_ns))
+            || self.backups.iter().any(is_unhealthy)
     }
 }
 
 impl v1::MirrorTarget {
+    /// The hourly, daily and weekly snapshots that the target keeps.
+    #[must_use]
+    pub fn periodic_or_default(&self) -> SnapshotSchedule {
+        self.periodic.map_or(PERIODIC_DEFAULT, Into::into)
+    }
+
     /// Whether the leader has work to do, until which the target accepts no stream.
     #[must_use]
     pub fn is_busy(&self) -> bool {

@@ -20,9 +20,10 @@ use dfs_admin_views::{
     subvolume::{self, SubvolumeView},
 };
 use dfs_disaster_recovery::{
-    backup::{self, BackupScope},
+    backup::{self, BackupOutcome, BackupScope},
     repository::{
-        self, CheckStats, Repository, RepositoryAccess, RepositoryKey, RepositoryProblem,
+        self, CheckStats, Damage, PackSample, Repository, RepositoryAccess, RepositoryKey,
+        RepositoryProblem, Retention,
     },
 };
 use dfs_proto::v1::{
@@ -31,6 +32,7 @@ use dfs_proto::v1::{
 };
 use dfs_types::{
     SubvolumeId,
+    subvolume::SnapshotSchedule,
     units::{ByteSize, HumanDuration},
 };
 use serde::Serialize;
@@ -39,6 +41,7 @@ use serde_json::json;
 use super::{
     conversion::find_or_create,
     mirror::{self, describe_sent, interval_seconds, rate_limit, status_lines, when_unclaimed},
+    retention::PeriodicArgs,
 };
 use crate::{
     context::Context,
@@ -67,7 +70,8 @@ pub enum BackupCommand {
     /// Let `dfsctl worker` back up a directory regularly
     ///
     /// The cluster stores the key and the AWS_ variables for the worker, where administrators can read
-    /// them. For an existing schedule, the command replaces the settings.
+    /// them. For an existing schedule, the command replaces the settings. With --keep, it also keeps 24
+    /// hourly, 7 daily and 4 weekly backups. These numbers and --verify-within stay until they are given again.
     #[command(after_help = examples!["dfsctl backup schedule /data --to s3://backups/data --key data.key --keep 30"])]
     Schedule(ScheduleArgs),
     /// Show the directories that are backed up, with their schedules and errors
@@ -78,6 +82,9 @@ pub enum BackupCommand {
     /// Deletes the schedule, the stored key, and the snapshot of the last backup.
     #[command(after_help = examples!["dfsctl backup remove /data --to s3://backups/data"])]
     Remove(RouteArgs),
+    /// Write the key that a schedule stores to a new key file
+    #[command(after_help = examples!["dfsctl backup export-key /data --to s3://backups/data --key data.key"])]
+    ExportKey(ExportKeyArgs),
     /// List the backups in a repository
     #[command(after_help = examples!["dfsctl backup list s3://backups/data --key data.key"])]
     List(RepositoryArgs),
@@ -86,8 +93,8 @@ pub enum BackupCommand {
     Verify(VerifyArgs),
     /// Delete backups, and the data that only they need
     ///
-    /// It may run at any time. Without --keep and --id, it only frees what interrupted commands have
-    /// left.
+    /// It may run at any time. Without options, it only frees what interrupted commands have left.
+    /// Only --id deletes the last backup that has no known damage, or a later one.
     #[command(after_help = examples!["dfsctl backup prune s3://backups/data --key data.key --keep 7"])]
     Prune(PruneArgs),
     /// Restore a backup or a part of it, into this cluster or a local directory
@@ -106,6 +113,7 @@ impl BackupCommand {
         match self {
             Self::Create(CreateArgs { route, .. })
             | Self::Schedule(ScheduleArgs { route, .. })
+            | Self::ExportKey(ExportKeyArgs { route, .. })
             | Self::Remove(route) => Some(&mut route.path),
             Self::Restore(args) => args.to.as_mut(),
             Self::Status | Self::List(_) | Self::Verify(_) | Self::Prune(_) => None,
@@ -152,7 +160,7 @@ pub struct CreateArgs {
     /// The key.
     #[command(flatten)]
     pub key: KeyArgs,
-    /// Upload everything, for example because earlier backups are damaged
+    /// Upload everything, so that the backup shares no data with earlier ones
     #[arg(long)]
     pub full: bool,
     /// Give up an unfinished backup instead of resuming it, for example because it does not fit
@@ -172,12 +180,29 @@ pub struct ScheduleArgs {
     /// Time between backups
     #[arg(long, value_name = "TIME", default_value = "1d")]
     pub every: HumanDuration,
-    /// After each backup, prune all but the newest N of this directory [default: keep all]
+    /// After each backup, keep the newest N of this directory and prune [default: keep all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub keep: Option<u32>,
+    /// The older backups to keep.
+    #[command(flatten)]
+    pub periodic: PeriodicArgs,
+    /// Time in which the runs read the whole repository once [default: 30d]
+    #[arg(long, value_name = "TIME")]
+    pub verify_within: Option<HumanDuration>,
     /// Bytes to upload per second, such as 50M
     #[arg(long, value_name = "RATE")]
     pub limit: Option<ByteSize>,
+}
+
+/// `dfsctl backup export-key`.
+#[derive(Args, Debug)]
+pub struct ExportKeyArgs {
+    /// The schedule.
+    #[command(flatten)]
+    pub route: RouteArgs,
+    /// The file to create.
+    #[command(flatten)]
+    pub key: KeyArgs,
 }
 
 /// `dfsctl backup verify`.
@@ -200,6 +225,9 @@ pub struct PruneArgs {
     /// Delete all but the newest N backups of each directory
     #[arg(long, value_name = "N")]
     pub keep: Option<NonZeroUsize>,
+    /// The older backups to keep.
+    #[command(flatten)]
+    pub periodic: PeriodicArgs,
     /// Delete this backup, from `dfsctl backup list`; can be repeated
     #[arg(long, value_name = "ID", conflicts_with = "keep")]
     pub id: Vec<String>,
@@ -250,6 +278,9 @@ pub(super) fn run(context: &Context, args: &BackupArgs) -> Result<(), CliError> 
         }),
         BackupCommand::Remove(args) => {
             context.with_client(async |dfs| remove(out, dfs, args).await)
+        }
+        BackupCommand::ExportKey(args) => {
+            context.with_client(async |dfs| export_key(out, dfs, args).await)
         }
         BackupCommand::List(args) => context.block_on(list(out, args)),
         BackupCommand::Verify(args) => context.block_on(Box::pin(verify(out, args))),
@@ -403,7 +434,7 @@ async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), 
     let progress = |stats| spinner.set_message(format!("uploaded {}", describe_sent(stats)));
     let attempt =
         async || backup::create(dfs.client(), info.root, &repository, scope, progress).await;
-    let stats = when_unclaimed(&spinner, attempt).await.map_err(|error| match error.hint {
+    let BackupOutcome { stats, damage } = when_unclaimed(&spinner, attempt).await.map_err(|error| match error.hint {
         None => error.hint("repeat the command to resume; if the repository is full, prune it or add --restart"),
         Some(_) => error,
     })?;
@@ -422,15 +453,31 @@ async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), 
     out.print_change(
         &json!({ "id": id, "names": stats.names, "bytes": stats.bytes }),
         &[line],
-    )
+    )?;
+    match damage {
+        Some(damage) if damage.affects_newest => Err(CliError::damaged(format!(
+            "the backup is incomplete: {}",
+            damage.text
+        ))
+        .hint("`dfsctl fsck` shows what the cluster has lost; each later backup tries these files again")),
+        Some(damage) => {
+            out.warn(format!("earlier backups are damaged: {}", damage.text));
+            Ok(())
+        }
+        None => Ok(()),
+    }
 }
 
 async fn schedule(out: Output, dfs: &Connection, args: &ScheduleArgs) -> Result<(), CliError> {
     let interval_s = interval_seconds(args.every)?;
     let rate_limit = rate_limit(args.limit)?;
+    let verification_period_s = (args.verify_within).map_or(0, |period| {
+        period.0.as_secs().clamp(1, u32::MAX.into()) as u32
+    });
     let (info, repository, access) =
         prepare(out, dfs, &args.route, &args.key, BackupScope::Incremental).await?;
     let url = repository.url();
+    let periodic = args.periodic.changing(find_record(&info, url));
     let settings = SetSource {
         destination: url.to_owned(),
         credentials: Some(v1::MirrorCredentials {
@@ -438,7 +485,9 @@ async fn schedule(out: Output, dfs: &Connection, args: &ScheduleArgs) -> Result<
         }),
         interval_s,
         rate_limit,
-        keep: args.keep.unwrap_or(0),
+        keep: args.keep.unwrap_or(periodic.is_some().into()),
+        periodic: periodic.map(Into::into),
+        verification_period_s,
     };
     dfs.admin()
         .change_mirror(SubvolumeId(info.id), url, Change::SetSource(settings))
@@ -453,9 +502,13 @@ async fn schedule(out: Output, dfs: &Connection, args: &ScheduleArgs) -> Result<
     Ok(())
 }
 
-async fn remove(out: Output, dfs: &Connection, args: &RouteArgs) -> Result<(), CliError> {
-    let path = cluster_path(&args.path)?;
-    let url = RepositoryAccess::canonical_url(&args.to);
+/// Returns the subvolume of `route` and the URL of its repository, if it is backed up there.
+async fn find_route<'a>(
+    dfs: &Connection,
+    route: &'a RouteArgs,
+) -> Result<(SubvolumeView, &'a str), CliError> {
+    let path = cluster_path(&route.path)?;
+    let url = RepositoryAccess::canonical_url(&route.to);
     let (_, info) = subvolume::look_up(dfs, &path).await?;
     let info = info
         .filter(|info| find_record(info, url).is_some())
@@ -463,6 +516,30 @@ async fn remove(out: Output, dfs: &Connection, args: &RouteArgs) -> Result<(), C
             CliError::not_found(format!("/{} is not backed up to {url}", escape(&path)))
                 .hint("`dfsctl backup status` shows the repositories")
         })?;
+    Ok((info, url))
+}
+
+async fn export_key(out: Output, dfs: &Connection, args: &ExportKeyArgs) -> Result<(), CliError> {
+    let (info, url) = find_route(dfs, &args.route).await?;
+    let request = v1::GetMirrorCredentialsRequest {
+        subvolume: info.id,
+        repository: url.to_owned(),
+    };
+    let stored = dfs.admin().send(request).await?.credentials;
+    let access = RepositoryAccess::import(url, &stored.unwrap_or_default().text).map_err(|_| {
+        CliError::not_found(format!("the cluster has no key for {url}"))
+            .hint("only `dfsctl backup schedule` stores it")
+    })?;
+    (access.key().save(&args.key.key)).map_err(|error| key_error(&args.key, &error))?;
+    out.note(format!(
+        "wrote the key of {url} to {}",
+        args.key.key.display()
+    ));
+    Ok(())
+}
+
+async fn remove(out: Output, dfs: &Connection, args: &RouteArgs) -> Result<(), CliError> {
+    let (info, url) = find_route(dfs, args).await?;
     dfs.admin()
         .change_mirror(SubvolumeId(info.id), url, Change::RemoveSource(Empty {}))
         .await?;
@@ -495,12 +572,19 @@ async fn verify(out: Output, args: &VerifyArgs) -> Result<(), CliError> {
         .map(|id| find_backup(&backups, id))
         .transpose()?;
     let spinner = out.spinner();
-    let progress = |stats: CheckStats, problem: Option<String>| match problem {
-        Some(problem) => spinner.suspend(|| print_stderr(problem)),
+    let progress = |stats: CheckStats, problem: Option<Damage>| match problem {
+        Some(problem) => spinner.suspend(|| print_stderr(problem.to_string())),
         None => spinner.set_message(format!("read {}", bytes(stats.bytes))),
     };
     let wanted = |backup: &v1::StoredBackup| only.is_none_or(|only| only.token == backup.token);
-    let stats = repository::check(&repository, wanted, progress).await?;
+    let stats = repository::check(
+        &repository,
+        rand::random(),
+        wanted,
+        PackSample::All,
+        progress,
+    )
+    .await?;
     spinner.finish_and_clear();
     let line = format!(
         "verified {}: {}, {}",
@@ -510,8 +594,11 @@ async fn verify(out: Output, args: &VerifyArgs) -> Result<(), CliError> {
     );
     out.print(&stats, &[line])?;
     if stats.problems > 0 {
-        return Err(CliError::damaged(format!("the repository {} is damaged", repository.url()))
-            .hint("`dfsctl backup create --full` makes an intact backup; `restore --to-local` skips the damaged files"));
+        return Err(
+            CliError::damaged(format!("the repository {} is damaged", repository.url())).hint(
+                "the next backup stores the damaged data again; a restore omits the damaged files",
+            ),
+        );
     }
     Ok(())
 }
@@ -519,10 +606,15 @@ async fn verify(out: Output, args: &VerifyArgs) -> Result<(), CliError> {
 async fn prune(out: Output, args: &PruneArgs) -> Result<(), CliError> {
     let repository = open(out, &args.repository).await?;
     let backups = repository.backups().await?;
-    let mut tokens = args
-        .keep
-        .map(|keep| repository::all_but_newest(&backups, keep))
-        .unwrap_or_default();
+    let periodic = args.periodic.applied_to(SnapshotSchedule::default());
+    let mut tokens = Vec::new();
+    if args.keep.is_some() || periodic.is_some() {
+        let retention = Retention {
+            latest: args.keep.unwrap_or(NonZeroUsize::MIN),
+            periodic: periodic.unwrap_or_default(),
+        };
+        tokens = repository::expired_backups(&repository, &backups, retention).await?;
+    }
     for id in &args.id {
         tokens.push(find_backup(&backups, id)?.token);
     }

@@ -14,6 +14,7 @@ use dfs_admin_views::{
     format::{bytes, escape, format_utc, pluralize},
     mirror::{MirrorSide, MirrorState, MirrorView},
     path::{cluster_path, from_root, join_path, to_path},
+    snapshot::{self, SnapshotSizes, parse_name},
     subvolume::{self, SubvolumeView},
 };
 use dfs_disaster_recovery::{
@@ -33,7 +34,7 @@ use dfs_types::{
 use indicatif::ProgressBar;
 use serde_json::json;
 
-use super::{conversion::find_or_create, setup::read_token, token};
+use super::{conversion::find_or_create, retention::PeriodicArgs, setup::read_token, token};
 use crate::{
     context::Context,
     help::examples,
@@ -63,7 +64,8 @@ pub enum MirrorCommand {
     /// On the target: prepare an empty directory, and print a token for its source
     ///
     /// The directory becomes read-only. The token is valid for 24 hours, and gives access to nothing
-    /// else. For an existing target, the command prints a new token.
+    /// else. For an existing target, the command prints a new token. A new target keeps 24 hourly, 7 daily
+    /// and 4 weekly snapshots besides the latest ones, whatever its source sends.
     #[command(after_help = examples!["dfsctl mirror token /data"])]
     Token(TargetArgs),
     /// On the source: mirror a directory to the target of a token
@@ -144,9 +146,12 @@ pub struct TargetArgs {
     /// The target.
     #[command(flatten)]
     pub directory: PathArgs,
-    /// Number of received snapshots to retain [default: unchanged, initially 60]
+    /// Number of latest snapshots to retain, and of minutes with their first one [default: unchanged, initially 60]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub keep: Option<u32>,
+    /// The older snapshots to retain.
+    #[command(flatten)]
+    pub periodic: PeriodicArgs,
 }
 
 /// `dfsctl mirror reverse`.
@@ -194,6 +199,9 @@ pub struct PromoteArgs {
     /// The target.
     #[command(flatten)]
     pub directory: PathArgs,
+    /// Then return to this snapshot, as `dfsctl snapshot restore` does
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    pub snapshot: Option<String>,
     /// Do not ask before discarding a first transfer that is incomplete
     #[arg(short, long)]
     pub yes: bool,
@@ -362,6 +370,7 @@ async fn set_target(
     let current = info.mirror_target().and_then(|target| target.keep);
     let settings = SetTarget {
         keep: args.keep.or(current).unwrap_or(KEEP_DEFAULT),
+        periodic: args.periodic.changing(info.mirror_target()).map(Into::into),
         ..settings
     };
     dfs.admin()
@@ -475,7 +484,7 @@ async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), 
         }),
         interval_s,
         rate_limit,
-        keep: 0,
+        ..SetSource::default()
     };
     dfs.admin()
         .change_mirror(SubvolumeId(info.id), "", Change::SetSource(settings))
@@ -603,11 +612,28 @@ async fn promote(out: Output, dfs: &Connection, args: &PromoteArgs) -> Result<()
         let what = format!("the incomplete first transfer to {}", info.path);
         out.confirm(&what).await?;
     }
+    if let Some(name) = &args.snapshot {
+        snapshot::find(dfs, &info, name, SnapshotSizes::Total).await?;
+    }
     let spinner = out.spinner();
     spinner.set_message("discarding the partial transfer");
     revoke_senders(dfs, &info).await?;
     finish_promotion(dfs, SubvolumeId(info.id)).await?;
     spinner.finish_and_clear();
+    if let Some(name) = &args.snapshot {
+        let restore = super::snapshot::RestoreArgs {
+            path: args.directory.path.clone(),
+            name: name.clone(),
+            yes: true,
+        };
+        let hint = format!(
+            "{0} is promoted; continue with `dfsctl snapshot restore {0} {1}`",
+            info.path,
+            escape(name)
+        );
+        let restored = super::snapshot::restore(out, dfs, &restore).await;
+        return restored.map_err(|error| error.hint(hint));
+    }
     let content = match target.complete_ns {
         Some(at_ns) => format!("the source's content of {} UTC or later", format_utc(at_ns)),
         None => "the content that it had before the mirror".to_owned(),
@@ -664,8 +690,16 @@ pub(super) fn status_lines(view: &MirrorView) -> Vec<String> {
             view.rate_limit.map(|rate| format!("{}/s", bytes(rate))),
         ),
         ("keeps", view.keep.map(|keep| pluralize(keep.into(), kept))),
+        (
+            "also keeps",
+            (view.periodic).map(|[hourly, daily, weekly]| {
+                format!("{hourly} hourly, {daily} daily, {weekly} weekly")
+            }),
+        ),
         ("up to date", Some(view.describe_age())),
         ("last sent", view.sent_bytes.map(bytes)),
+        ("verified", view.describe_verification()),
+        ("damage", view.damage.as_deref().map(escape)),
         ("error", view.error.as_deref().map(escape)),
     ];
     let details: Vec<_> = details

@@ -231,7 +231,11 @@ async fn delete(out: Output, dfs: &Connection, args: &DeleteArgs) -> Result<(), 
     out.print_change(&snapshot, &[format!("deleted {description}")])
 }
 
-async fn restore(out: Output, dfs: &Connection, args: &RestoreArgs) -> Result<(), CliError> {
+pub(super) async fn restore(
+    out: Output,
+    dfs: &Connection,
+    args: &RestoreArgs,
+) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
     let shown = escape(&from_root(&path));
     let name = escape(&args.name);

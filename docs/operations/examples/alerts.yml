@@ -128,3 +128,10 @@ groups:
           severity: ticket
         annotations:
           summary: "A mirror or backup of subvolume {{ $labels.subvolume }} is overdue; see dfsctl status"
+      - alert: DfsBackupProblem
+        expr: dfs_backup_problem == 1
+        for: 15m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The backups to {{ $labels.repository }} are {{ $labels.problem }}; see dfsctl backup status"

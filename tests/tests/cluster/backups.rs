@@ -18,6 +18,9 @@ use crate::{
     snapshots::{column, describe_tree, dfsctl, dfsctl_json, ensure_rejected, ensure_tree, run},
 };
 
+/// Turns off the retention by age, whose result depends on whether a test crosses the full hour.
+const COUNT_ONLY: &str = "--hourly 0 --daily 0 --weekly 0";
+
 /// A repository in a directory that outlives the clusters, with its key.
 struct TestRepository {
     dir: tempfile::TempDir,
@@ -358,32 +361,25 @@ fn damage_and_a_wrong_key_are_reported() -> Result<()> {
         site.cluster(),
         7,
         &repository.restore_line("--to /copy"),
-        "damaged",
+        "./damaged: the content is damaged",
     )?;
-    ensure!(files::names(&data.join("../copy"))?.is_empty());
-    dfsctl(
-        site.cluster(),
-        0,
-        &format!("{} --full", repository.create_line()),
-    )?;
+    ensure!(files::names(&data.join("../copy"))? == ["first"]);
+    // The next backup stores only the damaged blob again.
+    ensure!((MIB..2 * MIB).contains(&repository.create(&site)?));
+    ensure_local_copy(&repository.restore_locally("")?, &data)?;
     repository.offline(0, "prune", "--keep 1 --yes")?;
     repository.offline(0, "verify", "")?;
-    ensure!(repository.stored_bytes()? < 4 * MIB);
+    ensure!(repository.stored_bytes()? < 5 * MIB);
 
-    // With a damaged index, the last backup can be read, and nothing can be deleted.
+    // A damaged index loses no backup, and the next change replaces it.
     repository.create(&site)?;
     let ids = repository.ids()?;
     let index = repository.objects("index")?.pop().context("an index")?;
     overwrite(&index, 60, b"damage")?;
     ensure!(repository.ids()? == ids);
     ensure_local_copy(&repository.restore_locally("")?, &data)?;
-    ensure!(
-        repository
-            .offline(7, "prune", "")?
-            .stderr
-            .contains("delete the object")
-    );
-    fs::remove_file(index)?;
+    repository.create(&site)?;
+    ensure!(repository.ids()?[..ids.len()] == ids);
     repository.offline(0, "verify", "")?;
     site.finish()
 }
@@ -444,7 +440,7 @@ fn worker_runs_and_prunes_scheduled_backups() -> Result<()> {
         cluster,
         0,
         &format!(
-            "backup schedule /data --to {} --every 1s --keep 2",
+            "backup schedule /data --to {} --every 1s --keep 2 {COUNT_ONLY}",
             repository.arguments()
         ),
     )?;
@@ -487,7 +483,7 @@ fn repeated_prune_of_a_schedule_expires_no_further_backup() -> Result<()> {
     }
     let history = repository.ids()?;
     let schedule = format!(
-        "backup schedule /data --to {} --every 1d --keep 3",
+        "backup schedule /data --to {} --every 1d --keep 3 {COUNT_ONLY}",
         repository.arguments()
     );
     dfsctl(site.cluster(), 0, &schedule)?;
@@ -499,6 +495,212 @@ fn repeated_prune_of_a_schedule_expires_no_further_backup() -> Result<()> {
     site.crash("worker", "prune-advanced")?;
     ensure!(repository.ids()? == kept);
     site.finish()
+}
+
+/// Runs a worker until the schedule, which must be due, has ended one run. Returns its status.
+fn run_schedule(site: &Site) -> Result<Value> {
+    let status = || Ok::<_, anyhow::Error>(dfsctl_json(site.cluster(), "backup status")?[0].take());
+    let before = status()?["verified_ns"].clone();
+    let mut worker = site.process("worker", "worker")?;
+    worker.start()?;
+    wait::until("the run has ended", || {
+        status().is_ok_and(|now| now["verified_ns"] != before)
+    })?;
+    worker.stop()?;
+    status()
+}
+
+fn health_messages(site: &Site, code: &str) -> Result<String> {
+    let status = site.cluster().status()?;
+    let checks = status["checks"].as_array().context("the checks")?.iter();
+    let matching = checks.filter(|check| check["code"] == code);
+    Ok(matching.map(|check| check["message"].to_string()).collect())
+}
+
+#[test]
+fn schedule_finds_damage_stores_it_again_and_reports_it() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(Cluster::builder())?;
+    let mut known = Vec::new();
+    let mut data_packs = Vec::new();
+    for (seed, name) in [(1, "flipped"), (2, "vanished")] {
+        files::write_noise(&site.data().join(name), seed, MIB / 2)?;
+        repository.create(&site)?;
+        let packs = repository.objects("packs")?;
+        // A run begins its pack of file data first.
+        data_packs.push(
+            packs
+                .iter()
+                .find(|pack| !known.contains(*pack))
+                .context("a pack")?
+                .clone(),
+        );
+        known = packs;
+    }
+    overwrite(&data_packs[0], 100, b"damage")?;
+    fs::remove_file(&data_packs[1])?;
+    let schedule = format!(
+        "backup schedule /data --to {} --keep 3 --verify-within 1s",
+        repository.arguments()
+    );
+    dfsctl(site.cluster(), 0, &schedule)?;
+
+    let status = run_schedule(&site)?;
+    ensure!(
+        status["state"] == "damaged" && status["error"].is_null(),
+        "{status}"
+    );
+    let ids = repository.ids()?;
+    let message = health_messages(&site, "REPOSITORY_DAMAGED")?;
+    for (id, name) in [
+        (&ids[0], "flipped"),
+        (&ids[1], "flipped"),
+        (&ids[1], "vanished"),
+    ] {
+        ensure!(
+            message.contains(&format!("{id}: /data/{name}")),
+            "{message}"
+        );
+    }
+    // Only the cluster has the key now.
+    fs::remove_file(repository.path("key"))?;
+    dfsctl(
+        site.cluster(),
+        0,
+        &format!("backup export-key /data --to {}", repository.arguments()),
+    )?;
+    ensure_local_copy(&repository.restore_locally("")?, &site.data())?;
+
+    repository.offline(
+        0,
+        "prune",
+        &format!("--id {} --id {} --yes", ids[0], ids[1]),
+    )?;
+    repository.create(&site)?;
+    ensure!(health_messages(&site, "REPOSITORY_DAMAGED")?.is_empty());
+    site.finish()
+}
+
+#[test]
+fn backup_skips_lost_data_and_stores_it_once_it_is_back() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let mut site = start_with_data(
+        Cluster::builder()
+            .storages(1)
+            .meta_flag("--replication", "1")
+            .meta_flag("--write-quorum", "1")
+            .faults(),
+    )?;
+    let data = site.data();
+    run(&data, "echo old > old")?;
+    repository.create(&site)?;
+    let intact = repository.ids()?;
+    fs::create_dir(data.join("dir"))?;
+    files::write_noise(&data.join("dir/victim"), 1, 3 * MIB)?;
+    run(&data, "mkdir new; ln -s old link")?;
+    site.cluster_mut().kill("storage-1")?;
+    site.cluster()
+        .wait_for_check("STORAGE_NODE_DEAD", "storage-1")?;
+
+    let line = format!("--deadline 1s {}", repository.create_line());
+    ensure_rejected(site.cluster(), 7, &line, "/data/dir/victim")?;
+    ensure!(health_messages(&site, "REPOSITORY_DAMAGED")?.contains("/data/dir/victim"));
+    let partial = repository.path("partial");
+    let restored =
+        repository.offline(1, "restore", &format!("--to-local {}", partial.display()))?;
+    ensure!(restored.stderr.contains("dir/victim"), "{restored:?}");
+    ensure!(files::names(&partial)? == ["dir", "link", "new", "old"]);
+    ensure!(files::names(&partial.join("dir"))?.is_empty());
+    repository.offline(0, "prune", "--keep 1 --yes")?;
+    ensure!(repository.ids()?[0] == intact[0]);
+
+    site.cluster_mut().start("storage-1")?;
+    site.cluster_mut().wait_alive(1)?;
+    repository.create(&site)?;
+    ensure_local_copy(&repository.restore_locally("")?, &data)?;
+    ensure!(health_messages(&site, "REPOSITORY_DAMAGED")?.is_empty());
+    site.finish()
+}
+
+#[test]
+fn local_restore_inherits_no_acl() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(Cluster::builder())?;
+    run(
+        &site.data(),
+        "mkdir sub; echo secret > sub/f; mkfifo pipe; chmod 640 sub/f pipe",
+    )?;
+    repository.create(&site)?;
+    let shared = repository.path("shared");
+    fs::create_dir(&shared)?;
+    run(&shared, "setfacl -m d:u:1234:rwx .")?;
+    for (name, only) in [
+        ("all", ""),
+        ("file", "--only sub/f"),
+        ("pipe", "--only pipe"),
+    ] {
+        let options = format!("--to-local {} {only}", shared.join(name).display());
+        repository.offline(0, "restore", &options)?;
+    }
+    let acls = run(&shared, "getfacl --recursive --skip-base *")?;
+    ensure!(acls.is_empty(), "{acls}");
+    site.finish()
+}
+
+#[test]
+fn safe_mode_allows_rescue_and_deletes_nothing() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let source = start_with_data(Cluster::builder().faults())?;
+    let target = Site::start(Cluster::builder())?;
+    let cluster = source.cluster();
+    run(&source.data(), "echo precious > f; mkdir ../plain")?;
+    source.mirror_to(&target, "mirror token /data", "")?;
+    source.sync()?;
+    repository.create(&source)?;
+    let snapshots = column(cluster, "snapshot list /data", "name")?;
+    run(&source.data(), "rm f")?;
+
+    for line in [
+        "safe-mode enter",
+        "mirror pause /data",
+        "mirror verify /data",
+        "snapshot create /data now",
+        "snapshot create /plain first",
+        &repository.create_line(),
+    ] {
+        dfsctl(cluster, 0, line)?;
+    }
+    ensure!(repository.ids()?.len() == 2);
+    let remaining = column(cluster, "snapshot list /data", "name")?;
+    ensure!(
+        (0..2).all(|index| remaining[index] == snapshots[index]),
+        "{remaining}"
+    );
+    for line in [
+        "snapshot delete /data now --yes",
+        "mirror resume /data",
+        "mirror sync /data",
+    ] {
+        let refused = cluster.dfsctl(&line.split(' ').collect::<Vec<_>>())?;
+        ensure!(
+            refused.code != 0 && refused.stderr.contains("safe mode"),
+            "{line}: {refused:?}"
+        );
+    }
+    dfsctl(cluster, 0, "trash restore /data/f")?;
+    ensure!(fs::read(source.data().join("f"))? == b"precious\n");
+
+    for line in [
+        "safe-mode leave",
+        "mirror resume /data",
+        "safe-mode enter",
+        "safe-mode leave",
+    ] {
+        dfsctl(cluster, 0, line)?;
+    }
+    ensure!(column(cluster, "mirror list", "state")?[0] == "paused");
+    source.finish()?;
+    target.finish()
 }
 
 /// Returns a command that may fail, on paths of up to three of the same few names.
@@ -707,6 +909,21 @@ fn destroyed_cluster_is_restored_from_minio() -> Result<()> {
 
     let rebuilt = Site::start(Cluster::builder())?;
     backup(&rebuilt, "verify s3://backups/site")?;
+    for (url, secret, sentence) in [
+        (
+            "s3://absent/site",
+            "tester-secret",
+            "its bucket does not exist",
+        ),
+        ("s3://backups/site", "wrong", "check AWS_SECRET_ACCESS_KEY"),
+    ] {
+        let mut command = std::process::Command::new(bins::path("dfsctl")?);
+        command
+            .envs(environment.clone())
+            .env("AWS_SECRET_ACCESS_KEY", secret);
+        let error = program::output(command.args(["backup", "list", url]))?.stderr;
+        ensure!(error.contains(sentence) && !error.contains('<'), "{error}");
+    }
     backup(&rebuilt, "restore s3://backups/site --to /data")?;
     ensure_tree(&rebuilt.data(), &expected)?;
     minio.kill()?;
@@ -753,6 +970,7 @@ fn commands_of_the_disaster_recovery_page_work() -> Result<()> {
     ensure_tree(&second.data(), &expected)?;
     ensure_tree(&second.data().join("../restored"), &expected)?;
     ensure_local_copy(&dir.path().join("data"), &first.data())?;
+    ensure_tree(&first.data(), &expected)?;
     ensure!(fs::read(second.data().join("../tmp/2026/december"))? == b"balance\n");
     first.finish()?;
     second.finish()

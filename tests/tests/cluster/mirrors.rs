@@ -246,14 +246,43 @@ fn target_is_a_read_only_copy_with_all_attributes() -> Result<()> {
         "{verified}"
     );
 
-    // The source keeps one snapshot, and the target as many as it was told.
-    for _ in 0..3 {
+    ensure!(column(&source.cluster, "snapshot list /data", "name")?[1].is_null());
+    source.finish()?;
+    target.finish()
+}
+
+#[test]
+fn source_cannot_flush_the_history_of_its_target() -> Result<()> {
+    let [source, target] = mirrored(Cluster::builder)?;
+    run(&source.data(), "echo good > f")?;
+    source.sync()?;
+    let good = describe_tree(&source.data().join("f"))?;
+    run(
+        &source.data(),
+        "echo evil | dd of=f conv=notrunc status=none; touch ransom-note",
+    )?;
+    for _ in 0..12 {
         source.sync()?;
     }
-    for (site, count) in [(&source, 1), (&target, 3)] {
-        let names = column(&site.cluster, "snapshot list /data", "name")?;
-        ensure!(names.as_array().map(Vec::len) == Some(count), "{names}");
-    }
+    // The three latest, and the first ones of the last two minutes and hours.
+    let names = column(&target.cluster, "snapshot list /data", "name")?;
+    ensure!(!names[3].is_null() && names[7].is_null(), "{names}");
+
+    ensure_rejected(
+        &target.cluster,
+        3,
+        "mirror promote /data --snapshot none",
+        "none",
+    )?;
+    let oldest = names[0].as_str().context("a name")?;
+    dfsctl(
+        &target.cluster,
+        0,
+        &format!("mirror promote /data --snapshot {oldest}"),
+    )?;
+    ensure!(files::names(&target.data())? == ["f"]);
+    ensure_tree(&target.data().join("f"), &good)?;
+    run(&target.data(), "touch writable")?;
     source.finish()?;
     target.finish()
 }
@@ -493,7 +522,10 @@ fn token_is_confined_to_its_target() -> Result<()> {
         &format!("mirror create /unrelated --to {}", token.trim()),
     )?;
     let refused = source.cluster.dfsctl(&["mirror", "sync", "/unrelated"])?;
-    ensure!(refused.stderr.contains("older or unrelated"), "{refused:?}");
+    ensure!(
+        refused.stderr.contains("lacks the last snapshot"),
+        "{refused:?}"
+    );
     ensure_tree(target.mount.path(), &before)?;
     source.finish()?;
     target.finish()

@@ -261,6 +261,17 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
                 ..v1::SubvolumeInfo::default()
             }];
         }),
+        (Code::RepositoryRunFailed, "/data", |r| {
+            r.status.overdue_mirrors = with_backup(|backup| backup.error = "no space".into());
+        }),
+        (Code::RepositoryDamaged, "/data", |r| {
+            r.status.overdue_mirrors = with_backup(|backup| {
+                backup.condition.get_or_insert_default().damage = "/data/f".into();
+            });
+        }),
+        (Code::RepositoryUnverified, "/data", |r| {
+            r.status.overdue_mirrors = with_backup(|backup| backup.condition = None);
+        }),
         (Code::RestoreUnfinished, CLUSTER, |r| {
             r.status.restored = Some(v1::RestoreInfo::default())
         }),
@@ -420,4 +431,33 @@ fn drain_shows_progress_or_suggests_dry_run() {
         evaluate(Some(&responses.status), &[]).checks[0].message,
         "storage-2 is being drained: 3 chunks (3.0 MiB) left to move at 1.0 KiB/s, done in 3.0 s"
     );
+}
+
+/// The subvolume `/data`, with a scheduled backup that is healthy until `change`.
+fn with_backup(change: impl FnOnce(&mut v1::MirrorSource)) -> Vec<v1::SubvolumeInfo> {
+    let now_ns = 361_000_000_000;
+    let mut backup = v1::MirrorSource {
+        destination: "file:///backups".into(),
+        progress: Some(v1::MirrorProgress {
+            created_ns: 0,
+            interval_s: 60,
+            complete_ns: now_ns,
+        }),
+        condition: Some(v1::BackupCondition {
+            damage: String::new(),
+            verified_ns: now_ns,
+        }),
+        ..v1::MirrorSource::default()
+    };
+    change(&mut backup);
+    vec![v1::SubvolumeInfo {
+        path: "/data".into(),
+        mirror: Some(v1::MirrorStatus {
+            backups: vec![backup],
+            now_ns,
+            records_conditions: true,
+            ..v1::MirrorStatus::default()
+        }),
+        ..v1::SubvolumeInfo::default()
+    }]
 }

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use dfs_proto::v1::{self, stream_range::Content, stream_record::Kind};
 use dfs_types::checksum::BLOCK_BYTES;
 
+use super::LOST_CHUNK;
+
 /// Builds the records and the chunks of one page. A chunk has the data of one file, so that deleting
 /// the file frees it.
 pub(super) struct PagePacker {
@@ -62,6 +64,16 @@ impl PagePacker {
         );
     }
 
+    /// Adds a range whose data cannot be read.
+    pub(super) fn add_lost(&mut self, inode: u32, offset: u64, length: u32) {
+        let slice = v1::ChunkSlice {
+            chunk: LOST_CHUNK,
+            offset: 0,
+            length,
+        };
+        self.records.push(data_record(inode, offset, slice));
+    }
+
     fn append(&mut self, inode: u32, mut offset: u64, mut data: Bytes) {
         while !data.is_empty() {
             let piece = data.split_to(data.len().min(self.chunk_bytes_max));
@@ -83,15 +95,7 @@ impl PagePacker {
                 offset: chunk.len as u32,
                 length: piece.len() as u32,
             };
-            let range = v1::StreamRange {
-                inode,
-                offset,
-                content: Some(Content::Data(slice)),
-                ..v1::StreamRange::default()
-            };
-            self.records.push(v1::StreamRecord {
-                kind: Some(Kind::Range(range)),
-            });
+            self.records.push(data_record(inode, offset, slice));
             offset += piece.len() as u64;
             chunk.len += piece.len();
             chunk.pieces.push(piece);
@@ -107,6 +111,18 @@ impl PagePacker {
                 pieces => pieces.concat().into(),
             });
         (self.records, chunks.collect())
+    }
+}
+
+fn data_record(inode: u32, offset: u64, slice: v1::ChunkSlice) -> v1::StreamRecord {
+    let range = v1::StreamRange {
+        inode,
+        offset,
+        content: Some(Content::Data(slice)),
+        ..v1::StreamRange::default()
+    };
+    v1::StreamRecord {
+        kind: Some(Kind::Range(range)),
     }
 }
 

@@ -26,6 +26,7 @@ use ring::{
     aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
     hkdf::{HKDF_SHA256, Prk, Salt},
 };
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::{RepositoryError, RepositoryProblem};
@@ -185,7 +186,11 @@ impl RepositoryAccess {
         serde_json::to_string(self).expect("the keys are strings")
     }
 
-    pub(crate) fn import(url: &str, text: &str) -> Result<Self, RepositoryError> {
+    /// The reverse of [`Self::export`].
+    ///
+    /// # Errors
+    /// `text` has no key.
+    pub fn import(url: &str, text: &str) -> Result<Self, RepositoryError> {
         let access: Self = serde_json::from_str(text)
             .map_err(|_| RepositoryError::new(url, RepositoryProblem::WrongKey))?;
         let url = url.to_owned();
@@ -196,7 +201,9 @@ impl RepositoryAccess {
         &self.url
     }
 
-    pub(super) fn key(&self) -> &RepositoryKey {
+    /// The key of the repository.
+    #[must_use]
+    pub fn key(&self) -> &RepositoryKey {
         &self.key
     }
 
@@ -266,6 +273,36 @@ pub(super) fn file_system_error(error: io::Error) -> object_store::Error {
     object_store::Error::Generic {
         store: "file system",
         source: error.into(),
+    }
+}
+
+/// Returns whether a local disk cannot return the stored bytes: a bad sector, or a wrong checksum.
+pub(super) fn is_media_error(error: &object_store::Error) -> bool {
+    let first: &(dyn std::error::Error + 'static) = error;
+    std::iter::successors(Some(first), |error| error.source())
+        .filter_map(|error| Errno::from_io_error(error.downcast_ref()?))
+        .any(|errno| matches!(errno, Errno::IO | Errno::BADMSG | Errno::UCLEAN))
+}
+
+/// Replaces the XML document of an S3 error, which object_store quotes in full, with a sentence.
+pub(super) fn describe_store_error(error: &object_store::Error) -> String {
+    let text = error.to_string();
+    let element = |name: &str| {
+        let (_, rest) = text.split_once(&format!("<{name}>"))?;
+        Some(rest.split_once('<')?.0)
+    };
+    let Some(code) = element("Code") else {
+        return text;
+    };
+    match code {
+        "NoSuchBucket" => "its bucket does not exist; create it, or check the URL".to_owned(),
+        "SignatureDoesNotMatch" => "the server rejects the secret; check AWS_SECRET_ACCESS_KEY".to_owned(),
+        "InvalidAccessKeyId" => "the server does not know the access key; check AWS_ACCESS_KEY_ID".to_owned(),
+        "AccessDenied" => {
+            "the server denies access; the access key must be allowed to list, read, write and delete objects"
+                .to_owned()
+        }
+        _ => format!("the server has refused a request with {code}: {}", element("Message").unwrap_or("no reason")),
     }
 }
 

@@ -70,6 +70,11 @@ impl<'a> Catalog<'a> {
         }
     }
 
+    /// The root node as of the last flush.
+    pub(super) fn tree(&self) -> Option<v1::BlobRef> {
+        self.root.tree
+    }
+
     pub(super) fn change_count(&self) -> usize {
         self.tree.change_count()
     }
@@ -144,6 +149,20 @@ impl<'a> Catalog<'a> {
             Some(_) => Err(self.invalid("an entry is malformed")),
             None => Ok(None),
         }
+    }
+
+    /// After [`Self::next_entry`] has met a damaged node, returns the last name in that node. Returns
+    /// `None` if the directory has no entries behind it.
+    pub(super) async fn last_damaged_name(
+        &self,
+        dir: u64,
+        after: &[u8],
+    ) -> Result<Option<Bytes>, RepositoryError> {
+        let prefix = key(dir, RecordKind::Entry, b"");
+        let start = key(dir, RecordKind::Entry, after);
+        let last_key = self.tree.end_of_damage(&start).await?;
+        let last_key = last_key.filter(|key| key.starts_with(&prefix));
+        Ok(last_key.map(|key| key.slice(prefix.len()..)))
     }
 
     pub(super) fn put_entry(&mut self, dir: u64, name: &[u8], ino: u64) {

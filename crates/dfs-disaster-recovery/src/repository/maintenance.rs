@@ -1,4 +1,4 @@
-//! Checks a repository, and frees the space of deleted backups.
+//! Decides which backups have expired, and frees the space of deleted ones.
 //!
 //! A *sweep* lists the packs, then reads the index, and deletes the listed packs that nothing in that
 //! index refers to, except those of its runs. That is safe beside any other process, however long either
@@ -6,29 +6,28 @@
 //! tree in the index, and can add nothing to the index once it has been removed from it.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     num::NonZeroUsize,
 };
 
-use bytes::Bytes;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::v1::{self, catalog_record::Value};
+use dfs_types::{retention, subvolume::SnapshotSchedule};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use serde::Serialize;
 
 use super::{
-    CatalogWalk, RESERVE_OBJECT, Repository, RepositoryError, RepositoryProblem, WalkStep,
+    DamagedBlobs, PackSample, RESERVE_OBJECT, Repository, RepositoryError, RepositoryProblem,
     pack::{BlobKind, PackId, PackWriter},
     tree_of,
+    verification::{PACKS_PARALLEL, ReachableBlobs},
 };
 
 /// A prune removes a run that has not been updated for this long: a week.
 const RUN_LIFETIME_NS: i64 = 7 * 24 * 3600 * 1_000_000_000;
 /// Packs that are less than half used are rewritten once that frees this share of the repository.
 const REPACK_GAIN_PERCENT: u64 = 10;
-/// The number of packs that are read or deleted at a time.
-const PACKS_PARALLEL: usize = 4;
 
 /// The result of [`prune`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
@@ -39,73 +38,53 @@ pub struct PruneStats {
     pub stored_bytes: u64,
 }
 
-/// The progress or the result of [`check`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct CheckStats {
-    /// Number of backups.
-    pub backups: u64,
-    /// Bytes of the blobs that were read.
-    pub bytes: u64,
-    /// Number of reported problems.
-    pub problems: u64,
+/// The backups that are kept of each directory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Retention {
+    /// The number of latest backups.
+    pub latest: NonZeroUsize,
+    /// The numbers of hours, days and weeks whose last backup is kept too.
+    pub periodic: SnapshotSchedule,
 }
 
-/// The blobs that some trees refer to.
-#[derive(Default)]
-struct ReachableBlobs {
-    /// The length for each offset.
-    packs: BTreeMap<PackId, BTreeMap<u32, u32>>,
-}
-
-impl ReachableBlobs {
-    /// Returns whether the blob is new.
-    fn insert(&mut self, blob: v1::BlobRef) -> bool {
-        let pack = self.packs.entry(PackId::of(blob)).or_default();
-        pack.insert(blob.offset, blob.length).is_none()
+/// Returns the tokens of those `backups` that are beyond `retention`. They must be in the order of their
+/// completion. A backup expires only if a later one of its directory is complete, and has no damage that a
+/// listing or an earlier read has shown. Otherwise the last intact copy of a file could be deleted.
+///
+/// # Errors
+/// The store fails.
+pub async fn expired_backups(
+    repository: &Repository,
+    backups: &[v1::StoredBackup],
+    retention: Retention,
+) -> Result<Vec<u64>, RepositoryError> {
+    let mut histories: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for backup in backups.iter().rev() {
+        histories.entry(&backup.source).or_default().push(backup);
     }
-
-    /// Adds a tree. `on_error` decides whether to continue without a node that cannot be read.
-    async fn add_tree(
-        &mut self,
-        repository: &Repository,
-        root: v1::BlobRef,
-        mut on_error: impl FnMut(RepositoryError) -> Result<(), RepositoryError>,
-    ) -> Result<(), RepositoryError> {
-        let mut pending = vec![root];
-        while let Some(blob) = pending.pop() {
-            if !self.insert(blob) {
-                continue;
+    let mut expired = Vec::new();
+    for newest_first in histories.into_values() {
+        let times_ns: Vec<_> = newest_first.iter().map(|backup| backup.taken_ns).collect();
+        let mut kept = retention::representatives(&times_ns, 0, retention.periodic);
+        kept.extend(0..retention.latest.get().min(times_ns.len()));
+        for (position, backup) in newest_first.iter().enumerate() {
+            if kept.len() == newest_first.len() {
+                break;
             }
-            let node = match repository.read_node(blob).await {
-                Ok(node) => node,
-                Err(error) => {
-                    on_error(error)?;
-                    continue;
-                }
-            };
-            for record in node.records.iter().rev() {
-                match &record.value {
-                    Some(Value::Child(child)) => pending.push(*child),
-                    Some(Value::Extent(extent)) => _ = self.insert(extent.blob.unwrap_or_default()),
-                    Some(Value::Inode(_) | Value::Entry(_)) => {}
-                    None => return Err(repository.error(RepositoryProblem::NewerFormat)),
-                }
+            kept.insert(position);
+            let damaged = DamagedBlobs::find(repository, tree_of(backup), PackSample::Suspects);
+            if damaged.await?.is_empty() {
+                break;
             }
+            tracing::debug!(
+                token = backup.token,
+                "keeping the backup before a damaged one"
+            );
         }
-        Ok(())
+        let positions = (0..newest_first.len()).filter(|position| !kept.contains(position));
+        expired.extend(positions.map(|position| newest_first[position].token));
     }
-}
-
-/// Returns the tokens of the backups beyond the newest `keep` of their directory.
-#[must_use]
-pub fn all_but_newest(backups: &[v1::StoredBackup], keep: NonZeroUsize) -> Vec<u64> {
-    let mut counts = HashMap::new();
-    let expired = backups.iter().rev().filter(|backup| {
-        let count = counts.entry(&backup.source).or_insert(0);
-        *count += 1;
-        *count > keep.get()
-    });
-    expired.map(|backup| backup.token).collect()
+    Ok(expired)
 }
 
 /// Deletes the backups with `tokens`, and the data that no other backup needs. It may be interrupted, and
@@ -183,7 +162,8 @@ struct SweepResult {
 async fn sweep(repository: &Repository) -> Result<SweepResult, RepositoryError> {
     let objects = repository.list("packs").await?;
     let partial_packs = repository.list_partial_packs().await?;
-    // Unlike a read, this never falls back to an earlier version.
+    let suspects = repository.list_suspects().await?;
+    // Unlike a read, this never leaves a damaged version as the newest.
     let index = repository.update(|index| Ok(index.clone())).await?;
     let checkpoints = index.runs.iter().filter_map(v1::RepositoryRun::backup);
     let backups = index.backups.iter().chain(checkpoints).filter_map(tree_of);
@@ -200,27 +180,27 @@ async fn sweep(repository: &Repository) -> Result<SweepResult, RepositoryError> 
     }
     let mut result = SweepResult::default();
     let mut unused = Vec::new();
+    let mut remaining = BTreeSet::new();
     for object in objects {
         let Some(pack) = PackId::parse(&object.location) else {
             continue;
         };
-        let lengths = reachable
-            .packs
-            .get(&pack)
-            .into_iter()
-            .flat_map(BTreeMap::values);
-        let used_bytes: u64 = lengths.copied().map(u64::from).sum();
+        let used_bytes = reachable.bytes_in(pack);
         if used_bytes == 0 && !is_active(pack) {
             result.stats.freed_bytes += object.size;
             unused.push(object.location);
             continue;
         }
+        remaining.insert(pack);
         result.stats.stored_bytes += object.size;
-        if used_bytes * 2 < object.size && !is_active(pack) {
+        // A damaged blob cannot be moved, so its pack would remain in any case.
+        if used_bytes * 2 < object.size && !is_active(pack) && !suspects.contains(&pack) {
             result.sparse.insert(pack);
             result.sparse_gain_bytes += object.size - used_bytes;
         }
     }
+    let gone = suspects.difference(&remaining);
+    unused.extend(gone.map(|pack| pack.suspect_path()));
     let deletions = stream::iter(&unused).map(|path| repository.delete(path));
     deletions
         .buffer_unordered(PACKS_PARALLEL)
@@ -231,7 +211,8 @@ async fn sweep(repository: &Repository) -> Result<SweepResult, RepositoryError> 
 
 /// Replaces the catalogs by equal ones that do not refer to the `sparse` packs.
 async fn repack(repository: &Repository, sparse: &HashSet<PackId>) -> Result<(), RepositoryError> {
-    let (id, backups) = repository.begin_run(|_| true).await?;
+    let id = rand::random();
+    let backups = repository.begin_run(id, |_| true).await?;
     let mut mover = BlobMover {
         repository,
         sparse,
@@ -307,111 +288,13 @@ impl BlobMover<'_> {
         if let Some(moved) = self.moved.get(&blob) {
             return Ok(*moved);
         }
-        let data = self.repository.read_blob(blob).await?;
-        let moved = self.packs.add(BlobKind::Data, &data).await?;
+        let moved = match self.repository.read_blob(blob).await {
+            Ok(data) => self.packs.add(BlobKind::Data, &data).await?,
+            // The pack is now a suspect, so the next check names the files.
+            Err(error) if error.is_damage() => blob,
+            Err(error) => return Err(error),
+        };
         self.moved.insert(blob, moved);
         Ok(moved)
-    }
-}
-
-/// Reads and authenticates everything that the backups which are `wanted` need, each blob once.
-/// `on_progress` receives the statistics, and a description of each damaged object and affected file.
-///
-/// # Errors
-/// The store fails. Damage is not an error.
-pub async fn check(
-    repository: &Repository,
-    wanted: impl Fn(&v1::StoredBackup) -> bool,
-    mut on_progress: impl FnMut(CheckStats, Option<String>),
-) -> Result<CheckStats, RepositoryError> {
-    let mut stats = CheckStats::default();
-    let mut report = |bytes: u64, problem: Option<String>| {
-        stats.bytes += bytes;
-        stats.problems += u64::from(problem.is_some());
-        on_progress(stats, problem);
-    };
-    if let Some(error) = repository.index_damage().await? {
-        report(0, Some(error.problem.to_string()));
-    }
-    let read = async |backups: &[v1::StoredBackup]| {
-        let mut reachable = ReachableBlobs::default();
-        for root in backups.iter().filter_map(tree_of) {
-            // The damaged nodes are found again with their packs.
-            let skip_damage = |error: RepositoryError| {
-                if error.is_damage() {
-                    Ok(())
-                } else {
-                    Err(error)
-                }
-            };
-            reachable.add_tree(repository, root, skip_damage).await?;
-        }
-        let read_pack = |(pack, blobs)| async move {
-            Ok((pack, blobs, repository.get(&PackId::path(pack)).await?))
-        };
-        let mut packs = stream::iter(reachable.packs)
-            .map(read_pack)
-            .buffered(PACKS_PARALLEL);
-        let mut damaged = HashSet::new();
-        while let Some((pack, blobs, bytes)) = packs.try_next().await? {
-            let bytes: Bytes = bytes.unwrap_or_default();
-            let damaged_before = damaged.len();
-            for (offset, length) in blobs {
-                let blob = pack.blob(offset, length);
-                if repository.open_blob(blob, &bytes, 0).is_err() {
-                    damaged.insert(blob);
-                }
-            }
-            let problem = (damaged.len() > damaged_before)
-                .then(|| format!("{} is damaged or missing", pack.path()));
-            report(bytes.len() as u64, problem);
-        }
-        for backup in backups.iter().filter(|_| !damaged.is_empty()) {
-            let mut report_file = |path: &[Bytes], what: &str| {
-                let path = [&backup.path[..], &path.join(&b'/')].concat();
-                report(
-                    0,
-                    Some(format!(
-                        "backup {:016x}: {}: {what}",
-                        backup.token,
-                        path.escape_ascii()
-                    )),
-                );
-            };
-            find_damaged_files(repository, backup, &damaged, &mut report_file).await?;
-        }
-        Ok::<_, RepositoryError>(backups.len() as u64)
-    };
-    let backups = repository.hold(wanted, read).await?;
-    Ok(CheckStats { backups, ..stats })
-}
-
-async fn find_damaged_files(
-    repository: &Repository,
-    backup: &v1::StoredBackup,
-    damaged: &HashSet<v1::BlobRef>,
-    report: &mut impl FnMut(&[Bytes], &str),
-) -> Result<(), RepositoryError> {
-    let mut walk = CatalogWalk::new(repository, backup, b"").await?;
-    let mut path = Vec::new();
-    let mut is_damaged = false;
-    loop {
-        match walk.next().await {
-            Ok(Some(WalkStep::Enter { name, .. })) => path.push(name),
-            Ok(Some(WalkStep::Extent(extent))) => is_damaged |= damaged.contains(&extent.blob),
-            Ok(Some(WalkStep::Link { .. })) => {}
-            Ok(Some(WalkStep::Leave)) => {
-                if std::mem::take(&mut is_damaged) {
-                    report(&path, "the content is damaged");
-                }
-                path.pop();
-            }
-            Ok(None) => return Ok(()),
-            Err(error) if error.is_damage() => {
-                report(&path, "the catalog is damaged from here on");
-                return Ok(());
-            }
-            Err(error) => return Err(error),
-        }
     }
 }

@@ -40,6 +40,18 @@ impl PackId {
         Path::from(format!("packs/{:016x}-{:06}", self.run, self.number))
     }
 
+    /// The object that marks the pack as damaged.
+    pub(super) fn suspect_path(self) -> Path {
+        Path::from(format!("suspects/{:016x}-{:06}", self.run, self.number))
+    }
+
+    /// A position that is evenly distributed over the packs, and never changes.
+    pub(super) fn ring_position(self) -> u64 {
+        // The run is random, and the golden ratio spreads its packs.
+        let offset = u64::from(self.number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.run.wrapping_add(offset)
+    }
+
     pub(super) fn blob(self, offset: u32, length: u32) -> v1::BlobRef {
         v1::BlobRef {
             run: self.run,

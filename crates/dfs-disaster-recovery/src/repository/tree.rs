@@ -115,6 +115,23 @@ impl<'a> CatalogTree<'a> {
         Ok(None)
     }
 
+    /// Returns the last key of the damaged node that has the stored record after `key`, so that a reader
+    /// can continue behind it. Returns `None` if that node is the root.
+    pub(super) async fn end_of_damage(&self, key: &[u8]) -> Result<Option<Bytes>, RepositoryError> {
+        let mut last_key = None;
+        let mut next = self.root;
+        while let Some(blob) = next {
+            let node = match self.repository.read_node(blob).await {
+                Err(error) if error.is_damage() => return Ok(last_key),
+                result => result?,
+            };
+            let index = node.records.partition_point(|record| record.key <= key);
+            last_key = node.records.get(index).map(|record| record.key.clone());
+            next = node.records.get(index).and_then(child_of);
+        }
+        Ok(None)
+    }
+
     /// Stores the changes durably, with everything else in `packs`, and returns the new root.
     pub(super) async fn flush(
         &mut self,

@@ -1,4 +1,6 @@
 //! Visits the files of a backup depth-first, in the order of their names.
+//!
+//! Damage costs only the files that depend on it. The walk reports each of them, and continues.
 
 use std::collections::HashSet;
 
@@ -7,9 +9,24 @@ use dfs_proto::v1;
 use dfs_types::name;
 
 use super::{
-    Repository, RepositoryError, RepositoryProblem,
+    DamagedBlobs, Repository, RepositoryError, RepositoryProblem, SKIPPED_BLOB,
     catalog::{Catalog, StoredExtent, TOP_DIRECTORY},
 };
+
+/// Why a file or directory cannot be restored exactly.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(crate) enum FileLoss {
+    #[error("the content is damaged")]
+    Content,
+    #[error("the backup could not read the content")]
+    Skipped,
+    #[error("the catalog is damaged, so the file is lost")]
+    Inode,
+    #[error("the catalog is damaged, so the directory may lack entries")]
+    Entries,
+    #[error("the catalog is damaged, so the attributes of the directory are lost")]
+    Attributes,
+}
 
 /// One step of a [`CatalogWalk`].
 pub(crate) enum WalkStep {
@@ -28,29 +45,41 @@ pub(crate) enum WalkStep {
     },
     Extent(StoredExtent),
     Leave,
+    /// A name that the walk omits. Without a name, the loss is that of the innermost open directory, or
+    /// of the whole selection.
+    Lost {
+        name: Bytes,
+        ino: u64,
+        loss: FileLoss,
+    },
 }
 
 /// What the walk reads next.
 enum WalkPosition {
     Start { ino: u64 },
     Entries { dir: u64, after: Bytes },
-    Extents { ino: u64, offset: u64 },
+    Extents { ino: u64, offset: u64, size: u64 },
+    LostAttributes { dir: u64 },
+    Leave,
 }
 
 /// Visits one file or tree of a backup.
 pub(crate) struct CatalogWalk<'a> {
     catalog: Catalog<'a>,
+    damaged: &'a DamagedBlobs,
     stack: Vec<WalkPosition>,
     /// The visited inodes that have several names.
     linked: HashSet<u64>,
 }
 
 impl<'a> CatalogWalk<'a> {
-    /// Starts at `path`, which is relative to the top directory of `backup`.
+    /// Starts at `path`, which is relative to the top directory of `backup`. Files with `damaged` data are
+    /// omitted.
     pub(crate) async fn new(
         repository: &'a Repository,
         backup: &v1::StoredBackup,
         path: &[u8],
+        damaged: &'a DamagedBlobs,
     ) -> Result<Self, RepositoryError> {
         let catalog = Catalog::new(repository, backup.catalog.unwrap_or_default());
         let mut ino = TOP_DIRECTORY;
@@ -69,6 +98,7 @@ impl<'a> CatalogWalk<'a> {
         }
         Ok(Self {
             catalog,
+            damaged,
             stack: vec![WalkPosition::Start { ino }],
             linked: HashSet::new(),
         })
@@ -81,50 +111,200 @@ impl<'a> CatalogWalk<'a> {
         };
         let step = match position {
             WalkPosition::Start { ino } => self.visit(Bytes::new(), ino).await?,
-            WalkPosition::Entries { dir, after } => {
-                match self.catalog.next_entry(dir, &after).await? {
-                    // A restore must not be led out of its directory.
-                    Some((name, _)) if name::check(&name).is_err() => {
-                        return Err(self.catalog.invalid("a name is invalid"));
-                    }
-                    Some((name, ino)) => {
-                        self.stack.push(WalkPosition::Entries {
-                            dir,
-                            after: name.clone(),
-                        });
-                        self.visit(name, ino).await?
-                    }
-                    None => WalkStep::Leave,
-                }
-            }
-            WalkPosition::Extents { ino, offset } => {
-                match self.catalog.next_extent(ino, offset).await? {
+            WalkPosition::Entries { dir, after } => self.next_entry(dir, &after).await?,
+            WalkPosition::Extents { ino, offset, size } => {
+                match self.next_extent(ino, offset, size).await? {
                     Some(extent) => {
-                        self.stack.push(WalkPosition::Extents {
-                            ino,
-                            offset: extent.end(),
-                        });
+                        let offset = extent.end();
+                        self.stack.push(WalkPosition::Extents { ino, offset, size });
                         WalkStep::Extent(extent)
                     }
                     None => WalkStep::Leave,
                 }
             }
+            WalkPosition::LostAttributes { dir } => WalkStep::Lost {
+                name: Bytes::new(),
+                ino: dir,
+                loss: FileLoss::Attributes,
+            },
+            WalkPosition::Leave => WalkStep::Leave,
         };
         Ok(Some(step))
     }
 
+    async fn next_entry(&mut self, dir: u64, after: &[u8]) -> Result<WalkStep, RepositoryError> {
+        match unless_damaged(self.catalog.next_entry(dir, after).await)? {
+            // A restore must not be led out of its directory.
+            Some(Some((name, _))) if name::check(&name).is_err() => {
+                Err(self.catalog.invalid("a name is invalid"))
+            }
+            Some(Some((name, ino))) => {
+                let after = name.clone();
+                self.stack.push(WalkPosition::Entries { dir, after });
+                self.visit(name, ino).await
+            }
+            Some(None) => Ok(WalkStep::Leave),
+            None => {
+                let after = self.catalog.last_damaged_name(dir, after).await?;
+                let rest = after.map(|after| WalkPosition::Entries { dir, after });
+                self.stack.push(rest.unwrap_or(WalkPosition::Leave));
+                Ok(WalkStep::Lost {
+                    name: Bytes::new(),
+                    ino: dir,
+                    loss: FileLoss::Entries,
+                })
+            }
+        }
+    }
+
+    /// Stops at the end of the file. Looking further would read the next node, whose damage would then
+    /// cost this file too.
+    async fn next_extent(
+        &self,
+        ino: u64,
+        offset: u64,
+        size: u64,
+    ) -> Result<Option<StoredExtent>, RepositoryError> {
+        if offset >= size {
+            return Ok(None);
+        }
+        self.catalog.next_extent(ino, offset).await
+    }
+
     async fn visit(&mut self, name: Bytes, ino: u64) -> Result<WalkStep, RepositoryError> {
-        let inode = self.catalog.inode(ino).await?;
+        let entries = WalkPosition::Entries {
+            dir: ino,
+            after: Bytes::new(),
+        };
+        let Some(inode) = unless_damaged(self.catalog.inode(ino).await)? else {
+            if !self.has_later_entries(ino).await? {
+                let loss = FileLoss::Inode;
+                return Ok(WalkStep::Lost { name, ino, loss });
+            }
+            self.stack
+                .extend([entries, WalkPosition::LostAttributes { dir: ino }]);
+            let inode = private_directory();
+            return Ok(WalkStep::Enter { name, ino, inode });
+        };
+        if inode.kind() == v1::FileKind::Directory {
+            self.stack.push(entries);
+            return Ok(WalkStep::Enter { name, ino, inode });
+        }
+        let size = inode.size;
+        // Checked first, because a stream cannot take back a file that it has begun.
+        if let Some(loss) = self.loss_of_content(ino, size).await? {
+            return Ok(WalkStep::Lost { name, ino, loss });
+        }
         if inode.links > 1 && !self.linked.insert(ino) {
             return Ok(WalkStep::Link { name, ino, inode });
         }
-        self.stack.push(match inode.kind() {
-            v1::FileKind::Directory => WalkPosition::Entries {
-                dir: ino,
-                after: Bytes::new(),
-            },
-            _ => WalkPosition::Extents { ino, offset: 0 },
+        self.stack.push(WalkPosition::Extents {
+            ino,
+            offset: 0,
+            size,
         });
         Ok(WalkStep::Enter { name, ino, inode })
+    }
+
+    /// Whether an inode whose record is lost is a directory that may have entries in intact nodes.
+    async fn has_later_entries(&self, ino: u64) -> Result<bool, RepositoryError> {
+        Ok(
+            match unless_damaged(self.catalog.next_entry(ino, b"").await)? {
+                Some(entry) => entry.is_some(),
+                None => self.catalog.last_damaged_name(ino, b"").await?.is_some(),
+            },
+        )
+    }
+
+    async fn loss_of_content(
+        &self,
+        ino: u64,
+        size: u64,
+    ) -> Result<Option<FileLoss>, RepositoryError> {
+        let mut offset = 0;
+        loop {
+            let loss = match unless_damaged(self.next_extent(ino, offset, size).await)? {
+                None => FileLoss::Inode,
+                Some(None) => return Ok(None),
+                Some(Some(extent)) if extent.blob == SKIPPED_BLOB => FileLoss::Skipped,
+                Some(Some(extent)) if self.damaged.contains(extent.blob) => FileLoss::Content,
+                Some(Some(extent)) => {
+                    offset = extent.end();
+                    continue;
+                }
+            };
+            return Ok(Some(loss));
+        }
+    }
+}
+
+/// Returns `None` if a node is damaged.
+fn unless_damaged<T>(result: Result<T, RepositoryError>) -> Result<Option<T>, RepositoryError> {
+    match result {
+        Err(error) if matches!(error.problem, RepositoryProblem::DamagedPack { .. }) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Stands in for a directory whose attributes are lost. Only the superuser has access.
+fn private_directory() -> Box<v1::CatalogInode> {
+    let time = Some(v1::Timestamp::default());
+    Box::new(v1::CatalogInode {
+        identity: Some(v1::StreamInode {
+            kind: v1::FileKind::Directory.into(),
+            ..v1::StreamInode::default()
+        }),
+        attributes: Some(v1::StreamAttributes {
+            mode: 0o700,
+            atime: time,
+            mtime: time,
+            ctime: time,
+            btime: time,
+            ..v1::StreamAttributes::default()
+        }),
+        ..v1::CatalogInode::default()
+    })
+}
+
+/// A [`CatalogWalk`] that visits only the files which cannot be restored exactly.
+pub(super) struct LossWalk<'a> {
+    walk: CatalogWalk<'a>,
+    names: Vec<Bytes>,
+}
+
+/// A result of a [`LossWalk`].
+pub(super) struct LostFile {
+    /// The names below the top directory.
+    pub(super) names: Vec<Bytes>,
+    pub(super) ino: u64,
+    pub(super) loss: FileLoss,
+}
+
+impl<'a> LossWalk<'a> {
+    pub(super) async fn new(
+        repository: &'a Repository,
+        backup: &v1::StoredBackup,
+        damaged: &'a DamagedBlobs,
+    ) -> Result<Self, RepositoryError> {
+        Ok(Self {
+            walk: CatalogWalk::new(repository, backup, b"", damaged).await?,
+            names: Vec::new(),
+        })
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<LostFile>, RepositoryError> {
+        while let Some(step) = self.walk.next().await? {
+            match step {
+                WalkStep::Enter { name, .. } => self.names.push(name),
+                WalkStep::Leave => _ = self.names.pop(),
+                WalkStep::Link { .. } | WalkStep::Extent(_) => {}
+                WalkStep::Lost { name, ino, loss } => {
+                    let names = self.names.iter().chain([&name]);
+                    let names = names.filter(|name| !name.is_empty()).cloned().collect();
+                    return Ok(Some(LostFile { names, ino, loss }));
+                }
+            }
+        }
+        Ok(None)
     }
 }

@@ -3,22 +3,49 @@
 //! A *checkpoint* makes the packs durable, and then records the catalog and the cursor in the writer's
 //! run. The next writer for the same directory replaces that run, and continues from the checkpoint.
 //! The former writer can then record nothing more.
+//!
+//! A backup shares the blobs of its base, and so would share their damage. Before it ends, the writer
+//! therefore reads the affected ranges from the snapshot again. If the base's catalog itself is damaged,
+//! the backup has no base.
+
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use dfs_client::snapshot_stream::PackedPage;
+use dfs_client::snapshot_stream::{LOST_CHUNK, PackedPage};
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::v1::{self, stream_addition, stream_range::Content, stream_record::Kind};
 
 use super::{
-    Repository, RepositoryError, RepositoryProblem,
+    BLOB_BYTES_MAX, DamagedBlobs, PackSample, Repository, RepositoryError, RepositoryProblem,
+    SKIPPED_BLOB,
     catalog::{Catalog, PARKING_DIRECTORY, StoredExtent, TOP_DIRECTORY},
     pack::{BlobKind, PackWriter},
+    tree_of,
+    walk::{FileLoss, LossWalk, LostFile},
 };
 
 /// File data after which a checkpoint is due. With one more page, it bounds what a crash repeats.
 const CHECKPOINT_BYTES: usize = 48 << 20;
 /// Changed records after which a checkpoint is due, which bounds the memory.
 const CHECKPOINT_CHANGES: usize = 100_000;
+
+/// The time that a backup spends on skipped files which are still unreadable. A read from a dead node takes
+/// a whole deadline, so thousands of such files would delay the backup of all others for days.
+const FAILED_READS_TIME_MAX: Duration = Duration::from_secs(120);
+
+/// The files of the snapshot that is backed up.
+pub(crate) trait SnapshotFiles {
+    type Error: From<RepositoryError>;
+
+    /// Reads a range of the file with these `names` below the top directory. Returns `None` if the cluster
+    /// has lost the data.
+    async fn read(
+        &self,
+        names: &[Bytes],
+        offset: u64,
+        length: u32,
+    ) -> Result<Option<Bytes>, Self::Error>;
+}
 
 /// Writes one backup.
 pub(crate) struct BackupWriter<'a> {
@@ -29,6 +56,8 @@ pub(crate) struct BackupWriter<'a> {
     base: Catalog<'a>,
     catalog: Catalog<'a>,
     packs: PackWriter<'a>,
+    /// What `catalog` may refer to, but the repository lacks.
+    damaged: DamagedBlobs,
     /// File data since the last checkpoint.
     unsaved_bytes: usize,
     /// [`Repository::uploaded_bytes`] at the last checkpoint.
@@ -37,10 +66,30 @@ pub(crate) struct BackupWriter<'a> {
 
 impl<'a> BackupWriter<'a> {
     /// Begins or resumes `backup`, as the stream from the backup with `base_token`, or from nothing if
-    /// that is 0.
+    /// that is 0. See [`Self::base_token`] for the base that it has chosen.
     pub(crate) async fn begin(
         repository: &'a Repository,
         backup: v1::StoredBackup,
+        base_token: u64,
+    ) -> Result<Self, RepositoryError> {
+        let mut writer = Self::register(repository, &backup, base_token).await?;
+        let start = writer.checkpoint.backup.as_ref().and_then(tree_of);
+        let roots = writer.base.tree().into_iter().chain(start);
+        writer.damaged = DamagedBlobs::find(repository, roots, PackSample::Suspects).await?;
+        if !writer.damaged.has_nodes() {
+            return Ok(writer);
+        }
+        tracing::warn!(
+            url = repository.url(),
+            "the last catalog is damaged; uploading everything"
+        );
+        repository.end_run(writer.run).await?;
+        Self::register(repository, &backup, 0).await
+    }
+
+    async fn register(
+        repository: &'a Repository,
+        backup: &v1::StoredBackup,
         base_token: u64,
     ) -> Result<Self, RepositoryError> {
         let id = rand::random();
@@ -80,7 +129,7 @@ impl<'a> BackupWriter<'a> {
                     && former
                         .checkpoint
                         .as_ref()
-                        .is_some_and(|other| other.base_token == base_token);
+                        .is_some_and(|other| [0, base_token].contains(&other.base_token));
                 if is_resumable {
                     run.held = former.held;
                     run.checkpoint = former.checkpoint;
@@ -111,9 +160,16 @@ impl<'a> BackupWriter<'a> {
             base: Catalog::new(repository, base),
             catalog,
             packs: PackWriter::new(repository, id),
+            damaged: DamagedBlobs::default(),
             unsaved_bytes: 0,
             uploaded_bytes: repository.uploaded_bytes(),
         })
+    }
+
+    /// The base of the stream that the writer needs. It is 0 if the requested one is damaged, or if an
+    /// interrupted backup without a base is resumed.
+    pub(crate) fn base_token(&self) -> u64 {
+        self.checkpoint.base_token
     }
 
     /// Where the stream continues; `None` if it has ended.
@@ -128,6 +184,9 @@ impl<'a> BackupWriter<'a> {
             self.unsaved_bytes += chunk.len();
             blobs.push(self.packs.add(BlobKind::Data, chunk).await?);
         }
+        if packed.first_lost_file().is_some() {
+            self.damaged.add_skipped();
+        }
         let mut editor = CatalogEditor {
             base: &self.base,
             catalog: &mut self.catalog,
@@ -141,6 +200,10 @@ impl<'a> BackupWriter<'a> {
         }
         self.checkpoint.cursor = packed.page.cursor.clone();
         self.checkpoint.is_complete = packed.page.is_last;
+        self.save_if_due().await
+    }
+
+    async fn save_if_due(&mut self) -> Result<(), RepositoryError> {
         if self.unsaved_bytes >= CHECKPOINT_BYTES
             || self.catalog.change_count() >= CHECKPOINT_CHANGES
         {
@@ -150,16 +213,76 @@ impl<'a> BackupWriter<'a> {
     }
 
     /// Completes the backup after the last page.
-    pub(crate) async fn finish(mut self) -> Result<(), RepositoryError> {
+    pub(crate) async fn finish<S: SnapshotFiles>(mut self, files: &S) -> Result<(), S::Error> {
         if !self.checkpoint.is_complete {
-            return Err(self.catalog.invalid("the stream has not ended"));
+            return Err(self.catalog.invalid("the stream has not ended").into());
         }
         while !unpark(&mut self.catalog).await? {
             self.save(BackupState::Partial).await?;
         }
+        let damaged = std::mem::take(&mut self.damaged);
+        if !damaged.is_empty() {
+            // The walk needs a stored tree, which does not change under it.
+            self.save(BackupState::Partial).await?;
+            let backup = self.checkpoint.backup.clone().unwrap_or_default();
+            let mut walk = LossWalk::new(self.repository, &backup, &damaged).await?;
+            let mut wasted = Duration::ZERO;
+            while let Some(file) = walk.next().await? {
+                if file.loss == FileLoss::Skipped && wasted >= FAILED_READS_TIME_MAX {
+                    continue;
+                }
+                let started = Instant::now();
+                if !self.store_again(&file, &damaged, files).await? {
+                    wasted += started.elapsed();
+                }
+            }
+        }
         self.save(BackupState::Complete).await?;
-        // As a separate change, this leaves two versions of the index that list the backup.
-        self.repository.end_run(self.run).await
+        // As a separate change, this leaves two versions of the index that list the backup. It adds the
+        // backup too, in case it cannot read the first of them.
+        let end = |index: &mut v1::RepositoryIndex| {
+            if index.runs.extract_if(.., |run| run.id == self.run).count() > 0 {
+                add_backup(index, &self.checkpoint);
+            }
+            Ok(())
+        };
+        Ok(self.repository.update(end).await?)
+    }
+
+    /// Replaces the `damaged` extents of `file` with new copies, as far as the cluster has them. Returns
+    /// whether it has all.
+    async fn store_again<S: SnapshotFiles>(
+        &mut self,
+        file: &LostFile,
+        damaged: &DamagedBlobs,
+        files: &S,
+    ) -> Result<bool, S::Error> {
+        let mut offset = 0;
+        while let Some(extent) = self.catalog.next_extent(file.ino, offset).await? {
+            offset = extent.end();
+            if !damaged.contains(extent.blob) {
+                continue;
+            }
+            // A skipped range can be as long as a chunk.
+            for start in (extent.offset..offset).step_by(BLOB_BYTES_MAX) {
+                let length = (offset - start).min(BLOB_BYTES_MAX as u64) as u32;
+                // The file stays incomplete in any case, and each further attempt may take a deadline.
+                let Some(data) = files.read(&file.names, start, length).await? else {
+                    return Ok(false);
+                };
+                let copy = StoredExtent {
+                    offset: start,
+                    length,
+                    blob: self.packs.add(BlobKind::Data, &data).await?,
+                    blob_offset: 0,
+                };
+                self.catalog.punch_hole(file.ino, start, copy.end()).await?;
+                self.catalog.put_extent(file.ino, copy);
+                self.unsaved_bytes += data.len();
+                self.save_if_due().await?;
+            }
+        }
+        Ok(true)
     }
 
     #[cfg(test)]
@@ -176,26 +299,29 @@ impl<'a> BackupWriter<'a> {
         backup.added_bytes +=
             uploaded_bytes - std::mem::replace(&mut self.uploaded_bytes, uploaded_bytes);
         self.unsaved_bytes = 0;
-        let backup = backup.clone();
         let updated_ns = dfs_os::clock::unix_now_ns();
         let record = |index: &mut v1::RepositoryIndex| {
             let run = index.runs.iter_mut().find(|run| run.id == self.run);
             let run = run.ok_or(RepositoryProblem::Superseded)?;
             run.updated_ns = updated_ns;
             run.checkpoint = Some(self.checkpoint.clone());
-            if state == BackupState::Complete
-                && index
-                    .backups
-                    .iter()
-                    .all(|other| other.token != backup.token)
-            {
-                index.backups.push(backup.clone());
+            if state == BackupState::Complete {
+                add_backup(index, &self.checkpoint);
             }
             Ok(())
         };
         self.repository.update(record).await?;
         failpoint::hit(Failpoint::BackupCheckpointed);
         Ok(())
+    }
+}
+
+/// Lists the backup of `checkpoint` as complete, unless the index does.
+fn add_backup(index: &mut v1::RepositoryIndex, checkpoint: &v1::BackupCheckpoint) {
+    if let Some(backup) = &checkpoint.backup
+        && (index.backups.iter()).all(|other| other.token != backup.token)
+    {
+        index.backups.push(backup.clone());
     }
 }
 
@@ -408,13 +534,14 @@ impl<'a> CatalogEditor<'_, 'a> {
         let (length, extents) = match range.content.ok_or_else(|| self.unsupported())? {
             Content::HoleBytes(length) => (length, Vec::new()),
             Content::Data(slice) => {
+                let blob = match slice.chunk {
+                    LOST_CHUNK => Some(&SKIPPED_BLOB),
+                    index => self.blobs.get(index as usize),
+                };
                 let extent = StoredExtent {
                     offset: range.offset,
                     length: slice.length,
-                    blob: *self
-                        .blobs
-                        .get(slice.chunk as usize)
-                        .ok_or_else(|| self.unsupported())?,
+                    blob: *blob.ok_or_else(|| self.unsupported())?,
                     blob_offset: slice.offset,
                 };
                 (slice.length, vec![extent])

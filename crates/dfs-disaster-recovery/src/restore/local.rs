@@ -26,7 +26,7 @@ use rustix::fs::FileType;
 use super::{BackupSelection, READS_PARALLEL};
 use crate::{
     StreamStats,
-    repository::{CatalogWalk, RepositoryError, WalkStep},
+    repository::{CatalogWalk, DamagedBlobs, RepositoryError, WalkStep},
 };
 
 /// Restores the selection as `destination`, which must not exist. Owners are restored only by the
@@ -34,7 +34,7 @@ use crate::{
 /// exactly, with the reason.
 ///
 /// # Errors
-/// The store fails, or the catalog is damaged. The files up to that point remain.
+/// The store fails. The files up to that point remain.
 pub async fn to_local(
     selection: BackupSelection<'_>,
     destination: &Path,
@@ -51,7 +51,9 @@ pub async fn to_local(
         on_progress,
     };
     let read = async |backup: &v1::StoredBackup| {
-        let walk = CatalogWalk::new(repository, backup, selection.path).await?;
+        // Damaged data shows when it is read.
+        let none = DamagedBlobs::default();
+        let walk = CatalogWalk::new(repository, backup, selection.path, &none).await?;
         let steps = stream::try_unfold(walk, async |mut walk| {
             Ok(walk.next().await?.map(|step| (step, walk)))
         });
@@ -129,7 +131,11 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
                 self.stats.names += 1;
                 self.stack.push(OpenPath { path, inode, state });
             }
-            WalkStep::Link { .. } | WalkStep::Extent(_) if has_failed => {}
+            WalkStep::Link { .. } | WalkStep::Extent(_) | WalkStep::Lost { .. } if has_failed => {}
+            WalkStep::Lost { name, loss, .. } => {
+                let path = child_path(parent_path, &name);
+                self.check::<()>(&path, Err(io::Error::other(loss)));
+            }
             WalkStep::Link { name, ino, .. } => {
                 let path = child_path(parent_path, &name);
                 let result = self.link(&name, ino);

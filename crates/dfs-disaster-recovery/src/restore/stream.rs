@@ -10,7 +10,9 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 
 use super::{PART_NAME, READS_PARALLEL};
-use crate::repository::{CatalogWalk, Repository, RepositoryError, RepositoryProblem, WalkStep};
+use crate::repository::{
+    CatalogWalk, DamagedBlobs, Repository, RepositoryError, RepositoryProblem, WalkStep,
+};
 
 /// A page ends once it refers to this many bytes of file data.
 const PAGE_DATA_BYTES: u64 = 8 << 20;
@@ -19,11 +21,24 @@ const PAGE_MESSAGE_BYTES: usize = 1 << 20;
 /// Shorter extents are sent again even if another file has them, to save the memory of finding out.
 const CLONE_BYTES_MIN: u32 = 64 << 10;
 
+/// What a stream does about files that cannot be restored exactly.
+#[derive(Clone, Copy)]
+pub(super) enum DamagePolicy<'a> {
+    Fail,
+    Omit {
+        damaged: &'a DamagedBlobs,
+        /// Receives the relative path and the reason.
+        on_loss: &'a dyn Fn(&[u8], &str),
+    },
+}
+
 /// A backup as the source of a stream.
 pub(super) struct BackupReader<'a> {
     repository: &'a Repository,
     backup: &'a v1::StoredBackup,
     path: &'a [u8],
+    policy: DamagePolicy<'a>,
+    no_damage: DamagedBlobs,
 }
 
 impl<'a> BackupReader<'a> {
@@ -31,11 +46,14 @@ impl<'a> BackupReader<'a> {
         repository: &'a Repository,
         backup: &'a v1::StoredBackup,
         path: &'a [u8],
+        policy: DamagePolicy<'a>,
     ) -> Self {
         Self {
             repository,
             backup,
             path,
+            policy,
+            no_damage: DamagedBlobs::default(),
         }
     }
 }
@@ -49,8 +67,14 @@ impl StreamSource for BackupReader<'_> {
         records_max: u32,
     ) -> impl Stream<Item = Result<v1::StreamPage, RepositoryError>> {
         let start = async move {
+            let damaged = match self.policy {
+                DamagePolicy::Fail => &self.no_damage,
+                DamagePolicy::Omit { damaged, .. } => damaged,
+            };
             let mut builder = PageBuilder {
-                walk: CatalogWalk::new(self.repository, self.backup, self.path).await?,
+                repository: self.repository,
+                policy: self.policy,
+                walk: CatalogWalk::new(self.repository, self.backup, self.path, damaged).await?,
                 is_part: !self.path.is_empty(),
                 steps: 0,
                 stack: Vec::new(),
@@ -86,7 +110,7 @@ impl StreamSource for BackupReader<'_> {
         &self,
         chunks: Vec<v1::ChunkRef>,
         slices: &[v1::ChunkSlice],
-    ) -> Result<Vec<Bytes>, RepositoryError> {
+    ) -> Result<Vec<Option<Bytes>>, RepositoryError> {
         let reads = stream::iter(slices).map(|slice| {
             let blob = v1::BlobRef::decode(&chunks[slice.chunk as usize].chunk_id[..]);
             self.repository.read_slice(
@@ -95,7 +119,11 @@ impl StreamSource for BackupReader<'_> {
                 slice.length,
             )
         });
-        reads.buffered(READS_PARALLEL).try_collect().await
+        reads
+            .buffered(READS_PARALLEL)
+            .map_ok(Some)
+            .try_collect()
+            .await
     }
 }
 
@@ -110,6 +138,8 @@ struct OpenInode {
 }
 
 struct PageBuilder<'a> {
+    repository: &'a Repository,
+    policy: DamagePolicy<'a>,
     walk: CatalogWalk<'a>,
     is_part: bool,
     steps: u64,
@@ -236,6 +266,20 @@ impl PageBuilder<'_> {
                     self.push(Kind::Size(v1::StreamSize { inode, size }));
                 }
                 self.stack.pop();
+            }
+            Some(WalkStep::Lost { name, loss, .. }) => {
+                let (DamagePolicy::Omit { on_loss, .. }, [_, below @ ..]) =
+                    (self.policy, &self.stack[..])
+                else {
+                    let problem = RepositoryProblem::DamagedFile(loss.to_string());
+                    return Err(self.repository.error(problem));
+                };
+                let names = below.iter().map(|open| &open.name).chain([&name]);
+                let names: Vec<&[u8]> = names
+                    .filter(|name| !name.is_empty())
+                    .map(AsRef::as_ref)
+                    .collect();
+                on_loss(&names.join(&b'/'), &loss.to_string());
             }
             None => self.page.is_last = true,
         }

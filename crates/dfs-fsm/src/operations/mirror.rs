@@ -159,6 +159,11 @@ impl SourceUpdate<'_> {
         source.progress.get_or_insert_default().interval_s = settings.interval_s;
         source.rate_limit = settings.rate_limit;
         source.keep = settings.keep;
+        // A client of release 0.2.0 omits these, and must not shorten the retention.
+        source.periodic = settings.periodic.or(source.periodic);
+        if settings.verification_period_s != 0 {
+            source.verification_period_s = settings.verification_period_s;
+        }
         source.next_run_ns = self.now_ns;
         // A running transfer has the old settings, and must not write back the old credentials.
         source.owner = 0;
@@ -255,7 +260,8 @@ impl SourceUpdate<'_> {
             .try_for_each(|snapshot| self.delete_sent(snapshot))
     }
 
-    /// Deletes a snapshot if a source has taken it, and no record needs it.
+    /// Deletes a snapshot if a source has taken it, and no record needs it. In safe mode it is left to an
+    /// administrator, because it may be the last one from before the mistake.
     fn delete_sent(&mut self, snapshot: u32) -> Result<(), ApplyError> {
         let id = SnapshotId(snapshot);
         let origin = self
@@ -264,6 +270,7 @@ impl SourceUpdate<'_> {
             .snapshot(id)
             .map(|snapshot| snapshot.origin);
         if origin == Some(SnapshotOrigin::Sent)
+            && self.state.cluster().header().safe_mode.is_none()
             && !self.state.mirrors().held_snapshots(self.root).contains(&id)
         {
             subvolume_change::delete_snapshot(self.state, self.now_ns, id)?;
@@ -277,6 +284,15 @@ impl SourceUpdate<'_> {
         };
         source.owner = 0;
         source.error = request.error.chars().take(ERROR_CHARS_MAX).collect();
+        if let Some(condition) = &request.condition {
+            source.condition = Some(v1::BackupCondition {
+                damage: condition.damage.chars().take(ERROR_CHARS_MAX).collect(),
+                verified_ns: match condition.verified_ns {
+                    0 => source.verified_ns(),
+                    verified_ns => verified_ns,
+                },
+            });
+        }
         let progress = source.progress.unwrap_or_default();
         let interval_ns = i64::from(progress.interval_s) * SECOND_NS;
         source.next_run_ns = if source.error.is_empty() && source.pending == 0 {

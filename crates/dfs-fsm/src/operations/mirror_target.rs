@@ -16,14 +16,16 @@
 //! and applies the stream from that back to an older snapshot, which costs O(changes). The leader
 //! drives rewinds and unparking in bounded steps.
 
+use std::collections::BTreeSet;
+
 use dfs_proto::v1::{self, change_mirror_request::SetTarget, mirror_transfer::Goal};
 use dfs_types::{
-    ChunkRef, InodeId, SessionId, SnapshotId, credential::Role, name, subvolume::Usage,
+    ChunkRef, InodeId, SessionId, SnapshotId, credential::Role, name, retention, subvolume::Usage,
 };
 
 use super::{stream_writer::StreamWriter, subvolume_change};
 use crate::{
-    command::{ApplyResult, CommandReply},
+    command::{ApplyResult, CommandReply, RESCUE_VERSION},
     components::optional_snapshot,
     core_state::CoreState,
     error::{ApplyError, MirrorError},
@@ -44,6 +46,10 @@ const CURSOR_BYTES_MAX: usize = 2048;
 /// Maximum length of the name of a received snapshot, which leaves room for a suffix.
 const NAME_BYTES_MAX: usize = 200;
 
+/// The most by which the time of a received snapshot precedes its arrival. After a long outage, a hostile
+/// source could otherwise fill the empty periods of the retention, and so expire the history at once.
+const BACKDATING_MAX_NS: i64 = 60_000_000_000;
+
 /// Makes a subvolume a target, or changes its retention.
 pub(super) fn create(
     state: &mut CoreState,
@@ -53,11 +59,14 @@ pub(super) fn create(
 ) -> Result<(), ApplyError> {
     let root = subvolume.root;
     let refuse = |state: &CoreState, source| Err(mirror_error(state, root, source));
-    if !(1..=KEEP_MAX).contains(&settings.keep) {
+    let periodic = settings.periodic.unwrap_or_default();
+    let periods = periodic.hourly.max(periodic.daily).max(periodic.weekly);
+    if !(1..=KEEP_MAX).contains(&settings.keep) || periods > KEEP_MAX {
         return refuse(state, MirrorError::InvalidRetention { limit: KEEP_MAX });
     }
     if let Some(mut target) = state.mirrors_mut().take_target(root) {
         target.keep = settings.keep;
+        target.periodic = settings.periodic.or(target.periodic);
         state.mirrors_mut().put_target(root, target);
         return Ok(());
     }
@@ -88,6 +97,7 @@ pub(super) fn create(
             ..v1::MirrorProgress::default()
         }),
         keep: settings.keep,
+        periodic: settings.periodic,
         published,
         base: published,
         ..v1::MirrorTarget::default()
@@ -367,24 +377,38 @@ impl TargetUpdate<'_> {
             name = format!("{name}-{:x}", self.now_ns);
         }
         let taken_ns = snapshot.taken_ns.clamp(1, self.now_ns.max(1));
-        self.target.published = self.take_snapshot(&name, taken_ns, snapshot.token)?;
+        let mut created_ns = taken_ns;
+        if self.state.cluster().header().feature_version >= RESCUE_VERSION {
+            created_ns = taken_ns.max(self.now_ns.saturating_sub(BACKDATING_MAX_NS));
+        }
+        self.target.published = self.take_snapshot(&name, created_ns, snapshot.token)?;
         self.target.base = self.target.published;
         self.target.progress.get_or_insert_default().complete_ns = taken_ns;
         invalidate_view(self.state, self.subvolume.root)
     }
 
-    /// Deletes the oldest snapshots of mirrors, to make room for one more.
+    /// Deletes the snapshots of mirrors that are beyond the retention, to make room for one more.
+    ///
+    /// The source may be hostile, and chooses the number of its snapshots. The snapshot
+    /// that has arrived first therefore represents its period, so that no later one can take its place.
+    /// Times are close to the arrival, so the source cannot make periods pass any faster.
     fn expire_snapshots(&mut self) -> Result<(), ApplyError> {
         let held =
             subvolume_change::held_snapshots(self.state, self.subvolume.id, self.subvolume.root);
-        let snapshots = self.state.subvolumes().snapshots(self.subvolume.id).rev();
-        let expired: Vec<SnapshotId> = snapshots
+        let snapshots = self.state.subvolumes().snapshots(self.subvolume.id);
+        let (ids, times_ns): (Vec<SnapshotId>, Vec<i64>) = snapshots
             .filter(|snapshot| {
                 snapshot.origin != SnapshotOrigin::Local && !held.contains(&snapshot.id)
             })
-            .skip(self.target.keep as usize - 1)
-            .map(|snapshot| snapshot.id)
-            .collect();
+            .map(|snapshot| (snapshot.id, snapshot.created_ns))
+            .unzip();
+        let latest = self.target.keep - 1;
+        let mut kept = BTreeSet::new();
+        if self.state.cluster().header().feature_version >= RESCUE_VERSION {
+            kept = retention::representatives(&times_ns, latest, self.target.periodic_or_default());
+        }
+        let older = ids.into_iter().enumerate().rev().skip(latest as usize);
+        let expired = older.filter_map(|(position, id)| (!kept.contains(&position)).then_some(id));
         for id in expired {
             subvolume_change::delete_snapshot(self.state, self.now_ns, id)?;
         }

@@ -221,6 +221,7 @@ impl Site {
             keep: 2,
             divergent_name: format!("diverged-{token}"),
             divergent_token: token,
+            periodic: None,
         };
         self.change(Change::SetTarget(settings));
     }

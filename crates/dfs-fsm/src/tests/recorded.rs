@@ -847,7 +847,7 @@ fn script_mirror(fixture: &mut Fixture, session: SessionId) {
         destination: "host:/target".into(),
         interval_s: 60,
         rate_limit: 1000,
-        keep: 0,
+        ..SetSource::default()
     };
     change(fixture, source, Change::SetSource(settings));
     change(fixture, source, Change::SetPaused(true));
@@ -928,7 +928,7 @@ fn script_mirror(fixture: &mut Fixture, session: SessionId) {
     let request = Release {
         session: session.0,
         error: "failed".into(),
-        credentials: None,
+        ..Release::default()
     };
     change(fixture, source, Change::Release(request));
     change(fixture, source, Change::RemoveSource(Empty {}));

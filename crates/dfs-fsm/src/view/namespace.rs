@@ -545,14 +545,22 @@ impl<'a> NamespaceView<'a> {
     #[must_use]
     pub fn mirror_status(self, subvolume: &Subvolume, now_ns: i64) -> Option<v1::MirrorStatus> {
         let mirrors = self.core.mirrors();
+        let header = self.core.cluster().header();
         let mut status = v1::MirrorStatus {
             target: self.mirror_target(subvolume).cloned(),
             now_ns,
+            records_conditions: header.feature_version >= crate::command::RESCUE_VERSION,
+            is_safe_mode: header.safe_mode.is_some(),
             ..v1::MirrorStatus::default()
         };
         for (repository, source) in mirrors.sources(subvolume.root) {
             let source = v1::MirrorSource {
                 owner: mirror::owner_of(self.core, source).map_or(0, |session| session.0),
+                // No scheduled run starts in safe mode. A worker of release 0.2.0 would prune.
+                next_run_ns: match status.is_safe_mode {
+                    true => i64::MAX,
+                    false => source.next_run_ns,
+                },
                 ..source.clone()
             };
             match repository {

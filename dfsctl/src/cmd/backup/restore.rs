@@ -4,6 +4,7 @@
 //! promotion. Each step finds out whether it is done, so a repetition resumes.
 
 use std::{
+    cell::Cell,
     ffi::{OsStr, OsString},
     io,
     os::unix::ffi::OsStrExt as _,
@@ -80,16 +81,25 @@ pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<(), CliError>
         path: &only,
     };
     context.block_on(selection.check_exists())?;
+    let losses = Cell::new(0);
     let stats = match (&args.to, &args.to_local) {
-        (Some(to), _) if only.is_empty() => {
-            context.with_client(async |dfs| restore_whole(out, dfs, selection, to).await)?
-        }
+        (Some(to), _) if only.is_empty() => context
+            .with_client(async |dfs| restore_whole(out, dfs, selection, to, &losses).await)?,
         (Some(to), _) => {
-            context.with_client(async |dfs| restore_part(out, dfs, selection, to).await)?
+            context.with_client(async |dfs| restore_part(out, dfs, selection, to, &losses).await)?
         }
         (None, Some(to)) => context.block_on(Box::pin(restore_local(out, selection, to)))?,
         (None, None) => return Err(CliError::usage("give --to or --to-local")),
     };
+    if losses.get() > 0 {
+        let count = pluralize(losses.get(), "path");
+        return Err(CliError::damaged(format!(
+            "the restore is complete except for the {count} above"
+        ))
+        .hint(
+            "another backup may have them; see `dfsctl backup verify`, and use --id with --only",
+        ));
+    }
     let id = id_of(backup);
     let line = format!(
         "restored backup {id} of {} UTC: {}",
@@ -161,12 +171,13 @@ async fn restore_whole(
     dfs: &Connection,
     selection: BackupSelection<'_>,
     to: &OsStr,
+    losses: &Cell<u64>,
 ) -> Result<StreamStats, CliError> {
     let path = cluster_path(to)?;
     dfs.create_dir_all(to_path(&path))
         .await
         .context("cannot create", &path)?;
-    receive(out, dfs, selection, &path).await
+    receive(out, dfs, selection, &path, losses).await
 }
 
 /// Receives the part in a temporary subvolume beside `to`, and then moves it.
@@ -175,6 +186,7 @@ async fn restore_part(
     dfs: &Connection,
     selection: BackupSelection<'_>,
     to: &OsStr,
+    losses: &Cell<u64>,
 ) -> Result<StreamStats, CliError> {
     let path = cluster_path(to)?;
     let (parent_path, name) = parent_and_name(to)?;
@@ -207,7 +219,7 @@ async fn restore_part(
     let staging = attr.ino;
     let mut stats = StreamStats::default();
     if find(dfs, staging, PART_NAME.as_bytes()).await?.is_none() {
-        stats = receive(out, dfs, selection, &staging_path).await?;
+        stats = receive(out, dfs, selection, &staging_path, losses).await?;
     }
     failpoint::hit(Failpoint::RestoreStaged);
     if let (_, Some(info)) = subvolume::look_up(dfs, &staging_path).await? {
@@ -218,6 +230,10 @@ async fn restore_part(
             ..v1::ListSnapshotsRequest::default()
         };
         for snapshot in dfs.admin().list_snapshots(request).await? {
+            if snapshot.token != selection.id() && losses.get() == 0 {
+                losses.set(1);
+                print_stderr("./: the interrupted restore has omitted damaged files");
+            }
             dfs.admin().delete_snapshot(SnapshotId(snapshot.id)).await?;
         }
         dfs.admin().remove_subvolume(id).await?;
@@ -241,12 +257,14 @@ async fn find(dfs: &Connection, dir: InodeId, name: &[u8]) -> Result<Option<Inod
     }
 }
 
-/// Restores into the directory `path`, which must be empty or have an interrupted restore.
+/// Restores into the directory `path`, which must be empty or have an interrupted restore. Counts the
+/// paths that are not restored exactly in `losses`.
 async fn receive(
     out: Output,
     dfs: &Connection,
     selection: BackupSelection<'_>,
     path: &[u8],
+    losses: &Cell<u64>,
 ) -> Result<StreamStats, CliError> {
     let (root, info) = subvolume::look_up(dfs, path).await?;
     let refusal = |reason: &str| {
@@ -289,12 +307,16 @@ async fn receive(
         .await?;
     let spinner = out.spinner();
     let progress = |stats| spinner.set_message(format!("restored {}", describe(stats)));
-    let stats = restore::to_cluster(selection, dfs.client(), id, progress)
+    let on_loss = |path: &[u8], reason: &str| {
+        losses.set(losses.get() + 1);
+        spinner.suspend(|| print_stderr(format!("./{}: {reason}", escape(path))));
+    };
+    let stats = restore::to_cluster(selection, dfs.client(), id, progress, on_loss)
         .await
         .map_err(|error| {
             let error = CliError::from(error);
             let retry = match error.exit {
-                ExitStatus::Damaged => "--to-local skips the damaged files",
+                ExitStatus::Damaged => "`dfsctl backup verify` shows which backups are intact",
                 _ => "repeat the command to resume",
             };
             error.hint(format!(

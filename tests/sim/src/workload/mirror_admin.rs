@@ -172,7 +172,7 @@ impl MirrorAdministrator {
             destination: TARGET_NAME.to_owned(),
             interval_s: 1,
             rate_limit,
-            keep: 0,
+            ..SetSource::default()
         };
         admin
             .change_mirror(sides.source, "", Change::SetSource(settings))

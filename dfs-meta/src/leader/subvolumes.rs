@@ -119,9 +119,7 @@ impl SubvolumeManager {
                 .namespace()
                 .subvolumes()
                 .iter()
-                .filter(|subvolume| {
-                    subvolume.is_converting() && state.cluster().header().safe_mode.is_none()
-                })
+                .filter(|subvolume| subvolume.is_converting() && state.cluster().allows_rescue())
                 .map(|subvolume| subvolume.id)
                 .collect()
         });

@@ -28,7 +28,7 @@ pub enum SafeModeCommand {
     /// Show why the cluster is in safe mode, and what leaving it would delete
     #[command(after_help = examples!["dfsctl safe-mode status"])]
     Status,
-    /// Stop all changes to files and all deletions; reads continue
+    /// Stop all changes to files and all deletions, and pause the mirrors; reads continue
     #[command(after_help = examples!["dfsctl safe-mode enter --reason investigation"])]
     Enter {
         /// Reason to show in `dfsctl status`
@@ -60,7 +60,11 @@ pub(super) fn run(context: &Context, args: &SafeModeArgs) -> Result<(), CliError
         action: action.into(),
         reason: reason.to_owned(),
     })?;
-    context.out.print(&response, &lines(&response))
+    context.out.print(&response, &lines(&response))?;
+    if matches!(args.command, SafeModeCommand::Leave { .. }) {
+        (context.out).note("mirrors to other clusters stay paused until `dfsctl mirror resume`");
+    }
+    Ok(())
 }
 
 fn lines(response: &SafeModeResponse) -> Vec<String> {

@@ -385,6 +385,13 @@ impl ClusterState {
 
     // Safe mode
 
+    /// Whether snapshots and backups can be taken, which an earlier feature version refuses in safe mode.
+    #[must_use]
+    pub fn allows_rescue(&self) -> bool {
+        self.header.safe_mode.is_none()
+            || self.header.feature_version >= crate::command::RESCUE_VERSION
+    }
+
     pub(crate) fn enter_safe_mode(&mut self, safe_mode: SafeModeState) {
         let reason = safe_mode.reason.clone();
         self.record_event(safe_mode.since_ns, EventKind::SafeModeEntered { reason });

@@ -1,7 +1,11 @@
 //! Safe mode: files cannot be changed and nothing is deleted. Reads, sessions, repair and the
-//! administration of nodes and credentials continue.
+//! administration of nodes and credentials continue. So does rescue: snapshots, backups, and restores
+//! from the trash.
 
-use dfs_proto::v1::{self, SafeModeState, mutate_request::Op};
+use dfs_proto::v1::{
+    self, SafeModeState, change_mirror_request::Change as MirrorChange,
+    log_subvolume::Change as SubvolumeChange, mutate_request::Op,
+};
 
 use super::restore;
 use crate::{command::Command, core_state::CoreState, error::ApplyError, records::RestoreInfo};
@@ -14,6 +18,7 @@ pub(crate) fn enter(state: &mut CoreState, now_ns: i64, reason: &str) {
             reason: reason.to_owned(),
             timeline_conflict: false,
         });
+        pause_mirrors(state);
     }
 }
 
@@ -25,6 +30,21 @@ pub(crate) fn report_conflict(state: &mut CoreState, now_ns: i64, evidence: &str
             reason: evidence.to_owned(),
             timeline_conflict: true,
         });
+        pause_mirrors(state);
+    }
+}
+
+/// Otherwise the end of safe mode would send the mistake to the other site within seconds.
+fn pause_mirrors(state: &mut CoreState) {
+    if !state.cluster().allows_rescue() {
+        return;
+    }
+    let roots: Vec<_> = state.mirrors().roots().collect();
+    for root in roots {
+        if let Some(mut source) = state.mirrors().source(root, "").cloned() {
+            source.is_paused = true;
+            state.mirrors_mut().put_source(root, "", source);
+        }
     }
 }
 
@@ -62,6 +82,7 @@ fn has_conflict(state: &CoreState) -> bool {
 /// Rejects the commands that change files or delete data, if the cluster is in safe mode.
 pub(crate) fn check_command(state: &CoreState, command: &Command) -> Result<(), ApplyError> {
     match command {
+        _ if state.cluster().allows_rescue() && is_rescue(command) => Ok(()),
         Command::ReleaseInodes(_)
         | Command::Compact(_)
         | Command::SetErasurePolicy(_)
@@ -77,10 +98,39 @@ pub(crate) fn check_command(state: &CoreState, command: &Command) -> Result<(), 
     }
 }
 
+/// Whether `command` only serves to protect or compare data.
+fn is_rescue(command: &Command) -> bool {
+    match command {
+        Command::Subvolume(request) => matches!(
+            request.change,
+            Some(
+                SubvolumeChange::Create(_)
+                    | SubvolumeChange::Convert(_)
+                    | SubvolumeChange::CreateSnapshot(_)
+            )
+        ),
+        Command::Mirror(request) => match request.change {
+            Some(
+                MirrorChange::SetPaused(true) | MirrorChange::Claim(_) | MirrorChange::Release(_),
+            ) => true,
+            // A backup adds to its repository, whereas a mirror replaces what its target shows.
+            Some(
+                MirrorChange::SetSource(_)
+                | MirrorChange::TakeSnapshot(_)
+                | MirrorChange::Complete(_),
+            ) => !request.repository.is_empty(),
+            _ => false,
+        },
+        _ => false,
+    }
+}
+
 /// Rejects the operations that change files, if the cluster is in safe mode.
 pub(crate) fn check_operation(state: &CoreState, op: &Op) -> Result<(), ApplyError> {
     match op {
         Op::LeaseInodes(_) | Op::Seal(_) => Ok(()),
+        // After a conflict, the change would be lost with the return to the current metadata.
+        Op::Restore(_) if state.cluster().allows_rescue() && !has_conflict(state) => Ok(()),
         Op::Batch(batch) if batch.changes.is_empty() => Ok(()),
         _ => check_off(state),
     }

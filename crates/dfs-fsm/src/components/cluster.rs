@@ -356,7 +356,7 @@ impl ClusterState {
 
     /// Appends an event to the log.
     pub(crate) fn record_event(&mut self, now_ns: i64, kind: EventKind) {
-        self.events.push(now_ns, kind);
+        self.events.push(now_ns, kind, self.header.feature_version);
     }
 
     /// Appends the events that the leader has observed.

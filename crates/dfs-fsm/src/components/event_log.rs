@@ -3,10 +3,11 @@
 use std::{ops::Bound, sync::Arc};
 
 use dfs_proto::v1;
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use prost::Message;
 
 use crate::{
+    command::AUDIT_LIMITS_VERSION,
     kv::{TableId, TableSchema, TableValue, Tables},
     records::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind},
 };
@@ -14,19 +15,32 @@ use crate::{
 /// The events by sequence number.
 const EVENTS: TableSchema<u64, Arc<Event>> = TableSchema::new(TableId::Events);
 
+/// The events that share one set of limits.
+#[derive(Clone, Debug, Default)]
+struct EventClass {
+    seqs: OrdSet<u64>,
+    /// Their encoded size.
+    bytes: u64,
+}
+
 /// The newest events. Texts are clipped, so the newest event always fits and is never dropped.
+///
+/// Any client can cause events, for example by restoring from the trash. Audit events therefore have limits
+/// of their own, or a tenant could erase the record of what an administrator has done.
 #[derive(Clone, Debug, Default)]
 pub struct EventLog {
     events: OrdMap<u64, Arc<Event>>,
-    /// The encoded size of `events`.
-    bytes: u64,
+    audit: EventClass,
+    others: EventClass,
 }
 
 impl EventLog {
     pub(crate) fn load(tables: &Tables) -> Self {
-        let events = tables.load_map(EVENTS);
-        let bytes = events.values().map(|event| encoded_bytes(event)).sum();
-        Self { events, bytes }
+        let mut log = Self::default();
+        for (_, event) in tables.load_map(EVENTS) {
+            log.insert(event);
+        }
+        log
     }
 
     pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
@@ -40,10 +54,10 @@ impl EventLog {
             .map(|(_, event)| event.as_ref())
     }
 
-    /// Returns the sequence number of the oldest event, or 0 if there is none.
+    /// Returns the sequence number before which only audit events remain, or 0 if there is no other event.
     #[must_use]
     pub fn first_seq(&self) -> u64 {
-        self.events.get_min().map_or(0, |(seq, _)| *seq)
+        self.others.seqs.get_min().copied().unwrap_or(0)
     }
 
     /// Returns the sequence number of the newest event, or 0 if there is none.
@@ -52,7 +66,7 @@ impl EventLog {
         self.events.get_max().map_or(0, |(seq, _)| *seq)
     }
 
-    pub(crate) fn push(&mut self, now_ns: i64, mut kind: EventKind) {
+    pub(crate) fn push(&mut self, now_ns: i64, mut kind: EventKind, feature_version: u32) {
         kind.clip();
         let newest = self.events.get_max();
         let event = Event {
@@ -60,35 +74,58 @@ impl EventLog {
             at_ns: newest.map_or(now_ns, |(_, newest)| now_ns.max(newest.at_ns)),
             kind,
         };
-        self.bytes += encoded_bytes(&event);
-        self.events.insert(event.seq, Arc::new(event));
-        while self.is_over_limit() {
-            let seq = self.first_seq();
-            let oldest = self.events.remove(&seq).expect("a full log has events");
-            self.bytes -= encoded_bytes(&oldest);
+        self.insert(Arc::new(event));
+        while let Some(seq) = self.excess(feature_version) {
+            let oldest = self.events.remove(&seq).expect("a class lists only events");
+            let class = self.class_of(&oldest);
+            class.seqs.remove(&seq);
+            class.bytes -= encoded_bytes(&oldest);
         }
+    }
+
+    fn insert(&mut self, event: Arc<Event>) {
+        let class = self.class_of(&event);
+        class.seqs.insert(event.seq);
+        class.bytes += encoded_bytes(&event);
+        self.events.insert(event.seq, event);
+    }
+
+    fn class_of(&mut self, event: &Event) -> &mut EventClass {
+        match event.kind {
+            EventKind::Audit { .. } => &mut self.audit,
+            _ => &mut self.others,
+        }
+    }
+
+    /// Returns the next event to drop, if a limit is exceeded.
+    fn excess(&self, feature_version: u32) -> Option<u64> {
+        let is_over_limit = |count, bytes| count > EVENTS_MAX || bytes > EVENT_BYTES_MAX;
+        if feature_version < AUDIT_LIMITS_VERSION {
+            let (oldest, _) = self.events.get_min()?;
+            let bytes = self.audit.bytes + self.others.bytes;
+            return is_over_limit(self.events.len(), bytes).then_some(*oldest);
+        }
+        let mut classes = [&self.audit, &self.others].into_iter();
+        let full = classes.find(|class| is_over_limit(class.seqs.len(), class.bytes))?;
+        full.seqs.get_min().copied()
     }
 
     #[cfg(feature = "test-support")]
     pub(crate) fn violations(&self) -> Vec<String> {
         let mut violations = Vec::new();
         let events = self.events.values();
-        if !events.is_sorted_by(|a, b| a.seq + 1 == b.seq && a.at_ns <= b.at_ns) {
-            violations.push("event numbers have gaps, or event times decrease".to_owned());
+        if !events.is_sorted_by(|a, b| a.at_ns <= b.at_ns) {
+            violations.push("event times decrease".to_owned());
         }
         let bytes: u64 = self.after(0).map(encoded_bytes).sum();
-        if bytes != self.bytes || self.is_over_limit() {
+        let recorded_bytes = self.audit.bytes + self.others.bytes;
+        if bytes != recorded_bytes || self.excess(AUDIT_LIMITS_VERSION).is_some() {
             violations.push(format!(
-                "the event log has {} events of {bytes} bytes, and records {} bytes",
-                self.events.len(),
-                self.bytes
+                "the event log has {} events of {bytes} bytes, and records {recorded_bytes} bytes",
+                self.events.len()
             ));
         }
         violations
-    }
-
-    fn is_over_limit(&self) -> bool {
-        self.events.len() > EVENTS_MAX || self.bytes > EVENT_BYTES_MAX
     }
 }
 

@@ -1,7 +1,7 @@
 //! The cluster event log.
 //!
 //! The log is part of the replicated state and retains the newest [`EVENTS_MAX`] events, up to
-//! [`EVENT_BYTES_MAX`] bytes. Sequence numbers start at 1, have no gaps and are never reused.
+//! [`EVENT_BYTES_MAX`] bytes, and as many audit events. Sequence numbers start at 1 and are never reused.
 //! Timestamps are cluster time and never decrease. An event stores an [`EventKind`] with typed
 //! fields; its text is generated on display.
 //!

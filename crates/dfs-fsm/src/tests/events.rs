@@ -122,6 +122,30 @@ fn sequence_numbers_continue_after_eviction() {
 }
 
 #[test]
+fn only_audit_events_displace_audit_events() {
+    let mut fixture = Fixture::new();
+    fixture.must(Command::SetFeatureVersion(3));
+    let audit = |action: &str| EventKind::Audit {
+        caller: "admin".into(),
+        action: action.into(),
+    };
+    let restored = EventKind::TrashRestored {
+        name: "f".repeat(255),
+        bytes: 0,
+    };
+    let mut record = |kind: EventKind, count| {
+        fixture.must(Command::RecordEvents(vec![kind; count].iter().collect()));
+        fixture.state = reopened(&fixture.state);
+        let events = fixture.state.cluster().events().after(0);
+        events.map(|event| event.kind.clone()).collect::<Vec<_>>()
+    };
+    record(audit("first"), 1);
+    assert_eq!(record(restored.clone(), EVENTS_MAX + 1)[0], audit("first"));
+    let kept = record(audit("later"), EVENTS_MAX);
+    assert!(kept[0] == restored && !kept.contains(&audit("first")));
+}
+
+#[test]
 fn event_text_and_log_size_are_bounded() {
     let mut fixture = Fixture::new();
     let long = "\u{fc}".repeat(5000);

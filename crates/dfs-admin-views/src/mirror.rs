@@ -71,6 +71,8 @@ pub struct MirrorView {
     pub keep: Option<u32>,
     /// The numbers of hourly, daily and weekly ones that are retained in addition.
     pub periodic: Option<[u32; 3]>,
+    /// Of a source: why a scheduled transfer that is due does not run.
+    pub waits_for: Option<&'static str>,
     /// Of a backup: the files that cannot be restored.
     pub damage: Option<String>,
     /// Of a backup: when a scheduled run last read its share of the repository.
@@ -103,6 +105,7 @@ impl MirrorView {
                 error: None,
                 keep: None,
                 periodic: None,
+                waits_for: None,
                 damage: None,
                 verified_ns: None,
                 unverified: false,
@@ -132,6 +135,7 @@ impl MirrorView {
         let sources = status.sources().map(|(repository, source)| Self {
             keep: (source.keep != 0).then_some(source.keep),
             periodic: counts(source.periodic_or_default()).filter(|_| source.keep != 0),
+            waits_for: obstacle(status, source),
             damage: source.damage().map(str::to_owned),
             verified_ns: Some(source.verified_ns()).filter(|at_ns| *at_ns != 0),
             unverified: !repository.is_empty() && status.is_unverified(source),
@@ -167,6 +171,21 @@ impl MirrorView {
         let age = self.complete_ns.map(|at_ns| format_age(self.now_ns, at_ns));
         let warning = if self.overdue { " (overdue)" } else { "" };
         format!("{}{warning}", age.as_deref().unwrap_or("never"))
+    }
+}
+
+fn obstacle(status: &v1::MirrorStatus, source: &v1::MirrorSource) -> Option<&'static str> {
+    /// A worker looks for transfers every second.
+    const PICKUP_NS: i64 = 5_000_000_000;
+    if source.owner != 0 || source.progress?.interval_s == 0 {
+        None
+    } else if status.is_safe_mode {
+        Some("the end of safe mode")
+    } else if source.is_paused {
+        Some("`dfsctl mirror resume`")
+    } else {
+        (source.next_run_ns.saturating_add(PICKUP_NS) < status.now_ns)
+            .then_some("a worker; none is running, or it is busy with other transfers")
     }
 }
 

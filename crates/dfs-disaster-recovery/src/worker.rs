@@ -1,18 +1,28 @@
 //! Runs the mirrors and backups that are due.
 
-use std::{collections::BTreeSet, convert::Infallible};
+mod slots;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+};
 
 use bytes::Bytes;
 use dfs_admin_client::AdminClient;
 use dfs_client::Client;
 use dfs_types::InodeId;
-use futures::{StreamExt as _, stream::FuturesUnordered};
-use tokio::time::sleep;
+use futures::{
+    StreamExt as _,
+    future::{AbortHandle, AbortRegistration, Abortable, Aborted},
+    stream::FuturesUnordered,
+};
+use tokio::time::{Instant, sleep};
 
-use crate::{SyncMode, backup, mirror, source::POLL_INTERVAL};
-
-/// Maximum number of transfers that one worker runs at a time. Each takes up to about 200 MiB.
-const RUNS_MAX: usize = 4;
+use self::slots::{Admission, RunSlots};
+use crate::{
+    SyncMode, TransferError, backup, mirror,
+    source::{ClaimedSource, POLL_INTERVAL},
+};
 
 /// A mirror or a scheduled backup.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,19 +36,27 @@ struct ScheduledTransfer {
 /// from another when the session of that has ended. Failures are logged, and recorded in the cluster.
 pub async fn run_worker(client: &Client) -> Infallible {
     let admin = AdminClient::new(client);
-    let mut running = BTreeSet::new();
+    let mut slots = RunSlots::new();
+    let mut interrupts: BTreeMap<_, AbortHandle> = BTreeMap::new();
     let mut runs = FuturesUnordered::new();
     let mut poll = Box::pin(next_poll(&admin));
     loop {
         tokio::select! {
             Some(transfer) = runs.next() => {
-                running.remove(&transfer);
+                slots.end(&transfer);
+                interrupts.remove(&transfer);
             }
             due = &mut poll => {
                 poll = Box::pin(next_poll(&admin));
                 for (_, transfer, path) in due {
-                    if running.len() < RUNS_MAX && running.insert(transfer.clone()) {
-                        runs.push(run_once(client, transfer, path));
+                    match slots.admit(&transfer, Instant::now()) {
+                        Admission::Start => {
+                            let (handle, interrupt) = AbortHandle::new_pair();
+                            interrupts.insert(transfer.clone(), handle);
+                            runs.push(run_once(client, transfer, path, interrupt));
+                        }
+                        Admission::Interrupt(other) => interrupts[&other].abort(),
+                        Admission::Wait => {}
                     }
                 }
             }
@@ -73,21 +91,44 @@ async fn next_poll(admin: &AdminClient) -> BTreeSet<(i64, ScheduledTransfer, Byt
     due
 }
 
-async fn run_once(client: &Client, transfer: ScheduledTransfer, path: Bytes) -> ScheduledTransfer {
-    let (to, result) = match transfer.repository.as_str() {
-        "" => (
-            "the mirror",
-            mirror::sync(client, transfer.root, SyncMode::Scheduled, |_| {}).await,
-        ),
-        url => (url, backup::run_scheduled(client, transfer.root, url).await),
-    };
+async fn run_once(
+    client: &Client,
+    transfer: ScheduledTransfer,
+    path: Bytes,
+    interrupt: AbortRegistration,
+) -> ScheduledTransfer {
+    let url = transfer.repository.as_str();
+    let to = if url.is_empty() { "the mirror" } else { url };
     let path = path.escape_ascii();
+    let run = async {
+        match url {
+            "" => mirror::sync(client, transfer.root, SyncMode::Scheduled, |_| {}).await,
+            url => backup::run_scheduled(client, transfer.root, url).await,
+        }
+    };
+    let result = match Abortable::new(Box::pin(run), interrupt).await {
+        Ok(result) => result,
+        Err(Aborted) => {
+            tracing::info!(%path, to, "interrupted a long transfer for one that was waiting");
+            release(client, &transfer).await.map(|()| None)
+        }
+    };
     match result {
         Ok(Some(stats)) => {
             tracing::info!(%path, to, stats.names, stats.bytes, "finished a transfer")
         }
-        Ok(None) => tracing::debug!(%path, to, "another process is running the transfer"),
+        Ok(None) => {
+            tracing::debug!(%path, to, "the transfer is left to a later run or another process")
+        }
         Err(error) => tracing::warn!(%path, to, %error, "cannot finish a transfer"),
     }
     transfer
+}
+
+/// Ends the claim of an interrupted run, so that another worker can resume it as after a crash.
+async fn release(client: &Client, transfer: &ScheduledTransfer) -> Result<(), TransferError> {
+    match ClaimedSource::claim(client, transfer.root, &transfer.repository).await? {
+        Some(source) => source.release(Ok(()), None, None).await,
+        None => Ok(()),
+    }
 }

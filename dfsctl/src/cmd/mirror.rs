@@ -684,6 +684,7 @@ pub(super) fn status_lines(view: &MirrorView) -> Vec<String> {
         (side.as_str(), Some(view.path.to_string())),
         ("to", view.destination.as_deref().map(escape)),
         ("state", Some(view.state.to_string())),
+        ("waits for", view.waits_for.map(str::to_owned)),
         ("every", Some(describe_interval(view))),
         (
             "limit",

@@ -1,14 +1,15 @@
 //! Restores a backup, or a part of it, into a cluster or a local directory.
 
 mod local;
+mod progress;
 mod stream;
 
 use dfs_client::Client;
 use dfs_proto::v1;
 use dfs_types::SubvolumeId;
 
-pub use self::local::to_local;
 use self::stream::{BackupReader, DamagePolicy};
+pub use self::{local::to_local, progress::ProgressFile};
 use crate::{
     StreamStats, TransferError,
     repository::{self, CatalogWalk, DamagedBlobs, Repository, RepositoryError, RepositoryProblem},

@@ -99,7 +99,7 @@ pub enum BackupCommand {
     Prune(PruneArgs),
     /// Restore a backup or a part of it, into this cluster or a local directory
     ///
-    /// It never overwrites anything. Repeat an interrupted restore into a cluster to resume it.
+    /// It never overwrites anything. Repeat an interrupted restore to resume it.
     #[command(after_help = examples![
         "dfsctl backup restore s3://backups/data --key data.key --to /data",
         "dfsctl backup restore s3://backups/data --key data.key --only a/f --to-local f",

@@ -623,6 +623,43 @@ fn backup_skips_lost_data_and_stores_it_once_it_is_back() -> Result<()> {
 }
 
 #[test]
+fn interrupted_local_restore_resumes() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(Cluster::builder())?;
+    let data = site.data();
+    run(
+        &data,
+        "mkdir a m; echo small > m/f; ln m/f m/g; ln -s f m/link; setfacl -m d:u:7:r m",
+    )?;
+    files::write_noise(&data.join("a/first"), 1, 33 * MIB)?;
+    files::write_noise(&data.join("y"), 2, 35 * MIB)?;
+    run(&data, "ln a/first z")?;
+    repository.create(&site)?;
+
+    // SIGXFSZ ends the process in the middle of `y`, after it has recorded `a/first`.
+    let copy = repository.path("copy");
+    let line = format!("--to-local {}", copy.display());
+    let program = bins::path("dfsctl")?;
+    let limited = format!(
+        "! prlimit --core=0 --fsize={} {} {}",
+        34 * MIB,
+        program.display(),
+        repository.restore_line(&line)
+    );
+    run(repository.dir.path(), &limited)?;
+    ensure!(fs::metadata(copy.join("y"))?.len() == 34 * MIB);
+    repository.offline(4, "restore", &format!("{line} --only m"))?;
+
+    let resumed = repository.offline(0, "restore", &format!("{line} --json"))?;
+    let resumed: Value = serde_json::from_str(&resumed.stdout)?;
+    ensure!(resumed["bytes"] == 35 * MIB + 6, "{resumed}");
+    ensure_local_copy(&copy, &data)?;
+    ensure!(!repository.path("copy.dfs-restore").exists());
+    repository.offline(4, "restore", &line)?;
+    site.finish()
+}
+
+#[test]
 fn local_restore_inherits_no_acl() -> Result<()> {
     let repository = TestRepository::new()?;
     let site = start_with_data(Cluster::builder())?;

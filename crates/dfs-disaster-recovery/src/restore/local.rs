@@ -3,8 +3,12 @@
 //! A directory belongs to this process with mode 0700 until everything below it is complete, so no other
 //! user can redirect the restore. A file that cannot be restored exactly is removed and reported, and
 //! the restore continues with the next one.
+//!
+//! A [`ProgressFile`] beside the destination lets a repetition resume. That creates the files after the
+//! recorded step again. It visits all directories again, because some of them may be complete already.
 
 use std::{
+    cell::Cell,
     collections::HashMap,
     ffi::OsStr,
     fs::File,
@@ -23,13 +27,18 @@ use dfs_types::Timestamp;
 use futures::{TryStreamExt as _, stream};
 use rustix::fs::FileType;
 
-use super::{BackupSelection, READS_PARALLEL};
+use super::{BackupSelection, READS_PARALLEL, progress::ProgressFile};
 use crate::{
     StreamStats,
     repository::{CatalogWalk, DamagedBlobs, RepositoryError, WalkStep},
 };
 
-/// Restores the selection as `destination`, which must not exist. Owners are restored only by the
+/// The least and the most work between two records of the progress, in bytes. Each syncs the file system.
+const UNSAVED_WORK: (u64, u64) = (32 << 20, 4 << 30);
+/// The work of creating a name, in bytes.
+const NAME_WORK: u64 = 16 << 10;
+
+/// Restores the selection as the destination of `progress`. Owners are restored only by the
 /// superuser. `on_progress` receives cumulative statistics, and each path that was not restored
 /// exactly, with the reason.
 ///
@@ -37,12 +46,16 @@ use crate::{
 /// The store fails. The files up to that point remain.
 pub async fn to_local(
     selection: BackupSelection<'_>,
-    destination: &Path,
+    progress: &ProgressFile,
     on_progress: impl FnMut(StreamStats, Option<(&Path, io::Error)>),
 ) -> Result<StreamStats, RepositoryError> {
     let repository = selection.repository;
     let mut restore = LocalRestore {
-        destination,
+        destination: progress.destination(),
+        progress,
+        steps: 0,
+        saved_work: 0,
+        has_problems: false,
         top: None,
         current: None,
         stack: Vec::new(),
@@ -57,9 +70,20 @@ pub async fn to_local(
         let steps = stream::try_unfold(walk, async |mut walk| {
             Ok(walk.next().await?.map(|step| (step, walk)))
         });
-        let with_data = |step| async move {
+        let remaining = Cell::new(progress.finished_steps());
+        let with_origin = |step| {
+            // No loss preceded the recorded step, so new damage has changed the numbers of the steps.
+            if matches!(step, WalkStep::Lost { .. }) {
+                remaining.set(0);
+            }
+            match remaining.replace(remaining.get().saturating_sub(1)) {
+                0 => (step, StepOrigin::New),
+                _ => (step, StepOrigin::Finished),
+            }
+        };
+        let with_data = |(step, origin)| async move {
             let data = match step {
-                WalkStep::Extent(extent) => {
+                WalkStep::Extent(extent) if origin == StepOrigin::New => {
                     repository
                         .read_slice(extent.blob, extent.blob_offset, extent.length)
                         .await
@@ -68,18 +92,32 @@ pub async fn to_local(
             };
             match data {
                 Err(error) if !error.is_damage() => Err(error),
-                data => Ok((step, data.map_err(io::Error::other))),
+                data => Ok((step, origin, data.map_err(io::Error::other))),
             }
         };
-        let mut steps = Box::pin(steps.map_ok(with_data).try_buffered(READS_PARALLEL));
-        while let Some((step, data)) = steps.try_next().await? {
-            restore.apply(step, data);
+        let mut steps = Box::pin(
+            steps
+                .map_ok(with_origin)
+                .map_ok(with_data)
+                .try_buffered(READS_PARALLEL),
+        );
+        while let Some((step, origin, data)) = steps.try_next().await? {
+            restore.apply(step, origin, data);
         }
         Ok(())
     };
     let result = selection.hold(read).await;
-    let stats = restore.finish();
-    result.map(|()| stats)
+    restore.sync();
+    result?;
+    restore.check(b"", progress.remove());
+    Ok(restore.stats)
+}
+
+/// Whether an interrupted restore has made a step durable.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StepOrigin {
+    New,
+    Finished,
 }
 
 /// An inode that the walk has entered.
@@ -96,12 +134,21 @@ enum PathState {
     Directory,
     Symlink(LocalEntry),
     Node(LocalEntry),
+    /// An interrupted restore has completed it.
+    Finished,
     /// It does not exist, and that has been reported for it or for an ancestor.
     Failed,
 }
 
 struct LocalRestore<'a, P> {
     destination: &'a Path,
+    progress: &'a ProgressFile,
+    /// The number of steps that were applied.
+    steps: u64,
+    /// The work up to the last record of the progress.
+    saved_work: u64,
+    /// The progress is no longer recorded after a problem, so that a repetition reports it again.
+    has_problems: bool,
     /// The destination, once it has been created as a directory.
     top: Option<LocalDir>,
     /// The innermost directory of `stack`, if it is open. The others are opened again when needed.
@@ -114,14 +161,19 @@ struct LocalRestore<'a, P> {
 }
 
 impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
-    fn apply(&mut self, step: WalkStep, data: io::Result<Bytes>) {
+    fn apply(&mut self, step: WalkStep, origin: StepOrigin, data: io::Result<Bytes>) {
         let innermost = self.stack.last();
         let has_failed = innermost.is_some_and(|open| matches!(open.state, PathState::Failed));
         let parent_path = innermost.map_or(&[][..], |open| &open.path);
         match step {
             WalkStep::Enter { name, ino, inode } => {
                 let path = child_path(parent_path, &name);
-                let created = (!has_failed).then(|| self.create(&name, &inode));
+                let created = (!has_failed).then(|| match (origin, inode.kind()) {
+                    (StepOrigin::New, _) | (_, v1::FileKind::Directory) => {
+                        self.create(&name, &inode)
+                    }
+                    (StepOrigin::Finished, _) => Ok(PathState::Finished),
+                });
                 let state = created
                     .and_then(|result| self.check(&path, result))
                     .unwrap_or(PathState::Failed);
@@ -136,6 +188,7 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
                 let path = child_path(parent_path, &name);
                 self.check::<()>(&path, Err(io::Error::other(loss)));
             }
+            WalkStep::Link { .. } | WalkStep::Extent(_) if origin == StepOrigin::Finished => {}
             WalkStep::Link { name, ino, .. } => {
                 let path = child_path(parent_path, &name);
                 let result = self.link(&name, ino);
@@ -154,11 +207,28 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
                 }
             }
         }
+        self.steps += 1;
+        if origin == StepOrigin::New {
+            self.save_progress();
+        }
         (self.on_progress)(self.stats, None);
+    }
+
+    /// Records the progress if that is due. A file is never resumed in its middle.
+    fn save_progress(&mut self) {
+        let work = self.stats.bytes + self.stats.names * NAME_WORK;
+        let is_due = work - self.saved_work >= (work / 8).clamp(UNSAVED_WORK.0, UNSAVED_WORK.1);
+        let innermost = self.stack.last().map(|open| &open.state);
+        if is_due && !self.has_problems && matches!(innermost, Some(PathState::Directory)) {
+            self.saved_work = work;
+            let saved = self.progress.save(self.steps);
+            self.check(b"", saved);
+        }
     }
 
     /// Reports the error of `result` for the relative `path`.
     fn check<T>(&mut self, path: &[u8], result: io::Result<T>) -> Option<T> {
+        self.has_problems |= result.is_err();
         let report = |error| {
             let mut local = self.destination.to_owned();
             local.extend(Path::new(OsStr::from_bytes(path)));
@@ -181,6 +251,10 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
 
     fn create(&mut self, name: &[u8], inode: &v1::CatalogInode) -> io::Result<PathState> {
         let entry = self.entry(name)?;
+        let is_resumed = self.progress.is_resumed();
+        if is_resumed && inode.kind() != v1::FileKind::Directory {
+            entry.remove()?;
+        }
         // Only the destination can inherit ACLs. The directories in it get their own default ACLs after
         // their entries.
         let is_destination = self.stack.is_empty();
@@ -196,8 +270,12 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
                 return Ok(PathState::Writing(file, entry));
             }
             v1::FileKind::Directory => {
-                entry.create_directory()?;
-                let directory = entry.open_directory()?;
+                let directory = match entry.create_directory() {
+                    Err(error) if is_resumed && error.kind() == io::ErrorKind::AlreadyExists => {
+                        reopen_directory(&entry)?
+                    }
+                    created => created.and_then(|()| entry.open_directory())?,
+                };
                 disinherit(LocalInode::Directory(&directory))?;
                 self.top.get_or_insert_with(|| directory.clone());
                 self.current = Some(directory);
@@ -224,7 +302,11 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
             return Err(io::Error::other("its other name was not restored"));
         };
         let original = top.entry_below(first)?;
-        self.entry(name)?.create_hard_link(&original)
+        let entry = self.entry(name)?;
+        if self.progress.is_resumed() {
+            entry.remove()?;
+        }
+        entry.create_hard_link(&original)
     }
 
     /// Calls `write` for the file that is being written, if there is one. If that fails, removes the
@@ -261,7 +343,7 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
                     .map_or_else(|| top.open_below(&open.path), Ok)?;
                 LocalInode::Directory(&directory)
             }
-            PathState::Failed => return Ok(()),
+            PathState::Finished | PathState::Failed => return Ok(()),
         };
         let xattrs = stored.xattrs.iter();
         let atime = time(stored.atime);
@@ -281,16 +363,23 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
         atime.and(mtime).map(drop)
     }
 
-    /// Makes the files durable.
-    fn finish(mut self) -> StreamStats {
+    /// Makes the complete files durable.
+    fn sync(&mut self) {
         self.write(|_, _| Err(io::Error::other("the restore has ended before this file")));
-        let parent = self
-            .destination
-            .parent()
-            .filter(|parent| !parent.as_os_str().is_empty());
-        let synced = File::open(parent.unwrap_or(Path::new(".")))
-            .and_then(|parent| Ok(rustix::fs::syncfs(parent)?));
+        let synced = self.progress.sync_file_system();
         self.check(b"", synced);
-        self.stats
     }
+}
+
+/// Opens a directory of an interrupted restore, and makes it private again. It may have its final mode, which
+/// could deny new entries, and its default ACL, which they would inherit.
+fn reopen_directory(entry: &LocalEntry) -> io::Result<LocalDir> {
+    let directory = entry.open_directory()?;
+    let private = LocalAttributes {
+        mode: Some(0o700),
+        ..LocalAttributes::default()
+    };
+    private.apply(LocalInode::Directory(&directory))?;
+    LocalInode::Directory(&directory).remove_acls()?;
+    Ok(directory)
 }

@@ -23,7 +23,7 @@ use dfs_admin_views::{
 use dfs_client::RenameFlags;
 use dfs_disaster_recovery::{
     StreamStats,
-    restore::{self, BackupSelection, PART_NAME},
+    restore::{self, BackupSelection, PART_NAME, ProgressFile},
 };
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::v1::{
@@ -134,13 +134,13 @@ async fn restore_local(
     selection: BackupSelection<'_>,
     to: &Path,
 ) -> Result<StreamStats, CliError> {
-    if to.symlink_metadata().is_ok() {
-        return Err(CliError::already_exists(format!(
-            "cannot restore to {}: it exists",
-            to.display()
-        ))
-        .hint("give a new path"));
-    }
+    let state = ProgressFile::open(selection, to).map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => {
+            CliError::already_exists(format!("cannot restore to {}: it exists", to.display()))
+                .hint("give a new path, or the --id of the interrupted restore")
+        }
+        _ => CliError::local(format!("cannot restore to {}: {error}", to.display())),
+    })?;
     let spinner = out.spinner();
     let mut problems = 0;
     let progress = |stats, problem: Option<(&Path, io::Error)>| match problem {
@@ -152,7 +152,7 @@ async fn restore_local(
         }
         None => spinner.set_message(format!("restored {}", describe(stats))),
     };
-    let stats = restore::to_local(selection, to, progress).await?;
+    let stats = restore::to_local(selection, &state, progress).await?;
     spinner.finish_and_clear();
     if problems > 0 {
         let count = pluralize(problems, "problem");

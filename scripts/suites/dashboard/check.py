@@ -210,6 +210,8 @@ def main():
         directory.with_name("origin").mkdir()
         token = json.loads(dfsctl("mirror", "token", "/replica", "--json"))["token"]
         dfsctl("mirror", "create", "--quiet", "/origin", "--to", token)
+        repository = scratch / "repository"
+        dfsctl("backup", "create", "--quiet", "/origin", "--to", f"file://{repository}", "--key", f"{repository}.key")
         prometheus.wait_for_targets(len(targets))
         leader = json.loads(dfsctl("dev", "status", "--json"))["leader"]
         dfsctl("dev", "kill", "meta-2" if leader == "meta-1" else "meta-1")

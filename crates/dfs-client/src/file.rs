@@ -529,7 +529,8 @@ impl ClusterFile {
     }
 
     /// Like [`ClusterFile::write_at`], for data whose writer cannot be told of an error, such as the pages
-    /// of a mapping. If the quota has no room, the data is accepted nevertheless, and its commit fails.
+    /// of a mapping. The data is accepted also if there is no room for it. At a full quota, its commit
+    /// fails. On a full cluster, a [`CommitMode::Periodic`] commit waits for room, and any other fails.
     ///
     /// # Errors
     /// Same as [`ClusterFile::write_at`].

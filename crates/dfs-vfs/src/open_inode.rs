@@ -635,9 +635,7 @@ impl OpenInode {
             entry.set(self.handle_record(*handle, descriptor));
         }
         // The client still has the data if this mount has given up waiting for its commit.
-        if let Some(file) = self.file.get()
-            && error.errno() != libc::ENOSPC
-        {
+        if let Some(file) = self.file.get() {
             file.salvage_writes();
         }
         self.discard_locked(inner);

@@ -154,6 +154,66 @@ fn accepted_data_whose_space_is_taken_waits_for_room_in_the_trash() -> Result<()
 }
 
 #[test]
+fn mapped_pages_wait_for_room() -> Result<()> {
+    // More chunks than a file may have in flight.
+    const SIZE: usize = 10 * CHUNK;
+    let mut cluster = Cluster::builder()
+        .storage_flag("--capacity", "128MiB")
+        .meta_flag("--session-lease", "12s")
+        .faults()
+        .expect_log("space")
+        .start()?;
+    let mount = cluster.mount()?;
+    let reader = cluster.mount()?;
+    for name in ["unsynced", "synced"] {
+        File::create(mount.join(name))?.set_len(SIZE as u64)?;
+    }
+    File::create(mount.join("patient"))?.set_len(2 * CHUNK as u64)?;
+    fill(&mount, "filler", CHUNK)?;
+    let script = "
+import ctypes, errno, mmap, os, shutil, sys
+os.chdir(sys.argv[1])
+def store(name):
+    fd = os.open(name, os.O_RDWR)
+    pages = mmap.mmap(fd, 0)
+    pages[:] = b'x' * len(pages)
+    # Writes the pages back without a commit, as the kernel does after a while.
+    whole_file = ctypes.c_long(0)
+    assert ctypes.CDLL(None).sync_file_range(fd, whole_file, whole_file, 7) == 0
+    return pages
+try:
+    store('synced').flush()
+    sys.exit('msync has succeeded')
+except OSError as error:
+    assert error.errno == errno.ENOSPC, error
+if os.fork() == 0:
+    pages = store('unsynced')
+    os._exit(0)
+assert os.wait()[1] == 0
+patient = store('patient')
+shutil.rmtree('filler')
+patient.flush()";
+    let root = mount.path().display().to_string();
+    files::run("python3", &["-c", script, &root])?;
+    ensure!(fs::read(reader.join("patient"))? == vec![b'x'; 2 * CHUNK]);
+    // Waits until the data of the other two files is in the trash.
+    File::open(mount.path())?.sync_all()?;
+
+    let entries: serde_json::Value =
+        serde_json::from_str(&cluster.dfsctl_ok(&["trash", "list", "--json"])?)?;
+    for name in ["unsynced", "synced"] {
+        let paths = entries.as_array().into_iter().flatten();
+        let saved = paths
+            .filter_map(|entry| entry["path"].as_str())
+            .find(|path| path.starts_with(&format!("/{name}.uncommitted-")))
+            .with_context(|| format!("{name} is not in {entries}"))?;
+        cluster.dfsctl_ok(&["trash", "restore", saved, "--to", &format!("/{name}.saved")])?;
+        ensure!(fs::read(reader.join(format!("{name}.saved")))? == vec![b'x'; SIZE]);
+    }
+    cluster.finish([mount, reader])
+}
+
+#[test]
 fn metadata_node_recovers_from_full_disk() -> Result<()> {
     let mut cluster = Cluster::builder()
         .meta_flag("--snapshot-threshold", "100")

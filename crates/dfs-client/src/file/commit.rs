@@ -58,6 +58,7 @@ pub(crate) async fn commit_files(
         });
         if mode != CommitMode::Periodic {
             file.complete_append();
+            file.state().lock().stop_awaiting_grant();
         }
     }
     let commit = async {

@@ -24,7 +24,7 @@ use super::{
     layout_cache::LayoutCache,
     new_inode::PendingInode,
     salvage::SalvagedWrites,
-    transaction::{Cleanup, Transaction, UploadGroup},
+    transaction::{Cleanup, SpacePolicy, Transaction, UploadGroup},
 };
 use crate::{
     Error,
@@ -308,7 +308,7 @@ impl<F: Clone> FileLayers<F> {
         self.dirty.get_or_insert_with(|| {
             let transaction = Transaction::new(context, self.session.clone(), self.attr.ino);
             if self.log != LogState::Unlogged {
-                transaction.uploads().wait_for_space();
+                transaction.uploads().set_space_policy(SpacePolicy::Retry);
             }
             transaction
         })
@@ -363,9 +363,22 @@ impl<F: Clone> FileLayers<F> {
         self.attr.subvolume
     }
 
-    /// Returns whether no upload and no commit is in flight.
+    /// Returns whether the file has data that was accepted without a grant.
+    pub(super) fn lacks_grant(&self) -> bool {
+        self.transactions()
+            .any(|transaction| transaction.uploads().lacks_grant())
+    }
+
+    /// Makes the file fail if the grant for such data is refused once more.
+    pub(super) fn stop_awaiting_grant(&self) {
+        for transaction in self.transactions() {
+            transaction.uploads().stop_awaiting_grant();
+        }
+    }
+
+    /// Returns whether no upload and no commit is in flight, apart from those that wait for a grant.
     pub(super) fn is_settled(&self) -> bool {
-        self.committing.is_none() && self.uploads_in_flight() == 0
+        self.lacks_grant() || (self.committing.is_none() && self.uploads_in_flight() == 0)
     }
 
     /// Returns how many bytes of `range` are not known to hold data. A quota applies only within a
@@ -650,6 +663,7 @@ impl<F: Clone> FileLayers<F> {
             && pending.xattr_bytes() <= LOGGED_XATTR_BYTES_MAX
             && self.committing.is_none()
             && self.precondition.is_none()
+            && !self.lacks_grant()
             && self.fits_log(0);
         is_loggable.then(|| LoggableFile {
             attr: self.attr(),
@@ -669,7 +683,7 @@ impl<F: Clone> FileLayers<F> {
         self.log = LogState::Waiting { bytes };
         self.attr.nlink = 1;
         if let Some(dirty) = &self.dirty {
-            dirty.uploads().wait_for_space();
+            dirty.uploads().set_space_policy(SpacePolicy::Retry);
         }
         if let Some(pending) = &mut self.pending_inode {
             pending.log_name();

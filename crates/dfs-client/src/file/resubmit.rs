@@ -20,7 +20,7 @@ use super::{
     changes::SealedChunk,
     context::FileContext,
     state::OpenFileState,
-    transaction::{Cleanup, UploadGroup},
+    transaction::{Cleanup, SpacePolicy, UploadGroup},
 };
 use crate::{
     Error,
@@ -162,7 +162,7 @@ pub(super) async fn store_again(
 ) -> Result<Arc<UploadGroup>, Error> {
     let session = retry_forever(context, || context.meta().session()).await?;
     let uploads = UploadGroup::new(context, session, commit.ino);
-    uploads.wait_for_space();
+    uploads.set_space_policy(SpacePolicy::Retry);
     for (index, chunk) in (0..).zip(&mut commit.chunks) {
         let data = retry_forever(context, || read_chunk(context, chunk)).await?;
         let stored = uploads.upload(SealedChunk { index, data }, subvolume).await;

@@ -20,7 +20,7 @@ use super::{
     changes::{DirtyChunk, SealedChunk},
     context::FileContext,
     resubmit::{read_chunk, retry_forever},
-    transaction::{Cleanup, Transaction, UploadGroup},
+    transaction::{Cleanup, SpacePolicy, Transaction, UploadGroup},
 };
 use crate::{
     Error,
@@ -198,7 +198,7 @@ impl SalvagedWrites {
         loop {
             let session = retry_forever(context, || meta.session()).await?;
             let copies = UploadGroup::new(context, session.clone(), id);
-            copies.wait_for_space();
+            copies.set_space_policy(SpacePolicy::AwaitGrant);
             let mut commit = FileCommit::new(id);
             commit.create = Some(inode.clone());
             let mut groups = Vec::new();

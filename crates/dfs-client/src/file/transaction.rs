@@ -1,12 +1,6 @@
 //! Everything that one commit of a file will contain, and the uploads that belong to it.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_types::{
     Attr, ChunkRef, InodeId, SetAttr, SetTime, SubvolumeId, Timestamp, UploadId,
@@ -196,6 +190,22 @@ pub(super) enum Cleanup {
     Abandon,
 }
 
+/// Where the uploads of an [`UploadGroup`] get their space, and what they do if there is none.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SpacePolicy {
+    /// The space has been set aside. A node can fail or the session can expire nevertheless, and an
+    /// upload that then finds no space fails.
+    Granted,
+    /// Like `Granted`, but a lack of space is treated like an outage, because the file may already
+    /// count as closed.
+    Retry,
+    /// No space has been set aside. Each upload waits for a grant of its own, because it would
+    /// otherwise take the space that other clients have been granted.
+    AwaitGrant,
+    /// Like `AwaitGrant`, but an upload fails if its grant is refused, because a caller is waiting.
+    RequestGrant,
+}
+
 /// The chunks of one transaction, which share an upload id. They stay pinned as long as an upload or
 /// the commit holds a reference, even if the transaction has been discarded.
 pub(super) struct UploadGroup {
@@ -204,7 +214,7 @@ pub(super) struct UploadGroup {
     upload_id: UploadId,
     cancel: CancellationToken,
     cleanup: Mutex<Cleanup>,
-    waits_for_space: AtomicBool,
+    space_policy: Mutex<SpacePolicy>,
     _pin: PinGuard,
 }
 
@@ -221,7 +231,7 @@ impl UploadGroup {
             upload_id,
             cancel: CancellationToken::new(),
             cleanup: Mutex::new(Cleanup::None),
-            waits_for_space: AtomicBool::new(false),
+            space_policy: Mutex::new(SpacePolicy::Granted),
             _pin: context.meta().sessions().pin(Pin::Upload(upload_id)),
         })
     }
@@ -244,10 +254,28 @@ impl UploadGroup {
         *self.cleanup.lock() = cleanup;
     }
 
-    /// Makes the uploads treat a lack of space like an outage. A grant does not rule that out, because
-    /// a node can fail or the session can expire, and the file may already count as closed.
-    pub(super) fn wait_for_space(&self) {
-        self.waits_for_space.store(true, Ordering::Relaxed);
+    /// Replaces the policy [`SpacePolicy::Granted`]. Any other stays.
+    pub(super) fn set_space_policy(&self, policy: SpacePolicy) {
+        let mut current = self.space_policy.lock();
+        if *current == SpacePolicy::Granted {
+            *current = policy;
+        }
+    }
+
+    /// Makes uploads that wait for a grant fail at the next refusal.
+    pub(super) fn stop_awaiting_grant(&self) {
+        let mut current = self.space_policy.lock();
+        if *current == SpacePolicy::AwaitGrant {
+            *current = SpacePolicy::RequestGrant;
+        }
+    }
+
+    /// Returns whether some of the data was accepted without a grant.
+    pub(super) fn lacks_grant(&self) -> bool {
+        matches!(
+            *self.space_policy.lock(),
+            SpacePolicy::AwaitGrant | SpacePolicy::RequestGrant
+        )
     }
 
     /// Completes when the transaction has been dropped.
@@ -262,26 +290,39 @@ impl UploadGroup {
         subvolume: SubvolumeId,
     ) -> Option<Result<ChunkRef, Error>> {
         self.set_cleanup(Cleanup::Abandon);
-        let retry = Retry::Forever;
-        let index = chunk.index.into();
         let upload = async {
             loop {
-                let writer = self.context.writer();
-                let stored = writer.store(retry, subvolume, self.upload_id, index, &chunk.data);
-                match stored.await {
-                    Err(error)
-                        if error.is_lack_of_space()
-                            && self.waits_for_space.load(Ordering::Relaxed) =>
-                    {
-                        if !self.context.meta().wait_for_space(&error).await {
-                            return Err(error);
-                        }
-                    }
-                    result => return result,
+                let error = match self.try_upload(&chunk, subvolume).await {
+                    Ok(stored) => return Ok(stored),
+                    Err(error) => error,
+                };
+                let policy = *self.space_policy.lock();
+                // Only the request for a grant has a deadline.
+                let is_stalled = matches!(error, Error::Stalled { .. });
+                let waits = matches!(policy, SpacePolicy::Retry | SpacePolicy::AwaitGrant)
+                    && (error.is_lack_of_space() || is_stalled);
+                if !waits || !self.context.meta().wait_for_space(&error).await {
+                    return Err(error);
                 }
             }
         };
         self.cancel.run_until_cancelled(upload).await
+    }
+
+    async fn try_upload(
+        &self,
+        chunk: &SealedChunk,
+        subvolume: SubvolumeId,
+    ) -> Result<ChunkRef, Error> {
+        let writer = self.context.writer();
+        let mut charge = match self.lacks_grant() {
+            true => writer.charge(subvolume, &chunk.data).await?,
+            false => SpaceCharge::default(),
+        };
+        let index = chunk.index.into();
+        let retry = Retry::Forever;
+        let stored = writer.store(retry, subvolume, self.upload_id, index, &chunk.data);
+        stored.await.inspect(|_| charge.consume_all())
     }
 }
 

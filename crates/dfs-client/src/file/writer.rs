@@ -5,7 +5,8 @@
 //! client sees them before the commit.
 //!
 //! A change is accepted only once the space for its upload and its commit is set aside, because shells
-//! and many other programs ignore the error of close(2).
+//! and many other programs ignore the error of close(2). The pages of a mapping are the exception: the
+//! program has long since stored into them, so they are accepted in any case, and wait for room.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use super::{
     AppendEnd, ClusterFile, CommitMode,
     changes::SealedChunk,
     state::OpenFileState,
-    transaction::{ContentCharges, Transaction, UploadGroup},
+    transaction::{ContentCharges, SpacePolicy, Transaction, UploadGroup},
     write_lock::WriteGuard,
 };
 use crate::{
@@ -52,6 +53,12 @@ enum ContentStep {
     Edit,
 }
 
+impl ContentStep {
+    fn is_unattended(self) -> bool {
+        matches!(self, Self::Write(WritePosition::Unattended(_), _))
+    }
+}
+
 /// What a step had to wait for without the write lock.
 enum LockOutcome<'a> {
     Locked(WriteGuard<'a>),
@@ -65,11 +72,16 @@ struct StepCharges {
     charges: ContentCharges,
     /// Bytes that the step puts where the file has no data.
     added_bytes: u64,
-    /// Whether the step goes ahead although the quota has no room for it.
-    is_over_quota: bool,
+    /// The kinds of space without which the step goes ahead.
+    waived: Vec<SpaceKind>,
 }
 
 impl StepCharges {
+    /// Returns false if the step goes ahead although the cluster has no room for it.
+    fn has_storage(&self) -> bool {
+        !self.waived.contains(&SpaceKind::Storage)
+    }
+
     /// Takes what `step` needs from the grants. Returns the first pool that has too little, with the
     /// amount. The result is valid for as long as the caller holds the write lock.
     fn try_complete(
@@ -99,16 +111,20 @@ impl StepCharges {
         };
         self.added_bytes = added_bytes;
         let subvolume = layers.subvolume();
-        let quota_bytes = match self.is_over_quota {
-            true => 0,
-            false => layers.missing_quota(added_bytes),
-        };
+        let quota_bytes = layers.missing_quota(added_bytes);
+        // Otherwise, each page would wait for a refusal of its own.
+        if step.is_unattended() && layers.lacks_grant() && self.has_storage() {
+            self.waived.push(SpaceKind::Storage);
+        }
         drop(layers);
         let needs = [
             (SpaceKind::Bytes, quota_bytes, &mut self.charges.quota),
             (SpaceKind::Storage, storage_bytes, &mut self.charges.storage),
         ];
         for (kind, bytes, charge) in needs {
+            if self.waived.contains(&kind) {
+                continue;
+            }
             let pool = SpacePool { kind, subvolume };
             let missing = bytes.saturating_sub(charge.amount());
             match state.meta().sessions().space().try_charge(pool, missing) {
@@ -137,11 +153,10 @@ impl StepCharges {
         };
         let charged = charge_space(state.meta(), pool, amount, settled).await;
         let added = match (charged, step) {
-            // Refusing would drop the data unnoticed. A commit that fails at least saves it to the trash.
-            (Err(Error::SpaceRefused(_)), ContentStep::Write(WritePosition::Unattended(_), _))
-                if pool.kind == SpaceKind::Bytes =>
-            {
-                self.is_over_quota = true;
+            // Refusing would drop the data unnoticed. Its upload waits for room, and a commit that
+            // fails at least saves it to the trash.
+            (Err(Error::SpaceRefused(_)), _) if step.is_unattended() => {
+                self.waived.push(pool.kind);
                 return Ok(());
             }
             // A log is complete at any length, so it keeps its lines and can go on later.
@@ -163,6 +178,10 @@ impl StepCharges {
     /// Hands the charges to the `transaction` in which the step has been made.
     fn settle(&mut self, transaction: &mut Transaction<ClusterFile>) {
         transaction.add_charges(std::mem::take(&mut self.charges), self.added_bytes);
+        if !self.has_storage() {
+            let uploads = transaction.uploads();
+            uploads.set_space_policy(SpacePolicy::AwaitGrant);
+        }
     }
 }
 
@@ -276,7 +295,9 @@ impl<'a> ContentWriter<'a> {
                         return Ok(LockOutcome::NeedsSpace(pool, amount));
                     }
                     let reserve = |bytes| state.meta().log().reserve(bytes);
-                    if state.lock().admit_change(written_bytes, reserve) {
+                    // Data that waits for room would hold up the log, and with it every removal.
+                    let loggable_bytes = written_bytes.filter(|_| space.has_storage());
+                    if state.lock().admit_change(loggable_bytes, reserve) {
                         return Ok(LockOutcome::Locked(guard));
                     }
                     drop(guard);
@@ -342,7 +363,9 @@ impl<'a> ContentWriter<'a> {
         let has_capacity = self
             .state
             .wait_for(|layers| {
-                (layers.uploads_in_flight() <= uploads_max).then(|| layers.has_capacity_for(length))
+                // Uploads that wait for a grant use nothing but memory, which has its own limit.
+                let is_admitted = layers.uploads_in_flight() <= uploads_max || layers.lacks_grant();
+                is_admitted.then(|| layers.has_capacity_for(length))
             })
             .await?;
         if !has_capacity {

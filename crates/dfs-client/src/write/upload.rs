@@ -32,6 +32,7 @@ use crate::{
     error::is_permanent_upload_error,
     hash::{ChunkChecksums, HashPool},
     meta_client::{MetaClient, Retry},
+    session::SpaceCharge,
     storage_pool::{StorageNode, StoragePool},
 };
 
@@ -100,6 +101,21 @@ impl ChunkWriter {
         }
     }
 
+    /// Sets aside the space for storing `data` as one chunk.
+    ///
+    /// # Errors
+    /// [`Error::SpaceRefused`], or the deadline expired.
+    pub(crate) async fn charge(
+        &self,
+        subvolume: SubvolumeId,
+        data: &Bytes,
+    ) -> Result<SpaceCharge, Error> {
+        let kind = SpaceKind::Storage;
+        let pool = SpacePool { kind, subvolume };
+        let bytes = data.len() as u64 + CHUNK_OVERHEAD_BYTES;
+        charge_space(&self.meta, pool, bytes, async { Ok(()) }).await
+    }
+
     /// Like [`Self::store`] until the deadline, for data that has no space charge yet.
     ///
     /// # Errors
@@ -111,10 +127,7 @@ impl ChunkWriter {
         index: u64,
         data: &Bytes,
     ) -> Result<ChunkRef, Error> {
-        let kind = SpaceKind::Storage;
-        let pool = SpacePool { kind, subvolume };
-        let bytes = data.len() as u64 + CHUNK_OVERHEAD_BYTES;
-        let mut charge = charge_space(&self.meta, pool, bytes, async { Ok(()) }).await?;
+        let mut charge = self.charge(subvolume, data).await?;
         let stored = self.store(Retry::UntilDeadline, subvolume, upload_id, index, data);
         stored.await.inspect(|_| charge.consume_all())
     }

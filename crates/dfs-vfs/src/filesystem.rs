@@ -343,6 +343,7 @@ impl FileSystem {
             // it is repeated anyway. Any other call needs its only retry in case the move fails.
             && !self.positions.lock().is_elsewhere(attr.ino, parent)
         {
+            self.expect_retry(caller.pid, attr.ino);
             return Err(Error::Stale(attr.ino));
         }
         let mut retried_calls = self.retried_calls.lock();
@@ -518,13 +519,21 @@ impl FileSystem {
         }
     }
 
+    /// Records that the system call of `thread` has used up its one ESTALE. Its retry must get none for
+    /// another reason: not because the file is unlinked, nor because an earlier call of the thread has
+    /// found it under another name.
+    fn expect_retry(&self, thread: u32, ino: InodeId) {
+        self.retried_calls.lock().put(thread, ino);
+        self.rename_races.forget(thread);
+    }
+
     /// Like [`Self::check_reachable`], but never fails the retry of a system call.
     fn check_attempt(&self, attempt: Attempt, attr: &Attr) -> Result<(), Error> {
         let Attempt::First { thread } = attempt else {
             return Ok(());
         };
         self.check_reachable(attr).inspect_err(|_| {
-            self.retried_calls.lock().put(thread, attr.ino);
+            self.expect_retry(thread, attr.ino);
         })
     }
 
@@ -1189,7 +1198,7 @@ impl FileSystem {
         if file.attr().nlink == 0
             && let Attempt::First { thread } = attempt
         {
-            self.retried_calls.lock().put(thread, ino);
+            self.expect_retry(thread, ino);
             return Err(Error::Stale(ino));
         }
         if mode.modifies() {

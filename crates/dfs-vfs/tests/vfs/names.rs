@@ -172,6 +172,28 @@ async fn open_of_an_unlinked_file_is_stale_until_it_is_retried() {
 }
 
 #[tokio::test]
+async fn open_gets_one_estale_if_its_file_is_moved_and_then_removed() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::unnotified(&cluster).await;
+    let ino = a.put("f", "old").await;
+    b.stat("f").await.unwrap();
+    a.rename(
+        (ROOT, b"f"),
+        (ROOT, b"g"),
+        RenameFlags::default(),
+        ROOT_USER,
+    )
+    .await
+    .unwrap();
+    // To the mount, this looks like the second lookup of a rename.
+    assert_eq!(errno(b.stat("g").await), ESTALE);
+    b.stat("g").await.unwrap();
+    a.unlink(ROOT, b"g", ROOT_USER).await.unwrap();
+    b.open_inode(ino, O_RDONLY).await.unwrap();
+}
+
+#[tokio::test]
 async fn removed_open_directory_has_no_links() {
     let cluster = LocalCluster::start().await;
     let a = Mount::new(&cluster).await;

@@ -460,7 +460,8 @@ async fn discard_gives_up_a_stalled_commit() {
 
 #[tokio::test]
 async fn commit_stores_a_chunk_again_after_the_removal_of_its_nodes() {
-    let mut cluster = Cluster::start(1, 3).await;
+    // With a smaller quorum, the two nodes that are removed may be the only ones that have acknowledged.
+    let mut cluster = Cluster::with_flags(1, 3, &[("--write-quorum", "3")]).await;
     let dfs = cluster.connect().await;
     let file = create(&dfs, "f").await;
     let data = pattern(CHUNK + 1, 5);

@@ -80,8 +80,8 @@ pub use command::{
 };
 pub use components::{
     BackupHolds, ChunkSummary, ChunkTotals, ClusterCounters, ClusterState, EventLog,
-    FinishedBackup, NodeTable, PendingDeleteStats, SecurityState, SessionRecord, SessionRegistry,
-    SubvolumeTable,
+    FinishedBackup, JOIN_ACTION, NodeTable, PendingDeleteStats, SecurityState, SessionRecord,
+    SessionRegistry, SubvolumeTable,
 };
 pub use error::{
     ApplyError, InvalidChunk, InvalidEdit, InvalidStripe, MirrorError, RefcountUnderflow,

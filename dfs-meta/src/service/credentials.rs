@@ -76,7 +76,11 @@ async fn join(
             Some(address) => format!("{credential} from {address}"),
             None => credential.to_string(),
         };
-        let action = format!("joined with token {}", token_id(&token.secret_sha256));
+        let action = format!(
+            "{} {}",
+            dfs_fsm::JOIN_ACTION,
+            token_id(&token.secret_sha256)
+        );
         audit_trail::record(service, caller, action).await;
     }
     Ok(v1::JoinResponse {

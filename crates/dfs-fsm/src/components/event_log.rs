@@ -15,6 +15,9 @@ use crate::{
 /// The events by sequence number.
 const EVENTS: TableSchema<u64, Arc<Event>> = TableSchema::new(TableId::Events);
 
+/// The beginning of the action in the audit event of a join.
+pub const JOIN_ACTION: &str = "joined with token";
+
 /// The events that share one set of limits.
 #[derive(Clone, Debug, Default)]
 struct EventClass {
@@ -26,11 +29,13 @@ struct EventClass {
 /// The newest events. Texts are clipped, so the newest event always fits and is never dropped.
 ///
 /// Any client can cause events, for example by restoring from the trash. Audit events therefore have limits
-/// of their own, or a tenant could erase the record of what an administrator has done.
+/// of their own, or a tenant could erase the record of what an administrator has done. So do the joins,
+/// which the holder of a token can repeat at will.
 #[derive(Clone, Debug, Default)]
 pub struct EventLog {
     events: OrdMap<u64, Arc<Event>>,
     audit: EventClass,
+    joins: EventClass,
     others: EventClass,
 }
 
@@ -91,7 +96,8 @@ impl EventLog {
     }
 
     fn class_of(&mut self, event: &Event) -> &mut EventClass {
-        match event.kind {
+        match &event.kind {
+            EventKind::Audit { action, .. } if action.starts_with(JOIN_ACTION) => &mut self.joins,
             EventKind::Audit { .. } => &mut self.audit,
             _ => &mut self.others,
         }
@@ -102,10 +108,10 @@ impl EventLog {
         let is_over_limit = |count, bytes| count > EVENTS_MAX || bytes > EVENT_BYTES_MAX;
         if feature_version < AUDIT_LIMITS_VERSION {
             let (oldest, _) = self.events.get_min()?;
-            let bytes = self.audit.bytes + self.others.bytes;
+            let bytes = self.audit.bytes + self.joins.bytes + self.others.bytes;
             return is_over_limit(self.events.len(), bytes).then_some(*oldest);
         }
-        let mut classes = [&self.audit, &self.others].into_iter();
+        let mut classes = [&self.audit, &self.joins, &self.others].into_iter();
         let full = classes.find(|class| is_over_limit(class.seqs.len(), class.bytes))?;
         full.seqs.get_min().copied()
     }
@@ -118,7 +124,7 @@ impl EventLog {
             violations.push("event times decrease".to_owned());
         }
         let bytes: u64 = self.after(0).map(encoded_bytes).sum();
-        let recorded_bytes = self.audit.bytes + self.others.bytes;
+        let recorded_bytes = self.audit.bytes + self.joins.bytes + self.others.bytes;
         if bytes != recorded_bytes || self.excess(AUDIT_LIMITS_VERSION).is_some() {
             violations.push(format!(
                 "the event log has {} events of {bytes} bytes, and records {recorded_bytes} bytes",

@@ -141,6 +141,8 @@ fn only_audit_events_displace_audit_events() {
     };
     record(audit("first"), 1);
     assert_eq!(record(restored.clone(), EVENTS_MAX + 1)[0], audit("first"));
+    let joined = audit(crate::JOIN_ACTION);
+    assert_eq!(record(joined, EVENTS_MAX + 1)[0], audit("first"));
     let kept = record(audit("later"), EVENTS_MAX);
     assert!(kept[0] == restored && !kept.contains(&audit("first")));
 }

@@ -143,6 +143,7 @@ pub static RPC_TABLE: &[RpcMethod] = rpc_table! {
         PutChunk: CHUNK_USERS, "store the chunk", Unmetered;
         GetChunk: CHUNK_READERS, "read the chunk";
         DecodeChunk: CHUNK_USERS, "decode the chunk from its stripe";
+        SalvageBlocks: STORAGE_NODES, "read the intact blocks of the chunk";
         OpenChunk: FILE_USERS, "open the chunk for short-circuit reads";
         DeleteChunk: ADMINS, "delete the replica";
         VerifyChunk: Roles(&[Admin, Storage]), "verify the replica";

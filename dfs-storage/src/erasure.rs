@@ -71,12 +71,31 @@ impl StripeCode {
         })
     }
 
+    /// Like [`Self::decode_verified`], for any member. Parity is only computed whole, and is then checked
+    /// against its SHA-256.
+    pub(crate) fn decode(
+        self,
+        sources: &[(usize, Vec<u8>)],
+        wanted: usize,
+        length: usize,
+    ) -> Result<Vec<u8>, CodecError> {
+        if wanted < self.data_count {
+            return self.decode_verified(sources, wanted, length);
+        }
+        let indexes: Vec<usize> = sources.iter().map(|(index, _)| *index).collect();
+        let mut combiner = self.combine(&indexes, &[wanted], length)?;
+        for (position, (_, data)) in sources.iter().enumerate() {
+            combiner.add(position, data)?;
+        }
+        Ok(combiner.finish().swap_remove(0))
+    }
+
     /// Returns `length` bytes of the data chunk `wanted`, from the same range of the K members in
     /// `sources`. A source that ends earlier counts as padded with zeros.
     ///
     /// No checksum of a range survives the loss of its chunk. So the result is encoded again, and
     /// must reproduce every parity chunk among the sources, which only the original data does.
-    pub(crate) fn decode_verified(
+    fn decode_verified(
         self,
         sources: &[(usize, Vec<u8>)],
         wanted: usize,

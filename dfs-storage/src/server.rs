@@ -259,8 +259,8 @@ impl StorageServer {
             retention: config.quarantine_retention.0,
             bytes: config.quarantine_size.0,
         };
-        quarantine::start(&node, &meta, limits);
         let writes = Arc::new(WritePath::new(node.clone()));
+        quarantine::start(&writes, &meta, limits);
         uncommitted::start(&writes, &meta);
         let timeline = TimelineWitness::start(&node, saved_position);
         let heartbeat = HeartbeatTask::new(

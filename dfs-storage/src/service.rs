@@ -17,6 +17,7 @@ pub(crate) mod replica;
 pub(crate) mod replica_reader;
 pub mod replicate;
 pub(crate) mod replicate_batch;
+mod salvage;
 pub(crate) mod short_circuit;
 pub(crate) mod uncommitted;
 mod validate;
@@ -67,6 +68,7 @@ impl StorageServices {
         let call = request.into_inner();
         let reply = match call.method().name {
             "DecodeChunk" => call.unary(|request| self.decoder.handle(requester, request)),
+            "SalvageBlocks" => call.unary(|request| salvage::salvage_blocks(node, request)),
             "OpenChunk" => {
                 call.unary(|request| control::open_chunk(node, descriptors, requester, request))
             }

@@ -314,6 +314,14 @@ pub(super) async fn handle_get_chunk_locations(
                         member.capability = capabilities.issue_read(member.id);
                     }
                 }
+                // Any node may have quarantined such a member.
+                if stripe
+                    .members
+                    .iter()
+                    .any(|member| member.replicas.is_empty())
+                {
+                    nodes.extend(state.cluster().nodes().iter().map(|node| node.id));
+                }
                 response.stripes.push((&stripe).into());
             }
         }

@@ -267,6 +267,17 @@ impl VolumeEngine {
         self.quarantine.list()
     }
 
+    /// Opens the quarantined chunk files of `id` whose footers are intact.
+    ///
+    /// # Errors
+    /// The quarantine cannot be listed.
+    pub fn open_quarantined(&self, id: ChunkId) -> Result<Vec<StoredChunk>, EngineError> {
+        let replicas = self.quarantine.list()?.into_iter();
+        let files = replicas.filter(|replica| replica.id == id && replica.record().is_none());
+        let opened = files.filter_map(|file| StoredChunk::open_file(file.path(), id).ok());
+        Ok(opened.collect())
+    }
+
     /// Deletes a quarantined replica.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! `DecodeChunk`: computes a range of a data chunk from the other members of its stripe.
+//! `DecodeChunk`: computes a range of a chunk from the other members of its stripe.
 //!
 //! The other members may belong to files that the caller cannot read. That is why a storage node
 //! decodes, and why neither the response nor an error tells anything about them.
@@ -23,7 +23,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::{access::Requester, replica_reader::ReplicaReader, validate};
+use super::{access::Requester, replica_reader::ReplicaReader, salvage, validate};
 use crate::{budget::WAIT_LIMIT, erasure::StripeCode, node::StorageNode};
 
 /// Number of chunks whose stripes are cached: a few MB.
@@ -89,6 +89,28 @@ impl ChunkDecoder {
         self.decode(&located, range).await
     }
 
+    /// Returns the member `id` of a stripe, verified against its SHA-256. The caller accounts for the memory
+    /// of the result.
+    ///
+    /// # Errors
+    /// `NotFound` if the chunk is in no stripe, or as `DecodeChunk`.
+    pub(crate) async fn decode_whole(&self, id: ChunkId) -> Result<Vec<u8>, RpcError> {
+        let located = self.locate(id).await?;
+        let chunk = &located.stripe.members[located.index];
+        let mut data = Vec::with_capacity(chunk.length as usize);
+        for start in (0..chunk.length).step_by(DECODE_BYTES_MAX) {
+            let end = chunk.length.min(start + DECODE_BYTES_MAX as u32);
+            data.extend_from_slice(&self.decode(&located, start..end).await?.data);
+        }
+        let hash = move || (checksum::sha256(&data), data);
+        let (sha256, data) = self.node.pool().run(hash).await?;
+        if sha256 != chunk.sha256 {
+            let message = format!("chunk {id} was decoded with the wrong SHA-256");
+            return Err(RpcError::new(ErrorCode::Internal, message));
+        }
+        Ok(data)
+    }
+
     async fn locate(&self, id: ChunkId) -> Result<LocatedStripe, RpcError> {
         let request = v1::GetChunkLocationsRequest {
             chunk_ids: vec![id_bytes(id.as_bytes())],
@@ -98,7 +120,7 @@ impl ChunkDecoder {
         let stripe = response.stripes.pop().map(Stripe::try_from).transpose()?;
         let located = stripe.and_then(|stripe| {
             Some(LocatedStripe {
-                index: stripe.data().iter().position(|chunk| chunk.id == id)?,
+                index: stripe.index_of(id)?,
                 stripe,
                 reader: ReplicaReader::new(&self.node, &self.meta, response.nodes),
                 located_at: Instant::now(),
@@ -126,14 +148,21 @@ impl ChunkDecoder {
         let _memory = (budget.acquire_within(bytes as u64, WAIT_LIMIT).await).map_err(|_| {
             RpcError::new(ErrorCode::Overloaded, "cannot allocate memory for the read")
         })?;
-        let sources = self.read_sources(located, &range).await?;
-        let code = StripeCode::of(stripe);
         let index = *index;
-        let decode = move || {
-            let data = code.decode_verified(&sources, index, length)?;
-            Ok::<_, RpcError>((checksum::block_crcs(&data), data))
+        let data = match self.read_sources(located, &range).await {
+            Ok(sources) => {
+                let code = StripeCode::of(stripe);
+                let decode = move || code.decode(&sources, index, length);
+                self.node.pool().run(decode).await??
+            }
+            Err(error) => {
+                let wanted = (index, range.clone());
+                let recovered = salvage::recover(&self.node, &located.reader, stripe, wanted);
+                Box::pin(recovered).await?.ok_or(error)?
+            }
         };
-        let (block_crc32c, data) = self.node.pool().run(decode).await??;
+        let checksums = move || (checksum::block_crcs(&data), data);
+        let (block_crc32c, data) = self.node.pool().run(checksums).await?;
         self.node.stats().record_decoded(length as u64);
         Ok(v1::DecodeChunkResponse {
             header: Some(v1::GetChunkHeader {

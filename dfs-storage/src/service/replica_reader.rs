@@ -55,6 +55,11 @@ impl ReplicaReader {
         })
     }
 
+    /// Returns the nodes.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.nodes.keys().copied()
+    }
+
     /// Returns whether the leader was receiving heartbeats from `node`.
     pub(crate) fn is_responsive(&self, node: NodeId) -> bool {
         use v1::NodeState::{Alive, Draining, Maintenance};

@@ -8,7 +8,8 @@
 //! A corrupt replica may be the best data left: three replicas that are corrupt in different places
 //! can be merged by hand. A quarantined replica is therefore deleted only if the chunk is
 //! unreferenced or another node has just verified an intact replica. Otherwise it is kept
-//! regardless of the limits.
+//! regardless of the limits. The members of a stripe are merged automatically, once too few are intact for
+//! the leader to rebuild them.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -24,17 +25,21 @@ use dfs_proto::{
 };
 use dfs_rpc::leader::LeaderClient;
 use dfs_rpc::with_timeout;
-use dfs_types::{ChunkId, node::NodeState};
+use dfs_types::{ChunkId, checksum, erasure::Stripe, node::NodeState};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    engine::{QuarantinedFile, VolumeEngine},
+    engine::{ChunkInfo, QuarantinedFile, SpaceClass, VolumeEngine},
     node::StorageNode,
+    service::{decode::ChunkDecoder, replica, write_path::WritePath},
     volume::Volume,
 };
 
 /// Interval between maintenance rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(600);
+/// Delay of the round after a replica is quarantined. Until the leader has the report, it lists the replica
+/// as live.
+const REPORT_DELAY: Duration = Duration::from_secs(3);
 /// Maximum number of replicas purged per round. Each requires a full read of another replica.
 const PURGE_BATCH_MAX: usize = 128;
 /// Maximum number of chunks per location request.
@@ -58,21 +63,22 @@ pub(crate) struct QuarantineLimits {
 }
 
 /// Spawns the maintenance task, which runs until the node stops.
-pub(crate) fn start(node: &Arc<StorageNode>, meta: &Arc<LeaderClient>, limits: QuarantineLimits) {
-    node.tasks().spawn_job(
+pub(crate) fn start(writes: &Arc<WritePath>, meta: &Arc<LeaderClient>, limits: QuarantineLimits) {
+    writes.node().tasks().spawn_job(
         tracing::error_span!("quarantine"),
-        run(node.clone(), meta.clone(), limits),
+        run(writes.clone(), meta.clone(), limits),
     );
 }
 
-async fn run(node: Arc<StorageNode>, meta: Arc<LeaderClient>, limits: QuarantineLimits) {
+async fn run(writes: Arc<WritePath>, meta: Arc<LeaderClient>, limits: QuarantineLimits) {
+    let node = writes.node().clone();
     // Chunks that had no intact replica at the last check. Later rounds skip these chunks, which
     // could otherwise fill every purge batch.
     let mut retained = HashSet::new();
     let mut failed_reads = HashMap::new();
     loop {
         for volume in node.volumes().iter().filter(|volume| volume.is_writable()) {
-            if let Err(error) = restore(&node, &meta, volume, &mut failed_reads).await {
+            if let Err(error) = restore(&writes, &meta, volume, &mut failed_reads).await {
                 tracing::info!(disk = %volume.path().display(), %error, "cannot check the quarantine for restorable replicas");
             }
             if let Err(error) = purge(&node, &meta, volume, limits, &mut retained).await {
@@ -81,7 +87,7 @@ async fn run(node: Arc<StorageNode>, meta: Arc<LeaderClient>, limits: Quarantine
         }
         tokio::select! {
             () = sleep(ROUND_INTERVAL) => {}
-            () = node.wait_for_quarantined_replica() => {}
+            () = node.wait_for_quarantined_replica() => sleep(REPORT_DELAY).await,
         }
     }
 }
@@ -90,15 +96,23 @@ async fn run(node: Arc<StorageNode>, meta: Arc<LeaderClient>, limits: Quarantine
 /// replicas. If the node crashes before reporting a restored replica, the next full chunk report
 /// includes it. `failed_reads` holds the time and duration of the last failed read of each chunk.
 async fn restore(
-    node: &StorageNode,
-    meta: &LeaderClient,
+    writes: &WritePath,
+    meta: &Arc<LeaderClient>,
     volume: &Arc<Volume>,
     failed_reads: &mut HashMap<ChunkId, (Instant, Duration)>,
 ) -> Result<(), RpcError> {
+    let node = writes.node();
     let mut candidates = Vec::new();
+    let mut broken_stripes = Vec::new();
     let quarantined = node.with_engine(volume, VolumeEngine::quarantined).await?;
     for replicas in quarantined.chunks(LOCATE_BATCH_MAX) {
         let located = locate(meta, replicas.iter().map(|replica| replica.id)).await?;
+        for stripe in &located.stripes {
+            let is_live = |member: &&v1::ChunkRef| located.live_replicas(member).next().is_some();
+            let live = stripe.members.iter().filter(is_live).count();
+            let stripe = Stripe::try_from(stripe.clone())?;
+            broken_stripes.extend((live < stripe.data_count()).then_some(stripe));
+        }
         let lost = located
             .chunks
             .iter()
@@ -134,6 +148,14 @@ async fn restore(
             let duration = started.elapsed();
             failed_reads.insert(id, (Instant::now(), duration));
             failed_read_time += duration;
+            if let Some(stripe) = broken_stripes.iter().find(|s| s.index_of(id).is_some()) {
+                match reassemble(writes, meta, stripe, id).await {
+                    Ok(()) => tracing::info!(chunk = %id, "reassembled a member of a stripe"),
+                    Err(error) => {
+                        tracing::info!(chunk = %id, %error, "cannot reassemble a member of a stripe")
+                    }
+                }
+            }
             continue;
         };
         failpoint::hit(Failpoint::ReplicaReinstated);
@@ -143,6 +165,33 @@ async fn restore(
         node.changes().wake();
     }
     Ok(())
+}
+
+/// Decodes the member `id` from the intact blocks of its stripe, and stores it.
+async fn reassemble(
+    writes: &WritePath,
+    meta: &Arc<LeaderClient>,
+    stripe: &Stripe,
+    id: ChunkId,
+) -> Result<(), RpcError> {
+    let node = writes.node();
+    let budget = node.budgets().jobs();
+    let _memory = budget.acquire(stripe.member_length().into()).await;
+    let decoder = ChunkDecoder::new(Arc::clone(node), Arc::clone(meta));
+    let data = decoder.decode_whole(id).await?;
+    let upload_id = stripe.id.upload_id();
+    let describe = move || {
+        let info = ChunkInfo {
+            id,
+            upload_id,
+            length: data.len() as u32,
+            sha256: checksum::sha256(&data),
+            block_crcs: checksum::block_crcs(&data),
+        };
+        (info, data)
+    };
+    let (info, data) = node.pool().run(describe).await?;
+    replica::store_local(writes, info, SpaceClass::Reclaiming, data.into()).await
 }
 
 async fn purge(
@@ -219,6 +268,7 @@ fn select_over_limit(
 /// Replica locations of some chunks. Unreferenced chunks are omitted.
 struct ChunkLocations {
     chunks: Vec<v1::ChunkRef>,
+    stripes: Vec<v1::Stripe>,
     /// The live nodes, by id.
     live: HashMap<u32, NodeAddress>,
 }
@@ -247,6 +297,7 @@ async fn locate(
 
     Ok(ChunkLocations {
         chunks: response.chunks,
+        stripes: response.stripes,
         live: nodes
             .into_iter()
             .filter(|node| matches!(node.state, NodeState::Alive | NodeState::Draining))

@@ -1,0 +1,219 @@
+//! Recovers a member of a stripe block by block, once too many members are damaged to use any K of them
+//! whole.
+//!
+//! The blocks at one offset of all members form a *column*, and each column is a code word by itself. A
+//! block is therefore lost only if more than M blocks of its column are. A damaged member has usually been
+//! quarantined, and the metadata no longer says where, so all nodes are asked for it.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use dfs_proto::v1::storage_service_client::StorageServiceClient;
+use dfs_proto::{DECODE_BYTES_MAX, convert::id_bytes, status::RpcError, v1};
+use dfs_rpc::with_timeout;
+use dfs_types::{
+    ChunkId, ChunkRef, ErrorCode, NodeId,
+    checksum::{self, BLOCK_BYTES, Sha256},
+    erasure::Stripe,
+};
+use futures::{StreamExt as _, stream};
+
+use super::{replica_reader::ReplicaReader, validate};
+use crate::{
+    budget::WAIT_LIMIT,
+    engine::{ChunkInfo, EngineError},
+    erasure::{CodecError, StripeCode},
+    node::StorageNode,
+    volume::ReadVerification,
+};
+
+/// Number of requests for blocks that are in flight.
+const REQUESTS_MAX: usize = 16;
+/// Timeout of each. A client may be waiting.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The blocks of a range of one member. `None` stands for a damaged one.
+type IntactBlocks = Vec<Option<Bytes>>;
+
+/// Serves `SalvageBlocks`.
+pub(super) async fn salvage_blocks(
+    node: &Arc<StorageNode>,
+    request: v1::SalvageBlocksRequest,
+) -> Result<v1::SalvageBlocksResponse, RpcError> {
+    validate::destination(node, &request.cluster_id, request.node_id)?;
+    let range = request.range.unwrap_or_default();
+    let id = validate::chunk_id(&range.chunk_id)?;
+    let offset = range.offset as usize;
+    if range.length as usize > DECODE_BYTES_MAX || !offset.is_multiple_of(BLOCK_BYTES) {
+        let message = format!("cannot read the blocks of chunk {id}: the range is invalid");
+        return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+    }
+    let budget = node.budgets().reads();
+    let _memory = budget
+        .acquire_within(range.length.into(), WAIT_LIMIT)
+        .await?;
+    let columns = offset / BLOCK_BYTES..(offset + range.length as usize).div_ceil(BLOCK_BYTES);
+    let io_node = Arc::clone(node);
+    let read = move || read_local(&io_node, id, &request.sha256, columns);
+    let blocks = node.pool().run(read).await?;
+    if blocks.iter().all(Option::is_none) {
+        return Err(ErrorCode::ChunkMissing.into());
+    }
+    let blocks: Vec<Bytes> = blocks.into_iter().map(Option::unwrap_or_default).collect();
+    Ok(v1::SalvageBlocksResponse {
+        block_crc32c: blocks.iter().map(|block| checksum::crc32c(block)).collect(),
+        blocks,
+    })
+}
+
+/// Merges the intact blocks of all local replicas. An error only means that blocks are missing.
+fn read_local(
+    node: &StorageNode,
+    id: ChunkId,
+    sha256: &[u8],
+    columns: Range<usize>,
+) -> IntactBlocks {
+    let mut blocks = vec![None; columns.len()];
+    let mut merge = |info: &ChunkInfo, read: &BlockReader<'_>| {
+        for (block, column) in blocks.iter_mut().zip(columns.clone()) {
+            if block.is_none() && info.sha256 == sha256 {
+                *block = read_block(info, read, column);
+            }
+        }
+    };
+    if let Ok(replica) = node.volumes().open_chunk(id) {
+        let read =
+            |buffer: &mut [u8], offset| replica.read_at(buffer, offset, ReadVerification::Verify);
+        merge(replica.info(), &read);
+    }
+    for volume in node.volumes().iter() {
+        let quarantined = volume.with_engine(|engine| engine.open_quarantined(id));
+        for replica in quarantined.into_iter().flatten() {
+            let read = |buffer: &mut [u8], offset| replica.read_verified_at(buffer, offset);
+            if !has_false_checksums(replica.info(), &read) {
+                merge(replica.info(), &read);
+            }
+        }
+    }
+    blocks
+}
+
+/// Fills a buffer from an offset of a replica, and verifies its CRC32C.
+type BlockReader<'a> = dyn Fn(&mut [u8], u32) -> Result<(), EngineError> + 'a;
+
+fn read_block(info: &ChunkInfo, read: &BlockReader<'_>, column: usize) -> Option<Bytes> {
+    let offset = column * BLOCK_BYTES;
+    let mut block = vec![0; (info.length as usize).checked_sub(offset)?.min(BLOCK_BYTES)];
+    read(&mut block, offset as u32).ok().map(|()| block.into())
+}
+
+/// Returns whether a replica was quarantined for its SHA-256 although all its blocks pass. Nothing then
+/// tells which of them is wrong.
+fn has_false_checksums(info: &ChunkInfo, read: &BlockReader<'_>) -> bool {
+    let mut sha256 = Sha256::default();
+    for column in 0..info.block_crcs.len() {
+        match read_block(info, read, column) {
+            Some(block) => sha256.update(&block),
+            None => return false,
+        }
+    }
+    sha256.finish() != info.sha256
+}
+
+/// Returns `range` of the member `wanted`, or `None` if one of its columns cannot be decoded. Asks the
+/// responsive nodes of `reader`.
+pub(super) async fn recover(
+    node: &Arc<StorageNode>,
+    reader: &ReplicaReader,
+    stripe: &Stripe,
+    (wanted, range): (usize, Range<u32>),
+) -> Result<Option<Vec<u8>>, RpcError> {
+    let mut requests = Vec::new();
+    for (index, member) in stripe.members.iter().enumerate() {
+        let holders = reader.nodes().filter(|holder| {
+            (member.replicas.is_empty() || member.replicas.contains(holder))
+                && reader.is_responsive(*holder)
+        });
+        let fetch = |holder| {
+            let fetched = fetch(node, reader, member, holder, range.clone());
+            async move { (index, fetched.await) }
+        };
+        requests.extend(holders.filter(|_| member.length > range.start).map(fetch));
+    }
+    let mut members: Vec<IntactBlocks> =
+        vec![vec![None; range.len().div_ceil(BLOCK_BYTES)]; stripe.members.len()];
+    let mut responses = stream::iter(requests).buffer_unordered(REQUESTS_MAX);
+    while let Some((index, response)) = responses.next().await {
+        // Most nodes have nothing of a member.
+        for (known, block) in members[index]
+            .iter_mut()
+            .zip(response.into_iter().flatten())
+        {
+            *known = known.take().or(block);
+        }
+    }
+    let stripe = stripe.clone();
+    let decode = move || decode_columns(&stripe, &members, wanted, &range);
+    Ok(node.pool().run(decode).await??)
+}
+
+async fn fetch(
+    node: &StorageNode,
+    reader: &ReplicaReader,
+    member: &ChunkRef,
+    holder: NodeId,
+    range: Range<u32>,
+) -> Result<IntactBlocks, RpcError> {
+    let request = v1::SalvageBlocksRequest {
+        cluster_id: id_bytes(node.member()?.cluster.as_bytes()),
+        node_id: holder.0,
+        range: Some(v1::ChunkRange {
+            chunk_id: id_bytes(member.id.as_bytes()),
+            offset: range.start,
+            length: range.len() as u32,
+            capability: Bytes::new(),
+        }),
+        sha256: id_bytes(&member.sha256),
+    };
+    let mut client = StorageServiceClient::new(node.peers().get(reader.address(holder)?)?);
+    let response = with_timeout(REQUEST_TIMEOUT, client.salvage_blocks(request)).await?;
+    let offsets = (range.start as usize..).step_by(BLOCK_BYTES);
+    let blocks = response.blocks.into_iter().zip(response.block_crc32c);
+    let checked = blocks.zip(offsets).map(|((block, crc), offset)| {
+        let length = (member.length as usize)
+            .saturating_sub(offset)
+            .min(BLOCK_BYTES);
+        (block.len() == length && checksum::crc32c(&block) == crc).then_some(block)
+    });
+    Ok(checked.collect())
+}
+
+fn decode_columns(
+    stripe: &Stripe,
+    members: &[IntactBlocks],
+    wanted: usize,
+    range: &Range<u32>,
+) -> Result<Option<Vec<u8>>, CodecError> {
+    let mut data = Vec::with_capacity(range.len());
+    for (column, offset) in range.clone().step_by(BLOCK_BYTES).enumerate() {
+        let length = ((range.end - offset) as usize).min(BLOCK_BYTES);
+        if let Some(block) = &members[wanted][column] {
+            data.extend_from_slice(&block[..length]);
+            continue;
+        }
+        let intact = members.iter().enumerate().filter_map(|(index, blocks)| {
+            // A member that ends earlier counts as padded with zeros.
+            let padding = (stripe.members[index].length <= offset).then(Vec::new);
+            Some((
+                index,
+                padding.or(blocks[column].as_deref().map(<[u8]>::to_vec))?,
+            ))
+        });
+        let sources: Vec<_> = intact.take(stripe.data_count()).collect();
+        if sources.len() < stripe.data_count() {
+            return Ok(None);
+        }
+        data.extend(StripeCode::of(stripe).decode(&sources, wanted, length)?);
+    }
+    Ok(Some(data))
+}

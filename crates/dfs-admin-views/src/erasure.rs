@@ -90,6 +90,12 @@ pub fn describe_totals(totals: v1::ErasureTotals) -> Option<String> {
             bytes(totals.dead_bytes)
         ));
     }
+    if totals.held_bytes > 0 {
+        parts.push(format!(
+            "another {} stays until earlier metadata backups expire",
+            bytes(totals.held_bytes)
+        ));
+    }
     if totals.replicated_bytes > 0 {
         parts.push(format!(
             "{} is still replicated",

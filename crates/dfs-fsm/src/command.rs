@@ -53,8 +53,11 @@ pub const FEATURE_VERSION_MAX: u32 = 3;
 pub(crate) const CLAIM_HISTORY_VERSION: u32 = 3;
 
 /// The feature version from which mirrors and backups are retained by age, the record of a backup has its
-/// condition, and safe mode allows rescue.
-pub(crate) const RESCUE_VERSION: u32 = 3;
+/// condition, a mirror skips lost data, safe mode allows rescue, and storage nodes can be fenced.
+pub const RESCUE_VERSION: u32 = 3;
+
+/// The feature version from which stripes keep what the metadata backups of earlier layouts rely on.
+pub(crate) const EARLIER_LAYOUT_VERSION: u32 = 3;
 
 /// The feature version from which other events cannot displace audit events.
 pub(crate) const AUDIT_LIMITS_VERSION: u32 = 3;

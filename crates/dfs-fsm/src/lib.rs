@@ -76,7 +76,8 @@ mod view;
 
 pub use command::{
     ApplyResult, Command, CommandBatch, CommandReply, DecodeError, FEATURE_VERSION_MAX,
-    compaction_command, decode_exact, feature_version_of, feature_version_of_mirror_change,
+    RESCUE_VERSION, compaction_command, decode_exact, feature_version_of,
+    feature_version_of_mirror_change,
 };
 pub use components::{
     BackupHolds, ChunkSummary, ChunkTotals, ClusterCounters, ClusterState, EventLog,
@@ -101,11 +102,11 @@ pub use query::{
 };
 pub use records::{
     AccessKeyRecord, AdminState, ChunkGroup, ChunkRecord, ChunkRole, ChunkUsage, ClusterHeader,
-    ClusterKeys, ClusterSettings, CredentialRecord, Dentry, EVENT_BYTES_MAX, EVENTS_MAX, Event,
-    EventKind, FileExtent, FormerAncestor, LinkState, RebalanceState, RepairLimits, ReplicaClass,
-    ReplicaSet, RestoreInfo, SavedPosition, Sha256Digest, SnapshotRecord, StorageNode,
-    StripeMember, StripeMembership, StripeRecord, Subvolume, TokenRecord, TrashCursor, TrashEntry,
-    TrashReason, index_chunks,
+    ClusterKeys, ClusterSettings, CredentialRecord, Dentry, EVENT_BYTES_MAX, EVENTS_MAX,
+    EarlierLayout, Event, EventKind, FileExtent, FormerAncestor, LinkState, RebalanceState,
+    RepairLimits, ReplicaClass, ReplicaSet, RestoreInfo, SavedPosition, Sha256Digest,
+    SnapshotRecord, StorageNode, StripeMember, StripeMembership, StripeRecord, Subvolume,
+    TokenRecord, TrashCursor, TrashEntry, TrashReason, index_chunks,
 };
 pub use state::MetaState;
 pub use view::{ChunkView, NamespaceView};

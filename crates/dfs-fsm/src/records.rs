@@ -47,7 +47,7 @@ pub(crate) use self::{
     trash::{TRASH, TRASH_BY_AGE, TRASH_BY_PATH},
 };
 pub use self::{
-    chunk::{ChunkRecord, ChunkUsage, LinkState, ReplicaSet},
+    chunk::{ChunkRecord, ChunkUsage, EarlierLayout, LinkState, ReplicaSet},
     chunk_index::{ChunkGroup, ChunkRole},
     dentry::Dentry,
     event::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind},

@@ -77,6 +77,30 @@ impl ChunkRedundancy {
         }
     }
 
+    /// Like [`Self::of_member`], for a data chunk that keeps `factor` replicas as well. None of them is
+    /// excess, and repair replaces those that are lost.
+    #[must_use]
+    pub fn of_replicated_member(
+        live: &StripeHolders,
+        counted: &StripeHolders,
+        index: usize,
+        factor: u32,
+    ) -> Self {
+        let member = Self::of_member(live, counted, index, MemberNeed::Content);
+        let own = |holders: &StripeHolders| holders.members[index].len() as u32;
+        // The replicas share their nodes with other members, so the two protections do not add up.
+        let worth = |holders: &StripeHolders| {
+            let by_stripe = holders.failures_to_lose(index) - own(holders).saturating_sub(1);
+            by_stripe.max(own(holders)).min(member.wanted)
+        };
+        Self {
+            live: worth(live),
+            counted: worth(counted),
+            wanted: member.wanted,
+            missing: member.missing.max(factor.saturating_sub(own(counted))),
+        }
+    }
+
     /// Classifies the chunk. Repair, trimming, drains, node removal, the statistics and `fsck` all
     /// decide by this function instead of comparing numbers of replicas.
     #[must_use]
@@ -206,7 +230,8 @@ impl StripeHolders {
     }
 
     /// Whether the member `index` has no node, or competes for its nodes with other members.
-    fn lacks_own_node(&self, index: usize) -> bool {
+    #[must_use]
+    pub fn lacks_own_node(&self, index: usize) -> bool {
         let spread = self.spread();
         if spread == self.members.len() {
             return false;

@@ -25,6 +25,7 @@ use super::{
     redundancy::{NodeImpact, RemovalEffect, nodes_relied_on},
     run_scan,
     scan_budget::{CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET, ScanBudget},
+    stripes::domains::DomainLimits,
 };
 
 /// Maximum number of listed paths of endangered files.
@@ -526,6 +527,7 @@ fn preview(
                     (peers_unresponsive > 0)
                         .then(|| unresponsive_warning(state, peers_unresponsive)),
                 )
+                .chain(domain_warning(state, node.id, change, candidates))
                 .collect()
         }
     };
@@ -552,6 +554,40 @@ fn preview(
         warnings,
         done,
     }
+}
+
+/// Warns if the members of stripes that leave `node` can only go to racks or hosts that have enough.
+fn domain_warning(
+    state: &MetaState,
+    node: NodeId,
+    change: NodeChange,
+    candidates: &[Candidate],
+) -> Option<String> {
+    if matches!(change, NodeChange::Maintenance(_)) {
+        return None;
+    }
+    let mut others = candidates.to_vec();
+    others.retain(|other| other.id != node);
+    let groups = state.chunks().summary().groups();
+    let schemes: BTreeSet<_> = groups
+        .filter_map(|(group, ..)| group.role.scheme())
+        .collect();
+    let in_service = others
+        .iter()
+        .filter(|c| c.state == NodeState::Alive)
+        .count();
+    // The limits are those from before the change, which may leave only one rack. Too few nodes are a
+    // blocker.
+    let scheme = schemes.into_iter().find(|scheme| {
+        let width = scheme.width() as usize;
+        let limits = DomainLimits::new(candidates, *scheme);
+        in_service >= width && limits.placeable(&others, width) < width
+    })?;
+    Some(format!(
+        "without this node, stripes of {scheme} no longer survive the loss of a rack or host, because \
+         one must hold more than {} of their chunks; add a node in the same rack first",
+        scheme.parity()
+    ))
 }
 
 /// Warns about chunks whose other replicas are all on unresponsive nodes.

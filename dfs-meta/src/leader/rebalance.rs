@@ -107,6 +107,7 @@ impl ClusterView {
     fn can_spare_replica(&self, record: &ChunkRecord) -> bool {
         let redundancy = self.metadata.chunks().redundancy_of(record);
         record.is_long_lived()
+            && !record.keeps_replicas()
             && redundancy.level() == RedundancyLevel::Safe
             && redundancy.live == redundancy.counted
     }
@@ -289,6 +290,10 @@ impl Rebalancer {
             if view.can_spare_replica(&record) && view.improving_move(&topology, &record).is_some()
             {
                 audit.record_misplaced(chunk);
+            } else if record.stripe.is_some()
+                && (view.metadata.chunks().redundancy_of(&record)).is_over_replicated()
+            {
+                audit.record_unsettled();
             }
             last_chunk = Some(chunk);
             scanned += 1;

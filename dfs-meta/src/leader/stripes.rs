@@ -10,10 +10,12 @@
 //! The writer computes the parity and stores it. The verifier reads the one replica of each data chunk
 //! that will remain, computes the parity again, and reads the stored parity back. Until the command is
 //! applied, the data is replicated as before and the parity is an orphan. If the leader fails after
-//! that, full chunk reports record the undeleted replicas again, and they are trimmed.
+//! that, full chunk reports record the undeleted replicas again, and they are trimmed. Replicas that a
+//! metadata backup lists stay until its hold ends, and are trimmed then.
 //!
 //! All work is derived from the replicated state, so a new leader just surveys again.
 
+pub(super) mod domains;
 mod planner;
 pub(crate) mod policy;
 mod survey;
@@ -176,10 +178,6 @@ impl StripeManager {
             Some("the metadata leader runs with `--erasure-rate 0`")
         } else if !metadata.chunks().may_collect_garbage() {
             Some(DELETIONS_SUSPENDED)
-        } else if self.redundancy.latest().stats().missing > 0 {
-            // Storage nodes may be running from old disk images. Parity on those disks is gone when
-            // the current ones return.
-            Some("chunks are missing; see `dfsctl fsck /`")
         } else {
             None
         }
@@ -341,18 +339,6 @@ impl StripeManager {
             let message = "a parity chunk was lost before its stripe was recorded";
             return Err(RpcError::new(ErrorCode::ChunkMissing, message));
         }
-        let mut report = self.redundancy.latest();
-        // Every stripe changes the chunks, so a current report would cost a scan for each.
-        if self
-            .term
-            .read_local(|metadata| report.is_outdated(metadata))
-        {
-            report = self.redundancy.report(&self.term.snapshot()).await?;
-        }
-        if report.stats().missing > 0 {
-            let message = "no stripe is created while chunks are missing";
-            return Err(RpcError::new(ErrorCode::ChunkMissing, message));
-        }
         let dropped: Vec<(NodeId, ChunkId)> = self.term.read_records(|metadata| {
             let replicas = stripe.data().iter().flat_map(|member| {
                 let record = metadata.chunks().get(member.id);
@@ -369,13 +355,23 @@ impl StripeManager {
             stripe: Some(stripe.into()),
             replaces: Some(v1::LogStripeIds::new(replaces)),
         });
-        if let Err(error) = self.term.apply(command).await {
-            let mut table = self.jobs.table();
-            for (node, chunk) in dropped {
-                table.end_deletions(node, &[chunk]);
-            }
-            return Err(error);
+        let result = self.term.apply(command).await;
+        let mut kept = dropped;
+        if result.is_ok() {
+            self.term.read_records(|metadata| {
+                let keeps_replicas = |id| {
+                    metadata
+                        .chunks()
+                        .get(id)
+                        .is_some_and(|c| c.keeps_replicas())
+                };
+                kept.retain(|(_, chunk)| keeps_replicas(*chunk));
+            });
         }
+        for (node, chunk) in kept {
+            self.jobs.table().end_deletions(node, &[chunk]);
+        }
+        result?;
         failpoint::hit(Failpoint::StripeApplied);
         Ok(())
     }
@@ -493,6 +489,11 @@ pub(crate) fn totals(metadata: &MetaState) -> v1::ErasureTotals {
             }
             ChunkRole::Small | ChunkRole::Large => {}
             ChunkRole::Data(_) => sums.data_bytes += bytes,
+            ChunkRole::ReplicatedData(_) => {
+                sums.data_bytes += bytes;
+                sums.held_bytes += bytes * u64::from(group.replicas.saturating_sub(1));
+            }
+            ChunkRole::FormerMember => sums.held_bytes += bytes,
             ChunkRole::Dead(_) => sums.dead_bytes += bytes,
             ChunkRole::Parity(scheme) | ChunkRole::ShortParity(scheme) => {
                 sums.parity_bytes += bytes;

@@ -177,8 +177,7 @@ impl ReplicaTrimmer {
                     None
                 }
                 Some((membership, stripe)) => {
-                    let holders = stripe.holders(|node| is_in_service(&metadata, node));
-                    planner::plan_member(&holders, membership.index, &candidates, preferred)
+                    planner::plan_member(&stripe, membership.index, &candidates, preferred)
                 }
             };
             if let Some(trim) = trim {

@@ -25,6 +25,7 @@ use crate::{
     engine::{ChunkInfo, SpaceClass},
     erasure::StripeCode,
     service::{
+        decode::ChunkDecoder,
         replica,
         replica_reader::ReplicaReader,
         replicate::{self, ReceiverTimeouts},
@@ -61,7 +62,11 @@ pub(super) async fn run(
         outputs,
     };
     let parity_sha256 = match action {
-        StripeAction::Encode => task.encode().await?,
+        StripeAction::Encode => {
+            let decoder = ChunkDecoder::new(Arc::clone(writes.node()), Arc::clone(meta));
+            task.decode_lost_data(&decoder).await?;
+            task.encode().await?
+        }
         StripeAction::VerifyParity => task.verify_parity().await?,
         StripeAction::Restore => task.restore().await.map(|()| Vec::new())?,
         StripeAction::VerifyReplicas => task.read_back().await.map(|()| Vec::new())?,
@@ -91,6 +96,21 @@ struct StripeTask<'a> {
 }
 
 impl StripeTask<'_> {
+    /// Stores the data chunks without a replica, which the stripe that is being replaced still has.
+    async fn decode_lost_data(&mut self, decoder: &ChunkDecoder) -> Result<(), RpcError> {
+        for (index, home) in self.outputs.clone() {
+            let chunk = &self.stripe.members[index];
+            if index < self.stripe.data_count() && chunk.replicas.is_empty() {
+                let _memory = self.reserve_memory(0).await;
+                let data = decoder.decode_whole(chunk.id).await?;
+                let member = self.describe(index, data, None).await?;
+                self.store(&member, home, SpaceClass::Reclaiming).await?;
+                self.stripe.members[index].replicas.push(home);
+            }
+        }
+        Ok(())
+    }
+
     /// Stores the parity and the data chunks that move. Returns the SHA-256 of each parity chunk.
     async fn encode(&mut self) -> Result<Vec<[u8; 32]>, RpcError> {
         let _memory = self.reserve_memory(self.stripe.parity().len()).await;
@@ -98,7 +118,10 @@ impl StripeTask<'_> {
         let hashes = parity.iter().map(|member| member.info.sha256).collect();
         self.store_all(parity, SpaceClass::Reclaiming).await?;
         for index in self.output_members() {
-            if index < self.stripe.data_count() {
+            let is_stored = |(member, node): &(usize, NodeId)| {
+                *member != index || self.stripe.members[index].replicas.contains(node)
+            };
+            if index < self.stripe.data_count() && !self.outputs.iter().all(is_stored) {
                 self.copy(index, SpaceClass::Reclaiming).await?;
             }
         }

@@ -172,6 +172,36 @@ impl ErasureFixture {
         Ok(found)
     }
 
+    /// Returns the path of the backup.
+    fn back_up_metadata(&self) -> Result<String> {
+        let backup = self.cluster.scratch()?.join("backup").display().to_string();
+        self.cluster.dfsctl_ok(&["meta", "backup", &backup])?;
+        Ok(backup)
+    }
+
+    /// Replaces the metadata with `backup`, and waits for the `running` storage nodes.
+    fn restore_metadata(&mut self, backup: &str, running: usize) -> Result<()> {
+        self.mount.kill()?;
+        self.cluster.kill("meta-1")?;
+        let data = self.cluster.data_dir("meta-1");
+        fs::remove_dir_all(&data)?;
+        let args = [
+            "restore",
+            "--from",
+            backup,
+            "--data-dir",
+            &data.display().to_string(),
+            "--advertise",
+            &self.cluster.meta_address(1),
+            &self.cluster.credentials_option("meta-1"),
+        ];
+        let restored = cluster::run(&bins::path("dfs-meta")?, &args)?;
+        ensure!(restored.code == 0, "{restored:?}");
+        self.cluster.start("meta-1")?;
+        self.cluster.wait_alive(running)?;
+        self.mount.start_again()
+    }
+
     fn finish(mut self) -> Result<()> {
         self.read_all()?;
         self.cluster.wait_healthy()?;
@@ -548,35 +578,104 @@ fn backup_from_before_the_conversion_restores_every_file() -> Result<()> {
         .dfsctl_ok(&["erasure", "set", "2+2", "--after", "1h"])?;
     case.write("replicated", 4 * SMALL)?;
     case.cluster.wait_healthy()?;
-    let backup = case.cluster.scratch()?.join("backup").display().to_string();
-    case.cluster.dfsctl_ok(&["meta", "backup", &backup])?;
-    // Neither the replicas nor the parity that the backup lists remain.
+    let backup = case.back_up_metadata()?;
     fs::remove_file(case.mount.join("encoded"))?;
     case.encode("3+1")?;
 
-    case.mount.kill()?;
-    case.cluster.kill("meta-1")?;
-    let data = case.cluster.data_dir("meta-1");
-    fs::remove_dir_all(&data)?;
-    let args = [
-        "restore",
-        "--from",
-        &backup,
-        "--data-dir",
-        &data.display().to_string(),
-        "--advertise",
-        &case.cluster.meta_address(1),
-        &case.cluster.credentials_option("meta-1"),
-    ];
-    let restored = cluster::run(&bins::path("dfs-meta")?, &args)?;
-    ensure!(restored.code == 0, "{restored:?}");
-    case.cluster.start("meta-1")?;
-    case.cluster.wait_alive(4)?;
-    case.mount.start_again()?;
+    case.restore_metadata(&backup, 4)?;
     case.cluster.dfsctl_ok(&["wait", "replicated"])?;
     case.read_all()?;
     case.cluster
         .dfsctl_ok(&["meta", "restore-finish", "--yes"])?;
+    case.finish()
+}
+
+#[test]
+fn backup_from_before_the_conversion_survives_two_lost_nodes() -> Result<()> {
+    let mut case = ErasureFixture::with_small_chunks(6)?;
+    case.write("f", 24 * SMALL)?;
+    case.cluster.wait_healthy()?;
+    let backup = case.back_up_metadata()?;
+    ensure!(case.encode("4+2")? == 6);
+    let lost = ["storage-1", "storage-2"];
+    lost.iter().try_for_each(|node| case.cluster.kill(node))?;
+    case.restore_metadata(&backup, 4)?;
+    case.read_all()?;
+    lost.iter().try_for_each(|node| case.cluster.start(node))?;
+    case.cluster.wait_alive(6)?;
+    case.cluster
+        .dfsctl_ok(&["meta", "restore-finish", "--yes"])?;
+    case.finish()
+}
+
+#[test]
+fn damage_in_different_columns_loses_nothing() -> Result<()> {
+    let builder = Cluster::builder()
+        .meta_flag("--chunk-size", "256K")
+        .expect_log("chunk")
+        .expect_log("corrupt");
+    let mut case = ErasureFixture::start(builder.faults(), 6)?;
+    let names = ["a", "b", "c", "d"];
+    for name in names {
+        case.write(name, SMALL)?;
+    }
+    ensure!(case.encode("4+2")? == 1);
+    case.wait_for_overhead(1.55)?;
+    let damaged = names.iter().map(|name| case.first_chunk_of(name));
+    for (column, (_, replica)) in (0..).zip(damaged.collect::<Result<Vec<_>>>()?) {
+        replicas::flip_bit(&replica, column * 4096)?;
+    }
+    case.read_all()?;
+    wait::until("the members are reassembled", || {
+        case.cluster.dfsctl_ok(&["fsck", "--verify"]).is_ok()
+    })?;
+    case.finish()
+}
+
+#[test]
+fn deleted_data_frees_space_while_a_node_is_dead() -> Result<()> {
+    let builder = Cluster::builder().meta_flag("--chunk-size", "256K");
+    let mut case = ErasureFixture::start(builder.faults(), 6)?;
+    for number in 0..24 {
+        case.write(&number.to_string(), SMALL)?;
+    }
+    ensure!(case.encode("4+2")? == 6);
+    case.cluster.kill("storage-6")?;
+    for number in (0..24).filter(|number| number % 4 != 0) {
+        case.remove(&number.to_string())?;
+    }
+    // The five nodes had 30 members. Six chunks fit into three stripes of at most 3+2.
+    wait::until("the stripes are repacked", || {
+        let held = (1..=5).flat_map(|node| case.cluster.replicas(&storage(node)));
+        held.map(|replicas| replicas.len()).sum::<usize>() <= 12
+    })?;
+    case.read_all()?;
+    case.cluster.start("storage-6")?;
+    case.cluster.wait_alive(6)?;
+    case.finish()
+}
+
+#[test]
+fn preview_of_a_drain_warns_of_a_crowded_rack() -> Result<()> {
+    let mut case = ErasureFixture::with_small_chunks(5)?;
+    for (node, rack) in (1..).map(storage).zip(["a", "a", "a", "b", "b"]) {
+        case.cluster.stop(&node)?;
+        case.cluster.node(&node).set_flag("--rack", rack);
+        case.cluster.start(&node)?;
+    }
+    case.cluster.wait_alive(5)?;
+    case.write("f", 4 * SMALL)?;
+    case.encode("2+2")?;
+    for (node, is_needed) in [("storage-1", false), ("storage-4", true)] {
+        let preview = case.cluster.dfsctl(&["node", "drain", node, "--dry-run"])?;
+        ensure!(
+            preview
+                .stdout
+                .contains("no longer survive the loss of a rack")
+                == is_needed,
+            "{preview:?}"
+        );
+    }
     case.finish()
 }
 

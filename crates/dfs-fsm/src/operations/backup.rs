@@ -1,4 +1,4 @@
-//! Deletes the chunks whose backups have expired. `components::backup_holds` describes the holds.
+//! Releases the chunks and replicas whose backups have expired. `components::backup_holds` describes the holds.
 
 use crate::{
     core_state::CoreState,
@@ -15,7 +15,10 @@ pub(crate) fn expire(state: &mut CoreState, now_ns: i64) -> Result<(), ApplyErro
     for id in chunk_index::held_until(state.tables(), clock_s).take(state.limits().step) {
         if let Some(before) = state.chunk(id) {
             let mut after = before.clone();
-            after.held_until_s = None;
+            after.held_until_s.take_if(|until_s| *until_s <= clock_s);
+            if (after.replicated_until_s()).is_some_and(|until_s| until_s <= clock_s) {
+                after.earlier_layout = None;
+            }
             chunk_store::store_or_release(state, id, Some(&before), &after);
             shrunk.observe(&after);
         }

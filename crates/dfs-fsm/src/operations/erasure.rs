@@ -4,14 +4,20 @@
 //! that the redundancy which takes its place is recorded, and that the policy still asks for it.
 
 use dfs_proto::v1;
-use dfs_types::{ChunkRef, NodeId, StripeId, erasure::Stripe, redundancy::StripeHolders};
+use dfs_types::{
+    ChunkRef, NodeId, StripeId,
+    erasure::Stripe,
+    redundancy::{MemberNeed, StripeHolders},
+};
 
 use crate::{
+    command::EARLIER_LAYOUT_VERSION,
     core_state::CoreState,
     error::{ApplyError, InvalidStripe},
     query::{replicas, replication},
     records::{
-        ChunkRecord, ReplicaClass, ReplicaSet, StripeMember, StripeMembership, StripeRecord,
+        ChunkRecord, EarlierLayout, ReplicaClass, ReplicaSet, StripeMember, StripeMembership,
+        StripeRecord,
     },
     update::{
         chunk_store,
@@ -34,9 +40,34 @@ pub(crate) fn create_stripe(
     })?;
     create(state, &stripe);
     for id in replaces {
+        hold_former_members(state, id);
         remove(state, id);
     }
     Ok(())
+}
+
+/// Until when a backup has `chunk` as it is now. A restore would know nothing of a later stripe.
+pub(crate) fn backup_deadline(state: &CoreState, chunk: &ChunkRecord) -> Option<i64> {
+    let is_active = state.cluster().header().feature_version >= EARLIER_LAYOUT_VERSION;
+    (state.backups().deadline_for(chunk.generation)).filter(|_| is_active)
+}
+
+/// Keeps the parity and the deleted data of a replaced stripe for the backups that have the stripe.
+fn hold_former_members(state: &mut CoreState, id: StripeId) {
+    let members = state.stripe(id).map_or_else(Vec::new, |s| s.members);
+    // The parity is as old as the stripe.
+    let parity = members.last().and_then(|member| state.chunk(member.id));
+    let Some(until_s) = parity.and_then(|parity| backup_deadline(state, &parity)) else {
+        return;
+    };
+    for member in members {
+        chunk_store::update(state, member.id, |_, chunk| {
+            if chunk.need() == MemberNeed::Decoding && chunk.stripe.is_some_and(|s| s.id == id) {
+                chunk.held_until_s = Some(until_s);
+                chunk.earlier_layout = Some(EarlierLayout::FormerMember);
+            }
+        });
+    }
 }
 
 /// Applies [`Command::RemoveStripes`](crate::Command::RemoveStripes).
@@ -131,7 +162,14 @@ fn create(state: &mut CoreState, stripe: &Stripe) {
         let mut after = before.clone().unwrap_or_else(|| {
             ChunkRecord::new(member, first.subvolume, state.backups().generation())
         });
-        after.replicas = ReplicaSet::default();
+        if let Some(replicated) = before.as_ref().filter(|chunk| chunk.stripe.is_none())
+            && let Some(until_s) = backup_deadline(state, replicated)
+        {
+            after.earlier_layout = Some(EarlierLayout::Replicated { until_s });
+        }
+        if !after.keeps_replicas() {
+            after.replicas = ReplicaSet::default();
+        }
         after.replicas.add(home_of(member));
         after.stripe = Some(StripeMembership {
             id: stripe.id,
@@ -140,5 +178,7 @@ fn create(state: &mut CoreState, stripe: &Stripe) {
             index,
         });
         chunk_store::store(state, member.id, before.as_ref(), Some(&after));
+        // The record of the stripe lists only the home so far.
+        stripe_store::update_member(state, &after);
     }
 }

@@ -9,7 +9,7 @@ use dfs_types::{
 
 use crate::{
     core_state::CoreState,
-    records::{ChunkRecord, ReplicaClass, StorageNode, Subvolume},
+    records::{ChunkRecord, EarlierLayout, ReplicaClass, StorageNode, Subvolume},
 };
 
 /// Counts the replicas of `chunk`, and of the other members of its stripe, on the nodes that
@@ -33,13 +33,25 @@ pub(crate) fn redundancy_among(
         stripe.members[membership.index].replicas = chunk.replicas[..].into();
         let live = stripe.holders(is_live);
         let counted = stripe.holders(is_counted);
+        if chunk.keeps_replicas() {
+            let factor = factor_of(state, chunk.subvolume);
+            return ChunkRedundancy::of_replicated_member(
+                &live,
+                &counted,
+                membership.index,
+                factor,
+            );
+        }
         return ChunkRedundancy::of_member(&live, &counted, membership.index, chunk.need());
     }
     let holders = || chunk.replicas.iter().copied();
     ChunkRedundancy::new(
         holders().filter(|node| is_live(*node)).count() as u32,
         holders().filter(|node| is_counted(*node)).count() as u32,
-        factor_of(state, chunk.subvolume),
+        match chunk.earlier_layout {
+            Some(EarlierLayout::FormerMember) => 1,
+            _ => factor_of(state, chunk.subvolume),
+        },
     )
 }
 

@@ -120,6 +120,20 @@ impl<'a> IntoIterator for &'a ReplicaSet {
     }
 }
 
+/// Replicas that only a metadata backup relies on. It has an earlier layout of the chunk's stripe, or none,
+/// so after its restore the present parity would protect nothing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum EarlierLayout {
+    /// The chunk is in a stripe, but keeps its replicas until this time of the hold clock.
+    Replicated {
+        /// The end of the hold of the last backup without the stripe.
+        until_s: i64,
+    },
+    /// The chunk was parity or deleted data of a stripe that has been repacked. It keeps its one replica
+    /// for as long as it is held.
+    FormerMember,
+}
+
 /// The record of a chunk that is referenced, held or in a stripe.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkRecord {
@@ -137,6 +151,8 @@ pub struct ChunkRecord {
     pub written_s: Option<u32>,
     /// Its place in a stripe; `None` if it is replicated.
     pub stripe: Option<StripeMembership>,
+    /// `None` unless a backup needs more of it than the present state does.
+    pub earlier_layout: Option<EarlierLayout>,
     /// Number of extents that reference it, indexed by [`LinkState`].
     pub(crate) refs: [u32; 4],
     /// The sum of the lengths of these extents.
@@ -157,6 +173,7 @@ impl ChunkRecord {
             subvolume,
             written_s: None,
             stripe: None,
+            earlier_layout: None,
             refs: [0; 4],
             referenced_bytes: 0,
             generation,
@@ -226,6 +243,26 @@ impl ChunkRecord {
         }
     }
 
+    /// Whether it is in a stripe, and keeps its replicas nevertheless.
+    #[must_use]
+    pub fn keeps_replicas(&self) -> bool {
+        self.replicated_until_s().is_some()
+    }
+
+    pub(crate) fn replicated_until_s(&self) -> Option<i64> {
+        match self.earlier_layout? {
+            EarlierLayout::Replicated { until_s } => Some(until_s),
+            EarlierLayout::FormerMember => None,
+        }
+    }
+
+    /// The times of the hold clock at which the record changes.
+    pub(crate) fn deadlines_s(&self) -> impl Iterator<Item = i64> + use<> {
+        self.held_until_s
+            .into_iter()
+            .chain(self.replicated_until_s())
+    }
+
     /// The chunk as readers see it, without a capability.
     #[must_use]
     pub fn into_chunk_ref(self, id: ChunkId) -> ChunkRef {
@@ -277,6 +314,10 @@ struct StoredChunkRecord {
     written_s: Option<u32>,
     #[prost(message, optional, tag = "13")]
     stripe: Option<StoredMembership>,
+    #[prost(int64, optional, tag = "14")]
+    replicated_until_s: Option<i64>,
+    #[prost(bool, tag = "15")]
+    is_former_member: bool,
 }
 
 impl TableValue for ChunkRecord {
@@ -296,6 +337,8 @@ impl TableValue for ChunkRecord {
             held_until_s: self.held_until_s,
             written_s: self.written_s,
             stripe: self.stripe.map(Into::into),
+            replicated_until_s: self.replicated_until_s(),
+            is_former_member: self.earlier_layout == Some(EarlierLayout::FormerMember),
         };
         stored.encode_to_vec()
     }
@@ -311,6 +354,10 @@ impl TableValue for ChunkRecord {
             stripe: match stored.stripe {
                 Some(membership) => Some(membership.parse()?),
                 None => None,
+            },
+            earlier_layout: match stored.replicated_until_s {
+                Some(until_s) => Some(EarlierLayout::Replicated { until_s }),
+                None => (stored.is_former_member).then_some(EarlierLayout::FormerMember),
             },
             refs: [
                 stored.linked_refs,
@@ -343,6 +390,7 @@ mod tests {
             subvolume: SubvolumeId::NONE,
             written_s: None,
             stripe: None,
+            earlier_layout: None,
             refs,
             referenced_bytes: 4 << 20,
             generation: 0,

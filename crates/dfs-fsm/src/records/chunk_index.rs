@@ -21,7 +21,7 @@ use std::ops::Bound;
 
 use dfs_types::{ChunkId, NodeId, SubvolumeId, erasure::ErasureScheme, redundancy::MemberNeed};
 
-use super::chunk::{self, ChunkRecord, IdPrefix};
+use super::chunk::{self, ChunkRecord, EarlierLayout, IdPrefix};
 use crate::kv::{Key, KeyBuffer, TableId, TableSchema, Tables};
 
 pub(crate) const CHUNKS_BY_NODE: TableSchema<(NodeId, IdPrefix), ()> =
@@ -58,15 +58,23 @@ pub enum ChunkRole {
     /// It is parity of a stripe with at most half the data chunks of its scheme, so that two such
     /// stripes can be merged.
     ShortParity(ErasureScheme),
+    /// It is a data chunk of a stripe with [`EarlierLayout::Replicated`].
+    ReplicatedData(ErasureScheme),
+    /// It is in no stripe, and has [`EarlierLayout::FormerMember`].
+    FormerMember,
 }
 
 impl ChunkRole {
     fn of(chunk: &ChunkRecord) -> Self {
         let Some(stripe) = chunk.stripe else {
-            return chunk.written_s.map_or(Self::Small, |_| Self::Large);
+            return match chunk.earlier_layout {
+                Some(EarlierLayout::FormerMember) => Self::FormerMember,
+                _ => chunk.written_s.map_or(Self::Small, |_| Self::Large),
+            };
         };
         let is_data = stripe.index < stripe.data_count;
         match chunk.need() {
+            _ if chunk.keeps_replicas() => Self::ReplicatedData(stripe.scheme),
             MemberNeed::Content => Self::Data(stripe.scheme),
             MemberNeed::Decoding if is_data => Self::Dead(stripe.scheme),
             MemberNeed::Decoding if stripe.data_count * 2 <= stripe.scheme.data() as usize => {
@@ -80,8 +88,9 @@ impl ChunkRole {
     #[must_use]
     pub fn scheme(self) -> Option<ErasureScheme> {
         match self {
-            Self::Small | Self::Large => None,
+            Self::Small | Self::Large | Self::FormerMember => None,
             Self::Data(scheme)
+            | Self::ReplicatedData(scheme)
             | Self::Dead(scheme)
             | Self::Parity(scheme)
             | Self::ShortParity(scheme) => Some(scheme),
@@ -99,6 +108,8 @@ impl Key for ChunkRole {
             Self::Dead(_) => 3,
             Self::Parity(_) => 4,
             Self::ShortParity(_) => 5,
+            Self::ReplicatedData(_) => 6,
+            Self::FormerMember => 7,
         });
         if let Some(scheme) = self.scheme() {
             (scheme.data() as u8, scheme.parity() as u8).encode(out);
@@ -113,6 +124,8 @@ impl Key for ChunkRole {
             3 => Self::Dead,
             4 => Self::Parity,
             5 => Self::ShortParity,
+            6 => Self::ReplicatedData,
+            7 => return Some(Self::FormerMember),
             _ => return None,
         };
         let (data, parity) = <(u8, u8)>::decode(input)?;
@@ -176,7 +189,7 @@ pub(crate) fn records_in(
         .filter(move |(id, chunk)| *id >= first && ChunkGroup::of(chunk) == group)
 }
 
-/// The chunks that only backups hold, by the end of their hold.
+/// The chunks that only backups hold, or that keep replicas for them, by the end of that hold.
 pub(crate) const HELD_CHUNKS: TableSchema<(i64, ChunkId), ()> =
     TableSchema::new(TableId::HeldChunks);
 

@@ -69,7 +69,7 @@ pub(crate) fn store_or_release(
 }
 
 fn index(tables: &mut Tables, id: ChunkId, before: Option<&ChunkRecord>, after: &ChunkRecord) {
-    if let Some(deadline_s) = after.held_until_s {
+    for deadline_s in after.deadlines_s() {
         tables.put(HELD_CHUNKS, &(deadline_s, id), &());
     }
     let prefix = chunk::prefix_of(id);
@@ -84,7 +84,7 @@ fn index(tables: &mut Tables, id: ChunkId, before: Option<&ChunkRecord>, after: 
 
 /// Deletes the index entries of `before` that no chunk needs. The table already contains `after`.
 fn unindex(tables: &mut Tables, id: ChunkId, before: &ChunkRecord, after: Option<&ChunkRecord>) {
-    if let Some(deadline_s) = before.held_until_s {
+    for deadline_s in before.deadlines_s() {
         tables.delete(HELD_CHUNKS, &(deadline_s, id));
     }
     let group = ChunkGroup::of(before);

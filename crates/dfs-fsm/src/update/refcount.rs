@@ -19,8 +19,8 @@ use crate::{
     error::RefcountUnderflow,
     query::{extent, replicas::may_hold, replication},
     records::{
-        ChunkRecord, ChunkUsage, ExtentMapId, FileExtent, Inode, LinkState, RECOUNTS,
-        ReferenceStates, chunk,
+        ChunkRecord, ChunkUsage, EarlierLayout, ExtentMapId, FileExtent, Inode, LinkState,
+        RECOUNTS, ReferenceStates, chunk,
     },
 };
 
@@ -107,6 +107,7 @@ pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: 
         }
         if chunk.refs() > 0 {
             chunk.held_until_s = None;
+            (chunk.earlier_layout).take_if(|layout| *layout == EarlierLayout::FormerMember);
         } else if before.as_ref().is_some_and(|before| before.refs() > 0) {
             chunk.held_until_s = state.backups().deadline_for(chunk.generation);
         }

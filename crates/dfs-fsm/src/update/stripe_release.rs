@@ -58,6 +58,7 @@ pub(crate) fn remove(state: &mut CoreState, id: StripeId) {
         {
             let mut after = before.clone();
             after.stripe = None;
+            after.earlier_layout.take_if(|_| before.keeps_replicas());
             chunk_store::store_or_release(state, member.id, Some(&before), &after);
         }
     }

@@ -33,7 +33,7 @@ pub(crate) fn store(
 }
 
 /// Copies the replicas of `chunk` to the record of its stripe, if it has one.
-pub(super) fn update_member(state: &mut CoreState, chunk: &ChunkRecord) {
+pub(crate) fn update_member(state: &mut CoreState, chunk: &ChunkRecord) {
     if let Some(membership) = chunk.stripe
         && let Some(before) = state.stripe(membership.id)
     {

@@ -278,13 +278,18 @@ impl<'a> ChunkView<'a> {
         self.core.backups().deadline_for(chunk.generation).is_some()
     }
 
+    /// Whether a backup would keep the present replicas of a chunk after a change of its stripe.
+    #[must_use]
+    pub fn is_layout_in_backup(self, chunk: &ChunkRecord) -> bool {
+        crate::operations::erasure::backup_deadline(self.core, chunk).is_some()
+    }
+
     /// Whether [`Command::ExpireBackups`](crate::Command::ExpireBackups) has work to do at `now_ns`.
     #[must_use]
     pub fn has_expired_holds(self, now_ns: i64) -> bool {
         let backups = self.core.backups();
         let first_expired =
             || chunk_index::held_until(self.core.tables(), backups.clock_s(now_ns)).next();
-        backups.has_expired(now_ns)
-            || (self.summary().counters().backup_chunks > 0 && first_expired().is_some())
+        backups.has_expired(now_ns) || first_expired().is_some()
     }
 }

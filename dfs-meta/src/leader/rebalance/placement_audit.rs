@@ -22,6 +22,9 @@ use crate::leader::placement::policy::Candidate;
 /// Interval between scans if the nodes do not change. The result can still change, for example if a
 /// chunk was repaired while a rack was down.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(600);
+/// First interval between scans while members of stripes wait for a trim, which decides where they are. It
+/// doubles with each scan, because a trim can be impossible for a long time.
+const UNSETTLED_INTERVAL: Duration = Duration::from_secs(2);
 /// The scan pauses while this many misplaced chunks are waiting to be moved.
 const MISPLACED_QUEUE_MAX: usize = 1024;
 
@@ -177,6 +180,10 @@ pub(crate) struct PlacementAudit {
     nodes: Vec<NodeLocation>,
     /// Whether the nodes have changed since then.
     is_outdated: bool,
+    /// Whether that scan has found a stripe that it cannot judge yet.
+    is_unsettled: bool,
+    /// The number of scans in a row before it, with the same nodes, that have found one.
+    unsettled_scans: u32,
     /// Start time of the running rebalance.
     rebalance_started_ns: Option<i64>,
     /// Whether a complete scan during that rebalance found no misplaced chunk.
@@ -208,16 +215,27 @@ impl PlacementAudit {
         }
         self.is_done &= !self.is_outdated;
         if self.scan.is_none() {
+            let interval = match self.is_unsettled {
+                true => {
+                    AUDIT_INTERVAL.min(UNSETTLED_INTERVAL * (1 << self.unsettled_scans.min(16)))
+                }
+                false => AUDIT_INTERVAL,
+            };
             let is_due = self.is_outdated
                 || (rebalance_started_ns.is_some() && !self.is_done)
-                || self.result.is_none_or(|(_, ended)| {
-                    now.saturating_duration_since(ended) >= AUDIT_INTERVAL
-                });
+                || self
+                    .result
+                    .is_none_or(|(_, ended)| now.saturating_duration_since(ended) >= interval);
             if !is_due || !self.misplaced_queue.is_empty() {
                 return false;
             }
+            self.unsettled_scans = match self.is_unsettled && !self.is_outdated {
+                true => self.unsettled_scans + 1,
+                false => 0,
+            };
             self.nodes = nodes;
             self.is_outdated = false;
+            self.is_unsettled = false;
             self.scan = Some(AuditScan::default());
         }
         self.misplaced_queue.len() < MISPLACED_QUEUE_MAX
@@ -238,6 +256,11 @@ impl PlacementAudit {
         if self.rebalance_started_ns.is_some() {
             self.misplaced_queue.push_back(chunk);
         }
+    }
+
+    /// Records a member of a stripe with an excess replica, so that the scan is repeated soon.
+    pub(crate) fn record_unsettled(&mut self) {
+        self.is_unsettled = true;
     }
 
     /// Suspends the scan after `last`.

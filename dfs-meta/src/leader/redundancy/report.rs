@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use dfs_fsm::{ChunkGroup, ChunkRecord, ChunkTotals, ChunkUsage, MetaState, ReplicaClass};
+use dfs_fsm::{
+    ChunkGroup, ChunkRecord, ChunkRole, ChunkTotals, ChunkUsage, MetaState, ReplicaClass,
+};
 use dfs_types::{
     ChunkId, NodeId, SubvolumeId,
     redundancy::{ChunkRedundancy, RedundancyLevel},
@@ -236,7 +238,10 @@ impl RedundancyReport {
         ScanPlan::new(
             state,
             |node| node.replica_class() != ReplicaClass::Counted,
-            |group| assumed_redundancy(state, group).level() != RedundancyLevel::Safe,
+            |group| {
+                let assumed = assumed_redundancy(state, group);
+                assumed.level() != RedundancyLevel::Safe || assumed.is_under_replicated()
+            },
         )
     }
 
@@ -278,7 +283,7 @@ impl RedundancyReport {
         for (&(group, usage, redundancy), totals) in &self.histogram.0 {
             let is_lost = redundancy.level() == RedundancyLevel::Lost;
             if !is_lost
-                && group.role.scheme().is_none()
+                && matches!(group.role, ChunkRole::Small | ChunkRole::Large)
                 && (usage.is_retained() || matches!(usage, ChunkUsage::Trash | ChunkUsage::Backup))
             {
                 missing += totals.times(wanted(group.subvolume).saturating_sub(redundancy.live));

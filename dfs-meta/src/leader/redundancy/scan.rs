@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_fsm::{ChunkGroup, ChunkRecord, MetaState, ReplicaClass, StorageNode};
+use dfs_fsm::{ChunkGroup, ChunkRecord, ChunkRole, MetaState, ReplicaClass, StorageNode};
 use dfs_types::{ChunkId, NodeId, SubvolumeId, redundancy::ChunkRedundancy};
 
 /// The chunks on some nodes, the chunks of some groups, and the stripes of all these. The members of
@@ -100,13 +100,20 @@ impl ScanPlan {
 /// intact.
 pub(super) fn assumed_redundancy(state: &MetaState, group: ChunkGroup) -> ChunkRedundancy {
     let replicas = u32::from(group.replicas);
-    match group.role.scheme() {
-        Some(scheme) => {
+    let factor = || state.chunks().replication_of(group.subvolume);
+    match (group.role, group.role.scheme()) {
+        (ChunkRole::ReplicatedData(scheme), _) => ChunkRedundancy {
+            missing: factor().saturating_sub(replicas),
+            ..ChunkRedundancy::with_replicas(
+                replicas.min(1) + scheme.parity(),
+                scheme.equivalent_replicas(),
+            )
+        },
+        (ChunkRole::FormerMember, _) => ChunkRedundancy::with_replicas(replicas, 1),
+        (_, Some(scheme)) => {
             ChunkRedundancy::with_replicas(replicas + scheme.parity(), scheme.equivalent_replicas())
         }
-        None => {
-            ChunkRedundancy::with_replicas(replicas, state.chunks().replication_of(group.subvolume))
-        }
+        (_, None) => ChunkRedundancy::with_replicas(replicas, factor()),
     }
 }
 

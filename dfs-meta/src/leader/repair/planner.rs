@@ -66,6 +66,8 @@ pub(crate) struct MemberRequest {
     counted: StripeHolders,
     /// The replicas of each member on unresponsive nodes as well.
     recorded: StripeHolders,
+    /// See [`ChunkRecord::keeps_replicas`].
+    keeps_replicas: bool,
 }
 
 impl MemberRequest {
@@ -86,6 +88,7 @@ impl MemberRequest {
                 metadata.cluster().nodes().replica_class(node) == ReplicaClass::Counted
             }),
             recorded: stored.holders(|_| true),
+            keeps_replicas: record.keeps_replicas(),
         })
     }
 }
@@ -116,8 +119,11 @@ impl RepairRequest {
     /// Returns the nodes on which another replica would add no redundancy.
     pub(super) fn occupied(&self) -> Replicas {
         let mut nodes = self.replicas.clone();
-        // The data of a broken stripe is replicated like any other.
-        if let Some(member) = self.member.as_ref().filter(|m| m.live.is_decodable()) {
+        // The data of a broken stripe is replicated like any other. So is a member that has a node of its
+        // own, and lacks only one of the replicas that it keeps for a backup.
+        if let Some(member) = self.member.as_ref().filter(|m| m.live.is_decodable())
+            && (!member.keeps_replicas || member.counted.lacks_own_node(member.index))
+        {
             nodes.extend(member.live.reserved_by_others(member.index));
             nodes.extend(member.counted.reserved_by_others(member.index));
         }

@@ -1,10 +1,9 @@
 //! Chooses the nodes for a stripe, and turns a task into a job. Pure: the caller passes the metadata,
 //! the job table, the nodes and randomness.
 //!
-//! Each member gets a node of its own. If the cluster has several racks, none holds more than M
-//! members, so that the stripe survives the loss of a rack. The same goes for hosts.
+//! Each member gets a node of its own, within the limits of its failure domains.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use dfs_fsm::{MetaState, ReplicaClass};
 use dfs_types::{
@@ -18,7 +17,7 @@ use dfs_types::{
 };
 use rand::Rng;
 
-use super::survey::StripeTask;
+use super::{domains::DomainLimits, survey::StripeTask};
 use crate::leader::{
     jobs::{
         spec::{JobKind, StripePhase, StripePurpose, StripeSpec},
@@ -32,6 +31,9 @@ use crate::leader::{
 /// Maximum number of jobs that a node writes. It runs as many at once as its memory allows.
 const JOBS_PER_NODE: usize = 4;
 
+/// A conversion that frees nothing until a backup expires leaves 1/N of each node free for writes.
+const HELD_HEADROOM_DIVISOR: u64 = 10;
+
 /// Why a task gets no job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TaskObstacle {
@@ -40,42 +42,6 @@ pub(super) enum TaskObstacle {
     /// Its chunks have changed since the survey, or have other jobs.
     Outdated,
     NoSpace,
-}
-
-/// How many members of a stripe one rack and one host may hold.
-#[derive(Clone, Copy)]
-struct DomainLimits {
-    per_rack: usize,
-    per_host: usize,
-}
-
-impl DomainLimits {
-    /// Nodes that are down count too, so that the limits do not change when a rack fails.
-    fn new(candidates: &[Candidate], scheme: ErasureScheme) -> Self {
-        let limit = |domain: fn(&Candidate) -> &str| {
-            let staying = candidates.iter().filter(|node| is_staying(node));
-            match staying.map(domain).collect::<BTreeSet<_>>().len() {
-                0 | 1 => usize::MAX,
-                _ => scheme.parity() as usize,
-            }
-        };
-        Self {
-            per_rack: limit(|node| &node.rack),
-            per_host: limit(|node| &node.host),
-        }
-    }
-
-    fn allow(self, node: &Candidate, chosen: &[&Candidate]) -> bool {
-        let in_rack = chosen.iter().filter(|other| other.rack == node.rack);
-        let on_host = chosen.iter().filter(|other| other.host == node.host);
-        chosen.iter().all(|other| other.id != node.id)
-            && in_rack.count() < self.per_rack
-            && on_host.count() < self.per_host
-    }
-}
-
-fn is_staying(node: &Candidate) -> bool {
-    node.state != NodeState::Decommissioned && !node.draining
 }
 
 /// Checks that the nodes in service can hold a full stripe, whatever their free space.
@@ -96,28 +62,38 @@ pub(super) fn check_topology(
         ));
     }
     let limits = DomainLimits::new(candidates, scheme);
-    let mut chosen = Vec::new();
-    for node in in_service() {
-        if chosen.len() < width && limits.allow(node, &chosen) {
-            chosen.push(node);
-        }
-    }
-    if chosen.len() == width {
+    let placeable = limits.placeable(candidates, width);
+    if placeable == width {
         return Ok(());
     }
     let mut racks: BTreeMap<&str, usize> = BTreeMap::new();
     in_service().for_each(|node| *racks.entry(&node.rack).or_default() += 1);
     let in_racks: usize = racks
         .values()
-        .map(|nodes| limits.per_rack.min(*nodes))
+        .map(|nodes| limits.per_rack().min(*nodes))
         .sum();
     let domain = if in_racks < width { "rack" } else { "host" };
     Err(format!(
         "{scheme} survives the loss of a {domain} only with at most {} of its {width} chunks in each, \
          but the {domain}s then have room for {}",
         scheme.parity(),
-        chosen.len()
+        placeable
     ))
+}
+
+/// Returns the most data chunks that a repacked stripe can have on the nodes in service.
+///
+/// If nodes have died and too few are left for a full stripe, deleted data must still give its space
+/// back, so the stripes become shorter. That is not worthwhile while a node is expected to return.
+pub(super) fn data_count_max(candidates: &[Candidate], scheme: ErasureScheme) -> usize {
+    let width = scheme.width() as usize;
+    let placeable = DomainLimits::new(candidates, scheme).placeable(candidates, width);
+    let is_expected =
+        |node: &Candidate| matches!(node.state, NodeState::Suspect | NodeState::Maintenance);
+    match placeable < width && candidates.iter().any(is_expected) {
+        true => 0,
+        false => placeable.saturating_sub(scheme.parity() as usize),
+    }
 }
 
 /// The inputs of planning.
@@ -178,10 +154,17 @@ impl<'a> StripePlanner<'a> {
     ) -> Result<StripeSpec, TaskObstacle> {
         let metadata = self.metadata;
         let mut members = Vec::new();
+        // Whether a metadata backup keeps what the job would free.
+        let mut is_held = replaces.iter().any(|id| {
+            let parity = metadata.chunks().get(ChunkId::of_parity(*id, 0));
+            parity.is_some_and(|parity| metadata.chunks().is_layout_in_backup(&parity))
+        });
         for id in chunks {
             let record = metadata.chunks().get(*id).ok_or(TaskObstacle::Outdated)?;
             let readable = responsive(metadata, &record.replicas);
-            if readable.is_empty()
+            is_held |= record.stripe.is_none() && metadata.chunks().is_layout_in_backup(&record);
+            // The writer decodes a member of a replaced stripe that has no readable replica.
+            if (readable.is_empty() && record.stripe.is_none())
                 || record.stripe.is_some_and(|old| !replaces.contains(&old.id))
                 || metadata.chunks().erasure_scheme_of(record.subvolume) != Some(scheme)
                 || self.table.is_busy(*id)
@@ -209,14 +192,24 @@ impl<'a> StripePlanner<'a> {
             scheme,
             members,
         };
-        let homes = match self.choose_homes(&stripe, &[], rng) {
+        let reserve_bytes = self.settings.reserve_bytes;
+        let has_space = |node: &Candidate| {
+            // Repacking needs no headroom, or a cluster with regular backups that has once filled up
+            // would never get the space of deleted data back.
+            let headroom = (is_held && replaces.is_empty())
+                .then_some(node.capacity_bytes / HELD_HEADROOM_DIVISOR);
+            node.has_space(length.into(), reserve_bytes + headroom.unwrap_or(0))
+        };
+        let homes = match self.choose_homes(&stripe, has_space, rng) {
             Some(homes) => homes,
+            None if is_held => return Err(TaskObstacle::NoSpace),
             // A full node may take a member if the job frees another there. That borrows from its
             // reserve, so such jobs run one at a time.
             None if self.table.count(JobKind::Encoding) > 0 => return Err(TaskObstacle::Busy),
             None => {
                 let relieved = self.relieved_nodes(&stripe, replaces);
-                let homes = self.choose_homes(&stripe, &relieved, rng);
+                let may_take = |node: &Candidate| relieved.contains(&node.id) || has_space(node);
+                let homes = self.choose_homes(&stripe, may_take, rng);
                 homes.ok_or(TaskObstacle::NoSpace)?
             }
         };
@@ -253,11 +246,11 @@ impl<'a> StripePlanner<'a> {
     }
 
     /// Chooses a node for each member. Within the best spread, a data chunk stays where it is, and
-    /// otherwise the placement policy decides. `relieved` nodes need no free space.
+    /// otherwise the placement policy decides among the nodes for which `has_space` holds.
     fn choose_homes(
         &self,
         stripe: &Stripe,
-        relieved: &[NodeId],
+        has_space: impl Fn(&Candidate) -> bool,
         rng: &mut impl Rng,
     ) -> Option<Vec<NodeId>> {
         let limits = DomainLimits::new(self.candidates, stripe.scheme);
@@ -270,10 +263,6 @@ impl<'a> StripePlanner<'a> {
                     continue;
                 }
                 let is_holder = |node: &Candidate| member.replicas.contains(&node.id);
-                let has_space = |node: &Candidate| {
-                    relieved.contains(&node.id)
-                        || node.has_space(member.length.into(), self.settings.reserve_bytes)
-                };
                 let best = (self.candidates.iter())
                     .filter(|node| node.state == NodeState::Alive && limits.allow(node, &chosen))
                     .filter(|node| is_holder(node) || has_space(node))

@@ -109,7 +109,10 @@ fn estimate_space(
             ChunkRole::Large => space.stored_bytes += totals.times(replicas).bytes,
             _ => space.stored_bytes += totals.bytes,
         }
-        if matches!(group.role, ChunkRole::Large | ChunkRole::Data(_)) {
+        if matches!(
+            group.role,
+            ChunkRole::Large | ChunkRole::Data(_) | ChunkRole::ReplicatedData(_)
+        ) {
             space.data_bytes += totals.bytes;
             stored_bytes_after += match scheme {
                 Some(scheme) => scheme.stored_bytes(totals.bytes),

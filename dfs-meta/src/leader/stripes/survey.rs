@@ -20,7 +20,7 @@ use dfs_types::{
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
-use super::planner::check_topology;
+use super::planner::{check_topology, data_count_max};
 use crate::leader::{placement::policy::Candidate, repair::planner::responsive};
 
 /// Number of stripes to create, to repack and to convert back, at which a survey stops
@@ -162,6 +162,7 @@ impl StripeSurvey {
                 ..Self::default()
             },
             placeable: BTreeMap::new(),
+            capacities: BTreeMap::new(),
             pools: BTreeMap::new(),
             sparse: BTreeMap::new(),
             sparse_count: 0,
@@ -239,9 +240,9 @@ fn basis_of(metadata: &MetaState) -> (u64, u64) {
 fn may_need_work(metadata: &MetaState, group: ChunkGroup) -> bool {
     let policy = || metadata.chunks().erasure_scheme_of(group.subvolume);
     match group.role {
-        ChunkRole::Small | ChunkRole::Parity(_) => false,
+        ChunkRole::Small | ChunkRole::Parity(_) | ChunkRole::FormerMember => false,
         ChunkRole::Large => policy().is_some(),
-        ChunkRole::Data(scheme) => policy() != Some(scheme),
+        ChunkRole::Data(scheme) | ChunkRole::ReplicatedData(scheme) => policy() != Some(scheme),
         ChunkRole::Dead(_) | ChunkRole::ShortParity(_) => true,
     }
 }
@@ -253,6 +254,8 @@ struct Surveyor<'a> {
     now_s: u32,
     survey: StripeSurvey,
     placeable: BTreeMap<ErasureScheme, bool>,
+    /// The results of [`data_count_max`].
+    capacities: BTreeMap<ErasureScheme, usize>,
     pools: BTreeMap<ChunkClass, ChunkPool>,
     sparse: BTreeMap<ChunkClass, Vec<SparseStripe>>,
     sparse_count: usize,
@@ -330,7 +333,7 @@ impl Surveyor<'_> {
     fn visit_members(&mut self, group: ChunkGroup, first: ChunkId) {
         for (_, chunk) in self.metadata.chunks().records_around(group, first) {
             let found = match group.role {
-                ChunkRole::Data(_) => self.mismatched.len(),
+                ChunkRole::Data(_) | ChunkRole::ReplicatedData(_) => self.mismatched.len(),
                 _ => self.sparse_count,
             };
             if found >= STRIPES_MAX {
@@ -360,14 +363,15 @@ impl Surveyor<'_> {
             return true;
         };
         let is_readable = |chunk: &ChunkRecord| !responsive(metadata, &chunk.replicas).is_empty();
-        let are_readable = needed.iter().all(|(_, chunk)| is_readable(chunk));
         let data_count = members.len() - scheme.parity() as usize;
+        let readable = members.iter().filter(|(_, chunk)| is_readable(chunk));
+        let are_available =
+            readable.count() >= data_count || needed.iter().all(|(_, chunk)| is_readable(chunk));
         let policies = needed
             .iter()
             .map(|(_, chunk)| metadata.chunks().erasure_scheme_of(chunk.subvolume));
         if let Some(policy) = policies.into_iter().find(|policy| *policy != Some(scheme)) {
-            let readable = members.iter().filter(|(_, chunk)| is_readable(chunk));
-            let is_possible = (are_readable || readable.count() >= data_count)
+            let is_possible = are_available
                 && policy.is_none_or(|policy| self.is_placeable(policy))
                 && self.mismatched.len() < STRIPES_MAX;
             self.mismatched.extend(is_possible.then_some(id));
@@ -378,7 +382,12 @@ impl Surveyor<'_> {
         let is_broken = stripe.is_some_and(|stripe| !stripe.holders(is_live).is_decodable());
         let is_sparse = members.len() * scheme.data() as usize * REPACK_DIVISOR
             > needed.len() * scheme.width() as usize * (REPACK_DIVISOR + 1);
-        if !(is_sparse || is_broken) || !are_readable || !self.is_placeable(scheme) {
+        if !(is_sparse || is_broken) || !are_available {
+            return false;
+        }
+        let capacity = self.capacities.entry(scheme);
+        let capacity = *capacity.or_insert_with(|| data_count_max(self.candidates, scheme));
+        if needed.len() > capacity && !self.is_placeable(scheme) {
             return false;
         }
         let class = ChunkClass::new(metadata, scheme, longest);
@@ -445,7 +454,8 @@ impl Surveyor<'_> {
             .take(STRIPES_MAX.saturating_sub(survey.tasks.len()))
             .collect();
         for (class, stripes) in self.sparse {
-            survey.tasks.extend(repack(class.scheme, stripes));
+            let capacity = self.capacities[&class.scheme];
+            survey.tasks.extend(repack(class.scheme, capacity, stripes));
         }
         survey.tasks.extend(replicated);
         survey
@@ -475,13 +485,18 @@ fn add_to_stripe(
     }
 }
 
-/// Packs the needed members of `stripes` into new stripes, first-fit decreasing. An old stripe moves as
-/// a whole, so that one command replaces it and every job frees space. Those that free most come first.
-fn repack(scheme: ErasureScheme, mut stripes: Vec<SparseStripe>) -> Vec<StripeTask> {
+/// Packs the needed members of `stripes` into new stripes of at most `capacity` data chunks, first-fit
+/// decreasing. An old stripe moves as a whole, so that one command replaces it and every job frees space.
+/// Those that free most come first.
+fn repack(
+    scheme: ErasureScheme,
+    capacity: usize,
+    mut stripes: Vec<SparseStripe>,
+) -> Vec<StripeTask> {
     stripes.sort_by_key(|stripe| stripe.needed.len());
     let mut tasks = Vec::new();
     while let Some(largest) = stripes.pop() {
-        let mut room = scheme.data() as usize - largest.needed.len();
+        let mut room = capacity - largest.needed.len();
         let mut bin = vec![largest];
         while let Some(at) = (stripes.partition_point(|s| s.needed.len() <= room)).checked_sub(1) {
             let stripe = stripes.remove(at);
@@ -489,7 +504,7 @@ fn repack(scheme: ErasureScheme, mut stripes: Vec<SparseStripe>) -> Vec<StripeTa
             bin.push(stripe);
         }
         let before: usize = bin.iter().map(|stripe| stripe.members).sum();
-        let freed = before - (scheme.width() as usize - room);
+        let freed = before - (capacity - room + scheme.parity() as usize);
         if freed > 0 || bin.iter().any(|stripe| stripe.is_broken) {
             let task = StripeTask::Encode {
                 scheme,

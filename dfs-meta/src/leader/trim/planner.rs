@@ -1,5 +1,6 @@
 //! Chooses which excess replica to delete. Pure.
 
+use dfs_fsm::StripeRecord;
 use dfs_types::{
     NodeId,
     layout::Replicas,
@@ -10,6 +11,7 @@ use dfs_types::{
 use crate::leader::{
     jobs::spec::TrimSpec,
     placement::policy::{self as placement, Candidate},
+    stripes::domains::{DomainLimits, is_staying},
 };
 
 /// Rank of a replica for deletion; the highest score is deleted. The field order is the policy.
@@ -54,26 +56,36 @@ pub(super) fn plan(
     })
 }
 
-/// Like [`plan`], for the member `index` of a stripe. `in_service` has the replicas on nodes in
-/// service. Returns `None` unless every member keeps a node of its own.
+/// Like [`plan`], for the member `index` of `stripe`. Returns `None` unless every member keeps a node of
+/// its own, and the stripe stays as well spread over racks and hosts as it can be now.
+///
+/// That includes the replicas on nodes that are down. While a rack returns node by node, the trim of a
+/// replica on its first node could otherwise leave a member in a rack that has too many.
 pub(super) fn plan_member(
-    in_service: &StripeHolders,
+    stripe: &StripeRecord,
     index: usize,
     candidates: &[Candidate],
     preferred: Option<NodeId>,
 ) -> Option<TrimSpec> {
-    let without = |victim: NodeId| -> Replicas {
-        let own = in_service.of(index).iter().copied();
-        own.filter(|node| *node != victim).collect()
+    let in_service = stripe.holders(|id| is_in_service(candidates, id));
+    let staying = stripe.holders(|id| placement::find(candidates, id).is_some_and(is_staying));
+    let without = |holders: &StripeHolders, victim: NodeId| {
+        let own = holders.of(index).iter().copied();
+        let mut remaining = holders.clone();
+        remaining.set(index, own.filter(|node| *node != victim).collect());
+        remaining
     };
+    let limits = DomainLimits::new(candidates, stripe.scheme);
+    let spread = |holders: &StripeHolders| limits.spread(holders, stripe.members.len(), candidates);
     let mut spare = Replicas::from_slice(in_service.of(index));
     spare.retain(|victim| {
-        let mut remaining = in_service.clone();
-        remaining.set(index, without(*victim));
-        remaining.is_complete()
+        let keeps_spread = |holders| spread(&without(holders, *victim)) == spread(holders);
+        without(&in_service, *victim).is_complete()
+            && keeps_spread(&in_service)
+            && keeps_spread(&staying)
     });
     let victim = worst_placed(&spare, &in_service.nodes(), candidates, preferred)?;
-    let verifiers = without(victim);
+    let verifiers = Replicas::from_slice(without(&in_service, victim).of(index));
     Some(TrimSpec {
         victim,
         required: verifiers.len(),
@@ -113,6 +125,8 @@ fn worst_placed(
 
 #[cfg(test)]
 mod tests {
+    use dfs_fsm::StripeMember;
+    use dfs_types::erasure::{ErasureCodec, ErasureScheme};
     use proptest::prelude::*;
 
     use super::*;
@@ -191,6 +205,39 @@ mod tests {
         let trim = plan(&all, 2, &nodes, Some(NodeId(1))).expect("over-replicated");
         assert_eq!(trim.victim, NodeId(4));
         assert_eq!(trim.verifiers[..], ids(&[2, 3]));
+    }
+
+    /// A stripe of 4+2 on the racks a (nodes 1 to 3), b (4 and 5) and c (6 and 7).
+    fn across_racks(last_members: [&[u32]; 2]) -> (StripeRecord, Vec<Candidate>) {
+        let racks = (1..).zip(["a", "a", "a", "b", "b", "c", "c"]);
+        let nodes = racks.map(|(id, rack)| node(id, Alive, rack, 0)).collect();
+        let first: [&[u32]; 4] = [&[1], &[2], &[6], &[7]];
+        let members = first
+            .into_iter()
+            .chain(last_members)
+            .map(|nodes| StripeMember {
+                id: dfs_types::ChunkId::MIN,
+                replicas: ids(nodes).into(),
+            });
+        let stripe = StripeRecord {
+            codec: ErasureCodec::Cauchy,
+            scheme: ErasureScheme::new(4, 2).expect("valid"),
+            members: members.collect(),
+        };
+        (stripe, nodes)
+    }
+
+    #[test]
+    fn trim_of_a_member_leaves_room_for_the_others_outside_a_full_rack() {
+        // Node 5 has returned after repair put its member on node 4.
+        let (stripe, mut nodes) = across_racks([&[3, 4], &[4, 5]]);
+        for preferred in [None, Some(NodeId(4)), Some(NodeId(5))] {
+            let victim = |index| plan_member(&stripe, index, &nodes, preferred).map(|t| t.victim);
+            assert_eq!((victim(4), victim(5)), (Some(NodeId(3)), Some(NodeId(4))));
+        }
+        // Until it has, nothing is trimmed.
+        nodes[4].state = Dead;
+        assert!(plan_member(&stripe, 4, &nodes, None).is_none());
     }
 
     proptest! {

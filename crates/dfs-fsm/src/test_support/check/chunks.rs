@@ -37,8 +37,7 @@ fn check_records(state: &CoreState, violations: &mut Vec<String>) {
         if !tables.contains(CHUNKS_BY_GROUP, &(group, prefix)) {
             violations.push(format!("chunk {id} is not indexed in {group:?}"));
         }
-        if let Some(deadline_s) = chunk.held_until_s
-            && !tables.contains(HELD_CHUNKS, &(deadline_s, id))
+        if (chunk.deadlines_s()).any(|deadline_s| !tables.contains(HELD_CHUNKS, &(deadline_s, id)))
         {
             violations.push(format!("the hold of chunk {id} is not indexed"));
         }
@@ -98,7 +97,9 @@ fn check_index_entries(state: &CoreState, violations: &mut Vec<String>) {
         }
     }
     for ((deadline_s, id), ()) in tables.all(HELD_CHUNKS) {
-        if state.chunk(id).and_then(|chunk| chunk.held_until_s) != Some(deadline_s) {
+        if !(state.chunk(id))
+            .is_some_and(|chunk| chunk.deadlines_s().any(|at_s| at_s == deadline_s))
+        {
             violations.push(format!("chunk {id} is not held until {deadline_s}"));
         }
     }

@@ -470,13 +470,18 @@ fn serve(
     let node = writes.node();
     let stop = node.tasks().stop_token();
     let descriptors = start_descriptor_server(node, config);
-    let decoder = service::decode::ChunkDecoder::new(node.clone(), meta.clone());
-    let services = service::StorageServices::new(writes.clone(), decoder, descriptors);
+    let services = service::StorageServices::new(writes.clone(), meta.clone(), descriptors);
     let router = Router(Arc::new(services));
     let server = transport::server().layer(rpc_metrics.clone());
     let framed_writes = writes.clone();
+    let meta = meta.clone();
     let serve_framed = move |connection| {
-        let task = service::framed::serve(framed_writes.clone(), connection, rpc_metrics.clone());
+        let task = service::framed::serve(
+            framed_writes.clone(),
+            meta.clone(),
+            connection,
+            rpc_metrics.clone(),
+        );
         framed_writes.node().tasks().spawn(task);
     };
     let encryption = config.data_encryption;

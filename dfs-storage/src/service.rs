@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use dfs_proto::{rpc_table::RpcMethod, v1};
 use dfs_rpc::{
+    leader::LeaderClient,
     server::{self, Call, Reply, ResponseFuture, RpcService},
     stall_timeout::TrafficCounter,
     stream,
@@ -40,6 +41,7 @@ use self::{
 /// The gRPC services `StorageService` and `ReplicationService`.
 pub(crate) struct StorageServices {
     writes: Arc<WritePath>,
+    meta: Arc<LeaderClient>,
     decoder: ChunkDecoder,
     descriptors: Option<Arc<DescriptorServer>>,
 }
@@ -48,12 +50,13 @@ impl StorageServices {
     /// Creates the services. Without `descriptors`, they refuse short-circuit reads.
     pub(crate) fn new(
         writes: Arc<WritePath>,
-        decoder: ChunkDecoder,
+        meta: Arc<LeaderClient>,
         descriptors: Option<Arc<DescriptorServer>>,
     ) -> Self {
         Self {
+            decoder: ChunkDecoder::new(writes.node().clone(), meta.clone()),
             writes,
-            decoder,
+            meta,
             descriptors,
         }
     }
@@ -100,7 +103,8 @@ impl RpcService for StorageServices {
             ("StorageService", _) => server::serve(self, method, request, Self::handle_unary),
             ("ReplicationService", "ReplicateChunk") => Box::pin(async move {
                 let traffic = traffic(&request);
-                replica::replicate_chunk(&self.writes, request.into_body(), traffic).await
+                replica::replicate_chunk(&self.writes, &self.meta, request.into_body(), traffic)
+                    .await
             }),
             _ => return None,
         })

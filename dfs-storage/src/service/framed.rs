@@ -16,6 +16,7 @@ use dfs_proto::{
 };
 use dfs_rpc::{
     RequestId,
+    leader::LeaderClient,
     transport::{FRAMED_DATA_BYTES_MAX, FramedConnection},
 };
 use dfs_types::ErrorCode;
@@ -48,6 +49,7 @@ enum RequestError {
 /// may finish during the shutdown grace period.
 pub(crate) async fn serve(
     writes: Arc<WritePath>,
+    meta: Arc<LeaderClient>,
     connection: FramedConnection,
     metrics: RpcMetricsLayer,
 ) {
@@ -56,6 +58,7 @@ pub(crate) async fn serve(
     let mut server = FramedServer {
         send_stall: writes.node().transfers().stall * READER_STALL_FACTOR,
         writes,
+        meta,
         connection,
         metrics,
     };
@@ -81,6 +84,7 @@ pub(crate) async fn serve(
 
 struct FramedServer {
     writes: Arc<WritePath>,
+    meta: Arc<LeaderClient>,
     connection: FramedConnection,
     metrics: RpcMetricsLayer,
     send_stall: Duration,
@@ -156,7 +160,8 @@ impl FramedServer {
                 let replicas = IncomingReplicas::admit(&writes, request, data_bytes).await?;
                 let budget = node.budgets().replicas();
                 let data = ingest::receive_frame_data(node, budget, &mut self.connection).await?;
-                Reply::ReplicateBatch(self.report_progress(replicas.store(data)).await?)
+                let meta = self.meta.clone();
+                Reply::ReplicateBatch(self.report_progress(replicas.store(&meta, data)).await?)
             }
         };
         self.send(reply, &[]).await?;

@@ -2,26 +2,34 @@
 //!
 //! A large chunk is streamed to its file and acknowledged as it arrives. Small chunks arrive whole
 //! and go to the group commit.
+//!
+//! A forwarded upload is checked by its writer, through the acknowledgement. Any other replica comes from
+//! a job, and is checked here against the SHA-256 in the metadata, so that a false one does not count as
+//! redundancy. The sender decides which of the two a replica is; `docs/security.md` has the consequences.
 
-use std::{slice, sync::Arc, time::Duration};
+use std::{collections::HashMap, slice, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     status::RpcError,
     v1::{
-        PutBatchRequest, PutChunkHeader, ReplicaResult, ReplicateBatchRequest,
-        ReplicateBatchResponse, ReplicateChunkResponse,
+        GetChunkLocationsRequest, PutBatchRequest, PutChunkHeader, ReplicaResult,
+        ReplicateBatchRequest, ReplicateBatchResponse, ReplicateChunkResponse,
     },
 };
 use dfs_rpc::{
+    leader::LeaderClient,
     memory_budget::MemoryPermit,
     request_id,
     security::{ContentHash, ContentHasher},
     stall_timeout::TrafficCounter,
     stream::{self, BodySender, ChunkStreamReader},
 };
-use dfs_types::ErrorCode;
+use dfs_types::{
+    ChunkId, ErrorCode,
+    checksum::{self, Sha256},
+};
 use http::Response;
 use tokio::{
     sync::{Notify, mpsc},
@@ -58,16 +66,68 @@ const SENDER_STALL_FACTOR: u32 = 12;
 /// Capacity of the response queue: enough for all acks of a 64 MiB chunk on a fast link, so that
 /// acknowledging never blocks.
 const RESPONSE_QUEUE: usize = 72;
+/// How long the leader is asked about the replicas of a job.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The SHA-256 that the metadata records, by the id of the chunk.
+struct RecordedHashes(HashMap<Bytes, Bytes>);
+
+impl RecordedHashes {
+    /// Asks the leader about the chunks of those `uploads` that come from jobs.
+    async fn fetch(meta: &LeaderClient, uploads: &[PutBatchRequest]) -> Result<Self, RpcError> {
+        let is_from_job = |upload: &&PutBatchRequest| !is_forwarded(upload);
+        let chunks = uploads.iter().filter(is_from_job).flat_map(|u| &u.chunks);
+        let request = GetChunkLocationsRequest {
+            chunk_ids: chunks.map(|chunk| chunk.chunk_id.clone()).collect(),
+            ..GetChunkLocationsRequest::default()
+        };
+        if request.chunk_ids.is_empty() {
+            return Ok(Self(HashMap::new()));
+        }
+        let response = Box::pin(meta.send_within(LOOKUP_TIMEOUT, &request)).await;
+        // The sender would take the leader's error for one of this node.
+        let response = response.map_err(|error| {
+            let message = format!("cannot look up the SHA-256 of a replica: {error}");
+            RpcError::new(ErrorCode::Overloaded, message)
+        })?;
+        let chunks = response.chunks.into_iter();
+        Ok(Self(chunks.map(|c| (c.chunk_id, c.sha256)).collect()))
+    }
+
+    /// Checks the SHA-256 that the sender claims, and returns whether the data must have it. A chunk without
+    /// a record is new, and a second node derives it again before it is recorded.
+    fn check(&self, info: &ChunkInfo) -> Result<bool, RpcError> {
+        match self.0.get(info.id.as_bytes()) {
+            Some(recorded) if *recorded != info.sha256[..] => Err(false_replica(info.id)),
+            recorded => Ok(recorded.is_some()),
+        }
+    }
+}
+
+/// Returns whether `upload` comes from a client. Jobs have no capability.
+fn is_forwarded(upload: &PutBatchRequest) -> bool {
+    !upload.capability.is_empty()
+}
+
+fn false_replica(id: ChunkId) -> RpcError {
+    tracing::warn!(chunk = %id, "refused a replica whose SHA-256 is not that of its chunk");
+    let message =
+        format!("the replica of chunk {id} has another SHA-256 than the metadata records");
+    RpcError::new(ErrorCode::Corrupt, message)
+}
 
 pub(super) async fn replicate_chunk(
     writes: &Arc<WritePath>,
+    meta: &LeaderClient,
     body: Body,
     traffic: TrafficCounter,
 ) -> Response<Body> {
-    handle(writes, body, traffic).await.unwrap_or_else(|error| {
-        tracing::debug!(%error, "cannot receive a replica");
-        stream::error_response(error)
-    })
+    handle(writes, meta, body, traffic)
+        .await
+        .unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot receive a replica");
+            stream::error_response(error)
+        })
 }
 
 /// Returns the stall timeout for the sending node. The primary forwards a client's data and applies
@@ -78,6 +138,7 @@ fn sender_stall(node: &StorageNode) -> Duration {
 
 async fn handle(
     writes: &Arc<WritePath>,
+    meta: &LeaderClient,
     body: Body,
     traffic: TrafficCounter,
 ) -> Result<Response<Body>, RpcError> {
@@ -96,7 +157,9 @@ async fn handle(
     let charge = writes.charge(upload.upload_limit, &chunks)?;
     let info = chunks.remove(0);
     let length = info.length;
+    let recorded = RecordedHashes::fetch(meta, slice::from_ref(&upload)).await?;
     let replica = StreamedReplica {
+        is_recorded: recorded.check(&info)?,
         info,
         class,
         acknowledgement: PendingAcknowledgement::of(node, &upload),
@@ -175,6 +238,37 @@ struct StreamedReplica {
     info: ChunkInfo,
     class: SpaceClass,
     acknowledgement: Option<PendingAcknowledgement>,
+    /// Whether the leader has confirmed the SHA-256 in `info`.
+    is_recorded: bool,
+}
+
+/// What is computed over the data of a stream.
+enum StreamHasher {
+    /// For the acknowledgement of a forwarded upload.
+    Content(ContentHasher),
+    /// For the comparison with the metadata.
+    Recorded(ChunkId, Box<Sha256>, [u8; 32]),
+    None,
+}
+
+impl StreamHasher {
+    fn update(&mut self, piece: &[u8]) {
+        match self {
+            Self::Content(hasher) => hasher.update(piece),
+            Self::Recorded(_, hasher, _) => hasher.update(piece),
+            Self::None => {}
+        }
+    }
+
+    /// Must precede the write of the last batch, which completes the replica.
+    fn check(&mut self) -> Result<(), RpcError> {
+        if let Self::Recorded(id, hasher, expected) = self
+            && std::mem::take(&mut **hasher).finish() != *expected
+        {
+            return Err(false_replica(*id));
+        }
+        Ok(())
+    }
 }
 
 /// Stores the replica, and returns the acknowledgement for its writer.
@@ -190,8 +284,13 @@ async fn receive_stream(
         info,
         class,
         acknowledgement,
+        is_recorded,
     } = replica;
-    let mut hasher = acknowledgement.is_some().then(ContentHasher::default);
+    let mut hasher = match acknowledgement {
+        Some(_) => StreamHasher::Content(ContentHasher::default()),
+        None if is_recorded => StreamHasher::Recorded(info.id, Box::default(), info.sha256),
+        None => StreamHasher::None,
+    };
     let node = writes.node();
     let stall = sender_stall(node);
     let length = info.length;
@@ -207,7 +306,7 @@ async fn receive_stream(
     };
     let receiver = async {
         let receiver = ChunkReceiver::new(&mut reader, traffic, length, stall);
-        let hasher = hasher.as_mut();
+        let hasher = &mut hasher;
         receive_data(receiver, length as usize, queue, limiter, hasher, responses).await?;
         // The disk is slow. Tell the sender that all data has arrived.
         if timeout(ACK_TIME, write_finished.notified()).await.is_err() {
@@ -226,7 +325,10 @@ async fn receive_stream(
     }
     failpoint::hit(Failpoint::ReplicaStored);
     guard.mark_acknowledged();
-    let content = hasher.map(|hasher| hasher.finish());
+    let content = match hasher {
+        StreamHasher::Content(hasher) => Some(hasher.finish()),
+        StreamHasher::Recorded(..) | StreamHasher::None => None,
+    };
     let issued = acknowledgement.map(|pending| pending.with_content(content).issue(&[guard]));
     Ok(issued.unwrap_or_default())
 }
@@ -237,7 +339,7 @@ async fn receive_data(
     length: usize,
     queue: mpsc::Sender<Batch>,
     mut limiter: SlowSenderLimiter<'_>,
-    mut hasher: Option<&mut ContentHasher>,
+    hasher: &mut StreamHasher,
     responses: &mut BodySender,
 ) -> Result<(), RpcError> {
     let mut received = 0;
@@ -245,8 +347,9 @@ async fn receive_data(
     let mut last_ack_at = Instant::now();
     while let Some(batch) = limiter.next(&mut receiver, slice::from_ref(&queue)).await? {
         received += batch_bytes(&batch);
-        if let Some(hasher) = &mut hasher {
-            batch.iter().for_each(|piece| hasher.update(piece));
+        batch.iter().for_each(|piece| hasher.update(piece));
+        if received == length {
+            hasher.check()?;
         }
         if queue.send(batch).await.is_err() {
             return Ok(());
@@ -295,12 +398,17 @@ impl<'a> IncomingReplicas<'a> {
     }
 
     /// Stores the chunks. The uploads may be those of different clients, so each fails on its own.
-    pub(super) async fn store(self, mut data: Bytes) -> ReplicateBatchResponse {
+    pub(super) async fn store(
+        self,
+        meta: &LeaderClient,
+        mut data: Bytes,
+    ) -> ReplicateBatchResponse {
+        let recorded = RecordedHashes::fetch(meta, &self.uploads).await;
         // All writes are queued before the first wait, so that they share a sync.
         let mut started = Vec::with_capacity(self.uploads.len());
         for upload in &self.uploads {
             let bytes = upload.chunks.iter().map(|c| c.length as usize).sum();
-            started.push(self.start(upload, data.split_to(bytes)));
+            started.push(self.start(upload, &recorded, data.split_to(bytes)));
         }
         let mut response = ReplicateBatchResponse::default();
         for write in started {
@@ -324,12 +432,21 @@ impl<'a> IncomingReplicas<'a> {
     fn start(
         &self,
         upload: &PutBatchRequest,
+        recorded: &Result<RecordedHashes, RpcError>,
         data: Bytes,
     ) -> Result<impl Future<Output = Result<Bytes, RpcError>> + use<>, RpcError> {
         let node = self.writes.node();
         let chunks = validate::chunks(node, upload)?;
         let _charges = self.writes.charge(upload.upload_limit, &chunks)?;
         let verified = ingest::split_batch(node, &chunks, data)?;
+        if !is_forwarded(upload) {
+            let recorded = recorded.as_ref().map_err(RpcError::clone)?;
+            for (info, chunk) in chunks.iter().zip(&verified) {
+                if recorded.check(info)? && checksum::sha256(chunk.data()) != info.sha256 {
+                    return Err(false_replica(info.id));
+                }
+            }
+        }
         let guards = self.writes.begin(&chunks)?;
         // Keep the replicas even if the sender disconnects during the write. They may be the only
         // ones left.

@@ -29,7 +29,7 @@ impl Cluster {
     async fn start() -> Self {
         let (meta, address) = FakeMeta::start().await;
         let runner = start_registered_node(&meta, address).await;
-        let nodes = [runner, TestNode::start(2, &[]).await];
+        let nodes = [runner, TestNode::start_receiver(2).await.0];
         Self { meta, nodes }
     }
 

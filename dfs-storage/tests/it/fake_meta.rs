@@ -24,6 +24,10 @@ pub(crate) struct MetaState {
     pub(crate) repairs: Vec<v1::RepairOutcome>,
     /// Referenced chunks that have no live replica.
     pub(crate) lost: Vec<bytes::Bytes>,
+    /// The other referenced chunks.
+    pub(crate) recorded: Vec<v1::ChunkRef>,
+    /// The id that a registration gets, if it is not 1.
+    pub(crate) node_id: Option<u32>,
     /// Responses to the next heartbeats, in order.
     pub(crate) responses: VecDeque<v1::HeartbeatResponse>,
     /// The full-report page that every response requests until it arrives.
@@ -133,7 +137,7 @@ impl FakeMeta {
         }
         state.registrations.push(request);
         Ok(v1::RegisterNodeResponse {
-            node_id: 1,
+            node_id: state.node_id.unwrap_or(1),
             cluster_id: id_bytes(&cluster),
             heartbeat_ms: state.heartbeat_ms,
             ..Default::default()
@@ -192,15 +196,19 @@ impl FakeMeta {
         request: v1::GetChunkLocationsRequest,
     ) -> Result<v1::GetChunkLocationsResponse, RpcError> {
         let state = self.as_leader()?;
+        let recorded = state.recorded.iter();
+        let recorded = recorded.filter(|chunk| request.chunk_ids.contains(&chunk.chunk_id));
         let lost = request
             .chunk_ids
-            .into_iter()
-            .filter(|id| state.lost.contains(id));
+            .iter()
+            .filter(|id| state.lost.contains(id))
+            .cloned();
         let chunks = lost
             .map(|chunk_id| v1::ChunkRef {
                 chunk_id,
                 ..Default::default()
             })
+            .chain(recorded.cloned())
             .collect();
         Ok(v1::GetChunkLocationsResponse {
             chunks,

@@ -51,6 +51,8 @@ use dfs_types::{
 use futures::StreamExt as _;
 use tempfile::TempDir;
 
+use crate::fake_meta::FakeMeta;
+
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// An address with no listener.
 pub(crate) const NOWHERE: &str = "127.0.0.1:1";
@@ -170,6 +172,21 @@ pub(crate) fn config(dir: &Path, id: u32, meta: &str, extra_args: &[&str]) -> Co
 impl TestNode {
     /// Starts a node with an existing membership, so that it serves without a metadata server.
     pub(crate) async fn start(id: u32, extra_args: &[&str]) -> Self {
+        Self::start_with_meta(id, NOWHERE, extra_args).await
+    }
+
+    /// Starts a node that can receive the replicas of jobs, for which it must reach a leader.
+    pub(crate) async fn start_receiver(id: u32) -> (Self, FakeMeta) {
+        let (meta, address) = FakeMeta::start().await;
+        meta.with(|state| {
+            state.node_id = Some(id);
+            state.heartbeat_ms = 50;
+        });
+        let node = Self::start_with_meta(id, &address.to_string(), &[]).await;
+        (node, meta)
+    }
+
+    async fn start_with_meta(id: u32, meta: &str, extra_args: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("tmp");
         let mut dirs = NodeDirs::open(&[dir.path().into()], "x")
             .expect("fresh")
@@ -184,7 +201,7 @@ impl TestNode {
             .expect("saved");
         drop(data_dir);
         let server = StorageServer::start(
-            &config(dir.path(), id, NOWHERE, extra_args),
+            &config(dir.path(), id, meta, extra_args),
             node_credentials(),
         )
         .await

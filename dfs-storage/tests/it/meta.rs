@@ -476,10 +476,45 @@ async fn repairs_send_packed_chunks_and_report_results() {
     repairs_send_replicas_and_report_results(30_000).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn receiver_refuses_a_replica_that_differs_from_the_metadata() {
+    let (meta, address) = FakeMeta::start().await;
+    let sender = start_registered_node(&meta, address).await;
+    let (receiver, receiver_meta) = TestNode::start_receiver(2).await;
+    // Packed and streamed chunks. The sender's leader takes its data for genuine.
+    for (number, length, is_genuine) in [
+        (1, 100, false),
+        (2, 100, true),
+        (3, 1 << 20, false),
+        (4, 1 << 20, true),
+    ] {
+        let genuine = content(length, 1);
+        let sent = content(length, if is_genuine { 1 } else { 2 });
+        sender.put_local(number, &sent).await;
+        receiver_meta.with(|state| {
+            state.recorded.push(v1::ChunkRef {
+                chunk_id: id_bytes(chunk_id(number).as_bytes()),
+                sha256: id_bytes(&dfs_types::checksum::sha256(&genuine)),
+                ..Default::default()
+            });
+        });
+        let commands = HeartbeatResponse {
+            repair: vec![job(number, number, &sent, &receiver)],
+            ..Default::default()
+        };
+        response(&meta, commands);
+        eventually("reported", || {
+            meta.with(|state| state.repairs.iter().any(|done| done.job_id == number))
+        })
+        .await;
+        assert_eq!(receiver.stores(chunk_id(number)), is_genuine, "{number}");
+    }
+}
+
 async fn repairs_send_replicas_and_report_results(length: usize) {
     let (meta, address) = FakeMeta::start().await;
     let node = start_registered_node(&meta, address).await;
-    let target = TestNode::start(2, &[]).await;
+    let (target, _) = TestNode::start_receiver(2).await;
     let data = content(length, 1);
     for n in 1..=3 {
         node.put_local(n, &data).await;

@@ -64,7 +64,7 @@ pub use consensus::Leadership;
 pub use data_dir::DataDirError;
 pub use error::RaftNodeError;
 pub use handle::{RaftHandle, RaftStatus};
-pub use history::{HistoryTrust, has_witnesses, is_disputed};
+pub use history::{HistoryTrust, HistoryWitness, has_witnesses, is_disputed};
 pub use members::{MemberAdmin, MemberStatus, ProgressSender, report_step};
 pub use node::RaftNode;
 pub use recovery::{RecoveryError, RescueReport, inspect, rescue, restore};

@@ -9,6 +9,8 @@
 //! | one | that node is told to delete nothing, and health has a warning |
 //! | two, or the only one | the cluster enters safe mode |
 //!
+//! One metadata node that has applied such a change suffices, because metadata nodes are trusted.
+//!
 //! A node is identified by the name of its credential, so one machine is one witness.
 //!
 //! A process that leads right after its start cannot know whether its data is current. It
@@ -30,7 +32,7 @@ use dfs_raft::{TimelineEntry, has_witnesses, is_disputed};
 use dfs_types::node::NodeLiveness;
 use parking_lot::Mutex;
 
-use super::{LeaderError, term::LeaderTerm};
+use super::{LeaderError, disk_history, term::LeaderTerm};
 
 /// How long a refusal is reported. A refused node retries several times in this period.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);
@@ -116,6 +118,35 @@ impl AdmissionMonitor {
             self.term.apply(command).await?;
         }
         Ok(TimelineVerdict::Conflict)
+    }
+
+    /// Enters safe mode if another metadata node has applied an entry that this history lacks.
+    pub(super) async fn check_metadata_nodes(&self) -> Result<(), RpcError> {
+        let raft = self.term.raft();
+        for (name, witness) in raft.history().take_witnesses() {
+            let entry = witness.entry;
+            if raft.timeline().contains(entry) {
+                continue;
+            }
+            // A follower may merely have applied the entry sooner. Once an entry of its own is applied, the
+            // leader has applied all that were committed before.
+            let barrier = Command::RecordEvents(v1::LogEvents::default());
+            self.term.apply(barrier).await?;
+            let is_settled = self.term.read_local(|state| {
+                is_disputed(state)
+                    || state.cluster().header().accepted_epoch > witness.accepted_epoch
+            });
+            if !is_settled && !raft.timeline().contains(entry) {
+                let evidence = format!(
+                    "{name} has applied log entry {}, which is not in the leader's history",
+                    entry.index
+                );
+                tracing::error!(name, evidence, "a metadata node has seen newer metadata");
+                let command = Command::ReportTimelineConflict(evidence);
+                self.term.apply(command).await?;
+            }
+        }
+        Ok(())
     }
 
     fn find_conflict(&self, seen: TimelinePosition) -> Option<String> {
@@ -289,8 +320,9 @@ impl AdmissionMonitor {
         state.refusals.remove(name);
     }
 
-    /// Returns the recent refusals, by name.
+    /// Returns the recent refusals by name, and then the fenced nodes.
     pub(crate) fn refusals(&self) -> Vec<NodeObjection> {
+        let metadata = self.term.snapshot();
         let refusals = &mut self.state.lock().refusals;
         refusals.retain(|_, (at, _)| at.elapsed() < REFUSAL_LIFETIME);
         refusals
@@ -299,6 +331,7 @@ impl AdmissionMonitor {
                 name: name.clone(),
                 evidence: reason.clone(),
             })
+            .chain(disk_history::objections(&metadata))
             .collect()
     }
 }

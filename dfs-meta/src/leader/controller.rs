@@ -195,6 +195,12 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
     tasks.continuous("disk history", |leader| {
         Box::pin(disk_history::record(leader))
     });
+    tasks.periodic("fences", |leader| {
+        Box::pin(disk_history::lift_fences(leader))
+    });
+    tasks.periodic("history witnesses", |leader| {
+        Box::pin(leader.admission.check_metadata_nodes())
+    });
     tasks.continuous("risks", |leader| {
         Box::pin(leader.redundancy.refresh_risks())
     });

@@ -4,21 +4,32 @@
 //! its [timeline position](super::admission) on each disk, and reports the oldest of them. The leader
 //! commits these reports, so a node that later registers with an earlier position has gone back.
 //! Neither a crash nor the loss of some of its disks can cause that.
+//!
+//! An image that is only seconds old passes that check, and shows only in the chunks that it lacks. As
+//! long as other nodes have them, repair replaces them and the image is as good as the original. Otherwise
+//! the administrator will want the original disks back, so the nodes that lack chunks are *fenced*: they
+//! serve reads, but get no new chunks, which would be lost in that exchange.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
 
-use dfs_fsm::{Command, SavedPosition, StorageNode};
+use dfs_fsm::{Command, MetaState, RESCUE_VERSION, SavedPosition, StorageNode};
 use dfs_proto::{
     status::RpcError,
-    v1::{self, TimelinePosition},
+    v1::{self, NodeObjection, TimelinePosition, log_administer::Action},
 };
-use dfs_types::NodeId;
+use dfs_types::{NodeId, redundancy::RedundancyLevel};
 use parking_lot::Mutex;
 
-use super::{Leader, LeaderError};
+use super::{Leader, LeaderError, chunk_reports::schedule::PageDiff};
 
 /// Maximum number of nodes per command.
 const BATCH_NODES_MAX: usize = 256;
+/// How long a node that has started without some chunks is fenced along with a later one. Machines that
+/// were reverted together may boot minutes apart.
+const SUSPICION_TIME: Duration = Duration::from_secs(3600);
 
 /// The positions that storage nodes have reported, until they are committed.
 #[derive(Default)]
@@ -34,6 +45,10 @@ struct DiskHistoryState {
     last_change: SavedPosition,
     /// The end of the history after the latest record.
     last_record: SavedPosition,
+    /// The nodes whose first list of chunks since their start is not complete yet.
+    unlisted: BTreeSet<NodeId>,
+    /// When each node was found to have started without some of its chunks.
+    suspected: BTreeMap<NodeId, Instant>,
 }
 
 impl DiskHistory {
@@ -44,7 +59,22 @@ impl DiskHistory {
 
     /// Drops the report of a node, which may be about the disks that were given up.
     pub(super) fn forget(&self, node: NodeId) {
-        self.state.lock().reported.remove(&node);
+        let mut state = self.state.lock();
+        state.reported.remove(&node);
+        state.unlisted.remove(&node);
+        state.suspected.remove(&node);
+    }
+
+    /// Notes that a list of all chunks of `node` has been applied.
+    pub(super) fn record_listed(&self, node: NodeId) {
+        self.state.lock().unlisted.remove(&node);
+    }
+
+    /// Notes that `node` has started, with a position on this timeline.
+    pub(super) fn record_start(&self, node: NodeId) {
+        let mut state = self.state.lock();
+        state.unlisted.insert(node);
+        state.suspected.remove(&node);
     }
 
     /// Takes the reports that are worth a log entry. `end` is the end of the history, and `recorded`
@@ -61,7 +91,10 @@ impl DiskHistory {
         std::mem::take(&mut state.reported)
             .into_iter()
             .filter(|&(node, reported)| {
-                recorded(node).is_some_and(|recorded| recorded < reported.min(state.last_change))
+                // A node that has not listed its chunks may still turn out to be an image.
+                !state.unlisted.contains(&node)
+                    && recorded(node)
+                        .is_some_and(|recorded| recorded < reported.min(state.last_change))
             })
             .collect()
     }
@@ -86,6 +119,93 @@ pub(super) fn check(node: &StorageNode, seen: Option<TimelinePosition>) -> Resul
     }
 }
 
+/// Examines a page of the chunk report of `node`, before its differences are applied. Fences the suspected
+/// nodes if it shows that a chunk is lost.
+pub(super) async fn check_page(
+    leader: &Leader,
+    node: NodeId,
+    diff: &PageDiff,
+) -> Result<(), RpcError> {
+    let history = &leader.disk_history.state;
+    let has_failed_disk =
+        || (leader.volumes.reports(node).iter()).any(|disk| disk.failure.is_some());
+    if !diff.missing.is_empty() && history.lock().unlisted.contains(&node) && !has_failed_disk() {
+        history.lock().suspected.insert(node, Instant::now());
+        let loses_data = leader.term.read_records(|metadata| {
+            let chunks = metadata.chunks();
+            let mut records = diff.missing.iter().filter_map(|id| chunks.get(*id));
+            metadata.cluster().header().feature_version >= RESCUE_VERSION
+                && records.any(|record| {
+                    let others = chunks.redundancy_among(&record, |other| other.id != node);
+                    record.is_retained() && others.level() == RedundancyLevel::Lost
+                })
+        });
+        if loses_data {
+            fence_suspects(leader).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn fence_suspects(leader: &Leader) -> Result<(), RpcError> {
+    let suspected = leader.disk_history.state.lock().suspected.clone();
+    for (id, since) in suspected {
+        let is_due = |metadata: &MetaState| {
+            let node = metadata.cluster().node(id);
+            node.is_some_and(|node| node.is_member() && !node.is_fenced)
+        };
+        if since.elapsed() < SUSPICION_TIME && leader.term.read_local(is_due) {
+            tracing::info!(node = %id, "fencing a storage node that has started without some of its chunks");
+            let fence = v1::LogAdminister::new(id, Action::Fence);
+            leader.term.apply(Command::Administer(fence)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Ends the fencing once no chunk is missing: the original disks are back, or the files were deleted.
+pub(super) async fn lift_fences(leader: &Leader) -> Result<(), RpcError> {
+    let metadata = leader.term.snapshot();
+    // A node is fenced before the loss that it reports is recorded, perhaps by the next leader.
+    let is_listed = |node: &StorageNode| {
+        leader.chunk_reports.ensure_reported(node.id)
+            && !leader.disk_history.state.lock().unlisted.contains(&node.id)
+    };
+    if fenced(&metadata).next().is_none()
+        || !fenced(&metadata).all(|node| is_listed(node) || !node.is_responsive())
+        || leader.redundancy.latest().stats().missing > 0
+    {
+        return Ok(());
+    }
+    let metadata = leader.term.snapshot();
+    let report = leader.redundancy.report(&metadata).await?;
+    if report.is_current(&metadata) && report.stats().missing == 0 {
+        for node in fenced(&metadata).filter(|node| is_listed(node)) {
+            tracing::info!(node = %node.id, "no chunk is missing any more; ending the fencing");
+            let accept = v1::LogAdminister::new(node.id, Action::AcceptDisks);
+            leader.term.apply(Command::Administer(accept)).await?;
+        }
+    }
+    Ok(())
+}
+
+fn fenced(metadata: &MetaState) -> impl Iterator<Item = &StorageNode> {
+    let nodes = metadata.cluster().nodes().iter();
+    nodes.filter(|node| node.is_fenced && node.is_member())
+}
+
+/// Describes the fenced nodes for the status.
+pub(super) fn objections(metadata: &MetaState) -> impl Iterator<Item = NodeObjection> {
+    fenced(metadata).map(|node| NodeObjection {
+        name: node.name.clone(),
+        evidence: format!(
+            "it has started without chunks that are now lost, so its disks may be an old image, and it gets \
+             no new chunks; start it with its current disks or, if they are lost, run `dfsctl node accept {}`",
+            node.name
+        ),
+    })
+}
+
 /// Waits for one period, and commits the reports of all nodes together.
 pub(super) async fn record(leader: &Leader) -> Result<(), RpcError> {
     let term = &leader.term;
@@ -93,7 +213,12 @@ pub(super) async fn record(leader: &Leader) -> Result<(), RpcError> {
     let end = || leader.admission.position().unwrap_or_default().into();
     let metadata = term.snapshot();
     let due = leader.disk_history.take_due(end(), |node| {
-        Some(metadata.cluster().node(node)?.saved_position)
+        // The positions of an image would cause the refusal of the original disks.
+        let node = metadata
+            .cluster()
+            .node(node)
+            .filter(|node| !node.is_fenced)?;
+        Some(node.saved_position)
     });
     drop(metadata);
     for batch in due.chunks(BATCH_NODES_MAX) {

@@ -27,6 +27,7 @@ use super::{
     Leader,
     admission::TimelineVerdict,
     chunk_reports::schedule::{PageRequest, PageResponse, ReportedReplica},
+    disk_history,
     jobs::{
         derivation::{AcceptedJob, DerivationReport, DerivedChunks, unexpected_result},
         spec::{JobKind, JobSpec},
@@ -316,6 +317,7 @@ async fn apply_report_page(
         return Ok(());
     };
     failpoint::hit(Failpoint::ChunkReportCompared);
+    disk_history::check_page(leader, node, &diff).await?;
     leader.replicas.record_stored(node, &diff.present).await?;
     let reason = "they are missing from the node's full chunk report";
     leader
@@ -323,6 +325,9 @@ async fn apply_report_page(
         .drop_lost(node, diff.missing, reason)
         .await?;
     failpoint::hit(Failpoint::ChunkReportApplied);
+    if diff.end.is_none() {
+        leader.disk_history.record_listed(node);
+    }
     leader
         .chunk_reports
         .complete_page(node, request_id, diff.end);

@@ -149,6 +149,13 @@ async fn try_change_node(
     .await?;
     // The scan may have taken seconds, and the checks below rely on this term's components.
     term.ensure_active()?;
+    let missing = leader.redundancy.latest().stats().missing;
+    if change == NodeChange::Accept && missing > 0 {
+        preview.warnings.push(format!(
+            "{} missing already; `dfsctl fsck /` names the files",
+            pluralize_with_verb(missing, "chunk")
+        ));
+    }
     if is_removal && preview.accuracy != ImpactAccuracy::Exact {
         // The administrator is likely to try again.
         leader.redundancy.request_risk_scan();

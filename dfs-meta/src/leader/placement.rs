@@ -6,7 +6,9 @@ use std::{sync::Arc, time::Instant};
 
 use dfs_fsm::{MetaState, StorageNode};
 use dfs_proto::status::RpcError;
-use dfs_types::{NodeId, SessionId, SubvolumeId, layout::Replicas, subvolume::Usage};
+use dfs_types::{
+    NodeId, SessionId, SubvolumeId, layout::Replicas, node::NodeState, subvolume::Usage,
+};
 use parking_lot::Mutex;
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
@@ -187,7 +189,11 @@ impl ChunkAllocator {
             .zip(self.liveness.observe(metadata.cluster().nodes().iter()))
             .map(|(node, observed)| Candidate {
                 id: node.id,
-                state: node.state(),
+                // A fenced node is like one in maintenance: its replicas count, but it gets no new ones.
+                state: match node.state() {
+                    NodeState::Alive if node.is_fenced => NodeState::Maintenance,
+                    state => state,
+                },
                 draining: node.is_draining(),
                 rack: node.rack.clone(),
                 host: host(node).to_owned(),

@@ -127,6 +127,11 @@ async fn try_register(leader: &Leader, request: NodeRegistration) -> Result<Node
     // The node's volumes may have changed, so only a full report can tell what it has. It is marked
     // as unreported first, so that a drain does not complete while its orphans are unknown.
     leader.chunk_reports.record_registration(node);
+    // After a restore or a rollback of the metadata, it is the metadata that is old.
+    let epoch = leader.admission.cluster_epoch();
+    if verdict == TimelineVerdict::Consistent && seen.is_some_and(|seen| seen.epoch == epoch) {
+        leader.disk_history.record_start(node);
+    }
     leader.replicas.node_registered(node);
     let recorded_chunks = leader
         .term

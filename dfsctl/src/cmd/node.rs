@@ -55,9 +55,10 @@ pub enum NodeCommand {
     /// Admit a node that is refused because its disks are an old image
     ///
     /// Use it only if the current disks are lost. The replicas that the image lacks are repaired
-    /// from other nodes. If the current disks return later, they are refused in turn.
+    /// from other nodes. If the current disks return later, they are refused in turn. The command
+    /// shows the files that may lose data, and asks if there are any.
     #[command(after_help = examples!["dfsctl node accept storage-2"])]
-    Accept(NodeSelector),
+    Accept(AcceptArgs),
     /// Remove a node from the cluster permanently
     ///
     /// Succeeds if the node is drained, or if it is dead and fully repaired. Otherwise it fails and
@@ -106,6 +107,17 @@ pub struct MaintenanceArgs {
     pub end: bool,
 }
 
+/// `dfsctl node accept`.
+#[derive(Args, Debug)]
+pub struct AcceptArgs {
+    /// The node.
+    #[command(flatten)]
+    pub selector: NodeSelector,
+    /// Do not ask, even if data may be lost
+    #[arg(short, long)]
+    pub yes: bool,
+}
+
 /// `dfsctl node remove`.
 #[derive(Args, Debug)]
 pub struct RemoveArgs {
@@ -129,7 +141,12 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
             duration_ms: u64::try_from(args.time.0.as_millis()).unwrap_or(u64::MAX),
             ..args.selector.request(NodeAction::Maintenance)
         },
-        NodeCommand::Accept(selector) => selector.request(NodeAction::Accept),
+        NodeCommand::Accept(args) => {
+            if !args.yes && !args.selector.dry_run {
+                confirm_acceptance(context, &args.selector)?;
+            }
+            args.selector.request(NodeAction::Accept)
+        }
         NodeCommand::Remove(args) => v1::ChangeNodeRequest {
             force: args.force,
             ..args.selector.request(NodeAction::Remove)
@@ -178,6 +195,29 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
         "{next_step}; {precondition}`dfsctl node remove {argument} --force` removes it anyway, even if data \
          is lost"
     )))
+}
+
+/// Asks if the node has the only usable replica of a chunk, or chunks are missing already. Nobody knows yet
+/// which chunks the disks of a refused node lack, so all that depend on the node count.
+fn confirm_acceptance(context: &Context, selector: &NodeSelector) -> Result<(), CliError> {
+    let request = v1::ChangeNodeRequest {
+        dry_run: true,
+        ..selector.request(NodeAction::Accept)
+    };
+    let preview = NodeChangeView::new(&request, context.send(request.clone())?);
+    if preview.impact.lost.unwrap_or_default().chunks == 0 && preview.warnings.is_empty() {
+        return Ok(());
+    }
+    let name = escape(&preview.node.name);
+    for line in impact_lines(&name, &preview.impact) {
+        context.out.note(line);
+    }
+    for warning in &preview.warnings {
+        context.out.note(format!("  ! {warning}"));
+    }
+    let consequence = format!("data that only the other disks of {name} have would be lost");
+    let question = format!("{consequence}; continue?");
+    context.block_on(context.out.ask(&question, &consequence))
 }
 
 fn lines(change: &NodeChangeView) -> Vec<String> {

@@ -300,6 +300,111 @@ fn storage_node_on_an_old_image_is_refused_until_it_is_accepted() -> Result<()> 
 }
 
 #[test]
+fn recent_storage_images_get_no_chunks_until_the_disks_are_back() -> Result<()> {
+    let mut cluster = builder().expect_log("chunk").start()?;
+    store(&mut cluster, "old")?;
+    let mut images = Vec::new();
+    for name in STORAGE_NODES {
+        cluster.stop(name)?;
+        images.push(take_image(&cluster, name)?);
+    }
+    cluster.start_all()?;
+    store(&mut cluster, "new")?;
+    let exchange = |cluster: &mut Cluster| {
+        STORAGE_NODES
+            .iter()
+            .try_for_each(|name| cluster.stop(name))?;
+        for (name, image) in STORAGE_NODES.iter().zip(&images) {
+            // With the same position, the two sets of disks differ only in their chunks.
+            fs::copy(
+                cluster.data_dir(name).join("TIMELINE"),
+                image.join("TIMELINE"),
+            )?;
+            swap_disk(cluster, name, image)?;
+        }
+        cluster.start_all()
+    };
+
+    exchange(&mut cluster)?;
+    for name in STORAGE_NODES {
+        cluster.wait_for_check("STORAGE_NODE_REFUSED", name)?;
+    }
+    let source = cluster.scratch()?.join("source");
+    fs::write(&source, content("hidden"))?;
+    let source = source.display().to_string();
+    let upload = ["upload", "--file", &source, "--name", "/hidden"];
+    ensure!(
+        cluster
+            .dfsctl(&[&["--deadline", "1s"], &upload[..]].concat())?
+            .code
+            != 0
+    );
+    let accept = cluster.dfsctl(&["node", "accept", "storage-1"])?;
+    ensure!(
+        accept.code != 0 && accept.stderr.contains("would be lost"),
+        "{accept:?}"
+    );
+
+    exchange(&mut cluster)?;
+    wait::until("the fencing has ended", || {
+        cluster
+            .status()
+            .is_ok_and(|status| status["health"] == "OK")
+    })?;
+    cluster.dfsctl_ok(&upload)?;
+    let mount = cluster.mount()?;
+    for name in ["old", "new", "hidden"] {
+        check(&mount, name)?;
+    }
+    cluster.finish([mount])
+}
+
+#[test]
+fn metadata_node_is_a_witness_against_an_old_majority() -> Result<()> {
+    const METAS: [&str; 3] = ["meta-1", "meta-2", "meta-3"];
+    let mut cluster = builder()
+        .metas(3)
+        .expect_log("metadata history")
+        .expect_log("another history")
+        .expect_log("has seen newer metadata")
+        .start()?;
+    store(&mut cluster, "old")?;
+    // The storage nodes stay down meanwhile, so they know nothing of the later changes.
+    for name in STORAGE_NODES.into_iter().chain(["meta-1", "meta-2"]) {
+        cluster.stop(name)?;
+    }
+    let images = [
+        take_image(&cluster, "meta-1")?,
+        take_image(&cluster, "meta-2")?,
+    ];
+    cluster.start("meta-1")?;
+    cluster.start("meta-2")?;
+    // An audited action, which a leader acknowledges without any storage node.
+    cluster.dfsctl_ok(&["token", "create", "--role", "client"])?;
+    wait::until("all metadata nodes have applied the change", || {
+        let status = cluster.status().unwrap_or_default();
+        let members = status["meta"]["members"].as_array();
+        members.is_some_and(|all| all.iter().all(|m| m["reachable"] == true && m["lag"] == 0))
+    })?;
+    METAS.iter().try_for_each(|name| cluster.stop(name))?;
+
+    for (name, image) in METAS.iter().zip(&images) {
+        swap_disk(&cluster, name, image)?;
+    }
+    for name in ["meta-1", "meta-2"].into_iter().chain(STORAGE_NODES) {
+        cluster.start(name)?;
+    }
+    cluster.wait_alive(3)?;
+    cluster.start("meta-3")?;
+    cluster.wait_for_check("SAFE_MODE", "cluster")?;
+    let status = cluster.dfsctl_ok(&["safe-mode", "status"])?;
+    ensure!(status.contains("meta-3 has applied log entry"), "{status}");
+    ensure!(!cluster.node("meta-3").wait_exit()?.success());
+    ensure!(fs::read_to_string(cluster.log("meta-3"))?.contains("Keep the directory"));
+    cluster.finish([])
+}
+
+#[test]
 fn rehearsed_restore_does_not_redirect_the_administrator() -> Result<()> {
     let cluster = builder().start()?;
     let scratch = cluster.scratch()?;

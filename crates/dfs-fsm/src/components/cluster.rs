@@ -252,6 +252,12 @@ impl ClusterState {
             .update(now_ns, id, |node| node.saved_position = position);
     }
 
+    /// Sets [`StorageNode::is_fenced`], if the node exists.
+    pub(crate) fn set_fenced(&mut self, now_ns: i64, id: NodeId, is_fenced: bool) {
+        self.nodes
+            .update(now_ns, id, |node| node.is_fenced = is_fenced);
+    }
+
     /// Returns a node that is in maintenance to service.
     pub(crate) fn end_maintenance(&mut self, now_ns: i64, id: NodeId, reason: &str) {
         self.set_admin_state(now_ns, id, AdminState::InService);

@@ -85,6 +85,7 @@ impl NodeTable {
             since_ns: previous.map_or(now_ns, |node| node.since_ns),
             admin: previous.map_or(AdminState::InService, |node| node.admin),
             saved_position: previous.map(|node| node.saved_position).unwrap_or_default(),
+            is_fenced: previous.is_some_and(|node| node.is_fenced),
         };
         self.nodes.insert(id, Arc::new(node));
     }

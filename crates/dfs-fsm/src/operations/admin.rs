@@ -101,7 +101,9 @@ pub(crate) fn administer(
         Action::AcceptDisks => {
             let cluster = state.cluster_mut();
             cluster.set_saved_position(now_ns, id, SavedPosition::default());
+            cluster.set_fenced(now_ns, id, false);
         }
+        Action::Fence => state.cluster_mut().set_fenced(now_ns, id, true),
         Action::Remove | Action::ForceRemove => {
             if change.action() == Action::Remove {
                 check_version(state, &node, change.version)?;

@@ -36,6 +36,8 @@ pub struct StorageNode {
     pub admin: AdminState,
     /// A position that all of its disks have saved. Disks with an earlier one are an old image.
     pub saved_position: SavedPosition,
+    /// Whether it gets no new chunks, because it has started without some that exist nowhere else.
+    pub is_fenced: bool,
 }
 
 /// How far the metadata history had advanced when a storage node saved its position. The default
@@ -187,6 +189,8 @@ struct StoredNode {
     saved_epoch: u64,
     #[prost(uint64, tag = "13")]
     saved_index: u64,
+    #[prost(bool, tag = "14")]
+    is_fenced: bool,
 }
 
 impl TableValue for StorageNode {
@@ -212,6 +216,7 @@ impl TableValue for StorageNode {
             maintenance_until_ns,
             saved_epoch: self.saved_position.epoch,
             saved_index: self.saved_position.index,
+            is_fenced: self.is_fenced,
         };
         stored.encode_to_vec()
     }
@@ -242,6 +247,7 @@ impl TableValue for StorageNode {
                 epoch: stored.saved_epoch,
                 index: stored.saved_index,
             },
+            is_fenced: stored.is_fenced,
         })
     }
 }

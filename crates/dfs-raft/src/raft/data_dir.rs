@@ -72,10 +72,11 @@ pub enum DataDirError {
     /// The history in the directory is not that of the leader.
     #[error(
         "data directory {path} holds another metadata history than the leader: one of them was \
-         started from an old copy of its data. Do not delete the directory. If `dfsctl \
-         safe-mode status` reports a timeline conflict, it may hold the only current metadata: \
-         stop the other metadata nodes, and give them their current data back or run `dfs-meta \
-         rescue` here. Otherwise move the directory away and start this node again"
+         started from an old copy of its data. Keep the directory, because it may hold the only \
+         copy of acknowledged changes; see `dfsctl safe-mode status`. To continue with this \
+         history, stop the other metadata nodes, and give them their current data back or run \
+         `dfs-meta rescue` here. To continue with that of the leader, start this node with \
+         another, empty data directory"
     )]
     Forked {
         /// The data directory of this process.

@@ -13,14 +13,21 @@
 //!
 //! A waiting follower still acknowledges heartbeats. The leader therefore keeps its read lease, and
 //! becomes `Stalled` if it needs that follower, so an ordinary crash never needs an administrator.
+//!
+//! A node that has *applied* such entries knows that they were committed. It is a witness against the
+//! leader, like a storage node, and the handshakes take its word there.
 
 use std::{
+    collections::BTreeMap,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
 use dfs_fsm::{MetaState, StorageNode};
-use dfs_proto::{status::RpcError, v1::HistoryStatus};
+use dfs_proto::{
+    status::RpcError,
+    v1::{HistoryStatus, TimelineStanding},
+};
 use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -28,6 +35,7 @@ use tokio::time::Instant;
 use crate::{
     raft_types::{LogId, Vote},
     store::StateMachine,
+    timeline::TimelineEntry,
     wal::LogStore,
 };
 
@@ -43,6 +51,17 @@ pub struct HistoryTrust {
     is_established: AtomicBool,
     has_logged_dispute: AtomicBool,
     awaited: Mutex<Option<AwaitedCommit>>,
+    /// See [`Self::take_witnesses`].
+    witnesses: Mutex<BTreeMap<String, HistoryWitness>>,
+}
+
+/// What another metadata node has said about its history.
+#[derive(Clone, Copy, Debug)]
+pub struct HistoryWitness {
+    /// The last entry that it has applied.
+    pub entry: TimelineEntry,
+    /// The epoch of the last loss that it knows to have been accepted. A later one voids its word.
+    pub accepted_epoch: u64,
 }
 
 /// The end of the log at some time.
@@ -62,6 +81,7 @@ impl HistoryTrust {
             is_established: AtomicBool::new(false),
             has_logged_dispute: AtomicBool::new(false),
             awaited: Mutex::default(),
+            witnesses: Mutex::default(),
         }
     }
 
@@ -73,6 +93,17 @@ impl HistoryTrust {
     /// Returns whether the metadata of this process is known to be current.
     pub fn is_established(&self) -> bool {
         self.is_established.load(Ordering::Relaxed)
+    }
+
+    /// Records that the metadata node `name` has applied an entry that this node has not.
+    pub(super) fn record_witness(&self, name: &str, witness: HistoryWitness) {
+        self.witnesses.lock().insert(name.to_owned(), witness);
+    }
+
+    /// Takes the entries that other metadata nodes had applied before this one, by their names. A leader
+    /// that still lacks one after it has applied a later entry runs from old data.
+    pub fn take_witnesses(&self) -> BTreeMap<String, HistoryWitness> {
+        std::mem::take(&mut self.witnesses.lock())
     }
 
     /// Returns the status for a message to another node.
@@ -149,6 +180,31 @@ impl HistoryTrust {
 pub fn is_disputed(metadata: &MetaState) -> bool {
     let safe_mode = metadata.cluster().header().safe_mode.as_ref();
     safe_mode.is_some_and(|state| state.timeline_conflict)
+}
+
+/// Describes `metadata` for a handshake.
+pub(super) fn standing(metadata: &MetaState) -> TimelineStanding {
+    TimelineStanding {
+        is_disputed: is_disputed(metadata),
+        accepted_epoch: metadata.cluster().header().accepted_epoch,
+    }
+}
+
+/// Returns whether the word of one metadata node counts against the history of a leader. Each side is
+/// given as its standing and the log index of its membership.
+///
+/// It does not if that node is the one that has gone back: it is in safe mode itself, or its image is from
+/// before a change of the membership. Nor does it once an administrator has given up its changes.
+pub(super) fn may_testify(
+    witness: (TimelineStanding, u64),
+    leader: (TimelineStanding, u64),
+) -> bool {
+    let (witness, witness_membership) = witness;
+    let (leader, leader_membership) = leader;
+    !witness.is_disputed
+        && !leader.is_disputed
+        && witness.accepted_epoch >= leader.accepted_epoch
+        && witness_membership >= leader_membership
 }
 
 /// Returns whether any storage node could confirm or dispute the history.

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | the leader no longer lists this node | mark the data directory as removed and stop |
 //! | another process has replaced this node | the same |
-//! | the leader has another history | stop; the only voter also marks its data directory |
+//! | the leader has another history | stop, once it is in safe mode or this node is no witness; the only voter also marks its data directory |
+//! | a peer has applied entries that this leader lacks | record it as a witness |
 //! | most peers belong to another cluster, or one is in a later epoch | stop |
 //! | a member's address differs from the membership | use the new address; the leader records it |
 //!
@@ -21,12 +22,18 @@ use dfs_proto::v1::{HandshakeRequest, HandshakeResponse};
 use dfs_types::ClusterId;
 
 use super::{
-    consensus::Consensus, data_dir::Exclusion, error::RaftNodeError, feature_version,
-    local_node::LocalNode, peer::fork_index, peers::Peers,
+    consensus::Consensus,
+    data_dir::Exclusion,
+    error::RaftNodeError,
+    feature_version, history,
+    local_node::LocalNode,
+    peer::{decode, fork_index},
+    peers::Peers,
 };
 use crate::{
     raft_types::{MetaNode, RaftId, index_or_zero},
     store::{AppliedState, StateMachine},
+    timeline::Timeline,
 };
 
 /// Timeout for a handshake with the old or new address of a node that moved.
@@ -111,9 +118,33 @@ pub(super) async fn check_peers(
             Ordering::Equal => {}
         }
         feature_version::check_peer(local.settings(), response)?;
+        let own_side = (
+            history::standing(applied.state()),
+            index_or_zero(*applied.membership().log_id()),
+        );
+        let their_side = (response.standing).map(|standing| (standing, response.membership_index));
+        if consensus.is_serving()
+            && let Ok(timeline) = decode::<Timeline>(&response.timeline)
+            && let Some(tip) = timeline
+                .tip()
+                .filter(|tip| !applied.timeline().contains(*tip))
+        {
+            // Ask again soon: a node that is still starting does not report its membership yet.
+            round.has_fork |= response.members.is_empty();
+            // One of release 0.2.0 does not say whether it is the one in safe mode.
+            if let Some(side) = their_side.filter(|side| history::may_testify(*side, own_side)) {
+                let witness = history::HistoryWitness {
+                    entry: tip,
+                    accepted_epoch: side.0.accepted_epoch,
+                };
+                local.history().record_witness(&response.name, witness);
+            }
+        }
+        // A node that stopped at once could not tell the leader what it lacks.
+        let is_witness = their_side.is_some_and(|leader| history::may_testify(own_side, leader));
         match fork_index(applied.timeline(), &response.timeline) {
             Ok(None) => check_peer(local, consensus, peers, &applied, address, response).await?,
-            Ok(Some(_)) if is_authoritative(response, consensus, &applied) => {
+            Ok(Some(_)) if is_authoritative(response, consensus, &applied) && !is_witness => {
                 // Any other node cannot serve its history alone, and may be needed again.
                 if consensus.membership().voter_ids().eq([local.id()]) {
                     local

@@ -37,7 +37,7 @@ use tonic::{Request, Response, Status, Streaming, body::Body, codegen::http};
 
 use super::{
     consensus::{Consensus, Raft, unavailable},
-    disk_space,
+    disk_space, history,
     identity::{IdentityClaim, verify_claim},
     local_node::LocalNode,
     peer::{decode, encode, encode_timeline, fork_index},
@@ -304,6 +304,7 @@ impl RaftRpcService {
             feature_version_max: local.settings().feature_version_max,
             credential_id: id_bytes(local.credentials().credential().id.as_bytes()),
             timeline: encode_timeline(self.state_machine.published().timeline()),
+            standing: Some(self.state_machine.read_local(history::standing)),
             storage_contacts: local.storage_contacts().list(),
             ..HandshakeResponse::default()
         };

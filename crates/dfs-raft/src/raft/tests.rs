@@ -602,6 +602,16 @@ async fn majority_of_old_images_does_not_overwrite_the_current_node() {
         group.open_session_with("fork").await;
     }
     group.restart(2).await;
+    // The node stays until the leader has acted on its word.
+    let leader = group.leader().await;
+    let history = group.node(leader).local().history();
+    wait_until("the leader has a witness", || {
+        history.take_witnesses().contains_key("meta-3")
+    })
+    .await;
+    let conflict = Command::ReportTimelineConflict("meta-3".into());
+    let reported = group.handle(leader).propose(conflict).await;
+    reported.expect("proposed").expect("applied");
     let error = timeout(TIMEOUT, group.node(2).failed()).await;
     let message = error.expect("the node stops").to_string();
     assert!(message.contains("another metadata history"), "{message}");
@@ -944,7 +954,9 @@ async fn members_tolerate_one_peer_in_another_cluster() {
         let foreign = restart(alone).await;
         let mut leadership = foreign.handle.leadership();
         let elected = timeout(TIMEOUT, leadership.wait_for(|now| now.is_leader));
-        if elected.await.is_ok() {
+        let is_elected = elected.await.is_ok();
+        if is_elected && foreign.node.local().cluster().id() != group.node(0).local().cluster().id()
+        {
             break (foreign, leadership);
         }
         drop(leadership);

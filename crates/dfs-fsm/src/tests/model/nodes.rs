@@ -104,9 +104,13 @@ impl Model {
                 Action::EndMaintenance | Action::ExpireMaintenance,
                 AdminState::Maintenance { .. },
             ) => AdminState::InService,
-            (Action::EndMaintenance | Action::ExpireMaintenance | Action::AcceptDisks, admin) => {
-                admin
-            }
+            (
+                Action::EndMaintenance
+                | Action::ExpireMaintenance
+                | Action::AcceptDisks
+                | Action::Fence,
+                admin,
+            ) => admin,
             (Action::Remove, _) if version == OUTDATED_VERSION => {
                 return Err(ErrorCode::NodeStateConflict);
             }

@@ -38,7 +38,7 @@ const SERIALIZED: &[(&str, &[&str])] = &[
     ("ReplicaHistogramBucket", &[]),
     ("RestoreInfo", &[]),
     ("SafeModeResponse", &[]),
-    ("SafeModeState", &[]),
+    ("SafeModeState", &["rescue_session"]),
     ("SetReplicationResponse", &[]),
     ("SnapshotSchedule", &[]),
     ("SpaceUsage", &[]),

@@ -4,7 +4,8 @@ mod local;
 mod progress;
 mod stream;
 
-use dfs_client::Client;
+use dfs_admin_client::AdminClient;
+use dfs_client::{Client, snapshot_stream};
 use dfs_proto::v1;
 use dfs_types::SubvolumeId;
 
@@ -81,6 +82,25 @@ impl BackupSelection<'_> {
             })
             .await
     }
+}
+
+/// If the cluster is in safe mode, lets the session of `client` change files nevertheless.
+///
+/// # Errors
+/// The cluster is unreachable, or in safe mode because of a timeline conflict.
+pub async fn begin_rescue(client: &Client) -> Result<(), dfs_client::Error> {
+    let admin = AdminClient::new(client);
+    // A leader of release 0.2.0 knows only this request.
+    let status = admin.send(v1::SafeModeRequest::default()).await?;
+    if status.safe_mode.is_some() {
+        let request = v1::SafeModeRequest {
+            action: v1::SafeModeAction::BeginRescue.into(),
+            session_id: snapshot_stream::session_id(client).await?.0,
+            ..v1::SafeModeRequest::default()
+        };
+        admin.send(request).await?;
+    }
+    Ok(())
 }
 
 /// The name that a part of a backup gets in the subvolume of [`to_cluster`].

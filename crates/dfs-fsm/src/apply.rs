@@ -276,6 +276,7 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
         Command::ReportTimelineConflict(evidence) => {
             safe_mode::report_conflict(state, now_ns, evidence)
         }
+        Command::BeginRescue(session) => safe_mode::begin_rescue(state, SessionId(*session))?,
         Command::LeaveSafeMode(_) => safe_mode::leave(state, now_ns)?,
         Command::AcceptTimeline(command) => safe_mode::accept_timeline(state, now_ns, command),
 
@@ -340,7 +341,7 @@ pub(crate) fn run_operation(
     session: SessionId,
     op: &Op,
 ) -> ApplyResult {
-    safe_mode::check_operation(state, op)?;
+    safe_mode::check_operation(state, session, op)?;
     let actor = Actor {
         session,
         writer: session,

@@ -29,7 +29,7 @@ use dfs_proto::{
     v1::{self, NodeObjection, TimelinePosition},
 };
 use dfs_raft::{TimelineEntry, has_witnesses, is_disputed};
-use dfs_types::node::NodeLiveness;
+use dfs_types::{SessionId, node::NodeLiveness};
 use parking_lot::Mutex;
 
 use super::{LeaderError, disk_history, term::LeaderTerm};
@@ -291,7 +291,7 @@ impl AdmissionMonitor {
         Ok(())
     }
 
-    /// Fails in safe mode, so that a writer learns of it before it uploads data.
+    /// Fails in safe mode.
     pub(crate) fn check_writable(&self) -> Result<(), RpcError> {
         if self
             .term
@@ -300,6 +300,15 @@ impl AdmissionMonitor {
             return Err(LeaderError::Rejected(ApplyError::SafeMode).into());
         }
         Ok(())
+    }
+
+    /// Like [`Self::check_writable`], but admits the session that restores. A writer thus learns of safe
+    /// mode before it uploads data.
+    pub(crate) fn check_session_may_write(&self, session: SessionId) -> Result<(), RpcError> {
+        match (self.term).read_local(|state| state.cluster().may_write(session)) {
+            true => Ok(()),
+            false => Err(LeaderError::Rejected(ApplyError::SafeMode).into()),
+        }
     }
 
     /// Records that a registration under `name` was refused.

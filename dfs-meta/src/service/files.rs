@@ -207,7 +207,7 @@ pub(super) async fn handle_allocate_chunks(
     let session = SessionId(request.session_id);
     verify_session(service, caller, session).await?;
     let leader = service.controller.leader().await?;
-    leader.admission().check_writable()?;
+    leader.admission().check_session_may_write(session)?;
     let requested = SubvolumeId(request.subvolume);
     let (subvolume, upload_limit) = read_budget::read(service, caller, |state| {
         let subvolume = subvolume_in_scope(state, caller, requested);

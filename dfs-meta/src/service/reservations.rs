@@ -36,7 +36,7 @@ pub(super) async fn handle_reserve_name(
     let leader = service.controller.leader().await?;
     let session = SessionId(request.session_id);
     access::verify_session(service, caller, session).await?;
-    leader.admission().check_writable()?;
+    leader.admission().check_session_may_write(session)?;
     if !caller.credential().scope.is_unrestricted() {
         // Only for the audit log: the table checks again when it decides.
         access::read(service, caller, "ReserveName", |_, checker| {

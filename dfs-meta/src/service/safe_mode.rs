@@ -32,6 +32,18 @@ pub(super) async fn handle_safe_mode(
             service.controller.apply(command).await?;
             audit_trail::record(service, caller, "entered safe mode").await;
         }
+        SafeModeAction::BeginRescue => {
+            let session = dfs_types::SessionId(request.session_id);
+            super::access::verify_session(service, caller, session).await?;
+            if !(service.raft).read_local(|state| state.cluster().allows_rescue()) {
+                return Err(LeaderError::Rejected(ApplyError::SafeMode).into());
+            }
+            if admission.check_writable().is_err() {
+                let command = Command::BeginRescue(session.0);
+                service.controller.apply(command).await?;
+                audit_trail::record(service, caller, "began a restore in safe mode").await;
+            }
+        }
         SafeModeAction::AcceptLoss if admission.has_conflict() => {
             admission.accept_timeline().await?;
             audit_trail::record(service, caller, "accepted the loss of newer metadata").await;

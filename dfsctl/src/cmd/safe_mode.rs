@@ -59,6 +59,7 @@ pub(super) fn run(context: &Context, args: &SafeModeArgs) -> Result<(), CliError
     let response = context.send(SafeModeRequest {
         action: action.into(),
         reason: reason.to_owned(),
+        session_id: 0,
     })?;
     context.out.print(&response, &lines(&response))?;
     if matches!(args.command, SafeModeCommand::Leave { .. }) {

@@ -245,6 +245,7 @@ pub(super) async fn restore(
         let question = format!("undo all changes to {shown} since snapshot {name}?");
         out.ask(&question, &consequence).await?;
     }
+    dfs_disaster_recovery::restore::begin_rescue(dfs.client()).await?;
     let mut spinner = None;
     let on_progress = move |progress: &RestoreView| {
         let spinner = spinner.get_or_insert_with(|| {

@@ -740,6 +740,42 @@ fn safe_mode_allows_rescue_and_deletes_nothing() -> Result<()> {
     target.finish()
 }
 
+#[test]
+fn snapshot_and_backup_are_restored_in_safe_mode() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(Cluster::builder().faults())?;
+    let cluster = site.cluster();
+    let data = site.data();
+    run(&data, "mkdir dir; echo precious > dir/f; echo other > g")?;
+    repository.create(&site)?;
+    dfsctl(cluster, 0, "snapshot create /data good")?;
+    let good = describe_tree(&data)?;
+    run(&data, "echo encrypted > dir/f; rm g; touch ransom-note")?;
+
+    dfsctl(cluster, 0, "safe-mode enter")?;
+    dfsctl(cluster, 0, &repository.restore_line("--to /whole"))?;
+    ensure_tree(&data.join("../whole"), &good)?;
+    dfsctl(
+        cluster,
+        0,
+        &repository.restore_line("--only dir/f --to /part"),
+    )?;
+    ensure!(fs::read(data.join("../part"))? == b"precious\n");
+    dfsctl(cluster, 0, "snapshot restore /data good --yes")?;
+    ensure!(files::names(&data)? == ["dir", "g"]);
+    ensure!(fs::read(data.join("dir/f"))? == b"precious\n");
+    // Nobody else can write meanwhile.
+    ensure!(files::errno(fs::remove_file(data.join("g"))) == libc::EROFS);
+    ensure!(cluster.dfsctl(&["rm", "/data/g"])?.code != 0);
+    ensure!(
+        cluster
+            .dfsctl(&["snapshot", "delete", "/data", "good", "--yes"])?
+            .code
+            != 0
+    );
+    site.finish()
+}
+
 /// Returns a command that may fail, on paths of up to three of the same few names.
 fn random_command(rng: &mut Rng) -> String {
     let mut path = || {

@@ -374,6 +374,7 @@ fn commands() -> Vec<Command> {
         Command::FinishRestore(v1::LogEmpty {}),
         Command::EnterSafeMode("upgrade".into()),
         Command::ReportTimelineConflict("entry 7".into()),
+        Command::BeginRescue(7),
         Command::LeaveSafeMode(v1::LogEmpty {}),
         Command::AcceptTimeline(v1::LogAcceptTimeline { epoch: 5, leap: 6 }),
         Command::StartRebalance(v1::LogEmpty {}),

@@ -398,6 +398,19 @@ impl ClusterState {
             || self.header.feature_version >= crate::command::RESCUE_VERSION
     }
 
+    /// Whether safe mode is off, or has admitted `session` for a restore.
+    #[must_use]
+    pub fn may_write(&self, session: SessionId) -> bool {
+        let safe_mode = self.header.safe_mode.as_ref();
+        safe_mode.is_none_or(|state| state.rescue_session == session.0 && session.0 != 0)
+    }
+
+    pub(crate) fn set_rescue_session(&mut self, session: SessionId) {
+        if let Some(safe_mode) = &mut self.header_mut().safe_mode {
+            safe_mode.rescue_session = session.0;
+        }
+    }
+
     pub(crate) fn enter_safe_mode(&mut self, safe_mode: SafeModeState) {
         let reason = safe_mode.reason.clone();
         self.record_event(safe_mode.since_ns, EventKind::SafeModeEntered { reason });

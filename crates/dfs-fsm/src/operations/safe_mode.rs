@@ -1,14 +1,17 @@
 //! Safe mode: files cannot be changed and nothing is deleted. Reads, sessions, repair and the
 //! administration of nodes and credentials continue. So does rescue: snapshots, backups, and restores
-//! from the trash.
+//! from the trash. One session of an administrator may also be admitted to restore a snapshot or a backup.
 
 use dfs_proto::v1::{
     self, SafeModeState, change_mirror_request::Change as MirrorChange,
     log_subvolume::Change as SubvolumeChange, mutate_request::Op,
 };
+use dfs_types::{SessionId, SnapshotId, SubvolumeId};
 
 use super::restore;
-use crate::{command::Command, core_state::CoreState, error::ApplyError, records::RestoreInfo};
+use crate::{
+    command::Command, core_state::CoreState, error::ApplyError, query::inode, records::RestoreInfo,
+};
 
 /// Applies [`Command::EnterSafeMode`].
 pub(crate) fn enter(state: &mut CoreState, now_ns: i64, reason: &str) {
@@ -17,6 +20,7 @@ pub(crate) fn enter(state: &mut CoreState, now_ns: i64, reason: &str) {
             since_ns: now_ns,
             reason: reason.to_owned(),
             timeline_conflict: false,
+            rescue_session: 0,
         });
         pause_mirrors(state);
     }
@@ -29,6 +33,7 @@ pub(crate) fn report_conflict(state: &mut CoreState, now_ns: i64, evidence: &str
             since_ns: now_ns,
             reason: evidence.to_owned(),
             timeline_conflict: true,
+            rescue_session: 0,
         });
         pause_mirrors(state);
     }
@@ -46,6 +51,16 @@ fn pause_mirrors(state: &mut CoreState) {
             state.mirrors_mut().put_source(root, "", source);
         }
     }
+}
+
+/// Applies [`Command::BeginRescue`].
+pub(crate) fn begin_rescue(state: &mut CoreState, session: SessionId) -> Result<(), ApplyError> {
+    // The restored files would be lost with the return to the current metadata.
+    if has_conflict(state) {
+        return Err(ApplyError::TimelineConflict);
+    }
+    state.cluster_mut().set_rescue_session(session);
+    Ok(())
 }
 
 /// Applies [`Command::LeaveSafeMode`].
@@ -83,6 +98,7 @@ fn has_conflict(state: &CoreState) -> bool {
 pub(crate) fn check_command(state: &CoreState, command: &Command) -> Result<(), ApplyError> {
     match command {
         _ if state.cluster().allows_rescue() && is_rescue(command) => Ok(()),
+        _ if is_part_of_restore(state, command) => Ok(()),
         Command::ReleaseInodes(_)
         | Command::Compact(_)
         | Command::SetErasurePolicy(_)
@@ -125,9 +141,58 @@ fn is_rescue(command: &Command) -> bool {
     }
 }
 
+/// Whether a session is restoring, and `command` is one with which a backup is received in a new directory.
+/// Only administrators can send these, and the leader proposes none by itself in safe mode.
+fn is_part_of_restore(state: &CoreState, command: &Command) -> bool {
+    let safe_mode = state.cluster().header().safe_mode.as_ref();
+    let is_restoring = |s: &&SafeModeState| {
+        state
+            .cluster()
+            .session(SessionId(s.rescue_session))
+            .is_some()
+    };
+    let Some(safe_mode) = safe_mode.filter(is_restoring) else {
+        return false;
+    };
+    // Whoever has done the damage may be an administrator too, so older subvolumes stay protected.
+    let is_new = |id: SubvolumeId| {
+        let root = (state.subvolumes().get(id)).and_then(|found| inode::get(state, found.root));
+        root.is_some_and(|root| root.btime.saturating_ns() >= safe_mode.since_ns)
+    };
+    match command {
+        Command::Subvolume(request) => match request.change {
+            Some(SubvolumeChange::DeleteSnapshot(id)) => {
+                let snapshot = state.subvolumes().snapshot(SnapshotId(id));
+                snapshot.is_some_and(|snapshot| is_new(snapshot.subvolume))
+            }
+            Some(SubvolumeChange::Remove(_)) => is_new(SubvolumeId(request.id)),
+            _ => false,
+        },
+        Command::Mirror(request) => {
+            let subvolume = state.subvolumes().get(SubvolumeId(request.subvolume));
+            let target = subvolume.and_then(|subvolume| state.mirrors().target(subvolume.root));
+            let progress = target.and_then(|target| target.progress);
+            // The targets of mirrors keep showing what they did.
+            progress.is_none_or(|progress| progress.created_ns >= safe_mode.since_ns)
+                && match &request.change {
+                    // Without a divergent snapshot, the directory must be empty.
+                    Some(MirrorChange::SetTarget(settings)) => settings.divergent_name.is_empty(),
+                    Some(MirrorChange::Advance(_) | MirrorChange::Promote(_)) => true,
+                    _ => false,
+                }
+        }
+        _ => false,
+    }
+}
+
 /// Rejects the operations that change files, if the cluster is in safe mode.
-pub(crate) fn check_operation(state: &CoreState, op: &Op) -> Result<(), ApplyError> {
+pub(crate) fn check_operation(
+    state: &CoreState,
+    session: SessionId,
+    op: &Op,
+) -> Result<(), ApplyError> {
     match op {
+        _ if state.cluster().may_write(session) => Ok(()),
         Op::LeaseInodes(_) | Op::Seal(_) => Ok(()),
         // After a conflict, the change would be lost with the return to the current metadata.
         Op::Restore(_) if state.cluster().allows_rescue() && !has_conflict(state) => Ok(()),

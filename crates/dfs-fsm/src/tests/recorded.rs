@@ -544,6 +544,13 @@ fn script() -> Vec<CommandBatch> {
     script_stripes(&mut fixture);
     fixture.must(Command::SetFeatureVersion(3));
     script_claim_history(&mut fixture);
+    fixture
+        .administer(2, admin(Action::Fence))
+        .expect("a member");
+    let rescuer = fixture.session(22);
+    fixture.must(Command::EnterSafeMode("encrypted".into()));
+    fixture.must(Command::BeginRescue(rescuer.0));
+    fixture.mkdir(rescuer, ROOT, "rescued");
     fixture.batches
 }
 

@@ -174,6 +174,7 @@ async fn restore_whole(
     losses: &Cell<u64>,
 ) -> Result<StreamStats, CliError> {
     let path = cluster_path(to)?;
+    restore::begin_rescue(dfs.client()).await?;
     dfs.create_dir_all(to_path(&path))
         .await
         .context("cannot create", &path)?;
@@ -190,6 +191,7 @@ async fn restore_part(
 ) -> Result<StreamStats, CliError> {
     let path = cluster_path(to)?;
     let (parent_path, name) = parent_and_name(to)?;
+    restore::begin_rescue(dfs.client()).await?;
     dfs.create_dir_all(to_path(&parent_path))
         .await
         .context("cannot create", &parent_path)?;

@@ -205,6 +205,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     builder
         .bytes(".")
+        // Every metadata node must encode a record to the same bytes.
+        .btree_map(".")
         // Most records of a catalog are much smaller than an inode.
         .boxed(".dfs.v1.CatalogRecord.value.inode")
         // dfs-rpc makes all connections, so the clients need no `connect` functions.

@@ -146,6 +146,8 @@ pub enum CheckCode {
     BackupOverdue,
     /// The last complete snapshot of a mirror or of a scheduled backup is much older than its interval.
     TransferOverdue,
+    /// The target of a mirror lacks data that the source has lost.
+    MirrorIncomplete,
     /// The last run of a backup has failed.
     RepositoryRunFailed,
     /// A repository has files that cannot be restored.
@@ -210,6 +212,7 @@ impl CheckCode {
             | Self::ScrubPaused
             | Self::BackupOverdue
             | Self::TransferOverdue
+            | Self::MirrorIncomplete
             | Self::RepositoryRunFailed
             | Self::RepositoryDamaged
             | Self::RepositoryUnverified
@@ -407,7 +410,7 @@ fn check_admission(checks: &mut CheckList, status: &ClusterStatusResponse) {
         checks.add(
             CheckCode::StorageNodeRefused,
             name,
-            format!("a process cannot register as {name}: {evidence}"),
+            format!("{name} is refused: {evidence}"),
             format!("check the disks and the configuration of {name}"),
         );
     }
@@ -754,9 +757,22 @@ fn check_backups(checks: &mut CheckList, status: &ClusterStatusResponse) {
 }
 
 fn check_mirrors(checks: &mut CheckList, status: &ClusterStatusResponse) {
-    let mirrors = status.overdue_mirrors.iter().flat_map(MirrorView::all_of);
-    for mirror in mirrors.filter(|mirror| mirror.overdue) {
+    for mirror in status.overdue_mirrors.iter().flat_map(MirrorView::all_of) {
         let path = mirror.path.to_string();
+        if let (MirrorSide::Source, Some(damage)) = (mirror.side, &mirror.damage) {
+            checks.add(
+                CheckCode::MirrorIncomplete,
+                &path,
+                format!(
+                    "the mirror of {path} is incomplete: {}",
+                    crate::format::escape(damage)
+                ),
+                "restore or delete these files; if their data returns, the next transfer sends it",
+            );
+        }
+        if !mirror.overdue {
+            continue;
+        }
         let next_step = match mirror.state {
             _ if mirror.side == MirrorSide::Target => {
                 "run `dfsctl mirror status` on the source; if that site is lost, run `dfsctl mirror promote`"

@@ -19,7 +19,7 @@ pub enum MirrorState {
     Paused,
     /// The last run of the source has failed, and will be repeated.
     Failed,
-    /// The repository has files that cannot be restored.
+    /// The copy has files whose data is missing.
     Damaged,
     /// The target has part of a snapshot. The transfer may have been interrupted.
     Receiving,
@@ -73,7 +73,7 @@ pub struct MirrorView {
     pub periodic: Option<[u32; 3]>,
     /// Of a source: why a scheduled transfer that is due does not run.
     pub waits_for: Option<&'static str>,
-    /// Of a backup: the files that cannot be restored.
+    /// Of a source: the files whose data the copy lacks.
     pub damage: Option<String>,
     /// Of a backup: when a scheduled run last read its share of the repository.
     pub verified_ns: Option<i64>,

@@ -47,8 +47,6 @@ const PAGES_STORED_MAX: usize = 3;
 /// The number of extents that are read at a time for a digest.
 const DIGEST_EXTENTS: usize = 2;
 
-/// The chunk index of a range in a [`PackedPage`] whose data the source has lost.
-pub const LOST_CHUNK: u32 = u32::MAX;
 /// The number of ranges that are read at a time to find the lost ones.
 const PROBES_MAX: usize = 32;
 
@@ -59,7 +57,7 @@ pub enum SendError<E> {
     Source(E),
     /// Of the cluster that receives.
     Target(Error),
-    /// The source has lost data of the file with this relative path.
+    /// The source has lost data of the file with this relative path, and the target cannot skip it.
     Lost(Vec<u8>),
 }
 
@@ -195,7 +193,7 @@ pub struct PackedPage {
 }
 
 impl PackedPage {
-    /// Returns the relative path of the first file that has a range in [`LOST_CHUNK`].
+    /// Returns the relative path of the first file that has a lost range.
     #[must_use]
     pub fn first_lost_file(&self) -> Option<Vec<u8>> {
         let lost = self
@@ -205,9 +203,9 @@ impl PackedPage {
             .find_map(|record| match &record.kind {
                 Some(Kind::Range(v1::StreamRange {
                     inode,
-                    content: Some(Content::Data(slice)),
+                    content: Some(Content::LostBytes(_)),
                     ..
-                })) if slice.chunk == LOST_CHUNK => Some(*inode),
+                })) => Some(*inode),
                 _ => None,
             })?;
         let locator = |index: u32| self.page.inodes.get(index.checked_sub(1)? as usize);
@@ -317,6 +315,8 @@ pub struct StreamPlan {
     pub request: v1::Receive,
     /// Bytes per second.
     pub rate_limit: Option<NonZeroU64>,
+    /// Whether data that the source has lost is sent as such. Otherwise it fails the transfer.
+    pub skips_lost_data: bool,
 }
 
 /// What the target has applied.
@@ -368,13 +368,9 @@ pub async fn send<S: StreamSource>(
     mut cursor: Bytes,
     mut on_page: impl FnMut(StreamStats),
 ) -> Result<(), SendError<S::Error>> {
-    let mut sender = StreamSender {
-        target,
-        plan,
-        session: target.meta().session().await.map_err(SendError::Target)?,
-        records_max: PAGE_RECORDS_MAX,
-        limiter: RateLimiter::new(plan.rate_limit),
-    };
+    let mut sender = StreamSender::new(target, plan)
+        .await
+        .map_err(SendError::Target)?;
     loop {
         match sender.send_from(source, &mut cursor, &mut on_page).await {
             // The work of a record depends on how fragmented the target's file is.
@@ -389,6 +385,38 @@ pub async fn send<S: StreamSource>(
             result => return result.map(drop),
         }
     }
+}
+
+/// Writes `data` at `offset` of the file that has the relative `path` in the base. It must precede the first
+/// page of the stream, which may change those bytes.
+///
+/// # Errors
+/// The data cannot be stored, or the target rejects it.
+pub async fn amend_base(
+    target: &Client,
+    plan: &StreamPlan,
+    path: &[u8],
+    offset: u64,
+    data: &Bytes,
+) -> Result<StreamStats, Error> {
+    let names = (0..).zip(path.split(|byte| *byte == b'/'));
+    let locators = names.map(|(directory, name)| v1::InodeLocator {
+        directory,
+        name: Bytes::copy_from_slice(name),
+        in_base: true,
+    });
+    let inodes: Vec<_> = locators.collect();
+    let mut packer = PagePacker::new(target.settings().chunk_size as usize);
+    packer.add_data(inodes.len() as u32, offset, data, None);
+    let (records, chunks) = packer.finish();
+    let page = v1::StreamPage {
+        inodes,
+        records,
+        ..v1::StreamPage::default()
+    };
+    let sender = StreamSender::new(target, plan).await?;
+    let stored = sender.store_page(PackedPage { page, chunks }).await?;
+    sender.apply_page(stored, &mut Bytes::new()).await
 }
 
 /// Whether the last page has been applied.
@@ -413,7 +441,17 @@ struct StoredPage {
     _pin: PinGuard,
 }
 
-impl StreamSender<'_> {
+impl<'a> StreamSender<'a> {
+    async fn new(target: &'a Client, plan: &'a StreamPlan) -> Result<Self, Error> {
+        Ok(Self {
+            target,
+            plan,
+            session: target.meta().session().await?,
+            records_max: PAGE_RECORDS_MAX,
+            limiter: RateLimiter::new(plan.rate_limit),
+        })
+    }
+
     /// Advances `cursor` with every page that is applied. With a reduced page size, it stops after
     /// [`SMALL_PAGES_MAX`] pages, so that a larger one can be tried again.
     async fn send_from<S: StreamSource>(
@@ -426,7 +464,10 @@ impl StreamSender<'_> {
         let pages = read(source, cursor.clone(), self.records_max, chunk_bytes_max)
             .map_err(SendError::Source)
             .map_ok(|packed| async {
-                match packed.first_lost_file() {
+                match packed
+                    .first_lost_file()
+                    .filter(|_| !self.plan.skips_lost_data)
+                {
                     Some(path) => Err(SendError::Lost(path)),
                     None => self.store_page(packed).await.map_err(SendError::Target),
                 }

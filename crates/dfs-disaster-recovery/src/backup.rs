@@ -9,30 +9,28 @@ use std::num::{NonZeroU64, NonZeroUsize};
 
 use bytes::Bytes;
 use dfs_client::{
-    Client, FileReader,
+    Client,
     snapshot_stream::{self, PAGE_RECORDS_MAX, RateLimiter},
 };
 use dfs_proto::v1;
-use dfs_types::{ErrorCode, InodeId};
+use dfs_types::InodeId;
 use futures::TryStreamExt as _;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::mpsc;
 
 use crate::{
     StreamStats, SyncMode, TransferError,
-    error::failure,
     repository::{
         self, BLOB_BYTES_MAX, BackupWriter, Damage, PackSample, Repository, RepositoryAccess,
-        RepositoryError, Retention, SnapshotFiles,
+        RepositoryError, Retention,
     },
-    source::{ClaimedSource, Destination},
+    snapshot_tree::SnapshotTree,
+    source::{ClaimedSource, Destination, NAMED_FILES_MAX, summarize},
 };
 
 const SECOND_NS: i64 = 1_000_000_000;
 const DAY_NS: i64 = 24 * 3600 * SECOND_NS;
 /// The time in which a schedule reads its whole repository, unless it sets another.
 const VERIFICATION_PERIOD_NS: i64 = 30 * DAY_NS;
-/// The number of files that the summary of the damage names.
-const NAMED_FILES_MAX: usize = 5;
 
 /// The files of a directory's backups that cannot be restored.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -232,10 +230,8 @@ async fn find_damage(
         on_progress,
     ))
     .await?;
-    named
-        .extend((count > NAMED_FILES_MAX).then(|| format!("and {} more", count - NAMED_FILES_MAX)));
     Ok((count > 0).then(|| DamageSummary {
-        text: named.join("; "),
+        text: summarize(named, count),
         affects_newest,
     }))
 }
@@ -335,60 +331,10 @@ impl Destination for BackupDestination<'_> {
             };
             tokio::try_join!(read, write)?;
         }
-        let files = SnapshotTree {
-            client: source.client(),
-            root: InodeId(snapshot.root),
-            last: Mutex::default(),
-        };
+        let files = SnapshotTree::new(source.client(), snapshot);
         Box::pin(writer.finish(&files)).await?;
         report(0);
         Ok(())
-    }
-}
-
-/// Reads the files of a snapshot by their names.
-struct SnapshotTree<'a> {
-    client: &'a Client,
-    root: InodeId,
-    /// The file that was read last.
-    last: Mutex<Option<(Vec<Bytes>, FileReader)>>,
-}
-
-impl SnapshotFiles for SnapshotTree<'_> {
-    type Error = TransferError;
-
-    async fn read(
-        &self,
-        names: &[Bytes],
-        offset: u64,
-        length: u32,
-    ) -> Result<Option<Bytes>, TransferError> {
-        let mut last = self.last.lock().await;
-        let open = match last.take().filter(|(last_names, _)| last_names == names) {
-            Some(open) => open,
-            None => {
-                let mut ino = self.root;
-                for name in names {
-                    ino = self.client.lookup(ino, name).await?.ino;
-                }
-                (names.to_vec(), self.client.open_file(ino).await?.reader())
-            }
-        };
-        let (_, reader) = last.insert(open);
-        let data = match reader.read_at(offset, length as usize).await {
-            Ok(pieces) => pieces.concat(),
-            // Even in an outage this loses nothing, because the next backup tries again.
-            Err(error) if matches!(error.code(), ErrorCode::Io | ErrorCode::Unavailable) => {
-                tracing::debug!(%error, "a file remains incomplete in the backup");
-                return Ok(None);
-            }
-            Err(error) => return Err(error.into()),
-        };
-        if data.len() != length as usize {
-            let reason = "a file is shorter than in the catalog; run `dfsctl backup create --full`";
-            return Err(failure(ErrorCode::Corrupt, reason).into());
-        }
-        Ok(Some(data.into()))
     }
 }
 

@@ -18,9 +18,10 @@ pub enum TransferError {
     /// In the repository of a backup.
     #[error(transparent)]
     Repository(#[from] RepositoryError),
-    /// The sender cannot read a file.
+    /// The sender cannot read a file, and the target cannot skip it.
     #[error(
-        "cannot send {}: its data is lost; restore or delete the file, and run `dfsctl mirror sync --restart`",
+        "cannot send {}: its data is lost; upgrade the target, or restore or delete the file and run \
+         `dfsctl mirror sync --restart`",
         path.escape_ascii()
     )]
     Lost {

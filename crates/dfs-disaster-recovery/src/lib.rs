@@ -17,6 +17,7 @@ mod error;
 pub mod mirror;
 pub mod repository;
 pub mod restore;
+mod snapshot_tree;
 mod source;
 mod target;
 mod worker;

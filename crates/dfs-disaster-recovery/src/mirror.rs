@@ -6,13 +6,14 @@ use std::num::NonZeroU64;
 
 use dfs_client::{Client, Credentials, Options};
 use dfs_proto::v1;
-use dfs_types::{ErrorCode, InodeId, SubvolumeId};
+use dfs_types::{ErrorCode, InodeId, SubvolumeId, units::format_utc};
 
 pub use self::verification::{Mismatch, VerifyStats, verify};
 use crate::{
     StreamStats, SyncMode, TransferError,
     error::failure,
-    source::{ClaimedSource, Destination},
+    snapshot_tree::SnapshotTree,
+    source::{ClaimedSource, Destination, NAMED_FILES_MAX, summarize},
     target::TargetSite,
 };
 
@@ -42,6 +43,9 @@ pub async fn connect(source: &Client, credentials: Credentials) -> Result<Client
 
 /// Brings the target of the mirror from the subvolume `root` up to date, and records the outcome.
 /// Returns `None` if another process is running the mirror. `progress` receives cumulative statistics.
+///
+/// Data that the cluster has lost is skipped, and tried again by each later transfer. The record of the
+/// mirror names those files.
 ///
 /// If the future is dropped, the claim on the mirror lasts until the session of `client` ends.
 ///
@@ -76,18 +80,71 @@ async fn with_claim<T>(
         return Ok(None);
     };
     let mut renewed = None;
+    let mut condition = None;
     let result = async {
         let original = source.credentials().await?;
         let credentials = Credentials::import(&original)
             .map_err(|error| failure(ErrorCode::Internal, error.to_string()))?;
         let target = connect(client, credentials.clone()).await?;
-        let result = work(&source, &TargetSite::new(&target, SubvolumeId::NONE)).await;
+        let site = TargetSite::new(&target, SubvolumeId::NONE);
+        let result = async {
+            let value = work(&source, &site).await?;
+            condition = Some(condition_of(&source, &site.state().await?));
+            Ok(value)
+        }
+        .await;
         target.close().await;
         renewed = Some(credentials.export()).filter(|text| *text != original);
         result
     }
     .await;
-    source.release(result, renewed, None).await.map(Some)
+    source.release(result, renewed, condition).await.map(Some)
+}
+
+/// Names the files that the target has only in part.
+fn condition_of(
+    source: &ClaimedSource<'_>,
+    target: &v1::GetMirrorTargetResponse,
+) -> v1::BackupCondition {
+    let top = source.subvolume().path.strip_suffix(b"/");
+    let top = top.unwrap_or(&source.subvolume().path).escape_ascii();
+    let named = target.incomplete_paths.iter().take(NAMED_FILES_MAX);
+    let named = named.map(|path| {
+        format!(
+            "{top}/{}: the source has lost data of it",
+            path.escape_ascii()
+        )
+    });
+    let count = target
+        .target
+        .as_ref()
+        .map_or(0, |t| t.incomplete_files.len());
+    v1::BackupCondition {
+        damage: summarize(named.collect(), count),
+        verified_ns: 0,
+    }
+}
+
+/// Explains why the source lacks the last snapshot of the target. Each side has recorded when the last
+/// snapshot that it knows to have arrived was taken, so the one with the earlier time has gone back.
+fn describe_divergence(source_ns: i64, target_ns: i64) -> String {
+    let replace = "to replace the content of the target, run `dfsctl mirror promote` and `dfsctl mirror \
+                   reverse` there";
+    let [source_time, target_time] = [source_ns, target_ns].map(format_utc);
+    if source_ns == 0 {
+        format!("the target has the data of another source, of {target_time} UTC; {replace}")
+    } else if target_ns < source_ns {
+        format!(
+            "the target has gone back to the snapshot of {target_time} UTC, although it had that of \
+             {source_time} UTC, so its metadata was restored; {replace}"
+        )
+    } else {
+        format!(
+            "this source has gone back to {source_time} UTC, so its metadata was restored, and the target \
+             has the newer snapshot of {target_time} UTC; to get that back, run `dfsctl mirror promote` \
+             there and `dfsctl mirror reverse` here; {replace}"
+        )
+    }
 }
 
 impl Destination for TargetSite<'_> {
@@ -102,10 +159,17 @@ impl Destination for TargetSite<'_> {
         on_page: &mut dyn FnMut(StreamStats),
     ) -> Result<(), TransferError> {
         let record = source.record().await?;
-        let tokens = self.state().await?.tokens;
+        let state = self.state().await?;
         let base = source
-            .newest_snapshot(|token| tokens.contains(&token))
+            .newest_snapshot(|token| state.tokens.contains(&token))
             .await?;
+        let progress = state.target.and_then(|target| target.progress);
+        let received_ns = progress.unwrap_or_default().complete_ns;
+        if base.is_none() && received_ns != 0 {
+            let sent_ns = record.progress.unwrap_or_default().complete_ns;
+            let reason = describe_divergence(sent_ns, received_ns);
+            return Err(failure(ErrorCode::NotPermitted, reason).into());
+        }
         if base.as_ref().is_some_and(|base| base.id > snapshot.id) {
             let reason = "another process has taken over, and has sent a newer snapshot";
             return Err(failure(ErrorCode::PreconditionFailed, reason).into());
@@ -117,14 +181,28 @@ impl Destination for TargetSite<'_> {
             interval_s: record.progress.unwrap_or_default().interval_s,
         };
         let reader = source.reader(base.as_ref(), snapshot);
+        let files = (base.as_ref()).map(|base| SnapshotTree::new(source.client(), base));
         let base_token = base.map_or(0, |base| base.token);
         self.receive_stream(
             &reader,
             base_token,
+            files.as_ref(),
             incoming,
             NonZeroU64::new(record.rate_limit),
             on_page,
         )
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn divergence_names_the_side_that_has_gone_back() {
+        assert!(describe_divergence(1, 2).starts_with("this source has gone back"));
+        assert!(describe_divergence(2, 1).starts_with("the target has gone back"));
+        assert!(describe_divergence(0, 1).contains("another source"));
     }
 }

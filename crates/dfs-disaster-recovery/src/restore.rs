@@ -140,7 +140,7 @@ pub async fn to_cluster(
                 progress(total);
             };
             let reader = BackupReader::new(selection.repository, backup, selection.path, policy);
-            Box::pin(target.receive_stream(&reader, 0, snapshot, None, &mut on_page)).await
+            Box::pin(target.receive_stream(&reader, 0, None, snapshot, None, &mut on_page)).await
         };
         match attempt(selection.id(), DamagePolicy::Fail).await {
             Err(TransferError::Repository(error)) if error.is_damage() => {

@@ -19,6 +19,8 @@ use crate::{StreamStats, TransferError, error::failure};
 
 /// Interval at which a run checks whether it is still wanted, and a worker whether one is due.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of files that the summary of the damage names.
+pub(crate) const NAMED_FILES_MAX: usize = 5;
 
 /// What a run sends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -82,7 +84,7 @@ impl<'a> ClaimedSource<'a> {
         }
     }
 
-    /// Records `result` and returns it. `renewed` replaces the credentials, and `condition` that of a backup.
+    /// Records `result` and returns it. `renewed` replaces the credentials, and `condition` that of the copy.
     pub(crate) async fn release<T>(
         self,
         result: Result<T, TransferError>,
@@ -283,6 +285,13 @@ impl<'a> ClaimedSource<'a> {
 pub fn snapshot_name(purpose: &str, time_ns: i64, token: u64) -> String {
     let time = format_utc(time_ns).replace(' ', "T").replace(':', "");
     format!("{purpose}-{time}-{:06x}", token >> 40)
+}
+
+/// Joins the descriptions of the first few of `count` damaged files.
+pub(crate) fn summarize(mut named: Vec<String>, count: usize) -> String {
+    let more = count - named.len();
+    named.extend((more > 0).then(|| format!("and {more} more")));
+    named.join("; ")
 }
 
 fn removed() -> Error {

@@ -1,20 +1,28 @@
 //! Sends a stream to a read-only subvolume, for a mirror or a restore.
 
-use std::num::NonZeroU64;
+use std::{num::NonZeroU64, time::Duration};
 
+use bytes::Bytes;
 use dfs_admin_client::AdminClient;
 use dfs_client::{
-    Client,
-    snapshot_stream::{self, StreamPlan, StreamSource},
+    Client, Error,
+    snapshot_stream::{self, PAGE_RECORDS_MAX, StreamPlan, StreamSource},
 };
 use dfs_proto::v1;
-use dfs_types::{ErrorCode, SubvolumeId};
+use dfs_types::{ChunkId, ErrorCode, InodeId, SubvolumeId};
+use rand::seq::SliceRandom as _;
+use tokio::time::{Instant, timeout};
 
-use crate::{StreamStats, TransferError, error::failure};
+use crate::{
+    StreamStats, TransferError, error::failure, repository::SnapshotFiles as _,
+    snapshot_tree::SnapshotTree,
+};
 
 /// Maximum number of requests for one transfer: one for a rewind, one to begin and one to send, with
 /// room for a competing sender.
 const STEPS_MAX: u32 = 8;
+/// The time that a transfer spends on skipped data that still cannot be read.
+const RESEND_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The target of a mirror, as its sender reaches it.
 pub(crate) struct TargetSite<'a> {
@@ -48,11 +56,13 @@ impl<'a> TargetSite<'a> {
     }
 
     /// Returns once the target has published `snapshot`. `source` is the stream from the snapshot with
-    /// `base_token`, and `rate_limit` is in bytes per second.
+    /// `base_token`, and `rate_limit` is in bytes per second. Data that the source has lost is skipped,
+    /// and what earlier transfers have skipped is tried again from `base`, the files of that snapshot.
     pub(crate) async fn receive_stream(
         &self,
         source: &impl StreamSource<Error: Into<TransferError>>,
         base_token: u64,
+        base: Option<&SnapshotTree<'_>>,
         snapshot: v1::IncomingSnapshot,
         rate_limit: Option<NonZeroU64>,
         on_page: &mut dyn FnMut(StreamStats),
@@ -71,8 +81,9 @@ impl<'a> TargetSite<'a> {
                     ..v1::Receive::default()
                 },
                 rate_limit,
+                skips_lost_data: state.accepts_lost_data,
             };
-            let transfer = state.target.and_then(|target| target.transfer);
+            let transfer = state.target.clone().and_then(|target| target.transfer);
             let transfer = transfer.filter(|transfer| {
                 state.base_token == base_token
                     && transfer
@@ -81,6 +92,9 @@ impl<'a> TargetSite<'a> {
             });
             match transfer {
                 Some(transfer) => {
+                    if let Some(base) = base.filter(|_| transfer.cursor.is_empty()) {
+                        Box::pin(self.resend_skipped(&state, &plan, base, on_page)).await?;
+                    }
                     snapshot_stream::send(
                         source,
                         self.client,
@@ -100,5 +114,63 @@ impl<'a> TargetSite<'a> {
             ErrorCode::PreconditionFailed,
             reason,
         )))
+    }
+
+    /// Sends the ranges that the target lacks of the `base`, as far as the source can read them now.
+    async fn resend_skipped(
+        &self,
+        state: &v1::GetMirrorTargetResponse,
+        plan: &StreamPlan,
+        base: &SnapshotTree<'_>,
+        on_page: &mut dyn FnMut(StreamStats),
+    ) -> Result<(), TransferError> {
+        // After a rewind, the base is not the snapshot that can be read. The next transfer catches up.
+        if state.base_token != state.published_token {
+            return Ok(());
+        }
+        // Data on dead nodes must not delay everything else by a deadline for each range. The order is
+        // random, so that every file gets its turn in some run.
+        let mut patience = RESEND_WAIT_MAX;
+        let mut paths = state.incomplete_paths.clone();
+        paths.shuffle(&mut rand::rng());
+        for path in &paths {
+            let names = path.split(|byte| *byte == b'/');
+            let names: Vec<Bytes> = names.map(|name| path.slice_ref(name)).collect();
+            let skipped = self.skipped_ranges(InodeId(state.published_root), &names);
+            for (offset, length) in skipped.await.map_err(TransferError::Target)? {
+                let started = Instant::now();
+                let Ok(data) = timeout(patience, base.read(&names, offset, length)).await else {
+                    return Ok(());
+                };
+                let Some(data) = data? else {
+                    patience = patience.saturating_sub(started.elapsed());
+                    continue;
+                };
+                let amended = snapshot_stream::amend_base(self.client, plan, path, offset, &data);
+                on_page(amended.await.map_err(TransferError::Target)?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the offsets and lengths of the lost data in a file below the directory `ino`.
+    async fn skipped_ranges(
+        &self,
+        mut ino: InodeId,
+        names: &[Bytes],
+    ) -> Result<Vec<(u64, u32)>, Error> {
+        for name in names {
+            ino = self.client.lookup(ino, name).await?.ino;
+        }
+        let mut ranges = Vec::new();
+        let mut offset = 0;
+        while offset != u64::MAX {
+            let (_, layout, _) = self.client.layout(ino, offset, PAGE_RECORDS_MAX).await?;
+            let extents = layout.extents.iter();
+            let lost = extents.filter(|e| layout.chunks[e.data.chunk as usize].id == ChunkId::LOST);
+            ranges.extend(lost.map(|extent| (extent.offset, extent.data.length)));
+            offset = layout.end;
+        }
+        Ok(ranges)
     }
 }

@@ -77,12 +77,25 @@ pub fn feature_version_of_mirror_change(change: &MirrorChange) -> u32 {
     if is_new { RESCUE_VERSION } else { 1 }
 }
 
+fn is_lost_range(record: &v1::StreamRecord) -> bool {
+    matches!(
+        record.kind,
+        Some(v1::stream_record::Kind::Range(v1::StreamRange {
+            content: Some(v1::stream_range::Content::LostBytes(_)),
+            ..
+        }))
+    )
+}
+
 /// Returns the feature version that has introduced `op`. The leader must not propose it before that
 /// version is active, because a node of an earlier release stops at an entry that it cannot decode.
 #[must_use]
 pub fn feature_version_of(op: &Op) -> u32 {
     match op {
         Op::Rename(op) if op.whiteout.is_some() => 3,
+        Op::Receive(v1::Receive {
+            page: Some(page), ..
+        }) if page.records.iter().any(is_lost_range) => RESCUE_VERSION,
         Op::Batch(batch) => {
             let ops = batch.changes.iter().filter_map(v1::LoggedChange::op);
             ops.map(feature_version_of).fold(1, u32::max)

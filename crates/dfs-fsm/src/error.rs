@@ -327,7 +327,10 @@ pub enum MirrorError {
         "a new target must be empty; `dfsctl mirror reverse` replaces the content of a directory"
     )]
     NotEmpty,
-    #[error("a target cannot contain a subvolume; run `dfsctl subvolume remove {nested}` first")]
+    #[error(
+        "a target cannot keep the subvolume {nested}; delete its snapshots, mirrors and backups, and give \
+         the target at least its replicas and trash retention; or run `dfsctl subvolume remove {nested}`"
+    )]
     NestedSubvolume { nested: String },
     #[error(
         "the source lacks the last snapshot of the target, so the metadata of one side has been restored, \

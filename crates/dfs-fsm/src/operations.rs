@@ -22,4 +22,5 @@ pub(crate) mod restore;
 pub(crate) mod safe_mode;
 mod stream_writer;
 pub(crate) mod subvolume_change;
+mod suspension;
 pub(crate) mod trash;

@@ -328,6 +328,13 @@ impl ChunkId {
     pub const MIN: Self = Self([0; Self::LEN]);
     /// The highest value, for range bounds.
     pub const MAX: Self = Self([0xff; Self::LEN]);
+    /// The chunk without replicas that stands, on the target of a mirror, for all data that a source has
+    /// lost. Reads of it fail, whereas a hole would return zeros.
+    pub const LOST: Self = {
+        let mut bytes = [0; Self::LEN];
+        bytes[Self::LEN - 1] = 1;
+        Self(bytes)
+    };
 
     const PREFIX_LEN: usize = 8;
     /// 2^8 consecutive inodes share a shard.

@@ -141,6 +141,8 @@ fn subvolumes_with_quota(state: &MetaState, footprint: &Footprint) -> BTreeSet<S
         .into_iter()
         .flat_map(|id| namespace.subvolumes().lineage(id))
         .filter(|subvolume| subvolume.quota != Quota::default())
+        // Nobody can use a grant in the target of a mirror, and its transfers may exceed the quota for a while.
+        .filter(|subvolume| namespace.mirror_target(subvolume).is_none())
         .map(|subvolume| subvolume.id)
         .collect()
 }

@@ -82,7 +82,7 @@ impl v1::MirrorStatus {
         self.records_conditions && verification.is_overdue(self.now_ns)
     }
 
-    /// Whether any transfer from or to the subvolume is overdue, or a backup has failed, is damaged or is
+    /// Whether any transfer from or to the subvolume is overdue or incomplete, or a backup has failed or is
     /// unverified.
     #[must_use]
     pub fn needs_attention(&self) -> bool {
@@ -93,6 +93,7 @@ impl v1::MirrorStatus {
         let mut transfers = sources.chain(self.target_progress());
         transfers.any(|progress| progress.is_overdue(self.now_ns))
             || self.backups.iter().any(is_unhealthy)
+            || self.source.iter().any(|mirror| mirror.damage().is_some())
     }
 }
 
@@ -135,6 +136,7 @@ impl v1::StreamRecord {
         match &range.content {
             Some(v1::stream_range::Content::Data(slice)) => slice.length.into(),
             Some(v1::stream_range::Content::Clone(clone)) => clone.length.into(),
+            Some(v1::stream_range::Content::LostBytes(length)) => (*length).into(),
             Some(v1::stream_range::Content::HoleBytes(_)) | None => 0,
         }
     }

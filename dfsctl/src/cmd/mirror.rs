@@ -559,6 +559,17 @@ async fn sync(out: Output, dfs: &Connection, args: &SyncArgs) -> Result<(), CliE
     let attempt = async || mirror::sync(dfs.client(), info.root, mode, progress).await;
     let stats = when_unclaimed(&spinner, attempt).await?;
     spinner.finish_and_clear();
+    let views = find(dfs, &args.directory).await?.mirrors;
+    if let Some(damage) = views.iter().find_map(|view| view.damage.as_deref()) {
+        let message = format!(
+            "the mirror of {} is up to date, but incomplete: {}",
+            info.path,
+            escape(damage)
+        );
+        return Err(CliError::damaged(message).hint(
+            "restore or delete these files; if their data returns, the next transfer sends it",
+        ));
+    }
     let line = format!(
         "the mirror of {} is up to date: sent {}",
         info.path,

@@ -475,6 +475,114 @@ fn full_target_or_broken_link_leaves_the_last_snapshot() -> Result<()> {
 }
 
 #[test]
+fn mirror_skips_lost_data_and_sends_it_once_it_is_back() -> Result<()> {
+    let unreplicated = Cluster::builder()
+        .storages(2)
+        .meta_flag("--replication", "1")
+        .meta_flag("--write-quorum", "1");
+    let mut source = Site::start(unreplicated.faults())?;
+    let target = Site::start(Cluster::builder().faults().expect_log("chunk"))?;
+    source.mirror_to(&target, "mirror token /data", "")?;
+    let data = source.data();
+    files::write_noise(&data.join("victim"), 1, MIB)?;
+    let is_holder = |node: &&str| {
+        source
+            .cluster
+            .first_replica_of("/data/victim", node)
+            .is_ok()
+    };
+    let holder = ["storage-1", "storage-2"].into_iter().find(is_holder);
+    let holder = holder.context("no replica")?;
+    source.cluster.kill(holder)?;
+    source.cluster.wait_for_check("STORAGE_NODE_DEAD", holder)?;
+    let is_reported = |site: &Site| -> Result<bool> {
+        let checks = site.cluster.status()?["checks"].to_string();
+        Ok(checks.contains("MIRROR_INCOMPLETE"))
+    };
+
+    // The second transfer has no change of the file, and must still know that it is incomplete.
+    for name in ["first", "second"] {
+        run(&data, &format!("echo healthy > {name}"))?;
+        let line = "--deadline 3s mirror sync /data";
+        ensure_rejected(&source.cluster, 7, line, "/data/victim")?;
+        ensure!(fs::read(target.data().join(name))? == b"healthy\n");
+        ensure!(files::errno(fs::read(target.data().join("victim"))) == libc::EIO);
+        ensure!(is_reported(&source)?);
+    }
+
+    source.cluster.start(holder)?;
+    source.cluster.wait_alive(2)?;
+    run(&data, "mv victim renamed")?;
+    source.sync_and_compare(&target)?;
+    ensure!(!is_reported(&source)?);
+    source.finish()?;
+    target.finish()
+}
+
+#[test]
+fn link_count_follows_the_removal_and_return_of_a_tree() -> Result<()> {
+    let [source, target] = mirrored(Cluster::builder)?;
+    run(
+        &source.data(),
+        "mkdir -p tree/sub; echo f > f; ln f tree/sub/f",
+    )?;
+    source.sync()?;
+    dfsctl(&source.cluster, 0, "rm -r /data/tree")?;
+    source.sync()?;
+    dfsctl(&source.cluster, 0, "trash restore /data/tree")?;
+    source.sync_and_compare(&target)?;
+    source.finish()?;
+    target.finish()
+}
+
+#[test]
+fn every_snapshot_that_fits_into_the_quota_arrives() -> Result<()> {
+    let [source, target] = mirrored(Cluster::builder)?;
+    dfsctl(&target.cluster, 0, "quota set /data --bytes 14M")?;
+    let data = source.data();
+    for (step, removal) in (0..).zip(["true", "truncate -s 0 0/f", "rm -r 1"]) {
+        run(&data, &format!("{removal}; mkdir {step}"))?;
+        files::write_noise(&data.join(format!("{step}/f")), step, 12 * MIB)?;
+        source.sync_and_compare(&target).context(removal)?;
+    }
+    files::write_noise(&data.join("excess"), 3, 12 * MIB)?;
+    let failed = source.cluster.dfsctl(&["mirror", "sync", "/data"])?;
+    ensure!(
+        failed.code != 0 && failed.stderr.contains("quota"),
+        "{failed:?}"
+    );
+    ensure!(!target.data().join("excess").exists());
+    source.finish()?;
+    target.finish()
+}
+
+#[test]
+fn failback_keeps_nested_subvolumes_and_their_quotas() -> Result<()> {
+    let [primary, secondary] = mirrored(Cluster::builder)?;
+    run(
+        &primary.data(),
+        "mkdir -p home/inner; echo f > home/inner/f",
+    )?;
+    dfsctl(&primary.cluster, 0, "quota set /data/home --bytes 1G")?;
+    dfsctl(&primary.cluster, 0, "quota set /data/home/inner --bytes 1M")?;
+    let subvolumes = column(&primary.cluster, "subvolume list", "path")?;
+    primary.sync()?;
+
+    dfsctl(&secondary.cluster, 0, "mirror promote /data")?;
+    run(&secondary.data(), "mv home/inner/f moved; echo g > home/g")?;
+    secondary.mirror_to(&primary, "mirror reverse /data --yes", "")?;
+    secondary.sync_and_compare(&primary)?;
+    dfsctl(&primary.cluster, 0, "mirror promote /data")?;
+
+    ensure!(column(&primary.cluster, "subvolume list", "path")? == subvolumes);
+    ensure_tree(&primary.data(), &describe_tree(&secondary.data())?)?;
+    let command = "head -c 2M /dev/urandom > home/inner/large";
+    ensure_fails(&primary.data(), command, "Disk quota exceeded")?;
+    primary.finish()?;
+    secondary.finish()
+}
+
+#[test]
 fn token_is_confined_to_its_target() -> Result<()> {
     let [source, target] = mirrored(with_faults)?;
     run(
@@ -523,7 +631,7 @@ fn token_is_confined_to_its_target() -> Result<()> {
     )?;
     let refused = source.cluster.dfsctl(&["mirror", "sync", "/unrelated"])?;
     ensure!(
-        refused.stderr.contains("lacks the last snapshot"),
+        refused.stderr.contains("the data of another source"),
         "{refused:?}"
     );
     ensure_tree(target.mount.path(), &before)?;

@@ -261,6 +261,13 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
                 ..v1::SubvolumeInfo::default()
             }];
         }),
+        (Code::MirrorIncomplete, "/data", |r| {
+            r.status.overdue_mirrors = with_backup(|mirror| {
+                mirror.condition.get_or_insert_default().damage = "/data/f".into();
+            });
+            let status = r.status.overdue_mirrors[0].mirror.get_or_insert_default();
+            status.source = status.backups.pop();
+        }),
         (Code::RepositoryRunFailed, "/data", |r| {
             r.status.overdue_mirrors = with_backup(|backup| backup.error = "no space".into());
         }),

@@ -4,8 +4,6 @@ use bytes::Bytes;
 use dfs_proto::v1::{self, stream_range::Content, stream_record::Kind};
 use dfs_types::checksum::BLOCK_BYTES;
 
-use super::LOST_CHUNK;
-
 /// Builds the records and the chunks of one page. A chunk has the data of one file, so that deleting
 /// the file frees it.
 pub(super) struct PagePacker {
@@ -66,12 +64,12 @@ impl PagePacker {
 
     /// Adds a range whose data cannot be read.
     pub(super) fn add_lost(&mut self, inode: u32, offset: u64, length: u32) {
-        let slice = v1::ChunkSlice {
-            chunk: LOST_CHUNK,
-            offset: 0,
-            length,
-        };
-        self.records.push(data_record(inode, offset, slice));
+        let length_max = self.chunk_bytes_max as u32;
+        for start in (0..length).step_by(self.chunk_bytes_max) {
+            let content = Content::LostBytes(length_max.min(length - start));
+            let record = range_record(inode, offset + u64::from(start), content);
+            self.records.push(record);
+        }
     }
 
     fn append(&mut self, inode: u32, mut offset: u64, mut data: Bytes) {
@@ -95,7 +93,8 @@ impl PagePacker {
                 offset: chunk.len as u32,
                 length: piece.len() as u32,
             };
-            self.records.push(data_record(inode, offset, slice));
+            self.records
+                .push(range_record(inode, offset, Content::Data(slice)));
             offset += piece.len() as u64;
             chunk.len += piece.len();
             chunk.pieces.push(piece);
@@ -114,11 +113,11 @@ impl PagePacker {
     }
 }
 
-fn data_record(inode: u32, offset: u64, slice: v1::ChunkSlice) -> v1::StreamRecord {
+fn range_record(inode: u32, offset: u64, content: Content) -> v1::StreamRecord {
     let range = v1::StreamRange {
         inode,
         offset,
-        content: Some(Content::Data(slice)),
+        content: Some(content),
         ..v1::StreamRange::default()
     };
     v1::StreamRecord {

@@ -11,7 +11,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use dfs_client::snapshot_stream::{LOST_CHUNK, PackedPage};
+use dfs_client::snapshot_stream::PackedPage;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::v1::{self, stream_addition, stream_range::Content, stream_record::Kind};
 
@@ -533,11 +533,17 @@ impl<'a> CatalogEditor<'_, 'a> {
         let (ino, mut inode) = self.load(range.inode).await?;
         let (length, extents) = match range.content.ok_or_else(|| self.unsupported())? {
             Content::HoleBytes(length) => (length, Vec::new()),
-            Content::Data(slice) => {
-                let blob = match slice.chunk {
-                    LOST_CHUNK => Some(&SKIPPED_BLOB),
-                    index => self.blobs.get(index as usize),
+            Content::LostBytes(length) => {
+                let extent = StoredExtent {
+                    offset: range.offset,
+                    length,
+                    blob: SKIPPED_BLOB,
+                    blob_offset: 0,
                 };
+                (length, vec![extent])
+            }
+            Content::Data(slice) => {
+                let blob = self.blobs.get(slice.chunk as usize);
                 let extent = StoredExtent {
                     offset: range.offset,
                     length: slice.length,

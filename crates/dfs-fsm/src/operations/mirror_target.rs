@@ -20,10 +20,11 @@ use std::collections::BTreeSet;
 
 use dfs_proto::v1::{self, change_mirror_request::SetTarget, mirror_transfer::Goal};
 use dfs_types::{
-    ChunkRef, InodeId, SessionId, SnapshotId, credential::Role, name, retention, subvolume::Usage,
+    ChunkId, ChunkRef, InodeId, SessionId, SnapshotId, credential::Role, name, retention,
+    subvolume::Usage,
 };
 
-use super::{stream_writer::StreamWriter, subvolume_change};
+use super::{stream_writer::StreamWriter, subvolume_change, suspension};
 use crate::{
     command::{ApplyResult, CommandReply, RESCUE_VERSION},
     components::optional_snapshot,
@@ -35,7 +36,7 @@ use crate::{
         stream::{StreamLimits, StreamReader},
         subvolume,
     },
-    records::{NewSnapshot, SnapshotOrigin, SnapshotRecord, Subvolume},
+    records::{ChunkUsage, NewSnapshot, SnapshotOrigin, SnapshotRecord, Subvolume},
     update::inode_update::InodeUpdate,
 };
 
@@ -70,10 +71,10 @@ pub(super) fn create(
         state.mirrors_mut().put_target(root, target);
         return Ok(());
     }
-    if let Some(nested) = state.subvolumes().children(subvolume.id).next() {
-        let nested = path::display(state, nested.root);
-        return refuse(state, MirrorError::NestedSubvolume { nested });
-    }
+    let suspended = match suspension::plan(state, subvolume) {
+        Ok(suspended) => suspended,
+        Err(source) => return refuse(state, source),
+    };
     let mut published = 0;
     if !settings.divergent_name.is_empty() {
         if settings.divergent_token == 0 {
@@ -91,7 +92,9 @@ pub(super) fn create(
     } else if dentry::has_entries(state, root) {
         return refuse(state, MirrorError::NotEmpty);
     }
+    suspension::suspend(state, &suspended);
     let target = v1::MirrorTarget {
+        suspended,
         progress: Some(v1::MirrorProgress {
             created_ns: now_ns,
             ..v1::MirrorProgress::default()
@@ -165,6 +168,12 @@ pub(super) fn advance(state: &mut CoreState, now_ns: i64, root: InodeId) -> Resu
     };
     let is_restored = target.transfer.is_none()
         && token_of(state, target.base) == token_of(state, target.published);
+    if is_restored && !target.suspended.is_empty() {
+        return TargetUpdate::run(state, now_ns, root, |update| {
+            suspension::resume_step(update.state, now_ns, root, &mut update.target.suspended);
+            Ok(())
+        });
+    }
     if is_restored {
         let base = target.base;
         state.mirrors_mut().take_target(root);
@@ -230,12 +239,27 @@ impl TargetUpdate<'_> {
 
     fn writer<'w>(&'w mut self, transfer: &'w mut v1::MirrorTransfer) -> StreamWriter<'w> {
         let base = optional_snapshot(self.target.base);
-        StreamWriter::new(self.state, self.now_ns, &self.subvolume, base, transfer)
+        StreamWriter::new(
+            self.state,
+            self.now_ns,
+            &self.subvolume,
+            base,
+            transfer,
+            &mut self.target.incomplete_files,
+        )
     }
 
     fn begin_transfer(&mut self, goal: Goal) {
+        let has_credit = self.state.cluster().header().feature_version >= RESCUE_VERSION;
+        let base = if has_credit {
+            self.subvolume.usage
+        } else {
+            Usage::default()
+        };
         self.target.transfer = Some(v1::MirrorTransfer {
             goal: Some(goal),
+            base_bytes: base.bytes,
+            base_inodes: base.inodes,
             started_ns: self.now_ns,
             ..v1::MirrorTransfer::default()
         });
@@ -288,17 +312,29 @@ impl TargetUpdate<'_> {
         let chunks: Vec<_> = chunks.collect::<Result<_, _>>()?;
         let before = self.state.savepoint();
         self.writer(&mut transfer).write(page, &chunks)?;
+        if transfer.is_complete && transfer.parked == 0 {
+            self.check_result(&transfer)?;
+        }
+        let credit = base_usage(&transfer);
         self.target.transfer = Some(transfer);
 
         let old = &self.subvolume;
         let new = self.state.subvolumes().get(old.id).unwrap_or(old);
-        let growth = Usage {
-            bytes: new.usage.bytes.saturating_sub(old.usage.bytes),
-            inodes: new.usage.inodes.saturating_sub(old.usage.inodes),
-        };
-        subvolume::check_quota(&before, old.id, growth)?;
+        subvolume::check_raised_quota(&before, old.id, growth(old.usage, new.usage), credit)?;
         let metadata_bytes = new.metadata_bytes.saturating_sub(old.metadata_bytes);
         subvolume::check_metadata_limit(&before, old.id, metadata_bytes)
+    }
+
+    /// Checks that the working tree fits into the quota, or has not grown in `transfer`.
+    fn check_result(&self, transfer: &v1::MirrorTransfer) -> Result<(), ApplyError> {
+        if self.state.cluster().header().feature_version < RESCUE_VERSION {
+            return Ok(());
+        }
+        let id = self.subvolume.id;
+        let usage = self.state.subvolumes().get(id).map(|current| current.usage);
+        let growth = growth(base_usage(transfer), usage.unwrap_or_default());
+        // The usage includes the growth already.
+        subvolume::check_raised_quota(self.state, id, growth, growth)
     }
 
     fn begin_rewind(&mut self, snapshot: u32) -> Result<(), ApplyError> {
@@ -328,6 +364,14 @@ impl TargetUpdate<'_> {
     /// Drops parked names, and ends the transfer after the last one.
     fn finish(&mut self, mut transfer: v1::MirrorTransfer) -> Result<(), ApplyError> {
         if !self.writer(&mut transfer).unpark()? {
+            self.target.transfer = Some(transfer);
+            return Ok(());
+        }
+        // Only now is the size of the snapshot known. If it is too large, the transfer waits for its last
+        // page again, so that the sender gets the error until there is room.
+        if transfer.incoming().is_some() && self.check_result(&transfer).is_err() {
+            transfer.is_complete = false;
+            transfer.parked = 0;
             self.target.transfer = Some(transfer);
             return Ok(());
         }
@@ -367,6 +411,12 @@ impl TargetUpdate<'_> {
 
     fn publish(&mut self, snapshot: v1::IncomingSnapshot) -> Result<(), ApplyError> {
         drop_unlisted(self.state, self.now_ns, self.target.base)?;
+        // Lost data may have replaced bytes that the target had, and that now exist nowhere else.
+        if self.target.incomplete_files.is_empty() {
+            self.target.last_complete = 0;
+        } else if self.target.last_complete == 0 {
+            self.target.last_complete = self.target.published;
+        }
         self.expire_snapshots()?;
         let subvolumes = self.state.subvolumes();
         let mut name = snapshot.name;
@@ -409,10 +459,24 @@ impl TargetUpdate<'_> {
         }
         let older = ids.into_iter().enumerate().rev().skip(latest as usize);
         let expired = older.filter_map(|(position, id)| (!kept.contains(&position)).then_some(id));
-        for id in expired {
+        for id in expired.filter(|id| id.0 != self.target.last_complete) {
             subvolume_change::delete_snapshot(self.state, self.now_ns, id)?;
         }
         Ok(())
+    }
+}
+
+fn base_usage(transfer: &v1::MirrorTransfer) -> Usage {
+    Usage {
+        bytes: transfer.base_bytes,
+        inodes: transfer.base_inodes,
+    }
+}
+
+fn growth(old: Usage, new: Usage) -> Usage {
+    Usage {
+        bytes: new.bytes.saturating_sub(old.bytes),
+        inodes: new.inodes.saturating_sub(old.inodes),
     }
 }
 
@@ -424,10 +488,18 @@ pub(crate) fn start_points<'a>(
     target: &v1::MirrorTarget,
 ) -> impl Iterator<Item = &'a SnapshotRecord> + use<'a> {
     let last = last_received(state, target);
+    // A promotion forgets which files are incomplete. If the directory may still have some when it becomes a
+    // target again, only a full transfer gives them their data.
+    let lost = state.chunk(ChunkId::LOST);
+    let may_hide_loss = last.is_none()
+        && target.incomplete_files.is_empty()
+        && lost.is_some_and(|chunk| chunk.usage() == ChunkUsage::Linked);
     let snapshots = state.subvolumes().snapshots(subvolume.id);
-    snapshots.filter(move |snapshot| {
-        snapshot.is_listed() && snapshot.token != 0 && last.is_none_or(|id| id == snapshot.id)
-    })
+    snapshots
+        .filter(move |_| !may_hide_loss)
+        .filter(move |snapshot| {
+            snapshot.is_listed() && snapshot.token != 0 && last.is_none_or(|id| id == snapshot.id)
+        })
 }
 
 fn last_received(state: &CoreState, target: &v1::MirrorTarget) -> Option<SnapshotId> {

@@ -7,17 +7,20 @@
 //! No record changes the times of an inode unless it sets them, and nothing goes to the trash,
 //! because the snapshots have the old versions.
 
+use std::collections::BTreeMap;
+
 use dfs_proto::{
     convert,
     v1::{self, stream_addition, stream_range::Content, stream_record::Kind},
 };
 use dfs_types::{
-    ChunkRef, ChunkSlice, CredentialId, ErrorCode, InodeId, SnapshotId, SubvolumeId, Timestamp,
-    name,
+    ChunkId, ChunkRef, ChunkSlice, CredentialId, ErrorCode, InodeId, SnapshotId, SubvolumeId,
+    Timestamp, credential::Capability, layout::Replicas, name,
 };
 
 use super::{attr::initial_xattrs, commit::resolve_slice, entries};
 use crate::{
+    command::RESCUE_VERSION,
     core_state::CoreState,
     error::{ApplyError, InvalidEdit},
     query::{dentry, inode, path, replicas, replication},
@@ -32,6 +35,9 @@ use crate::{
 
 /// Maximum number of names of one inode during a transfer, in which each may also be parked.
 const NAMES_MAX: u32 = 2 * entries::LINK_MAX + 1;
+/// Maximum number of files with lost data in a target. A source that has lost more has a failure that
+/// will probably end, and the last snapshot is the better copy until then.
+const INCOMPLETE_FILES_MAX: usize = 4096;
 
 /// Changes the working tree on behalf of one transfer.
 pub(super) struct StreamWriter<'a> {
@@ -41,6 +47,8 @@ pub(super) struct StreamWriter<'a> {
     root: InodeId,
     base: Option<SnapshotId>,
     transfer: &'a mut v1::MirrorTransfer,
+    /// See [`v1::MirrorTarget::incomplete_files`].
+    incomplete_files: &'a mut BTreeMap<u64, u32>,
     locators: &'a [v1::InodeLocator],
     /// The inode for each index of the page, once it has been used.
     located: Vec<Option<InodeId>>,
@@ -54,6 +62,7 @@ impl<'a> StreamWriter<'a> {
         subvolume: &Subvolume,
         base: Option<SnapshotId>,
         transfer: &'a mut v1::MirrorTransfer,
+        incomplete_files: &'a mut BTreeMap<u64, u32>,
     ) -> Self {
         Self {
             state,
@@ -62,6 +71,7 @@ impl<'a> StreamWriter<'a> {
             root: subvolume.root,
             base,
             transfer,
+            incomplete_files,
             locators: &[],
             located: Vec::new(),
         }
@@ -96,11 +106,40 @@ impl<'a> StreamWriter<'a> {
         let prefix = self.parked_name("");
         let mut names = dentry::list(self.state, self.root, &prefix.name)
             .take_while(|(name, _)| name.starts_with(&prefix.name));
-        for (name, dentry) in names.by_ref().take(self.state.limits().step) {
+        let is_thorough = self.state.cluster().header().feature_version >= RESCUE_VERSION;
+        let mut budget = self.state.limits().step;
+        let mut has_opened_tree = false;
+        while budget > 0
+            && let Some((name, dentry)) = names.next()
+        {
+            if is_thorough && dentry::has_entries(self.state, dentry.ino) {
+                has_opened_tree = true;
+                self.remove_entries(dentry.ino, &mut budget)?;
+                continue;
+            }
+            budget -= 1;
             let inode = InodeUpdate::load(self.state, dentry.ino)?;
             self.drop_name(inode, &DentryKey::new(self.root, &name));
         }
-        Ok(names.next().is_none())
+        Ok(names.next().is_none() && !has_opened_tree)
+    }
+
+    /// Takes entries out of a parked directory until `budget` is used up.
+    ///
+    /// The directory could become garbage as a whole, but its files would keep their names until that is
+    /// collected. The next snapshot would then have too high a link count for a file that also has a name
+    /// elsewhere, and the tree would still count towards the quota.
+    fn remove_entries(&mut self, dir: InodeId, budget: &mut usize) -> Result<(), ApplyError> {
+        for (name, dentry) in dentry::list(self.state, dir, b"").take(*budget) {
+            *budget -= 1;
+            let inode = InodeUpdate::load(self.state, dentry.ino)?;
+            let entry = DentryKey::new(dir, &name);
+            match inode.is_directory() {
+                true => self.park(inode, &entry)?,
+                false => self.drop_name(inode, &entry),
+            }
+        }
+        Ok(())
     }
 
     fn parked_name(&self, suffix: &str) -> DentryKey {
@@ -172,13 +211,17 @@ impl<'a> StreamWriter<'a> {
         let ino = self.look_up(&entry)?;
         let ino =
             ino.ok_or_else(|| ApplyError::entry(ErrorCode::NotFound, entry.parent, &entry.name))?;
-        let mut inode = InodeUpdate::load(self.state, ino)?;
+        let inode = InodeUpdate::load(self.state, ino)?;
         if !removal.is_kept && !inode.is_directory() {
             self.drop_name(inode, &entry);
             return Ok(());
         }
+        self.park(inode, &entry)
+    }
+
+    fn park(&mut self, mut inode: InodeUpdate, entry: &DentryKey) -> Result<(), ApplyError> {
         self.transfer.parked += 1;
-        link::remove_name(self.state, &mut inode, &entry);
+        link::remove_name(self.state, &mut inode, entry);
         self.add_name(
             &mut inode,
             self.parked_name(&self.transfer.parked.to_string()),
@@ -192,6 +235,7 @@ impl<'a> StreamWriter<'a> {
             link::remove_name(self.state, &mut inode, entry);
             return self.store(inode);
         }
+        self.incomplete_files.remove(&inode.ino().0);
         // No credential has this id.
         let origin = GarbageOrigin::CreatedBy(CredentialId([0; 16]));
         let garbage = Retirement::garbage(self.now_ns, origin);
@@ -217,6 +261,13 @@ impl<'a> StreamWriter<'a> {
 
     fn add(&mut self, addition: &v1::StreamAddition) -> Result<(), ApplyError> {
         let entry = DentryKey::new(self.locate(addition.directory)?, &addition.name);
+        // With such a name taken, `unpark` would fail for good, and so would every promotion.
+        if entry.parent == self.root
+            && entry.name.starts_with(&self.parked_name("").name)
+            && self.state.cluster().header().feature_version >= RESCUE_VERSION
+        {
+            return Err(ApplyError::stream("it uses a reserved name"));
+        }
         let mut inode = match addition.inode.as_ref().ok_or_else(unsupported)? {
             stream_addition::Inode::Existing(index) => self.load(*index)?,
             stream_addition::Inode::Created(created) => self.create(created)?,
@@ -302,6 +353,17 @@ impl<'a> StreamWriter<'a> {
                     file.write(resolve_slice(chunks, offset, slice)?)
                 })
             }
+            Content::LostBytes(length) => {
+                let lost = [lost_chunk(self.state)];
+                let slice = ChunkSlice {
+                    chunk: 0,
+                    offset: 0,
+                    length: *length,
+                };
+                self.edit(range.inode, lost.first(), |file| {
+                    file.write(resolve_slice(&lost, offset, slice)?)
+                })
+            }
             Content::Clone(clone) => {
                 let source = self.locate(clone.inode)?;
                 let source = self.version_of(source, clone.in_base)?;
@@ -325,7 +387,7 @@ impl<'a> StreamWriter<'a> {
         let mut inode = self.load(index)?;
         let ino = inode.ino();
         let content = inode.file().map_err(|code| ApplyError::inode(code, ino))?;
-        if let Some(chunk) = chunk {
+        if let Some(chunk) = chunk.filter(|chunk| **chunk != lost_chunk(self.state)) {
             let write_quorum = replication::write_quorum_in(self.state, self.subvolume);
             replicas::validate_chunks(self.state, std::slice::from_ref(chunk), write_quorum)?;
         }
@@ -335,11 +397,37 @@ impl<'a> StreamWriter<'a> {
         if let Some(chunk) = chunk {
             changes.upload(chunk, self.now_ns);
         }
+        self.count_lost_extents(ino, changes.added_extents(ChunkId::LOST))?;
         refcount::apply(self.state, changes, self.subvolume);
         content.data_version += 1;
         inode.kind = InodeKind::File(content);
         self.store(inode);
         Ok(())
+    }
+
+    fn count_lost_extents(&mut self, ino: InodeId, added: i64) -> Result<(), ApplyError> {
+        let before = self.incomplete_files.remove(&ino.0).unwrap_or(0);
+        if let Ok(count @ 1..) = u32::try_from(i64::from(before) + added) {
+            self.incomplete_files.insert(ino.0, count);
+        }
+        // A rewind only returns to an earlier state, and must not fail.
+        if self.incomplete_files.len() > INCOMPLETE_FILES_MAX && self.transfer.incoming().is_some()
+        {
+            return Err(ApplyError::stream(
+                "its source has lost data of too many files",
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn lost_chunk(state: &CoreState) -> ChunkRef {
+    ChunkRef {
+        id: ChunkId::LOST,
+        length: state.cluster().settings().chunk_size,
+        sha256: [0; 32],
+        replicas: Replicas::new(),
+        capability: Capability::NONE,
     }
 }
 

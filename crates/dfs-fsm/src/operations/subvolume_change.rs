@@ -103,7 +103,11 @@ pub(super) fn converted(state: &CoreState, id: SubvolumeId) -> Result<&Subvolume
     Ok(subvolume)
 }
 
-fn create(state: &mut CoreState, now_ns: i64, root: InodeId) -> Result<SubvolumeId, ApplyError> {
+pub(super) fn create(
+    state: &mut CoreState,
+    now_ns: i64,
+    root: InodeId,
+) -> Result<SubvolumeId, ApplyError> {
     let mut dir = InodeUpdate::load(state, root)?;
     if !dir.is_directory() {
         return Err(ApplyError::inode(ErrorCode::NotDirectory, root));
@@ -173,7 +177,7 @@ fn check_limit(kind: &str, count: usize, limit: usize) -> Result<(), ApplyError>
 
 /// Removes a subvolume without snapshots, if it exists. Its inodes and chunks keep the id, which
 /// from now on stands for the enclosing subvolume, or for none.
-fn remove(state: &mut CoreState, id: SubvolumeId) {
+pub(super) fn remove(state: &mut CoreState, id: SubvolumeId) {
     let Some(root) = state.subvolumes().get(id).map(|subvolume| subvolume.root) else {
         return;
     };
@@ -195,7 +199,7 @@ fn check_policy(policy: &SubvolumePolicy) -> Result<(), ApplyError> {
     Ok(())
 }
 
-fn set_policy(state: &mut CoreState, id: SubvolumeId, policy: SubvolumePolicy) {
+pub(super) fn set_policy(state: &mut CoreState, id: SubvolumeId, policy: SubvolumePolicy) {
     let replication = replication::factor_of(state, id);
     let write_quorum = replication::write_quorum_in(state, id);
     let current = state.subvolumes().get(id);

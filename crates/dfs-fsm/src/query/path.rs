@@ -18,7 +18,7 @@ const FORMER_ANCESTORS_MAX: usize = 32;
 
 /// Returns `ino` and its ancestors, by first names. The last one is the root, or the top of a
 /// removed tree.
-pub(super) fn ancestry(state: &CoreState, ino: InodeId) -> impl Iterator<Item = (InodeId, Inode)> {
+pub(crate) fn ancestry(state: &CoreState, ino: InodeId) -> impl Iterator<Item = (InodeId, Inode)> {
     let mut next = Some(ino);
     std::iter::from_fn(move || {
         let ino = next.take()?;

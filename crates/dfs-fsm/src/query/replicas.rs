@@ -65,7 +65,7 @@ fn validate_new_chunk(
     chunk: &ChunkRef,
     write_quorum: u32,
 ) -> Result<(), InvalidChunk> {
-    if chunk.id.is_zero() {
+    if chunk.id.is_zero() || chunk.id == ChunkId::LOST {
         return Err(InvalidChunk::ZeroId);
     }
     let chunk_size = state.cluster().settings().chunk_size;

@@ -53,14 +53,36 @@ pub(crate) fn check_quota(
     id: SubvolumeId,
     additional: Usage,
 ) -> Result<(), ApplyError> {
+    check_raised_quota(state, id, additional, Usage::default())
+}
+
+/// Like [`check_quota`], as if every limit were higher by `credit`.
+pub(crate) fn check_raised_quota(
+    state: &CoreState,
+    id: SubvolumeId,
+    additional: Usage,
+    credit: Usage,
+) -> Result<(), ApplyError> {
     for subvolume in state.subvolumes().lineage(id) {
         let Subvolume { usage, quota, .. } = subvolume;
-        for (unit, limit, used, added) in [
-            ("bytes", quota.bytes, usage.bytes, additional.bytes),
-            ("inodes", quota.inodes, usage.inodes, additional.inodes),
+        for (unit, limit, used, added, credit) in [
+            (
+                "bytes",
+                quota.bytes,
+                usage.bytes,
+                additional.bytes,
+                credit.bytes,
+            ),
+            (
+                "inodes",
+                quota.inodes,
+                usage.inodes,
+                additional.inodes,
+                credit.inodes,
+            ),
         ] {
             if let Some(limit) = limit
-                && added > limit.saturating_sub(used)
+                && added > limit.saturating_add(credit).saturating_sub(used)
             {
                 return Err(ApplyError::QuotaExceeded {
                     path: path::display(state, subvolume.root),

@@ -51,6 +51,12 @@ impl RefcountChanges {
         change.bytes -= i64::from(extent.length);
     }
 
+    /// The net number of extents of `chunk` that files with a name gain.
+    pub(crate) fn added_extents(&self, chunk: ChunkId) -> i64 {
+        let change = self.0.get(&chunk);
+        change.map_or(0, |change| change.extents[LinkState::Linked as usize])
+    }
+
     /// Records the replicas of a chunk that has passed
     /// `validate_chunks`. They are deleted if it is unused.
     pub(crate) fn upload(&mut self, chunk: &ChunkRef, now_ns: i64) {

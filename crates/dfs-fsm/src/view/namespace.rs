@@ -15,6 +15,7 @@ use dfs_types::{
 
 use crate::{
     apply,
+    command::RESCUE_VERSION,
     components::SubvolumeTable,
     core_state::CoreState,
     error::ApplyError,
@@ -36,6 +37,9 @@ use crate::{
         TrashEntry, garbage, trash,
     },
 };
+
+/// Maximum total length of the paths of incomplete files in the state of a target.
+const INCOMPLETE_PATH_BYTES_MAX: usize = 256 << 10;
 
 /// Reads the file tree of a [`MetaState`](crate::MetaState). All queries also accept the numbers of
 /// inodes in snapshots. Times are nanoseconds of cluster time.
@@ -596,6 +600,24 @@ impl<'a> NamespaceView<'a> {
         let published = self.subvolumes().snapshot(SnapshotId(target.published));
         let base = self.subvolumes().snapshot(SnapshotId(target.base));
         let start_points = mirror_target::start_points(self.core, subvolume, target);
+        let incomplete = target.incomplete_files.keys().map(|ino| InodeId(*ino));
+        // The source chooses the depth of the tree, so the paths must not determine the cost.
+        let mut room = INCOMPLETE_PATH_BYTES_MAX;
+        let path_in_base = |ino: InodeId| {
+            let top = root.in_snapshot(base?.id);
+            let ancestry = path::ancestry(self.core, ino.in_snapshot(base?.id));
+            let mut names = Vec::new();
+            for (_, inode) in ancestry.take_while(|(ino, _)| *ino != top) {
+                let name = inode.name?.name;
+                room = room.saturating_sub(name.len() + 1);
+                if room == 0 {
+                    return None;
+                }
+                names.push(name);
+            }
+            let names: Vec<&[u8]> = names.iter().rev().map(|name| &name[..]).collect();
+            (!names.is_empty()).then(|| names.join(&b'/').into())
+        };
         Some(v1::GetMirrorTargetResponse {
             root: root.0,
             subvolume: subvolume.id.0,
@@ -604,6 +626,8 @@ impl<'a> NamespaceView<'a> {
             published_token: published.map_or(0, |snapshot| snapshot.token),
             published_root: published.map_or(0, |snapshot| root.in_snapshot(snapshot.id).0),
             tokens: start_points.map(|snapshot| snapshot.token).collect(),
+            accepts_lost_data: self.core.cluster().header().feature_version >= RESCUE_VERSION,
+            incomplete_paths: incomplete.filter_map(path_in_base).collect(),
         })
     }
 }

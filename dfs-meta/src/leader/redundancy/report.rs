@@ -186,7 +186,12 @@ impl RedundancyReport {
             .map(|node| (node.id, ChunkTotals::default()))
             .collect();
         Self::plan(state).run(state, |id, chunk| {
-            let redundancy = state.chunks().redundancy_of(chunk);
+            let mut redundancy = state.chunks().redundancy_of(chunk);
+            // An old snapshot of a mirror never gets the data that its source had lost at that time.
+            // That was reported while the snapshot was the newest, and nothing can be done about it.
+            if id == ChunkId::LOST && chunk.usage() != ChunkUsage::Linked {
+                redundancy = ChunkRedundancy::with_replicas(redundancy.wanted, redundancy.wanted);
+            }
             histogram.correct(state, chunk, redundancy);
             if chunk.usage() == ChunkUsage::Unreferenced {
                 return;

@@ -3,10 +3,10 @@
 # namespace). Afterwards the cluster must recover, and everything acknowledged must be present and unchanged. Needs root
 # and FUSE.
 #
-#   scripts/suites/chaos.sh MINUTES [--seed S] [--round SECONDS] [--rounds PER_CLUSTER] [--gray] [--quiet]
+#   scripts/suites/chaos.sh MINUTES [--seed S] [--round SECONDS] [--rounds PER_CLUSTER] [--gray | --copies] [--quiet]
 #
 # --gray injects gray faults instead, one at a time: silent nodes, slow or frozen mounts, and a full cluster. Healthy
-# mounts must then get no error.
+# mounts must then get no error. --copies adds a mirror and a backup schedule, and damages their data too.
 #
 # S determines the schedule of faults of the first round, S+1 that of the second, and so on. The schedule is printed.
 # Exit code 0: all guarantees held. 3: some were violated; logs and data are kept, and the command to repeat the run is

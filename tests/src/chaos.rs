@@ -14,9 +14,11 @@
 //!
 //! [`run_gray`] injects only [`gray`] faults, one at a time, and is stricter: a healthy mount must
 //! get no error, and closed files must survive without a sync (`shared_dirs`).
+//! [`run_with_copies`] adds a mirror and a backup schedule, and damages their [`copies`] as well.
 
 mod audit;
 mod checker;
+pub mod copies;
 mod damage;
 pub mod gray;
 pub mod journal;
@@ -165,6 +167,8 @@ enum FaultMode {
     Mixed,
     /// Gray faults, one at a time.
     Gray,
+    /// As `Mixed`, with a mirror and a backup schedule whose data is damaged too.
+    Copies,
 }
 
 /// Runs all rounds on a new cluster. Requires root and FUSE.
@@ -183,6 +187,14 @@ pub fn run_gray(settings: &ChaosSettings) -> Result<ChaosReport> {
     run_in_mode(settings, FaultMode::Gray)
 }
 
+/// As [`run`], with [`copies`].
+///
+/// # Errors
+/// As [`run`].
+pub fn run_with_copies(settings: &ChaosSettings) -> Result<ChaosReport> {
+    run_in_mode(settings, FaultMode::Copies)
+}
+
 fn run_in_mode(settings: &ChaosSettings, mode: FaultMode) -> Result<ChaosReport> {
     let builder = Cluster::builder()
         .metas(3)
@@ -195,7 +207,7 @@ fn run_in_mode(settings: &ChaosSettings, mode: FaultMode) -> Result<ChaosReport>
         .meta_flag("--trim-grace", "5s")
         .meta_flag("--snapshot-threshold", "400");
     let (builder, timeout) = match mode {
-        FaultMode::Mixed => (builder, MOUNT_TIMEOUT),
+        FaultMode::Mixed | FaultMode::Copies => (builder, MOUNT_TIMEOUT),
         FaultMode::Gray => (
             builder.storage_flag("--capacity", GRAY_STORAGE_CAPACITY),
             GRAY_MOUNT_TIMEOUT,

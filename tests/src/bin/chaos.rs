@@ -36,6 +36,9 @@ enum Command {
         /// Inject gray faults, one at a time, and allow no error on a healthy mount
         #[arg(long)]
         gray: bool,
+        /// Also run a mirror and a backup schedule, and damage their data
+        #[arg(long, conflicts_with = "gray")]
+        copies: bool,
         /// Do not print each fault
         #[arg(long)]
         quiet: bool,
@@ -57,6 +60,7 @@ fn main() -> Result<ExitCode> {
             round,
             rounds,
             gray,
+            copies,
             quiet,
         } => {
             let seed = seed.unwrap_or_else(new_seed);
@@ -69,6 +73,8 @@ fn main() -> Result<ExitCode> {
             };
             if gray {
                 run(minutes, settings, chaos::run_gray, " --gray")
+            } else if copies {
+                run(minutes, settings, chaos::run_with_copies, " --copies")
             } else {
                 run(minutes, settings, chaos::run, "")
             }

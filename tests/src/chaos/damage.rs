@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, Result};
 
 use crate::{
-    replicas::{self, ReplicaLocation},
+    replicas::{self, ReplicaKind, ReplicaLocation},
     rng::Rng,
 };
 
@@ -113,6 +113,41 @@ pub(super) fn truncate_chunks(data: &Path, salt: u64) -> Result<usize> {
         .map(|replica| replica.path)
         .collect();
     damage_files(&files, |file, length| file.set_len(rng.below(length)))
+}
+
+/// Deletes several chunk files. Returns their number.
+pub(super) fn remove_chunks(data: &Path, salt: u64) -> Result<usize> {
+    let chosen = choose_replicas(data, &mut Rng::new(salt, 5))?;
+    let files = chosen.iter().filter(|r| r.kind == ReplicaKind::File);
+    // The node may have removed a file in the meantime.
+    Ok(files.filter(|r| fs::remove_file(&r.path).is_ok()).count())
+}
+
+/// Flips a bit in a random file below `dir`. Returns `false` if there is none.
+pub(super) fn flip_any_file(dir: &Path, salt: u64) -> Result<bool> {
+    flip_in(any_file(dir, salt), salt)
+}
+
+/// Flips a bit in the file below `dir` that was written last. Returns `false` if there is none.
+pub(super) fn flip_newest_file(dir: &Path, salt: u64) -> Result<bool> {
+    let modified = |path: &PathBuf| fs::metadata(path).and_then(|meta| meta.modified()).ok();
+    flip_in(files_below(dir).into_iter().max_by_key(modified), salt)
+}
+
+/// Deletes a random file below `dir`. Returns `false` if there is none.
+pub(super) fn remove_any_file(dir: &Path, salt: u64) -> bool {
+    any_file(dir, salt).is_some_and(|path| fs::remove_file(path).is_ok())
+}
+
+fn any_file(dir: &Path, salt: u64) -> Option<PathBuf> {
+    let files = files_below(dir);
+    (!files.is_empty()).then(|| Rng::new(salt, 6).pick(&files).clone())
+}
+
+fn flip_in(path: Option<PathBuf>, salt: u64) -> Result<bool> {
+    let mut rng = Rng::new(salt, 7);
+    let flip = |file: &File, length| flip_bit(file, rng.below(length), rng.below(8));
+    Ok(damage_files(path.as_slice(), flip)? > 0)
 }
 
 /// Flips bits in the log of a stopped metadata node. Returns `false` if there is no log.

@@ -12,7 +12,9 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 use super::{
-    ChaosReport, FaultMode, SMALL_DISKS, SUPERVISED_MOUNTS, damage,
+    ChaosReport, FaultMode, SMALL_DISKS, SUPERVISED_MOUNTS,
+    copies::CopySites,
+    damage,
     gray::{GrayFault, GrayFaultHistory},
     journal,
     schedule::{self, ClusterShape, Fault, ScheduledFault},
@@ -64,6 +66,8 @@ pub(super) struct Nemesis {
     pub(super) report: ChaosReport,
     pub(super) workers: Workers,
     pub(super) gray_faults: GrayFaultHistory,
+    /// Present during a round of [`FaultMode::Copies`].
+    pub(super) copies: Option<CopySites>,
     mode: FaultMode,
     shape: ClusterShape,
     recoveries: Vec<(Instant, Recovery)>,
@@ -106,6 +110,7 @@ impl Nemesis {
             report: ChaosReport::default(),
             workers,
             gray_faults: GrayFaultHistory::default(),
+            copies: None,
             mode,
             shape,
             recoveries: Vec::new(),
@@ -149,11 +154,15 @@ impl Nemesis {
         let erasure = ["2+1", "2+2"][(seed % 2) as usize];
         self.cluster
             .dfsctl_ok(&["erasure", "set", erasure, "--after", "0", "--yes"])?;
+        if self.mode == FaultMode::Copies {
+            self.copies = Some(CopySites::start(&self.cluster)?);
+        }
         self.workers.start(&self.cluster, self.mode, seed)?;
         let mut start_time = Instant::now();
         for scheduled in script.map_or_else(
             || match self.mode {
                 FaultMode::Mixed => schedule::plan(seed, &self.shape, length),
+                FaultMode::Copies => schedule::plan_with_copies(seed, &self.shape, length),
                 FaultMode::Gray => schedule::plan_gray(seed, &self.shape, length),
             },
             <[ScheduledFault]>::to_vec,
@@ -254,6 +263,18 @@ impl Nemesis {
             }
             Fault::CutChunks(name) => {
                 damage::truncate_chunks(&self.cluster.data_dir(name), scheduled.salt)? > 0
+            }
+            Fault::RemoveChunks(name) => {
+                damage::remove_chunks(&self.cluster.data_dir(name), scheduled.salt)? > 0
+            }
+            Fault::Copy(fault) => {
+                let copies = self.copies.as_mut().context("this mode has no copies")?;
+                let retained = copies.check_retention();
+                let injected = copies.inject(*fault, scheduled.salt)?;
+                if let Err(error) = retained {
+                    self.record_finding(format!("{error:#}"));
+                }
+                injected
             }
             Fault::WipeStorage(name) | Fault::WipeMeta(name) => {
                 self.wipe(name, scheduled.duration)?

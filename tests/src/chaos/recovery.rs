@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::Value;
 
-use super::{checker, nemesis::Nemesis, quota, snapshots, worker::WorkerKind, workers};
+use super::{checker, copies, nemesis::Nemesis, quota, snapshots, worker::WorkerKind, workers};
 use crate::{cluster::alive, files, wait};
 
 /// Timeout for all nodes and mounts to be up and all metadata nodes to catch up.
@@ -107,7 +107,23 @@ impl Nemesis {
             self.record_finding(finding);
         }
         self.report.add(verdict);
+        self.check_copies();
         self.remove_workload_files()
+    }
+
+    fn check_copies(&mut self) {
+        let Some(sites) = self.copies.take() else {
+            return;
+        };
+        match sites.finish(&self.cluster, &self.mount_path().join(copies::ROOT)) {
+            Ok(outcomes) => {
+                for (label, count) in ["exact backups", "damaged backups"].iter().zip(outcomes) {
+                    let counts = &mut self.report.event_counts;
+                    *counts.entry((*label).to_owned()).or_default() += count;
+                }
+            }
+            Err(error) => self.record_finding(format!("the copies: {error:#}")),
+        }
     }
 
     /// Waits until a condition holds, and adds a finding if it does not hold in time.
@@ -193,7 +209,7 @@ impl Nemesis {
         let path = self.mount_path();
         // A directory in which a killed mount has reserved a name cannot be removed until that
         // session expires.
-        let script = "cd \"$1\" && { timeout 60 sh -c 'until rm -rf trees registers quota snapshots shared 2>/dev/null; do sleep 1; done' || rm -rf trees registers quota snapshots shared; }";
+        let script = "cd \"$1\" && { timeout 60 sh -c 'until rm -rf trees registers quota snapshots shared copied 2>/dev/null; do sleep 1; done' || rm -rf trees registers quota snapshots shared copied; }";
         if let Err(error) = files::sh(script, &[&path]) {
             self.record_finding(format!(
                 "the files of the round cannot be removed: {error:#}"

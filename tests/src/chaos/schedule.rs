@@ -7,7 +7,7 @@
 
 use std::{fmt, time::Duration};
 
-use super::{WRITE_BEHIND_MOUNT, gray::GrayFault};
+use super::{WRITE_BEHIND_MOUNT, copies::CopyFault, gray::GrayFault};
 use crate::{network::Direction, rng::Rng};
 
 /// Longest time that a process is frozen.
@@ -58,6 +58,8 @@ pub enum Fault {
     FlipChunks(String),
     /// Some chunk files are truncated.
     CutChunks(String),
+    /// Some chunk files vanish.
+    RemoveChunks(String),
     /// A storage node gets an empty disk.
     WipeStorage(String),
     /// A metadata node is down while bits are flipped in its log.
@@ -68,6 +70,8 @@ pub enum Fault {
     WipeMeta(String),
     /// A gray fault.
     Gray(GrayFault),
+    /// The repository or the target of the mirror is damaged.
+    Copy(CopyFault),
 }
 
 impl Fault {
@@ -93,7 +97,9 @@ impl Fault {
             Self::FlipLog(_) => "flip bits of log",
             Self::CutLog(_) => "truncate log",
             Self::WipeMeta(_) => "wipe metadata",
+            Self::RemoveChunks(_) => "remove chunks",
             Self::Gray(fault) => fault.kind(),
+            Self::Copy(fault) => fault.kind(),
         }
     }
 }
@@ -101,7 +107,9 @@ impl Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::KillAll | Self::KillLeader | Self::StopLeader => write!(f, "{}", self.kind()),
+            Self::KillAll | Self::KillLeader | Self::StopLeader | Self::Copy(_) => {
+                write!(f, "{}", self.kind())
+            }
             Self::Cut {
                 host,
                 direction,
@@ -115,6 +123,7 @@ impl fmt::Display for Fault {
             | Self::Fill(name)
             | Self::FlipChunks(name)
             | Self::CutChunks(name)
+            | Self::RemoveChunks(name)
             | Self::WipeStorage(name)
             | Self::FlipLog(name)
             | Self::CutLog(name)
@@ -153,6 +162,39 @@ pub fn plan(seed: u64, shape: &ClusterShape, length: Duration) -> Vec<ScheduledF
         faults.push(planner.next_fault(at));
         at += planner.random_duration(1200, 4500);
     }
+    faults
+}
+
+/// The faults of [`plan`], and between them more damage to chunks and to the copies.
+pub(super) fn plan_with_copies(
+    seed: u64,
+    shape: &ClusterShape,
+    length: Duration,
+) -> Vec<ScheduledFault> {
+    let [victim, _] = victims(&mut Rng::new(seed, 1), shape);
+    let mut rng = Rng::new(seed, 3);
+    let mut faults = plan(seed, shape, length);
+    // A repository survives the loss of one version of its index at a time.
+    let mut index_fault = Some(CopyFault::FlipIndex);
+    let mut at = Duration::from_millis(rng.range(3000, 6000));
+    while at < length {
+        let fault = match rng.below(6) {
+            0 => Fault::RemoveChunks(victim.clone()),
+            1 => Fault::FlipChunks(victim.clone()),
+            2 => Fault::Copy(CopyFault::FlipPack),
+            3 => Fault::Copy(CopyFault::RemovePack),
+            4 => Fault::Copy(CopyFault::FlipTarget),
+            _ => Fault::Copy(index_fault.take().unwrap_or(CopyFault::FlipPack)),
+        };
+        faults.push(ScheduledFault {
+            at,
+            fault,
+            duration: Duration::ZERO,
+            salt: rng.next(),
+        });
+        at += Duration::from_millis(rng.range(1000, 5000));
+    }
+    faults.sort_by_key(|scheduled| scheduled.at);
     faults
 }
 

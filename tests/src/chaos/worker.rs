@@ -38,6 +38,8 @@ pub enum WorkerKind {
     SharedLogged,
     /// Fills the cluster on request.
     Fill,
+    /// Files that are mirrored and backed up.
+    Copied,
     /// Reads everything once more after recovery.
     Audit,
 }
@@ -114,6 +116,7 @@ pub fn work(task: WorkerArgs) -> Result<()> {
         WorkerKind::Shared | WorkerKind::SharedLogged | WorkerKind::Fill => {
             shared_dirs::work(worker)
         }
+        WorkerKind::Copied => super::copies::work(worker),
         WorkerKind::Audit => super::audit::work(worker),
     }
 }

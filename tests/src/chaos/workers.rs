@@ -74,7 +74,7 @@ impl Workers {
         quota::prepare(cluster)?;
         snapshots::prepare(cluster)?;
         let counts = match mode {
-            FaultMode::Mixed => WORKERS.as_slice(),
+            FaultMode::Mixed | FaultMode::Copies => WORKERS.as_slice(),
             FaultMode::Gray => {
                 shared_dirs::prepare(cluster)?;
                 GRAY_WORKERS.as_slice()
@@ -82,7 +82,8 @@ impl Workers {
         };
         let kinds = counts
             .iter()
-            .flat_map(|&(kind, count)| std::iter::repeat_n(kind, count));
+            .flat_map(|&(kind, count)| std::iter::repeat_n(kind, count))
+            .chain((mode == FaultMode::Copies).then_some(WorkerKind::Copied));
         for (number, kind) in (0..).zip(kinds) {
             self.launch(cluster, kind, number, seed)?;
         }
@@ -102,7 +103,7 @@ impl Workers {
             WorkerKind::Logged | WorkerKind::SharedLogged | WorkerKind::Audit => {
                 mounts.rotate_left(WRITE_BEHIND_MOUNT);
             }
-            WorkerKind::Shared | WorkerKind::Fill => {
+            WorkerKind::Shared | WorkerKind::Fill | WorkerKind::Copied => {
                 mounts.rotate_left(usize::try_from(number)? % WRITE_BEHIND_MOUNT);
             }
             WorkerKind::Register | WorkerKind::Tree | WorkerKind::Snapshot | WorkerKind::Quota => {

@@ -79,6 +79,21 @@ fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_an
     run_chaos_round(30, &script)
 }
 
+#[test]
+fn mirror_and_backups_survive_a_minute_of_chaos() -> Result<()> {
+    let report = chaos::run_with_copies(&ChaosSettings {
+        seed: SEED,
+        rounds: 1,
+        fault_duration: Duration::from_secs(45),
+        script: None,
+        verbose: true,
+    })?;
+    println!("{report}");
+    ensure!(report.findings.is_empty(), "guarantees were violated");
+    ensure!(report.event_counts["exact backups"] > 0);
+    Ok(())
+}
+
 /// Runs one round of `seconds`, in which no guarantee may be violated. `script` has the time and the
 /// duration of each fault, in seconds.
 fn run_chaos_round(seconds: u64, script: &[(u64, Fault, u64)]) -> Result<()> {

@@ -145,8 +145,11 @@ pub(super) struct CopySites {
 }
 
 impl CopySites {
-    /// Creates [`ROOT`] in `source`, takes the first copies and starts the schedules.
+    /// Creates [`ROOT`] in `source`, takes the first copies and starts the schedules. Moves the calling
+    /// thread to the hub of the network of `source`.
     pub(super) fn start(source: &Cluster) -> Result<Self> {
+        // The worker must reach both clusters.
+        source.network()?.enter_hub()?;
         let builder = Cluster::builder().faults().expect_log("corrupt");
         let mut target = builder.expect_log("checksum").start()?;
         let dir = source.scratch()?;
@@ -298,6 +301,10 @@ impl CopySites {
         let url = format!("file://{}/repository", self.dir.display());
         dfsctl(source, &format!("backup remove /{ROOT} --to {url}"))?;
         dfsctl(source, &format!("mirror remove /{ROOT}"))?;
+        let listed = dfsctl(source, &format!("snapshot list /{ROOT} --json"))?;
+        for name in column(&listed, "name")? {
+            dfsctl(source, &format!("snapshot delete /{ROOT} {name} --yes"))?;
+        }
         dfsctl(source, &format!("subvolume remove /{ROOT} --yes"))?;
         self.target.finish([self.mount])?;
         Ok(outcomes)

@@ -328,7 +328,13 @@ impl Repository {
     }
 
     async fn delete(&self, path: &Path) -> Result<(), RepositoryError> {
-        match self.store.delete(path).await {
+        let mut result = self.store.delete(path).await;
+        // MinIO closes a connection after it has refused a conditional write. `object_store` does not repeat
+        // a deletion that was sent on such a connection, although that is harmless.
+        if matches!(result, Err(object_store::Error::Generic { .. })) {
+            result = self.store.delete(path).await;
+        }
+        match result {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.store_error(error)),
         }

@@ -198,7 +198,8 @@ mod mutants {
 
     #[test]
     fn detects_chunks_deleted_by_old_metadata() {
-        assert_detected_in("old-images", "timeline-not-saved", 12, LOST);
+        // These seeds revert all metadata nodes. One that is spared would be a witness.
+        assert_detected_in("old-images", "timeline-not-saved", 3, LOST);
     }
 
     #[test]
@@ -208,7 +209,7 @@ mod mutants {
 
     #[test]
     fn detects_deletion_of_unexplained_orphans() {
-        assert_detected_in("unnoticed-rollback", "orphans-deleted-at-once", 12, LOST);
+        assert_detected_in("unnoticed-rollback", "orphans-deleted-at-once", 3, LOST);
     }
 
     #[test]

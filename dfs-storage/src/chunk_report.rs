@@ -137,6 +137,7 @@ struct TrackerState {
 pub struct ReportTracker {
     state: Mutex<TrackerState>,
     wake: Notify,
+    quarantine_reported: Notify,
 }
 
 impl ReportTracker {
@@ -331,6 +332,9 @@ impl ReportTracker {
     pub fn acknowledge(&self, seq: u64) {
         let mut state = self.state.lock();
         if seq == state.sent.seq && !state.sent.is_empty() {
+            if !state.sent.quarantined.is_empty() {
+                self.quarantine_reported.notify_one();
+            }
             state.sent = IncrementalReport {
                 seq,
                 ..IncrementalReport::default()
@@ -340,6 +344,11 @@ impl ReportTracker {
                 self.wake.notify_one();
             }
         }
+    }
+
+    /// Waits until the leader has processed the report of a quarantined replica, and so no longer lists it.
+    pub async fn wait_for_reported_quarantine(&self) {
+        self.quarantine_reported.notified().await;
     }
 
     /// Starts tracking changes for a full-report page that is about to be listed.

@@ -17,7 +17,7 @@ use dfs_rpc::{
 };
 use dfs_types::{ChunkId, ErrorCode, disk_report::DiskReport};
 use parking_lot::Mutex;
-use tokio::{sync::Notify, time::Instant};
+use tokio::time::Instant;
 
 use crate::{
     budget::NodeBudgets,
@@ -61,7 +61,6 @@ pub struct StorageNode {
     volumes: Arc<VolumeSet>,
     scrubbers: Vec<Arc<Scrubber>>,
     verify_queue: VerifyQueue,
-    quarantined: Notify,
     pool: IoPool,
     budgets: NodeBudgets,
     request_limiter: RequestLimiter,
@@ -100,7 +99,6 @@ impl StorageNode {
             volumes,
             scrubbers,
             verify_queue: VerifyQueue::default(),
-            quarantined: Notify::new(),
             pool,
             budgets: NodeBudgets::new(memory),
             request_limiter: RequestLimiter::default(),
@@ -208,11 +206,6 @@ impl StorageNode {
     /// Picks the incarnation for a new registration.
     pub(crate) fn renew_incarnation(&self) {
         self.incarnation.store(rand::random(), Ordering::Relaxed);
-    }
-
-    /// Waits until a replica is quarantined.
-    pub(crate) async fn wait_for_quarantined_replica(&self) {
-        self.quarantined.notified().await;
     }
 
     fn scrubber_of(&self, volume: &Volume) -> Option<&Arc<Scrubber>> {
@@ -352,7 +345,6 @@ impl StorageNode {
             // again.
             self.verify_queue.suspect(id);
         }
-        self.quarantined.notify_one();
     }
 }
 

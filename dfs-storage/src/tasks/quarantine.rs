@@ -26,7 +26,7 @@ use dfs_proto::{
 use dfs_rpc::leader::LeaderClient;
 use dfs_rpc::with_timeout;
 use dfs_types::{ChunkId, checksum, erasure::Stripe, node::NodeState};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
     engine::{ChunkInfo, QuarantinedFile, SpaceClass, VolumeEngine},
@@ -37,9 +37,8 @@ use crate::{
 
 /// Interval between maintenance rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(600);
-/// Delay of the round after a replica is quarantined. Until the leader has the report, it lists the replica
-/// as live.
-const REPORT_DELAY: Duration = Duration::from_secs(3);
+/// Minimum interval between the starts of two rounds. A failing disk quarantines one replica after another.
+const ROUND_INTERVAL_MIN: Duration = Duration::from_secs(3);
 /// Maximum number of replicas purged per round. Each requires a full read of another replica.
 const PURGE_BATCH_MAX: usize = 128;
 /// Maximum number of chunks per location request.
@@ -77,6 +76,7 @@ async fn run(writes: Arc<WritePath>, meta: Arc<LeaderClient>, limits: Quarantine
     let mut retained = HashSet::new();
     let mut failed_reads = HashMap::new();
     loop {
+        let earliest_next = Instant::now() + ROUND_INTERVAL_MIN;
         for volume in node.volumes().iter().filter(|volume| volume.is_writable()) {
             if let Err(error) = restore(&writes, &meta, volume, &mut failed_reads).await {
                 tracing::info!(disk = %volume.path().display(), %error, "cannot check the quarantine for restorable replicas");
@@ -87,7 +87,7 @@ async fn run(writes: Arc<WritePath>, meta: Arc<LeaderClient>, limits: Quarantine
         }
         tokio::select! {
             () = sleep(ROUND_INTERVAL) => {}
-            () = node.wait_for_quarantined_replica() => sleep(REPORT_DELAY).await,
+            () = node.changes().wait_for_reported_quarantine() => sleep_until(earliest_next).await,
         }
     }
 }

@@ -102,7 +102,7 @@ use std::{
 };
 
 use dfs_proto::status::RpcError;
-use dfs_types::SessionId;
+use dfs_types::{InodeId, SessionId};
 use tokio::sync::{Notify, watch};
 
 use self::{
@@ -266,6 +266,11 @@ impl Leader {
     /// Returns the subvolumes that get no new data because of their unlinked open files.
     pub(crate) fn unlinked_excess(&self) -> Arc<gc::unlinked_files::UnlinkedExcess> {
         self.gc.unlinked_excess()
+    }
+
+    /// Releases the quota of the trees among the trash entries that have just been `dropped`.
+    pub(crate) async fn dismantle_trees(&self, dropped: Vec<InodeId>) -> Result<(), RpcError> {
+        self.gc.dismantle_trees(dropped).await
     }
 
     #[cfg(test)]

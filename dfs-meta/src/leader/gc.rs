@@ -55,6 +55,8 @@ use super::{
 
 /// Maximum number of commands per step and round. This frees a million files within minutes.
 const BATCHES_MAX: usize = 8;
+/// Maximum number of commands for which a request to empty the trash waits.
+const DISMANTLE_STEPS_MAX: usize = 32;
 /// Maximum number of extents freed by one log entry: about 40 ms during which all other mutations
 /// wait.
 const ENTRY_COST_MAX: u64 = 10_000;
@@ -143,6 +145,29 @@ impl GarbageCollector {
             .read_local(|state| state.chunks().has_outdated_references())
         {
             let command = Command::UpdateReferences(v1::LogEmpty {});
+            self.term.apply_paced(command).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes apart the trees among `dropped`, which have just left the trash, so that they no longer count
+    /// against their quotas. Only names go: the files become garbage, with its grace period and pins. The work
+    /// is bounded, and the rounds collect the rest of a large tree.
+    pub(super) async fn dismantle_trees(&self, dropped: Vec<InodeId>) -> Result<(), RpcError> {
+        let metadata = self.term.snapshot();
+        let pins = self.sessions.pin_snapshot(&metadata);
+        let mut directories = run_scan(move || eviction::directories(&metadata, &dropped)).await?;
+        directories.retain(|ino| !pins.is_pinned(Pin::Inode(*ino)));
+        for _ in 0..DISMANTLE_STEPS_MAX {
+            let may_continue = self.term.read_records(|metadata| {
+                directories.retain(|ino| metadata.namespace().getattr(*ino).is_ok());
+                metadata.chunks().may_collect_garbage()
+            });
+            if directories.is_empty() || !may_continue {
+                break;
+            }
+            let count = directories.len().min(self.term.settings().release_batch);
+            let command = Command::ReleaseInodes(directories[..count].into());
             self.term.apply_paced(command).await?;
         }
         Ok(())

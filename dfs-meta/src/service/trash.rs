@@ -123,6 +123,13 @@ pub(super) async fn handle_empty_trash(
                 .record_event(EventKind::TrashEmptied { files, bytes });
             let action = format!("deleted {} from the trash", pluralize(files, "file"));
             audit_trail::record(service, caller, action).await;
+            // The entries are gone in any case, and a retry would not count them.
+            if trees > 0
+                && let Ok(leader) = service.controller.try_leader()
+                && let Err(error) = leader.dismantle_trees(page.ids).await
+            {
+                tracing::info!(%error, "the emptied trees are left to garbage collection");
+            }
             Ok(v1::EmptyTrashResponse {
                 files,
                 bytes,

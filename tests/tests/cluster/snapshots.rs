@@ -795,9 +795,7 @@ fn removed_tree_is_restored_as_a_whole() -> Result<()> {
     dfsctl(&cluster, 0, "rm -r /top/data/tree")?;
     ensure_rejected(&cluster, 2, "trash empty /top", "1 directory tree")?;
     dfsctl(&cluster, 0, "trash empty /top/data/tree --yes")?;
-    wait::until("the tree no longer counts against the quota", || {
-        column(&cluster, "quota list", "inodes").is_ok_and(|inodes| inodes == json!([1]))
-    })?;
+    ensure!(column(&cluster, "quota list", "inodes")? == json!([1]));
     wait_for_replicas(&cluster, 0)?;
     dfsctl(&cluster, 0, "subvolume remove /top/data")?;
     ensure!(dfsctl_json(&cluster, "subvolume list")? == json!([]));

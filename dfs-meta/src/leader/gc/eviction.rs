@@ -82,6 +82,21 @@ pub(super) fn garbage_tree_bytes(metadata: &MetaState) -> u64 {
     bytes
 }
 
+/// Returns the directories of the trees among `roots`, each before those that it contains. Visits a bounded
+/// number of inodes.
+pub(super) fn directories(metadata: &MetaState, roots: &[InodeId]) -> Vec<InodeId> {
+    let is_directory = |attr: &Attr| attr.kind == FileKind::Directory;
+    roots
+        .iter()
+        .filter_map(|root| metadata.namespace().getattr(*root).ok())
+        .filter(is_directory)
+        .flat_map(|root| TreeWalker::new(metadata.clone(), root))
+        .take(TREE_INODES_MAX)
+        .filter(is_directory)
+        .map(|attr| attr.ino)
+        .collect()
+}
+
 /// The trash entries to evict with one command.
 #[derive(PartialEq, Eq, Debug, Default)]
 pub(super) struct EvictionBatch {

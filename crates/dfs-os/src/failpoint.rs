@@ -150,6 +150,8 @@ pub enum Failpoint {
     PruneAdvanced,
     /// Restore of a part of a backup: it is complete in its temporary directory, but has not been moved.
     RestoreStaged,
+    /// Local restore: its files are durable, but its progress file is not updated or removed.
+    LocalRestoreSynced,
     /// Metadata leader: orphan chunks are scheduled for deletion, but no node has a delete command.
     OrphanDeleteScheduled,
     /// Metadata leader: a lease of inode numbers is committed, but the client has no response.

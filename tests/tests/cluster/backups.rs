@@ -298,6 +298,12 @@ fn backup_prune_and_restore_resume_after_each_crash_point() -> Result<()> {
     dfsctl(site.cluster(), 0, &restore)?;
     ensure_tree(&data.join("../copy"), &describe_tree(&data.join("file"))?)?;
     ensure!(files::names(&data.join(".."))? == ["copy", "data"]);
+
+    let copy = repository.path("resumed");
+    let options = format!("--to-local {}", copy.display());
+    site.crash(&repository.restore_line(&options), "local-restore-synced")?;
+    repository.offline(0, "restore", &options)?;
+    ensure_local_copy(&copy, &data)?;
     site.finish()
 }
 

@@ -10,6 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use dfs_os::failpoint::{self, Failpoint};
 use rustix::{fs::OFlags, process::geteuid};
 
 use super::BackupSelection;
@@ -94,7 +95,9 @@ impl ProgressFile {
     }
 
     pub(super) fn sync_file_system(&self) -> io::Result<()> {
-        Ok(rustix::fs::syncfs(&self.file)?)
+        rustix::fs::syncfs(&self.file)?;
+        failpoint::hit(Failpoint::LocalRestoreSynced);
+        Ok(())
     }
 
     /// Records that `steps` are complete. Their files become durable first, or a repetition after a power

@@ -34,7 +34,7 @@ use super::{
         table::Job,
     },
     liveness::NodeLoad,
-    replicas::QuarantinedReplica,
+    replicas::{QuarantinedReplica, ReplicaOrigin},
 };
 
 /// How long a response may be delayed to wait for a repair job. Well below the heartbeat's
@@ -161,7 +161,9 @@ pub(crate) async fn handle(
     replicas
         .drop_quarantined(node, heartbeat.quarantined)
         .await?;
-    replicas.record_stored(node, &heartbeat.added).await?;
+    replicas
+        .record_stored(node, &heartbeat.added, ReplicaOrigin::Announced)
+        .await?;
     let uncommitted = replicas
         .record_absent(node, &heartbeat.removed, &heartbeat.deleted)
         .await?;
@@ -170,7 +172,8 @@ pub(crate) async fn handle(
         tracing::debug!(%node, chunks = uncommitted, "replicas of unreferenced chunks are missing");
     }
     if !heartbeat.verified.is_empty() {
-        let genuine = replicas.record_verified(node, &heartbeat.verified);
+        let genuine = replicas.record_verified(node, &heartbeat.verified).await?;
+        leader.repair.record_verified(node, &genuine);
         leader.trimmer.record_verified(node, &genuine).await?;
     }
     if let Some(page) = heartbeat.page {
@@ -318,7 +321,10 @@ async fn apply_report_page(
     };
     failpoint::hit(Failpoint::ChunkReportCompared);
     disk_history::check_page(leader, node, &diff).await?;
-    leader.replicas.record_stored(node, &diff.present).await?;
+    leader
+        .replicas
+        .record_stored(node, &diff.present, ReplicaOrigin::Listed)
+        .await?;
     let reason = "they are missing from the node's full chunk report";
     leader
         .replicas
@@ -327,6 +333,7 @@ async fn apply_report_page(
     failpoint::hit(Failpoint::ChunkReportApplied);
     if diff.end.is_none() {
         leader.disk_history.record_listed(node);
+        leader.replicas.full_report_ended(node);
     }
     leader
         .chunk_reports
@@ -396,6 +403,7 @@ fn collect_deletions(leader: &Leader, node: NodeId, confirmed: usize) -> Vec<Chu
     if metadata.cluster().may_trim() {
         let limit = delete_max - delete.len();
         delete.extend(leader.trimmer.issue_deletions(node, limit));
+        delete.extend(leader.replicas.refused_on(node));
     }
     delete
 }
@@ -415,7 +423,7 @@ async fn collect_commands(leader: &Leader, node: NodeId) -> Result<NodeCommands,
     leader.term.ensure_active()?;
 
     let mut verify = leader.jobs.table().verifications(node);
-    verify.extend(leader.replicas.verify_queue().requests_for(node));
+    verify.extend(leader.replicas.verifications(node));
     let jobs = leader.jobs.issue(node);
     let streams = leader.jobs.table().streams_per_source();
     Ok(NodeCommands {

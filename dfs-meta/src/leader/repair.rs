@@ -13,10 +13,7 @@ use std::{
 };
 
 use dfs_fsm::{ChunkRecord, EventKind, MetaState, StorageNode};
-use dfs_os::{
-    clock::unix_now_ns,
-    failpoint::{self, Failpoint},
-};
+use dfs_os::clock::unix_now_ns;
 use dfs_proto::status::RpcError;
 use dfs_types::{
     ChunkId, ErrorCode, NodeId, erasure::ErasureScheme, node::NodeState,
@@ -245,47 +242,66 @@ impl RepairScheduler {
         source: NodeId,
         results: &[CopyResult],
     ) -> Result<(), RpcError> {
-        let succeeded: Vec<&CopyResult> = results
-            .iter()
-            .filter(|result| result.failure.is_none())
-            .collect();
-        if !succeeded.is_empty() {
-            self.record_successes(source, &succeeded).await?;
-        }
         for result in results {
-            if let Some(cause) = &result.failure {
-                let outcome = self.record_failure(source, result, cause).await?;
-                self.finish(source, result, outcome);
+            match &result.failure {
+                Some(cause) => {
+                    let outcome = self.record_failure(source, result, cause).await?;
+                    self.finish(source, result, outcome);
+                }
+                None => self.record_success(source, result),
             }
         }
         self.wake();
         Ok(())
     }
 
-    /// Records the replicas of successful jobs, including jobs that this leader does not know.
-    async fn record_successes(
-        &self,
-        source: NodeId,
-        results: &[&CopyResult],
-    ) -> Result<(), RpcError> {
-        let progress: Vec<EventKind> = self.term.read_records(|metadata| {
-            let events = results
-                .iter()
-                .filter_map(|result| self.progress_event(metadata, source, result));
-            events.collect()
-        });
-        failpoint::hit(Failpoint::RepairReported);
-        let replicas = results.iter().map(|result| (result.chunk, result.target));
-        self.replicas.record_copies(replicas.collect()).await?;
-        for event in progress {
+    /// Ends the copies of `chunks` to `target`, which has read its replicas back.
+    pub(super) fn record_verified(&self, target: NodeId, chunks: &[ChunkId]) {
+        for &chunk in chunks {
+            let copy = self.jobs.table().job(chunk).and_then(|job| {
+                let copy = job.spec().as_copy().filter(|copy| copy.target == target)?;
+                Some((job.id(), copy.source))
+            });
+            if let Some((job, source)) = copy {
+                let result = CopyResult {
+                    job,
+                    chunk,
+                    target,
+                    failure: None,
+                };
+                self.record_success(source, &result);
+                self.wake();
+            }
+        }
+    }
+
+    /// Handles the success of a job, also of one that this leader does not know.
+    ///
+    /// The source's word is not enough. The target has normally reported the replica by now. If it had one
+    /// already or runs an older release, the job continues until the target has read it back, or times out.
+    fn record_success(&self, source: NodeId, result: &CopyResult) {
+        let CopyResult { chunk, target, .. } = *result;
+        let record = self
+            .term
+            .read_records(|metadata| metadata.chunks().get(chunk));
+        match record {
+            Some(record) if !record.replicas.contains(&target) => return,
+            Some(_) => self.replicas.expect_copy(chunk, target),
+            // The chunk was overwritten. Without a job, a node could name one that is still being uploaded.
+            None if job_of(&self.jobs.table(), source, result).is_some() => {
+                self.replicas.notify_committed(vec![chunk]);
+            }
+            None => {}
+        }
+        let progress = self
+            .term
+            .read_records(|metadata| self.progress_event(metadata, source, result));
+        if let Some(event) = progress {
             self.events.record(event);
         }
-        // Finish the jobs after recording their events, because finishing the last job triggers the
-        // event for the end of the repair run.
-        for result in results {
-            self.finish(source, result, JobOutcome::Succeeded);
-        }
-        Ok(())
+        // Finish the job after recording its event, because finishing the last job triggers the event for
+        // the end of the repair run.
+        self.finish(source, result, JobOutcome::Succeeded);
     }
 
     /// Returns the event for a successful repair. A move has none until its old replica is gone.
@@ -300,7 +316,6 @@ impl RepairScheduler {
             return None;
         }
         let record = metadata.chunks().get(result.chunk)?;
-        // The target may already have reported the new replica itself.
         let mut live = metadata
             .chunks()
             .redundancy_among(&record, |node| node.id != result.target)

@@ -25,9 +25,13 @@
 //!
 //! A replica is considered lost only if its node reports that chunk id. Nodes repeat their reports
 //! to a new or restarted leader.
+//!
+//! A node is believed about its own replicas, but not about those that it claims to have sent to others.
+//! [`ReplicaOrigin`] decides whether a replica of a committed chunk must be read back before it counts.
 
 mod commits;
 pub(crate) mod orphans;
+mod unchecked;
 mod verify_queue;
 
 use std::{
@@ -50,6 +54,7 @@ use self::{
     orphans::{
         DueOrphan, OrphanGrace, OrphanStatus, OrphanTable, UncommittedReplicas, UploadOwnership,
     },
+    unchecked::UncheckedReplicas,
     verify_queue::VerifyQueue,
 };
 use super::{
@@ -97,6 +102,18 @@ struct LookupResult {
     deletable: BTreeMap<NodeId, Vec<DueOrphan>>,
 }
 
+/// How the leader has learned of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReplicaOrigin {
+    /// Its node has computed the SHA-256 that the metadata records.
+    Checked,
+    /// An incremental chunk report. Unless it is a late replica of a new chunk, it must be read back.
+    Announced,
+    /// A full chunk report. Unless it was announced before, it is one that has returned with its disk or
+    /// node. Reading all of those back would take longer than repair takes to replace them.
+    Listed,
+}
+
 /// A corrupt replica that its node has quarantined.
 #[derive(Clone, Debug)]
 pub(crate) struct QuarantinedReplica {
@@ -122,6 +139,7 @@ pub(crate) struct ReplicaTracker {
     orphans: Mutex<OrphanState>,
     messages: mpsc::Sender<WriterMessage>,
     verify_queue: VerifyQueue,
+    unchecked: Mutex<UncheckedReplicas>,
     /// The node that has reported a replica of a chunk that had enough of them.
     surplus: Mutex<LruCache<ChunkId, NodeId>>,
 }
@@ -151,6 +169,7 @@ impl ReplicaTracker {
             }),
             messages: sender,
             verify_queue: VerifyQueue::default(),
+            unchecked: Mutex::default(),
             surplus: Mutex::new(LruCache::sparse(SURPLUS_MAX)),
         }
     }
@@ -285,12 +304,20 @@ impl ReplicaTracker {
         &self.verify_queue
     }
 
+    /// Returns the replicas that `node` should read back next.
+    pub(super) fn verifications(&self, node: NodeId) -> Vec<ChunkId> {
+        let mut chunks = self.verify_queue.requests_for(node);
+        chunks.extend(self.unchecked.lock().requests_for(node));
+        chunks
+    }
+
     /// Adds the replicas that `node` has reported to the metadata, or to the orphans if no file
-    /// references them.
+    /// references them. Depending on their `origin`, they are read back first.
     pub(super) async fn record_stored(
         &self,
         node: NodeId,
         replicas: &[ReportedReplica],
+        origin: ReplicaOrigin,
     ) -> Result<(), RpcError> {
         if replicas.is_empty() {
             return Ok(());
@@ -324,11 +351,58 @@ impl ReplicaTracker {
         // because it also lists unreadable replicas.
         self.forget_losses(replicas.iter().map(|replica| (replica.chunk, node)));
         self.insert_orphans(node, &orphans);
+        unrecorded.retain(|replica| {
+            let is_believed = self.is_believed(node, replica.chunk, origin);
+            if !is_believed {
+                self.unchecked.lock().insert(node, *replica);
+            }
+            is_believed
+        });
         let added = unrecorded.iter().map(|replica| (replica.chunk, node));
         let overwritten = self.add_to_metadata(added.collect()).await?;
         unrecorded.retain(|replica| overwritten.contains(&replica.chunk));
         self.insert_orphans(node, &unrecorded);
+        if origin == ReplicaOrigin::Checked {
+            let mut unchecked = self.unchecked.lock();
+            for replica in replicas {
+                unchecked.remove(node, replica.chunk);
+            }
+        }
         Ok(())
+    }
+
+    fn is_believed(&self, node: NodeId, chunk: ChunkId, origin: ReplicaOrigin) -> bool {
+        match origin {
+            ReplicaOrigin::Checked => true,
+            ReplicaOrigin::Announced => self.commits.lock().is_new(chunk, Instant::now()),
+            ReplicaOrigin::Listed => !self.unchecked.lock().may_contain(node, chunk),
+        }
+    }
+
+    /// Records the replicas that jobs have sent to `node`, each with the SHA-256 that `node` has computed.
+    /// Returns the false ones.
+    pub(crate) async fn record_received(
+        &self,
+        node: NodeId,
+        replicas: Vec<(ReportedReplica, [u8; 32])>,
+    ) -> Result<Vec<ChunkId>, RpcError> {
+        let mut genuine = Vec::new();
+        let mut refused = Vec::new();
+        self.term.read_records(|metadata| {
+            for (replica, sha256) in replicas {
+                if is_false(metadata, replica.chunk, &sha256) {
+                    refused.push(replica.chunk);
+                } else {
+                    genuine.push(replica);
+                }
+            }
+        });
+        if !genuine.is_empty() {
+            failpoint::hit(Failpoint::RepairReported);
+        }
+        self.record_stored(node, &genuine, ReplicaOrigin::Checked)
+            .await?;
+        Ok(refused)
     }
 
     /// Returns the node whose report has made `chunk` over-replicated. Only its own word supports
@@ -337,41 +411,47 @@ impl ReplicaTracker {
         self.surplus.lock().peek(&chunk).copied()
     }
 
-    /// Adds the replicas that jobs have created to the metadata. Those whose chunks are no longer
-    /// referenced are deleted once their nodes report them.
+    /// Adds to the metadata the replicas that a job has created on its own node, or that a second node has
+    /// read back. Those whose chunks are no longer referenced are deleted once their nodes report them.
     pub(super) async fn record_copies(
         &self,
         replicas: Vec<(ChunkId, NodeId)>,
     ) -> Result<(), RpcError> {
         self.forget_losses(replicas.iter().copied());
         self.add_to_metadata(replicas.clone()).await?;
-        // Until now, the report of a copy has looked like a surplus.
-        let mut surplus = self.surplus.lock();
-        for (chunk, node) in &replicas {
-            if surplus.peek(chunk) == Some(node) {
-                surplus.pop(chunk);
-            }
+        for (chunk, node) in replicas {
+            self.unchecked.lock().remove(node, chunk);
+            self.expect_copy(chunk, node);
         }
         Ok(())
+    }
+
+    /// Records that a job has created the replica of `chunk` on `node`, which has looked like a surplus.
+    pub(super) fn expect_copy(&self, chunk: ChunkId, node: NodeId) {
+        let mut surplus = self.surplus.lock();
+        if surplus.peek(&chunk) == Some(&node) {
+            surplus.pop(&chunk);
+        }
     }
 
     /// Records that `node` has read `replicas` and found that they have these SHA-256 hashes. Returns
     /// the chunks for which that is the content in the metadata.
     ///
-    /// Any storage node can send another a replica with other data and matching checksums. Such a
-    /// replica must not justify a trim, and becomes the preferred victim of the next one.
-    pub(super) fn record_verified(
+    /// A false replica is [refused](Self::refused_on). If it is recorded already, it must not justify a
+    /// trim, and becomes the preferred victim of the next one.
+    pub(super) async fn record_verified(
         &self,
         node: NodeId,
         replicas: &[(ChunkId, [u8; 32])],
-    ) -> Vec<ChunkId> {
+    ) -> Result<Vec<ChunkId>, RpcError> {
         let mut chunks = Vec::new();
         let mut forged = Vec::new();
         self.term.read_records(|metadata| {
             for (chunk, sha256) in replicas {
-                match metadata.chunks().get(*chunk) {
-                    Some(record) if record.sha256 != *sha256 => forged.push(*chunk),
-                    Some(_) | None => chunks.push(*chunk),
+                if is_false(metadata, *chunk, sha256) {
+                    forged.push(*chunk);
+                } else {
+                    chunks.push(*chunk);
                 }
             }
         });
@@ -381,7 +461,12 @@ impl ReplicaTracker {
             }
             self.jobs.table().cancel_trim(chunk);
             self.verify_queue.complete(node, chunk);
+            self.unchecked.lock().refuse(node, chunk);
         }
+        let unchecked = |chunk: &ChunkId| self.unchecked.lock().get(node, *chunk);
+        let checked: Vec<ReportedReplica> = chunks.iter().filter_map(unchecked).collect();
+        self.record_stored(node, &checked, ReplicaOrigin::Checked)
+            .await?;
         self.forget_losses(chunks.iter().map(|chunk| (*chunk, node)));
         for chunk in &chunks {
             if let Some(reason) = self.verify_queue.complete(node, *chunk) {
@@ -393,7 +478,12 @@ impl ReplicaTracker {
                 );
             }
         }
-        chunks
+        Ok(chunks)
+    }
+
+    /// Returns false replicas that were never recorded, and that `node` should delete.
+    pub(super) fn refused_on(&self, node: NodeId) -> Vec<ChunkId> {
+        self.unchecked.lock().refused_on(node).collect()
     }
 
     /// Applies the replicas that `node` has lost (`removed`) or deleted on command (`deleted`).
@@ -531,6 +621,12 @@ impl ReplicaTracker {
     /// Records that a full chunk report of `node` has started.
     pub(super) fn full_report_started(&self, node: NodeId) {
         self.orphans().clear_overflow(node);
+        self.unchecked.lock().start_listing(node);
+    }
+
+    /// Records that a full chunk report of `node` is complete.
+    pub(super) fn full_report_ended(&self, node: NodeId) {
+        self.unchecked.lock().end_listing(node);
     }
 
     /// Returns the orphans on `node` whose upload may still be committed.
@@ -564,6 +660,10 @@ impl ReplicaTracker {
     /// Compares the losses and the orphans that are due with the metadata. Tries both even if one
     /// fails, and returns the first error.
     pub(super) async fn tick(&self) -> Result<(), RpcError> {
+        let overflowed = self.unchecked.lock().take_nodes_to_list();
+        for node in overflowed {
+            self.chunk_reports.repeat(node);
+        }
         let losses = self.resolve_losses().await;
         let orphans = self.resolve_due_orphans().await;
         losses.and(orphans)
@@ -789,6 +889,7 @@ impl ReplicaTracker {
     fn end_requests(&self, node: NodeId, chunks: &[ChunkId]) {
         for chunk in chunks {
             self.verify_queue.complete(node, *chunk);
+            self.unchecked.lock().remove(node, *chunk);
         }
         self.jobs.table().end_deletions(node, chunks);
     }
@@ -865,6 +966,12 @@ impl ReplicaTracker {
     pub(super) fn stall(&self) -> impl Sized + '_ {
         self.orphans.lock()
     }
+}
+
+/// Returns whether `chunk` is committed with another hash than `sha256`.
+fn is_false(metadata: &MetaState, chunk: ChunkId, sha256: &[u8; 32]) -> bool {
+    let record = metadata.chunks().get(chunk);
+    record.is_some_and(|record| record.sha256 != *sha256)
 }
 
 fn is_recorded(metadata: &MetaState, node: NodeId, chunk: ChunkId) -> bool {

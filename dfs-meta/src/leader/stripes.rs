@@ -299,11 +299,17 @@ impl StripeManager {
         Ok(NextStep::Finish)
     }
 
-    /// Records the outputs among the first `count` members.
+    /// Records the outputs among the first `count` members. Without a verifier, the writer is believed only
+    /// about its own; the other nodes have reported theirs.
     async fn record_replicas(&self, spec: &StripeSpec, count: usize) -> Result<(), RpcError> {
         let outputs = spec.outputs.iter().filter(|(index, _)| *index < count);
-        let replicas = outputs.map(|(index, node)| (spec.stripe.members[*index].id, *node));
-        self.replicas.record_copies(replicas.collect()).await?;
+        let (believed, others): (Vec<_>, Vec<_>) = outputs
+            .map(|(index, node)| (spec.stripe.members[*index].id, *node))
+            .partition(|(_, node)| spec.verifier.is_some() || *node == spec.writer);
+        self.replicas.record_copies(believed).await?;
+        // If the stripe has gone in the meantime, this gets the new replicas deleted.
+        let others = others.into_iter().map(|(chunk, _)| chunk);
+        self.replicas.notify_committed(others.collect());
         failpoint::hit(Failpoint::StripeReplicasRecorded);
         Ok(())
     }

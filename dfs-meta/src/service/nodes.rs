@@ -136,10 +136,10 @@ pub(super) async fn handle_report_repair_result(
     caller: &Caller,
     request: v1::ReportRepairResultRequest,
 ) -> Result<v1::ReportRepairResultResponse, RpcError> {
-    if request.outcomes.len() > OUTCOMES_MAX {
+    let count = request.outcomes.len() + request.received.len();
+    if count > OUTCOMES_MAX {
         return Err(invalid(format!(
-            "the report has {} results, but the limit is {OUTCOMES_MAX}",
-            request.outcomes.len()
+            "the report has {count} results, but the limit is {OUTCOMES_MAX}"
         )));
     }
     let results: Vec<CopyResult> = request
@@ -147,6 +147,11 @@ pub(super) async fn handle_report_repair_result(
         .into_iter()
         .map(repair_result_from_wire)
         .collect::<Result<_, _>>()?;
+    let received = request.received.into_iter().map(|replica| {
+        let entry = chunk_entry(&replica.entry.unwrap_or_default())?;
+        Ok((entry, convert::sha256(&replica.sha256)?))
+    });
+    let received = received.collect::<Result<_, RpcError>>()?;
     let leader = service.controller.leader().await?;
     let node = NodeId(request.node_id);
     let incarnation = bound_incarnation(caller.credential().id, request.incarnation);
@@ -165,8 +170,11 @@ pub(super) async fn handle_report_repair_result(
         );
         return Err(RpcError::new(ErrorCode::PermissionDenied, message));
     }
+    let refused = leader.replicas().record_received(node, received).await?;
     leader.repair().record_results(node, &results).await?;
-    Ok(v1::ReportRepairResultResponse {})
+    Ok(v1::ReportRepairResultResponse {
+        false_replicas: refused.iter().map(|id| id_bytes(id.as_bytes())).collect(),
+    })
 }
 
 /// Returns the incarnation as the metadata records it: a hash of the caller's credential and the
@@ -370,7 +378,7 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
             }
             Ok::<_, RpcError>(PageResponse::Differs(ReportPage {
                 request_id: page.report_id,
-                chunks: chunk_entries(page.chunks)?,
+                chunks: chunk_entries(&page.chunks)?,
                 last: page.last,
             }))
         })
@@ -384,7 +392,7 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
             chunk_count: request.chunk_count,
             active_streams: request.active_streams,
         },
-        added: chunk_entries(request.added)?,
+        added: chunk_entries(&request.added)?,
         removed: chunk_ids(&request.removed)?,
         deleted: chunk_ids(&request.deleted)?,
         unreachable: request.unreachable.into_iter().map(NodeId).collect(),
@@ -443,17 +451,16 @@ fn disks_from_wire(wire: Vec<v1::DiskReport>) -> Result<Vec<DiskReport>, RpcErro
     wire.into_iter().map(TryInto::try_into).collect()
 }
 
-fn chunk_entries(wire: Vec<v1::ChunkEntry>) -> Result<Vec<ReportedReplica>, RpcError> {
-    wire.into_iter()
-        .map(|entry| {
-            let chunk = convert::chunk_id(&entry.chunk_id)?;
-            Ok(ReportedReplica {
-                chunk,
-                file: convert::upload_id(&entry.upload_id)?,
-                length: entry.length,
-            })
-        })
-        .collect()
+fn chunk_entries(wire: &[v1::ChunkEntry]) -> Result<Vec<ReportedReplica>, RpcError> {
+    wire.iter().map(chunk_entry).collect()
+}
+
+fn chunk_entry(wire: &v1::ChunkEntry) -> Result<ReportedReplica, RpcError> {
+    Ok(ReportedReplica {
+        chunk: convert::chunk_id(&wire.chunk_id)?,
+        file: convert::upload_id(&wire.upload_id)?,
+        length: wire.length,
+    })
 }
 
 fn repair_result_from_wire(wire: v1::RepairOutcome) -> Result<CopyResult, RpcError> {

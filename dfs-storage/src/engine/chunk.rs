@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dfs_proto::{convert::id_bytes, v1};
 use dfs_types::{
     ChunkId, UploadId,
     checksum::{self, BLOCK_BYTES, BlockMismatch},
@@ -115,6 +116,16 @@ pub struct ChunkEntry {
     pub upload_id: UploadId,
     /// Length in bytes.
     pub length: u32,
+}
+
+impl From<ChunkEntry> for v1::ChunkEntry {
+    fn from(entry: ChunkEntry) -> Self {
+        Self {
+            chunk_id: id_bytes(entry.id.as_bytes()),
+            upload_id: id_bytes(entry.upload_id.as_bytes()),
+            length: entry.length,
+        }
+    }
 }
 
 /// One page of a full chunk report, in id order.

@@ -141,14 +141,7 @@ fn disk_report(scrubber: &Scrubber) -> DiskReport {
 }
 
 fn wire_entries(chunks: &[ChunkEntry]) -> Vec<v1::ChunkEntry> {
-    chunks
-        .iter()
-        .map(|entry| v1::ChunkEntry {
-            chunk_id: id_bytes(entry.id.as_bytes()),
-            upload_id: id_bytes(entry.upload_id.as_bytes()),
-            length: entry.length,
-        })
-        .collect()
+    chunks.iter().copied().map(Into::into).collect()
 }
 
 fn wire_ids(ids: &[ChunkId]) -> Vec<Bytes> {

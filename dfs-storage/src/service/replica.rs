@@ -4,18 +4,20 @@
 //! and go to the group commit.
 //!
 //! A forwarded upload is checked by its writer, through the acknowledgement. Any other replica comes from
-//! a job, and is checked here against the SHA-256 in the metadata, so that a false one does not count as
-//! redundancy. The sender decides which of the two a replica is; `docs/security.md` has the consequences.
+//! a job. This node computes its SHA-256 and reports it to the leader, which records the replica if that is
+//! the hash in the metadata. A sender gains nothing by passing a false replica off as an upload, because
+//! the leader has a replica read back before it records one that it did not expect.
 
-use std::{collections::HashMap, slice, sync::Arc, time::Duration};
+use std::{slice, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
+    convert::id_bytes,
     status::RpcError,
     v1::{
-        GetChunkLocationsRequest, PutBatchRequest, PutChunkHeader, ReplicaResult,
-        ReplicateBatchRequest, ReplicateBatchResponse, ReplicateChunkResponse,
+        PutBatchRequest, PutChunkHeader, ReceivedReplica, ReplicaResult, ReplicateBatchRequest,
+        ReplicateBatchResponse, ReplicateChunkResponse, ReportRepairResultRequest,
     },
 };
 use dfs_rpc::{
@@ -66,42 +68,42 @@ const SENDER_STALL_FACTOR: u32 = 12;
 /// Capacity of the response queue: enough for all acks of a 64 MiB chunk on a fast link, so that
 /// acknowledging never blocks.
 const RESPONSE_QUEUE: usize = 72;
-/// How long the leader is asked about the replicas of a job.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the replicas of jobs are reported to the leader.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The SHA-256 that the metadata records, by the id of the chunk.
-struct RecordedHashes(HashMap<Bytes, Bytes>);
-
-impl RecordedHashes {
-    /// Asks the leader about the chunks of those `uploads` that come from jobs.
-    async fn fetch(meta: &LeaderClient, uploads: &[PutBatchRequest]) -> Result<Self, RpcError> {
-        let is_from_job = |upload: &&PutBatchRequest| !is_forwarded(upload);
-        let chunks = uploads.iter().filter(is_from_job).flat_map(|u| &u.chunks);
-        let request = GetChunkLocationsRequest {
-            chunk_ids: chunks.map(|chunk| chunk.chunk_id.clone()).collect(),
-            ..GetChunkLocationsRequest::default()
-        };
-        if request.chunk_ids.is_empty() {
-            return Ok(Self(HashMap::new()));
-        }
-        let response = Box::pin(meta.send_within(LOOKUP_TIMEOUT, &request)).await;
-        // The sender would take the leader's error for one of this node.
-        let response = response.map_err(|error| {
-            let message = format!("cannot look up the SHA-256 of a replica: {error}");
-            RpcError::new(ErrorCode::Overloaded, message)
-        })?;
-        let chunks = response.chunks.into_iter();
-        Ok(Self(chunks.map(|c| (c.chunk_id, c.sha256)).collect()))
+/// Reports replicas that jobs have created, and whose data has the SHA-256 in their `ChunkInfo`. Deletes and
+/// returns those that the leader finds false.
+async fn report_received(
+    node: &StorageNode,
+    meta: &LeaderClient,
+    replicas: &[ChunkInfo],
+) -> Result<Vec<ChunkId>, RpcError> {
+    if replicas.is_empty() {
+        return Ok(Vec::new());
     }
-
-    /// Checks the SHA-256 that the sender claims, and returns whether the data must have it. A chunk without
-    /// a record is new, and a second node derives it again before it is recorded.
-    fn check(&self, info: &ChunkInfo) -> Result<bool, RpcError> {
-        match self.0.get(info.id.as_bytes()) {
-            Some(recorded) if *recorded != info.sha256[..] => Err(false_replica(info.id)),
-            recorded => Ok(recorded.is_some()),
-        }
+    let received = replicas.iter().map(|info| ReceivedReplica {
+        entry: Some(info.entry().into()),
+        sha256: id_bytes(&info.sha256),
+    });
+    let request = ReportRepairResultRequest {
+        node_id: node.member()?.node.0,
+        incarnation: node.incarnation(),
+        outcomes: Vec::new(),
+        received: received.collect(),
+    };
+    let response = Box::pin(meta.send_within(REPORT_TIMEOUT, &request)).await;
+    // The sender would take the leader's error for one of this node.
+    let response = response.map_err(|error| {
+        let message = format!("cannot report a new replica to the leader: {error}");
+        RpcError::new(ErrorCode::Overloaded, message)
+    })?;
+    let mut refused: Vec<ChunkId> = replicas.iter().map(|info| info.id).collect();
+    refused.retain(|id| response.false_replicas.contains(&id_bytes(id.as_bytes())));
+    for id in refused.iter().copied() {
+        node.with_volumes(move |volumes| volumes.delete(id)).await?;
+        node.changes().record_removed(id);
     }
+    Ok(refused)
 }
 
 /// Returns whether `upload` comes from a client. Jobs have no capability.
@@ -111,14 +113,13 @@ fn is_forwarded(upload: &PutBatchRequest) -> bool {
 
 fn false_replica(id: ChunkId) -> RpcError {
     tracing::warn!(chunk = %id, "refused a replica whose SHA-256 is not that of its chunk");
-    let message =
-        format!("the replica of chunk {id} has another SHA-256 than the metadata records");
+    let message = format!("the replica of chunk {id} does not have the SHA-256 of that chunk");
     RpcError::new(ErrorCode::Corrupt, message)
 }
 
 pub(super) async fn replicate_chunk(
     writes: &Arc<WritePath>,
-    meta: &LeaderClient,
+    meta: &Arc<LeaderClient>,
     body: Body,
     traffic: TrafficCounter,
 ) -> Response<Body> {
@@ -138,7 +139,7 @@ fn sender_stall(node: &StorageNode) -> Duration {
 
 async fn handle(
     writes: &Arc<WritePath>,
-    meta: &LeaderClient,
+    meta: &Arc<LeaderClient>,
     body: Body,
     traffic: TrafficCounter,
 ) -> Result<Response<Body>, RpcError> {
@@ -157,9 +158,8 @@ async fn handle(
     let charge = writes.charge(upload.upload_limit, &chunks)?;
     let info = chunks.remove(0);
     let length = info.length;
-    let recorded = RecordedHashes::fetch(meta, slice::from_ref(&upload)).await?;
     let replica = StreamedReplica {
-        is_recorded: recorded.check(&info)?,
+        report_to: (!is_forwarded(&upload)).then(|| Arc::clone(meta)),
         info,
         class,
         acknowledgement: PendingAcknowledgement::of(node, &upload),
@@ -238,16 +238,16 @@ struct StreamedReplica {
     info: ChunkInfo,
     class: SpaceClass,
     acknowledgement: Option<PendingAcknowledgement>,
-    /// Whether the leader has confirmed the SHA-256 in `info`.
-    is_recorded: bool,
+    /// The leader, if the replica comes from a job.
+    report_to: Option<Arc<LeaderClient>>,
 }
 
 /// What is computed over the data of a stream.
 enum StreamHasher {
     /// For the acknowledgement of a forwarded upload.
     Content(ContentHasher),
-    /// For the comparison with the metadata.
-    Recorded(ChunkId, Box<Sha256>, [u8; 32]),
+    /// For the replica of a job, with the SHA-256 that its sender claims.
+    Claimed(ChunkId, Box<Sha256>, [u8; 32]),
     None,
 }
 
@@ -255,14 +255,14 @@ impl StreamHasher {
     fn update(&mut self, piece: &[u8]) {
         match self {
             Self::Content(hasher) => hasher.update(piece),
-            Self::Recorded(_, hasher, _) => hasher.update(piece),
+            Self::Claimed(_, hasher, _) => hasher.update(piece),
             Self::None => {}
         }
     }
 
     /// Must precede the write of the last batch, which completes the replica.
     fn check(&mut self) -> Result<(), RpcError> {
-        if let Self::Recorded(id, hasher, expected) = self
+        if let Self::Claimed(id, hasher, expected) = self
             && std::mem::take(&mut **hasher).finish() != *expected
         {
             return Err(false_replica(*id));
@@ -284,11 +284,11 @@ async fn receive_stream(
         info,
         class,
         acknowledgement,
-        is_recorded,
+        report_to,
     } = replica;
     let mut hasher = match acknowledgement {
         Some(_) => StreamHasher::Content(ContentHasher::default()),
-        None if is_recorded => StreamHasher::Recorded(info.id, Box::default(), info.sha256),
+        None if report_to.is_some() => StreamHasher::Claimed(info.id, Box::default(), info.sha256),
         None => StreamHasher::None,
     };
     let node = writes.node();
@@ -297,7 +297,8 @@ async fn receive_stream(
     let limiter = SlowSenderLimiter::new(node, node.budgets().replicas(), permit.downgrade());
     let guard = writes.inflight().begin(info.id)?;
     let (queue, incoming) = mpsc::channel(QUEUED_BATCHES_MAX);
-    let write = ingest::write_local(node, info, class, incoming, &guard, Arc::new(permit));
+    let permit = Arc::new(permit);
+    let write = ingest::write_local(node, info.clone(), class, incoming, &guard, permit);
     let write_finished = Notify::new();
     let write = async {
         let written = write.await;
@@ -325,9 +326,15 @@ async fn receive_stream(
     }
     failpoint::hit(Failpoint::ReplicaStored);
     guard.mark_acknowledged();
+    if let Some(meta) = report_to
+        && guard.is_sole_creator()
+        && let [id] = report_received(node, &meta, &[info]).await?[..]
+    {
+        return Err(false_replica(id));
+    }
     let content = match hasher {
         StreamHasher::Content(hasher) => Some(hasher.finish()),
-        StreamHasher::Recorded(..) | StreamHasher::None => None,
+        StreamHasher::Claimed(..) | StreamHasher::None => None,
     };
     let issued = acknowledgement.map(|pending| pending.with_content(content).issue(&[guard]));
     Ok(issued.unwrap_or_default())
@@ -403,22 +410,25 @@ impl<'a> IncomingReplicas<'a> {
         meta: &LeaderClient,
         mut data: Bytes,
     ) -> ReplicateBatchResponse {
-        let recorded = RecordedHashes::fetch(meta, &self.uploads).await;
         // All writes are queued before the first wait, so that they share a sync.
         let mut started = Vec::with_capacity(self.uploads.len());
         for upload in &self.uploads {
             let bytes = upload.chunks.iter().map(|c| c.length as usize).sum();
-            started.push(self.start(upload, &recorded, data.split_to(bytes)));
+            started.push(self.start(upload, data.split_to(bytes)));
         }
-        let mut response = ReplicateBatchResponse::default();
+        let mut written = Vec::with_capacity(started.len());
         for write in started {
-            let result = async { write?.await }.await;
+            written.push(async { write?.await }.await);
+        }
+        let stored = written.iter().flatten();
+        let unreported: Vec<ChunkInfo> = stored.flat_map(|s| &s.unreported).cloned().collect();
+        let refused = report_received(self.writes.node(), meta, &unreported).await;
+
+        let mut response = ReplicateBatchResponse::default();
+        for result in written {
             let mut replica = ReplicaResult::default();
-            match result {
-                Ok(acknowledgement) => {
-                    failpoint::hit(Failpoint::ReplicaStored);
-                    replica.acknowledgement = acknowledgement;
-                }
+            match result.and_then(|stored| stored.into_acknowledgement(&refused)) {
+                Ok(acknowledgement) => replica.acknowledgement = acknowledgement,
                 Err(error) => {
                     tracing::debug!(%error, "cannot receive a replica");
                     replica.error = Some(error.into());
@@ -432,19 +442,16 @@ impl<'a> IncomingReplicas<'a> {
     fn start(
         &self,
         upload: &PutBatchRequest,
-        recorded: &Result<RecordedHashes, RpcError>,
         data: Bytes,
-    ) -> Result<impl Future<Output = Result<Bytes, RpcError>> + use<>, RpcError> {
+    ) -> Result<impl Future<Output = Result<StoredUpload, RpcError>> + use<>, RpcError> {
         let node = self.writes.node();
         let chunks = validate::chunks(node, upload)?;
         let _charges = self.writes.charge(upload.upload_limit, &chunks)?;
         let verified = ingest::split_batch(node, &chunks, data)?;
-        if !is_forwarded(upload) {
-            let recorded = recorded.as_ref().map_err(RpcError::clone)?;
-            for (info, chunk) in chunks.iter().zip(&verified) {
-                if recorded.check(info)? && checksum::sha256(chunk.data()) != info.sha256 {
-                    return Err(false_replica(info.id));
-                }
+        let is_from_job = !is_forwarded(upload);
+        for (info, chunk) in chunks.iter().zip(&verified) {
+            if is_from_job && checksum::sha256(chunk.data()) != info.sha256 {
+                return Err(false_replica(info.id));
             }
         }
         let guards = self.writes.begin(&chunks)?;
@@ -457,8 +464,36 @@ impl<'a> IncomingReplicas<'a> {
         let write = self.writes.commits().store(verified, &guards, &self.memory);
         Ok(async move {
             write.await?;
+            failpoint::hit(Failpoint::ReplicaStored);
             let issued = acknowledgement.map(|pending| pending.issue(&guards));
-            Ok(issued.unwrap_or_default())
+            let created = chunks.into_iter().zip(&guards);
+            let created = created.filter(|(_, guard)| is_from_job && guard.is_sole_creator());
+            Ok(StoredUpload {
+                acknowledgement: issued.unwrap_or_default(),
+                unreported: created.map(|(info, _)| info).collect(),
+            })
         })
+    }
+}
+
+/// An upload of a batch whose chunks are durable.
+struct StoredUpload {
+    acknowledgement: Bytes,
+    /// The replicas that a job has created.
+    unreported: Vec<ChunkInfo>,
+}
+
+impl StoredUpload {
+    /// `refused` is the result of [`report_received`] for the batch.
+    fn into_acknowledgement(
+        self,
+        refused: &Result<Vec<ChunkId>, RpcError>,
+    ) -> Result<Bytes, RpcError> {
+        for info in &self.unreported {
+            if refused.as_ref().map_err(Clone::clone)?.contains(&info.id) {
+                return Err(false_replica(info.id));
+            }
+        }
+        Ok(self.acknowledgement)
     }
 }

@@ -109,8 +109,9 @@ impl BatchReplicator {
             bytes: data.len(),
         };
         let (ack, received) = oneshot::channel();
+        let is_from_job = request.capability.is_empty();
         let upload = QueuedUpload { request, data, ack };
-        let exchange = peer.batcher.submit((), upload, size, |uploads| {
+        let exchange = peer.batcher.submit(is_from_job, upload, size, |uploads| {
             Box::pin(peer.clone().send_batch(uploads))
         });
         let result = replicate::await_receiver(exchange, received, policy, on_received).await;
@@ -159,7 +160,8 @@ struct ReplicationPeer {
     dialer: Dialer,
     connect_timeout: Duration,
     connections: FramedPool,
-    batcher: WriteBatcher<(), QueuedUpload, Result<Bytes, RpcError>>,
+    /// Keeps the replicas of jobs apart from forwarded uploads, because their receiver waits for the leader.
+    batcher: WriteBatcher<bool, QueuedUpload, Result<Bytes, RpcError>>,
 }
 
 impl ReplicationPeer {

@@ -466,6 +466,7 @@ async fn send_results(
             node_id: member.node.0,
             outcomes,
             incarnation: node.incarnation(),
+            received: Vec::new(),
         };
         let sent = meta.send_within(REPORT_TIMEOUT, &request).await;
         if let Err(error) = sent {

@@ -187,8 +187,16 @@ impl FakeMeta {
         &self,
         request: v1::ReportRepairResultRequest,
     ) -> Result<v1::ReportRepairResultResponse, RpcError> {
-        self.as_leader()?.repairs.extend(request.outcomes);
-        Ok(Default::default())
+        let mut state = self.as_leader()?;
+        state.repairs.extend(request.outcomes);
+        let false_replicas = request.received.into_iter().filter_map(|replica| {
+            let id = replica.entry?.chunk_id;
+            let recorded = state.recorded.iter().find(|chunk| chunk.chunk_id == id)?;
+            (recorded.sha256 != replica.sha256).then_some(id)
+        });
+        Ok(v1::ReportRepairResultResponse {
+            false_replicas: false_replicas.collect(),
+        })
     }
 
     async fn get_chunk_locations(
@@ -196,8 +204,6 @@ impl FakeMeta {
         request: v1::GetChunkLocationsRequest,
     ) -> Result<v1::GetChunkLocationsResponse, RpcError> {
         let state = self.as_leader()?;
-        let recorded = state.recorded.iter();
-        let recorded = recorded.filter(|chunk| request.chunk_ids.contains(&chunk.chunk_id));
         let lost = request
             .chunk_ids
             .iter()
@@ -208,7 +214,6 @@ impl FakeMeta {
                 chunk_id,
                 ..Default::default()
             })
-            .chain(recorded.cloned())
             .collect();
         Ok(v1::GetChunkLocationsResponse {
             chunks,

@@ -84,6 +84,11 @@ impl CommitTable {
         change == GraceChange::Started && self.is_recent(at, now)
     }
 
+    /// Returns whether `chunk` is one of [`Self::new_chunks`].
+    pub(super) fn is_new(&self, chunk: ChunkId, now: Instant) -> bool {
+        self.grace_changes.contains(&chunk) && self.is_in_grace(chunk, now)
+    }
+
     /// Returns the chunks in their grace period that were committed in this term. Older
     /// under-replication is thus never mistaken for a write in progress.
     pub(super) fn new_chunks(&self, now: Instant) -> Vec<ChunkId> {

@@ -157,7 +157,7 @@ async fn node_record_belongs_to_the_credential_that_registered_it() {
     let request = v1::ReportRepairResultRequest {
         node_id: 1,
         incarnation: 1,
-        outcomes: Vec::new(),
+        ..Default::default()
     };
     assert_eq!(
         code(other.report_repair_result(request).await),

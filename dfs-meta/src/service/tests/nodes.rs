@@ -16,6 +16,7 @@ use super::cluster::{
 };
 use crate::leader::{LeaderSettings, RepairSettings};
 
+mod false_replicas;
 mod losses;
 mod orphans;
 mod removal;
@@ -167,16 +168,33 @@ impl FakeStorageNode {
                 ..Default::default()
             });
         } else {
-            let byte = if self.forged.contains(&chunk) {
-                0xff
-            } else {
-                1
-            };
             self.verified.push(v1::VerifiedReplica {
                 chunk_id: id.clone(),
-                sha256: vec![byte; 32].into(),
+                sha256: self.sha256(chunk),
             });
         }
+    }
+
+    fn sha256(&self, chunk: ChunkId) -> Bytes {
+        let is_forged = self.forged.contains(&chunk);
+        vec![if is_forged { 0xff } else { 1 }; 32].into()
+    }
+
+    /// Stores and reports the replica of a job. Returns whether the leader has accepted it.
+    async fn receive(&mut self, chunk: ChunkId) -> bool {
+        let request = v1::ReportRepairResultRequest {
+            node_id: self.id,
+            incarnation: self.incarnation,
+            outcomes: Vec::new(),
+            received: vec![v1::ReceivedReplica {
+                entry: Some(Self::chunk_entry(&chunk)),
+                sha256: self.sha256(chunk),
+            }],
+        };
+        let response = self.meta.report_repair_result(request).await;
+        let refused = response.expect("responds").into_inner().false_replicas;
+        self.stored.extend(refused.is_empty().then_some(chunk));
+        refused.is_empty()
     }
 
     /// Deregisters, as in a graceful shutdown.
@@ -285,7 +303,7 @@ impl FakeStorageNodes {
                     "the repair source has a replica"
                 );
                 let source = self.0[i].id;
-                self.node(job.target).stored.insert(chunk);
+                self.node(job.target).receive(chunk).await;
                 let result = v1::ReportRepairResultRequest {
                     node_id: source,
                     incarnation: self.0[i].incarnation,
@@ -295,6 +313,7 @@ impl FakeStorageNodes {
                         target: job.target,
                         ..Default::default()
                     }],
+                    received: Vec::new(),
                 };
                 self.0[i]
                     .meta
@@ -1397,6 +1416,7 @@ async fn repair_admin_rpcs_report_and_control_repair() {
         node_id: source.id,
         incarnation: source.incarnation,
         outcomes: vec![outcome],
+        received: Vec::new(),
     };
     source
         .meta

@@ -21,7 +21,7 @@ use tokio::{
 use crate::{
     client::{ClientSession, call, check_tasks, connect},
     print_decimal, print_row,
-    storage_node::SimulatedStorageNode,
+    storage_node::{NodeConnections, SimulatedStorageNode},
     writer::{DIRECTORY_FILES, FileWriter, REPLICAS, file_name},
 };
 
@@ -99,12 +99,14 @@ impl ScaleRun {
         let credentials = Credentials::load(&cluster.credentials_file("client"))?;
         let admin = connect(&Credentials::load(&cluster.credentials_file("admin"))?)?;
 
-        let victim = SimulatedStorageNode::register(&cluster, 1, files).await?;
+        let nodes_by_id = NodeConnections::default();
+        let victim = SimulatedStorageNode::register(&cluster, &nodes_by_id, 1, files).await?;
         let mut node_ids = vec![victim.id()];
         let victim = tokio::spawn(victim.run());
         let mut storage_nodes = JoinSet::new();
         for number in 2..=NODES {
-            let node = SimulatedStorageNode::register(&cluster, number, files).await?;
+            let node =
+                SimulatedStorageNode::register(&cluster, &nodes_by_id, number, files).await?;
             node_ids.push(node.id());
             storage_nodes.spawn(node.run());
         }

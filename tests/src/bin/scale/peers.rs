@@ -16,7 +16,7 @@ use tokio::{task::JoinSet, time::sleep};
 use crate::{
     client::{ClientSession, call, check_tasks, connect},
     print_decimal, print_row,
-    storage_node::SimulatedStorageNode,
+    storage_node::{NodeConnections, SimulatedStorageNode},
 };
 
 /// Covers two long polls and three lease renewals of each client.
@@ -38,8 +38,9 @@ pub(crate) async fn measure(nodes: u16, clients: u64) -> Result<()> {
         .start()?;
     let mut peers = JoinSet::new();
 
+    let nodes_by_id = NodeConnections::default();
     for number in 1..=nodes {
-        let node = SimulatedStorageNode::register(&cluster, number, 0).await?;
+        let node = SimulatedStorageNode::register(&cluster, &nodes_by_id, number, 0).await?;
         peers.spawn(node.run());
     }
     println!("{nodes} storage nodes");

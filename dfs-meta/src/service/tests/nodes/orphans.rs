@@ -254,6 +254,7 @@ async fn repair_of_an_overwritten_chunk_fails_quietly() {
             code: ErrorCode::ChunkMissing as u32,
             message: "deleted".into(),
         }],
+        received: Vec::new(),
     };
     let mut meta = source.meta.clone();
     let reported = meta.report_repair_result(report);

@@ -20,10 +20,10 @@ use dfs_proto::{
     status::RpcError,
     v1::{self, NodeObjection, TimelinePosition, log_administer::Action},
 };
-use dfs_types::{NodeId, redundancy::RedundancyLevel};
+use dfs_types::{ChunkId, NodeId, redundancy::RedundancyLevel};
 use parking_lot::Mutex;
 
-use super::{Leader, LeaderError, chunk_reports::schedule::PageDiff};
+use super::{Leader, LeaderError};
 
 /// Maximum number of nodes per command.
 const BATCH_NODES_MAX: usize = 256;
@@ -35,6 +35,9 @@ const SUSPICION_TIME: Duration = Duration::from_secs(3600);
 #[derive(Default)]
 pub(super) struct DiskHistory {
     state: Mutex<DiskHistoryState>,
+    /// Held from the examination of missing replicas until they are dropped. Nodes that lack the same chunk
+    /// and report at the same time would otherwise each count on the replicas of the others.
+    dropping: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -119,21 +122,25 @@ pub(super) fn check(node: &StorageNode, seen: Option<TimelinePosition>) -> Resul
     }
 }
 
-/// Examines a page of the chunk report of `node`, before its differences are applied. Fences the suspected
-/// nodes if it shows that a chunk is lost.
-pub(super) async fn check_page(
+/// Drops the replicas that are `missing` from a page of the chunk report of `node`. Fences the suspected
+/// nodes first if that loses a chunk.
+pub(super) async fn drop_missing(
     leader: &Leader,
     node: NodeId,
-    diff: &PageDiff,
+    missing: Vec<ChunkId>,
 ) -> Result<(), RpcError> {
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let _dropping = leader.disk_history.dropping.lock().await;
     let history = &leader.disk_history.state;
     let has_failed_disk =
         || (leader.volumes.reports(node).iter()).any(|disk| disk.failure.is_some());
-    if !diff.missing.is_empty() && history.lock().unlisted.contains(&node) && !has_failed_disk() {
+    if history.lock().unlisted.contains(&node) && !has_failed_disk() {
         history.lock().suspected.insert(node, Instant::now());
         let loses_data = leader.term.read_records(|metadata| {
             let chunks = metadata.chunks();
-            let mut records = diff.missing.iter().filter_map(|id| chunks.get(*id));
+            let mut records = missing.iter().filter_map(|id| chunks.get(*id));
             metadata.cluster().header().feature_version >= RESCUE_VERSION
                 && records.any(|record| {
                     let others = chunks.redundancy_among(&record, |other| other.id != node);
@@ -144,7 +151,8 @@ pub(super) async fn check_page(
             fence_suspects(leader).await?;
         }
     }
-    Ok(())
+    let reason = "they are missing from the node's full chunk report";
+    leader.replicas.drop_lost(node, missing, reason).await
 }
 
 async fn fence_suspects(leader: &Leader) -> Result<(), RpcError> {

@@ -320,16 +320,11 @@ async fn apply_report_page(
         return Ok(());
     };
     failpoint::hit(Failpoint::ChunkReportCompared);
-    disk_history::check_page(leader, node, &diff).await?;
     leader
         .replicas
         .record_stored(node, &diff.present, ReplicaOrigin::Listed)
         .await?;
-    let reason = "they are missing from the node's full chunk report";
-    leader
-        .replicas
-        .drop_lost(node, diff.missing, reason)
-        .await?;
+    disk_history::drop_missing(leader, node, diff.missing).await?;
     failpoint::hit(Failpoint::ChunkReportApplied);
     if diff.end.is_none() {
         leader.disk_history.record_listed(node);

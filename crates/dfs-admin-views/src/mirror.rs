@@ -4,7 +4,10 @@ use dfs_proto::v1;
 use dfs_types::subvolume::SnapshotSchedule;
 use serde::Serialize;
 
-use crate::{format::format_age, json::NameField};
+use crate::{
+    format::{format_age, pluralize},
+    json::NameField,
+};
 
 /// What one side of a mirror is doing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, strum::Display)]
@@ -73,8 +76,13 @@ pub struct MirrorView {
     pub periodic: Option<[u32; 3]>,
     /// Of a source: why a scheduled transfer that is due does not run.
     pub waits_for: Option<&'static str>,
-    /// Of a source: the files whose data the copy lacks.
+    /// The files whose data the copy lacks. A target knows only their number.
     pub damage: Option<String>,
+    /// Of a target with such files: the id of the last snapshot without them.
+    pub last_complete_snapshot: Option<u32>,
+    /// Whether this cluster is in safe mode.
+    #[serde(skip)]
+    pub is_safe_mode: bool,
     /// Of a backup: when a scheduled run last read its share of the repository.
     pub verified_ns: Option<i64>,
     /// Of a backup: whether that is much longer ago than the interval allows.
@@ -107,6 +115,8 @@ impl MirrorView {
                 periodic: None,
                 waits_for: None,
                 damage: None,
+                last_complete_snapshot: None,
+                is_safe_mode: status.is_safe_mode,
                 verified_ns: None,
                 unverified: false,
                 now_ns: status.now_ns,
@@ -123,6 +133,11 @@ impl MirrorView {
         let target = status.target.as_ref().map(|target| Self {
             keep: Some(target.keep),
             periodic: counts(target.periodic_or_default()),
+            damage: (!target.incomplete_files.is_empty()).then(|| {
+                let files = pluralize(target.incomplete_files.len() as u64, "file");
+                format!("the source could not read all data of {files}")
+            }),
+            last_complete_snapshot: (target.last_complete != 0).then_some(target.last_complete),
             ..view(MirrorSide::Target, target.progress, target_state(target))
         });
         let side_of = |repository: &str| {
@@ -206,6 +221,7 @@ fn source_state(source: &v1::MirrorSource) -> MirrorState {
 fn target_state(target: &v1::MirrorTarget) -> MirrorState {
     match &target.transfer {
         _ if target.is_promoting => MirrorState::Promoting,
+        None if !target.incomplete_files.is_empty() => MirrorState::Damaged,
         None => MirrorState::Idle,
         Some(transfer) if transfer.incoming().is_some() => MirrorState::Receiving,
         Some(_) => MirrorState::Rewinding,

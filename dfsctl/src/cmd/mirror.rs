@@ -560,7 +560,8 @@ async fn sync(out: Output, dfs: &Connection, args: &SyncArgs) -> Result<(), CliE
     let stats = when_unclaimed(&spinner, attempt).await?;
     spinner.finish_and_clear();
     let views = find(dfs, &args.directory).await?.mirrors;
-    if let Some(damage) = views.iter().find_map(|view| view.damage.as_deref()) {
+    let source = views.iter().find(|view| view.side == MirrorSide::Source);
+    if let Some(damage) = source.and_then(|view| view.damage.as_deref()) {
         let message = format!(
             "the mirror of {} is up to date, but incomplete: {}",
             info.path,
@@ -619,6 +620,13 @@ async fn promote(out: Output, dfs: &Connection, args: &PromoteArgs) -> Result<()
         let message = format!("{} is the source of a mirror, and is writable", info.path);
         return Err(CliError::usage(message).hint("run the command on the other cluster"));
     };
+    // The promotion would be refused too, but only after the senders have lost their credentials.
+    if target.is_safe_mode {
+        let message = format!("cannot promote {}: this cluster is in safe mode", info.path);
+        return Err(
+            CliError::from_code(ErrorCode::ReadOnly, message).hint("see `dfsctl safe-mode status`")
+        );
+    }
     if !args.yes && target.complete_ns.is_none() && target.state == MirrorState::Receiving {
         let what = format!("the incomplete first transfer to {}", info.path);
         out.confirm(&what).await?;
@@ -650,6 +658,18 @@ async fn promote(out: Output, dfs: &Connection, args: &PromoteArgs) -> Result<()
         None => "the content that it had before the mirror".to_owned(),
     };
     out.note(format!("{} is writable, with {content}", info.path));
+    if let Some(damage) = &target.damage {
+        out.warn(format!("{damage}; `dfsctl fsck {}` lists them", info.path));
+        let snapshots = snapshot::list(dfs, &info, SnapshotSizes::Total).await?;
+        let is_complete = |id| Some(id) == target.last_complete_snapshot;
+        if let Some(complete) = snapshots.iter().find(|found| is_complete(found.id)) {
+            out.warn(format!(
+                "copy them from {0}/.snapshot/{1}, or go back to it with `dfsctl snapshot restore {0} {1}`",
+                info.path,
+                escape(&complete.name)
+            ));
+        }
+    }
     Ok(())
 }
 

@@ -508,6 +508,7 @@ fn mirror_skips_lost_data_and_sends_it_once_it_is_back() -> Result<()> {
         ensure!(fs::read(target.data().join(name))? == b"healthy\n");
         ensure!(files::errno(fs::read(target.data().join("victim"))) == libc::EIO);
         ensure!(is_reported(&source)?);
+        ensure!(dfsctl_json(&target.cluster, "mirror list")?[0]["state"] == "damaged");
     }
 
     source.cluster.start(holder)?;
@@ -515,6 +516,41 @@ fn mirror_skips_lost_data_and_sends_it_once_it_is_back() -> Result<()> {
     run(&data, "mv victim renamed")?;
     source.sync_and_compare(&target)?;
     ensure!(!is_reported(&source)?);
+    source.finish()?;
+    target.finish()
+}
+
+#[test]
+fn promotion_names_the_last_complete_snapshot() -> Result<()> {
+    let mut source = Site::start(Cluster::builder().storages(3).faults())?;
+    let target = Site::start(Cluster::builder().faults().expect_log("chunk"))?;
+    source.mirror_to(&target, "mirror token /data", "")?;
+    files::write_noise(&source.data().join("victim"), 1, MIB)?;
+    source.sync()?;
+    let complete = dfsctl_json(&target.cluster, "snapshot list /data")?[0]["name"].take();
+    let complete = complete.as_str().context("a name")?;
+
+    files::write_noise(&source.data().join("victim"), 2, MIB)?;
+    let nodes = ["storage-1", "storage-2", "storage-3"];
+    nodes
+        .iter()
+        .try_for_each(|node| source.cluster.kill(node))?;
+    for node in nodes {
+        source.cluster.wait_for_check("STORAGE_NODE_DEAD", node)?;
+    }
+    ensure_rejected(
+        &source.cluster,
+        7,
+        "--deadline 3s mirror sync /data",
+        "/data/victim",
+    )?;
+
+    let promoted = dfsctl(&target.cluster, 0, "mirror promote /data")?;
+    let advice = format!("dfsctl snapshot restore /data {complete}");
+    ensure!(promoted.stderr.contains(&advice), "{promoted:?}");
+    nodes
+        .iter()
+        .try_for_each(|node| source.cluster.start(node))?;
     source.finish()?;
     target.finish()
 }

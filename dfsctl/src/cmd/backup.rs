@@ -477,7 +477,10 @@ async fn schedule(out: Output, dfs: &Connection, args: &ScheduleArgs) -> Result<
     let (info, repository, access) =
         prepare(out, dfs, &args.route, &args.key, BackupScope::Incremental).await?;
     let url = repository.url();
-    let periodic = args.periodic.changing(find_record(&info, url));
+    let current = find_record(&info, url);
+    let periodic = args.periodic.changing(current);
+    // Asking for more periodic backups must not shorten the retention of the newest ones.
+    let implied_keep = periodic.map(|_| current.and_then(|view| view.keep).unwrap_or(1));
     let settings = SetSource {
         destination: url.to_owned(),
         credentials: Some(v1::MirrorCredentials {
@@ -485,7 +488,7 @@ async fn schedule(out: Output, dfs: &Connection, args: &ScheduleArgs) -> Result<
         }),
         interval_s,
         rate_limit,
-        keep: args.keep.unwrap_or(periodic.is_some().into()),
+        keep: args.keep.or(implied_keep).unwrap_or(0),
         periodic: periodic.map(Into::into),
         verification_period_s,
     };
@@ -596,7 +599,7 @@ async fn verify(out: Output, args: &VerifyArgs) -> Result<(), CliError> {
     if stats.problems > 0 {
         return Err(
             CliError::damaged(format!("the repository {} is damaged", repository.url())).hint(
-                "the next backup stores the damaged data again; a restore omits the damaged files",
+                "run `dfsctl backup create` now, which stores the damaged data again; a restore omits the damaged files",
             ),
         );
     }

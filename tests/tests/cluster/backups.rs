@@ -363,6 +363,7 @@ fn damage_and_a_wrong_key_are_reported() -> Result<()> {
     let partial = repository.path("partial");
     repository.offline(1, "restore", &format!("--to-local {}", partial.display()))?;
     ensure!(files::names(&partial)? == ["first"]);
+    ensure!(repository.path("partial.dfs-restore").exists());
     ensure_rejected(
         site.cluster(),
         7,
@@ -493,6 +494,8 @@ fn repeated_prune_of_a_schedule_expires_no_further_backup() -> Result<()> {
         repository.arguments()
     );
     dfsctl(site.cluster(), 0, &schedule)?;
+    dfsctl(site.cluster(), 0, &schedule.replace("--keep 3 ", ""))?;
+    ensure!(column(site.cluster(), "backup status", "keep")?[0] == 3);
     site.crash("worker", "prune-advanced")?;
     let kept = repository.ids()?;
     ensure!(kept[..2] == history[1..], "{kept:?} after {history:?}");
@@ -730,6 +733,12 @@ fn safe_mode_allows_rescue_and_deletes_nothing() -> Result<()> {
             "{line}: {refused:?}"
         );
     }
+    let client = cluster.credentials_file("client").display().to_string();
+    let planted = cluster.dfsctl(&["--credentials", &client, "trash", "restore", "/data/f"])?;
+    ensure!(
+        planted.code != 0 && planted.stderr.contains("safe mode"),
+        "{planted:?}"
+    );
     dfsctl(cluster, 0, "trash restore /data/f")?;
     ensure!(fs::read(source.data().join("f"))? == b"precious\n");
 
@@ -742,6 +751,17 @@ fn safe_mode_allows_rescue_and_deletes_nothing() -> Result<()> {
         dfsctl(cluster, 0, line)?;
     }
     ensure!(column(cluster, "mirror list", "state")?[0] == "paused");
+
+    // A refused promotion leaves the mirror intact.
+    dfsctl(target.cluster(), 0, "safe-mode enter")?;
+    let refused = target.cluster().dfsctl(&["mirror", "promote", "/data"])?;
+    ensure!(
+        refused.code != 0 && refused.stderr.contains("safe mode"),
+        "{refused:?}"
+    );
+    dfsctl(target.cluster(), 0, "safe-mode leave")?;
+    dfsctl(cluster, 0, "mirror resume /data")?;
+    source.sync()?;
     source.finish()?;
     target.finish()
 }

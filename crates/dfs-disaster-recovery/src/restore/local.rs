@@ -109,7 +109,10 @@ pub async fn to_local(
     let result = selection.hold(read).await;
     restore.sync();
     result?;
-    restore.check(b"", progress.remove());
+    // The cause may be a full disk, so the restore stays marked as incomplete and can be resumed.
+    if !restore.has_problems {
+        restore.check(b"", progress.remove());
+    }
     Ok(restore.stats)
 }
 

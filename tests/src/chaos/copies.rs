@@ -152,7 +152,8 @@ impl CopySites {
         source.network()?.enter_hub()?;
         let builder = Cluster::builder().faults().expect_log("corrupt");
         let mut target = builder.expect_log("checksum").start()?;
-        let dir = source.scratch()?;
+        // The backups of an earlier round belong to no schedule, so nothing would verify them.
+        let dir = tempfile::tempdir_in(source.scratch()?)?.keep();
         let args = vec![
             "worker".to_owned(),
             format!("--meta={}", source.meta_addresses()),

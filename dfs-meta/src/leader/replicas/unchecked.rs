@@ -147,7 +147,8 @@ mod tests {
     #[test]
     fn replica_that_finds_no_room_stays_in_doubt_until_it_is_listed_again() {
         let mut table = UncheckedReplicas::default();
-        let (node, last) = (NodeId(1), replica(REPLICAS_MAX));
+        let node = NodeId(1);
+        let last = replica(REPLICAS_MAX);
         (0..REPLICAS_MAX).for_each(|index| table.insert(node, replica(index)));
         assert!(!table.may_contain(node, last.chunk));
         table.insert(node, last);

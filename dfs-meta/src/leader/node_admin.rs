@@ -141,6 +141,8 @@ async fn try_change_node(
     let candidates = leader.placement.candidates(&metadata);
     let reserve_bytes = term.settings().reserve_bytes;
     let background = leader.redundancy.risks(&metadata).await?;
+    // Refreshes the number of missing chunks, which the checks after the scan read.
+    leader.redundancy.report(&metadata).await?;
     let mut preview = run_scan(move || {
         let background = background.impact(&metadata, id);
         let scan = scan_chunks(&metadata, id, background, CHUNK_SCAN_BUDGET);
@@ -163,6 +165,21 @@ async fn try_change_node(
     if is_removal && preview.blockers.is_empty() && preview.node.health != NodeLiveness::Dead {
         let blocker = uncommitted_chunks_blocker(leader, &preview.node);
         preview.blockers.extend(blocker);
+    }
+    let damaged = needed_quarantine(leader, id).chunks;
+    if damaged > 0 {
+        let reason = format!(
+            "keeps {} in quarantine, whose intact blocks may be all that remains of missing chunks; \
+             copy, restore or delete the files that `dfsctl fsck /` names",
+            pluralize(damaged, "corrupt replica")
+        );
+        match change {
+            NodeChange::Remove { .. } => preview.blockers.push(reason),
+            NodeChange::Drain => {
+                (preview.warnings).push(format!("the drain cannot end: the node {reason}"))
+            }
+            _ => {}
+        }
     }
     match change {
         NodeChange::Remove { force: true } => check_forced_removal(leader, &preview)?,
@@ -194,6 +211,22 @@ async fn try_change_node(
     preview.done = true;
     leader.repair.wake();
     Ok(preview)
+}
+
+/// Returns the corrupt replicas of `node`, if any chunk of a file is missing.
+///
+/// A stripe is decoded from the intact blocks of such replicas, and they cannot be moved. The metadata does
+/// not record which chunks they belong to, so all of them count.
+fn needed_quarantine(leader: &Leader, node: NodeId) -> ChunkTotals {
+    let stats = *leader.redundancy.latest().stats();
+    let mut totals = ChunkTotals::default();
+    if stats.missing + stats.trash_missing > 0 {
+        for disk in leader.volumes().reports(node) {
+            let (chunks, bytes) = disk.quarantined;
+            totals += ChunkTotals { chunks, bytes };
+        }
+    }
+    totals
 }
 
 /// Returns a blocker if `node` may hold chunks of files that are still being written.
@@ -258,6 +291,7 @@ pub(crate) async fn drain_remaining(
     remaining += report
         .drain_remaining(node.id)
         .unwrap_or_else(|| metadata.chunks().summary().replicas_on(node.id));
+    remaining += needed_quarantine(leader, node.id);
     Ok(remaining)
 }
 
@@ -308,6 +342,7 @@ pub(super) async fn finish_drains(leader: &Leader) -> Result<(), RpcError> {
         // Uncommitted chunks are known only from a full chunk report.
         if !leader.chunk_reports.ensure_reported(node)
             || uncommitted_chunks(leader, node).1.chunks > 0
+            || needed_quarantine(leader, node).chunks > 0
         {
             continue;
         }

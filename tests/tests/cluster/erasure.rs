@@ -633,6 +633,40 @@ fn damage_in_different_columns_loses_nothing() -> Result<()> {
 }
 
 #[test]
+fn node_with_the_remains_of_a_missing_chunk_is_not_removed() -> Result<()> {
+    let builder = Cluster::builder()
+        .meta_flag("--chunk-size", "256K")
+        .expect_log("chunk")
+        .expect_log("corrupt");
+    let mut case = ErasureFixture::start(builder.faults(), 4)?;
+    case.write("a", SMALL)?;
+    case.write("b", SMALL)?;
+    ensure!(case.encode("2+1")? == 1);
+    case.wait_for_overhead(1.55)?;
+    let (node, first) = case.first_chunk_of("a")?;
+    let (_, second) = case.first_chunk_of("b")?;
+    replicas::flip_bit(&first, 5)?;
+    replicas::flip_bit(&second, 5)?;
+    case.cluster.dfsctl(&["fsck", "--verify"])?;
+    wait::until("both members are quarantined", || {
+        let status = case.cluster.dfsctl(&["status"]);
+        status.is_ok_and(|status| status.stdout.contains("2 corrupt replicas"))
+    })?;
+
+    let drain = case.cluster.dfsctl_ok(&["node", "drain", &node])?;
+    ensure!(drain.contains("the drain cannot end"), "{drain}");
+    let removal = case.cluster.dfsctl(&["node", "remove", &node])?;
+    ensure!(
+        removal.code != 0 && removal.stderr.contains("1 corrupt replica in quarantine"),
+        "{removal:?}"
+    );
+    case.cluster.dfsctl_ok(&["node", "undrain", &node])?;
+    case.remove("a")?;
+    case.remove("b")?;
+    case.finish()
+}
+
+#[test]
 fn deleted_data_frees_space_while_a_node_is_dead() -> Result<()> {
     let builder = Cluster::builder().meta_flag("--chunk-size", "256K");
     let mut case = ErasureFixture::start(builder.faults(), 6)?;

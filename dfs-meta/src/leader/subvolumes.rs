@@ -115,11 +115,17 @@ impl SubvolumeManager {
 
     fn runnable_conversions(&self) -> Vec<SubvolumeId> {
         let mut converting: Vec<SubvolumeId> = self.term.read_local(|state| {
-            state
-                .namespace()
+            let namespace = state.namespace();
+            // A promotion converts the subvolumes in its target itself, and resolves their conflicts.
+            let is_in_target = |id| {
+                let mut lineage = namespace.subvolumes().lineage(id);
+                lineage.any(|outer| namespace.mirror_target(outer).is_some())
+            };
+            namespace
                 .subvolumes()
                 .iter()
                 .filter(|subvolume| subvolume.is_converting() && state.cluster().allows_rescue())
+                .filter(|subvolume| !is_in_target(subvolume.id))
                 .map(|subvolume| subvolume.id)
                 .collect()
         });

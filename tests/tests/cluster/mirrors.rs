@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    os::unix::fs::FileExt as _,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     thread,
@@ -614,6 +614,62 @@ fn failback_keeps_nested_subvolumes_and_their_quotas() -> Result<()> {
     ensure_tree(&primary.data(), &describe_tree(&secondary.data())?)?;
     let command = "head -c 2M /dev/urandom > home/inner/large";
     ensure_fails(&primary.data(), command, "Disk quota exceeded")?;
+    primary.finish()?;
+    secondary.finish()
+}
+
+#[test]
+fn user_cannot_shed_a_quota_in_a_failback() -> Result<()> {
+    let [primary, secondary] = mirrored(Cluster::builder)?;
+    run(&primary.data(), "mkdir linked named other")?;
+    for name in ["linked", "named"] {
+        dfsctl(
+            &primary.cluster,
+            0,
+            &format!("quota set /data/{name} --bytes 1M"),
+        )?;
+    }
+    primary.sync()?;
+    dfsctl(&secondary.cluster, 0, "mirror promote /data")?;
+    // More extents and more names than one step changes.
+    let sparse = File::create(secondary.data().join("linked/sparse"))?;
+    for extent in 0..10_000_u32 {
+        sparse.write_all_at(&extent.to_be_bytes(), u64::from(extent) * 64)?;
+    }
+    files::close(sparse)?;
+    for number in 0..1100 {
+        let link = secondary.data().join(format!("other/{number}"));
+        fs::hard_link(secondary.data().join("linked/sparse"), link)?;
+    }
+    run(
+        &secondary.data(),
+        "ln linked/sparse linked/second; ln -s sparse linked/link; ln -P linked/link named/link; \
+         echo kept > named/.snapshot",
+    )?;
+    secondary.mirror_to(&primary, "mirror reverse /data --yes", "")?;
+    secondary.sync()?;
+    dfsctl(&primary.cluster, 0, "mirror promote /data")?;
+
+    let content = fs::read(secondary.data().join("linked/sparse"))?;
+    for (name, links) in [("linked/second", 2), ("other/0", 1100), ("other/999", 1100)] {
+        let path = primary.data().join(name);
+        ensure!(fs::read(&path)? == content, "{name}");
+        ensure!(fs::metadata(&path)?.nlink() == links, "{name}");
+    }
+    let found = run(
+        &primary.data(),
+        "ls -A; readlink linked/link named/link; cat named/.snapshot-*",
+    )?;
+    ensure!(
+        found
+            .split_whitespace()
+            .eq(["linked", "named", "other", "sparse", "sparse", "kept"]),
+        "{found}"
+    );
+    for name in ["linked", "named"] {
+        let command = format!("head -c 2M /dev/urandom > {name}/large");
+        ensure_fails(&primary.data(), &command, "Disk quota exceeded")?;
+    }
     primary.finish()?;
     secondary.finish()
 }

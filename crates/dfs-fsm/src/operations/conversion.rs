@@ -23,14 +23,17 @@ use crate::{
 pub(super) fn step(state: &mut CoreState, id: SubvolumeId) -> Result<(), ApplyError> {
     match advance(state, id) {
         ConversionStep::Advanced => Ok(()),
-        ConversionStep::Blocked(error) => Err(error),
+        ConversionStep::Blocked { error, .. } => Err(error),
     }
 }
 
 pub(super) enum ConversionStep {
     Advanced,
-    /// Nothing has changed.
-    Blocked(ApplyError),
+    /// Nothing has changed, because `ino` has a hard link outside.
+    Blocked {
+        ino: InodeId,
+        error: ApplyError,
+    },
 }
 
 /// Visits a bounded number of entries, and stops early at one with a hard link outside.
@@ -48,7 +51,8 @@ pub(super) fn advance(state: &mut CoreState, id: SubvolumeId) -> ConversionStep 
                 if budget < state.limits().step {
                     return ConversionStep::Advanced;
                 }
-                return ConversionStep::Blocked(conflict(state, dir, &name, &link));
+                let error = conflict(state, dir, &name, &link);
+                return ConversionStep::Blocked { ino, error };
             }
             let extents = inode.content().map_or(0, |content| content.extents);
             budget = budget.saturating_sub(extents.max(inode.nlink.into()) as usize);

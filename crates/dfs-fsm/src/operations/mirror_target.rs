@@ -170,7 +170,7 @@ pub(super) fn advance(state: &mut CoreState, now_ns: i64, root: InodeId) -> Resu
         && token_of(state, target.base) == token_of(state, target.published);
     if is_restored && !target.suspended.is_empty() {
         return TargetUpdate::run(state, now_ns, root, |update| {
-            suspension::resume_step(update.state, now_ns, root, &mut update.target.suspended);
+            suspension::resume_step(update.state, now_ns, root, &mut update.target);
             Ok(())
         });
     }

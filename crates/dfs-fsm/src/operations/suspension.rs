@@ -3,18 +3,33 @@
 //! The stream moves and links files without regard to subvolumes, so a target cannot contain any. They are
 //! removed when the directory becomes a target, and the record of the target keeps their settings. A
 //! promotion creates them again before anybody can write, so that no quota lapses.
+//!
+//! The other site has no such boundaries, so its users can make what a subvolume must not have: a hard link
+//! across its boundary, or an entry `.snapshot` in its top directory. If that prevented the creation, any user
+//! could get rid of a quota. The names outside therefore get a clone of the file, and the entry is renamed.
 
 use dfs_proto::v1;
-use dfs_types::InodeId;
+use dfs_types::{FileKind, InodeId, SubvolumeId, subvolume::SNAPSHOT_DIRECTORY};
 use prost::bytes::Bytes;
 
-use super::{conversion, subvolume_change};
+use super::{
+    conversion::{self, ConversionStep},
+    subvolume_change,
+};
 use crate::{
     command::RESCUE_VERSION,
     core_state::CoreState,
     error::{ApplyError, MirrorError},
-    query::{dentry, inode, path, replication, subvolume::trash_retention_of},
-    records::{EventKind, Subvolume},
+    query::{
+        dentry, extent, inode, path, replication,
+        subvolume::{assigned, containing, trash_retention_of},
+    },
+    records::{DentryKey, EventKind, Inode, InodeKind, LinkState, Subvolume},
+    update::{
+        editor::{ContentEditor, CopySource},
+        inode_update::InodeUpdate,
+        link, refcount,
+    },
 };
 
 /// Maximum number of suspended subvolumes. Every page of a transfer rewrites their record.
@@ -71,18 +86,21 @@ pub(super) fn suspend(state: &mut CoreState, suspended: &[v1::SuspendedSubvolume
     }
 }
 
-/// Runs one step of the creation of the first of `suspended`, and drops it once that has ended. The record
-/// of the target at `root` must have been taken out of `state`.
+/// Runs one step of the creation of the first suspended subvolume of `target`, and drops it once that has
+/// ended. `target` is the record of `root`, and must have been taken out of `state`.
 ///
-/// A subvolume that cannot be created must not block the promotion, so it only leaves an event.
+/// A subvolume that exceeds a limit on their number or depth must not block the promotion, so it only leaves
+/// an event.
 pub(super) fn resume_step(
     state: &mut CoreState,
     now_ns: i64,
     root: InodeId,
-    suspended: &mut Vec<v1::SuspendedSubvolume>,
+    target: &mut v1::MirrorTarget,
 ) {
-    let dir = directory_of(state, root, &suspended[0]);
-    match dir.map(|dir| convert(state, now_ns, dir, &suspended[0]).map_err(|error| (dir, error))) {
+    let settings = &target.suspended[0];
+    let salt = target.progress.unwrap_or_default().created_ns;
+    let dir = directory_of(state, root, settings);
+    match dir.map(|dir| convert(state, now_ns, dir, settings, salt).map_err(|error| (dir, error))) {
         Some(Ok(Conversion::Running)) => return,
         // The other side has deleted the directory.
         None | Some(Ok(Conversion::Complete)) => {}
@@ -100,7 +118,7 @@ pub(super) fn resume_step(
             }
         }
     }
-    suspended.remove(0);
+    target.suspended.remove(0);
 }
 
 enum Conversion {
@@ -108,19 +126,36 @@ enum Conversion {
     Complete,
 }
 
+/// `salt` makes new names unique. It must be the same in all steps.
 fn convert(
     state: &mut CoreState,
     now_ns: i64,
     dir: InodeId,
     settings: &v1::SuspendedSubvolume,
+    salt: i64,
 ) -> Result<Conversion, ApplyError> {
     let Some(subvolume) = inode::rooted_at(state, dir) else {
+        let new_name = format!(".snapshot-{salt:x}");
+        if let Some(ino) = dentry::get(state, dir, SNAPSHOT_DIRECTORY)
+            && dentry::get(state, dir, new_name.as_bytes()).is_none()
+        {
+            let mut inode = InodeUpdate::load(state, ino)?;
+            link::remove_name(state, &mut inode, &DentryKey::new(dir, SNAPSHOT_DIRECTORY));
+            link::add_name(state, &mut inode, DentryKey::new(dir, new_name.as_bytes()));
+            inode.touch(state);
+            inode.store(state);
+        }
         subvolume_change::create(state, now_ns, dir)?;
         return Ok(Conversion::Running);
     };
     let id = subvolume.id;
     if subvolume.is_converting() {
-        conversion::step(state, id)?;
+        if let ConversionStep::Blocked { ino, error } = conversion::advance(state, id) {
+            let outside = inode::require(state, dir)?.parent().ok_or(error)?;
+            let name = format!(".dfs-clone-{salt:x}-{}", ino.0);
+            let staging = DentryKey::new(outside, name.as_bytes());
+            separate_links(state, now_ns, id, ino, &staging)?;
+        }
         return Ok(Conversion::Running);
     }
     subvolume_change::set_policy(state, id, settings.policy.unwrap_or_default().try_into()?);
@@ -128,6 +163,77 @@ fn convert(
     subvolumes.set_quota(id, settings.quota.unwrap_or_default().into());
     subvolumes.set_schedule(id, settings.schedule.unwrap_or_default().into());
     Ok(Conversion::Complete)
+}
+
+/// Runs one step of moving the names that `ino` has outside of `subvolume` to a clone.
+///
+/// A file can have more extents and names than one command may change. Until the last step, the clone has the
+/// name `staging`, and its size tells how far it has come.
+fn separate_links(
+    state: &mut CoreState,
+    now_ns: i64,
+    subvolume: SubvolumeId,
+    ino: InodeId,
+    staging: &DentryKey,
+) -> Result<(), ApplyError> {
+    let mut original = InodeUpdate::load(state, ino)?;
+    let mut clone = match dentry::get(state, staging.parent, &staging.name) {
+        Some(clone) => InodeUpdate::load(state, clone)?,
+        None => {
+            let kind = match original.content() {
+                Some(_) => InodeKind::new(now_ns, FileKind::File, 0, b"")
+                    .map_err(|code| ApplyError::inode(code, ino))?,
+                None => original.kind.clone(),
+            };
+            let empty = Inode {
+                kind,
+                nlink: 0,
+                name: None,
+                unlinked_in: None,
+                subvolume: assigned(state, &original),
+                ..Inode::clone(&original)
+            };
+            let mut clone = InodeUpdate::create(state.namespace_mut().allocate(1)?, empty);
+            link::add_name(state, &mut clone, staging.clone());
+            clone
+        }
+    };
+    if let (Ok(source), Ok(partial)) = (original.file(), clone.file())
+        && partial.size < source.size
+    {
+        let mut rest = extent::starting_from(state.tables(), source.map(), partial.size);
+        let next = rest.nth(state.step_extents().max(1));
+        let length = next.map_or(source.size, |next| next.offset) - partial.size;
+        let before = state.savepoint();
+        let source = CopySource::load(&before, ino)?;
+        let mut editor = ContentEditor::new(state, &clone, partial, LinkState::Linked);
+        (editor.copy(&source, partial.size, length, partial.size))
+            .map_err(|error| ApplyError::stream(&error.to_string()))?;
+        let (content, changes) = editor.finish();
+        refcount::apply(state, changes, clone.subvolume);
+        clone.kind = InodeKind::File(content);
+    } else {
+        let is_outside = |entry: &DentryKey| {
+            inode::get(state, entry.parent).is_none_or(|dir| containing(state, &dir) != subvolume)
+        };
+        let names = dentry::names_of(state, ino, &original).into_iter();
+        let step = state.limits().step;
+        let mut outside: Vec<_> = names.filter(is_outside).take(step + 1).collect();
+        let is_last_step = outside.len() <= step;
+        outside.truncate(step);
+        for entry in outside {
+            link::remove_name(state, &mut original, &entry);
+            link::add_name(state, &mut clone, entry);
+        }
+        if is_last_step {
+            link::remove_name(state, &mut clone, staging);
+        }
+        original.touch(state);
+        original.store(state);
+    }
+    clone.touch(state);
+    clone.store(state);
+    Ok(())
 }
 
 fn directory_of(

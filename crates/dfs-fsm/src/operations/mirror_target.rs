@@ -282,6 +282,12 @@ impl TargetUpdate<'_> {
         }
         if self.target.transfer.is_none() && self.token_of(self.target.base) == base_token {
             self.target.progress.get_or_insert_default().interval_s = snapshot.interval_s;
+            // Lost data may replace bytes that the target has, and that then exist nowhere else.
+            if self.target.incomplete_files.is_empty()
+                && self.state.cluster().header().feature_version >= RESCUE_VERSION
+            {
+                self.target.last_complete = self.target.published;
+            }
             self.begin_transfer(Goal::Receive(snapshot.clone()));
             return Ok(());
         }
@@ -411,11 +417,8 @@ impl TargetUpdate<'_> {
 
     fn publish(&mut self, snapshot: v1::IncomingSnapshot) -> Result<(), ApplyError> {
         drop_unlisted(self.state, self.now_ns, self.target.base)?;
-        // Lost data may have replaced bytes that the target had, and that now exist nowhere else.
         if self.target.incomplete_files.is_empty() {
             self.target.last_complete = 0;
-        } else if self.target.last_complete == 0 {
-            self.target.last_complete = self.target.published;
         }
         self.expire_snapshots()?;
         let subvolumes = self.state.subvolumes();

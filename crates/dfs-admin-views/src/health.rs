@@ -767,7 +767,7 @@ fn check_mirrors(checks: &mut CheckList, status: &ClusterStatusResponse) {
                     "the mirror of {path} is incomplete: {}",
                     crate::format::escape(damage)
                 ),
-                "restore or delete these files; if their data returns, the next transfer sends it",
+                "restore or delete the files that this cluster has lost; each transfer sends what it can of the missing data",
             );
         }
         if !mirror.overdue {

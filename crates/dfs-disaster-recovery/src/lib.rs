@@ -14,6 +14,7 @@
 
 pub mod backup;
 mod error;
+mod gaps;
 pub mod mirror;
 pub mod repository;
 pub mod restore;

@@ -45,7 +45,7 @@ pub async fn connect(source: &Client, credentials: Credentials) -> Result<Client
 /// Returns `None` if another process is running the mirror. `progress` receives cumulative statistics.
 ///
 /// Data that the cluster has lost is skipped, and tried again by each later transfer. The record of the
-/// mirror names those files.
+/// mirror names those files. Data that the target has lost is sent again.
 ///
 /// If the future is dropped, the claim on the mirror lasts until the session of `client` ends.
 ///
@@ -119,8 +119,13 @@ fn condition_of(
         .target
         .as_ref()
         .map_or(0, |t| t.incomplete_files.len());
+    let mut damage = summarize(named.collect(), count);
+    if !target.lost_chunk_ids.is_empty() {
+        damage += if count == 0 { "" } else { "; " };
+        damage += "the target has lost data, whose files `dfsctl mirror verify` names";
+    }
     v1::BackupCondition {
-        damage: summarize(named.collect(), count),
+        damage,
         verified_ns: 0,
     }
 }

@@ -5,16 +5,16 @@ use std::{num::NonZeroU64, time::Duration};
 use bytes::Bytes;
 use dfs_admin_client::AdminClient;
 use dfs_client::{
-    Client, Error,
-    snapshot_stream::{self, PAGE_RECORDS_MAX, StreamPlan, StreamSource},
+    Client,
+    snapshot_stream::{self, StreamPlan, StreamSource},
 };
 use dfs_proto::v1;
-use dfs_types::{ChunkId, ErrorCode, InodeId, SubvolumeId};
+use dfs_types::{ErrorCode, SubvolumeId};
 use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    StreamStats, TransferError, error::failure, repository::SnapshotFiles as _,
+    StreamStats, TransferError, error::failure, gaps, repository::SnapshotFiles as _,
     snapshot_tree::SnapshotTree,
 };
 
@@ -56,8 +56,9 @@ impl<'a> TargetSite<'a> {
     }
 
     /// Returns once the target has published `snapshot`. `source` is the stream from the snapshot with
-    /// `base_token`, and `rate_limit` is in bytes per second. Data that the source has lost is skipped,
-    /// and what earlier transfers have skipped is tried again from `base`, the files of that snapshot.
+    /// `base_token`, and `rate_limit` is in bytes per second. Data that the source has lost is skipped.
+    /// What earlier transfers have skipped, or the target has lost, is sent again from `base`, the files of
+    /// that snapshot.
     pub(crate) async fn receive_stream(
         &self,
         source: &impl StreamSource<Error: Into<TransferError>>,
@@ -93,7 +94,7 @@ impl<'a> TargetSite<'a> {
             match transfer {
                 Some(transfer) => {
                     if let Some(base) = base.filter(|_| transfer.cursor.is_empty()) {
-                        Box::pin(self.resend_skipped(&state, &plan, base, on_page)).await?;
+                        Box::pin(self.fill_gaps(&state, &plan, base, on_page)).await?;
                     }
                     snapshot_stream::send(
                         source,
@@ -117,7 +118,7 @@ impl<'a> TargetSite<'a> {
     }
 
     /// Sends the ranges that the target lacks of the `base`, as far as the source can read them now.
-    async fn resend_skipped(
+    async fn fill_gaps(
         &self,
         state: &v1::GetMirrorTargetResponse,
         plan: &StreamPlan,
@@ -131,13 +132,12 @@ impl<'a> TargetSite<'a> {
         // Data on dead nodes must not delay everything else by a deadline for each range. The order is
         // random, so that every file gets its turn in some run.
         let mut patience = RESEND_WAIT_MAX;
-        let mut paths = state.incomplete_paths.clone();
-        paths.shuffle(&mut rand::rng());
-        for path in &paths {
+        let mut files = (gaps::find(self.client, state).await).map_err(TransferError::Target)?;
+        files.shuffle(&mut rand::rng());
+        for gaps::FileGaps { path, ranges } in &files {
             let names = path.split(|byte| *byte == b'/');
             let names: Vec<Bytes> = names.map(|name| path.slice_ref(name)).collect();
-            let skipped = self.skipped_ranges(InodeId(state.published_root), &names);
-            for (offset, length) in skipped.await.map_err(TransferError::Target)? {
+            for &(offset, length) in ranges {
                 let started = Instant::now();
                 let Ok(data) = timeout(patience, base.read(&names, offset, length)).await else {
                     return Ok(());
@@ -151,26 +151,5 @@ impl<'a> TargetSite<'a> {
             }
         }
         Ok(())
-    }
-
-    /// Returns the offsets and lengths of the lost data in a file below the directory `ino`.
-    async fn skipped_ranges(
-        &self,
-        mut ino: InodeId,
-        names: &[Bytes],
-    ) -> Result<Vec<(u64, u32)>, Error> {
-        for name in names {
-            ino = self.client.lookup(ino, name).await?.ino;
-        }
-        let mut ranges = Vec::new();
-        let mut offset = 0;
-        while offset != u64::MAX {
-            let (_, layout, _) = self.client.layout(ino, offset, PAGE_RECORDS_MAX).await?;
-            let extents = layout.extents.iter();
-            let lost = extents.filter(|e| layout.chunks[e.data.chunk as usize].id == ChunkId::LOST);
-            ranges.extend(lost.map(|extent| (extent.offset, extent.data.length)));
-            offset = layout.end;
-        }
-        Ok(ranges)
     }
 }

@@ -1,15 +1,17 @@
 //! Serves the snapshot stream, and both sides of mirrors. The pages arrive through `Mutate`.
 
+use bytes::Bytes;
 use dfs_fsm::{
-    AccessChecker, ApplyError, Command, MetaState, MirrorError, StreamLimits,
-    feature_version_of_mirror_change,
+    AccessChecker, ApplyError, ChunkRecord, ChunkUsage, Command, MetaState, MirrorError,
+    StreamLimits, feature_version_of_mirror_change,
 };
 use dfs_proto::{
+    convert::id_bytes,
     status::RpcError,
     v1::{self, change_mirror_request::Change},
 };
 use dfs_rpc::security::Caller;
-use dfs_types::{SnapshotId, SubvolumeId, credential::Role};
+use dfs_types::{ChunkId, SnapshotId, SubvolumeId, credential::Role};
 
 use super::{
     MetaService, addresses, audit_trail,
@@ -17,11 +19,13 @@ use super::{
     invalid, read_budget,
     subvolumes::{display_path, find_subvolume},
 };
-use crate::leader::{LeaderError, subvolumes::is_busy};
+use crate::leader::{LeaderError, redundancy::RedundancyReport, subvolumes::is_busy};
 
 /// A page ends once it refers to this many bytes of file data. An interrupted transfer repeats a few
 /// pages.
 const PAGE_DATA_BYTES_MAX: u64 = 8 << 20;
+/// Maximum number of lost chunks in the state of a target. The transfers after the next replace the others.
+const LOST_CHUNKS_MAX: usize = 1 << 15;
 
 pub(super) async fn handle_read_stream(
     service: &MetaService,
@@ -191,10 +195,30 @@ pub(super) async fn handle_get_mirror_target(
     let leader = service.controller.leader().await?;
     let state = leader.subvolumes().settle_mirror(id).await?;
     leader.leases().recall_unannounced(None).await;
-    state
-        .namespace()
-        .describe_mirror_target(root)
-        .ok_or_else(not_target)
+    let response = state.namespace().describe_mirror_target(root);
+    let mut response = response.ok_or_else(not_target)?;
+    drop(state);
+    let report = leader.redundancy().latest();
+    if report.stats().missing > 0 {
+        let find = |state: &MetaState| lost_chunks(state, &report, id);
+        response.lost_chunk_ids = read_budget::large_read(service, caller, find).await?;
+    }
+    Ok(response)
+}
+
+/// Returns chunks of the current files of `subvolume` that have no live replica.
+fn lost_chunks(state: &MetaState, report: &RedundancyReport, subvolume: SubvolumeId) -> Vec<Bytes> {
+    let subvolumes = state.namespace().subvolumes();
+    let is_current = |chunk: ChunkRecord| {
+        chunk.usage() == ChunkUsage::Linked && subvolumes.is_within(chunk.subvolume, subvolume)
+    };
+    report
+        .under_replicated(None)
+        .take_while(|(live, _)| *live == 0)
+        .filter(|(_, id)| *id != ChunkId::LOST && state.chunks().get(*id).is_some_and(is_current))
+        .map(|(_, id)| id_bytes(id.as_bytes()))
+        .take(LOST_CHUNKS_MAX)
+        .collect()
 }
 
 fn rejection(path: String, source: MirrorError) -> RpcError {

@@ -608,7 +608,7 @@ async fn verify(out: Output, dfs: &Connection, args: &PathArgs) -> Result<(), Cl
     if stats.mismatches > 0 {
         return Err(
             CliError::damaged(format!("the mirror of {} differs from it", info.path))
-                .hint("mirror the directory to a new target"),
+                .hint("`dfsctl mirror sync` sends again what the target cannot read; for other differences, mirror the directory to a new target"),
         );
     }
     Ok(())

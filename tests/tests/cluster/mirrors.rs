@@ -521,6 +521,43 @@ fn mirror_skips_lost_data_and_sends_it_once_it_is_back() -> Result<()> {
 }
 
 #[test]
+fn data_that_the_target_has_lost_is_sent_again() -> Result<()> {
+    let unreplicated = Cluster::builder()
+        .storages(2)
+        .meta_flag("--replication", "1")
+        .meta_flag("--write-quorum", "1");
+    let source = Site::start(Cluster::builder())?;
+    let mut target = Site::start(unreplicated.faults())?;
+    source.mirror_to(&target, "mirror token /data", "")?;
+    fs::create_dir(source.data().join("dir"))?;
+    files::write_noise(&source.data().join("dir/victim"), 1, MIB)?;
+    source.sync()?;
+    let is_holder =
+        |node: &&str| (target.cluster.first_replica_of("/data/dir/victim", node)).is_ok();
+    let holder = ["storage-1", "storage-2"].into_iter().find(is_holder);
+    let holder = holder.context("no replica")?;
+    target.cluster.kill(holder)?;
+    target.cluster.wait_for_check("STORAGE_NODE_DEAD", holder)?;
+
+    let line = "--deadline 3s mirror verify /data";
+    ensure_rejected(
+        &source.cluster,
+        7,
+        line,
+        "/data/dir/victim: the target cannot read it",
+    )?;
+    let health = || Ok::<_, anyhow::Error>(source.cluster.status()?["checks"].to_string());
+    ensure!(health()?.contains("MIRROR_INCOMPLETE"));
+
+    ensure!(source.sync_and_compare(&target)? >= MIB);
+    ensure!(!health()?.contains("MIRROR_INCOMPLETE"));
+    ensure!(source.sync()? < KIB);
+    target.cluster.start(holder)?;
+    source.finish()?;
+    target.finish()
+}
+
+#[test]
 fn promotion_names_the_last_complete_snapshot() -> Result<()> {
     let mut source = Site::start(Cluster::builder().storages(3).faults())?;
     let target = Site::start(Cluster::builder().faults().expect_log("chunk"))?;

@@ -47,7 +47,7 @@ pub struct VerifyStats {
 /// returns `None` if another process has the claim.
 ///
 /// # Errors
-/// The sides have no common snapshot, or one cannot be read.
+/// The sides have no common snapshot, or the metadata of one cannot be read.
 pub async fn verify(
     client: &Client,
     root: InodeId,
@@ -126,8 +126,11 @@ impl<'a> Sites<'a> {
         if source != target {
             return Ok(Some("the extended attributes differ"));
         }
-        let [source, target] = self.on_both(attrs.each_ref(), content_of).await?;
-        Ok((source != target).then_some("the content differs"))
+        Ok(match self.on_both(attrs.each_ref(), content_of).await? {
+            [None, _] => Some("the source cannot read it"),
+            [_, None] => Some("the target cannot read it"),
+            [source, target] => (source != target).then_some("the content differs"),
+        })
     }
 }
 
@@ -142,13 +145,17 @@ fn comparable(attr: &Attr) -> (FileKind, u64, [u32; 4], [Timestamp; 3]) {
     )
 }
 
-async fn content_of(client: &Client, attr: &Attr) -> Result<Vec<u8>, Error> {
+/// Returns a digest or the target of a link, or `None` if data is lost or out of reach.
+async fn content_of(client: &Client, attr: &Attr) -> Result<Option<Vec<u8>>, Error> {
     match attr.kind {
-        FileKind::File => Ok(snapshot_stream::content_digest(client, attr.ino)
-            .await?
-            .to_vec()),
-        FileKind::Symlink => client.readlink(attr.ino).await,
-        _ => Ok(Vec::new()),
+        FileKind::File => match snapshot_stream::content_digest(client, attr.ino).await {
+            Err(error) if matches!(error.code(), ErrorCode::Io | ErrorCode::Unavailable) => {
+                Ok(None)
+            }
+            digest => Ok(Some(digest?.to_vec())),
+        },
+        FileKind::Symlink => client.readlink(attr.ino).await.map(Some),
+        _ => Ok(Some(Vec::new())),
     }
 }
 

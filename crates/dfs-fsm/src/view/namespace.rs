@@ -628,6 +628,8 @@ impl<'a> NamespaceView<'a> {
             tokens: start_points.map(|snapshot| snapshot.token).collect(),
             accepts_lost_data: self.core.cluster().header().feature_version >= RESCUE_VERSION,
             incomplete_paths: incomplete.filter_map(path_in_base).collect(),
+            // Only the leader knows them.
+            lost_chunk_ids: Vec::new(),
         })
     }
 }

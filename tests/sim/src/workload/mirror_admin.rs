@@ -233,7 +233,10 @@ impl MirrorAdministrator {
 
     async fn verify(&self, mount: &Mount) -> anyhow::Result<()> {
         let report = |_: &mirror::VerifyStats, mismatch: Option<mirror::Mismatch>| {
-            if let Some(mirror::Mismatch { path, reason }) = mismatch {
+            // A fault can put all replicas of a chunk out of reach.
+            if let Some(mirror::Mismatch { path, reason }) = mismatch
+                && !reason.ends_with("cannot read it")
+            {
                 let path = path.escape_ascii();
                 self.shared
                     .record_violation(format!("the verification of the mirror: {path}: {reason}"));

@@ -1,0 +1,107 @@
+//! Finds the ranges of files that the target of a mirror cannot read.
+//!
+//! The target knows the files in which a transfer has skipped data. Of the data that it has lost itself it
+//! knows only the chunks, because no index leads from a chunk to its files. Those take a walk of the tree.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use dfs_client::{
+    Client, Error,
+    snapshot_stream::PAGE_RECORDS_MAX,
+    walk::{ENTRIES_PARALLEL, NextStep, PAGE_ENTRIES, TreeVisitor, child_path, walk_tree},
+};
+use dfs_proto::v1;
+use dfs_types::{ChunkId, FileKind, InodeId};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
+
+/// The unreadable parts of one file.
+pub(crate) struct FileGaps {
+    /// Relative to the top directory.
+    pub(crate) path: Bytes,
+    /// Offsets and lengths in bytes.
+    pub(crate) ranges: Vec<(u64, u32)>,
+}
+
+/// Returns the gaps in the snapshot that `target` has published, which must also be its base.
+pub(crate) async fn find(
+    target: &Client,
+    state: &v1::GetMirrorTargetResponse,
+) -> Result<Vec<FileGaps>, Error> {
+    let root = InodeId(state.published_root);
+    let lost = state.lost_chunk_ids.iter();
+    let lost = lost.filter_map(|id| ChunkId::from_slice(id));
+    let search = GapSearch {
+        target,
+        unreadable: lost.chain([ChunkId::LOST]).collect(),
+        found: Mutex::default(),
+    };
+    if state.lost_chunk_ids.is_empty() {
+        for path in &state.incomplete_paths {
+            let mut ino = root;
+            for name in path.split(|byte| *byte == b'/') {
+                ino = target.lookup(ino, name).await?.ino;
+            }
+            search.examine(path.clone(), ino).await?;
+        }
+    } else {
+        tracing::debug!("the target has lost chunks, so all its files are examined");
+        walk_tree(&search, (Vec::new(), root)).await?;
+    }
+    Ok(search.found.into_inner())
+}
+
+struct GapSearch<'a> {
+    target: &'a Client,
+    unreadable: BTreeSet<ChunkId>,
+    found: Mutex<Vec<FileGaps>>,
+}
+
+impl GapSearch<'_> {
+    async fn examine(&self, path: Bytes, ino: InodeId) -> Result<(), Error> {
+        let mut ranges = Vec::new();
+        let mut offset = 0;
+        while offset != u64::MAX {
+            let (_, layout, _) = self.target.layout(ino, offset, PAGE_RECORDS_MAX).await?;
+            for extent in layout.extents.iter() {
+                let chunk = &layout.chunks[extent.data.chunk as usize];
+                if self.unreadable.contains(&chunk.id) {
+                    ranges.push((extent.offset, extent.data.length));
+                }
+            }
+            offset = layout.end;
+        }
+        if !ranges.is_empty() {
+            self.found.lock().push(FileGaps { path, ranges });
+        }
+        Ok(())
+    }
+}
+
+impl TreeVisitor for GapSearch<'_> {
+    /// With its path.
+    type Directory = (Vec<u8>, InodeId);
+    type Error = Error;
+
+    async fn visit(
+        &self,
+        (path, dir): &mut Self::Directory,
+        after: &[u8],
+        subdirectories: &mut Vec<Self::Directory>,
+    ) -> Result<NextStep, Error> {
+        let page = (self.target.readdir(*dir, after, PAGE_ENTRIES, false)).await?;
+        let mut files = Vec::new();
+        for entry in &page.entries {
+            let path = child_path(path, &entry.name);
+            match entry.kind {
+                FileKind::Directory => subdirectories.push((path, entry.ino)),
+                FileKind::File => files.push(self.examine(path.into(), entry.ino)),
+                _ => {}
+            }
+        }
+        let examined = stream::iter(files).buffer_unordered(ENTRIES_PARALLEL);
+        examined.try_collect::<()>().await?;
+        Ok(NextStep::after(&page))
+    }
+}

@@ -6,7 +6,7 @@
 //! The leader's checks keep a request from disturbing other clients, and order it against what only
 //! the leader knows. Whether the change is allowed and possible is finally decided by the state machine.
 
-use dfs_fsm::{AccessChecker, ApplyError, CommandReply, feature_version_of};
+use dfs_fsm::{AccessChecker, CommandReply, feature_version_of};
 use dfs_lease::ChangeOrigin;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
@@ -158,14 +158,6 @@ impl<'a> MutationContext<'a> {
         access::verify_session(service, caller, self.session).await?;
         access::check_not_read_only(caller)?;
         leader.admission().check_history()?;
-        // The state machine allows this in safe mode, for a rescue. Whoever has done the damage could use it
-        // to plant files, or to move the trash away.
-        if matches!(mutation.op, Op::Restore(_))
-            && caller.credential().role != Role::Admin
-            && !(service.raft).read_local(|state| state.cluster().may_write(self.session))
-        {
-            return Err(LeaderError::Rejected(ApplyError::SafeMode).into());
-        }
         if feature_version_of(&mutation.op)
             > service
                 .raft

@@ -712,6 +712,7 @@ fn safe_mode_allows_rescue_and_deletes_nothing() -> Result<()> {
         "mirror verify /data",
         "snapshot create /data now",
         "snapshot create /plain first",
+        "quota set /data --bytes 1G",
         &repository.create_line(),
     ] {
         dfsctl(cluster, 0, line)?;

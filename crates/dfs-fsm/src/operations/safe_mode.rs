@@ -6,7 +6,7 @@ use dfs_proto::v1::{
     self, SafeModeState, change_mirror_request::Change as MirrorChange,
     log_subvolume::Change as SubvolumeChange, mutate_request::Op,
 };
-use dfs_types::{SessionId, SnapshotId, SubvolumeId};
+use dfs_types::{SessionId, SnapshotId, SubvolumeId, credential::Role};
 
 use super::restore;
 use crate::{
@@ -114,7 +114,7 @@ pub(crate) fn check_command(state: &CoreState, command: &Command) -> Result<(), 
     }
 }
 
-/// Whether `command` only serves to protect or compare data.
+/// Whether `command` only serves to protect, compare or restore data.
 fn is_rescue(command: &Command) -> bool {
     match command {
         Command::Subvolume(request) => matches!(
@@ -123,6 +123,8 @@ fn is_rescue(command: &Command) -> bool {
                 SubvolumeChange::Create(_)
                     | SubvolumeChange::Convert(_)
                     | SubvolumeChange::CreateSnapshot(_)
+                    // A restore needs room beside the damaged files, which cannot be deleted.
+                    | SubvolumeChange::SetQuota(_)
             )
         ),
         Command::Mirror(request) => match request.change {
@@ -191,11 +193,18 @@ pub(crate) fn check_operation(
     session: SessionId,
     op: &Op,
 ) -> Result<(), ApplyError> {
+    // Whoever has done the damage could use a restore to plant files, or to move the trash away.
+    let is_admin = || {
+        let record = state.cluster().session(session);
+        record.is_some_and(|record| record.credential.role == Role::Admin)
+    };
     match op {
         _ if state.cluster().may_write(session) => Ok(()),
         Op::LeaseInodes(_) | Op::Seal(_) => Ok(()),
         // After a conflict, the change would be lost with the return to the current metadata.
-        Op::Restore(_) if state.cluster().allows_rescue() && !has_conflict(state) => Ok(()),
+        Op::Restore(_) if state.cluster().allows_rescue() && is_admin() && !has_conflict(state) => {
+            Ok(())
+        }
         Op::Batch(batch) if batch.changes.is_empty() => Ok(()),
         _ => check_off(state),
     }

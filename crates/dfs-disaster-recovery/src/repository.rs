@@ -462,9 +462,9 @@ impl Repository {
     /// Applies `change`, which must be idempotent, until the newest index contains it. The result of a
     /// write proves nothing: a process that was frozen can create a number that has expired.
     ///
-    /// One damaged version is replaced by a copy of the one before it. That loses no backup, because two
-    /// versions list each. A run whose registration is lost fails at its next change. A backup that returns
-    /// after a prune lacks its packs, which a check reports like any other damage.
+    /// One damaged version is replaced by a copy of the one before it. That neither loses a backup nor brings
+    /// a deleted one back, because two versions record each of these changes. A run whose registration is lost
+    /// fails at its next change.
     async fn update<T>(
         &self,
         mut change: impl FnMut(&mut v1::RepositoryIndex) -> Result<T, RepositoryProblem>,
@@ -487,6 +487,16 @@ impl Repository {
             self.write_index(version.number + 1, &index).await?;
         }
         Err(self.error(RepositoryProblem::Superseded))
+    }
+
+    /// Writes the newest index once more, so that the loss of one version does not undo the last change.
+    async fn duplicate_index(&self) -> Result<(), RepositoryError> {
+        let version = self.read_index().await?;
+        if let Some(path) = &version.damaged {
+            return Err(self.damaged_index(path));
+        }
+        // If another process has taken the number, its version is derived from this one too.
+        self.write_index(version.number + 1, &version.index).await
     }
 
     /// Registers the run `id`, in place of any other with that id. It holds the backups which are `wanted`,

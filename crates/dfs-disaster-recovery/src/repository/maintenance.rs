@@ -125,13 +125,18 @@ async fn remove_and_free(
         index.runs.retain(|run| run.updated_ns >= oldest_ns);
         Ok(())
     };
-    match repository.update(change).await {
+    // Otherwise damage to one version would bring back a backup whose packs are gone.
+    let change_twice = async || {
+        repository.update(change).await?;
+        repository.duplicate_index().await
+    };
+    match change_twice().await {
         Err(error) if matches!(error.problem, RepositoryProblem::Store(_)) => {
             repository
                 .delete(&RESERVE_OBJECT.into())
                 .await
                 .map_err(|_| error)?;
-            repository.update(change).await?;
+            change_twice().await?;
         }
         result => result?,
     }

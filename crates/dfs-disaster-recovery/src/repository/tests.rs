@@ -376,6 +376,20 @@ async fn damaged_leaf_of_a_catalog_spares_the_other_files() -> Result<(), Reposi
 }
 
 #[tokio::test]
+async fn damaged_index_does_not_bring_a_pruned_backup_back() -> Result<(), RepositoryError> {
+    let (dir, repository) = new_repository().await;
+    back_up(&repository, 1, &[], &["a"]).await;
+    prune(&repository, &[1]).await?;
+    let newest = index_path(repository.read_index().await?.number);
+    flip_bit(
+        &dir.path().join("repository").join(newest.as_ref()),
+        |length| length - 1,
+    );
+    assert_eq!(repository.backups().await?, []);
+    Ok(())
+}
+
+#[tokio::test]
 async fn last_intact_backup_does_not_expire() -> Result<(), RepositoryError> {
     let (_dir, repository) = new_repository().await;
     back_up(&repository, 1, &[], &["a"]).await;

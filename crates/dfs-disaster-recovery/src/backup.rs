@@ -13,7 +13,7 @@ use dfs_client::{
     snapshot_stream::{self, PAGE_RECORDS_MAX, RateLimiter},
 };
 use dfs_proto::v1;
-use dfs_types::InodeId;
+use dfs_types::{InodeId, units::format_utc};
 use futures::TryStreamExt as _;
 use tokio::sync::mpsc;
 
@@ -66,7 +66,7 @@ pub enum BackupScope {
 /// statistics.
 ///
 /// An incremental backup first completes an interrupted one. Data that the cluster has lost is skipped,
-/// and tried again by each later backup.
+/// and tried again by each later backup. If the repository was created anew, a schedule gets its new key.
 ///
 /// # Errors
 /// The cluster or the repository fails. The earlier backups remain usable.
@@ -84,21 +84,74 @@ pub async fn create(
         BackupScope::Incremental => SyncMode::Current,
         BackupScope::Restart | BackupScope::Full => SyncMode::Restart,
     };
+    let mut rekeyed = None;
     let result = async {
+        let stored = RepositoryAccess::import(repository.url(), &source.credentials().await?);
+        rekeyed = (stored.ok())
+            .and_then(|stored| stored.with_other_key(repository.key()))
+            .map(|access| access.export());
+        let reversion = match scope {
+            BackupScope::Full => None,
+            _ => find_reversion(&source, repository).await?,
+        };
         if scope == BackupScope::Restart {
             repository::discard_partial_backup(repository, &source_id(&source)).await?;
         }
         let destination = BackupDestination { repository, scope };
         let stats = source.send(&destination, mode, progress).await?;
         let damage = find_damage(&source, repository, PackSample::Suspects).await?;
-        Ok(BackupOutcome { stats, damage })
+        Ok(BackupOutcome {
+            stats,
+            damage: damage.or(reversion),
+        })
     }
     .await;
     let condition = result.as_ref().ok().map(|outcome| v1::BackupCondition {
         damage: (outcome.damage.clone()).map_or_else(String::new, |damage| damage.text),
         verified_ns: 0,
     });
-    source.release(result, None, condition).await.map(Some)
+    source.release(result, rekeyed, condition).await.map(Some)
+}
+
+/// Records that a backup of the subvolume `root` to `url` could not start, so that health shows it. Does
+/// nothing if another process is running that backup.
+///
+/// # Errors
+/// The cluster fails, or has no such record.
+pub async fn record_failure(
+    client: &Client,
+    root: InodeId,
+    url: &str,
+    error: String,
+) -> Result<(), TransferError> {
+    if let Some(source) = ClaimedSource::claim(client, root, url).await? {
+        source.release_with(error, None, None).await?;
+    }
+    Ok(())
+}
+
+/// Records the damage that a [check](repository::check) has found in the backups of the subvolume `root`, so
+/// that health shows it before the next backup. A process that is running the backup does that when it ends.
+///
+/// # Errors
+/// The repository or the cluster fails, or the cluster has no such record.
+pub async fn record_damage(
+    client: &Client,
+    root: InodeId,
+    repository: &Repository,
+) -> Result<(), TransferError> {
+    let Some(source) = ClaimedSource::claim(client, root, repository.url()).await? else {
+        return Ok(());
+    };
+    let last_error = source.record().await?.error;
+    let damage = find_damage(&source, repository, PackSample::Suspects).await;
+    let condition =
+        (damage.as_ref().ok().and_then(Option::as_ref)).map(|damage| v1::BackupCondition {
+            damage: damage.text.clone(),
+            verified_ns: 0,
+        });
+    source.release_with(last_error, None, condition).await?;
+    Ok(damage.map(drop)?)
 }
 
 /// Runs the steps of a schedule, with the key that the cluster stores.
@@ -117,6 +170,7 @@ pub(crate) async fn run_scheduled(
         let record = source.record().await?;
         let now_ns = client.options().credentials.cluster_time_ns();
 
+        let reversion = find_reversion(&source, &repository).await?;
         let verified = find_damage(&source, &repository, due_sample(&record, now_ns)).await;
         let sent = if is_backup_due(&record, now_ns) {
             let destination = BackupDestination {
@@ -140,7 +194,8 @@ pub(crate) async fn run_scheduled(
             pruned => (pruned, None),
         };
         let damage = find_damage(&source, &repository, PackSample::Suspects).await;
-        let damage = damage.map(|damage| damage.map(|damage| damage.text).or(obstacle));
+        let damage =
+            damage.map(|damage| damage.or(reversion).map(|damage| damage.text).or(obstacle));
 
         condition = damage.as_ref().ok().map(|damage| v1::BackupCondition {
             damage: damage.clone().unwrap_or_default(),
@@ -190,6 +245,32 @@ async fn prune_expired(
         repository::expired_backups(repository, &backups, Retention { latest, periodic }).await?;
     repository::prune(repository, &expired).await?;
     Ok(())
+}
+
+/// Notices that the last backup has vanished, as it does if the repository is replaced by an older copy. That
+/// copy is intact in itself, so only the cluster can tell, and only before its next backup.
+async fn find_reversion(
+    source: &ClaimedSource<'_>,
+    repository: &Repository,
+) -> Result<Option<DamageSummary>, TransferError> {
+    let Some(last) = source.base().await? else {
+        return Ok(None);
+    };
+    let id = source_id(source);
+    let mut backups = repository.backups().await?.into_iter();
+    // After a restore of the metadata, the repository has later backups, and may have pruned this one.
+    let is_current = backups.any(|backup| {
+        backup.token == last.token || (backup.source == id && backup.taken_ns > last.created_ns)
+    });
+    Ok((!is_current).then(|| DamageSummary {
+        text: format!(
+            "backup {:016x} of {} UTC has vanished; unless it was deleted on purpose, the repository was \
+             replaced by an older copy",
+            last.token,
+            format_utc(last.created_ns)
+        ),
+        affects_newest: false,
+    }))
 }
 
 /// Examines the backups of `source`. Files that an earlier backup has skipped do not count: nothing can be

@@ -34,6 +34,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -43,7 +44,7 @@ use lru::LruCache;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, path::Path};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::{sync::OnceCell, task::JoinSet};
+use tokio::{sync::OnceCell, task::JoinSet, time::timeout};
 
 use self::pack::PackId;
 pub use self::{
@@ -76,6 +77,8 @@ const INDEX_MAGIC: &[u8; 12] = b"dfs-backup-1";
 const INDEX_VERSIONS: usize = 8;
 /// The number of times that a change of the index may lose to another.
 const UPDATE_ATTEMPTS_MAX: u32 = 100;
+/// The time in which the store must return the index.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// An object of [`RESERVE_BYTES`], which a prune deletes if a full disk has no room for the next index.
 const RESERVE_OBJECT: &str = "reserve";
 const RESERVE_BYTES: usize = 1 << 20;
@@ -127,6 +130,11 @@ pub enum RepositoryProblem {
     InvalidUrl,
     #[error("there is none; check the URL, and that its disk is mounted")]
     Missing,
+    #[error(
+        "it has not responded for {} s; check its server or disk, and the network",
+        OPEN_TIMEOUT.as_secs()
+    )]
+    Unresponsive,
     #[error("it was created with another key")]
     WrongKey,
     #[error("a later release has written it; upgrade this program")]
@@ -193,7 +201,10 @@ impl Repository {
     /// It is unreachable or does not exist, or the key is wrong.
     pub async fn open(access: &RepositoryAccess) -> Result<Self, RepositoryError> {
         let repository = Self::connect(access)?;
-        repository.read_index().await?;
+        // A request may take minutes, as the upload of a pack needs. Without this limit, a server that has
+        // gone silent would look like a running transfer for as long.
+        let read = timeout(OPEN_TIMEOUT, repository.read_index()).await;
+        read.map_err(|_| repository.error(RepositoryProblem::Unresponsive))??;
         Ok(repository)
     }
 
@@ -688,7 +699,7 @@ impl Repository {
         Ok(message)
     }
 
-    fn key(&self) -> &RepositoryKey {
+    pub(crate) fn key(&self) -> &RepositoryKey {
         &self.key
     }
 }

@@ -91,22 +91,31 @@ impl<'a> ClaimedSource<'a> {
         renewed: Option<String>,
         condition: Option<v1::BackupCondition>,
     ) -> Result<T, TransferError> {
+        let error = result.as_ref().err().map(ToString::to_string);
+        let released = self
+            .release_with(error.unwrap_or_default(), renewed, condition)
+            .await;
+        let value = result?;
+        released?;
+        Ok(value)
+    }
+
+    /// Like [`Self::release`], with the text of the error, which is empty after a success.
+    pub(crate) async fn release_with(
+        self,
+        error: String,
+        renewed: Option<String>,
+        condition: Option<v1::BackupCondition>,
+    ) -> Result<(), Error> {
         let status = self.subvolume.mirror.as_ref();
         let is_recorded = status.is_some_and(|status| status.records_conditions);
         let request = Release {
             session: self.session,
-            error: result
-                .as_ref()
-                .err()
-                .map(ToString::to_string)
-                .unwrap_or_default(),
+            error,
             credentials: renewed.map(|text| v1::MirrorCredentials { text }),
             condition: condition.filter(|_| is_recorded),
         };
-        let released = self.change(Change::Release(request)).await;
-        let value = result?;
-        released?;
-        Ok(value)
+        self.change(Change::Release(request)).await
     }
 
     pub(crate) fn client(&self) -> &'a Client {
@@ -150,6 +159,11 @@ impl<'a> ClaimedSource<'a> {
     ) -> Result<Option<v1::SnapshotInfo>, Error> {
         let mut snapshots = self.snapshots().await?.into_iter();
         Ok(snapshots.rfind(|snapshot| snapshot.token != 0 && wanted(snapshot.token)))
+    }
+
+    /// The snapshot that has arrived last, according to the record.
+    pub(crate) async fn base(&self) -> Result<Option<v1::SnapshotInfo>, Error> {
+        self.snapshot(self.record().await?.base).await
     }
 
     pub(crate) fn reader(
@@ -250,15 +264,15 @@ impl<'a> ClaimedSource<'a> {
     }
 
     async fn pending(&self) -> Result<Option<v1::SnapshotInfo>, Error> {
-        let pending = self.record().await?.pending;
-        if pending == 0 {
+        self.snapshot(self.record().await?.pending).await
+    }
+
+    async fn snapshot(&self, id: u32) -> Result<Option<v1::SnapshotInfo>, Error> {
+        if id == 0 {
             return Ok(None);
         }
-        Ok(self
-            .snapshots()
-            .await?
-            .into_iter()
-            .find(|snapshot| snapshot.id == pending))
+        let mut snapshots = self.snapshots().await?.into_iter();
+        Ok(snapshots.find(|snapshot| snapshot.id == id))
     }
 
     async fn take_snapshot(&self) -> Result<v1::SnapshotInfo, Error> {

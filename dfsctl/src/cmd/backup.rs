@@ -31,7 +31,7 @@ use dfs_proto::v1::{
     change_mirror_request::{Change, Empty, SetSource},
 };
 use dfs_types::{
-    SubvolumeId,
+    InodeId, SubvolumeId,
     subvolume::SnapshotSchedule,
     units::{ByteSize, HumanDuration},
 };
@@ -89,6 +89,8 @@ pub enum BackupCommand {
     #[command(after_help = examples!["dfsctl backup list s3://backups/data --key data.key"])]
     List(RepositoryArgs),
     /// Read and authenticate the backups in a repository
+    ///
+    /// It needs no cluster. If it finds damage and can reach the cluster, health shows the damage at once.
     #[command(after_help = examples!["dfsctl backup verify s3://backups/data --key data.key"])]
     Verify(VerifyArgs),
     /// Delete backups, and the data that only they need
@@ -283,7 +285,7 @@ pub(super) fn run(context: &Context, args: &BackupArgs) -> Result<(), CliError> 
             context.with_client(async |dfs| export_key(out, dfs, args).await)
         }
         BackupCommand::List(args) => context.block_on(list(out, args)),
-        BackupCommand::Verify(args) => context.block_on(Box::pin(verify(out, args))),
+        BackupCommand::Verify(args) => verify(context, args),
         BackupCommand::Prune(args) => context.block_on(Box::pin(prune(out, args))),
         BackupCommand::Restore(args) => restore::run(context, args),
     }
@@ -418,7 +420,16 @@ async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), 
     } else {
         BackupScope::Incremental
     };
-    let (info, repository, _) = prepare(out, dfs, &args.route, &args.key, scope).await?;
+    let prepared = prepare(out, dfs, &args.route, &args.key, scope).await;
+    // The command may run from cron, where only health tells anybody.
+    if let Err(error) = &prepared
+        && let Ok((info, url)) = find_route(dfs, &args.route).await
+        && let Err(cause) =
+            backup::record_failure(dfs.client(), info.root, url, error.to_string()).await
+    {
+        out.warn(format!("cannot record the failure in the cluster: {cause}"));
+    }
+    let (info, repository, _) = prepared?;
     let url = repository.url();
     if find_record(&info, url).is_none() {
         let settings = SetSource {
@@ -566,8 +577,45 @@ async fn list(out: Output, args: &RepositoryArgs) -> Result<(), CliError> {
     out.print(&views, &table.lines())
 }
 
-async fn verify(out: Output, args: &VerifyArgs) -> Result<(), CliError> {
-    let repository = open(out, &args.repository).await?;
+fn verify(context: &Context, args: &VerifyArgs) -> Result<(), CliError> {
+    let out = context.out;
+    let repository = context.block_on(open(out, &args.repository))?;
+    if context
+        .block_on(Box::pin(check(out, &repository, args)))?
+        .problems
+        == 0
+    {
+        return Ok(());
+    }
+    let recorded = context.with_client(async |dfs| {
+        for info in dfs.admin().list_mirrors().await? {
+            if info
+                .mirror
+                .is_some_and(|status| status.source_for(repository.url()).is_some())
+            {
+                backup::record_damage(dfs.client(), InodeId(info.root), &repository).await?;
+            }
+        }
+        Ok(())
+    });
+    if let Err(error) = recorded {
+        out.note(format!(
+            "the health of the cluster shows the damage only after its next backup: {error}"
+        ));
+    }
+    Err(
+        CliError::damaged(format!("the repository {} is damaged", repository.url())).hint(
+            "run `dfsctl backup create` now, which stores the damaged data again; a restore omits the damaged files",
+        ),
+    )
+}
+
+/// Reads the chosen backups, and prints the problems and a summary.
+async fn check(
+    out: Output,
+    repository: &Repository,
+    args: &VerifyArgs,
+) -> Result<CheckStats, CliError> {
     let backups = repository.backups().await?;
     let only = args
         .id
@@ -581,7 +629,7 @@ async fn verify(out: Output, args: &VerifyArgs) -> Result<(), CliError> {
     };
     let wanted = |backup: &v1::StoredBackup| only.is_none_or(|only| only.token == backup.token);
     let stats = repository::check(
-        &repository,
+        repository,
         rand::random(),
         wanted,
         PackSample::All,
@@ -596,14 +644,7 @@ async fn verify(out: Output, args: &VerifyArgs) -> Result<(), CliError> {
         pluralize(stats.problems, "problem")
     );
     out.print(&stats, &[line])?;
-    if stats.problems > 0 {
-        return Err(
-            CliError::damaged(format!("the repository {} is damaged", repository.url())).hint(
-                "run `dfsctl backup create` now, which stores the damaged data again; a restore omits the damaged files",
-            ),
-        );
-    }
-    Ok(())
+    Ok(stats)
 }
 
 async fn prune(out: Output, args: &PruneArgs) -> Result<(), CliError> {

@@ -591,6 +591,77 @@ fn schedule_finds_damage_stores_it_again_and_reports_it() -> Result<()> {
 }
 
 #[test]
+fn health_shows_what_manual_commands_find() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(Cluster::builder())?;
+    let dir = repository.dir.path();
+    files::write_noise(&site.data().join("f"), 1, MIB / 2)?;
+    repository.create(&site)?;
+    run(dir, "cp -a repository older")?;
+
+    overwrite(&repository.objects("packs")?[0], 100, b"damage")?;
+    dfsctl(
+        site.cluster(),
+        7,
+        &format!("backup verify {}", repository.arguments()),
+    )?;
+    ensure!(health_messages(&site, "REPOSITORY_DAMAGED")?.contains("/data/f"));
+    repository.create(&site)?;
+    let vanished = repository.ids()?.pop().context("a backup")?;
+
+    fs::remove_dir_all(repository.path("repository"))?;
+    dfsctl(site.cluster(), 3, &repository.create_line())?;
+    ensure!(health_messages(&site, "REPOSITORY_RUN_FAILED")?.contains("there is none"));
+
+    run(dir, "mv older repository")?;
+    repository.create(&site)?;
+    ensure!(health_messages(&site, "REPOSITORY_RUN_FAILED")?.is_empty());
+    let message = health_messages(&site, "REPOSITORY_DAMAGED")?;
+    ensure!(
+        message.contains(&vanished) && message.contains("older copy"),
+        "{message}"
+    );
+    repository.create(&site)?;
+    ensure!(health_messages(&site, "REPOSITORY_DAMAGED")?.is_empty());
+    site.finish()
+}
+
+#[test]
+fn silent_server_is_reported_long_before_a_request_times_out() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let server = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let key = dir.path().join("key");
+    fs::write(&key, format!("dfs-backup-key-1:{}", "0".repeat(64)))?;
+    let output = std::process::Command::new(bins::path("dfsctl")?)
+        .args(["backup", "list", "s3://bucket", "--key"])
+        .arg(key)
+        .env(
+            "AWS_ENDPOINT_URL",
+            format!("http://{}", server.local_addr()?),
+        )
+        .env("AWS_SKIP_SIGNATURE", "true")
+        .output()?;
+    let error = String::from_utf8(output.stderr)?;
+    ensure!(error.contains("it has not responded for 30 s"), "{error}");
+    Ok(())
+}
+
+#[test]
+fn schedule_gets_the_key_of_a_new_repository() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(Cluster::builder())?;
+    let route = format!("/data --to {}", repository.arguments());
+    dfsctl(site.cluster(), 0, &format!("backup schedule {route}"))?;
+    run(repository.dir.path(), "rm -r repository key")?;
+    dfsctl(site.cluster(), 0, &format!("backup create {route} --full"))?;
+
+    fs::remove_file(repository.path("key"))?;
+    dfsctl(site.cluster(), 0, &format!("backup export-key {route}"))?;
+    ensure!(repository.ids()?.len() == 1);
+    site.finish()
+}
+
+#[test]
 fn backup_skips_lost_data_and_stores_it_once_it_is_back() -> Result<()> {
     let repository = TestRepository::new()?;
     let mut site = start_with_data(

@@ -197,6 +197,12 @@ impl RepositoryAccess {
         Ok(Self { url, ..access })
     }
 
+    /// Returns the same credentials with `key`, or `None` if they have it already.
+    pub(crate) fn with_other_key(self, key: &RepositoryKey) -> Option<Self> {
+        let key = key.clone();
+        (self.key.id() != key.id()).then_some(Self { key, ..self })
+    }
+
     pub(super) fn url(&self) -> &str {
         &self.url
     }

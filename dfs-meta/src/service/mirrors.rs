@@ -208,9 +208,8 @@ pub(super) async fn handle_get_mirror_target(
 
 /// Returns chunks of the current files of `subvolume` that have no live replica.
 fn lost_chunks(state: &MetaState, report: &RedundancyReport, subvolume: SubvolumeId) -> Vec<Bytes> {
-    let subvolumes = state.namespace().subvolumes();
     let is_current = |chunk: ChunkRecord| {
-        chunk.usage() == ChunkUsage::Linked && subvolumes.is_within(chunk.subvolume, subvolume)
+        chunk.usage() == ChunkUsage::Linked && state.chunks().subvolume_of(&chunk) == subvolume
     };
     report
         .under_replicated(None)

@@ -174,6 +174,13 @@ impl<'a> ChunkView<'a> {
 
     // Redundancy
 
+    /// The subvolume whose policy `chunk` follows. Files in other subvolumes may share the chunk.
+    #[must_use]
+    pub fn subvolume_of(self, chunk: &ChunkRecord) -> SubvolumeId {
+        let subvolume = replication::governing(self.core, chunk.subvolume);
+        subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id)
+    }
+
     /// The replication factor of the chunks of a subvolume.
     #[must_use]
     pub fn replication_of(self, id: SubvolumeId) -> u32 {

@@ -113,6 +113,11 @@ pub(super) async fn admit<'a>(
     loop {
         match leader.space().admit(source, &growth, since) {
             Ok(guard) => return Ok(Some(guard)),
+            // This is a retry, and an earlier attempt has been applied since the rehearsal. The space that
+            // seems to be missing is what that attempt has used, and the client must learn of its success.
+            Err(_) if (service.raft).read_local(|state| mutation.id.is_applied(state)) => {
+                return Ok(None);
+            }
             Err(shortage) if !shortage.may_retry => {
                 return Err(space::explain(&state, shortage));
             }

@@ -83,8 +83,15 @@ async fn with_claim<T>(
     let mut condition = None;
     let result = async {
         let original = source.credentials().await?;
-        let credentials = Credentials::import(&original)
-            .map_err(|error| failure(ErrorCode::Internal, error.to_string()))?;
+        let import = || {
+            Credentials::import(&original)
+                .map_err(|error| failure(ErrorCode::Internal, error.to_string()))
+        };
+        let credentials = import()?;
+        // A renewal is stored only when the run ends. If the target retired its old authority before that,
+        // a crash would leave the source with nothing that the target accepts.
+        let stored = import()?;
+        credentials.add_dependent(&stored);
         let target = connect(client, credentials.clone()).await?;
         let site = TargetSite::new(&target, SubvolumeId::NONE);
         let result = async {

@@ -38,9 +38,11 @@ pub async fn refresh(
     timeout: Duration,
 ) -> Result<(), RpcError> {
     let request = credentials.refresh_request();
-    let response = leader.send(Instant::now() + timeout, &request).await?;
+    let response = leader.send(Instant::now() + timeout, &request).await;
+    let response = response.map_err(RpcError::from);
+    credentials.record_poll(&response);
     let has_changed = credentials
-        .apply(response)
+        .apply(response?)
         .map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))?;
     if has_changed {
         write_back(credentials).await;

@@ -22,13 +22,19 @@ use dfs_rpc::security::{AuthorityInfo, generate_authority, import_authority};
 use dfs_types::units::HumanDuration;
 use pem::{EncodeConfig, LineEnding, Pem};
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::credential::CredentialInfo;
 use crate::{context::Context, help::examples, output::Output, table::Table};
 
 /// Interval between checks whether the credentials have been renewed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum time for which `ca rotate` keeps both authorities.
+///
+/// The leader records a confirmation per credential, so the first process that renews confirms for
+/// all that share its file. For example, `dfsctl worker` uses the file of this command. Each running
+/// process learns of the new authority within 11 s, and its poll takes up to 3 s (`dfs_rpc::refresh`).
+const OVERLAP_MIN: Duration = Duration::from_secs(14);
 /// Minimum lifetime of a certificate. Processes poll for renewals every few seconds.
 const CERTIFICATE_LIFETIME_MIN: Duration = Duration::from_secs(5);
 
@@ -194,7 +200,8 @@ pub(super) fn run(context: &Context, args: &CaArgs) -> Result<(), CliError> {
             } else {
                 PendingPolicy::Wait(Duration::ZERO)
             };
-            let status = context.with_client(async |dfs| finish_rotation(dfs, policy).await)?;
+            let status = context
+                .with_client(async |dfs| finish_rotation(dfs, policy, Duration::ZERO).await)?;
             report(context.out, &status)
         }
     }
@@ -236,14 +243,16 @@ fn rotate(context: &Context, args: &RotateArgs) -> Result<(), CliError> {
                 .out
                 .note("added the new authority; waiting for the renewals ...");
         }
-        finish_rotation(dfs, PendingPolicy::Wait(args.timeout.0)).await
+        finish_rotation(dfs, PendingPolicy::Wait(args.timeout.0), OVERLAP_MIN).await
     })?;
     report(context.out, &status)
 }
 
+/// Retires the old authority if `policy` allows it, but not before `overlap` has passed.
 async fn finish_rotation(
     dfs: &Connection,
     policy: PendingPolicy,
+    overlap: Duration,
 ) -> Result<RotationStatus, CliError> {
     let mut authorities = TrustedAuthority::fetch_all(dfs).await?;
     let newest = authorities.pop().ok_or(dfs_client::Error::MissingField {
@@ -272,6 +281,7 @@ async fn finish_rotation(
             PendingPolicy::Wait(_) => sleep(POLL_INTERVAL).await,
         }
     }
+    sleep_until(started + overlap).await;
     // With --force, the loop may have ended before the caller confirmed its renewal.
     dfs.client()
         .refresh_credentials(dfs.options().deadline)

@@ -2,8 +2,10 @@
 
 use std::{
     fs,
+    io::{BufRead as _, BufReader},
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
+    process::Stdio,
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -11,6 +13,7 @@ use dfs_tests::{Cluster, bins, files, process::Process, program, rng::Rng, size:
 use serde_json::Value;
 
 use crate::{
+    dev::{http_status, split_url},
     mirrors::{
         KIB, MIB, Site, change_sample_tree, create_sample_tree, ensure_transfers_are_incremental,
         overwrite, with_faults,
@@ -504,6 +507,52 @@ fn repeated_prune_of_a_schedule_expires_no_further_backup() -> Result<()> {
     site.crash("worker", "prune-advanced")?;
     ensure!(repository.ids()? == kept);
     site.finish()
+}
+
+/// Both share the credential of the command, whose renewal the leader takes for theirs.
+#[test]
+fn worker_and_console_work_across_a_rotation_of_the_authority() -> Result<()> {
+    let repository = TestRepository::new()?;
+    // A mount would delay the rotation until its own renewal.
+    let cluster = Cluster::builder().metas(1).faults().start()?;
+    dfsctl(&cluster, 0, "mkdir /data")?;
+    let program = bins::path("dfsctl")?;
+    let args = vec!["worker".to_owned(), cluster.credentials_option("admin")];
+    let log = cluster.scratch()?.join("worker");
+    let mut worker = Process::new("worker", program.clone(), args, Vec::new(), log);
+    worker.start()?;
+    let mut console = cluster
+        .admin_command(&program)?
+        .args(["console", "--listen=127.0.0.1:0"])
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let output = console.stdout.take();
+    let browse_across_rotation = || -> Result<()> {
+        let mut url = String::new();
+        BufReader::new(output.context("a pipe")?).read_line(&mut url)?;
+        let (address, login) = split_url(url.trim())?;
+        // Unlike the overview, this page queries the cluster for each request.
+        let page = login.replacen('/', "/subvolumes", 1);
+        ensure!(http_status(address, &page)? == 200);
+        dfsctl(&cluster, 0, "ca rotate --timeout 2m")?;
+        ensure!(http_status(address, &page)? == 200);
+        Ok(())
+    };
+    let browsed = browse_across_rotation();
+    console.kill()?;
+    console.wait()?;
+    browsed?;
+
+    let target = repository.arguments();
+    let schedule = format!("backup schedule /data --to {target} --every 1s");
+    dfsctl(&cluster, 0, &schedule)?;
+    wait::until("the worker has made a backup", || {
+        repository.ids().is_ok_and(|ids| !ids.is_empty())
+    })?;
+    worker.stop()?;
+    let log = fs::read_to_string(worker.log())?;
+    ensure!(!log.contains("cannot look for transfers"), "{log}");
+    cluster.finish([])
 }
 
 /// Runs a worker until the schedule, which must be due, has ended one run. Returns its status.

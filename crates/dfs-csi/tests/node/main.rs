@@ -358,3 +358,26 @@ fn volumes_are_released_after_a_reboot_and_during_an_outage() -> Result<()> {
     assert!(files::names(&node.path("state/mounts"))?.is_empty());
     Ok(())
 }
+
+/// The controller shares its credential with the command that rotates the authority.
+#[test]
+fn volumes_work_across_a_rotation_of_the_authority() -> Result<()> {
+    let node = start()?;
+    let old = &node.create_volume("a")?;
+    node.stage(old, "s", read_write())?;
+    files::write(&node.on_node("s/before"), b"before")?;
+
+    node.cluster
+        .dfsctl_ok(&["ca", "rotate", "--timeout", "2m"])?;
+
+    let new = &node.create_volume("b")?;
+    node.stage(new, "t", read_write())?;
+    files::write(&node.on_node("t/f"), b"data")?;
+    files::write(&node.on_node("s/after"), b"after")?;
+    // The token of this volume, and the key that the node has kept, are older than the authority.
+    node.unstage(old, "s")?;
+    node.stage(old, "s", read_write())?;
+    assert_eq!(fs::read(node.on_node("s/before"))?, b"before");
+    assert_eq!(fs::read(node.on_node("s/after"))?, b"after");
+    Ok(())
+}

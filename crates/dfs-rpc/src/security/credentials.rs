@@ -3,13 +3,19 @@
 use std::{
     fmt,
     path::{Path, PathBuf},
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use bytes::Bytes;
 use dfs_os::clock::boot_now_ns;
-use dfs_proto::v1;
-use dfs_types::credential::{Credential, Role};
+use dfs_proto::{status::RpcError, v1};
+use dfs_types::{
+    ErrorCode,
+    credential::{Credential, Role},
+};
 use parking_lot::{Mutex, RwLock};
 use rustls::{
     pki_types::{CertificateDer, PrivatePkcs8KeyDer},
@@ -39,6 +45,10 @@ struct SharedCredentials {
     clock_offset_ns: RwLock<Option<i64>>,
     /// Established connections, which are closed when their peer is no longer trusted.
     connections: Mutex<Vec<(Arc<PeerIdentity>, Weak<ConnectionCutoff>)>>,
+    /// See [`Credentials::add_dependent`].
+    dependents: Mutex<Vec<Weak<Self>>>,
+    /// Whether the leader has rejected the last poll.
+    is_rejected: AtomicBool,
 }
 
 /// A credentials file whose parts are known to belong together.
@@ -139,6 +149,8 @@ impl Credentials {
                 current: RwLock::new(Arc::new(verified)),
                 clock_offset_ns: RwLock::default(),
                 connections: Mutex::default(),
+                dependents: Mutex::default(),
+                is_rejected: AtomicBool::new(false),
             }),
         }
     }
@@ -285,14 +297,47 @@ impl Credentials {
         }
     }
 
+    /// Makes a rotation of the authority wait for `other`, until that is dropped or revoked.
+    ///
+    /// The old authority is retired as soon as every registered credential has confirmed a certificate from the
+    /// new one. Credentials that the leader does not track would be locked out by that, so these ones confirm
+    /// only the authorities from which `other` has a certificate too.
+    pub fn add_dependent(&self, other: &Self) {
+        let mut dependents = self.shared.dependents.lock();
+        dependents.retain(|dependent| dependent.strong_count() > 0);
+        dependents.push(Arc::downgrade(&other.shared));
+    }
+
+    /// Records the result of a poll.
+    pub(crate) fn record_poll<T>(&self, result: &Result<T, RpcError>) {
+        let is_rejected =
+            (result.as_ref()).is_err_and(|error| error.code == ErrorCode::Unauthenticated);
+        self.shared
+            .is_rejected
+            .store(is_rejected, Ordering::Relaxed);
+    }
+
     /// Describes the current state to the leader.
     pub(crate) fn refresh_request(&self) -> v1::RefreshRequest {
         let current = self.current();
-        let signed_by = current.identity.signed_by.iter();
+        let mut signed_by = current.identity.signed_by.clone();
+        for dependent in self
+            .shared
+            .dependents
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|dependent| !dependent.is_rejected.load(Ordering::Relaxed))
+        {
+            signed_by.retain(|id| dependent.current.read().identity.signed_by.contains(id));
+        }
         v1::RefreshRequest {
             bundle_version: current.file.bundle.version,
             expires_ns: current.identity.expires_ns,
-            signed_by: signed_by.map(|id| Bytes::copy_from_slice(id)).collect(),
+            signed_by: signed_by
+                .iter()
+                .map(|id| Bytes::copy_from_slice(id))
+                .collect(),
             clock_ns: wall_clock_ns(),
         }
     }

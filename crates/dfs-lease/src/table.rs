@@ -349,7 +349,9 @@ impl LeaseTable {
         }
     }
 
-    fn is_leased(&self, key: LeaseKey) -> bool {
+    /// Whether any holder has a lease on `key`.
+    #[must_use]
+    pub fn is_leased(&self, key: LeaseKey) -> bool {
         let range = (key, HolderId(0))..=(key, HolderId(u64::MAX));
         self.by_key.range(range).next().is_some()
     }

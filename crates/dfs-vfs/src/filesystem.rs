@@ -98,6 +98,8 @@ pub struct FileSystem {
     retried_calls: Mutex<LruCache<u32, InodeId>>,
     rename_races: RenameRaceDetector,
     positions: Mutex<DirectoryPositions>,
+    /// Keeps an S3 gateway from removing the mounted directory once it is empty.
+    _root_pin: Option<dfs_client::PinGuard>,
 }
 
 /// An open file description.
@@ -133,6 +135,7 @@ impl FileSystem {
     /// process can take over with [`Self::inherit`].
     pub fn new(client: Client, options: MountOptions, log: CheckpointLog) -> Arc<Self> {
         client.enable_salvage();
+        let root_pin = (options.root != InodeId::ROOT).then(|| client.pin_inode(options.root));
         let locks = LockTable::new(client.locks().clone(), log.clone());
         let mount = Arc::new(MountContext::new(client, options));
         let inodes = Arc::new(OpenInodes::new(mount.clone(), log.clone()));
@@ -157,6 +160,7 @@ impl FileSystem {
             retried_calls: Mutex::new(LruCache::sparse(RETRIED_CALLS_MAX)),
             rename_races: RenameRaceDetector::new(),
             positions: Mutex::new(DirectoryPositions::new()),
+            _root_pin: root_pin,
             mount,
         })
     }

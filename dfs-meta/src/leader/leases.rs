@@ -445,6 +445,11 @@ impl LeaseManager {
         }
     }
 
+    /// Whether any client caches names of the directory `dir`.
+    pub(crate) fn is_leased(&self, dir: InodeId) -> bool {
+        self.with_table(|table, _| table.is_leased(LeaseKey::Directory(dir)))
+    }
+
     pub(crate) fn holder_stats(&self, session: SessionId) -> HolderStats {
         self.with_table(|table, _| table.holder_stats(session))
     }

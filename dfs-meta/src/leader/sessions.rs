@@ -249,6 +249,12 @@ impl SessionManager {
         })
     }
 
+    /// Whether any session has pinned `ino`, or has yet to report its pins to this leader.
+    pub(crate) fn may_be_pinned(&self, ino: InodeId) -> bool {
+        let pins = self.pin_snapshot(&self.term.snapshot());
+        !pins.is_complete() || pins.is_pinned(Pin::Inode(ino))
+    }
+
     /// Captures the pins together with how complete and recent they are for the sessions in
     /// `metadata`.
     pub(crate) fn pin_snapshot(&self, metadata: &MetaState) -> PinSnapshot {

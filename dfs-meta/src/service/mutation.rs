@@ -6,7 +6,7 @@
 //! The leader's checks keep a request from disturbing other clients, and order it against what only
 //! the leader knows. Whether the change is allowed and possible is finally decided by the state machine.
 
-use dfs_fsm::{AccessChecker, CommandReply, feature_version_of};
+use dfs_fsm::{AccessChecker, ApplyError, CommandReply, feature_version_of};
 use dfs_lease::ChangeOrigin;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
@@ -158,6 +158,14 @@ impl<'a> MutationContext<'a> {
         access::verify_session(service, caller, self.session).await?;
         access::check_not_read_only(caller)?;
         leader.admission().check_history()?;
+        // Such a removal only cleans up. It would leave a mount or a bind mount of the directory empty for
+        // good, even after the directory has been created again.
+        if let Op::Rmdir(op) = &mutation.op
+            && let ino @ InodeId(1..) = InodeId(op.expected_ino)
+            && (leader.sessions().may_be_pinned(ino) || leader.leases().is_leased(ino))
+        {
+            return Err(LeaderError::Rejected(ApplyError::PreconditionFailed { ino }).into());
+        }
         if feature_version_of(&mutation.op)
             > service
                 .raft

@@ -1077,9 +1077,34 @@ impl Client {
             parent: parent.0,
             name: bytes(name),
             caller_uid,
+            ..v1::Unlink::default()
         });
         self.change_namespace(format!("remove {}", EntryName(parent, name)), op)
             .await
+    }
+
+    /// Like [`Self::unlink`], but only if the name refers to the inode `expected`, and that has not changed
+    /// since it had these attributes.
+    ///
+    /// # Errors
+    /// Also `PreconditionFailed`.
+    pub async fn unlink_unchanged(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        expected: &Attr,
+    ) -> Result<NamespaceChange, Error> {
+        check_name("remove", parent, name)?;
+        let op = Op::Unlink(v1::Unlink {
+            parent: parent.0,
+            name: bytes(name),
+            caller_uid: 0,
+            expected_ino: expected.ino.0,
+            expected_generation: expected.generation,
+        });
+        // Never logged, because only the state machine evaluates the condition.
+        let operation = format!("remove {}", EntryName(parent, name));
+        NamespaceChange::from_wire(self.meta().mutate(operation, op).await?)
     }
 
     /// Removes an empty directory.
@@ -1112,7 +1137,7 @@ impl Client {
     }
 
     /// Like [`Self::rmdir`], but only if the name refers to the directory `expected`, and that has not
-    /// changed since it had these attributes.
+    /// changed since it had these attributes. No mount may have it as its root, open or in its cache.
     ///
     /// # Errors
     /// Also `PreconditionFailed`.

@@ -706,7 +706,8 @@ impl ClusterFile {
     /// Commits a file from [`Client::create_unnamed`](crate::Client::create_unnamed) as `name` in
     /// `parent`, with one request. Whatever has that name loses it atomically, as in a rename, provided
     /// that `condition` holds at that moment. The bits of `umask` are cleared from the mode, unless the
-    /// directory has a default ACL. The files in `supersedes` are unlinked in the same step.
+    /// directory has a default ACL. In place of a regular file, it keeps that one's owner, group, mode and
+    /// ACL. The files in `supersedes` are unlinked in the same step.
     ///
     /// # Errors
     /// After `NotFound`, if the directory no longer exists, the file keeps its content and can be

@@ -12,6 +12,13 @@ use crate::{
 /// Name of the extended attribute that holds the capabilities of a file; see capabilities(7).
 pub const CAPABILITY_XATTR: &[u8] = b"security.capability";
 
+/// Returns whether the extended attribute `name` describes the content of an S3 object, so that a write
+/// removes it. S3 clients keep times and hashes in user metadata, and would take a changed file for unchanged.
+#[must_use]
+pub fn describes_object_content(name: &[u8]) -> bool {
+    name.starts_with(b"user.s3.meta.") || name == b"user.s3.content-encoding"
+}
+
 /// Returns whether a credential with `identity` may ever set the extended attribute `name`.
 #[must_use]
 pub fn may_set_xattr(identity: IdentityMapping, name: &[u8]) -> bool {

@@ -164,7 +164,8 @@ pub enum NewLink {
     /// The file goes to the trash under its name.
     Trash,
     /// The file gets its name. Whatever has the name loses it, as in a rename. The name was not
-    /// reserved, so the commit applies the default ACL and the group of the directory.
+    /// reserved, so the commit applies the default ACL and the group of the directory. In place of a regular
+    /// file, it gets that one's owner, group, mode and ACL instead, as if it had been overwritten.
     Replacing {
         /// Bits to clear from the mode, unless the directory has a default ACL.
         umask: u32,

@@ -398,7 +398,7 @@ mod tests {
             Op::Unlink(v1::Unlink {
                 parent: InodeId::ROOT.0,
                 name: name.to_owned().into(),
-                caller_uid: 0,
+                ..v1::Unlink::default()
             })
         };
         let ino = InodeId(2);

@@ -141,7 +141,7 @@ fn operations() -> Vec<Op> {
         Op::Unlink(v1::Unlink {
             parent: PARENT.0,
             name: name.clone().into(),
-            caller_uid: 0,
+            ..v1::Unlink::default()
         }),
         Op::Rmdir(v1::Rmdir {
             parent: PARENT.0,

@@ -11,7 +11,8 @@ use dfs_proto::v1;
 use dfs_types::{
     Attr, ChunkRef, ChunkSlice, CredentialId, ErrorCode, InodeId, SessionId, SetAttr, SubvolumeId,
     Timestamp,
-    attr::CAPABILITY_XATTR,
+    acl::ACCESS_ACL_XATTR,
+    attr::{CAPABILITY_XATTR, describes_object_content},
     commit::{CommitPrecondition, Edit, FileCommit, INODE_NUMBER_LEASE_MAX, NewInode, NewLink},
     subvolume::Usage,
 };
@@ -252,6 +253,11 @@ fn commit_file(
         if !is_new && (is_modified || commit.attrs.changes_owner()) {
             inode.xattrs.remove(CAPABILITY_XATTR);
         }
+        if !is_new && is_modified && state.cluster().header().feature_version >= 3 {
+            inode
+                .xattrs
+                .retain(|name, _| !describes_object_content(name));
+        }
         // No other change can have happened since the observed one.
         if is_new && let Some(ctime) = observed_ctime(now, &commit.attrs) {
             inode.ctime = ctime;
@@ -358,7 +364,16 @@ fn prepare_new_file<'a>(
         subvolume,
         ..Inode::new(kind, new.mode, new.uid, new.gid, new.btime)
     };
-    if let (NewLink::Replacing { umask }, Some(parent)) = (new.link, &parent) {
+    if let Some((_, overwritten)) = namespace::overwritten_by(state, new) {
+        inode.uid = overwritten.uid;
+        inode.gid = overwritten.gid;
+        inode.mode = overwritten.mode & 0o777;
+        inode.xattrs.remove(ACCESS_ACL_XATTR);
+        let acl = overwritten.xattrs.get_key_value(ACCESS_ACL_XATTR);
+        inode
+            .xattrs
+            .extend(acl.map(|(name, value)| (name.clone(), value.clone())));
+    } else if let (NewLink::Replacing { umask }, Some(parent)) = (new.link, &parent) {
         entries::inherit_permissions(&mut inode, parent, umask);
     }
     let inode = InodeUpdate::create(ino, inode);

@@ -239,6 +239,7 @@ pub(crate) fn unlink(state: &mut CoreState, now_ns: i64, op: &v1::Unlink) -> App
     let parent = InodeId(op.parent);
     let name = &op.name;
     let inode = resolve(state, parent, name)?;
+    check_expected(&inode, InodeId(op.expected_ino), op.expected_generation)?;
     if inode.is_directory() {
         return Err(ApplyError::entry(ErrorCode::IsDirectory, parent, name));
     }
@@ -249,12 +250,17 @@ pub(crate) fn rmdir(state: &mut CoreState, now_ns: i64, op: &v1::Rmdir) -> Apply
     let parent = InodeId(op.parent);
     let name = &op.name;
     let inode = resolve(state, parent, name)?;
-    let ino = InodeId(op.expected_ino);
-    if op.expected_ino != 0 && (inode.ino(), inode.generation) != (ino, op.expected_generation) {
-        return Err(ApplyError::PreconditionFailed { ino });
-    }
+    check_expected(&inode, InodeId(op.expected_ino), op.expected_generation)?;
     check_empty_directory(state, &inode, parent, name)?;
     remove(state, now_ns, inode, &DentryKey::new(parent, name))
+}
+
+/// Checks the condition of a removal, which has none if `ino` is 0.
+fn check_expected(inode: &InodeUpdate, ino: InodeId, generation: u64) -> Result<(), ApplyError> {
+    if ino.0 != 0 && (inode.ino(), inode.generation) != (ino, generation) {
+        return Err(ApplyError::PreconditionFailed { ino });
+    }
+    Ok(())
 }
 
 /// Checks that the inode of an entry is a directory that can be deleted.

@@ -682,6 +682,13 @@ impl<'a> AccessChecker<'a> {
                 let kind = InodeKind::File(FileContent::new(0));
                 let inode = Inode::new(kind, new.mode, new.uid, new.gid, new.btime);
                 attrs = self.authorize_attrs(ino, &inode, attrs)?;
+                if let Some((overwritten, _)) = namespace::overwritten_by(self.state, new) {
+                    self.check(overwritten, MAY_WRITE)?;
+                    // The file may belong to another user, whose set-user-id program it must not become.
+                    attrs.mode = None;
+                    attrs.uid = None;
+                    attrs.gid = None;
+                }
             }
             Some(_) | None => {
                 let inode = &self.require(ino, MAY_WRITE)?;

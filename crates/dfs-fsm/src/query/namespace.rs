@@ -3,6 +3,7 @@
 use dfs_types::{
     Attr, ErrorCode, InodeId,
     acl::{ACCESS_ACL_XATTR, PosixAcl},
+    commit::{NewInode, NewLink},
     name,
 };
 
@@ -123,4 +124,16 @@ pub(crate) fn check_free(
         Some(_) => Err(ApplyError::entry(ErrorCode::AlreadyExists, parent, name)),
         None => Ok(dir),
     }
+}
+
+/// Returns the regular file whose name and permissions the file `new` takes over, if there is one.
+pub(crate) fn overwritten_by(state: &CoreState, new: &NewInode) -> Option<(InodeId, Inode)> {
+    if !matches!(new.link, NewLink::Replacing { .. })
+        || state.cluster().header().feature_version < 3
+    {
+        return None;
+    }
+    let ino = dentry::get(state, new.parent, &new.name)?;
+    let inode = inode::get(state, ino)?;
+    inode.content().is_some().then_some((ino, inode))
 }

@@ -471,3 +471,21 @@ fn commit_supersedes_only_files_that_the_credential_may_unlink() {
     assert_eq!(tenant.fixture.names(a), ["sticky"]);
     assert_eq!(tenant.fixture.names(b), ["outside"]);
 }
+
+#[test]
+fn overwrite_keeps_the_permissions_whatever_the_writer_asks_for() {
+    let mut tenant = Tenant::new(IdentityMapping::Fixed { uid: 7, gid: 7 });
+    tenant.fixture.must(Command::SetFeatureVersion(3));
+    let overwrite = |tenant: &mut Tenant, name, mode| {
+        tenant.roots_file(name, mode);
+        let mut file = tenant.new_file(tenant.a, name, 0o777);
+        file.create.as_mut().unwrap().link = NewLink::Replacing { umask: 0 };
+        file.attrs.mode = Some(0o4755);
+        commit(file)
+    };
+    let refused = overwrite(&mut tenant, "readable", 0o644);
+    assert_eq!(tenant.code(refused), ErrorCode::PermissionDenied);
+    let allowed = overwrite(&mut tenant, "writable", 0o4666);
+    let attr = tenant.run(allowed);
+    assert_eq!((attr.uid, attr.gid, attr.mode), (0, 0, 0o666));
+}

@@ -69,7 +69,7 @@ pub(super) fn unlink(parent: InodeId, name: &str) -> Op {
     Op::Unlink(v1::Unlink {
         parent: parent.0,
         name: name.to_owned().into(),
-        caller_uid: 0,
+        ..v1::Unlink::default()
     })
 }
 

@@ -30,7 +30,8 @@ use dfs_proto::{
     },
 };
 use dfs_types::{
-    CredentialId, ErrorCode, FileKind, NodeId, SessionId, SetAttr, SetTime, SubvolumeId, Timestamp,
+    CredentialId, ErrorCode, FileKind, InodeId, NodeId, SessionId, SetAttr, SetTime, SubvolumeId,
+    Timestamp,
     checksum::crc32c,
     commit::{Edit, FileCommit, NewLink},
     credential::{AccessScope, Credential, IdentityMapping, Role},
@@ -550,8 +551,25 @@ fn script() -> Vec<CommandBatch> {
     let rescuer = fixture.session(22);
     fixture.must(Command::EnterSafeMode("encrypted".into()));
     fixture.must(Command::BeginRescue(rescuer.0));
-    fixture.mkdir(rescuer, ROOT, "rescued");
+    let rescued = fixture.mkdir(rescuer, ROOT, "rescued");
+    script_objects(&mut fixture, rescuer, rescued);
     fixture.batches
+}
+
+/// An overwrite that keeps the permissions, and a conditional removal.
+fn script_objects(fixture: &mut Fixture, session: SessionId, dir: InodeId) {
+    fixture.publish(session, dir, "object", &[]);
+    let mut file = fixture.new_file(session, dir, "object");
+    file.create.as_mut().expect("creates a file").link = NewLink::Replacing { umask: 0o777 };
+    let attr = fixture.attr(session, commit(file));
+    let removal = v1::Unlink {
+        parent: dir.0,
+        name: "object".into(),
+        caller_uid: 0,
+        expected_ino: attr.ino.0,
+        expected_generation: attr.generation,
+    };
+    fixture.ok(session, Op::Unlink(removal));
 }
 
 /// A batch that is applied after another session has changed its directory.

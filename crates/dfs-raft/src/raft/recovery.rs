@@ -649,7 +649,7 @@ mod tests {
             Op::Unlink(v1::Unlink {
                 parent: parent.0,
                 name: name.into(),
-                caller_uid: 0,
+                ..v1::Unlink::default()
             }),
         ]);
         let changes = changes.map(|(seq, op)| {

@@ -388,7 +388,7 @@ fn clones_and_unlinked_files_are_not_compacted() {
     cluster.mutate(Op::Unlink(v1::Unlink {
         parent: InodeId::ROOT.0,
         name: "unlinked".into(),
-        caller_uid: 0,
+        ..v1::Unlink::default()
     }));
     cluster.settle();
     assert_eq!(cluster.compacted_bytes(), 0);

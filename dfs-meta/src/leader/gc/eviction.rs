@@ -288,7 +288,7 @@ mod tests {
             self.mutate(Op::Unlink(v1::Unlink {
                 parent: parent.0,
                 name: name.into(),
-                caller_uid: 0,
+                ..v1::Unlink::default()
             }));
             ino
         }

@@ -138,7 +138,7 @@ impl Cluster {
         self.mutate(Op::Unlink(v1::Unlink {
             parent: self.parent_of(n).0,
             name: n.to_string().into_bytes().into(),
-            caller_uid: 0,
+            ..v1::Unlink::default()
         }))
     }
 

@@ -58,7 +58,7 @@ fn unlink(parent: u64, name: &str) -> Op {
     Op::Unlink(v1::Unlink {
         parent,
         name,
-        caller_uid: 0,
+        ..v1::Unlink::default()
     })
 }
 

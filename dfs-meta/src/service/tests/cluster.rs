@@ -593,6 +593,6 @@ pub(super) fn unlink(name: &str) -> mutate_request::Op {
     mutate_request::Op::Unlink(v1::Unlink {
         parent: InodeId::ROOT.0,
         name: name.to_owned().into(),
-        caller_uid: 0,
+        ..v1::Unlink::default()
     })
 }

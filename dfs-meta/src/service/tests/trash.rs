@@ -45,7 +45,7 @@ async fn clock_jump_does_not_expire_trash() {
         Op::Unlink(v1::Unlink {
             parent: parent.0,
             name: name.into(),
-            caller_uid: 0,
+            ..v1::Unlink::default()
         }),
     ]) {
         apply_command(Command::Mutate(v1::MutateRequest {

@@ -144,7 +144,7 @@ fn commands() -> Vec<Command> {
             Op::Unlink(v1::Unlink {
                 parent: parent.0,
                 name: name.into(),
-                caller_uid: 0,
+                ..v1::Unlink::default()
             }),
         ),
     ]

@@ -261,7 +261,7 @@ fn unlink(name: &str) -> Op {
     Op::Unlink(v1::Unlink {
         parent: ROOT.0,
         name: name.to_owned().into(),
-        caller_uid: 0,
+        ..v1::Unlink::default()
     })
 }
 

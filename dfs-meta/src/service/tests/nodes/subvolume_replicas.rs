@@ -118,7 +118,7 @@ async fn chunk_that_only_a_snapshot_references_is_repaired_and_trimmed() {
     let unlink = v1::mutate_request::Op::Unlink(v1::Unlink {
         parent: scenario.root.0,
         name: Bytes::from_static(b"inside"),
-        caller_uid: 0,
+        ..v1::Unlink::default()
     });
     scenario.client.mutate(unlink).await.expect("unlinks");
     for replicas in [4, 2] {

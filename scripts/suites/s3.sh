@@ -12,8 +12,13 @@ need_toolchain
 need_pkg rclone rclone
 need_pkg openssl openssl
 need_pkg setfacl acl
+# Version 2 of the AWS CLI is not on PyPI. The copies below target/ come first, because Debian has older or other
+# programs with these names.
+need_conda_package "$TARGET/awscli/bin/aws" awscli
+need_conda_package "$TARGET/minio-client/bin/mc" minio-client
+PATH=$TARGET/awscli/bin:$TARGET/minio-client/bin:$PATH
 need_analytics_tools
-need_python_packages pytest==9.0.1 pytest-timeout==2.4.0 hypothesis==6.148.7 boto3==1.42.4 awscli==1.43.10 deltalake==1.2.1
+need_python_packages pytest==9.0.1 pytest-timeout==2.4.0 hypothesis==6.148.7 boto3==1.42.4 deltalake==1.2.1
 [ -n "${NO_BUILD:-}" ] || build_programs --quiet --locked
 
 markers="not full"
@@ -24,5 +29,5 @@ if [ "${1:-}" = --full ]; then
     export OBJECT_STORE_TESTS=$TARGET/object-store/debug/dfs-object-store-tests
 fi
 
-export PATH=$BIN:${PYTHON%/*}:$PATH PYTHONDONTWRITEBYTECODE=1 HYPOTHESIS_STORAGE_DIRECTORY=$TARGET/hypothesis
+export PATH=$BIN:$PATH PYTHONDONTWRITEBYTECODE=1 HYPOTHESIS_STORAGE_DIRECTORY=$TARGET/hypothesis
 exec "$PYTHON" -m pytest --quiet -p no:cacheprovider --timeout 600 --tb=short -o markers=full -m "$markers" scripts/suites/s3 "$@"

@@ -1,36 +1,85 @@
 //! Admits a request whose signature s3s has verified, before its body is read.
 //!
-//! S3 has many optional headers, and ignoring one could leave data unencrypted, public or unprotected
-//! while the client believes otherwise. A request may therefore only have those that are listed here.
+//! A request needs *turns*, each of which stands for about 1 MiB of buffers. A peer can keep its turns for as
+//! long as it sends or accepts a byte now and then, so each [`Requester`] gets only a share of them. A few
+//! peers together could still take all. Every requester therefore also has reserved turns of its own.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use dfs_client::Client;
-use http::{Extensions, HeaderMap, Method, Uri, header};
+use http::{Extensions, HeaderMap, header};
+use parking_lot::Mutex;
 use s3s::{
     S3ErrorCode, S3Result,
     access::{S3Access, S3AccessContext},
     auth::{S3Auth, SecretKey},
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 use crate::{
-    error::{Result, not_implemented, reject},
+    connections::{OpenConnection, Requester},
+    error::{Result, reject},
     metrics::OperationLabel,
-    sessions::{KEY_REQUESTS_MAX, KeySession, SessionTable},
+    screening,
+    sessions::{KeySession, SessionTable},
 };
 
-/// Maximum number of requests in progress. One access key gets at most half of them.
-const REQUESTS_MAX: usize = 2 * KEY_REQUESTS_MAX;
+/// The number of turns that all requesters share.
+const SHARED_TURNS: usize = 256;
+/// The most of them that an access key gets.
+const KEY_TURNS_MAX: usize = SHARED_TURNS / 2;
+/// The most of them that all presigned URLs of an access key get.
+const KEY_URL_TURNS_MAX: usize = SHARED_TURNS / 2;
+/// The most of those that one network gets.
+const URL_TURNS_MAX: usize = KEY_URL_TURNS_MAX / 2;
+/// The number of requests that a requester can have in progress, whatever the others do.
+const RESERVED_TURNS: usize = 2;
+/// The most of those for all presigned URLs of an access key, so that memory does not grow with the networks.
+const KEY_URL_RESERVED_MAX: usize = 32;
+/// Maximum size of an XML body, which suffices for 10,000 parts or 1,000 keys, and of a signed chunk.
+pub(crate) const BUFFERED_BODY_BYTES_MAX: usize = 4 << 20;
 /// How long a request waits for its turn.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(30);
-const AMZ_PREFIX: &str = "x-amz-";
+
+/// The turns of one requester. It exists while that has requests.
+struct RequestShare {
+    /// A request needs its turns from each of these in order. The last has the shared turns.
+    limits: Vec<Arc<Semaphore>>,
+    /// Or else one turn from each of these.
+    reserves: Vec<Arc<Semaphore>>,
+}
+
+/// The turns that all presigned URLs of one access key share.
+pub(crate) struct UrlTurns {
+    limit: Arc<Semaphore>,
+    reserve: Arc<Semaphore>,
+}
+
+impl UrlTurns {
+    pub(crate) fn new() -> Self {
+        Self {
+            limit: Arc::new(Semaphore::new(KEY_URL_TURNS_MAX)),
+            reserve: Arc::new(Semaphore::new(KEY_URL_RESERVED_MAX)),
+        }
+    }
+}
+
+/// What a request holds until it ends.
+struct RequestTurn {
+    _permits: Vec<OwnedSemaphorePermit>,
+    _share: Arc<RequestShare>,
+    _connection: Arc<OpenConnection>,
+}
 
 /// A request that is in progress. It is in the request's extensions, and clones share its turn.
 #[derive(Clone)]
 pub(crate) struct AdmittedRequest {
     session: Arc<KeySession>,
-    _permits: Arc<[OwnedSemaphorePermit; 2]>,
+    _turn: Arc<RequestTurn>,
 }
 
 impl AdmittedRequest {
@@ -43,40 +92,88 @@ impl AdmittedRequest {
     pub(crate) fn client(&self) -> &Client {
         self.session.client()
     }
+
+    pub(crate) fn session(&self) -> &KeySession {
+        &self.session
+    }
 }
 
-/// Provides s3s with secrets, and admits requests.
+/// Provides s3s with secrets, and admits requests. Clones share the turns.
 #[derive(Clone)]
 pub(crate) struct RequestGate {
     sessions: Arc<SessionTable>,
-    requests: Arc<Semaphore>,
+    turns: Arc<Semaphore>,
+    shares: Arc<Mutex<HashMap<Requester, Weak<RequestShare>>>>,
 }
 
 impl RequestGate {
     pub(crate) fn new(sessions: Arc<SessionTable>) -> Self {
         Self {
             sessions,
-            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            turns: Arc::new(Semaphore::new(SHARED_TURNS)),
+            shares: Arc::default(),
         }
     }
 
-    async fn admit(&self, access_key: &str) -> Result<AdmittedRequest> {
-        let session = self.sessions.get(access_key).await?;
-        let permits = tokio::time::timeout(ADMISSION_TIMEOUT, async {
-            let own = session.requests().acquire_owned().await.ok()?;
-            Some([own, Arc::clone(&self.requests).acquire_owned().await.ok()?])
-        });
-        let permits = permits.await.ok().flatten().ok_or_else(|| {
-            reject(
-                S3ErrorCode::SlowDown,
-                "the gateway has too many requests in progress",
-            )
-        })?;
-        Ok(AdmittedRequest {
-            session,
-            _permits: Arc::new(permits),
-        })
+    fn share_of(&self, requester: Requester, session: &KeySession) -> Arc<RequestShare> {
+        let mut shares = self.shares.lock();
+        if let Some(share) = shares.get(&requester).and_then(Weak::upgrade) {
+            return share;
+        }
+        let own = |turns| Arc::new(Semaphore::new(turns));
+        let mut reserves = vec![own(RESERVED_TURNS)];
+        let mut limits = match requester {
+            Requester::Key(_) => vec![own(KEY_TURNS_MAX)],
+            Requester::PresignedUrl(..) | Requester::Anonymous(_) => {
+                reserves.push(Arc::clone(&session.url_turns().reserve));
+                vec![own(URL_TURNS_MAX), Arc::clone(&session.url_turns().limit)]
+            }
+        };
+        limits.push(Arc::clone(&self.turns));
+        let share = Arc::new(RequestShare { limits, reserves });
+        shares.retain(|_, share| share.strong_count() > 0);
+        shares.insert(requester, Arc::downgrade(&share));
+        share
     }
+}
+
+impl RequestShare {
+    async fn wait_for_turns(&self, count: u32) -> Result<Vec<OwnedSemaphorePermit>> {
+        tokio::select! {
+            biased;
+            Ok(permits) = acquire_all(&self.limits, count) => Ok(permits),
+            Ok(permits) = acquire_all(&self.reserves, 1) => Ok(permits),
+            () = tokio::time::sleep(ADMISSION_TIMEOUT) => {
+                Err(reject(S3ErrorCode::SlowDown, "the gateway has too many requests in progress"))
+            }
+        }
+    }
+}
+
+async fn acquire_all(
+    semaphores: &[Arc<Semaphore>],
+    count: u32,
+) -> std::result::Result<Vec<OwnedSemaphorePermit>, AcquireError> {
+    let mut permits = Vec::new();
+    for semaphore in semaphores {
+        permits.push(Arc::clone(semaphore).acquire_many_owned(count).await?);
+    }
+    Ok(permits)
+}
+
+/// Returns the number of turns of a request: one, and one for each MiB of its body that s3s may buffer.
+fn turns_for(operation: &str, headers: &HeaderMap) -> u32 {
+    let text = |name: &str| headers.get(name)?.to_str().ok();
+    let has_signed_chunks =
+        text("x-amz-content-sha256").is_some_and(|kind| kind.starts_with("STREAMING-AWS4"));
+    if matches!(operation, "PutObject" | "UploadPart") && !has_signed_chunks {
+        return 1;
+    }
+    let length = match headers.contains_key(header::TRANSFER_ENCODING) {
+        true => usize::MAX,
+        false => text("content-length").map_or(0, |length| length.parse().unwrap_or(usize::MAX)),
+    };
+    1 + (length.min(BUFFERED_BODY_BYTES_MAX) >> 20) as u32
 }
 
 #[async_trait::async_trait]
@@ -89,108 +186,33 @@ impl S3Auth for RequestGate {
 #[async_trait::async_trait]
 impl S3Access for RequestGate {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
+        let operation = context.s3_op().name().to_owned();
         if let Some(label) = context.extensions_mut().remove::<OperationLabel>() {
-            label.set(context.s3_op().name());
+            label.set(&operation);
         }
-        let Some(credentials) = context.credentials() else {
+        let connection = context.extensions_mut().remove::<Arc<OpenConnection>>();
+        let (Some(credentials), Some(connection)) = (context.credentials(), connection) else {
             let message = "the request is not signed; `dfsctl s3 key create` creates an access key";
             return Err(reject(S3ErrorCode::AccessDenied, message).into());
         };
-        check_headers(context.headers())?;
-        check_query(context.uri(), context.s3_op().name())?;
-        let admitted = self.admit(&credentials.access_key).await?;
-        context.extensions_mut().insert(admitted);
+        let session = self.sessions.get(&credentials.access_key).await?;
+        let requester = match screening::is_presigned(context.uri()) {
+            true => Requester::PresignedUrl(session.id(), connection.network()),
+            false => Requester::Key(session.id()),
+        };
+        connection.attribute_to(requester);
+        screening::check_options(&operation, context.uri(), context.headers())?;
+        let share = self.share_of(requester, &session);
+        let turns = turns_for(&operation, context.headers());
+        let turn = RequestTurn {
+            _permits: share.wait_for_turns(turns).await?,
+            _share: share,
+            _connection: connection,
+        };
+        context.extensions_mut().insert(AdmittedRequest {
+            session,
+            _turn: Arc::new(turn),
+        });
         Ok(())
     }
-}
-
-/// Refuses an HTML form upload. It must run before s3s sees the request.
-///
-/// The signature of a form is one of its fields, so s3s buffers the fields, and expands `${filename}`
-/// in them, before it knows who has sent them. Its limits on their sizes multiply: a peer without a
-/// key could make the gateway allocate gigabytes with one request.
-pub(crate) fn refuse_form_upload(method: &Method, headers: &HeaderMap) -> Result<()> {
-    let mut types = headers.get_all(header::CONTENT_TYPE).iter();
-    let is_form = types.any(|value| {
-        let value = value.as_bytes().trim_ascii_start().to_ascii_lowercase();
-        value.starts_with(b"multipart/form-data")
-    });
-    if method == Method::POST && is_form {
-        return Err(not_implemented("form uploads; use a presigned PUT"));
-    }
-    Ok(())
-}
-
-fn check_headers(headers: &HeaderMap) -> Result<()> {
-    for (name, value) in headers {
-        let Some(option) = name.as_str().strip_prefix(AMZ_PREFIX) else {
-            continue;
-        };
-        let is_supported = match option {
-            // Nobody but the owner is meant to gain access.
-            "acl" => value == "private" || value == "bucket-owner-full-control",
-            "storage-class" => value == "STANDARD",
-            "bucket-object-lock-enabled" => value.as_bytes().eq_ignore_ascii_case(b"false"),
-            "content-sha256"
-            | "copy-source"
-            | "copy-source-range"
-            | "date"
-            | "decoded-content-length"
-            | "metadata-directive"
-            | "mp-object-size"
-            | "sdk-checksum-algorithm"
-            | "tagging"
-            | "tagging-directive"
-            | "trailer" => true,
-            // These only describe the client, or ask for more information.
-            "api-version"
-            | "optional-object-attributes"
-            | "request-payer"
-            | "te"
-            | "user-agent" => true,
-            _ => ["checksum-", "copy-source-if-", "meta-"]
-                .iter()
-                .any(|start| option.starts_with(start)),
-        };
-        if !is_supported {
-            return Err(not_implemented(&format!("this use of the header {name}")));
-        }
-    }
-    Ok(())
-}
-
-/// Some SDKs move headers into the query of a presigned URL, where s3s does not look for them.
-fn check_query(uri: &Uri, operation: &str) -> Result<()> {
-    // s3s selects these if it does not know the subresource that a PUT or a DELETE names.
-    let is_fallback = matches!(
-        operation,
-        "CopyObject" | "CreateBucket" | "DeleteBucket" | "DeleteObject" | "PutObject"
-    );
-    for (name, _) in form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
-        let name = name.to_ascii_lowercase();
-        let is_supported = match name.strip_prefix(AMZ_PREFIX) {
-            None if is_fallback && name != "x-id" && name != "versionid" => {
-                return Err(not_implemented(&format!(
-                    "this use of ?{}",
-                    name.escape_debug()
-                )));
-            }
-            None => true,
-            Some(
-                "algorithm" | "content-sha256" | "credential" | "date" | "expires" | "signature"
-                | "signedheaders",
-            ) => true,
-            // Added by default, and computed without the body, so Amazon S3 ignores them too.
-            Some("checksum-crc32" | "checksum-mode" | "sdk-checksum-algorithm" | "user-agent") => {
-                true
-            }
-            Some(_) => false,
-        };
-        if !is_supported {
-            return Err(not_implemented(&format!(
-                "{name} in the query; send it as a signed header"
-            )));
-        }
-    }
-    Ok(())
 }

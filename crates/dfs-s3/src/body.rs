@@ -3,127 +3,39 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::{Bytes, BytesMut};
 use dfs_client::ClusterFile;
-use futures::StreamExt as _;
-use http::{HeaderMap, HeaderName, HeaderValue};
+use futures::{FutureExt as _, StreamExt as _};
+use http::HeaderValue;
 use s3s::{
     S3ErrorCode, S3Request, StdError, TrailingHeaders,
-    checksum::ChecksumHasher,
-    crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256},
+    crypto::{Checksum as _, Md5},
     dto::StreamingBlob,
     stream::{aws_chunked_stream::AwsChunkedStreamError, upload_stream::UploadStreamError},
 };
 
-use crate::error::{GatewayError, Result, not_implemented, reject};
+use crate::{
+    checksum::{ChecksumAlgorithm, ObjectChecksum, RunningChecksum},
+    error::{GatewayError, Result, reject},
+};
 
-const CHECKSUM_HEADER_PREFIX: &str = "x-amz-checksum-";
-/// Headers with that prefix which carry no checksum.
-const CHECKSUM_OPTIONS: [&str; 3] = ["algorithm", "mode", "type"];
 /// Smaller frames are joined before they are written, in bytes.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// A checksum that the client has asked for.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct ObjectChecksum {
-    /// In lower case, as in the name of its header.
-    algorithm: String,
-    /// In Base64.
-    value: String,
-}
-
-impl ObjectChecksum {
-    /// Parses the result of [`Self::to_xattr`].
-    pub(crate) fn from_xattr(xattr: &[u8]) -> Option<Self> {
-        let (algorithm, value) = str::from_utf8(xattr).ok()?.split_once(' ')?;
-        Some(Self {
-            algorithm: algorithm.to_owned(),
-            value: value.to_owned(),
-        })
-    }
-
-    pub(crate) fn to_xattr(&self) -> Vec<u8> {
-        format!("{} {}", self.algorithm, self.value).into()
-    }
-
-    /// Returns the header with which a response reports the checksum.
-    pub(crate) fn to_headers(&self) -> HeaderMap {
-        let name = HeaderName::try_from(format!("{CHECKSUM_HEADER_PREFIX}{}", self.algorithm));
-        name.ok()
-            .zip(HeaderValue::from_str(&self.value).ok())
-            .into_iter()
-            .collect()
-    }
-}
-
-/// Returns the names of the headers and announced trailers that carry a checksum.
-pub(crate) fn checksum_headers(headers: &HeaderMap) -> impl Iterator<Item = String> {
-    let trailers = headers.get_all("x-amz-trailer").into_iter();
-    let trailers = trailers.flat_map(|names| names.to_str().unwrap_or_default().split(','));
-    let names = headers.keys().map(HeaderName::as_str).chain(trailers);
-    names
-        .map(|name| name.trim().to_ascii_lowercase())
-        .filter(|name| {
-            let algorithm = name.strip_prefix(CHECKSUM_HEADER_PREFIX);
-            algorithm.is_some_and(|algorithm| !CHECKSUM_OPTIONS.contains(&algorithm))
-        })
-}
-
-/// The verification of a checksum header or trailer.
-struct ChecksumCheck {
-    header: String,
+/// A checksum that the client has sent in a header, or will send in a trailer.
+struct ExpectedChecksum {
+    algorithm: ChecksumAlgorithm,
     /// `None` if it is in a trailer.
-    expected: Option<HeaderValue>,
+    value: Option<HeaderValue>,
     trailers: Option<TrailingHeaders>,
-    hasher: Box<ChecksumHasher>,
 }
 
-impl ChecksumCheck {
-    fn of<T>(request: &S3Request<T>) -> Result<Option<Self>> {
-        let mut names = checksum_headers(&request.headers);
-        let Some(header) = names.next() else {
-            return Ok(None);
-        };
-        if names.next().is_some() {
-            return Err(reject(
-                S3ErrorCode::InvalidRequest,
-                "the request has several checksums",
-            ));
-        }
-        let mut hasher = Box::<ChecksumHasher>::default();
-        match &header[CHECKSUM_HEADER_PREFIX.len()..] {
-            "crc32" => hasher.crc32 = Some(Crc32::new()),
-            "crc32c" => hasher.crc32c = Some(Crc32c::new()),
-            "crc64nvme" => hasher.crc64nvme = Some(Crc64Nvme::new()),
-            "sha1" => hasher.sha1 = Some(Sha1::new()),
-            "sha256" => hasher.sha256 = Some(Sha256::new()),
-            _ => return Err(not_implemented(&header)),
-        }
-        Ok(Some(Self {
-            expected: request.headers.get(&header).cloned(),
-            trailers: request.trailing_headers.clone(),
-            header,
-            hasher,
-        }))
-    }
-
-    fn finish(self) -> Result<ObjectChecksum> {
-        let trailer = || self.trailers?.take()?.remove(&self.header);
-        let expected = self.expected.or_else(trailer);
-        let sums = self.hasher.finalize();
-        let value = [
-            sums.checksum_crc32,
-            sums.checksum_crc32c,
-            sums.checksum_crc64nvme,
-            sums.checksum_sha1,
-            sums.checksum_sha256,
-        ];
-        match value.into_iter().flatten().next() {
-            Some(value) if expected.is_some_and(|expected| expected == value) => {
-                Ok(ObjectChecksum {
-                    algorithm: self.header[CHECKSUM_HEADER_PREFIX.len()..].to_owned(),
-                    value,
-                })
-            }
-            Some(_) | None => Err(bad_digest(&self.header)),
+impl ExpectedChecksum {
+    fn check(self, actual: Option<&ObjectChecksum>) -> Result<()> {
+        let header = self.algorithm.header();
+        let trailer = || self.trailers?.take()?.remove(&header);
+        let value = self.value.or_else(trailer);
+        match (value.as_ref().and_then(|value| value.to_str().ok()), actual) {
+            (Some(value), Some(actual)) if actual.matches(value) => Ok(()),
+            _ => Err(bad_digest(&header)),
         }
     }
 }
@@ -143,10 +55,12 @@ pub(crate) struct UploadBody {
     received: u64,
     md5: Md5,
     expected_md5: Option<Vec<u8>>,
-    checksum: Option<ChecksumCheck>,
+    checksum: Option<RunningChecksum>,
+    expected_checksum: Option<ExpectedChecksum>,
     /// Whether the client sends the body only once it is asked for.
     awaits_continue: bool,
     is_finished: bool,
+    has_waited: bool,
 }
 
 impl UploadBody {
@@ -168,6 +82,7 @@ impl UploadBody {
                 .filter(|digest| digest.len() == 16);
             digest.ok_or_else(|| reject(S3ErrorCode::InvalidDigest, "Content-MD5 is malformed"))
         });
+        let algorithm = ChecksumAlgorithm::sent_in(&request.headers)?;
         Ok(Self {
             stream: stream.unwrap_or_else(|| Bytes::new().into()),
             length: length.ok_or_else(|| {
@@ -179,10 +94,32 @@ impl UploadBody {
             received: 0,
             md5: Md5::new(),
             expected_md5: expected_md5.transpose()?,
-            checksum: ChecksumCheck::of(request)?,
+            checksum: algorithm.map(RunningChecksum::new),
+            expected_checksum: algorithm.map(|algorithm| ExpectedChecksum {
+                algorithm,
+                value: request.headers.get(algorithm.header()).cloned(),
+                trailers: request.trailing_headers.clone(),
+            }),
             awaits_continue: request.headers.contains_key(http::header::EXPECT),
             is_finished: false,
+            has_waited: false,
         })
+    }
+
+    /// Computes a checksum with `algorithm`, even if the client sends none. It must precede the first read.
+    pub(crate) fn require_checksum(&mut self, algorithm: ChecksumAlgorithm) -> Result<()> {
+        if (self.expected_checksum.as_ref()).is_some_and(|expected| expected.algorithm != algorithm)
+        {
+            let message = format!("the checksum must be {}", algorithm.header());
+            return Err(reject(S3ErrorCode::InvalidRequest, message));
+        }
+        self.checksum = Some(RunningChecksum::new(algorithm));
+        Ok(())
+    }
+
+    /// Returns whether a part of the body had not arrived when it was needed, so that any time may have passed.
+    pub(crate) fn has_waited(&self) -> bool {
+        self.has_waited
     }
 
     /// Returns the announced length in bytes.
@@ -218,13 +155,13 @@ impl UploadBody {
         self.awaits_continue = false;
         let mut joined = BytesMut::new();
         while !self.is_finished && joined.len() < PIECE_BYTES {
-            let frame = self.stream.next().await.transpose();
+            let frame = self.next_frame().await.transpose();
             self.is_finished = !matches!(frame, Ok(Some(_)));
             let frame = frame.map_err(stream_error)?.unwrap_or_default();
             self.received += frame.len() as u64;
             self.md5.update(&frame);
             if let Some(checksum) = &mut self.checksum {
-                checksum.hasher.update(&frame);
+                checksum.update(&frame);
             }
             if joined.is_empty() && frame.len() >= PIECE_BYTES {
                 return Ok(Some(frame));
@@ -232,6 +169,19 @@ impl UploadBody {
             joined.extend_from_slice(&frame);
         }
         Ok((!joined.is_empty()).then(|| joined.freeze()))
+    }
+
+    async fn next_frame(&mut self) -> Option<std::result::Result<Bytes, StdError>> {
+        // The connection runs on this task too, and hands over what it has received only when this one yields.
+        let attempts = if self.has_waited { 0 } else { 2 };
+        for _ in 0..attempts {
+            if let Some(frame) = self.stream.next().now_or_never() {
+                return frame;
+            }
+            tokio::task::yield_now().await;
+        }
+        self.has_waited = true;
+        self.stream.next().await
     }
 
     fn verify(&mut self) -> Result<VerifiedBody> {
@@ -250,18 +200,18 @@ impl UploadBody {
         {
             return Err(bad_digest("Content-MD5"));
         }
+        let checksum = self.checksum.take().map(RunningChecksum::finish);
+        if let Some(expected) = self.expected_checksum.take() {
+            expected.check(checksum.as_ref())?;
+        }
         Ok(VerifiedBody {
             etag: hex::encode(md5),
-            checksum: self
-                .checksum
-                .take()
-                .map(ChecksumCheck::finish)
-                .transpose()?,
+            checksum,
         })
     }
 }
 
-fn bad_digest(header: &str) -> GatewayError {
+pub(crate) fn bad_digest(header: &str) -> GatewayError {
     reject(
         S3ErrorCode::BadDigest,
         format!("the body does not match its {header}"),

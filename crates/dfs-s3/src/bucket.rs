@@ -1,24 +1,24 @@
 //! Buckets: the top-level directories whose names S3 allows.
 
-use std::collections::HashMap;
-
 use dfs_client::{Attr, Client, ErrorCode, FileKind, ListDepth, ListQuery};
 use dfs_types::InodeId;
 use s3s::{
     S3ErrorCode, S3Request, S3Response,
     dto::{
         Bucket, CreateBucketInput, CreateBucketOutput, DeleteBucketInput, DeleteBucketOutput,
-        GetBucketLocationInput, GetBucketLocationOutput, HeadBucketInput, HeadBucketOutput,
-        ListBucketsInput, ListBucketsOutput,
+        GetBucketLocationInput, GetBucketLocationOutput, GetBucketVersioningInput,
+        GetBucketVersioningOutput, HeadBucketInput, HeadBucketOutput, ListBucketsInput,
+        ListBucketsOutput,
     },
     path::check_bucket_name,
 };
 
 use crate::{
     destination::{UMASK, ignore},
+    directory,
     error::{GatewayError, Result, not_implemented, reject},
-    object::{self, MARKER, OBJECT_XATTR},
-    path::{look_up_bucket, no_such_bucket},
+    object::{self, OBJECT_XATTR},
+    path::{self, look_up_bucket, no_such_bucket},
 };
 
 /// The region that every bucket reports. Requests may be signed for any region.
@@ -93,6 +93,15 @@ pub(crate) async fn get_bucket_location(
     Ok(S3Response::new(GetBucketLocationOutput::default()))
 }
 
+/// No status stands for a bucket that has never had versioning.
+pub(crate) async fn get_bucket_versioning(
+    client: &Client,
+    request: S3Request<GetBucketVersioningInput>,
+) -> Result<S3Response<GetBucketVersioningOutput>> {
+    look_up_bucket(client, &request.input.bucket).await?;
+    Ok(S3Response::new(GetBucketVersioningOutput::default()))
+}
+
 pub(crate) async fn list_buckets(
     client: &Client,
     request: S3Request<ListBucketsInput>,
@@ -111,10 +120,11 @@ pub(crate) async fn list_buckets(
         creation_date: Some(object::timestamp(attr.btime)),
         ..Bucket::default()
     });
+    let identity = client.options().credentials.credential().scope.identity;
     Ok(S3Response::new(ListBucketsOutput {
         buckets: Some(buckets.collect()),
         continuation_token,
-        owner: None,
+        owner: Some(object::owner(identity.map(0, 0).0)),
         prefix: input.prefix,
     }))
 }
@@ -159,7 +169,7 @@ pub(crate) async fn find(
     Ok(buckets)
 }
 
-/// A bucket without objects may have directories from a mount, which no S3 client could remove. Each is
+/// A bucket without objects may have directories that S3 does not show. Each is
 /// removed with rmdir, so a concurrent write is never lost.
 pub(crate) async fn delete_bucket(
     client: &Client,
@@ -168,7 +178,8 @@ pub(crate) async fn delete_bucket(
     let bucket = &request.input.bucket;
     let root = look_up_bucket(client, bucket).await?;
     let prefix = format!("/{bucket}/").into_bytes();
-    let mut inodes = HashMap::from([(prefix.clone(), root.ino)]);
+    // The directories that lead to the current entry.
+    let mut ancestors = vec![root.ino];
     let mut removals = vec![(InodeId::ROOT, bucket.as_bytes().to_vec())];
     let mut cursor = Some(Vec::new());
     while let Some(after) = cursor {
@@ -186,19 +197,19 @@ pub(crate) async fn delete_bucket(
             .filter(|_| !page.end)
             .map(|last| last.path.clone());
         for entry in page.files {
-            let dir = entry
-                .path
-                .strip_suffix(b"/")
-                .filter(|_| entry.xattr.as_deref() != Some(MARKER));
-            let removal = dir.and_then(|dir| {
-                let (parent, name) = dir.split_at(dir.iter().rposition(|byte| *byte == b'/')? + 1);
-                Some((*inodes.get(parent)?, name.to_vec()))
-            });
-            match removal {
-                Some(removal) if removals.len() < EMPTY_DIRECTORIES_MAX => removals.push(removal),
-                Some(_) | None => return Err(not_empty(&entry.path)),
+            let names = path::names_of(&entry.path);
+            ancestors.truncate(names.len() - 1);
+            let is_removable = entry.attr.kind == FileKind::Directory
+                && (!directory::implies_object(&entry) || path::key_of(&entry.path).is_none())
+                && ancestors.len() == names.len() - 1
+                && removals.len() < EMPTY_DIRECTORIES_MAX;
+            match (ancestors.last(), names.last()) {
+                (Some(parent), Some(name)) if is_removable => {
+                    removals.push((*parent, name.to_vec()))
+                }
+                _ => return Err(not_empty(&entry.path)),
             }
-            inodes.insert(entry.path, entry.attr.ino);
+            ancestors.push(entry.attr.ino);
         }
     }
     for (parent, name) in removals.into_iter().rev() {

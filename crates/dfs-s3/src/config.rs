@@ -72,7 +72,11 @@ pub struct Config {
     /// Also accept virtual-host style requests for BUCKET.DOMAIN
     #[arg(long, value_name = "DOMAIN")]
     pub domain: Option<String>,
-    /// Time without a new part after which a multipart upload is removed
+    /// Let web pages from these origins use the gateway (CORS): SCHEME://HOST:PORT, or * for all
+    #[arg(long, value_name = "ORIGIN,...", value_delimiter = ',')]
+    pub cors_origin: Vec<String>,
+    /// Time without a new part after which a multipart upload is removed; below 1h, also the time for
+    /// which an empty directory stays
     #[arg(long, default_value = "7d", value_name = "TIME")]
     pub upload_expiry: HumanDuration,
     /// Memory for write buffers and read-ahead, shared by all requests (at least 16M)
@@ -128,6 +132,10 @@ impl Config {
                 "--listen is not a loopback address, and plain HTTP would expose the data; add \
                  --tls-name HOST, or --tls-cert and --tls-key, or --allow-http",
             )
+        } else if !self.cors_origin.iter().all(|origin| is_origin(origin)) {
+            Some(
+                "--cors-origin must be *, or a scheme and a host without a path, such as https://app.example.net",
+            )
         } else if self.memory.0 < MEMORY_MIN {
             Some("--memory must be at least 16M")
         } else if self.upload_expiry.0.as_secs() == 0 {
@@ -136,4 +144,10 @@ impl Config {
             None
         }
     }
+}
+
+/// Returns whether `text` is `*`, or has the form in which a browser sends an origin.
+fn is_origin(text: &str) -> bool {
+    let host = text.split_once("://").map(|(_, host)| host);
+    text == "*" || host.is_some_and(|host| !host.is_empty() && !host.contains(['/', '*']))
 }

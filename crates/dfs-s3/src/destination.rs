@@ -1,8 +1,8 @@
 //! The steps of a write: a file without a name gets the content and the attributes, and one commit
 //! gives it the name. A failure before that leaves no trace.
 //!
-//! Missing directories are created just before the commit, and marked as implicit. A DELETE removes
-//! implicit directories that are empty, so a write creates them again if they vanish under it.
+//! Missing directories are created just before the commit, and marked as implied. Empty ones are removed
+//! after a while, so a write creates them again if they vanish under it.
 
 use std::ops::{Deref, Range};
 
@@ -11,20 +11,20 @@ use dfs_client::{
     SupersededFiles, XattrMode,
 };
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_types::acl::ACCESS_ACL_XATTR;
+use dfs_types::{InodeId, SetAttr, SetTime, attr::describes_object_content};
 use s3s::{S3ErrorCode, dto::ETagCondition};
 
 use crate::{
+    directory::{self, KeyDirectory},
     error::{GatewayError, Result, contended, not_implemented, reject},
-    implicit,
-    object::{self, OBJECT_XATTR, StoredObject, Xattrs},
+    object::{self, OBJECT_XATTR, STAMP_XATTR, StoredObject, Xattrs},
     path::{self, ObjectPath},
 };
 
 /// Applies to files and directories, unless their parent has a default ACL.
 pub(crate) const UMASK: u32 = 0o022;
 /// The mode of a new file, before the umask.
-const FILE_MODE: u32 = 0o666;
+pub(crate) const FILE_MODE: u32 = 0o666;
 /// Maximum attempts of a write whose directories are removed concurrently.
 const ATTEMPTS_MAX: usize = 32;
 
@@ -48,13 +48,23 @@ impl PendingObject {
         Ok(Self(client.create_unnamed(dir, file).await?))
     }
 
-    /// Sets the attributes that are committed with the content. Without `etag`, the entity tag derives
-    /// from the inode.
-    pub(crate) async fn describe(&self, etag: Option<&str>, xattrs: &Xattrs) -> Result<()> {
-        if let Some(etag) = etag {
-            let value = object::bind_etag(self.ino(), etag);
-            self.setxattr(OBJECT_XATTR.as_bytes(), &value, XattrMode::Any)
-                .await?;
+    /// Sets the attributes that are committed with the content, which must be complete.
+    pub(crate) async fn describe(&self, etag: &str, xattrs: &Xattrs) -> Result<()> {
+        let value = object::bind_etag(self.ino(), 1, etag);
+        self.setxattr(OBJECT_XATTR.as_bytes(), &value, XattrMode::Any)
+            .await?;
+        if xattrs.keys().any(|name| describes_object_content(name)) {
+            // Otherwise the commit could choose another time than the stamp has.
+            let attr = self.set_attr(SetAttr {
+                mtime: Some(SetTime::At(self.attr().mtime)),
+                ..SetAttr::default()
+            })?;
+            self.setxattr(
+                STAMP_XATTR.as_bytes(),
+                &object::stamp_of(&attr),
+                XattrMode::Any,
+            )
+            .await?;
         }
         for (name, value) in xattrs {
             self.setxattr(name, value, XattrMode::Any).await?;
@@ -106,6 +116,10 @@ pub(crate) struct WriteConditions<'a> {
 }
 
 impl WriteConditions<'_> {
+    pub(crate) fn is_empty(self) -> bool {
+        self.if_match.is_none() && self.if_none_match.is_none()
+    }
+
     /// Translates the conditions into one that the state machine evaluates with the commit.
     async fn resolve(self, client: &Client, path: ObjectPath<'_>) -> Result<Option<PutCondition>> {
         match (self.if_match, self.if_none_match) {
@@ -143,6 +157,8 @@ pub(crate) struct Destination<'a> {
     directories: Vec<Attr>,
     /// The file that had the name when the write started.
     replaced: Option<Attr>,
+    /// Whether a directory that S3 does not show has the name.
+    has_hidden_directory: bool,
 }
 
 impl<'a> Destination<'a> {
@@ -159,12 +175,14 @@ impl<'a> Destination<'a> {
             condition: conditions.resolve(client, path).await?,
             directories: Vec::new(),
             replaced: None,
+            has_hidden_directory: false,
         };
         destination.replaced = destination.look_up().await?;
         Ok(destination)
     }
 
-    /// Looks up the directories again. They may have been renamed during a long upload.
+    /// Looks up the directories again. If one was renamed during the upload, the object would otherwise replace
+    /// one under another key.
     pub(crate) async fn refresh(&mut self) -> Result<()> {
         self.look_up().await.map(drop)
     }
@@ -172,13 +190,16 @@ impl<'a> Destination<'a> {
     /// Returns the regular file that has the name.
     async fn look_up(&mut self) -> Result<Option<Attr>> {
         let mut file = None;
+        self.has_hidden_directory = false;
         let mut attrs = path::look_up(self.client, &self.names, None).await?.attrs;
         if attrs.len() == self.names.len() && !self.path.is_directory() {
             let existing = attrs.remove(self.names.len() - 1);
             if existing.kind == FileKind::Directory {
-                return Err(self.conflict(self.names.len(), "a directory"));
-            }
-            if self.condition == Some(PutCondition::IfAbsent) {
+                if !Box::pin(directory::is_hidden(self.client, &self.names)).await? {
+                    return Err(self.conflict(self.names.len(), "a directory"));
+                }
+                self.has_hidden_directory = true;
+            } else if self.condition == Some(PutCondition::IfAbsent) {
                 return Err(object::precondition_failed());
             }
             file = Some(existing).filter(|existing| existing.kind == FileKind::File);
@@ -207,39 +228,52 @@ impl<'a> Destination<'a> {
         self.directories.last().expect("the bucket exists")
     }
 
-    /// Creates the file for the content. It gets the permissions of the file that it replaces.
-    pub(crate) async fn create(&self) -> Result<PendingObject> {
-        self.create_with_mode(FILE_MODE).await
+    /// Returns the directories that lead to the object, as far as they exist. The first is the bucket.
+    pub(crate) fn directories(&self) -> &[Attr] {
+        &self.directories
     }
 
-    /// Like [`Self::create`]. As with cp(1), a new copy of a private file is private too.
-    pub(crate) async fn create_copy(&self, source: &Attr) -> Result<PendingObject> {
-        let is_public = source.mode & 0o004 != 0;
-        let mode = if is_public {
-            FILE_MODE
-        } else {
-            source.mode & FILE_MODE
-        };
-        self.create_with_mode(mode).await
-    }
-
-    async fn create_with_mode(&self, mode: u32) -> Result<PendingObject> {
-        let client = self.client;
-        let dir = self.directory();
-        let Some(replaced) = &self.replaced else {
-            return PendingObject::create_as(client, dir, dir, mode).await;
-        };
-        let file = PendingObject::create_as(client, dir, replaced, replaced.mode & 0o777).await?;
-        if replaced.xattrs.has_access_acl {
-            let acl = client.getxattr(replaced.ino, ACCESS_ACL_XATTR).await;
-            let acl = acl.map_err(|error| match error.code() {
-                ErrorCode::NotFound | ErrorCode::NoAttribute => contended("the object"),
-                _ => error.into(),
-            })?;
-            file.setxattr(ACCESS_ACL_XATTR, &acl, XattrMode::Any)
-                .await?;
+    /// Returns the mode for a new object with data from `source`. As with cp(1), the copy of a private file is
+    /// private too. So is one that leaves a private directory for a public one.
+    pub(crate) fn mode_for_copy_of(&self, source: &StoredObject) -> u32 {
+        if source.is_enclosed() && !object::encloses(&self.directories) {
+            return 0o600;
         }
-        Ok(file)
+        let source = source.attr();
+        let dir = self.directory();
+        let has_acl = source.xattrs.has_access_acl || dir.xattrs.has_default_acl;
+        let identity = self
+            .client
+            .options()
+            .credentials
+            .credential()
+            .scope
+            .identity;
+        // Whether the directory passes its group on or not.
+        let keeps_group = source.gid == dir.gid && identity.map(dir.uid, dir.gid).1 == dir.gid;
+        match source.mode {
+            // An ACL may exclude some users.
+            mode if mode & 0o004 != 0 && !source.xattrs.has_access_acl => FILE_MODE,
+            mode if keeps_group && !has_acl => mode & 0o660,
+            mode => mode & 0o600,
+        }
+    }
+
+    /// Creates the file for the content of a PUT, a copy or a multipart upload.
+    ///
+    /// A new object gets `mode`, less the umask or within the default ACL, and belongs to the owner of its
+    /// directory unless the access key has a user. If it replaces a file, the commit gives it that file's
+    /// permissions as of that moment.
+    pub(crate) async fn create(&self, mode: u32) -> Result<PendingObject> {
+        let dir = self.directory();
+        let (owner, mode) = match &self.replaced {
+            None => (dir, mode),
+            // A cluster of release 0.2.0 uses what is requested. Without the ACL, its mask must not become the
+            // permissions of the group.
+            Some(replaced) if replaced.xattrs.has_access_acl => (replaced, replaced.mode & 0o700),
+            Some(replaced) => (replaced, replaced.mode & 0o777),
+        };
+        PendingObject::create_as(self.client, dir, owner, mode).await
     }
 
     /// Commits `file` as the object, and unlinks the files in `supersedes` in the same step.
@@ -249,26 +283,44 @@ impl<'a> Destination<'a> {
         supersedes: Option<&SupersededFiles>,
     ) -> Result<Attr> {
         let parents = self.names.len() - 1;
-        let umask = if self.replaced.is_some() { 0 } else { UMASK };
         for _ in 0..ATTEMPTS_MAX {
-            let creates_directories = self.directories.len() < parents;
+            let existing = self.directories.len();
             let published = async {
+                if self.has_hidden_directory
+                    && !Box::pin(directory::remove_hidden(self.client, &self.names)).await?
+                {
+                    return Err(
+                        self.conflict(self.names.len(), "a directory that only a mount can remove")
+                    );
+                }
                 self.create_directories(parents).await?;
                 let parent = self.directory().ino;
                 let name = self.names[parents];
-                let commit = file.publish(parent, name, umask, self.condition, supersedes.cloned());
+                let commit = file.publish(parent, name, UMASK, self.condition, supersedes.cloned());
                 Ok::<_, GatewayError>(commit.await?.attr)
             };
             match published.await {
                 Err(error) if error.is(ErrorCode::NotFound) => self.refresh().await?,
-                Err(error) if creates_directories => {
-                    implicit::prune(self.client, &self.names[..self.directories.len()]).await;
+                Err(error) => {
+                    if let Err(error) = Box::pin(self.remove_directories(existing)).await {
+                        tracing::debug!(%error, "cannot remove the directories of a failed write");
+                    }
                     return Err(error);
                 }
-                result => return result,
+                Ok(attr) => return Ok(attr),
             }
         }
         Err(contended("the directory of the key"))
+    }
+
+    /// Removes the directories after the first `kept`, if they are still empty.
+    async fn remove_directories(&self, kept: usize) -> Result<()> {
+        for depth in (kept + 1..=self.directories.len()).rev() {
+            if let Some(dir) = KeyDirectory::find(self.client, &self.names[..depth]).await? {
+                dir.remove_if_implied().await?;
+            }
+        }
+        Ok(())
     }
 
     /// Creates the directory that the key names, or turns the existing one into an object. It gets
@@ -287,20 +339,15 @@ impl<'a> Destination<'a> {
         self.create_directories(self.names.len()).await?;
         let client = self.client;
         let ino = self.directory().ino;
-        // First, because it protects the directory from being pruned.
-        let marked = client.setxattr(ino, OBJECT_XATTR.as_bytes(), object::MARKER, XattrMode::Any);
+        // First, because it protects the directory from being removed.
+        let marked = client.setxattr(
+            ino,
+            OBJECT_XATTR.as_bytes(),
+            directory::MARKER,
+            XattrMode::Any,
+        );
         let attr = marked.await?;
-        for name in client.listxattr(ino).await? {
-            let is_stale = name.starts_with(object::XATTR_PREFIX.as_bytes())
-                && name != OBJECT_XATTR.as_bytes()
-                && !xattrs.contains_key(&name);
-            if is_stale {
-                ignore(client.removexattr(ino, &name).await, ErrorCode::NoAttribute)?;
-            }
-        }
-        for (name, value) in xattrs {
-            client.setxattr(ino, name, value, XattrMode::Any).await?;
-        }
+        replace_xattrs(client, ino, xattrs).await?;
         Ok(attr)
     }
 
@@ -316,7 +363,7 @@ impl<'a> Destination<'a> {
                 Ok(change) => {
                     failpoint::hit(Failpoint::S3DirectoryCreated);
                     // Another PUT may have made it an object meanwhile.
-                    let marked = implicit::mark(client, &change.attr, XattrMode::Create);
+                    let marked = directory::mark_implied(client, &change.attr, XattrMode::Create);
                     ignore(marked.await, ErrorCode::AlreadyExists)?;
                     change.attr
                 }
@@ -332,6 +379,22 @@ impl<'a> Destination<'a> {
         }
         Ok(())
     }
+}
+
+/// Gives an inode `xattrs` in place of the S3 attributes that it has, apart from its [`OBJECT_XATTR`].
+pub(crate) async fn replace_xattrs(client: &Client, ino: InodeId, xattrs: &Xattrs) -> Result<()> {
+    for name in client.listxattr(ino).await? {
+        let is_stale = name.starts_with(object::XATTR_PREFIX.as_bytes())
+            && name != OBJECT_XATTR.as_bytes()
+            && !xattrs.contains_key(&name);
+        if is_stale {
+            ignore(client.removexattr(ino, &name).await, ErrorCode::NoAttribute)?;
+        }
+    }
+    for (name, value) in xattrs {
+        client.setxattr(ino, name, value, XattrMode::Any).await?;
+    }
+    Ok(())
 }
 
 /// Treats the error `code` as success.

@@ -6,11 +6,11 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `server`, `tls`, `metrics` | connections |
-//! | `access`, `sessions` | admission of a request, and the clients of the access keys |
+//! | `server`, `connections`, `cors`, `tls`, `metrics` | connections |
+//! | `screening`, `access`, `sessions` | admission of a request, and the clients of the access keys |
 //! | `service` | the table of operations |
 //! | `bucket`, `read`, `write`, `delete`, `tagging`, `listing`, `multipart` | the operations |
-//! | `path`, `object`, `body`, `destination`, `implicit` | keys, stored objects, and the steps of a write |
+//! | `path`, `object`, `directory`, `body`, `checksum`, `destination` | keys, stored objects, and the steps of a write |
 
 #![cfg(feature = "gateway")]
 
@@ -20,16 +20,20 @@ pub mod server;
 mod access;
 mod body;
 mod bucket;
+mod checksum;
+mod connections;
+mod cors;
 mod delete;
 mod destination;
+mod directory;
 mod error;
-mod implicit;
 mod listing;
 mod metrics;
 mod multipart;
 mod object;
 mod path;
 mod read;
+mod screening;
 mod service;
 mod sessions;
 mod tagging;

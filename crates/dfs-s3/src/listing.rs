@@ -1,23 +1,27 @@
-//! `ListObjects` and `ListObjectsV2`.
+//! `ListObjects`, `ListObjectsV2` and `ListObjectVersions`.
 //!
 //! The leader lists paths in the order of keys. With the delimiter `/` it lists only one directory. For
 //! any other, the listing jumps over the rest of each common prefix.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use dfs_client::{Attr, Client, FileKind, ListDepth, ListQuery};
+use dfs_client::{Attr, Client, ErrorCode, FileKind, ListDepth, ListQuery, ListedFile};
+use dfs_types::credential::IdentityMapping;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use s3s::{
     S3ErrorCode, S3Request, S3Response,
     dto::{
-        CommonPrefix, EncodingType, ListObjectsInput, ListObjectsOutput, ListObjectsV2Input,
-        ListObjectsV2Output, Object, ObjectStorageClass,
+        CommonPrefix, EncodingType, ListObjectVersionsInput, ListObjectVersionsOutput,
+        ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, Object,
+        ObjectStorageClass, ObjectVersion, ObjectVersionStorageClass,
     },
     path::check_key,
 };
 
 use crate::{
+    directory::{self, DirectoryMark},
     error::{Result, reject},
-    object::{self, MARKER, OBJECT_XATTR, StoredObject},
+    object::{self, OBJECT_XATTR},
     path::{self, ObjectPath},
 };
 
@@ -25,6 +29,8 @@ use crate::{
 const PAGE_ENTRIES_MAX: usize = 1000;
 /// Minimum number of entries per request to the leader, because not every entry is a key.
 const REQUEST_ENTRIES_MIN: usize = 16;
+/// Number of directories that are searched for objects at a time.
+const SEARCHES_IN_FLIGHT_MAX: usize = 8;
 /// Sorts after every byte of UTF-8, and so after every key with the preceding bytes.
 const AFTER_ALL: u8 = 0xff;
 /// The characters that `encoding-type=url` escapes.
@@ -103,11 +109,34 @@ struct KeyPage {
     /// The last key or common prefix, or else the marker.
     last: String,
     is_truncated: bool,
+    /// The key of a directory from a mount, which is an object unless the next object is in it.
+    undecided: Option<(String, Attr)>,
 }
 
 impl KeyPage {
     fn len(&self) -> usize {
         self.objects.len() + self.prefixes.len()
+    }
+
+    /// Adds an object, or a directory that has one.
+    fn offer(&mut self, query: &KeyQuery<'_>, key: &str, attr: &Attr, object_xattr: Option<&[u8]>) {
+        self.undecided
+            .take_if(|(dir, _)| key.starts_with(dir.as_str()));
+        self.add_undecided(query);
+        let is_undecided = attr.kind == FileKind::Directory
+            && DirectoryMark::of(object_xattr) != DirectoryMark::Marker
+            && common_prefix(key, query.prefix, query.delimiter).is_none();
+        if is_undecided {
+            self.undecided = Some((key.to_owned(), attr.clone()));
+        } else {
+            self.add(query, key, attr, object_xattr);
+        }
+    }
+
+    fn add_undecided(&mut self, query: &KeyQuery<'_>) {
+        if let Some((key, attr)) = self.undecided.take() {
+            self.add(query, &key, &attr, None);
+        }
     }
 
     /// Adds `key` or its common prefix, unless that has been listed or the page is full.
@@ -131,6 +160,7 @@ impl KeyPage {
             key: Some(query.encoding.apply(key.to_owned())),
             e_tag: Some(object::etag_of(attr, object_xattr)),
             last_modified: Some(object::timestamp(attr.mtime)),
+            owner: Some(object::owner(attr.uid)),
             size: Some(object::size_of(attr) as i64),
             storage_class: Some(ObjectStorageClass::from_static(
                 ObjectStorageClass::STANDARD,
@@ -157,12 +187,22 @@ async fn list(client: &Client, query: &KeyQuery<'_>) -> Result<KeyPage> {
         // The leader does not list the directory in which the prefix ends.
         if let Some(path) =
             directory.filter(|path| path.key() == query.prefix && path.key() > query.marker)
-            && let Some(object) = StoredObject::find(client, path).await?
-            && object.xattr(OBJECT_XATTR) == Some(MARKER)
         {
-            page.add(query, path.key(), object.attr(), None);
+            let names = path.names();
+            let lookup = path::look_up(client, &names, Some(OBJECT_XATTR.as_bytes())).await?;
+            let mark = lookup
+                .xattrs
+                .get(OBJECT_XATTR.as_bytes())
+                .map(Vec::as_slice);
+            if let Some(dir) = lookup.attrs.get(names.len() - 1)
+                && dir.kind == FileKind::Directory
+                && !DirectoryMark::of(mark).is_implicit()
+            {
+                page.offer(query, path.key(), dir, mark);
+            }
         }
         fill(client, query, &mut page).await?;
+        page.add_undecided(query);
     }
     if page.len() == 0 {
         path::look_up_bucket(client, query.bucket).await?;
@@ -175,6 +215,7 @@ async fn fill(client: &Client, query: &KeyQuery<'_>, page: &mut KeyPage) -> Resu
     let path_of = |key: &str| [root.as_bytes(), key.as_bytes()].concat();
     let prefix = path_of(query.prefix);
     let lists_directories = query.delimiter == "/";
+    let identity = client.options().credentials.credential().scope.identity;
     let mut after = path_of(query.marker);
     loop {
         let request = ListQuery {
@@ -189,36 +230,56 @@ async fn fill(client: &Client, query: &KeyQuery<'_>, page: &mut KeyPage) -> Resu
             xattr: Some(OBJECT_XATTR.as_bytes()),
         };
         let listed = client.list_files(request).await?;
-        for entry in listed.files {
-            after = entry.path;
-            let key = after
-                .get(root.len()..)
-                .and_then(|key| str::from_utf8(key).ok());
-            let Some(key) = key.filter(|key| check_key(key) && path::fits_xml(key)) else {
-                continue;
-            };
-            let is_listed = match entry.attr.kind {
-                FileKind::File => true,
-                FileKind::Directory => lists_directories || entry.xattr.as_deref() == Some(MARKER),
-                _ => false,
-            };
-            let mut covered = reserved_directory(key);
-            if is_listed && !key.split('/').any(path::is_reserved) {
-                page.add(query, key, &entry.attr, entry.xattr.as_deref());
+        let mut entries = stream::iter(listed.files)
+            .map(|entry| async move {
+                let is_shown = directory::implies_object(&entry)
+                    || (lists_directories && has_objects(client, &entry).await?);
+                Result::Ok((entry, is_shown))
+            })
+            .buffered(SEARCHES_IN_FLIGHT_MAX);
+        while let Some((entry, is_shown)) = entries.try_next().await? {
+            let mut covered = (entry.path.get(root.len()..))
+                .and_then(|key| reserved_directory(str::from_utf8(key).ok()?));
+            if let Some(key) = path::key_of(&entry.path).filter(|_| is_shown) {
+                page.offer(query, key, &entry.attr, entry.xattr.as_deref());
+                // The leader omits the entries of such a directory, so it only seems to be empty.
+                page.undecided
+                    .take_if(|(_, dir)| is_unreadable(identity, dir));
                 covered = common_prefix(key, query.prefix, query.delimiter);
             }
             if page.is_truncated {
                 return Ok(());
             }
-            if let Some(covered) = covered {
-                after = path_of(covered);
-                after.push(AFTER_ALL);
-            }
+            after = match covered {
+                Some(covered) => [path_of(covered), vec![AFTER_ALL]].concat(),
+                None => entry.path,
+            };
         }
         if listed.end {
             return Ok(());
         }
     }
+}
+
+/// Returns whether `entry` is a directory with an object in it, or may be one.
+async fn has_objects(client: &Client, entry: &ListedFile) -> Result<bool> {
+    if entry.attr.kind != FileKind::Directory {
+        return Ok(false);
+    }
+    match Box::pin(directory::has_objects(client, &entry.path, b"")).await {
+        Err(error) if error.is(ErrorCode::PermissionDenied) => Ok(true),
+        found => found,
+    }
+}
+
+/// Returns whether the mode of `dir` keeps a key with `identity` from listing it.
+fn is_unreadable(identity: IdentityMapping, dir: &Attr) -> bool {
+    let shift = match identity {
+        _ if identity.allows_user(dir.uid) => return false,
+        _ if identity.allows_group(dir.gid) && !dir.xattrs.has_access_acl => 3,
+        _ => 0,
+    };
+    (dir.mode >> shift) & 0o5 != 0o5
 }
 
 /// Returns the start of `key` up to and including a directory that no key may lead into.
@@ -298,7 +359,12 @@ pub(crate) async fn list_objects_v2(
         size,
         encoding,
     };
-    let page = list(client, &query).await?;
+    let mut page = list(client, &query).await?;
+    if input.fetch_owner != Some(true) {
+        page.objects
+            .iter_mut()
+            .for_each(|object| object.owner = None);
+    }
     Ok(S3Response::new(ListObjectsV2Output {
         name: Some(input.bucket),
         prefix: Some(encoding.apply(input.prefix.unwrap_or_default())),
@@ -318,5 +384,58 @@ pub(crate) async fn list_objects_v2(
         contents: Some(page.objects),
         common_prefixes: Some(page.prefixes),
         ..ListObjectsV2Output::default()
+    }))
+}
+
+/// Without versioning, every object has one version, whose id is `null`.
+pub(crate) async fn list_object_versions(
+    client: &Client,
+    request: S3Request<ListObjectVersionsInput>,
+) -> Result<S3Response<ListObjectVersionsOutput>> {
+    let input = request.input;
+    path::check_unversioned(
+        input
+            .version_id_marker
+            .as_deref()
+            .filter(|id| !id.is_empty()),
+    )?;
+    let encoding = KeyEncoding::of(input.encoding_type.as_ref())?;
+    let query = KeyQuery {
+        bucket: &input.bucket,
+        prefix: input.prefix.as_deref().unwrap_or_default(),
+        delimiter: input.delimiter.as_deref().unwrap_or_default(),
+        marker: input.key_marker.as_deref().unwrap_or_default(),
+        size: page_size(input.max_keys)?,
+        encoding,
+    };
+    let page = list(client, &query).await?;
+    let versions = page.objects.into_iter().map(|object| ObjectVersion {
+        key: object.key,
+        e_tag: object.e_tag,
+        is_latest: Some(true),
+        last_modified: object.last_modified,
+        owner: object.owner,
+        size: object.size,
+        storage_class: Some(ObjectVersionStorageClass::from_static(
+            ObjectVersionStorageClass::STANDARD,
+        )),
+        version_id: Some("null".to_owned()),
+        ..ObjectVersion::default()
+    });
+    Ok(S3Response::new(ListObjectVersionsOutput {
+        prefix: Some(encoding.apply(query.prefix.to_owned())),
+        key_marker: Some(encoding.apply(query.marker.to_owned())),
+        delimiter: (!query.delimiter.is_empty())
+            .then(|| encoding.apply(query.delimiter.to_owned())),
+        max_keys: Some(query.size as i32),
+        name: Some(input.bucket),
+        version_id_marker: Some(input.version_id_marker.unwrap_or_default()),
+        encoding_type: input.encoding_type,
+        is_truncated: Some(page.is_truncated),
+        next_key_marker: page.is_truncated.then(|| encoding.apply(page.last)),
+        next_version_id_marker: page.is_truncated.then(|| "null".to_owned()),
+        versions: Some(versions.collect()),
+        common_prefixes: Some(page.prefixes),
+        ..ListObjectVersionsOutput::default()
     }))
 }

@@ -4,9 +4,10 @@ mod area;
 
 use std::collections::BTreeMap;
 
-use dfs_client::{Attr, Client, ErrorCode, ListedFile};
+use dfs_client::{Attr, Client, ErrorCode, XattrMode};
 use dfs_os::failpoint::{self, Failpoint};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use http::HeaderMap;
 use s3s::{
     S3ErrorCode, S3Request, S3Response,
     crypto::{Checksum as _, Md5},
@@ -20,13 +21,18 @@ use s3s::{
 };
 
 pub(crate) use self::area::UploadArea;
-use self::area::{MultipartUpload, UploadRecord, no_such_upload, part_name};
+use self::area::{
+    MultipartUpload, PLAN_XATTR, StoredPart, UploadRecord, no_such_upload, part_name,
+};
 use crate::{
-    body::{self, ObjectChecksum, UploadBody},
-    destination::{Destination, PendingObject, WriteConditions, ignore},
-    error::{GatewayError, Result, not_implemented, reject},
+    body::{UploadBody, bad_digest},
+    checksum::{ChecksumAlgorithm, ChecksumPlan, ObjectChecksum, with_checksum},
+    destination::{Destination, FILE_MODE, PendingObject, WriteConditions, ignore},
+    error::{GatewayError, Result, reject},
     listing::{self, KeyEncoding},
-    object::{self, PARTS_XATTR, ReadConditions, StoredObject, UPLOAD_ID_XATTR, Xattrs},
+    object::{
+        self, CHECKSUM_XATTR, PARTS_XATTR, ReadConditions, StoredObject, UPLOAD_ID_XATTR, Xattrs,
+    },
     path::{self, ObjectPath},
     tagging, write,
 };
@@ -49,20 +55,25 @@ pub(crate) async fn create_multipart_upload(
     }
     let mut xattrs = object::describe(&request.headers, input.metadata.as_ref())?;
     tagging::add_from_header(&mut xattrs, input.tagging.as_deref())?;
-    // Rejects a key that cannot be written before its parts are uploaded.
-    Destination::resolve(client, path, WriteConditions::default()).await?;
+    let checksum_type = input.checksum_type.as_ref().map(dto::ChecksumType::as_str);
+    let plan = ChecksumAlgorithm::requested(input.checksum_algorithm.as_ref())?
+        .map(|algorithm| ChecksumPlan::new(algorithm, checksum_type))
+        .transpose()?;
+    xattrs.extend(plan.map(|plan| (PLAN_XATTR.into(), plan.to_xattr())));
+    // Also rejects a key that cannot be written before its parts are uploaded.
+    let destination = Destination::resolve(client, path, WriteConditions::default()).await?;
     let record = UploadRecord {
         key: input.key.clone(),
         xattrs,
     };
-    let id = UploadArea::new(client, &input.bucket)
-        .create(&record)
-        .await?;
+    let area = UploadArea::new(client, &input.bucket);
+    let id = area.begin(path, destination.directories(), &record).await?;
     Ok(S3Response::new(CreateMultipartUploadOutput {
         bucket: Some(input.bucket),
         key: Some(input.key),
         upload_id: Some(id),
-        checksum_algorithm: input.checksum_algorithm,
+        checksum_algorithm: plan.map(|plan| plan.algorithm().to_dto()),
+        checksum_type: plan.map(ChecksumPlan::checksum_type),
         ..CreateMultipartUploadOutput::default()
     }))
 }
@@ -70,7 +81,7 @@ pub(crate) async fn create_multipart_upload(
 /// A part that is being written.
 struct PendingPart<'a> {
     client: &'a Client,
-    directory: Attr,
+    upload: MultipartUpload,
     name: String,
     file: PendingObject,
 }
@@ -88,12 +99,13 @@ impl<'a> PendingPart<'a> {
             return Err(reject(S3ErrorCode::InvalidArgument, message));
         };
         let upload = UploadArea::new(client, path.bucket())
+            .holding(path, upload_id)
             .require(path, upload_id)
             .await?;
         Ok(Self {
             client,
             file: PendingObject::create(client, &upload.directory).await?,
-            directory: upload.directory,
+            upload,
             name: part_name(number),
         })
     }
@@ -101,15 +113,15 @@ impl<'a> PendingPart<'a> {
     async fn publish(self) -> Result<Attr> {
         let name = self.name.as_bytes();
         // The policy is meant for objects. A part may be sent any number of times.
-        if self.directory.write_once {
+        if self.upload.directory.write_once {
             ignore(
-                self.client.unlink(self.directory.ino, name).await,
+                self.client.unlink(self.upload.directory.ino, name).await,
                 ErrorCode::NotFound,
             )?;
         }
         match self
             .file
-            .publish(self.directory.ino, name, 0o077, None, None)
+            .publish(self.upload.directory.ino, name, 0o077, None, None)
             .await
         {
             Ok(outcome) => Ok(outcome.attr),
@@ -129,24 +141,25 @@ pub(crate) async fn upload_part(
     let stored = async {
         let path = ObjectPath::new(&input.bucket, &input.key)?;
         let part = PendingPart::create(client, path, &input.upload_id, input.part_number).await?;
+        if let Some(plan) = part.upload.checksum_plan() {
+            body.require_checksum(plan.algorithm())?;
+        }
         let verified = write::receive(&mut body, &part.file, Xattrs::new()).await?;
         part.publish().await.map(|_| verified)
     };
     let stored = stored.await;
     body.drain().await;
     let verified = stored?;
-    let output = UploadPartOutput {
-        e_tag: Some(ETag::Strong(verified.etag)),
-        ..UploadPartOutput::default()
-    };
-    let headers = verified.checksum.as_ref().map(ObjectChecksum::to_headers);
-    Ok(S3Response::with_headers(
-        output,
-        headers.unwrap_or_default(),
-    ))
+    Ok(S3Response::new(with_checksum!(
+        verified.checksum.as_ref(),
+        UploadPartOutput {
+            e_tag: Some(ETag::Strong(verified.etag)),
+            ..UploadPartOutput::default()
+        }
+    )))
 }
 
-/// The entity tag of such a part is not an MD5, because its data is not read.
+/// The entity tag of such a part is not an MD5, because its data is read only for a checksum.
 pub(crate) async fn upload_part_copy(
     client: &Client,
     request: S3Request<UploadPartCopyInput>,
@@ -182,15 +195,35 @@ pub(crate) async fn upload_part_copy(
         ));
     }
     let part = PendingPart::create(client, path, &input.upload_id, input.part_number).await?;
+    let destination = Destination::resolve(client, path, WriteConditions::default()).await?;
+    let mode = destination.mode_for_copy_of(&source);
+    if mode != FILE_MODE {
+        part.upload.limit_mode(client, mode).await?;
+    }
     part.file
-        .clone_from(client, source.attr(), range, 0)
+        .clone_from(client, source.attr(), range.clone(), 0)
         .await?;
+    let mut checksum = None;
+    if let Some(plan) = part.upload.checksum_plan() {
+        let computed = write::checksum_of(client, &source, range, plan.algorithm()).await?;
+        part.file
+            .setxattr(
+                CHECKSUM_XATTR.as_bytes(),
+                &computed.to_xattr(),
+                XattrMode::Any,
+            )
+            .await?;
+        checksum = Some(computed);
+    }
     let attr = part.publish().await?;
-    let result = CopyPartResult {
-        e_tag: Some(object::etag_of(&attr, None)),
-        last_modified: Some(object::timestamp(attr.mtime)),
-        ..CopyPartResult::default()
-    };
+    let result = with_checksum!(
+        checksum.as_ref(),
+        CopyPartResult {
+            e_tag: Some(object::etag_of(&attr, None)),
+            last_modified: Some(object::timestamp(attr.mtime)),
+            ..CopyPartResult::default()
+        }
+    );
     Ok(S3Response::new(UploadPartCopyOutput {
         copy_part_result: Some(result),
         ..UploadPartCopyOutput::default()
@@ -201,69 +234,77 @@ pub(crate) async fn complete_multipart_upload(
     client: &Client,
     request: S3Request<CompleteMultipartUploadInput>,
 ) -> Result<S3Response<CompleteMultipartUploadOutput>> {
-    if body::checksum_headers(&request.headers).next().is_some() {
-        return Err(not_implemented(
-            "checksums over all parts; those of each part are verified",
-        ));
-    }
     let input = request.input;
     let path = ObjectPath::new(&input.bucket, &input.key)?;
-    let area = UploadArea::new(client, &input.bucket);
     let id = &input.upload_id;
+    let home = UploadArea::new(client, &input.bucket);
+    let area = home.holding(path, id);
     let assembled = match area.find(path, id).await? {
-        Some(upload) => assemble(client, &area, &upload, &input).await,
+        Some(upload) => assemble(client, &area, &upload, &input, &request.headers).await,
         None => Err(no_such_upload()),
     };
-    let etag = match assembled {
-        Ok(etag) => etag,
+    let (etag, checksum) = match assembled {
+        Ok(digests) => digests,
         // An abort or another completion may have ended the upload meanwhile.
         Err(error) if area.find(path, id).await?.is_some() => return Err(error),
         Err(_) => find_completed(client, path, id).await?,
     };
     failpoint::hit(Failpoint::S3UploadCompleted);
-    if let Err(error) = area.remove(id).await {
+    if let Err(error) = home.discard(path, id).await {
         tracing::warn!(%error, "cannot remove the directory of a completed upload; it will expire");
     }
-    Ok(S3Response::new(CompleteMultipartUploadOutput {
-        location: Some(format!(
-            "/{}/{}",
-            input.bucket,
-            KeyEncoding::Url.apply(input.key.clone())
-        )),
-        bucket: Some(input.bucket),
-        key: Some(input.key),
-        e_tag: Some(etag),
-        ..CompleteMultipartUploadOutput::default()
-    }))
+    Ok(S3Response::new(with_checksum!(
+        checksum.as_ref(),
+        CompleteMultipartUploadOutput {
+            checksum_type: checksum.as_ref().map(ObjectChecksum::checksum_type),
+            location: Some(format!(
+                "/{}/{}",
+                input.bucket,
+                KeyEncoding::Url.apply(input.key.clone())
+            )),
+            bucket: Some(input.bucket),
+            key: Some(input.key),
+            e_tag: Some(etag),
+            ..CompleteMultipartUploadOutput::default()
+        }
+    )))
 }
 
-/// Returns the entity tag of the object that the upload `id` has become. A client repeats the
+/// Returns the entity tag and the checksum of the object that the upload `id` has become. A client repeats the
 /// completion if the response is lost.
-async fn find_completed(client: &Client, path: ObjectPath<'_>, id: &str) -> Result<ETag> {
+async fn find_completed(
+    client: &Client,
+    path: ObjectPath<'_>,
+    id: &str,
+) -> Result<(ETag, Option<ObjectChecksum>)> {
     let existing = match StoredObject::find(client, path).await {
         Err(error) if error.is(ErrorCode::PermissionDenied) => None,
         found => found?,
     };
     existing
-        .filter(|object| object.content_xattr(UPLOAD_ID_XATTR) == Some(id.as_bytes()))
-        .map(|object| object.etag())
+        .filter(|object| object.xattr(UPLOAD_ID_XATTR) == Some(id.as_bytes()))
+        .map(|object| (object.etag(), object.checksum()))
         .ok_or_else(no_such_upload)
 }
 
-/// Commits the object of an upload, and returns its entity tag.
+/// Commits the object of an upload, and returns its entity tag and its checksum.
 async fn assemble(
     client: &Client,
     area: &UploadArea<'_>,
     upload: &MultipartUpload,
     input: &CompleteMultipartUploadInput,
-) -> Result<ETag> {
+    headers: &HeaderMap,
+) -> Result<(ETag, Option<ObjectChecksum>)> {
     let listed = input
         .multipart_upload
         .as_ref()
         .and_then(|it| it.parts.as_deref());
-    let (parts, etag) = select_parts(listed.unwrap_or_default(), area.parts(&upload.id).await?)?;
+    let listed = listed.unwrap_or_default();
+    let (mut parts, etag) = select_parts(listed, area.parts(&upload.id).await?)?;
+    area.add_checksums(&upload.id, &mut parts).await?;
+    let checksum = verify_checksums(upload, listed, &parts, headers)?;
     let superseded = upload.files(parts.keys().copied());
-    let sizes: Vec<u64> = parts.values().map(|part| part.size).collect();
+    let sizes: Vec<u64> = parts.values().map(|part| part.attr.size).collect();
     let size: u64 = sizes
         .iter()
         .fold(0, |total, size| total.saturating_add(*size));
@@ -283,10 +324,10 @@ async fn assemble(
     };
     let path = ObjectPath::new(&input.bucket, &input.key)?;
     let mut destination = Destination::resolve(client, path, conditions).await?;
-    let file = &destination.create().await?;
+    let file = &destination.create(upload.mode(client).await?).await?;
     let mut offset = 0_u64;
     stream::iter(parts.into_values())
-        .map(|part| {
+        .map(|StoredPart { attr: part, .. }| {
             let start = offset;
             offset = offset.saturating_add(part.size);
             async move { file.clone_from(client, &part, 0..part.size, start).await }
@@ -295,19 +336,96 @@ async fn assemble(
         .try_collect::<()>()
         .await?;
     let mut xattrs = upload.record.xattrs.clone();
+    xattrs.remove(PLAN_XATTR.as_bytes());
+    xattrs.extend(
+        checksum
+            .as_ref()
+            .map(|checksum| (CHECKSUM_XATTR.into(), checksum.to_xattr())),
+    );
     xattrs.insert(PARTS_XATTR.into(), object::encode_part_sizes(&sizes));
     xattrs.insert(UPLOAD_ID_XATTR.into(), upload.id.clone().into());
-    file.describe(Some(&etag), &xattrs).await?;
+    file.describe(&etag, &xattrs).await?;
 
+    destination.refresh().await?;
     destination.publish(file, Some(&superseded)).await?;
-    Ok(ETag::Strong(etag))
+    Ok((ETag::Strong(etag), checksum))
+}
+
+/// Compares the checksums in a completion with those of the `parts` that it has `listed`. Returns the checksum
+/// over all parts, if the upload or its completion has asked for one.
+fn verify_checksums(
+    upload: &MultipartUpload,
+    listed: &[CompletedPart],
+    parts: &BTreeMap<u16, StoredPart>,
+    headers: &HeaderMap,
+) -> Result<Option<ObjectChecksum>> {
+    let mismatch = |number: &u16| {
+        let message = format!("part {number} was not uploaded with this checksum");
+        reject(S3ErrorCode::InvalidPart, message)
+    };
+    for (wanted, (number, part)) in listed.iter().zip(parts) {
+        let unsupported = [
+            &wanted.checksum_md5,
+            &wanted.checksum_sha512,
+            &wanted.checksum_xxhash128,
+            &wanted.checksum_xxhash3,
+            &wanted.checksum_xxhash64,
+        ];
+        let values = [
+            &wanted.checksum_crc32,
+            &wanted.checksum_crc32c,
+            &wanted.checksum_crc64nvme,
+            &wanted.checksum_sha1,
+            &wanted.checksum_sha256,
+        ];
+        let algorithms = ChecksumAlgorithm::ALL
+            .map(Some)
+            .into_iter()
+            .chain(std::iter::repeat(None));
+        for (value, algorithm) in values.into_iter().chain(unsupported).zip(algorithms) {
+            let stored = part
+                .checksum
+                .as_ref()
+                .filter(|stored| Some(stored.algorithm()) == algorithm);
+            if let Some(value) = value.as_deref().filter(|value| !value.is_empty())
+                && !stored.is_some_and(|stored| stored.matches(value))
+            {
+                return Err(mismatch(number));
+            }
+        }
+    }
+
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let sent = ChecksumAlgorithm::sent_in(headers)?;
+    let planned = upload.checksum_plan();
+    let Some(algorithm) = sent.or(planned.map(ChecksumPlan::algorithm)) else {
+        return Ok(None);
+    };
+    let plan = match (planned, text("x-amz-checksum-type")) {
+        (Some(planned), None) if planned.algorithm() == algorithm => planned,
+        (_, checksum_type) => ChecksumPlan::new(algorithm, checksum_type)?,
+    };
+    let mut checksums = Vec::new();
+    for (number, part) in parts {
+        let stored = part
+            .checksum
+            .as_ref()
+            .filter(|stored| stored.algorithm() == algorithm);
+        checksums.push((stored.ok_or_else(|| mismatch(number))?, part.attr.size));
+    }
+    let checksum = plan.combine(&checksums);
+    let header = algorithm.header();
+    if sent.is_some() && !text(&header).is_some_and(|value| checksum.matches(value)) {
+        return Err(bad_digest(&header));
+    }
+    Ok(Some(checksum))
 }
 
 /// Returns the `stored` parts that a client has `listed`, and the entity tag of their concatenation.
 fn select_parts(
     listed: &[CompletedPart],
-    mut stored: BTreeMap<u16, ListedFile>,
-) -> Result<(BTreeMap<u16, Attr>, String)> {
+    mut stored: BTreeMap<u16, StoredPart>,
+) -> Result<(BTreeMap<u16, StoredPart>, String)> {
     if listed.is_empty() {
         return Err(reject(
             S3ErrorCode::MalformedXML,
@@ -328,11 +446,11 @@ fn select_parts(
             .ok()
             .and_then(|number| stored.remove_entry(&number));
         let (number_in_upload, part) = part.ok_or_else(|| invalid_part(number))?;
-        let etag = object::etag_of(&part.attr, part.xattr.as_deref());
+        let etag = &part.etag;
         if !wanted
             .e_tag
             .as_ref()
-            .is_some_and(|wanted| wanted.strong_cmp(&etag))
+            .is_some_and(|wanted| wanted.strong_cmp(etag))
         {
             return Err(invalid_part(number));
         }
@@ -341,7 +459,7 @@ fn select_parts(
             return Err(reject(S3ErrorCode::EntityTooSmall, message));
         }
         md5.update(&hex::decode(etag.value()).unwrap_or_else(|_| etag.value().into()));
-        parts.insert(number_in_upload, part.attr);
+        parts.insert(number_in_upload, part);
     }
     let etag = format!("{}-{}", hex::encode(md5.finalize()), parts.len());
     Ok((parts, etag))
@@ -359,14 +477,12 @@ pub(crate) async fn abort_multipart_upload(
     request: S3Request<AbortMultipartUploadInput>,
 ) -> Result<S3Response<AbortMultipartUploadOutput>> {
     let input = request.input;
-    let area = UploadArea::new(client, &input.bucket);
-    let upload = area
-        .require(
-            ObjectPath::new(&input.bucket, &input.key)?,
-            &input.upload_id,
-        )
+    let path = ObjectPath::new(&input.bucket, &input.key)?;
+    let home = UploadArea::new(client, &input.bucket);
+    let area = home.holding(path, &input.upload_id);
+    area.abort(&area.require(path, &input.upload_id).await?)
         .await?;
-    area.abort(&upload).await?;
+    home.discard(path, &input.upload_id).await?;
     Ok(S3Response::new(AbortMultipartUploadOutput::default()))
 }
 
@@ -377,22 +493,25 @@ pub(crate) async fn list_parts(
     let input = request.input;
     let size = listing::page_size(input.max_parts)?;
     let marker = input.part_number_marker.unwrap_or_default();
-    let area = UploadArea::new(client, &input.bucket);
-    let upload = area
-        .require(
-            ObjectPath::new(&input.bucket, &input.key)?,
-            &input.upload_id,
-        )
-        .await?;
-    let stored = area.parts(&upload.id).await?.into_iter();
+    let path = ObjectPath::new(&input.bucket, &input.key)?;
+    let area = UploadArea::new(client, &input.bucket).holding(path, &input.upload_id);
+    let upload = area.require(path, &input.upload_id).await?;
+    let mut stored = area.parts(&upload.id).await?;
+    area.add_checksums(&upload.id, &mut stored).await?;
     let mut remaining = stored
+        .into_iter()
         .filter(|(number, _)| i32::from(*number) > marker)
-        .map(|(number, part)| Part {
-            part_number: Some(number.into()),
-            e_tag: Some(object::etag_of(&part.attr, part.xattr.as_deref())),
-            last_modified: Some(object::timestamp(part.attr.mtime)),
-            size: Some(part.attr.size as i64),
-            ..Part::default()
+        .map(|(number, part)| {
+            with_checksum!(
+                part.checksum.as_ref(),
+                Part {
+                    part_number: Some(number.into()),
+                    e_tag: Some(part.etag),
+                    last_modified: Some(object::timestamp(part.attr.mtime)),
+                    size: Some(part.attr.size as i64),
+                    ..Part::default()
+                }
+            )
         });
     let parts: Vec<_> = remaining.by_ref().take(size).collect();
     Ok(S3Response::new(ListPartsOutput {
@@ -401,6 +520,8 @@ pub(crate) async fn list_parts(
         upload_id: Some(input.upload_id),
         max_parts: Some(size as i32),
         part_number_marker: Some(marker),
+        checksum_algorithm: upload.checksum_plan().map(|plan| plan.algorithm().to_dto()),
+        checksum_type: upload.checksum_plan().map(ChecksumPlan::checksum_type),
         is_truncated: Some(size > 0 && remaining.next().is_some()),
         next_part_number_marker: parts.last().and_then(|last| last.part_number),
         parts: Some(parts),

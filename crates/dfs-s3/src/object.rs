@@ -2,7 +2,11 @@
 //!
 //! Mounts change files without updating these attributes, and copy the attributes to other files. The
 //! entity tag therefore names the inode and the data version for which it was computed, and the
-//! checksum and the part sizes count only together with it.
+//! checksum and the part sizes count only together with it. User metadata describes the content too: clients
+//! keep times and hashes there. The commit of a write removes it, and it counts on another file only if that is
+//! a faithful copy, such as a mirror's.
+//!
+//! A user of a mount can set any attribute to any value, so all of them are checked when they are read.
 
 use std::{
     collections::BTreeMap,
@@ -10,22 +14,23 @@ use std::{
 };
 
 use dfs_client::{Attr, Client, FileKind};
-use dfs_types::InodeId;
+use dfs_types::{InodeId, attr::describes_object_content};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use s3s::{
     S3ErrorCode,
-    dto::{ETag, ETagCondition, Metadata, Timestamp},
+    dto::{ETag, ETagCondition, Metadata, Owner, Timestamp},
 };
 
 use crate::{
+    checksum::ObjectChecksum,
+    directory::DirectoryMark,
     error::{GatewayError, Result, reject},
-    implicit,
     path::{self, ObjectPath},
 };
 
 /// The start of the names of all attributes. A content header is stored under its name after this.
 pub(crate) const XATTR_PREFIX: &str = "user.s3.";
-/// On a file: `INODE.VERSION ETAG`. On a directory: [`MARKER`], or the mark of [`implicit`].
+/// On a file: `INODE.VERSION ETAG`. On a directory: its [`DirectoryMark`].
 pub(crate) const OBJECT_XATTR: &str = "user.s3.object";
 /// `ALGORITHM VALUE`, as in `crc32 y/Q5Jg==`.
 pub(crate) const CHECKSUM_XATTR: &str = "user.s3.checksum";
@@ -35,11 +40,10 @@ pub(crate) const TAGS_XATTR: &str = "user.s3.tags";
 pub(crate) const PARTS_XATTR: &str = "user.s3.parts";
 /// The multipart upload that has created the object.
 pub(crate) const UPLOAD_ID_XATTR: &str = "user.s3.completes";
+/// `SIZE MTIME BTIME` of the file that the user metadata describes, with the times in nanoseconds.
+pub(crate) const STAMP_XATTR: &str = "user.s3.stamp";
 /// The start of the names of user metadata.
 const METADATA_PREFIX: &str = "user.s3.meta.";
-
-/// The directory was put as an object, and is listed as one.
-pub(crate) const MARKER: &[u8] = b"marker";
 
 const CONTENT_HEADERS: [&str; 6] = [
     "cache-control",
@@ -51,6 +55,10 @@ const CONTENT_HEADERS: [&str; 6] = [
 ];
 /// Maximum size of the names and values of user metadata in bytes, as on Amazon S3.
 const METADATA_BYTES_MAX: usize = 2048;
+/// Maximum length of a content header in bytes.
+const CONTENT_HEADER_BYTES_MAX: usize = 4096;
+/// Maximum length of an entity tag: an MD5, and the number of parts.
+const ETAG_BYTES_MAX: usize = 32 + "-10000".len();
 /// The MD5 of no bytes.
 const EMPTY_ETAG: &str = "d41d8cd98f00b204e9800998ecf8427e";
 /// The end of the year 9999, in seconds since the Unix epoch. S3 cannot express later times.
@@ -74,6 +82,10 @@ pub(crate) fn describe(headers: &HeaderMap, metadata: Option<&Metadata>) -> Resu
                 .filter(|encoding| encoding.trim() != "aws-chunked");
             value = encodings.collect::<Vec<_>>().join(",").trim().to_owned();
         }
+        if value.len() > CONTENT_HEADER_BYTES_MAX {
+            let message = format!("{name} has more than {CONTENT_HEADER_BYTES_MAX} bytes");
+            return Err(reject(S3ErrorCode::RequestHeaderSectionTooLarge, message));
+        }
         if !value.is_empty() {
             xattrs.insert(format!("{XATTR_PREFIX}{name}").into(), value.into());
         }
@@ -94,31 +106,74 @@ pub(crate) fn describe(headers: &HeaderMap, metadata: Option<&Metadata>) -> Resu
     Ok(xattrs)
 }
 
-/// Returns the value of [`OBJECT_XATTR`] for the first commit of the file `ino`.
-pub(crate) fn bind_etag(ino: InodeId, etag: &str) -> Vec<u8> {
-    format!("{ino}.1 {etag}").into()
+/// Returns the value of [`STAMP_XATTR`] for a file with these attributes.
+pub(crate) fn stamp_of(attr: &Attr) -> Vec<u8> {
+    let [mtime, btime] = [attr.mtime, attr.btime].map(dfs_types::Timestamp::saturating_ns);
+    format!("{} {mtime} {btime}", attr.size).into()
 }
 
-/// Returns the entity tag in `object_xattr`, if it was computed for this content.
-fn stored_etag<'a>(attr: &Attr, object_xattr: Option<&'a [u8]>) -> Option<&'a str> {
-    let (version, etag) = str::from_utf8(object_xattr?).ok()?.split_once(' ')?;
-    let is_valid = etag
-        .bytes()
-        .all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
-    let ino = attr
-        .ino
-        .snapshot_parts()
-        .map_or(attr.ino, |(_, original)| original);
-    (is_valid && version == format!("{ino}.{}", attr.data_version)).then_some(etag)
+/// Returns whether the file with `attr` is a faithful copy of the one with `stamp`. `cp -a` keeps the
+/// modification time. A mirror or a backup keeps the birth time, even if the original was touched since. An
+/// editor that saves to a new file copies the attributes, but neither time.
+fn is_faithful_copy(attr: &Attr, stamp: &[u8]) -> bool {
+    let own = stamp_of(attr);
+    let [own, stamp] = [&own[..], stamp].map(|text| text.splitn(3, |byte| *byte == b' '));
+    let is_equal: Vec<bool> = own.zip(stamp).map(|(own, other)| own == other).collect();
+    matches!(is_equal[..], [true, true, _] | [true, _, true])
+}
+
+/// A file has another number in each snapshot.
+fn original_of(ino: InodeId) -> InodeId {
+    ino.snapshot_parts().map_or(ino, |(_, original)| original)
+}
+
+/// Returns the value of [`OBJECT_XATTR`] for a version of the file `ino`.
+pub(crate) fn bind_etag(ino: InodeId, data_version: u64, etag: &str) -> Vec<u8> {
+    format!("{ino}.{data_version} {etag}").into()
+}
+
+/// How the [`OBJECT_XATTR`] of a file relates to its present content.
+enum EtagBinding<'a> {
+    /// The file has no such attribute, or a malformed one.
+    Absent,
+    Current(&'a str),
+    /// The file has been written since.
+    Outdated,
+    /// The attribute was copied from another file.
+    Foreign,
+}
+
+impl<'a> EtagBinding<'a> {
+    fn of(attr: &Attr, object_xattr: Option<&'a [u8]>) -> Self {
+        let fields = object_xattr.and_then(|value| {
+            let (ino, rest) = str::from_utf8(value).ok()?.split_once('.')?;
+            let (version, etag) = rest.split_once(' ')?;
+            let is_valid = etag.len() <= ETAG_BYTES_MAX
+                && etag
+                    .bytes()
+                    .all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+            is_valid.then_some((ino.parse::<u64>().ok()?, version.parse::<u64>().ok()?, etag))
+        });
+        match fields {
+            None => Self::Absent,
+            Some((ino, ..)) if ino != original_of(attr.ino).0 => Self::Foreign,
+            Some((_, version, _)) if version != attr.data_version => Self::Outdated,
+            Some((.., etag)) => Self::Current(etag),
+        }
+    }
 }
 
 /// Returns the entity tag of an inode whose [`OBJECT_XATTR`] is `object_xattr`.
 pub(crate) fn etag_of(attr: &Attr, object_xattr: Option<&[u8]>) -> ETag {
-    ETag::Strong(match stored_etag(attr, object_xattr) {
+    ETag::Strong(match EtagBinding::of(attr, object_xattr) {
         _ if attr.kind == FileKind::Directory => EMPTY_ETAG.to_owned(),
-        Some(etag) => etag.to_owned(),
+        EtagBinding::Current(etag) => etag.to_owned(),
         // Clients take a tag without a dash for the MD5 of the content, and compare the two.
-        None => format!("{:016x}{:016x}-1", attr.ino.0, attr.data_version),
+        _ => format!(
+            "{:016x}{:016x}-1",
+            original_of(attr.ino).0,
+            attr.data_version
+        ),
     })
 }
 
@@ -128,6 +183,19 @@ pub(crate) fn size_of(attr: &Attr) -> u64 {
         0
     } else {
         attr.size
+    }
+}
+
+/// Returns whether one of `directories` keeps other users from what is below it.
+pub(crate) fn encloses(directories: &[Attr]) -> bool {
+    directories.iter().any(|dir| dir.mode & 0o001 == 0)
+}
+
+/// Describes the user `uid`. The cluster knows no names of users.
+pub(crate) fn owner(uid: u32) -> Owner {
+    Owner {
+        id: Some(uid.to_string()),
+        display_name: Some(uid.to_string()),
     }
 }
 
@@ -168,25 +236,33 @@ pub(crate) enum ConditionOutcome {
 pub(crate) struct StoredObject {
     attr: Attr,
     xattrs: Xattrs,
+    /// Whether a directory on its path keeps other users out.
+    is_enclosed: bool,
 }
 
 impl StoredObject {
-    /// Looks up an object. Symbolic links, special files and implicit directories are not objects.
+    /// Looks up an object. Symbolic links and special files are not objects.
     pub(crate) async fn find(client: &Client, path: ObjectPath<'_>) -> Result<Option<Self>> {
         let names = path.names();
         let mut lookup = path::look_up(client, &names, Some(XATTR_PREFIX.as_bytes())).await?;
         if lookup.attrs.len() < names.len() {
             return Ok(None);
         }
-        let object = Self {
+        let mut object = Self {
             attr: lookup.attrs.remove(names.len() - 1),
             xattrs: lookup.xattrs,
+            is_enclosed: encloses(&lookup.attrs),
         };
-        let is_object = if path.is_directory() {
-            object.attr.kind == FileKind::Directory
-                && !implicit::is_marked(object.xattr(OBJECT_XATTR))
-        } else {
-            object.attr.kind == FileKind::File
+        let is_object = match (object.attr.kind, path.is_directory()) {
+            (FileKind::File, false) => {
+                object.drop_outdated();
+                true
+            }
+            // s3fs removes a directory only if it finds its key, even if that had other objects.
+            (FileKind::Directory, true) => {
+                !DirectoryMark::of(object.xattr(OBJECT_XATTR)).is_implicit()
+            }
+            _ => false,
         };
         Ok(is_object.then_some(object))
     }
@@ -202,9 +278,32 @@ impl StoredObject {
         &self.attr
     }
 
-    /// Adopts later attributes of the same inode.
+    /// Adopts later attributes of the same file.
     pub(crate) fn update(&mut self, attr: Attr) {
         self.attr = attr;
+        self.drop_outdated();
+    }
+
+    /// Forgets the attributes that describe another content than the file has.
+    fn drop_outdated(&mut self) {
+        let is_described = match EtagBinding::of(&self.attr, self.xattr(OBJECT_XATTR)) {
+            EtagBinding::Current(_) => return,
+            // A user of a mount has set the metadata.
+            EtagBinding::Absent => true,
+            EtagBinding::Outdated => false,
+            // Release 0.2.0 wrote no stamp.
+            EtagBinding::Foreign => {
+                (self.xattr(STAMP_XATTR)).is_none_or(|stamp| is_faithful_copy(&self.attr, stamp))
+            }
+        };
+        let bound = [CHECKSUM_XATTR, PARTS_XATTR, UPLOAD_ID_XATTR].map(str::as_bytes);
+        (self.xattrs).retain(|name, _| {
+            !bound.contains(&&name[..]) && (is_described || !describes_object_content(name))
+        });
+    }
+
+    pub(crate) fn is_enclosed(&self) -> bool {
+        self.is_enclosed
     }
 
     pub(crate) fn size(&self) -> u64 {
@@ -215,9 +314,8 @@ impl StoredObject {
         etag_of(&self.attr, self.xattr(OBJECT_XATTR))
     }
 
-    /// Returns the entity tag if it derives from the content, so that a copy has it too.
-    pub(crate) fn content_etag(&self) -> Option<&str> {
-        stored_etag(&self.attr, self.xattr(OBJECT_XATTR))
+    pub(crate) fn checksum(&self) -> Option<ObjectChecksum> {
+        ObjectChecksum::from_xattr(self.xattr(CHECKSUM_XATTR)?)
     }
 
     pub(crate) fn last_modified(&self) -> Timestamp {
@@ -226,11 +324,6 @@ impl StoredObject {
 
     pub(crate) fn xattr(&self, name: &str) -> Option<&[u8]> {
         self.xattrs.get(name.as_bytes()).map(Vec::as_slice)
-    }
-
-    /// Returns an attribute that describes the content, unless that has changed since.
-    pub(crate) fn content_xattr(&self, name: &str) -> Option<&[u8]> {
-        self.content_etag().and(self.xattr(name))
     }
 
     /// Returns the attributes that [`describe`] has produced.
@@ -248,8 +341,7 @@ impl StoredObject {
     /// Returns a content header, unless a mount has set it to something that HTTP cannot carry.
     pub(crate) fn content_header(&self, name: &str) -> Option<String> {
         let value = str::from_utf8(self.xattr(&format!("{XATTR_PREFIX}{name}"))?).ok()?;
-        HeaderValue::from_str(value)
-            .is_ok()
+        (value.len() <= CONTENT_HEADER_BYTES_MAX && HeaderValue::from_str(value).is_ok())
             .then(|| value.to_owned())
     }
 
@@ -271,7 +363,7 @@ impl StoredObject {
 
     /// Returns the sizes of the parts; `None` unless the content is that of a multipart upload.
     pub(crate) fn part_sizes(&self) -> Option<Vec<u64>> {
-        let runs: Vec<(u64, u16)> = postcard::from_bytes(self.content_xattr(PARTS_XATTR)?).ok()?;
+        let runs: Vec<(u64, u16)> = postcard::from_bytes(self.xattr(PARTS_XATTR)?).ok()?;
         let sizes = runs
             .into_iter()
             .flat_map(|(size, count)| std::iter::repeat_n(size, count.into()));

@@ -2,7 +2,7 @@
 
 use dfs_client::{Attr, Client, FileKind, PathLookup};
 use dfs_types::{InodeId, name};
-use s3s::{S3ErrorCode, dto::CopySource};
+use s3s::{S3ErrorCode, dto::CopySource, path::check_key};
 
 use crate::error::{GatewayError, Result, not_implemented, reject};
 
@@ -67,6 +67,23 @@ impl<'a> ObjectPath<'a> {
         let names = std::iter::once(self.bucket).chain(self.key.split_terminator('/'));
         names.map(str::as_bytes).collect()
     }
+}
+
+/// Returns the absolute path of the directory `names`, with a final slash.
+pub(crate) fn of_directory(names: &[&[u8]]) -> Vec<u8> {
+    [b"/", &names.join(&b'/')[..], b"/"].concat()
+}
+
+/// Returns the components of an absolute path.
+pub(crate) fn names_of(path: &[u8]) -> Vec<&[u8]> {
+    let names = path.split(|byte| *byte == b'/');
+    names.filter(|name| !name.is_empty()).collect()
+}
+
+/// Returns the key for an absolute path in a bucket, or `None` if no key leads there.
+pub(crate) fn key_of(path: &[u8]) -> Option<&str> {
+    let (_, key) = str::from_utf8(path).ok()?.get(1..)?.split_once('/')?;
+    (check_key(key) && fits_xml(key) && !key.split('/').any(is_reserved)).then_some(key)
 }
 
 /// Returns whether XML can hold `key`. One that it cannot hold would make listings fail.

@@ -1,4 +1,4 @@
-//! `GetObject` and `HeadObject`.
+//! `GetObject`, `HeadObject` and `GetObjectAttributes`.
 //!
 //! A GET reads one version of one inode. A PUT replaces the inode, so it does not disturb a GET. If a
 //! mount overwrites the file and the old data is no longer reachable, the response is cut short.
@@ -8,26 +8,29 @@ use std::ops::Range;
 use bytes::Bytes;
 use dfs_client::{Client, Error, ErrorCode, FileKind, FileReader, FileVersion};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use http::{HeaderMap, header};
+use http::header;
 use s3s::{
     S3Error, S3ErrorCode, S3Request, S3Response,
     dto::{
-        self, GetObjectInput, GetObjectOutput, HeadObjectInput, HeadObjectOutput, StreamingBlob,
+        self, GetObjectAttributesInput, GetObjectAttributesOutput, GetObjectAttributesParts,
+        GetObjectInput, GetObjectOutput, HeadObjectInput, HeadObjectOutput, ObjectAttributes,
+        ObjectPart, StorageClass, StreamingBlob,
     },
 };
 use sync_wrapper::SyncStream;
 
 use crate::{
     access::AdmittedRequest,
-    body::ObjectChecksum,
+    checksum::{ObjectChecksum, with_checksum},
     error::{GatewayError, Result, contended, reject},
-    object::{self, CHECKSUM_XATTR, ConditionOutcome, ReadConditions, StoredObject},
+    listing,
+    object::{self, ConditionOutcome, ReadConditions, StoredObject},
     path::{ObjectPath, check_unversioned},
     tagging,
 };
 
 /// Bytes per read. Read-ahead, which has its own budget, provides the parallelism.
-const PIECE_BYTES: u64 = 1 << 20;
+pub(crate) const PIECE_BYTES: u64 = 1 << 20;
 
 /// The part of an object that a request selects.
 struct SelectedRange {
@@ -93,37 +96,31 @@ macro_rules! respond {
         check_unversioned(input.version_id.as_deref())?;
         check_conditions(object, conditions)?;
         let selected = SelectedRange::new(object, input.range.as_ref(), input.part_number)?;
-        let mut headers = HeaderMap::new();
-        if input.checksum_mode.is_some() && selected.content_range.is_none() {
-            let checksum = object
-                .content_xattr(CHECKSUM_XATTR)
-                .and_then(ObjectChecksum::from_xattr);
-            headers.extend(
-                checksum
-                    .as_ref()
-                    .map(ObjectChecksum::to_headers)
-                    .unwrap_or_default(),
-            );
-        }
+        let has_checksum = input.checksum_mode.is_some() && selected.content_range.is_none();
+        let checksum = has_checksum.then(|| object.checksum()).flatten();
         let content_type = object.content_header("content-type");
-        let output = $output {
-            accept_ranges: Some("bytes".to_owned()),
-            cache_control: object.content_header("cache-control"),
-            content_disposition: object.content_header("content-disposition"),
-            content_encoding: object.content_header("content-encoding"),
-            content_language: object.content_header("content-language"),
-            content_length: Some((selected.bytes.end - selected.bytes.start) as i64),
-            content_range: selected.content_range,
-            content_type: content_type.or_else(|| Some("application/octet-stream".to_owned())),
-            e_tag: Some(object.etag()),
-            expires: object.content_header("expires"),
-            last_modified: Some(object.last_modified()),
-            metadata: Some(object.metadata()),
-            parts_count: selected.parts_count,
-            tag_count: Some(tagging::tags_of(object).len() as i32).filter(|count| *count > 0),
-            ..$output::default()
-        };
-        (S3Response::with_headers(output, headers), selected.bytes)
+        let output = with_checksum!(
+            checksum.as_ref(),
+            $output {
+                checksum_type: checksum.as_ref().map(ObjectChecksum::checksum_type),
+                accept_ranges: Some("bytes".to_owned()),
+                cache_control: object.content_header("cache-control"),
+                content_disposition: object.content_header("content-disposition"),
+                content_encoding: object.content_header("content-encoding"),
+                content_language: object.content_header("content-language"),
+                content_length: Some((selected.bytes.end - selected.bytes.start) as i64),
+                content_range: selected.content_range,
+                content_type: content_type.or_else(|| Some("application/octet-stream".to_owned())),
+                e_tag: Some(object.etag()),
+                expires: object.content_header("expires"),
+                last_modified: Some(object.last_modified()),
+                metadata: Some(object.metadata()),
+                parts_count: selected.parts_count,
+                tag_count: Some(tagging::tags_of(object).len() as i32).filter(|count| *count > 0),
+                ..$output::default()
+            }
+        );
+        (S3Response::new(output), selected.bytes)
     }};
 }
 
@@ -147,6 +144,57 @@ pub(crate) async fn head_object(
     let input = &request.input;
     let object = StoredObject::require(client, ObjectPath::new(&input.bucket, &input.key)?).await?;
     Ok(respond!(HeadObjectOutput, &object, input).0)
+}
+
+pub(crate) async fn get_object_attributes(
+    client: &Client,
+    request: S3Request<GetObjectAttributesInput>,
+) -> Result<S3Response<GetObjectAttributesOutput>> {
+    let input = &request.input;
+    check_unversioned(input.version_id.as_deref())?;
+    let size = listing::page_size(input.max_parts)?;
+    let object = StoredObject::require(client, ObjectPath::new(&input.bucket, &input.key)?).await?;
+    let is_wanted = |name| {
+        let lists = input.object_attributes.iter();
+        (lists.flat_map(|list| list.as_str().split(','))).any(|wanted| wanted.trim() == name)
+    };
+    let marker = input.part_number_marker.unwrap_or_default();
+    let sizes = object
+        .part_sizes()
+        .filter(|_| is_wanted(ObjectAttributes::OBJECT_PARTS));
+    let object_parts = sizes.map(|sizes| {
+        let mut remaining = (1..).zip(&sizes).filter(|(number, _)| *number > marker);
+        let page = remaining
+            .by_ref()
+            .take(size)
+            .map(|(number, bytes)| ObjectPart {
+                part_number: Some(number),
+                size: Some(*bytes as i64),
+                ..ObjectPart::default()
+            });
+        let parts: Vec<_> = page.collect();
+        GetObjectAttributesParts {
+            is_truncated: Some(size > 0 && remaining.next().is_some()),
+            max_parts: Some(size as i32),
+            next_part_number_marker: parts.last().and_then(|last| last.part_number),
+            part_number_marker: Some(marker),
+            parts: Some(parts),
+            total_parts_count: Some(sizes.len() as i32),
+        }
+    });
+    let checksum = object
+        .checksum()
+        .filter(|_| is_wanted(ObjectAttributes::CHECKSUM));
+    Ok(S3Response::new(GetObjectAttributesOutput {
+        checksum: checksum.as_ref().map(ObjectChecksum::to_dto),
+        e_tag: is_wanted(ObjectAttributes::ETAG).then(|| object.etag()),
+        last_modified: Some(object.last_modified()),
+        object_parts,
+        object_size: is_wanted(ObjectAttributes::OBJECT_SIZE).then(|| object.size() as i64),
+        storage_class: is_wanted(ObjectAttributes::STORAGE_CLASS)
+            .then(|| StorageClass::from_static(StorageClass::STANDARD)),
+        ..GetObjectAttributesOutput::default()
+    }))
 }
 
 pub(crate) async fn get_object(
@@ -188,7 +236,7 @@ pub(crate) async fn get_object(
 }
 
 /// Keeps a concurrent change from looking like a missing key or a failed condition.
-fn unless_changed(error: Error) -> GatewayError {
+pub(crate) fn unless_changed(error: Error) -> GatewayError {
     match error.code() {
         ErrorCode::NotFound | ErrorCode::PreconditionFailed => contended("the object"),
         _ => error.into(),

@@ -18,7 +18,7 @@ use dfs_process::metrics::{self, register_collector};
 use dfs_proto::status::RpcError;
 use dfs_rpc::security::audit;
 use dfs_types::credential::Role;
-use http::{HeaderValue, Request, StatusCode, header};
+use http::{HeaderValue, Method, Request, StatusCode, header};
 use hyper::{
     body::{Body as _, Incoming},
     server::conn::http1,
@@ -26,7 +26,7 @@ use hyper::{
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
 use s3s::{
-    Body, HttpError, HttpResponse, S3Error,
+    Body, HttpError, HttpResponse, S3Error, S3ErrorCode,
     config::{S3Config, StaticConfigProvider},
     host::{DomainError, SingleDomain},
     service::{S3Service, S3ServiceBuilder},
@@ -34,41 +34,42 @@ use s3s::{
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpSocket, TcpStream},
-    sync::Semaphore,
     time::{sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::{io::InspectReader, sync::CancellationToken, task::TaskTracker};
 use tower_http::timeout::TimeoutBody;
 
 pub use crate::tls::CertificateError;
 use crate::{
-    access::{RequestGate, refuse_form_upload},
+    access::{BUFFERED_BODY_BYTES_MAX, RequestGate},
     config::Config,
+    connections::{CONNECTIONS_MAX, ConnectionTable, OpenConnection},
+    cors,
+    error::reject,
     metrics::{OperationLabel, RequestMetrics},
+    screening::{self, HEADER_BYTES_MAX},
     service::OperationTable,
     sessions::SessionTable,
     tls::HostCertificate,
 };
 
-/// Maximum number of connections. Further ones wait in the listen queue.
-const CONNECTIONS_MAX: usize = 2048;
 /// Maximum size of the read buffer and of the write buffer of a connection, in bytes.
 const CONNECTION_BUFFER_BYTES: usize = 256 << 10;
 /// Time in which a client must finish the handshake, and send the headers of its next request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// A connection is closed if its client neither sends nor accepts a part of a body for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum size of an XML body, which suffices for 10,000 parts or 1,000 keys, and of a signed chunk.
-const BUFFERED_BODY_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of the first request of a connection up to its body, in bytes. Until then, the peer is unknown.
+const FIRST_HEAD_BYTES_MAX: usize = 2 * HEADER_BYTES_MAX;
 /// How long a shutdown waits for the requests in progress, and then for the sessions.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Pause after a failed accept, which usually means that the process is out of descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which the gateway checks that the cluster accepts it.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum interval between searches for abandoned uploads.
-const EXPIRY_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+/// Maximum interval between the removals of abandoned uploads and of empty directories.
+const CLEANUP_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
 /// The gateway cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -127,6 +128,8 @@ pub async fn serve(config: &Config, stop: impl Future<Output = ()>) -> Result<()
             .map(HostCertificate::acceptor)
             .transpose()?,
         metrics: RequestMetrics::new(&mut registry),
+        cors_origins: config.cors_origin.clone(),
+        table: ConnectionTable::default(),
         connections: TaskTracker::new(),
         stopping: CancellationToken::new(),
     });
@@ -178,7 +181,7 @@ pub async fn serve(config: &Config, stop: impl Future<Output = ()>) -> Result<()
         never = serve_metrics => match never {},
         never = renew_certificate => match never {},
         never = probe(&gateway, &sessions, &is_ready) => match never {},
-        never = expire_uploads(&sessions, config.upload_expiry.0) => match never {},
+        never = clean_up(&sessions, config.upload_expiry.0) => match never {},
     }
 
     tracing::info!("the gateway is shutting down");
@@ -199,12 +202,17 @@ fn build_service(config: &Config, sessions: &Arc<SessionTable>) -> Result<S3Serv
     let mut limits = S3Config::default();
     limits.xml_max_body_size = BUFFERED_BODY_BYTES_MAX;
     limits.aws_chunked_stream_max_chunk_size = BUFFERED_BODY_BYTES_MAX;
-    // Forms never reach s3s, because of `refuse_form_upload`. These limits are a second barrier.
+    // Forms never reach s3s, because of `screening`. These limits are a second barrier.
     limits.allow_post_signature = false;
     limits.form_max_fields_size = CONNECTION_BUFFER_BYTES;
     limits.post_object_max_file_size = 0;
     // s3s reads the body of an STS request before it has verified the signature.
     limits.sig_v4_allowed_services = vec!["s3".to_owned()];
+
+    // boto3 presigns URLs with version 2 by default. That version does not sign the parameter `x-id`, which
+    // therefore must not select the operation.
+    limits.enable_sig_v2 = true;
+    limits.operation_id_routing = false;
 
     let gate = RequestGate::new(Arc::clone(sessions));
     let mut builder = S3ServiceBuilder::new(OperationTable);
@@ -239,17 +247,19 @@ async fn probe(gateway: &Client, sessions: &SessionTable, is_ready: &AtomicBool)
         // During an outage, a key could not be looked up again.
         if refreshed.is_ok() {
             sessions.retire_old();
+            sessions.follow_authorities(PROBE_INTERVAL).await;
         }
         sleep(PROBE_INTERVAL).await;
     }
 }
 
-async fn expire_uploads(sessions: &SessionTable, expiry: Duration) -> Infallible {
+async fn clean_up(sessions: &SessionTable, upload_expiry: Duration) -> Infallible {
+    let interval = upload_expiry.min(CLEANUP_INTERVAL_MAX);
     loop {
-        if let Err(error) = sessions.expire_uploads(expiry).await {
+        if let Err(error) = sessions.clean_up(upload_expiry, interval).await {
             tracing::warn!(%error, "cannot search for abandoned multipart uploads");
         }
-        sleep(expiry.min(EXPIRY_INTERVAL_MAX)).await;
+        sleep(interval).await;
     }
 }
 
@@ -257,6 +267,8 @@ struct HttpServer {
     service: S3Service,
     tls: Option<TlsAcceptor>,
     metrics: RequestMetrics,
+    cors_origins: Vec<String>,
+    table: ConnectionTable,
     connections: TaskTracker,
     /// Makes each connection close after its current request.
     stopping: CancellationToken,
@@ -264,20 +276,18 @@ struct HttpServer {
 
 impl HttpServer {
     async fn accept(self: &Arc<Self>, listener: TcpListener) -> Infallible {
-        let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         loop {
-            let slot = Arc::clone(&slots)
-                .acquire_owned()
-                .await
-                .expect("never closed");
             match listener.accept().await {
                 Ok((stream, peer)) => {
                     let server = Arc::clone(self);
+                    let connection = self.table.open(peer.ip());
                     self.connections.spawn(async move {
-                        if let Err(error) = server.serve_connection(stream, peer).await {
+                        let served = server.serve_connection(stream, peer, &connection);
+                        if let Some(Err(error)) =
+                            connection.eviction().run_until_cancelled(served).await
+                        {
                             tracing::debug!(%peer, %error, "a connection has failed");
                         }
-                        drop(slot);
                     });
                 }
                 Err(error) => {
@@ -288,16 +298,21 @@ impl HttpServer {
         }
     }
 
-    async fn serve_connection(&self, stream: TcpStream, peer: SocketAddr) -> io::Result<()> {
+    async fn serve_connection(
+        &self,
+        stream: TcpStream,
+        peer: SocketAddr,
+        connection: &Arc<OpenConnection>,
+    ) -> io::Result<()> {
         stream.set_nodelay(true)?;
         // This also covers a client that is alive but has stopped reading.
         socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(STALL_TIMEOUT))?;
         match &self.tls {
             Some(tls) => {
                 let stream = timeout(HEADER_TIMEOUT, tls.accept(stream)).await??;
-                self.serve_http(stream, peer).await
+                self.serve_http(stream, peer, connection).await
             }
-            None => self.serve_http(stream, peer).await,
+            None => self.serve_http(stream, peer, connection).await,
         }
     }
 
@@ -305,43 +320,73 @@ impl HttpServer {
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
         peer: SocketAddr,
+        connection: &Arc<OpenConnection>,
     ) -> io::Result<()> {
-        let mut connection = pin!(
+        // hyper limits a head only by the size of its buffer, which is large for the sake of bodies.
+        let has_request = AtomicBool::new(false);
+        let mut head_bytes = 0;
+        let stream = InspectReader::new(stream, |bytes: &[u8]| {
+            if !has_request.load(Ordering::Relaxed) {
+                if head_bytes > FIRST_HEAD_BYTES_MAX {
+                    connection.eviction().cancel();
+                }
+                head_bytes += bytes.len();
+            }
+        });
+        let service = service_fn(|request| {
+            has_request.store(true, Ordering::Relaxed);
+            self.respond(request, peer, connection)
+        });
+        let mut served = pin!(
             http1::Builder::new()
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEADER_TIMEOUT)
                 .max_buf_size(CONNECTION_BUFFER_BYTES)
-                .serve_connection(
-                    TokioIo::new(stream),
-                    service_fn(|request| self.respond(request, peer))
-                )
+                .serve_connection(TokioIo::new(stream), service)
         );
-        if let Some(result) = self.stopping.run_until_cancelled(connection.as_mut()).await {
+        if let Some(result) = self.stopping.run_until_cancelled(served.as_mut()).await {
             return result.map_err(io::Error::other);
         }
-        connection.as_mut().graceful_shutdown();
-        connection.await.map_err(io::Error::other)
+        served.as_mut().graceful_shutdown();
+        served.await.map_err(io::Error::other)
     }
 
     async fn respond(
         &self,
         request: Request<Incoming>,
         peer: SocketAddr,
+        connection: &Arc<OpenConnection>,
     ) -> Result<HttpResponse, HttpError> {
         let started = Instant::now();
         let operation = OperationLabel::default();
         let uri = request.uri().clone();
         let expects_continue = request.headers().contains_key(header::EXPECT);
         let is_empty = request.body().is_end_stream();
+        let permission = cors::permission(&self.cors_origins, request.headers());
         let mut request =
             request.map(|body| Body::http_body_unsync(TimeoutBody::new(STALL_TIMEOUT, body)));
         request.extensions_mut().insert(operation.clone());
-        let mut response = match refuse_form_upload(request.method(), request.headers()) {
+        request.extensions_mut().insert(Arc::clone(connection));
+        let is_preflight = request.method() == Method::OPTIONS;
+        let mut screened = screening::check_unverified(&request);
+        if is_preflight && permission.is_none() {
+            let message = "the origin is not allowed; start the gateway with --cors-origin";
+            screened = Err(reject(S3ErrorCode::AccessDenied, message));
+        }
+        let mut response = match screened {
+            Ok(()) if is_preflight => HttpResponse::default(),
             Ok(()) => self.service.call(request).await?,
             Err(error) => S3Error::from(error)
                 .to_http_response()
                 .map_err(|error| HttpError::from_std_error(error.into()))?,
         };
+        let request_id = add_request_id(&mut response);
+        response
+            .headers_mut()
+            .extend(permission.unwrap_or_default());
+        if !self.cors_origins.is_empty() {
+            (response.headers_mut()).append(header::VARY, HeaderValue::from_static("Origin"));
+        }
         // s3s does this for a GET, but not for a HEAD.
         if response.status() == StatusCode::OK
             && response.headers().contains_key(header::CONTENT_RANGE)
@@ -350,18 +395,43 @@ impl HttpServer {
         }
         // hyper sends no `100 Continue` for an empty body, or for one that was rejected unread. botocore
         // then gives the next response on that connection the status of this one.
-        if expects_continue && (is_empty || !response.status().is_success()) {
+        let misleads_client = expects_continue && (is_empty || !response.status().is_success());
+        // A peer without a signature gets one request, so that the limit on the first head covers all it sends.
+        if misleads_client || connection.is_anonymous() {
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);
         }
-        let (operation, status) = (operation.get(), response.status());
+        let operation = operation.get();
+        let status = response.status();
         self.metrics.record(operation, status, started.elapsed());
         // The query is omitted, because that of a presigned URL is a credential.
-        tracing::debug!(%peer, operation, path = uri.path(), %status, "request");
+        let path = uri.path();
+        if status == StatusCode::INTERNAL_SERVER_ERROR {
+            tracing::warn!(%peer, request_id, operation, path, "a request has failed");
+        } else {
+            tracing::debug!(%peer, request_id, operation, path, %status, "request");
+        }
         if status == StatusCode::FORBIDDEN {
-            let denial = RpcError::new(ErrorCode::PermissionDenied, uri.path().to_owned());
+            let denial = RpcError::new(ErrorCode::PermissionDenied, path.to_owned());
             audit::anonymous_denial(Some(peer.ip()), operation, &denial);
         }
         Ok(response)
     }
+}
+
+/// Gives `response` an id by which the log can be searched, and returns it.
+fn add_request_id(response: &mut HttpResponse) -> String {
+    const ERROR_END: &[u8] = b"</Error>";
+    let id = format!("{:016X}", rand::random::<u64>());
+    let value = HeaderValue::from_str(&id).expect("digits are valid");
+    response.headers_mut().insert("x-amz-request-id", value);
+    // s3s has serialized the error already, and creates many of them itself.
+    if !response.status().is_success()
+        && let Some(document) = response.body().bytes()
+        && let Some(start) = document.strip_suffix(ERROR_END)
+    {
+        let element = format!("<RequestId>{id}</RequestId>");
+        *response.body_mut() = [start, element.as_bytes(), ERROR_END].concat().into();
+    }
+    id
 }

@@ -36,14 +36,17 @@ operations! {
     bucket::create_bucket(CreateBucketInput) -> CreateBucketOutput;
     bucket::delete_bucket(DeleteBucketInput) -> DeleteBucketOutput;
     bucket::get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput;
+    bucket::get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput;
     bucket::head_bucket(HeadBucketInput) -> HeadBucketOutput;
     bucket::list_buckets(ListBucketsInput) -> ListBucketsOutput;
     read::get_object(GetObjectInput) -> GetObjectOutput;
+    read::get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput;
     read::head_object(HeadObjectInput) -> HeadObjectOutput;
     write::put_object(PutObjectInput) -> PutObjectOutput;
     write::copy_object(CopyObjectInput) -> CopyObjectOutput;
     delete::delete_object(DeleteObjectInput) -> DeleteObjectOutput;
     delete::delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput;
+    listing::list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput;
     listing::list_objects(ListObjectsInput) -> ListObjectsOutput;
     listing::list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output;
     tagging::get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput;

@@ -13,20 +13,21 @@ use std::{
 use dfs_admin_client::AdminClient;
 use dfs_client::{Client, ErrorCode, Options};
 use dfs_rpc::security::AccessKeyId;
+use futures::future::join_all;
 use lru::LruCache;
 use parking_lot::Mutex;
 use s3s::{S3ErrorCode, auth::SecretKey};
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::{
+    access::UrlTurns,
     bucket,
+    directory::EmptiedDirectories,
     error::{Result, reject, unknown_access_key},
     multipart::UploadArea,
 };
 
-/// Maximum number of requests in progress for one access key. Further ones wait.
-pub(crate) const KEY_REQUESTS_MAX: usize = 128;
 /// Maximum number of access keys that have a client between their requests.
 const SESSIONS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
 /// A client is replaced after this time, which also ends the sessions of idle keys.
@@ -35,12 +36,16 @@ const SESSION_LIFETIME: Duration = Duration::from_secs(600);
 const CLIENT_MEMORY_BYTES: u64 = 16 << 20;
 /// Maximum number of concurrent requests for keys. Anyone can cause one, with an id that is made up.
 const KEY_LOOKUPS_MAX: usize = 4;
+/// The time that one round of cleaning up spends on one access key, so that no key can keep it from the others.
+const KEY_CLEANUP_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// An access key that is in use. Dropping it closes its session.
 pub(crate) struct KeySession {
+    id: AccessKeyId,
     secret: SecretKey,
     client: Client,
-    requests: Arc<Semaphore>,
+    url_turns: UrlTurns,
+    emptied: Arc<EmptiedDirectories>,
     opened: Instant,
     closing: TaskTracker,
 }
@@ -54,9 +59,37 @@ impl KeySession {
         &self.client
     }
 
-    /// Returns the permits for the requests of this key.
-    pub(crate) fn requests(&self) -> Arc<Semaphore> {
-        Arc::clone(&self.requests)
+    pub(crate) fn id(&self) -> AccessKeyId {
+        self.id
+    }
+
+    /// Returns the turns for the requests with presigned URLs of this key.
+    pub(crate) fn url_turns(&self) -> &UrlTurns {
+        &self.url_turns
+    }
+
+    /// Has the implied directory `path` removed later, with this key.
+    pub(crate) fn remove_later(&self, path: Vec<u8>) {
+        self.emptied.insert(self.id, path);
+    }
+
+    /// Removes the multipart uploads that have been idle for `expiry` at `now_ns`.
+    async fn expire_uploads(&self, now_ns: i64, expiry: Duration) -> Result<()> {
+        for (bucket, _) in bucket::find(&self.client, "", "", usize::MAX).await? {
+            match UploadArea::new(&self.client, &bucket)
+                .remove_expired(now_ns, expiry)
+                .await
+            {
+                // The user of the key cannot have uploads there.
+                Err(error) if error.is(ErrorCode::PermissionDenied) => {}
+                // A user of a mount can cause this, and must not affect the other buckets.
+                Err(error) => {
+                    tracing::warn!(bucket, %error, "cannot remove abandoned multipart uploads")
+                }
+                Ok(()) => {}
+            }
+        }
+        Ok(())
     }
 }
 
@@ -73,6 +106,7 @@ pub(crate) struct SessionTable {
     gateway: Client,
     sessions: Mutex<LruCache<AccessKeyId, Arc<KeySession>>>,
     lookups: Semaphore,
+    emptied: Arc<EmptiedDirectories>,
     closing: TaskTracker,
 }
 
@@ -82,6 +116,7 @@ impl SessionTable {
             gateway,
             sessions: Mutex::new(LruCache::new(SESSIONS_MAX)),
             lookups: Semaphore::new(KEY_LOOKUPS_MAX),
+            emptied: Arc::default(),
             closing: TaskTracker::new(),
         }
     }
@@ -113,7 +148,7 @@ impl SessionTable {
 
     /// The client contacts the cluster with its first request.
     async fn open(&self, id: AccessKeyId) -> Result<KeySession> {
-        let permit = tokio::time::timeout(self.gateway.options().deadline, self.lookups.acquire());
+        let permit = timeout(self.gateway.options().deadline, self.lookups.acquire());
         let _permit = permit.await.map_err(|_| {
             reject(
                 S3ErrorCode::SlowDown,
@@ -121,15 +156,21 @@ impl SessionTable {
             )
         })?;
         let (secret, credentials) = AdminClient::new(&self.gateway).open_access_key(id).await?;
+        self.gateway
+            .options()
+            .credentials
+            .add_dependent(&credentials);
         let options = Options {
             credentials,
             memory_bytes: CLIENT_MEMORY_BYTES,
             ..self.gateway.options().clone()
         };
         Ok(KeySession {
+            id,
             secret: secret.into(),
             client: self.gateway.with_shared_memory(options)?,
-            requests: Arc::new(Semaphore::new(KEY_REQUESTS_MAX)),
+            url_turns: UrlTurns::new(),
+            emptied: Arc::clone(&self.emptied),
             opened: Instant::now(),
             closing: self.closing.clone(),
         })
@@ -146,33 +187,72 @@ impl SessionTable {
         }
     }
 
-    /// Removes the multipart uploads of all access keys that have been idle for `expiry`.
-    pub(crate) async fn expire_uploads(&self, expiry: Duration) -> Result<()> {
+    /// Renews the credentials of the keys at once if the gateway has learned of a change of the authorities.
+    /// A rotation waits for that, and their clients would notice it only after several seconds.
+    pub(crate) async fn follow_authorities(&self, time_limit: Duration) {
+        let authorities_of =
+            |client: &Client| client.options().credentials.trust_bundle().authorities;
+        let authorities = authorities_of(&self.gateway);
+        let mut outdated: Vec<_> = self
+            .sessions
+            .lock()
+            .iter()
+            .map(|(_, session)| Arc::clone(session))
+            .collect();
+        outdated.retain(|session| authorities_of(&session.client) != authorities);
+        let renew = async |session: &Arc<KeySession>| {
+            if let Err(error) = session.client.refresh_credentials(time_limit).await {
+                // The next request obtains new credentials, unless the key is revoked.
+                tracing::debug!(key = %session.id, %error, "cannot renew the credentials of an access key");
+                self.sessions.lock().pop(&session.id);
+            }
+        };
+        join_all(outdated.iter().map(renew)).await;
+    }
+
+    /// For all access keys, removes the multipart uploads that have been idle for `upload_expiry`, and the
+    /// implied directories that have been empty for `directory_delay`.
+    pub(crate) async fn clean_up(
+        &self,
+        upload_expiry: Duration,
+        directory_delay: Duration,
+    ) -> Result<()> {
         // This also learns the time of the cluster, so the gateway's own clock does not matter.
         self.gateway
             .refresh_credentials(self.gateway.options().deadline)
             .await?;
         let now_ns = self.gateway.options().credentials.cluster_time_ns();
         let mut visited = BTreeSet::new();
-        for key in AdminClient::new(&self.gateway).list_access_keys().await? {
+        let keys = AdminClient::new(&self.gateway).list_access_keys().await?;
+        self.emptied
+            .retain_keys(&keys.iter().map(|key| key.id()).collect());
+        for key in keys {
             let scope = &key.credential.scope;
-            if scope.read_only || !visited.insert(scope.to_string()) {
+            let has_own_uploads = !scope.read_only && visited.insert(scope.to_string());
+            if !has_own_uploads && !self.emptied.contains(key.id()) {
                 continue;
             }
-            let expired = async {
+            let cleaned = async {
                 let session = self.open(key.id()).await?;
-                for (bucket, _) in bucket::find(session.client(), "", "", usize::MAX).await? {
-                    let area = UploadArea::new(session.client(), &bucket);
-                    match area.remove_expired(now_ns, expiry).await {
-                        // The user of the key cannot have uploads there.
-                        Err(error) if error.is(ErrorCode::PermissionDenied) => {}
-                        result => result?,
+                let directories =
+                    self.emptied
+                        .remove_due(key.id(), &session.client, directory_delay);
+                let uploads = async {
+                    match has_own_uploads {
+                        true => session.expire_uploads(now_ns, upload_expiry).await,
+                        false => Ok(()),
                     }
-                }
-                Result::Ok(())
+                };
+                tokio::join!(directories, uploads).1
             };
-            if let Err(error) = expired.await {
-                tracing::warn!(key = %key.id(), %error, "cannot remove abandoned multipart uploads");
+            match timeout(KEY_CLEANUP_TIME_MAX, cleaned).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => {
+                    tracing::warn!(key = %key.id(), %error, "cannot clean up for an access key")
+                }
+                Err(_) => {
+                    tracing::info!(key = %key.id(), "the rest of the cleanup is left to the next round")
+                }
             }
         }
         Ok(())

@@ -15,7 +15,7 @@ use crate::{
     destination::ignore,
     error::{Result, reject},
     object::{StoredObject, TAGS_XATTR, Xattrs},
-    path::{ObjectPath, check_unversioned},
+    path::{ObjectPath, check_unversioned, fits_xml},
 };
 
 /// The limits of Amazon S3. Lengths are in characters.
@@ -56,6 +56,9 @@ pub(crate) fn add_from_header(xattrs: &mut Xattrs, header: Option<&str>) -> Resu
 
 pub(crate) fn tags_of(object: &StoredObject) -> Vec<Tag> {
     let tags = form_urlencoded::parse(object.xattr(TAGS_XATTR).unwrap_or_default()).into_owned();
+    let tags = tags
+        .take(TAGS_MAX)
+        .filter(|(key, value)| fits_xml(key) && fits_xml(value));
     tags.map(|(key, value)| Tag {
         key: Some(key),
         value: Some(value),

@@ -21,14 +21,15 @@ use rustls::{
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
 };
+use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
 use crate::config::Config;
 
 /// Interval at which the operator's files are read, and at which a failed renewal is repeated.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum age of a certificate from the cluster, so that it soon follows a new authority.
-const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+/// Interval at which the gateway checks whether the authority that signs its certificate has been retired.
+const AUTHORITY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The gateway has no usable certificate.
 #[derive(Debug, thiserror::Error)]
@@ -79,7 +80,7 @@ impl CertificateSource {
                 let key = PrivatePkcs8KeyDer::from(key.der().to_vec());
                 let certified =
                     CertifiedKey::from_der(vec![certificate.into()], key.into(), &provider())?;
-                Ok((certified, (lifetime / 3).min(RENEWAL_INTERVAL_MAX)))
+                Ok((certified, lifetime / 3))
             }
         }
     }
@@ -145,8 +146,23 @@ impl HostCertificate {
 
     pub(crate) async fn keep_fresh(&self, gateway: &Client) -> Infallible {
         let mut pause = self.renewal_interval;
+        // The oldest authority signs, so that clients can get the new one before the certificate changes.
+        let oldest_authority = || {
+            gateway
+                .options()
+                .credentials
+                .trust_bundle()
+                .authorities
+                .into_iter()
+                .next()
+        };
+        let mut signer = oldest_authority();
         loop {
-            tokio::time::sleep(pause).await;
+            let due = Instant::now() + pause;
+            while Instant::now() < due && oldest_authority() == signer {
+                tokio::time::sleep(AUTHORITY_CHECK_INTERVAL).await;
+            }
+            signer = oldest_authority();
             pause = match self.source.obtain(gateway).await {
                 Ok((certified, renewal_interval)) => {
                     *self.current.write() = Arc::new(certified);

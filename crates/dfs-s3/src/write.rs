@@ -1,6 +1,9 @@
 //! `PutObject` and `CopyObject`.
 
-use dfs_client::Client;
+use std::ops::Range;
+
+use dfs_client::{Attr, Client, FileVersion, XattrMode};
+use dfs_types::{SetAttr, SetTime};
 use s3s::{
     S3ErrorCode, S3Request, S3Response,
     dto::{
@@ -10,19 +13,19 @@ use s3s::{
 };
 
 use crate::{
-    body::{ObjectChecksum, UploadBody, VerifiedBody},
-    destination::{Destination, PendingObject, WriteConditions},
-    error::{GatewayError, Result, reject},
+    body::{UploadBody, VerifiedBody},
+    checksum::{ChecksumAlgorithm, ObjectChecksum, with_checksum},
+    destination::{Destination, FILE_MODE, PendingObject, WriteConditions, replace_xattrs},
+    error::{GatewayError, Result, contended, reject},
     object::{
-        self, CHECKSUM_XATTR, ConditionOutcome, PARTS_XATTR, ReadConditions, StoredObject,
-        TAGS_XATTR, Xattrs,
+        self, CHECKSUM_XATTR, ConditionOutcome, OBJECT_XATTR, PARTS_XATTR, ReadConditions,
+        STAMP_XATTR, StoredObject, TAGS_XATTR, Xattrs,
     },
     path::ObjectPath,
     tagging,
 };
 
-/// The directories of a larger upload are looked up again before its commit, in bytes. A small one has
-/// usually arrived with its headers.
+/// A larger upload can wait for memory or for storage nodes, even if its client does not delay it. In bytes.
 const SMALL_UPLOAD_BYTES: u64 = 64 << 10;
 
 pub(crate) async fn put_object(
@@ -34,15 +37,15 @@ pub(crate) async fn put_object(
     let stored = store(client, &request, &mut body).await;
     body.drain().await;
     let verified = stored?;
-    let output = PutObjectOutput {
-        e_tag: Some(ETag::Strong(verified.etag)),
-        ..PutObjectOutput::default()
-    };
-    let headers = verified.checksum.as_ref().map(ObjectChecksum::to_headers);
-    Ok(S3Response::with_headers(
-        output,
-        headers.unwrap_or_default(),
-    ))
+    let checksum = verified.checksum.as_ref();
+    Ok(S3Response::new(with_checksum!(
+        checksum,
+        PutObjectOutput {
+            checksum_type: checksum.map(ObjectChecksum::checksum_type),
+            e_tag: Some(ETag::Strong(verified.etag)),
+            ..PutObjectOutput::default()
+        }
+    )))
 }
 
 async fn store(
@@ -54,6 +57,9 @@ async fn store(
     let path = ObjectPath::new(&input.bucket, &input.key)?;
     let mut xattrs = object::describe(&request.headers, input.metadata.as_ref())?;
     tagging::add_from_header(&mut xattrs, input.tagging.as_deref())?;
+    if let Some(algorithm) = ChecksumAlgorithm::requested(input.checksum_algorithm.as_ref())? {
+        body.require_checksum(algorithm)?;
+    }
     if path.is_directory() && body.length() > 0 {
         return Err(directory_with_content(path));
     }
@@ -67,9 +73,9 @@ async fn store(
         destination.publish_directory(&xattrs).await?;
         return Ok(verified);
     }
-    let file = destination.create().await?;
+    let file = destination.create(FILE_MODE).await?;
     let verified = receive(body, &file, xattrs).await?;
-    if body.length() > SMALL_UPLOAD_BYTES {
+    if body.has_waited() || body.length() > SMALL_UPLOAD_BYTES {
         destination.refresh().await?;
     }
     destination.publish(&file, None).await?;
@@ -86,7 +92,7 @@ pub(crate) async fn receive(
     if let Some(checksum) = &verified.checksum {
         xattrs.insert(CHECKSUM_XATTR.into(), checksum.to_xattr());
     }
-    file.describe(Some(&verified.etag), &xattrs).await?;
+    file.describe(&verified.etag, &xattrs).await?;
     Ok(verified)
 }
 
@@ -123,37 +129,96 @@ pub(crate) async fn copy_object(
         if_match: input.if_match.as_ref(),
         if_none_match: input.if_none_match.as_ref(),
     };
-    let mut destination = Destination::resolve(client, path, conditions).await?;
-    let attr = if !path.is_directory() {
-        for name in [CHECKSUM_XATTR, PARTS_XATTR] {
-            xattrs.extend(
-                source
-                    .content_xattr(name)
-                    .map(|value| (name.into(), value.into())),
-            );
+    let checksum = match ChecksumAlgorithm::requested(input.checksum_algorithm.as_ref())? {
+        Some(algorithm) => Some(checksum_of(client, &source, 0..source.size(), algorithm).await?),
+        None => source.checksum(),
+    };
+    let etag = source.etag();
+    let attr = if path.is_directory() {
+        if source.size() > 0 {
+            return Err(directory_with_content(path));
         }
-        let file = destination.create_copy(source.attr()).await?;
-        file.clone_from(client, source.attr(), 0..source.size(), 0)
-            .await?;
-        file.describe(source.content_etag(), &xattrs).await?;
-        destination.publish(&file, None).await?
-    } else if source.size() == 0 {
+        let mut destination = Destination::resolve(client, path, conditions).await?;
         destination.publish_directory(&xattrs).await?
     } else {
-        return Err(directory_with_content(path));
+        xattrs.extend(
+            checksum
+                .as_ref()
+                .map(|checksum| (CHECKSUM_XATTR.into(), checksum.to_xattr())),
+        );
+        xattrs.extend(
+            source
+                .xattr(PARTS_XATTR)
+                .map(|sizes| (PARTS_XATTR.into(), sizes.into())),
+        );
+        // Only a commit evaluates a condition atomically.
+        if source_path == path && conditions.is_empty() {
+            describe_in_place(client, &source, xattrs).await?
+        } else {
+            let mut destination = Destination::resolve(client, path, conditions).await?;
+            let file = destination
+                .create(destination.mode_for_copy_of(&source))
+                .await?;
+            file.clone_from(client, source.attr(), 0..source.size(), 0)
+                .await?;
+            file.describe(etag.value(), &xattrs).await?;
+            destination.publish(&file, None).await?
+        }
     };
-    let bound = source
-        .content_etag()
-        .map(|etag| object::bind_etag(attr.ino, etag));
-    let result = CopyObjectResult {
-        e_tag: Some(object::etag_of(&attr, bound.as_deref())),
-        last_modified: Some(object::timestamp(attr.mtime)),
-        ..CopyObjectResult::default()
-    };
+    let bound = object::bind_etag(attr.ino, attr.data_version, etag.value());
+    let result = with_checksum!(
+        checksum.as_ref(),
+        CopyObjectResult {
+            checksum_type: checksum.as_ref().map(ObjectChecksum::checksum_type),
+            e_tag: Some(object::etag_of(&attr, Some(&bound))),
+            last_modified: Some(object::timestamp(attr.mtime)),
+            ..CopyObjectResult::default()
+        }
+    );
     Ok(S3Response::new(CopyObjectOutput {
         copy_object_result: Some(result),
         ..CopyObjectOutput::default()
     }))
+}
+
+/// Gives `object` other attributes. That is how clients correct a time, so the file must keep what a new one
+/// would lose: its hard links, its other extended attributes, and the writers that have it open.
+async fn describe_in_place(
+    client: &Client,
+    object: &StoredObject,
+    mut xattrs: Xattrs,
+) -> Result<Attr> {
+    let touch = SetAttr {
+        atime: Some(SetTime::Now),
+        mtime: Some(SetTime::Now),
+        ..SetAttr::default()
+    };
+    let attr = client.setattr(object.attr().ino, touch).await?;
+    if FileVersion::of(&attr) != FileVersion::of(object.attr()) {
+        return Err(contended("the object"));
+    }
+    xattrs.insert(STAMP_XATTR.into(), object::stamp_of(&attr));
+    replace_xattrs(client, attr.ino, &xattrs).await?;
+    // Last, because it would make the attributes of an earlier content count again.
+    let binding = object::bind_etag(attr.ino, attr.data_version, object.etag().value());
+    client
+        .setxattr(attr.ino, OBJECT_XATTR.as_bytes(), &binding, XattrMode::Any)
+        .await?;
+    Ok(attr)
+}
+
+/// Returns the checksum of `range` of `source`, which is read unless the object has that checksum.
+pub(crate) async fn checksum_of(
+    client: &Client,
+    source: &StoredObject,
+    range: Range<u64>,
+    algorithm: ChecksumAlgorithm,
+) -> Result<ObjectChecksum> {
+    let stored = source.checksum().filter(|_| range == (0..source.size()));
+    match stored.filter(|stored| stored.algorithm() == algorithm && !stored.is_composite()) {
+        Some(stored) => Ok(stored),
+        None => ObjectChecksum::of_content(client, source.attr(), range, algorithm).await,
+    }
 }
 
 /// Looks up the source of a copy.

@@ -5,6 +5,7 @@ import os
 import socket
 import subprocess
 import time
+import urllib.error
 import urllib.request
 from contextlib import contextmanager
 from urllib.parse import urlsplit
@@ -65,9 +66,22 @@ def signed_head(method, url, headers):
     return "\r\n".join([*lines, "Connection: close", "", ""]).encode()
 
 
-def connect(url):
+def connect(url, source="127.0.0.1"):
     target = urlsplit(url)
-    return socket.create_connection((target.hostname, target.port), timeout=TIMEOUT_S)
+    return socket.create_connection((target.hostname, target.port), timeout=TIMEOUT_S, source_address=(source, 0))
+
+
+def status_of(url, method="GET", data=None, headers=None):
+    try:
+        with urllib.request.urlopen(urllib.request.Request(url, data, headers or {}, method=method)) as response:
+            return response.status
+    except urllib.error.HTTPError as error:
+        return error.code
+
+
+def permissions_of(path):
+    """Returns the owner, the group and the ACL."""
+    return subprocess.check_output(["getfacl", "--absolute-names", "--numeric", path], text=True).splitlines()[1:]
 
 
 def exchange(url, data):
@@ -118,6 +132,10 @@ class Gateway:
         command = ["dfs-s3", "--listen", self.address, "--credentials", credentials, *options]
         self.process = subprocess.Popen(command, env={**os.environ, **environment})
 
+    def peak_memory_mib(self):
+        with open(f"/proc/{self.process.pid}/status") as status:
+            return next(int(line.split()[1]) for line in status if line.startswith("VmHWM:")) >> 10
+
     def wait_until_listening(self):
         def is_listening():
             assert self.process.poll() is None, "the gateway has exited"
@@ -153,6 +171,22 @@ class Bucket:
     def keys(self, **arguments):
         pages = self.client.get_paginator("list_objects_v2").paginate(Bucket=self.name, **arguments)
         return [entry["Key"] for page in pages for entry in page.get("Contents", [])]
+
+    def prefixes(self, **arguments):
+        pages = self.client.get_paginator("list_objects_v2").paginate(Bucket=self.name, Delimiter="/", **arguments)
+        return [entry["Prefix"] for page in pages for entry in page.get("CommonPrefixes", [])]
+
+    def has(self, key):
+        try:
+            self.head_object(Key=key)
+        except ClientError as error:
+            assert error.response["Error"]["Code"] == "404", error.response
+            return False
+        return True
+
+    def has_path(self, path):
+        """Returns whether a file or directory exists, without making the mount use it."""
+        return subprocess.run(["dfsctl", "stat", f"/{self.name}/{path}"], capture_output=True).returncode == 0
 
     def upload_parts(self, key, bodies, **arguments):
         """Starts an upload, and returns the arguments that complete it."""

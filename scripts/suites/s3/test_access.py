@@ -3,19 +3,11 @@
 import json
 import os
 import subprocess
-import urllib.error
 import urllib.request
 
+import boto3
 import pytest
-from harness import MIB, PART, dfsctl, exchange, fails_with, free_address, metric, signed_head, wait_until
-
-
-def status_of(url, method="GET", data=None, headers=None):
-    try:
-        with urllib.request.urlopen(urllib.request.Request(url, data, headers or {}, method=method)) as response:
-            return response.status
-    except urllib.error.HTTPError as error:
-        return error.code
+from harness import MIB, PART, dfsctl, exchange, fails_with, free_address, metric, permissions_of, signed_head, status_of, wait_until
 
 
 def test_requests_need_a_valid_signature(cluster, bucket):
@@ -130,11 +122,58 @@ def test_key_with_a_user_has_its_permissions(cluster, bucket):
     user.put("own/f", b"again")
     assert (bucket.path / "own/f").stat().st_uid == 1000
     user.delete_object(Key="own/f")
-    assert bucket.tree() == ["closed", "closed/f", "private", "public"]
+    (bucket.path / "other").mkdir(0o700)
+    (bucket.path / "other/f").touch()
+    assert user.keys() == ["private", "public"]
 
     (bucket.path / ".s3-uploads.1000").mkdir(0o777)
     with fails_with("AccessDenied"):
         user.create_multipart_upload(Key="own/f")
+
+
+def test_overwrite_needs_write_permission_and_keeps_the_owner(cluster, bucket):
+    shared = bucket.path / "shared"
+    shared.mkdir()
+    subprocess.run(["setfacl", "--modify", "group:2000:rwx,default:user:7:rw", shared], check=True)
+    colleague = bucket.through(cluster.client(key=cluster.create_key("--uid", "1002", "--gid", "2000")))
+    for name, group in [("writable", 2000), ("foreign", 3000)]:
+        (shared / name).write_bytes(b"old")
+        os.chown(shared / name, 1001, group)
+        subprocess.run(["setfacl", "--set", "user::rw,group::rw,other::-", shared / name], check=True)
+    expected = permissions_of(shared / "writable")
+    colleague.put("shared/writable", b"new", Metadata={"a": "b"})
+    assert permissions_of(shared / "writable") == expected and bucket.get("shared/writable") == b"new"
+    with fails_with("AccessDenied"):
+        colleague.put("shared/foreign", b"new")
+    assert bucket.get("shared/foreign") == b"old"
+
+
+def test_default_presigned_urls_of_boto3_work_for_their_request_only(cluster, bucket):
+    def presign(operation, **parameters):
+        return boto3.client("s3").generate_presigned_url(operation, {"Bucket": bucket.name, "Key": "f", **parameters})
+
+    url = presign("put_object", ContentType="a/b", Metadata={"run": "7"})
+    headers = {"Content-Type": "a/b", "x-amz-meta-run": "7"}
+    assert "AWSAccessKeyId=" in url and status_of(url, "PUT", b"data", headers) == 200
+    assert urllib.request.urlopen(presign("get_object")).read() == b"data"
+    tags = b"<Tagging><TagSet><Tag><Key>a</Key><Value>b</Value></Tag></TagSet></Tagging>"
+    assert status_of(url + "&tagging&tagging", "PUT", tags, headers) == 400
+    assert status_of(url, "PUT", b"", {**headers, "x-amz-copy-source": f"{bucket.name}/f"}) == 403
+    status_of(url + "&x-id=PutObjectTagging", "PUT", tags, headers)
+    assert bucket.get_object_tagging(Key="f")["TagSet"] == []
+
+
+def test_only_listed_origins_may_use_the_gateway_from_a_browser(cluster, bucket, start_gateway):
+    gateway = start_gateway("--cors-origin", "https://app.example,https://other.example")
+    url = cluster.client(gateway.url).generate_presigned_url("put_object", {"Bucket": bucket.name, "Key": "f"})
+    asking = {"Access-Control-Request-Method": "PUT", "Access-Control-Request-Headers": "content-type"}
+    assert status_of(url, "OPTIONS", headers={"Origin": "https://evil.example", **asking}) == 403
+    for method, body, headers in [("OPTIONS", None, asking), ("PUT", b"data", {})]:
+        request = urllib.request.Request(url, body, {"Origin": "https://app.example", **headers}, method=method)
+        with urllib.request.urlopen(request) as response:
+            assert response.headers["Access-Control-Allow-Origin"] == "https://app.example"
+            assert response.headers["Access-Control-Allow-Headers"] == headers.get("Access-Control-Request-Headers")
+    assert bucket.get("f") == b"data"
 
 
 def test_gateway_credential_reaches_no_file(cluster, bucket):
@@ -190,40 +229,28 @@ def test_virtual_hosts_metrics_and_shutdown(bucket, start_gateway):
     assert gateway.process.wait() == 0 and not has_session()
 
 
-@pytest.mark.parametrize("change", ["chmod 700", "chown 1001", "setfacl -m u:1002:-", "dfsctl quota set --inodes 9"])
-def test_directory_with_settings_outlives_its_last_object(bucket, change):
-    bucket.put("private/plain/a")
-    subprocess.run([*change.split(), bucket.path / "private"], check=True)
-    bucket.delete_object(Key="private/plain/a")
-    assert bucket.tree() == ["private"]
-
-
-def test_directories_with_an_inherited_acl_vanish(bucket):
-    subprocess.run(["setfacl", "-d", "-m", "u:1002:rwx", bucket.path], check=True)
-    bucket.put("a/b/c")
-    bucket.delete_object(Key="a/b/c")
-    assert bucket.tree() == []
-
-
-def test_directory_of_a_key_outlives_its_last_object(cluster, bucket):
-    bucket.put("team/a")
-    tenant = bucket.through(cluster.client(key=cluster.create_key("--path", f"/{bucket.name}/team")))
-    bucket.delete_object(Key="team/a")
-    tenant.put("team/b")
-
-
 def test_private_file_stays_private(bucket):
-    def permissions():
-        return subprocess.check_output(["getfacl", "--absolute-names", "--numeric", bucket.path / "f"])
-
     bucket.put("f", b"secret")
     os.chown(bucket.path / "f", 1001, 1002)
     for acl in ["u::rwx,g::rw,o::-", "u::rw,u:1003:r,g::-,o::-"]:
         subprocess.run(["setfacl", "--set", acl, bucket.path / "f"], check=True)
-        expected = permissions()
+        expected = permissions_of(bucket.path / "f")
         bucket.copy_object(Key="f", CopySource=f"{bucket.name}/f", MetadataDirective="REPLACE")
         bucket.put("f", b"newer")
         bucket.complete_multipart_upload(**bucket.upload_parts("f", [b"newest"]))
-        assert permissions() == expected
+        assert permissions_of(bucket.path / "f") == expected
     bucket.copy_object(Key="copy", CopySource=f"{bucket.name}/f")
-    assert (bucket.path / "copy").stat().st_mode & 0o007 == 0
+    upload = {"Key": "joined", "UploadId": bucket.create_multipart_upload(Key="joined")["UploadId"]}
+    copied = bucket.upload_part_copy(**upload, PartNumber=1, CopySource=f"{bucket.name}/f")["CopyPartResult"]
+    bucket.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": copied["ETag"]}]})
+    assert [(bucket.path / name).stat().st_mode & 0o777 for name in ["copy", "joined"]] == [0o600, 0o600]
+
+
+def test_copy_is_not_open_to_a_user_whom_its_source_excludes(bucket):
+    for key in ["closed/f", "denied"]:
+        bucket.put(key, b"secret")
+    (bucket.path / "closed").chmod(0o700)
+    subprocess.run(["setfacl", "--modify", "user:1003:-", bucket.path / "denied"], check=True)
+    for source, copy, mode in [("closed/f", "open/f", 0o600), ("denied", "copy", 0o600), ("closed/f", "closed/g", 0o644)]:
+        bucket.copy_object(Key=copy, CopySource=f"{bucket.name}/{source}")
+        assert (bucket.path / copy).stat().st_mode & 0o777 == mode, copy

@@ -26,17 +26,31 @@ for number in range(50):
 def test_recipes(cluster, tmp_path):
     section = DOCUMENT.read_text().split("\n## Clients\n")[1].split("\n## ")[0]
     recipes = re.findall(r"```(sh|python)\n(.*?)```", section, re.DOTALL)
-    assert len(recipes) == 6
+    assert len(recipes) == 7
     (tmp_path / "photos/2026 a+b").mkdir(parents=True)
     for name, size in [("2026 a+b/large.raw", 20 * MIB), ("small.jpg", 1000), ("empty", 0)]:
         (tmp_path / "photos" / name).write_bytes(os.urandom(size))
     for language, code in recipes:
         interpreter = ["bash", "-e", "-c"] if language == "sh" else [sys.executable, "-c"]
         subprocess.run([*interpreter, code], cwd=tmp_path, check=True)
-    for copy in ["photos", "backup"]:
+    for copy in ["photos", "moved", "backup", "mirrored"]:
         subprocess.run(["diff", "--recursive", tmp_path / "photos", cluster.mount / "data" / copy], check=True)
     subprocess.run(["aws", "s3", "rb", "--force", "s3://data"], check=True)
     assert not (cluster.mount / "data").exists()
+
+
+def test_aws_cli_and_mc_verify_checksums_of_large_objects(bucket, tmp_path):
+    (tmp_path / "large").write_bytes(os.urandom(70 * MIB))
+    script = f"""
+        mc alias set dfs $AWS_ENDPOINT_URL $AWS_ACCESS_KEY_ID $AWS_SECRET_ACCESS_KEY --api s3v4
+        mc cp --checksum crc32c large dfs/{bucket.name}/crc32c
+        mc pipe --part-size 16MiB dfs/{bucket.name}/piped < large
+        aws s3 cp --checksum-algorithm SHA256 large s3://{bucket.name}/sha256
+        aws s3 cp s3://{bucket.name}/sha256 s3://{bucket.name}/copy
+        for key in crc32c piped sha256 copy; do aws s3 cp --checksum-mode ENABLED s3://{bucket.name}/$key - | cmp - large; done
+    """
+    subprocess.run(["bash", "-e", "-o", "pipefail", "-c", script], cwd=tmp_path, check=True)
+    assert bucket.head_object(Key="sha256", ChecksumMode="ENABLED")["ChecksumSHA256"].endswith("-9")
 
 
 def test_two_delta_lake_writers_lose_no_commit(cluster, bucket, start_gateway):

@@ -1,15 +1,13 @@
 """Gateways that are killed, and gateways under load."""
 
 import os
-import re
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 from botocore.exceptions import ConnectionClosedError
-from harness import MIB, PART, connect, signed_head, wait_until
+from harness import MIB, PART, connect, dfsctl, signed_head, wait_until
 
 
 @pytest.fixture
@@ -29,17 +27,26 @@ def test_killed_put_leaves_the_old_object(bucket, crash):
     bucket.put("f", b"old")
     crash("commit-chunks-stored", lambda dying: dying.put("f", os.urandom(9 * MIB)))
     crash("s3-directory-created", lambda dying: dying.put("dir/f", b"new"))
-    assert bucket.keys() == ["f"] and bucket.get("f") == b"old"
+    assert not bucket.has("dir/f") and bucket.get("f") == b"old"
     bucket.put("dir/f", b"new")
+    assert bucket.keys() == ["dir/f", "f"]
     assert bucket.get("dir/f") == b"new"
 
 
-def test_killed_delete_is_completed_by_a_retry(bucket, crash):
+def test_killed_delete_leaves_no_implied_directory_in_s3(bucket, crash):
     bucket.put("a/b/f")
     crash("s3-object-deleted", lambda dying: dying.delete_object(Key="a/b/f"))
-    assert bucket.keys() == []
-    bucket.delete_object(Key="a/b/f")
-    assert bucket.tree() == []
+    assert bucket.keys() == bucket.prefixes() == []
+
+
+@pytest.mark.parametrize("occurrence", [1, 2])
+def test_killed_creation_of_a_nested_upload_expires(bucket, crash, start_gateway, occurrence):
+    (bucket.path / "nested").mkdir()
+    dfsctl("quota", "set", bucket.path / "nested", "--bytes", "1M")
+    crash(f"s3-upload-created:{occurrence}", lambda dying: dying.create_multipart_upload(Key="nested/f"))
+    start_gateway("--upload-expiry", "1s")
+    wait_until(lambda: os.listdir(bucket.path) == ["nested"])
+    assert bucket.tree() == ["nested"]
 
 
 def test_killed_creation_of_an_upload_expires(bucket, crash, start_gateway):
@@ -116,7 +123,5 @@ def test_memory_is_bounded_during_a_large_upload_and_64_downloads(cluster, bucke
         finally:
             is_uploaded.set()
         list(downloads)
-    peak_kib = int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{gateway.process.pid}/status").read_text())[1])
-    print(f"peak memory: {peak_kib >> 10} MiB")
-    assert peak_kib < 512 << 10
+    assert gateway.peak_memory_mib() < 512
     assert (bucket.path / "upload").stat().st_size == upload_mib * MIB

@@ -50,7 +50,7 @@ def test_listings_equal_a_sorted_map(bucket, candidates, data):
             assert listing(bucket, "list_objects_v2", size, StartAfter=marker, **selection) == expected
     finally:
         bucket.delete_objects(Delete={"Objects": [{"Key": key} for key in keys]})
-    assert bucket.tree() == []
+    assert bucket.keys() == bucket.prefixes() == []
 
 
 def test_only_regular_files_with_valid_names_are_objects(bucket):
@@ -60,10 +60,10 @@ def test_only_regular_files_with_valid_names_are_objects(bucket):
     os.mkfifo(bucket.path / "fifo")
     open(os.fsencode(bucket.path) + b"/\xff", "wb").close()
     bucket.upload_parts("upload", [b"part"])
-    assert listing(bucket, "list_objects_v2", 1) == [("file", False)]
+    assert listing(bucket, "list_objects_v2", 1) == [("empty/", False), ("file", False)]
     assert listing(bucket, "list_objects_v2", 1, Delimiter="/") == [("empty/", True), ("file", False)]
     assert bucket.keys(Prefix=".s3") == bucket.keys(Prefix=".s3-uploads.0/") == []
-    assert bucket.keys(StartAfter="a\0" + "x" * 2000) == ["file"]
+    assert bucket.keys(StartAfter="a\0" + "x" * 2000) == ["empty/", "file"]
 
 
 def test_pages_span_requests_to_the_leader(bucket):
@@ -72,3 +72,15 @@ def test_pages_span_requests_to_the_leader(bucket):
         (bucket.path / key).touch()
     assert bucket.keys() == keys
     assert listing(bucket, "list_objects_v2", 2, Delimiter="-") == [("0-", True), ("1-", True), ("2-", True)]
+
+
+def test_versions_and_owners_are_listed(bucket):
+    for key in ["a", "b", "dir/c"]:
+        bucket.put(key)
+    os.chown(bucket.path / "b", 1000, 1000)
+    pages = bucket.client.get_paginator("list_object_versions").paginate(Bucket=bucket.name, MaxKeys=1, Delimiter="/")
+    result = pages.build_full_result()
+    assert [(entry["Key"], entry["VersionId"], entry["IsLatest"]) for entry in result["Versions"]] == [("a", "null", True), ("b", "null", True)]
+    assert result["CommonPrefixes"] == [{"Prefix": "dir/"}]
+    for entries in [result["Versions"], bucket.list_objects()["Contents"], bucket.list_objects_v2(FetchOwner=True)["Contents"]]:
+        assert entries[1]["Owner"]["ID"] == "1000"

@@ -1,7 +1,10 @@
 """Multipart uploads and copies."""
 
+import base64
 import hashlib
+import json
 import os
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -61,7 +64,9 @@ def test_invalid_completions_keep_the_upload_and_the_old_object(bucket):
         ("InvalidPart", [{**last, "ETag": first["ETag"]}], {}),
         ("InvalidPart", [{**last, "PartNumber": 3}], {}),
         ("PreconditionFailed", [last], {"IfNoneMatch": "*"}),
-        ("NotImplemented", [last], {"ChecksumCRC32": "AAAAAA=="}),
+        ("InvalidPart", [{**last, "ChecksumCRC32": "AAAAAA=="}], {}),
+        ("InvalidPart", [{**last, "ChecksumSHA256": "A" * 43 + "="}], {}),
+        ("BadDigest", [last], {"ChecksumCRC32": "AAAAAA=="}),
     ]:
         with fails_with(code):
             bucket.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts}, **condition)
@@ -72,6 +77,51 @@ def test_invalid_completions_keep_the_upload_and_the_old_object(bucket):
     with fails_with("NoSuchUpload"):
         bucket.complete_multipart_upload(**completion)
     assert bucket.get("f") == b"old" and bucket.tree() == ["f"]
+
+
+@pytest.mark.parametrize("algorithm, checksum_type", [("SHA256", "COMPOSITE"), ("CRC32", "COMPOSITE"), ("CRC32", "FULL_OBJECT")])
+def test_object_gets_a_checksum_over_all_parts(bucket, algorithm, checksum_type):
+    def digest(data):
+        return hashlib.sha256(data).digest() if algorithm == "SHA256" else zlib.crc32(data).to_bytes(4, "big")
+
+    bodies = [os.urandom(PART), b"end"]
+    bucket.put("source", b"the end")
+    created = bucket.create_multipart_upload(Key="f", ChecksumAlgorithm=algorithm, ChecksumType=checksum_type)
+    upload = {"Key": "f", "UploadId": created["UploadId"]}
+    bucket.upload_part(**upload, PartNumber=1, Body=bodies[0], ChecksumAlgorithm=algorithm)
+    bucket.upload_part_copy(**upload, PartNumber=2, CopySource=f"{bucket.name}/source", CopySourceRange="bytes=4-6")
+    field = f"Checksum{algorithm}"
+    parts = [{name: part[name] for name in ["PartNumber", "ETag", field]} for part in bucket.list_parts(**upload)["Parts"]]
+    if checksum_type == "COMPOSITE":
+        expected = base64.b64encode(digest(b"".join(map(digest, bodies)))).decode() + "-2"
+    else:
+        expected = base64.b64encode(digest(b"".join(bodies))).decode()
+    assert bucket.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})[field] == expected
+    head = bucket.head_object(Key="f", ChecksumMode="ENABLED")
+    assert (head[field], head["ChecksumType"]) == (expected, checksum_type) and bucket.get("f") == b"".join(bodies)
+    attributes = bucket.get_object_attributes(Key="f", ObjectAttributes=["Checksum", "ObjectParts", "ObjectSize"])
+    assert (attributes["Checksum"][field], attributes["ObjectSize"]) == (expected, PART + 3) and "ETag" not in attributes
+    assert [part["Size"] for part in attributes["ObjectParts"]["Parts"]] == [PART, 3]
+
+
+@pytest.mark.parametrize("key_options", [[], ["--uid", "1000"]])
+def test_parts_follow_the_policy_and_the_quota_of_their_directory(cluster, bucket, key_options):
+    own = bucket.path / "scratch/own"
+    own.mkdir(parents=True)
+    os.chown(own, 1000, 1000)
+    bucket.path.chmod(0o1777)
+    dfsctl("policy", "set", own.parent, "--replicas", "1", "--trash-retention", "0", "--yes")
+    dfsctl("quota", "set", own.parent, "--bytes", "8M")
+    user = bucket.through(cluster.client(key=cluster.create_key(*key_options)))
+    completion = user.upload_parts("scratch/own/f", [os.urandom(PART)])
+    assert [upload["UploadId"] for upload in user.list_multipart_uploads()["Uploads"]] == [completion["UploadId"]]
+    with fails_with("QuotaExceeded"):
+        user.upload_part(Key="scratch/own/f", UploadId=completion["UploadId"], PartNumber=2, Body=bytes(PART))
+    user.complete_multipart_upload(**completion)
+    assert bucket.tree() == ["scratch", "scratch/own", "scratch/own/f"]
+    layout = json.loads(dfsctl("explain", own / "f", "--chunks", "--json"))["layout"]
+    assert {len(extent["nodes"]) for extent in layout} == {1}
+    assert "00001" not in dfsctl("trash", "list", "--prefix", f"/{bucket.name}/")
 
 
 def test_uploads_are_listed_by_key_and_age(bucket):
@@ -131,8 +181,8 @@ def test_upload_survives_a_failed_completion(bucket):
 
 def test_upload_survives_a_completion_above_the_quota(bucket):
     (bucket.path / "small").mkdir()
-    dfsctl("quota", "set", bucket.path / "small", "--bytes", "4K")
     kept, aborted = (bucket.upload_parts(f"small/{name}", [bytes(8192)]) for name in "ab")
+    dfsctl("quota", "set", bucket.path / "small", "--bytes", "4K")
     for completion in [kept, aborted]:
         with fails_with("QuotaExceeded"):
             bucket.complete_multipart_upload(**completion)

@@ -34,6 +34,9 @@ def test_buckets_are_top_level_directories(cluster, s3, bucket):
     bucket.put("a/b")
     with fails_with("BucketNotEmpty"):
         bucket.delete_bucket()
+    with fails_with("BucketNotEmpty"):
+        s3.delete_bucket(Bucket="made-on-mount")
+    s3.delete_object(Bucket="made-on-mount", Key="empty/directories/")
     s3.delete_bucket(Bucket="made-on-mount")
     with fails_with("404"):
         s3.head_bucket(Bucket="made-on-mount")
@@ -89,6 +92,90 @@ def test_headers_metadata_and_tags_are_extended_attributes(bucket):
     assert (head["Metadata"], head["ETag"]) == ({"new": "1"}, md5_etag(b"x"))
     with fails_with("MetadataTooLarge"):
         bucket.put("f", Metadata={"a": "x" * 2048})
+
+
+def test_user_metadata_ends_with_the_content_but_survives_a_faithful_copy(bucket):
+    bucket.put("f", b"old", Metadata={"mtime": "1"}, ContentEncoding="gzip", ContentType="a/b")
+    script = "cp -a f same; cp -a f edited; echo new > edited; cp --preserve=xattr edited rewritten; printf new > f"
+    subprocess.run(["sh", "-ec", script], cwd=bucket.path, check=True)
+    assert bucket.head_object(Key="same")["Metadata"] == {"mtime": "1"}
+    for key in ["f", "edited", "rewritten"]:
+        head = bucket.head_object(Key=key)
+        assert (head["Metadata"], head.get("ContentEncoding"), head["ContentType"]) == ({}, None, "a/b"), key
+
+
+def test_snapshot_has_the_metadata_and_the_entity_tag_that_the_file_had(bucket):
+    for key in ["touched", "edited"]:
+        bucket.put(key, b"old", Metadata={"a": "b"})
+    script = "touch touched; cp -p edited times; printf new > edited; touch -r times edited"
+    subprocess.run(["sh", "-ec", script], cwd=bucket.path, check=True)
+    assert "user.s3.meta.a" not in os.listxattr(bucket.path / "edited")
+    dfsctl("snapshot", "create", bucket.path, "then")
+    for key, metadata in [("touched", {"a": "b"}), ("edited", {})]:
+        head = bucket.head_object(Key=f".snapshot/then/{key}")
+        assert (head["Metadata"], head["ETag"]) == (metadata, bucket.head_object(Key=key)["ETag"])
+
+
+def test_put_does_not_follow_a_directory_that_is_renamed_during_its_upload(cluster, bucket):
+    bucket.put("current/f", b"old")
+    url = f"{cluster.url}/{bucket.name}/current/f"
+    with connect(url) as connection:
+        connection.sendall(signed_head("PUT", url, {"Content-Length": "3", "Expect": "100-continue"}))
+        response = connection.makefile("rb")
+        assert b" 100 " in response.readline()
+        (bucket.path / "current").rename(bucket.path / "archive")
+        connection.sendall(b"new")
+        assert b" 200 " in response.read()
+    assert (bucket.get("archive/f"), bucket.get("current/f")) == (b"old", b"new")
+
+
+def test_change_of_metadata_keeps_the_file(bucket):
+    bucket.put("f", b"old", Metadata={"md5": "1"})
+    (bucket.path / "f").write_bytes(b"new")
+    os.setxattr(bucket.path / "f", "user.origin", b"lab")
+    os.link(bucket.path / "f", bucket.path / "link")
+    etag = bucket.head_object(Key="f")["ETag"]
+    bucket.copy_object(Key="f", CopySource=f"{bucket.name}/f", MetadataDirective="REPLACE", Metadata={"mtime": "2"})
+    head = bucket.head_object(Key="link", ChecksumMode="ENABLED")
+    assert (head["Metadata"], head["ETag"]) == ({"mtime": "2"}, etag) and "ChecksumCRC32" not in head
+    assert os.getxattr(bucket.path / "f", "user.origin") == b"lab"
+
+
+def test_conditional_delete_removes_only_the_expected_version(bucket):
+    old = bucket.put("f", b"old")
+    new = bucket.put("f", b"newer")
+    for condition in [{"IfMatch": old}, {"IfMatchSize": 3}]:
+        with fails_with("PreconditionFailed"):
+            bucket.delete_object(Key="f", **condition)
+    bucket.put("g")
+    result = bucket.delete_objects(Delete={"Objects": [{"Key": "f", "ETag": new}, {"Key": "g", "ETag": new}]})
+    assert [error["Code"] for error in result["Errors"]] == ["PreconditionFailed"] and bucket.keys() == ["g"]
+    with fails_with("NoSuchKey"):
+        bucket.delete_object(Key="f", IfMatch="*")
+
+    with ThreadPoolExecutor(2) as pool:
+        for number in range(30):
+            etag = bucket.put("lock", f"expired {number}".encode())
+            released = pool.submit(bucket.delete_object, Key="lock", IfMatch=etag)
+            renewed = pool.submit(bucket.put, "lock", b"renewed", IfMatch=etag)
+            assert (released.exception() is None) != (renewed.exception() is None)
+            assert bucket.has("lock") == (renewed.exception() is None)
+
+
+def test_copy_gets_the_checksum_that_it_asks_for(bucket):
+    data = os.urandom(3 * MIB)
+    bucket.put("f", data)
+    copied = bucket.copy_object(Key="copy", CopySource=f"{bucket.name}/f", ChecksumAlgorithm="SHA256")
+    expected = base64.b64encode(hashlib.sha256(data).digest()).decode()
+    assert copied["CopyObjectResult"]["ChecksumSHA256"] == bucket.head_object(Key="copy", ChecksumMode="ENABLED")["ChecksumSHA256"] == expected
+
+
+def test_unknown_header_is_ignored_and_errors_have_an_id(cluster, bucket):
+    url = f"{cluster.url}/{bucket.name}/f"
+    assert exchange(url, signed_head("PUT", url, {"Content-Length": "0", "x-amz-next-year": "1"})).startswith(b"HTTP/1.1 200 ")
+    head, body = exchange(url, signed_head("GET", url + "-missing", {})).decode().split("\r\n\r\n")
+    request_id = head.split("x-amz-request-id: ")[1].split()[0]
+    assert f"<RequestId>{request_id}</RequestId></Error>" in body
 
 
 def test_attributes_from_a_mount_cannot_break_a_response(bucket):
@@ -219,52 +306,6 @@ def test_damaged_uploads_leave_the_old_object(cluster, bucket):
     assert bucket.get("f") == b"new" and "ContentEncoding" not in bucket.head_object(Key="f")
 
 
-def test_only_implicit_directories_are_pruned(bucket):
-    (bucket.path / "shell").mkdir()
-    bucket.put("marker/")
-    keys = ["shell/a/f", "marker/a/f", "implicit/a/b/f", "implicit/g"]
-    for key in keys:
-        bucket.put(key)
-    assert bucket.keys() == sorted([*keys, "marker/"])
-    result = bucket.delete_objects(Delete={"Objects": [{"Key": key} for key in [*keys, "missing", "../x"]]})
-    assert len(result["Deleted"]) == 5 and [error["Key"] for error in result["Errors"]] == ["../x"]
-    assert bucket.tree() == ["marker", "shell"]
-
-    bucket.put("marker/f")
-    bucket.delete_object(Key="marker/")
-    assert bucket.keys() == ["marker/f"]
-    bucket.delete_object(Key="marker/f")
-    assert bucket.tree() == ["shell"]
-
-
-def test_pruning_loses_no_concurrent_put(bucket):
-    def churn(writer):
-        for _ in range(40):
-            key = f"a/b/{writer}/" if writer == 0 else f"a/b/0/{writer}"
-            body = b"" if writer == 0 else os.urandom(10)
-            bucket.put(key, body)
-            assert bucket.get(key) == body
-            bucket.delete_object(Key=key)
-
-    with ThreadPoolExecutor(3) as pool:
-        list(pool.map(churn, range(3)))
-    assert bucket.tree() == []
-
-
-def test_put_creates_directories_that_vanish_during_its_upload(cluster, bucket):
-    bucket.put("a/b/old")
-    url = f"{cluster.url}/{bucket.name}/a/b/new"
-    with connect(url) as connection:
-        connection.sendall(signed_head("PUT", url, {"Content-Length": "3", "Expect": "100-continue"}))
-        response = connection.makefile("rb")
-        assert b" 100 " in response.readline()
-        bucket.delete_object(Key="a/b/old")
-        assert bucket.tree() == []
-        connection.sendall(b"new")
-        assert b" 200 " in response.read()
-    assert bucket.get("a/b/new") == b"new"
-
-
 def test_keys_that_are_not_paths_are_refused(bucket):
     bucket.put("file")
     bucket.put("dir/f")
@@ -292,7 +333,7 @@ def test_unsupported_features_never_succeed(bucket):
         lambda: bucket.put("f", WriteOffsetBytes=3),
         lambda: bucket.get("f", VersionId="7"),
         lambda: bucket.delete_object(Key="f", VersionId="7"),
-        lambda: bucket.delete_object(Key="f", IfMatch='"0"'),
+        lambda: bucket.put("f", ExpectedBucketOwner="111122223333"),
         lambda: bucket.put_bucket_versioning(VersioningConfiguration={"Status": "Enabled"}),
         lambda: bucket.put_bucket_policy(Policy="{}"),
     ]:

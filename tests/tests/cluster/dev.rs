@@ -138,12 +138,12 @@ fn ensure_no_logged_errors(dir: &Path) -> Result<()> {
 }
 
 /// Splits the login URL of the console into its address and its request target.
-fn split_url(url: &str) -> Result<(&str, &str)> {
+pub(crate) fn split_url(url: &str) -> Result<(&str, &str)> {
     let rest = url.strip_prefix("http://").context("an HTTP URL")?;
     Ok(rest.split_at(rest.find('/').context("a path")?))
 }
 
-fn http_status(address: &str, target: &str) -> Result<u16> {
+pub(crate) fn http_status(address: &str, target: &str) -> Result<u16> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(wait::SEEN_WITHIN))?;
     let request = format!("GET {target} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");

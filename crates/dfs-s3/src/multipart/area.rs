@@ -8,22 +8,29 @@
 //!
 //! ROOT is the bucket or, if that is deeper, the subtree of the access key. Parts thus count against
 //! the quota. UID is the user of the key, or 0.
+//!
+//! Parts get the replicas, the quota and the trash retention of their subvolume, and the object keeps their
+//! chunks. If the key leads into another subvolume, the upload is therefore in a *nested* area there, and its
+//! id ends with the depth of that area's root. It also has an entry without parts in the area of ROOT, by which
+//! it is listed and expired. That entry is created first and removed last.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, pin::pin, time::Duration};
 
 use dfs_client::{
     Attr, Client, Dfs, ErrorCode, FileKind, ListDepth, ListQuery, ListedFile, SupersededFiles,
     XattrMode, fs::SymlinkPolicy,
 };
 use dfs_os::failpoint::{self, Failpoint};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
-use s3s::S3ErrorCode;
+use dfs_types::SetAttr;
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use s3s::{S3ErrorCode, dto::ETag};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    destination::{PendingObject, ignore},
+    checksum::{ChecksumPlan, ObjectChecksum},
+    destination::{FILE_MODE, PendingObject, ignore},
     error::{GatewayError, Result, contended, reject},
-    object::{OBJECT_XATTR, Xattrs},
+    object::{self, CHECKSUM_XATTR, OBJECT_XATTR, Xattrs},
     path::{self, ObjectPath, UPLOADS_PREFIX},
 };
 
@@ -32,8 +39,13 @@ use crate::{
 const RECORD_FILE: &[u8] = b"upload";
 /// The attribute of the [`RECORD_FILE`] that holds the [`UploadRecord`].
 const RECORD_XATTR: &[u8] = b"user.s3.upload";
-/// Number of hexadecimal digits of an upload id.
+/// The entry of [`UploadRecord::xattrs`] that holds the [`ChecksumPlan`]. The object does not get it.
+pub(super) const PLAN_XATTR: &str = "user.s3.checksum-plan";
+/// On the directory of an upload, followed by an octal mode: a part is the copy of a private file.
+const MODE_XATTR_PREFIX: &str = "user.s3.mode.";
+/// Number of hexadecimal digits of an upload id, and of the depth that follows in that of a nested upload.
 const ID_DIGITS: usize = 48;
+const DEPTH_DIGITS: usize = 4;
 /// Maximum attempts to create an upload while others remove the empty area.
 const ATTEMPTS_MAX: usize = 32;
 /// Maximum number of parts that are removed, or of uploads that are looked up, at a time.
@@ -54,7 +66,39 @@ pub(super) struct MultipartUpload {
     pub(super) record: UploadRecord,
 }
 
+/// A part that has been uploaded.
+pub(super) struct StoredPart {
+    pub(super) attr: Attr,
+    pub(super) etag: ETag,
+    /// `None` until [`UploadArea::add_checksums`].
+    pub(super) checksum: Option<ObjectChecksum>,
+}
+
 impl MultipartUpload {
+    pub(super) fn checksum_plan(&self) -> Option<ChecksumPlan> {
+        ChecksumPlan::from_xattr(self.record.xattrs.get(PLAN_XATTR.as_bytes())?)
+    }
+
+    /// Keeps the object from getting more permissions than `mode`.
+    pub(super) async fn limit_mode(&self, client: &Client, mode: u32) -> Result<()> {
+        // One name for each mode, because parts arrive concurrently.
+        let name = format!("{MODE_XATTR_PREFIX}{mode:o}");
+        client
+            .setxattr(self.directory.ino, name.as_bytes(), b"", XattrMode::Any)
+            .await?;
+        Ok(())
+    }
+
+    /// Returns the mode for the object.
+    pub(super) async fn mode(&self, client: &Client) -> Result<u32> {
+        let names = client.listxattr(self.directory.ino).await?;
+        let limits = names.iter().filter_map(|name| {
+            let digits = str::from_utf8(name).ok()?.strip_prefix(MODE_XATTR_PREFIX)?;
+            u32::from_str_radix(digits, 8).ok()
+        });
+        Ok(limits.fold(FILE_MODE, |mode, limit| mode & limit))
+    }
+
     /// Returns the files that a completion with these parts unlinks.
     pub(super) fn files(&self, parts: impl Iterator<Item = u16>) -> SupersededFiles {
         let parts = parts.map(|number| part_name(number).into_bytes());
@@ -66,6 +110,7 @@ impl MultipartUpload {
 }
 
 /// The uploads of one access key in one bucket. Keys with the same root and user share it.
+#[derive(Clone)]
 pub(crate) struct UploadArea<'a> {
     client: &'a Client,
     /// The components of its path.
@@ -95,6 +140,20 @@ impl<'a> UploadArea<'a> {
         }
     }
 
+    /// Returns the area with the parts of the upload `id` for `path`: this one, or a nested one.
+    pub(super) fn holding(&self, path: ObjectPath<'_>, id: &str) -> Self {
+        let depth = (id.get(ID_DIGITS..)).and_then(|digits| usize::from_str_radix(digits, 16).ok());
+        let names = path.names();
+        let mut area = self.clone();
+        if let Some(depth) = depth.filter(|depth| (1..names.len()).contains(depth)) {
+            let root = names[..depth]
+                .iter()
+                .map(|name| String::from_utf8_lossy(name).into_owned());
+            area.names.splice(..self.names.len() - 1, root);
+        }
+        area
+    }
+
     fn names(&self) -> Vec<&[u8]> {
         self.names.iter().map(String::as_bytes).collect()
     }
@@ -103,35 +162,74 @@ impl<'a> UploadArea<'a> {
         format!("/{}/", self.names.join("/"))
     }
 
-    /// Returns the area's directory among the inodes on its path, if it exists.
-    fn directory<'b>(&self, attrs: &'b [Attr]) -> Result<Option<&'b Attr>> {
-        match attrs.get(self.names.len() - 1) {
-            // Its creator could read and exchange the parts.
-            Some(dir) if dir.uid != self.owner.0 || dir.kind != FileKind::Directory => {
-                let message = format!(
-                    "{} belongs to another user; remove it on a mount",
-                    self.path()
-                );
-                Err(reject(S3ErrorCode::AccessDenied, message))
+    /// Returns the area's directory among the inodes on its path, if it has the right owner. Anybody who may
+    /// write to its parent can put something else there, and could then read and exchange the parts.
+    fn directory<'b>(&self, attrs: &'b [Attr]) -> Option<&'b Attr> {
+        let dir = attrs.get(self.names.len() - 1);
+        dir.filter(|dir| dir.kind == FileKind::Directory && dir.uid == self.owner.0)
+    }
+
+    fn dfs(&self) -> Dfs {
+        Dfs::from(self.client.clone()).with_symlink_policy(SymlinkPolicy::NoFollow)
+    }
+
+    /// Creates an upload, and returns its id. Ids sort by the time of their creation. `directories` are those on
+    /// `path` that exist, starting with the bucket.
+    pub(super) async fn begin(
+        &self,
+        path: ObjectPath<'_>,
+        directories: &[Attr],
+        record: &UploadRecord,
+    ) -> Result<String> {
+        let now_ns = self.client.options().credentials.cluster_time_ns();
+        let id = format!("{now_ns:016x}{:032x}", rand::random::<u128>());
+        let subvolume = directories.last().map(|deepest| deepest.subvolume);
+        let outside = directories
+            .iter()
+            .take_while(|dir| Some(dir.subvolume) != subvolume);
+        let top_depth = outside.count() + 1;
+        if top_depth < self.names.len() {
+            return self.create(&id, record).await.map(|()| id);
+        }
+        match self.begin_nested(path, &id, top_depth, record).await {
+            // The user of a key may only be allowed to write where the object goes.
+            Err(error)
+                if error.is(ErrorCode::PermissionDenied) && top_depth < directories.len() =>
+            {
+                self.begin_nested(path, &id, directories.len(), record)
+                    .await
             }
-            dir => Ok(dir),
+            begun => begun,
         }
     }
 
-    /// Creates an upload, and returns its id. Ids sort by the time of their creation.
-    pub(super) async fn create(&self, record: &UploadRecord) -> Result<String> {
-        let now_ns = self.client.options().credentials.cluster_time_ns();
-        let id = format!("{now_ns:016x}{:032x}", rand::random::<u128>());
+    async fn begin_nested(
+        &self,
+        path: ObjectPath<'_>,
+        id: &str,
+        depth: usize,
+        record: &UploadRecord,
+    ) -> Result<String> {
+        let id = format!("{id}{depth:0DEPTH_DIGITS$x}");
+        self.create(&id, record).await?;
+        if let Err(error) = self.holding(path, &id).create(&id, record).await {
+            self.remove(&id).await?;
+            return Err(error);
+        }
+        Ok(id)
+    }
+
+    async fn create(&self, id: &str, record: &UploadRecord) -> Result<()> {
         let value = postcard::to_stdvec(record).expect("strings can be serialized");
         for _ in 0..ATTEMPTS_MAX {
-            match self.create_directory(&id).await {
+            match self.create_directory(id).await {
                 Ok(dir) => {
                     failpoint::hit(Failpoint::S3UploadCreated);
                     let file = PendingObject::create(self.client, &dir).await?;
                     file.setxattr(RECORD_XATTR, &value, XattrMode::Any).await?;
                     file.publish(dir.ino, RECORD_FILE, 0o077, None, None)
                         .await?;
-                    return Ok(id);
+                    return Ok(());
                 }
                 Err(error)
                     if error.is(ErrorCode::NotFound) || error.is(ErrorCode::AlreadyExists) => {}
@@ -145,9 +243,28 @@ impl<'a> UploadArea<'a> {
         let names = self.names();
         let (uid, gid) = self.owner;
         let attrs = path::look_up(self.client, &names, None).await?.attrs;
-        let area = match (self.directory(&attrs)?, attrs.get(names.len() - 2)) {
-            (Some(area), _) => area.ino,
+        let area = match (self.directory(&attrs), attrs.get(names.len() - 2)) {
+            (Some(area), _) if area.mode & 0o022 == 0 => area.ino,
+            // Another user may have given this name to an open directory of the owner.
+            (Some(area), _) => {
+                let private = SetAttr {
+                    mode: Some(0o700),
+                    ..SetAttr::default()
+                };
+                self.client.setattr(area.ino, private).await?.ino
+            }
             (None, Some(root)) => {
+                // Otherwise one user of a mount could keep everybody from uploading.
+                if attrs.len() == names.len() {
+                    let path = format!("/{}", self.names.join("/"));
+                    self.dfs()
+                        .rename_no_replace(&path, format!("{path}.foreign-{id}"))
+                        .await?;
+                    tracing::warn!(
+                        path,
+                        "renamed an entry that had the name of the multipart uploads"
+                    );
+                }
                 self.client
                     .mkdir(root.ino, names[names.len() - 1], 0o700, uid, gid)
                     .await?
@@ -189,12 +306,16 @@ impl<'a> UploadArea<'a> {
 
     /// Returns the directory of the upload `id`, and its record unless the upload has ended.
     async fn look_up(&self, id: &str) -> Result<Option<(Attr, Option<UploadRecord>)>> {
-        if id.len() != ID_DIGITS || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        if ![ID_DIGITS, ID_DIGITS + DEPTH_DIGITS].contains(&id.len())
+            || !id.bytes().all(|byte| byte.is_ascii_hexdigit())
+        {
             return Ok(None);
         }
         let names = [self.names(), vec![id.as_bytes(), RECORD_FILE]].concat();
         let lookup = path::look_up(self.client, &names, Some(RECORD_XATTR)).await?;
-        self.directory(&lookup.attrs)?;
+        if self.directory(&lookup.attrs).is_none() {
+            return Ok(None);
+        }
         let record = lookup
             .xattrs
             .get(RECORD_XATTR)
@@ -210,70 +331,109 @@ impl<'a> UploadArea<'a> {
 
     /// Calls `visit` for each upload.
     pub(super) async fn for_each(&self, mut visit: impl FnMut(MultipartUpload)) -> Result<()> {
-        let mut ids = Vec::new();
-        self.for_each_entry(&self.path(), None, |id, _| ids.push(id.to_owned()))
-            .await?;
-        let mut uploads = stream::iter(ids)
-            .map(|id| async move { self.load(&id).await })
-            .buffer_unordered(REQUESTS_IN_FLIGHT_MAX);
+        let mut uploads = pin!(
+            self.entries(self.path(), None)
+                .map_ok(|(id, _)| async move { self.load(&id).await })
+                .try_buffer_unordered(REQUESTS_IN_FLIGHT_MAX)
+        );
         while let Some(upload) = uploads.try_next().await? {
             upload.into_iter().for_each(&mut visit);
         }
         Ok(())
     }
 
-    /// Returns the parts of an upload by number, each with its [`OBJECT_XATTR`].
-    pub(super) async fn parts(&self, id: &str) -> Result<BTreeMap<u16, ListedFile>> {
+    /// Returns the parts of an upload by number.
+    pub(super) async fn parts(&self, id: &str) -> Result<BTreeMap<u16, StoredPart>> {
         let mut parts = BTreeMap::new();
-        let path = format!("{}{id}/", self.path());
-        self.for_each_entry(&path, Some(OBJECT_XATTR.as_bytes()), |name, entry| {
-            if entry.attr.kind == FileKind::File {
-                parts.extend(name.parse().ok().map(|number| (number, entry)));
+        let mut entries = pin!(self.entries(format!("{}{id}/", self.path()), Some(OBJECT_XATTR)));
+        while let Some((name, entry)) = entries.try_next().await? {
+            if let (FileKind::File, Ok(number)) = (entry.attr.kind, name.parse()) {
+                let part = StoredPart {
+                    etag: object::etag_of(&entry.attr, entry.xattr.as_deref()),
+                    attr: entry.attr,
+                    checksum: None,
+                };
+                parts.insert(number, part);
             }
-        })
-        .await?;
+        }
         Ok(parts)
     }
 
-    /// Calls `visit` with the name of each entry of the directory `path`.
-    async fn for_each_entry(
+    /// Gives `parts` their checksums, unless they have been uploaded again meanwhile.
+    pub(super) async fn add_checksums(
         &self,
-        path: &str,
-        xattr: Option<&[u8]>,
-        mut visit: impl FnMut(&str, ListedFile),
+        id: &str,
+        parts: &mut BTreeMap<u16, StoredPart>,
     ) -> Result<()> {
-        let mut after = Vec::new();
-        loop {
-            let query = ListQuery {
-                prefix: path.as_bytes(),
-                after: &after,
-                limit: 0,
-                depth: ListDepth::Directory,
-                xattr,
-            };
-            let page = self.client.list_files(query).await?;
-            for entry in page.files {
-                after.clone_from(&entry.path);
-                let name = String::from_utf8_lossy(after.get(path.len()..).unwrap_or_default());
-                visit(name.trim_end_matches('/'), entry);
-            }
-            if page.end {
-                return Ok(());
+        let mut entries = pin!(self.entries(format!("{}{id}/", self.path()), Some(CHECKSUM_XATTR)));
+        while let Some((name, entry)) = entries.try_next().await? {
+            let part = name.parse().ok().and_then(|number| parts.get_mut(&number));
+            if let Some(part) =
+                part.filter(|part| part.attr.ino == entry.attr.ino && entry.attr.data_version == 1)
+            {
+                part.checksum = entry.xattr.as_deref().and_then(ObjectChecksum::from_xattr);
             }
         }
+        Ok(())
     }
 
-    /// Ends an upload and removes its parts. Fails with `NoSuchUpload` if it has ended meanwhile.
+    /// Lists the directory `path`, with the name of each entry.
+    fn entries(
+        &self,
+        path: String,
+        xattr: Option<&'static str>,
+    ) -> impl Stream<Item = Result<(String, ListedFile)>> {
+        let client = self.client;
+        let pages = stream::try_unfold(Some(Vec::new()), move |cursor: Option<Vec<u8>>| {
+            let path = path.clone();
+            async move {
+                let Some(after) = cursor else {
+                    return Result::Ok(None);
+                };
+                let query = ListQuery {
+                    prefix: path.as_bytes(),
+                    after: &after,
+                    limit: 0,
+                    depth: ListDepth::Directory,
+                    xattr: xattr.map(str::as_bytes),
+                };
+                let page = client.list_files(query).await?;
+                let cursor = page
+                    .files
+                    .last()
+                    .filter(|_| !page.end)
+                    .map(|last| last.path.clone());
+                let mut entries = Vec::new();
+                for entry in page.files {
+                    let name =
+                        String::from_utf8_lossy(entry.path.get(path.len()..).unwrap_or_default());
+                    entries.push(Result::Ok((name.trim_end_matches('/').to_owned(), entry)));
+                }
+                Ok(Some((stream::iter(entries), cursor)))
+            }
+        });
+        pages.try_flatten()
+    }
+
+    /// Ends an upload. Fails with `NoSuchUpload` if it has ended meanwhile.
     pub(super) async fn abort(&self, upload: &MultipartUpload) -> Result<()> {
         match self.client.unlink(upload.directory.ino, RECORD_FILE).await {
-            Ok(_) => self.remove(&upload.id).await,
+            Ok(_) => Ok(()),
             Err(error) if error.code() == ErrorCode::NotFound => Err(no_such_upload()),
             Err(error) => Err(error.into()),
         }
     }
 
+    /// Removes all that remains of the upload `id` for `path`, in this area and in a nested one.
+    pub(super) async fn discard(&self, path: ObjectPath<'_>, id: &str) -> Result<()> {
+        if id.len() > ID_DIGITS {
+            self.holding(path, id).remove(id).await?;
+        }
+        self.remove(id).await
+    }
+
     /// Removes the directory of an upload with its files, and the area if that was the last.
-    pub(super) async fn remove(&self, id: &str) -> Result<()> {
+    async fn remove(&self, id: &str) -> Result<()> {
         let client = self.client;
         let Some((directory, record)) = self.look_up(id).await? else {
             return Ok(());
@@ -295,7 +455,7 @@ impl<'a> UploadArea<'a> {
             .buffer_unordered(REQUESTS_IN_FLIGHT_MAX)
             .try_collect::<()>()
             .await?;
-        let dfs = Dfs::from(client.clone()).with_symlink_policy(SymlinkPolicy::NoFollow);
+        let dfs = self.dfs();
         let path = format!("{}{id}", self.path());
         let removed = match dfs.remove_dir(&path).await {
             // A part has arrived meanwhile.
@@ -314,24 +474,44 @@ impl<'a> UploadArea<'a> {
     /// of that age which never became an upload.
     pub(crate) async fn remove_expired(&self, now_ns: i64, expiry: Duration) -> Result<()> {
         let cutoff_ns = now_ns.saturating_sub(expiry.as_nanos().try_into().unwrap_or(i64::MAX));
-        let mut expired = Vec::new();
-        self.for_each_entry(&self.path(), None, |id, entry| {
-            if entry.attr.kind == FileKind::Directory
-                && entry.attr.mtime.saturating_ns() < cutoff_ns
-            {
-                expired.push(id.to_owned());
+        let is_expired =
+            |dir: &Attr| dir.kind == FileKind::Directory && dir.mtime.saturating_ns() < cutoff_ns;
+        let mut entries = pin!(self.entries(self.path(), None));
+        while let Some((id, entry)) = entries.try_next().await? {
+            if !is_expired(&entry.attr) {
+                continue;
             }
-        })
-        .await?;
-        for id in expired {
-            self.remove(&id).await?;
-            tracing::info!(
-                path = self.path(),
-                id,
-                "removed an abandoned multipart upload"
-            );
+            let path = self.path();
+            // A user of a mount can make one upload inaccessible, which must not keep the later ones.
+            match self.remove_unless_active(&id, is_expired).await {
+                Ok(true) => tracing::info!(path, id, "removed an abandoned multipart upload"),
+                Ok(false) => {}
+                Err(error) => {
+                    tracing::warn!(path, id, %error, "cannot remove an abandoned multipart upload")
+                }
+            }
         }
         Ok(())
+    }
+
+    /// Removes an upload unless its parts are in a nested directory that has not expired. Returns whether it did.
+    async fn remove_unless_active(
+        &self,
+        id: &str,
+        is_expired: impl Fn(&Attr) -> bool,
+    ) -> Result<bool> {
+        let Some((_, record)) = self.look_up(id).await? else {
+            return Ok(false);
+        };
+        let key = record.map(|record| record.key).unwrap_or_default();
+        let Ok(path) = ObjectPath::new(&self.names[0], &key) else {
+            return self.remove(id).await.map(|()| true);
+        };
+        let holder = self.holding(path, id).look_up(id).await?;
+        if holder.is_some_and(|(dir, _)| !is_expired(&dir)) {
+            return Ok(false);
+        }
+        self.discard(path, id).await.map(|()| true)
     }
 }
 

@@ -407,6 +407,8 @@ impl DevCluster {
                 words.extend([format!("--listen={address}"), format!("--meta={metas}")]);
             }
         }
+        // For web applications under development. A page still needs a key or a presigned URL.
+        words.extend((name == ProcessName::S3).then(|| "--cors-origin=*".to_owned()));
         words
     }
 

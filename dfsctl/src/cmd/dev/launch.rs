@@ -268,8 +268,7 @@ fn program(name: ProcessName) -> Result<PathBuf, CliError> {
         ProcessName::S3 => {
             return find_program(&["dfs-s3"]).ok_or_else(|| {
                 CliError::not_found("cannot find the program dfs-s3").hint(
-                    "put it in the directory of dfsctl or in PATH; `cargo build --release --bin dfs-s3 \
-                     --features dfs-s3/gateway --ignore-rust-version` builds it",
+                    "put it in the directory of dfsctl or in PATH; `scripts/quickstart.sh --s3` builds it",
                 )
             });
         }

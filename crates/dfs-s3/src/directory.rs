@@ -1,0 +1,352 @@
+//! Directories, as S3 shows them.
+//!
+//! S3 has only keys, so a directory matters in two ways: as the object `dir/`, and as the common prefix of the
+//! objects in it. Its [`OBJECT_XATTR`] decides whether it is an object:
+//!
+//! | mark | origin | it is the object `dir/` | when it has no objects, it |
+//! |---|---|---|---|
+//! | none | a mount | always, but it is listed only if it has no other objects | stays |
+//! | `marker` | a PUT of `dir/` | always | stays |
+//! | `implicit PERMISSIONS` | a PUT of a key in it | never | is removed later, unless a mount uses it |
+//! | `implicit kept` | a DELETE of its last object, or of `dir/` | never | stays, but S3 does not show it |
+//!
+//! No directory is removed if a later PUT would create it with other permissions, because that could expose
+//! what was meant to be private.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    time::{Duration, Instant},
+};
+
+use dfs_client::{
+    Attr, Client, Error, ErrorCode, FileKind, ListDepth, ListQuery, ListedFile, XattrMode,
+};
+use dfs_rpc::security::AccessKeyId;
+use dfs_types::{
+    acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
+    checksum::crc32c,
+};
+use parking_lot::Mutex;
+
+use crate::{
+    destination::{UMASK, ignore},
+    error::Result,
+    object::{OBJECT_XATTR, XATTR_PREFIX},
+    path,
+};
+
+pub(crate) const MARKER: &[u8] = b"marker";
+/// The start of the mark of a directory that is not an object.
+const IMPLICIT: &str = "implicit";
+const KEPT: &[u8] = b"implicit kept";
+const SET_GROUP_ID: u32 = 0o2000;
+/// Maximum number of directories that wait for their removal, per access key. Further ones stay.
+const EMPTIED_MAX: usize = 1 << 14;
+/// Maximum number of directories without objects that give way to a PUT of their name.
+const REPLACED_MAX: u32 = 256;
+
+/// The meaning of the [`OBJECT_XATTR`] of a directory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum DirectoryMark {
+    Unmarked,
+    Marker,
+    Implied,
+    Kept,
+}
+
+impl DirectoryMark {
+    pub(crate) fn of(object_xattr: Option<&[u8]>) -> Self {
+        match object_xattr {
+            Some(MARKER) => Self::Marker,
+            Some(KEPT) => Self::Kept,
+            Some(value) if value.starts_with(IMPLICIT.as_bytes()) => Self::Implied,
+            Some(_) | None => Self::Unmarked,
+        }
+    }
+
+    /// Returns whether S3 shows the directory only while it has objects.
+    pub(crate) fn is_implicit(self) -> bool {
+        matches!(self, Self::Implied | Self::Kept)
+    }
+}
+
+/// Returns whether an entry of a listing is an object, or is a directory that has one in any case.
+pub(crate) fn implies_object(entry: &ListedFile) -> bool {
+    match entry.attr.kind {
+        FileKind::File => true,
+        FileKind::Directory => !DirectoryMark::of(entry.xattr.as_deref()).is_implicit(),
+        _ => false,
+    }
+}
+
+/// Returns whether there is an object below the directory `path`, which has slashes at both ends. With `after`,
+/// only greater paths count.
+pub(crate) async fn has_objects(client: &Client, path: &[u8], after: &[u8]) -> Result<bool> {
+    let mut after = after.to_vec();
+    // Usually the first entry decides, or the first below a few directories.
+    let mut limit = 8;
+    loop {
+        let query = ListQuery {
+            prefix: path,
+            after: &after,
+            limit,
+            depth: ListDepth::Tree,
+            xattr: Some(OBJECT_XATTR.as_bytes()),
+        };
+        let mut page = client.list_files(query).await?;
+        let is_key = |entry: &ListedFile| path::key_of(&entry.path).is_some();
+        if page
+            .files
+            .iter()
+            .any(|entry| implies_object(entry) && is_key(entry))
+        {
+            return Ok(true);
+        }
+        match page.files.pop() {
+            Some(last) if !page.end => after = last.path,
+            Some(_) | None => return Ok(false),
+        }
+        limit = 1024;
+    }
+}
+
+/// Marks a directory as implied. The mark records its permissions, and it stays once they have changed.
+pub(crate) async fn mark_implied(
+    client: &Client,
+    dir: &Attr,
+    mode: XattrMode,
+) -> std::result::Result<Attr, Error> {
+    let value = implied_mark(client, dir).await?;
+    (client.setxattr(dir.ino, OBJECT_XATTR.as_bytes(), &value, mode)).await
+}
+
+async fn implied_mark(client: &Client, dir: &Attr) -> std::result::Result<Vec<u8>, Error> {
+    let mut acls = Vec::new();
+    for name in [ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR] {
+        if !dir.xattrs.excludes(name) {
+            acls.extend(name);
+            acls.extend(client.getxattr(dir.ino, name).await?);
+        }
+    }
+    let Attr { mode, uid, gid, .. } = dir;
+    Ok(format!("{IMPLICIT} {mode:o} {uid} {gid} {:08x}", crc32c(&acls)).into())
+}
+
+/// A directory below a bucket.
+pub(crate) struct KeyDirectory<'a> {
+    client: &'a Client,
+    parent: Attr,
+    name: &'a [u8],
+    attr: Attr,
+    object_xattr: Option<Vec<u8>>,
+}
+
+impl<'a> KeyDirectory<'a> {
+    /// Returns `None` unless `names` lead to a directory, and that is not a bucket.
+    pub(crate) async fn find(client: &'a Client, names: &[&'a [u8]]) -> Result<Option<Self>> {
+        let mut lookup = path::look_up(client, names, Some(OBJECT_XATTR.as_bytes())).await?;
+        let is_complete = lookup.attrs.len() == names.len();
+        let attr = lookup
+            .attrs
+            .pop()
+            .filter(|attr| is_complete && attr.kind == FileKind::Directory);
+        Ok(attr.zip(lookup.attrs.pop()).map(|(attr, parent)| Self {
+            client,
+            parent,
+            name: names[names.len() - 1],
+            attr,
+            object_xattr: lookup.xattrs.remove(OBJECT_XATTR.as_bytes()),
+        }))
+    }
+
+    pub(crate) fn mark(&self) -> DirectoryMark {
+        DirectoryMark::of(self.object_xattr.as_deref())
+    }
+
+    /// Hides an unmarked directory from S3 for as long as it has no objects.
+    pub(crate) async fn hide(&self) -> Result<()> {
+        // A concurrent PUT may have made it a marker.
+        let hidden = self.set_mark(KEPT, XattrMode::Create).await;
+        ignore(hidden, ErrorCode::AlreadyExists)
+    }
+
+    async fn set_mark(&self, value: &[u8], mode: XattrMode) -> std::result::Result<Attr, Error> {
+        (self
+            .client
+            .setxattr(self.attr.ino, OBJECT_XATTR.as_bytes(), value, mode))
+        .await
+    }
+
+    /// Returns whether a PUT would create the directory again just as it is.
+    async fn is_reproducible(&self) -> Result<bool> {
+        let Self {
+            client,
+            parent,
+            attr,
+            ..
+        } = self;
+        let has_initial_permissions = if self.mark() == DirectoryMark::Implied {
+            // Release 0.2.0 gave this mark to any directory whose key was deleted.
+            let may_be_from_put = attr.mode & 0o005 == 0o005 || parent.xattrs.has_default_acl;
+            may_be_from_put && self.object_xattr == Some(implied_mark(client, attr).await?)
+        } else {
+            let identity = client.options().credentials.credential().scope.identity;
+            let (uid, own_gid) = identity.map(parent.uid, parent.gid);
+            let inherited = parent.mode & SET_GROUP_ID;
+            let gid = if inherited == 0 { own_gid } else { parent.gid };
+            let has_acl = attr.xattrs.has_access_acl
+                || attr.xattrs.has_default_acl
+                || parent.xattrs.has_default_acl;
+            !has_acl && (attr.uid, attr.gid, attr.mode) == (uid, gid, (0o777 & !UMASK) | inherited)
+        };
+        if !has_initial_permissions || attr.subvolume != parent.subvolume {
+            return Ok(false);
+        }
+        let is_foreign = |name: &Vec<u8>| {
+            name.starts_with(b"user.") && !name.starts_with(XATTR_PREFIX.as_bytes())
+        };
+        Ok(!client.listxattr(attr.ino).await?.iter().any(is_foreign))
+    }
+
+    /// A removal that fails would cost a log entry.
+    async fn is_empty(&self) -> Result<bool> {
+        let first = self.client.readdir(self.attr.ino, b"", 1, false).await?;
+        Ok(first.entries.is_empty())
+    }
+
+    /// Removes the directory like rmdir(2), if it is empty and reproducible. Returns whether it is gone.
+    async fn try_remove(&self) -> Result<bool> {
+        if !self.is_empty().await? || !self.is_reproducible().await? {
+            return Ok(false);
+        }
+        match self.client.rmdir(self.parent.ino, self.name).await {
+            Err(error) if error.code() == ErrorCode::NotEmpty => Ok(false),
+            removed => ignore(removed, ErrorCode::NotFound).map(|()| true),
+        }
+    }
+
+    /// Deletes the key of the directory. The keys below it remain.
+    pub(crate) async fn delete_key(&self) -> Result<()> {
+        // Hadoop deletes the keys of all ancestors after each write, so this says nothing about an implied one.
+        if self.mark() == DirectoryMark::Implied || self.try_remove().await? {
+            return Ok(());
+        }
+        match self.mark() {
+            DirectoryMark::Marker if self.is_reproducible().await? => {
+                mark_implied(self.client, &self.attr, XattrMode::Any).await?;
+            }
+            DirectoryMark::Marker => _ = self.set_mark(KEPT, XattrMode::Any).await?,
+            DirectoryMark::Unmarked => self.hide().await?,
+            DirectoryMark::Implied | DirectoryMark::Kept => {}
+        }
+        Ok(())
+    }
+
+    /// Removes an implied directory that is empty. Returns whether it is gone. Fails with `PreconditionFailed`
+    /// if a mount uses it.
+    pub(crate) async fn remove_if_implied(&self) -> Result<bool> {
+        if self.mark() != DirectoryMark::Implied
+            || !self.is_empty().await?
+            || !self.is_reproducible().await?
+        {
+            return Ok(false);
+        }
+        (self
+            .client
+            .rmdir_unchanged(self.parent.ino, self.name, &self.attr))
+        .await?;
+        Ok(true)
+    }
+}
+
+/// Returns whether S3 does not show the directory `names`.
+pub(crate) async fn is_hidden(client: &Client, names: &[&[u8]]) -> Result<bool> {
+    let dir = KeyDirectory::find(client, names).await?;
+    Ok(dir.is_none_or(|dir| dir.mark().is_implicit())
+        && !has_objects(client, &path::of_directory(names), b"").await?)
+}
+
+/// Removes a tree that [`is_hidden`], so that an object can take its name. Returns whether it is gone.
+pub(crate) async fn remove_hidden(client: &Client, names: &[&[u8]]) -> Result<bool> {
+    let top = path::of_directory(names);
+    let query = ListQuery {
+        prefix: &top,
+        after: b"",
+        limit: REPLACED_MAX,
+        depth: ListDepth::Tree,
+        xattr: Some(OBJECT_XATTR.as_bytes()),
+    };
+    let page = client.list_files(query).await?;
+    if !page.end || page.files.iter().any(implies_object) {
+        return Ok(false);
+    }
+    let nested = page.files.iter().rev().map(|entry| &entry.path);
+    for path in nested.chain([&top]) {
+        let is_removed = match KeyDirectory::find(client, &path::names_of(path)).await? {
+            Some(dir) => dir.mark().is_implicit() && dir.try_remove().await?,
+            None => true,
+        };
+        if !is_removed {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// The implied directories that have lost their last object, with the time, by the key that has deleted it.
+///
+/// Removing one at once would break a bind mount of it, or a process that works in it, although the next object
+/// may be only moments away.
+#[derive(Default)]
+pub(crate) struct EmptiedDirectories(Mutex<HashMap<AccessKeyId, BTreeMap<Vec<u8>, Instant>>>);
+
+impl EmptiedDirectories {
+    /// `path` has slashes at both ends.
+    pub(crate) fn insert(&self, key: AccessKeyId, path: Vec<u8>) {
+        let mut all = self.0.lock();
+        let paths = all.entry(key).or_default();
+        if paths.len() < EMPTIED_MAX {
+            paths.insert(path, Instant::now());
+        }
+    }
+
+    pub(crate) fn contains(&self, key: AccessKeyId) -> bool {
+        self.0.lock().contains_key(&key)
+    }
+
+    /// Forgets the keys that have no directories, or are not among `keys`.
+    pub(crate) fn retain_keys(&self, keys: &HashSet<AccessKeyId>) {
+        (self.0.lock()).retain(|key, paths| keys.contains(key) && !paths.is_empty());
+    }
+
+    /// Removes the directories of `key` that were emptied at least `delay` ago, with `client`.
+    pub(crate) async fn remove_due(&self, key: AccessKeyId, client: &Client, delay: Duration) {
+        let mut due = self.0.lock().get(&key).cloned().unwrap_or_default();
+        due.retain(|_, since| since.elapsed() >= delay);
+        // A directory sorts before those in it, and must be removed after them.
+        while let Some((path, since)) = due.pop_last() {
+            let names = path::names_of(&path);
+            let removed = async {
+                match KeyDirectory::find(client, &names).await? {
+                    Some(dir) => dir.remove_if_implied().await,
+                    None => Ok(false),
+                }
+            };
+            match removed.await {
+                // The parent may have been given up while this directory was in use.
+                Ok(true) => _ = due.insert(path::of_directory(&names[..names.len() - 1]), since),
+                Ok(false) => {}
+                Err(error) => {
+                    tracing::debug!(path = %path.escape_ascii(), %error, "an empty directory stays");
+                    if error.is(ErrorCode::PreconditionFailed) {
+                        self.insert(key, path);
+                        continue;
+                    }
+                }
+            }
+            if let Some(paths) = self.0.lock().get_mut(&key) {
+                paths.remove(&path);
+            }
+        }
+    }
+}

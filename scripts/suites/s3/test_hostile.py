@@ -1,0 +1,78 @@
+"""Peers, keys and users of a mount that try to deny the gateway to others."""
+
+import os
+import resource
+from contextlib import ExitStack
+from urllib.parse import urlsplit
+
+import pytest
+from harness import MIB, connect, exchange, signed_head, wait_until
+
+
+@pytest.fixture
+def connections():
+    """Closes the connections of a test at its end."""
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    with ExitStack() as stack:
+        yield lambda *arguments: stack.enter_context(connect(*arguments))
+
+
+def test_connections_without_a_key_do_not_keep_others_out(cluster, bucket, start_gateway, connections):
+    gateway = start_gateway()
+    early = connections(gateway.url)
+    for _ in range(2500):
+        connections(gateway.url, "127.0.0.9").sendall(b"GET / HTTP/1.1\r\nA: " + b"a" * 30_000)
+    bucket.through(cluster.client(gateway.url)).put("f", b"data")
+    early.sendall(signed_head("GET", f"{gateway.url}/{bucket.name}/f", {}))
+    assert early.makefile("rb").read().endswith(b"data")
+    assert gateway.peak_memory_mib() < 160
+
+
+def test_signature_cannot_multiply_a_header(cluster, bucket):
+    head = signed_head("GET", f"{cluster.url}/{bucket.name}", {"A": "a" * 4000})
+    response = exchange(cluster.url, head.replace(b"SignedHeaders=", b"SignedHeaders=" + b"a;" * 4000))
+    assert b"RequestHeaderSectionTooLarge" in response
+
+
+def test_stalled_requests_do_not_stop_other_keys_or_the_signer_of_a_url(cluster, bucket, start_gateway, connections):
+    gateway = start_gateway("--memory", "16M")
+    data = os.urandom(20 * MIB)
+    bucket.put("large", data)
+    signer, *others = (cluster.client(gateway.url, cluster.create_key()) for _ in range(2))
+    for operation, method, length in [("get_object", "GET", 0), ("put_object", "PUT", 100 * MIB)]:
+        url = urlsplit(signer.generate_presigned_url(operation, {"Bucket": bucket.name, "Key": "large"}))
+        head = f"{method} {url.path}?{url.query} HTTP/1.1\r\nHost: {url.netloc}\r\nContent-Length: {length}\r\n\r\n"
+        # More than all turns of the gateway.
+        for number in range(200):
+            connections(gateway.url, f"127.0.1.{1 + number % 4 + (4 if length else 0)}").sendall(head.encode())
+    for client in [signer, *others]:
+        bucket.through(client).put("f", data)
+        assert bucket.through(client).get("f") == data
+
+
+def test_attributes_from_a_mount_do_not_inflate_a_response(bucket):
+    bucket.put("f", b"x")
+    binding = os.getxattr(bucket.path / "f", "user.s3.object").split()[0]
+    for name, value in [("object", binding + b" " + b"a" * 20_000), ("content-type", b"a" * 20_000), ("tags", b"a&" * 10_000)]:
+        os.setxattr(bucket.path / "f", f"user.s3.{name}", value)
+    head = bucket.head_object(Key="f")
+    assert sum(map(len, head["ResponseMetadata"]["HTTPHeaders"].values())) < 1000
+    assert len(bucket.list_objects_v2()["Contents"][0]["ETag"]) < 50
+    assert len(bucket.get_object_tagging(Key="f")["TagSet"]) <= 10
+
+
+def test_foreign_directory_for_uploads_stops_neither_uploads_nor_their_expiry(s3, bucket, start_gateway):
+    planted = bucket.path / ".s3-uploads.0"
+    (planted / ("0" * 48)).mkdir(parents=True)
+    os.utime(planted / ("0" * 48), (0, 0))
+    os.chown(planted, 1234, 1234)
+    later = f"{bucket.name}-later"
+    s3.create_bucket(Bucket=later)
+    s3.create_multipart_upload(Bucket=later, Key="f")
+    cleaner = start_gateway("--upload-expiry", "1s")
+    wait_until(lambda: "Uploads" not in s3.list_multipart_uploads(Bucket=later))
+    cleaner.process.kill()
+    cleaner.process.wait()
+    bucket.complete_multipart_upload(**bucket.upload_parts("f", [b"data"]))
+    assert bucket.get("f") == b"data"

@@ -6,7 +6,8 @@
 //! ([`schedule`]). Then all faults end. Within fixed time limits the workers must make progress,
 //! every node must be available, every chunk must be fully replicated, and everything that was
 //! acknowledged must be readable (`audit`). The histories of the register workload must be
-//! linearizable (`checker`).
+//! linearizable (`checker`). In [`run`], two S3 gateways suffer the same faults, and that workload
+//! uses them as well as the mounts.
 //!
 //! During faults, operations may fail, but only within their deadline. The following always fail
 //! the test: corrupt data, loss of acknowledged data, operations that exceed their deadline,
@@ -66,8 +67,8 @@ pub struct ChaosReport {
     pub event_counts: BTreeMap<String, u64>,
     /// Operations of the register workload: the total, and the number with an unknown outcome.
     pub operations: (usize, usize),
-    /// Success and failure counts of each command (`cp`, `mv`, ...) of the directory tree, snapshot
-    /// and quota workloads.
+    /// Success and failure counts of each command (`cp`, `mv`, ...) of the directory tree, snapshot,
+    /// quota and S3 workloads.
     pub command_counts: BTreeMap<String, (u64, u64)>,
     /// Files acknowledged in the directory tree workload and in the register workload.
     pub acknowledged: (usize, usize),
@@ -155,6 +156,8 @@ const GRAY_MOUNT_TIMEOUT: Duration = Duration::from_secs(8);
 const GRAY_STORAGE_CAPACITY: &str = "256M";
 /// Number of mounts.
 const MOUNT_COUNT: usize = 3;
+/// Number of S3 gateways in [`FaultMode::Mixed`].
+const GATEWAY_COUNT: usize = 2;
 /// The mounts that have a supervisor.
 const SUPERVISED_MOUNTS: [&str; 2] = ["mnt-2", "mnt-3"];
 /// The index of the mount with `write_behind`, which is the last one.
@@ -163,11 +166,11 @@ const WRITE_BEHIND_MOUNT: usize = 2;
 /// The faults of a run, which also determine its cluster and its workloads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum FaultMode {
-    /// Crashes, partitions and damage, several at a time.
+    /// Crashes, partitions and damage, several at a time, in a cluster with S3 gateways.
     Mixed,
     /// Gray faults, one at a time.
     Gray,
-    /// As `Mixed`, with a mirror and a backup schedule whose data is damaged too.
+    /// The faults of `Mixed`, with a mirror and a backup schedule whose data is damaged too.
     Copies,
 }
 
@@ -207,7 +210,8 @@ fn run_in_mode(settings: &ChaosSettings, mode: FaultMode) -> Result<ChaosReport>
         .meta_flag("--trim-grace", "5s")
         .meta_flag("--snapshot-threshold", "400");
     let (builder, timeout) = match mode {
-        FaultMode::Mixed | FaultMode::Copies => (builder, MOUNT_TIMEOUT),
+        FaultMode::Mixed => (builder.gateways(GATEWAY_COUNT), MOUNT_TIMEOUT),
+        FaultMode::Copies => (builder, MOUNT_TIMEOUT),
         FaultMode::Gray => (
             builder.storage_flag("--capacity", GRAY_STORAGE_CAPACITY),
             GRAY_MOUNT_TIMEOUT,

@@ -35,6 +35,7 @@ pub use crate::program::{Output, dfsctl, run};
 pub struct Builder {
     metas: usize,
     storages: usize,
+    gateways: usize,
     meta_flags: Vec<(String, String)>,
     storage_flags: Vec<(String, String)>,
     expected: ExpectedLogs,
@@ -59,6 +60,14 @@ impl Builder {
     #[must_use]
     pub fn storages(mut self, count: usize) -> Self {
         self.storages = count;
+        self
+    }
+
+    /// Sets the number of S3 gateways (none by default), which serve plain HTTP and are named `s3-1`
+    /// and so on.
+    #[must_use]
+    pub fn gateways(mut self, count: usize) -> Self {
+        self.gateways = count;
         self
     }
 
@@ -167,6 +176,9 @@ impl Builder {
             storages: (1..=self.storages)
                 .map(|i| site.address(&format!("storage-{i}"), 4000 + i))
                 .collect(),
+            gateways: (1..=self.gateways)
+                .map(|i| site.address(&format!("s3-{i}"), 4300 + i))
+                .collect(),
             processes: Vec::new(),
             proxies: Vec::new(),
             mounts: 0,
@@ -197,6 +209,10 @@ impl Builder {
             let process = cluster.storage_process(i, &self.storage_flags)?;
             cluster.processes.push(process);
         }
+        for i in 1..=self.gateways {
+            let process = cluster.gateway_process(i)?;
+            cluster.processes.push(process);
+        }
         Ok(cluster)
     }
 
@@ -205,6 +221,7 @@ impl Builder {
             ("meta", self.metas),
             ("storage", self.storages),
             ("mnt", mounts),
+            ("s3", self.gateways),
         ];
         counts
             .iter()
@@ -224,6 +241,7 @@ pub struct Cluster {
     issuer: Arc<CertificateIssuer>,
     metas: Vec<String>,
     storages: Vec<String>,
+    gateways: Vec<String>,
     processes: Vec<Process>,
     proxies: Vec<DelayProxy>,
     mounts: usize,
@@ -243,6 +261,7 @@ impl Cluster {
         Builder {
             metas: 1,
             storages: 3,
+            gateways: 0,
             meta_flags: vec![("--heartbeat-interval".to_owned(), "300ms".to_owned())],
             storage_flags: Vec::new(),
             expected: ExpectedLogs::default(),
@@ -279,6 +298,12 @@ impl Cluster {
     #[must_use]
     pub fn storage_addresses(&self) -> &[String] {
         &self.storages
+    }
+
+    /// Addresses of the S3 gateways, starting with that of `s3-1`.
+    #[must_use]
+    pub fn gateway_addresses(&self) -> &[String] {
+        &self.gateways
     }
 
     /// The cluster's certificate authority, as of the start of the cluster.
@@ -443,6 +468,23 @@ impl Cluster {
             &role_flags,
             flags,
         )
+    }
+
+    fn gateway_process(&self, i: usize) -> Result<Process> {
+        let name = format!("s3-{i}");
+        self.issue(&name, Role::S3, AccessScope::default())?;
+        let args = vec![
+            self.credentials_option(&name),
+            format!("--listen={}", self.gateways[i - 1]),
+            format!("--meta={}", self.meta_addresses()),
+            "--allow-http".to_owned(),
+            // Shorter than many outages that tests cause, so that requests also fail midway.
+            "--deadline=10s".to_owned(),
+        ];
+        let program = bins::path("dfs-s3")
+            .context("cannot find the S3 gateway; `scripts/test.sh build` builds it")?;
+        let process = Process::new(&name, program, args, Vec::new(), self.log(&name));
+        Ok(process.on(self.site.namespace(&name)))
     }
 
     fn node_process(

@@ -62,6 +62,11 @@ pub enum Call {
         /// The name.
         name: u8,
     },
+    /// Removes a name, and also succeeds if the name does not exist, as in S3.
+    Delete {
+        /// The name.
+        name: u8,
+    },
     /// Renames a file.
     Rename {
         /// The old name.
@@ -192,6 +197,10 @@ impl State {
                     Outcome::Missing
                 })
                 .then_some(next)
+            }
+            Call::Delete { name } => {
+                next.names.remove(name);
+                has_outcome(Outcome::Done).then_some(next)
             }
             Call::Rename {
                 from,

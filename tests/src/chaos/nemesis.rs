@@ -99,6 +99,7 @@ impl Nemesis {
             metas: names("meta", 3),
             storages: names("storage", 4),
             mounts: names("mnt", mounts.len()),
+            gateways: names("s3", cluster.gateway_addresses().len()),
             supervised: SUPERVISED_MOUNTS.map(str::to_owned).into(),
             small_disks,
         };
@@ -517,6 +518,7 @@ impl Nemesis {
             &self.shape.metas[..],
             &self.shape.storages[..],
             &self.shape.mounts[..],
+            &self.shape.gateways[..],
         ]
         .concat();
         for name in all {
@@ -565,6 +567,7 @@ impl Nemesis {
             &self.shape.metas[..],
             &self.shape.storages[..],
             &self.shape.mounts[..],
+            &self.shape.gateways[..],
         ]
         .concat();
         let paths: Vec<PathBuf> = self

@@ -9,6 +9,8 @@
 //! rename through the other mount could make the kernel believe that both names refer to the same
 //! file, and the kernel would then report success without a FUSE request.
 
+pub(super) mod s3;
+
 use std::{
     collections::BTreeSet,
     fs::{self, File},

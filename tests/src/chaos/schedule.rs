@@ -22,6 +22,8 @@ pub struct ClusterShape {
     pub storages: Vec<String>,
     /// Names of the mounts.
     pub mounts: Vec<String>,
+    /// Names of the S3 gateways, if there are any.
+    pub gateways: Vec<String>,
     /// Mounts with a supervisor, which stay usable when the serving process dies.
     pub supervised: Vec<String>,
     /// Nodes whose data is on a small file system of its own.
@@ -277,7 +279,8 @@ impl Planner<'_> {
 
     fn fault(&mut self) -> Fault {
         let servers = [&self.shape.metas[..], &self.shape.storages[..]].concat();
-        match self.rng.below(26) {
+        let gateways = &self.shape.gateways;
+        match self.rng.below(26 + 2 * gateways.len() as u64) {
             0..=4 => Fault::Kill(self.rng.pick(&servers).clone()),
             5 => Fault::Kill(self.rng.pick(&self.shape.mounts).clone()),
             6 => Fault::KillLeader,
@@ -289,6 +292,8 @@ impl Planner<'_> {
             14 | 15 => self.damage_chunks(),
             16 => self.damage_meta(),
             17 | 18 => Fault::KillServing(self.rng.pick(&self.shape.supervised).clone()),
+            26.. if self.rng.once_in(2) => Fault::Kill(self.rng.pick(gateways).clone()),
+            26.. => Fault::Stop(self.rng.pick(gateways).clone()),
             _ => self.cut(),
         }
     }
@@ -298,6 +303,7 @@ impl Planner<'_> {
             &self.shape.metas[..],
             &self.shape.storages[..],
             &self.shape.mounts[..],
+            &self.shape.gateways[..],
         ]
         .concat();
         let host = self.rng.pick(&hosts).clone();
@@ -354,6 +360,7 @@ mod tests {
             metas: names("meta", 3),
             storages: names("storage", 4),
             mounts: names("mnt", 2),
+            gateways: names("s3", 2),
             supervised: vec!["mnt-2".into()],
             small_disks: vec!["meta-3".into(), "storage-4".into()],
         }

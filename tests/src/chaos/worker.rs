@@ -24,6 +24,8 @@ use crate::{history::Ns, rng::Rng};
 pub enum WorkerKind {
     /// Small files: create, rename, delete, read.
     Register,
+    /// The same files through the S3 gateways: PUT, multipart upload, copy, GET, DELETE, list.
+    S3,
     /// Trees: cp, sha256sum, mv, rm.
     Tree,
     /// The same on the mount with write-behind, with a sync after each change.
@@ -110,6 +112,7 @@ pub fn work(task: WorkerArgs) -> Result<()> {
     let worker = Worker { journal, rng, task };
     match worker.task.kind {
         WorkerKind::Register => register::work(worker),
+        WorkerKind::S3 => register::s3::work(worker),
         WorkerKind::Tree | WorkerKind::Logged => tree::work(worker),
         WorkerKind::Snapshot => snapshots::work(worker),
         WorkerKind::Quota => quota::work(worker),

@@ -14,7 +14,7 @@ use clap::ValueEnum as _;
 use super::{
     FaultMode, MOUNT_TIMEOUT, WRITE_BEHIND_MOUNT,
     journal::{self, JournalRecord, now},
-    quota, shared_dirs, snapshots,
+    quota, register, shared_dirs, snapshots,
     worker::{self, WorkerArgs, WorkerKind},
 };
 use crate::{Cluster, bins, history::Outcome, process, wait};
@@ -39,6 +39,8 @@ const GRAY_WORKERS: [(WorkerKind, usize); 7] = [
     (WorkerKind::SharedLogged, 1),
     (WorkerKind::Fill, 1),
 ];
+/// The number of S3 workers in a cluster with gateways: one for each access key.
+const S3_WORKERS: usize = 2;
 /// Longest time that an operation may take. The kernel makes up to three requests for an operation
 /// (two lookups and one change), each of which may take four timeouts. The mount may also be frozen
 /// twice in the meantime. The rest is reserve for a busy machine.
@@ -80,9 +82,16 @@ impl Workers {
                 GRAY_WORKERS.as_slice()
             }
         };
+        let s3_workers = if cluster.gateway_addresses().is_empty() {
+            0
+        } else {
+            register::s3::prepare(cluster, &self.mounts[0], &self.state)?;
+            S3_WORKERS
+        };
         let kinds = counts
             .iter()
             .flat_map(|&(kind, count)| std::iter::repeat_n(kind, count))
+            .chain(std::iter::repeat_n(WorkerKind::S3, s3_workers))
             .chain((mode == FaultMode::Copies).then_some(WorkerKind::Copied));
         for (number, kind) in (0..).zip(kinds) {
             self.launch(cluster, kind, number, seed)?;
@@ -103,7 +112,7 @@ impl Workers {
             WorkerKind::Logged | WorkerKind::SharedLogged | WorkerKind::Audit => {
                 mounts.rotate_left(WRITE_BEHIND_MOUNT);
             }
-            WorkerKind::Shared | WorkerKind::Fill | WorkerKind::Copied => {
+            WorkerKind::Shared | WorkerKind::Fill | WorkerKind::Copied | WorkerKind::S3 => {
                 mounts.rotate_left(usize::try_from(number)? % WRITE_BEHIND_MOUNT);
             }
             WorkerKind::Register | WorkerKind::Tree | WorkerKind::Snapshot | WorkerKind::Quota => {
@@ -144,6 +153,8 @@ impl Workers {
                 "--state",
             ])
             .arg(&task.state)
+            // No proxy can reach the gateways.
+            .envs(["HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"].map(|name| (name, "")))
             .stdin(Stdio::null())
             .stdout(output_text.try_clone()?)
             .stderr(output_text)

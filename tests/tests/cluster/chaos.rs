@@ -37,15 +37,18 @@ fn acknowledged_data_survives_a_minute_of_chaos() -> Result<()> {
     let metas = ["meta-1", "meta-2", "meta-3"];
     let script = [
         (1, Fault::Stop("mnt-3".into()), 7),
+        (2, Fault::Kill("s3-1".into()), 2),
         (3, Fault::Fill("storage-4".into()), 9),
         (6, Fault::StopLeader, 6),
         (13, Fault::KillAll, 1),
         (16, Fault::KillServing("mnt-3".into()), 0),
         (18, cut("storage-3", Direction::Both, &metas), 8),
         (20, Fault::Kill("meta-2".into()), 6),
+        (21, Fault::Stop("s3-2".into()), 4),
         (23, Fault::FlipChunks("storage-1".into()), 0),
         (24, Fault::WipeMeta("meta-2".into()), 5),
         (28, Fault::Kill("mnt-1".into()), 3),
+        (29, cut("s3-1", Direction::Inward, &metas), 4),
         (31, Fault::Stop("meta-3".into()), 7),
         (33, cut("storage-1", Direction::Inward, &metas), 5),
         (36, Fault::WipeStorage("storage-1".into()), 3),
@@ -117,7 +120,16 @@ fn run_chaos_round(seconds: u64, script: &[(u64, Fault, u64)]) -> Result<()> {
         report.faults.len() > 3 && in_trees > 0 && small > 20,
         "too few faults or acknowledged files"
     );
-    for step in ["read snapshot", "write under quota"] {
+    for step in [
+        "read snapshot",
+        "write under quota",
+        "s3 get",
+        "s3 put",
+        "s3 complete upload",
+        "s3 copy",
+        "s3 delete",
+        "s3 list",
+    ] {
         let successes = report.command_counts.get(step).map_or(0, |counts| counts.0);
         ensure!(successes > 0, "the step {step:?} has never succeeded");
     }

@@ -2,6 +2,7 @@
 # From a fresh clone to a mounted cluster with a file copied in and out.
 #
 #   scripts/quickstart.sh [MOUNTPOINT] [--dir DIR]   builds, starts, mounts (default ./.dfs/mnt, data in ./.dfs)
+#   scripts/quickstart.sh --s3 [...]                 the same with an S3 gateway, which it also adds to a running cluster
 #   scripts/quickstart.sh --down [--dir DIR]         unmounts and stops; the data stays
 #
 # The script is idempotent: processes that are already running are left alone.
@@ -10,11 +11,13 @@
 dir=$ROOT/.dfs
 mount=
 down=
+s3=
 while [ $# -gt 0 ]; do
     case $1 in
     --down) down=1 ;;
+    --s3) s3=1 ;;
     --dir) dir=${2:?--dir needs a directory} && shift ;;
-    -h | --help) sed -n '2,7s/^# \{0,1\}//p' "$0" && exit ;;
+    -h | --help) sed -n '2,8s/^# \{0,1\}//p' "$0" && exit ;;
     -*) die "unknown option $1; see $0 --help" ;;
     *) mount=$1 ;;
     esac
@@ -34,10 +37,14 @@ need_toolchain
 can_mount || die "without FUSE there is nothing to mount; dfsctl dev up without --mount still works"
 
 say "Building (the first time takes about 20 minutes of CPU time: 12 minutes on two cores)"
-build
+if [ -n "$s3" ]; then
+    build_programs
+else
+    build
+fi
 
-say "Starting one metadata node, three storage nodes, a mount and the web console"
-"$BIN/dfsctl" dev up --dir "$dir" --mount "$mount"
+say "Starting one metadata node, three storage nodes, a mount${s3:+, an S3 gateway} and the web console"
+"$BIN/dfsctl" dev up --dir "$dir" --mount "$mount" ${s3:+--s3}
 
 say "Copying real files in and out"
 back=$(mktemp -d)
@@ -69,3 +76,10 @@ cat <<TEXT
     restart the node    dfsctl dev start storage-2 --dir $dir
     stop everything     scripts/quickstart.sh --down --dir $dir
 TEXT
+if [ -n "$s3" ]; then
+    endpoint=$(. "$dir/env" && printf %s "$AWS_ENDPOINT_URL")
+    cat <<TEXT
+    S3 gateway          $endpoint    (each top-level directory is a bucket; see docs/s3.md)
+    use an S3 client    . $dir/env && aws s3 ls s3://quickstart/
+TEXT
+fi

@@ -173,6 +173,16 @@ step_quickstart() {
     trap 'scripts/quickstart.sh --down --dir "'"$dir"'/c" >/dev/null 2>&1 || true; rm -rf "'"$dir"'"' EXIT
     scripts/quickstart.sh "$dir/mnt" --dir "$dir/c"
     scripts/quickstart.sh "$dir/mnt" --dir "$dir/c" >/dev/null # again: nothing changes, nothing fails
+    scripts/quickstart.sh "$dir/mnt" --dir "$dir/c" --s3 # adds the gateway to the running cluster
+    need_pkg curl curl
+    (
+        . "$dir/c/env"
+        # Older versions of curl do not add the hash of the body, which S3 requires.
+        curl --fail --silent --show-error --max-time 60 --noproxy '*' --aws-sigv4 "aws:amz:$AWS_REGION:s3" \
+            --user "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" \
+            --header "x-amz-content-sha256: $(sha256sum </dev/null | cut -d' ' -f1)" \
+            "$AWS_ENDPOINT_URL/quickstart/README.md"
+    ) | cmp - "$dir/mnt/quickstart/README.md"
     scripts/quickstart.sh --down --dir "$dir/c"
     ! is_mounted "$dir/mnt" || die "the mount is still there after --down"
 }

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Builds the fuzz targets in tests/fuzz/ and runs them concurrently with libFuzzer. Not part of CI.
 #
-#   scripts/suites/fuzz.sh [SECONDS=600] [TARGET...]     targets: rpc, wal, segment, footer; default: all
+#   scripts/suites/fuzz.sh [SECONDS=600] [TARGET...]     targets: rpc, http, wal, segment, footer; default: all
 #
 # Logs, corpora and failing inputs are kept in target/fuzz. To repeat a failure, run the command that is printed.
 . "$(dirname "$0")/../lib/common.sh"
 
 seconds=${1:-600}
 [ $# -eq 0 ] || shift
-[ $# -gt 0 ] && targets=("$@") || targets=(rpc wal segment footer)
+[ $# -gt 0 ] && targets=("$@") || targets=(rpc http wal segment footer)
 [[ $seconds =~ ^[1-9][0-9]*$ ]] || die "cannot use '$seconds' as the duration: give a number of seconds"
 bins=()
 for target in "${targets[@]}"; do
@@ -26,9 +26,11 @@ flags="--cfg fuzzing -Cpasses=sancov-module"
 for option in level=4 inline-8bit-counters pc-table trace-compares; do
     flags+=" -Cllvm-args=-sanitizer-coverage-$option"
 done
-RUSTFLAGS=$flags cargo build --manifest-path tests/fuzz/Cargo.toml --target "$host" --target-dir "$out" "${bins[@]}"
+# The S3 library s3s declares a newer Rust than it needs.
+RUSTFLAGS=$flags cargo build --manifest-path tests/fuzz/Cargo.toml --ignore-rust-version --target "$host" \
+    --target-dir "$out" "${bins[@]}"
 
-# The targets wal and segment sync files, which costs nothing in memory.
+# The targets http, wal and segment sync files, which costs nothing in memory.
 scratch=$(mktemp -d -p /dev/shm)
 declare -A pids
 leave() {
@@ -41,8 +43,12 @@ say "fuzzing for $seconds s"
 for target in "${targets[@]}"; do
     corpus=$out/corpus/$target
     mkdir -p "$corpus"
+    options=()
+    # The target also limits its heap, which -malloc_limit_mb can do only with a sanitizer.
+    [ "$target" != http ] || options=(-rss_limit_mb=1024 -dict=tests/fuzz/http.dict)
     DFS_FUZZ_CORPUS=$corpus TMPDIR=$scratch "$out/$host/debug/$target" "$corpus" -max_total_time="$seconds" \
-        -max_len=4096 -len_control=10 -timeout=30 -artifact_prefix="$out/$target-" >"$out/$target.log" 2>&1 &
+        -max_len=4096 -len_control=10 -timeout=30 -artifact_prefix="$out/$target-" "${options[@]}" \
+        >"$out/$target.log" 2>&1 &
     pids[$target]=$!
 done
 

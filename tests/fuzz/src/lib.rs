@@ -1,5 +1,6 @@
 //! Helpers shared by the fuzz targets in `src/bin`.
 
+pub mod heap;
 pub mod protobuf;
 
 use std::{env, fs, path::PathBuf};

@@ -108,7 +108,8 @@ pub static RPC_TABLE: &[RpcMethod] = rpc_table! {
     // The largest requests are commits, and renewals with many pins.
     MetadataService(32 << 20, []) {
         OpenSession: CHUNK_USERS, "open a session";
-        RenewSession: CHUNK_USERS, "renew the session";
+        // A gateway has no session of its own, but clients also probe for the leader with this RPC.
+        RenewSession: Roles(&[Client, Admin, Mirror, S3]), "renew the session";
         CloseSession: CHUNK_USERS, "close the session";
         ReportLoad: FILE_USERS, "report the load";
         Lookup: CHUNK_USERS, "look up the name", FollowerRead;

@@ -146,7 +146,7 @@ fn is_privileged(role: Role, path: &str) -> bool {
         }
         Role::S3 => {
             let is_allowed = is_gateway_rpc
-                || ["/Join", "/Refresh", "/ListAccessKeys"]
+                || ["/Join", "/Refresh", "/ListAccessKeys", "/RenewSession"]
                     .iter()
                     .any(|name| path.ends_with(name));
             !is_allowed

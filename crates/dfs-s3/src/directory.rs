@@ -44,6 +44,9 @@ const SET_GROUP_ID: u32 = 0o2000;
 const EMPTIED_MAX: usize = 1 << 14;
 /// Maximum number of directories without objects that give way to a PUT of their name.
 const REPLACED_MAX: u32 = 256;
+/// The [cost](listing_cost) after which a search for objects ends, so that a tree of hidden directories cannot
+/// keep a request busy for as long as its creator likes.
+pub(crate) const SEARCH_COST_MAX: usize = 1 << 18;
 
 /// The meaning of the [`OBJECT_XATTR`] of a directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -79,13 +82,24 @@ pub(crate) fn implies_object(entry: &ListedFile) -> bool {
     }
 }
 
+/// Returns the work of the leader for one page of a listing, in entries. A request costs about as much as 32.
+pub(crate) fn listing_cost(entries: &[ListedFile]) -> usize {
+    entries.len().max(32)
+}
+
 /// Returns whether there is an object below the directory `path`, which has slashes at both ends. With `after`,
-/// only greater paths count.
+/// only greater paths count. A directory that is too large to search counts as having one.
 pub(crate) async fn has_objects(client: &Client, path: &[u8], after: &[u8]) -> Result<bool> {
+    Ok(search(client, path, after).await?.0)
+}
+
+/// Like [`has_objects`], but also returns the [cost](listing_cost).
+pub(crate) async fn search(client: &Client, path: &[u8], after: &[u8]) -> Result<(bool, usize)> {
     let mut after = after.to_vec();
+    let mut cost = 0;
     // Usually the first entry decides, or the first below a few directories.
     let mut limit = 8;
-    loop {
+    while cost < SEARCH_COST_MAX {
         let query = ListQuery {
             prefix: path,
             after: &after,
@@ -94,20 +108,19 @@ pub(crate) async fn has_objects(client: &Client, path: &[u8], after: &[u8]) -> R
             xattr: Some(OBJECT_XATTR.as_bytes()),
         };
         let mut page = client.list_files(query).await?;
-        let is_key = |entry: &ListedFile| path::key_of(&entry.path).is_some();
-        if page
-            .files
-            .iter()
-            .any(|entry| implies_object(entry) && is_key(entry))
-        {
-            return Ok(true);
+        cost += listing_cost(&page.files);
+        let is_object =
+            |entry: &ListedFile| implies_object(entry) && path::key_of(&entry.path).is_some();
+        if page.files.iter().any(is_object) {
+            break;
         }
         match page.files.pop() {
             Some(last) if !page.end => after = last.path,
-            Some(_) | None => return Ok(false),
+            Some(_) | None => return Ok((false, cost)),
         }
         limit = 1024;
     }
+    Ok((true, cost))
 }
 
 /// Marks a directory as implied. The mark records its permissions, and it stays once they have changed.

@@ -2,6 +2,9 @@
 //!
 //! The leader lists paths in the order of keys. With the delimiter `/` it lists only one directory. For
 //! any other, the listing jumps over the rest of each common prefix.
+//!
+//! Entries that S3 does not show cost work too. A page that has passed very many of them ends early, and can even
+//! be empty, as on Amazon S3 after many delete markers.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use dfs_client::{Attr, Client, ErrorCode, FileKind, ListDepth, ListQuery, ListedFile};
@@ -19,7 +22,7 @@ use s3s::{
 };
 
 use crate::{
-    directory::{self, DirectoryMark},
+    directory::{self, DirectoryMark, SEARCH_COST_MAX},
     error::{Result, reject},
     object::{self, OBJECT_XATTR},
     path::{self, ObjectPath},
@@ -106,7 +109,7 @@ struct KeyQuery<'a> {
 struct KeyPage {
     objects: Vec<Object>,
     prefixes: Vec<CommonPrefix>,
-    /// The last key or common prefix, or else the marker.
+    /// Where the next page starts: the last key or common prefix, a hidden entry after it, or else the marker.
     last: String,
     is_truncated: bool,
     /// The key of a directory from a mount, which is an object unless the next object is in it.
@@ -137,6 +140,21 @@ impl KeyPage {
         if let Some((key, attr)) = self.undecided.take() {
             self.add(query, &key, &attr, None);
         }
+    }
+
+    /// Ends a page that is not full. The next one starts after `passed`, or after the last entry of this one.
+    fn end_early(&mut self, query: &KeyQuery<'_>, passed: String) -> Result<()> {
+        self.add_undecided(query);
+        if !self.is_truncated && passed > self.last {
+            self.last = passed;
+        }
+        self.is_truncated = true;
+        if self.last == query.marker {
+            let message = "cannot continue the listing after so many entries that are not objects; \
+                           remove them on a mount, or list with the delimiter /";
+            return Err(reject(S3ErrorCode::InvalidRequest, message));
+        }
+        Ok(())
     }
 
     /// Adds `key` or its common prefix, unless that has been listed or the page is full.
@@ -217,6 +235,9 @@ async fn fill(client: &Client, query: &KeyQuery<'_>, page: &mut KeyPage) -> Resu
     let lists_directories = query.delimiter == "/";
     let identity = client.options().credentials.credential().scope.identity;
     let mut after = path_of(query.marker);
+    let mut cost = 0;
+    // The last entry that can be the marker of the next page.
+    let mut passed = String::new();
     loop {
         let request = ListQuery {
             prefix: &prefix,
@@ -230,17 +251,21 @@ async fn fill(client: &Client, query: &KeyQuery<'_>, page: &mut KeyPage) -> Resu
             xattr: Some(OBJECT_XATTR.as_bytes()),
         };
         let listed = client.list_files(request).await?;
+        cost += directory::listing_cost(&listed.files);
         let mut entries = stream::iter(listed.files)
             .map(|entry| async move {
-                let is_shown = directory::implies_object(&entry)
-                    || (lists_directories && has_objects(client, &entry).await?);
-                Result::Ok((entry, is_shown))
+                let found = match directory::implies_object(&entry) {
+                    false if lists_directories => search(client, &entry).await?,
+                    is_shown => (is_shown, 0),
+                };
+                Result::Ok((entry, found))
             })
             .buffered(SEARCHES_IN_FLIGHT_MAX);
-        while let Some((entry, is_shown)) = entries.try_next().await? {
+        while let Some((entry, (is_shown, search_cost))) = entries.try_next().await? {
             let mut covered = (entry.path.get(root.len()..))
                 .and_then(|key| reserved_directory(str::from_utf8(key).ok()?));
-            if let Some(key) = path::key_of(&entry.path).filter(|_| is_shown) {
+            let key = path::key_of(&entry.path);
+            if let Some(key) = key.filter(|_| is_shown) {
                 page.offer(query, key, &entry.attr, entry.xattr.as_deref());
                 // The leader omits the entries of such a directory, so it only seems to be empty.
                 page.undecided
@@ -249,6 +274,18 @@ async fn fill(client: &Client, query: &KeyQuery<'_>, page: &mut KeyPage) -> Resu
             }
             if page.is_truncated {
                 return Ok(());
+            }
+            // A marker inside a common prefix would make the next page skip that prefix, although a later
+            // object may be in it. With the delimiter `/`, the search has covered the whole prefix.
+            if let Some(key) = key
+                && (lists_directories
+                    || common_prefix(key, query.prefix, query.delimiter).is_none())
+            {
+                key.clone_into(&mut passed);
+            }
+            cost += search_cost;
+            if cost >= SEARCH_COST_MAX {
+                return page.end_early(query, passed);
             }
             after = match covered {
                 Some(covered) => [path_of(covered), vec![AFTER_ALL]].concat(),
@@ -261,13 +298,13 @@ async fn fill(client: &Client, query: &KeyQuery<'_>, page: &mut KeyPage) -> Resu
     }
 }
 
-/// Returns whether `entry` is a directory with an object in it, or may be one.
-async fn has_objects(client: &Client, entry: &ListedFile) -> Result<bool> {
+/// Returns whether `entry` is a directory with an object in it, or may be one, and the cost of finding out.
+async fn search(client: &Client, entry: &ListedFile) -> Result<(bool, usize)> {
     if entry.attr.kind != FileKind::Directory {
-        return Ok(false);
+        return Ok((false, 0));
     }
-    match Box::pin(directory::has_objects(client, &entry.path, b"")).await {
-        Err(error) if error.is(ErrorCode::PermissionDenied) => Ok(true),
+    match Box::pin(directory::search(client, &entry.path, b"")).await {
+        Err(error) if error.is(ErrorCode::PermissionDenied) => Ok((true, 0)),
         found => found,
     }
 }

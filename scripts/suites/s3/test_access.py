@@ -126,10 +126,6 @@ def test_key_with_a_user_has_its_permissions(cluster, bucket):
     (bucket.path / "other/f").touch()
     assert user.keys() == ["private", "public"]
 
-    (bucket.path / ".s3-uploads.1000").mkdir(0o777)
-    with fails_with("AccessDenied"):
-        user.create_multipart_upload(Key="own/f")
-
 
 def test_overwrite_needs_write_permission_and_keeps_the_owner(cluster, bucket):
     shared = bucket.path / "shared"

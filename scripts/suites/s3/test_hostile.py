@@ -6,7 +6,7 @@ from contextlib import ExitStack
 from urllib.parse import urlsplit
 
 import pytest
-from harness import MIB, connect, exchange, signed_head, wait_until
+from harness import MIB, connect, dfsctl, exchange, signed_head, wait_until
 
 
 @pytest.fixture
@@ -70,9 +70,57 @@ def test_foreign_directory_for_uploads_stops_neither_uploads_nor_their_expiry(s3
     later = f"{bucket.name}-later"
     s3.create_bucket(Bucket=later)
     s3.create_multipart_upload(Bucket=later, Key="f")
+    bucket.create_multipart_upload(Key="abandoned")
     cleaner = start_gateway("--upload-expiry", "1s")
-    wait_until(lambda: "Uploads" not in s3.list_multipart_uploads(Bucket=later))
+    wait_until(lambda: all("Uploads" not in s3.list_multipart_uploads(Bucket=name) for name in [bucket.name, later]))
     cleaner.process.kill()
     cleaner.process.wait()
     bucket.complete_multipart_upload(**bucket.upload_parts("f", [b"data"]))
     assert bucket.get("f") == b"data"
+
+
+@pytest.mark.parametrize("squatted", ["", "own/"])
+def test_user_of_a_sticky_bucket_cannot_block_the_uploads_of_another(cluster, bucket, squatted):
+    bucket.path.chmod(0o1777)
+    (bucket.path / "own").mkdir()
+    (bucket.path / "own").chmod(0o1777)
+    dfsctl("quota", "set", bucket.path / "own", "--bytes", "1G")
+    planted = bucket.path / f"{squatted}.s3-uploads.1000"
+    planted.mkdir(0o700)
+    os.chown(planted, 1234, 1234)
+    before = bucket.tree()
+    user = bucket.through(cluster.client(key=cluster.create_key("--uid", "1000")))
+    for key in ["f", "own/f"]:
+        aborted = user.upload_parts(key, [b"other"])["UploadId"]
+        completion = user.upload_parts(key, [b"data"])
+        assert [upload["UploadId"] for upload in user.list_multipart_uploads()["Uploads"]] == [aborted, completion["UploadId"]]
+        user.abort_multipart_upload(Key=key, UploadId=aborted)
+        user.complete_multipart_upload(**completion)
+        assert user.get(key) == b"data"
+    assert bucket.tree() == sorted([*before, "f", "own/f"])
+
+
+def test_listing_of_many_hidden_directories_ends_its_pages_early(bucket):
+    for number in range(8500):
+        hidden = bucket.path / f"hidden-{number:04}"
+        hidden.mkdir()
+        os.setxattr(hidden, "user.s3.object", b"implicit kept")
+    for key in ["hidden-8300/f", "last"]:
+        bucket.put(key)
+    first = bucket.list_objects_v2(Delimiter="/")
+    assert first["IsTruncated"] and first["KeyCount"] == 0
+    assert bucket.prefixes() == ["hidden-8300/"] and bucket.keys(Delimiter="/") == ["last"]
+    pages = bucket.client.get_paginator("list_objects").paginate(Bucket=bucket.name, Delimiter="/")
+    assert [entry["Key"] for page in pages for entry in page.get("Contents", [])] == ["last"]
+
+
+def test_unknown_keys_do_not_keep_a_new_key_out(cluster, bucket, start_gateway, connections):
+    gateway = start_gateway()
+    head = signed_head("GET", f"{gateway.url}/{bucket.name}", {})
+    known = os.environ["AWS_ACCESS_KEY_ID"].encode()
+    unknown = known[:-4] + (b"AAAA" if known[-4:] != b"AAAA" else b"BBBB")
+    assert b"InvalidAccessKeyId" in exchange(gateway.url, head.replace(known, unknown))
+    flood = [connections(gateway.url, "127.0.0.9") for _ in range(1000)]
+    for connection in flood:
+        connection.sendall(head.replace(known, unknown))
+    bucket.through(cluster.client(gateway.url)).put("f", b"data")

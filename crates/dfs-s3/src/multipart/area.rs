@@ -13,15 +13,17 @@
 //! chunks. If the key leads into another subvolume, the upload is therefore in a *nested* area there, and its
 //! id ends with the depth of that area's root. It also has an entry without parts in the area of ROOT, by which
 //! it is listed and expired. That entry is created first and removed last.
+//!
+//! Anybody who may write to ROOT can take the name of an area, and the sticky bit may keep its user from taking it
+//! back. The upload then gets a *detached* id, and the directory `ROOT/.s3-uploads.UID.ID`, which nobody can guess.
 
-use std::{collections::BTreeMap, pin::pin, time::Duration};
+use std::{collections::BTreeMap, future::ready, pin::pin, time::Duration};
 
 use dfs_client::{
     Attr, Client, Dfs, ErrorCode, FileKind, ListDepth, ListQuery, ListedFile, SupersededFiles,
     XattrMode, fs::SymlinkPolicy,
 };
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_types::SetAttr;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use s3s::{S3ErrorCode, dto::ETag};
 use serde::{Deserialize, Serialize};
@@ -46,6 +48,8 @@ const MODE_XATTR_PREFIX: &str = "user.s3.mode.";
 /// Number of hexadecimal digits of an upload id, and of the depth that follows in that of a nested upload.
 const ID_DIGITS: usize = 48;
 const DEPTH_DIGITS: usize = 4;
+/// Takes the place of the last random digit in a detached id.
+const DETACHED_MARK: char = 'x';
 /// Maximum attempts to create an upload while others remove the empty area.
 const ATTEMPTS_MAX: usize = 32;
 /// Maximum number of parts that are removed, or of uploads that are looked up, at a time.
@@ -109,6 +113,22 @@ impl MultipartUpload {
     }
 }
 
+/// Where the directory of an upload is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UploadPlacement {
+    InArea,
+    Detached,
+}
+
+impl UploadPlacement {
+    fn of(id: &str) -> Self {
+        match id.contains(DETACHED_MARK) {
+            true => Self::Detached,
+            false => Self::InArea,
+        }
+    }
+}
+
 /// The uploads of one access key in one bucket. Keys with the same root and user share it.
 #[derive(Clone)]
 pub(crate) struct UploadArea<'a> {
@@ -158,12 +178,21 @@ impl<'a> UploadArea<'a> {
         self.names.iter().map(String::as_bytes).collect()
     }
 
-    fn path(&self) -> String {
-        format!("/{}/", self.names.join("/"))
+    /// Returns the path that the id of an upload completes to that of its directory.
+    fn prefix(&self, placement: UploadPlacement) -> String {
+        let separator = match placement {
+            UploadPlacement::InArea => '/',
+            UploadPlacement::Detached => '.',
+        };
+        format!("/{}{separator}", self.names.join("/"))
     }
 
-    /// Returns the area's directory among the inodes on its path, if it has the right owner. Anybody who may
-    /// write to its parent can put something else there, and could then read and exchange the parts.
+    fn path_of(&self, id: &str) -> String {
+        self.prefix(UploadPlacement::of(id)) + id
+    }
+
+    /// Returns the directory of the area or of a detached upload among the inodes on its path, if it has the right
+    /// owner. Anybody who may write to ROOT can put something else there, and could then read and exchange the parts.
     fn directory<'b>(&self, attrs: &'b [Attr]) -> Option<&'b Attr> {
         let dir = attrs.get(self.names.len() - 1);
         dir.filter(|dir| dir.kind == FileKind::Directory && dir.uid == self.owner.0)
@@ -182,14 +211,30 @@ impl<'a> UploadArea<'a> {
         record: &UploadRecord,
     ) -> Result<String> {
         let now_ns = self.client.options().credentials.cluster_time_ns();
-        let id = format!("{now_ns:016x}{:032x}", rand::random::<u128>());
+        let new_id = || format!("{now_ns:016x}{:032x}", rand::random::<u128>());
+        if let Some(id) = self.begin_as(path, directories, new_id(), record).await? {
+            return Ok(id);
+        }
+        let id = format!("{}{DETACHED_MARK}", &new_id()[..ID_DIGITS - 1]);
+        let begun = self.begin_as(path, directories, id, record).await?;
+        begun.ok_or_else(|| contended(&self.prefix(UploadPlacement::InArea)))
+    }
+
+    /// Returns `None` if an area that the upload needs cannot be used.
+    async fn begin_as(
+        &self,
+        path: ObjectPath<'_>,
+        directories: &[Attr],
+        id: String,
+        record: &UploadRecord,
+    ) -> Result<Option<String>> {
         let subvolume = directories.last().map(|deepest| deepest.subvolume);
         let outside = directories
             .iter()
             .take_while(|dir| Some(dir.subvolume) != subvolume);
         let top_depth = outside.count() + 1;
         if top_depth < self.names.len() {
-            return self.create(&id, record).await.map(|()| id);
+            return Ok(self.create(&id, record).await?.then_some(id));
         }
         match self.begin_nested(path, &id, top_depth, record).await {
             // The user of a key may only be allowed to write where the object goes.
@@ -209,78 +254,65 @@ impl<'a> UploadArea<'a> {
         id: &str,
         depth: usize,
         record: &UploadRecord,
-    ) -> Result<String> {
+    ) -> Result<Option<String>> {
         let id = format!("{id}{depth:0DEPTH_DIGITS$x}");
-        self.create(&id, record).await?;
-        if let Err(error) = self.holding(path, &id).create(&id, record).await {
-            self.remove(&id).await?;
-            return Err(error);
+        if !self.create(&id, record).await? {
+            return Ok(None);
         }
-        Ok(id)
+        let created = self.holding(path, &id).create(&id, record).await;
+        if !matches!(created, Ok(true)) {
+            self.remove(&id).await?;
+        }
+        Ok(created?.then_some(id))
     }
 
-    async fn create(&self, id: &str, record: &UploadRecord) -> Result<()> {
+    /// Returns `false` if the area cannot be used.
+    async fn create(&self, id: &str, record: &UploadRecord) -> Result<bool> {
         let value = postcard::to_stdvec(record).expect("strings can be serialized");
         for _ in 0..ATTEMPTS_MAX {
             match self.create_directory(id).await {
-                Ok(dir) => {
+                Ok(None) => break,
+                Ok(Some(dir)) => {
                     failpoint::hit(Failpoint::S3UploadCreated);
                     let file = PendingObject::create(self.client, &dir).await?;
                     file.setxattr(RECORD_XATTR, &value, XattrMode::Any).await?;
                     file.publish(dir.ino, RECORD_FILE, 0o077, None, None)
                         .await?;
-                    return Ok(());
+                    return Ok(true);
                 }
                 Err(error)
                     if error.is(ErrorCode::NotFound) || error.is(ErrorCode::AlreadyExists) => {}
                 Err(error) => return Err(error),
             }
         }
-        Err(contended(&self.path()))
+        Ok(false)
     }
 
-    async fn create_directory(&self, id: &str) -> Result<Attr> {
+    async fn create_directory(&self, id: &str) -> Result<Option<Attr>> {
         let names = self.names();
+        let area_name = &self.names[names.len() - 1];
         let (uid, gid) = self.owner;
-        let attrs = path::look_up(self.client, &names, None).await?.attrs;
-        let area = match (self.directory(&attrs), attrs.get(names.len() - 2)) {
-            (Some(area), _) if area.mode & 0o022 == 0 => area.ino,
-            // Another user may have given this name to an open directory of the owner.
-            (Some(area), _) => {
-                let private = SetAttr {
-                    mode: Some(0o700),
-                    ..SetAttr::default()
-                };
-                self.client.setattr(area.ino, private).await?.ino
-            }
-            (None, Some(root)) => {
-                // Otherwise one user of a mount could keep everybody from uploading.
-                if attrs.len() == names.len() {
-                    let path = format!("/{}", self.names.join("/"));
-                    self.dfs()
-                        .rename_no_replace(&path, format!("{path}.foreign-{id}"))
-                        .await?;
-                    tracing::warn!(
-                        path,
-                        "renamed an entry that had the name of the multipart uploads"
-                    );
-                }
-                self.client
-                    .mkdir(root.ino, names[names.len() - 1], 0o700, uid, gid)
-                    .await?
-                    .attr
-                    .ino
-            }
-            (None, None) => {
-                let message = "the directory to which the access key is restricted does not exist";
-                return Err(reject(S3ErrorCode::AccessDenied, message));
-            }
+        let mkdir = async |parent: &Attr, name: &str| {
+            let created = self
+                .client
+                .mkdir(parent.ino, name.as_bytes(), 0o700, uid, gid);
+            Result::Ok(created.await?.attr)
         };
-        Ok(self
-            .client
-            .mkdir(area, id.as_bytes(), 0o700, uid, gid)
-            .await?
-            .attr)
+        let attrs = path::look_up(self.client, &names, None).await?.attrs;
+        let Some(root) = attrs.get(names.len() - 2) else {
+            let message = "the directory to which the access key is restricted does not exist";
+            return Err(reject(S3ErrorCode::AccessDenied, message));
+        };
+        if UploadPlacement::of(id) == UploadPlacement::Detached {
+            return mkdir(root, &format!("{area_name}.{id}")).await.map(Some);
+        }
+        let area = match self.directory(&attrs) {
+            // Another user may have given this name to any directory of the owner.
+            Some(area) if area.mode & 0o722 == 0o700 => area.clone(),
+            None if attrs.len() < names.len() => mkdir(root, area_name).await?,
+            Some(_) | None => return Ok(None),
+        };
+        mkdir(&area, id).await.map(Some)
     }
 
     /// Returns the upload `id`, if it exists and is for `path`.
@@ -307,11 +339,15 @@ impl<'a> UploadArea<'a> {
     /// Returns the directory of the upload `id`, and its record unless the upload has ended.
     async fn look_up(&self, id: &str) -> Result<Option<(Attr, Option<UploadRecord>)>> {
         if ![ID_DIGITS, ID_DIGITS + DEPTH_DIGITS].contains(&id.len())
-            || !id.bytes().all(|byte| byte.is_ascii_hexdigit())
+            || !id
+                .chars()
+                .all(|c| c.is_ascii_hexdigit() || c == DETACHED_MARK)
         {
             return Ok(None);
         }
-        let names = [self.names(), vec![id.as_bytes(), RECORD_FILE]].concat();
+        let path = self.path_of(id);
+        let mut names = path::names_of(path.as_bytes());
+        names.push(RECORD_FILE);
         let lookup = path::look_up(self.client, &names, Some(RECORD_XATTR)).await?;
         if self.directory(&lookup.attrs).is_none() {
             return Ok(None);
@@ -320,7 +356,7 @@ impl<'a> UploadArea<'a> {
             .xattrs
             .get(RECORD_XATTR)
             .and_then(|record| postcard::from_bytes(record).ok());
-        let directory = lookup.attrs.into_iter().nth(self.names.len());
+        let directory = lookup.attrs.into_iter().nth(names.len() - 2);
         Ok(directory.map(|directory| (directory, record)))
     }
 
@@ -332,7 +368,8 @@ impl<'a> UploadArea<'a> {
     /// Calls `visit` for each upload.
     pub(super) async fn for_each(&self, mut visit: impl FnMut(MultipartUpload)) -> Result<()> {
         let mut uploads = pin!(
-            self.entries(self.path(), None)
+            self.candidates()
+                .await?
                 .map_ok(|(id, _)| async move { self.load(&id).await })
                 .try_buffer_unordered(REQUESTS_IN_FLIGHT_MAX)
         );
@@ -345,7 +382,7 @@ impl<'a> UploadArea<'a> {
     /// Returns the parts of an upload by number.
     pub(super) async fn parts(&self, id: &str) -> Result<BTreeMap<u16, StoredPart>> {
         let mut parts = BTreeMap::new();
-        let mut entries = pin!(self.entries(format!("{}{id}/", self.path()), Some(OBJECT_XATTR)));
+        let mut entries = pin!(self.entries(self.path_of(id) + "/", Some(OBJECT_XATTR)));
         while let Some((name, entry)) = entries.try_next().await? {
             if let (FileKind::File, Ok(number)) = (entry.attr.kind, name.parse()) {
                 let part = StoredPart {
@@ -365,7 +402,7 @@ impl<'a> UploadArea<'a> {
         id: &str,
         parts: &mut BTreeMap<u16, StoredPart>,
     ) -> Result<()> {
-        let mut entries = pin!(self.entries(format!("{}{id}/", self.path()), Some(CHECKSUM_XATTR)));
+        let mut entries = pin!(self.entries(self.path_of(id) + "/", Some(CHECKSUM_XATTR)));
         while let Some((name, entry)) = entries.try_next().await? {
             let part = name.parse().ok().and_then(|number| parts.get_mut(&number));
             if let Some(part) =
@@ -377,7 +414,19 @@ impl<'a> UploadArea<'a> {
         Ok(())
     }
 
-    /// Lists the directory `path`, with the name of each entry.
+    /// Lists the entries that may be uploads, with their ids.
+    async fn candidates(&self) -> Result<impl Stream<Item = Result<(String, ListedFile)>>> {
+        let attrs = path::look_up(self.client, &self.names(), None).await?.attrs;
+        let area = self.directory(&attrs).map(|_| UploadPlacement::InArea);
+        let entries = stream::iter(area.into_iter().chain([UploadPlacement::Detached]))
+            .flat_map(|placement| self.entries(self.prefix(placement), None));
+        // The user may be allowed to write to ROOT, but not to list it.
+        Ok(entries.filter(|entry| {
+            ready(!matches!(entry, Err(error) if error.is(ErrorCode::PermissionDenied)))
+        }))
+    }
+
+    /// Lists the entries of a directory whose paths start with `path`, with the rest of each name.
     fn entries(
         &self,
         path: String,
@@ -456,14 +505,16 @@ impl<'a> UploadArea<'a> {
             .try_collect::<()>()
             .await?;
         let dfs = self.dfs();
-        let path = format!("{}{id}", self.path());
+        let path = self.path_of(id);
         let removed = match dfs.remove_dir(&path).await {
             // A part has arrived meanwhile.
             Err(error) if error.code() == ErrorCode::NotEmpty => dfs.remove_dir_all(&path).await,
             removed => removed,
         };
         ignore(removed, ErrorCode::NotFound)?;
-        if let Err(error) = dfs.remove_dir(self.path()).await {
+        if UploadPlacement::of(id) == UploadPlacement::InArea
+            && let Err(error) = dfs.remove_dir(self.prefix(UploadPlacement::InArea)).await
+        {
             // Usually it has other uploads. If not, the next removal tries again.
             tracing::trace!(%error, "the directory of the uploads remains");
         }
@@ -476,18 +527,18 @@ impl<'a> UploadArea<'a> {
         let cutoff_ns = now_ns.saturating_sub(expiry.as_nanos().try_into().unwrap_or(i64::MAX));
         let is_expired =
             |dir: &Attr| dir.kind == FileKind::Directory && dir.mtime.saturating_ns() < cutoff_ns;
-        let mut entries = pin!(self.entries(self.path(), None));
+        let mut entries = pin!(self.candidates().await?);
         while let Some((id, entry)) = entries.try_next().await? {
             if !is_expired(&entry.attr) {
                 continue;
             }
-            let path = self.path();
+            let path = self.path_of(&id);
             // A user of a mount can make one upload inaccessible, which must not keep the later ones.
             match self.remove_unless_active(&id, is_expired).await {
-                Ok(true) => tracing::info!(path, id, "removed an abandoned multipart upload"),
+                Ok(true) => tracing::info!(path, "removed an abandoned multipart upload"),
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::warn!(path, id, %error, "cannot remove an abandoned multipart upload")
+                    tracing::warn!(path, %error, "cannot remove an abandoned multipart upload")
                 }
             }
         }

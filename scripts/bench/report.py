@@ -31,7 +31,7 @@ SYSTEMS = {
     "dfs-behind": System("dfs, `write_behind`", "no", "metadata only", "Like *dfs*, with [`-o write_behind`](operations/mounts.md#write-behind)"),
     "dfs-default": System("dfs, defaults", "yes", "yes", "TLS for all connections; reads are short-circuit, because the replicas are on the same host"),
     "dfs-three": System("dfs, 3 metadata nodes", "yes", "yes", "Like *dfs, defaults*. All three nodes sync their logs to the same disk"),
-    "moosefs": System("MooseFS", "yes", "no", "Syncs chunks and its change log, which is not its default"),
+    "moosefs": System("MooseFS", "no", "no", "Syncs chunks and its change log, which is not its default, but replies before the disk has finished"),
     "glusterfs": System("GlusterFS", "no", "no", "Replicated volume with default options"),
     "ceph": System("CephFS", "no", "no", "BlueStore in files, no authentication; `ceph-fuse`, not the kernel client"),
     "seaweedfs": System("SeaweedFS", "no", "no", "`weed mount` without its disk cache"),
@@ -283,7 +283,7 @@ class Report:
             elements += [*self.panel(workload), "</g>"]
         notes = [
             f"{self.warning}Longer is better. One machine, three replicas, cold caches unless marked. ×N: threads.",
-            "dfs runs without data encryption and short-circuit reads. Only dfs and MooseFS (as configured) are durable at close.",
+            "dfs runs without data encryption and short-circuit reads. Only dfs is durable at close.",
         ]
         for index, note in enumerate(notes):
             elements.append(f'<text class="note" x="{margin}" y="{bottom + 8 + 17 * index}">{note}</text>')

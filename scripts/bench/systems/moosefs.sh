@@ -3,8 +3,8 @@
 #
 #   scripts/bench/systems/moosefs.sh install | version | start DIR | remount DIR | stop DIR
 #
-# It is configured to give the same guarantees as dfs: chunk servers sync before they acknowledge a close
-# (HDD_FSYNC_BEFORE_CLOSE), and the master syncs its change log (CHANGELOG_SAVE_MODE = 2). Neither is the default.
+# It is configured to come as close to the guarantees of dfs as it can: chunk servers sync (HDD_FSYNC_BEFORE_CLOSE), and
+# so does the master (CHANGELOG_SAVE_MODE = 2). Neither is the default. A close still returns before the disks have synced.
 #
 #   BENCH_SERVERS=N   number of chunk servers (default 3)
 #   BENCH_SYNC=no     use Debian's default configuration, without the two syncs

@@ -154,7 +154,7 @@ step_dashboard() {
 step_sim() { scripts/suites/sim.sh 20; }
 
 # The tests that .config/nextest.toml leaves out: the simulation's searches for injected bugs and its determinism,
-# the largest lease model, a minute of chaos, a large tree, a file with very many extents, an attack on the leader, and
+# the largest lease models, a minute of chaos, a large tree, a file with very many extents, an attack on the leader, and
 # a restore from MinIO.
 step_slow() {
     can_mount || return 0

@@ -343,10 +343,11 @@ impl Filesystem for FuseAdapter {
 
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
         let fs = Arc::clone(&self.fs);
+        let caller = convert::caller(req);
         let work = async move {
             match fh {
                 Some(fh) => fs.getattr_of_handle(fs.inode(ino.0), fh.0).await,
-                None => fs.getattr(fs.inode(ino.0)).await,
+                None => fs.getattr_for(fs.inode(ino.0), caller).await,
             }
         };
         self.dispatcher.run(

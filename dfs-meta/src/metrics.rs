@@ -328,7 +328,7 @@ fn collect_leases(collector: &mut MetricWriter<'_>, leader: &leader::Leader) {
     );
     collector.gauge(
         "dfs_lease_contended_inodes",
-        "Directories and files that get no leases because several clients use them while they change",
+        "Directories, files and names whose leases are withheld because several clients use them while they change",
         stats.contended,
     );
     collector.counter(

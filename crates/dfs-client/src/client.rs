@@ -23,8 +23,8 @@ use tokio::time::Instant;
 use crate::{
     CacheWarmup, ClusterClock, ClusterFile, ClusterSettings, CommitMode, CommitOutcome, DirEntry,
     DirPage, Error, FileLayout, FilePage, InodeName, LeaseHolder, ListDepth, ListQuery, ListedFile,
-    LockClient, MetadataCache, MknodOptions, NamespaceChange, NewFile, Options, PathLookup,
-    PinGuard, ReadStats, RenameFlags, SavedSession, StatFs, XattrMode,
+    LockClient, LookupIntent, MetadataCache, MknodOptions, NamespaceChange, NewFile, Options,
+    PathLookup, PinGuard, ReadStats, RenameFlags, SavedSession, StatFs, XattrMode,
     budget::ClientMemory,
     cache::{DiskCache, DiskCacheStatus},
     file::{self, FileContext, SharedFileState},
@@ -577,6 +577,20 @@ impl Client {
     /// # Errors
     /// `NotFound`, `NotDirectory`, `NameTooLong`, or the deadline expired.
     pub async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr, Error> {
+        self.lookup_for(parent, name, LookupIntent::Unknown).await
+    }
+
+    /// Like [`Self::lookup`]. In a directory that many clients change, `intent` saves a client that
+    /// [caches](Self::cache_metadata) the request of its next step.
+    ///
+    /// # Errors
+    /// Same as [`Self::lookup`].
+    pub async fn lookup_for(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        intent: LookupIntent,
+    ) -> Result<Attr, Error> {
         check_name("look up", parent, name)?;
         let operation = format!("look up {}", EntryName(parent, name));
         let cache = self.metadata_cache();
@@ -586,6 +600,7 @@ impl Client {
         let request = || v1::LookupRequest {
             parent: parent.0,
             name: bytes(name),
+            intent: intent.to_wire().into(),
         };
         self.meta()
             .drain_log_if(|table| table.is_name_logged(parent, name))
@@ -601,6 +616,12 @@ impl Client {
         let attr = response.attr.map(Attr::try_from).transpose()?;
         let found = attr.as_ref().map(|attr| (attr, response.lease));
         cache.insert_lookup(ticket, (parent, name), found, response.is_name_leased);
+        if let Some(leases) = response.brief {
+            cache.insert_brief_lookup(ticket, (parent, name), attr.as_ref(), leases);
+        }
+        if let (Some(attr), Some(layout)) = (&attr, response.layout) {
+            self.locator().cache_layout(attr.clone(), layout)?;
+        }
         attr.ok_or_else(|| Error::rejected(ErrorCode::NotFound, operation))
     }
 
@@ -667,6 +688,9 @@ impl Client {
         let response = response?;
         let attr = required_attr(response.attr)?;
         cache.insert_attr(ticket, &attr, response.lease);
+        if response.brief.is_some_and(|leases| leases.permissions) {
+            cache.insert_permissions(ticket, &attr);
+        }
         Ok(attr)
     }
 

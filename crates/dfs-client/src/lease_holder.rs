@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use dfs_lease::{HOLDER_TERM, HolderId, Recall};
 use dfs_proto::v1;
-use dfs_types::SessionId;
+use dfs_types::{InodeId, SessionId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -39,6 +39,8 @@ pub struct LeaseHolder {
     meta: Arc<MetaClient>,
     /// The position of the recalls that were returned last.
     position: u64,
+    /// The directories to release with the acknowledgment of those.
+    released: Vec<InodeId>,
     /// Whether the leader would withhold a term even from an immediate request.
     was_refused: bool,
 }
@@ -53,6 +55,7 @@ impl LeaseHolder {
         Self {
             meta,
             position: 0,
+            released: Vec::new(),
             was_refused: false,
         }
     }
@@ -90,6 +93,12 @@ impl LeaseHolder {
         }
     }
 
+    /// Records that the caller has no copies under the lease on `dir`, whose end the last recalls have announced.
+    /// The leader otherwise keeps recalling the changes there until the term ends.
+    pub fn release(&mut self, dir: InodeId) {
+        self.released.push(dir);
+    }
+
     async fn poll(&mut self) -> Result<Vec<Recall>, Error> {
         let meta = Arc::clone(&self.meta);
         let cache = meta.cache();
@@ -120,6 +129,8 @@ impl LeaseHolder {
             .await
             .inspect_err(|error| meta.sessions().check_expiry(&session, error))?;
 
+        // A later revocation of the same directory needs its own release.
+        self.released.clear();
         let holder = HolderId(response.holder);
         let term_end = response.has_term.then(|| *sent_at.lock() + HOLDER_TERM);
         let mut recalls: Vec<Recall> = response.recalls.iter().map(Into::into).collect();
@@ -155,6 +166,7 @@ impl LeaseHolder {
             meta.sessions()
                 .renew_until(2, || !session.reservations().has_unconfirmed(|_| true))
                 .await;
+            session.reservations().break_name_claims();
         };
         let keep_alive = async {
             loop {
@@ -189,6 +201,7 @@ impl LeaseHolder {
             session_id: session.0,
             holder: holder.map_or(0, |holder| holder.0),
             acked: self.position,
+            released_directories: self.released.iter().map(|dir| dir.0).collect(),
             wait_ms: millis(wait).unwrap_or(u64::MAX),
             wants_term,
             previous_term_ms: millis(self.meta.cache().previous_term()).unwrap_or(u64::MAX),

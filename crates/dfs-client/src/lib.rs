@@ -109,8 +109,8 @@ pub mod inode {
         read::ReadStats,
         session::{LockLossCursor, PinGuard, RESERVED_RECORD_KINDS, SavedSession},
         types::{
-            DirEntry, DirPage, FilePage, InodeName, ListDepth, ListQuery, ListedFile, MknodOptions,
-            NamespaceChange, NewFile, PathLookup, RenameFlags, StatFs, XattrMode,
+            DirEntry, DirPage, FilePage, InodeName, ListDepth, ListQuery, ListedFile, LookupIntent,
+            MknodOptions, NamespaceChange, NewFile, PathLookup, RenameFlags, StatFs, XattrMode,
         },
         write_behind::{CommitCallback, LogObserver, LogSender},
     };

@@ -32,7 +32,7 @@ use dfs_rpc::{
     unary,
 };
 use dfs_types::{
-    Attr, ClusterId, ErrorCode, InodeId, SessionId, SubvolumeId, UploadId, XattrPresence,
+    Attr, ClusterId, ErrorCode, InodeId, SessionId, SubvolumeId, UploadId,
     commit::{INODE_NUMBER_LEASE_MAX, NameReservation},
     id::Pin,
 };
@@ -707,6 +707,7 @@ impl MetaClient {
         let mut dir = InodeId::ROOT;
         for name in scope.path.components() {
             let request = || v1::LookupRequest {
+                intent: v1::lookup_request::Intent::Unknown.into(),
                 parent: dir.0,
                 name: name.to_vec().into(),
             };
@@ -843,32 +844,44 @@ impl MetaClient {
 
     /// See [`Client::getxattr`](crate::Client::getxattr).
     pub(crate) async fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, Error> {
-        if let Some(value) = self.cache.xattr(ino, name) {
-            return Ok(value);
-        }
-        // The kernel requests these again whenever it has requested the attributes.
-        let cached = self.cache.attr(ino).filter(|_| XattrPresence::covers(name));
-        self.drain_log_of(ino).await?;
         let operation = format!("get attribute \"{}\" of inode {ino}", name.escape_ascii());
+        if let Some(value) = self.cache.xattr(ino, name) {
+            return value.ok_or_else(|| Error::rejected(ErrorCode::NoAttribute, operation));
+        }
+        // The lease on the attributes covers the result, if they are the same before and after the request.
+        let attr = self.cache.permissions(ino);
+        self.drain_log_of(ino).await?;
         let request = || v1::GetXattrRequest {
             ino: ino.0,
             name: Bytes::copy_from_slice(name),
         };
         let response = self.call(Route::Read, Retry::UntilDeadline, &operation, request);
-        let value = response.await?.value;
-        if let Some(attr) = cached {
-            self.cache.insert_xattr(&attr.value, name, &value);
+        let value = response.await.map(|response| Vec::from(response.value));
+        match (attr, &value) {
+            (Some(attr), Ok(value)) => self.cache.insert_xattr(&attr, name, Some(value)),
+            (Some(attr), Err(error)) if error.code() == ErrorCode::NoAttribute => {
+                self.cache.insert_xattr(&attr, name, None);
+            }
+            _ => {}
         }
-        Ok(value.into())
+        value
     }
 
     /// See [`Client::listxattr`](crate::Client::listxattr).
     pub(crate) async fn listxattr(&self, ino: InodeId) -> Result<Vec<Vec<u8>>, Error> {
+        if let Some(names) = self.cache.xattr_names(ino) {
+            return Ok(names);
+        }
+        let attr = self.cache.permissions(ino);
         self.drain_log_of(ino).await?;
         let operation = format!("list the extended attributes of inode {ino}");
         let request = || v1::ListXattrRequest { ino: ino.0 };
         let response = self.call(Route::Read, Retry::UntilDeadline, &operation, request);
-        Ok(response.await?.names.into_iter().map(Into::into).collect())
+        let names: Vec<_> = response.await?.names.into_iter().map(Into::into).collect();
+        if let Some(attr) = attr {
+            self.cache.insert_xattr_names(&attr, &names);
+        }
+        Ok(names)
     }
 
     /// See [`Client::setxattr`](crate::Client::setxattr).

@@ -98,6 +98,8 @@ pub(crate) struct CacheTicket {
     policy: CachePolicy,
     stamp: CacheStamp,
     sent_at: Duration,
+    /// The end of brief leases. The leader's view of the term ends no earlier.
+    term_end: Duration,
     had_logged: bool,
 }
 
@@ -199,6 +201,31 @@ impl MetadataCache {
         Some(Leased { value, remaining })
     }
 
+    /// Like [`Self::attr`], but the times and the number of links of a directory may be outdated.
+    #[must_use]
+    pub fn permissions(&self, ino: InodeId) -> Option<Attr> {
+        let (mut state, now) = self.lock_for_use();
+        state.table.permissions(ino, now).cloned()
+    }
+
+    /// Returns the directory whose lease covers the attributes of `ino`.
+    #[must_use]
+    pub fn covering_directory(&self, ino: InodeId) -> Option<InodeId> {
+        self.inspect(|table| table.covering_directory(ino))
+    }
+
+    /// Whether the names of `dir` are leased one by one, because many clients change it.
+    #[must_use]
+    pub fn is_contended(&self, dir: InodeId) -> bool {
+        self.inspect(|table| table.is_contended(dir))
+    }
+
+    /// Whether another client has recently changed a name in `dir`, which this one has leased.
+    #[must_use]
+    pub fn is_shared(&self, dir: InodeId) -> bool {
+        self.inspect(|table| table.is_shared(dir, Self::now()))
+    }
+
     /// Returns the attributes of an inode if their next change will be recalled, even if the client
     /// is idle. This is no use of the cache.
     #[must_use]
@@ -284,9 +311,12 @@ impl MetadataCache {
         state.table.layout_batch(ino, limit, now)
     }
 
-    pub(crate) fn xattr(&self, ino: InodeId, name: &[u8]) -> Option<Vec<u8>> {
-        let (mut state, now) = self.lock_for_use();
-        state.table.xattr(ino, name, now).map(<[u8]>::to_vec)
+    pub(crate) fn xattr(&self, ino: InodeId, name: &[u8]) -> Option<Option<Vec<u8>>> {
+        self.update(|table, now| Some(table.xattr(ino, name, now)?.map(<[u8]>::to_vec)))
+    }
+
+    pub(crate) fn xattr_names(&self, ino: InodeId) -> Option<Vec<Vec<u8>>> {
+        self.update(|table, now| table.xattr_names(ino, now).map(<[_]>::to_vec))
     }
 
     // Responses
@@ -302,6 +332,7 @@ impl MetadataCache {
             policy: state.policy,
             stamp: state.table.stamp(),
             sent_at: Self::now(),
+            term_end: state.table.term_end(),
             had_logged: state.table.has_logged(),
         }
     }
@@ -340,6 +371,39 @@ impl MetadataCache {
         if let Some((attr, lease)) = found {
             insert_attr(table, ticket, Some(dir), attr, lease);
         }
+    }
+
+    /// Stores what the response to a lookup has under brief leases.
+    pub(crate) fn insert_brief_lookup(
+        &self,
+        ticket: CacheTicket,
+        (dir, name): (InodeId, &[u8]),
+        found: Option<&Attr>,
+        leases: v1::BriefLeases,
+    ) {
+        let table = &mut self.state.lock().table;
+        let validity = Validity::Brief(ticket.term_end);
+        let now = Self::now();
+        if leases.name {
+            let target = found.map(|attr| EntryTarget {
+                ino: attr.ino,
+                kind: attr.kind,
+            });
+            table.insert_entry((dir, name), target, validity, ticket.stamp, now);
+        }
+        if leases.is_name_exclusive {
+            table.insert_exclusive_name(dir, name, ticket.stamp);
+        }
+        if let Some(attr) = found.filter(|_| leases.attr) {
+            let key = LeaseKey::Inode(attr.ino);
+            table.insert_attr(attr.clone(), key, validity, ticket.stamp, now);
+        }
+    }
+
+    /// Stores the attributes of a directory under a brief lease on its permissions.
+    pub(crate) fn insert_permissions(&self, ticket: CacheTicket, attr: &Attr) {
+        let table = &mut self.state.lock().table;
+        table.insert_permissions(attr.clone(), ticket.term_end, ticket.stamp);
     }
 
     /// Stores the page after the name `after` in `dir`. `leases` has one element for each entry.
@@ -382,8 +446,13 @@ impl MetadataCache {
     }
 
     /// See [`CacheTable::insert_xattr`].
-    pub(crate) fn insert_xattr(&self, attr: &Attr, name: &[u8], value: &[u8]) {
+    pub(crate) fn insert_xattr(&self, attr: &Attr, name: &[u8], value: Option<&[u8]>) {
         self.state.lock().table.insert_xattr(attr, name, value);
+    }
+
+    /// See [`CacheTable::insert_xattr_names`].
+    pub(crate) fn insert_xattr_names(&self, attr: &Attr, names: &[Vec<u8>]) {
+        self.state.lock().table.insert_xattr_names(attr, names);
     }
 
     /// Prepares for sending a mutation with this footprint.
@@ -467,7 +536,7 @@ impl MetadataCache {
             match target {
                 _ if table.is_logged(target) => {}
                 Target::Name(name) => names.push(name.clone()),
-                Target::Inode(ino) => inodes.push(*ino),
+                Target::Inode(ino) | Target::Permissions(ino) => inodes.push(*ino),
             }
         }
         replace_names(table, &names, response, ticket.stamp);

@@ -89,7 +89,7 @@ impl Reservation {
         }
     }
 
-    /// Reserves a name without a request, if it is free in a directory that `session` has exclusively.
+    /// Reserves a name without a request, if it is free and `session` has it or its directory exclusively.
     fn reserve_locally(
         meta: &Arc<MetaClient>,
         session: &Arc<Session>,
@@ -103,10 +103,13 @@ impl Reservation {
         let reservations = session.reservations();
         // Under the lock of the cache, so that a recall either prevents the reservation or finds it.
         Ok(meta.cache().update(|table, now| {
-            let claim = table.exclusive(request.parent, now)?.value.claim;
-            let dir = table.attr(request.parent, now)?.value.clone();
-            let is_free = claim.writer == session.id()
-                && request.name != SNAPSHOT_DIRECTORY
+            let claim = match table.exclusive(request.parent, now) {
+                Some(lease) => Some(lease.value.claim).filter(|claim| claim.writer == session.id()),
+                None => (table.has_exclusive_name(request.parent, &request.name, now))
+                    .then_some(DirectoryClaim::OF_NAME),
+            }?;
+            let dir = table.permissions(request.parent, now)?.clone();
+            let is_free = request.name != SNAPSHOT_DIRECTORY
                 && table.entry(dir.ino, &request.name, now)?.value.is_none()
                 && !reservations
                     .may_have(|other| other.parent == dir.ino && other.name == request.name);

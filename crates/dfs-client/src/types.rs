@@ -152,6 +152,28 @@ impl NamespaceChange {
     }
 }
 
+/// What the caller of a lookup is going to do with the name.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum LookupIntent {
+    /// Anything.
+    #[default]
+    Unknown,
+    /// It opens the file.
+    Open,
+    /// It opens the file, and creates it if the name is absent.
+    Create,
+}
+
+impl LookupIntent {
+    pub(crate) fn to_wire(self) -> v1::lookup_request::Intent {
+        match self {
+            Self::Unknown => v1::lookup_request::Intent::Unknown,
+            Self::Open => v1::lookup_request::Intent::Open,
+            Self::Create => v1::lookup_request::Intent::Create,
+        }
+    }
+}
+
 /// Whether an extended attribute that is being set may or must exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum XattrMode {

@@ -75,8 +75,8 @@ mod update;
 mod view;
 
 pub use command::{
-    ApplyResult, Command, CommandBatch, CommandReply, DecodeError, FEATURE_VERSION_MAX,
-    RESCUE_VERSION, compaction_command, decode_exact, feature_version_of,
+    ApplyResult, Command, CommandBatch, CommandReply, DecodeError, EXCLUSIVE_NAMES_VERSION,
+    FEATURE_VERSION_MAX, RESCUE_VERSION, compaction_command, decode_exact, feature_version_of,
     feature_version_of_mirror_change,
 };
 pub use components::{

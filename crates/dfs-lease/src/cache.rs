@@ -28,12 +28,19 @@ use crate::{DentryName, ExclusiveLease, LeaseKey, Recall, Target};
 
 /// Memory of an inode without its layout, extended attributes and dentries, bytes.
 const INODE_BYTES: usize = 384;
+/// Memory of the name or the value of an extended attribute, in addition to its length, bytes.
+const XATTR_BYTES: usize = 64;
 /// Number of files of a directory that are opened one by one before layouts come in batches.
 const LAYOUT_MISSES_MIN: u32 = 2;
 /// Size of the first batch of layouts. Each further one is twice as large.
 const LAYOUT_BATCH_MIN: usize = 32;
 /// Number of inodes that are examined for each file of a batch.
 const LAYOUT_SEARCH_FACTOR: usize = 8;
+
+/// Time after the recall of a name for which other clients count as changing its directory.
+const SHARED_TIME: Duration = Duration::from_secs(10);
+/// Maximum number of extended attributes of one inode whose value or absence is cached.
+const XATTRS_MAX: usize = 64;
 
 /// Dates a request. Take it before the request is sent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -44,8 +51,20 @@ pub struct CacheStamp(u64);
 pub enum Validity {
     /// As long as the holder has a term. The leader has granted the lease.
     Term,
+    /// Until the term ends that the holder had when it sent the request. The leader has granted a brief lease.
+    Brief(Duration),
     /// Until this time. The data is immutable, or the client accepts that it becomes stale.
     Until(Duration),
+}
+
+impl Validity {
+    /// Returns the end, unless that moves with the term.
+    fn fixed_end(self) -> Option<Duration> {
+        match self {
+            Self::Term => None,
+            Self::Brief(end) | Self::Until(end) => Some(end),
+        }
+    }
 }
 
 /// A cached value.
@@ -92,13 +111,44 @@ struct InodeVersion<L> {
     attr: Attr,
     lease: AttrLease,
     layout: LayoutState<L>,
-    xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The extended attributes that were requested. An absent one has no value.
+    xattrs: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// The names of all extended attributes, if they were listed.
+    xattr_names: Option<Vec<Vec<u8>>>,
+}
+
+impl<L> InodeVersion<L> {
+    fn new(attr: Attr, lease: AttrLease) -> Box<Self> {
+        Box::new(Self {
+            attr,
+            lease,
+            layout: LayoutState::Missing,
+            xattrs: BTreeMap::new(),
+            xattr_names: None,
+        })
+    }
+
+    /// Returns the memory beyond [`INODE_BYTES`].
+    fn bytes(&self) -> usize {
+        let values = self.xattrs.values().flatten();
+        let names = self.xattrs.keys().chain(self.xattr_names.iter().flatten());
+        let xattr_bytes = names.chain(values).map(|bytes| XATTR_BYTES + bytes.len());
+        let layout_bytes = match self.layout {
+            LayoutState::Cached { bytes, .. } => bytes,
+            LayoutState::Missing | LayoutState::Requested => 0,
+        };
+        xattr_bytes.sum::<usize>() + layout_bytes
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct CachedInode<L> {
     version: Option<Box<InodeVersion<L>>>,
     directory: Option<Box<CachedDirectory>>,
+    /// A version of a directory that is valid only as far as [`LeaseKey::Permissions`] covers it.
+    permissions: Option<Box<InodeVersion<L>>>,
+    /// When those were last invalidated.
+    permissions_changed_at: CacheStamp,
     /// When the attributes were last invalidated.
     invalidated_at: CacheStamp,
     /// When the lease on the directory last ended, or a name changed while there was none.
@@ -111,15 +161,11 @@ struct CachedInode<L> {
 
 impl<L> CachedInode<L> {
     fn bytes(&self) -> usize {
-        let version_bytes = self.version.as_ref().map_or(0, |version| {
-            let xattrs = version.xattrs.iter();
-            let xattr_bytes: usize = xattrs.map(|(name, value)| name.len() + value.len()).sum();
-            match version.layout {
-                LayoutState::Cached { bytes, .. } => xattr_bytes + bytes,
-                LayoutState::Missing | LayoutState::Requested => xattr_bytes,
-            }
-        });
-        INODE_BYTES + version_bytes + self.directory.as_ref().map_or(0, |dir| dir.bytes())
+        let permissions = self.permissions.as_ref();
+        INODE_BYTES
+            + self.version.as_ref().map_or(0, |version| version.bytes())
+            + permissions.map_or(0, |version| INODE_BYTES + version.bytes())
+            + self.directory.as_ref().map_or(0, |dir| dir.bytes())
     }
 }
 
@@ -195,10 +241,7 @@ impl<L> CacheTable<L> {
     // Reads
 
     fn remaining(&self, validity: Validity, now: Duration) -> Option<Duration> {
-        let end = match validity {
-            Validity::Term => self.term_end,
-            Validity::Until(end) => end,
-        };
+        let end = validity.fixed_end().unwrap_or(self.term_end);
         (now < end).then(|| end - now)
     }
 
@@ -257,10 +300,46 @@ impl<L> CacheTable<L> {
         }
     }
 
-    /// Returns the value of an extended attribute.
-    pub fn xattr(&mut self, ino: InodeId, name: &[u8], now: Duration) -> Option<&[u8]> {
-        let mut xattrs = self.version(ino, now)?.value.xattrs.iter();
-        xattrs.find_map(|(known, value)| (known == name).then_some(value.as_slice()))
+    /// Returns a version whose permissions and extended attributes are current.
+    fn permission_version(&mut self, ino: InodeId, now: Duration) -> Option<&InodeVersion<L>> {
+        let is_complete = self.version(ino, now).is_some();
+        let inode = self.inodes.get(&ino)?;
+        if is_complete {
+            return inode.version.as_deref();
+        }
+        let version = inode.permissions.as_deref()?;
+        self.remaining(self.validity_of(version.lease)?, now)?;
+        Some(version)
+    }
+
+    /// Like [`Self::attr`], but the times and the number of links of a directory may be outdated.
+    pub fn permissions(&mut self, ino: InodeId, now: Duration) -> Option<&Attr> {
+        Some(&self.permission_version(ino, now)?.attr)
+    }
+
+    /// Returns the value of an extended attribute, which is `None` if the inode lacks it.
+    pub fn xattr(&mut self, ino: InodeId, name: &[u8], now: Duration) -> Option<Option<&[u8]>> {
+        let version = self.permission_version(ino, now)?;
+        version.xattrs.get(name).map(Option::as_deref)
+    }
+
+    /// Returns the names of the extended attributes of an inode.
+    pub fn xattr_names(&mut self, ino: InodeId, now: Duration) -> Option<&[Vec<u8>]> {
+        self.permission_version(ino, now)?.xattr_names.as_deref()
+    }
+
+    /// Whether the names of `dir` are cached one by one, under brief leases.
+    #[must_use]
+    pub fn is_contended(&self, dir: InodeId) -> bool {
+        let directory = self.inodes.get(&dir).and_then(|dir| dir.directory.as_ref());
+        directory.is_some_and(|directory| matches!(directory.validity(), Validity::Brief(_)))
+    }
+
+    /// Whether another client has recently changed a name in `dir`, which this one has leased.
+    #[must_use]
+    pub fn is_shared(&self, dir: InodeId, now: Duration) -> bool {
+        let directory = self.inodes.get(&dir).and_then(|dir| dir.directory.as_ref());
+        directory.is_some_and(|directory| now < directory.shared_until())
     }
 
     /// Returns what a name refers to, which is `None` if it does not exist.
@@ -297,6 +376,9 @@ impl<L> CacheTable<L> {
 
     /// Returns the name after which a leased directory has not been listed, unless all of it has.
     pub fn unlisted_after(&mut self, dir: InodeId, now: Duration) -> Option<&[u8]> {
+        if self.is_contended(dir) {
+            return None;
+        }
         self.directory(dir, now)?.value.unlisted_after()
     }
 
@@ -363,6 +445,8 @@ impl<L> CacheTable<L> {
             CachedInode {
                 version: None,
                 directory: None,
+                permissions: None,
+                permissions_changed_at: CacheStamp::default(),
                 invalidated_at: CacheStamp::default(),
                 revoked_at: CacheStamp::default(),
                 changed_at: CacheStamp::default(),
@@ -428,11 +512,22 @@ impl<L> CacheTable<L> {
             if stamp < inode.revoked_at {
                 return None;
             }
-            inode
-                .directory
-                .take_if(|known| matches!(known.validity(), Validity::Until(end) if end <= now));
-            let new = || Box::new(CachedDirectory::new(since, validity));
-            Some(change(inode.directory.get_or_insert_with(new)))
+            // All dentries of a directory share one validity. A lease that ends earlier cannot be stored,
+            // and the dentries that are known must not profit from one that has no end.
+            let end = validity.fixed_end();
+            let replaced = inode.directory.take_if(|known| {
+                let known_end = known.validity().fixed_end();
+                known_end.is_some_and(|known_end| known_end <= now || end.is_none())
+            });
+            // It has recorded the recalls that may have overtaken a response.
+            let changed_at = replaced.map(|_| inode.changed_at).unwrap_or_default();
+            let new = || Box::new(CachedDirectory::new(since, validity, changed_at));
+            let directory = inode.directory.get_or_insert_with(new);
+            let ends_earlier = end.is_some_and(|end| {
+                let known_end = directory.validity().fixed_end();
+                known_end.is_none_or(|known_end| end < known_end)
+            });
+            (!ends_earlier).then(|| change(directory))
         })
     }
 
@@ -455,6 +550,7 @@ impl<L> CacheTable<L> {
     ) -> bool {
         let lease = match key {
             LeaseKey::Inode(_) => Some(AttrLease::Own(validity)),
+            LeaseKey::Name(..) | LeaseKey::Permissions(_) => None,
             LeaseKey::Directory(dir) => {
                 self.update_directory(dir, validity, stamp, now, |directory| {
                     let since = directory.since();
@@ -474,24 +570,32 @@ impl<L> CacheTable<L> {
             match &mut inode.version {
                 Some(known) if known.attr.generation > attr.generation => {}
                 Some(known) if known.attr == attr => known.lease = lease,
-                Some(_) | None => {
-                    inode.version = Some(Box::new(InodeVersion {
-                        attr,
-                        lease,
-                        layout: LayoutState::Missing,
-                        xattrs: Vec::new(),
-                    }));
-                }
+                Some(_) | None => inode.version = Some(InodeVersion::new(attr, lease)),
             }
             true
         })
     }
 
+    /// Stores the attributes of a directory whose permissions a request at `stamp` has leased until `end`.
+    pub fn insert_permissions(&mut self, attr: Attr, end: Duration, stamp: CacheStamp) {
+        if stamp < self.floor || self.changing.contains_key(&Target::Inode(attr.ino)) {
+            return;
+        }
+        self.update(attr.ino, |inode| {
+            if stamp >= inode.permissions_changed_at {
+                let lease = AttrLease::Own(Validity::Brief(end));
+                inode.permissions = Some(InodeVersion::new(attr, lease));
+            }
+        });
+    }
+
     fn update_version(&mut self, attr: &Attr, change: impl FnOnce(&mut InodeVersion<L>)) {
         if self.inodes.contains_key(&attr.ino) {
             self.update(attr.ino, |inode| {
-                let version = inode.version.as_deref_mut();
-                version.filter(|known| known.attr == *attr).map(change);
+                let mut versions = inode.version.iter_mut().chain(&mut inode.permissions);
+                if let Some(version) = versions.find(|known| known.attr == *attr) {
+                    change(version);
+                }
             });
         }
     }
@@ -503,13 +607,19 @@ impl<L> CacheTable<L> {
         });
     }
 
-    /// Adds an extended attribute that was requested while the inode had the attributes `attr`, if it
-    /// still has them.
-    pub fn insert_xattr(&mut self, attr: &Attr, name: &[u8], value: &[u8]) {
+    /// Adds an extended attribute, or its absence, that was requested while the inode had the attributes
+    /// `attr`, if it still has them.
+    pub fn insert_xattr(&mut self, attr: &Attr, name: &[u8], value: Option<&[u8]>) {
         self.update_version(attr, |version| {
-            version.xattrs.retain(|(known, _)| known != name);
-            version.xattrs.push((name.to_vec(), value.to_vec()));
+            if version.xattrs.len() < XATTRS_MAX {
+                (version.xattrs).insert(name.to_vec(), value.map(<[u8]>::to_vec));
+            }
         });
+    }
+
+    /// Like [`Self::insert_xattr`], for the names of all of them.
+    pub fn insert_xattr_names(&mut self, attr: &Attr, names: &[Vec<u8>]) {
+        self.update_version(attr, |version| version.xattr_names = Some(names.to_vec()));
     }
 
     /// Stores the leased result of a lookup that was sent at `stamp`.
@@ -553,7 +663,7 @@ impl<L> CacheTable<L> {
             .range(Target::Name(DentryName::new(dir, b""))..)
             .map_while(|(target, _)| match target {
                 Target::Name(name) if name.dir == dir => Some(name.clone()),
-                Target::Name(_) | Target::Inode(_) => None,
+                Target::Name(_) | Target::Inode(_) | Target::Permissions(_) => None,
             })
             .collect();
         for name in changing {
@@ -568,6 +678,12 @@ impl<L> CacheTable<L> {
         match recall {
             Recall::Name(name) => {
                 self.invalidate_name(name);
+                // The recalls that an idle client catches up with say nothing about the present.
+                let until = self.term_end + SHARED_TIME;
+                let inode = self.inodes.get_mut(&name.dir);
+                if let Some(directory) = inode.and_then(|inode| inode.directory.as_mut()) {
+                    directory.set_shared_until(until);
+                }
                 if name.dir.is_snapshot() {
                     self.forget_snapshots();
                 }
@@ -614,7 +730,15 @@ impl<L> CacheTable<L> {
     /// Invalidates an inode that may also have moved.
     fn invalidate_inode(&mut self, ino: InodeId) {
         self.invalidate_attr(ino);
+        self.invalidate_permissions(ino);
         self.forget_parent(ino);
+    }
+
+    fn invalidate_permissions(&mut self, ino: InodeId) {
+        self.record(ino, |inode, now| {
+            inode.permissions = None;
+            inode.permissions_changed_at = now;
+        });
     }
 
     /// Invalidates the attributes of an inode, also in the responses to earlier requests.
@@ -651,8 +775,11 @@ impl<L> CacheTable<L> {
             *self.changing.entry(target.clone()).or_default() += 1;
             match target {
                 Target::Name(name) => self.hide_name(name),
-                Target::Inode(ino) => {
-                    self.update(*ino, |inode| inode.version = None);
+                Target::Inode(ino) | Target::Permissions(ino) => {
+                    self.update(*ino, |inode| {
+                        inode.version = None;
+                        inode.permissions = None;
+                    });
                     self.forget_parent(*ino);
                 }
             }
@@ -664,6 +791,10 @@ impl<L> CacheTable<L> {
     pub fn end_change(&mut self, targets: &[Target]) {
         for target in targets {
             decrement(&mut self.changing, target);
+            // No response replaces these, and one that is in flight may predate the change.
+            if let Target::Inode(ino) = target {
+                self.invalidate_permissions(*ino);
+            }
         }
     }
 
@@ -724,6 +855,24 @@ impl<L> CacheTable<L> {
         previous
     }
 
+    /// Whether the client may reserve a name in a contended directory without a request.
+    pub fn has_exclusive_name(&mut self, dir: InodeId, name: &[u8], now: Duration) -> bool {
+        let floor = self.exclusive_floor;
+        let directory = self.directory(dir, now);
+        directory.is_some_and(|directory| directory.value.has_exclusive_name(name, floor))
+    }
+
+    /// Stores the exclusive lease on a name that has just been inserted as absent, with the same `stamp`.
+    pub fn insert_exclusive_name(&mut self, dir: InodeId, name: &[u8], stamp: CacheStamp) {
+        if self.is_contended(dir)
+            && let Some(inode) = self.inodes.get_mut(&dir)
+            && stamp >= inode.revoked_at.max(self.floor)
+            && let Some(directory) = &mut inode.directory
+        {
+            directory.insert_exclusive_name(name, stamp);
+        }
+    }
+
     /// Gives up all exclusive leases, including those in responses to earlier requests.
     pub fn end_exclusive(&mut self) {
         self.exclusive_floor = self.tick();
@@ -775,7 +924,7 @@ impl<L> CacheTable<L> {
     pub fn logged_names(&self) -> impl Iterator<Item = &DentryName> {
         self.logged.keys().filter_map(|target| match target {
             Target::Name(name) => Some(name),
-            Target::Inode(_) => None,
+            Target::Inode(_) | Target::Permissions(_) => None,
         })
     }
 
@@ -809,6 +958,7 @@ impl<L> CacheTable<L> {
     pub fn log_attr(&mut self, attr: Attr, key: LeaseKey) {
         let lease = match key {
             LeaseKey::Inode(_) => Some(AttrLease::Own(Validity::Term)),
+            LeaseKey::Name(..) | LeaseKey::Permissions(_) => None,
             LeaseKey::Directory(dir) => {
                 let directory = self
                     .inodes
@@ -822,14 +972,8 @@ impl<L> CacheTable<L> {
         };
         self.record(attr.ino, |inode, now| {
             inode.invalidated_at = now;
-            inode.version = lease.map(|lease| {
-                Box::new(InodeVersion {
-                    attr,
-                    lease,
-                    layout: LayoutState::Missing,
-                    xattrs: Vec::new(),
-                })
-            });
+            inode.permissions = None;
+            inode.version = lease.map(|lease| InodeVersion::new(attr, lease));
         });
     }
 
@@ -837,7 +981,7 @@ impl<L> CacheTable<L> {
     pub fn log_directory(&mut self, dir: InodeId, parent: InodeId, lease: ExclusiveLease) {
         self.uncreated.insert(dir, self.created_ancestor(parent));
         self.record(dir, |inode, now| {
-            let mut directory = CachedDirectory::new(now, Validity::Term);
+            let mut directory = CachedDirectory::new(now, Validity::Term, CacheStamp::default());
             directory.insert_page(b"", &[], true, now);
             directory.set_parent(Some(parent));
             directory.set_exclusive(Some(lease), now);

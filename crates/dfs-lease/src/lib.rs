@@ -18,6 +18,13 @@
 //! begins a new term, and its kernel caches nothing beyond the term. No other client therefore has a
 //! valid copy of a target when the change is applied, and reads need not wait for it.
 //!
+//! # Brief leases
+//!
+//! A lease on a directory is cheap to keep, but every change there recalls it. Once that costs too much,
+//! the directory is *contended*, and its users get leases on single names, on single files and on the
+//! permissions of the directory instead. A change then recalls only the clients that use what it changes.
+//! These leases are *brief*: they end with the current term, so nobody has to give them back.
+//!
 //! # Exclusive leases
 //!
 //! The only client that changes a directory also gets an [`ExclusiveLease`], under which it decides
@@ -25,6 +32,8 @@
 //! of that client, which then sends what it has decided. This is the only case in which a read waits.
 //! The wait ends after two terms, or after one if the client is silent. The claim of the lease then
 //! decides whether what the client sends later can still be applied.
+//!
+//! In a contended directory, a client that is about to create a file gets only that name exclusively.
 //!
 //! # Time
 //!
@@ -36,7 +45,11 @@ mod cache;
 mod loans;
 mod table;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    sync::Arc,
+    time::Duration,
+};
 
 use dfs_types::{InodeId, commit::DirectoryClaim};
 
@@ -82,8 +95,13 @@ pub enum LeaseKey {
     /// The present and absent names of a directory, its parent, and the attributes and layouts of
     /// those entries that have one link and are not directories. The lease survives recalls.
     Directory(InodeId),
-    /// The attributes and the layout of one inode. The first recall ends the lease.
+    /// The attributes and the layout of one inode. The first recall ends the lease, unless it is brief.
     Inode(InodeId),
+    /// The names in a directory that have this hash. Always brief.
+    Name(InodeId, u32),
+    /// The attributes of a directory that do not change with its entries: all but the times and the number
+    /// of links. Always brief.
+    Permissions(InodeId),
 }
 
 impl LeaseKey {
@@ -92,6 +110,7 @@ impl LeaseKey {
     pub fn ino(self) -> InodeId {
         match self {
             Self::Directory(ino) | Self::Inode(ino) => ino,
+            Self::Name(dir, _) | Self::Permissions(dir) => dir,
         }
     }
 }
@@ -114,6 +133,12 @@ impl DentryName {
             name: name.into(),
         }
     }
+
+    /// Returns the brief lease on this name. A collision only causes a needless recall.
+    fn brief_lease(&self) -> LeaseKey {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&self.name);
+        LeaseKey::Name(self.dir, hash as u32)
+    }
 }
 
 /// Something that a change makes stale.
@@ -123,6 +148,8 @@ pub enum Target {
     Name(DentryName),
     /// The attributes and the content of an inode.
     Inode(InodeId),
+    /// What [`LeaseKey::Permissions`] covers. A change of it also has the directory as an `Inode`.
+    Permissions(InodeId),
 }
 
 /// Tells a holder to stop using a part of its cache.
@@ -133,7 +160,7 @@ pub enum Recall {
     /// The inode is about to change. The kernel must forget its attributes too.
     Inode(InodeId),
     /// The lease on a directory has ended. The kernel may keep what it has, because the leader
-    /// recalls changes until the current term ends.
+    /// recalls changes until the current term ends, or until the holder [releases](LeaseTable::release) it.
     Directory(InodeId),
     /// A name that the holder may not learn is about to change in this directory. The lease has
     /// ended, and the holder acknowledges when all loans to its kernel have run out.
@@ -149,7 +176,7 @@ impl From<&Target> for Recall {
     fn from(target: &Target) -> Self {
         match target {
             Target::Name(name) => Self::Name(name.clone()),
-            Target::Inode(ino) => Self::Inode(*ino),
+            Target::Inode(ino) | Target::Permissions(ino) => Self::Inode(*ino),
         }
     }
 }

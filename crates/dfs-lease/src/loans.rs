@@ -4,7 +4,10 @@
 //! hold that lock while it waits for a recall from another mount, which waits likewise. A mount
 //! therefore invalidates only dentries that are on loan, and stops waiting when the loan runs out.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use dfs_types::{FileKind, InodeId};
 
@@ -33,6 +36,8 @@ struct LoanGeneration {
     names: BTreeMap<DentryName, Loan>,
     /// When the kernel has certainly created each inode.
     inodes: BTreeMap<InodeId, Duration>,
+    /// The files whose attributes were lent under the lease on a directory, by that directory.
+    covered: BTreeSet<(InodeId, InodeId)>,
 }
 
 /// The dentries that the kernel may use without a request.
@@ -60,7 +65,7 @@ impl KernelLoans {
     }
 
     /// Lends a dentry and the attributes of its inode, for timeouts from [`Self::timeout`] of at most
-    /// `timeout`. Returns false if there are too many loans.
+    /// `timeout`, which is zero to lend only the attributes. Returns false if there are too many loans.
     pub fn lend(
         &mut self,
         name: DentryName,
@@ -79,8 +84,37 @@ impl KernelLoans {
             ends_at: settled_at + timeout,
             file: (target.kind != FileKind::Directory).then_some(target.ino),
         };
-        self.extend(name, loan, now);
+        if !timeout.is_zero() {
+            self.extend(name, loan, now);
+        }
         true
+    }
+
+    /// Lends the attributes of a file under the lease on `dir`. Returns false if there are too many loans.
+    pub fn lend_covered(&mut self, dir: InodeId, ino: InodeId, now: Duration) -> bool {
+        let covered = &mut self.current(now).covered;
+        let has_room = covered.len() < LOANS_PER_TERM_MAX;
+        if has_room {
+            covered.insert((dir, ino));
+        }
+        has_room
+    }
+
+    /// Returns the files whose attributes the kernel may have under the lease on `dir`. Returns `None` if it
+    /// may have a dentry there, or the attributes of more than `limit` files.
+    #[must_use]
+    pub fn covered_by(&self, dir: InodeId, limit: usize, now: Duration) -> Option<Vec<InodeId>> {
+        let mut inodes = Vec::new();
+        for generation in &self.generations {
+            let names = generation.names.range(DentryName::new(dir, b"")..);
+            let mut names = names.take_while(|(name, _)| name.dir == dir);
+            if names.any(|(_, loan)| now < loan.ends_at) {
+                return None;
+            }
+            let covered = (generation.covered).range((dir, InodeId(0))..=(dir, InodeId(u64::MAX)));
+            inodes.extend(covered.map(|(_, ino)| *ino).take(limit + 1));
+        }
+        (inodes.len() <= limit).then_some(inodes)
     }
 
     fn extend(&mut self, name: DentryName, loan: Loan, now: Duration) {

@@ -18,6 +18,7 @@ mod changes;
 mod contention;
 mod exclusive;
 mod holder;
+mod names;
 #[cfg(test)]
 mod tests;
 
@@ -26,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_types::{CredentialId, InodeId, SessionId, SubvolumeId};
+use dfs_types::{CredentialId, InodeId, SessionId, SubvolumeId, commit::LOCAL_RESERVATIONS_MAX};
 
 use self::{
     account::CredentialAccount, changes::ChangeTracker, contention::ContentionTracker,
@@ -44,7 +45,7 @@ const RECALLS_PER_CHANGE_MAX: usize = 1 << 14;
 /// Number of unacknowledged recalls of one restricted credential, beyond which its holders are retired.
 const QUEUED_PER_CREDENTIAL_MAX: usize = 1 << 18;
 
-/// Number of files with leases of their own from which a directory is not leased for write-behind.
+/// Number of leases on a directory and its files from which a directory is not leased for write-behind.
 const READER_LEASES_MAX: usize = 1024;
 
 /// Maximum numbers of leases. One takes about 120 bytes.
@@ -77,7 +78,7 @@ pub struct LeaseStats {
     pub exclusive: u64,
     /// Number of holders whose term has not ended.
     pub active_holders: u64,
-    /// Number of directories and files that get no leases.
+    /// Number of directories, files and names that are contended.
     pub contended: u64,
     /// Number of recalls so far.
     pub recalls: u64,
@@ -102,8 +103,8 @@ pub struct RecallWait {
     /// The end of the leases that were revoked instead of recalling each of their targets.
     not_before: Duration,
     awaited: BTreeMap<HolderId, AwaitedRecall>,
-    /// The holders that were awaited, by the inode of their lease.
-    costs: BTreeMap<InodeId, BTreeSet<HolderId>>,
+    /// The holders that were awaited, by their lease.
+    costs: BTreeMap<LeaseKey, BTreeSet<HolderId>>,
 }
 
 impl RecallWait {
@@ -280,6 +281,18 @@ impl LeaseTable {
         }
     }
 
+    /// Records that the kernel of a holder has nothing under its revoked lease on `dir`, as of the recalls that
+    /// it has acknowledged. Changes there would otherwise keep recalling it until its term ends.
+    pub fn release(&mut self, id: HolderId, dir: InodeId) {
+        let key = LeaseKey::Directory(dir);
+        if let Some(holder) = self.holders.get_mut(&id)
+            && holder.release(key)
+        {
+            let credential = holder.owner().credential;
+            self.unindex(id, credential, [key]);
+        }
+    }
+
     /// Returns the recalls to send to a holder, or `None` if it has to register again.
     #[must_use]
     pub fn batch(&self, id: HolderId) -> Option<RecallBatch> {
@@ -334,7 +347,7 @@ impl LeaseTable {
             match key {
                 LeaseKey::Directory(dir) => self.exclusive.release(dir, id),
                 LeaseKey::Inode(ino) if !self.is_leased(key) => self.set_parent(ino, None),
-                LeaseKey::Inode(_) => {}
+                LeaseKey::Inode(_) | LeaseKey::Name(..) | LeaseKey::Permissions(_) => {}
             }
         }
     }
@@ -349,9 +362,26 @@ impl LeaseTable {
         }
     }
 
-    /// Whether any holder has a lease on `key`.
+    /// Whether any holder may cache names or permissions of `dir`.
     #[must_use]
-    pub fn is_leased(&self, key: LeaseKey) -> bool {
+    pub fn is_directory_leased(&self, dir: InodeId) -> bool {
+        self.leases_of_directory(dir).next().is_some()
+    }
+
+    /// Returns the leases on `dir`, on single names in it and on its permissions.
+    fn leases_of_directory(&self, dir: InodeId) -> impl Iterator<Item = (LeaseKey, HolderId)> {
+        let ranges = [
+            (LeaseKey::Directory(dir), LeaseKey::Directory(dir)),
+            (LeaseKey::Permissions(dir), LeaseKey::Permissions(dir)),
+            (LeaseKey::Name(dir, 0), LeaseKey::Name(dir, u32::MAX)),
+        ];
+        ranges.into_iter().flat_map(|(first, last)| {
+            let range = (first, HolderId(0))..=(last, HolderId(u64::MAX));
+            self.by_key.range(range).copied()
+        })
+    }
+
+    fn is_leased(&self, key: LeaseKey) -> bool {
         let range = (key, HolderId(0))..=(key, HolderId(u64::MAX));
         self.by_key.range(range).next().is_some()
     }
@@ -395,7 +425,7 @@ impl LeaseTable {
         });
         self.changes.expire(now);
         self.contention.expire(now);
-        self.exclusive.expire(now);
+        self.exclusive.expire(has_session, now);
         for session in self.exclusive.sessions().collect::<Vec<_>>() {
             self.advance_exclusive_recall(session, now);
         }
@@ -480,6 +510,50 @@ impl LeaseTable {
         Some(key)
     }
 
+    /// Whether the users of `dir` get brief leases instead of one on the directory.
+    #[must_use]
+    pub fn is_contended(&self, dir: InodeId, now: Duration) -> bool {
+        self.contention.is_contended(LeaseKey::Directory(dir), now)
+    }
+
+    /// Leases `target`, as it was read at `stamp`, until the holder's current term ends. `parent` is the sole
+    /// directory of an inode.
+    pub fn grant_brief(
+        &mut self,
+        id: HolderId,
+        target: &Target,
+        parent: Option<InodeId>,
+        stamp: ReadStamp,
+        now: Duration,
+    ) -> bool {
+        let key = match target {
+            Target::Name(name) => name.brief_lease(),
+            Target::Inode(ino) => LeaseKey::Inode(*ino),
+            Target::Permissions(dir) => LeaseKey::Permissions(*dir),
+        };
+        let Some(holder) = self
+            .holders
+            .get(&id)
+            .filter(|holder| now < holder.term_end())
+        else {
+            return false;
+        };
+        let session = holder.owner().session;
+        if !self.changes.is_stable(target, id, stamp)
+            || parent.is_some_and(|dir| self.is_written_behind(dir, session))
+        {
+            return false;
+        }
+        let Some(holder) = self.admit(id, key, now) else {
+            return false;
+        };
+        holder.keep_for_term(key);
+        if let Target::Inode(ino) = target {
+            self.set_parent(*ino, parent);
+        }
+        true
+    }
+
     /// Whether another session than `reader` may have logged changes in `dir`.
     fn is_written_behind(&self, dir: InodeId, reader: SessionId) -> bool {
         let owner = self.exclusive.owner(dir);
@@ -498,20 +572,22 @@ impl LeaseTable {
     }
 
     fn grant(&mut self, id: HolderId, key: LeaseKey, now: Duration) -> bool {
-        let reader = self.holders.get(&id).map(|holder| holder.owner().session);
-        if reader.is_some_and(|reader| self.is_written_behind(key.ino(), reader)) {
-            return false;
+        let holder = self.admit(id, key, now);
+        holder.map(|holder| holder.grant(key)).is_some()
+    }
+
+    /// Returns the holder if it may have `key`. The caller must then add that lease to it.
+    fn admit(&mut self, id: HolderId, key: LeaseKey, now: Duration) -> Option<&mut Holder> {
+        let owner = self.holders.get(&id)?.owner();
+        if self.is_written_behind(key.ino(), owner.session) {
+            return None;
         }
-        let Some(holder) = self.holders.get_mut(&id) else {
-            return false;
-        };
-        let owner = holder.owner();
-        if holder.is_retired() || self.contention.record_use(key.ino(), owner.session, now) {
-            return false;
+        let holder = self.holders.get_mut(&id)?;
+        if holder.is_retired() || self.contention.record_use(key, owner.session, now) {
+            return None;
         }
         if holder.has(key) {
-            holder.grant(key);
-            return true;
+            return self.holders.get_mut(&id);
         }
         let account = self.accounts.get(&owner.credential);
         let is_crowded = self.by_key.len() >= self.limits.total
@@ -525,11 +601,10 @@ impl LeaseTable {
             self.notified.insert(id);
         }
         if is_crowded || holder.lease_count() >= self.limits.per_holder {
-            return false;
+            return None;
         }
-        holder.grant(key);
         self.index(id, owner.credential, key);
-        true
+        self.holders.get_mut(&id)
     }
 
     // Exclusive leases
@@ -549,22 +624,16 @@ impl LeaseTable {
         wanted: ExclusiveMode,
         now: Duration,
     ) -> Option<ExclusiveMode> {
-        let holder = self
-            .holders
-            .get(&id)
-            .filter(|holder| !holder.is_retired())?;
-        let session = holder.owner().session;
-        if !holder.is_active(LeaseKey::Directory(dir))
-            || self.exclusive_pauses > 0
-            // With new leases, a slow holder would make the same readers wait again.
-            || holder.handing_over_since().is_some()
-            || self
-                .accounts
-                .get(&holder.owner().credential)
-                .is_some_and(|account| account.is_suspended(now))
+        let session = self.exclusive_candidate(id, now)?;
+        if !self.holders.get(&id)?.is_active(LeaseKey::Directory(dir))
             || !self.exclusive.is_available(dir, session, now)
             || self.changes.has_visitor(dir, session)
         {
+            return None;
+        }
+        // Names that others have left from a time of contention. The next change finds them recalled.
+        let others = (self.exclusive).contest_names(&Target::Permissions(dir), session);
+        if !self.recall_exclusive(others, now).is_empty() {
             return None;
         }
         let is_sole_user = wanted == ExclusiveMode::WriteBehind
@@ -579,26 +648,73 @@ impl LeaseTable {
         Some(mode)
     }
 
+    /// Returns the session of a holder, if it may get exclusive leases.
+    fn exclusive_candidate(&self, id: HolderId, now: Duration) -> Option<SessionId> {
+        let holder = self.holders.get(&id)?;
+        let account = self.accounts.get(&holder.owner().credential);
+        let is_refused = holder.is_retired()
+            || self.exclusive_pauses > 0
+            // With new leases, a slow holder would make the same readers wait again.
+            || holder.handing_over_since().is_some()
+            || account.is_some_and(|account| account.is_suspended(now));
+        (!is_refused).then_some(holder.owner().session)
+    }
+
+    /// Lets a holder reserve `name` without a request, for as long as its brief lease on the name lasts. The
+    /// name was neither present nor reserved when it was read at `stamp`.
+    pub fn grant_exclusive_name(
+        &mut self,
+        id: HolderId,
+        (name, subvolume): (DentryName, SubvolumeId),
+        stamp: ReadStamp,
+        now: Duration,
+    ) -> bool {
+        let Some(session) = self.exclusive_candidate(id, now) else {
+            return false;
+        };
+        let targets = [Target::Name(name.clone()), Target::Permissions(name.dir)];
+        let is_granted = (targets.iter()).all(|target| self.changes.is_stable(target, id, stamp))
+            && self.exclusive.grant_name(session, name, subvolume);
+        // Names accumulate if their files are never committed. The answer to a recall drops them.
+        if is_granted && self.exclusive.names().count(session) >= LOCAL_RESERVATIONS_MAX {
+            self.recall_exclusive([session], now);
+        }
+        is_granted
+    }
+
+    /// Records that `session` has created `name`, which it may have had exclusively.
+    pub fn release_exclusive_name(&mut self, session: SessionId, name: &DentryName) {
+        self.exclusive.release_name(session, name);
+    }
+
+    /// Whether `session` had `name` exclusively, and another session has stopped waiting for its recall.
+    #[must_use]
+    pub fn has_lost_name(&self, session: SessionId, name: &DentryName) -> bool {
+        self.exclusive.names().is_lost(session, name)
+    }
+
     /// Revokes the leases of idle clients other than `session` on `dir` and its files. Returns false if a
     /// client with a term has one.
     fn evict_readers(&mut self, dir: InodeId, session: SessionId, now: Duration) -> bool {
         let files = self
             .children
             .range((dir, InodeId(0))..=(dir, InodeId(u64::MAX)));
-        let keys = [LeaseKey::Directory(dir), LeaseKey::Inode(dir)]
-            .into_iter()
-            .chain(files.map(|(_, ino)| LeaseKey::Inode(*ino)));
+        let inodes = std::iter::once(dir).chain(files.map(|(_, ino)| *ino));
+        let inode_leases = inodes.map(LeaseKey::Inode).flat_map(|key| {
+            let holders = self.holders_of(key).into_iter();
+            holders.map(move |id| (key, id))
+        });
         let mut idle = Vec::new();
-        for (examined, key) in keys.enumerate() {
-            if examined == READER_LEASES_MAX {
-                return false;
-            }
-            for id in self.holders_of(key) {
-                match self.holders.get(&id) {
-                    Some(holder) if holder.owner().session == session => {}
-                    Some(holder) if now < holder.lease_end(key) => return false,
-                    Some(_) | None => idle.push((id, key)),
-                }
+        for (examined, (key, id)) in self
+            .leases_of_directory(dir)
+            .chain(inode_leases)
+            .enumerate()
+        {
+            match self.holders.get(&id) {
+                _ if examined == READER_LEASES_MAX => return false,
+                Some(holder) if holder.owner().session == session => {}
+                Some(holder) if now < holder.lease_end(key) => return false,
+                Some(_) | None => idle.push((id, key)),
             }
         }
         for (id, key) in idle {
@@ -667,15 +783,20 @@ impl LeaseTable {
         }
     }
 
-    /// Recalls the exclusive leases of other sessions on `dirs`, and grants them none there until the
-    /// change ends.
+    /// Recalls the exclusive leases of other sessions on `dirs` and on the targets of a change, and grants them
+    /// none there until the change ends.
     pub fn visit(&mut self, change: ChangeId, dirs: &[InodeId], now: Duration) -> ExclusiveWait {
         self.changes.visit(change, dirs);
-        let origin = self.changes.get(change).map(|(origin, _)| origin);
+        let (origin, targets) = self.changes.get(change).unzip();
         let session = origin.map(|origin| origin.session);
-        let sessions = self
+        let mut sessions = self
             .exclusive
             .conflicts(dirs, ExclusiveMode::Names, session, now);
+        if let (Some(session), Some(targets)) = (session, targets) {
+            for target in targets {
+                sessions.extend(self.exclusive.contest_names(target, session));
+            }
+        }
         ExclusiveWait {
             session,
             credential: origin.map(|origin| origin.credential),
@@ -732,7 +853,7 @@ impl LeaseTable {
         let term_end = holder.map(Holder::term_end).unwrap_or_default();
         let deadline = self.exclusive.deadline(session, term_end)?;
         if deadline <= now {
-            self.exclusive.end(session);
+            self.exclusive.give_up(session);
             return None;
         }
         Some(deadline)
@@ -797,6 +918,12 @@ impl LeaseTable {
         self.changes.add_targets(change, targets);
     }
 
+    /// Stops grants on the permissions of the directories that a change affects beyond their entries.
+    pub fn add_permissions(&mut self, change: ChangeId, dirs: &[InodeId]) {
+        let targets = dirs.iter().copied().map(Target::Permissions);
+        self.changes.add_targets(change, targets);
+    }
+
     /// Prepares for a change that moves something from under the lease `from` to `to`. The kernel of
     /// the client that makes it keeps its copy, so later changes under `to` must reach that client.
     pub fn carry_over(&mut self, change: ChangeId, from: LeaseKey, to: LeaseKey) {
@@ -829,8 +956,12 @@ impl LeaseTable {
         wait.change = Some(change);
         let mut recalls: BTreeMap<LeaseKey, Vec<Recall>> = BTreeMap::new();
         for target in targets {
+            // Clients that take turns would each get the times of the directory, only to lose them to the next.
+            if let Target::Name(DentryName { dir, .. }) = *target {
+                (self.contention).spread(LeaseKey::Directory(dir), LeaseKey::Inode(dir), now);
+            }
             let parent = match target {
-                Target::Name(_) => None,
+                Target::Name(_) | Target::Permissions(_) => None,
                 Target::Inode(ino) => parents.get(ino).copied(),
             };
             for key in covering_leases(target, parent) {
@@ -867,8 +998,7 @@ impl LeaseTable {
         now: Duration,
     ) -> Vec<HolderId> {
         if let Some(origin) = origin {
-            self.contention
-                .record_change(key.ino(), origin.session, now);
+            self.contention.record_change(key, origin.session, now);
         }
         let mut holders = self.holders_of(key);
         holders.retain(|id| {
@@ -895,7 +1025,7 @@ impl LeaseTable {
                 self.notified.insert(id);
                 if now < deadline {
                     wait.add(id, AwaitedRecall { position, deadline });
-                    wait.costs.entry(key.ino()).or_default().insert(id);
+                    wait.costs.entry(key).or_default().insert(id);
                 }
             }
             let credential = holder.owner().credential;
@@ -932,13 +1062,11 @@ impl LeaseTable {
         if was_waiting {
             self.delay += waited;
         }
-        for (ino, holders) in std::mem::take(&mut wait.costs) {
+        for (key, holders) in std::mem::take(&mut wait.costs) {
             let count = u32::try_from(holders.len()).unwrap_or(u32::MAX / 2);
-            if self.contention.charge(ino, count, waited, now) {
-                for key in [LeaseKey::Directory(ino), LeaseKey::Inode(ino)] {
-                    for id in self.holders_of(key) {
-                        self.revoke(id, key);
-                    }
+            if self.contention.charge(key, count, waited, now) {
+                for id in self.holders_of(key) {
+                    self.revoke(id, key);
                 }
             }
         }
@@ -978,11 +1106,18 @@ impl LeaseTable {
         if self.changes.is_announced(target, session) {
             return;
         }
-        self.changes.record_change(target);
+        // Nothing says which attributes have changed.
+        let permissions = match target {
+            Target::Inode(ino) if parent.is_none() => Some(Target::Permissions(*ino)),
+            _ => None,
+        };
         let mut wait = RecallWait::new(None, now);
-        for key in covering_leases(target, parent) {
-            let holders = self.affected_holders(key, None, now);
-            self.send_recall(key, &target.into(), &holders, &mut wait, now);
+        for target in std::iter::once(target).chain(&permissions) {
+            self.changes.record_change(target);
+            for key in covering_leases(target, parent) {
+                let holders = self.affected_holders(key, None, now);
+                self.send_recall(key, &target.into(), &holders, &mut wait, now);
+            }
         }
         self.add_unannounced(session, wait);
     }
@@ -990,10 +1125,10 @@ impl LeaseTable {
     /// Records that an administrative command has changed names in `dir` that it cannot enumerate.
     pub fn applied_to_directory(&mut self, dir: InodeId, now: Duration) {
         self.changes.record_change_of_all();
-        let key = LeaseKey::Directory(dir);
-        let holders = self.affected_holders(key, None, now);
         let mut wait = RecallWait::new(None, now);
-        self.send_recall(key, &Recall::Unlisted(dir), &holders, &mut wait, now);
+        for (key, id) in self.leases_of_directory(dir).collect::<Vec<_>>() {
+            self.send_recall(key, &Recall::Unlisted(dir), &[id], &mut wait, now);
+        }
         self.add_unannounced(None, wait);
     }
 
@@ -1070,7 +1205,12 @@ impl LeaseTable {
 /// Returns the leases that can cover `target`. `parent` is the sole directory of an inode.
 fn covering_leases(target: &Target, parent: Option<InodeId>) -> impl Iterator<Item = LeaseKey> {
     let keys = match target {
-        Target::Name(name) => [Some(LeaseKey::Directory(name.dir)), None, None],
+        Target::Name(name) => [
+            Some(LeaseKey::Directory(name.dir)),
+            Some(name.brief_lease()),
+            None,
+        ],
+        Target::Permissions(dir) => [Some(LeaseKey::Permissions(*dir)), None, None],
         Target::Inode(ino) => [
             Some(LeaseKey::Inode(*ino)),
             Some(LeaseKey::Directory(*ino)),

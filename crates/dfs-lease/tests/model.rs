@@ -1,5 +1,5 @@
 //! Explores every interleaving of a small system that runs the real state machines: a leader, a mount
-//! with its kernel, another client, and one name or inode that both may change.
+//! with its kernel, another client, and one name, inode or set of permissions that both may change.
 //!
 //! Messages can be delayed for any time, the mount can freeze between any two steps, and the leader can
 //! be replaced. The property is stronger than linearizability: whatever the mount or its kernel would
@@ -40,6 +40,10 @@ enum Mutant {
     SkippedKernelInvalidation,
     NoWaitAfterFailover,
     UndatedResponse,
+    /// A brief lease is used until the end of the term in which its response arrives.
+    ProlongedBriefLease,
+    /// A directory is released although the kernel has a copy.
+    EarlyRelease,
 }
 
 /// How often each kind of step may be taken.
@@ -51,6 +55,9 @@ struct Budget {
     own_changes: u8,
     ticks: u8,
     failovers: u8,
+    revocations: u8,
+    /// Reads that get a brief lease.
+    brief_reads: u8,
 }
 
 #[derive(Clone)]
@@ -79,6 +86,7 @@ enum Renewal {
     /// The mount waits for its kernel before it acknowledges.
     Invalidating {
         position: u64,
+        is_revoked: bool,
     },
 }
 
@@ -86,6 +94,8 @@ enum Renewal {
 struct Ticket {
     holder: HolderId,
     stamp: CacheStamp,
+    /// The end of the term, if the read gets a brief lease.
+    brief_end: Option<Duration>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -116,6 +126,8 @@ struct State {
     cache: CacheTable<()>,
     holder: Option<HolderId>,
     acked: u64,
+    /// Whether the next renewal releases the directory.
+    is_released: bool,
     last_term_end: Duration,
     /// The value in the kernel, and when it expires.
     kernel: Option<(u64, Duration)>,
@@ -132,6 +144,8 @@ enum Step {
     Failover,
     Renewal,
     Read,
+    BriefRead,
+    Revoke,
     Lend,
     OtherChange,
     OwnChange,
@@ -174,6 +188,15 @@ fn entry(value: u64) -> Option<EntryTarget> {
     })
 }
 
+fn serve_read(state: &State, brief_end: Option<Duration>) -> Option<Read> {
+    let ticket = Ticket {
+        holder: state.holder?,
+        stamp: state.cache.stamp(),
+        brief_end,
+    };
+    Some(Read::Served(ticket, state.table.stamp(), state.value))
+}
+
 impl System {
     /// Returns the value that the mount would use, and for how long.
     fn cached(&self, state: &State) -> Option<(u64, Duration)> {
@@ -187,6 +210,11 @@ impl System {
                 let cached = cache.attr(FILE, state.now)?;
                 Some((cached.value.generation, cached.remaining))
             }
+            // These are never lent to the kernel.
+            Target::Permissions(_) => {
+                let cached = cache.permissions(FILE, state.now)?;
+                Some((cached.generation, Duration::ZERO))
+            }
         }
     }
 
@@ -197,6 +225,7 @@ impl System {
                 .grant_name(holder, name.clone(), stamp, state.now)
                 .then_some(LeaseKey::Directory(DIR)),
             Target::Inode(_) => table.grant_inode(holder, FILE, Some(DIR), stamp, state.now),
+            Target::Permissions(_) => None,
         }
     }
 
@@ -212,6 +241,9 @@ impl System {
                     .register(MOUNT, state.holder, state.last_term_end);
                 if state.holder == Some(holder) {
                     state.table.acknowledge(holder, state.acked);
+                    if state.is_released {
+                        state.table.release(holder, DIR);
+                    }
                 }
                 state.table.begin_term(holder, state.now);
                 Renewal::Held {
@@ -244,20 +276,27 @@ impl System {
                 }
                 state.cache.begin_term(sent_at + HOLDER_TERM);
                 state.last_term_end = state.last_term_end.max(sent_at + HOLDER_TERM);
-                let mut recalls = batch.recalls.iter();
-                if recalls.any(|recall| matches!(recall, Recall::Name(_) | Recall::Inode(_))) {
+                state.is_released = false;
+                if batch.recalls.is_empty() {
+                    Renewal::Idle
+                } else {
                     Renewal::Invalidating {
                         position: batch.position,
+                        is_revoked: batch.recalls.contains(&Recall::Directory(DIR)),
                     }
-                } else {
-                    Renewal::Idle
                 }
             }
-            Renewal::Invalidating { position } => {
-                if self.mutant != Some(Mutant::SkippedKernelInvalidation) {
+            Renewal::Invalidating {
+                position,
+                is_revoked,
+            } => {
+                let is_skipped = self.mutant == Some(Mutant::SkippedKernelInvalidation)
+                    || (is_revoked && self.mutant == Some(Mutant::EarlyRelease));
+                if !is_skipped {
                     state.kernel = None;
                 }
                 state.acked = position;
+                state.is_released = is_revoked;
                 Renewal::Idle
             }
         };
@@ -268,11 +307,14 @@ impl System {
         state.read = match state.read.clone() {
             Read::Idle => {
                 spend(&mut state.budget.reads)?;
-                let ticket = Ticket {
-                    holder: state.holder?,
-                    stamp: state.cache.stamp(),
-                };
-                Read::Served(ticket, state.table.stamp(), state.value)
+                serve_read(state, None)?
+            }
+            Read::Served(ticket, stamp, value) if ticket.brief_end.is_some() => {
+                let (holder, now) = (ticket.holder, state.now);
+                match (state.table).grant_brief(holder, &self.target, Some(DIR), stamp, now) {
+                    true => Read::Granted(ticket, LeaseKey::Inode(FILE), value),
+                    false => Read::Idle,
+                }
             }
             Read::Served(ticket, stamp, value) => self
                 .grant(state, ticket.holder, stamp)
@@ -283,13 +325,20 @@ impl System {
                     _ => ticket.stamp,
                 };
                 let cache = &mut state.cache;
+                let brief_end = match self.mutant {
+                    Some(Mutant::ProlongedBriefLease) => Some(cache.term_end()),
+                    _ => ticket.brief_end,
+                };
+                let validity = brief_end.map_or(Validity::Term, Validity::Brief);
                 match self.target {
                     Target::Name(_) => {
-                        let name = (DIR, NAME);
-                        cache.insert_entry(name, entry(value), Validity::Term, stamp, state.now);
+                        cache.insert_entry((DIR, NAME), entry(value), validity, stamp, state.now);
                     }
                     Target::Inode(_) => {
-                        cache.insert_attr(attr(value), key, Validity::Term, stamp, state.now);
+                        cache.insert_attr(attr(value), key, validity, stamp, state.now);
+                    }
+                    Target::Permissions(_) => {
+                        cache.insert_permissions(attr(value), brief_end?, stamp);
                     }
                 }
                 Read::Idle
@@ -316,6 +365,12 @@ impl System {
                     Target::Inode(ino) => {
                         let id = state.table.begin_change(origin, &[]);
                         state.table.add_inodes(id, &[*ino]);
+                        id
+                    }
+                    Target::Permissions(ino) => {
+                        let id = state.table.begin_change(origin, &[]);
+                        state.table.add_inodes(id, &[*ino]);
+                        state.table.add_permissions(id, &[*ino]);
                         id
                     }
                 };
@@ -346,12 +401,16 @@ impl System {
     }
 
     fn change_own(&self, state: &mut State) -> Option<()> {
-        let targets = std::slice::from_ref(&self.target);
+        let targets = &[match self.target.clone() {
+            Target::Permissions(ino) => Target::Inode(ino),
+            target => target,
+        }];
         let Some(ticket) = state.own_ticket else {
             spend(&mut state.budget.own_changes)?;
             state.own_ticket = Some(Ticket {
                 holder: state.holder?,
                 stamp: state.cache.stamp(),
+                brief_end: None,
             });
             state.cache.begin_change(targets);
             // The kernel updates its own caches.
@@ -369,7 +428,9 @@ impl System {
                     cache.replace_attr(attr(value), key, ticket.stamp);
                 }
                 (Target::Name(name), None) => cache.invalidate_name(name),
-                (Target::Inode(ino), None) => cache.invalidate_attr(*ino),
+                (Target::Inode(ino), None) | (Target::Permissions(ino), _) => {
+                    cache.invalidate_attr(*ino)
+                }
             }
             state.own_change = Change::Idle;
             state.own_ticket = None;
@@ -409,6 +470,10 @@ impl Model for System {
         let mut table = LeaseTable::new(LeaseLimits::default(), 0, None, Duration::ZERO);
         let holder = table.register(MOUNT, None, Duration::ZERO);
         table.begin_term(holder, Duration::ZERO);
+        if self.budget.revocations > 0 {
+            // The lease on the directory then covers the file too.
+            table.grant_listing(holder, DIR, table.stamp(), Duration::ZERO);
+        }
         let mut cache = CacheTable::new(usize::MAX);
         cache.begin_term(HOLDER_TERM);
         vec![State {
@@ -419,6 +484,7 @@ impl Model for System {
             cache,
             holder: Some(holder),
             acked: 0,
+            is_released: false,
             last_term_end: HOLDER_TERM,
             kernel: None,
             renewal: Renewal::Idle,
@@ -435,6 +501,8 @@ impl Model for System {
             Step::Failover,
             Step::Renewal,
             Step::Read,
+            Step::BriefRead,
+            Step::Revoke,
             Step::Lend,
             Step::OtherChange,
             Step::OwnChange,
@@ -453,6 +521,15 @@ impl Model for System {
             Step::Failover => self.fail_over(&mut state)?,
             Step::Renewal => self.renew(&mut state)?,
             Step::Read => self.read(&mut state)?,
+            Step::BriefRead => {
+                spend(&mut state.budget.brief_reads)?;
+                (state.read == Read::Idle).then_some(())?;
+                state.read = serve_read(&state, Some(state.cache.term_end()))?;
+            }
+            Step::Revoke => {
+                spend(&mut state.budget.revocations)?;
+                state.table.revoke(state.holder?, LeaseKey::Directory(DIR));
+            }
             Step::Lend => {
                 let (value, remaining) = self.cached(last)?;
                 state.kernel = Some((value, state.now + KernelLoans::timeout(remaining)));
@@ -489,6 +566,8 @@ const NOTHING: Budget = Budget {
     own_changes: 0,
     ticks: 0,
     failovers: 0,
+    revocations: 0,
+    brief_reads: 0,
 };
 const RECALLS: Budget = Budget {
     renewals: 2,
@@ -514,12 +593,35 @@ const FAILOVER: Budget = Budget {
     ..NOTHING
 };
 
-fn systems(budget: Budget, mutant: Option<Mutant>) -> [System; 2] {
-    [
+const BRIEF: Budget = Budget {
+    renewals: 2,
+    brief_reads: 1,
+    changes: 1,
+    ticks: 2,
+    ..NOTHING
+};
+/// A directory becomes contended, or stops being so, while a client uses it.
+const BRIEF_AND_LASTING: Budget = Budget { reads: 1, ..BRIEF };
+const BRIEF_OWN_CHANGES: Budget = Budget {
+    own_changes: 1,
+    ..BRIEF
+};
+const RELEASE: Budget = Budget {
+    renewals: 2,
+    reads: 1,
+    changes: 1,
+    revocations: 1,
+    ticks: 1,
+    ..NOTHING
+};
+
+fn systems(budget: Budget, mutant: Option<Mutant>) -> impl Iterator<Item = System> {
+    let targets = [
         Target::Name(DentryName::new(DIR, NAME)),
         Target::Inode(FILE),
-    ]
-    .map(|target| System {
+    ];
+    let permissions = (budget.brief_reads > 0).then_some(Target::Permissions(FILE));
+    (targets.into_iter().chain(permissions)).map(move |target| System {
         target,
         budget,
         mutant,
@@ -550,12 +652,30 @@ fn copies_are_current_across_a_failover() {
 }
 
 #[test]
+fn copies_are_current_under_brief_leases() {
+    check(BRIEF);
+}
+
+#[test]
+fn copies_are_current_when_brief_leases_mix_with_others() {
+    check(BRIEF_AND_LASTING);
+    check(BRIEF_OWN_CHANGES);
+}
+
+#[test]
+fn copies_are_current_when_a_directory_is_released() {
+    check(RELEASE);
+}
+
+#[test]
 fn each_omitted_step_leaves_a_stale_copy() {
     for (mutant, budget) in [
         (Mutant::SkippedInvalidation, RECALLS),
         (Mutant::SkippedKernelInvalidation, RECALLS),
         (Mutant::UndatedResponse, RECALLS),
         (Mutant::NoWaitAfterFailover, FAILOVER),
+        (Mutant::ProlongedBriefLease, BRIEF),
+        (Mutant::EarlyRelease, RELEASE),
     ] {
         for system in systems(budget, Some(mutant)) {
             let checker = system.checker().spawn_dfs().join();

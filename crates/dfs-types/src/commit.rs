@@ -40,6 +40,19 @@ pub struct DirectoryClaim {
 impl DirectoryClaim {
     /// The epoch of the session that has created a directory.
     pub const FIRST_EPOCH: u64 = 1;
+
+    /// Stands for an exclusive lease on a single name. It never holds by itself: the leader removes it from a
+    /// commit unless that lease has lapsed and another session has used the name.
+    pub const OF_NAME: Self = Self {
+        writer: SessionId(0),
+        epoch: u64::MAX,
+    };
+
+    /// Never holds.
+    pub const BROKEN: Self = Self {
+        writer: SessionId(0),
+        epoch: u64::MAX - 1,
+    };
 }
 
 /// Changes to one file, applied atomically.

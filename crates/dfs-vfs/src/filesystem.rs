@@ -337,7 +337,7 @@ impl FileSystem {
                 outcome => outcome,
             };
         }
-        let outcome = self.lookup_name(parent, name).await;
+        let outcome = self.lookup_name(parent, name, caller).await;
         let found = outcome.as_ref().ok().map(|found| &found.attr);
         if self
             .rename_races
@@ -359,7 +359,12 @@ impl FileSystem {
         outcome
     }
 
-    async fn lookup_name(&self, parent: InodeId, name: &[u8]) -> Result<EntryReply, Error> {
+    async fn lookup_name(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        caller: Caller,
+    ) -> Result<EntryReply, Error> {
         if let Some(inode) = self.uncommitted_file(parent, name).await? {
             let attr = inode.file().await?.attr();
             return Ok(self.inodes.entry_reply(parent, name, attr));
@@ -373,9 +378,12 @@ impl FileSystem {
             self.statahead.record_hit(parent, name);
             return Ok(self.inodes.entry_reply(parent, name, attr));
         }
-        let outcome = self.client().lookup(parent, name).boxed().await;
+        let is_contended = self.mount.cache().is_contended(parent);
+        let intent = (is_contended && cached.is_none()).then(|| procfs::path_call(caller.pid));
+        let intent = intent.flatten().unwrap_or_default();
+        let outcome = self.client().lookup_for(parent, name, intent).boxed().await;
         match &outcome {
-            _ if cached.is_some() => {}
+            _ if cached.is_some() || is_contended => {}
             Ok(_) => self.statahead.record_miss(parent, name),
             Err(error) if error.code() == ErrorCode::NotFound => {
                 self.statahead.record_absence(parent);
@@ -492,6 +500,23 @@ impl FileSystem {
             }),
             Err(error) => Err(error),
         }
+    }
+
+    /// Like [`Self::getattr`], for a request that the kernel may have sent only to check permissions.
+    ///
+    /// It sends the same request for that as for stat(2), and several for each path. The times of a busy
+    /// directory cannot be cached, so each would go to the leader. A caller that is known to be in another
+    /// system call therefore gets the current permissions with earlier times, which the kernel may not keep.
+    pub async fn getattr_for(&self, ino: InodeId, caller: Caller) -> Result<AttrReply, Error> {
+        let cache = self.mount.cache();
+        if cache.attr(ino).is_none()
+            && let Some(attr) = cache.permissions(ino)
+            && procfs::path_call(caller.pid).is_some()
+        {
+            let ttl = Duration::ZERO;
+            return Ok(AttrReply { attr, ttl });
+        }
+        self.getattr(ino).await
     }
 
     /// Like [`Self::getattr`], for a request that a call on the file descriptor `handle` has caused,
@@ -789,6 +814,9 @@ impl FileSystem {
     async fn xattr_presence(&self, ino: InodeId) -> Result<XattrPresence, Error> {
         if let Some(inode) = self.inodes.get(ino) {
             return Ok(inode.refreshed_file(None).await?.attr().xattrs);
+        }
+        if let Some(attr) = self.mount.cache().permissions(ino) {
+            return Ok(attr.xattrs);
         }
         // These directories have attributes even during an outage, or after their removal.
         if ino == self.mount.options().root || self.dirs.contains(ino) {

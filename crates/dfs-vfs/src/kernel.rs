@@ -5,6 +5,11 @@
 //! process is frozen serves nothing stale. Absent names and listings are cached only in this process,
 //! so creating a name never needs the kernel's lock on another mount.
 //!
+//! Expiring a dentry takes the kernel's lock on its directory. If two mounts replace each other's names at the
+//! same moment, each holds that lock until the other has acknowledged a recall, and both wait for their loans to
+//! run out. A mount therefore lends no dentries of files where another client has recently changed a name. It
+//! answers those lookups from its own cache.
+//!
 //! A reply can race with a recall. The kernel itself drops the attributes of an inode that was
 //! invalidated during the request, but that does not cover dentries, or inodes that it has yet to
 //! create. [`KernelLoans`] says when an invalidation of those is effective.
@@ -16,7 +21,7 @@ use std::{
 
 use dfs_client::{Client, MetadataCache};
 use dfs_lease::{DentryName, EntryTarget, KernelLoans};
-use dfs_types::{Attr, InodeId};
+use dfs_types::{Attr, FileKind, InodeId};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -24,6 +29,9 @@ use crate::{
     size_correction::{INVALIDATION_PAUSE, SizeCorrections},
     types::EntryReply,
 };
+
+/// Maximum number of files that are invalidated in order to release the lease on their directory.
+const RELEASED_FILES_MAX: usize = 1024;
 
 /// Invalidation interface of the kernel's caches.
 pub trait KernelCache: Send + Sync {
@@ -102,13 +110,43 @@ impl KernelState {
 
     /// Returns the timeout of attributes that are `attr` with uncommitted changes on top.
     pub(crate) fn attr_ttl(&self, attr: &Attr) -> Duration {
-        let cached = self.client.metadata_cache().attr(attr.ino);
-        let cached = cached.filter(|cached| cached.value.generation == attr.generation);
+        self.lend_attr(&mut self.loans.lock(), attr)
+    }
+
+    fn lend_attr(&self, loans: &mut KernelLoans, attr: &Attr) -> Duration {
+        let cache = self.client.metadata_cache();
+        // Read before and after, because a response can put the attributes under another lease at any time.
+        let dir = cache.covering_directory(attr.ino);
+        let cached = cache.attr(attr.ino);
+        let cached = cached.filter(|cached| {
+            cached.value.generation == attr.generation
+                && cache.covering_directory(attr.ino) == dir
+                && dir.is_none_or(|dir| loans.lend_covered(dir, attr.ino, MetadataCache::now()))
+        });
         self.timeout(cached.map(|cached| cached.remaining))
     }
 
+    /// Returns the timeout of the attributes of `ino`, which this mount is creating under an absent name.
+    pub(crate) fn uncommitted_ttl(&self, name: (InodeId, &[u8]), ino: InodeId) -> Duration {
+        self.lend_uncommitted(&mut self.loans.lock(), name, ino)
+    }
+
+    fn lend_uncommitted(
+        &self,
+        loans: &mut KernelLoans,
+        (dir, name): (InodeId, &[u8]),
+        ino: InodeId,
+    ) -> Duration {
+        let ttl = self.name_ttl(dir, name, None);
+        // The commit gets no lease in a contended directory, so nothing would recall the attributes afterwards.
+        let is_lent = !ttl.is_zero()
+            && !self.client.metadata_cache().is_contended(dir)
+            && loans.lend_covered(dir, ino, MetadataCache::now());
+        if is_lent { ttl } else { Duration::ZERO }
+    }
+
     /// Returns the time for which a name keeps referring to `ino` in the cluster, or to nothing.
-    pub(crate) fn name_ttl(&self, dir: InodeId, name: &[u8], ino: Option<InodeId>) -> Duration {
+    fn name_ttl(&self, dir: InodeId, name: &[u8], ino: Option<InodeId>) -> Duration {
         let cached = self.client.metadata_cache().entry(dir, name);
         let cached = cached.filter(|cached| cached.value == ino);
         self.timeout(cached.map(|cached| cached.remaining))
@@ -123,13 +161,22 @@ impl KernelState {
     ) -> EntryReply {
         let mut loans = self.loans.lock();
         let now = MetadataCache::now();
+        let cache = self.client.metadata_cache();
+        let name_ttl = self.name_ttl(dir, name, Some(attr.ino));
+        // A rename would carry such a dentry to a name that this mount has no lease on.
+        let is_contended = cache.is_contended(dir);
         let (entry_ttl, attr_ttl) = match state {
-            NameState::Committed => (
-                self.name_ttl(dir, name, Some(attr.ino)),
-                self.attr_ttl(&attr),
-            ),
             // The name would vanish with this process, whose successor could not invalidate it.
-            NameState::Uncommitted => (Duration::ZERO, self.name_ttl(dir, name, None)),
+            NameState::Uncommitted => {
+                let attr_ttl = self.lend_uncommitted(&mut loans, (dir, name), attr.ino);
+                (Duration::ZERO, attr_ttl)
+            }
+            // With attributes, a recall would have to wait until the kernel has certainly created the inode.
+            _ if attr.kind != FileKind::Directory && (is_contended || cache.is_shared(dir)) => {
+                return EntryReply::uncached(attr);
+            }
+            _ if is_contended => (Duration::ZERO, self.lend_attr(&mut loans, &attr)),
+            _ => (name_ttl, self.lend_attr(&mut loans, &attr)),
         };
         let target = EntryTarget {
             ino: attr.ino,
@@ -229,6 +276,17 @@ impl KernelState {
             sleep_until(settled_at).await;
             self.invalidate_attr_and_wait(*ino).await;
         }
+    }
+
+    /// Invalidates what the kernel has under the lease on `dir`, which has ended. Returns false instead if that
+    /// needs the lock on the directory, or many notifications. Those loans run out with the term.
+    pub(crate) async fn recall_covered(&self, dir: InodeId) -> bool {
+        let now = MetadataCache::now();
+        let covered = self.loans.lock().covered_by(dir, RELEASED_FILES_MAX, now);
+        if let Some(inodes) = &covered {
+            self.recall_attrs(inodes).await;
+        }
+        covered.is_some()
     }
 
     /// Returns when all dentries that were lent so far have expired.

@@ -1153,7 +1153,7 @@ impl OpenInode {
         self.record_kernel_size(attr.size);
         let dentry = self.table.uncommitted_names().name_of(self.ino);
         let ttl = match dentry {
-            Some((dir, name)) => kernel.name_ttl(dir, &name, None),
+            Some((dir, name)) => kernel.uncommitted_ttl((dir, &name), self.ino),
             None => kernel.attr_ttl(&attr),
         };
         AttrReply { attr, ttl }

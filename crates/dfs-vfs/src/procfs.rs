@@ -1,14 +1,43 @@
-//! Facts about a caller that its request does not carry: its supplementary groups, and whether it
-//! closes a file because it was killed by a signal. Only `write_once` mounts ask the latter (F7).
+//! Facts about a caller that its request does not carry: its supplementary groups, its system call,
+//! and whether it closes a file because it was killed by a signal. Only `write_once` mounts ask that (F7).
 //!
 //! An exiting process still exists while its descriptors are flushed, and `/proc/PID/stat` shows
 //! PF_EXITING and its future wait status (proc(5), fields 9 and 52; PF_EXITING is defined in
 //! include/linux/sched.h).
 
-use std::fs;
+use std::{fs, io::Read as _, sync::LazyLock};
+
+use dfs_client::LookupIntent;
 
 /// Flag in `task_struct.flags`: the process is exiting.
 const PF_EXITING: u64 = 4;
+/// The system calls that change names, or check access to one.
+const PATH_CALLS: &[libc::c_long] = &[
+    libc::SYS_faccessat,
+    libc::SYS_faccessat2,
+    libc::SYS_linkat,
+    libc::SYS_mkdirat,
+    libc::SYS_mknodat,
+    libc::SYS_renameat2,
+    libc::SYS_symlinkat,
+    libc::SYS_unlinkat,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_access,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_link,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_mkdir,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_rename,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_renameat,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_rmdir,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_symlink,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_unlink,
+];
 
 /// Whether the thread `pid` is exiting because of a signal. False if it cannot be inspected.
 pub(crate) fn is_killed(pid: u32) -> bool {
@@ -30,6 +59,53 @@ pub(crate) fn has_supplementary_group(pid: u32, gid: u32) -> bool {
         .filter_map(|line| line.strip_prefix("Groups:"))
         .flat_map(str::split_ascii_whitespace)
         .any(|group| group.parse() == Ok(gid))
+}
+
+/// If the thread `pid` waits in a system call that takes a path and returns no attributes, returns what it is
+/// going to do with the last name. Returns `None` for other calls, and if the thread cannot be inspected.
+pub(crate) fn path_call(pid: u32) -> Option<LookupIntent> {
+    // Before Linux 5.7, reading the file takes a lock that execve(2) holds while it resolves its path.
+    static IS_SAFE: LazyLock<bool> = LazyLock::new(|| {
+        let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+        let numbers = release
+            .split('.')
+            .map_while(|part| part.parse::<u32>().ok());
+        numbers.take(2).ge([5, 7])
+    });
+    if pid == 0 || !*IS_SAFE {
+        return None;
+    }
+    let mut line = [0; 256];
+    let mut file = fs::File::open(format!("/proc/{pid}/syscall")).ok()?;
+    let length = file.read(&mut line).ok()?;
+    parse_path_call(str::from_utf8(&line[..length]).ok()?)
+}
+
+/// Parses the number of a system call and its arguments; see proc_pid_syscall(5). A 32-bit program has other
+/// numbers, but none of these is a variant of stat(2) that its C library would use.
+fn parse_path_call(line: &str) -> Option<LookupIntent> {
+    let mut fields = line.split_ascii_whitespace();
+    let flags_position = match fields.next()?.parse().ok()? {
+        libc::SYS_openat => 2,
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_open => 1,
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_creat => return Some(LookupIntent::Create),
+        // The flags are in the memory of the caller.
+        libc::SYS_openat2 => return Some(LookupIntent::Open),
+        number => {
+            return PATH_CALLS
+                .contains(&number)
+                .then_some(LookupIntent::Unknown);
+        }
+    };
+    let flags = fields.nth(flags_position)?.strip_prefix("0x")?;
+    Some(
+        match u64::from_str_radix(flags, 16).ok()? & libc::O_CREAT as u64 {
+            0 => LookupIntent::Open,
+            _ => LookupIntent::Create,
+        },
+    )
 }
 
 fn shows_kill(stat: &str) -> bool {

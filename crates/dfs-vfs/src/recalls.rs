@@ -19,11 +19,17 @@ pub(crate) async fn serve(
     loop {
         let recalls = holder.next_recalls().await;
         // By then every timeout that the kernel had has run out.
-        drop(timeout(LEASE_TERM, apply(&mount, &inodes, recalls)).await);
+        drop(timeout(LEASE_TERM, apply(&mount, &inodes, &mut holder, recalls)).await);
     }
 }
 
-async fn apply(mount: &MountContext, inodes: &OpenInodes, recalls: Vec<Recall>) {
+async fn apply(
+    mount: &MountContext,
+    inodes: &OpenInodes,
+    holder: &mut LeaseHolder,
+    recalls: Vec<Recall>,
+) {
+    let mut revoked_dirs = Vec::new();
     let mut changed_names = Vec::new();
     let mut changed_inodes = Vec::new();
     let mut has_unlisted_change = false;
@@ -37,7 +43,8 @@ async fn apply(mount: &MountContext, inodes: &OpenInodes, recalls: Vec<Recall>) 
             Recall::Inode(ino) => changed_inodes.push(ino),
             Recall::Unlisted(_) => has_unlisted_change = true,
             // Open files get new leases at their next periodic refresh.
-            Recall::Directory(_) | Recall::All => {}
+            Recall::Directory(dir) => revoked_dirs.push(dir),
+            Recall::All => {}
             // The client has sent its log, and the kernel has followed it.
             Recall::Exclusive => {}
         }
@@ -54,5 +61,10 @@ async fn apply(mount: &MountContext, inodes: &OpenInodes, recalls: Vec<Recall>) 
     );
     if has_unlisted_change {
         kernel.outlast_loans().await;
+    }
+    for dir in revoked_dirs {
+        if kernel.recall_covered(dir).await {
+            holder.release(dir);
+        }
     }
 }

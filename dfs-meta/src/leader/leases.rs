@@ -34,6 +34,8 @@ pub(crate) struct LeaseRenewal {
     /// The holder that the client believes to be.
     pub(crate) holder: Option<HolderId>,
     pub(crate) acked: u64,
+    /// See [`LeaseTable::release`].
+    pub(crate) released: Vec<InodeId>,
     pub(crate) wants_term: bool,
     /// Time after which the client uses nothing from its earlier terms.
     pub(crate) previous_term: Duration,
@@ -168,6 +170,9 @@ impl LeaseManager {
         table.record_contact(renewal.owner.session, now);
         if renewal.holder == Some(holder) {
             table.acknowledge(holder, renewal.acked);
+            for dir in &renewal.released {
+                table.release(holder, *dir);
+            }
         }
         polls.insert(holder, Arc::downgrade(wakeup));
         (holder, renewal.wants_term && table.begin_term(holder, now))
@@ -219,7 +224,7 @@ impl LeaseManager {
         };
         change.inodes.extend(footprint.changed_inodes());
         let mut visited = BTreeSet::new();
-        let relinked = loop {
+        let (relinked, parents) = loop {
             let drained_logs = self.drained_logs();
             let relinked = self.term.read_local(|metadata| {
                 footprint.relinked_inodes(|dir, name| metadata.namespace().entry(dir, name))
@@ -228,41 +233,45 @@ impl LeaseManager {
             change.inodes.sort_unstable();
             change.inodes.dedup();
             self.with_table(|table, _| table.add_inodes(id, &change.inodes));
-            let mut dirs: Vec<_> = self.term.read_local(|metadata| {
+            let inodes = || footprint.changed_inodes().chain(relinked.iter().copied());
+            let mut changed_dirs = Vec::new();
+            let mut dirs: Vec<_> = names.iter().map(|name| name.dir).collect();
+            self.term.read_local(|metadata| {
                 let namespace = metadata.namespace();
+                for ino in inodes() {
+                    let dir = namespace.covering_directory(ino);
+                    changed_dirs.extend(dir.filter(|dir| *dir == ino));
+                    dirs.extend(dir);
+                }
                 if is_batch {
                     // Another client can have an exclusive lease only where it has taken the claim
                     // over. Visiting the others too would make the batches that a new leader awaits
                     // wait for each other.
-                    let mut dirs: Vec<_> = footprint.claims().iter().copied().collect();
+                    dirs = footprint.claims().iter().copied().collect();
                     dirs.retain(|dir| {
                         (namespace.claim(*dir)).is_some_and(|claim| claim.writer != origin.session)
                     });
-                    return dirs;
                 }
-                let inodes = change.inodes.iter();
-                inodes
-                    .filter_map(|ino| namespace.covering_directory(*ino))
-                    .collect()
             });
             dirs.retain(|dir| visited.insert(*dir));
-            if is_batch && dirs.is_empty() {
-                break relinked;
+            let wait = self.with_table(|table, now| {
+                table.add_permissions(id, &changed_dirs);
+                (!is_batch || !dirs.is_empty()).then(|| table.visit(id, &dirs, now))
+            });
+            if let Some(wait) = wait {
+                self.wait_exclusive(wait).await;
             }
-            let wait = self.with_table(|table, now| table.visit(id, &dirs, now));
-            self.wait_exclusive(wait).await;
             // Batches do not wait for the name locks, so a log that was applied meanwhile may have
             // changed what the names refer to.
             if dirs.is_empty() || self.drained_logs() == drained_logs {
-                break relinked;
+                let parents: BTreeMap<_, _> = self.term.read_local(|metadata| {
+                    inodes()
+                        .filter_map(|ino| Some((ino, metadata.namespace().sole_parent(ino)?)))
+                        .collect()
+                });
+                break (relinked, parents);
             }
         };
-        let parents: BTreeMap<_, _> = self.term.read_local(|metadata| {
-            let children = footprint.changed_inodes().chain(relinked.iter().copied());
-            children
-                .filter_map(|ino| Some((ino, metadata.namespace().sole_parent(ino)?)))
-                .collect()
-        });
         let wait = self.with_table(|table, now| {
             // The response to a batch leases everything that it has moved.
             for ino in relinked.iter().filter(|_| !is_batch) {
@@ -281,9 +290,10 @@ impl LeaseManager {
         change
     }
 
-    /// Returns when no other client reserves names in `dir` locally. None does until the result is dropped.
-    pub(crate) async fn visit(&self, origin: ChangeOrigin, dir: InodeId) -> RecalledChange<'_> {
-        let id = self.with_table(|table, _| table.begin_change(origin, &[]));
+    /// Returns when no other client reserves `name` locally. None does until the result is dropped.
+    pub(crate) async fn visit(&self, origin: ChangeOrigin, name: DentryName) -> RecalledChange<'_> {
+        let dir = name.dir;
+        let id = self.with_table(|table, _| table.begin_change(origin, &[name]));
         let change = RecalledChange {
             manager: self,
             id: Some(id),
@@ -292,6 +302,11 @@ impl LeaseManager {
         let wait = self.with_table(|table, now| table.visit(id, &[dir], now));
         self.wait_exclusive(wait).await;
         change
+    }
+
+    /// Whether the exclusive lease of `session` on `name` still protects what it has reserved under it.
+    pub(crate) fn has_kept_name(&self, session: SessionId, name: &DentryName) -> bool {
+        self.with_table(|table, _| !table.has_lost_name(session, name))
     }
 
     /// Returns the session of `holder`, if that is one of `credential`.
@@ -447,7 +462,7 @@ impl LeaseManager {
 
     /// Whether any client caches names of the directory `dir`.
     pub(crate) fn is_leased(&self, dir: InodeId) -> bool {
-        self.with_table(|table, _| table.is_leased(LeaseKey::Directory(dir)))
+        self.with_table(|table, _| table.is_directory_leased(dir))
     }
 
     pub(crate) fn holder_stats(&self, session: SessionId) -> HolderStats {
@@ -544,6 +559,35 @@ impl LeaseGranter {
             && self
                 .manager
                 .with_table(|table, now| table.grant_listing(self.holder, dir, self.stamp, now))
+    }
+
+    /// See [`LeaseTable::is_contended`].
+    pub(crate) fn is_contended(&self, dir: InodeId) -> bool {
+        (self.manager).with_table(|table, now| table.is_contended(dir, now))
+    }
+
+    /// See [`LeaseTable::grant_brief`].
+    pub(crate) fn grant_brief(&self, target: &Target, parent: Option<InodeId>) -> bool {
+        self.manager.with_table(|table, now| {
+            table.grant_brief(self.holder, target, parent, self.stamp, now)
+        })
+    }
+
+    /// Returns the session of the holder, unless that has been removed.
+    pub(crate) fn session(&self) -> Option<SessionId> {
+        (self.manager).with_table(|table, _| table.session_of(self.holder))
+    }
+
+    /// See [`LeaseTable::grant_exclusive_name`].
+    pub(crate) fn grant_exclusive_name(&self, name: DentryName, subvolume: SubvolumeId) -> bool {
+        self.manager.with_table(|table, now| {
+            table.grant_exclusive_name(self.holder, (name, subvolume), self.stamp, now)
+        })
+    }
+
+    /// See [`LeaseTable::release_exclusive_name`].
+    pub(crate) fn release_exclusive_name(&self, session: SessionId, name: &DentryName) {
+        (self.manager).with_table(|table, _| table.release_exclusive_name(session, name));
     }
 
     /// See [`LeaseTable::grant_exclusive`].

@@ -18,6 +18,7 @@ use std::{
 };
 
 use dfs_fsm::{ApplyResult, Command, MetaState};
+use dfs_lease::DentryName;
 use dfs_proto::{
     footprint::{Footprint, NameUse},
     status::RpcError,
@@ -84,6 +85,11 @@ impl ReservationManager {
     /// Returns whether `session` has a share in a reservation for `ino`.
     pub(crate) fn holds(&self, session: SessionId, ino: InodeId) -> bool {
         self.table.lock().holds(session, ino)
+    }
+
+    /// See [`ReservationTable::is_unreserved`].
+    pub(crate) fn is_unreserved(&self, name: &DentryName) -> bool {
+        self.table.lock().is_unreserved(name, Instant::now())
     }
 
     /// See [`ReservationTable::is_sole_creator`].

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use dfs_fsm::{ApplyError, LAYOUT_EXTENTS_MAX, LayoutWithAttr, MetaState};
+use dfs_fsm::{AccessChecker, ApplyError, LAYOUT_EXTENTS_MAX, LayoutWithAttr, MetaState};
 use dfs_proto::{
     convert::{self, NodeAddress, capability_to_wire, layout_to_wire, replicas_to_wire},
     status::RpcError,
@@ -141,6 +141,34 @@ pub(super) async fn handle_get_layouts(
         files,
         nodes: nodes.iter().map(Into::into).collect(),
     })
+}
+
+/// Returns the layout of a file that still has the attributes `attr`, if it has few extents and the caller may
+/// read it.
+pub(super) async fn small_layout_of(
+    service: &MetaService,
+    caller: &Caller,
+    attr: &Attr,
+) -> Result<Option<v1::Layout>, RpcError> {
+    let read = |state: &MetaState| {
+        let checker = AccessChecker::new(state, caller.credential());
+        checker.check_readable(attr.ino).ok()?;
+        let file = read_small_layout(state, attr.ino).filter(|file| file.attr == *attr)?;
+        let chunks = file.layout.chunks.iter();
+        let nodes = addresses(
+            state,
+            chunks.flat_map(|chunk| chunk.replicas.iter().copied()),
+        );
+        Some((file.layout, nodes))
+    };
+    let Some((mut layout, nodes)) = read_budget::read(service, caller, read).await? else {
+        return Ok(None);
+    };
+    let capabilities = CallerCapabilities::new(service, caller);
+    for chunk in &mut layout.chunks {
+        chunk.capability = capabilities.issue_read(chunk.id);
+    }
+    Ok(Some(layout_to_wire(&layout, &nodes)))
 }
 
 /// Returns the complete layout of `ino` if it is a file with few extents. `GetLayout` reports the

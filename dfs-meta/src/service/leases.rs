@@ -6,8 +6,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_fsm::{AccessChecker, MetaState};
-use dfs_lease::{ExclusiveLease, HolderId, HolderOwner, LEASE_TERM, LeaseKey, Recall};
+use dfs_fsm::{AccessChecker, EXCLUSIVE_NAMES_VERSION, MetaState};
+use dfs_lease::{
+    DentryName, ExclusiveLease, HolderId, HolderOwner, LEASE_TERM, LeaseKey, Recall, Target,
+};
 use dfs_proto::{
     HOLDER_HEADER,
     convert::{
@@ -16,10 +18,14 @@ use dfs_proto::{
     },
     footprint::{Atomicity, Footprint},
     status::RpcError,
-    v1,
+    v1::{self, lookup_request::Intent, mutate_request::Op},
 };
 use dfs_rpc::security::Caller;
-use dfs_types::{Attr, ErrorCode, FileKind, InodeId, SessionId, credential::IdentityMapping};
+use dfs_types::{
+    Attr, ErrorCode, FileKind, InodeId, SessionId, SubvolumeId,
+    commit::{CommitPrecondition, DirectoryClaim},
+    credential::IdentityMapping,
+};
 use tonic::metadata::MetadataMap;
 
 use super::{MetaService, access, read_budget};
@@ -30,6 +36,8 @@ use crate::leader::{
 
 /// Maximum duration of a long poll.
 const WAIT_MAX: Duration = Duration::from_secs(30);
+/// Maximum number of directories that one request releases. The leases on further ones end with the term.
+const RELEASED_MAX: usize = 2048;
 
 /// Returns a copy of `service` for the holder in a request's `metadata`, if there is one.
 pub(super) fn admit(service: &MetaService, metadata: &MetadataMap) -> Option<MetaService> {
@@ -58,8 +66,79 @@ pub(super) fn grant_inode(
 
 /// Like [`grant_inode`], for an entry of `dir`.
 pub(super) fn grant_entry(granter: Option<&LeaseGranter>, dir: InodeId, attr: &Attr) -> u64 {
-    let is_sole_parent = attr.kind != FileKind::Directory && attr.nlink == 1;
-    grant_inode(granter, attr.ino, is_sole_parent.then_some(dir))
+    grant_inode(granter, attr.ino, sole_parent(dir, attr))
+}
+
+fn sole_parent(dir: InodeId, entry: &Attr) -> Option<InodeId> {
+    (entry.kind != FileKind::Directory && entry.nlink == 1).then_some(dir)
+}
+
+/// Leases the result of a lookup in a contended directory. A subdirectory is not leased here, because it is
+/// likely to be used for longer than a term.
+pub(super) fn grant_brief_lookup(
+    (service, caller): (&MetaService, &Caller),
+    granter: &LeaseGranter,
+    (name, intent): (DentryName, Intent),
+    found: Option<&Attr>,
+) -> v1::BriefLeases {
+    let file = found.filter(|attr| attr.kind != FileKind::Directory);
+    let is_leased = granter.grant_brief(&Target::Name(name.clone()), None);
+    v1::BriefLeases {
+        name: is_leased,
+        attr: file.is_some_and(|file| {
+            granter.grant_brief(&Target::Inode(file.ino), sole_parent(name.dir, file))
+        }),
+        permissions: false,
+        is_name_exclusive: is_leased
+            && found.is_none()
+            && intent == Intent::Create
+            && grant_exclusive_name(service, caller, granter, name).is_some(),
+    }
+}
+
+/// Lets the caller reserve an absent name without a request, under the conditions of an exclusive lease.
+fn grant_exclusive_name(
+    service: &MetaService,
+    caller: &Caller,
+    granter: &LeaseGranter,
+    name: DentryName,
+) -> Option<()> {
+    let leader = service.controller.try_leader().ok()?;
+    let session = granter.session()?;
+    let credential = caller.credential();
+    let subvolume = service.raft.read_local(|state| {
+        let checker = AccessChecker::new(state, credential);
+        let is_allowed = state.cluster().header().feature_version >= EXCLUSIVE_NAMES_VERSION
+            && credential.scope.identity == IdentityMapping::Trusted
+            && !credential.scope.read_only
+            && checker.check_writable_directory(name.dir).is_ok()
+            && (state.namespace())
+                .check_creatable(name.dir, &name.name)
+                .is_ok();
+        let subvolume = state.namespace().subvolume_of(name.dir);
+        is_allowed.then(|| subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id))
+    })?;
+    leader.admission().check_session_may_write(session).ok()?;
+    exclusive_mode::grantable(&leader, session, subvolume)?;
+    // A reservation from after the read prevents the grant, and an earlier one is in the table.
+    let is_granted =
+        leader.reservations().is_unreserved(&name) && granter.grant_exclusive_name(name, subvolume);
+    is_granted.then_some(())
+}
+
+/// Removes the precondition from the commits of names that `session` has reserved under an exclusive lease on
+/// them, unless it has lost that. The names must be locked, or another session could still take one.
+pub(super) fn settle_name_claims(leader: &Leader, session: SessionId, op: &mut Op) {
+    let of_name = CommitPrecondition::Claimed(DirectoryClaim::OF_NAME);
+    for file in op.files_mut() {
+        if file.precondition.as_ref().map(Into::into) == Some(of_name.clone())
+            && let Some(new) = &file.create
+            && (leader.leases())
+                .has_kept_name(session, &DentryName::new(InodeId(new.parent), &new.name))
+        {
+            file.precondition = None;
+        }
+    }
 }
 
 pub(super) async fn handle_renew_leases(
@@ -79,6 +158,9 @@ pub(super) async fn handle_renew_leases(
         },
         holder: (request.holder != 0).then_some(HolderId(request.holder)),
         acked: request.acked,
+        released: (request.released_directories.into_iter().take(RELEASED_MAX))
+            .map(InodeId)
+            .collect(),
         wants_term: request.wants_term,
         previous_term: Duration::from_millis(request.previous_term_ms).min(LEASE_TERM),
         wait: Duration::from_millis(request.wait_ms).min(WAIT_MAX),
@@ -171,12 +253,16 @@ pub(super) fn add_leases(
     let (dirs, new_dirs) = service.raft.read_local(|state| {
         let checker = AccessChecker::new(state, caller.credential());
         for name in names {
-            if checker.check_listable(name.dir).is_err()
-                || !granter.grant_name(name.dir, &name.name)
-            {
+            if checker.check_listable(name.dir).is_err() {
                 continue;
             }
             let found = state.namespace().lookup(name.dir, &name.name).ok();
+            if found.is_some() {
+                granter.release_exclusive_name(change.session, name);
+            }
+            if !granter.grant_name(name.dir, &name.name) {
+                continue;
+            }
             let kind = found.as_ref().map_or(FileKind::File, |attr| attr.kind);
             response.leased_names.push(v1::LeasedName {
                 parent: name.dir.0,
@@ -201,7 +287,9 @@ pub(super) fn add_leases(
                 FileKind::Directory => None,
                 _ => state.namespace().sole_parent(ino),
             };
-            changed.lease = grant_inode(Some(&granter), ino, parent);
+            // Without its name the file would be looked up again, and its lease would only delay others.
+            let is_useful = names.is_empty() || parent.is_none_or(|dir| !granter.is_contended(dir));
+            changed.lease = grant_inode(Some(&granter).filter(|_| is_useful), ino, parent);
             changed.attr = (changed.lease != 0).then(|| (&attr).into());
             is_all_leased &= changed.lease != 0;
             if is_batch && changed.lease == 0 {

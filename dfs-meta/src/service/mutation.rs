@@ -81,6 +81,7 @@ pub(super) async fn handle_mutate(
         holder: service.holder,
     };
     let recalled = leader.leases().recall(origin, &permitted).await;
+    leases::settle_name_claims(&leader, context.session, &mut mutation.op);
 
     let applied = async {
         // 6. Check it against the caller's scope and the reservations, propose it, and wait until it

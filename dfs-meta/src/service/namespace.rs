@@ -3,14 +3,19 @@
 use std::collections::BTreeSet;
 
 use dfs_fsm::{AccessChecker, ApplyError, READDIR_MAX, ReplicaClass, StorageNode};
-use dfs_proto::{convert, status::RpcError, v1};
+use dfs_lease::{DentryName, Target};
+use dfs_proto::{
+    convert,
+    status::RpcError,
+    v1::{self, lookup_request::Intent},
+};
 use dfs_rpc::security::Caller;
 use dfs_types::{
     ErrorCode, FileKind, InodeId, SubvolumeId,
     name::{LOOKUP_NAMES_MAX, NAME_REQUEST_INODES_MAX},
 };
 
-use super::{MetaService, access, invalid, leases, read_budget};
+use super::{MetaService, access, files, invalid, leases, read_budget};
 
 /// Maximum number of names in a response to `GetNames`.
 const NAMES_MAX: usize = 4096;
@@ -51,16 +56,28 @@ pub(super) async fn handle_lookup(
     let is_name_leased = granter
         .as_ref()
         .is_some_and(|granter| granter.grant_name(parent, name));
+    let brief = (granter.as_ref())
+        .filter(|granter| !is_name_leased && granter.is_contended(parent))
+        .map(|granter| {
+            let lookup = (DentryName::new(parent, name), request.intent());
+            leases::grant_brief_lookup((service, caller), granter, lookup, found.as_ref().ok())
+        });
+    let mut response = v1::AttrResponse {
+        is_name_leased,
+        brief,
+        ..v1::AttrResponse::default()
+    };
     match found {
-        Ok(attr) => Ok(v1::AttrResponse {
-            lease: leases::grant_entry(granter.as_ref(), parent, &attr),
-            attr: Some((&attr).into()),
-            is_name_leased,
-        }),
-        Err(_) if is_name_leased => Ok(v1::AttrResponse {
-            is_name_leased,
-            ..v1::AttrResponse::default()
-        }),
+        Ok(attr) => {
+            if !brief.is_some_and(|brief| brief.attr) {
+                response.lease = leases::grant_entry(granter.as_ref(), parent, &attr);
+            } else if request.intent() != Intent::Unknown && attr.kind == FileKind::File {
+                response.layout = files::small_layout_of(service, caller, &attr).await?;
+            }
+            response.attr = Some((&attr).into());
+            Ok(response)
+        }
+        Err(_) if is_name_leased || brief.is_some_and(|brief| brief.name) => Ok(response),
         Err(error) => Err(RpcError::new(error.code(), error.to_string())),
     }
 }
@@ -143,10 +160,21 @@ pub(super) async fn handle_get_attr(
             Ok((attr, parent, checker.check_reachable(ino).is_ok()))
         })
         .await?;
+    let granter = granter.filter(|_| is_inside);
+    let lease = leases::grant_inode(granter.as_ref(), ino, parent);
+    // The kernel needs the permissions for every path through a directory, however busy that is.
+    let has_permissions = lease == 0
+        && attr.kind == FileKind::Directory
+        && !ino.is_snapshot()
+        && granter.is_some_and(|granter| granter.grant_brief(&Target::Permissions(ino), None));
     Ok(v1::AttrResponse {
         attr: Some((&attr).into()),
-        lease: leases::grant_inode(granter.as_ref().filter(|_| is_inside), ino, parent),
-        is_name_leased: false,
+        lease,
+        brief: has_permissions.then_some(v1::BriefLeases {
+            permissions: true,
+            ..v1::BriefLeases::default()
+        }),
+        ..v1::AttrResponse::default()
     })
 }
 

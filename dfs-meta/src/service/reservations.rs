@@ -1,6 +1,6 @@
 //! `ReserveName` and `Abandon`: the life of a new file before its first commit.
 
-use dfs_lease::ChangeOrigin;
+use dfs_lease::{ChangeOrigin, DentryName};
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert,
@@ -49,7 +49,8 @@ pub(super) async fn handle_reserve_name(
         credential: caller.credential().id,
         holder: None,
     };
-    let _visit = leader.leases().visit(origin, reservation.parent).await;
+    let name = DentryName::new(reservation.parent, &reservation.name);
+    let _visit = leader.leases().visit(origin, name).await;
     let reservations = leader.reservations();
     let size = ReadSize::of_checks(service, caller, |checker| {
         _ = checker.authorize_reservation(&reservation);

@@ -1,6 +1,7 @@
 //! Sessions: open, renew, close.
 
 use dfs_fsm::{AccessChecker, ClusterSettings, Command, CommandReply};
+use dfs_lease::DentryName;
 use dfs_proto::{
     convert::{self, id_bytes},
     status::RpcError,
@@ -9,7 +10,7 @@ use dfs_proto::{
 use dfs_rpc::security::Caller;
 use dfs_types::{
     ClusterId, ErrorCode, InodeId, SessionId, Uuid,
-    commit::{LOCAL_RESERVATIONS_MAX, NameReservation},
+    commit::{DirectoryClaim, LOCAL_RESERVATIONS_MAX, NameReservation},
 };
 
 use super::{
@@ -160,10 +161,14 @@ async fn renew(
             return Err(invalid("a local reservation needs a name and a claim"));
         };
         let reservation = NameReservation::from(reservation);
-        let is_covered = service.raft.read_local(|state| {
-            let NameReservation { parent, name, .. } = &reservation;
-            state.namespace().claim_covers(*parent, claim.into(), name)
-        });
+        let NameReservation { parent, name, .. } = &reservation;
+        let is_covered = match claim.into() {
+            DirectoryClaim::OF_NAME => {
+                (leader.leases()).has_kept_name(session, &DentryName::new(*parent, name))
+            }
+            claim => (service.raft)
+                .read_local(|state| state.namespace().claim_covers(*parent, claim, name)),
+        };
         if is_covered || leader.reservations().holds(session, reservation.ino) {
             local_inodes.push(reservation.ino);
             reservations.push(reservation);

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_client::{Client, Credentials, Options};
+use dfs_client::{Client, Credentials, ErrorCode, LookupIntent, Options};
 use dfs_rpc::backoff::BackoffPolicy;
 use dfs_types::InodeId;
 use dfs_vfs::{Caller, CheckpointLog, Error, FileSystem, MountOptions, OpenMode, WriteOffset};
@@ -115,6 +115,19 @@ impl Mount {
 
     /// Creates a file with `O_EXCL`, and returns its inode and handle.
     pub(crate) async fn create(&self, dir: InodeId, name: &[u8]) -> Result<(InodeId, u64), Error> {
+        // What the kernel requests first. The mount cannot inspect a simulated caller to learn its intent.
+        let cache = self.client.metadata_cache();
+        if cache.is_contended(dir) {
+            self.fs.getattr(dir).await?;
+            match self
+                .client
+                .lookup_for(dir, name, LookupIntent::Create)
+                .await
+            {
+                Err(error) if error.code() != ErrorCode::NotFound => return Err(error.into()),
+                Ok(_) | Err(_) => {}
+            }
+        }
         let mode = OpenMode::from_flags(libc::O_RDWR | libc::O_EXCL);
         let (created, opened) = self.fs.create(dir, name, 0o644, mode, CALLER).await?;
         Ok((created.attr.ino, opened.handle))

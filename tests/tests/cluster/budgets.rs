@@ -86,6 +86,7 @@ impl RawSession {
         let request = v1::LookupRequest {
             parent: InodeId::ROOT.0,
             name: "tenant".into(),
+            ..Default::default()
         };
         let root = meta.lookup(request).await?.into_inner().attr;
         Ok(Self {

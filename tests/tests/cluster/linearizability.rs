@@ -17,10 +17,10 @@ use dfs_test_model::{
 };
 use dfs_tests::{Cluster, Mount, files};
 
-use crate::{coherence::wait_leased, rename::renameat2};
+use crate::{coherence::wait_leased, contention::contend, rename::renameat2};
 
 const MOUNTS: u64 = 3;
-/// Each round uses a new directory, because one that stays contended is not cached.
+/// Each round uses a new directory. Every third one is contended from the start, and so has brief leases.
 const ROUNDS: u64 = 25;
 const CALLS_PER_ROUND: u64 = 40;
 const NAMES: u64 = 3;
@@ -197,6 +197,11 @@ fn check_three_mounts(options: &str) -> Result<()> {
     for round in 0..ROUNDS {
         let name = format!("round{round}");
         prepare(&mounts, &name)?;
+        if round % 3 == 2 {
+            for dir in [format!("{name}/names"), name.clone()] {
+                contend(&Vec::from_iter(mounts.iter().map(|mount| mount.join(&dir))))?;
+            }
+        }
         let origin = Instant::now();
         let processes = (0..).zip(&mounts).map(|(number, mount)| {
             let process = Process {

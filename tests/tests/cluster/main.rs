@@ -15,6 +15,7 @@ mod budgets;
 mod chaos;
 mod clones;
 mod coherence;
+mod contention;
 mod costs;
 mod cp_tree;
 mod crash_points;

@@ -194,14 +194,20 @@ impl ChunkLocator {
             self.storage.update_from_wire(response.nodes)?;
             for file in response.files {
                 let wire = file.layout.ok_or(Error::MissingField { field: "layout" })?;
-                let (layout, _) = convert::layout(wire)?;
-                self.moved.update_from(&layout);
-                let layout = FileLayout::new(required_attr(file.attr)?, layout);
-                self.meta.cache().insert_layout(&layout);
-                layouts.push(layout);
+                layouts.push(self.cache_layout(required_attr(file.attr)?, wire)?);
             }
         }
         Ok(layouts)
+    }
+
+    /// Decodes the complete layout of a file, and caches it if the attributes `attr` are cached.
+    pub(crate) fn cache_layout(&self, attr: Attr, wire: v1::Layout) -> Result<FileLayout, Error> {
+        let (layout, nodes) = convert::layout(wire)?;
+        self.storage.update_nodes(nodes);
+        self.moved.update_from(&layout);
+        let layout = FileLayout::new(attr, layout);
+        self.meta.cache().insert_layout(&layout);
+        Ok(layout)
     }
 
     /// Returns the latest known replicas of `chunk`.

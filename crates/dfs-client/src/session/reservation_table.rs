@@ -138,6 +138,16 @@ impl ReservationTable {
         (granted, local)
     }
 
+    /// Gives up the unconfirmed reservations that rest on an exclusive lease on their name. Once their recall is
+    /// acknowledged, the leader forgets whether another client has used such a name.
+    pub(crate) fn break_name_claims(&self) {
+        for (_, origin) in self.state.lock().held.values_mut() {
+            if origin.claim() == Some(DirectoryClaim::OF_NAME) {
+                *origin = ReservationOrigin::Reported(DirectoryClaim::BROKEN);
+            }
+        }
+    }
+
     /// Records that the leader holds the local reservations for `inodes`.
     pub(crate) fn confirm(&self, inodes: &[u64]) {
         let mut state = self.state.lock();

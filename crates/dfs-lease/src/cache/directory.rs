@@ -1,6 +1,6 @@
 //! The dentries of one directory, under one lease.
 
-use std::{collections::BTreeMap, ops::Bound, sync::Arc};
+use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
 use dfs_types::{FileKind, InodeId, subvolume::SNAPSHOT_DIRECTORY};
 
@@ -52,6 +52,10 @@ pub(super) struct CachedDirectory {
     validity: Validity,
     /// With the stamp of the request that has got it.
     exclusive: Option<(ExclusiveLease, CacheStamp)>,
+    /// The absent names that are leased exclusively, each with the stamp of the request that has got it.
+    exclusive_names: BTreeMap<Arc<[u8]>, CacheStamp>,
+    /// Until when other clients count as changing names here.
+    shared_until: Duration,
     dentries: BTreeMap<Arc<[u8]>, CachedDentry>,
     listed: ListedRange,
     parent: Option<InodeId>,
@@ -72,15 +76,18 @@ fn key_of(name: &[u8]) -> &[u8] {
 }
 
 impl CachedDirectory {
-    pub(super) fn new(since: CacheStamp, validity: Validity) -> Self {
+    /// Responses to requests from before `changed_at` may lack a change of any name.
+    pub(super) fn new(since: CacheStamp, validity: Validity, changed_at: CacheStamp) -> Self {
         Self {
             since,
             validity,
             exclusive: None,
+            exclusive_names: BTreeMap::new(),
+            shared_until: Duration::ZERO,
             dentries: BTreeMap::new(),
             listed: ListedRange::Through(Arc::default()),
             parent: None,
-            pruned_at: CacheStamp::default(),
+            pruned_at: changed_at,
             absent_count: 0,
             bytes: size_of::<Self>(),
             layout_misses: 0,
@@ -103,6 +110,30 @@ impl CachedDirectory {
 
     pub(super) fn set_exclusive(&mut self, lease: Option<ExclusiveLease>, stamp: CacheStamp) {
         self.exclusive = lease.map(|lease| (lease, stamp));
+    }
+
+    /// Whether `name` is leased exclusively, by a request that is not older than `floor`.
+    pub(super) fn has_exclusive_name(&self, name: &[u8], floor: CacheStamp) -> bool {
+        (self.exclusive_names.get(name)).is_some_and(|stamp| *stamp >= floor)
+    }
+
+    /// Stores an exclusive lease on a name that a request at `stamp` has found absent.
+    pub(super) fn insert_exclusive_name(&mut self, name: &[u8], stamp: CacheStamp) {
+        let dentry = self.dentries.get_key_value(name);
+        if let Some((name, dentry)) = dentry
+            && dentry.state == DentryState::Absent
+            && dentry.changed_at <= stamp
+        {
+            self.exclusive_names.insert(Arc::clone(name), stamp);
+        }
+    }
+
+    pub(super) fn shared_until(&self) -> Duration {
+        self.shared_until
+    }
+
+    pub(super) fn set_shared_until(&mut self, time: Duration) {
+        self.shared_until = time;
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -150,6 +181,8 @@ impl CachedDirectory {
     }
 
     fn put(&mut self, key: &[u8], dentry: CachedDentry) {
+        // The leader ends the lease when the name is created, even if it is absent again later.
+        self.exclusive_names.remove(key);
         self.absent_count += usize::from(dentry.state == DentryState::Absent);
         match self.dentries.insert(key.into(), dentry) {
             Some(known) => self.absent_count -= usize::from(known.state == DentryState::Absent),

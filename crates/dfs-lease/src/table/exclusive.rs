@@ -1,4 +1,4 @@
-//! Which session has which directories exclusively.
+//! Which session has which directories and absent names exclusively.
 //!
 //! The leases of one session are recalled together, because it has one log for all of them.
 
@@ -9,7 +9,8 @@ use std::{
 
 use dfs_types::{InodeId, SessionId, SubvolumeId};
 
-use crate::{ExclusiveMode, HolderId, LEASE_TERM};
+use super::names::ExclusiveNames;
+use crate::{DentryName, ExclusiveMode, HolderId, LEASE_TERM, Target};
 
 /// Time after a recall during which its directory is not leased exclusively.
 const COOL_DOWN: Duration = Duration::from_secs(5);
@@ -51,6 +52,7 @@ struct Tenure {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct ExclusiveTracker {
     leases: BTreeMap<InodeId, GrantedLease>,
+    names: ExclusiveNames,
     tenures: BTreeMap<SessionId, Tenure>,
     /// The sessions that may have leases on any directory from an earlier leader.
     inherited: BTreeMap<SessionId, ExclusiveMode>,
@@ -141,10 +143,56 @@ impl ExclusiveTracker {
         {
             self.leases.remove(&dir);
             tenure.dirs.remove(&dir);
-            if tenure.dirs.is_empty() {
-                self.end(session);
-            }
+            self.end_if_unused(session);
         }
+    }
+
+    fn end_if_unused(&mut self, session: SessionId) {
+        let tenure = self.tenures.get(&session);
+        if tenure.is_some_and(|tenure| tenure.state == TenureState::Held && tenure.dirs.is_empty())
+            && self.names.count(session) == 0
+        {
+            self.end(session);
+        }
+    }
+
+    pub(super) fn names(&self) -> &ExclusiveNames {
+        &self.names
+    }
+
+    /// Leases an absent name to `session`, unless another session may have it.
+    pub(super) fn grant_name(
+        &mut self,
+        session: SessionId,
+        name: DentryName,
+        subvolume: SubvolumeId,
+    ) -> bool {
+        let is_granted = self.inherited.is_empty()
+            && self.owner(name.dir).is_none()
+            && (self.tenures.get(&session)).is_none_or(|tenure| tenure.state == TenureState::Held)
+            && self.names.insert(session, name);
+        if is_granted {
+            let tenure = self.tenure(session, ExclusiveMode::Names);
+            tenure
+                .subvolumes
+                .entry(subvolume)
+                .or_insert(ExclusiveMode::Names);
+        }
+        is_granted
+    }
+
+    /// Ends the lease of `session` on a name that exists now.
+    pub(super) fn release_name(&mut self, session: SessionId, name: &DentryName) {
+        if self.names.remove(session, name) {
+            self.end_if_unused(session);
+        }
+    }
+
+    /// Returns the sessions other than `accessor` whose names conflict with `target`, and that can still
+    /// report a reservation. The caller must recall them.
+    pub(super) fn contest_names(&mut self, target: &Target, accessor: SessionId) -> Vec<SessionId> {
+        let has_tenure = |session| self.tenures.contains_key(&session);
+        self.names.contest(target, accessor, has_tenure)
     }
 
     /// Returns the sessions other than `accessor` that have one of `dirs` in `mode` or a greater one.
@@ -225,7 +273,15 @@ impl ExclusiveTracker {
         }
     }
 
+    /// Ends the leases of a session that has reported everything that it has decided under them.
     pub(super) fn end(&mut self, session: SessionId) {
+        self.names.clear(session);
+        self.give_up(session);
+    }
+
+    /// Ends the leases of a session that has not answered their recall.
+    pub(super) fn give_up(&mut self, session: SessionId) {
+        self.names.lose_contested(session);
         self.inherited.remove(&session);
         self.ended_write_behind += u64::from(self.writing_behind.remove(&session));
         for dir in self
@@ -274,7 +330,8 @@ impl ExclusiveTracker {
         self.leases.len()
     }
 
-    pub(super) fn expire(&mut self, now: Duration) {
+    pub(super) fn expire(&mut self, has_session: impl Fn(SessionId) -> bool, now: Duration) {
+        self.names.retain_sessions(has_session);
         self.cooling.retain(|_, until| now < *until);
     }
 }

@@ -64,7 +64,8 @@ enum LeaseState {
     /// The holder does not use the lease in later terms, so its kernel's copies expire by `until`.
     Ending {
         until: Duration,
-        /// The position of a recall whose acknowledgment ends the lease earlier.
+        /// The position of a recall whose acknowledgment ends the lease earlier. For a directory, the holder
+        /// must also release it.
         last_recall: Option<u64>,
     },
 }
@@ -179,16 +180,21 @@ impl Holder {
         if !self.is_active(key) {
             return;
         }
-        match key {
-            LeaseKey::Directory(dir) => {
-                self.push(Recall::Directory(dir));
-                self.mark_ending(key, None);
-            }
-            LeaseKey::Inode(ino) => {
-                let position = self.push(Recall::Inode(ino));
-                self.mark_ending(key, Some(position));
-            }
-        }
+        let position = self.push(match key {
+            LeaseKey::Directory(dir) | LeaseKey::Name(dir, _) => Recall::Directory(dir),
+            LeaseKey::Inode(ino) | LeaseKey::Permissions(ino) => Recall::Inode(ino),
+        });
+        self.mark_ending(key, Some(position));
+    }
+
+    /// Ends a lease whose revocation the holder has acknowledged, unless it was granted or extended since.
+    /// Returns whether it has ended.
+    pub(super) fn release(&mut self, key: LeaseKey) -> bool {
+        let is_released = matches!(
+            self.leases.get(&key),
+            Some(LeaseState::Ending { last_recall: Some(position), .. }) if self.has_acked(*position)
+        );
+        is_released && self.leases.remove(&key).is_some()
     }
 
     /// Revokes some lease. The leader cannot see which are in use, so it takes them in turn.
@@ -235,9 +241,6 @@ impl Holder {
         let position = self.push(recall);
         match (state, key) {
             (LeaseState::Ending { until, .. }, _) => return Some((position, until)),
-            (LeaseState::Active { .. }, LeaseKey::Inode(_)) => {
-                self.mark_ending(key, Some(position));
-            }
             (LeaseState::Active { recalls }, LeaseKey::Directory(_)) => {
                 let recalls = recalls + 1;
                 self.leases.insert(key, LeaseState::Active { recalls });
@@ -245,6 +248,7 @@ impl Holder {
                     self.revoke(key);
                 }
             }
+            (LeaseState::Active { .. }, _) => self.mark_ending(key, Some(position)),
         }
         Some((position, self.term_end))
     }
@@ -261,12 +265,9 @@ impl Holder {
         {
             self.acked += 1;
             if let Recall::Inode(ino) = recall
-                && let key = LeaseKey::Inode(ino)
-                && let Some(LeaseState::Ending { last_recall, .. }) = self.leases.get(&key)
-                && *last_recall == Some(self.acked)
+                && self.release(LeaseKey::Inode(ino))
             {
-                self.leases.remove(&key);
-                ended.push(key);
+                ended.push(LeaseKey::Inode(ino));
             }
         }
         ended

@@ -368,3 +368,97 @@ fn new_leader_recalls_what_a_session_may_have_from_its_predecessor() {
     assert_eq!(acknowledge_all(&mut table, writer), [Recall::Exclusive]);
     assert_eq!(table.poll_exclusive(&mut wait, START), None);
 }
+
+#[test]
+fn change_recalls_only_the_brief_leases_on_what_it_changes() {
+    let mut table = table();
+    let ids = [1, 2, 3].map(|session| active_holder(&mut table, session, START));
+    let targets = [
+        Target::Name(DentryName::new(DIR, b"name")),
+        Target::Name(DentryName::new(DIR, b"other")),
+        Target::Permissions(DIR),
+    ];
+    for (id, target) in ids.iter().zip(&targets) {
+        assert!(table.grant_brief(*id, target, None, table.stamp(), START));
+    }
+    assert_eq!(change(&mut table, DIR, &ids[..1], START), START);
+    assert_eq!(table.stats(START).recalls, 1);
+
+    // The log of a client that writes behind would change them without a recall.
+    let writer = active_holder(&mut table, 4, START);
+    assert_eq!(
+        write_behind(&mut table, writer, START),
+        Some(ExclusiveMode::Names)
+    );
+
+    table.tick(|_| true, LEASE_TERM);
+    assert_eq!(table.stats(LEASE_TERM).leases, 1);
+}
+
+fn lease_name(table: &mut LeaseTable, id: HolderId, name: &DentryName) -> bool {
+    let name = (name.clone(), SubvolumeId::NONE);
+    table.grant_exclusive_name(id, name, table.stamp(), START)
+}
+
+#[test]
+fn exclusive_name_is_lost_only_if_its_recall_is_not_answered() {
+    let [wanted, other] = [b"wanted", b"others"].map(|name| DentryName::new(DIR, name));
+    let mut table = table();
+    let [id, rival] = [1, 2].map(|session| active_holder(&mut table, session, START));
+    assert!(lease_name(&mut table, id, &wanted) && lease_name(&mut table, id, &other));
+    assert!(!lease_name(&mut table, rival, &wanted));
+
+    let unrelated = table.begin_change(WRITER, &[DentryName::new(DIR, b"unrelated")]);
+    assert!(table.visit(unrelated, &[DIR], START).is_empty());
+    let change = table.begin_change(WRITER, std::slice::from_ref(&wanted));
+    let mut wait = table.visit(change, &[DIR], START);
+    assert_eq!(table.poll_exclusive(&mut wait, START), Some(LEASE_TERM));
+    assert!(!table.has_lost_name(SessionId(1), &wanted));
+
+    let mut answered = table.clone();
+    assert_eq!(acknowledge_all(&mut answered, id), [Recall::Exclusive]);
+    assert_eq!(answered.poll_exclusive(&mut wait.clone(), START), None);
+    assert!(!answered.has_lost_name(SessionId(1), &wanted));
+
+    assert_eq!(table.poll_exclusive(&mut wait, LEASE_TERM), None);
+    assert!(table.has_lost_name(SessionId(1), &wanted));
+    assert!(!table.has_lost_name(SessionId(1), &other));
+    // There is nobody to wait for now.
+    let change = table.begin_change(WRITER, std::slice::from_ref(&other));
+    assert!(table.visit(change, &[DIR], LEASE_TERM).is_empty());
+    assert!(table.has_lost_name(SessionId(1), &other));
+}
+
+#[test]
+fn exclusive_names_are_recalled_for_their_directory() {
+    let name = DentryName::new(DIR, b"name");
+    let mut table = table();
+    let [id, rival] = [1, 2].map(|session| active_holder(&mut table, session, START));
+    assert!(lease_name(&mut table, id, &name));
+
+    let mut removing = table.clone();
+    let change = removing.begin_change(WRITER, &[]);
+    removing.add_permissions(change, &[DIR]);
+    assert!(!removing.visit(change, &[DIR], START).is_empty());
+
+    assert_eq!(write_behind(&mut table, rival, START), None);
+    assert_eq!(acknowledge_all(&mut table, id), [Recall::Exclusive]);
+    assert!(write_behind(&mut table, rival, START).is_some());
+    assert!(!lease_name(&mut table, id, &name));
+}
+
+#[test]
+fn names_that_are_never_created_do_not_accumulate() {
+    let mut table = table();
+    let id = active_holder(&mut table, 1, START);
+    let mut names = (0..).map(|number: u32| DentryName::new(DIR, &number.to_le_bytes()));
+    for name in names.by_ref().take(2 * LOCAL_RESERVATIONS_MAX) {
+        assert!(lease_name(&mut table, id, &name));
+        table.release_exclusive_name(SessionId(1), &name);
+    }
+    assert_eq!(table.exclusive_sessions().count(), 0);
+    let granted = names.take_while(|name| lease_name(&mut table, id, name));
+    assert_eq!(granted.count(), LOCAL_RESERVATIONS_MAX);
+    assert_eq!(acknowledge_all(&mut table, id), [Recall::Exclusive]);
+    assert!(lease_name(&mut table, id, &DentryName::new(DIR, b"name")));
+}

@@ -648,6 +648,12 @@ impl ReservationTable {
             && names.next().is_none()
     }
 
+    /// Returns whether it is certain that no session has reserved `name` at the leader.
+    #[must_use]
+    pub fn is_unreserved(&self, name: &DentryName, now: Instant) -> bool {
+        !self.is_recovering(now) && !self.names.contains_key(name)
+    }
+
     fn names_in(&self, dir: InodeId) -> impl Iterator<Item = &ReservedName> {
         let names = self.names.range(DentryName::new(dir, b"")..);
         names.map_while(move |(entry, name)| (entry.dir == dir).then_some(name))

@@ -249,7 +249,12 @@ impl Attacker {
                 }
             );
             let name = bytes(name);
-            send!(log, meta, lookup, v1::LookupRequest { parent: ino, name });
+            let request = v1::LookupRequest {
+                parent: ino,
+                name,
+                intent: v1::lookup_request::Intent::Create.into(),
+            };
+            send!(log, meta, lookup, request);
         }
         send!(log, meta, get_attr, v1::GetAttrRequest { ino });
         send!(

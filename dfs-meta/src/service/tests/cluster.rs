@@ -531,6 +531,7 @@ impl TestClient {
         let request = v1::LookupRequest {
             parent: InodeId::ROOT.0,
             name: name.to_owned().into(),
+            ..Default::default()
         };
         let found = self
             .meta

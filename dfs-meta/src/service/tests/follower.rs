@@ -30,6 +30,7 @@ fn lookup(name: &str) -> v1::LookupRequest {
     v1::LookupRequest {
         parent: InodeId::ROOT.0,
         name: name.to_owned().into(),
+        ..Default::default()
     }
 }
 

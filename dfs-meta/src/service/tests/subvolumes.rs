@@ -104,6 +104,7 @@ async fn resolve(client: &mut TestClient, path: &str) -> Result<u64, ErrorCode> 
         let request = v1::LookupRequest {
             parent: ino,
             name: bytes(name),
+            ..Default::default()
         };
         let found = into_result(client.meta.lookup(request).await)?;
         ino = found.attr.expect("present").ino;

@@ -108,7 +108,7 @@ impl ClientSession {
             ..Default::default()
         };
         loop {
-            let response = call(&self.leader, request).await?;
+            let response = call(&self.leader, request.clone()).await?;
             request.holder = response.holder;
             request.acked = response.position;
             check_tasks(&mut self.renewal)?;

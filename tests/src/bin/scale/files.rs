@@ -398,6 +398,7 @@ async fn look_up_random_file(
     let request = v1::LookupRequest {
         parent: *rng.pick(directories),
         name: file_name(rng.below(DIRECTORY_FILES)).into(),
+        ..Default::default()
     };
     let found = call(leader, request).await?;
     ensure!(found.attr.is_some(), "a committed file is missing");

@@ -208,7 +208,16 @@ patient.flush()";
             .find(|path| path.starts_with(&format!("/{name}.uncommitted-")))
             .with_context(|| format!("{name} is not in {entries}"))?;
         cluster.dfsctl_ok(&["trash", "restore", saved, "--to", &format!("/{name}.saved")])?;
-        ensure!(fs::read(reader.join(format!("{name}.saved")))? == vec![b'x'; SIZE]);
+        // A periodic commit may have found room for the first pages, which are then in the file itself.
+        let saved = fs::read(reader.join(format!("{name}.saved")))?;
+        let committed = fs::read(reader.join(name))?;
+        let lost = (0..SIZE).filter(|at| {
+            ![&saved, &committed]
+                .iter()
+                .any(|copy| copy.get(*at) == Some(&b'x'))
+        });
+        let lost = lost.count();
+        ensure!(lost == 0, "{lost} bytes of {name} are lost");
     }
     cluster.finish([mount, reader])
 }

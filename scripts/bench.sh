@@ -15,6 +15,7 @@
 #     --warm         lock the source replicas in the page cache
 #   directory      listing a very large directory; dfs-default only
 #     --entries N    its size (1000000)
+#   hosts          eight mounts in own and shared directories; dfs-remote and moosefs only
 #   s3             objects with s5cmd, on dfs-remote, dfs-default, minio, garage and seaweedfs
 #   mirror         `dfsctl mirror sync` and rsync between two clusters; dfs-default only; updates docs/benchmarks.md
 #     --small N      files of 4 KiB (100000)
@@ -49,7 +50,7 @@ number() {
 
 while [ $# -gt 0 ]; do
     case $1 in
-    compare | tools | repair | directory | s3 | mirror) benchmark=$1 ;;
+    compare | tools | repair | directory | hosts | s3 | mirror) benchmark=$1 ;;
     --runs) runs=$(number "$@") && shift ;;
     --copies) copies=$(number "$@") && shift ;;
     --files) files=$(number "$@") && shift ;;
@@ -60,7 +61,7 @@ while [ $# -gt 0 ]; do
     --warm) warm=1 ;;
     --unsynced) export BENCH_SYNC=no ;;
     --smoke) scale=smoke ;;
-    -h | --help) sed -n '2,26s/^# \{0,1\}//p' "$0" && exit ;;
+    -h | --help) sed -n '2,27s/^# \{0,1\}//p' "$0" && exit ;;
     -*) die "unknown option $1; see $0 --help" ;;
     *) systems+=("$1") ;;
     esac || exit

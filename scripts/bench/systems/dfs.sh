@@ -2,7 +2,7 @@
 # Runs dfs for scripts/bench.sh, with the interface of the peer scripts: one metadata node, three storage nodes, three
 # replicas, and one mount at DIR/mnt.
 #
-#   scripts/bench/systems/dfs.sh version | start DIR | remount DIR [MOUNT_OPTION] | stop DIR
+#   scripts/bench/systems/dfs.sh version | start DIR | remount DIR [MOUNT_OPTION] | mount DIR MOUNT_POINT | stop DIR
 #
 # The last component of DIR selects the configuration: dfs-default, or dfs-remote for a client that reads over TCP
 # without data encryption, as the clients of the peers do. dfs-behind is dfs-remote with write_behind, and dfs-three is
@@ -13,7 +13,7 @@
 #   BENCH_S3=1        start an S3 gateway in place of the mount
 . "$(dirname "$0")/../../lib/common.sh"
 
-verb=${1:?expected version, start, remount or stop}
+verb=${1:?expected version, start, remount, mount or stop}
 if [ "$verb" = version ]; then
     git describe --always --dirty 2>/dev/null || "$BIN/dfsctl" --version | cut -d ' ' -f 2
     exit
@@ -32,7 +32,7 @@ esac
 mount_client() {
     # shellcheck source=/dev/null # written by dfsctl
     . "$dir/cluster/env"
-    "$BIN/mount.dfs" "$dir/mnt" -o "$1"
+    "$BIN/mount.dfs" "${2:-$dir/mnt}" -o "$1"
 }
 
 case $verb in
@@ -51,9 +51,10 @@ remount)
     umount "$dir/mnt"
     mount_client "$options${3:+,$3}"
     ;;
+mount) mount_client $options "${3:?expected a mount point}" ;;
 stop)
     ! is_mounted "$dir/mnt" || umount --lazy --no-canonicalize "$dir/mnt"
     "$BIN/dfsctl" dev down --dir "$dir/cluster" >/dev/null
     ;;
-*) die "unknown verb $verb; expected version, start, remount or stop" ;;
+*) die "unknown verb $verb; expected version, start, remount, mount or stop" ;;
 esac

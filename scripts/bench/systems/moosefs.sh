@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs MooseFS from Debian's packages for comparison: one master, three chunk servers, three replicas, one mount.
 #
-#   scripts/bench/systems/moosefs.sh install | version | start DIR | remount DIR | stop DIR
+#   scripts/bench/systems/moosefs.sh install | version | start DIR | remount DIR | mount DIR MOUNT_POINT | stop DIR
 #
 # It is configured to come as close to the guarantees of dfs as it can: chunk servers sync (HDD_FSYNC_BEFORE_CLOSE), and
 # so does the master (CHANGELOG_SAVE_MODE = 2). Neither is the default. A close still returns before the disks have synced.
@@ -53,7 +53,7 @@ connected() { [ "$(inside mfscli -H "$master" -p -s ';' -SCS | grep -c '10\.201\
 has_space() { [ "$(timeout 10 stat -f -c %b "$dir/mnt")" -gt 0 ]; }
 
 mount_client() {
-    inside mfsmount -H "$master" "$dir/mnt" >"$dir/mount.log" 2>&1 || die "cannot mount: $(tail -n 3 "$dir/mount.log")"
+    inside mfsmount -H "$master" "${1:-$dir/mnt}" >"$dir/mount.log" 2>&1 || die "cannot mount: $(tail -n 3 "$dir/mount.log")"
 }
 
 start_servers() {

@@ -10,9 +10,11 @@
 . "$(dirname "${BASH_SOURCE[0]}")/../../lib/common.sh"
 
 verb=${1:-}
-[ "$verb" = install ] || [ "$verb" = version ] || [ $# = 2 ] ||
-    die "usage: $0 install | version | start DIR | remount DIR | stop DIR"
+[ "$verb" = install ] || [ "$verb" = version ] || [ $# = 2 ] || [ "$verb:$#" = mount:3 ] ||
+    die "usage: $0 install | version | start DIR | remount DIR | mount DIR MOUNT_POINT | stop DIR"
 dir=$(realpath -m "${2:-.}")
+# Where the verb `mount` adds a client. Only MooseFS supports that.
+further_mount=${3:-}
 namespace=dfs-peer-$(cksum <<<"$dir" | cut -d ' ' -f 1)
 # The first address in the namespace.
 address=10.201.0.1
@@ -98,12 +100,16 @@ run_verb() {
         wait_for "the client to exit" client_exited
         mount_and_wait
         ;;
+    mount)
+        mount_client "$further_mount"
+        wait_for "the mount at $further_mount" is_mounted "$further_mount"
+        ;;
     stop)
         # The data is never used again, so there is no graceful shutdown, which could hang.
         [ ! -e "/run/netns/$namespace" ] || wait_for "the processes to exit" kill_processes
         ! is_mounted "$dir/mnt" || umount --lazy --no-canonicalize "$dir/mnt"
         [ ! -e "/run/netns/$namespace" ] || ip netns delete "$namespace"
         ;;
-    *) die "unknown verb $verb; expected install, version, start, remount or stop" ;;
+    *) die "unknown verb $verb; expected install, version, start, remount, mount or stop" ;;
     esac
 }

@@ -310,7 +310,8 @@ impl System {
                 serve_read(state, None)?
             }
             Read::Served(ticket, stamp, value) if ticket.brief_end.is_some() => {
-                let (holder, now) = (ticket.holder, state.now);
+                let holder = ticket.holder;
+                let now = state.now;
                 match (state.table).grant_brief(holder, &self.target, Some(DIR), stamp, now) {
                     true => Read::Granted(ticket, LeaseKey::Inode(FILE), value),
                     false => Read::Idle,

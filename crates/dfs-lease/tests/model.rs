@@ -602,9 +602,14 @@ const BRIEF: Budget = Budget {
     ..NOTHING
 };
 /// A directory becomes contended, or stops being so, while a client uses it.
-const BRIEF_AND_LASTING: Budget = Budget { reads: 1, ..BRIEF };
+const BRIEF_AND_LASTING: Budget = Budget {
+    reads: 1,
+    ticks: 1,
+    ..BRIEF
+};
 const BRIEF_OWN_CHANGES: Budget = Budget {
     own_changes: 1,
+    ticks: 1,
     ..BRIEF
 };
 const RELEASE: Budget = Budget {

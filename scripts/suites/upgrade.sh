@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Starts a cluster and two mounts with the programs of an earlier commit, and upgrades them to this tree one by one,
-# under load. The default is the previous release: the last commit that has changed tests/releases.
+# under load. Also shares a directory between mounts of both. The default is the previous release: the last commit that
+# has changed tests/releases.
 #
 #   scripts/suites/upgrade.sh [COMMIT]
 : "${BUILD_PROFILE:=gate}"
@@ -30,4 +31,4 @@ ln -sfn mount-dfs "$programs/mount.dfs"
 say "Upgrading"
 build_all --quiet
 DFS_PREVIOUS_RELEASE=$programs cargo nextest run --cargo-profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --locked \
-    -E 'package(dfs-tests) and test(rolling_upgrade_under_load)'
+    -E 'package(dfs-tests) and (test(rolling_upgrade_under_load) or test(mounts_of_two_releases))'

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
+    contention::contend,
     erasure::{SMALL, wait_encoded},
     mirrors::{Site, overwrite},
     snapshots::{column, describe_tree, dfsctl, ensure_fails, ensure_tree, run, set_xattr},
@@ -443,4 +444,47 @@ fn rolling_upgrade_under_load_causes_no_error() -> Result<()> {
         mount.unmount()?;
     }
     cluster.finish([mount])
+}
+
+#[test]
+fn mounts_of_two_releases_agree_about_a_busy_directory() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let previous = previous_program("mount.dfs")?;
+    let old = DaemonMount::start_program(&previous, &cluster, "old", "", "")?;
+    let new = [cluster.mount()?, cluster.mount()?];
+    let dirs = [old.path(), new[0].path(), new[1].path()].map(|root| root.join("busy"));
+    fs::create_dir(&dirs[0])?;
+    contend(&dirs)?;
+
+    for round in 0..30 {
+        let [first, second, third] = [0, 1, 2].map(|turn| &dirs[(round + turn) % 3]);
+        // Every mount reads after every step, and so has something cached for the next one to recall.
+        let ensure_everywhere = |name: &str, content: Option<&[u8]>| {
+            dirs.iter().try_for_each(|dir| {
+                let found = fs::read(dir.join(name));
+                match content {
+                    Some(content) => ensure!(found? == content, "{name} in round {round}"),
+                    None => ensure!(files::errno(found) == libc::ENOENT, "round {round}"),
+                }
+                Ok(())
+            })
+        };
+        ensure_everywhere("a", None)?;
+        let mut lock = File::create_new(first.join("a"))?;
+        for dir in [second, third] {
+            ensure!(files::errno(File::create_new(dir.join("a"))) == libc::EEXIST);
+        }
+        lock.write_all(b"one")?;
+        files::close(lock)?;
+        ensure_everywhere("a", Some(b"one"))?;
+        files::write(&second.join("a"), b"second")?;
+        ensure_everywhere("a", Some(b"second"))?;
+        fs::rename(third.join("a"), third.join("b"))?;
+        ensure_everywhere("b", Some(b"second"))?;
+        fs::remove_file(first.join("b"))?;
+        ensure_everywhere("b", None)?;
+        ensure!(fs::metadata(second)?.modified()? == fs::metadata(first)?.modified()?);
+    }
+    old.unmount()?;
+    cluster.finish(new)
 }

@@ -4,14 +4,22 @@
 //! says so in its heartbeat responses. Its last report stands while it does not respond, because it
 //! may have stopped on a full disk.
 
-use std::path::Path;
+use std::{
+    path::PathBuf,
+    time::{Duration, Instant},
+};
 
 use dfs_os::atomic_file;
+use parking_lot::Mutex;
 
 /// The reserve in percent of the file system: half of the level at which health warns.
 const RESERVE_PERCENT: u64 = 5;
 /// Maximum reserve in bytes.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
+/// A disk with this many free bytes cannot be written down to its reserve within [`AMPLE_PERIOD`].
+const AMPLE_BYTES: u64 = 4 * RESERVE_BYTES_MAX;
+/// How long a disk with ample space is not measured again. Every mutation asks.
+const AMPLE_PERIOD: Duration = Duration::from_millis(100);
 
 /// A node that is below its reserve.
 pub(super) struct LowDisk<'a> {
@@ -19,13 +27,34 @@ pub(super) struct LowDisk<'a> {
     pub(super) free_bytes: u64,
 }
 
-/// Returns the free bytes of the file system of `dir` if they are below the reserve.
-pub(super) fn free_bytes_if_low(dir: &Path) -> Option<u64> {
-    // A file system that cannot report its usage may still accept writes. `MetaStatus` logs the
-    // error.
-    let disk = atomic_file::file_system_usage(dir).ok()?;
-    let reserve_bytes = RESERVE_BYTES_MAX.min(disk.total_bytes / 100 * RESERVE_PERCENT);
-    (disk.free_bytes < reserve_bytes).then_some(disk.free_bytes)
+/// The file system of this node's data directory.
+pub(super) struct DataDisk {
+    dir: PathBuf,
+    /// When it was last seen to have [`AMPLE_BYTES`].
+    ample_at: Mutex<Option<Instant>>,
+}
+
+impl DataDisk {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self {
+            dir,
+            ample_at: Mutex::default(),
+        }
+    }
+
+    /// Returns the free bytes if they are below the reserve.
+    pub(super) fn free_bytes_if_low(&self) -> Option<u64> {
+        let now = Instant::now();
+        if (self.ample_at.lock()).is_some_and(|at| now < at + AMPLE_PERIOD) {
+            return None;
+        }
+        // A file system that cannot report its usage may still accept writes. `MetaStatus` logs the
+        // error.
+        let disk = atomic_file::file_system_usage(&self.dir).ok()?;
+        *self.ample_at.lock() = (disk.free_bytes >= AMPLE_BYTES).then_some(now);
+        let reserve_bytes = RESERVE_BYTES_MAX.min(disk.total_bytes / 100 * RESERVE_PERCENT);
+        (disk.free_bytes < reserve_bytes).then_some(disk.free_bytes)
+    }
 }
 
 /// Explains why the metadata must not grow: `leader` is among the `low` voters, or the other voters

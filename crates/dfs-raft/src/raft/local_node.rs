@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::{
     data_dir::{DataDir, DataDirError},
+    disk_space::DataDisk,
     error::RaftNodeError,
     history::HistoryTrust,
     settings::{Member, RaftSettings},
@@ -51,6 +52,7 @@ pub(super) struct LocalNode {
     storage_contacts: StorageContacts,
     incarnation: u64,
     dir: Arc<DataDir>,
+    disk: DataDisk,
     cluster: Arc<ClusterIdentity>,
     history: Arc<HistoryTrust>,
     is_full_member: AtomicBool,
@@ -70,6 +72,7 @@ impl LocalNode {
             epoch: AtomicU64::new(dir.epoch()),
         };
         Self {
+            disk: DataDisk::new(settings.data_dir.clone()),
             settings,
             credentials,
             storage_contacts: StorageContacts::default(),
@@ -105,6 +108,10 @@ impl LocalNode {
     /// Random id that distinguishes this process from others that claim to be the same node.
     pub(super) fn incarnation(&self) -> u64 {
         self.incarnation
+    }
+
+    pub(super) fn disk(&self) -> &DataDisk {
+        &self.disk
     }
 
     pub(super) fn dir(&self) -> &DataDir {

@@ -178,18 +178,23 @@ impl MemberAdmin {
     /// the leader knows about the other voters. Sends no request.
     pub fn disk_shortage(&self) -> Option<String> {
         let membership = self.consensus.membership();
+        // Every mutation asks, so the voters are listed only if a disk is low.
         let low: Vec<_> = membership
-            .voter_ids()
-            .filter_map(|id| {
+            .nodes()
+            .filter_map(|(&id, node)| {
                 let free_bytes = if id == self.local.id() {
-                    disk_space::free_bytes_if_low(&self.local.settings().data_dir)?
+                    self.local.disk().free_bytes_if_low()?
                 } else {
                     self.peers.contacted(id)?.low_disk_free_bytes()?
                 };
-                let node = membership.get_node(&id)?.name.as_str();
-                Some(LowDisk { node, free_bytes })
+                let node = node.name.as_str();
+                let is_voter = membership.voter_ids().any(|voter| voter == id);
+                is_voter.then_some(LowDisk { node, free_bytes })
             })
             .collect();
+        if low.is_empty() {
+            return None;
+        }
         disk_space::shortage(&self.local.me().name, membership.voter_ids().count(), &low)
     }
 

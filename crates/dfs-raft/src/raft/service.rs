@@ -37,7 +37,7 @@ use tonic::{Request, Response, Status, Streaming, body::Body, codegen::http};
 
 use super::{
     consensus::{Consensus, Raft, unavailable},
-    disk_space, history,
+    history,
     identity::{IdentityClaim, verify_claim},
     local_node::LocalNode,
     peer::{decode, encode, encode_timeline, fork_index},
@@ -536,7 +536,7 @@ impl RaftRpcService {
             }
         };
         Ok(RaftResponse {
-            low_disk_free_bytes: disk_space::free_bytes_if_low(&self.local.settings().data_dir),
+            low_disk_free_bytes: self.local.disk().free_bytes_if_low(),
             ..self.encode_response(&response)?
         })
     }

@@ -217,6 +217,11 @@ fn collect_store(collector: &mut MetricWriter<'_>, stats: &StoreStats) {
         stats.checkpoint_time.as_secs_f64(),
     );
     collector.counter(
+        "dfs_meta_apply_seconds",
+        "Time spent applying log entries, which only one thread can do",
+        stats.apply_time.as_secs_f64(),
+    );
+    collector.counter(
         "dfs_meta_apply_stall_seconds",
         "Time for which applying log entries waited for a checkpoint",
         stats.stall_time.as_secs_f64(),

@@ -2,6 +2,7 @@
 
 use std::{ops::Bound, sync::Arc};
 
+use dfs_proto::v1::mutate_request::Op;
 use dfs_types::{SessionId, credential::Credential};
 
 use crate::{
@@ -173,6 +174,18 @@ impl MetaState {
         on_change: impl FnMut(Option<SessionId>, Invalidation),
     ) -> Vec<ApplyResult> {
         apply::apply_batch(&mut self.core, batch, on_change)
+    }
+
+    /// Reads the first `records_max` records that `op` would access if `session` applied it now, which
+    /// brings them into the cache of the store. It runs `op` on a clone, because only the operation
+    /// itself knows what it needs. `op` must have passed [`Op::validate`].
+    pub fn prefetch(&self, now_ns: i64, session: SessionId, op: &Op, records_max: u64) {
+        let mut clone = self.core.clone();
+        clone.tables_mut().begin_batch();
+        clone.tables().begin_command(records_max);
+        drop(catch_overrun(|| {
+            apply::run_operation(&mut clone, now_ns, session, op)
+        }));
     }
 
     /// Estimates whether applying `batch` takes more than a few milliseconds.

@@ -9,12 +9,14 @@ use std::{
 
 use dfs_os::page_cache;
 
-use crate::allow_blocking;
-
 /// A file with positional I/O.
 pub trait StoreFile: fmt::Debug + Send + Sync {
-    /// Fills `buffer`. May be called on a runtime thread.
+    /// Fills `buffer`.
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
+    /// Fills `buffer` if that does not require waiting for the disk, and returns whether it has.
+    fn read_cached(&self, _offset: u64, _buffer: &mut [u8]) -> bool {
+        false
+    }
     /// Writes all of `bytes`, extending the file if necessary.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Makes all earlier writes durable.
@@ -29,10 +31,11 @@ pub trait StoreFile: fmt::Debug + Send + Sync {
 
 impl StoreFile for File {
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        if page_cache::read_exact_at(self, buffer, offset) {
-            return Ok(());
-        }
-        allow_blocking(|| self.read_exact_at(buffer, offset))
+        self.read_exact_at(buffer, offset)
+    }
+
+    fn read_cached(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        page_cache::read_exact_at(self, buffer, offset)
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {

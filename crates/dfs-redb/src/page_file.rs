@@ -33,6 +33,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::{Duration, Instant},
 };
 
 use dfs_os::atomic_file;
@@ -172,6 +173,8 @@ pub struct PageFile {
     deferred_pages: RwLock<BTreeMap<u64, Vec<u8>>>,
     fault: watch::Sender<Option<StoreFault>>,
     is_closed: AtomicBool,
+    /// When the last read began that the kernel could not serve from its page cache.
+    last_disk_read: Mutex<Option<Instant>>,
 }
 
 impl PageFile {
@@ -235,6 +238,7 @@ impl PageFile {
             deferred_pages: RwLock::default(),
             fault: watch::Sender::new(None),
             is_closed: AtomicBool::new(false),
+            last_disk_read: Mutex::default(),
         }
     }
 
@@ -245,6 +249,12 @@ impl PageFile {
     pub fn allocated_bytes(&self) -> Result<u64, DatabaseError> {
         let bytes = self.file.allocated_bytes();
         bytes.map_err(|error| fault_error(&self.path, self.latch_io_error("stat", &error)))
+    }
+
+    /// Returns whether a read has had to wait for the disk within the last `period`.
+    pub fn has_read_disk_within(&self, period: Duration) -> bool {
+        let last = *self.last_disk_read.lock();
+        last.is_some_and(|at| at.elapsed() < period)
     }
 
     /// Executes the deferred operations.
@@ -341,9 +351,8 @@ impl PageFile {
             return Ok(());
         }
         let mut checksum = [0; CHECKSUM_BYTES];
-        self.file
-            .read(page_offset(page), content)
-            .and_then(|()| self.file.read(checksum_offset(page), &mut checksum))
+        self.read_at(page_offset(page), content)
+            .and_then(|()| self.read_at(checksum_offset(page), &mut checksum))
             .map_err(|error| read_fault(page, &error))?;
         if checksum != page_checksum(page, content) {
             let reason = format!("page {page} does not match its checksum");
@@ -392,6 +401,15 @@ impl PageFile {
     }
 
     // File operations
+
+    /// May be called on a runtime thread.
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        if self.file.read_cached(offset, buffer) {
+            return Ok(());
+        }
+        *self.last_disk_read.lock() = Some(Instant::now());
+        allow_blocking(|| self.file.read(offset, buffer))
+    }
 
     fn write_superblock(&self, writer: &mut WriterState) -> Result<(), StoreFault> {
         let sector = writer.superblock.encode();

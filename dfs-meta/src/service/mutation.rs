@@ -24,7 +24,7 @@ use super::{
     disk_reserve, invalid,
     leases::{self, AppliedChange},
     logged_changes::{self, BatchDirectories},
-    read_budget::{self, ReadSize},
+    read_budget::{self, ReadSize, SMALL_READ_RECORDS_MAX},
     space,
 };
 use crate::leader::{
@@ -214,6 +214,7 @@ impl<'a> MutationContext<'a> {
     ) -> Result<(CommandReply, Vec<InodeId>), RpcError> {
         let applied_failpoint = failpoint_after(&mutation.op);
         let proposal = async {
+            self.prefetch(&mutation.op);
             let outcome = locks.propose(mutation, self.footprint).await?;
             outcome.map_err(|error| access::reject(self.caller, "Mutate", &error))
         };
@@ -232,6 +233,19 @@ impl<'a> MutationContext<'a> {
                 recalled.end();
                 Err(error)
             }
+        }
+    }
+
+    /// Loads the records that applying `op` needs. Any number of requests can wait for the disk here at
+    /// the same time. In the state machine they would wait one after another, and delay all other
+    /// changes. Loading costs as much CPU time as applying, so it is skipped while the caches suffice.
+    fn prefetch(&self, op: &Op) {
+        let raft = &self.service.raft;
+        if raft.is_store_cold() {
+            let now_ns = raft.now_ns();
+            raft.read_local(|state| {
+                state.prefetch(now_ns, self.session, op, SMALL_READ_RECORDS_MAX);
+            });
         }
     }
 

@@ -21,7 +21,7 @@ use super::MetaService;
 use crate::blocking::allow_blocking;
 
 /// Maximum number of records that a read accesses without a turn.
-const SMALL_READ_RECORDS_MAX: u64 = 256;
+pub(super) const SMALL_READ_RECORDS_MAX: u64 = 256;
 /// Number of large reads that one credential may have in progress.
 const TURNS: usize = 2;
 /// Maximum time that a request waits for a turn.

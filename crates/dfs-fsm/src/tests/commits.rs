@@ -626,6 +626,33 @@ fn small_commit_does_no_more_work_in_a_large_file_than_in_a_small_one() {
 }
 
 #[test]
+fn prefetch_reads_what_applying_reads_and_changes_nothing() {
+    let (mut fixture, s, ino) = dense_file(16);
+    let mut store = CountingStore::default();
+    store.store.write(&fixture.state.begin_checkpoint());
+    let store = Arc::new(store);
+    fixture.state.finish_checkpoint(store.clone());
+    let take_reads = || store.reads.swap(0, Ordering::Relaxed);
+
+    for op in [
+        mkdir(ROOT, "d"),
+        rename((ROOT, "f"), (ROOT, "g")),
+        unlink(ROOT, "f"),
+        commit(replacing(ino, &[stored(2, &[1, 2, 3])])),
+    ] {
+        let mut state = fixture.state.clone();
+        state.prefetch(5000, s, &op, 1);
+        let interrupted = take_reads();
+        state.prefetch(5000, s, &op, 1000);
+        let prefetched = take_reads();
+        assert!(state.core().tables().overlay().is_empty());
+        assert!(state.apply(&mutation(s, op))[0].is_ok());
+        assert_eq!(take_reads(), prefetched);
+        assert!(interrupted < prefetched);
+    }
+}
+
+#[test]
 fn commands_that_change_many_extents_are_expensive() {
     let (fixture, s, ino) = dense_file(1000);
     let is_expensive = |op| fixture.state.is_expensive(&mutation(s, op));

@@ -193,6 +193,13 @@ impl RaftHandle {
         self.state_machine.read_local(f)
     }
 
+    /// Whether reads of the store have waited for the disk in the last second, so that the next ones
+    /// are likely to.
+    #[must_use]
+    pub fn is_store_cold(&self) -> bool {
+        self.state_machine.is_store_cold()
+    }
+
     /// Cluster time on this node, in nanoseconds since the Unix epoch. It is monotonic across
     /// leaders.
     #[must_use]

@@ -8,7 +8,7 @@ mod view;
 #[cfg(test)]
 mod tests;
 
-use std::{iter::Peekable, ops::Bound, path::Path, sync::Arc};
+use std::{iter::Peekable, ops::Bound, path::Path, sync::Arc, time::Duration};
 
 use dfs_fsm::kv::{StoreFault, StoreView, TableId, WriteBatch};
 pub(crate) use dfs_redb::DatabaseError;
@@ -22,6 +22,9 @@ use self::view::DatabaseView;
 
 /// Contains the header of the last commit.
 const HEADER_TABLE: TableDefinition<'static, (), &[u8]> = TableDefinition::new("commit_header");
+
+/// How long a store counts as cold after a read has waited for the disk.
+const COLD_PERIOD: Duration = Duration::from_secs(1);
 
 type Bytes = &'static [u8];
 /// A table, a key, and the new value, or `None` to delete the key.
@@ -146,6 +149,11 @@ impl MetaDatabase {
     /// Subscribes to the first fault of any view or commit. A store with a fault is unusable.
     pub(crate) fn fault(&self) -> watch::Receiver<Option<StoreFault>> {
         self.database.pages().subscribe_to_fault()
+    }
+
+    /// Whether reads have recently found pages neither in the cache nor in that of the kernel.
+    pub(crate) fn is_cold(&self) -> bool {
+        self.database.pages().has_read_disk_within(COLD_PERIOD)
     }
 
     /// Returns the current statistics without accessing the disk.

@@ -70,6 +70,8 @@ pub struct StoreStats {
     pub checkpoints: u64,
     /// Total duration of these checkpoints.
     pub checkpoint_time: Duration,
+    /// Total time spent decoding, applying and publishing entries, which only one thread can do.
+    pub apply_time: Duration,
     /// Total time for which apply has waited for a checkpoint.
     pub stall_time: Duration,
 }
@@ -165,6 +167,11 @@ impl StateMachine {
         f(self.published().state())
     }
 
+    /// See [`RaftHandle::is_store_cold`](crate::RaftHandle::is_store_cold).
+    pub(crate) fn is_store_cold(&self) -> bool {
+        self.shared.checkpoint.lock().database.is_cold()
+    }
+
     /// Id of the last applied entry.
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.shared.published.lock().last_log_id()
@@ -234,19 +241,24 @@ impl StateMachine {
         &self,
         entries: Vec<Entry>,
     ) -> Result<Vec<BatchOutcomes>, StoreError> {
+        let started = Instant::now();
+        let mut stall_time = Duration::ZERO;
         let mut entries = self
             .published()
             .decode(entries, self.shared.dir.feature_version_max())?;
         let mut outcomes = Vec::with_capacity(entries.len());
         while !entries.is_empty() {
             if self.is_overlay_full() {
-                self.wait_for_overlay_space().await;
+                stall_time += self.wait_for_overlay_space().await;
             }
             outcomes.append(&mut self.apply_some(&mut entries).await?);
             if self.is_overlay_full() {
                 self.shared.checkpoint_requested.notify_one();
             }
         }
+        let mut stats = self.shared.stats.lock();
+        stats.stall_time += stall_time;
+        stats.apply_time += started.elapsed().saturating_sub(stall_time);
         Ok(outcomes)
     }
 
@@ -293,14 +305,15 @@ impl StateMachine {
     }
 
     /// Waits until a checkpoint has taken over the overlay, unless no checkpoint can be written.
-    async fn wait_for_overlay_space(&self) {
+    /// Returns how long that took.
+    async fn wait_for_overlay_space(&self) -> Duration {
         let started = Instant::now();
         let mut checkpointer = self.shared.checkpointer.subscribe();
         checkpointer
             .wait_for(|state| *state != CheckpointerState::Running || !self.is_overlay_full())
             .await
             .expect("the sender lives as long as `self`");
-        self.shared.stats.lock().stall_time += started.elapsed();
+        started.elapsed()
     }
 
     // Checkpoints

@@ -115,7 +115,13 @@ impl MetaServer {
                 cancel.clone().cancelled_owned(),
             ));
         }
-        let router = service::router(node.handle(), control.clone(), node.service(cancel.clone()));
+        let router = service::router(
+            node.handle(),
+            control.clone(),
+            node.service(cancel.clone()),
+            rpc_metrics.clone(),
+            cancel.clone(),
+        );
         let server = transport::server()
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .layer(rpc_metrics);

@@ -7,7 +7,7 @@ use dfs_types::credential::Role::{self, Admin, Client, Meta, Mirror, S3, Storage
 
 use self::{
     Access::{Anonymous, Roles},
-    RpcProperty::{AcceptsExpired, FollowerRead, Framed, Strict, Unmetered},
+    RpcProperty::{AcceptsExpired, FollowerRead, Framed, Multiplexed, Strict, Unmetered},
 };
 
 /// Maximum size in bytes of a message between metadata nodes. An append has a few MiB at most,
@@ -40,6 +40,9 @@ pub enum RpcProperty {
     AcceptsExpired,
     /// The RPC is a variant of [`FramedRequest`](crate::v1::FramedRequest) and not a gRPC method.
     Framed,
+    /// The RPC may also be called through the stream `Multiplex`. Its response must be small, because it
+    /// delays those behind it.
+    Multiplexed,
 }
 
 /// A row of the [`RPC_TABLE`].
@@ -67,6 +70,12 @@ impl RpcMethod {
     #[must_use]
     pub fn find(path: &str) -> Option<&'static Self> {
         RPC_TABLE.iter().find(|method| method.path == path)
+    }
+
+    /// Returns the name with the service, such as `AdminService/ListTrash`.
+    #[must_use]
+    pub fn label(&self) -> &'static str {
+        &self.path["/dfs.v1.".len()..]
     }
 
     /// Returns whether the RPC has `property`, by itself or through its service.
@@ -112,26 +121,28 @@ pub static RPC_TABLE: &[RpcMethod] = rpc_table! {
         RenewSession: Roles(&[Client, Admin, Mirror, S3]), "renew the session";
         CloseSession: CHUNK_USERS, "close the session";
         ReportLoad: FILE_USERS, "report the load";
-        Lookup: CHUNK_USERS, "look up the name", FollowerRead;
-        LookupPath: FILE_USERS, "look up the path", FollowerRead;
-        GetAttr: CHUNK_USERS, "get the attributes", FollowerRead;
+        Lookup: CHUNK_USERS, "look up the name", FollowerRead, Multiplexed;
+        LookupPath: FILE_USERS, "look up the path", FollowerRead, Multiplexed;
+        GetAttr: CHUNK_USERS, "get the attributes", FollowerRead, Multiplexed;
         ReadDir: CHUNK_USERS, "read the directory", FollowerRead;
-        ReadLink: CHUNK_USERS, "read the symbolic link", FollowerRead;
-        GetXattr: CHUNK_USERS, "get the extended attribute", FollowerRead;
-        ListXattr: CHUNK_USERS, "list the extended attributes", FollowerRead;
+        ReadLink: CHUNK_USERS, "read the symbolic link", FollowerRead, Multiplexed;
+        GetXattr: CHUNK_USERS, "get the extended attribute", FollowerRead, Multiplexed;
+        ListXattr: CHUNK_USERS, "list the extended attributes", FollowerRead, Multiplexed;
         GetNames: FILE_USERS, "get the names of the inodes";
         StatFs: FILE_USERS, "get the capacity", FollowerRead;
-        RenewLeases: FILE_USERS, "renew the cache leases";
-        Mutate: CHUNK_USERS, "change the file system", Strict;
+        RenewLeases: FILE_USERS, "renew the cache leases", Multiplexed;
+        Mutate: CHUNK_USERS, "change the file system", Strict, Multiplexed;
         Lock: FILE_USERS, "access the file lock";
-        ReserveName: FILE_USERS, "reserve the name";
+        ReserveName: FILE_USERS, "reserve the name", Multiplexed;
         Abandon: CHUNK_USERS, "abandon the uploads";
         GetLayout: CHUNK_USERS, "get the layout of the file", FollowerRead;
         GetLayouts: CHUNK_USERS, "get the layouts of the files", FollowerRead;
-        AllocateChunks: CHUNK_USERS, "allocate chunks";
+        AllocateChunks: CHUNK_USERS, "allocate chunks", Multiplexed;
         GetChunkLocations: CHUNK_READERS, "locate chunks", FollowerRead;
         ListFiles: FILE_USERS, "list the files", FollowerRead;
         ReportCorruption: CHUNK_READERS, "report a bad replica";
+        // Each call on the stream is checked against its own row.
+        Multiplex: CHUNK_USERS, "open a stream of calls";
         RegisterNode: STORAGE_NODES, "register the storage node";
         DeregisterNode: STORAGE_NODES, "deregister the storage node";
         NodeStarting: STORAGE_NODES, "report that the storage node is starting";

@@ -7,6 +7,7 @@ pub mod batcher;
 pub mod join;
 pub mod leader;
 pub mod memory_budget;
+pub mod multiplex;
 pub mod refresh;
 pub mod request_id;
 pub mod security;

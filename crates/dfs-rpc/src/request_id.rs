@@ -25,7 +25,7 @@ use std::{
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use tokio::task::futures::TaskLocalFuture;
 use tower::{Layer, Service};
-use tracing::{Instrument as _, instrument::Instrumented};
+use tracing::{Instrument as _, Span, instrument::Instrumented};
 
 const HEADER: HeaderName = HeaderName::from_static("dfs-request-id");
 
@@ -103,6 +103,15 @@ pub fn propagate<F: Future>(future: F) -> Instrumented<RequestScope<F>> {
         .in_current_span()
 }
 
+/// Returns the span in which a server handles a request that it has just received for the RPC `path`.
+pub(crate) fn rpc_span(path: &str, id: RequestId) -> Span {
+    let method = path.strip_prefix("/dfs.v1.").unwrap_or(path);
+    // No parent: the span of whichever request opened the connection is unrelated.
+    let span = tracing::info_span!(parent: None, "rpc", %method, request_id = %id);
+    tracing::trace!(parent: &span, "request received");
+    span
+}
+
 /// A server layer that runs each RPC with its request id, inside an `rpc` span.
 #[derive(Clone, Copy, Debug)]
 pub struct RpcSpanLayer;
@@ -132,11 +141,7 @@ impl<S: Service<Request<B>>, B> Service<Request<B>> for RpcSpanService<S> {
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let id = RequestId::read_header(request.headers()).unwrap_or_else(RequestId::random);
-        let path = request.uri().path();
-        let method = path.strip_prefix("/dfs.v1.").unwrap_or(path);
-        // No parent: the span of whichever request opened the connection is unrelated.
-        let span = tracing::info_span!(parent: None, "rpc", %method, request_id = %id);
-        tracing::trace!(parent: &span, "request received");
+        let span = rpc_span(request.uri().path(), id);
         // A service may start its work in `call`, before its future is polled.
         let response = span.in_scope(|| id.sync_scope(|| self.inner.call(request)));
         id.scope(response).instrument(span)

@@ -1,10 +1,8 @@
 //! The server side of gRPC, for services that route requests to their handlers themselves.
 //!
 //! A server that tonic generates instantiates the framing, the codec and several futures once for
-//! each method, which takes minutes to compile for a hundred methods. Here, requests leave tonic as
-//! bytes and responses enter it as trait objects, so the only code per method is [`Call::unary`]:
-//! decode, handle, encode. No message is copied for this, because a request is decoded from the
-//! receive buffer, and a response is encoded into the send buffer.
+//! each method, which takes minutes to compile for a hundred methods. Here, requests leave tonic and
+//! responses enter it as bytes, so the only code per method is [`Call::unary`]: decode, handle, encode.
 
 use std::{
     convert::Infallible,
@@ -25,13 +23,8 @@ use futures::{
     future::{BoxFuture, Map},
     stream::BoxStream,
 };
-use prost::{EncodeError, Message};
-use tonic::{
-    Request, Response, Status, Streaming,
-    body::Body,
-    codec::{Codec, EncodeBuf, Encoder},
-    server::Grpc,
-};
+use prost::Message;
+use tonic::{Request, Response, Status, Streaming, body::Body, server::Grpc};
 use tower::{Service, service_fn};
 
 use crate::unary::PassThroughCodec;
@@ -87,10 +80,10 @@ where
     F: Future<Output = Result<Response<Reply>, Status>> + Send + 'static,
 {
     let handle = service_fn(move |request: Request<Bytes>| {
-        let request = request.map(|message| Call { method, message });
+        let request = request.map(|message| Call::new(method, message));
         handle(service.clone(), request)
     });
-    let mut grpc = Grpc::new(ServerCodec).max_decoding_message_size(method.request_bytes_max);
+    let mut grpc = Grpc::new(PassThroughCodec).max_decoding_message_size(method.request_bytes_max);
     // On the wire, a unary response is a stream of one message.
     Box::pin(async move { grpc.server_streaming(handle, request).await })
 }
@@ -125,6 +118,10 @@ pub struct Call {
 }
 
 impl Call {
+    pub(crate) fn new(method: &'static RpcMethod, message: Bytes) -> Self {
+        Self { method, message }
+    }
+
     /// Returns the RPC's row of the RPC table.
     #[must_use]
     pub fn method(&self) -> &'static RpcMethod {
@@ -152,7 +149,7 @@ impl Call {
     {
         let response = handler(codec::decode_request(self.method, self.message)?);
         Ok(Box::pin(response.map(|response| {
-            Ok(Reply::Unary(Some(AnyMessage::new(response?))))
+            Ok(Reply::Unary(Some(response?.encode_to_vec().into())))
         })))
     }
 
@@ -169,86 +166,27 @@ impl Call {
     {
         let response = handler(codec::decode_request(self.method, self.message)?);
         Ok(Box::pin(response.map(|messages| {
-            let messages = messages?.map(|message| message.map(AnyMessage::new));
+            let messages = messages?.map(|message| Ok(message?.encode_to_vec().into()));
             Ok(Reply::Streaming(messages.boxed()))
         })))
     }
 }
 
-/// The result of a handler, which has not been encoded yet.
+/// The encoded result of a handler.
 pub enum Reply {
     /// One message, until it is sent.
-    Unary(Option<AnyMessage>),
+    Unary(Option<Bytes>),
     /// A stream of messages.
-    Streaming(ResponseStream<AnyMessage>),
+    Streaming(ResponseStream<Bytes>),
 }
 
 impl Stream for Reply {
-    type Item = Result<AnyMessage, Status>;
+    type Item = Result<Bytes, Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         match self.get_mut() {
             Self::Unary(message) => Poll::Ready(message.take().map(Ok)),
             Self::Streaming(messages) => messages.poll_next_unpin(cx),
         }
-    }
-}
-
-/// A protobuf message of any type.
-pub struct AnyMessage(Box<dyn Encode>);
-
-impl AnyMessage {
-    fn new(message: impl Message + 'static) -> Self {
-        Self(Box::new(message))
-    }
-
-    /// Returns the size of the encoded message in bytes.
-    #[must_use]
-    pub fn encoded_bytes(&self) -> usize {
-        self.0.encoded_bytes()
-    }
-}
-
-/// The methods of [`Message`] that a server needs, in a form that allows trait objects.
-trait Encode: Send {
-    fn encoded_bytes(&self) -> usize;
-    fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), EncodeError>;
-}
-
-impl<M: Message> Encode for M {
-    fn encoded_bytes(&self) -> usize {
-        self.encoded_len()
-    }
-
-    fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), EncodeError> {
-        self.encode(buffer)
-    }
-}
-
-/// Leaves requests encoded, and encodes responses of any type.
-struct ServerCodec;
-
-impl Codec for ServerCodec {
-    type Encode = AnyMessage;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = PassThroughCodec;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> PassThroughCodec {
-        PassThroughCodec
-    }
-}
-
-impl Encoder for ServerCodec {
-    type Item = AnyMessage;
-    type Error = Status;
-
-    fn encode(&mut self, message: Self::Item, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let encoded = message.0.encode_into(buffer);
-        encoded.map_err(|error| Status::internal(error.to_string()))
     }
 }

@@ -40,6 +40,7 @@ use tower::layer::util::{Identity, Stack};
 use tower_service::Service;
 
 use crate::{
+    multiplex::Multiplexer,
     request_id::{RequestId, RpcSpanLayer},
     security::{
         Caller, ConnectionCutoff, Credentials, DataEncryption, Dialer,
@@ -54,6 +55,7 @@ pub use authorization::{
     AuthorizationLayer, AuthorizationService, ConnectionInfo, RequestCharge, RequestMemory,
     SourceAddress,
 };
+pub(crate) use authorization::{REQUEST_OVERHEAD_BYTES, authorize_caller};
 pub use connection::Connection;
 use connection::Probation;
 pub use framed::{FRAMED_DATA_BYTES_MAX, Frame, FrameHead, FramedConnection};
@@ -119,7 +121,21 @@ pub enum AddressError {
 /// A client connection that sends the current [`RequestId`] with each request. Clones share the
 /// connection.
 #[derive(Clone, Debug)]
-pub struct Channel(tonic::transport::Channel);
+pub struct Channel {
+    inner: tonic::transport::Channel,
+    multiplexer: Arc<Multiplexer>,
+}
+
+impl Channel {
+    pub(crate) fn multiplexer(&self) -> &Multiplexer {
+        &self.multiplexer
+    }
+
+    /// Accepts the server's offer of a stream for multiplexed calls.
+    pub(crate) fn open_multiplexer(&self) {
+        self.multiplexer.open(&self.inner);
+    }
+}
 
 impl Service<http::Request<Body>> for Channel {
     type Response = http::Response<Body>;
@@ -127,14 +143,14 @@ impl Service<http::Request<Body>> for Channel {
     type Future = ResponseFuture;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.0.poll_ready(cx)
+        self.inner.poll_ready(cx)
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> ResponseFuture {
         if let Some(id) = RequestId::current() {
             id.write_header(request.headers_mut());
         }
-        self.0.call(request)
+        self.inner.call(request)
     }
 }
 
@@ -203,15 +219,16 @@ struct Connector {
 impl Connector {
     fn into_channel(self, endpoint: &Endpoint) -> Channel {
         let connector = Arc::new(self);
-        Channel(
-            endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| {
+        Channel {
+            multiplexer: Arc::default(),
+            inner: endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| {
                 let connector = connector.clone();
                 async move {
                     let connection = connector.connect(uri, Protocol::Grpc).await;
                     connection.map(TokioIo::new)
                 }
             })),
-        )
+        }
     }
 
     async fn connect(

@@ -4,7 +4,11 @@
 //! for each method. Calls through [`send`] share one instance, which is much faster to compile.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use dfs_proto::{StreamingRequest, codec::BoundedCodec};
+use dfs_proto::{
+    StreamingRequest,
+    codec::BoundedCodec,
+    rpc_table::{RpcMethod, RpcProperty},
+};
 use futures::future::BoxFuture;
 use http::uri::PathAndQuery;
 use tonic::{
@@ -13,13 +17,14 @@ use tonic::{
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
-use crate::transport::Channel;
+use crate::{multiplex::OFFER_HEADER, transport::Channel};
 
 /// Maximum size of a response from a metadata node, in bytes. Fits the layout of a file with a
 /// million chunks, and the status of many thousands of storage nodes.
-const RESPONSE_BYTES_MAX: usize = 256 << 20;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// Sends an encoded request to the method `path`, and returns the encoded response.
+/// Sends an encoded request to the method `path`, and returns the encoded response. The call is
+/// [multiplexed](crate::multiplex) if possible.
 /// See [`UnaryRequest`](dfs_proto::UnaryRequest) and [`dfs_proto::codec::decode`].
 pub fn send(
     channel: Channel,
@@ -27,9 +32,20 @@ pub fn send(
     request: Request<Bytes>,
 ) -> BoxFuture<'static, Result<Response<Bytes>, Status>> {
     Box::pin(async move {
-        let mut grpc = ready_client(channel).await?;
-        grpc.unary(request, PathAndQuery::from_static(path), PassThroughCodec)
-            .await
+        let method = RpcMethod::find(path);
+        if method.is_some_and(|method| method.has(RpcProperty::Multiplexed))
+            && let Some(call) = channel.multiplexer().send(path, &request)
+        {
+            return call.response().await.map(Response::new);
+        }
+        let mut grpc = ready_client(channel.clone()).await?;
+        let path = PathAndQuery::from_static(path);
+        // Boxed, because it would make the future of every multiplexed call much larger.
+        let response = Box::pin(grpc.unary(request, path, PassThroughCodec)).await?;
+        if response.metadata().contains_key(OFFER_HEADER) {
+            channel.open_multiplexer();
+        }
+        Ok(response)
     })
 }
 

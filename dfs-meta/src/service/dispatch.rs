@@ -1,18 +1,28 @@
 //! Authenticates each request and passes it to its handler.
 
-use std::sync::Arc;
+use std::{future::ready, sync::Arc};
 
+use dfs_lease::HolderId;
+use dfs_process::metrics::RpcMetricsLayer;
 use dfs_proto::{
-    StreamingRequest as _, UnaryRequest as _, rpc_table::RpcMethod, status::RpcError, v1,
+    StreamingRequest as _, UnaryRequest as _,
+    rpc_table::{RpcMethod, RpcProperty},
+    status::RpcError,
+    v1,
 };
 use dfs_raft::RaftHandle;
 use dfs_rpc::{
+    multiplex::{self, MultiplexedCall},
     security::{Caller, audit},
     server::{self, Call, Reply, ReplyFuture, ResponseFuture, Router, RpcService},
     transport::{RequestMemory, SourceAddress},
 };
 use dfs_types::{ErrorCode, credential::Role};
-use tonic::{Extensions, Request, Response, Status, body::Body, codegen::http};
+use futures::FutureExt as _;
+use tokio_util::sync::CancellationToken;
+use tonic::{
+    Code, Extensions, Request, Response, Status, body::Body, codegen::http, metadata::MetadataValue,
+};
 
 use super::{
     MetaService, access_keys::*, admin::*, backup::*, credentials::*, disk_usage::*, drain::*,
@@ -27,13 +37,18 @@ use crate::leader;
 struct MetaServices {
     service: MetaService,
     raft_service: Arc<dyn RpcService>,
+    metrics: RpcMetricsLayer,
+    shutdown: CancellationToken,
 }
 
-/// Returns the router of a metadata node, which passes the Raft RPCs to `raft_service`.
+/// Returns the router of a metadata node, which passes the Raft RPCs to `raft_service`. It records
+/// multiplexed calls in `metrics`, and ends their streams at `shutdown`.
 pub(crate) fn router(
     raft: RaftHandle,
     controller: leader::Controller,
     raft_service: Arc<dyn RpcService>,
+    metrics: RpcMetricsLayer,
+    shutdown: CancellationToken,
 ) -> Router {
     let service = MetaService {
         raft,
@@ -46,6 +61,8 @@ pub(crate) fn router(
     Router(Arc::new(MetaServices {
         service,
         raft_service,
+        metrics,
+        shutdown,
     }))
 }
 
@@ -58,12 +75,18 @@ impl RpcService for MetaServices {
         match method.service {
             "RaftService" => self.raft_service.clone().route(method, request),
             "StorageService" | "ReplicationService" => None,
+            _ if method.path == multiplex::PATH => {
+                let shutdown = self.shutdown.clone();
+                let handle = move |call| handle_multiplexed(self.clone(), call).boxed();
+                let response = multiplex::serve(request, shutdown, Box::new(handle));
+                Some(ready(response).boxed())
+            }
             _ => Some(server::serve(self, method, request, handle)),
         }
     }
 }
 
-/// Runs the steps that all RPCs share, and the handler.
+/// Handles a call that has an HTTP request of its own.
 async fn handle(
     services: Arc<MetaServices>,
     request: Request<Call>,
@@ -83,19 +106,47 @@ async fn handle(
     // A long poll must not keep the headers, which are not charged to the caller.
     drop(metadata);
     let service = copy.as_ref().unwrap_or(service);
-    let caller = authenticate(service, &extensions, method.name)?;
+    let mut result = run(service, &extensions, call).await;
+    follower::add_receipt(service, &mut result);
+    if let Ok(response) = &mut result
+        && method.has(RpcProperty::Multiplexed)
+        && service.read_bound.is_none()
+    {
+        let offer = MetadataValue::from_static("1");
+        response
+            .metadata_mut()
+            .insert(multiplex::OFFER_HEADER, offer);
+    }
+    result
+}
+
+async fn handle_multiplexed(
+    services: Arc<MetaServices>,
+    request: MultiplexedCall,
+) -> Result<Response<Reply>, Status> {
+    let mut measured = services.metrics.start(request.call.method().label());
+    let service = MetaService {
+        holder: request.holder.map(HolderId),
+        ..services.service.clone()
+    };
+    let result = run(&service, &request.extensions, request.call).await;
+    measured.set_code(result.as_ref().map_or_else(Status::code, |_| Code::Ok));
+    result
+}
+
+/// Runs the steps that all RPCs share, and the handler.
+async fn run(
+    service: &MetaService,
+    extensions: &Extensions,
+    call: Call,
+) -> Result<Response<Reply>, Status> {
+    let method = call.method();
+    let caller = authenticate(service, extensions, method.name)?;
     let request_bytes = call.request_bytes();
     let reply = dispatch(service, &caller, call)?;
-    let mut result = response::metered(
-        method,
-        extensions.get::<RequestMemory>(),
-        request_bytes,
-        reply,
-    )
-    .await
-    .map_err(|error| reject(&caller, method.name, error));
-    follower::add_receipt(service, &mut result);
-    result
+    let memory = extensions.get::<RequestMemory>();
+    let result = response::metered(method, memory, request_bytes, reply).await;
+    result.map_err(|error| reject(&caller, method.name, error))
 }
 
 /// Defines `dispatch` from the RPCs of the `.proto` files. The handler of `GetAttr` is the function

@@ -51,7 +51,7 @@ pub(super) async fn metered(
     let (Some(memory), Reply::Unary(Some(message))) = (memory, response.get_ref()) else {
         return Ok(response);
     };
-    let bytes = message.encoded_bytes();
+    let bytes = message.len();
     if bytes > RESPONSE_BYTES_MAX {
         let message = format!(
             "cannot send the response to {}: it has {bytes} bytes, and the limit is \

@@ -12,6 +12,7 @@ mod leader;
 mod leases;
 mod locks;
 mod members;
+mod multiplex;
 mod nodes;
 mod redundancy;
 mod reservations;

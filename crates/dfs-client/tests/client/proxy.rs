@@ -20,6 +20,7 @@ use dfs_proto::{
     v1::{self, framed_request::Method, framed_response::Reply},
 };
 use dfs_rpc::{
+    multiplex,
     security::{Caller, Credentials, DataEncryption, Dialer, Grant},
     stall_timeout::TrafficCounter,
     stream,
@@ -382,7 +383,10 @@ impl Proxy {
     async fn forward(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
         let caller = Caller::of(request.extensions())?.credential().id;
         let response = self.channel(caller).oneshot(request).await;
-        response.map_err(|error| Status::unavailable(error.to_string()))
+        let mut response = response.map_err(|error| Status::unavailable(error.to_string()))?;
+        // Faults apply to single calls, which must therefore not share a stream.
+        response.headers_mut().remove(multiplex::OFFER_HEADER);
+        Ok(response)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Server-side RPC counts and latencies.
 
 use std::{
+    borrow::Cow,
     fmt,
     pin::Pin,
     sync::Arc,
@@ -20,6 +21,8 @@ use tower::{Layer, Service};
 
 use super::latency::{LatencyFamily, latency_family};
 
+type Label = (&'static str, Cow<'static, str>);
+
 /// Receives the result of every RPC that an [`RpcMetricsLayer`] measures.
 pub trait RpcObserver: fmt::Debug + Send + Sync {
     /// Records an RPC that has ended with the status `code`.
@@ -30,8 +33,8 @@ pub trait RpcObserver: fmt::Debug + Send + Sync {
 /// measures their latency. Clones share the counters.
 #[derive(Clone, Debug)]
 pub struct RpcMetricsLayer {
-    requests: Family<[(&'static str, String); 2], Counter>,
-    durations: LatencyFamily<[(&'static str, String); 1]>,
+    requests: Family<[Label; 2], Counter>,
+    durations: LatencyFamily<[Label; 1]>,
     observer: Option<Arc<dyn RpcObserver>>,
 }
 
@@ -62,10 +65,10 @@ impl RpcMetricsLayer {
 
     /// Starts measuring an RPC of `method`, such as `StorageService/GetChunk`.
     #[must_use]
-    pub fn start(&self, method: &str) -> InflightRpc {
+    pub fn start(&self, method: impl Into<Cow<'static, str>>) -> InflightRpc {
         InflightRpc {
             metrics: self.clone(),
-            method: method.to_owned(),
+            method: method.into(),
             started: Instant::now(),
             code: Code::Cancelled,
         }
@@ -106,7 +109,7 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let path = request.uri().path();
         let method = path.strip_prefix("/dfs.v1.").unwrap_or(path);
-        let mut call = self.metrics.start(method);
+        let mut call = self.metrics.start(method.to_owned());
         let pending = self.inner.call(request);
         Box::pin(async move {
             let response = pending.await?;
@@ -120,7 +123,7 @@ where
 #[derive(Debug)]
 pub struct InflightRpc {
     metrics: RpcMetricsLayer,
-    method: String,
+    method: Cow<'static, str>,
     started: Instant,
     code: Code,
 }
@@ -147,7 +150,7 @@ impl Drop for InflightRpc {
         }
         // Unknown method names must not create new time series.
         let method = if self.code == Code::Unimplemented {
-            "other".to_owned()
+            "other".into()
         } else {
             std::mem::take(&mut self.method)
         };
@@ -157,9 +160,13 @@ impl Drop for InflightRpc {
             .get_or_create(&labels)
             .observe(latency.as_secs_f64());
         let [method] = labels;
+        let code = match self.code {
+            Code::Ok => "Ok".into(),
+            code => format!("{code:?}").into(),
+        };
         self.metrics
             .requests
-            .get_or_create(&[method, ("code", format!("{:?}", self.code))])
+            .get_or_create(&[method, ("code", code)])
             .inc();
     }
 }

@@ -27,6 +27,7 @@ use tonic::{Status, body::Body};
 use tower::{Layer, Service};
 
 use crate::{
+    multiplex,
     security::{AuthenticationError, Caller, ConnectionCutoff, Credentials, audit},
     stall_timeout::TrafficCounter,
     stream::error_response,
@@ -37,7 +38,7 @@ use crate::{
 /// own budget for them.
 const REQUEST_BYTES_PER_CLIENT: usize = 256 << 20;
 /// The memory of a request apart from its message, which is charged too.
-const REQUEST_OVERHEAD_BYTES: usize = 16 << 10;
+pub(crate) const REQUEST_OVERHEAD_BYTES: usize = 16 << 10;
 /// Requests after which a connection without a valid certificate is closed.
 const UNAUTHENTICATED_REQUESTS_MAX: usize = 16;
 /// Longer method names are truncated in the audit log.
@@ -198,6 +199,10 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
     }
     let is_metered =
         role.is_tenant() && !method.is_some_and(|method| method.has(RpcProperty::Unmetered));
+    let buffering = match path {
+        multiplex::PATH => Buffering::Frame { largest_bytes: 0 },
+        _ => Buffering::Whole,
+    };
     let extensions = request.extensions_mut();
     if access == Some(Access::Anonymous) {
         extensions.insert(SourceAddress(caller.address()));
@@ -210,7 +215,13 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
     let memory = RequestMemory(request_bytes.clone());
     let charge = memory.charge(REQUEST_OVERHEAD_BYTES)?;
     extensions.insert(memory);
-    Ok(request.map(|inner| Body::new(MeteredBody { inner, charge })))
+    Ok(request.map(|inner| {
+        Body::new(MeteredBody {
+            inner,
+            charge,
+            buffering,
+        })
+    }))
 }
 
 /// Moves the charge in the extensions of a response, if there is one, into its body.
@@ -230,9 +241,7 @@ where
 pub(super) fn authorize_connection(peer: &ConnectionPeer, path: &str) -> Result<Caller, RpcError> {
     match peer {
         ConnectionPeer::Authenticated { caller, .. } => {
-            let access = RpcMethod::find(path).map(|method| method.access);
-            check_role(caller, path, access)
-                .inspect_err(|error| audit::denial(caller, &method_name(path), error))?;
+            authorize_caller(caller, path)?;
             Ok(caller.clone())
         }
         ConnectionPeer::Unauthenticated {
@@ -243,6 +252,13 @@ pub(super) fn authorize_connection(peer: &ConnectionPeer, path: &str) -> Result<
             Err(reason.clone())
         }
     }
+}
+
+/// Applies the RPC table to a request of `caller` for the RPC `path` that is not an HTTP request.
+pub(crate) fn authorize_caller(caller: &Caller, path: &str) -> Result<(), RpcError> {
+    let access = RpcMethod::find(path).map(|method| method.access);
+    check_role(caller, path, access)
+        .inspect_err(|error| audit::denial(caller, &method_name(path), error))
 }
 
 fn check_role(caller: &Caller, path: &str, access: Option<Access>) -> Result<(), RpcError> {
@@ -315,10 +331,19 @@ impl Drop for RequestCharge {
     }
 }
 
-/// A request body that is charged for the bytes that it has received.
+/// A request body that is charged for the bytes that the server buffers.
 struct MeteredBody {
     inner: Body,
     charge: RequestCharge,
+    buffering: Buffering,
+}
+
+/// How much of a request body a server keeps.
+enum Buffering {
+    /// The body is one message.
+    Whole,
+    /// The body is an endless stream of small messages, which are consumed frame by frame.
+    Frame { largest_bytes: usize },
 }
 
 impl http_body::Body for MeteredBody {
@@ -333,7 +358,17 @@ impl http_body::Body for MeteredBody {
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
         {
-            self.charge.add(data.len())?;
+            let bytes = match &mut self.buffering {
+                Buffering::Whole => data.len(),
+                Buffering::Frame { largest_bytes } => {
+                    let growth = data.len().saturating_sub(*largest_bytes);
+                    *largest_bytes += growth;
+                    growth
+                }
+            };
+            if bytes > 0 {
+                self.charge.add(bytes)?;
+            }
         }
         Poll::Ready(frame)
     }
@@ -387,6 +422,22 @@ mod tests {
     use http_body::Body as _;
 
     use super::*;
+
+    #[tokio::test]
+    async fn stream_of_calls_is_charged_for_its_largest_frame() {
+        let memory = RequestMemory(Arc::default());
+        let mut body = MeteredBody {
+            inner: Body::empty(),
+            charge: memory.charge(0).unwrap(),
+            buffering: Buffering::Frame { largest_bytes: 0 },
+        };
+        for (bytes, charged) in [(10, 10), (30, 30), (20, 30)] {
+            body.inner = crate::stream::raw_body(vec![0; bytes].into());
+            let frame = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await;
+            assert!(frame.unwrap().is_ok());
+            assert_eq!(memory.0.load(Ordering::Relaxed), charged);
+        }
+    }
 
     #[tokio::test]
     async fn response_is_charged_until_its_data_is_dropped() {

@@ -792,6 +792,8 @@ async fn hostile_client_cannot_reach_anything_outside_of_its_subtree() {
         let is_allowed = matches!(access, Access::Roles(roles) if roles.contains(&Role::Client));
         let (service, method) = path.rsplit_once('/').expect("a path");
         if is_allowed
+            // It only carries the others.
+            && method != "Multiplex"
             && !service.ends_with("StorageService")
             && !service.ends_with("CredentialService")
         {

@@ -314,7 +314,14 @@ fn serve(
 ) -> JoinHandle<()> {
     let raft = node.handle();
     let incoming = transport::incoming(listener, raft.credentials(), DataEncryption::On);
-    let router = crate::service::router(raft, controller, node.service(cancel.clone()));
+    let metrics = dfs_process::metrics::RpcMetricsLayer::new(&mut dfs_process::metrics::registry());
+    let router = crate::service::router(
+        raft,
+        controller,
+        node.service(cancel.clone()),
+        metrics,
+        cancel.clone(),
+    );
     let serving = transport::server().serve_with_incoming_shutdown(
         router,
         incoming,

@@ -181,11 +181,18 @@ pub const DAEMON: Daemon = Daemon {
     // openraft logs several warnings per second while a peer is down, which dfs-meta reports once.
     quiet_crates: &["openraft", "h2"],
     max_blocking_threads: Some(64),
-    // Avoids cross-thread wake-ups, which dominate the CPU cost of a small RPC.
-    default_worker_threads: || 1,
+    default_worker_threads,
     // Planners and cache misses hand the worker over with `block_in_place`.
     single_worker_scheduler: SingleWorkerScheduler::MultiThread,
 };
+
+/// Leaves one core to the threads that write the log and the checkpoints. With two cores that also
+/// avoids wake-ups between workers, which would cost more than the second worker gains. Beyond the
+/// maximum, the thread that applies the log is the limit.
+fn default_worker_threads() -> u16 {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    (cores - 1).clamp(1, 16) as u16
+}
 
 /// Returns the clap definition, from which the reference documentation is generated.
 #[must_use]

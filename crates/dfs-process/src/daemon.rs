@@ -43,8 +43,7 @@ pub struct DaemonOptions {
     /// directory must be writable, because the node renews the certificate
     #[arg(long, value_name = "FILE")]
     pub credentials: PathBuf,
-    /// Threads for network and protocol work [default: 1 in dfs-meta; by the number of cores in
-    /// dfs-storage]
+    /// Threads for network and protocol work [default: by the number of cores]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub worker_threads: Option<u16>,
     /// Serve Prometheus metrics at http://IP:PORT/metrics [default: none]

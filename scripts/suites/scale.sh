@@ -3,8 +3,9 @@
 #
 #   scripts/suites/scale.sh [FILES]
 #       Loads one-chunk files (default: 10,000,000, which needs 16 GB in TMPDIR or /var/tmp). Prints the rates, the time
-#       of a restart, and the latency during a node death and a snapshot transfer. Fails if dfs-meta reaches 600 MiB of
-#       memory with --cache-size 256M, or if the store takes more than 800 bytes per file.
+#       of a restart, the cost of a request with 256 in flight, and the latency during a node death and a snapshot
+#       transfer. Fails if dfs-meta reaches 600 MiB of memory with --cache-size 256M, or if the store takes more than
+#       800 bytes per file.
 #   scripts/suites/scale.sh --peers [--nodes N] [--clients N]
 #       Prints the leader's CPU time and memory with 1,000 idle storage nodes and 10,000 idle clients.
 #   scripts/suites/scale.sh --readers [--clients N]
@@ -12,7 +13,7 @@
 . "$(dirname "$0")/../lib/common.sh"
 
 case ${1:-} in
--h | --help) sed -n '2,11s/^# \{0,1\}//p' "$0" && exit ;;
+-h | --help) sed -n '2,12s/^# \{0,1\}//p' "$0" && exit ;;
 --peers | --readers) set -- "${1#--}" "${@:2}" ;;
 '') set -- files 10000000 ;;
 [0-9]*) set -- files "$@" ;;

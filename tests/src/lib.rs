@@ -18,6 +18,7 @@ pub mod crash;
 pub mod disk;
 pub mod files;
 pub mod logs;
+pub mod metrics;
 pub mod mount;
 pub mod network;
 pub mod process;

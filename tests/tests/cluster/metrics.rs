@@ -3,87 +3,18 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
-    io::{Read as _, Write as _},
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     os::unix::fs::FileExt as _,
 };
 
 use anyhow::{Context as _, Result, ensure};
+pub(crate) use dfs_tests::metrics::MetricsPage;
 use dfs_tests::{
     Builder, Cluster, DaemonMount, bins,
     files::{self, CHUNK, errno, noise},
     wait,
 };
 use serde_json::Value;
-
-/// The response to a scrape.
-pub(crate) struct MetricsPage {
-    /// Metric names as written in a query; histograms without their suffixes.
-    names: BTreeSet<String>,
-    /// Values by name and labels, as in `dfs_chunks{live_replicas="3"}`.
-    values: BTreeMap<String, f64>,
-}
-
-impl MetricsPage {
-    pub(crate) fn fetch(address: &str) -> Result<Self> {
-        let mut stream = TcpStream::connect(address).with_context(|| address.to_owned())?;
-        write!(
-            stream,
-            "GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
-        )?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        let (head, text) = response
-            .split_once("\r\n\r\n")
-            .context("no end of the headers")?;
-        ensure!(
-            head.starts_with("HTTP/1.1 200 ") && text.ends_with("# EOF\n"),
-            "{response}"
-        );
-        let typed = text
-            .lines()
-            .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
-        let name = |(name, kind): (&str, &str)| {
-            if kind == "counter" {
-                format!("{name}_total")
-            } else {
-                name.to_owned()
-            }
-        };
-        let samples = text
-            .lines()
-            .filter(|line| !line.starts_with('#'))
-            .map(|line| {
-                let (series, value) = line.rsplit_once(' ').context("no value")?;
-                Ok((
-                    series.to_owned(),
-                    value.parse().with_context(|| line.to_owned())?,
-                ))
-            });
-        Ok(Self {
-            names: typed.map(name).collect(),
-            values: samples.collect::<Result<_>>()?,
-        })
-    }
-
-    pub(crate) fn get(&self, series: &str) -> Result<f64> {
-        let found = self.values.get(series).copied();
-        found.with_context(|| format!("no {series} among {:?}", self.values.keys()))
-    }
-
-    /// Adds up the series of the metric `name` whose labels contain `text`.
-    pub(crate) fn sum(&self, name: &str, text: &str) -> f64 {
-        self.values
-            .iter()
-            .filter(|(series, _)| {
-                series
-                    .strip_prefix(name)
-                    .is_some_and(|labels| labels.contains(text))
-            })
-            .map(|(_, value)| value)
-            .sum()
-    }
-}
 
 /// Address for the metrics of process `number` of a cluster.
 pub(crate) fn address(cluster: &Cluster, number: usize) -> Result<String> {
@@ -298,7 +229,7 @@ fn ensure_metrics_documented(
         Ok(pages
             .collect::<Result<Vec<_>>>()?
             .into_iter()
-            .flat_map(|page| page.names)
+            .flat_map(MetricsPage::into_names)
             .collect())
     };
     // A few appear only after the first scrub.

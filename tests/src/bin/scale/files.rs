@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use dfs_proto::v1;
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_rpc::{leader::LeaderClient, security::Credentials};
 use dfs_tests::{cluster::Cluster, rng::Rng};
 use dfs_types::InodeId;
@@ -21,6 +21,7 @@ use tokio::{
 use crate::{
     client::{ClientSession, call, check_tasks, connect},
     print_decimal, print_row,
+    saturation::{self, SaturatingLoad},
     storage_node::{NodeConnections, SimulatedStorageNode},
     writer::{DIRECTORY_FILES, FileWriter, REPLICAS, file_name},
 };
@@ -37,6 +38,11 @@ const CLIENTS: u64 = 4;
 /// Files per request of the bulk load.
 const LOAD_BATCH_FILES: u64 = 250;
 const LOOKUPS_PER_CLIENT: u64 = 2000;
+/// Requests of each client in a phase that saturates the leader.
+const SATURATING_REQUESTS: u64 = 200;
+/// The first files of each directory are never removed. Each saturating client owns one of the others.
+const PERMANENT_FILES: u64 = DIRECTORY_FILES - saturation::CLIENTS;
+const METRICS_PORT: u16 = 4200;
 /// How long the repair is observed after the leader has counted the affected chunks.
 const REPAIR_TIME: Duration = Duration::from_secs(5);
 /// How long the leader may take to declare a node dead and count the affected chunks.
@@ -63,6 +69,8 @@ pub(crate) async fn measure(files: u64) -> Result<()> {
         run.measure_restart().await?;
         run.measure_store().await?;
     }
+    println!("{} requests in flight", saturation::CLIENTS);
+    run.measure_saturation().await?;
     println!("A storage node with a quarter of the chunks dies");
     run.measure_node_death().await?;
     println!("A new member receives a Raft snapshot");
@@ -86,7 +94,7 @@ struct ScaleRun {
 
 impl ScaleRun {
     async fn start(files: u64) -> Result<Self> {
-        let cluster = Cluster::builder()
+        let mut cluster = Cluster::builder()
             .storages(0)
             .faults()
             .meta_flag("--cache-size", "256M")
@@ -95,7 +103,10 @@ impl ScaleRun {
             .meta_flag("--dead-timeout", "8s")
             // A new member must need a snapshot.
             .meta_flag("--log-retain-entries", "1000")
-            .start()?;
+            .build()?;
+        let address = metrics_address(&cluster)?;
+        cluster.node(FIRST).set_flag("--metrics-listen", &address);
+        cluster.start_all()?;
         let credentials = Credentials::load(&cluster.credentials_file("client"))?;
         let admin = connect(&Credentials::load(&cluster.credentials_file("admin"))?)?;
 
@@ -144,7 +155,9 @@ impl ScaleRun {
                 for number in (first + client..first + count).step_by(CLIENTS as usize) {
                     let name = format!("directory-{number:06}");
                     let directory = session.mkdir(root, name).await?;
-                    writer.fill(&mut session, directory, batch_files).await?;
+                    writer
+                        .fill(&mut session, directory, DIRECTORY_FILES, batch_files)
+                        .await?;
                     directories.push(directory);
                 }
                 session.close().await?;
@@ -164,8 +177,7 @@ impl ScaleRun {
         let creates = self.create_directories(CLIENTS, 1).await?;
         print_row("single-file creates/s", creates);
 
-        let mut store = fs::File::open(self.store_path())?;
-        rustix::fs::fadvise(&store, 0, None, rustix::fs::Advice::DontNeed)?;
+        let mut store = self.evict_store()?;
         print_row(
             "random lookups/s, store on disk",
             self.lookup_rate(0).await?,
@@ -176,6 +188,69 @@ impl ScaleRun {
             self.lookup_rate(CLIENTS).await?,
         );
         Ok(())
+    }
+
+    /// Drops the store from the kernel's page cache, and returns its file.
+    fn evict_store(&self) -> Result<fs::File> {
+        let store = fs::File::open(self.store_path())?;
+        rustix::fs::fadvise(&store, 0, None, rustix::fs::Advice::DontNeed)?;
+        Ok(store)
+    }
+
+    async fn measure_saturation(&mut self) -> Result<()> {
+        let pid = (self.cluster.node(FIRST).pid()).context("the node is stopped")?;
+        let address = metrics_address(&self.cluster)?;
+        let mut load = SaturatingLoad::open(&self.credentials, pid, address).await?;
+        let root = self.subvolume.root;
+        let directories: Arc<[u64]> = self.directories.as_slice().into();
+
+        let creates = load.measure("creates", SATURATING_REQUESTS, |mut client| {
+            let writer = self.writer.clone();
+            async move {
+                let session = &mut client.session;
+                let name = format!("client-{}", client.number);
+                let directory = session.mkdir(root, name).await?;
+                (writer.fill(session, directory, SATURATING_REQUESTS, 1)).await?;
+                Ok(client)
+            }
+        });
+        creates.await?;
+
+        self.write_checkpoint().await?;
+        std::io::copy(&mut self.evict_store()?, &mut std::io::sink())?;
+        let lookups = load.measure("random lookups", SATURATING_REQUESTS, |client| {
+            let directories = directories.clone();
+            async move {
+                let mut rng = Rng::new(root, client.number);
+                for _ in 0..SATURATING_REQUESTS {
+                    look_up_random_file(&client.leader, &directories, &mut rng).await?;
+                }
+                Ok(client)
+            }
+        });
+        lookups.await?;
+
+        self.evict_store()?;
+        let count = SATURATING_REQUESTS.min(directories.len() as u64);
+        let unlinks = load.measure("unlinks, store on disk", count, |mut client| {
+            let directories = directories.clone();
+            async move {
+                // Consecutive directories from a random one on, so that no file comes up twice.
+                let first = Rng::new(count, client.number).below(directories.len() as u64);
+                let parents = directories.iter().cycle().skip(first as usize);
+                for &parent in parents.take(count as usize) {
+                    let unlink = v1::Unlink {
+                        parent,
+                        name: file_name(PERMANENT_FILES + client.number).into(),
+                        ..Default::default()
+                    };
+                    client.session.mutate(Op::Unlink(unlink)).await?;
+                }
+                Ok(client)
+            }
+        });
+        unlinks.await?;
+        load.close().await
     }
 
     /// Returns lookups per second. `seed` selects the files.
@@ -373,6 +448,12 @@ impl LatencyProbe {
     }
 }
 
+fn metrics_address(cluster: &Cluster) -> Result<String> {
+    let address = cluster.meta_address(1);
+    let (host, _) = address.rsplit_once(':').context("no port")?;
+    Ok(format!("{host}:{METRICS_PORT}"))
+}
+
 /// Marks a directory and waits until its conversion has finished.
 async fn create_subvolume(admin: &LeaderClient, root: u64) -> Result<v1::SubvolumeInfo> {
     let request = v1::CreateSubvolumeRequest { root };
@@ -397,7 +478,7 @@ async fn look_up_random_file(
 ) -> Result<()> {
     let request = v1::LookupRequest {
         parent: *rng.pick(directories),
-        name: file_name(rng.below(DIRECTORY_FILES)).into(),
+        name: file_name(rng.below(PERMANENT_FILES)).into(),
         ..Default::default()
     };
     let found = call(leader, request).await?;

@@ -8,13 +8,17 @@ mod client;
 mod files;
 mod peers;
 mod readers;
+mod saturation;
 mod storage_node;
 mod writer;
 
-use std::fmt::Display;
+use std::{fmt::Display, fs};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use clap::{Parser, Subcommand};
+
+/// The unit of the CPU times in /proc, see proc_pid_stat(5).
+const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Measures how a metadata node scales.
 #[derive(Parser)]
@@ -25,7 +29,7 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Load one-chunk files, then restart the node, lose a storage node and add a member
+    /// Load one-chunk files, then restart the node, saturate it, lose a storage node and add a member
     Files {
         /// Number of files
         #[arg(value_parser = clap::value_parser!(u64).range(10_000..))]
@@ -64,4 +68,12 @@ fn print_row(label: &str, value: impl Display) {
 
 fn print_decimal(label: &str, value: f64) {
     print_row(label, format!("{value:.2}"));
+}
+
+/// The user and system time of all threads of a process.
+fn cpu_seconds(pid: u32) -> Result<f64> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let (_, fields) = stat.rsplit_once(") ").context("malformed stat file")?;
+    let times = fields.split(' ').skip(11).take(2).map(str::parse::<f64>);
+    Ok(times.sum::<Result<f64, _>>()? / TICKS_PER_SECOND)
 }

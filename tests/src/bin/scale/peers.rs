@@ -1,9 +1,6 @@
 //! The run with many idle storage nodes and clients.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use dfs_proto::v1;
@@ -15,7 +12,7 @@ use tokio::{task::JoinSet, time::sleep};
 
 use crate::{
     client::{ClientSession, call, check_tasks, connect},
-    print_decimal, print_row,
+    cpu_seconds, print_decimal, print_row,
     storage_node::{NodeConnections, SimulatedStorageNode},
 };
 
@@ -23,8 +20,6 @@ use crate::{
 const MEASUREMENT_TIME: Duration = Duration::from_secs(60);
 /// Well below the server's limit on the connections of one credential.
 const CREDENTIAL_CONNECTIONS: u64 = 100;
-/// The unit of the CPU times in /proc, see proc_pid_stat(5).
-const TICKS_PER_SECOND: f64 = 100.0;
 const META: &str = "meta-1";
 
 /// Measures the leader with `nodes` storage nodes, and then with `clients` sessions in addition.
@@ -93,12 +88,4 @@ async fn measure_leader(cluster: &mut Cluster) -> Result<v1::ClusterStatusRespon
     let seconds = started.elapsed().as_secs_f64();
     print_decimal("cluster status, ms", seconds * 1000.0);
     Ok(status)
-}
-
-/// The user and system time of all threads of a process.
-fn cpu_seconds(pid: u32) -> Result<f64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let (_, fields) = stat.rsplit_once(") ").context("malformed stat file")?;
-    let times = fields.split(' ').skip(11).take(2).map(str::parse::<f64>);
-    Ok(times.sum::<Result<f64, _>>()? / TICKS_PER_SECOND)
 }

@@ -40,18 +40,19 @@ impl FileWriter {
         }
     }
 
-    /// Creates [`DIRECTORY_FILES`] files in `directory`, with `batch_files` in each request.
+    /// Creates `files` files in `directory`, with `batch_files` in each request.
     pub(crate) async fn fill(
         &self,
         session: &mut ClientSession,
         directory: u64,
+        files: u64,
         batch_files: u64,
     ) -> Result<()> {
-        let count = u32::try_from(DIRECTORY_FILES)?;
+        let count = u32::try_from(files)?;
         let lease = Op::LeaseInodes(v1::LeaseInodes { count });
         let first_ino = session.mutate(lease).await?.first_ino;
-        for start in (0..DIRECTORY_FILES).step_by(usize::try_from(batch_files)?) {
-            let files = (start..DIRECTORY_FILES.min(start + batch_files))
+        for start in (0..files).step_by(usize::try_from(batch_files)?) {
+            let files = (start..files.min(start + batch_files))
                 .map(|index| self.file(InodeId(directory), InodeId(first_ino + index), index))
                 .collect();
             let response = session.mutate(Op::Commit(v1::Commit { files })).await?;

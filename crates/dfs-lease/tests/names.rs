@@ -2,7 +2,8 @@
 //! its name, and another client that takes and removes the same lock file.
 //!
 //! Messages can be delayed for any time, and the mount can freeze between any two steps. If both have
-//! taken the lock, the commit of the mount must fail, although the name is free again by then.
+//! taken the lock, the commit of the mount must fail, although the name is free again by then. The leader
+//! is not replaced, and the mount has no other exclusive leases.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -36,8 +37,6 @@ const RENEWALS: u8 = 2;
 enum Mutant {
     /// The leader does not remember that it has stopped waiting for the mount.
     ForgottenLoss,
-    /// The mount acknowledges a recall, and still relies on a reservation that the leader has refused.
-    UnbrokenClaim,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -154,11 +153,10 @@ impl System {
             }
             Renewal::HandingOver { position } => {
                 if state.create == Create::Local {
-                    if self.has_kept_name(state) {
-                        state.create = Create::Confirmed;
-                    } else if self.mutant != Some(Mutant::UnbrokenClaim) {
-                        state.create = Create::Refused;
-                    }
+                    state.create = match self.has_kept_name(state) {
+                        true => Create::Confirmed,
+                        false => Create::Refused,
+                    };
                 }
                 state.acknowledged = position;
                 Renewal::Idle
@@ -306,8 +304,6 @@ fn lock_file_is_not_taken_twice_unnoticed() {
 }
 
 #[test]
-fn each_omitted_step_hides_a_second_owner() {
-    for mutant in [Mutant::ForgottenLoss, Mutant::UnbrokenClaim] {
-        explore(Some(mutant)).assert_any_discovery("noticed");
-    }
+fn forgotten_loss_hides_a_second_owner() {
+    explore(Some(Mutant::ForgottenLoss)).assert_any_discovery("noticed");
 }

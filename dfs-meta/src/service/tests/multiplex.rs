@@ -70,7 +70,10 @@ async fn stream_widens_neither_role_nor_scope() {
     };
     let mut tenant = CallStream::open(&cluster, &cluster.client_credentials(scope)).await;
     assert!(tenant.call(lookup("own")).await.is_ok());
-    assert_eq!(tenant.call(lookup("other")).await, Err(ErrorCode::NotFound));
+    assert_eq!(
+        tenant.call(lookup("other")).await,
+        Err(ErrorCode::PermissionDenied)
+    );
     assert_eq!(
         tenant.call(v1::ListTokensRequest::default()).await,
         Err(ErrorCode::InvalidArgument)

@@ -45,5 +45,6 @@ run_benchmark() {
         done
     done
     [ "${systems[*]}" = "${supported_systems[*]}" ] || return 0
-    print_table
+    print_table | tee "$base/table"
+    [ "$scale" != full ] || publish_table hosts
 }

@@ -108,6 +108,14 @@ Workloads that repeat one operation stop after {seconds} s, except for the seque
 | `tar x`, `grep -r`, `rm -r` | A tree of {tree_files:,} files of 256 bytes to 64 KiB |
 | Overwrite | Random offsets in a file of {overwritten_mib} MiB, with `fdatasync` after each write |
 
+## Many hosts
+
+Measured in a separate run by `scripts/bench.sh hosts`: eight mounts with four processes each, as in mdtest and IOR, and then a single process.
+dfs has one metadata node. All roles share the cores of one machine, so the rates understate a cluster, but the CPU time of the metadata server
+for one operation carries over.
+
+{hosts_results}
+
 ## S3
 
 Measured in a separate run by `scripts/bench.sh s3`, with s5cmd and 32 workers over plain HTTP: four objects of 128 MiB, which s5cmd transfers in
@@ -240,6 +248,7 @@ class Report:
             run_count=self.run_count,
             round_trips=self.round_trips_table(),
             systems=self.systems_table(),
+            hosts_results=published_table("hosts"),
             s3_results=published_table("s3"),
             mirror_results=published_table("mirror"),
             duckdb=self.first_run["duckdb"],

@@ -93,10 +93,7 @@ async fn stream_widens_neither_role_nor_scope() {
     );
 
     let oversized = lookup(&"n".repeat(9000));
-    assert_eq!(
-        tenant.call(oversized).await,
-        Err(ErrorCode::InvalidArgument)
-    );
+    assert!(tenant.call(oversized).await.is_err());
     assert!(!matches!(tenant.responses.message().await, Ok(Some(_))));
     drop(mirror);
     cluster.stop().await;

@@ -391,8 +391,8 @@ impl MetadataCache {
             });
             table.insert_entry((dir, name), target, validity, ticket.stamp, now);
         }
-        if leases.is_name_exclusive {
-            table.insert_exclusive_name(dir, name, ticket.stamp);
+        if let Some(claim) = leases.name_claim {
+            table.insert_exclusive_name((dir, name), claim.into(), ticket.stamp);
         }
         if let Some(attr) = found.filter(|_| leases.attr) {
             let key = LeaseKey::Inode(attr.ino);

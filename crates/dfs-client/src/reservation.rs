@@ -105,8 +105,7 @@ impl Reservation {
         Ok(meta.cache().update(|table, now| {
             let claim = match table.exclusive(request.parent, now) {
                 Some(lease) => Some(lease.value.claim).filter(|claim| claim.writer == session.id()),
-                None => (table.has_exclusive_name(request.parent, &request.name, now))
-                    .then_some(DirectoryClaim::OF_NAME),
+                None => table.exclusive_name(request.parent, &request.name, now),
             }?;
             let dir = table.permissions(request.parent, now)?.clone();
             let is_free = request.name != SNAPSHOT_DIRECTORY

@@ -20,7 +20,7 @@ mod tests;
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
-use dfs_types::{Attr, FileKind, InodeId};
+use dfs_types::{Attr, FileKind, InodeId, commit::DirectoryClaim};
 
 use self::directory::CachedDirectory;
 pub use self::directory::EntryTarget;
@@ -855,21 +855,30 @@ impl<L> CacheTable<L> {
         previous
     }
 
-    /// Whether the client may reserve a name in a contended directory without a request.
-    pub fn has_exclusive_name(&mut self, dir: InodeId, name: &[u8], now: Duration) -> bool {
+    /// Returns the claim with which the client may reserve a name in a contended directory without a request.
+    pub fn exclusive_name(
+        &mut self,
+        dir: InodeId,
+        name: &[u8],
+        now: Duration,
+    ) -> Option<DirectoryClaim> {
         let floor = self.exclusive_floor;
-        let directory = self.directory(dir, now);
-        directory.is_some_and(|directory| directory.value.has_exclusive_name(name, floor))
+        self.directory(dir, now)?.value.exclusive_name(name, floor)
     }
 
     /// Stores the exclusive lease on a name that has just been inserted as absent, with the same `stamp`.
-    pub fn insert_exclusive_name(&mut self, dir: InodeId, name: &[u8], stamp: CacheStamp) {
+    pub fn insert_exclusive_name(
+        &mut self,
+        (dir, name): (InodeId, &[u8]),
+        claim: DirectoryClaim,
+        stamp: CacheStamp,
+    ) {
         if self.is_contended(dir)
             && let Some(inode) = self.inodes.get_mut(&dir)
             && stamp >= inode.revoked_at.max(self.floor)
             && let Some(directory) = &mut inode.directory
         {
-            directory.insert_exclusive_name(name, stamp);
+            directory.insert_exclusive_name(name, claim, stamp);
         }
     }
 

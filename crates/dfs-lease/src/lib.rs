@@ -58,7 +58,7 @@ pub use crate::{
     loans::{KERNEL_DELAY_MAX, KernelLoans, Loan},
     table::{
         ChangeId, ChangeOrigin, ExclusiveWait, HolderOwner, HolderStats, LeaseLimits, LeaseStats,
-        LeaseTable, ReadStamp, RecallBatch, RecallWait,
+        LeaseTable, NameFate, ReadStamp, RecallBatch, RecallWait,
     },
 };
 

@@ -36,6 +36,7 @@ use self::{
 pub use self::{
     changes::{ChangeId, ChangeOrigin, ReadStamp},
     holder::{HolderOwner, HolderStats, RecallBatch},
+    names::NameFate,
 };
 use crate::{DentryName, ExclusiveMode, HolderId, LEASE_TERM, LeaseKey, Recall, Target};
 
@@ -674,9 +675,9 @@ impl LeaseTable {
         };
         let targets = [Target::Name(name.clone()), Target::Permissions(name.dir)];
         let is_granted = (targets.iter()).all(|target| self.changes.is_stable(target, id, stamp))
-            && self.exclusive.grant_name(session, name, subvolume);
+            && self.exclusive.grant_name(session, name, subvolume, now);
         // Names accumulate if their files are never committed. The answer to a recall drops them.
-        if is_granted && self.exclusive.names().count(session) >= LOCAL_RESERVATIONS_MAX {
+        if is_granted && self.exclusive.name_count(session) >= LOCAL_RESERVATIONS_MAX {
             self.recall_exclusive([session], now);
         }
         is_granted
@@ -687,10 +688,10 @@ impl LeaseTable {
         self.exclusive.release_name(session, name);
     }
 
-    /// Whether `session` had `name` exclusively, and another session has stopped waiting for its recall.
+    /// Returns what has become of a name that `session` has reserved under an exclusive lease on it.
     #[must_use]
-    pub fn has_lost_name(&self, session: SessionId, name: &DentryName) -> bool {
-        self.exclusive.names().is_lost(session, name)
+    pub fn name_fate(&self, session: SessionId, name: &DentryName) -> NameFate {
+        self.exclusive.name_fate(session, name)
     }
 
     /// Revokes the leases of idle clients other than `session` on `dir` and its files. Returns false if a
@@ -902,6 +903,7 @@ impl LeaseTable {
             let holder = self.holders.get(id);
             holder.is_none_or(|holder| holder.owner().session != origin.session)
         });
+        self.exclusive.record_name_uses(origin.session, names);
         self.changes.begin(origin, names)
     }
 
@@ -909,6 +911,7 @@ impl LeaseTable {
     /// needs no recall.
     pub fn begin_batch(&mut self, mut origin: ChangeOrigin, names: &[DentryName]) -> ChangeId {
         origin.holder = self.by_session.get(&origin.session).copied();
+        self.exclusive.record_name_uses(origin.session, names);
         self.changes.begin(origin, names)
     }
 

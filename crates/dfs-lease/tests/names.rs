@@ -3,16 +3,16 @@
 //!
 //! Messages can be delayed for any time, and the mount can freeze between any two steps. If both have
 //! taken the lock, the commit of the mount must fail, although the name is free again by then. The leader
-//! is not replaced, and the mount has no other exclusive leases.
+//! can be replaced once the mount has reserved the name. The mount has no other exclusive leases.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use dfs_lease::{
-    CacheStamp, CacheTable, ChangeId, ChangeOrigin, DentryName, ExclusiveWait, HOLDER_TERM,
-    HolderId, HolderOwner, LeaseLimits, LeaseTable, ReadStamp, Recall, RecallBatch, RecallWait,
-    Target, Validity,
+    CacheStamp, CacheTable, ChangeId, ChangeOrigin, DentryName, ExclusiveMode, ExclusiveWait,
+    HOLDER_TERM, HolderId, HolderOwner, LEASE_TERM, LeaseLimits, LeaseTable, NameFate, ReadStamp,
+    Recall, RecallBatch, RecallWait, Target, Validity,
 };
-use dfs_types::{CredentialId, InodeId, SessionId, SubvolumeId};
+use dfs_types::{CredentialId, InodeId, SessionId, SubvolumeId, commit::DirectoryClaim};
 use stateright::{Checker, Model, Property};
 
 const DIR: InodeId = InodeId(1);
@@ -37,6 +37,8 @@ const RENEWALS: u8 = 2;
 enum Mutant {
     /// The leader does not remember that it has stopped waiting for the mount.
     ForgottenLoss,
+    /// A new leader assumes that its predecessor has never stopped waiting.
+    TrustedPredecessor,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -45,6 +47,7 @@ enum Step {
     Renewal,
     Create,
     OtherCreate,
+    Failover,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -105,6 +108,12 @@ struct State {
     create: Create,
     other: OtherCreate,
     is_taken_twice: bool,
+    /// When the name was leased.
+    granted_at: Duration,
+    /// When the last log entry was written.
+    changed_at: Duration,
+    /// The value of `changed_at` when the second leader was elected.
+    inherited_until: Option<Duration>,
 }
 
 struct System {
@@ -117,8 +126,15 @@ fn name() -> DentryName {
 
 impl System {
     fn has_kept_name(&self, state: &State) -> bool {
-        self.mutant == Some(Mutant::ForgottenLoss)
-            || !state.table.has_lost_name(MOUNT.session, &name())
+        match (state.table.name_fate(MOUNT.session, &name()), self.mutant) {
+            (NameFate::Kept, _)
+            | (NameFate::Lost, Some(Mutant::ForgottenLoss))
+            | (NameFate::UnusedSinceElection, Some(Mutant::TrustedPredecessor)) => true,
+            (NameFate::UnusedSinceElection, _) => {
+                state.inherited_until < Some(state.granted_at + LEASE_TERM)
+            }
+            (NameFate::Lost, _) => false,
+        }
     }
 
     fn renew(&self, state: &mut State) -> Option<()> {
@@ -128,7 +144,10 @@ impl System {
                 Renewal::Sent { at: state.now }
             }
             Renewal::Sent { at } => {
-                let holder = state.holder;
+                let holder = state.table.register(MOUNT, Some(state.holder), state.now);
+                if std::mem::replace(&mut state.holder, holder) != holder {
+                    state.acknowledged = 0;
+                }
                 state.table.record_contact(MOUNT.session, state.now);
                 state.table.acknowledge(holder, state.acknowledged);
                 let has_term = state.table.begin_term(holder, state.now);
@@ -180,16 +199,18 @@ impl System {
                 let holder = state.holder;
                 let is_granted = table.grant_brief(holder, &Target::Name(name()), None, stamp, now)
                     && table.grant_exclusive_name(holder, (name(), SubvolumeId::NONE), stamp, now);
+                state.granted_at = now;
                 is_granted.then_some(Create::Granted(ticket))?
             }
             Create::Granted(Ticket { stamp, term_end }) => {
                 let cache = &mut state.cache;
                 cache.insert_entry((DIR, NAME), None, Validity::Brief(term_end), stamp, now);
-                cache.insert_exclusive_name(DIR, NAME, stamp);
+                cache.insert_exclusive_name((DIR, NAME), DirectoryClaim::of_name(0), stamp);
                 Create::LookedUp
             }
             Create::LookedUp => {
-                (state.cache.has_exclusive_name(DIR, NAME, now)).then_some(Create::Local)?
+                state.cache.exclusive_name(DIR, NAME, now)?;
+                Create::Local
             }
             Create::Local if !self.has_kept_name(state) => Create::Refused,
             // A commit waits for the name lock of the other client.
@@ -226,11 +247,26 @@ fn create_other(state: &mut State) -> Option<()> {
             }
             // It gets `EEXIST` if the leader knows of the mount's file.
             state.is_taken_twice = state.create == Create::Local;
+            state.changed_at = now;
             table.end_change(change);
             OtherCreate::Done
         }
         OtherCreate::Done => return None,
     };
+    Some(())
+}
+
+fn fail_over(state: &mut State) -> Option<()> {
+    if state.create != Create::Local || state.inherited_until.is_some() {
+        return None;
+    }
+    state.inherited_until = Some(state.changed_at);
+    state.table = LeaseTable::new(LeaseLimits::default(), 100, [MOUNT.session], state.now);
+    (state.table).inherit_exclusive(MOUNT.session, ExclusiveMode::Names, state.now);
+    // The other client retries.
+    if state.other != OtherCreate::Done {
+        state.other = OtherCreate::Idle;
+    }
     Some(())
 }
 
@@ -256,11 +292,20 @@ impl Model for System {
             create: Create::Idle,
             other: OtherCreate::Idle,
             is_taken_twice: false,
+            granted_at: Duration::ZERO,
+            changed_at: Duration::ZERO,
+            inherited_until: None,
         }]
     }
 
     fn actions(&self, _: &State, actions: &mut Vec<Step>) {
-        actions.extend([Step::Tick, Step::Renewal, Step::Create, Step::OtherCreate]);
+        actions.extend([
+            Step::Tick,
+            Step::Renewal,
+            Step::Create,
+            Step::OtherCreate,
+            Step::Failover,
+        ]);
     }
 
     fn next_state(&self, last: &State, step: Step) -> Option<State> {
@@ -274,6 +319,7 @@ impl Model for System {
             Step::Renewal => self.renew(&mut state)?,
             Step::Create => self.create(&mut state)?,
             Step::OtherCreate => create_other(&mut state)?,
+            Step::Failover => fail_over(&mut state)?,
         }
         state.table.take_notified();
         Some(state)
@@ -286,6 +332,9 @@ impl Model for System {
             }),
             Property::sometimes("a recall confirms the reservation", |_, state: &State| {
                 state.create == Create::Confirmed
+            }),
+            Property::sometimes("a commit survives a failover", |_, state: &State| {
+                state.inherited_until.is_some() && state.create == Create::Committed
             }),
             Property::sometimes("a commit is refused", |_, state: &State| {
                 state.is_taken_twice && state.create == Create::Refused
@@ -306,4 +355,9 @@ fn lock_file_is_not_taken_twice_unnoticed() {
 #[test]
 fn forgotten_loss_hides_a_second_owner() {
     explore(Some(Mutant::ForgottenLoss)).assert_any_discovery("noticed");
+}
+
+#[test]
+fn trust_in_the_previous_leader_hides_a_second_owner() {
+    explore(Some(Mutant::TrustedPredecessor)).assert_any_discovery("noticed");
 }

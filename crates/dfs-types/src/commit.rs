@@ -41,18 +41,27 @@ impl DirectoryClaim {
     /// The epoch of the session that has created a directory.
     pub const FIRST_EPOCH: u64 = 1;
 
-    /// Stands for an exclusive lease on a single name. It never holds by itself: the leader removes it from a
-    /// commit unless that lease has lapsed and another session has used the name.
-    pub const OF_NAME: Self = Self {
+    /// Never holds.
+    pub const BROKEN: Self = Self {
         writer: SessionId(0),
         epoch: u64::MAX,
     };
 
-    /// Never holds.
-    pub const BROKEN: Self = Self {
-        writer: SessionId(0),
-        epoch: u64::MAX - 1,
-    };
+    /// Stands for an exclusive lease on a single name, which was granted at the cluster time `granted_ns`. It
+    /// never holds by itself: the leader removes it from a commit if no other session can have used the name.
+    #[must_use]
+    pub fn of_name(granted_ns: i64) -> Self {
+        Self {
+            writer: SessionId(0),
+            epoch: granted_ns.cast_unsigned(),
+        }
+    }
+
+    /// Returns the argument of [`Self::of_name`], if this is such a claim.
+    #[must_use]
+    pub fn name_granted_ns(self) -> Option<i64> {
+        (i64::try_from(self.epoch).ok()).filter(|_| self.writer == SessionId(0))
+    }
 }
 
 /// Changes to one file, applied atomically.

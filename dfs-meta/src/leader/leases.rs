@@ -10,8 +10,8 @@ use std::{
 use dfs_fsm::Invalidation;
 use dfs_lease::{
     ChangeId, ChangeOrigin, DentryName, ExclusiveMode, ExclusiveWait, HolderId, HolderOwner,
-    HolderStats, LeaseKey, LeaseLimits, LeaseStats, LeaseTable, ReadStamp, RecallBatch, RecallWait,
-    Target,
+    HolderStats, LEASE_TERM, LeaseKey, LeaseLimits, LeaseStats, LeaseTable, NameFate, ReadStamp,
+    RecallBatch, RecallWait, Target,
 };
 use dfs_proto::{
     footprint::{Atomicity, Footprint},
@@ -63,6 +63,8 @@ pub(crate) struct LeaseManager {
     term: Arc<LeaderTerm>,
     /// The origin of the table's times.
     started: Instant,
+    /// The cluster time of the last change that an earlier leader has made.
+    inherited_until_ns: i64,
     state: Mutex<LeaseManagerState>,
     /// Wakes the changes that wait for holders.
     acknowledged: Notify,
@@ -107,6 +109,7 @@ impl LeaseManager {
         let manager = Arc::new(Self {
             term: Arc::clone(term),
             started: Instant::now(),
+            inherited_until_ns: term.raft().last_applied_ns(),
             state: Mutex::new(LeaseManagerState {
                 table,
                 polls: BTreeMap::new(),
@@ -304,9 +307,24 @@ impl LeaseManager {
         change
     }
 
-    /// Whether the exclusive lease of `session` on `name` still protects what it has reserved under it.
-    pub(crate) fn has_kept_name(&self, session: SessionId, name: &DentryName) -> bool {
-        self.with_table(|table, _| !table.has_lost_name(session, name))
+    /// Whether the exclusive lease on `name` that `session` was granted at the cluster time `granted_ns` still
+    /// protects what it has reserved under it.
+    pub(crate) fn has_kept_name(
+        &self,
+        session: SessionId,
+        name: &DentryName,
+        granted_ns: i64,
+    ) -> bool {
+        match self.with_table(|table, _| table.name_fate(session, name)) {
+            NameFate::Kept => true,
+            // An earlier leader that has outlived the lease may have given the name to somebody else. It has
+            // known that only in its memory, and a lock file that was removed again leaves no trace.
+            NameFate::UnusedSinceElection => {
+                let outlived_ns = self.inherited_until_ns.saturating_sub(granted_ns);
+                Duration::from_nanos(outlived_ns.max(0).cast_unsigned()) < LEASE_TERM
+            }
+            NameFate::Lost => false,
+        }
     }
 
     /// Returns the session of `holder`, if that is one of `credential`.

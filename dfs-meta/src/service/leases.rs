@@ -89,10 +89,10 @@ pub(super) fn grant_brief_lookup(
             granter.grant_brief(&Target::Inode(file.ino), sole_parent(name.dir, file))
         }),
         permissions: false,
-        is_name_exclusive: is_leased
-            && found.is_none()
-            && intent == Intent::Create
-            && grant_exclusive_name(service, caller, granter, name).is_some(),
+        name_claim: (is_leased && found.is_none() && intent == Intent::Create)
+            .then(|| grant_exclusive_name(service, caller, granter, name))
+            .flatten()
+            .map(Into::into),
     }
 }
 
@@ -102,7 +102,7 @@ fn grant_exclusive_name(
     caller: &Caller,
     granter: &LeaseGranter,
     name: DentryName,
-) -> Option<()> {
+) -> Option<DirectoryClaim> {
     let leader = service.controller.try_leader().ok()?;
     let session = granter.session()?;
     let credential = caller.credential();
@@ -120,21 +120,23 @@ fn grant_exclusive_name(
     })?;
     leader.admission().check_session_may_write(session).ok()?;
     exclusive_mode::grantable(&leader, session, subvolume)?;
+    // Dated before the grant, so that the claim does not outlast the lease.
+    let claim = DirectoryClaim::of_name(service.raft.now_ns());
     // A reservation from after the read prevents the grant, and an earlier one is in the table.
     let is_granted =
         leader.reservations().is_unreserved(&name) && granter.grant_exclusive_name(name, subvolume);
-    is_granted.then_some(())
+    is_granted.then_some(claim)
 }
 
 /// Removes the precondition from the commits of names that `session` has reserved under an exclusive lease on
 /// them, unless it has lost that. The names must be locked, or another session could still take one.
 pub(super) fn settle_name_claims(leader: &Leader, session: SessionId, op: &mut Op) {
-    let of_name = CommitPrecondition::Claimed(DirectoryClaim::OF_NAME);
     for file in op.files_mut() {
-        if file.precondition.as_ref().map(Into::into) == Some(of_name.clone())
+        if let Some(CommitPrecondition::Claimed(claim)) = file.precondition.as_ref().map(Into::into)
+            && let Some(granted_ns) = claim.name_granted_ns()
             && let Some(new) = &file.create
-            && (leader.leases())
-                .has_kept_name(session, &DentryName::new(InodeId(new.parent), &new.name))
+            && let name = DentryName::new(InodeId(new.parent), &new.name)
+            && leader.leases().has_kept_name(session, &name, granted_ns)
         {
             file.precondition = None;
         }

@@ -162,11 +162,13 @@ async fn renew(
         };
         let reservation = NameReservation::from(reservation);
         let NameReservation { parent, name, .. } = &reservation;
-        let is_covered = match claim.into() {
-            DirectoryClaim::OF_NAME => {
-                (leader.leases()).has_kept_name(session, &DentryName::new(*parent, name))
+        let claim = DirectoryClaim::from(claim);
+        let is_covered = match claim.name_granted_ns() {
+            Some(granted_ns) => {
+                let name = DentryName::new(*parent, name);
+                leader.leases().has_kept_name(session, &name, granted_ns)
             }
-            claim => (service.raft)
+            None => (service.raft)
                 .read_local(|state| state.namespace().claim_covers(*parent, claim, name)),
         };
         if is_covered || leader.reservations().holds(session, reservation.ino) {

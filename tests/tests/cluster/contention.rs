@@ -188,6 +188,49 @@ fn lock_file_of_a_frozen_mount_is_not_taken_twice_unnoticed() -> Result<()> {
 }
 
 #[test]
+fn lock_file_of_a_frozen_mount_is_not_taken_twice_unnoticed_across_a_failover() -> Result<()> {
+    let mut busy = BusyDirectory::start_with(Cluster::builder().metas(3).faults())?;
+    for is_taken_first in [true, false] {
+        // No program may be started while the lock file is open: it would close a copy of the descriptor.
+        let leader = busy.cluster.leader()?;
+        busy.mounts.iter().try_for_each(wait_leased)?;
+        contend(&busy.dirs)?;
+        let name = format!("lock-{is_taken_first}");
+        files::write(&busy.dirs[0].join("warm-up"), b"")?;
+        let lock = fs::File::create_new(busy.dirs[0].join(&name))?;
+        busy.mounts[0].process().signal(libc::SIGSTOP)?;
+        let theirs = busy.dirs[1].join(&name);
+        let take = || {
+            files::close(fs::File::create_new(&theirs)?)?;
+            fs::remove_file(&theirs)
+        };
+        let taken_early = is_taken_first.then(take);
+        busy.cluster.kill(&leader)?;
+        let taken = taken_early.unwrap_or_else(take);
+        busy.mounts[0].process().signal(libc::SIGCONT)?;
+        let kept = files::close(lock);
+        ensure!(taken.is_ok() != kept.is_ok(), "{taken:?}, {kept:?}");
+        busy.cluster.start(&leader)?;
+    }
+    busy.finish()
+}
+
+#[test]
+fn new_files_in_a_busy_directory_survive_a_failover() -> Result<()> {
+    let mut busy = BusyDirectory::start_with(Cluster::builder().metas(3).faults())?;
+    let leader = busy.cluster.leader()?;
+    let mut open = Vec::new();
+    for (number, dir) in busy.dirs.iter().enumerate() {
+        files::write(&dir.join("warm-up"), b"")?;
+        open.push(fs::File::create_new(dir.join(number.to_string()))?);
+    }
+    busy.cluster.kill(&leader)?;
+    open.into_iter().try_for_each(files::close)?;
+    busy.cluster.start(&leader)?;
+    busy.finish()
+}
+
+#[test]
 fn mounts_that_replace_each_others_files_do_not_wait_for_their_kernels() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mounts = [cluster.mount()?, cluster.mount()?];

@@ -142,7 +142,10 @@ impl ReservationTable {
     /// acknowledged, the leader forgets whether another client has used such a name.
     pub(crate) fn break_name_claims(&self) {
         for (_, origin) in self.state.lock().held.values_mut() {
-            if origin.claim() == Some(DirectoryClaim::OF_NAME) {
+            if origin
+                .claim()
+                .is_some_and(|claim| claim.name_granted_ns().is_some())
+            {
                 *origin = ReservationOrigin::Reported(DirectoryClaim::BROKEN);
             }
         }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
-use dfs_types::{FileKind, InodeId, subvolume::SNAPSHOT_DIRECTORY};
+use dfs_types::{FileKind, InodeId, commit::DirectoryClaim, subvolume::SNAPSHOT_DIRECTORY};
 
 use super::{CacheStamp, Validity};
 use crate::ExclusiveLease;
@@ -53,7 +53,7 @@ pub(super) struct CachedDirectory {
     /// With the stamp of the request that has got it.
     exclusive: Option<(ExclusiveLease, CacheStamp)>,
     /// The absent names that are leased exclusively, each with the stamp of the request that has got it.
-    exclusive_names: BTreeMap<Arc<[u8]>, CacheStamp>,
+    exclusive_names: BTreeMap<Arc<[u8]>, (DirectoryClaim, CacheStamp)>,
     /// Until when other clients count as changing names here.
     shared_until: Duration,
     dentries: BTreeMap<Arc<[u8]>, CachedDentry>,
@@ -112,19 +112,26 @@ impl CachedDirectory {
         self.exclusive = lease.map(|lease| (lease, stamp));
     }
 
-    /// Whether `name` is leased exclusively, by a request that is not older than `floor`.
-    pub(super) fn has_exclusive_name(&self, name: &[u8], floor: CacheStamp) -> bool {
-        (self.exclusive_names.get(name)).is_some_and(|stamp| *stamp >= floor)
+    /// Returns the claim of the exclusive lease on `name`, unless that was requested before `floor`.
+    pub(super) fn exclusive_name(&self, name: &[u8], floor: CacheStamp) -> Option<DirectoryClaim> {
+        let (claim, stamp) = *self.exclusive_names.get(name)?;
+        (stamp >= floor).then_some(claim)
     }
 
     /// Stores an exclusive lease on a name that a request at `stamp` has found absent.
-    pub(super) fn insert_exclusive_name(&mut self, name: &[u8], stamp: CacheStamp) {
+    pub(super) fn insert_exclusive_name(
+        &mut self,
+        name: &[u8],
+        claim: DirectoryClaim,
+        stamp: CacheStamp,
+    ) {
         let dentry = self.dentries.get_key_value(name);
         if let Some((name, dentry)) = dentry
             && dentry.state == DentryState::Absent
             && dentry.changed_at <= stamp
         {
-            self.exclusive_names.insert(Arc::clone(name), stamp);
+            self.exclusive_names
+                .insert(Arc::clone(name), (claim, stamp));
         }
     }
 

@@ -9,7 +9,7 @@ use std::{
 
 use dfs_types::{InodeId, SessionId, SubvolumeId};
 
-use super::names::ExclusiveNames;
+use super::names::{ExclusiveNames, NameFate};
 use crate::{DentryName, ExclusiveMode, HolderId, LEASE_TERM, Target};
 
 /// Time after a recall during which its directory is not leased exclusively.
@@ -91,6 +91,7 @@ impl ExclusiveTracker {
         now: Duration,
     ) {
         self.inherited.insert(session, mode);
+        self.names.watch_uses();
         self.tenure(session, mode).alive_until = term_end;
         self.recall(session, now);
     }
@@ -156,8 +157,20 @@ impl ExclusiveTracker {
         }
     }
 
-    pub(super) fn names(&self) -> &ExclusiveNames {
-        &self.names
+    pub(super) fn name_count(&self, session: SessionId) -> usize {
+        self.names.count(session)
+    }
+
+    pub(super) fn record_name_uses(&mut self, session: SessionId, names: &[DentryName]) {
+        self.names.record_uses(session, names);
+    }
+
+    pub(super) fn name_fate(&self, session: SessionId, name: &DentryName) -> NameFate {
+        // Whoever has wanted a name since the election is still waiting for this session.
+        if self.inherited.contains_key(&session) {
+            return NameFate::UnusedSinceElection;
+        }
+        self.names.fate(session, name)
     }
 
     /// Leases an absent name to `session`, unless another session may have it.
@@ -166,6 +179,7 @@ impl ExclusiveTracker {
         session: SessionId,
         name: DentryName,
         subvolume: SubvolumeId,
+        now: Duration,
     ) -> bool {
         let is_granted = self.inherited.is_empty()
             && self.owner(name.dir).is_none()
@@ -173,6 +187,8 @@ impl ExclusiveTracker {
             && self.names.insert(session, name);
         if is_granted {
             let tenure = self.tenure(session, ExclusiveMode::Names);
+            // A later leader relies on this: see `NameFate::UnusedSinceElection`.
+            tenure.alive_until = tenure.alive_until.max(now + LEASE_TERM);
             tenure
                 .subvolumes
                 .entry(subvolume)

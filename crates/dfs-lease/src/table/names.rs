@@ -4,12 +4,30 @@
 //! reservations. A frozen client reports nothing, and may later commit a lock file that somebody else has taken
 //! and removed meanwhile. The claim on a contended directory changes too often to reveal that. The name therefore
 //! stays here as *lost* until the client has answered a recall, and so knows which of its reservations hold.
+//!
+//! A new leader does not know which names its predecessors have leased. It remembers which ones are used after
+//! its election instead, so that a client which finds it late loses only those.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_types::SessionId;
 
-use crate::{DentryName, Target};
+use crate::{DentryName, LeaseKey, Target};
+
+/// Number of names that a new leader remembers. After that, it assumes that every name has been used.
+const USED_MAX: usize = 1 << 15;
+
+/// What a leader knows about a name that a session has reserved under an exclusive lease on it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NameFate {
+    /// This leader has granted the lease, and no other session has used the name.
+    Kept,
+    /// No other session has used the name under this leader. One may have under an earlier leader, but not
+    /// within [`LEASE_TERM`](crate::LEASE_TERM) of the grant.
+    UnusedSinceElection,
+    /// Another session may have used the name without knowing of the reservation.
+    Lost,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum NameState {
@@ -24,6 +42,9 @@ enum NameState {
 pub(super) struct ExclusiveNames {
     names: BTreeMap<DentryName, (SessionId, NameState)>,
     by_session: BTreeMap<SessionId, BTreeSet<DentryName>>,
+    /// The names that were used since the election, each with its user if it has had only one. `None` if there
+    /// were too many, or no session can have a name from an earlier leader.
+    used: Option<BTreeMap<LeaseKey, Option<SessionId>>>,
 }
 
 impl ExclusiveNames {
@@ -31,9 +52,32 @@ impl ExclusiveNames {
         self.by_session.get(&session).map_or(0, BTreeSet::len)
     }
 
-    /// Whether another session may have used `name` without knowing that `session` has reserved it.
-    pub(super) fn is_lost(&self, session: SessionId, name: &DentryName) -> bool {
-        self.names.get(name) == Some(&(session, NameState::Lost))
+    /// Begins to remember the names that are used. None must have been so far.
+    pub(super) fn watch_uses(&mut self) {
+        self.used.get_or_insert_default();
+    }
+
+    pub(super) fn record_uses(&mut self, session: SessionId, names: &[DentryName]) {
+        self.used
+            .take_if(|used| used.len() + names.len() > USED_MAX);
+        let Some(used) = &mut self.used else {
+            return;
+        };
+        for name in names {
+            let user = used.entry(name.brief_lease()).or_insert(Some(session));
+            user.take_if(|user| *user != session);
+        }
+    }
+
+    pub(super) fn fate(&self, session: SessionId, name: &DentryName) -> NameFate {
+        let is_unused = |used: &BTreeMap<LeaseKey, Option<SessionId>>| {
+            (used.get(&name.brief_lease())).is_none_or(|user| *user == Some(session))
+        };
+        match self.names.get(name).filter(|(owner, _)| *owner == session) {
+            Some((_, NameState::Held | NameState::Contested)) => NameFate::Kept,
+            None if self.used.as_ref().is_some_and(is_unused) => NameFate::UnusedSinceElection,
+            Some((_, NameState::Lost)) | None => NameFate::Lost,
+        }
     }
 
     /// Returns false if another session has the name or has wanted it.

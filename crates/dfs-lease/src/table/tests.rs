@@ -413,20 +413,48 @@ fn exclusive_name_is_lost_only_if_its_recall_is_not_answered() {
     let change = table.begin_change(WRITER, std::slice::from_ref(&wanted));
     let mut wait = table.visit(change, &[DIR], START);
     assert_eq!(table.poll_exclusive(&mut wait, START), Some(LEASE_TERM));
-    assert!(!table.has_lost_name(SessionId(1), &wanted));
+    assert_eq!(table.name_fate(SessionId(1), &wanted), NameFate::Kept);
 
     let mut answered = table.clone();
     assert_eq!(acknowledge_all(&mut answered, id), [Recall::Exclusive]);
     assert_eq!(answered.poll_exclusive(&mut wait.clone(), START), None);
-    assert!(!answered.has_lost_name(SessionId(1), &wanted));
+    // The holder has reported its reservations, so a commit that still names the lease is a delayed one.
+    assert_eq!(answered.name_fate(SessionId(1), &wanted), NameFate::Lost);
 
     assert_eq!(table.poll_exclusive(&mut wait, LEASE_TERM), None);
-    assert!(table.has_lost_name(SessionId(1), &wanted));
-    assert!(!table.has_lost_name(SessionId(1), &other));
+    assert_eq!(table.name_fate(SessionId(1), &wanted), NameFate::Lost);
+    assert_eq!(table.name_fate(SessionId(1), &other), NameFate::Kept);
     // There is nobody to wait for now.
     let change = table.begin_change(WRITER, std::slice::from_ref(&other));
     assert!(table.visit(change, &[DIR], LEASE_TERM).is_empty());
-    assert!(table.has_lost_name(SessionId(1), &other));
+    assert_eq!(table.name_fate(SessionId(1), &other), NameFate::Lost);
+}
+
+#[test]
+fn client_that_finds_a_new_leader_late_loses_only_the_names_that_others_have_used() {
+    let [wanted, other] = [b"wanted", b"others"].map(|name| DentryName::new(DIR, name));
+    let late = SessionId(1);
+    let mut table = table();
+    table.inherit_exclusive(late, ExclusiveMode::Names, START);
+    let change = table.begin_change(WRITER, std::slice::from_ref(&wanted));
+    let mut wait = table.visit(change, &[DIR], START);
+    assert_eq!(
+        table.name_fate(late, &wanted),
+        NameFate::UnusedSinceElection
+    );
+
+    assert_eq!(table.poll_exclusive(&mut wait, LEASE_TERM), None);
+    assert_eq!(table.name_fate(late, &wanted), NameFate::Lost);
+    let own = ChangeOrigin {
+        session: late,
+        ..WRITER
+    };
+    table.begin_change(own, std::slice::from_ref(&other));
+    assert_eq!(table.name_fate(late, &other), NameFate::UnusedSinceElection);
+
+    let many = (0..1_u32 << 15).map(|number| DentryName::new(DIR, &number.to_le_bytes()));
+    table.begin_change(WRITER, &many.collect::<Vec<_>>());
+    assert_eq!(table.name_fate(late, &other), NameFate::Lost);
 }
 
 #[test]

@@ -92,7 +92,7 @@ pub enum InodeUse {
     Written,
     /// It gives the inode a further name.
     Linked,
-    /// It changes the inode as a side effect of writing another one.
+    /// It changes the inode as a side effect of writing another one, or takes over the claim on a directory.
     Affected,
     /// It changes the inode, or the tree below it, in a way that no client can see.
     Hidden,
@@ -179,6 +179,11 @@ impl Footprint {
             Op::Seal(op) => {
                 for ino in &op.inodes {
                     self.add_inode(*ino, InodeUse::Hidden);
+                }
+            }
+            Op::ClaimDirectories(op) => {
+                for dir in &op.dirs {
+                    self.add_inode(*dir, InodeUse::Affected);
                 }
             }
             Op::Receive(op) => {

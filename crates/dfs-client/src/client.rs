@@ -523,8 +523,18 @@ impl Client {
                 .await?
             }
             Op::Link(op) => log.log(|decision| decision.link(op)).await?,
-            Op::Unlink(op) => log.log(|decision| decision.unlink(op)).await?,
-            Op::Rmdir(op) => log.log(|decision| decision.rmdir(op)).await?,
+            Op::Unlink(op) => {
+                log.log_removal((InodeId(op.parent), &op.name), |decision| {
+                    decision.unlink(op)
+                })
+                .await?
+            }
+            Op::Rmdir(op) => {
+                log.log_removal((InodeId(op.parent), &op.name), |decision| {
+                    decision.rmdir(op)
+                })
+                .await?
+            }
             Op::Rename(op) => log.log(|decision| decision.rename(op)).await?,
             _ => None,
         };

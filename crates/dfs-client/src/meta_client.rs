@@ -590,6 +590,15 @@ impl MetaClient {
         op: Op,
     ) -> Result<MutateResponse, Error> {
         self.drain_log().await?;
+        self.mutate_beside_log(operation, op).await
+    }
+
+    /// Like [`Self::mutate`], for a mutation that may overtake the logged changes because it is invisible.
+    pub(crate) async fn mutate_beside_log(
+        self: &Arc<Self>,
+        operation: String,
+        op: Op,
+    ) -> Result<MutateResponse, Error> {
         self.log.check()?;
         let meta = self.clone();
         let retry = Retry::UntilDeadline;

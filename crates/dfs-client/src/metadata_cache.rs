@@ -786,19 +786,29 @@ impl OwnChange<'_> {
         for ino in affected.difference(&dirs) {
             table.forget_parent(*ino);
         }
-        if let (true, Some(dir), [name]) = (
-            response.is_directory_leased,
-            &response.attr,
-            self.names.as_slice(),
-        ) {
-            let empty = CachedPage {
+        let created = match (&response.attr, self.names.as_slice()) {
+            (Some(dir), [name]) if response.is_directory_leased => Some(v1::LeasedDirectory {
+                dir: dir.ino,
+                parent: name.dir.0,
+                is_empty: true,
+            }),
+            _ => None,
+        };
+        for leased in response.leased_directories.iter().chain(&created) {
+            let dir = InodeId(leased.dir);
+            let page = CachedPage {
                 entries: Vec::new(),
-                is_last: true,
-                parent: name.dir,
+                is_last: leased.is_empty,
+                parent: InodeId(leased.parent),
             };
-            let now = self.ticket.sent_at;
-            table.insert_page((InodeId(dir.ino), b""), &empty, Validity::Term, stamp, now);
-            dirs.insert(InodeId(dir.ino));
+            table.insert_page(
+                (dir, b""),
+                &page,
+                Validity::Term,
+                stamp,
+                self.ticket.sent_at,
+            );
+            dirs.insert(dir);
         }
         if is_applied {
             replace_exclusive(table, dirs, response, stamp);

@@ -14,7 +14,7 @@ mod sender;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use dfs_lease::{DentryName, ExclusiveMode};
-use dfs_proto::v1;
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
     InodeId, SessionId,
     commit::{LOGGED_BYTES_MAX, LOGGED_CHANGES_MAX},
@@ -32,6 +32,7 @@ use crate::{
     meta_client::MetaClient,
     metadata_cache::LoggedTargets,
     session::{LockLossCursor, SpaceCharge},
+    types::EntryName,
 };
 
 /// How long a change waits for others to join its batch.
@@ -132,6 +133,39 @@ impl ChangeLog {
         }
         let (_, ino) = self.meta.allocate_inode().await?;
         self.log(|decision| decide(decision, ino)).await
+    }
+
+    /// Like [`Self::log`], for a change that removes `name` from `dir`.
+    ///
+    /// A directory is normally claimed by the first change in it. Removing a tree would then wait for the leader
+    /// at least once per directory, so its directories are claimed in bulk.
+    pub(crate) async fn log_removal<R>(
+        &self,
+        (dir, name): (InodeId, &[u8]),
+        decide: impl Fn(&mut Decision<'_>) -> Option<R>,
+    ) -> Result<Option<R>, Error> {
+        let logged = self.log(&decide).await?;
+        if logged.is_some() || !self.meta.log().is_enabled() {
+            return Ok(logged);
+        }
+        let cache = self.meta.cache();
+        let Some(dirs) = cache.update(|table, now| table.directories_to_claim(dir, name, now))
+        else {
+            return Ok(None);
+        };
+        let dirs = dirs.iter().map(|dir| dir.0).collect();
+        let op = Op::ClaimDirectories(v1::ClaimDirectories { dirs });
+        let operation = format!("remove {}", EntryName(dir, name));
+        match Box::pin(self.meta.mutate_beside_log(operation, op)).await {
+            Ok(_) => self.log(decide).await,
+            // Sending the removal would wait for the same deadline again.
+            Err(error) if error.is_ambiguous() || error.code().is_retryable() => Err(error),
+            // The metadata nodes may be of an earlier release. Any other cause also fails the removal.
+            Err(error) => {
+                tracing::debug!(%error, "cannot claim directories");
+                Ok(None)
+            }
+        }
     }
 
     /// See [`Client::commit_behind`](crate::Client::commit_behind).

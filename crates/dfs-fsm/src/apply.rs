@@ -392,6 +392,10 @@ fn run_authorized(state: &mut CoreState, now_ns: i64, actor: Actor, op: &Op) -> 
         Op::LeaseInodes(op) => commit::lease_inodes(state, now_ns, session, op.count),
         Op::Commit(op) => commit::commit_files(state, now_ns, session, &op.files),
         Op::Seal(op) => commit::seal(state, session, &op.inodes),
+        Op::ClaimDirectories(op) => {
+            claim::take_over(state, session, &op.dirs);
+            Ok(CommandReply::Done)
+        }
         Op::Receive(op) => mirror_target::receive(state, now_ns, session, op),
         Op::Batch(changes) => {
             let run = |state: &mut CoreState, time_ns, op: &Op, new_ino| {
@@ -477,6 +481,7 @@ fn operation_cost(state: &CoreState, op: &Op) -> u64 {
         // It looks for the subvolumes in the tree.
         Op::RemoveTree(_) => state.subvolumes().len() as u64,
         Op::Seal(op) => op.inodes.len() as u64,
+        Op::ClaimDirectories(op) => op.dirs.len() as u64,
         Op::Receive(_) => u64::MAX,
         Op::Batch(batch) => {
             let commits = batch.files.iter().map(|file| commit_cost(state, file));

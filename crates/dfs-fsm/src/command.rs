@@ -97,6 +97,7 @@ pub fn feature_version_of(op: &Op) -> u32 {
     match op {
         Op::Rename(op) if op.whiteout.is_some() => 3,
         Op::Unlink(op) if op.expected_ino != 0 => 3,
+        Op::ClaimDirectories(_) => 3,
         Op::Receive(v1::Receive {
             page: Some(page), ..
         }) if page.records.iter().any(is_lost_range) => RESCUE_VERSION,

@@ -18,18 +18,28 @@ mod directory;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    sync::Arc,
+    time::Duration,
+};
 
-use dfs_types::{Attr, FileKind, InodeId, commit::DirectoryClaim};
+use dfs_types::{
+    Attr, FileKind, InodeId,
+    commit::{CLAIMED_DIRECTORIES_MAX, DirectoryClaim},
+};
 
 use self::directory::CachedDirectory;
 pub use self::directory::EntryTarget;
-use crate::{DentryName, ExclusiveLease, LeaseKey, Recall, Target};
+use crate::{DentryName, ExclusiveLease, ExclusiveMode, LeaseKey, Recall, Target};
 
 /// Memory of an inode without its layout, extended attributes and dentries, bytes.
 const INODE_BYTES: usize = 384;
 /// Memory of the name or the value of an extended attribute, in addition to its length, bytes.
 const XATTR_BYTES: usize = 64;
+/// Maximum number of directories above a removal in which further directories to claim are searched.
+const CLAIM_DEPTH_MAX: usize = 32;
 /// Number of files of a directory that are opened one by one before layouts come in batches.
 const LAYOUT_MISSES_MIN: u32 = 2;
 /// Size of the first batch of layouts. Each further one is twice as large.
@@ -852,7 +862,59 @@ impl<L> CacheTable<L> {
         let previous = directory.exclusive(self.exclusive_floor);
         let is_current = stamp >= inode.revoked_at.max(self.floor);
         directory.set_exclusive(lease.filter(|_| is_current), stamp);
+        if previous.is_none() {
+            directory.rewind_claims();
+        }
         previous
+    }
+
+    /// Records that removing `name` from `dir` cannot be logged. Returns the directories to claim so that it can,
+    /// and those that a recursive removal visits next: the subdirectories of `dir` and of its ancestors.
+    ///
+    /// Returns `None` unless the client already logs changes of `dir` or an ancestor. Each subdirectory causes
+    /// one claim at most, so one that cannot be leased does not cost a further request for every entry.
+    pub fn directories_to_claim(
+        &mut self,
+        dir: InodeId,
+        name: &[u8],
+        now: Duration,
+    ) -> Option<BTreeSet<InodeId>> {
+        let mut path = vec![dir];
+        let mut top = dir;
+        while !self.writes_behind(top, now) {
+            top = self
+                .directory(top, now)?
+                .value
+                .parent()
+                .filter(|_| path.len() < CLAIM_DEPTH_MAX)?;
+            path.push(top);
+        }
+        let entry = self.entry(dir, name, now).and_then(|entry| entry.value);
+        let subdirectory = entry.filter(|entry| entry.kind == FileKind::Directory);
+        let mut dirs = BTreeSet::from([dir]);
+        dirs.extend(subdirectory.map(|entry| entry.ino));
+        // The claim does not wait for the log, so its response would lack what is logged.
+        let is_needed = |table: &mut Self, dir| {
+            !table.writes_behind(dir, now) && !table.is_logged(&Target::Inode(dir))
+        };
+        dirs.retain(|dir| is_needed(self, *dir));
+        if dirs.is_empty() {
+            return None;
+        }
+        let mut has_new = false;
+        for parent in path {
+            let directory = self.inodes.get_mut(&parent)?.directory.as_mut()?;
+            let mut found = directory.take_unclaimed(CLAIMED_DIRECTORIES_MAX - dirs.len());
+            found.retain(|dir| is_needed(self, *dir));
+            has_new |= !found.is_empty();
+            dirs.extend(found);
+        }
+        has_new.then_some(dirs)
+    }
+
+    fn writes_behind(&mut self, dir: InodeId, now: Duration) -> bool {
+        (self.exclusive(dir, now))
+            .is_some_and(|lease| lease.value.mode == ExclusiveMode::WriteBehind)
     }
 
     /// Returns the claim with which the client may reserve a name in a contended directory without a request.

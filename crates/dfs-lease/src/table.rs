@@ -369,6 +369,19 @@ impl LeaseTable {
         self.leases_of_directory(dir).next().is_some()
     }
 
+    /// Whether another session than `session` has `dir` exclusively, or has a term and a lease on its names.
+    #[must_use]
+    pub fn is_used_by_others(&self, dir: InodeId, session: SessionId, now: Duration) -> bool {
+        (self.exclusive.owner(dir)).is_some_and(|(owner, _)| owner != session)
+            || self.is_contended(dir, now)
+            || self.leases_of_directory(dir).any(|(key, id)| {
+                let holder = self.holders.get(&id);
+                holder.is_some_and(|holder| {
+                    holder.owner().session != session && now < holder.lease_end(key)
+                })
+            })
+    }
+
     /// Returns the leases on `dir`, on single names in it and on its permissions.
     fn leases_of_directory(&self, dir: InodeId) -> impl Iterator<Item = (LeaseKey, HolderId)> {
         let ranges = [

@@ -24,6 +24,9 @@ pub const LOGGED_METADATA_BYTES_MAX: u64 = 4096;
 /// Maximum number of names that a client has reserved without asking the leader.
 pub const LOCAL_RESERVATIONS_MAX: usize = 256;
 
+/// Maximum number of directories that one request claims without changing them.
+pub const CLAIMED_DIRECTORIES_MAX: usize = 128;
+
 /// Maximum number of [`SupersededFiles`] of one commit.
 pub const SUPERSEDED_FILES_MAX: usize = 1 << 14;
 

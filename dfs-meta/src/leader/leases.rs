@@ -483,6 +483,11 @@ impl LeaseManager {
         self.with_table(|table, _| table.is_directory_leased(dir))
     }
 
+    /// See [`LeaseTable::is_used_by_others`].
+    pub(crate) fn is_used_by_others(&self, dir: InodeId, session: SessionId) -> bool {
+        self.with_table(|table, now| table.is_used_by_others(dir, session, now))
+    }
+
     pub(crate) fn holder_stats(&self, session: SessionId) -> HolderStats {
         self.with_table(|table, _| table.holder_stats(session))
     }

@@ -10,7 +10,8 @@ use dfs_proto::{
 };
 use dfs_rpc::security::Caller;
 use dfs_types::{
-    Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId, commit::SUPERSEDED_FILES_MAX,
+    Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId,
+    commit::{CLAIMED_DIRECTORIES_MAX, SUPERSEDED_FILES_MAX},
     redundancy::ChunkRedundancy,
 };
 
@@ -38,6 +39,9 @@ pub(super) fn check_size(op: &Op) -> Result<(), RpcError> {
         Op::Seal(seal) if seal.inodes.len() > COMMIT_FILES_MAX => Err(invalid(format!(
             "cannot seal more than {COMMIT_FILES_MAX} files per request"
         ))),
+        Op::ClaimDirectories(op) if op.dirs.len() > CLAIMED_DIRECTORIES_MAX => Err(invalid(
+            format!("cannot claim more than {CLAIMED_DIRECTORIES_MAX} directories per request"),
+        )),
         op => check_commit_size(op.files()),
     }
 }

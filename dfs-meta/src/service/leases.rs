@@ -229,6 +229,8 @@ pub(super) struct AppliedChange<'a> {
     pub(super) inodes: &'a [InodeId],
     /// The directories that it has created.
     pub(super) new_dirs: &'a [InodeId],
+    /// The directories that it has claimed without changing them.
+    pub(super) claimed_dirs: &'a [InodeId],
 }
 
 /// Adds the current state of the names and inodes of an applied mutation to its response, as far
@@ -318,6 +320,19 @@ pub(super) fn add_leases(
                 dirs.insert(*dir);
             } else {
                 dirs.remove(dir);
+            }
+        }
+        for dir in change.claimed_dirs {
+            if checker.check_listable(*dir).is_ok()
+                && let Ok(page) = state.namespace().read_names(*dir, b"", 1)
+                && granter.grant_listing(*dir)
+            {
+                dirs.insert(*dir);
+                response.leased_directories.push(v1::LeasedDirectory {
+                    dir: dir.0,
+                    parent: page.parent.0,
+                    is_empty: page.entries.is_empty(),
+                });
             }
         }
         (dirs, new_dirs)

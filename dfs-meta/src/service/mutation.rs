@@ -87,6 +87,7 @@ pub(super) async fn handle_mutate(
         // 6. Check it against the caller's scope and the reservations, propose it, and wait until it
         // is applied.
         let batch = BatchDirectories::of(&mutation.op);
+        let is_claim = matches!(mutation.op, Op::ClaimDirectories(_));
         let (reply, inodes) = context.propose(mutation, locks, recalled).await?;
 
         // 7. Respond with the result, and with leases on the new state.
@@ -96,6 +97,7 @@ pub(super) async fn handle_mutate(
             footprint: &permitted,
             inodes: &inodes,
             new_dirs: &new_dirs,
+            claimed_dirs: if is_claim { &inodes } else { &[] },
         };
         leases::add_leases(service, caller, &leader, &change, &mut response);
         Ok(response)
@@ -180,9 +182,20 @@ impl<'a> MutationContext<'a> {
             disk_reserve::check_growth(service, mutation.id, self.footprint).await?;
         }
         let files = AdmittedFiles::admit(service, caller, leader, mutation).await?;
-        let permitted = service.raft.read_local(|state| {
+        let mut permitted = service.raft.read_local(|state| {
             AccessChecker::new(state, caller.credential()).permitted_part(self.footprint)
         });
+        if let Op::ClaimDirectories(op) = &mut mutation.op {
+            // The client only expects to change them, which is no reason to disturb anybody.
+            let dirs = permitted.changed_inodes().filter(|dir| {
+                let found = service
+                    .raft
+                    .read_local(|state| state.namespace().covering_directory(*dir));
+                found == Some(*dir) && !leader.leases().is_used_by_others(*dir, self.session)
+            });
+            op.dirs = dirs.map(|dir| dir.0).collect();
+            permitted = Footprint::of(&mutation.op);
+        }
         Ok((files, permitted))
     }
 

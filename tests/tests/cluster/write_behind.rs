@@ -10,7 +10,10 @@ use dfs_tests::{Cluster, Mount, files, wait};
 use dfs_types::credential::{AccessScope, Role};
 use libc::{SIGCONT, SIGSTOP};
 
-use crate::coherence::wait_leased;
+use crate::{
+    coherence::wait_leased,
+    metrics::{MetricsPage, start_with_metrics},
+};
 
 /// Creates a directory that `mount` has exclusively.
 fn own_directory(mount: &Mount, name: &str) -> Result<PathBuf> {
@@ -89,6 +92,55 @@ fn snapshot_and_sdk_include_logged_changes() -> Result<()> {
     files::write(&own_directory(&mount, "v/b")?.join("f"), b"for the SDK")?;
     ensure!(cluster.dfsctl_ok(&["cat", "/v/b/f"])? == "for the SDK");
     cluster.finish([mount])
+}
+
+#[test]
+fn removal_of_a_tree_that_another_mount_has_made_is_logged() -> Result<()> {
+    let (mut cluster, addresses) = start_with_metrics(Cluster::builder())?;
+    let mut maker = cluster.mount()?;
+    for number in 0..200 {
+        let dir = maker.join(format!("tree/{}/nested/{number}", number / 5));
+        fs::create_dir_all(&dir)?;
+        (0..number % 3).try_for_each(|file| files::write(&dir.join(file.to_string()), b""))?;
+    }
+    maker.stop()?;
+    let mount = cluster.mount_with("write_behind")?;
+    let other = cluster.mount()?;
+    wait_leased(&mount)?;
+    let mutations = || -> Result<f64> {
+        Ok(MetricsPage::fetch(&addresses["meta-1"])?.sum("dfs_rpc_requests_total", "Mutate"))
+    };
+    let before = mutations()?;
+    files::sh("rm -r \"$1\"", &[&mount.join("tree")])?;
+    let sent = mutations()? - before;
+    ensure!(sent < 140.0, "{sent} mutations for 280 directories");
+    ensure!(!other.join("tree").exists());
+    cluster.finish([mount, other])
+}
+
+#[test]
+fn directory_that_was_claimed_in_advance_stays_coherent() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mut maker = cluster.mount()?;
+    (0..10).try_for_each(|number| fs::create_dir_all(maker.join(format!("tree/{number}"))))?;
+    maker.stop()?;
+    let mount = cluster.mount_with("write_behind")?;
+    let other = cluster.mount()?;
+    [&mount, &other].into_iter().try_for_each(wait_leased)?;
+    let [ours, theirs] = [&mount, &other].map(|mount| mount.join("tree"));
+    ensure!(files::names(&ours)?.len() == 10);
+    (0..3).try_for_each(|number| fs::remove_dir(ours.join(number.to_string())))?;
+
+    ensure!(!theirs.join("2").exists());
+    files::write(&theirs.join("5/committed"), b"")?;
+    let open = File::create_new(theirs.join("6/open"))?;
+    for name in ["5", "6"] {
+        let refused = fs::remove_dir(ours.join(name)).err();
+        ensure!(refused.and_then(|error| error.raw_os_error()) == Some(libc::ENOTEMPTY));
+    }
+    files::close(open)?;
+    sync(&ours)?;
+    cluster.finish([mount, other])
 }
 
 #[test]

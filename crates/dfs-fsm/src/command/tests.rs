@@ -176,6 +176,9 @@ fn operations() -> Vec<Op> {
             parent: PARENT.0,
             name: name.clone().into(),
         }),
+        Op::ClaimDirectories(v1::ClaimDirectories {
+            dirs: vec![PARENT.0],
+        }),
         Op::Seal(v1::Seal {
             inodes: vec![INO.0, PARENT.0],
         }),

@@ -111,7 +111,7 @@ impl DirectoryWriter {
         (self.history.as_ref()).map_or(0, |history| history.changes.len() as u64)
     }
 
-    /// Records that `claimant` has changed `keys`, among which is a name.
+    /// Records that `claimant` has changed `keys`, and makes it the writer.
     pub(crate) fn claim_for(&mut self, claimant: Claimant, keys: &[ClaimKey]) {
         self.touch(claimant.session, keys);
         self.epoch += u64::from(self.session.is_none());

@@ -553,6 +553,8 @@ fn script() -> Vec<CommandBatch> {
     fixture.must(Command::BeginRescue(rescuer.0));
     let rescued = fixture.mkdir(rescuer, ROOT, "rescued");
     script_objects(&mut fixture, rescuer, rescued);
+    let dirs = vec![ROOT.0, rescued.0];
+    fixture.ok(rescuer, Op::ClaimDirectories(v1::ClaimDirectories { dirs }));
     fixture.batches
 }
 

@@ -46,6 +46,15 @@ pub(crate) fn claimant(state: &CoreState, writer: SessionId) -> Claimant {
     }
 }
 
+/// Makes `session` the writer of `dirs`. Nothing else changes, so whatever their previous writers have logged can
+/// still be applied.
+pub(crate) fn take_over(state: &mut CoreState, session: SessionId, dirs: &[u64]) {
+    let claimant = claimant(state, session);
+    for dir in dirs {
+        update(state, InodeId(*dir), |known| known.claim_for(claimant, &[]));
+    }
+}
+
 /// Runs `operation` on behalf of `writer`, which claims the directories whose names change. Any
 /// other change ends the claims of other sessions.
 pub(crate) fn track<R>(

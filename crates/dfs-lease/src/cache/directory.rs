@@ -7,6 +7,8 @@ use dfs_types::{FileKind, InodeId, commit::DirectoryClaim, subvolume::SNAPSHOT_D
 use super::{CacheStamp, Validity};
 use crate::ExclusiveLease;
 
+/// Maximum number of dentries that one search for subdirectories examines.
+const CLAIM_SCAN_MAX: usize = 4096;
 /// Memory of a dentry in addition to its name, bytes.
 const DENTRY_BYTES: usize = 96;
 /// Number of absent names that a directory keeps in any case.
@@ -54,6 +56,8 @@ pub(super) struct CachedDirectory {
     exclusive: Option<(ExclusiveLease, CacheStamp)>,
     /// The absent names that are leased exclusively, each with the stamp of the request that has got it.
     exclusive_names: BTreeMap<Arc<[u8]>, (DirectoryClaim, CacheStamp)>,
+    /// The name up to which the subdirectories have been claimed under the current exclusive lease.
+    claimed_through: Arc<[u8]>,
     /// Until when other clients count as changing names here.
     shared_until: Duration,
     dentries: BTreeMap<Arc<[u8]>, CachedDentry>,
@@ -83,6 +87,7 @@ impl CachedDirectory {
             validity,
             exclusive: None,
             exclusive_names: BTreeMap::new(),
+            claimed_through: Arc::default(),
             shared_until: Duration::ZERO,
             dentries: BTreeMap::new(),
             listed: ListedRange::Through(Arc::default()),
@@ -110,6 +115,32 @@ impl CachedDirectory {
 
     pub(super) fn set_exclusive(&mut self, lease: Option<ExclusiveLease>, stamp: CacheStamp) {
         self.exclusive = lease.map(|lease| (lease, stamp));
+    }
+
+    /// Returns up to `limit` subdirectories that no call has returned since [`Self::rewind_claims`].
+    pub(super) fn take_unclaimed(&mut self, limit: usize) -> Vec<InodeId> {
+        let mut dirs = Vec::new();
+        let mut last = None;
+        for (name, dentry) in self.after(&self.claimed_through).take(CLAIM_SCAN_MAX) {
+            if dirs.len() == limit {
+                break;
+            }
+            if let DentryState::Present(target) = dentry.state
+                && target.kind == FileKind::Directory
+                && !target.ino.is_snapshot()
+            {
+                dirs.push(target.ino);
+            }
+            last = Some(name);
+        }
+        if let Some(last) = last {
+            self.claimed_through = Arc::clone(last);
+        }
+        dirs
+    }
+
+    pub(super) fn rewind_claims(&mut self) {
+        self.claimed_through = Arc::default();
     }
 
     /// Returns the claim of the exclusive lease on `name`, unless that was requested before `floor`.

@@ -424,6 +424,10 @@ impl Attacker {
         let result = self.client.mutate(seal).await;
         self.transcript.record("mutate", result);
 
+        let claim = Op::ClaimDirectories(v1::ClaimDirectories { dirs: vec![ino] });
+        let result = self.client.mutate(claim).await;
+        self.transcript.record("mutate", result);
+
         let copy = Edit::Copy {
             source: InodeId(ino),
             source_offset: 0,

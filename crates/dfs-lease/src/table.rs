@@ -30,8 +30,11 @@ use std::{
 use dfs_types::{CredentialId, InodeId, SessionId, SubvolumeId, commit::LOCAL_RESERVATIONS_MAX};
 
 use self::{
-    account::CredentialAccount, changes::ChangeTracker, contention::ContentionTracker,
-    exclusive::ExclusiveTracker, holder::Holder,
+    account::CredentialAccount,
+    changes::ChangeTracker,
+    contention::{ContentionTracker, Withdrawal},
+    exclusive::ExclusiveTracker,
+    holder::Holder,
 };
 pub use self::{
     changes::{ChangeId, ChangeOrigin, ReadStamp},
@@ -1080,10 +1083,13 @@ impl LeaseTable {
         }
         for (key, holders) in std::mem::take(&mut wait.costs) {
             let count = u32::try_from(holders.len()).unwrap_or(u32::MAX / 2);
-            if self.contention.charge(key, count, waited, now) {
-                for id in self.holders_of(key) {
-                    self.revoke(id, key);
-                }
+            let revoked = match self.contention.charge(key, count, waited, now) {
+                Some(Withdrawal::Readers) => holders.into_iter().collect(),
+                Some(Withdrawal::Everybody) => self.holders_of(key),
+                None => continue,
+            };
+            for id in revoked {
+                self.revoke(id, key);
             }
         }
         let inherited = self

@@ -13,6 +13,16 @@ const COST_UNIT: Duration = Duration::from_millis(10);
 /// Time without changes, or with only one user, after which a lease is granted again.
 const COOL_DOWN: Duration = Duration::from_secs(5);
 
+/// Whose leases end because recalls have cost too much.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Withdrawal {
+    /// Those of the holders that were recalled. They may have stopped using the lease, and then the writer need
+    /// not lose its own. If they come back, the lease soon becomes contended.
+    Readers,
+    /// All. The lease is contended.
+    Everybody,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Contention {
     Watched {
@@ -45,8 +55,8 @@ impl Contention {
 pub(super) struct ContentionTracker(BTreeMap<LeaseKey, Contention>);
 
 impl ContentionTracker {
-    /// Records that a change has waited for `holders` holders of `key`. Returns whether that makes
-    /// the lease contended.
+    /// Records that a change has waited for `holders` holders of `key`. Returns the leases that
+    /// end because of that.
     ///
     /// One prompt holder costs nothing: its recall takes one round trip, and without a lease both
     /// clients would need several for each operation.
@@ -56,12 +66,12 @@ impl ContentionTracker {
         holders: u32,
         waited: Duration,
         now: Duration,
-    ) -> bool {
+    ) -> Option<Withdrawal> {
         let added = holders.saturating_sub(1) + waited.div_duration_f32(COST_UNIT) as u32;
         let (cost, until) = match self.0.get(&key).filter(|known| now < known.end()) {
-            Some(Contention::Contended { .. }) => return false,
+            Some(Contention::Contended { .. }) => return None,
             Some(Contention::Watched { cost, until }) => (cost + added, *until),
-            None if added == 0 => return false,
+            None if added == 0 => return None,
             None => (added, now + LEASE_TERM),
         };
         let next = if cost < COST_MAX {
@@ -74,7 +84,11 @@ impl ContentionTracker {
             }
         };
         self.0.insert(key, next);
-        cost >= COST_MAX
+        match cost {
+            COST_MAX.. => Some(Withdrawal::Everybody),
+            _ if cost >= COST_MAX / 2 && cost - added < COST_MAX / 2 => Some(Withdrawal::Readers),
+            _ => None,
+        }
     }
 
     /// Records that `session` reads or changes something under `key`. Returns whether that is contended.

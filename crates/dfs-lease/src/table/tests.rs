@@ -113,6 +113,26 @@ fn directory_of_many_readers_gets_no_leases_while_it_changes() {
 }
 
 #[test]
+fn readers_that_have_left_do_not_make_a_directory_contended() {
+    for do_readers_return in [false, true] {
+        let mut table = table();
+        let readers = [1, 2, 3].map(|session| active_holder(&mut table, session, START));
+        assert!(readers.iter().all(|id| lease(&mut table, *id, DIR, START)));
+        for _ in 0..20 {
+            change(&mut table, DIR, &readers, START);
+            for id in readers {
+                acknowledge_all(&mut table, id);
+                table.release(id, DIR);
+                if do_readers_return {
+                    lease(&mut table, id, DIR, START);
+                }
+            }
+        }
+        assert_eq!(table.is_contended(DIR, START), do_readers_return);
+    }
+}
+
+#[test]
 fn unused_lease_stops_delaying_writers() {
     let mut table = table();
     let id = active_holder(&mut table, 1, START);

@@ -6,6 +6,8 @@
 //! The leader's checks keep a request from disturbing other clients, and order it against what only
 //! the leader knows. Whether the change is allowed and possible is finally decided by the state machine.
 
+use std::pin::pin;
+
 use dfs_fsm::{AccessChecker, ApplyError, CommandReply, feature_version_of};
 use dfs_lease::ChangeOrigin;
 use dfs_os::failpoint::{self, Failpoint};
@@ -64,8 +66,10 @@ pub(super) async fn handle_mutate(
     });
 
     // 2. Admit it. The next three stages see only the part that the caller may change.
-    let admitted = context.admit(&mut mutation);
-    let (files, permitted) = read_budget::with_checks(service, caller, size, admitted).await?;
+    let (files, permitted) = {
+        let admitted = pin!(context.admit(&mut mutation));
+        read_budget::with_checks(service, caller, size, admitted).await?
+    };
 
     // 3. Keep it from making changes fail that other clients have accepted and not sent yet.
     let _growth = context.make_room(&mutation, &permitted).await?;
@@ -83,7 +87,8 @@ pub(super) async fn handle_mutate(
     let recalled = leader.leases().recall(origin, &permitted).await;
     leases::settle_name_claims(&leader, context.session, &mut mutation.op);
 
-    let applied = async {
+    // Pinned here, because each function that a future is moved into keeps another copy of its kilobytes.
+    let applied = pin!(async {
         // 6. Check it against the caller's scope and the reservations, propose it, and wait until it
         // is applied.
         let batch = BatchDirectories::of(&mutation.op);
@@ -101,7 +106,7 @@ pub(super) async fn handle_mutate(
         };
         leases::add_leases(service, caller, &leader, &change, &mut response);
         Ok(response)
-    };
+    });
     let response = read_budget::with_checks(service, caller, size, applied).await?;
 
     // 8. A batch or an administrative command does not wait for name locks, and may have put another
@@ -226,11 +231,11 @@ impl<'a> MutationContext<'a> {
         recalled: RecalledChange<'_>,
     ) -> Result<(CommandReply, Vec<InodeId>), RpcError> {
         let applied_failpoint = failpoint_after(&mutation.op);
-        let proposal = async {
+        let proposal = pin!(async {
             self.prefetch(&mutation.op);
             let outcome = locks.propose(mutation, self.footprint).await?;
             outcome.map_err(|error| access::reject(self.caller, "Mutate", &error))
-        };
+        });
         let credential = self.caller.credential().id;
         let shares = &self.service.shares;
         match shares.run(credential, self.request_bytes, proposal).await {

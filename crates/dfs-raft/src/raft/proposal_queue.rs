@@ -19,6 +19,9 @@ const COMMANDS_MAX: usize = 512;
 /// flushes this much well within a heartbeat.
 const BYTES_MAX: usize = 1 << 20;
 
+/// Maximum number of times that an entry lets other tasks run first.
+const GATHER_ROUNDS_MAX: usize = 8;
+
 pub(super) type Reply = oneshot::Sender<Result<ApplyResult, RpcError>>;
 
 /// A queued command.
@@ -104,6 +107,18 @@ impl ProposalQueue {
             biased;
             () = self.urgent.wait() => {}
             () = self.ordinary.wait() => {}
+        }
+    }
+
+    /// Lets the runtime poll its sockets and run other tasks for as long as that queues further commands.
+    /// Requests that have already arrived thus share an entry, but no time is spent waiting for any.
+    pub(super) async fn gather(&self) {
+        for _ in 0..GATHER_ROUNDS_MAX {
+            let queued = self.ordinary.rest.len();
+            tokio::task::yield_now().await;
+            if self.ordinary.rest.len() == queued {
+                break;
+            }
         }
     }
 

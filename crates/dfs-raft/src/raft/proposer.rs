@@ -35,7 +35,7 @@ use crate::{
 };
 
 /// Maximum number of uncommitted entries. More would only make the batches smaller.
-const IN_FLIGHT_MAX: usize = 2;
+const IN_FLIGHT_MAX: u32 = 2;
 /// Maximum encoded size of a command. An entry that does not fit in a message would block all later
 /// commits.
 const COMMAND_BYTES_MAX: usize = RAFT_MESSAGE_BYTES_MAX / 3 * 2;
@@ -167,7 +167,7 @@ impl Proposer {
     }
 
     async fn run(self: Arc<Self>, queued: ProposalQueue, log: LogStore) {
-        let slots = Semaphore::new(IN_FLIGHT_MAX);
+        let slots = Semaphore::new(IN_FLIGHT_MAX as usize);
         // Bounded by `slots`.
         let (submitted, in_flight) = mpsc::unbounded_channel();
         tokio::join!(
@@ -186,7 +186,12 @@ impl Proposer {
         let mut now_ns = 0;
         loop {
             queued.wait().await;
-            let slot = slots.acquire().await.expect("the semaphore stays open");
+            // A second entry hides the round trip to the followers. Without any, it would only queue for the
+            // same disk, and an entry costs as much CPU time as several commands.
+            let is_alone = self.consensus.membership().voter_ids().nth(1).is_none();
+            let slot = slots.acquire_many(if is_alone { IN_FLIGHT_MAX } else { 1 });
+            let slot = slot.await.expect("the semaphore stays open");
+            queued.gather().await;
             // The followers alone can commit entries, so the local disk may fall behind.
             log.wait_for_capacity().await;
             let entry = queued.take_entry().into_iter();

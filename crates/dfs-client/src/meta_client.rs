@@ -717,6 +717,7 @@ impl MetaClient {
         for name in scope.path.components() {
             let request = || v1::LookupRequest {
                 intent: v1::lookup_request::Intent::Unknown.into(),
+                previous: Bytes::new(),
                 parent: dir.0,
                 name: name.to_vec().into(),
             };

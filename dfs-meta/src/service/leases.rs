@@ -38,6 +38,8 @@ use crate::leader::{
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of directories that one request releases. The leases on further ones end with the term.
 const RELEASED_MAX: usize = 2048;
+/// Number of entries that a lookup leases in advance. Another client that changes one has to recall it.
+const FOLLOWING_MAX: usize = 8;
 
 /// Returns a copy of `service` for the holder in a request's `metadata`, if there is one.
 pub(super) fn admit(service: &MetaService, metadata: &MetadataMap) -> Option<MetaService> {
@@ -94,6 +96,58 @@ pub(super) fn grant_brief_lookup(
             .flatten()
             .map(Into::into),
     }
+}
+
+/// Leases the files after the result of a lookup in a contended directory, if the caller visits the entries in
+/// order, as `rm prefix*` or `stat *` do. The caller must be allowed to list the directory.
+///
+/// A local read suffices, because it follows the linearizable one of the lookup.
+pub(super) fn grant_following(
+    service: &MetaService,
+    granter: &LeaseGranter,
+    request: &v1::LookupRequest,
+) -> Vec<v1::DirEntry> {
+    let dir = InodeId(request.parent);
+    let read = |state: &MetaState| {
+        let next = state
+            .namespace()
+            .read_names(dir, &request.previous, 1)
+            .ok()?;
+        next.entries
+            .first()
+            .filter(|(name, _)| *name == request.name)?;
+        state
+            .namespace()
+            .readdir(dir, &request.name, FOLLOWING_MAX)
+            .ok()
+    };
+    let page = (service.raft)
+        .read_local(|state| state.read_metered(read_budget::SMALL_READ_RECORDS_MAX, read));
+    let entries = page.flatten().into_iter().flat_map(|page| page.entries);
+    // The processes of a parallel job each work on the names with one prefix. Leasing the names with the next
+    // prefix would make their owner wait for recalls.
+    let prefix = shared_stem(&request.previous, &request.name);
+    let leased = entries.filter(|entry| {
+        entry.name.starts_with(prefix)
+            && sole_parent(dir, &entry.attr).is_some()
+            && granter.grant_brief(&Target::Name(DentryName::new(dir, &entry.name)), None)
+            && granter.grant_brief(&Target::Inode(entry.attr.ino), Some(dir))
+    });
+    let encoded = leased.map(|entry| v1::DirEntry {
+        attr: Some((&entry.attr).into()),
+        name: entry.name.into(),
+        ..v1::DirEntry::default()
+    });
+    encoded.collect()
+}
+
+/// Returns the common prefix of two names without its trailing digits, which are likely to be a counter.
+fn shared_stem<'a>(left: &'a [u8], right: &[u8]) -> &'a [u8] {
+    let common = left.iter().zip(right).take_while(|(a, b)| a == b).count();
+    let last = left[..common]
+        .iter()
+        .rposition(|byte| !byte.is_ascii_digit());
+    &left[..last.map_or(0, |index| index + 1)]
 }
 
 /// Lets the caller reserve an absent name without a request, under the conditions of an exclusive lease.

@@ -110,6 +110,33 @@ fn operations_in_a_busy_directory_take_at_most_two_requests() -> Result<()> {
 }
 
 #[test]
+fn files_that_are_visited_in_order_are_leased_in_advance_and_stay_coherent() -> Result<()> {
+    let busy = BusyDirectory::start()?;
+    let name = |call: usize| format!("{}-{:03}", call % 3, call / 3);
+    busy.requests_per_call(|dir, call| Ok(files::write(&dir.join(name(call)), b"")?))?;
+    let unlink =
+        busy.requests_per_call(|dir, call| Ok(fs::remove_file(dir.join(name((call + 1) % 300)))?))?;
+    ensure!(unlink < 1.8, "{unlink}");
+
+    let [writer, reader, _] = &busy.dirs;
+    (10..50).try_for_each(|number| files::write(&writer.join(number.to_string()), b""))?;
+    for number in 10..50 {
+        let [written, read] = [writer, reader].map(|dir| dir.join(number.to_string()));
+        match number % 4 {
+            0 => fs::remove_file(&written)?,
+            1 => files::write(&written, b"changed")?,
+            _ => {}
+        }
+        let size = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.len());
+        ensure!(
+            size(&read) == [None, Some(7), Some(0), Some(0)][number % 4],
+            "{number}"
+        );
+    }
+    busy.finish()
+}
+
+#[test]
 fn attributes_of_a_busy_directory_are_current() -> Result<()> {
     let busy = BusyDirectory::start()?;
     for round in 0..60 {

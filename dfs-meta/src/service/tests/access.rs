@@ -253,6 +253,7 @@ impl Attacker {
                 parent: ino,
                 name,
                 intent: v1::lookup_request::Intent::Create.into(),
+                previous: bytes("!"),
             };
             send!(log, meta, lookup, request);
         }

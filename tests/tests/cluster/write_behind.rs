@@ -3,6 +3,7 @@
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
+    time::Instant,
 };
 
 use anyhow::{Result, ensure};
@@ -111,8 +112,10 @@ fn removal_of_a_tree_that_another_mount_has_made_is_logged() -> Result<()> {
         Ok(MetricsPage::fetch(&addresses["meta-1"])?.sum("dfs_rpc_requests_total", "Mutate"))
     };
     let before = mutations()?;
+    let began = Instant::now();
     files::sh("rm -r \"$1\"", &[&mount.join("tree")])?;
-    let sent = mutations()? - before;
+    // The log also sends a batch every 100 ms, which nobody waits for.
+    let sent = mutations()? - before - began.elapsed().as_secs_f64() * 10.0;
     ensure!(sent < 140.0, "{sent} mutations for 280 directories");
     ensure!(!other.join("tree").exists());
     cluster.finish([mount, other])

@@ -26,6 +26,7 @@ compile_error!(
 mod fault;
 mod key;
 mod meter;
+mod overlay_key;
 mod store;
 mod table;
 mod tables;

@@ -4,7 +4,7 @@ use std::{fmt, ops::Bound, sync::Arc};
 
 use imbl::OrdMap;
 
-use super::{fault::StoreFault, table::TableId};
+use super::{fault::StoreFault, overlay_key::OverlayKey, table::TableId};
 
 /// An encoded key or value.
 pub type RawBytes = Arc<[u8]>;
@@ -50,8 +50,8 @@ pub trait StoreView: fmt::Debug + Send + Sync {
 /// Changes to the tables, which a store writes in one transaction. Cloning is O(1).
 #[derive(Clone, Default)]
 pub struct WriteBatch {
-    /// Each key starts with the id of its table. `None` deletes the key.
-    pub(super) changes: OrdMap<RawBytes, Option<RawBytes>>,
+    /// `None` deletes the key.
+    pub(super) changes: OrdMap<OverlayKey, Option<RawBytes>>,
     bytes: usize,
 }
 
@@ -64,7 +64,7 @@ impl fmt::Debug for WriteBatch {
 
 impl WriteBatch {
     /// The memory that a change needs in addition to its key and value: a slot in a half-full tree
-    /// node, and two reference-counted allocations.
+    /// node, and the reference counts of the value.
     const CHANGE_OVERHEAD_BYTES: usize = 128;
 
     /// The changes, sorted by table and key. A value of `None` deletes the key.
@@ -93,7 +93,7 @@ impl WriteBatch {
         self.bytes
     }
 
-    pub(super) fn insert(&mut self, key: RawBytes, value: Option<RawBytes>) {
+    pub(super) fn insert(&mut self, key: OverlayKey, value: Option<RawBytes>) {
         let key_bytes = key.len() + Self::CHANGE_OVERHEAD_BYTES;
         self.bytes += value.as_ref().map_or(0, |value| value.len());
         match self.changes.insert(key, value) {

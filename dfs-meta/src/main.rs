@@ -1,5 +1,7 @@
 //! The `dfs-meta` program. The server itself is in the library.
 
+mod allocator;
+
 use std::process::ExitCode;
 
 use clap::CommandFactory as _;
@@ -15,6 +17,11 @@ use dfs_process::{
 use dfs_rpc::security::Credentials;
 use dfs_types::credential::Role;
 
+use self::allocator::SplitAllocator;
+
+#[global_allocator]
+static ALLOCATOR: SplitAllocator = SplitAllocator;
+
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
     if let Some(exit) = manual::generate_if_requested(&args, ManSection::Administration, command) {
@@ -24,16 +31,8 @@ fn main() -> ExitCode {
         return DAEMON.run_offline(|| offline::run(&args));
     }
     let config = Config::load(args).unwrap_or_else(|error| error.exit());
-    use_one_allocator_arena();
+    SplitAllocator::configure();
     DAEMON.run(&config.daemon, |shutdown| serve(&config, shutdown))
-}
-
-/// Pages of the cache are allocated on whichever thread has a miss. With several glibc arenas, each
-/// could grow to the size of the cache, because memory freed in one cannot be reused by another.
-fn use_one_allocator_arena() {
-    // The result is ignored, because the option only affects memory use.
-    // SAFETY: mallopt only sets a parameter of the allocator, and no other thread runs yet.
-    unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
 }
 
 /// The options of the server together with the offline commands, for the manual.

@@ -175,11 +175,16 @@ fn grant_exclusive_name(
     leader.admission().check_session_may_write(session).ok()?;
     exclusive_mode::grantable(&leader, session, subvolume)?;
     // Dated before the grant, so that the claim does not outlast the lease.
-    let claim = DirectoryClaim::of_name(service.raft.now_ns());
+    let granted_ns = service.raft.now_ns();
+    // While cluster time is ahead of the clocks, it runs at half speed. The next leader would then take a lease
+    // that has expired for a young one.
+    if service.raft.median_clock_ns().ok()? < granted_ns {
+        return None;
+    }
     // A reservation from after the read prevents the grant, and an earlier one is in the table.
     let is_granted =
         leader.reservations().is_unreserved(&name) && granter.grant_exclusive_name(name, subvolume);
-    is_granted.then_some(claim)
+    is_granted.then_some(DirectoryClaim::of_name(granted_ns))
 }
 
 /// Removes the precondition from the commits of names that `session` has reserved under an exclusive lease on

@@ -1,5 +1,7 @@
 //! Leases and recalls, as a client without a cache sees them on the wire.
 
+use std::time::Duration;
+
 use dfs_lease::{DentryName, Recall};
 use dfs_proto::{
     HOLDER_HEADER,
@@ -78,6 +80,38 @@ async fn only_holders_of_a_directory_learn_of_its_changes() {
     ];
     assert_eq!(recalls(&mut near, near_id).await, expected);
     assert_eq!(recalls(&mut far, far_id).await, []);
+    cluster.stop().await;
+}
+
+/// Begins a term, looks up the absent `name` in order to create it, and returns whether it is leased exclusively.
+async fn is_leased_exclusively(client: &mut TestClient, holder: u64, name: &'static str) -> bool {
+    assert!(client.renew_leases(holder, u64::MAX).await.has_term);
+    let mut request = Request::new(v1::LookupRequest {
+        parent: ROOT,
+        name: name.into(),
+        intent: v1::lookup_request::Intent::Create.into(),
+        ..Default::default()
+    });
+    request.metadata_mut().insert(HOLDER_HEADER, holder.into());
+    let response = client.meta.lookup(request).await.expect("is leased");
+    let leases = response.get_ref().brief.expect("is contended");
+    leases.name_claim.is_some()
+}
+
+#[tokio::test]
+async fn no_name_is_leased_exclusively_while_cluster_time_runs_slow() {
+    let cluster = TestCluster::start(fast_settings()).await;
+    let mut writer = TestClient::open(&cluster, 1).await;
+    let mut creator = TestClient::open(&cluster, 2).await;
+    creator.allocate_inode().await;
+    let holder = creator.renew_leases(0, 0).await.holder;
+    assert!(lease(&mut creator, holder, ROOT).await);
+    // This waits for the whole term of the holder, which makes the directory contended.
+    make(&mut writer, ROOT, "contending").await;
+
+    assert!(is_leased_exclusively(&mut creator, holder, "first").await);
+    cluster.raft().set_clock_ahead(Duration::from_secs(60));
+    assert!(!is_leased_exclusively(&mut creator, holder, "second").await);
     cluster.stop().await;
 }
 

@@ -6,6 +6,7 @@ mod locks;
 pub(crate) mod mirror_admin;
 mod quota;
 pub(crate) mod subvolume_admin;
+mod trees;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -434,7 +435,7 @@ pub(crate) async fn client(
     }
     let write_under_quota = quota::work(mount.clone(), seed, shared.clone());
     workers.push(tokio::spawn(write_under_quota));
-    let write_journals = journals::write(credentials.clone(), name.clone(), seed, shared.clone());
+    let write_journals = journals::write(gateway.clone(), name.clone(), seed, shared.clone());
     workers.push(tokio::spawn(write_journals));
     workers.push(tokio::spawn(journals::visit(
         mount.clone(),

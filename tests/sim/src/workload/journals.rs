@@ -7,13 +7,13 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use dfs_client::{Credentials, RenameFlags};
+use dfs_client::{Client, RenameFlags};
 use dfs_test_model::rng::Rng;
 use dfs_types::InodeId;
 use dfs_vfs::Error;
 use tokio::time::sleep;
 
-use super::{EMPTY_FILE, MARKER, WorkloadState, make_dir, now, pattern, trace};
+use super::{EMPTY_FILE, MARKER, WorkloadState, make_dir, now, pattern, trace, trees};
 use crate::{
     mount::{CALLER, Mount},
     world::{MS, Ns},
@@ -107,15 +107,12 @@ async fn run_step(mount: &Mount, dir: InodeId, step: usize) -> Result<(), Error>
     }
 }
 
-/// Runs the script in one directory after another, on a mount of its own.
-pub(super) async fn write(
-    credentials: Credentials,
-    client: String,
-    seed: u64,
-    shared: Arc<WorkloadState>,
-) {
+/// Runs the script in one directory after another, on a mount of its own. Sometimes that mount also removes a
+/// tree that `gateway` has made.
+pub(super) async fn write(gateway: Client, client: String, seed: u64, shared: Arc<WorkloadState>) {
     let mut rng = Rng::new(seed, 300);
-    let Ok(mount) = Mount::connect_write_behind(&credentials, &format!("{client} behind")).await
+    let credentials = &gateway.options().credentials;
+    let Ok(mount) = Mount::connect_write_behind(credentials, &format!("{client} behind")).await
     else {
         return;
     };
@@ -123,6 +120,11 @@ pub(super) async fn write(
         sleep(Duration::from_millis(rng.range(100, 6000))).await;
         if let Err(error) = write_journal(&mount, &mut rng, &shared).await {
             shared.record_failure("journal", &error);
+        }
+        if rng.once_in(2)
+            && let Err(error) = trees::make_and_remove(&gateway, &mount, &mut rng, &shared).await
+        {
+            shared.record_failure("remove a tree", &error);
         }
     }
     if let Err(error) = mount.unmount().await {
@@ -175,7 +177,7 @@ async fn write_journal(mount: &Mount, rng: &mut Rng, shared: &WorkloadState) -> 
 }
 
 /// Waits through an outage until the log is empty, and reports its failure.
-async fn sync(mount: &Mount) -> Result<(), Error> {
+pub(super) async fn sync(mount: &Mount) -> Result<(), Error> {
     while mount.client.drain_log().await.is_err() {}
     mount.fs.fsyncdir(InodeId::ROOT).await
 }

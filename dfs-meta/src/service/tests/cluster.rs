@@ -86,8 +86,21 @@ impl TestCluster {
         Self::start_from(None, settings).await
     }
 
+    /// Like [`Self::start`], for a cluster that raises its feature version to the latest one.
+    pub(super) async fn start_with_all_features(settings: LeaderSettings) -> Self {
+        Self::start_node(None, settings, dfs_fsm::FEATURE_VERSION_MAX).await
+    }
+
     /// Restores a backup first, if there is one.
     pub(super) async fn start_from(backup: Option<&Path>, settings: LeaderSettings) -> Self {
+        Self::start_node(backup, settings, 1).await
+    }
+
+    async fn start_node(
+        backup: Option<&Path>,
+        settings: LeaderSettings,
+        feature_version_max: u32,
+    ) -> Self {
         let temp = tempfile::tempdir().expect("temporary directory is created");
         let dir = temp.path().to_owned();
         let (me, listener) = listen_as(1).await;
@@ -103,6 +116,7 @@ impl TestCluster {
                 replication: 3,
                 write_quorum: 2,
             },
+            feature_version_max,
             ..raft_settings(me, dir)
         };
         let credentials = issue("meta-1", Role::Meta);

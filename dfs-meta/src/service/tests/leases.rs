@@ -100,7 +100,7 @@ async fn is_leased_exclusively(client: &mut TestClient, holder: u64, name: &'sta
 
 #[tokio::test]
 async fn no_name_is_leased_exclusively_while_cluster_time_runs_slow() {
-    let cluster = TestCluster::start(fast_settings()).await;
+    let cluster = TestCluster::start_with_all_features(fast_settings()).await;
     let mut writer = TestClient::open(&cluster, 1).await;
     let mut creator = TestClient::open(&cluster, 2).await;
     creator.allocate_inode().await;

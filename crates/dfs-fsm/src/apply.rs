@@ -217,6 +217,12 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
                 state.cluster_mut().sessions_mut().remove(SessionId(*id));
             }
         }
+        Command::RecordLeaseLapses(list) => {
+            let sessions = state.cluster_mut().sessions_mut();
+            for id in &list.ids {
+                sessions.note_lease_lapse(SessionId(*id));
+            }
+        }
 
         // Storage nodes
         Command::RegisterNode(command) => return node::register(state, now_ns, command),

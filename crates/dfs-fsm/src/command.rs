@@ -62,7 +62,8 @@ pub(crate) const EARLIER_LAYOUT_VERSION: u32 = 3;
 /// The feature version from which other events cannot displace audit events.
 pub(crate) const AUDIT_LIMITS_VERSION: u32 = 3;
 
-/// The feature version from which any leader accepts the commit of a name that was leased exclusively.
+/// The feature version from which the log records lapsed leases, so that any leader can judge the commit of a
+/// name that was leased exclusively.
 pub const EXCLUSIVE_NAMES_VERSION: u32 = 3;
 
 /// Like [`feature_version_of`], for a change of a mirror or backup. A node of an earlier release would

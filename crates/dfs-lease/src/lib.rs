@@ -57,8 +57,8 @@ pub use crate::{
     cache::{CacheStamp, CacheTable, CachedPage, EntryTarget, Leased, Validity},
     loans::{KERNEL_DELAY_MAX, KernelLoans, Loan},
     table::{
-        ChangeId, ChangeOrigin, ExclusiveWait, HolderOwner, HolderStats, LeaseLimits, LeaseStats,
-        LeaseTable, NameFate, ReadStamp, RecallBatch, RecallWait,
+        ChangeId, ChangeOrigin, ExclusiveWait, HolderOwner, HolderStats, Lapse, LeaseLimits,
+        LeaseStats, LeaseTable, NameFate, ReadStamp, RecallBatch, RecallWait,
     },
 };
 

@@ -38,6 +38,7 @@ use self::{
 };
 pub use self::{
     changes::{ChangeId, ChangeOrigin, ReadStamp},
+    exclusive::Lapse,
     holder::{HolderOwner, HolderStats, RecallBatch},
     names::NameFate,
 };
@@ -691,7 +692,7 @@ impl LeaseTable {
         };
         let targets = [Target::Name(name.clone()), Target::Permissions(name.dir)];
         let is_granted = (targets.iter()).all(|target| self.changes.is_stable(target, id, stamp))
-            && self.exclusive.grant_name(session, name, subvolume, now);
+            && self.exclusive.grant_name(session, name, subvolume);
         // Names accumulate if their files are never committed. The answer to a recall drops them.
         if is_granted && self.exclusive.name_count(session) >= LOCAL_RESERVATIONS_MAX {
             self.recall_exclusive([session], now);
@@ -708,6 +709,20 @@ impl LeaseTable {
     #[must_use]
     pub fn name_fate(&self, session: SessionId, name: &DentryName) -> NameFate {
         self.exclusive.name_fate(session, name)
+    }
+
+    /// Returns the lapses that the log must record before a change or a reservation proceeds. The next leader
+    /// would otherwise accept the lock file of a frozen client, although another one has taken and removed it.
+    #[must_use]
+    pub fn unrecorded_lapses(&self) -> Vec<Lapse> {
+        self.exclusive.lapses().collect()
+    }
+
+    /// Records that the log has `lapses`.
+    pub fn forget_lapses(&mut self, lapses: &[Lapse]) {
+        for lapse in lapses {
+            self.exclusive.forget_lapse(*lapse);
+        }
     }
 
     /// Revokes the leases of idle clients other than `session` on `dir` and its files. Returns false if a

@@ -3,14 +3,14 @@
 //!
 //! Messages can be delayed for any time, and the mount can freeze between any two steps. If both have
 //! taken the lock, the commit of the mount must fail, although the name is free again by then. The leader
-//! can be replaced once the mount has reserved the name. The mount has no other exclusive leases.
+//! can be replaced twice after the mount has reserved the name. The mount has no other exclusive leases.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use dfs_lease::{
     CacheStamp, CacheTable, ChangeId, ChangeOrigin, DentryName, ExclusiveMode, ExclusiveWait,
-    HOLDER_TERM, HolderId, HolderOwner, LEASE_TERM, LeaseLimits, LeaseTable, NameFate, ReadStamp,
-    Recall, RecallBatch, RecallWait, Target, Validity,
+    HOLDER_TERM, HolderId, HolderOwner, LeaseLimits, LeaseTable, NameFate, ReadStamp, Recall,
+    RecallBatch, RecallWait, Target, Validity,
 };
 use dfs_types::{CredentialId, InodeId, SessionId, SubvolumeId, commit::DirectoryClaim};
 use stateright::{Checker, Model, Property};
@@ -31,6 +31,7 @@ const OTHER: ChangeOrigin = ChangeOrigin {
 const TICK: Duration = Duration::from_secs(1);
 const TICKS: u8 = 3;
 const RENEWALS: u8 = 2;
+const FAILOVERS: u8 = 2;
 
 /// A step that the system omits, to show that the exploration notices.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -108,12 +109,13 @@ struct State {
     create: Create,
     other: OtherCreate,
     is_taken_twice: bool,
-    /// When the name was leased.
-    granted_at: Duration,
-    /// When the last log entry was written.
-    changed_at: Duration,
-    /// The value of `changed_at` when the second leader was elected.
-    inherited_until: Option<Duration>,
+    failovers: u8,
+    /// The lapses that the log has recorded.
+    lapses: u32,
+    /// The value of `lapses` when the name was leased.
+    lapses_at_grant: u32,
+    /// The value of `lapses` when the current leader was elected.
+    lapses_at_election: u32,
 }
 
 struct System {
@@ -130,9 +132,7 @@ impl System {
             (NameFate::Kept, _)
             | (NameFate::Lost, Some(Mutant::ForgottenLoss))
             | (NameFate::UnusedSinceElection, Some(Mutant::TrustedPredecessor)) => true,
-            (NameFate::UnusedSinceElection, _) => {
-                state.inherited_until < Some(state.granted_at + LEASE_TERM)
-            }
+            (NameFate::UnusedSinceElection, _) => state.lapses_at_election <= state.lapses_at_grant,
             (NameFate::Lost, _) => false,
         }
     }
@@ -199,7 +199,7 @@ impl System {
                 let holder = state.holder;
                 let is_granted = table.grant_brief(holder, &Target::Name(name()), None, stamp, now)
                     && table.grant_exclusive_name(holder, (name(), SubvolumeId::NONE), stamp, now);
-                state.granted_at = now;
+                state.lapses_at_grant = state.lapses;
                 is_granted.then_some(Create::Granted(ticket))?
             }
             Create::Granted(Ticket { stamp, term_end }) => {
@@ -245,9 +245,11 @@ fn create_other(state: &mut State) -> Option<()> {
             if table.poll_wait(&mut wait, now).is_some() {
                 return None;
             }
+            let lapses = table.unrecorded_lapses();
+            state.lapses += u32::from(!lapses.is_empty());
+            table.forget_lapses(&lapses);
             // It gets `EEXIST` if the leader knows of the mount's file.
             state.is_taken_twice = state.create == Create::Local;
-            state.changed_at = now;
             table.end_change(change);
             OtherCreate::Done
         }
@@ -257,11 +259,14 @@ fn create_other(state: &mut State) -> Option<()> {
 }
 
 fn fail_over(state: &mut State) -> Option<()> {
-    if state.create != Create::Local || state.inherited_until.is_some() {
+    if state.create != Create::Local || state.failovers == FAILOVERS {
         return None;
     }
-    state.inherited_until = Some(state.changed_at);
-    state.table = LeaseTable::new(LeaseLimits::default(), 100, [MOUNT.session], state.now);
+    state.failovers += 1;
+    state.lapses_at_election = state.lapses;
+    let incarnation = 100 * u64::from(state.failovers);
+    let limits = LeaseLimits::default();
+    state.table = LeaseTable::new(limits, incarnation, [MOUNT.session], state.now);
     (state.table).inherit_exclusive(MOUNT.session, ExclusiveMode::Names, state.now);
     // The other client retries.
     if state.other != OtherCreate::Done {
@@ -292,9 +297,10 @@ impl Model for System {
             create: Create::Idle,
             other: OtherCreate::Idle,
             is_taken_twice: false,
-            granted_at: Duration::ZERO,
-            changed_at: Duration::ZERO,
-            inherited_until: None,
+            failovers: 0,
+            lapses: 0,
+            lapses_at_grant: 0,
+            lapses_at_election: 0,
         }]
     }
 
@@ -333,8 +339,8 @@ impl Model for System {
             Property::sometimes("a recall confirms the reservation", |_, state: &State| {
                 state.create == Create::Confirmed
             }),
-            Property::sometimes("a commit survives a failover", |_, state: &State| {
-                state.inherited_until.is_some() && state.create == Create::Committed
+            Property::sometimes("a commit survives failovers", |_, state: &State| {
+                state.failovers == FAILOVERS && state.create == Create::Committed
             }),
             Property::sometimes("a commit is refused", |_, state: &State| {
                 state.is_taken_twice && state.create == Create::Refused

@@ -50,20 +50,21 @@ impl DirectoryClaim {
         epoch: u64::MAX,
     };
 
-    /// Stands for an exclusive lease on a single name, which was granted at the cluster time `granted_ns`. It
-    /// never holds by itself: the leader removes it from a commit if no other session can have used the name.
+    /// Stands for an exclusive lease on a single name, which was granted when the log had recorded `lapses`
+    /// unanswered recalls of its session. It never holds by itself: the leader removes it from a commit if no
+    /// other session can have used the name.
     #[must_use]
-    pub fn of_name(granted_ns: i64) -> Self {
+    pub fn of_name(lapses: u32) -> Self {
         Self {
             writer: SessionId(0),
-            epoch: granted_ns.cast_unsigned(),
+            epoch: lapses.into(),
         }
     }
 
     /// Returns the argument of [`Self::of_name`], if this is such a claim.
     #[must_use]
-    pub fn name_granted_ns(self) -> Option<i64> {
-        (i64::try_from(self.epoch).ok()).filter(|_| self.writer == SessionId(0))
+    pub fn name_lapses(self) -> Option<u32> {
+        (u32::try_from(self.epoch).ok()).filter(|_| self.writer == SessionId(0))
     }
 }
 

@@ -7,11 +7,11 @@ use std::{
     time::Duration,
 };
 
-use dfs_fsm::Invalidation;
+use dfs_fsm::{Command, EXCLUSIVE_NAMES_VERSION, Invalidation, MetaState};
 use dfs_lease::{
     ChangeId, ChangeOrigin, DentryName, ExclusiveMode, ExclusiveWait, HolderId, HolderOwner,
-    HolderStats, LEASE_TERM, LeaseKey, LeaseLimits, LeaseStats, LeaseTable, NameFate, ReadStamp,
-    RecallBatch, RecallWait, Target,
+    HolderStats, LeaseKey, LeaseLimits, LeaseStats, LeaseTable, NameFate, ReadStamp, RecallBatch,
+    RecallWait, Target,
 };
 use dfs_proto::{
     footprint::{Atomicity, Footprint},
@@ -63,8 +63,10 @@ pub(crate) struct LeaseManager {
     term: Arc<LeaderTerm>,
     /// The origin of the table's times.
     started: Instant,
-    /// The cluster time of the last change that an earlier leader has made.
-    inherited_until_ns: i64,
+    /// The number of lapses that earlier leaders have recorded, for the sessions that have any.
+    inherited_lapses: BTreeMap<SessionId, u32>,
+    /// Held while lapses are proposed, so that the changes that wait for them share one entry.
+    recording_lapses: tokio::sync::Mutex<()>,
     state: Mutex<LeaseManagerState>,
     /// Wakes the changes that wait for holders.
     acknowledged: Notify,
@@ -88,6 +90,7 @@ impl Drop for LockedTable<'_> {
 
 impl LeaseManager {
     pub(super) fn new(term: &Arc<LeaderTerm>) -> Arc<Self> {
+        let mut inherited_lapses = BTreeMap::new();
         let table = term.read_local(|metadata| {
             let sessions = metadata
                 .cluster()
@@ -97,6 +100,9 @@ impl LeaseManager {
             let limits = LeaseLimits::default();
             let mut table = LeaseTable::new(limits, term.incarnation(), sessions, Duration::ZERO);
             for session in metadata.cluster().sessions().iter() {
+                if session.lease_lapses > 0 {
+                    inherited_lapses.insert(session.id, session.lease_lapses);
+                }
                 let mode = match (session.writes_behind, session.has_leased_inodes) {
                     (true, _) => ExclusiveMode::WriteBehind,
                     (false, true) => ExclusiveMode::Names,
@@ -109,7 +115,8 @@ impl LeaseManager {
         let manager = Arc::new(Self {
             term: Arc::clone(term),
             started: Instant::now(),
-            inherited_until_ns: term.raft().last_applied_ns(),
+            inherited_lapses,
+            recording_lapses: tokio::sync::Mutex::default(),
             state: Mutex::new(LeaseManagerState {
                 table,
                 polls: BTreeMap::new(),
@@ -213,7 +220,7 @@ impl LeaseManager {
         &self,
         origin: ChangeOrigin,
         footprint: &Footprint,
-    ) -> RecalledChange<'_> {
+    ) -> Result<RecalledChange<'_>, RpcError> {
         let is_batch = footprint.atomicity() == Atomicity::LogPrefix;
         let names = footprint.changed_names();
         let id = self.with_table(|table, _| match is_batch {
@@ -290,11 +297,16 @@ impl LeaseManager {
             table.recall(id, &parents, now)
         });
         self.wait(wait).await;
-        change
+        self.record_lapses().await?;
+        Ok(change)
     }
 
     /// Returns when no other client reserves `name` locally. None does until the result is dropped.
-    pub(crate) async fn visit(&self, origin: ChangeOrigin, name: DentryName) -> RecalledChange<'_> {
+    pub(crate) async fn visit(
+        &self,
+        origin: ChangeOrigin,
+        name: DentryName,
+    ) -> Result<RecalledChange<'_>, RpcError> {
         let dir = name.dir;
         let id = self.with_table(|table, _| table.begin_change(origin, &[name]));
         let change = RecalledChange {
@@ -304,24 +316,40 @@ impl LeaseManager {
         };
         let wait = self.with_table(|table, now| table.visit(id, &[dir], now));
         self.wait_exclusive(wait).await;
-        change
+        self.record_lapses().await?;
+        Ok(change)
     }
 
-    /// Whether the exclusive lease on `name` that `session` was granted at the cluster time `granted_ns` still
+    /// Returns when the log has the lapses so far: see [`LeaseTable::unrecorded_lapses`].
+    async fn record_lapses(&self) -> Result<(), RpcError> {
+        let unrecorded = || self.with_table(|table, _| table.unrecorded_lapses());
+        if unrecorded().is_empty() {
+            return Ok(());
+        }
+        let _recording = self.recording_lapses.lock().await;
+        let lapses = unrecorded();
+        let may_lease_names = |metadata: &MetaState| {
+            metadata.cluster().header().feature_version >= EXCLUSIVE_NAMES_VERSION
+        };
+        if !lapses.is_empty() && self.term.read_local(may_lease_names) {
+            let sessions: Vec<_> = lapses.iter().map(|lapse| lapse.session()).collect();
+            let command = Command::RecordLeaseLapses(sessions.as_slice().into());
+            // Boxed, or it would enlarge the future of every mutation.
+            Box::pin(self.term.apply(command)).await?;
+        }
+        self.with_table(|table, _| table.forget_lapses(&lapses));
+        Ok(())
+    }
+
+    /// Whether the exclusive lease on `name` that `session` was granted after `lapses` recorded lapses still
     /// protects what it has reserved under it.
-    pub(crate) fn has_kept_name(
-        &self,
-        session: SessionId,
-        name: &DentryName,
-        granted_ns: i64,
-    ) -> bool {
+    pub(crate) fn has_kept_name(&self, session: SessionId, name: &DentryName, lapses: u32) -> bool {
         match self.with_table(|table, _| table.name_fate(session, name)) {
             NameFate::Kept => true,
-            // An earlier leader that has outlived the lease may have given the name to somebody else. It has
-            // known that only in its memory, and a lock file that was removed again leaves no trace.
+            // An earlier leader that has stopped waiting for the session may have given the name to somebody
+            // else, and a lock file that was removed again leaves no other trace.
             NameFate::UnusedSinceElection => {
-                let outlived_ns = self.inherited_until_ns.saturating_sub(granted_ns);
-                Duration::from_nanos(outlived_ns.max(0).cast_unsigned()) < LEASE_TERM
+                (self.inherited_lapses.get(&session)).is_none_or(|inherited| *inherited <= lapses)
             }
             NameFate::Lost => false,
         }

@@ -194,17 +194,13 @@ fn grant_exclusive_name(
     })?;
     leader.admission().check_session_may_write(session).ok()?;
     exclusive_mode::grantable(&leader, session, subvolume)?;
-    // Dated before the grant, so that the claim does not outlast the lease.
-    let granted_ns = service.raft.now_ns();
-    // While cluster time is ahead of the clocks, it runs at half speed. The next leader would then take a lease
-    // that has expired for a young one.
-    if service.raft.median_clock_ns().ok()? < granted_ns {
-        return None;
-    }
+    // Read before the grant, so that the lapse of this lease is not included.
+    let lapses =
+        (service.raft).read_local(|state| Some(state.cluster().session(session)?.lease_lapses))?;
     // A reservation from after the read prevents the grant, and an earlier one is in the table.
     let is_granted =
         leader.reservations().is_unreserved(&name) && granter.grant_exclusive_name(name, subvolume);
-    is_granted.then_some(DirectoryClaim::of_name(granted_ns))
+    is_granted.then_some(DirectoryClaim::of_name(lapses))
 }
 
 /// Removes the precondition from the commits of names that `session` has reserved under an exclusive lease on
@@ -212,10 +208,10 @@ fn grant_exclusive_name(
 pub(super) fn settle_name_claims(leader: &Leader, session: SessionId, op: &mut Op) {
     for file in op.files_mut() {
         if let Some(CommitPrecondition::Claimed(claim)) = file.precondition.as_ref().map(Into::into)
-            && let Some(granted_ns) = claim.name_granted_ns()
+            && let Some(lapses) = claim.name_lapses()
             && let Some(new) = &file.create
             && let name = DentryName::new(InodeId(new.parent), &new.name)
-            && leader.leases().has_kept_name(session, &name, granted_ns)
+            && leader.leases().has_kept_name(session, &name, lapses)
         {
             file.precondition = None;
         }

@@ -84,7 +84,7 @@ pub(super) async fn handle_mutate(
         credential: caller.credential().id,
         holder: service.holder,
     };
-    let recalled = leader.leases().recall(origin, &permitted).await;
+    let recalled = leader.leases().recall(origin, &permitted).await?;
     leases::settle_name_claims(&leader, context.session, &mut mutation.op);
 
     // Pinned here, because each function that a future is moved into keeps another copy of its kilobytes.

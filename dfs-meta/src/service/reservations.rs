@@ -50,7 +50,7 @@ pub(super) async fn handle_reserve_name(
         holder: None,
     };
     let name = DentryName::new(reservation.parent, &reservation.name);
-    let _visit = leader.leases().visit(origin, name).await;
+    let _visit = leader.leases().visit(origin, name).await?;
     let reservations = leader.reservations();
     let size = ReadSize::of_checks(service, caller, |checker| {
         _ = checker.authorize_reservation(&reservation);

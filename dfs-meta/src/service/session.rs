@@ -163,10 +163,10 @@ async fn renew(
         let reservation = NameReservation::from(reservation);
         let NameReservation { parent, name, .. } = &reservation;
         let claim = DirectoryClaim::from(claim);
-        let is_covered = match claim.name_granted_ns() {
-            Some(granted_ns) => {
+        let is_covered = match claim.name_lapses() {
+            Some(lapses) => {
                 let name = DentryName::new(*parent, name);
-                leader.leases().has_kept_name(session, &name, granted_ns)
+                leader.leases().has_kept_name(session, &name, lapses)
             }
             None => (service.raft)
                 .read_local(|state| state.namespace().claim_covers(*parent, claim, name)),

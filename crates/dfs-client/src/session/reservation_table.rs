@@ -144,7 +144,7 @@ impl ReservationTable {
         for (_, origin) in self.state.lock().held.values_mut() {
             if origin
                 .claim()
-                .is_some_and(|claim| claim.name_granted_ns().is_some())
+                .is_some_and(|claim| claim.name_lapses().is_some())
             {
                 *origin = ReservationOrigin::Reported(DirectoryClaim::BROKEN);
             }

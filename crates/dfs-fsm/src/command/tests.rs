@@ -336,6 +336,7 @@ fn commands() -> Vec<Command> {
         }),
         Command::CloseSession(0),
         Command::ExpireSessions([SessionId(2), SessionId(1)].as_slice().into()),
+        Command::RecordLeaseLapses([SessionId(3)].as_slice().into()),
         Command::RegisterNode(v1::RegisterNodeRequest {
             node_uuid: id_bytes(&[3; 16]),
             name: "name".into(),

@@ -54,6 +54,8 @@ pub struct SessionRecord {
     pub has_leased_inodes: bool,
     /// Whether it has ever sent a batch. Only such a session can have changes that it has not sent.
     pub writes_behind: bool,
+    /// How often a leader has stopped waiting for the recall of its exclusive leases.
+    pub lease_lapses: u32,
     /// The lowest write quorum that was raised during the session.
     earlier_write_quorum: Option<u32>,
     /// The results of the mutations above `acked`.
@@ -223,6 +225,7 @@ impl SessionRegistry {
             acked: 0,
             has_leased_inodes: false,
             writes_behind: false,
+            lease_lapses: 0,
             earlier_write_quorum: None,
             outcomes: OrdMap::new(),
             outcome_bytes: 0,
@@ -325,6 +328,12 @@ impl SessionRegistry {
     pub(crate) fn note_write_behind(&mut self, id: SessionId) {
         if let Some(session) = self.get_mut(id) {
             session.writes_behind = true;
+        }
+    }
+
+    pub(crate) fn note_lease_lapse(&mut self, id: SessionId) {
+        if let Some(session) = self.get_mut(id) {
+            session.lease_lapses = session.lease_lapses.saturating_add(1);
         }
     }
 
@@ -434,6 +443,9 @@ struct StoredSession {
     earlier_write_quorum: Option<u32>,
     #[prost(bool, tag = "9")]
     writes_behind: bool,
+    /// Since feature version 3.
+    #[prost(uint32, tag = "10")]
+    lease_lapses: u32,
 }
 
 impl TableValue for SessionRecord {
@@ -447,6 +459,7 @@ impl TableValue for SessionRecord {
             acked: self.acked,
             has_leased_inodes: self.has_leased_inodes,
             writes_behind: self.writes_behind,
+            lease_lapses: self.lease_lapses,
             earlier_write_quorum: self.earlier_write_quorum,
         };
         stored.encode_to_vec()
@@ -463,6 +476,7 @@ impl TableValue for SessionRecord {
             acked: stored.acked,
             has_leased_inodes: stored.has_leased_inodes,
             writes_behind: stored.writes_behind,
+            lease_lapses: stored.lease_lapses,
             earlier_write_quorum: stored.earlier_write_quorum,
             outcomes: OrdMap::new(),
             outcome_bytes: 0,

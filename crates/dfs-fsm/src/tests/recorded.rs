@@ -555,6 +555,7 @@ fn script() -> Vec<CommandBatch> {
     script_objects(&mut fixture, rescuer, rescued);
     let dirs = vec![ROOT.0, rescued.0];
     fixture.ok(rescuer, Op::ClaimDirectories(v1::ClaimDirectories { dirs }));
+    fixture.must(Command::RecordLeaseLapses([d, rescuer].as_slice().into()));
     fixture.batches
 }
 

@@ -49,6 +49,22 @@ struct Tenure {
     state: TenureState,
 }
 
+/// A recall of exclusive leases that the leader has stopped waiting for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Lapse {
+    session: SessionId,
+    /// Of the tenure that has ended.
+    serial: u64,
+}
+
+impl Lapse {
+    /// Returns the session that has not answered.
+    #[must_use]
+    pub fn session(self) -> SessionId {
+        self.session
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct ExclusiveTracker {
     leases: BTreeMap<InodeId, GrantedLease>,
@@ -58,6 +74,9 @@ pub(super) struct ExclusiveTracker {
     inherited: BTreeMap<SessionId, ExclusiveMode>,
     /// The sessions whose tenure includes write-behind.
     writing_behind: BTreeSet<SessionId>,
+    /// The sessions that may have had names when their recall was given up, each with the serial number of
+    /// that tenure, until the log has recorded it.
+    lapses: BTreeMap<SessionId, u64>,
     /// When each directory can be leased again.
     cooling: BTreeMap<InodeId, Duration>,
     last_serial: u64,
@@ -179,17 +198,13 @@ impl ExclusiveTracker {
         session: SessionId,
         name: DentryName,
         subvolume: SubvolumeId,
-        now: Duration,
     ) -> bool {
         let is_granted = self.inherited.is_empty()
             && self.owner(name.dir).is_none()
             && (self.tenures.get(&session)).is_none_or(|tenure| tenure.state == TenureState::Held)
             && self.names.insert(session, name);
         if is_granted {
-            let tenure = self.tenure(session, ExclusiveMode::Names);
-            // A later leader relies on this: see `NameFate::UnusedSinceElection`.
-            tenure.alive_until = tenure.alive_until.max(now + LEASE_TERM);
-            tenure
+            self.tenure(session, ExclusiveMode::Names)
                 .subvolumes
                 .entry(subvolume)
                 .or_insert(ExclusiveMode::Names);
@@ -292,12 +307,32 @@ impl ExclusiveTracker {
     /// Ends the leases of a session that has reported everything that it has decided under them.
     pub(super) fn end(&mut self, session: SessionId) {
         self.names.clear(session);
-        self.give_up(session);
+        self.remove_tenure(session);
     }
 
     /// Ends the leases of a session that has not answered their recall.
     pub(super) fn give_up(&mut self, session: SessionId) {
+        if let Some(serial) = self.serial(session)
+            && (self.names.count(session) > 0 || self.inherited.contains_key(&session))
+        {
+            self.lapses.insert(session, serial);
+        }
         self.names.lose_contested(session);
+        self.remove_tenure(session);
+    }
+
+    pub(super) fn lapses(&self) -> impl Iterator<Item = Lapse> {
+        (self.lapses.iter()).map(|(&session, &serial)| Lapse { session, serial })
+    }
+
+    /// Keeps a later lapse of the same session.
+    pub(super) fn forget_lapse(&mut self, lapse: Lapse) {
+        if self.lapses.get(&lapse.session) == Some(&lapse.serial) {
+            self.lapses.remove(&lapse.session);
+        }
+    }
+
+    fn remove_tenure(&mut self, session: SessionId) {
         self.inherited.remove(&session);
         self.ended_write_behind += u64::from(self.writing_behind.remove(&session));
         for dir in self

@@ -6,7 +6,8 @@
 //! stays here as *lost* until the client has answered a recall, and so knows which of its reservations hold.
 //!
 //! A new leader does not know which names its predecessors have leased. It remembers which ones are used after
-//! its election instead, so that a client which finds it late loses only those.
+//! its election instead, so that a client which finds it late loses only those. About earlier uses it learns from
+//! the log: a leader records there that the leases of a session have *lapsed* before it lets anybody use its names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,8 +23,8 @@ const USED_MAX: usize = 1 << 15;
 pub enum NameFate {
     /// This leader has granted the lease, and no other session has used the name.
     Kept,
-    /// No other session has used the name under this leader. One may have under an earlier leader, but not
-    /// within [`LEASE_TERM`](crate::LEASE_TERM) of the grant.
+    /// No other session has used the name under this leader. One may have under an earlier leader, but only
+    /// if that has recorded a [lapse](crate::LeaseTable::unrecorded_lapses) since the grant.
     UnusedSinceElection,
     /// Another session may have used the name without knowing of the reservation.
     Lost,

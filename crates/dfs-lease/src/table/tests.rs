@@ -440,8 +440,13 @@ fn exclusive_name_is_lost_only_if_its_recall_is_not_answered() {
     assert_eq!(answered.poll_exclusive(&mut wait.clone(), START), None);
     // The holder has reported its reservations, so a commit that still names the lease is a delayed one.
     assert_eq!(answered.name_fate(SessionId(1), &wanted), NameFate::Lost);
+    assert_eq!(answered.unrecorded_lapses(), []);
 
     assert_eq!(table.poll_exclusive(&mut wait, LEASE_TERM), None);
+    let lapses = table.unrecorded_lapses();
+    assert!(matches!(lapses[..], [lapse] if lapse.session() == SessionId(1)));
+    table.forget_lapses(&lapses);
+    assert_eq!(table.unrecorded_lapses(), []);
     assert_eq!(table.name_fate(SessionId(1), &wanted), NameFate::Lost);
     assert_eq!(table.name_fate(SessionId(1), &other), NameFate::Kept);
     // There is nobody to wait for now.

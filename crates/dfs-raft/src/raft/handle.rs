@@ -207,12 +207,6 @@ impl RaftHandle {
         self.proposer.now_ns()
     }
 
-    /// The cluster time of the last entry that this node has applied, in nanoseconds since the Unix epoch.
-    #[must_use]
-    pub fn last_applied_ns(&self) -> i64 {
-        self.state_machine.now_ns()
-    }
-
     /// The median clock of the nodes, in nanoseconds since the Unix epoch. It dates tokens and
     /// certificates, because unlike cluster time it goes back after an error.
     ///

@@ -1,11 +1,9 @@
 //! Leases and recalls, as a client without a cache sees them on the wire.
 
-use std::time::Duration;
-
 use dfs_lease::{DentryName, Recall};
 use dfs_proto::{
     HOLDER_HEADER,
-    v1::{self, mutate_request::Op},
+    v1::{self, metadata_service_client::MetadataServiceClient, mutate_request::Op},
 };
 use dfs_types::{
     InodeId,
@@ -14,6 +12,7 @@ use dfs_types::{
 use tonic::Request;
 
 use super::cluster::{TestClient, TestCluster, fast_settings};
+use crate::leader::Controller;
 
 const ROOT: u64 = InodeId::ROOT.0;
 
@@ -83,9 +82,9 @@ async fn only_holders_of_a_directory_learn_of_its_changes() {
     cluster.stop().await;
 }
 
-/// Begins a term, looks up the absent `name` in order to create it, and returns whether it is leased exclusively.
-async fn is_leased_exclusively(client: &mut TestClient, holder: u64, name: &'static str) -> bool {
-    assert!(client.renew_leases(holder, u64::MAX).await.has_term);
+/// Begins a term, leases the absent `name` exclusively, and reserves it without telling the leader.
+async fn reserve_locally(client: &mut TestClient, name: &'static str) -> v1::LocalReservation {
+    let holder = client.renew_leases(0, 0).await.holder;
     let mut request = Request::new(v1::LookupRequest {
         parent: ROOT,
         name: name.into(),
@@ -95,23 +94,54 @@ async fn is_leased_exclusively(client: &mut TestClient, holder: u64, name: &'sta
     request.metadata_mut().insert(HOLDER_HEADER, holder.into());
     let response = client.meta.lookup(request).await.expect("is leased");
     let leases = response.get_ref().brief.expect("is contended");
-    leases.name_claim.is_some()
+    let reservation = v1::NameReservation {
+        parent: ROOT,
+        name: name.into(),
+        ino: client.allocate_inode().await.0,
+        ..Default::default()
+    };
+    v1::LocalReservation {
+        reservation: Some(reservation),
+        claim: Some(leases.name_claim.expect("is leased exclusively")),
+    }
 }
 
 #[tokio::test]
-async fn no_name_is_leased_exclusively_while_cluster_time_runs_slow() {
+async fn new_leader_refuses_only_the_names_of_a_session_that_has_missed_a_recall() {
     let cluster = TestCluster::start_with_all_features(fast_settings()).await;
     let mut writer = TestClient::open(&cluster, 1).await;
-    let mut creator = TestClient::open(&cluster, 2).await;
-    creator.allocate_inode().await;
-    let holder = creator.renew_leases(0, 0).await.holder;
-    assert!(lease(&mut creator, holder, ROOT).await);
+    let mut frozen = TestClient::open(&cluster, 2).await;
+    let mut bystander = TestClient::open(&cluster, 3).await;
+    frozen.allocate_inode().await;
+    bystander.allocate_inode().await;
+    let holder = frozen.renew_leases(0, 0).await.holder;
+    assert!(lease(&mut frozen, holder, ROOT).await);
     // This waits for the whole term of the holder, which makes the directory contended.
     make(&mut writer, ROOT, "contending").await;
 
-    assert!(is_leased_exclusively(&mut creator, holder, "first").await);
-    cluster.raft().set_clock_ahead(Duration::from_secs(60));
-    assert!(!is_leased_exclusively(&mut creator, holder, "second").await);
+    let lock = reserve_locally(&mut frozen, "lock").await;
+    let other = reserve_locally(&mut bystander, "other").await;
+    make(&mut writer, ROOT, "lock").await;
+    let removal = Op::Rmdir(v1::Rmdir {
+        parent: ROOT,
+        name: "lock".into(),
+        ..Default::default()
+    });
+    writer.mutate(removal).await.expect("removes");
+
+    let successor = Controller::new(cluster.raft(), fast_settings());
+    let channel = (cluster.serve_again(successor, cluster.admin_credentials())).await;
+    let mut meta = MetadataServiceClient::new(channel);
+    for (client, local, confirmed) in [(frozen, lock, 0), (bystander, other, 1)] {
+        let request = v1::RenewSessionRequest {
+            session_id: client.session,
+            full: true,
+            local_reservations: vec![local],
+            ..Default::default()
+        };
+        let response = meta.renew_session(request).await.expect("renews");
+        assert_eq!(response.get_ref().confirmed_reservations.len(), confirmed);
+    }
     cluster.stop().await;
 }
 

@@ -90,6 +90,8 @@ struct BatchRunner<'a> {
 
 impl<'a> BatchRunner<'a> {
     fn begin(state: &mut CoreState, now_ns: i64) -> Self {
+        // Scans are charged for the tombstones of the pending layer, so every node must start with an empty one.
+        state.tables_mut().merge_pending();
         state.tables_mut().begin_batch();
         Self {
             now_ns,

@@ -1,7 +1,7 @@
 //! The key-value seam between the state machine and its store.
 //!
 //! ```text
-//!   Tables = pending        changes of the batch that is being applied
+//!   Tables = pending        changes of the current or last batch
 //!            over overlay   changes since the last checkpoint began
 //!            over frozen    changes that a checkpoint is writing
 //!            over base      a read transaction of the store

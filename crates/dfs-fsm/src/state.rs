@@ -105,7 +105,7 @@ impl MetaState {
     /// Estimates the memory of the changes since the last checkpoint began, in bytes.
     #[must_use]
     pub fn overlay_bytes(&self) -> usize {
-        self.core.tables().overlay().memory_bytes()
+        self.core.tables().overlay_bytes()
     }
 
     /// Returns all changes that the store lacks. Commands can be applied while the caller writes
@@ -163,17 +163,25 @@ impl MetaState {
     /// Applies the commands in order and returns the outcome of each. A rejected command changes
     /// nothing.
     pub fn apply(&mut self, batch: &CommandBatch) -> Vec<ApplyResult> {
-        self.apply_with_changes(batch, |_, _| {})
+        let outcomes = self.apply_with_changes(batch, |_, _| {});
+        self.merge_last_batch();
+        outcomes
     }
 
     /// Like [`MetaState::apply`], but also calls `on_change` for each change of something that
-    /// clients cache, with the session that made it.
+    /// clients cache, with the session that made it. It leaves [`MetaState::merge_last_batch`] to the caller.
     pub fn apply_with_changes(
         &mut self,
         batch: &CommandBatch,
         on_change: impl FnMut(Option<SessionId>, Invalidation),
     ) -> Vec<ApplyResult> {
         apply::apply_batch(&mut self.core, batch, on_change)
+    }
+
+    /// Merges the changes of the last batch with the earlier ones, which the next batch would otherwise do. That
+    /// has no visible effect, and is several times cheaper while no clone of an earlier state exists.
+    pub fn merge_last_batch(&mut self) {
+        self.core.tables_mut().merge_pending();
     }
 
     /// Reads the first `records_max` records that `op` would access if `session` applied it now, which

@@ -43,7 +43,7 @@ impl Tables {
 
     // Metering
 
-    /// Starts metering. Changes are collected in a layer of their own until [`Tables::end_batch`].
+    /// Starts metering. Changes are collected in a layer of their own until [`Tables::merge_pending`].
     pub(crate) fn begin_batch(&mut self) {
         self.meter = Some(Arc::default());
     }
@@ -62,6 +62,10 @@ impl Tables {
 
     pub(crate) fn end_batch(&mut self) {
         self.meter = None;
+    }
+
+    /// Moves the changes of the last batch into the overlay. This copies the nodes that clones share.
+    pub(crate) fn merge_pending(&mut self) {
         for (key, value) in std::mem::take(&mut self.pending).changes {
             self.overlay.insert(key, value);
         }
@@ -193,7 +197,11 @@ impl Tables {
         self.charge(key, value.as_ref());
         let layer = match self.meter {
             Some(_) => &mut self.pending,
-            None => &mut self.overlay,
+            None => {
+                // An older change of the key in the upper layer would hide this one.
+                self.merge_pending();
+                &mut self.overlay
+            }
         };
         layer.insert(with_table(table, key)[..].into(), value);
     }
@@ -247,13 +255,22 @@ impl Tables {
 
     // Checkpoints
 
+    /// Estimates the memory of the changes since the last checkpoint began, in bytes.
+    pub(crate) fn overlay_bytes(&self) -> usize {
+        self.pending.memory_bytes() + self.overlay.memory_bytes()
+    }
+
     /// The changes since the last checkpoint began.
-    pub(crate) fn overlay(&self) -> &WriteBatch {
-        &self.overlay
+    #[cfg(test)]
+    pub(crate) fn overlay(&self) -> WriteBatch {
+        let mut merged = self.clone();
+        merged.merge_pending();
+        merged.overlay
     }
 
     /// Returns all changes that the base lacks, and starts a new overlay.
     pub(crate) fn freeze(&mut self) -> WriteBatch {
+        self.merge_pending();
         let overlay = std::mem::take(&mut self.overlay);
         if self.frozen.is_empty() {
             self.frozen = overlay;
@@ -682,7 +699,12 @@ mod tests {
                 }
                 work.push(tables.work());
                 tables.end_batch();
-                prop_assert!(tables.all(SAMPLE).map(|((_, n), _)| n).eq(model));
+                prop_assert!(tables.all(SAMPLE).map(|((_, n), _)| n).eq(model.clone()));
+                // The changes of the batch are not merged yet, and must not hide later ones.
+                for n in model {
+                    tables.delete(SAMPLE, &(0, n));
+                }
+                prop_assert_eq!(tables.all(SAMPLE).count(), 0);
             }
             prop_assert_eq!(work[0], work[1]);
         }

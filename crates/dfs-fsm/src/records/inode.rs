@@ -445,7 +445,12 @@ impl TableValue for Inode {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let stored = StoredInode::decode(bytes).ok()?;
+        let mut stored = StoredInode {
+            // prost would let it grow in steps.
+            times: Vec::with_capacity(8),
+            ..StoredInode::default()
+        };
+        stored.merge(bytes).ok()?;
         let kind = match decode_kind(stored.kind)? {
             FileKind::File => InodeKind::File(stored.content?),
             FileKind::Directory => InodeKind::Directory {

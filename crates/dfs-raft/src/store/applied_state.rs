@@ -261,6 +261,11 @@ impl AppliedState {
         })
     }
 
+    /// See [`MetaState::merge_last_batch`].
+    pub(super) fn merge_last_batch(&mut self) {
+        self.state.merge_last_batch();
+    }
+
     fn apply_entry(
         &mut self,
         entry: DecodedEntry,

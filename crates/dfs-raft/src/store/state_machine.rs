@@ -115,7 +115,7 @@ pub(crate) struct StateMachine {
 struct StateMachineInner {
     dir: StoreDir,
     settings: StoreSettings,
-    /// Locked only to take or replace the reference.
+    /// Locked only to take or replace the reference, and to merge the changes of a small batch.
     published: Mutex<Arc<AppliedState>>,
     /// Serializes changes of the published state.
     writer_lock: tokio::sync::Mutex<()>,
@@ -274,14 +274,18 @@ impl StateMachine {
         let (next, output) = if current.is_expensive(entries)? {
             let mut moved = std::mem::take(entries);
             let (applied, rest) = run_blocking(move || {
-                let applied = current.apply(&mut moved, overlay_bytes_max)?;
-                Ok((applied, moved))
+                let (mut next, output) = current.apply(&mut moved, overlay_bytes_max)?;
+                // Too many changes to merge while readers wait.
+                next.merge_last_batch();
+                Ok(((next, output), moved))
             })
             .await?;
             *entries = rest;
             applied
         } else {
-            current.apply(entries, overlay_bytes_max)?
+            let applied = current.apply(entries, overlay_bytes_max)?;
+            drop(current);
+            applied
         };
         let ApplyOutput {
             outcomes,
@@ -289,7 +293,9 @@ impl StateMachine {
         } = output;
         let has_new_policy =
             next.state().namespace().subvolumes().policy_generation() != policy_generation;
-        self.publish(next);
+        drop(self.publish(next));
+        // Usually nobody has the previous state now, so the overlay is changed in place instead of being copied.
+        Arc::make_mut(&mut self.shared.published.lock()).merge_last_batch();
         let observer = self.shared.observer.lock().as_ref().and_then(Weak::upgrade);
         if let Some(observer) = observer {
             observer.changed(invalidations);

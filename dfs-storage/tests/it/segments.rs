@@ -453,8 +453,25 @@ fn capacity_is_enforced_and_reclaimed_when_exhausted() {
 }
 
 #[test]
+fn nearly_full_disk_spends_no_space_on_preallocation() {
+    let tmp = tempfile::tempdir().expect("tmp");
+    let limits = VolumeLimits {
+        capacity: Some(4 << 20),
+        ..LIMITS
+    };
+    let engine = VolumeEngine::open(tmp.path(), limits, Arc::default()).expect("opens");
+    engine.usage().expect("is known");
+    for n in 0..20 {
+        store(&engine, [n], 10_000);
+        let last = locate(tmp.path(), chunk_id(n)).expect("stored");
+        let usage = engine.usage().expect("is known");
+        assert_eq!(usage.used_bytes, last.offset + last.length);
+    }
+}
+
+#[test]
 fn failed_write_is_not_acknowledged_and_does_not_affect_later_records() {
-    with_tmpfs("2m", |tmp| {
+    with_tmpfs("32m", |tmp| {
         let engine = open(tmp.path());
         store(&engine, 0..4, 10_000);
         // Without its preallocated blocks, the next append runs out of space in the middle.
@@ -465,7 +482,7 @@ fn failed_write_is_not_acknowledged_and_does_not_affect_later_records() {
             .expect("opens");
         file.set_len(last.offset + last.length).expect("truncates");
         let filler = tmp.path().join("filler");
-        fs::write(&filler, vec![1; 2 << 20]).expect_err("fills the disk");
+        fs::write(&filler, vec![1; 32 << 20]).expect_err("fills the disk");
         let error = engine
             .pack(&[&chunk(4, 10), &chunk(5, 5000)])
             .expect_err("full");

@@ -21,7 +21,7 @@ use crate::engine::{
     chunk::PAGE_BYTES,
     counters::IoCounters,
     error::EngineError,
-    space::{Reservation, SpaceClass, SpaceTracker},
+    space::{Reservation, SpaceClass, SpaceLevel, SpaceTracker},
 };
 
 /// Maximum bytes of zeros that are written ahead of the records.
@@ -112,7 +112,9 @@ impl ActiveSegment {
         if end <= file_bytes || matches!(policy, SpacePolicy::IncludeReserve) {
             return Ok((end.max(file_bytes), None));
         }
-        if u64::from(bytes) <= PREALLOCATING_BATCH_MAX {
+        // The zeros count as used. On a disk that is filling up, they would take space that the
+        // leader has granted to clients, which would then find no node for data they have accepted.
+        if u64::from(bytes) <= PREALLOCATING_BATCH_MAX && space.level() == SpaceLevel::Ample {
             let preallocated = (end + (end / 4).min(PREALLOCATION_MAX))
                 .next_multiple_of(PAGE_BYTES)
                 .min(SEGMENT_BYTES.into());

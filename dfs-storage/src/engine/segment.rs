@@ -561,6 +561,7 @@ impl SegmentStore {
         let name = active.name();
         match active.append(records, file_bytes, &self.counters) {
             Ok(contents) => {
+                self.space.set_preallocated(active.preallocated_bytes());
                 *appender = Some(active);
                 Ok(self
                     .index
@@ -575,6 +576,7 @@ impl SegmentStore {
     }
 
     fn mark_closed(&self, name: SegmentName) {
+        self.space.set_preallocated(0);
         self.index
             .overlay()
             .transition(name.number, SegmentState::Active, SegmentState::Closed);

@@ -19,6 +19,9 @@ use super::{error::EngineError, segment::format::SEGMENT_BYTES};
 /// Upper bound of the default reserve, in bytes; enough for the logs and directories of any node.
 const RESERVE_MAX: u64 = 1 << 30;
 
+/// Maximum bytes of zeros that are written ahead of the records of the active segment.
+pub(super) const PREALLOCATION_MAX: u64 = 256 << 10;
+
 /// Space is low below this percentage of the capacity plus two segments. That is above the level at
 /// which the leader evicts trash.
 const LOW_PERCENT: u64 = 10;
@@ -73,6 +76,8 @@ pub(super) struct SpaceTracker {
     segment_bytes: AtomicU64,
     packed_chunks: AtomicU64,
     reserved: AtomicU64,
+    /// Bytes of zeros in the active segment.
+    preallocated: AtomicU64,
     /// As of the last query.
     is_low: AtomicBool,
 }
@@ -95,6 +100,7 @@ impl SpaceTracker {
             segment_bytes: AtomicU64::new(0),
             packed_chunks: AtomicU64::new(0),
             reserved: AtomicU64::new(0),
+            preallocated: AtomicU64::new(0),
             is_low: AtomicBool::new(false),
         }
     }
@@ -109,6 +115,13 @@ impl SpaceTracker {
     pub(super) fn set_packed(&self, bytes: u64, chunks: u64) {
         self.segment_bytes.store(bytes, Ordering::Relaxed);
         self.packed_chunks.store(chunks, Ordering::Relaxed);
+    }
+
+    /// Sets the bytes of zeros in the active segment. They come out of the reserve. If they counted
+    /// as used, they would take space that the leader has granted to clients, which would then find
+    /// no node for data that they have accepted.
+    pub(super) fn set_preallocated(&self, bytes: u64) {
+        self.preallocated.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns the number of chunks and their total bytes.
@@ -158,7 +171,9 @@ impl SpaceTracker {
         // A rewrite of a segment needs space on the file system before it frees any.
         let rewrite_bytes = u64::from(SEGMENT_BYTES).min(total / 8);
         let file_system_reserve = self.reserve.unwrap_or(reserve.max(rewrite_bytes));
+        let file_system_reserve = file_system_reserve.max(PREALLOCATION_MAX);
         let free = (available / self.volumes_on_file_system)
+            .saturating_add(self.preallocated.load(Ordering::Relaxed))
             .saturating_sub(file_system_reserve - overdraft.min(file_system_reserve / 2))
             .min(
                 capacity

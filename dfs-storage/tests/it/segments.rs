@@ -155,7 +155,9 @@ fn small_chunks_need_few_inodes_and_little_overhead() {
     );
     let bytes = segment_bytes(tmp.path());
     assert!(bytes <= 10_000 * 1024 * 5 / 4, "{bytes} bytes");
-    assert_eq!(engine.counts(), (10_000, bytes));
+    let (chunks, used) = engine.counts();
+    assert_eq!(chunks, 10_000);
+    assert!(bytes - used <= 256 << 10, "only the zeros do not count");
     drop(engine);
     let engine = open(tmp.path());
     assert_stores(&engine, 0..10_000);
@@ -453,19 +455,21 @@ fn capacity_is_enforced_and_reclaimed_when_exhausted() {
 }
 
 #[test]
-fn nearly_full_disk_spends_no_space_on_preallocation() {
+fn preallocation_takes_no_available_space() {
     let tmp = tempfile::tempdir().expect("tmp");
     let limits = VolumeLimits {
-        capacity: Some(4 << 20),
+        capacity: Some(100 << 20),
         ..LIMITS
     };
     let engine = VolumeEngine::open(tmp.path(), limits, Arc::default()).expect("opens");
-    engine.usage().expect("is known");
+    let available = engine.usage().expect("is known").available_bytes;
     for n in 0..20 {
         store(&engine, [n], 10_000);
         let last = locate(tmp.path(), chunk_id(n)).expect("stored");
         let usage = engine.usage().expect("is known");
         assert_eq!(usage.used_bytes, last.offset + last.length);
+        assert_eq!(usage.available_bytes, available - usage.used_bytes);
+        assert!(fs::metadata(&last.path).expect("exists").len() > usage.used_bytes);
     }
 }
 

@@ -21,11 +21,9 @@ use crate::engine::{
     chunk::PAGE_BYTES,
     counters::IoCounters,
     error::EngineError,
-    space::{Reservation, SpaceClass, SpaceLevel, SpaceTracker},
+    space::{PREALLOCATION_MAX, Reservation, SpaceClass, SpaceTracker},
 };
 
-/// Maximum bytes of zeros that are written ahead of the records.
-const PREALLOCATION_MAX: u64 = 256 << 10;
 /// Largest batch that preallocates. For larger batches, writing every byte twice costs more than
 /// the journal commit that preallocation saves.
 const PREALLOCATING_BATCH_MAX: u64 = 64 << 10;
@@ -112,10 +110,8 @@ impl ActiveSegment {
         if end <= file_bytes || matches!(policy, SpacePolicy::IncludeReserve) {
             return Ok((end.max(file_bytes), None));
         }
-        // The zeros count as used. On a disk that is filling up, they would take space that the
-        // leader has granted to clients, which would then find no node for data they have accepted.
-        if u64::from(bytes) <= PREALLOCATING_BATCH_MAX && space.level() == SpaceLevel::Ample {
-            let preallocated = (end + (end / 4).min(PREALLOCATION_MAX))
+        if u64::from(bytes) <= PREALLOCATING_BATCH_MAX {
+            let preallocated = (end + (end / 4).min(PREALLOCATION_MAX - PAGE_BYTES))
                 .next_multiple_of(PAGE_BYTES)
                 .min(SEGMENT_BYTES.into());
             match space.reserve(preallocated - file_bytes, SpaceClass::Regular) {
@@ -128,6 +124,11 @@ impl ActiveSegment {
             end,
             Some(space.reserve(end - file_bytes, SpaceClass::Regular)?),
         ))
+    }
+
+    /// Returns the bytes of zeros that follow the records.
+    pub(super) fn preallocated_bytes(&self) -> u64 {
+        self.file_bytes - u64::from(self.end)
     }
 
     /// Appends `records` with one write and one `fdatasync`, and extends the file to `file_bytes`.
@@ -176,7 +177,7 @@ impl ActiveSegment {
         Ok(SegmentContents {
             records: entries,
             state: SegmentState::Active,
-            file_bytes,
+            file_bytes: end.into(),
         })
     }
 

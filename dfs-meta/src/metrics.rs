@@ -404,6 +404,11 @@ fn collect_repair(
         "1 if a missing replica fits on no storage node",
         u64::from(is_out_of_space),
     );
+    collector.counter(
+        "dfs_repair_record_reads",
+        "Chunk records read to find and to plan repairs since this node became the leader",
+        leader.redundancy().reads(),
+    );
     let (replicas, bytes) = jobs.meter(JobKind::Repair).totals();
     collector.counter(
         "dfs_repair_replicas",

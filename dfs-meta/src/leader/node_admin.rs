@@ -158,10 +158,6 @@ async fn try_change_node(
             pluralize_with_verb(missing, "chunk")
         ));
     }
-    if is_removal && preview.accuracy != ImpactAccuracy::Exact {
-        // The administrator is likely to try again.
-        leader.redundancy.request_risk_scan();
-    }
     if is_removal && preview.blockers.is_empty() && preview.node.health != NodeLiveness::Dead {
         let blocker = uncommitted_chunks_blocker(leader, &preview.node);
         preview.blockers.extend(blocker);

@@ -133,7 +133,7 @@ impl ClusterView {
 
     /// Returns whether a chunk that `planner` is not moving may be waiting for a trim.
     fn may_have_other_excess(&self, planner: &RebalancePlanner) -> bool {
-        if self.report.is_outdated(&self.metadata) {
+        if self.report.is_outdated(&self.metadata) || self.report.is_unfinished() {
             return true;
         }
         self.report

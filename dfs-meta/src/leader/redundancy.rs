@@ -9,9 +9,11 @@
 //!
 //! The second visits every chunk of a cluster with two replicas, so repair must not wait for it.
 //!
+//! Both are incremental: they start over only when the state of a node or a replication factor
+//! changes. Repair gets the chunks that each step has found, and does not wait for the statistics.
+//!
 //! The size of a scan is known in advance. A request runs a small scan itself, and gets exact
-//! numbers. Large scans run only in the background, with pauses in proportion to their size, and a
-//! request gets the latest result. A change of a node or of a replication factor ends the pause.
+//! numbers. Large scans run only in the background, and a request gets the latest result.
 
 mod candidates;
 mod impact;
@@ -19,19 +21,23 @@ mod report;
 mod risk;
 mod scan;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
 
 use dfs_fsm::{EventKind, MetaState};
 use dfs_proto::status::RpcError;
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
-    time::{Instant, timeout},
+    time::{Instant, timeout_at},
 };
 
 pub(super) use self::impact::{RemovalEffect, nodes_relied_on};
+use self::scan::ScanLimits;
 pub(crate) use self::{
     impact::NodeImpact,
     report::{RedundancyReport, RedundancyStats},
@@ -41,21 +47,49 @@ use super::{events::EventRecorder, run_scan, term::LeaderTerm};
 
 /// A request waits for a scan of up to this many chunks.
 pub(crate) const SMALL_SCAN_MAX: u64 = 20_000;
-/// The pause after a redundancy scan, per visited chunk: several times the cost of the visit. It
-/// does not depend on the elapsed time, so that the simulation is deterministic.
-const REDUNDANCY_PAUSE_PER_CHUNK: Duration = Duration::from_micros(20);
-/// The pause after a risk scan, per visited chunk. It is longer, because a healthy cluster may need
-/// this scan permanently.
-const RISK_PAUSE_PER_CHUNK: Duration = Duration::from_micros(200);
+const LIMITS: ScanLimits = ScanLimits {
+    whole_chunks: SMALL_SCAN_MAX,
+    // About 50 ms.
+    step_reads: 4096,
+    // 4 MB, and more than repair can have in progress.
+    candidates: 100_000,
+};
+
+/// The latest report of a kind.
+struct LatestReport<R> {
+    /// The version of the chunks and the id of the newest event in the state that it has seen last.
+    inner: Mutex<((u64, u64), Arc<R>)>,
+}
+
+impl<R> LatestReport<R> {
+    fn new(report: R) -> Self {
+        Self {
+            inner: Mutex::new(((0, 0), Arc::new(report))),
+        }
+    }
+
+    fn get(&self) -> Arc<R> {
+        Arc::clone(&self.inner.lock().1)
+    }
+
+    /// Stores a report that has seen `state`, and returns the previous one. Scans may overlap, so it
+    /// returns `None` instead if that one has seen a newer state.
+    fn replace(&self, state: &MetaState, report: &Arc<R>) -> Option<Arc<R>> {
+        let chunks_version = state.chunks().summary().chunks_version();
+        let version = (chunks_version, state.cluster().events().last_seq());
+        let mut inner = self.inner.lock();
+        (version >= inner.0).then(|| std::mem::replace(&mut *inner, (version, report.clone())).1)
+    }
+}
 
 /// Keeps the latest [`RedundancyReport`] and [`RiskReport`].
 pub(crate) struct RedundancyMonitor {
     term: Arc<LeaderTerm>,
     events: Arc<EventRecorder>,
     repair_wakeup: Arc<Notify>,
-    redundancy: Mutex<Arc<RedundancyReport>>,
-    risks: Mutex<Arc<RiskReport>>,
-    risk_scan_requested: Notify,
+    redundancy: LatestReport<RedundancyReport>,
+    risks: LatestReport<RiskReport>,
+    reads: AtomicU64,
 }
 
 impl RedundancyMonitor {
@@ -68,15 +102,25 @@ impl RedundancyMonitor {
             term: Arc::clone(term),
             events: Arc::clone(events),
             repair_wakeup: Arc::clone(repair_wakeup),
-            redundancy: Mutex::new(Arc::new(term.read_local(RedundancyReport::estimate))),
-            risks: Mutex::default(),
-            risk_scan_requested: Notify::new(),
+            redundancy: LatestReport::new(term.read_local(RedundancyReport::estimate)),
+            risks: LatestReport::new(RiskReport::default()),
+            reads: AtomicU64::new(0),
         }
     }
 
     /// Returns the latest report without scanning.
     pub(crate) fn latest(&self) -> Arc<RedundancyReport> {
-        Arc::clone(&self.redundancy.lock())
+        self.redundancy.get()
+    }
+
+    /// Returns the number of chunk records that were read to find and to plan repairs.
+    pub(crate) fn reads(&self) -> u64 {
+        self.reads.load(Ordering::Relaxed)
+    }
+
+    /// Adds to [`Self::reads`].
+    pub(super) fn record_reads(&self, count: u64) {
+        self.reads.fetch_add(count, Ordering::Relaxed);
     }
 
     /// Returns the report of `state` if that takes at most a small scan, else the latest one.
@@ -93,97 +137,59 @@ impl RedundancyMonitor {
 
     /// Returns the risks of `state` if that takes at most a small scan, else the latest ones.
     pub(crate) async fn risks(&self, state: &MetaState) -> Result<Arc<RiskReport>, RpcError> {
-        let latest = self.latest_risks();
+        let latest = self.risks.get();
         if latest.is_current(state) || RiskReport::scan_size(state) > SMALL_SCAN_MAX {
             return Ok(latest);
         }
         self.scan_risks(state).await
     }
 
-    /// Ends the pause before the next large risk scan.
-    pub(super) fn request_risk_scan(&self) {
-        self.risk_scan_requested.notify_one();
+    /// Advances the redundancy report, and waits until the next step is due.
+    pub(super) async fn refresh_redundancy(&self) -> Result<(), RpcError> {
+        // Also if nothing has changed, so that the report releases its old state.
+        let report = self.scan_redundancy(&self.term.snapshot()).await?;
+        if report.is_unfinished() {
+            return Ok(());
+        }
+        drop(report);
+        self.pause(|state| self.latest().is_outdated(state)).await
     }
 
-    /// Refreshes the redundancy report if necessary, and waits until the next refresh is due.
-    pub(super) async fn refresh_redundancy(&self) -> Result<(), RpcError> {
-        let state = self.term.snapshot();
-        let latest = self.latest();
-        let mut pause = Duration::ZERO;
-        // A truncated list rotates even if nothing changes, because repair may be unable to make
-        // progress with any of the listed chunks.
-        if !latest.is_current(&state) || latest.is_truncated() {
-            pause = pause_after(
-                RedundancyReport::scan_size(&state),
-                REDUNDANCY_PAUSE_PER_CHUNK,
-            );
-            self.scan_redundancy(&state).await?;
+    /// Like [`Self::refresh_redundancy`], for the risk report.
+    pub(super) async fn refresh_risks(&self) -> Result<(), RpcError> {
+        let report = self.scan_risks(&self.term.snapshot()).await?;
+        if report.is_unfinished() {
+            return Ok(());
         }
-        // A clone of the state keeps the store from reusing pages.
-        drop((state, latest));
-        self.pause(pause, |state| self.latest().is_outdated(state))
+        drop(report);
+        self.pause(|state| self.risks.get().is_outdated(state))
             .await
     }
 
-    /// Refreshes the risk report if requests cannot, and waits until the next refresh is due.
-    pub(super) async fn refresh_risks(&self) -> Result<(), RpcError> {
-        let state = self.term.snapshot();
-        let size = RiskReport::scan_size(&state);
-        if size <= SMALL_SCAN_MAX || self.latest_risks().is_current(&state) {
-            drop(state);
-            tokio::time::sleep(self.term.settings().tick).await;
-            return Ok(());
-        }
-        self.scan_risks(&state).await?;
-        drop(state);
-        let pause = self.pause(pause_after(size, RISK_PAUSE_PER_CHUNK), |state| {
-            self.latest_risks().is_outdated(state)
-        });
-        tokio::select! {
-            biased;
-            () = self.risk_scan_requested.notified() => Ok(()),
-            result = pause => result,
-        }
-    }
-
-    /// Waits for `duration`, but at least one tick, or until `is_outdated` holds.
-    async fn pause(
-        &self,
-        duration: Duration,
-        is_outdated: impl Fn(&MetaState) -> bool,
-    ) -> Result<(), RpcError> {
-        let tick = self.term.settings().tick;
-        let deadline = Instant::now() + duration.max(tick);
+    /// Waits for one tick, or until `is_outdated` holds.
+    async fn pause(&self, is_outdated: impl Fn(&MetaState) -> bool) -> Result<(), RpcError> {
+        let deadline = Instant::now() + self.term.settings().tick;
         // Every change of a node records an event.
         let mut newest_event = self.term.raft().newest_event();
         newest_event.mark_unchanged();
         while !self.term.read_local(&is_outdated) {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            if remaining.is_zero() {
-                break;
-            }
-            if let Ok(Err(_closed)) = timeout(remaining.min(tick), newest_event.changed()).await {
-                return Err(self.term.raft().not_leader());
+            match timeout_at(deadline, newest_event.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_closed)) => return Err(self.term.raft().not_leader()),
+                Err(_elapsed) => break,
             }
         }
         Ok(())
     }
 
-    fn latest_risks(&self) -> Arc<RiskReport> {
-        Arc::clone(&self.risks.lock())
-    }
-
     async fn scan_redundancy(&self, state: &MetaState) -> Result<Arc<RedundancyReport>, RpcError> {
         let previous = self.latest();
         let scanned = state.clone();
-        let report = Arc::new(run_scan(move || previous.rescan(&scanned)).await?);
-        let replaced = {
-            let mut latest = self.redundancy.lock();
-            // Scans may overlap.
-            if report.basis().is_older_than(latest.basis()) {
-                return Ok(report);
-            }
-            std::mem::replace(&mut *latest, Arc::clone(&report))
+        let advance = move || previous.advance(&scanned, LIMITS, Instant::now());
+        let report = Arc::new(run_scan(advance).await?);
+        self.record_reads(report.reads());
+        let Some(replaced) = self.redundancy.replace(state, &report) else {
+            return Ok(report);
         };
         let stats = report.stats();
         let has_node_changed = report
@@ -196,23 +202,19 @@ impl RedundancyMonitor {
                 missing: stats.missing,
             });
         }
-        if has_node_changed || stats.queued > 0 {
+        if has_node_changed
+            || (report.reads() > 0 && report.under_replicated(None).next().is_some())
+        {
             self.repair_wakeup.notify_one();
         }
         Ok(report)
     }
 
     async fn scan_risks(&self, state: &MetaState) -> Result<Arc<RiskReport>, RpcError> {
+        let previous = self.risks.get();
         let scanned = state.clone();
-        let report = Arc::new(run_scan(move || RiskReport::scan(&scanned)).await?);
-        let mut latest = self.risks.lock();
-        if !report.basis().is_older_than(latest.basis()) {
-            *latest = Arc::clone(&report);
-        }
+        let report = Arc::new(run_scan(move || previous.advance(&scanned, LIMITS)).await?);
+        self.risks.replace(state, &report);
         Ok(report)
     }
-}
-
-fn pause_after(chunks: u64, per_chunk: Duration) -> Duration {
-    per_chunk * u32::try_from(chunks).unwrap_or(u32::MAX)
 }

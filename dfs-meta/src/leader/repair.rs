@@ -570,6 +570,7 @@ impl<'a> PlanningRound<'a> {
             .under_replicated(Some(start))
             .take(self.window())
             .take_while(|(listed_live, chunk)| {
+                self.scheduler.redundancy.record_reads(1);
                 self.metadata.chunks().get(*chunk).is_none_or(|record| {
                     !is_candidate_valid(self.metadata.chunks().redundancy_of(&record), *listed_live)
                 })
@@ -590,9 +591,17 @@ impl<'a> PlanningRound<'a> {
     ) -> Option<QueuePosition> {
         let window = self.window();
         let mut consecutive_busy = 0;
+        let jobs = &self.scheduler.jobs;
+        // Many rounds pass while a job runs. They need its record only if it may have become urgent.
+        let is_planned = |(live, chunk): &QueuePosition| {
+            let table = jobs.table();
+            let is_urgent = table.job(*chunk).is_some_and(|job| job.spec().is_urgent());
+            table.is_busy(*chunk) && (*live > 1 || is_urgent)
+        };
         for (index, (listed_live, chunk)) in report
             .under_replicated(Some(start))
             .take_while(|(live, _)| *live <= live_max)
+            .filter(|position| !is_planned(position))
             .take(window)
             .enumerate()
         {
@@ -622,6 +631,7 @@ impl<'a> PlanningRound<'a> {
             .chunks()
             .records_on(node, start.map(|(_, chunk)| chunk));
         for (chunk, record) in records.take(SUSPECT_WINDOW) {
+            self.scheduler.redundancy.record_reads(1);
             if planner::is_urgent(&self.metadata, &record) {
                 if !self.scheduler.jobs.table().has_capacity(JobKind::Repair) {
                     return;
@@ -650,6 +660,7 @@ impl<'a> PlanningRound<'a> {
         let mut table = scheduler.jobs.table();
         // Taken under the lock, so that it contains the replica of every finished job.
         let metadata = scheduler.term.snapshot();
+        scheduler.redundancy.record_reads(1);
         let record = metadata.chunks().get(chunk)?;
         let request = scheduler.request(&metadata, chunk, &record);
         if !is_eligible(&record, request.redundancy) {

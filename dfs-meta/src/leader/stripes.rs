@@ -167,8 +167,9 @@ impl StripeManager {
         let candidates = self.placement.candidates(&metadata);
         let now_ns = self.term.now_ns();
         let seed = rand::random();
+        let previous = Arc::clone(&self.backlog.lock().survey);
         let survey =
-            run_scan(move || StripeSurvey::run(&metadata, &candidates, grouping, now_ns, seed));
+            run_scan(move || previous.next(&metadata, &candidates, grouping, now_ns, seed));
         Ok(Arc::new(survey.await?))
     }
 

@@ -516,7 +516,7 @@ impl Run {
                 .filter(|group| {
                     matches!(group.role, ChunkRole::Parity(_) | ChunkRole::ShortParity(_))
                 })
-                .flat_map(|group| state.chunks().records_in(group))
+                .flat_map(|group| state.chunks().records_in(group, None))
                 .filter_map(|(_, chunk)| chunk.stripe)
                 .filter(|membership| self.stripes.insert(membership.id))
                 .filter_map(|membership| state.chunks().stripe(membership.id))

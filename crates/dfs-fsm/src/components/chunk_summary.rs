@@ -4,7 +4,7 @@
 use std::ops::{AddAssign, SubAssign};
 
 use dfs_types::{ChunkId, InodeId, NodeId};
-use imbl::OrdMap;
+use imbl::{OrdMap, Vector};
 use prost::Message;
 
 use crate::{
@@ -12,6 +12,9 @@ use crate::{
     kv::{Key, KeyBuffer, TableId, TableSchema, TableValue, Tables, protobuf_record},
     records::{ChunkGroup, ChunkRecord, ChunkUsage, chunk::holders_only_of},
 };
+
+/// Number of changes of chunk records whose ids are kept: 5 MB, and seconds at the highest rates.
+const RECENT_CHANGES_MAX: usize = 1 << 17;
 
 /// A number of chunks and their bytes. The arithmetic saturates, because no decision to delete data
 /// depends on it.
@@ -131,6 +134,9 @@ pub struct ChunkSummary {
     by_usage: [UsageTotals; 7],
     /// Sum over `nodes`.
     pending_deletes: u64,
+    /// The chunk that each of the latest versions has changed. It is not stored, and differs between
+    /// nodes, so no command may depend on it.
+    recent_changes: Vector<ChunkId>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -255,6 +261,15 @@ impl ChunkSummary {
         self.header.chunks_version
     }
 
+    /// Returns the chunks whose records were created, changed or removed since `version` of
+    /// [`Self::chunks_version`], once for each change. Returns `None` if that is too long ago.
+    #[must_use]
+    pub fn changed_since(&self, version: u64) -> Option<impl ExactSizeIterator<Item = ChunkId>> {
+        let count = usize::try_from(self.chunks_version().checked_sub(version)?).ok()?;
+        let changes = &self.recent_changes;
+        (count <= changes.len()).then(|| changes.iter().rev().take(count).copied())
+    }
+
     /// A counter that advances whenever a chunk may have come to depend on a dead or draining node:
     /// the node gains a replica, one of its chunks loses a replica or changes its subvolume and is
     /// then under-replicated, any node changes its `ReplicaClass`, or a replication factor
@@ -278,6 +293,7 @@ impl ChunkSummary {
     /// Advances the version of the chunks, because a policy of erasure coding has changed.
     pub(crate) fn note_erasure_policy_change(&mut self) {
         self.header.chunks_version += 1;
+        self.recent_changes.clear();
     }
 
     /// The number of [`ChunkView::crowded_stripes`](crate::ChunkView::crowded_stripes), without a scan.
@@ -315,10 +331,15 @@ impl ChunkSummary {
     /// Accounts for the creation, change or removal of a record.
     pub(crate) fn replace_chunk(
         &mut self,
+        id: ChunkId,
         before: Option<&ChunkRecord>,
         after: Option<&ChunkRecord>,
     ) {
         self.header.chunks_version += 1;
+        if self.recent_changes.len() == RECENT_CHANGES_MAX {
+            self.recent_changes.pop_front();
+        }
+        self.recent_changes.push_back(id);
         if let Some(before) = before {
             let totals = ChunkTotals::one(before.length);
             self.remove_from_group((ChunkGroup::of(before), before.usage()), totals);

@@ -109,7 +109,8 @@ impl StripeRecord {
     }
 
     /// Whether members share a node, whatever the state of the nodes.
-    pub(crate) fn is_crowded(&self) -> bool {
+    #[must_use]
+    pub fn is_crowded(&self) -> bool {
         self.holders(|_| true).is_crowded()
     }
 }

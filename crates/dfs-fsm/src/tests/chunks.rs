@@ -218,7 +218,7 @@ fn chunks_with_the_same_prefix_share_index_entries() {
         fixture
             .state
             .chunks()
-            .records_in(group)
+            .records_in(group, None)
             .map(|(id, _)| id)
             .collect()
     };

@@ -37,7 +37,7 @@ pub(crate) fn store(
     if let Some(after) = after {
         index(state.tables_mut(), id, before, after);
     }
-    state.chunks_mut().replace_chunk(before, after);
+    state.chunks_mut().replace_chunk(id, before, after);
     let (Some(before), Some(after)) = (before, after) else {
         return;
     };

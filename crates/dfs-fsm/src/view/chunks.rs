@@ -1,5 +1,7 @@
 //! What storage nodes hold: chunks, stripes, their redundancy and their deletion.
 
+use std::ops::Bound;
+
 use dfs_types::{
     ChunkId, ChunkRef, NodeId, StripeId, SubvolumeId,
     erasure::{ErasureScheme, Stripe},
@@ -88,12 +90,14 @@ impl<'a> ChunkView<'a> {
         replication::governing(self.core, group.subvolume)
     }
 
-    /// The chunks of a group, sorted.
+    /// The chunks of a group, sorted, starting after `after`.
     pub fn records_in(
         self,
         group: ChunkGroup,
+        after: Option<ChunkId>,
     ) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
-        chunk_index::records_in(self.core.tables(), group, ChunkId::MIN)
+        chunk_index::records_in(self.core.tables(), group, after.unwrap_or(ChunkId::MIN))
+            .filter(move |(id, _)| Some(*id) > after)
     }
 
     /// The chunks of a group from `first` on, followed by those below `first`.
@@ -103,7 +107,7 @@ impl<'a> ChunkView<'a> {
         first: ChunkId,
     ) -> impl Iterator<Item = (ChunkId, ChunkRecord)> + use<> {
         let below = self
-            .records_in(group)
+            .records_in(group, None)
             .take_while(move |(id, _)| *id < first);
         chunk_index::records_in(self.core.tables(), group, first).chain(below)
     }
@@ -167,9 +171,14 @@ impl<'a> ChunkView<'a> {
         })
     }
 
-    /// The stripes in which members share a node.
-    pub fn crowded_stripes(self) -> impl Iterator<Item = StripeId> + use<> {
-        self.core.tables().all(CROWDED_STRIPES).map(|(id, ())| id)
+    /// The stripes in which members share a node, sorted, starting after `after`.
+    pub fn crowded_stripes(
+        self,
+        after: Option<StripeId>,
+    ) -> impl Iterator<Item = StripeId> + use<> {
+        let start = after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+        let entries = self.core.tables().scan(CROWDED_STRIPES, &(), start);
+        entries.map(|(id, ())| id)
     }
 
     // Redundancy

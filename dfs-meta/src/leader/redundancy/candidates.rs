@@ -1,98 +1,98 @@
-//! Bounded lists of chunks that rotate between scans, so that every chunk is eventually listed.
+//! Bounded lists of the chunks that need the same kind of work.
+//!
+//! A scan adds chunks until the list is full. As the work is done, the list is refilled from a cursor
+//! of its own, so that it takes one more pass over the records to list them all.
 
-use std::collections::BinaryHeap;
+use std::{ops::Bound, time::Duration};
 
 use dfs_types::ChunkId;
+use imbl::OrdSet;
+use tokio::time::Instant;
 
-/// Some of the chunks that need the same kind of work.
-#[derive(Debug, Default)]
+use super::scan::{ChunkVisit, GroupFilter, IncrementalScan, ScanPosition, TallyChange};
+
+/// Time without room after which a list makes way for the chunks that it omits, because there may be no
+/// way to do the work for any listed chunk. Planners examine a full list in about a minute.
+const ROTATION_TIME: Duration = Duration::from_secs(120);
+/// A refill reads at least 1/N of the limit, by which the list may exceed it.
+const REFILL_DIVISOR: usize = 64;
+
+/// Some of the chunks that need the same kind of work. Cloning is O(1).
+#[derive(Clone, Debug)]
 pub(super) struct CandidateList {
-    /// Sorted.
-    ids: Vec<ChunkId>,
-    /// Where the next scan continues; `None` if the list is complete.
-    resume_after: Option<ChunkId>,
+    ids: OrdSet<ChunkId>,
+    limit: usize,
+    /// Number of such chunks that the scan has counted, whether listed or not.
+    total: usize,
+    /// The next refill continues after this position.
+    cursor: ScanPosition,
+    /// Since when the list has been full and has omitted chunks.
+    full_since: Option<Instant>,
 }
 
 impl CandidateList {
+    pub(super) fn new(limit: usize) -> Self {
+        Self {
+            ids: OrdSet::new(),
+            limit,
+            total: 0,
+            cursor: ScanPosition::Start,
+            full_since: None,
+        }
+    }
+
     /// The chunks after `after`, sorted.
     pub(super) fn after(&self, after: Option<ChunkId>) -> impl Iterator<Item = ChunkId> + '_ {
-        let start = self.ids.partition_point(|id| Some(*id) <= after);
-        self.ids[start..].iter().copied()
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.ids.range((start, Bound::Unbounded)).copied()
     }
 
-    pub(super) fn is_truncated(&self) -> bool {
-        self.resume_after.is_some()
-    }
-}
-
-/// Selects the first `limit` chunks that follow the previous list, wrapping around after the
-/// highest id. The chunks may be offered in any order.
-pub(super) struct CandidateSelector {
-    after: Option<ChunkId>,
-    limit: usize,
-    offered: usize,
-    /// Each with whether it comes after the wraparound.
-    selected: BinaryHeap<(bool, ChunkId)>,
-}
-
-impl CandidateSelector {
-    pub(super) fn following(previous: Option<&CandidateList>, limit: usize) -> Self {
-        Self {
-            after: previous.and_then(|list| list.resume_after),
-            limit,
-            offered: 0,
-            selected: BinaryHeap::new(),
+    /// Adds or removes a chunk of this kind.
+    pub(super) fn count(&mut self, visit: &ChunkVisit<'_>) {
+        if visit.change == TallyChange::Remove {
+            self.total -= 1;
+            self.ids.remove(&visit.id);
+            return;
         }
-    }
-
-    pub(super) fn offer(&mut self, id: ChunkId) {
-        self.offered += 1;
-        let position = (Some(id) <= self.after, id);
-        if self.selected.len() < self.limit {
-            self.selected.push(position);
-        } else if let Some(mut last) = self.selected.peek_mut()
-            && position < *last
-        {
-            *last = position;
+        if self.ids.len() < self.limit {
+            if !self.is_truncated() {
+                self.cursor = self.cursor.max(visit.position);
+            }
+            self.ids.insert(visit.id);
         }
+        self.total += 1;
     }
 
-    pub(super) fn finish(self) -> CandidateList {
-        let last = self.selected.peek().map(|(_, id)| *id);
-        let resume_after = last.filter(|_| self.offered > self.limit);
-        let mut ids: Vec<ChunkId> = self.selected.into_iter().map(|(_, id)| id).collect();
-        ids.sort_unstable();
-        CandidateList { ids, resume_after }
+    fn is_truncated(&self) -> bool {
+        self.total > self.ids.len()
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    /// Whether the list omits chunks although it has room.
+    pub(super) fn needs_refill(&self) -> bool {
+        self.is_truncated() && self.ids.len() < self.limit
+    }
 
-    fn select(previous: Option<&CandidateList>, limit: usize) -> CandidateList {
-        let mut selector = CandidateSelector::following(previous, limit);
-        for n in [4, 1, 5, 3, 2] {
-            selector.offer(ChunkId([n; ChunkId::LEN]));
+    /// Lists more of the chunks that `scan` has counted and that `is_of_kind` accepts.
+    pub(super) fn refill(
+        &mut self,
+        scan: &mut IncrementalScan,
+        now: Instant,
+        includes_group: &GroupFilter<'_>,
+        is_of_kind: impl Fn(&ChunkVisit<'_>) -> bool,
+    ) {
+        let is_stuck = self.is_truncated() && !self.needs_refill();
+        self.full_since = is_stuck.then(|| self.full_since.unwrap_or(now));
+        if (self.full_since).is_some_and(|since| now >= since + ROTATION_TIME) {
+            self.ids.clear();
         }
-        selector.finish()
-    }
-
-    fn numbers(list: &CandidateList) -> Vec<u8> {
-        list.after(None).map(|id| id.0[0]).collect()
-    }
-
-    #[test]
-    fn truncated_list_rotates_through_all_chunks() {
-        let mut list = CandidateList::default();
-        for expected in [[1, 2], [3, 4], [1, 5], [2, 3]] {
-            list = select(Some(&list), 2);
-            assert_eq!(numbers(&list), expected);
-            assert!(list.is_truncated());
+        if self.needs_refill() {
+            let room = (self.limit - self.ids.len()).max(self.limit / REFILL_DIVISOR);
+            self.full_since = None;
+            self.cursor = scan.revisit(self.cursor, room, includes_group, |visit| {
+                if is_of_kind(visit) {
+                    self.ids.insert(visit.id);
+                }
+            });
         }
-        let complete = select(Some(&list), 5);
-        assert_eq!(numbers(&complete), [1, 2, 3, 4, 5]);
-        assert!(!complete.is_truncated());
-        assert_eq!(complete.after(Some(ChunkId([3; ChunkId::LEN]))).count(), 2);
     }
 }

@@ -8,6 +8,8 @@ use dfs_types::{
     redundancy::{ChunkRedundancy, RedundancyLevel},
 };
 
+use super::scan::TallyChange;
+
 /// The effect that losing one node would have on its chunks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct NodeImpact {
@@ -28,6 +30,16 @@ pub(crate) struct NodeImpact {
 }
 
 impl NodeImpact {
+    /// Adds or subtracts `other`.
+    pub(super) fn merge(&mut self, change: TallyChange, other: Self) {
+        change.apply(&mut self.stored, other.stored);
+        change.apply(&mut self.under_replicated, other.under_replicated);
+        change.apply(&mut self.endangered, other.endangered);
+        change.apply(&mut self.lost, other.lost);
+        change.apply(&mut self.to_copy, other.to_copy);
+        change.apply(&mut self.spare, other.spare);
+    }
+
     /// Counts a chunk that [relies on](nodes_relied_on) `node`, and returns the effect on that chunk.
     pub(in crate::leader) fn add(
         &mut self,

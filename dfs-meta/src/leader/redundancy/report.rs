@@ -1,23 +1,18 @@
-//! The scan that repair, trimming and drains are based on.
+//! The statistics and the lists of chunks that repair, trimming and drains are based on.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use dfs_fsm::{
-    ChunkGroup, ChunkRecord, ChunkRole, ChunkTotals, ChunkUsage, MetaState, ReplicaClass,
-};
+use dfs_fsm::{ChunkGroup, ChunkRole, ChunkTotals, ChunkUsage, MetaState, ReplicaClass};
 use dfs_types::{
     ChunkId, NodeId, SubvolumeId,
     redundancy::{ChunkRedundancy, RedundancyLevel},
 };
+use tokio::time::Instant;
 
 use super::{
-    candidates::{CandidateList, CandidateSelector},
-    scan::{ScanBasis, ScanPlan, assumed_redundancy},
+    candidates::CandidateList,
+    scan::{ChunkVisit, IncrementalScan, ScanBasis, ScanLimits, ScanPlan, assumed_redundancy},
 };
-
-/// Maximum length of one list of candidates: 4 MB. There is one list of over-replicated chunks, and
-/// one of under-replicated chunks for each number of live replicas.
-const CANDIDATES_MAX: usize = 100_000;
 
 /// Numbers of chunks by redundancy. Unless a field says otherwise, it counts the chunks that linked
 /// files or snapshots reference.
@@ -116,7 +111,7 @@ impl RedundancyStats {
 }
 
 /// The totals of all chunks by group, usage and redundancy.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct RedundancyHistogram(BTreeMap<(ChunkGroup, ChunkUsage, ChunkRedundancy), ChunkTotals>);
 
 impl RedundancyHistogram {
@@ -133,17 +128,13 @@ impl RedundancyHistogram {
         Self(buckets.collect())
     }
 
-    /// Replaces the assumption for one chunk with its actual `redundancy`.
-    fn correct(&mut self, state: &MetaState, chunk: &ChunkRecord, redundancy: ChunkRedundancy) {
-        let totals = ChunkTotals::one(chunk.length);
-        let assumed = assumed_redundancy(state, ChunkGroup::of(chunk));
-        *self.bucket(chunk, assumed) -= totals;
-        *self.bucket(chunk, redundancy) += totals;
-    }
-
-    fn bucket(&mut self, chunk: &ChunkRecord, redundancy: ChunkRedundancy) -> &mut ChunkTotals {
-        let key = (ChunkGroup::of(chunk), chunk.usage(), redundancy);
-        self.0.entry(key).or_default()
+    /// Replaces the assumptions for the chunks of `visited` with their actual redundancy.
+    fn correct(&mut self, state: &MetaState, visited: &Self) {
+        for (&(group, usage, actual), &totals) in &visited.0 {
+            let assumed = assumed_redundancy(state, group);
+            *self.0.entry((group, usage, assumed)).or_default() -= totals;
+            *self.0.entry((group, usage, actual)).or_default() += totals;
+        }
     }
 
     fn stats(&self) -> RedundancyStats {
@@ -155,86 +146,157 @@ impl RedundancyHistogram {
     }
 }
 
-/// The redundancy of all chunks at one instant. Its size does not depend on the number of chunks.
-#[derive(Debug, Default)]
-pub(crate) struct RedundancyReport {
+/// The work that a chunk needs.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum ChunkNeed {
+    Trim,
+    /// With the number of live replicas.
+    Repair(u32),
+}
+
+/// Returns the redundancy of a chunk, and what it needs.
+fn assess(visit: &ChunkVisit<'_>) -> (ChunkRedundancy, impl Iterator<Item = ChunkNeed> + use<>) {
+    let usage = visit.chunk.usage();
+    let mut redundancy = visit.state.chunks().redundancy_of(visit.chunk);
+    // An old snapshot of a mirror never gets the data that its source had lost at that time.
+    // That was reported while the snapshot was the newest, and nothing can be done about it.
+    if visit.id == ChunkId::LOST && usage != ChunkUsage::Linked {
+        redundancy = ChunkRedundancy::with_replicas(redundancy.wanted, redundancy.wanted);
+    }
+    let trim = redundancy.is_over_replicated().then_some(ChunkNeed::Trim);
+    let repair = (redundancy.is_under_replicated()).then_some(ChunkNeed::Repair(redundancy.live));
+    let needs = trim.into_iter().chain(repair);
+    (
+        redundancy,
+        needs.filter(move |_| usage != ChunkUsage::Unreferenced),
+    )
+}
+
+/// The sums over the chunks that a scan has visited.
+#[derive(Clone, Default)]
+struct RedundancyTally {
+    /// Contains no empty totals.
+    visited: RedundancyHistogram,
+    candidates: BTreeMap<ChunkNeed, CandidateList>,
+    /// The under-replicated chunks on each draining node.
+    to_drain: BTreeMap<NodeId, ChunkTotals>,
+}
+
+impl RedundancyTally {
+    fn count(&mut self, visit: &ChunkVisit<'_>, limits: ScanLimits) {
+        let ChunkVisit { chunk, change, .. } = *visit;
+        let totals = ChunkTotals::one(chunk.length);
+        let (redundancy, needs) = assess(visit);
+        let key = (ChunkGroup::of(chunk), chunk.usage(), redundancy);
+        let bucket = self.visited.0.entry(key).or_default();
+        change.apply(bucket, totals);
+        if bucket.chunks == 0 {
+            self.visited.0.remove(&key);
+        }
+        for need in needs {
+            let list = self.candidates.entry(need);
+            list.or_insert_with(|| CandidateList::new(limits.candidates))
+                .count(visit);
+            let nodes = visit.state.cluster().nodes();
+            for node in &chunk.replicas {
+                if need != ChunkNeed::Trim && nodes.replica_class(*node) == ReplicaClass::Draining {
+                    change.apply(self.to_drain.entry(*node).or_default(), totals);
+                }
+            }
+        }
+    }
+}
+
+/// The numbers of the last state for which a scan was complete.
+#[derive(Default)]
+struct RedundancyTotals {
     basis: ScanBasis,
     histogram: RedundancyHistogram,
     /// Derived from `histogram`.
     stats: RedundancyStats,
-    /// By number of live replicas.
-    under_replicated: BTreeMap<u32, CandidateList>,
-    over_replicated: CandidateList,
     /// Has an entry for each node with [`ReplicaClass::Draining`].
     drain_remaining: BTreeMap<NodeId, ChunkTotals>,
 }
 
-impl RedundancyReport {
-    /// Scans the chunks that may have too few or too many counted replicas, and takes the others
-    /// from the totals. It reads from the disk, so it must run on a blocking thread.
-    /// Lists that are truncated in this report are continued.
-    pub(super) fn rescan(&self, state: &MetaState) -> Self {
+impl RedundancyTotals {
+    fn new(state: &MetaState, tally: &RedundancyTally) -> Self {
         let mut histogram = RedundancyHistogram::from_totals(state);
-        let mut under_replicated = BTreeMap::new();
-        let mut over_replicated =
-            CandidateSelector::following(Some(&self.over_replicated), CANDIDATES_MAX);
-        let mut drain_remaining: BTreeMap<NodeId, ChunkTotals> = state
-            .cluster()
-            .nodes()
-            .iter()
+        histogram.correct(state, &tally.visited);
+        let nodes = state.cluster().nodes().iter();
+        let drain_remaining = nodes
             .filter(|node| node.replica_class() == ReplicaClass::Draining)
-            .map(|node| (node.id, ChunkTotals::default()))
-            .collect();
-        Self::plan(state).run(state, |id, chunk| {
-            let mut redundancy = state.chunks().redundancy_of(chunk);
-            // An old snapshot of a mirror never gets the data that its source had lost at that time.
-            // That was reported while the snapshot was the newest, and nothing can be done about it.
-            if id == ChunkId::LOST && chunk.usage() != ChunkUsage::Linked {
-                redundancy = ChunkRedundancy::with_replicas(redundancy.wanted, redundancy.wanted);
-            }
-            histogram.correct(state, chunk, redundancy);
-            if chunk.usage() == ChunkUsage::Unreferenced {
-                return;
-            }
-            if redundancy.is_over_replicated() {
-                over_replicated.offer(id);
-            }
-            if redundancy.is_under_replicated() {
-                under_replicated
-                    .entry(redundancy.live)
-                    .or_insert_with_key(|live| {
-                        let previous = self.under_replicated.get(live);
-                        CandidateSelector::following(previous, CANDIDATES_MAX)
-                    })
-                    .offer(id);
-                for node in &chunk.replicas {
-                    if let Some(remaining) = drain_remaining.get_mut(node) {
-                        *remaining += ChunkTotals::one(chunk.length);
-                    }
-                }
-            }
-        });
+            .map(|node| (node.id, tally.to_drain.get(&node.id).copied()))
+            .map(|(node, totals)| (node, totals.unwrap_or_default()));
         Self {
             basis: ScanBasis::of(state),
             stats: histogram.stats(),
             histogram,
-            under_replicated: under_replicated
-                .into_iter()
-                .map(|(live, selector)| (live, selector.finish()))
-                .collect(),
-            over_replicated: over_replicated.finish(),
-            drain_remaining,
+            drain_remaining: drain_remaining.collect(),
+        }
+    }
+}
+
+/// The redundancy of all chunks, and some of those that need work. Its size does not depend on the
+/// number of chunks.
+///
+/// While a large scan is in progress, the lists have the chunks that it has found so far, and the
+/// numbers are those of the previous scan.
+#[derive(Default)]
+pub(crate) struct RedundancyReport {
+    totals: Arc<RedundancyTotals>,
+    tally: RedundancyTally,
+    /// `None` if there was nothing to scan.
+    scan: Option<IncrementalScan>,
+}
+
+impl RedundancyReport {
+    /// Returns the report for `state`, or takes one step towards it. It visits the chunks that may have
+    /// too few or too many counted replicas, and takes the others from the totals. It reads from the
+    /// disk, so it must run on a blocking thread.
+    pub(super) fn advance(&self, state: &MetaState, limits: ScanLimits, now: Instant) -> Self {
+        let plan = Self::plan(state);
+        let size = plan.size();
+        let mut tally = self.tally.clone();
+        let followed = (self.scan.as_ref())
+            .and_then(|scan| scan.follow(&plan, |visit| tally.count(visit, limits)));
+        let mut scan = followed.unwrap_or_else(|| {
+            tally = RedundancyTally::default();
+            IncrementalScan::new(plan, limits)
+        });
+        for (need, list) in &mut tally.candidates {
+            let is_of_kind = |visit: &ChunkVisit<'_>| assess(visit).1.any(|other| other == *need);
+            // The chunks that have been repaired are in a group with a replica too many, because
+            // the dead node's is still recorded. Such a group leads to no further repairs.
+            let includes_group = |group: ChunkGroup| {
+                *need == ChunkNeed::Trim
+                    || !matches!(group.role, ChunkRole::Small | ChunkRole::Large)
+                    || assumed_redundancy(state, group).is_under_replicated()
+            };
+            list.refill(&mut scan, now, &includes_group, is_of_kind);
+        }
+        scan.step(|visit| tally.count(visit, limits));
+        let totals = if scan.is_complete() {
+            Arc::new(RedundancyTotals::new(state, &tally))
+        } else {
+            Arc::clone(&self.totals)
+        };
+        Self {
+            totals,
+            tally,
+            scan: (size > 0).then_some(scan),
         }
     }
 
     /// A placeholder until the first scan has finished. It counts all recorded replicas as live,
     /// lists no chunks, and is outdated.
     pub(super) fn estimate(state: &MetaState) -> Self {
-        let histogram = RedundancyHistogram::from_totals(state);
-        Self {
+        let totals = RedundancyTotals {
             basis: ScanBasis::unscanned(state),
-            stats: histogram.stats(),
-            histogram,
+            drain_remaining: BTreeMap::new(),
+            ..RedundancyTotals::new(state, &RedundancyTally::default())
+        };
+        Self {
+            totals: Arc::new(totals),
             ..Self::default()
         }
     }
@@ -256,36 +318,42 @@ impl RedundancyReport {
     }
 
     pub(super) fn basis(&self) -> &ScanBasis {
-        &self.basis
+        &self.totals.basis
     }
 
     /// Whether a node has changed its replica class or a replication factor has changed since the
     /// scan, or the first scan has not finished. The numbers may then be far off.
     pub(crate) fn is_outdated(&self, state: &MetaState) -> bool {
-        self.basis.is_outdated(state)
+        self.basis().is_outdated(state)
     }
 
     /// Whether a scan of `state` would give the same numbers.
     pub(crate) fn is_current(&self, state: &MetaState) -> bool {
-        self.basis.has_same_chunks(state) && !self.is_outdated(state)
+        self.basis().has_same_chunks(state) && !self.is_outdated(state)
     }
 
-    /// Whether a list omits chunks.
-    pub(crate) fn is_truncated(&self) -> bool {
-        let mut lists = self.under_replicated.values();
-        self.over_replicated.is_truncated() || lists.any(CandidateList::is_truncated)
+    /// Whether the next step may list more chunks even if no record changes.
+    pub(crate) fn is_unfinished(&self) -> bool {
+        let mut lists = self.tally.candidates.values();
+        self.scan.as_ref().is_some_and(|scan| !scan.is_complete())
+            || lists.any(CandidateList::needs_refill)
+    }
+
+    /// The number of chunk records that the last step has read.
+    pub(super) fn reads(&self) -> u64 {
+        self.scan.as_ref().map_or(0, IncrementalScan::reads)
     }
 
     /// Returns the numbers of chunks by redundancy.
     pub(crate) fn stats(&self) -> &RedundancyStats {
-        &self.stats
+        &self.totals.stats
     }
 
     /// Returns the bytes to copy until every chunk has as many live replicas as `wanted` returns for
     /// its subvolume. Garbage, stripes and chunks without a live replica are left out.
     pub(crate) fn bytes_to_copy(&self, wanted: impl Fn(SubvolumeId) -> u32) -> u64 {
         let mut missing = ChunkTotals::default();
-        for (&(group, usage, redundancy), totals) in &self.histogram.0 {
+        for (&(group, usage, redundancy), totals) in &self.totals.histogram.0 {
             let is_lost = redundancy.level() == RedundancyLevel::Lost;
             if !is_lost
                 && matches!(group.role, ChunkRole::Small | ChunkRole::Large)
@@ -305,12 +373,15 @@ impl RedundancyReport {
         after: Option<(u32, ChunkId)>,
     ) -> impl Iterator<Item = (u32, ChunkId)> + '_ {
         let first_level = after.map_or(0, |(live, _)| live);
-        self.under_replicated
-            .range(first_level..)
-            .flat_map(move |(&live, list)| {
-                let after = after.filter(|_| live == first_level).map(|(_, id)| id);
-                list.after(after).map(move |id| (live, id))
-            })
+        let lists = self.tally.candidates.iter();
+        let lists = lists.filter_map(move |(need, list)| match *need {
+            ChunkNeed::Repair(live) if live >= first_level => Some((live, list)),
+            _ => None,
+        });
+        lists.flat_map(move |(live, list)| {
+            let after = after.filter(|_| live == first_level).map(|(_, id)| id);
+            list.after(after).map(move |id| (live, id))
+        })
     }
 
     /// Chunks with more counted replicas than their replication factor, sorted, after `after`.
@@ -318,18 +389,19 @@ impl RedundancyReport {
         &self,
         after: Option<ChunkId>,
     ) -> impl Iterator<Item = ChunkId> + '_ {
-        self.over_replicated.after(after)
+        let list = self.tally.candidates.get(&ChunkNeed::Trim);
+        list.into_iter().flat_map(move |list| list.after(after))
     }
 
     /// The chunks on a node that have too few replicas elsewhere; `None` unless the node was live
     /// and draining.
     pub(crate) fn drain_remaining(&self, node: NodeId) -> Option<ChunkTotals> {
-        self.drain_remaining.get(&node).copied()
+        self.totals.drain_remaining.get(&node).copied()
     }
 
     /// Whether the report proves that no chunk depends on a draining node in `state`.
     pub(crate) fn proves_drained(&self, state: &MetaState, node: NodeId) -> bool {
         self.drain_remaining(node) == Some(ChunkTotals::default())
-            && self.basis.covers_dependents(state, node)
+            && self.basis().covers_dependents(state, node)
     }
 }

@@ -1,13 +1,13 @@
 //! The scan for the cost of losing each node, assuming that the unresponsive nodes do not return.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_fsm::{ChunkTotals, MetaState, ReplicaClass, StorageNode};
 use dfs_types::{NodeId, node::NodeLiveness, redundancy::RedundancyLevel};
 
 use super::{
     impact::{NodeImpact, nodes_relied_on, survivors},
-    scan::{ScanBasis, ScanPlan, assumed_redundancy},
+    scan::{ChunkVisit, IncrementalScan, ScanBasis, ScanLimits, ScanPlan, assumed_redundancy},
 };
 
 /// The cost of the failure of one node, in chunks that linked files or snapshots reference.
@@ -19,48 +19,103 @@ pub(crate) struct NodeRisk {
     pub(crate) endangered: ChunkTotals,
 }
 
-/// The cost of losing each node at one instant. The default is empty and outdated.
-#[derive(Debug, Default)]
-pub(crate) struct RiskReport {
-    basis: ScanBasis,
-    suspects: Vec<NodeId>,
+/// The sums over the chunks that a scan has visited.
+#[derive(Clone, Default)]
+struct RiskTally {
     risks: BTreeMap<NodeId, NodeRisk>,
     impacts: BTreeMap<NodeId, NodeImpact>,
     unreadable: u64,
 }
 
-impl RiskReport {
-    /// Scans the chunks that may have fewer than three replicas on responsive nodes in service. It
-    /// reads from the disk, so it must run on a blocking thread.
-    pub(crate) fn scan(state: &MetaState) -> Self {
-        let mut report = Self {
-            basis: ScanBasis::of(state),
-            suspects: suspects(state).collect(),
-            ..Self::default()
-        };
-        Self::plan(state).run(state, |_, chunk| {
-            let readable = state
-                .chunks()
-                .redundancy_among(chunk, StorageNode::is_responsive);
-            let is_unreadable = readable.level() == RedundancyLevel::Lost
-                && state.chunks().redundancy_of(chunk).level() != RedundancyLevel::Lost;
-            let is_retained = chunk.is_retained();
-            report.unreadable += u64::from(is_retained && is_unreadable);
-            for node in nodes_relied_on(state, chunk) {
-                let impact = report.impacts.entry(node).or_default();
-                impact.add(state, node, chunk);
-                if is_retained && state.cluster().nodes().replica_class(node) != ReplicaClass::Lost
-                {
-                    let risk = report.risks.entry(node).or_default();
-                    match survivors(state, chunk, node).live {
-                        0 => risk.lost += ChunkTotals::one(chunk.length),
-                        1 => risk.endangered += ChunkTotals::one(chunk.length),
-                        _ => {}
-                    }
+impl RiskTally {
+    fn count(&mut self, visit: &ChunkVisit<'_>) {
+        let ChunkVisit {
+            state,
+            chunk,
+            change,
+            ..
+        } = *visit;
+        let totals = ChunkTotals::one(chunk.length);
+        let readable = state
+            .chunks()
+            .redundancy_among(chunk, StorageNode::is_responsive);
+        let is_unreadable = readable.level() == RedundancyLevel::Lost
+            && state.chunks().redundancy_of(chunk).level() != RedundancyLevel::Lost;
+        let is_retained = chunk.is_retained();
+        change.apply(&mut self.unreadable, (is_retained && is_unreadable).into());
+        for node in nodes_relied_on(state, chunk) {
+            let mut impact = NodeImpact::default();
+            impact.add(state, node, chunk);
+            self.impacts.entry(node).or_default().merge(change, impact);
+            if is_retained && state.cluster().nodes().replica_class(node) != ReplicaClass::Lost {
+                let risk = self.risks.entry(node).or_default();
+                match survivors(state, chunk, node).live {
+                    0 => change.apply(&mut risk.lost, totals),
+                    1 => change.apply(&mut risk.endangered, totals),
+                    _ => {}
                 }
             }
+        }
+    }
+}
+
+/// The numbers of the last state for which a scan was complete.
+#[derive(Default)]
+struct RiskTotals {
+    basis: ScanBasis,
+    suspects: Vec<NodeId>,
+    tally: RiskTally,
+}
+
+/// The cost of losing each node at one instant. The default is empty and outdated.
+#[derive(Default)]
+pub(crate) struct RiskReport {
+    totals: Arc<RiskTotals>,
+    tally: RiskTally,
+    /// `None` if there was nothing to scan.
+    scan: Option<IncrementalScan>,
+}
+
+impl RiskReport {
+    /// Returns the report for `state`, or takes one step towards it. It visits the chunks that may have
+    /// fewer than three replicas on responsive nodes in service. It reads from the disk, so it must run
+    /// on a blocking thread.
+    pub(super) fn advance(&self, state: &MetaState, limits: ScanLimits) -> Self {
+        let plan = Self::plan(state);
+        let size = plan.size();
+        let mut tally = self.tally.clone();
+        let followed =
+            (self.scan.as_ref()).and_then(|scan| scan.follow(&plan, |visit| tally.count(visit)));
+        let mut scan = followed.unwrap_or_else(|| {
+            tally = RiskTally::default();
+            IncrementalScan::new(plan, limits)
         });
-        report
+        scan.step(|visit| tally.count(visit));
+        let totals = if scan.is_complete() {
+            Arc::new(RiskTotals {
+                basis: ScanBasis::of(state),
+                suspects: suspects(state).collect(),
+                tally: tally.clone(),
+            })
+        } else {
+            Arc::clone(&self.totals)
+        };
+        Self {
+            totals,
+            tally,
+            scan: (size > 0).then_some(scan),
+        }
+    }
+
+    /// Returns the report of a small `state`.
+    #[cfg(test)]
+    pub(crate) fn scan(state: &MetaState) -> Self {
+        Self::default().advance(state, super::LIMITS)
+    }
+
+    /// Whether a scan is in progress.
+    pub(super) fn is_unfinished(&self) -> bool {
+        self.scan.as_ref().is_some_and(|scan| !scan.is_complete())
     }
 
     fn plan(state: &MetaState) -> ScanPlan {
@@ -77,30 +132,32 @@ impl RiskReport {
         Self::plan(state).size()
     }
 
-    pub(super) fn basis(&self) -> &ScanBasis {
-        &self.basis
-    }
-
     /// Whether the state of a node or a replication factor has changed since the scan, or the first
     /// scan has not finished.
     pub(crate) fn is_outdated(&self, state: &MetaState) -> bool {
-        self.basis.is_outdated(state) || !self.suspects.iter().copied().eq(suspects(state))
+        let known = self.totals.suspects.iter().copied();
+        self.totals.basis.is_outdated(state) || !known.eq(suspects(state))
     }
 
     /// Whether a scan of `state` would give the same numbers.
     pub(crate) fn is_current(&self, state: &MetaState) -> bool {
-        self.basis.has_same_chunks(state) && !self.is_outdated(state)
+        self.totals.basis.has_same_chunks(state) && !self.is_outdated(state)
     }
 
     /// Returns the additional damage that the failure of a node would cause.
     pub(crate) fn risk(&self, node: NodeId) -> NodeRisk {
-        self.risks.get(&node).copied().unwrap_or_default()
+        self.totals
+            .tally
+            .risks
+            .get(&node)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Number of chunks of linked files and snapshots whose live replicas are all on unresponsive
     /// nodes.
     pub(crate) fn unreadable(&self) -> u64 {
-        self.unreadable
+        self.totals.tally.unreadable
     }
 
     /// Returns the effect of losing a node, unless it may be worse in `state`.
@@ -111,8 +168,15 @@ impl RiskReport {
     pub(crate) fn impact(&self, state: &MetaState, node: NodeId) -> Option<NodeImpact> {
         let is_valid = !self.is_outdated(state)
             && (state.cluster().nodes().replica_class(node) == ReplicaClass::Counted
-                || self.basis.covers_dependents(state, node));
-        is_valid.then(|| self.impacts.get(&node).copied().unwrap_or_default())
+                || self.totals.basis.covers_dependents(state, node));
+        is_valid.then(|| {
+            self.totals
+                .tally
+                .impacts
+                .get(&node)
+                .copied()
+                .unwrap_or_default()
+        })
     }
 }
 

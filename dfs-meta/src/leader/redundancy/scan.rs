@@ -1,14 +1,122 @@
-//! The chunks that a scan visits, and the state that its result is valid for.
+//! Keeps a tally over some of the chunks up to date, and reads each record only when it has changed.
+//!
+//! A scan follows the indexes by node and by group with a cursor, in bounded steps, each on a newer
+//! state. Its tally always equals the sum over the chunks up to the cursor in the state of the last
+//! step. Before a step, the chunks that have changed since are therefore subtracted as they were, and
+//! added as they are now. That continues after the cursor has reached the end.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::{AddAssign, SubAssign},
+    sync::Arc,
+};
 
 use dfs_fsm::{ChunkGroup, ChunkRecord, ChunkRole, MetaState, ReplicaClass, StorageNode};
-use dfs_types::{ChunkId, NodeId, SubvolumeId, redundancy::ChunkRedundancy};
+use dfs_types::{ChunkId, NodeId, StripeId, SubvolumeId, redundancy::ChunkRedundancy};
+use rand::seq::SliceRandom as _;
 
-/// The chunks on some nodes, the chunks of some groups, and the stripes of all these. The members of
-/// a stripe have their redundancy in common.
+/// The bounds of the time and the memory that a scan takes.
+#[derive(Clone, Copy)]
+pub(super) struct ScanLimits {
+    /// A scan of up to this many chunks takes a single step.
+    pub(super) whole_chunks: u64,
+    /// Number of records that a step of a larger scan reads.
+    pub(super) step_reads: usize,
+    /// Length of a list of candidates. There is one of over-replicated chunks, and one of
+    /// under-replicated chunks for each number of live replicas.
+    pub(super) candidates: usize,
+}
+
+/// Says whether a group can lead to chunks of interest.
+pub(super) type GroupFilter<'a> = dyn Fn(ChunkGroup) -> bool + 'a;
+
+/// An index that leads to chunks.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum ScanSource {
+    Node(NodeId),
+    Group(ChunkGroup),
+}
+
+/// The turn of a chunk, or of all members of a stripe. The order is that of the scan.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum ScanPosition {
+    Start,
+    /// The number of a slice in the [`SliceOrder`], the first source that has the chunk, and its id.
+    Chunk(usize, ScanSource, ChunkId),
+    /// A stripe in which members share a node, and which no source leads to.
+    Crowded(StripeId),
+    End,
+}
+
+/// Whether a chunk enters or leaves a tally.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum TallyChange {
+    Add,
+    Remove,
+}
+
+impl TallyChange {
+    pub(super) fn apply<T: AddAssign + SubAssign>(self, sum: &mut T, amount: T) {
+        match self {
+            Self::Add => *sum += amount,
+            Self::Remove => *sum -= amount,
+        }
+    }
+}
+
+/// A chunk to count.
+pub(super) struct ChunkVisit<'a> {
+    /// The state that has this version of the record.
+    pub(super) state: &'a MetaState,
+    pub(super) change: TallyChange,
+    pub(super) position: ScanPosition,
+    pub(super) id: ChunkId,
+    pub(super) chunk: &'a ChunkRecord,
+}
+
+/// The order in which a scan visits the ranges of chunk ids.
+///
+/// A large scan splits the ids by their first byte, and shuffles these slices. The index of a dead node
+/// also lists the chunks that have been repaired. If every leader began at the lowest id, it would read
+/// all that its predecessor has repaired before it found any work.
+#[derive(Debug)]
+struct SliceOrder {
+    /// The lowest and the highest first byte of each slice.
+    slices: Vec<(u8, u8)>,
+    /// The number of the slice of each first byte.
+    numbers: [usize; 256],
+}
+
+impl SliceOrder {
+    fn new(size: u64, limits: ScanLimits) -> Self {
+        let mut slices = vec![(0, u8::MAX)];
+        let mut numbers = [0; 256];
+        if size > limits.whole_chunks {
+            slices = (0..=u8::MAX).map(|byte| (byte, byte)).collect();
+            slices.shuffle(&mut rand::rng());
+            for (number, (byte, _)) in slices.iter().enumerate() {
+                numbers[usize::from(*byte)] = number;
+            }
+        }
+        Self { slices, numbers }
+    }
+
+    /// Returns the highest id below a slice, and the highest first byte in it.
+    fn bounds(&self, number: usize) -> (Option<ChunkId>, u8) {
+        let (low, high) = self.slices[number];
+        let mut below = ChunkId::MAX;
+        below.0[0] = low.wrapping_sub(1);
+        ((low > 0).then_some(below), high)
+    }
+}
+
+/// The chunks on some nodes, the chunks of some groups, and the stripes of all these, in one state. The
+/// members of a stripe have their redundancy in common.
+#[derive(Clone)]
 pub(super) struct ScanPlan {
-    nodes: BTreeSet<NodeId>,
+    state: MetaState,
+    /// Each with what the redundancy of its chunks depends on: its class, and whether it responds.
+    nodes: BTreeMap<NodeId, (ReplicaClass, bool)>,
     groups: BTreeSet<ChunkGroup>,
     size: u64,
 }
@@ -19,24 +127,21 @@ impl ScanPlan {
         includes_node: impl Fn(&StorageNode) -> bool,
         includes_group: impl Fn(ChunkGroup) -> bool,
     ) -> Self {
+        let summary = state.chunks().summary();
         let mut plan = Self {
-            nodes: BTreeSet::new(),
+            state: state.clone(),
+            nodes: BTreeMap::new(),
             groups: BTreeSet::new(),
-            size: state.chunks().summary().crowded_stripes(),
+            size: summary.crowded_stripes(),
         };
-        for node in state
-            .cluster()
-            .nodes()
-            .iter()
-            .filter(|node| includes_node(node))
-        {
-            let replicas = state.chunks().summary().replicas_on(node.id).chunks;
-            if replicas > 0 {
-                plan.nodes.insert(node.id);
-                plan.size += replicas;
+        for node in state.cluster().nodes().iter() {
+            if includes_node(node) {
+                let condition = (node.replica_class(), node.is_responsive());
+                plan.nodes.insert(node.id, condition);
+                plan.size += summary.replicas_on(node.id).chunks;
             }
         }
-        for (group, _, totals) in state.chunks().summary().groups() {
+        for (group, _, totals) in summary.groups() {
             if includes_group(group) {
                 plan.groups.insert(group);
                 plan.size += totals.chunks;
@@ -50,49 +155,246 @@ impl ScanPlan {
         self.size
     }
 
-    /// Calls `visit` once for each chunk.
-    pub(super) fn run(&self, state: &MetaState, mut visit: impl FnMut(ChunkId, &ChunkRecord)) {
-        let mut visit_with_stripe = |id: ChunkId, chunk: ChunkRecord| {
-            let Some(membership) = chunk.stripe else {
-                return visit(id, &chunk);
+    /// Whether every record that is the same in both states also counts the same.
+    fn has_same_rules(&self, newer: &Self) -> bool {
+        let (before, after) = (self.state.chunks(), newer.state.chunks());
+        let mut subvolumes = before.summary().groups().map(|(group, ..)| group.subvolume);
+        self.nodes == newer.nodes
+            && subvolumes.all(|id| before.replication_of(id) == after.replication_of(id))
+    }
+
+    /// Returns the turn of a chunk that is in no stripe, or of the members of a stripe.
+    fn position(
+        &self,
+        order: &SliceOrder,
+        unit: &[(ChunkId, ChunkRecord)],
+    ) -> Option<ScanPosition> {
+        let by_source = unit.iter().find_map(|(id, chunk)| {
+            let source = self.source_of(chunk)?;
+            let slice = order.numbers[usize::from(id.0[0])];
+            Some(ScanPosition::Chunk(slice, source, *id))
+        });
+        by_source.or_else(|| {
+            let (_, member) = unit.first()?;
+            let is_crowded = self.state.chunks().stripe_of(member)?.is_crowded();
+            is_crowded.then_some(ScanPosition::Crowded(member.stripe?.id))
+        })
+    }
+
+    fn source_of(&self, chunk: &ChunkRecord) -> Option<ScanSource> {
+        let holder = (chunk.replicas.iter()).find(|node| self.nodes.contains_key(node));
+        let group = Some(ChunkGroup::of(chunk)).filter(|group| self.groups.contains(group));
+        (holder.copied().map(ScanSource::Node)).or(group.map(ScanSource::Group))
+    }
+
+    /// Returns the entries after `after` in the indexes of the nodes and of those groups that
+    /// `includes_group` accepts, each with its chunk or all members of its stripe. Several entries may
+    /// lead to the same chunks, but only one is at their position.
+    fn entries<'a>(
+        &'a self,
+        order: &'a SliceOrder,
+        after: ScanPosition,
+        includes_group: &'a GroupFilter<'a>,
+    ) -> impl Iterator<Item = (ScanPosition, Vec<(ChunkId, ChunkRecord)>)> + 'a {
+        let chunks = self.state.chunks();
+        let nodes = self.nodes.keys().copied();
+        let nodes = nodes.filter(move |node| chunks.summary().replicas_on(*node).chunks > 0);
+        let groups = self.groups.iter().copied();
+        let groups = groups
+            .filter(move |group| includes_group(*group))
+            .map(ScanSource::Group);
+        let sources = nodes.map(ScanSource::Node).chain(groups);
+        let ranges = (0..order.slices.len())
+            .flat_map(move |slice| sources.clone().map(move |source| (slice, source)))
+            .filter(move |(slice, source)| {
+                ScanPosition::Chunk(*slice, *source, ChunkId::MAX) > after
+            });
+        let indexed = ranges.flat_map(move |(slice, source)| {
+            let (mut start, last_byte) = order.bounds(slice);
+            if let ScanPosition::Chunk(number, index, id) = after
+                && (number, index) == (slice, source)
+            {
+                start = Some(id);
+            }
+            let records: Box<dyn Iterator<Item = (ChunkId, ChunkRecord)>> = match source {
+                ScanSource::Node(node) => Box::new(chunks.records_on(node, start)),
+                ScanSource::Group(group) => Box::new(chunks.records_in(group, start)),
             };
-            // A stripe is visited in the turn of its first selected member.
-            let members = state.chunks().stripe_members(membership.id);
-            let mut earlier = members.iter().take(membership.index);
-            if !earlier.any(|(_, member)| self.selects(member)) {
-                members.iter().for_each(|(id, member)| visit(*id, member));
+            let records = records.take_while(move |(id, _)| id.0[0] <= last_byte);
+            records.map(move |(id, chunk)| {
+                let unit = match chunk.stripe {
+                    Some(membership) => chunks.stripe_members(membership.id),
+                    None => vec![(id, chunk)],
+                };
+                (ScanPosition::Chunk(slice, source, id), unit)
+            })
+        });
+        let last_stripe = match after {
+            ScanPosition::Crowded(stripe) => Some(stripe),
+            _ => None,
+        };
+        let crowded = chunks.crowded_stripes(last_stripe);
+        indexed.chain(crowded.map(move |id| (ScanPosition::Crowded(id), chunks.stripe_members(id))))
+    }
+
+    fn visit(
+        &self,
+        change: TallyChange,
+        position: ScanPosition,
+        unit: &[(ChunkId, ChunkRecord)],
+        count: &mut impl FnMut(&ChunkVisit<'_>),
+    ) {
+        for (id, chunk) in unit {
+            count(&ChunkVisit {
+                state: &self.state,
+                change,
+                position,
+                id: *id,
+                chunk,
+            });
+        }
+    }
+}
+
+/// The progress of a scan. It holds a state, which keeps the store from reusing pages, so it must follow
+/// the current one regularly. All methods read from the disk, and must run on a blocking thread.
+#[derive(Clone)]
+pub(super) struct IncrementalScan {
+    plan: ScanPlan,
+    limits: ScanLimits,
+    order: Arc<SliceOrder>,
+    /// The chunks up to this position are in the tally.
+    cursor: ScanPosition,
+    reads: u64,
+}
+
+impl IncrementalScan {
+    /// Creates a scan whose tally is empty.
+    pub(super) fn new(plan: ScanPlan, limits: ScanLimits) -> Self {
+        Self {
+            limits,
+            order: Arc::new(SliceOrder::new(plan.size, limits)),
+            plan,
+            cursor: ScanPosition::Start,
+            reads: 0,
+        }
+    }
+
+    /// Returns this scan in the state of `plan`, and passes the changes of its tally to `count`.
+    /// Returns `None` without calling `count` if a new scan is necessary or cheaper.
+    pub(super) fn follow(
+        &self,
+        plan: &ScanPlan,
+        mut count: impl FnMut(&ChunkVisit<'_>),
+    ) -> Option<Self> {
+        let version = self.plan.state.chunks().summary().chunks_version();
+        let changed = plan.state.chunks().summary().changed_since(version)?;
+        let is_dearer = plan.size <= self.limits.whole_chunks.min(changed.len() as u64);
+        if is_dearer || !self.plan.has_same_rules(plan) {
+            return None;
+        }
+        let versions = [(&self.plan, TallyChange::Remove), (plan, TallyChange::Add)];
+        let mut reads = 0;
+        let mut recount = |plan: &ScanPlan, change, unit: &[(ChunkId, ChunkRecord)]| {
+            let position = plan.position(&self.order, unit);
+            if let Some(position) = position.filter(|position| *position <= self.cursor) {
+                plan.visit(change, position, unit, &mut count);
             }
         };
-        for node in &self.nodes {
-            for (id, chunk) in state.chunks().records_on(*node, None) {
-                if self.first_holder(&chunk) == Some(*node) {
-                    visit_with_stripe(id, chunk);
+        // A chunk may have entered or left a stripe, and must not be removed after it was added.
+        let mut units = [Vec::new(), Vec::new()];
+        let mut stripes = BTreeSet::new();
+        for id in changed.collect::<BTreeSet<ChunkId>>() {
+            for ((plan, _), units) in versions.iter().zip(&mut units) {
+                reads += 1;
+                match plan.state.chunks().get(id) {
+                    Some(ChunkRecord {
+                        stripe: Some(membership),
+                        ..
+                    }) => drop(stripes.insert(membership.id)),
+                    chunk => {
+                        let chunk = chunk.filter(|chunk| plan.source_of(chunk).is_some());
+                        units.extend(chunk.map(|chunk| (id, chunk)));
+                    }
                 }
             }
         }
-        for group in &self.groups {
-            for (id, chunk) in state.chunks().records_in(*group) {
-                if self.first_holder(&chunk).is_none() {
-                    visit_with_stripe(id, chunk);
-                }
+        for ((plan, change), units) in versions.into_iter().zip(units) {
+            units.chunks(1).for_each(|unit| recount(plan, change, unit));
+            for stripe in &stripes {
+                let members = plan.state.chunks().stripe_members(*stripe);
+                reads += members.len() as u64;
+                recount(plan, change, &members);
             }
         }
-        for stripe in state.chunks().crowded_stripes() {
-            let members = state.chunks().stripe_members(stripe);
-            if !members.iter().any(|(_, member)| self.selects(member)) {
-                members.iter().for_each(|(id, member)| visit(*id, member));
-            }
+        Some(Self {
+            plan: plan.clone(),
+            limits: self.limits,
+            order: Arc::clone(&self.order),
+            cursor: self.cursor,
+            reads,
+        })
+    }
+
+    /// Adds more chunks to the tally, or all if there are few.
+    pub(super) fn step(&mut self, count: impl FnMut(&ChunkVisit<'_>)) {
+        let reads_max = if self.plan.size <= self.limits.whole_chunks {
+            usize::MAX
+        } else {
+            self.limits.step_reads
+        };
+        if !self.is_complete() {
+            let stop = self.walk(self.cursor, ScanPosition::End, reads_max, &|_| true, count);
+            self.cursor = stop.unwrap_or(ScanPosition::End);
         }
     }
 
-    fn selects(&self, chunk: &ChunkRecord) -> bool {
-        self.first_holder(chunk).is_some() || self.groups.contains(&ChunkGroup::of(chunk))
+    /// Visits chunks of the tally after `after` again, with at most about `reads_max` reads. Returns
+    /// the position after which to continue, which wraps around.
+    pub(super) fn revisit(
+        &mut self,
+        after: ScanPosition,
+        reads_max: usize,
+        includes_group: &GroupFilter<'_>,
+        visit: impl FnMut(&ChunkVisit<'_>),
+    ) -> ScanPosition {
+        let reads_max = reads_max.min(self.limits.step_reads);
+        let stop = self.walk(after, self.cursor, reads_max, includes_group, visit);
+        stop.unwrap_or(ScanPosition::Start)
     }
 
-    /// The node in whose turn a chunk is visited.
-    fn first_holder(&self, chunk: &ChunkRecord) -> Option<NodeId> {
-        let mut holders = chunk.replicas.iter().copied();
-        holders.find(|node| self.nodes.contains(node))
+    /// Returns the last position that was visited, or `None` if none is left up to `last`.
+    fn walk(
+        &mut self,
+        after: ScanPosition,
+        last: ScanPosition,
+        reads_max: usize,
+        includes_group: &GroupFilter<'_>,
+        mut visit: impl FnMut(&ChunkVisit<'_>),
+    ) -> Option<ScanPosition> {
+        let plan = &self.plan;
+        let reads_end = self.reads.saturating_add(reads_max as u64);
+        let entries = plan.entries(&self.order, after, includes_group);
+        for (position, unit) in entries.take_while(|(position, _)| *position <= last) {
+            if plan.position(&self.order, &unit) == Some(position) {
+                plan.visit(TallyChange::Add, position, &unit, &mut visit);
+            }
+            self.reads += unit.len() as u64;
+            if self.reads >= reads_end {
+                return Some(position);
+            }
+        }
+        None
+    }
+
+    /// Whether the tally has all chunks of the plan.
+    pub(super) fn is_complete(&self) -> bool {
+        self.cursor == ScanPosition::End
+    }
+
+    /// The number of chunk records that were read since the scan has left its previous state.
+    pub(super) fn reads(&self) -> u64 {
+        self.reads
     }
 }
 
@@ -118,12 +420,10 @@ pub(super) fn assumed_redundancy(state: &MetaState, group: ChunkGroup) -> ChunkR
 }
 
 /// The inputs of a scan. The default matches no state.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct ScanBasis {
     /// `None` if there was no scan.
     chunks_version: Option<u64>,
-    /// The id of the newest event, which orders the changes of nodes.
-    newest_event: u64,
     /// The nodes whose replicas were not counted.
     classes: BTreeMap<NodeId, ReplicaClass>,
     /// The dependency versions of these nodes.
@@ -135,7 +435,6 @@ impl ScanBasis {
     pub(super) fn of(state: &MetaState) -> Self {
         Self {
             chunks_version: Some(state.chunks().summary().chunks_version()),
-            newest_event: state.cluster().events().last_seq(),
             classes: uncounted_nodes(state).collect(),
             versions: uncounted_nodes(state)
                 .map(|(node, _)| (node, state.chunks().summary().dependency_version(node)))
@@ -163,10 +462,6 @@ impl ScanBasis {
     /// Whether no chunk record differs in `state`.
     pub(super) fn has_same_chunks(&self, state: &MetaState) -> bool {
         self.chunks_version == Some(state.chunks().summary().chunks_version())
-    }
-
-    pub(super) fn is_older_than(&self, other: &Self) -> bool {
-        (self.chunks_version, self.newest_event) < (other.chunks_version, other.newest_event)
     }
 
     /// Whether the node was dead or draining, and no chunk has come to depend on it since.

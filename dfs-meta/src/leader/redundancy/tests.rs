@@ -1,5 +1,7 @@
 //! The scans, compared with examples and with a count over all chunks.
 
+use std::{collections::BTreeSet, time::Duration};
+
 use dfs_fsm::{
     ApplyResult, ChunkRecord, ChunkTotals, ClusterSettings, Command, CommandBatch, CommandReply,
     MetaState, ReplicaClass,
@@ -13,14 +15,74 @@ use dfs_types::{
     subvolume::SubvolumePolicy,
 };
 use proptest::prelude::*;
+use tokio::time::Instant;
 
-use super::{NodeImpact, NodeRisk, RedundancyReport, RedundancyStats, RiskReport};
+use super::{
+    LIMITS, NodeImpact, NodeRisk, RedundancyReport, RedundancyStats, RiskReport, ScanLimits,
+};
 use crate::test_support::{CHUNK_LENGTH, append_chunks, commit_all, new_file, unrestricted};
 
 const NODES: u32 = 5;
 
 fn chunk(n: u8) -> ChunkId {
     ChunkId([n; ChunkId::LEN])
+}
+
+fn scan(state: &MetaState) -> RedundancyReport {
+    RedundancyReport::default().advance(state, LIMITS, Instant::now())
+}
+
+/// Makes every scan large.
+const TINY: ScanLimits = ScanLimits {
+    whole_chunks: 0,
+    step_reads: 2,
+    candidates: 3,
+};
+
+/// Reports that follow a changing state in tiny steps.
+#[derive(Default)]
+pub(in crate::leader) struct FollowingReports {
+    redundancy: RedundancyReport,
+    risks: RiskReport,
+}
+
+impl FollowingReports {
+    pub(in crate::leader) fn step(&mut self, state: &MetaState) {
+        self.redundancy = self.redundancy.advance(state, TINY, Instant::now());
+        self.risks = self.risks.advance(state, TINY);
+    }
+
+    /// Finishes the scans, and compares them with new ones.
+    pub(in crate::leader) fn verify(&mut self, state: &MetaState) {
+        self.step(state);
+        for steps in 0.. {
+            if !self.redundancy.is_unfinished() && !self.risks.is_unfinished() {
+                break;
+            }
+            assert!(steps < 10_000, "the scans do not end");
+            self.step(state);
+        }
+        let (found, expected) = (&self.redundancy, scan(state));
+        assert!(found.is_current(state) && self.risks.is_current(state));
+        assert_eq!(found.stats(), expected.stats());
+        let lists = |report: &RedundancyReport| -> BTreeSet<(u32, ChunkId)> {
+            let excess = report.over_replicated(None).map(|id| (u32::MAX, id));
+            report.under_replicated(None).chain(excess).collect()
+        };
+        let (listed, all) = (lists(found), lists(&expected));
+        assert!(listed.is_subset(&all), "{listed:?} is not in {all:?}");
+        for (kind, _) in &all {
+            let count = |list: &BTreeSet<(u32, _)>| list.iter().filter(|e| e.0 == *kind).count();
+            assert!(count(&listed) >= count(&all).min(TINY.candidates));
+        }
+        let risks = RiskReport::scan(state);
+        assert_eq!(self.risks.unreadable(), risks.unreadable());
+        for node in state.cluster().nodes().iter().map(|node| node.id) {
+            assert_eq!(found.drain_remaining(node), expected.drain_remaining(node));
+            assert_eq!(self.risks.risk(node), risks.risk(node));
+            assert_eq!(self.risks.impact(state, node), risks.impact(state, node));
+        }
+    }
 }
 
 /// Five nodes, a replication factor of three, a write quorum of one, and a subvolume.
@@ -204,7 +266,7 @@ impl Cluster {
     }
 
     fn report(&self) -> RedundancyReport {
-        RedundancyReport::default().rescan(&self.state)
+        scan(&self.state)
     }
 
     /// The under-replicated chunks as (live replicas, number).
@@ -238,6 +300,69 @@ fn chunks_with_the_fewest_live_replicas_come_first() {
     assert_eq!((stats.endangered, stats.full), (2, 0));
     assert_eq!((stats.missing_replicas, stats.missing_bytes), (5, 500));
     assert_eq!(cluster.report().bytes_to_copy(|_| 2), 200);
+}
+
+/// Returns a cluster whose dead node has `count` chunks.
+fn with_dead_node(count: u8) -> Cluster {
+    let mut cluster = Cluster::new();
+    (1..=count).for_each(|n| cluster.write(n, &[1, 2, 3]));
+    cluster.kill(1);
+    cluster
+}
+
+#[test]
+fn repair_starts_with_the_first_step_and_reads_each_record_a_few_times() {
+    for count in [25, 250] {
+        let mut cluster = with_dead_node(count);
+        let mut report = RedundancyReport::estimate(&cluster.state);
+        let mut reads = 0;
+        for repaired in 0..count {
+            // The scan is faster than the repair, so the list is soon full.
+            for _ in 0..3 {
+                report = report.advance(&cluster.state, TINY, Instant::now());
+                reads += report.reads();
+                assert!(repaired > 0 || report.under_replicated(None).next().is_some());
+            }
+            if report.is_current(&cluster.state) {
+                assert_eq!(report.stats().missing_replicas, u64::from(count - repaired));
+            }
+            while report.under_replicated(None).next().is_none() {
+                report = report.advance(&cluster.state, TINY, Instant::now());
+                reads += report.reads();
+            }
+            let (_, id) = report.under_replicated(None).next().expect("is listed");
+            cluster.add_replica(id.0[0], 4);
+        }
+        assert_eq!(scan(&cluster.state).stats().missing_replicas, 0);
+        // To count it, to list it, and to follow its change. A repaired chunk is in a second index.
+        assert!(reads <= 6 * u64::from(count), "{reads} reads for {count}");
+    }
+}
+
+#[test]
+fn chunks_that_cannot_be_repaired_make_way_for_the_others() {
+    let cluster = with_dead_node(20);
+    let mut report = RedundancyReport::default();
+    let mut now = Instant::now();
+    let mut listed = BTreeSet::new();
+    for _ in 0..100 {
+        report = report.advance(&cluster.state, TINY, now);
+        listed.extend(report.under_replicated(None));
+        now += Duration::from_secs(60);
+    }
+    assert_eq!(listed.len(), 20);
+}
+
+#[test]
+fn endangered_chunks_are_listed_although_the_list_of_the_others_is_full() {
+    let mut cluster = with_dead_node(50);
+    let mut reports = FollowingReports::default();
+    reports.verify(&cluster.state);
+    cluster.lose_replica(37, 2);
+    reports.step(&cluster.state);
+    let first = reports.redundancy.under_replicated(None).next();
+    assert_eq!(first, Some((1, chunk(37))));
+    assert_eq!(reports.redundancy.stats().endangered, 1);
 }
 
 #[test]
@@ -420,7 +545,7 @@ fn verify_redundancy(state: &MetaState) {
     stats.missing_bytes = stats.missing_replicas * bytes;
     under_replicated.sort_unstable();
 
-    let report = RedundancyReport::default().rescan(state);
+    let report = scan(state);
     assert_eq!(*report.stats(), stats);
     assert_eq!(
         Vec::from_iter(report.under_replicated(None)),
@@ -496,6 +621,7 @@ proptest! {
         steps in prop::collection::vec((0..22_u8, 1..=NODES, 1..=8_u8, 0..32_u32), 1..60),
     ) {
         let mut cluster = Cluster::new();
+        let mut reports = FollowingReports::default();
         for (kind, node, n, mask) in steps {
             let removable = removable_nodes(&cluster.state);
             // The state machine rejects some of these commands.
@@ -520,6 +646,11 @@ proptest! {
             }
             verify_redundancy(&cluster.state);
             verify_risks(&cluster.state);
+            match mask % 4 {
+                0 => reports.verify(&cluster.state),
+                1 => {}
+                _ => reports.step(&cluster.state),
+            }
             let still_removable = removable_nodes(&cluster.state);
             for (node, version) in removable {
                 prop_assert!(

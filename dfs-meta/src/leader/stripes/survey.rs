@@ -2,7 +2,8 @@
 //! the caller passes the metadata, the nodes and the time.
 //!
 //! A survey reads only the groups of chunks that may need work, and stops once it has found enough.
-//! It starts at a random place, so that work which keeps failing cannot hide the rest.
+//! The next one continues there, so that the chunks without work are read once per pass, and work which
+//! keeps failing cannot hide the rest.
 //!
 //! The chunks of a stripe have one policy and about the same length, because the parity is as long
 //! as the longest. They come from one file where possible, so that they die together.
@@ -18,7 +19,7 @@ use dfs_types::{
     ChunkId, InodeId, StripeId, SubvolumeId, erasure::ErasureScheme, redundancy::MemberNeed,
     text::pluralize, units::HumanDuration,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
 use super::planner::{check_topology, data_count_max};
 use crate::leader::{placement::policy::Candidate, repair::planner::responsive};
@@ -123,6 +124,8 @@ pub(super) struct StripeSurvey {
     /// The earliest time in seconds at which any warm chunk becomes cold.
     next_change_s: Option<u32>,
     records: u64,
+    /// Where it has stopped in each group that it has not read to the end.
+    cursors: BTreeMap<ChunkGroup, ChunkId>,
 }
 
 impl StripeSurvey {
@@ -133,9 +136,10 @@ impl StripeSurvey {
         selected.map(|(_, _, totals)| totals.chunks).sum()
     }
 
-    /// Surveys `metadata` at the cluster time `now_ns`. It reads from the disk, so it must run on a
-    /// blocking thread.
-    pub(super) fn run(
+    /// Surveys `metadata` at the cluster time `now_ns`, from where this survey has stopped. It reads
+    /// from the disk, so it must run on a blocking thread.
+    pub(super) fn next(
+        &self,
         metadata: &MetaState,
         candidates: &[Candidate],
         grouping: ChunkGrouping,
@@ -170,9 +174,7 @@ impl StripeSurvey {
             listed: BTreeSet::new(),
         };
         for group in groups {
-            // Only the shard is random, so that the chunks of a file stay together.
-            let mut first = ChunkId::MIN;
-            rng.fill(&mut first.0[..2]);
+            let first = self.cursors.get(&group).copied().unwrap_or(ChunkId::MIN);
             match group.role {
                 ChunkRole::Large => surveyor.visit_replicated(group, first),
                 _ => surveyor.visit_members(group, first),
@@ -290,6 +292,7 @@ impl Surveyor<'_> {
         let mut of_file: BTreeMap<ChunkClass, Vec<ChunkId>> = BTreeMap::new();
         for (id, chunk) in metadata.chunks().records_around(group, first) {
             if self.survey.tasks.len() >= STRIPES_MAX {
+                self.survey.cursors.insert(group, id);
                 return;
             }
             self.survey.records += 1;
@@ -331,12 +334,13 @@ impl Surveyor<'_> {
     }
 
     fn visit_members(&mut self, group: ChunkGroup, first: ChunkId) {
-        for (_, chunk) in self.metadata.chunks().records_around(group, first) {
+        for (id, chunk) in self.metadata.chunks().records_around(group, first) {
             let found = match group.role {
                 ChunkRole::Data(_) | ChunkRole::ReplicatedData(_) => self.mismatched.len(),
                 _ => self.sparse_count,
             };
             if found >= STRIPES_MAX {
+                self.survey.cursors.insert(group, id);
                 return;
             }
             self.survey.records += 1;

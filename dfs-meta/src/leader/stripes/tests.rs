@@ -24,6 +24,7 @@ use super::{
 use crate::leader::{
     jobs::{spec::StripePurpose, table::JobTable},
     placement::policy::Candidate,
+    redundancy::tests::FollowingReports,
     settings::LeaderSettings,
 };
 use crate::test_support::commit_all;
@@ -183,7 +184,7 @@ impl Cluster {
         let settings = LeaderSettings::default();
         let table = JobTable::new(&settings, 0, Instant::now());
         for _ in 0..10 {
-            let survey = StripeSurvey::run(
+            let survey = StripeSurvey::default().next(
                 &self.state,
                 &self.nodes,
                 ChunkGrouping::ByFile,
@@ -293,7 +294,7 @@ fn full_cluster_is_converted_by_mixing_files() {
         ..
     } = &mut cluster;
     let placeable = [ChunkGrouping::ByFile, ChunkGrouping::Random].map(|grouping| {
-        let survey = StripeSurvey::run(state, nodes, grouping, *now_ns, 1);
+        let survey = StripeSurvey::default().next(state, nodes, grouping, *now_ns, 1);
         let mut planner = StripePlanner::new(&settings, state, &table, nodes);
         survey
             .tasks()
@@ -330,6 +331,65 @@ fn files_that_fill_stripes_need_no_repacking() {
     cluster.convert_after(10);
     assert_eq!(cluster.stripes.len(), 40);
     assert_eq!(cluster.overhead(), 1.5);
+}
+
+#[test]
+fn next_survey_continues_where_the_last_one_has_stopped() {
+    let mut cluster = Cluster::new(&[3], "2+1", 0);
+    for _ in 0..3 {
+        cluster.create(&[MIB; 3000]);
+    }
+    let next = |survey: &StripeSurvey| {
+        let Cluster { state, nodes, .. } = &cluster;
+        survey.next(state, nodes, ChunkGrouping::ByFile, cluster.now_ns, 1)
+    };
+    let first = next(&StripeSurvey::default());
+    let second = next(&first);
+    assert!(first.tasks().len() >= 2048 && second.tasks().len() >= 2048);
+    assert!(
+        second
+            .tasks()
+            .iter()
+            .all(|task| !first.tasks().contains(task))
+    );
+}
+
+#[test]
+fn redundancy_reports_follow_the_changes_of_stripes() {
+    let mut cluster = Cluster::new(&[8], "4+2", 0);
+    let mut files: Vec<InodeId> = (0..20).map(|_| cluster.create(&[MIB; 2])).collect();
+    let mut reports = FollowingReports::default();
+    cluster.convert_after(10);
+    cluster.apply(Command::SetNodeHealth(v1::LogNodeHealth {
+        node_id: 8,
+        health: v1::NodeState::Dead.into(),
+        from: v1::NodeState::Alive.into(),
+    }));
+    cluster.nodes[7].state = NodeState::Dead;
+    for round in 0..300 {
+        let chunks = cluster.state.chunks().records_after(None);
+        let (id, chunk) = chunks.choose(&mut cluster.rng).expect("some are left");
+        let node = NodeId(cluster.rng.random_range(1..8));
+        match cluster.rng.random_range(0..10) {
+            0 => files.push(cluster.create(&[MIB; 2])),
+            1 => cluster.truncate(files.remove(0)),
+            2 if round < 100 => cluster.convert_after(10),
+            // These also make stripes crowded, and break some.
+            3..7 if round >= 100 => {
+                cluster.apply(Command::ReplicasAdded(v1::LogReplicas::new(&[(id, node)])));
+            }
+            7.. if round >= 100 && !chunk.replicas.is_empty() => {
+                let lost = v1::LogNodeChunks::new(chunk.replicas[0], &[id]);
+                cluster.apply(Command::ReplicasLost(lost));
+            }
+            _ => {}
+        }
+        reports.step(&cluster.state);
+        if round % 50 == 49 {
+            reports.verify(&cluster.state);
+            reports = FollowingReports::default();
+        }
+    }
 }
 
 #[test]

@@ -18,6 +18,8 @@ use crate::leader::LeaderError;
 
 /// Resolution of the utilization score. Nodes within a thousandth of each other take turns.
 const UTILIZATION_STEPS: u128 = 1000;
+/// The step of [`PlacementScore::backlog`]: enough for a group commit on a hard disk.
+const BACKLOG_STEP_BYTES: u64 = 32 << 20;
 
 /// A storage node as input to placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,6 +90,9 @@ pub(crate) struct PlacementScore {
     pub(crate) busy: bool,
     /// Whether it could not be reached recently, or is flapping.
     pub(crate) recently_failed: bool,
+    /// The copies that are queued for it, in coarse steps. If utilization alone decided, the emptier
+    /// nodes would receive all repairs while the disks of the others are idle.
+    pub(crate) backlog: u64,
     /// Utilization in thousandths, including outstanding bytes.
     pub(crate) utilization: u64,
     /// Outstanding bytes and streams, so that equally full nodes take turns.
@@ -199,14 +204,15 @@ pub(crate) fn storable_bytes(candidates: &[Candidate], rules: PlacementRules<'_>
     (total / rules.replication.max(1) as u64).max(*largest)
 }
 
-/// Returns the best target for an additional replica of a chunk, with its availability. The
-/// callback can exclude candidates.
+/// Returns the best target for an additional replica of a chunk, with its availability. The first
+/// callback can exclude candidates, and the second returns the bytes that are queued for one.
 pub(crate) fn choose_target<'a, R: Rng>(
     candidates: &'a [Candidate],
     replicas: &[NodeId],
     bytes: u64,
     reserve_bytes: u64,
     availability: &dyn Fn(NodeId) -> Availability,
+    queued_bytes: &dyn Fn(NodeId) -> u64,
     rng: &mut R,
 ) -> Option<(&'a Candidate, Availability)> {
     let (replica_nodes, others): (Vec<&Candidate>, Vec<&Candidate>) =
@@ -220,8 +226,9 @@ pub(crate) fn choose_target<'a, R: Rng>(
         .filter(|c| c.state == NodeState::Alive && c.has_space(bytes, reserve_bytes))
         .map(|c| (c, availability(c.id)))
         .filter(|(_, availability)| *availability != Availability::No)
-        .min_by_key(|(c, availability)| {
-            score(
+        .min_by_key(|(c, availability)| PlacementScore {
+            backlog: queued_bytes(c.id) / BACKLOG_STEP_BYTES,
+            ..score(
                 c,
                 counted_replicas.clone(),
                 *availability == Availability::Soon,
@@ -246,6 +253,7 @@ pub(crate) fn score<'a>(
         shared_domains: others.map(|other| candidate.shared_domains(other)).sum(),
         busy: is_busy,
         recently_failed: candidate.recently_failed,
+        backlog: 0,
         utilization: u64::try_from(fill).unwrap_or(u64::MAX),
         // A stream counts as 1 MiB of outstanding bytes.
         load: candidate
@@ -530,6 +538,7 @@ mod tests {
                 CHUNK,
                 0,
                 availability,
+                &|_| 0,
                 &mut rng(),
             );
             best.map(|(node, availability)| (node.id, availability))

@@ -352,12 +352,13 @@ impl RepairPlanner<'_> {
         self.table.is_deleting(chunk, &[target]) || (self.is_pending_delete)(target, chunk)
     }
 
-    /// Chooses the source with the fewest failures for this chunk, then with the fewest queued
-    /// bytes.
+    /// Chooses the source with the fewest failures for this chunk, then with the fewest bytes
+    /// to send and to receive, which compete for its disks.
     ///
     /// Failures are considered even after their backoff has expired, because the link from one
     /// source to the only target may be down permanently.
     fn choose_source(&self, request: &RepairRequest, rng: &mut impl Rng) -> Option<NodeId> {
+        let loads = self.table.loads();
         let sources = request.sources.iter().copied();
         sources
             .filter(|node| self.table.can_send(*node, request.urgent))
@@ -365,7 +366,7 @@ impl RepairPlanner<'_> {
                 let backoff = self.table.backoffs().get(request.chunk, *node);
                 (
                     backoff.map_or(0, |backoff| backoff.failures),
-                    self.table.loads().sending(*node).bytes,
+                    loads.sending(*node).bytes + loads.receiving(*node).bytes,
                     rng.random::<u32>(),
                 )
             })
@@ -386,6 +387,7 @@ impl RepairPlanner<'_> {
                 request.length.into(),
                 self.settings.reserve_bytes,
                 availability,
+                &|node| self.table.loads().receiving(node).bytes,
                 rng,
             );
             best.map(|(node, availability)| (node.id, availability))

@@ -370,6 +370,7 @@ impl<'a> StripePlanner<'a> {
             bytes,
             reserve_bytes,
             &availability,
+            &|_| 0,
             rng,
         )
         .map(|(node, _)| node.id)

@@ -100,6 +100,12 @@ impl LocalCluster {
             cluster.start_meta(index).await;
         }
         wait_until("a leader is elected", || cluster.leader().is_some()).await;
+        // A node that is still joining does not vote, so the cluster would not survive a failure yet.
+        let has_joined = |index| cluster.raft(index).status().role != "joining";
+        wait_until("all have joined", || {
+            (0..cluster.options.metas).all(has_joined)
+        })
+        .await;
         for index in 0..cluster.options.storages {
             cluster.start_storage(index).await;
         }

@@ -198,7 +198,10 @@ step_bench() {
     scripts/bench.sh --smoke
 }
 
-step_scale() { scripts/suites/scale.sh 1000000; }
+step_scale() {
+    scripts/suites/scale.sh 1000000
+    scripts/suites/scale.sh --repair
+}
 
 step_install() {
     need_docker || return 0

@@ -6,6 +6,9 @@
 #       of a restart, the cost of a request with 256 in flight, and the latency during a node death and a snapshot
 #       transfer. Fails if dfs-meta reaches 600 MiB of memory with --cache-size 256M, or if the store takes more than
 #       800 bytes per file.
+#   scripts/suites/scale.sh --repair [SMALLER LARGER]
+#       Repairs a dead storage node with 200,000 chunks and one with 2,000,000. Fails if the leader reads 20 % more records
+#       per chunk of the larger one, or starts its repair a second later.
 #   scripts/suites/scale.sh --peers [--nodes N] [--clients N]
 #       Prints the leader's CPU time and memory with 1,000 idle storage nodes and 10,000 idle clients.
 #   scripts/suites/scale.sh --readers [--clients N]
@@ -13,8 +16,8 @@
 . "$(dirname "$0")/../lib/common.sh"
 
 case ${1:-} in
--h | --help) sed -n '2,12s/^# \{0,1\}//p' "$0" && exit ;;
---peers | --readers) set -- "${1#--}" "${@:2}" ;;
+-h | --help) sed -n '2,15s/^# \{0,1\}//p' "$0" && exit ;;
+--repair | --peers | --readers) set -- "${1#--}" "${@:2}" ;;
 '') set -- files 10000000 ;;
 [0-9]*) set -- files "$@" ;;
 *) die "unknown option $1; see $0 --help" ;;

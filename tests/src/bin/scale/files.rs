@@ -1,4 +1,4 @@
-//! The run with many files.
+//! The runs with many files.
 
 use std::{
     fs,
@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_rpc::{leader::LeaderClient, security::Credentials};
-use dfs_tests::{cluster::Cluster, rng::Rng};
+use dfs_tests::{cluster::Cluster, metrics::MetricsPage, rng::Rng};
 use dfs_types::InodeId;
 use tokio::{
     sync::oneshot,
@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::{
     client::{ClientSession, call, check_tasks, connect},
-    print_decimal, print_row,
+    cpu_seconds, print_decimal, print_row,
     saturation::{self, SaturatingLoad},
     storage_node::{NodeConnections, SimulatedStorageNode},
     writer::{DIRECTORY_FILES, FileWriter, REPLICAS, file_name},
@@ -52,7 +52,7 @@ const SECOND: &str = "meta-2";
 
 /// Runs all phases with `files` files, and fails if a limit is exceeded.
 pub(crate) async fn measure(files: u64) -> Result<()> {
-    let mut run = ScaleRun::start(files).await?;
+    let mut run = ScaleRun::start(files, VictimShare::Quarter).await?;
     println!("Empty cluster");
     run.measure_rates().await?;
     run.measure_snapshot().await?;
@@ -75,7 +75,47 @@ pub(crate) async fn measure(files: u64) -> Result<()> {
     run.measure_node_death().await?;
     println!("A new member receives a Raft snapshot");
     run.measure_new_member().await?;
+    // A graceful shutdown of one of two voters would make the other log errors.
+    run.cluster.kill(SECOND)?;
     run.finish().await
+}
+
+/// Repairs a dead node with `smaller` chunks and one with `larger` chunks. Fails if the cost of a chunk
+/// or the time until the first job depends on that number.
+pub(crate) async fn measure_repair(smaller: u64, larger: u64) -> Result<()> {
+    let mut costs = Vec::new();
+    for chunks in [smaller, larger] {
+        println!("A storage node with {chunks} chunks dies, and the leader restarts halfway");
+        let mut run = ScaleRun::start(chunks, VictimShare::All).await?;
+        let directories = chunks / DIRECTORY_FILES;
+        run.create_directories(directories, LOAD_BATCH_FILES)
+            .await?;
+        costs.push(run.measure_repair(directories * DIRECTORY_FILES).await?);
+        run.finish().await?;
+    }
+    let (small, large) = (&costs[0], &costs[1]);
+    ensure!(
+        large.reads_per_chunk <= small.reads_per_chunk * 1.2,
+        "the leader reads more records per chunk of the larger node"
+    );
+    ensure!(
+        large.first_job <= small.first_job + Duration::from_secs(1),
+        "the repair of the larger node starts later"
+    );
+    Ok(())
+}
+
+struct RepairCost {
+    reads_per_chunk: f64,
+    /// The time from the detection of the failure.
+    first_job: Duration,
+}
+
+/// The part of all chunks that has a replica on the node that will die.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum VictimShare {
+    Quarter,
+    All,
 }
 
 struct ScaleRun {
@@ -93,7 +133,7 @@ struct ScaleRun {
 }
 
 impl ScaleRun {
-    async fn start(files: u64) -> Result<Self> {
+    async fn start(files: u64, share: VictimShare) -> Result<Self> {
         let mut cluster = Cluster::builder()
             .storages(0)
             .faults()
@@ -120,6 +160,12 @@ impl ScaleRun {
                 SimulatedStorageNode::register(&cluster, &nodes_by_id, number, files).await?;
             node_ids.push(node.id());
             storage_nodes.spawn(node.run());
+        }
+        if share == VictimShare::All {
+            // A chunk is on three neighbors in this list.
+            let triples = node_ids[1..].chunks_exact(2);
+            let triples = triples.flat_map(|pair| [node_ids[0], pair[0], pair[1]]);
+            node_ids = triples.collect();
         }
         let keys = Credentials::load(&cluster.credentials_file(FIRST))?.capability_keys();
         let writer = FileWriter::new(keys, credentials.credential().id, node_ids);
@@ -356,6 +402,66 @@ impl ScaleRun {
         self.check_memory(FIRST)
     }
 
+    async fn measure_repair(&mut self, chunks: u64) -> Result<RepairCost> {
+        const REPAIRED: &str = "dfs_repair_replicas_total";
+        let has_started = |page: &MetricsPage| {
+            page.sum("dfs_repair_active_replicas", "") + page.sum(REPAIRED, "") > 0.0
+        };
+        self.check_memory(FIRST)?;
+        self.victim.abort();
+        let is_dead = |page: &MetricsPage| page.sum("dfs_node_state", "\"dead\"") > 0.0;
+        self.wait_for_metrics(is_dead).await?;
+        let detected = Instant::now();
+        self.wait_for_metrics(has_started).await?;
+        let first_job = detected.elapsed();
+        print_decimal("first job after the detection, s", first_job.as_secs_f64());
+        let is_halfway = |page: &MetricsPage| page.sum(REPAIRED, "") >= chunks as f64 / 2.0;
+        let first_half = self.wait_for_metrics(is_halfway).await?;
+        self.check_memory(FIRST)?;
+
+        self.cluster.kill(FIRST)?;
+        let restarted = Instant::now();
+        self.cluster.start(FIRST)?;
+        self.wait_for_metrics(has_started).await?;
+        let seconds = restarted.elapsed().as_secs_f64();
+        print_decimal("first job after the restart, s", seconds);
+        let is_complete = |page: &MetricsPage| {
+            page.sum("dfs_chunks_recomputing", "") + page.sum("dfs_repair_missing_replicas", "")
+                == 0.0
+        };
+        let second_half = self.wait_for_metrics(is_complete).await?;
+        ensure!(self.under_replicated_chunks().await? == 0);
+        print_row("repaired chunks/s", per_second(chunks, detected));
+        let pid = self.cluster.node(FIRST).pid().context("is stopped")?;
+        let cpu_us = cpu_seconds(pid)? * 1e6 / second_half.get(REPAIRED)?;
+        print_decimal("leader CPU per repaired chunk, µs", cpu_us);
+        let reads = [first_half, second_half].map(|page| page.sum("dfs_repair_record_reads", ""));
+        let reads_per_chunk = (reads[0] + reads[1]) / chunks as f64;
+        print_decimal("records read per repaired chunk", reads_per_chunk);
+        Ok(RepairCost {
+            reads_per_chunk,
+            first_job,
+        })
+    }
+
+    /// Returns the first metrics of the leader for which `condition` holds.
+    async fn wait_for_metrics(
+        &mut self,
+        condition: impl Fn(&MetricsPage) -> bool,
+    ) -> Result<MetricsPage> {
+        let address = metrics_address(&self.cluster)?;
+        let started = Instant::now();
+        loop {
+            // The node does not listen at first after a restart.
+            if let Some(page) = MetricsPage::fetch(&address).ok().filter(&condition) {
+                return Ok(page);
+            }
+            check_tasks(&mut self.storage_nodes)?;
+            ensure!(started.elapsed() < DETECTION_TIMEOUT, "the repair is stuck");
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+
     /// Counts the chunks that have fewer replicas than they should.
     async fn under_replicated_chunks(&self) -> Result<u64> {
         let request = v1::ClusterStatusRequest {};
@@ -424,8 +530,6 @@ impl ScaleRun {
     async fn finish(mut self) -> Result<()> {
         check_tasks(&mut self.storage_nodes)?;
         self.storage_nodes.shutdown().await;
-        // A graceful shutdown of one of two voters would make the other log errors.
-        self.cluster.kill(SECOND)?;
         self.cluster.kill(FIRST)?;
         self.cluster.finish([])?;
         let exceeded = self.exceeded_limits;

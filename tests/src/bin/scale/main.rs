@@ -2,7 +2,8 @@
 //! clients and the storage nodes through the real RPCs, but stores no chunk data. Used by
 //! scripts/suites/scale.sh.
 //!
-//! Only memory and disk usage can fail a run. Timings depend on the machine, and are just printed.
+//! Only memory, disk usage and costs that grow with the data can fail a run. Timings depend on the
+//! machine, and are just printed.
 
 mod client;
 mod files;
@@ -35,6 +36,15 @@ enum Command {
         #[arg(value_parser = clap::value_parser!(u64).range(10_000..))]
         files: u64,
     },
+    /// Compare the repair of a dead storage node with that of one with more chunks
+    Repair {
+        /// Number of chunks of the smaller node
+        #[arg(default_value_t = 200_000)]
+        smaller: u64,
+        /// Number of chunks of the larger node
+        #[arg(default_value_t = 2_000_000)]
+        larger: u64,
+    },
     /// Measure the leader's CPU time and memory with idle storage nodes and clients
     Peers {
         /// Number of storage nodes
@@ -57,6 +67,7 @@ enum Command {
 async fn main() -> Result<()> {
     match Args::parse().command {
         Command::Files { files } => files::measure(files).await,
+        Command::Repair { smaller, larger } => files::measure_repair(smaller, larger).await,
         Command::Peers { nodes, clients } => peers::measure(nodes, clients).await,
         Command::Readers { clients } => readers::measure(clients).await,
     }

@@ -10,6 +10,8 @@ use dfs_process::{
 use dfs_rpc::{security::DataEncryption, transport::check_address};
 use dfs_types::units::{ByteSize, HumanDuration};
 
+use crate::io_queue::DiskKind;
+
 /// Maximum number of data directories per node.
 const DATA_DIRS_MAX: usize = 128;
 /// Minimum scrub interval. Without it, the scrub of an empty volume would run in a tight loop.
@@ -43,8 +45,12 @@ pub struct Config {
     /// smaller, but at least 8M of the file system]
     #[arg(long, value_name = "SIZE")]
     pub reserve: Option<ByteSize>,
-    /// Memory for chunk data in flight, at least 16M. Background jobs and degraded reads may each
-    /// take another quarter of it
+    /// Order the I/O of every data directory for this kind of disk [default: detected for each;
+    /// virtual disks, ZFS and Btrfs count as ssd]
+    #[arg(long, value_name = "ssd|hdd", hide_possible_values = true)]
+    pub disk_kind: Option<DiskKind>,
+    /// Memory for chunk data in flight, at least 16M. Background jobs, the replicas that they send
+    /// and degraded reads may each take another quarter of it
     #[arg(long, default_value = "128M", value_name = "SIZE")]
     pub memory: ByteSize,
     /// Abort a transfer with a peer or client that makes no progress for this long
@@ -89,7 +95,7 @@ pub const DAEMON: Daemon = Daemon {
     name: "dfs-storage",
     default_port: dfs_types::ports::STORAGE,
     quiet_crates: &[],
-    // The I/O pool limits the threads per disk. With a low limit here, threads that hang on a dead
+    // The queue of each disk limits its threads. With a low limit here, threads that hang on a dead
     // disk would starve the other disks.
     max_blocking_threads: None,
     default_worker_threads: dfs_process::runtime::data_path_threads,

@@ -1,7 +1,7 @@
 //! The storage engine: the chunks of one volume.
 //!
-//! All calls are synchronous and may block for as long as the disk does, so callers run them on the
-//! I/O pool, never on a runtime thread. [`VolumeEngine`] stores the chunks of one volume, in
+//! All calls are synchronous and may block for as long as the disk does, so callers run them on an
+//! I/O queue, never on a runtime thread. [`VolumeEngine`] stores the chunks of one volume, in
 //! segments and chunk files; [`crate::volume::set::VolumeSet`] combines the volumes of a node.
 //!
 //! Invariants: the data stored under an id never changes; a chunk is visible only when it is
@@ -38,4 +38,4 @@ pub use space::{SpaceClass, SpaceUsage};
 pub use stored_chunk::StoredChunk;
 pub(crate) use stored_chunk::evict_page_cache;
 pub use volume_engine::{PackOutcome, VolumeEngine, VolumeLimits};
-pub use writer::ChunkFileWriter;
+pub use writer::{ChunkFileWriter, UnsyncedChunkFile};

@@ -1,23 +1,34 @@
-//! A bounded thread pool for disk I/O.
+//! The queue of a disk, which runs its blocking I/O in the order that `scheduler` chooses.
 //!
-//! A call to a hung disk may never return, and a few dozen such calls would exhaust the pool and
-//! block I/O on all other volumes. Each job therefore has an [`IoSlot`] that can be revoked: the
-//! caller receives an error, the slot is freed, and the job's result is discarded.
+//! A call to a hung disk may never return, and would occupy the queue even after the disk is back.
+//! Each job therefore has an `IoSlot` that can be revoked: the caller receives an error, the slot is
+//! freed, and the job's result is discarded.
 
-use std::{cell::RefCell, sync::Arc};
+mod disk_kind;
+mod scheduler;
 
-use dfs_proto::status::RpcError;
-use dfs_types::ErrorCode;
-use parking_lot::Mutex;
+use std::{cell::RefCell, sync::Arc, time::Duration};
+
+use dfs_proto::{status::RpcError, v1::IoClass};
+use dfs_types::{ErrorCode, disk_report::DiskLoad};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::Instant,
+    runtime::Handle,
+    sync::oneshot,
+    time::{Instant, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
 
+pub use self::disk_kind::DiskKind;
+pub(crate) use self::scheduler::{IO_CLASSES, IoSize};
+use self::scheduler::{IoScheduler, RunningJob};
+
+/// Minimum time over which the utilization is averaged.
+const UTILIZATION_SPAN: Duration = Duration::from_secs(2);
+
 /// The reason that a job produced no result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum IoPoolError {
+pub enum IoQueueError {
     /// The job's volume went offline. The outcome of the job is unknown.
     #[error("the disk stopped responding and was taken offline")]
     Abandoned,
@@ -29,7 +40,7 @@ pub enum IoPoolError {
     ShuttingDown,
 }
 
-impl IoPoolError {
+impl IoQueueError {
     /// Returns the error code for the RPC response.
     pub(crate) fn code(self) -> ErrorCode {
         match self {
@@ -39,18 +50,38 @@ impl IoPoolError {
     }
 }
 
-impl From<IoPoolError> for RpcError {
-    fn from(error: IoPoolError) -> Self {
+impl From<IoQueueError> for RpcError {
+    fn from(error: IoQueueError) -> Self {
         Self::new(error.code(), error.to_string())
     }
 }
 
-/// Runs blocking jobs on tokio's blocking threads with bounded concurrency, in FIFO order. Clones
-/// share the pool.
+/// Runs the blocking jobs of one disk on tokio's blocking threads. Clones share the queue.
 #[derive(Clone, Debug)]
-pub(crate) struct IoPool {
-    permits: Arc<Semaphore>,
-    threads: usize,
+pub(crate) struct IoQueue(Arc<Mutex<QueueState>>);
+
+#[derive(Debug)]
+struct QueueState {
+    scheduler: IoScheduler<oneshot::Sender<IoPermit>>,
+    /// When a timer will ask the scheduler again.
+    timer: Option<Instant>,
+    /// The time and the busy time at which `busy_percent` was computed.
+    sample: (Instant, Duration),
+    busy_percent: u32,
+}
+
+/// The right to run one job. Dropping it starts the next.
+#[derive(Debug)]
+struct IoPermit {
+    queue: IoQueue,
+    job: RunningJob,
+}
+
+impl Drop for IoPermit {
+    fn drop(&mut self) {
+        let finish = |state: &mut QueueState| state.scheduler.finish(self.job, Instant::now());
+        self.queue.update(finish);
+    }
 }
 
 thread_local! {
@@ -58,26 +89,19 @@ thread_local! {
     static CURRENT_SLOT: RefCell<Option<Arc<IoSlot>>> = const { RefCell::new(None) };
 }
 
-/// The slot that a running job occupies in the pool.
+/// The slot that a running job occupies in its queue.
 #[derive(Debug)]
 pub(crate) struct IoSlot {
-    permit: Mutex<Option<OwnedSemaphorePermit>>,
+    permit: Mutex<Option<IoPermit>>,
     abandoned: CancellationToken,
     /// When the job last made progress.
     last_progress: Mutex<Instant>,
 }
 
 impl IoSlot {
-    /// Returns the slot of the calling job, or `None` outside the pool.
+    /// Returns the slot of the calling job, or `None` outside a job.
     pub(crate) fn current() -> Option<Arc<Self>> {
         CURRENT_SLOT.with_borrow(Clone::clone)
-    }
-
-    /// Runs `part` of the job that owns `slot` on a dedicated helper thread. The slot stays
-    /// occupied afterwards.
-    pub(crate) fn share<T>(slot: Option<Arc<Self>>, part: impl FnOnce() -> T) -> T {
-        CURRENT_SLOT.set(slot);
-        part()
     }
 
     /// Revokes the slot of a job that may never finish, and fails its caller.
@@ -97,7 +121,8 @@ impl IoSlot {
     }
 
     fn release(&self) {
-        drop(self.permit.lock().take());
+        let permit = self.permit.lock().take();
+        drop(permit);
     }
 }
 
@@ -119,36 +144,108 @@ impl Drop for SlotGuard {
     }
 }
 
-impl IoPool {
-    /// Creates a pool of `threads` threads.
-    pub(crate) fn new(threads: usize) -> Self {
-        let threads = threads.max(1);
-        Self {
-            permits: Arc::new(Semaphore::new(threads)),
-            threads,
+impl IoQueue {
+    pub(crate) fn new(kind: DiskKind) -> Self {
+        let now = Instant::now();
+        Self(Arc::new(Mutex::new(QueueState {
+            scheduler: IoScheduler::new(kind, now),
+            timer: None,
+            sample: (now, Duration::ZERO),
+            busy_percent: 0,
+        })))
+    }
+
+    /// Returns whether `other` is a clone of this queue.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    pub(crate) fn kind(&self) -> DiskKind {
+        self.0.lock().scheduler.kind()
+    }
+
+    pub(crate) fn set_kind(&self, kind: DiskKind) {
+        self.update(|state| state.scheduler.set_kind(kind));
+    }
+
+    /// Returns the number of waiting and running jobs of `class`.
+    pub(crate) fn len(&self, class: IoClass) -> usize {
+        self.0.lock().scheduler.len(class)
+    }
+
+    /// Returns the total time during which a job was running.
+    pub(crate) fn busy_time(&self) -> Duration {
+        self.0.lock().scheduler.busy_time(Instant::now())
+    }
+
+    /// Returns the state for a heartbeat.
+    pub(crate) fn load(&self) -> DiskLoad {
+        let state = &mut *self.0.lock();
+        let now = Instant::now();
+        let (sampled_at, busy_before) = state.sample;
+        if now >= sampled_at + UTILIZATION_SPAN {
+            let busy = state.scheduler.busy_time(now);
+            let fraction = (busy - busy_before).div_duration_f64(now - sampled_at);
+            state.busy_percent = (fraction * 100.0).round() as u32;
+            state.sample = (now, busy);
+        }
+        let lengths = IO_CLASSES.map(|class| state.scheduler.len(class) as u32);
+        DiskLoad {
+            rotating: state.scheduler.kind() == DiskKind::Hdd,
+            busy_percent: state.busy_percent,
+            queue_length: lengths.iter().sum(),
         }
     }
 
-    /// Returns the fraction of threads in use, 0 to 1.
-    pub(crate) fn utilization(&self) -> f64 {
-        1.0 - self.permits.available_permits() as f64 / self.threads as f64
+    /// Applies `change`, and hands permits to the jobs that may start afterwards.
+    fn update(&self, change: impl FnOnce(&mut QueueState)) {
+        let mut state = self.0.lock();
+        change(&mut state);
+        self.dispatch(state);
     }
 
-    /// Runs `work` in the caller's span. A job that has started runs to completion even if the
-    /// caller is cancelled.
+    fn dispatch(&self, mut state: MutexGuard<'_, QueueState>) {
+        let now = Instant::now();
+        let mut started = Vec::new();
+        let next_change = loop {
+            match state.scheduler.start_next(now) {
+                Ok((waiter, job)) if waiter.is_closed() => state.scheduler.finish(job, now),
+                Ok(next) => started.push(next),
+                Err(next_change) => break next_change,
+            }
+        };
+        let timer = next_change.filter(|at| state.timer.is_none_or(|earlier| *at < earlier));
+        state.timer = timer.or(state.timer);
+        drop(state);
+        for (waiter, job) in started {
+            let queue = self.clone();
+            // If the caller was cancelled just now, the permit is dropped, which needs the lock.
+            let _ = waiter.send(IoPermit { queue, job });
+        }
+        // Without a runtime, the process is exiting.
+        if let Some((at, runtime)) = timer.and_then(|at| Some((at, Handle::try_current().ok()?))) {
+            let queue = self.clone();
+            runtime.spawn(async move {
+                sleep_until(at).await;
+                queue.update(|state| state.timer = state.timer.filter(|other| *other != at));
+            });
+        }
+    }
+
+    /// Runs `work` in the caller's span, when it is its turn. A job that has started runs to
+    /// completion even if the caller is cancelled.
     ///
     /// # Errors
-    /// See [`IoPoolError`].
+    /// See [`IoQueueError`].
     pub(crate) async fn run<T: Send + 'static>(
         &self,
+        class: IoClass,
+        size: IoSize,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, IoPoolError> {
-        let permit = self
-            .permits
-            .clone()
-            .acquire_owned()
-            .await
-            .map_err(|_| IoPoolError::ShuttingDown)?;
+    ) -> Result<T, IoQueueError> {
+        let (waiter, permit) = oneshot::channel();
+        self.update(|state| state.scheduler.push(class, size, waiter));
+        let permit = permit.await.map_err(|_| IoQueueError::ShuttingDown)?;
         let abandoned = CancellationToken::new();
         let permit = Mutex::new(Some(permit));
         let last_progress = Mutex::new(Instant::now());
@@ -165,15 +262,15 @@ impl IoPool {
         let done = tokio::select! {
             // Checked first: a simultaneous result comes from a volume that is now offline.
             biased;
-            () = abandoned.cancelled() => return Err(IoPoolError::Abandoned),
+            () = abandoned.cancelled() => return Err(IoQueueError::Abandoned),
             done = task => done,
         };
         done.map_err(|error| {
             if error.is_panic() {
                 tracing::error!("a disk I/O job panicked; this is a bug in dfs");
-                IoPoolError::Panicked
+                IoQueueError::Panicked
             } else {
-                IoPoolError::ShuttingDown
+                IoQueueError::ShuttingDown
             }
         })
     }
@@ -187,31 +284,32 @@ mod tests {
 
     #[tokio::test]
     async fn panic_is_an_error_and_frees_the_slot() {
-        let pool = IoPool::new(1);
-        let error = pool
-            .run(|| panic!("boom"))
+        let queue = IoQueue::new(DiskKind::Hdd);
+        let error = queue
+            .run(IoClass::Client, IoSize::Large, || panic!("boom"))
             .await
             .map(|(): ()| ())
             .expect_err("panicked");
         assert_eq!(error.code(), ErrorCode::Internal);
-        assert_eq!(pool.run(|| 7).await, Ok(7));
+        assert_eq!(queue.run(IoClass::Client, IoSize::Large, || 7).await, Ok(7));
     }
 
     #[tokio::test]
     async fn hung_job_can_be_abandoned() {
-        let pool = IoPool::new(1);
+        let queue = IoQueue::new(DiskKind::Hdd);
         let (slot_tx, slot) = mpsc::channel();
         let (release_tx, release_rx) = mpsc::channel::<()>();
         let hung = tokio::spawn({
-            let pool = pool.clone();
+            let queue = queue.clone();
             async move {
-                pool.run(move || {
-                    slot_tx
-                        .send(IoSlot::current().expect("in a pool"))
-                        .expect("the receiver is alive");
-                    release_rx.recv()
-                })
-                .await
+                queue
+                    .run(IoClass::Client, IoSize::Large, move || {
+                        slot_tx
+                            .send(IoSlot::current().expect("in a queue"))
+                            .expect("the receiver is alive");
+                        release_rx.recv()
+                    })
+                    .await
             }
         });
         let slot = tokio::task::spawn_blocking(move || slot.recv())
@@ -225,13 +323,32 @@ mod tests {
             .expect_err("the job was abandoned");
         assert_eq!(error.code(), ErrorCode::Unavailable);
         assert_eq!(
-            pool.run(|| 7).await,
+            queue.run(IoClass::Client, IoSize::Large, || 7).await,
             Ok(7),
             "the slot is free while the job is still hung"
         );
         release_tx.send(()).expect("the job is still waiting");
-        assert!(pool.run(IoSlot::current).await.expect("no panic").is_some());
-        assert_eq!(pool.permits.available_permits(), 1, "released only once");
+        assert!(
+            queue
+                .run(IoClass::Client, IoSize::Large, IoSlot::current)
+                .await
+                .expect("no panic")
+                .is_some()
+        );
+        assert_eq!(queue.len(IoClass::Client), 0, "released only once");
         assert!(IoSlot::current().is_none());
+    }
+
+    #[tokio::test]
+    async fn lower_class_starts_without_a_further_event_and_cancelled_jobs_are_skipped() {
+        let queue = IoQueue::new(DiskKind::Hdd);
+        let run = |class, work: fn()| queue.run(class, IoSize::Large, work);
+        let long_job = || std::thread::sleep(Duration::from_millis(200));
+        run(IoClass::Background, long_job).await.expect("runs");
+        run(IoClass::Client, || ()).await.expect("runs");
+        let cancelled = run(IoClass::Background, || unreachable!());
+        drop(futures::FutureExt::now_or_never(cancelled));
+        run(IoClass::Background, || ()).await.expect("runs");
+        assert_eq!(queue.load().queue_length, 0);
     }
 }

@@ -6,6 +6,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `erasure` | the Reed-Solomon code |
+//! | [`io_queue`] | the order of a disk's I/O |
 //! | [`engine`] | segments and chunk files on one volume |
 //! | [`volume`] | data directories, their identity and health |
 //! | [`scrub`], [`chunk_report`], `verify_queue` | progress of the scrub, and pending work |
@@ -21,7 +22,7 @@ pub mod chunk_report;
 pub mod config;
 pub mod engine;
 mod erasure;
-mod io_pool;
+pub mod io_queue;
 mod metrics;
 pub mod node;
 mod parallel;

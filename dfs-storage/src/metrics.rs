@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use dfs_process::metrics::{MetricWriter, Registry, register_collector};
 use dfs_types::disk_report::{DiskReport, ScrubPass};
 
-use crate::{engine::IoCounters, node::StorageNode};
+use crate::{engine::IoCounters, io_queue::IO_CLASSES, node::StorageNode};
 
 /// Maximum age of the last heartbeat response on a node that reports itself as ready. It equals the
 /// default `--dead-timeout`.
@@ -40,6 +40,7 @@ pub(crate) fn register(registry: &mut Registry, node: &Arc<StorageNode>) {
         write_scrub_metrics(collector, &reports);
         write_sync_metrics(collector, &node);
         write_io_metrics(collector, &node);
+        write_queue_metrics(collector, &node);
         let stats = node.stats();
         collector.counter(
             "dfs_storage_written_bytes",
@@ -175,6 +176,30 @@ fn write_io_metrics(collector: &mut MetricWriter<'_>, node: &StorageNode) {
         "dfs_storage_packed_chunks",
         "Chunks stored in segments",
         packed_chunks,
+    );
+}
+
+fn write_queue_metrics(collector: &mut MetricWriter<'_>, node: &StorageNode) {
+    let queues = || {
+        let volumes = node.volumes().iter();
+        volumes.map(|disk| (("disk", disk.path().display().to_string()), disk.queue()))
+    };
+    collector.counters(
+        "dfs_disk_busy_seconds",
+        "Time during which the data directory had I/O in progress",
+        queues().map(|(disk, queue)| ([disk], queue.busy_time().as_secs_f64())),
+    );
+    let lengths = queues().flat_map(|(disk, queue)| {
+        IO_CLASSES.map(|class| {
+            let name = class.as_str_name().trim_start_matches("IO_CLASS_");
+            let labels = [disk.clone(), ("class", name.to_lowercase())];
+            (labels, queue.len(class) as u64)
+        })
+    });
+    collector.gauges(
+        "dfs_disk_queue_length",
+        "Waiting and running I/O jobs of the data directory",
+        lengths,
     );
 }
 

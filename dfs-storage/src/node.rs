@@ -10,7 +10,7 @@ use std::{
 };
 
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_proto::status::RpcError;
+use dfs_proto::{status::RpcError, v1::IoClass};
 use dfs_rpc::{
     security::{Credentials, Dialer},
     transport::ChannelPool,
@@ -23,8 +23,8 @@ use crate::{
     budget::NodeBudgets,
     buffers::BufferPool,
     chunk_report::{CorruptReplica, ReportTracker},
-    engine::{EngineError, VolumeEngine},
-    io_pool::IoPool,
+    engine::EngineError,
+    io_queue::{DiskKind, IoQueue, IoQueueError, IoSize},
     request_limit::RequestLimiter,
     scrub::Scrubber,
     service::replicate_batch::BatchReplicator,
@@ -50,6 +50,22 @@ pub(crate) struct ChunkTransferOptions {
     pub(crate) verification: ReadVerification,
 }
 
+/// Connections to other storage nodes.
+#[derive(Debug)]
+struct PeerConnections {
+    channels: ChannelPool,
+    replicator: BatchReplicator,
+}
+
+impl PeerConnections {
+    fn new(dialer: Dialer) -> Self {
+        Self {
+            replicator: BatchReplicator::new(dialer.clone(), CONNECT_TIMEOUT),
+            channels: ChannelPool::new(PEERS_MAX, dialer, CONNECT_TIMEOUT),
+        }
+    }
+}
+
 /// The components of a running storage node.
 #[derive(Debug)]
 pub struct StorageNode {
@@ -61,12 +77,15 @@ pub struct StorageNode {
     volumes: Arc<VolumeSet>,
     scrubbers: Vec<Arc<Scrubber>>,
     verify_queue: VerifyQueue,
-    pool: IoPool,
+    /// For blocking work that is not the I/O of one disk: lookups, hashing and copying.
+    shared_queue: IoQueue,
     budgets: NodeBudgets,
     request_limiter: RequestLimiter,
     buffers: Arc<BufferPool>,
-    peers: ChannelPool,
-    replicator: BatchReplicator,
+    client_peers: PeerConnections,
+    /// The requests of jobs may wait long for their turn on the other node. On a shared connection,
+    /// their data would fill its window and hold up that of clients.
+    job_peers: PeerConnections,
     changes: ReportTracker,
     last_heartbeat: Mutex<(Vec<DiskReport>, Option<Instant>)>,
     stats: ChunkTransferStats,
@@ -80,7 +99,6 @@ impl StorageNode {
         name: String,
         credentials: Credentials,
         scrubbers: Vec<Arc<Scrubber>>,
-        pool: IoPool,
         memory: u64,
         transfers: ChunkTransferOptions,
     ) -> Self {
@@ -99,12 +117,12 @@ impl StorageNode {
             volumes,
             scrubbers,
             verify_queue: VerifyQueue::default(),
-            pool,
+            shared_queue: IoQueue::new(DiskKind::Ssd),
             budgets: NodeBudgets::new(memory),
             request_limiter: RequestLimiter::default(),
             buffers: BufferPool::new(IDLE_BUFFERS_MAX),
-            replicator: BatchReplicator::new(dialer.clone(), CONNECT_TIMEOUT),
-            peers: ChannelPool::new(PEERS_MAX, dialer, CONNECT_TIMEOUT),
+            client_peers: PeerConnections::new(dialer.clone()),
+            job_peers: PeerConnections::new(dialer),
             changes: ReportTracker::default(),
             last_heartbeat: Mutex::default(),
             stats: ChunkTransferStats::default(),
@@ -137,10 +155,17 @@ impl StorageNode {
         &self.scrubbers
     }
 
-    /// Returns the connections to other storage nodes.
+    /// Returns the connections to other storage nodes for requests of `class`.
     #[must_use]
-    pub fn peers(&self) -> &ChannelPool {
-        &self.peers
+    pub fn peers(&self, class: IoClass) -> &ChannelPool {
+        &self.connections(class).channels
+    }
+
+    fn connections(&self, class: IoClass) -> &PeerConnections {
+        match class {
+            IoClass::Client => &self.client_peers,
+            _ => &self.job_peers,
+        }
     }
 
     /// Returns the changes to report in heartbeats.
@@ -155,16 +180,12 @@ impl StorageNode {
         &self.stats
     }
 
-    pub(crate) fn replicator(&self) -> &BatchReplicator {
-        &self.replicator
+    pub(crate) fn replicator(&self, class: IoClass) -> &BatchReplicator {
+        &self.connections(class).replicator
     }
 
     pub(crate) fn verify_queue(&self) -> &VerifyQueue {
         &self.verify_queue
-    }
-
-    pub(crate) fn pool(&self) -> &IoPool {
-        &self.pool
     }
 
     pub(crate) fn budgets(&self) -> &NodeBudgets {
@@ -247,29 +268,69 @@ impl StorageNode {
         })
     }
 
-    /// Runs `work` on the I/O pool.
+    /// Runs `work` on a blocking thread, outside the queues of the disks.
+    pub(crate) async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, IoQueueError> {
+        let queue = &self.shared_queue;
+        queue.run(IoClass::Client, IoSize::Small, work).await
+    }
+
+    /// Like [`Self::run_blocking`], for lookups and other work that transfers no chunk data.
     pub(crate) async fn run_io<T: Send + 'static>(
         &self,
         work: impl FnOnce(&VolumeSet) -> Result<T, EngineError> + Send + 'static,
     ) -> Result<T, EngineError> {
         let volumes = self.volumes.clone();
-        self.pool.run(move || work(&volumes)).await?
+        self.run_blocking(move || work(&volumes)).await?
     }
 
-    /// Runs `work` on the engine of `volume`, on the I/O pool.
-    pub(crate) async fn with_engine<T: Send + 'static>(
+    /// Sorts `items` by the volume that stores their chunk, and returns each group with the queue of
+    /// that volume. The items whose chunk is not found get a queue too, because the job on them
+    /// reports the reason.
+    pub(crate) async fn group_by_queue<T>(
         &self,
-        volume: &Arc<Volume>,
-        work: impl FnOnce(&VolumeEngine) -> Result<T, EngineError> + Send + 'static,
-    ) -> Result<T, EngineError> {
-        let volume = volume.clone();
-        self.run_io(move |_| volume.with_engine(work)).await
+        items: Vec<T>,
+        id_of: impl Fn(&T) -> ChunkId,
+    ) -> Result<Vec<(IoQueue, Vec<T>)>, IoQueueError> {
+        if let Some(volume) = self.volumes.sole_online() {
+            return Ok(vec![(volume.queue().clone(), items)]);
+        }
+        let ids: Vec<ChunkId> = items.iter().map(id_of).collect();
+        let volumes = self.volumes.clone();
+        let locate_all = move || {
+            let locate = |id| Some(volumes.locate(id).ok()??.queue().clone());
+            ids.into_iter().map(locate).collect::<Vec<_>>()
+        };
+        let mut groups: Vec<(IoQueue, Vec<T>)> = Vec::new();
+        for (queue, item) in self.run_blocking(locate_all).await?.into_iter().zip(items) {
+            let queue = queue.unwrap_or_else(|| self.shared_queue.clone());
+            match groups.iter_mut().find(|(other, _)| other.is_same(&queue)) {
+                Some((_, group)) => group.push(item),
+                None => groups.push((queue, vec![item])),
+            }
+        }
+        Ok(groups)
     }
 
-    /// Runs `work` on the I/O pool for a request.
+    /// Runs `work` in the queue of the volume that stores the chunk `id`.
+    pub(crate) async fn with_chunk<T: Send + 'static>(
+        &self,
+        id: ChunkId,
+        class: IoClass,
+        size: IoSize,
+        work: impl FnOnce(&VolumeSet) -> Result<T, EngineError> + Send + 'static,
+    ) -> Result<T, EngineError> {
+        let (queue, _) = self.group_by_queue(vec![id], |id| *id).await?.remove(0);
+        let volumes = self.volumes.clone();
+        queue.run(class, size, move || work(&volumes)).await?
+    }
+
+    /// Like `run_io`, for a request.
     ///
     /// # Errors
-    /// The engine or pool error, converted by [`Self::to_rpc_error`].
+    /// The engine or queue error, converted by [`Self::to_rpc_error`].
     pub async fn with_volumes<T: Send + 'static>(
         &self,
         work: impl FnOnce(&VolumeSet) -> Result<T, EngineError> + Send + 'static,

@@ -289,9 +289,8 @@ impl Scrubber {
         self.state().unsaved = true;
     }
 
-    /// Advances the cursor past a chunk. `io_utilization` is that of the I/O pool, 0 to 1. Returns
-    /// the delay before the next step.
-    pub(crate) fn advance(&self, read: ScrubbedChunk, io_utilization: f64) -> Duration {
+    /// Advances the cursor past a chunk. Returns the delay before the next step.
+    pub(crate) fn advance(&self, read: ScrubbedChunk) -> Duration {
         let state = &mut *self.state();
         state.pace.record_step(read.duration);
         let pass = state.checkpoint.pass.as_mut();
@@ -315,9 +314,7 @@ impl Scrubber {
             )
         });
         let chunks = stored_chunks.saturating_sub(pass.chunks) as f64;
-        state
-            .pace
-            .next_delay(io_utilization, RemainingWork { chunks, time })
+        state.pace.next_delay(RemainingWork { chunks, time })
     }
 
     /// Finishes the pass in progress and schedules the next, given that no chunk follows `cursor`.
@@ -447,7 +444,7 @@ mod tests {
             intact_bytes: Some(1),
             duration: Duration::ZERO,
         };
-        scrubber.advance(read, 0.0);
+        scrubber.advance(read);
         assert_eq!(scrubber.next_step(0), ScrubStep::Read(Some(last)));
         start(2);
         assert!(scrubber.finish_pass(Some(last)).is_none());

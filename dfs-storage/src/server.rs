@@ -27,7 +27,6 @@ use tracing::Instrument as _;
 use crate::{
     config::Config,
     engine::{self, VolumeLimits},
-    io_pool::IoPool,
     node::{ChunkTransferOptions, StorageNode},
     parallel,
     report::{
@@ -46,9 +45,6 @@ use crate::{
     },
     zombie_probe,
 };
-
-/// Number of disk I/O threads. Most of them are usually blocked in fsync.
-const IO_THREADS: usize = 32;
 
 /// Timeout of one request to a metadata node, and the delays between retries.
 const META_RPC_TIMEOUT: Duration = Duration::from_secs(3);
@@ -218,7 +214,6 @@ impl StorageServer {
             config.name.clone(),
             credentials.clone(),
             scrubbers,
-            IoPool::new(IO_THREADS),
             config.memory.0,
             transfers,
         ));
@@ -391,9 +386,10 @@ fn open_volumes(config: &Config, dirs: NodeDirs) -> Result<Vec<Arc<Scrubber>>, S
     let (paths, dirs): (Vec<_>, Vec<_>) = dirs.dirs.into_iter().unzip();
     let specs: Vec<(PathBuf, VolumeLimits)> = paths.into_iter().zip(limits).collect();
     let probe_interval = config.probe_interval.0;
+    let kind = config.disk_kind;
     let open = move |(path, limits), dir| {
         Arc::new(Scrubber::open(
-            Arc::new(Volume::open(path, dir, limits, probe_interval)),
+            Arc::new(Volume::open(path, dir, limits, kind, probe_interval)),
             settings,
         ))
     };

@@ -12,6 +12,7 @@ mod group_commit;
 mod inflight_writes;
 mod ingest;
 pub(crate) mod put;
+pub(crate) mod range_reader;
 mod read_blocks;
 pub(crate) mod replica;
 pub(crate) mod replica_reader;
@@ -54,7 +55,7 @@ impl StorageServices {
         descriptors: Option<Arc<DescriptorServer>>,
     ) -> Self {
         Self {
-            decoder: ChunkDecoder::new(writes.node().clone(), meta.clone()),
+            decoder: ChunkDecoder::new(writes.node().clone(), meta.clone(), v1::IoClass::Client),
             writes,
             meta,
             descriptors,

@@ -7,7 +7,6 @@ use dfs_types::{ChunkId, UploadId, checksum, credential::Role};
 
 use crate::{
     engine::{ChunkInfo, VolumeLimits},
-    io_pool::IoPool,
     node::{ChunkTransferOptions, StorageNode},
     scrub::{ScrubSettings, Scrubber},
     volume::{ReadVerification, Volume, node_dirs::NodeDirs},
@@ -30,7 +29,7 @@ pub(crate) fn chunk_info(id: ChunkId, bytes: &[u8]) -> ChunkInfo {
 pub(crate) fn open_volume(dir: &Path) -> (Arc<Volume>, dfs_types::Uuid) {
     let mut dirs = NodeDirs::open(&[dir.into()], "storage-1").expect("opens");
     let (path, opened) = dirs.dirs.remove(0);
-    let volume = Volume::open(path, opened, VolumeLimits::default(), PROBE_INTERVAL);
+    let volume = Volume::open(path, opened, VolumeLimits::default(), None, PROBE_INTERVAL);
     (Arc::new(volume), dirs.uuid)
 }
 
@@ -53,7 +52,6 @@ pub(crate) fn node_with_one_volume(dir: &Path) -> Arc<StorageNode> {
         name.into(),
         credentials,
         vec![Arc::new(scrubber)],
-        IoPool::new(1),
         1 << 20,
         transfers,
     ))

@@ -34,6 +34,11 @@ pub(crate) struct VerifyTask {
 }
 
 impl VerifyTask {
+    /// Returns whether a read of the replica has failed.
+    pub(crate) fn is_suspect(self) -> bool {
+        self.suspect
+    }
+
     /// Returns whether the replica counts as corrupt if this attempt cannot read it either.
     pub(crate) fn is_last_attempt(self) -> bool {
         self.failures >= RETRIES

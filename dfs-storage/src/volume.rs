@@ -7,6 +7,7 @@
 //! An online volume becomes read-only when its file system does. It then serves reads, and rejects
 //! writes and deletions until it is opened again.
 
+pub(crate) mod commit_group;
 pub mod dir;
 mod health;
 pub(crate) mod identity;
@@ -16,6 +17,7 @@ mod recent_syncs;
 pub mod set;
 
 use std::{
+    ops::Range,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -29,16 +31,21 @@ use dfs_process::{
     data_dir::{self, DataDirError},
     metrics::{self, Histogram},
 };
-use dfs_proto::v1::TimelinePosition;
+use dfs_proto::v1::{IoClass, TimelinePosition};
 use dfs_rpc::sim_hooks;
 use dfs_types::{
     ChunkId, Uuid,
     disk_report::{DiskEvent, DiskEventKind},
 };
 use parking_lot::{Mutex, RwLock};
-use tokio::{runtime::Handle, sync::Notify, time::Instant};
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, watch},
+    time::Instant,
+};
 
 use self::{
+    commit_group::CommitGroup,
     dir::{LockedDir, NodeMembership, VolumeDir, VolumeDirError, VolumeIdentity},
     health::VolumeHealth,
     probe::{DiskAccess, probe_dir},
@@ -51,9 +58,9 @@ pub use self::{
 use crate::{
     engine::{
         ChunkFileWriter, ChunkInfo, EngineError, IoCounters, PackOutcome, SpaceClass, StoredChunk,
-        VolumeEngine, VolumeLimits, WholeChunk, WriteOutcome, evict_page_cache,
+        UnsyncedChunkFile, VolumeEngine, VolumeLimits, WholeChunk, WriteOutcome, evict_page_cache,
     },
-    io_pool::IoSlot,
+    io_queue::{DiskKind, IoQueue, IoSize, IoSlot},
 };
 
 /// Time without progress after which a call is considered hung, even if probes succeed. Part of a
@@ -83,6 +90,11 @@ pub enum VolumeError {
 pub struct Volume {
     path: PathBuf,
     limits: VolumeLimits,
+    /// The configured kind; `None` to detect it.
+    kind: Option<DiskKind>,
+    queue: IoQueue,
+    /// By I/O class.
+    commit_groups: [watch::Sender<CommitGroup>; 4],
     state: RwLock<VolumeState>,
     health: Mutex<VolumeHealth>,
     /// Notified on an I/O error, to trigger a probe.
@@ -167,12 +179,14 @@ impl Volume {
     }
 
     /// Opens the volume at `path`. If `dir` is an error or its chunks cannot be read, the volume
-    /// starts offline. `probe_interval` determines how fast its health is judged. Blocks.
+    /// starts offline. `probe_interval` determines how fast its health is judged. Without
+    /// a `kind`, the kind of the disk is detected. Blocks.
     #[must_use]
     pub fn open(
         path: PathBuf,
         dir: Result<VolumeDir, VolumeDirError>,
         limits: VolumeLimits,
+        kind: Option<DiskKind>,
         probe_interval: Duration,
     ) -> Self {
         let (id, id_known) = dir
@@ -198,9 +212,16 @@ impl Volume {
             Instant::now(),
         ));
 
+        // The disk of an offline volume may hang, or may not be mounted yet.
+        let detected = || state.online.is_ok().then(|| DiskKind::detect(&path));
+        let queue = IoQueue::new(kind.or_else(detected).unwrap_or(DiskKind::Ssd));
+
         Self {
             path,
             limits,
+            kind,
+            queue,
+            commit_groups: Default::default(),
             state: RwLock::new(state),
             health,
             io_error: Notify::new(),
@@ -356,6 +377,35 @@ impl Volume {
         self.call(&online, || work(&online.engine))
     }
 
+    /// Returns the queue that orders the I/O of this volume.
+    pub(crate) fn queue(&self) -> &IoQueue {
+        &self.queue
+    }
+
+    fn is_rotating(&self) -> bool {
+        self.queue.kind() == DiskKind::Hdd
+    }
+
+    /// Runs [`Self::with_engine`] as a job in the queue of this volume.
+    pub(crate) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        class: IoClass,
+        size: IoSize,
+        work: impl FnOnce(&VolumeEngine) -> Result<T, EngineError> + Send + 'static,
+    ) -> Result<T, EngineError> {
+        let volume = self.clone();
+        let job = move || volume.with_engine(work);
+        self.queue.run(class, size, job).await?
+    }
+
+    /// Like [`Self::run`], for a small job of [`IoClass::Background`].
+    pub(crate) async fn run_in_background<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&VolumeEngine) -> Result<T, EngineError> + Send + 'static,
+    ) -> Result<T, EngineError> {
+        self.run(IoClass::Background, IoSize::Small, work).await
+    }
+
     /// Counts an I/O error in `result` against the volume's health, except for EROFS, which makes
     /// the volume read-only.
     fn record_result<T>(
@@ -400,15 +450,48 @@ impl Volume {
     ///
     /// # Errors
     /// See [`VolumeEngine::begin`].
-    pub(super) fn begin(
+    pub(crate) fn begin(
         self: &Arc<Self>,
         info: ChunkInfo,
         class: SpaceClass,
     ) -> Result<ChunkWriter, EngineError> {
         self.check_not_read_only()?;
         let online = self.online()?;
-        let inner = self.call(&online, || online.engine.begin(info, class))?;
+        let inner = self.call(&online, || {
+            let writer = online.engine.begin(info, class)?;
+            if self.is_rotating() {
+                writer.preallocate();
+            }
+            Ok(writer)
+        })?;
         Ok(ChunkWriter(MonitoredHandle::new(inner, self, online)))
+    }
+
+    /// Calls [`UnsyncedChunkFile::commit_all`].
+    ///
+    /// # Errors
+    /// The volume has been offline since one of the files was created.
+    fn commit(
+        &self,
+        mut chunks: Vec<UnsyncedChunk>,
+    ) -> Result<Vec<Result<WriteOutcome, EngineError>>, EngineError> {
+        let online = self.online()?;
+        for chunk in &chunks {
+            self.check_online(&chunk.0.online)?;
+        }
+        let started = Instant::now();
+        // The files are taken only if the volume is online. Otherwise they are cleaned up like
+        // aborted writes.
+        let outcomes = self.call(&online, || {
+            let files = chunks.iter_mut().map(|chunk| chunk.0.take());
+            Ok(UnsyncedChunkFile::commit_all(files.collect()))
+        })?;
+        let latency = started.elapsed();
+        let record = |outcome| {
+            self.record_result(&online, outcome)
+                .inspect(|_| self.record_sync(latency))
+        };
+        Ok(outcomes.into_iter().map(record).collect())
     }
 
     /// Deletes a chunk and returns whether it existed.
@@ -424,13 +507,22 @@ impl Volume {
         self.with_engine(|engine| engine.delete(id))
     }
 
-    /// Opens a chunk.
+    /// Opens a chunk to read `range`, which a hard disk loads at once.
     ///
     /// # Errors
     /// See [`VolumeEngine::open_chunk`].
-    pub(super) fn open_chunk(self: &Arc<Self>, id: ChunkId) -> Result<ChunkReader, EngineError> {
+    pub(super) fn open_chunk(
+        self: &Arc<Self>,
+        id: ChunkId,
+        range: Range<u32>,
+    ) -> Result<ChunkReader, EngineError> {
         let online = self.online()?;
-        let inner = self.call(&online, || online.engine.open_chunk(id))?;
+        let inner = self.call(&online, || {
+            if self.is_rotating() {
+                online.engine.prefetch(id, range)?;
+            }
+            online.engine.open_chunk(id)
+        })?;
         Ok(ChunkReader(Arc::new(MonitoredHandle::new(
             inner, self, online,
         ))))
@@ -447,6 +539,12 @@ impl Volume {
         let state = self.state.read();
         let online = state.online.as_ref().ok()?;
         online.engine.read_cached(id, buffer, offset)
+    }
+
+    /// Returns whether this is a hard disk whose `range` of a chunk is in the page cache. Never blocks.
+    pub(crate) fn has_prefetched(&self, id: ChunkId, range: &Range<u32>) -> bool {
+        let is_cached = |online: &Arc<OnlineVolume>| online.engine.is_cached(id, range);
+        self.is_rotating() && self.state.read().online.as_ref().is_ok_and(is_cached)
     }
 
     /// Probes the health of the volume, whether online or offline. Blocks.
@@ -595,6 +693,8 @@ impl Volume {
         let dir = locked.into_dir(node, name, membership)?;
         let id = dir.volume_id();
         let online = Self::start(dir, self.limits, &self.counters)?;
+        let kind = self.kind.unwrap_or_else(|| DiskKind::detect(&self.path));
+        self.queue.set_kind(kind);
         let mut state = self.state.write();
         state.id = id;
         state.id_known = true;
@@ -647,7 +747,7 @@ impl Volume {
 
 /// A chunk writer or open chunk whose I/O errors count against its volume.
 struct MonitoredHandle<T: Send + 'static> {
-    /// `None` only after `finish` or during drop.
+    /// `None` only after `take` or during drop.
     inner: Option<T>,
     volume: Arc<Volume>,
     online: Arc<OnlineVolume>,
@@ -661,6 +761,10 @@ impl<T: Send + 'static> MonitoredHandle<T> {
             online,
         }
     }
+
+    fn take(&mut self) -> T {
+        self.inner.take().expect(PRESENT)
+    }
 }
 
 impl<T: Send + 'static> Drop for MonitoredHandle<T> {
@@ -671,7 +775,7 @@ impl<T: Send + 'static> Drop for MonitoredHandle<T> {
         let Some(inner) = self.inner.take() else {
             return;
         };
-        // The disk may hang, so drop `inner` on a separate thread unless this is a pool job on an
+        // The disk may hang, so drop `inner` on a separate thread unless this is an I/O job on an
         // online volume. Only such a job can be abandoned, and a runtime thread must never block.
         let must_not_wait = call.1.is_none() || self.volume.check_online(&self.online).is_err();
         if must_not_wait && Handle::try_current().is_ok() {
@@ -680,7 +784,7 @@ impl<T: Send + 'static> Drop for MonitoredHandle<T> {
     }
 }
 
-const PRESENT: &str = "present until dropped or finished";
+const PRESENT: &str = "present until dropped or taken";
 
 /// A chunk file being written on a volume. Dropping the writer discards the data.
 pub(crate) struct ChunkWriter(MonitoredHandle<ChunkFileWriter>);
@@ -693,16 +797,35 @@ impl ChunkWriter {
         handle.volume.call(&handle.online, append)
     }
 
-    /// See [`ChunkFileWriter::finish`].
-    pub(crate) fn finish(mut self) -> Result<WriteOutcome, EngineError> {
-        let handle = &mut self.0;
+    pub(crate) fn volume(&self) -> &Arc<Volume> {
+        &self.0.volume
+    }
+
+    /// See [`ChunkFileWriter::complete`].
+    pub(crate) fn complete(mut self) -> Result<UnsyncedChunk, EngineError> {
+        let volume = self.0.volume.clone();
+        let online = self.0.online.clone();
         // `inner` is taken only if the volume is online. Otherwise it is cleaned up like an aborted
         // write.
-        let finish = || handle.inner.take().expect(PRESENT).finish();
-        let started = Instant::now();
-        let outcome = handle.volume.call(&handle.online, finish)?;
-        handle.volume.record_sync(started.elapsed());
-        Ok(outcome)
+        let file = volume.call(&online, || {
+            let file = self.0.take().complete()?;
+            if volume.is_rotating() {
+                file.write_back();
+            }
+            Ok(file)
+        })?;
+        Ok(UnsyncedChunk(MonitoredHandle::new(file, &volume, online)))
+    }
+}
+
+/// A complete chunk file that is neither durable nor visible. Dropping it discards the data.
+pub(crate) struct UnsyncedChunk(MonitoredHandle<UnsyncedChunkFile>);
+
+impl UnsyncedChunk {
+    /// Makes the chunk durable and visible by itself. Blocks.
+    pub(crate) fn commit(self) -> Result<WriteOutcome, EngineError> {
+        let volume = self.0.volume.clone();
+        volume.commit(vec![self])?.remove(0)
     }
 }
 
@@ -727,6 +850,10 @@ impl ChunkReader {
         self.chunk().info()
     }
 
+    pub(crate) fn volume(&self) -> &Arc<Volume> {
+        &self.0.volume
+    }
+
     /// Fills `buffer` with the whole blocks at `offset`.
     pub(crate) fn read_at(
         &self,
@@ -746,7 +873,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::{io_pool::IoPool, test_support::open_volume};
+    use crate::test_support::open_volume;
 
     #[tokio::test]
     async fn call_that_makes_progress_is_not_hung() {
@@ -778,8 +905,9 @@ mod tests {
                 Ok(())
             })
         };
-        IoPool::new(1)
-            .run(work)
+        volume
+            .queue()
+            .run(IoClass::Client, IoSize::Small, work)
             .await
             .expect("no panic")
             .expect("lists");
@@ -791,7 +919,7 @@ mod tests {
         let (volume, uuid) = open_volume(dir.path());
         let (started_tx, started_rx) = tokio::sync::oneshot::channel();
         let (release, release_rx) = std::sync::mpsc::channel::<()>();
-        let pool = IoPool::new(1);
+        let queue = volume.queue().clone();
         let job_volume = volume.clone();
         let call = tokio::spawn(async move {
             let hang = move || {
@@ -803,7 +931,7 @@ mod tests {
                     Ok(())
                 })
             };
-            pool.run(hang).await
+            queue.run(IoClass::Client, IoSize::Small, hang).await
         });
         started_rx.await.expect("the call started");
         let later = Instant::now() + HUNG_CALL_TIMEOUT;
@@ -837,8 +965,12 @@ mod tests {
             .begin(info.clone(), SpaceClass::Regular)
             .expect("begins");
         writer.append(&[Bytes::from_static(b"x")]).expect("appends");
-        writer.finish().expect("finishes");
-        let chunk = volume.open_chunk(info.id).expect("opens");
+        writer
+            .complete()
+            .expect("writes")
+            .commit()
+            .expect("commits");
+        let chunk = volume.open_chunk(info.id, 0..1).expect("opens");
         assert!(
             volume
                 .with_engine(|engine| engine.delete(info.id))

@@ -184,6 +184,7 @@ pub(crate) async fn put(
         attempt: put.id.attempt,
         upload_limit: placement.upload_limit,
         may_use_reserve: false,
+        io_class: v1::IoClass::Client.into(),
     };
     let in_flight = primary.start_request();
     let body = stream::buffered_body(&header, put.data.clone(), &connection.traffic);
@@ -228,6 +229,7 @@ pub(crate) async fn put_batch(
         write_quorum: placement.write_quorum,
         upload_limit: placement.upload_limit,
         chunks: puts.iter().map(|put| put.to_wire()).collect(),
+        io_class: v1::IoClass::Client.into(),
     });
     let data = puts.iter().map(|put| put.data.clone()).collect();
     let in_flight = primary.start_request();
@@ -345,6 +347,7 @@ pub(crate) async fn get(
 ) -> Result<ChunkData, RpcError> {
     let connection = nodes.connection(node)?;
     let request = v1::GetChunkRequest {
+        io_class: v1::IoClass::Client.into(),
         chunk_id: convert::id_bytes(chunk.id.as_bytes()),
         offset,
         length,

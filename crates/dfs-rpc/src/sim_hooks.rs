@@ -57,6 +57,27 @@ pub fn installed() -> Option<&'static dyn SimHooks> {
     HOOKS.get().copied()
 }
 
+/// Calls `work` with each of `items` at the same time, each on a thread of its own, and blocks until all
+/// calls have returned. A simulation makes them in turn.
+///
+/// # Panics
+/// Panics if a call does.
+pub fn map_concurrently<'a, I: Sync, T: Send>(
+    items: &'a [I],
+    work: impl Fn(&'a I) -> T + Sync,
+) -> Vec<T> {
+    if items.len() == 1 || installed().is_some() {
+        return items.iter().map(work).collect();
+    }
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = (items.iter().map(|item| scope.spawn(|| work(item)))).collect();
+        let results = threads.into_iter().map(|thread| thread.join());
+        results
+            .map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
+}
+
 /// Runs `work` on the blocking thread pool. It runs to completion even if the handle is dropped.
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,

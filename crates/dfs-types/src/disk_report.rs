@@ -30,6 +30,19 @@ pub struct DiskReport {
     /// Median time to make a chunk durable in the last minutes, in milliseconds and at least 1;
     /// 0 if there were too few writes.
     pub sync_latency_ms: u64,
+    /// State of the disk's I/O queue; `None` if the node runs release 0.2.0.
+    pub load: Option<DiskLoad>,
+}
+
+/// The state of the I/O queue of a disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
+pub struct DiskLoad {
+    /// Whether the node treats it as a hard disk.
+    pub rotating: bool,
+    /// The share of the last seconds in which it had I/O in progress, 0 to 100.
+    pub busy_percent: u32,
+    /// Number of waiting and running I/O jobs.
+    pub queue_length: u32,
 }
 
 /// Space and inodes of a local file system, from statvfs(3).

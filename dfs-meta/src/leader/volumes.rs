@@ -357,6 +357,7 @@ mod tests {
                 scrub: ScrubReport::default(),
                 file_system: None,
                 sync_latency_ms: 0,
+                load: None,
             }];
             let announced = disks.newly_read_only(node, &reports).len();
             assert!(!disks.update(node, reports, 0), "no replica is lost");

@@ -26,7 +26,10 @@ use crate::leader::{
     heartbeat::{self, Heartbeat, NodeCommands},
     jobs::{
         derivation::{DerivationReport, DerivedChunks},
-        spec::{CompactionPhase, CompactionSpec, CopySpec, StripePhase, StripePurpose, StripeSpec},
+        spec::{
+            CompactionPhase, CompactionSpec, CopySpec, JobSpec, StripePhase, StripePurpose,
+            StripeSpec,
+        },
         table::Job,
     },
     liveness::NodeLoad,
@@ -247,6 +250,7 @@ fn copy_to_wire(state: &MetaState, job: &Job, copy: &CopySpec) -> Option<v1::Rep
         target_address: state.cluster().node(copy.target)?.address.clone(),
         lease_ms: millis(job.timeout()),
         urgent: copy.urgent,
+        is_move: matches!(job.spec(), JobSpec::Move(_)),
     })
 }
 
@@ -289,7 +293,13 @@ fn stripe_job_to_wire(state: &MetaState, job: &Job, spec: &StripeSpec) -> v1::St
         member: *index as u32,
         node_id: node.0,
     });
+    let io_class = match spec.purpose {
+        StripePurpose::Rebuild { urgent: true } => v1::IoClass::UrgentRepair,
+        StripePurpose::Rebuild { urgent: false } => v1::IoClass::Repair,
+        StripePurpose::Encode { .. } | StripePurpose::Replicate => v1::IoClass::Background,
+    };
     v1::StripeJob {
+        io_class: io_class.into(),
         job_id: job.id(),
         action: action.into(),
         stripe: Some((&spec.stripe).into()),

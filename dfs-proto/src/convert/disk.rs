@@ -5,7 +5,7 @@ use dfs_types::{
     Uuid,
     chunk_digest::ChunkRangeDigest,
     disk_report::{
-        DiskEvent, DiskEventKind, DiskReport, FileSystemUsage, ScrubAction, ScrubCommand,
+        DiskEvent, DiskEventKind, DiskLoad, DiskReport, FileSystemUsage, ScrubAction, ScrubCommand,
         ScrubPass, ScrubReport, ScrubState,
     },
 };
@@ -51,6 +51,7 @@ impl From<&DiskReport> for v1::DiskReport {
             scrub: Some(report.scrub.into()),
             file_system: report.file_system.map(Into::into),
             sync_latency_ms: report.sync_latency_ms,
+            load: report.load.map(Into::into),
         }
     }
 }
@@ -75,9 +76,16 @@ impl TryFrom<v1::DiskReport> for DiskReport {
                 .unwrap_or_default(),
             file_system: wire.file_system.map(Into::into),
             sync_latency_ms: wire.sync_latency_ms,
+            load: wire.load.map(Into::into),
         })
     }
 }
+
+same_fields!(DiskLoad {
+    rotating,
+    busy_percent,
+    queue_length
+});
 
 same_fields!(FileSystemUsage {
     total_bytes,
@@ -322,6 +330,11 @@ mod tests {
                 used_bytes: 9,
                 chunk_count: 8,
                 quarantined: (1, 2),
+                load: Some(DiskLoad {
+                    rotating: true,
+                    busy_percent: 97,
+                    queue_length: 5,
+                }),
                 file_system: Some(FileSystemUsage {
                     total_bytes: 20,
                     free_bytes: 11,

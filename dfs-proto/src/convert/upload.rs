@@ -13,6 +13,7 @@ impl From<v1::PutChunkHeader> for v1::PutBatchRequest {
             forward: header.forward,
             write_quorum: header.write_quorum,
             upload_limit: header.upload_limit,
+            io_class: header.io_class,
             chunks: vec![v1::NewChunk {
                 chunk_id: header.chunk_id,
                 upload_id: header.upload_id,

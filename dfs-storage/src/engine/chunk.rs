@@ -163,17 +163,18 @@ impl ChunkPage {
 
     /// Concatenates the pages that `list` returns for a cursor and a limit, from `after` until they have `limit`
     /// chunks or end.
-    pub(crate) fn fill(
+    pub(crate) async fn fill<F: Future<Output = Result<ChunkPage, EngineError>>>(
         mut after: Option<ChunkId>,
         limit: usize,
-        list: impl Fn(Option<ChunkId>, usize) -> Result<ChunkPage, EngineError>,
+        list: impl Fn(Option<ChunkId>, usize) -> F,
     ) -> Result<ChunkPage, EngineError> {
         let mut filled = ChunkPage::default();
         while !filled.last && filled.chunks.len() < limit {
             let page = list(
                 after,
                 (limit - filled.chunks.len()).max(limit / FILL_DIVISOR),
-            )?;
+            )
+            .await?;
             after = page.chunks.last().map(|entry| entry.id);
             filled.chunks.extend(page.chunks);
             page.damaged.into_iter().for_each(|id| filled.damaged(id));

@@ -6,7 +6,7 @@ use dfs_os::atomic_file;
 use dfs_proto::status::RpcError;
 use dfs_types::{ChunkId, ErrorCode, checksum::BlockMismatch, error::is_resource_exhausted};
 
-use crate::io_pool::IoPoolError;
+use crate::io_queue::IoQueueError;
 
 /// The footer is invalid, or does not match the file.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -124,7 +124,7 @@ pub enum EngineError {
     AllVolumesOffline,
     /// The I/O job produced no result.
     #[error(transparent)]
-    Pool(#[from] IoPoolError),
+    Queue(#[from] IoQueueError),
     /// An I/O error.
     #[error("cannot {action} {path}: {source}")]
     Io {
@@ -210,7 +210,7 @@ impl EngineError {
             Self::VolumeOffline { .. } | Self::IndexFailed { .. } | Self::AllVolumesOffline => {
                 ErrorCode::Unavailable
             }
-            Self::Pool(error) => error.code(),
+            Self::Queue(error) => error.code(),
             Self::VolumeReadOnly { .. } | Self::Io { .. } => ErrorCode::Io,
         }
     }

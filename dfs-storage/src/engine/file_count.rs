@@ -21,7 +21,7 @@ use super::{
     shard::{self, LEAVES_PER_TOP, ShardTree},
     space::SpaceTracker,
 };
-use crate::io_pool::IoSlot;
+use crate::io_queue::IoSlot;
 
 /// Name of the file with the saved totals, in the directory of chunks.
 const USAGE_FILE: &str = "USAGE";
@@ -158,7 +158,7 @@ impl FileCounter {
     pub(super) fn begin_change(&self, id: ChunkId) -> CountedChange<'_> {
         CountedChange {
             counter: self,
-            leaf: self.leaves[shard::index(id.0[0], shard::leaf_of(id))].read(),
+            leaf: self.leaves[shard::index_of(id)].read(),
         }
     }
 

@@ -13,16 +13,20 @@
 //! during data I/O.
 
 use std::{
-    collections::HashSet,
+    collections::{BTreeMap, BTreeSet, HashSet},
     fs::{self, File},
     io,
     num::NonZeroUsize,
+    ops::Range,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
 };
 
-use dfs_os::atomic_file;
+use dfs_os::{
+    atomic_file,
+    failpoint::{self, Failpoint},
+};
 use dfs_types::ChunkId;
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
@@ -37,7 +41,7 @@ use super::{
     quarantine::{Quarantine, QuarantinedFile},
     shard::{self, ShardTree},
     space::SpaceTracker,
-    stored_chunk::StoredChunk,
+    stored_chunk::{ReplicaFile, StoredChunk},
 };
 
 /// Capacity of the open-chunk cache of a volume. Random reads of one file touch many chunks
@@ -45,6 +49,8 @@ use super::{
 /// 4 MiB, and at most 16 MiB.
 const OPEN_CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
 const STRIPES: usize = 64;
+/// Bytes that a hard disk reads in the time of a seek.
+const SEEK_BYTES: u64 = 3 << 19;
 /// Maximum verification attempts for a replica whose file is replaced during each attempt.
 const VERIFY_ATTEMPTS: usize = 3;
 
@@ -272,21 +278,35 @@ impl FileStore {
         })
     }
 
-    /// Fills `buffer` from `offset` of the chunk's file, if the file is open and that range is in the
-    /// page cache. Never blocks. The caller must check the range against the returned length.
-    pub(super) fn read_cached(
+    /// Calls `inspect`, which must not block, with the file of a chunk if that is open.
+    pub(super) fn if_open<T>(
         &self,
         id: ChunkId,
-        buffer: &mut [u8],
-        offset: u32,
-    ) -> Option<Arc<ChunkInfo>> {
+        inspect: impl FnOnce(&StoredChunk) -> Option<T>,
+    ) -> Option<T> {
         let chunk = self.open_chunks.lock().get(&id)?.clone();
-        let info = chunk.read_cached(buffer, offset);
+        let result = inspect(&chunk);
         // The chunk may have been deleted meanwhile, and closing its file then frees its blocks.
         if let Some(last) = Arc::into_inner(chunk) {
             drop(dfs_rpc::sim_hooks::spawn_blocking(move || drop(last)));
         }
-        info
+        result
+    }
+
+    /// See [`VolumeEngine::prefetch`](super::VolumeEngine::prefetch).
+    pub(super) fn prefetch(&self, id: ChunkId, range: Range<u32>) -> Result<(), EngineError> {
+        let file = ReplicaFile::open(self.shards.file(id), id)?;
+        let size = file.size()?;
+        let end = u64::from(range.end);
+        let needs_footer = !self.open_chunks.lock().contains(&id);
+        let is_footer_near = end + SEEK_BYTES >= size;
+        let end = if needs_footer && is_footer_near {
+            size
+        } else {
+            end.min(size)
+        };
+        file.prefetch(range.start.into()..end);
+        Ok(())
     }
 
     pub(super) fn open_chunk(&self, id: ChunkId) -> Result<Arc<StoredChunk>, EngineError> {
@@ -314,36 +334,89 @@ impl FileStore {
     }
 
     fn lock_stripe(&self, id: ChunkId) -> MutexGuard<'_, ()> {
-        self.stripes[usize::from(id.name()[0]) % STRIPES].lock()
+        self.stripes[stripe_of(id)].lock()
+    }
+
+    /// Durably renames the temporary files that were synced into place, and passes the errors of the
+    /// others on.
+    pub(super) fn commit(
+        &self,
+        files: Vec<Result<(&Path, &ChunkInfo), EngineError>>,
+    ) -> Vec<Result<WriteOutcome, EngineError>> {
+        // The locks are held until the directories are synced. Another write of the same chunk could
+        // otherwise acknowledge a file that a failed sync then removes. Each lock is taken once, and
+        // in ascending order.
+        let ids = || files.iter().flatten().map(|(_, info)| info.id);
+        let dirs: BTreeMap<_, _> = ids().map(|id| (shard::index_of(id), id)).collect();
+        let changes: BTreeMap<_, _> = (dirs.iter())
+            .map(|(dir, id)| (*dir, self.totals.begin_change(*id)))
+            .collect();
+        let stripes: BTreeSet<usize> = ids().map(stripe_of).collect();
+        let _stripes: Vec<_> = stripes.iter().map(|at| self.stripes[*at].lock()).collect();
+
+        let renamed: Vec<_> = (files.into_iter())
+            .map(|file| {
+                let (tmp, info) = file?;
+                let change = &changes[&shard::index_of(info.id)];
+                Ok((info, self.rename(change, tmp, info)?))
+            })
+            .collect();
+        let mut syncs = BTreeMap::new();
+        let sync = |renamed: Result<(&ChunkInfo, WriteOutcome), EngineError>| {
+            let (info, outcome) = renamed?;
+            let dir = shard::index_of(info.id);
+            // Also for an existing file, whose writer may have crashed between rename and fsync.
+            let Err(error) = syncs
+                .entry(dir)
+                .or_insert_with(|| self.shards.sync(info.id))
+            else {
+                return Ok(outcome);
+            };
+            let path = self.shards.file(info.id);
+            // The chunk may not be durable. The write fails, so the file must not be found later.
+            if outcome == WriteOutcome::Created {
+                match fs::remove_file(&path) {
+                    Ok(()) => changes[&dir].remove(footer::file_bytes(info.length)),
+                    Err(error) => {
+                        tracing::warn!(path = %path.display(), %error, "cannot remove a chunk that could not be synced");
+                    }
+                }
+            }
+            let copy = error.raw_os_error().map(io::Error::from_raw_os_error);
+            let error = copy.unwrap_or_else(|| error.kind().into());
+            Err(EngineError::io("commit", path, error))
+        };
+        renamed.into_iter().map(sync).collect()
     }
 
     /// Renames a synced temporary file into place, unless an identical chunk exists that is not
-    /// known to be corrupt.
-    pub(super) fn commit(&self, tmp: &Path, info: &ChunkInfo) -> Result<WriteOutcome, EngineError> {
+    /// known to be corrupt. The caller holds the stripe.
+    fn rename(
+        &self,
+        change: &CountedChange<'_>,
+        tmp: &Path,
+        info: &ChunkInfo,
+    ) -> Result<WriteOutcome, EngineError> {
         let path = self.shards.file(info.id);
-        let io_error = |e| EngineError::io("commit", &path, e);
-        let change = self.totals.begin_change(info.id);
-        let _stripe = self.lock_stripe(info.id);
         let is_known_corrupt = self.unquarantined.lock().contains(&info.id);
         let mut overwritten_bytes = None;
         match StoredChunk::open_file(&path, info.id) {
             Err(EngineError::Missing(_)) => {}
             _ if is_known_corrupt => {
-                overwritten_bytes = self.quarantine_before_replace(&change, info.id, &path)?
+                overwritten_bytes = self.quarantine_before_replace(change, info.id, &path)?
             }
-            Ok(existing) if existing.info() == info => {
-                // The file may be from a process that crashed between rename and fsync.
-                self.shards.sync(info.id).map_err(io_error)?;
-                return Ok(WriteOutcome::AlreadyExists);
-            }
+            Ok(existing) if existing.info() == info => return Ok(WriteOutcome::AlreadyExists),
             Ok(_) => return Err(EngineError::Conflict(info.id)),
             Err(EngineError::Corrupt { source, .. }) => {
                 tracing::warn!(chunk = %info.id, reason = %source, "quarantining a corrupt replica to store a new one");
-                overwritten_bytes = self.quarantine_before_replace(&change, info.id, &path)?;
+                overwritten_bytes = self.quarantine_before_replace(change, info.id, &path)?;
             }
             Err(error) => return Err(error),
         }
-        self.shards.commit(tmp, info.id).map_err(io_error)?;
+        self.shards
+            .rename_into_place(tmp, info.id)
+            .map_err(|error| EngineError::io("commit", &path, error))?;
+        failpoint::hit(Failpoint::ChunkRenamed);
         if let Some(size) = overwritten_bytes {
             change.remove(size);
         }
@@ -448,6 +521,10 @@ impl FileStore {
         change.remove(size);
         Ok(true)
     }
+}
+
+fn stripe_of(id: ChunkId) -> usize {
+    usize::from(id.name()[0]) % STRIPES
 }
 
 /// Removes the files in `dir`. A file that cannot be removed only wastes space, so it does not fail

@@ -15,7 +15,7 @@ use super::{
     shard,
     stored_chunk::StoredChunk,
 };
-use crate::io_pool::IoSlot;
+use crate::io_queue::IoSlot;
 
 /// Maximum threads that open the files of a page, and minimum files per thread. A rotating disk
 /// serves parallel requests faster than sequential ones.

@@ -31,7 +31,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io,
-    ops::ControlFlow,
+    ops::{ControlFlow, Range},
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::{
@@ -67,7 +67,7 @@ use super::{
     space::SpaceTracker,
     stored_chunk::{StoredChunk, advise},
 };
-use crate::io_pool::IoSlot;
+use crate::io_queue::IoSlot;
 
 /// Name of the directory of segments within a data directory.
 pub(super) const SEGMENTS_DIR: &str = "segments";
@@ -379,6 +379,16 @@ impl SegmentStore {
             return Ok(Some((record, opened.and_then(read))));
         }
         Ok(None)
+    }
+
+    /// Loads `range` of a chunk and its header into the page cache. Returns whether a segment has
+    /// the chunk.
+    pub(super) fn prefetch(&self, id: ChunkId, range: &Range<u32>) -> Result<bool, EngineError> {
+        let found = self.with_record(id, |file| {
+            file.prefetch(range);
+            Ok(())
+        })?;
+        Ok(found.is_some())
     }
 
     /// Opens a chunk and verifies its header. Returns `None` if no segment has the chunk.

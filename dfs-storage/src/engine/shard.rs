@@ -20,10 +20,7 @@ use std::{
     },
 };
 
-use dfs_os::{
-    atomic_file,
-    failpoint::{self, Failpoint},
-};
+use dfs_os::atomic_file;
 use dfs_types::ChunkId;
 
 use super::counters::IoCounters;
@@ -109,25 +106,11 @@ impl ShardTree {
         self.durable[index(top, leaf)].store(true, Ordering::Release);
     }
 
-    /// Durably renames a synced file into place: creates the directories, renames the file, then
-    /// syncs from the leaf upwards. The first fsync usually commits everything.
-    pub(super) fn commit(&self, tmp: &Path, id: ChunkId) -> io::Result<()> {
-        self.rename_into_place(tmp, id)?;
-        failpoint::hit(Failpoint::ChunkRenamed);
-        self.sync(id).inspect_err(|_| {
-            let file = self.file(id);
-            // The chunk may not be durable. The write fails, so the file must not be found later.
-            if let Err(error) = fs::remove_file(&file) {
-                tracing::warn!(path = %file.display(), %error, "cannot remove a chunk that could not be synced");
-            }
-        })
-    }
-
     /// Renames a file into place, creating its directories. Not durable until [`Self::sync`].
     pub(super) fn rename_into_place(&self, from: &Path, id: ChunkId) -> io::Result<()> {
         let leaf = self.leaf(id);
         let file = self.file(id);
-        let is_durable = &self.durable[index(id.0[0], leaf_of(id))];
+        let is_durable = &self.durable[index_of(id)];
         if !is_durable.load(Ordering::Acquire) {
             create_leaf(&leaf)?;
         }
@@ -147,7 +130,7 @@ impl ShardTree {
     /// Makes the entries of a chunk's directory durable, and the directory itself.
     pub(super) fn sync(&self, id: ChunkId) -> io::Result<()> {
         let leaf = self.leaf(id);
-        let is_durable = &self.durable[index(id.0[0], leaf_of(id))];
+        let is_durable = &self.durable[index_of(id)];
         self.counters.record_metadata_sync();
         atomic_file::sync_dir(&leaf)?;
         if !is_durable.load(Ordering::Acquire) {
@@ -186,6 +169,11 @@ pub(super) fn leaf_of(id: ChunkId) -> u8 {
 /// Numbers the second-level directories, from 0 to 4,095.
 pub(super) fn index(top: u8, leaf: u8) -> usize {
     usize::from(top) << 4 | usize::from(leaf & 0xf)
+}
+
+/// Returns the [`index`] of a chunk's directory.
+pub(super) fn index_of(id: ChunkId) -> usize {
+    index(id.0[0], leaf_of(id))
 }
 
 /// Path of a chunk file.
@@ -297,7 +285,8 @@ mod tests {
         fs::create_dir(&root).expect("mkdir");
         let commit = || {
             fs::write(&tmp, b"x").expect("write");
-            shards.commit(&tmp, id)
+            shards.rename_into_place(&tmp, id)?;
+            shards.sync(id)
         };
         commit().expect("committed");
         fs::remove_dir_all(shards.leaf(id).parent().expect("two levels")).expect("removed");

@@ -3,12 +3,13 @@
 use std::{
     fs::File,
     io,
+    ops::Range,
     os::{fd::AsRawFd as _, unix::fs::FileExt as _},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use dfs_types::{ChunkId, checksum::Sha256};
+use dfs_types::{ChunkId, checksum::Sha256, layout::CHUNK_SIZE_MAX};
 
 use super::{
     chunk::ChunkInfo,
@@ -20,6 +21,9 @@ use super::{
 const TAIL_BYTES: usize = 4 * 1024 + footer::TRAILER_BYTES;
 /// Read size when verifying a whole chunk.
 const VERIFY_BYTES: usize = 1 << 20;
+/// Bytes per request for read-ahead. The kernel ignores the rest of one that exceeds a limit of the
+/// device, which is rarely lower than this.
+const ADVICE_BYTES: u64 = 512 << 10;
 
 /// An open file that holds a replica of one chunk, and possibly those of others.
 #[derive(Debug)]
@@ -59,13 +63,29 @@ impl ReplicaFile {
             })
     }
 
+    /// Returns the size of the file in bytes.
+    pub(super) fn size(&self) -> Result<u64, EngineError> {
+        let metadata = self.file.metadata();
+        let metadata = metadata.map_err(|error| EngineError::io("stat", &self.path, error))?;
+        Ok(metadata.len())
+    }
+
+    /// Loads `range` of the file into the page cache in one pass, and waits for its end. Errors are
+    /// left to the read that follows.
+    pub(super) fn prefetch(&self, range: Range<u64>) {
+        for offset in range.clone().step_by(ADVICE_BYTES as usize) {
+            let length = ADVICE_BYTES.min(range.end - offset);
+            advise(&self.file, offset, length, libc::POSIX_FADV_WILLNEED);
+        }
+        if let Some(last) = range.last() {
+            let _ = self.file.read_at(&mut [0], last);
+        }
+    }
+
     /// Reads and verifies the footer of a chunk file.
     fn read_footer(&self) -> Result<ChunkInfo, EngineError> {
         let corrupt = |error| EngineError::corrupt(self.id, error);
-        let metadata = self.file.metadata();
-        let size = metadata
-            .map_err(|error| EngineError::io("stat", &self.path, error))?
-            .len();
+        let size = self.size()?;
         let mut tail = vec![0; size.min(TAIL_BYTES as u64) as usize];
         let offset = size - tail.len() as u64;
         self.read_exact_at(&mut tail, offset)?;
@@ -106,8 +126,12 @@ impl StoredChunk {
 
     /// Reads and verifies a whole chunk file, bypassing the page cache.
     pub(super) fn verify_file(path: &Path, id: ChunkId) -> Result<ChunkInfo, EngineError> {
-        evict_page_cache(path);
-        let chunk = Self::open_file(path, id)?;
+        let source = ReplicaFile::open(path.to_owned(), id)?;
+        advise(&source.file, 0, 0, libc::POSIX_FADV_DONTNEED);
+        // Reading the footer first would cost a hard disk a second seek.
+        source.prefetch(0..source.size()?.min(footer::file_bytes(CHUNK_SIZE_MAX)));
+        let info = source.read_footer()?;
+        let chunk = Self::new(source, 0, info);
         let length = chunk.info.length as usize;
         let mut buffer = vec![0; VERIFY_BYTES.min(length)];
         let mut sha256 = Sha256::default();
@@ -163,6 +187,15 @@ impl StoredChunk {
         self.info
             .verify_blocks(offset, buffer)
             .map_err(|mismatch| EngineError::corrupt(self.info.id, mismatch))
+    }
+
+    /// Returns whether the part of `range` within the chunk is in the page cache. Never blocks.
+    pub(super) fn is_cached(&self, range: &Range<u32>) -> bool {
+        let position = |offset: u32| self.data_offset + u64::from(offset.min(self.info.length));
+        dfs_os::page_cache::contains(
+            &self.source.file,
+            position(range.start)..position(range.end),
+        )
     }
 
     /// Fills `buffer` from `offset` if that range is in the page cache. Never blocks. The caller

@@ -3,7 +3,7 @@
 //! A chunk is normally in only one of the two stores. A write that falls back to a file, for
 //! example after a failed lookup, can put it into both, so lookups try the segments first and deletions cover both.
 
-use std::{io, path::Path, sync::Arc};
+use std::{io, ops::Range, path::Path, sync::Arc};
 
 use dfs_types::ChunkId;
 
@@ -309,7 +309,13 @@ impl VolumeEngine {
         buffer: &mut [u8],
         offset: u32,
     ) -> Option<Arc<ChunkInfo>> {
-        self.files.read_cached(id, buffer, offset)
+        self.files
+            .if_open(id, |chunk| chunk.read_cached(buffer, offset))
+    }
+
+    /// Returns whether a chunk file is open and `range` needs no disk I/O. Never blocks.
+    pub fn is_cached(&self, id: ChunkId, range: &Range<u32>) -> bool {
+        self.files.if_open(id, |chunk| Some(chunk.is_cached(range))) == Some(true)
     }
 
     /// Returns whether the volume has a replica of this chunk, intact or not.
@@ -362,6 +368,18 @@ impl VolumeEngine {
             return Err(EngineError::Conflict(info.id));
         }
         ChunkFileWriter::create(self.files.clone(), &self.space, info, class)
+    }
+
+    /// Loads `range` of a chunk into the page cache, together with its checksums if that saves a hard
+    /// disk a seek. The range may exceed the chunk.
+    ///
+    /// # Errors
+    /// The chunk is missing, or its file cannot be opened.
+    pub fn prefetch(&self, id: ChunkId, range: Range<u32>) -> Result<(), EngineError> {
+        if self.segments.prefetch(id, &range)? {
+            return Ok(());
+        }
+        self.files.prefetch(id, range)
     }
 
     /// Opens a chunk for reading.

@@ -1,16 +1,21 @@
 //! Writes a chunk file: create a temporary file, verify and write each block, append the footer,
 //! fdatasync, rename, fsync the directory. Large chunks bypass the page cache (see
 //! [`super::direct`]).
+//!
+//! A group of files takes each of the last three steps together, so that the file system commits its
+//! journal twice for the group rather than for each file.
 
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, IoSlice, Write as _},
+    os::fd::AsRawFd as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use bytes::Bytes;
 use dfs_os::failpoint::{self, Failpoint};
+use dfs_rpc::sim_hooks;
 use dfs_types::checksum::BlockVerifier;
 
 use super::{
@@ -54,7 +59,7 @@ pub struct ChunkFileWriter {
     tmp: TmpFile,
     verifier: BlockVerifier,
     written: u64,
-    _reservation: Reservation,
+    reservation: Reservation,
 }
 
 impl ChunkFileWriter {
@@ -83,8 +88,17 @@ impl ChunkFileWriter {
             tmp,
             verifier,
             written: 0,
-            _reservation: reservation,
+            reservation,
         })
+    }
+
+    /// Asks the file system to allocate the whole file now. It would otherwise allocate the footer
+    /// separately, and leave gaps between consecutive files, each of which costs a hard disk a seek.
+    pub(crate) fn preallocate(&self) {
+        let length = footer::file_bytes(self.info.length) as libc::off_t;
+        // SAFETY: the descriptor is open for the whole call, which accesses no memory. A failure
+        // that matters is repeated by the write.
+        unsafe { libc::fallocate(self.file.as_raw_fd(), libc::FALLOC_FL_KEEP_SIZE, 0, length) };
     }
 
     fn write_all(&mut self, pieces: &[Bytes]) -> io::Result<()> {
@@ -140,7 +154,15 @@ impl ChunkFileWriter {
     /// # Errors
     /// The data is incomplete, the id exists with different content, or an I/O error occurred.
     /// Nothing becomes visible in that case.
-    pub fn finish(mut self) -> Result<WriteOutcome, EngineError> {
+    pub fn finish(self) -> Result<WriteOutcome, EngineError> {
+        UnsyncedChunkFile::commit_all(vec![self.complete()?]).remove(0)
+    }
+
+    /// Appends the footer.
+    ///
+    /// # Errors
+    /// The data is incomplete, or an I/O error occurred.
+    pub fn complete(mut self) -> Result<UnsyncedChunkFile, EngineError> {
         let id = self.info.id;
         if self.written != u64::from(self.info.length) {
             return Err(self.length_error());
@@ -148,25 +170,70 @@ impl ChunkFileWriter {
         self.verifier
             .finish()
             .map_err(|mismatch| EngineError::CorruptInTransit { id, mismatch })?;
-        let io_error = |action| {
-            let path = self.tmp.path.clone();
-            move |e| EngineError::io(action, path, e)
-        };
         let footer = footer::encode(&self.info);
         match self.direct.take() {
             Some(direct_writer) => direct_writer.finish(&self.file, &footer),
             None => self.file.write_all(&footer),
         }
-        .map_err(io_error("write the footer of"))?;
+        .map_err(|error| EngineError::io("write the footer of", &self.tmp.path, error))?;
         failpoint::hit(Failpoint::ChunkWritten);
         let counters = self.store.counters();
         counters.record_write(0, footer::file_bytes(self.info.length));
-        counters.record_data_sync();
-        self.file.sync_data().map_err(io_error("sync"))?;
+        Ok(UnsyncedChunkFile {
+            store: self.store,
+            info: self.info,
+            file: self.file,
+            tmp: self.tmp,
+            _reservation: self.reservation,
+        })
+    }
+}
+
+/// A complete chunk file that is neither durable nor visible. Dropping it discards the data.
+#[derive(Debug)]
+pub struct UnsyncedChunkFile {
+    store: Arc<FileStore>,
+    info: ChunkInfo,
+    file: File,
+    tmp: TmpFile,
+    _reservation: Reservation,
+}
+
+impl UnsyncedChunkFile {
+    /// Starts to write the part that is in the page cache, while the head of a hard disk is still at
+    /// the end of the data. This makes nothing durable.
+    pub(crate) fn write_back(&self) {
+        // SAFETY: the descriptor is open for the whole call, which accesses no memory. The call does
+        // not wait, because that would consume an error that `fdatasync` has to report.
+        unsafe { libc::sync_file_range(self.file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
+    }
+
+    fn sync(&self) -> Result<(), EngineError> {
+        self.store.counters().record_data_sync();
+        self.file
+            .sync_data()
+            .map_err(|error| EngineError::io("sync", &self.tmp.path, error))?;
         failpoint::hit(Failpoint::ChunkSynced);
-        let outcome = self.store.commit(&self.tmp.path, &self.info)?;
-        self.tmp.committed = outcome == WriteOutcome::Created;
-        Ok(outcome)
+        Ok(())
+    }
+
+    /// Makes files of one volume durable and visible, and returns the outcome of each. A file fails,
+    /// and stays invisible, if its id exists with different content or after an I/O error.
+    #[must_use]
+    pub fn commit_all(mut files: Vec<Self>) -> Vec<Result<WriteOutcome, EngineError>> {
+        let Some(store) = files.first().map(|file| file.store.clone()) else {
+            return Vec::new();
+        };
+        // Concurrent syncs share one flush of the disk's cache, whereas each later one needs its own.
+        let synced = sim_hooks::map_concurrently(&files, |file| {
+            file.sync()?;
+            Ok((file.tmp.path.as_path(), &file.info))
+        });
+        let outcomes = store.commit(synced);
+        for (file, outcome) in files.iter_mut().zip(&outcomes) {
+            file.tmp.committed = matches!(outcome, Ok(WriteOutcome::Created));
+        }
+        outcomes
     }
 }
 

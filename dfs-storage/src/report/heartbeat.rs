@@ -294,9 +294,7 @@ impl HeartbeatTask {
         response: &RegisterNodeResponse,
     ) -> Result<(), FatalError> {
         failpoint::hit(Failpoint::NodeRegistered);
-        self.identity
-            .save_membership(membership, self.node.pool())
-            .await?;
+        self.identity.save_membership(membership).await?;
         if self.node.init_membership(membership).node != membership.node {
             return Err(FatalError::Renumbered(membership.node));
         }
@@ -502,8 +500,7 @@ impl HeartbeatTask {
                 let volume = volume.clone();
                 let addresses = addresses.clone();
                 let error = match node
-                    .pool()
-                    .run(move || volume.save_meta_addresses(&addresses))
+                    .run_blocking(move || volume.save_meta_addresses(&addresses))
                     .await
                 {
                     Ok(Ok(())) => continue,
@@ -589,18 +586,16 @@ impl HeartbeatTask {
         let pages = self.pages.0.clone();
         let span = tracing::error_span!(parent: None, "chunk_report", report_id);
         self.node.tasks().spawn_job(span, async move {
-            let page = node
-                .with_volumes(move |volumes| {
-                    // A page of several volumes may end before the range of the digest does.
-                    ChunkPage::fill(after, limit, |after, limit| {
-                        if ids_only {
-                            volumes.list_ids_only(after, limit)
-                        } else {
-                            volumes.list(after, limit)
-                        }
-                    })
-                })
-                .await;
+            let volumes = node.volumes();
+            // A page of several volumes may end before the range of the digest does.
+            let page = ChunkPage::fill(after, limit, |after, limit| async move {
+                if ids_only {
+                    volumes.list_ids_only(after, limit).await
+                } else {
+                    volumes.list(after, limit).await
+                }
+            });
+            let page = page.await.map_err(|error| node.to_rpc_error(error));
             // The receiver lives as long as the node.
             let _ = pages
                 .send(ListedPage {

@@ -132,6 +132,7 @@ fn disk_report(scrubber: &Scrubber) -> DiskReport {
         quarantined,
         scrub: scrubber.report(),
         file_system,
+        load: Some(volume.queue().load()),
         sync_latency_ms: volume.median_sync_latency().map_or(0, |latency| {
             u64::try_from(latency.as_millis())
                 .unwrap_or(u64::MAX)

@@ -88,9 +88,7 @@ async fn save_changes(
 /// Returns whether `position` is durable on `volume`.
 async fn save(node: &StorageNode, volume: &Arc<Volume>, position: TimelinePosition) -> bool {
     let volume = volume.clone();
-    let saved = node
-        .pool()
-        .run(move || volume.save_timeline_position(position));
+    let saved = node.run_blocking(move || volume.save_timeline_position(position));
     // The volume monitor reports failed and full disks.
     let error = match saved.await {
         Ok(Ok(is_saved)) => return is_saved,

@@ -1,8 +1,8 @@
 //! Scrub throttling and rate measurement. Pure: the caller passes the time.
 //!
 //! Source: Garage's tranquilizer. The delay is a multiple of the average step time, so the scrub
-//! uses a fixed share of the disk's throughput. The delay grows under foreground load, and shrinks
-//! to zero if the pass would otherwise miss its deadline.
+//! uses a fixed share of an idle disk's time. The delay shrinks to zero if the pass would otherwise
+//! miss its deadline. On a busy disk, the I/O queue limits the scrub further.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -10,8 +10,6 @@ use tokio::time::Instant;
 
 /// Weight of the newest step in the exponential moving average.
 const AVERAGE_WEIGHT: f64 = 0.125;
-/// Factor applied to the delay when the I/O pool is fully busy.
-const BUSY_FACTOR: f64 = 8.0;
 /// Fraction of the remaining time to plan for. The rest is a margin for interruptions.
 const PLANNED_TIME_FRACTION: f64 = 0.8;
 /// Maximum delay, which bounds the age of the reported progress.
@@ -73,11 +71,10 @@ impl ScrubPacer {
         }));
     }
 
-    /// Returns the delay before the next step. `busy` is the utilization of the I/O pool, 0 to 1.
-    pub(super) fn next_delay(&self, busy: f64, remaining: RemainingWork) -> Duration {
+    /// Returns the delay before the next step.
+    pub(super) fn next_delay(&self, remaining: RemainingWork) -> Duration {
         let average = self.average_step_s.unwrap_or(0.0);
-        let preferred_s =
-            average * self.tranquility * (1.0 + (BUSY_FACTOR - 1.0) * busy.clamp(0.0, 1.0));
+        let preferred_s = average * self.tranquility;
         let max_s = remaining.time.map_or(f64::INFINITY, |time| {
             (time.as_secs_f64() * PLANNED_TIME_FRACTION / remaining.chunks.max(1.0) - average)
                 .max(0.0)
@@ -141,18 +138,16 @@ mod tests {
     }
 
     #[test]
-    fn delay_scales_with_step_time_and_load() {
+    fn delay_scales_with_step_time() {
         assert_eq!(
-            ScrubPacer::new(4.0).next_delay(0.0, NO_DEADLINE),
+            ScrubPacer::new(4.0).next_delay(NO_DEADLINE),
             Duration::ZERO,
             "no step was recorded"
         );
         let pace = paced(10 * MS);
-        assert_eq!(pace.next_delay(0.0, NO_DEADLINE).as_millis(), 40);
-        assert_eq!(pace.next_delay(1.0, NO_DEADLINE).as_millis(), 320);
-        assert!(pace.next_delay(0.5, NO_DEADLINE) > pace.next_delay(0.25, NO_DEADLINE));
+        assert_eq!(pace.next_delay(NO_DEADLINE).as_millis(), 40);
         assert_eq!(
-            paced(Duration::from_secs(100)).next_delay(0.0, NO_DEADLINE),
+            paced(Duration::from_secs(100)).next_delay(NO_DEADLINE),
             PAUSE_MAX
         );
     }
@@ -165,28 +160,19 @@ mod tests {
             time: Some(Duration::from_secs(seconds)),
         };
         assert_eq!(
-            pace.next_delay(0.0, left(1000)).as_millis(),
+            pace.next_delay(left(1000)).as_millis(),
             40,
             "the deadline is far away"
         );
-        assert_eq!(
-            pace.next_delay(1.0, left(25)).as_millis(),
-            10,
-            "20 ms per chunk, even under load"
-        );
-        assert_eq!(pace.next_delay(0.0, left(10)), Duration::ZERO);
-        assert_eq!(pace.next_delay(0.0, left(0)), Duration::ZERO, "overdue");
+        assert_eq!(pace.next_delay(left(25)).as_millis(), 10, "20 ms per chunk");
+        assert_eq!(pace.next_delay(left(10)), Duration::ZERO);
+        assert_eq!(pace.next_delay(left(0)), Duration::ZERO, "overdue");
     }
 
-    /// If the disk is fast enough, a pass meets its deadline under any foreground load.
+    /// If the disk is fast enough, a pass meets its deadline.
     #[test]
     fn pass_meets_its_deadline() {
-        for (busy, chunks, seconds) in [
-            (0.0, 1000, 1000),
-            (1.0, 1000, 100),
-            (1.0, 100, 2),
-            (0.5, 5000, 90),
-        ] {
+        for (chunks, seconds) in [(1000, 1000), (1000, 100), (100, 2), (5000, 90)] {
             let mut pace = ScrubPacer::new(4.0);
             let mut left = Duration::from_secs(seconds);
             for n in 0..chunks {
@@ -196,7 +182,7 @@ mod tests {
                     time: Some(left),
                 };
                 left = left
-                    .checked_sub(10 * MS + pace.next_delay(busy, rest))
+                    .checked_sub(10 * MS + pace.next_delay(rest))
                     .expect("in time");
             }
         }

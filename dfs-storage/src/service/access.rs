@@ -7,7 +7,10 @@
 use std::borrow::Borrow;
 
 use bytes::Bytes;
-use dfs_proto::{status::RpcError, v1::PutBatchRequest};
+use dfs_proto::{
+    status::RpcError,
+    v1::{IoClass, PutBatchRequest},
+};
 use dfs_rpc::security::{
     AcknowledgementKey, Caller, CapabilityError, ContentHash, Grant, UploadDigest, audit,
 };
@@ -41,6 +44,15 @@ impl Requester {
     /// Returns the sender of the request that has these extensions.
     pub(super) fn of(extensions: &http::Extensions) -> Result<Self, RpcError> {
         Caller::of(extensions).map(Self::from)
+    }
+
+    /// Returns the I/O class of a request that asks for `requested`. A client could otherwise take the
+    /// guaranteed share of repair.
+    pub(super) fn io_class(&self, requested: IoClass) -> IoClass {
+        match self {
+            Self::StorageNode => requested,
+            _ => IoClass::Client,
+        }
     }
 
     /// Counts a new request against the limit of the sender's credential.

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_types::{ChunkId, ErrorCode};
 
-use super::{access::Requester, short_circuit::DescriptorServer, validate};
+use super::{access::Requester, get::handle_read_error, short_circuit::DescriptorServer, validate};
 use crate::{
     engine::{Corruption, EngineError},
+    io_queue::IoSize,
     node::StorageNode,
 };
 
@@ -60,16 +61,21 @@ pub(super) async fn verify_chunk(
     validate::destination(node, &request.cluster_id, request.node_id)?;
     let id = validate::chunk_id(&request.chunk_id)?;
     let info = node
-        .with_volumes(move |volumes| match volumes.verify(id) {
-            // The error is limited to this replica, so report it as corrupt.
-            Err(error) if error.is_file_error() => Err(EngineError::corrupt(
-                id,
-                Corruption::Unreadable(Box::new(error)),
-            )),
-            verified => verified,
-        })
+        .with_chunk(
+            id,
+            v1::IoClass::Client,
+            IoSize::Large,
+            move |volumes| match volumes.verify(id) {
+                // The error is limited to this replica, so report it as corrupt.
+                Err(error) if error.is_file_error() => Err(EngineError::corrupt(
+                    id,
+                    Corruption::Unreadable(Box::new(error)),
+                )),
+                verified => verified,
+            },
+        )
         .await
-        .inspect_err(|error| node.on_read_error(id, error))?;
+        .map_err(|error| handle_read_error(node, id, error))?;
     Ok(v1::VerifyChunkResponse {
         length: info.length,
         sha256: Bytes::copy_from_slice(&info.sha256),

@@ -50,16 +50,18 @@ struct LocatedStripe {
 pub(crate) struct ChunkDecoder {
     node: Arc<StorageNode>,
     meta: Arc<LeaderClient>,
+    class: v1::IoClass,
     stripes: Mutex<LruCache<ChunkId, Arc<LocatedStripe>>>,
     /// When each node last failed, or was too slow.
     failures: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl ChunkDecoder {
-    pub(crate) fn new(node: Arc<StorageNode>, meta: Arc<LeaderClient>) -> Self {
+    pub(crate) fn new(node: Arc<StorageNode>, meta: Arc<LeaderClient>, class: v1::IoClass) -> Self {
         Self {
             node,
             meta,
+            class,
             stripes: Mutex::new(LruCache::new(CACHED_MAX)),
             failures: Mutex::default(),
         }
@@ -103,7 +105,7 @@ impl ChunkDecoder {
             data.extend_from_slice(&self.decode(&located, start..end).await?.data);
         }
         let hash = move || (checksum::sha256(&data), data);
-        let (sha256, data) = self.node.pool().run(hash).await?;
+        let (sha256, data) = self.node.run_blocking(hash).await?;
         if sha256 != chunk.sha256 {
             let message = format!("chunk {id} was decoded with the wrong SHA-256");
             return Err(RpcError::new(ErrorCode::Internal, message));
@@ -122,7 +124,7 @@ impl ChunkDecoder {
             Some(LocatedStripe {
                 index: stripe.index_of(id)?,
                 stripe,
-                reader: ReplicaReader::new(&self.node, &self.meta, response.nodes),
+                reader: ReplicaReader::new(&self.node, &self.meta, response.nodes, self.class),
                 located_at: Instant::now(),
             })
         });
@@ -153,7 +155,7 @@ impl ChunkDecoder {
             Ok(sources) => {
                 let code = StripeCode::of(stripe);
                 let decode = move || code.decode(&sources, index, length);
-                self.node.pool().run(decode).await??
+                self.node.run_blocking(decode).await??
             }
             Err(error) => {
                 let wanted = (index, range.clone());
@@ -162,7 +164,7 @@ impl ChunkDecoder {
             }
         };
         let checksums = move || (checksum::block_crcs(&data), data);
-        let (block_crc32c, data) = self.node.pool().run(checksums).await?;
+        let (block_crc32c, data) = self.node.run_blocking(checksums).await?;
         self.node.stats().record_decoded(length as u64);
         Ok(v1::DecodeChunkResponse {
             header: Some(v1::GetChunkHeader {

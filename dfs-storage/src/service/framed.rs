@@ -26,8 +26,13 @@ use tonic::{Code, Status};
 use tracing::Instrument as _;
 
 use super::{
-    access::Requester, get::READER_STALL_FACTOR, ingest, put::BatchUpload, read_blocks,
-    replica::IncomingReplicas, write_path::WritePath,
+    access::Requester,
+    get::READER_STALL_FACTOR,
+    ingest,
+    put::BatchUpload,
+    read_blocks,
+    replica::{IncomingReplicas, batch_class},
+    write_path::WritePath,
 };
 
 /// Time without a request after which a connection is closed. Clients close theirs earlier, so this
@@ -157,8 +162,8 @@ impl FramedServer {
                 Reply::PutBatch(self.report_progress(upload.store(data)).await??)
             }
             Method::ReplicateBatch(request) => {
+                let budget = node.budgets().replicas(batch_class(&request.uploads));
                 let replicas = IncomingReplicas::admit(&writes, request, data_bytes).await?;
-                let budget = node.budgets().replicas();
                 let data = ingest::receive_frame_data(node, budget, &mut self.connection).await?;
                 let meta = self.meta.clone();
                 Reply::ReplicateBatch(self.report_progress(replicas.store(&meta, data)).await?)

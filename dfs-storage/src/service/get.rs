@@ -21,14 +21,13 @@ use http::{Request, Response};
 use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 
-use super::{access::Requester, validate};
+use super::{access::Requester, range_reader::RangeReader, validate};
 use crate::{
     budget::WAIT_LIMIT,
     buffers::BufferGuard,
     engine::{ChunkInfo, EngineError},
     node::StorageNode,
     request_limit::RequestSlot,
-    volume::ChunkReader,
 };
 
 /// Maximum size of a range that is read by a single I/O job.
@@ -75,13 +74,16 @@ pub(crate) async fn handle(
     validate::destination(node, &request.cluster_id, request.node_id)?;
     let id = validate::chunk_id(&request.chunk_id)?;
     requester.check_read(node, "GetChunk", id, &request.capability)?;
-    let opened = {
-        let io_node = node.clone();
-        let slot = slot.clone();
-        node.pool()
-            .run(move || open_and_read_small(&io_node, slot, id, request.offset, request.length))
-            .await?
+    let class = requester.io_class(request.io_class());
+    let GetChunkRequest { offset, length, .. } = request;
+    let end = match length {
+        0 => u32::MAX,
+        _ => offset.saturating_add(length),
     };
+    let io_node = node.clone();
+    let io_slot = slot.clone();
+    let read_small = move |reader| read_if_small(&io_node, io_slot, reader, offset, length);
+    let opened = RangeReader::open(node, id, class, offset..end, read_small).await;
     let (mut sender, body) = stream::body(FRAMES);
     let (chunk, range) = match opened.map_err(|error| handle_read_error(node, id, error))? {
         OpenedChunk::Large(chunk, range) => (chunk, range),
@@ -110,7 +112,7 @@ pub(crate) async fn handle(
     Ok(body)
 }
 
-pub(super) fn handle_read_error(node: &StorageNode, id: ChunkId, error: EngineError) -> RpcError {
+pub(crate) fn handle_read_error(node: &StorageNode, id: ChunkId, error: EngineError) -> RpcError {
     let error = node.to_rpc_error(error);
     node.on_read_error(id, &error);
     error
@@ -176,20 +178,19 @@ impl BlockRange {
 }
 
 enum OpenedChunk {
-    Large(ChunkReader, BlockRange),
-    /// The range has been read and the chunk closed on the I/O pool, which saves a thread switch.
+    Large(RangeReader, BlockRange),
+    /// The range has been read and the chunk closed in one I/O job, which saves a thread switch.
     Small(GetChunkHeader, Bytes),
 }
 
-/// Opens a chunk, and reads the range immediately if it is small and memory is available.
-fn open_and_read_small(
+/// Reads the range immediately if it is small and memory is available.
+fn read_if_small(
     node: &StorageNode,
     slot: Arc<RequestSlot>,
-    id: ChunkId,
+    chunk: RangeReader,
     offset: u32,
     length: u32,
 ) -> Result<OpenedChunk, EngineError> {
-    let chunk = node.volumes().open_chunk(id)?;
     let range = BlockRange::aligned(chunk.info(), offset, length)?;
     let requested_bytes = Some(range.length).filter(|length| *length <= SMALL_BYTES);
     let Some(permit) =
@@ -202,7 +203,7 @@ fn open_and_read_small(
         _stream: slot,
     };
     let mut buffer = node.buffers().acquire(range.length as usize, guard);
-    chunk.read_at(
+    chunk.chunk().read_at(
         buffer.as_mut_slice(),
         range.offset,
         node.transfers().verification,
@@ -223,7 +224,7 @@ enum StreamEnd {
 async fn send_range(
     node: &Arc<StorageNode>,
     slot: Arc<RequestSlot>,
-    chunk: ChunkReader,
+    mut chunk: RangeReader,
     range: BlockRange,
     header: GetChunkHeader,
     sender: &mut BodySender,
@@ -238,16 +239,10 @@ async fn send_range(
         let requested_bytes = (end - offset).min(MESSAGE_BYTES as u32);
         let (length, guard) = memory.acquire(requested_bytes, stall).await?;
         let weak_permit = guard.permit.as_ref().map(MemoryPermit::downgrade);
-        let mut buffer = node.buffers().acquire(length as usize, guard);
-        let io_chunk = chunk.clone();
-        let read_job = node.pool().run(move || {
-            io_chunk
-                .read_at(buffer.as_mut_slice(), offset, verification)
-                .map(|()| buffer)
-        });
-        let buffer = read_job
-            .await
-            .inspect_err(|_| weak_permit.iter().for_each(WeakPermit::release))?
+        let buffer = node.buffers().acquire(length as usize, guard);
+        let read = chunk.read(node, buffer, offset, verification).await;
+        let buffer = read
+            .inspect_err(|_| weak_permit.iter().for_each(WeakPermit::release))
             .map_err(|error| handle_read_error(node, chunk.info().id, error))?;
         match timeout(stall, sender.send(header.take().as_ref(), buffer.freeze())).await {
             Ok(Ok(())) => {}

@@ -1,6 +1,6 @@
 //! Group commit of small chunks.
 //!
-//! Writers add their chunks to one queue. A single task takes everything that is queued, stores it
+//! Writers add their chunks to the queue of their I/O class. A single task takes everything that is queued, stores it
 //! with one I/O job, and repeats until the queue is empty. A lone writer therefore never waits for
 //! others, and the writers that arrive during a sync share the next one. No I/O thread waits for
 //! another job.
@@ -9,7 +9,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use dfs_proto::status::RpcError;
+use dfs_proto::{status::RpcError, v1::IoClass};
 use dfs_rpc::memory_budget::MemoryPermit;
 use dfs_types::ErrorCode;
 use parking_lot::Mutex;
@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 use super::inflight_writes::WriteGuard;
 use crate::{
     engine::{EngineError, PackOutcome, SpaceClass, WholeChunk, WriteOutcome},
+    io_queue::IoSize,
     node::StorageNode,
 };
 
@@ -46,14 +47,16 @@ impl QueuedWrite {
 #[derive(Debug)]
 pub(crate) struct CommitQueue {
     node: Arc<StorageNode>,
+    class: IoClass,
     /// `None` while no commit task is running.
     writes: Mutex<Option<VecDeque<QueuedWrite>>>,
 }
 
 impl CommitQueue {
-    pub(crate) fn new(node: Arc<StorageNode>) -> Self {
+    pub(crate) fn new(node: Arc<StorageNode>, class: IoClass) -> Self {
         Self {
             node,
+            class,
             writes: Mutex::default(),
         }
     }
@@ -146,12 +149,10 @@ async fn commit_until_idle(queue: &CommitQueue) {
     let node = &queue.node;
     while let Some(batch) = queue.next_batch() {
         let chunks: Vec<WholeChunk> = batch.iter().map(|write| write.chunk.clone()).collect();
-        let outcomes = match node
-            .with_volumes(move |volumes| volumes.pack(&chunks))
-            .await
-        {
+        let outcomes = match pack(node, queue.class, chunks).await {
             Ok(outcomes) => outcomes,
             Err(error) => {
+                let error = node.to_rpc_error(error);
                 for write in batch {
                     write.complete(Err(error.clone()));
                 }
@@ -172,13 +173,28 @@ async fn commit_until_idle(queue: &CommitQueue) {
     }
 }
 
+async fn pack(
+    node: &StorageNode,
+    class: IoClass,
+    chunks: Vec<WholeChunk>,
+) -> Result<Vec<PackOutcome>, EngineError> {
+    let volumes = node.volumes().clone();
+    let volume = match volumes.sole_online() {
+        Some(volume) => volume.clone(),
+        None => node.run_io(|volumes| volumes.best()).await?,
+    };
+    let queue = volume.queue().clone();
+    let job = move || volumes.pack(&chunks, volume);
+    queue.run(class, IoSize::Small, job).await?
+}
+
 async fn write_file(node: Arc<StorageNode>, write: QueuedWrite) {
     let placement = write.guard.placement().clone();
     let chunk = write.chunk.clone();
     let written = node.with_volumes(move |volumes| {
         let mut writer = volumes.begin(&placement, chunk.info().clone(), SpaceClass::Regular)?;
         writer.append(std::slice::from_ref(chunk.data()))?;
-        writer.finish()
+        writer.complete()?.commit()
     });
     let result = written.await;
     write.complete(result);
@@ -208,7 +224,11 @@ mod tests {
             let guard = Arc::new(writes.inflight().begin(info.id).expect("begins"));
             let chunk = WholeChunk::new(info, Bytes::from_static(b"x")).expect("intact");
             let memory = Arc::new(MemoryBudget::new(1 << 20).force(1));
-            drop(writes.commits().store(vec![chunk], &[guard], &memory));
+            drop(
+                writes
+                    .commits(IoClass::Client)
+                    .store(vec![chunk], &[guard], &memory),
+            );
             Arc::downgrade(writes.node())
         });
         drop(runtime);

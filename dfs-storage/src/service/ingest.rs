@@ -1,7 +1,7 @@
 //! Streams chunk data from the network to the local disk and to other nodes.
 //!
 //! ```text
-//! ChunkReceiver: batches of about 256 KiB ─┬─► queue ─► write_local (I/O pool)
+//! ChunkReceiver: batches of about 256 KiB ─┬─► queue ─► write_local (disk queue)
 //!                                          ├─► queue ─► replicate::send (node 2)
 //!                                          └─► queue ─► replicate::send (node 3)
 //! ```
@@ -15,10 +15,13 @@
 //! Small chunks bypass this pipeline: they arrive whole in a frame and are stored by
 //! [`group_commit`](super::group_commit).
 
-use std::{io, mem, ops::ControlFlow, pin::pin, sync::Arc, time::Duration};
+use std::{io, mem, pin::pin, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use dfs_proto::{status::RpcError, v1::PutChunkHeader};
+use dfs_proto::{
+    status::RpcError,
+    v1::{IoClass, PutChunkHeader},
+};
 use dfs_rpc::memory_budget::{MemoryBudget, MemoryPermit, WeakPermit};
 use dfs_rpc::{
     stall_timeout::{StallTimeout, TrafficCounter},
@@ -35,9 +38,10 @@ use tokio::{
 use super::inflight_writes::WriteGuard;
 use crate::{
     budget::WAIT_LIMIT,
-    engine::{ChunkInfo, SpaceClass, WholeChunk},
+    engine::{ChunkInfo, EngineError, SpaceClass, WholeChunk, WriteOutcome},
+    io_queue::{DiskKind, IoSize},
     node::StorageNode,
-    volume::ChunkWriter,
+    volume::{ChunkWriter, UnsyncedChunk, commit_group::GroupCommit},
 };
 
 /// Target batch size: large enough to amortize a thread switch, and small enough that replication
@@ -46,9 +50,9 @@ pub(crate) const BATCH_BYTES: usize = 256 << 10;
 /// Size below which pieces are coalesced. This bounds the per-piece overhead that a sender can
 /// cause.
 const SMALL_PIECE_BYTES: usize = 4 << 10;
-/// Minimum size of an engine write, if the data arrives in time. Smaller writes reduce disk
-/// throughput; larger ones add latency at the end of the chunk.
-const WRITE_BYTES_MIN: usize = 2 << 20;
+/// Minimum size of a write to flash, if the data arrives in time. Smaller writes reduce disk
+/// throughput; larger ones add latency at the end of the chunk. A hard disk gets whole chunks.
+const SSD_WRITE_BYTES_MIN: usize = 2 << 20;
 /// Maximum size of an engine write.
 pub(crate) const WRITE_BYTES_MAX: usize = 4 << 20;
 
@@ -335,6 +339,8 @@ impl<'a> SlowSenderLimiter<'a> {
 struct WriteBatcher {
     queue: mpsc::Receiver<Batch>,
     remaining: usize,
+    /// The size for which a write waits.
+    bytes_min: usize,
 }
 
 impl WriteBatcher {
@@ -344,7 +350,7 @@ impl WriteBatcher {
         let mut bytes = batch_bytes(&batch);
         let deadline = Instant::now() + BATCH_WAIT_MAX;
         while bytes < self.remaining.min(WRITE_BYTES_MAX) {
-            let next_batch = if bytes < WRITE_BYTES_MIN {
+            let next_batch = if bytes < self.bytes_min {
                 match timeout_at(deadline, self.queue.recv()).await {
                     Ok(next_batch) => next_batch.ok_or_else(aborted)?,
                     Err(_) => break,
@@ -369,6 +375,14 @@ enum WriteState {
     Started(Box<ChunkWriter>),
 }
 
+/// How far an I/O job has taken a local write.
+enum WriteProgress {
+    Partial(Box<ChunkWriter>),
+    /// The file waits for a group commit.
+    Unsynced(Box<UnsyncedChunk>),
+    Durable(WriteOutcome),
+}
+
 /// Releases a permit that blocked disk or network I/O may still reference.
 pub(crate) fn release_memory(memory: &Mutex<Option<Arc<MemoryPermit>>>) {
     drop(memory.lock().take());
@@ -382,7 +396,8 @@ pub(crate) fn release_memory(memory: &Mutex<Option<Arc<MemoryPermit>>>) {
 pub(crate) async fn write_local(
     node: &Arc<StorageNode>,
     info: ChunkInfo,
-    class: SpaceClass,
+    space: SpaceClass,
+    class: IoClass,
     queue: mpsc::Receiver<Batch>,
     guard: &WriteGuard,
     memory: Arc<MemoryPermit>,
@@ -391,43 +406,70 @@ pub(crate) async fn write_local(
     // outside.
     let memory = Arc::new(Mutex::new(Some(memory)));
     let entry = info.entry();
+    let remaining = info.length as usize;
+    let (volume, mut state) = match node.volumes().sole_online() {
+        Some(volume) => (volume.clone(), WriteState::New(info)),
+        None => {
+            let placement = guard.placement().clone();
+            let begin = node.with_volumes(move |volumes| volumes.begin(&placement, info, space));
+            let writer = Box::new(begin.await?);
+            (writer.volume().clone(), WriteState::Started(writer))
+        }
+    };
+    let kind = volume.queue().kind();
     let mut incoming = WriteBatcher {
         queue,
-        remaining: info.length as usize,
+        remaining,
+        bytes_min: match kind {
+            DiskKind::Ssd => SSD_WRITE_BYTES_MIN,
+            DiskKind::Hdd => WRITE_BYTES_MAX,
+        },
     };
-    let mut state = WriteState::New(info);
     let outcome = loop {
         let batch = match incoming.next().await {
             Ok(batch) => batch,
             Err(error) => {
                 // Dropping a writer deletes its file, which is disk I/O.
-                node.pool().run(move || drop(state)).await?;
+                node.run_blocking(move || drop(state)).await?;
                 return Err(error);
             }
         };
         let is_last = incoming.remaining == 0;
+        // Flash syncs many files concurrently, so a group would only add latency.
+        let is_grouped = is_last && kind == DiskKind::Hdd;
+        let group = is_grouped.then(|| GroupCommit::announce(&volume, class));
         let job_memory = memory.clone();
-        let placement = guard.placement().clone();
-        let step = node.with_volumes(move |volumes| {
+        let job_volume = volume.clone();
+        let job = move || -> Result<WriteProgress, EngineError> {
             let mut writer = match state {
-                WriteState::New(info) => Box::new(volumes.begin(&placement, info, class)?),
+                WriteState::New(info) => Box::new(job_volume.begin(info, space)?),
                 WriteState::Started(writer) => writer,
             };
             writer.append(&batch)?;
             // Free the data before the fsync, because other requests may be waiting for memory.
             drop(batch);
             if !is_last {
-                return Ok(ControlFlow::Continue(WriteState::Started(writer)));
+                return Ok(WriteProgress::Partial(writer));
             }
             release_memory(&job_memory);
-            writer.finish().map(ControlFlow::Break)
-        });
-        match step.await.inspect_err(|_| release_memory(&memory))? {
-            ControlFlow::Continue(next) => state = next,
-            ControlFlow::Break(outcome) => break outcome,
+            let chunk = writer.complete()?;
+            if is_grouped {
+                return Ok(WriteProgress::Unsynced(Box::new(chunk)));
+            }
+            chunk.commit().map(WriteProgress::Durable)
+        };
+        let progress = volume.queue().run(class, IoSize::Large, job).await;
+        match progress.unwrap_or_else(|error| Err(error.into())) {
+            Ok(WriteProgress::Partial(writer)) => state = WriteState::Started(writer),
+            Ok(WriteProgress::Unsynced(chunk)) => {
+                break group.expect("was announced").commit(*chunk).await;
+            }
+            Ok(WriteProgress::Durable(outcome)) => break Ok(outcome),
+            Err(error) => break Err(error),
         }
     };
-    guard.record_stored(entry, outcome);
+    release_memory(&memory);
+    guard.record_stored(entry, outcome.map_err(|error| node.to_rpc_error(error))?);
     Ok(())
 }
 

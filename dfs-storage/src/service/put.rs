@@ -26,7 +26,7 @@ use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::capability_to_wire,
     status::RpcError,
-    v1::{ForwardTo, PutBatchRequest, PutChunkHeader, PutChunkResponse, ReplicaFailure},
+    v1::{ForwardTo, IoClass, PutBatchRequest, PutChunkHeader, PutChunkResponse, ReplicaFailure},
 };
 use dfs_rpc::{
     memory_budget::MemoryPermit,
@@ -102,7 +102,7 @@ async fn handle(
     let channels = header
         .forward
         .iter()
-        .map(|to| node.peers().get(&to.address))
+        .map(|to| node.peers(checked.class).get(&to.address))
         .collect::<Result<Vec<_>, _>>()?;
     let permit = node
         .budgets()
@@ -137,6 +137,7 @@ pub(crate) async fn put_own_chunk(
 struct CheckedUpload {
     chunks: Vec<ChunkInfo>,
     quorum: usize,
+    class: IoClass,
     acknowledgement: Option<PendingAcknowledgement>,
     charges: Vec<ChargeGuard>,
 }
@@ -155,6 +156,7 @@ impl CheckedUpload {
         Ok(Self {
             charges: writes.charge(request.upload_limit, &chunks)?,
             acknowledgement: PendingAcknowledgement::of(node, request),
+            class: requester.io_class(request.io_class()),
             chunks,
             quorum,
         })
@@ -199,7 +201,8 @@ impl<'a> BatchUpload<'a> {
         let writes = self.writes;
         let chunks = ingest::split_batch(writes.node(), &self.checked.chunks, data.clone())?;
         let mut upload = PrimaryUpload::new(writes, self.checked)?;
-        upload.start_batch(writes.commits(), chunks, self.request, data, self.memory)?;
+        let commits = writes.commits(upload.class);
+        upload.start_batch(commits, chunks, self.request, data, self.memory)?;
         upload.finish(self.requester).await
     }
 }
@@ -216,6 +219,7 @@ struct PrimaryUpload {
     /// Not empty.
     chunks: Vec<ChunkInfo>,
     quorum: usize,
+    class: IoClass,
     started_at: Instant,
     outcomes: FuturesUnordered<BoxFuture<'static, ReplicaOutcome>>,
     pending: BTreeSet<NodeId>,
@@ -238,6 +242,7 @@ impl PrimaryUpload {
             guards: writes.begin(&checked.chunks)?,
             chunks: checked.chunks,
             quorum: checked.quorum,
+            class: checked.class,
             acknowledgement: checked.acknowledgement,
             charges: checked.charges,
             started_at: Instant::now(),
@@ -259,6 +264,7 @@ impl PrimaryUpload {
         memory: Arc<MemoryPermit>,
     ) -> Result<(), RpcError> {
         let member = self.node.member()?;
+        let class = self.class;
         let write = commits.store(chunks, &self.guards, &memory);
         let write = store_locally(write, self.acknowledgement.take(), self.guards.clone());
         self.add_replica(member.node, write);
@@ -268,7 +274,7 @@ impl PrimaryUpload {
             let request = PutBatchRequest {
                 // The original would keep the buffer of the request alive.
                 capability: Bytes::copy_from_slice(&to.capability),
-                ..replicate_batch::request(member.cluster, target, limit, &self.chunks)
+                ..replicate_batch::request(member.cluster, target, class, limit, &self.chunks)
             };
             let node = self.node.clone();
             let data = data.clone();
@@ -277,7 +283,7 @@ impl PrimaryUpload {
             self.add_replica(target, async move {
                 let policy = receiver_timeouts(&node);
                 let send = node
-                    .replicator()
+                    .replicator(class)
                     .send(&address, request, data, policy, || drop(memory));
                 send.await
                     .map_err(|error| forward_error(&node, target, &address, error))
@@ -300,8 +306,10 @@ impl PrimaryUpload {
         let info = self.chunks[0].clone();
         let guard = self.guards[0].clone();
         let permit = memory.clone();
+        let class = self.class;
         let write = async move {
-            ingest::write_local(&node, info, SpaceClass::Regular, queue, &guard, permit).await
+            let space = SpaceClass::Regular;
+            ingest::write_local(&node, info, space, class, queue, &guard, permit).await
         };
         let write = store_locally(write, self.acknowledgement.take(), self.guards.clone());
         self.spawn_replica(self.node.member()?.node, write);
@@ -315,6 +323,7 @@ impl PrimaryUpload {
                 node_id: to.node_id,
                 capability: to.capability.clone(),
                 may_use_reserve: false,
+                io_class: class.into(),
                 ..header.clone()
             };
             let (sender, queue) = mpsc::channel(capacity);

@@ -2,7 +2,7 @@
 //! [framed connection](dfs_rpc::transport::FramedConnection).
 //!
 //! A range of an open chunk file whose data is in the page cache is read on the thread that
-//! received the request. The other ranges of a request are read by one I/O job.
+//! received the request. The other ranges of a request are read by one I/O job per disk.
 
 use std::sync::Arc;
 
@@ -10,10 +10,11 @@ use bytes::Bytes;
 use dfs_proto::{
     READ_BLOCKS_RANGES_MAX,
     status::RpcError,
-    v1::{self, GetChunkHeader, ReadBlocksRequest, ReadBlocksResponse, range_result},
+    v1::{self, GetChunkHeader, IoClass, ReadBlocksRequest, ReadBlocksResponse, range_result},
 };
 use dfs_rpc::{memory_budget::MemoryPermit, transport::FRAMED_DATA_BYTES_MAX};
 use dfs_types::{ChunkId, ErrorCode};
+use futures::future::try_join_all;
 
 use super::{
     access::Requester,
@@ -23,6 +24,7 @@ use super::{
 use crate::{
     buffers::{BufferGuard, ReadBuffer},
     engine::EngineError,
+    io_queue::IoSize,
     node::StorageNode,
     request_limit::RequestSlot,
     volume::ReadVerification,
@@ -80,7 +82,7 @@ pub(super) async fn handle(
     let memory = acquire_memory(node, &request)?;
     let mut outcomes = Vec::with_capacity(request.ranges.len());
     let mut uncached = Vec::new();
-    for wire in &request.ranges {
+    for (position, wire) in request.ranges.iter().enumerate() {
         outcomes.push(match grant(node, requester, wire) {
             Err(error) => Some(Err(error)),
             Ok(granted) => {
@@ -89,29 +91,29 @@ pub(super) async fn handle(
                 match header {
                     Some(header) => Some(Ok((header, buffer.freeze()))),
                     None => {
-                        uncached.push((granted, buffer));
+                        uncached.push((position, granted, buffer));
                         None
                     }
                 }
             }
         });
     }
-    let mut from_disk = Vec::new();
     if !uncached.is_empty() {
-        let io_node = node.clone();
-        let read_all = move || {
-            let read = |(granted, buffer)| read_from_disk(&io_node, granted, buffer);
-            uncached.into_iter().map(read).collect()
-        };
-        from_disk = node.pool().run(read_all).await?;
+        let groups = node.group_by_queue(uncached, |(_, granted, _)| granted.id);
+        let jobs = groups.await?.into_iter().map(|(queue, ranges)| {
+            let node = node.clone();
+            let lengths = ranges.iter().map(|(_, granted, _)| granted.range.length);
+            let size = IoSize::of_read(lengths.max().unwrap_or(0) as usize);
+            let read = move |(at, granted, buffer)| (at, read_from_disk(&node, granted, buffer));
+            let read_all = move || ranges.into_iter().map(read).collect::<Vec<_>>();
+            async move { queue.run(IoClass::Client, size, read_all).await }
+        });
+        for (position, (id, outcome)) in try_join_all(jobs).await?.into_iter().flatten() {
+            let outcome = outcome.map_err(|error| get::handle_read_error(node, id, error));
+            outcomes[position] = Some(outcome);
+        }
     }
-    let mut from_disk = from_disk.into_iter();
-    let outcomes = outcomes.into_iter().map(|outcome| {
-        outcome.unwrap_or_else(|| {
-            let (id, outcome) = from_disk.next().expect("one for each uncached range");
-            outcome.map_err(|error| get::handle_read_error(node, id, error))
-        })
-    });
+    let outcomes = outcomes.into_iter().map(|o| o.expect("is read by now"));
     Ok(BlocksResponse {
         outcomes: outcomes.collect(),
         _memory: memory,
@@ -185,7 +187,8 @@ fn read_from_disk(
     GrantedRange { id, range }: GrantedRange,
     mut buffer: ReadBuffer,
 ) -> (ChunkId, Result<(GetChunkHeader, Bytes), EngineError>) {
-    let outcome = node.volumes().open_chunk(id).and_then(|chunk| {
+    let bytes = range.offset..range.offset.saturating_add(range.length);
+    let outcome = node.volumes().open_chunk(id, bytes).and_then(|chunk| {
         range.check_aligned(chunk.info())?;
         chunk.read_at(
             buffer.as_mut_slice(),

@@ -16,8 +16,9 @@ use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
     v1::{
-        PutBatchRequest, PutChunkHeader, ReceivedReplica, ReplicaResult, ReplicateBatchRequest,
-        ReplicateBatchResponse, ReplicateChunkResponse, ReportRepairResultRequest,
+        IoClass, PutBatchRequest, PutChunkHeader, ReceivedReplica, ReplicaResult,
+        ReplicateBatchRequest, ReplicateBatchResponse, ReplicateChunkResponse,
+        ReportRepairResultRequest,
     },
 };
 use dfs_rpc::{
@@ -148,7 +149,8 @@ async fn handle(
     let mut reader = ChunkStreamReader::<PutChunkHeader>::new(body);
     let stall = sender_stall(node);
     let header = ingest::with_stall_timeout(&traffic, stall, reader.header()).await?;
-    let class = if header.may_use_reserve {
+    let class = header.io_class();
+    let space = if header.may_use_reserve {
         SpaceClass::Reclaiming
     } else {
         SpaceClass::Regular
@@ -161,12 +163,13 @@ async fn handle(
     let replica = StreamedReplica {
         report_to: (!is_forwarded(&upload)).then(|| Arc::clone(meta)),
         info,
+        space,
         class,
         acknowledgement: PendingAcknowledgement::of(node, &upload),
     };
     let permit = node
         .budgets()
-        .replicas()
+        .replicas(class)
         .acquire_within(REPLICA_BYTES_MAX.min(length as usize) as u64, WAIT_LIMIT)
         .await?;
     // Return the response headers immediately, so that the sender receives acks while it sends.
@@ -188,7 +191,8 @@ async fn handle(
 pub(crate) async fn store_local(
     writes: &WritePath,
     info: ChunkInfo,
-    class: SpaceClass,
+    space: SpaceClass,
+    class: IoClass,
     data: Bytes,
 ) -> Result<(), RpcError> {
     let node = writes.node();
@@ -196,8 +200,8 @@ pub(crate) async fn store_local(
     let (queue, incoming) = mpsc::channel(1);
     queue.try_send(vec![data]).expect("the queue is empty");
     // The caller has accounted for the data.
-    let memory = Arc::new(node.budgets().replicas().force(0));
-    ingest::write_local(node, info, class, incoming, &guard, memory).await?;
+    let memory = Arc::new(node.budgets().replicas(class).force(0));
+    ingest::write_local(node, info, space, class, incoming, &guard, memory).await?;
     guard.mark_acknowledged();
     Ok(())
 }
@@ -236,7 +240,8 @@ fn done(length: u32, acknowledgement: Bytes) -> ReplicateChunkResponse {
 /// What the header of a stream asks for.
 struct StreamedReplica {
     info: ChunkInfo,
-    class: SpaceClass,
+    space: SpaceClass,
+    class: IoClass,
     acknowledgement: Option<PendingAcknowledgement>,
     /// The leader, if the replica comes from a job.
     report_to: Option<Arc<LeaderClient>>,
@@ -282,6 +287,7 @@ async fn receive_stream(
 ) -> Result<Bytes, RpcError> {
     let StreamedReplica {
         info,
+        space,
         class,
         acknowledgement,
         report_to,
@@ -294,11 +300,11 @@ async fn receive_stream(
     let node = writes.node();
     let stall = sender_stall(node);
     let length = info.length;
-    let limiter = SlowSenderLimiter::new(node, node.budgets().replicas(), permit.downgrade());
+    let limiter = SlowSenderLimiter::new(node, node.budgets().replicas(class), permit.downgrade());
     let guard = writes.inflight().begin(info.id)?;
     let (queue, incoming) = mpsc::channel(QUEUED_BATCHES_MAX);
     let permit = Arc::new(permit);
-    let write = ingest::write_local(node, info.clone(), class, incoming, &guard, permit);
+    let write = ingest::write_local(node, info.clone(), space, class, incoming, &guard, permit);
     let write_finished = Notify::new();
     let write = async {
         let written = write.await;
@@ -376,6 +382,11 @@ async fn receive_data(
     Ok(())
 }
 
+/// Returns the I/O class of the uploads of a `ReplicateBatch` request, which their sender keeps equal.
+pub(super) fn batch_class(uploads: &[PutBatchRequest]) -> IoClass {
+    (uploads.first()).map_or(IoClass::Client, PutBatchRequest::io_class)
+}
+
 /// A `ReplicateBatch` request whose data may be received.
 pub(super) struct IncomingReplicas<'a> {
     writes: &'a WritePath,
@@ -395,7 +406,7 @@ impl<'a> IncomingReplicas<'a> {
         let uploads = request.uploads;
         validate::batch_size(&uploads, data_bytes)?;
         let chunks = uploads.iter().map(|upload| upload.chunks.len()).sum();
-        let budget = node.budgets().replicas();
+        let budget = node.budgets().replicas(batch_class(&uploads));
         Ok(Self {
             writes,
             uploads,
@@ -461,7 +472,10 @@ impl<'a> IncomingReplicas<'a> {
         let content = verified.iter().map(|chunk| ContentHash::of(chunk.data()));
         let acknowledgement =
             PendingAcknowledgement::of(node, upload).map(|pending| pending.with_content(content));
-        let write = self.writes.commits().store(verified, &guards, &self.memory);
+        let write = self
+            .writes
+            .commits(upload.io_class())
+            .store(verified, &guards, &self.memory);
         Ok(async move {
             write.await?;
             failpoint::hit(Failpoint::ReplicaStored);

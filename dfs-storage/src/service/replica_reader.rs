@@ -6,7 +6,11 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dfs_proto::{convert::id_bytes, status::RpcError, v1};
+use dfs_proto::{
+    convert::id_bytes,
+    status::RpcError,
+    v1::{self, IoClass},
+};
 use dfs_rpc::{
     leader::LeaderClient,
     stream::{self, ChunkStreamReader, StreamItem},
@@ -30,6 +34,7 @@ pub(crate) struct ReplicaReader {
     node: Arc<StorageNode>,
     meta: Arc<LeaderClient>,
     nodes: BTreeMap<NodeId, v1::NodeAddress>,
+    class: IoClass,
 }
 
 impl ReplicaReader {
@@ -37,13 +42,20 @@ impl ReplicaReader {
         node: &Arc<StorageNode>,
         meta: &Arc<LeaderClient>,
         nodes: Vec<v1::NodeAddress>,
+        class: IoClass,
     ) -> Self {
         let nodes = nodes.into_iter().map(|node| (NodeId(node.node_id), node));
         Self {
             node: Arc::clone(node),
             meta: Arc::clone(meta),
             nodes: nodes.collect(),
+            class,
         }
+    }
+
+    /// Returns the I/O class of the reads.
+    pub(crate) fn class(&self) -> IoClass {
+        self.class
     }
 
     /// Returns the `host:port` of one of the nodes.
@@ -147,13 +159,14 @@ impl ReplicaReader {
             offset: fetched.start,
             length: fetched.len() as u32,
             capability: Bytes::new(),
+            io_class: self.class.into(),
             node_id: replica.0,
             cluster_id: id_bytes(member.cluster.as_bytes()),
         });
         let response = if replica == member.node {
             get::handle(node, &Requester::StorageNode, request).await?
         } else {
-            let mut channel = node.peers().get(self.address(replica)?)?;
+            let mut channel = node.peers(self.class).get(self.address(replica)?)?;
             stream::call(&mut channel, stream::request(GET_CHUNK_PATH, request)).await?
         };
 

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use dfs_proto::{
     convert,
     status::RpcError,
-    v1::{PutChunkHeader, ReplicateChunkResponse},
+    v1::{IoClass, PutChunkHeader, ReplicateChunkResponse},
 };
 use dfs_rpc::memory_budget::MemoryBudget;
 use dfs_rpc::{
@@ -159,7 +159,12 @@ pub async fn send(
 }
 
 /// Returns the header that sends a replica of a chunk to `target`.
-pub(crate) fn header(info: &ChunkInfo, cluster_id: &[u8], target: NodeId) -> PutChunkHeader {
+pub(crate) fn header(
+    info: &ChunkInfo,
+    cluster_id: &[u8],
+    target: NodeId,
+    class: IoClass,
+) -> PutChunkHeader {
     PutChunkHeader {
         cluster_id: convert::id_bytes(cluster_id),
         chunk_id: convert::id_bytes(info.id.as_bytes()),
@@ -170,6 +175,7 @@ pub(crate) fn header(info: &ChunkInfo, cluster_id: &[u8], target: NodeId) -> Put
         forward: vec![],
         write_quorum: 1,
         node_id: target.0,
+        io_class: class.into(),
         ..PutChunkHeader::default()
     }
 }

@@ -12,8 +12,8 @@ use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
     v1::{
-        NewChunk, PutBatchRequest, ReplicateBatchRequest, UploadLimit, framed_request::Method,
-        framed_response::Reply,
+        IoClass, NewChunk, PutBatchRequest, ReplicateBatchRequest, UploadLimit,
+        framed_request::Method, framed_response::Reply,
     },
 };
 use dfs_rpc::{
@@ -41,7 +41,9 @@ pub(crate) fn start(node: &Arc<StorageNode>) {
     node.tasks().spawn_job(span, async move {
         loop {
             sleep(SWEEP_INTERVAL).await;
-            swept.replicator().close_unused();
+            for class in [IoClass::Client, IoClass::Background] {
+                swept.replicator(class).close_unused();
+            }
         }
     });
 }
@@ -50,6 +52,7 @@ pub(crate) fn start(node: &Arc<StorageNode>) {
 pub(crate) fn request(
     cluster: ClusterId,
     target: NodeId,
+    class: IoClass,
     upload_limit: Option<UploadLimit>,
     chunks: &[ChunkInfo],
 ) -> PutBatchRequest {
@@ -64,6 +67,7 @@ pub(crate) fn request(
     PutBatchRequest {
         cluster_id: id_bytes(cluster.as_bytes()),
         node_id: target.0,
+        io_class: class.into(),
         upload_limit,
         chunks: chunks.collect(),
         ..PutBatchRequest::default()
@@ -109,9 +113,9 @@ impl BatchReplicator {
             bytes: data.len(),
         };
         let (ack, received) = oneshot::channel();
-        let is_from_job = request.capability.is_empty();
+        let key = (request.capability.is_empty(), request.io_class());
         let upload = QueuedUpload { request, data, ack };
-        let exchange = peer.batcher.submit(is_from_job, upload, size, |uploads| {
+        let exchange = peer.batcher.submit(key, upload, size, |uploads| {
             Box::pin(peer.clone().send_batch(uploads))
         });
         let result = replicate::await_receiver(exchange, received, policy, on_received).await;
@@ -161,7 +165,8 @@ struct ReplicationPeer {
     connect_timeout: Duration,
     connections: FramedPool,
     /// Keeps the replicas of jobs apart from forwarded uploads, because their receiver waits for the leader.
-    batcher: WriteBatcher<bool, QueuedUpload, Result<Bytes, RpcError>>,
+    /// Also keeps the I/O classes apart, because the response waits for the slowest.
+    batcher: WriteBatcher<(bool, IoClass), QueuedUpload, Result<Bytes, RpcError>>,
 }
 
 impl ReplicationPeer {

@@ -55,7 +55,7 @@ pub(super) async fn salvage_blocks(
     let columns = offset / BLOCK_BYTES..(offset + range.length as usize).div_ceil(BLOCK_BYTES);
     let io_node = Arc::clone(node);
     let read = move || read_local(&io_node, id, &request.sha256, columns);
-    let blocks = node.pool().run(read).await?;
+    let blocks = node.run_blocking(read).await?;
     if blocks.iter().all(Option::is_none) {
         return Err(ErrorCode::ChunkMissing.into());
     }
@@ -81,7 +81,7 @@ fn read_local(
             }
         }
     };
-    if let Ok(replica) = node.volumes().open_chunk(id) {
+    if let Ok(replica) = node.volumes().open_chunk(id, 0..0) {
         let read =
             |buffer: &mut [u8], offset| replica.read_at(buffer, offset, ReadVerification::Verify);
         merge(replica.info(), &read);
@@ -154,7 +154,7 @@ pub(super) async fn recover(
     }
     let stripe = stripe.clone();
     let decode = move || decode_columns(&stripe, &members, wanted, &range);
-    Ok(node.pool().run(decode).await??)
+    Ok(node.run_blocking(decode).await??)
 }
 
 async fn fetch(
@@ -175,7 +175,10 @@ async fn fetch(
         }),
         sha256: id_bytes(&member.sha256),
     };
-    let mut client = StorageServiceClient::new(node.peers().get(reader.address(holder)?)?);
+    let mut client = StorageServiceClient::new(
+        node.peers(v1::IoClass::Client)
+            .get(reader.address(holder)?)?,
+    );
     let response = with_timeout(REQUEST_TIMEOUT, client.salvage_blocks(request)).await?;
     let offsets = (range.start as usize..).step_by(BLOCK_BYTES);
     let blocks = response.blocks.into_iter().zip(response.block_crc32c);

@@ -95,7 +95,9 @@ impl DescriptorServer {
             .await
             .inspect_err(|error| node.on_read_error(id, error))?
             .ok_or_else(|| {
-                let message = format!("cannot pass chunk {id}: it is in a segment; use GetChunk");
+                let message = format!(
+                    "cannot pass chunk {id}: it is in a segment or on a hard disk; use GetChunk"
+                );
                 RpcError::new(ErrorCode::InvalidArgument, message)
             })?;
         let confirmation: OneTimeSecret = rand::random();

@@ -2,21 +2,25 @@
 
 use std::sync::Arc;
 
-use dfs_proto::{status::RpcError, v1::UploadLimit};
+use dfs_proto::{
+    status::RpcError,
+    v1::{IoClass, UploadLimit},
+};
 
 use super::{
     group_commit::CommitQueue,
     inflight_writes::{InflightWrites, WriteGuard},
     uncommitted::{ChargeGuard, UncommittedUploads},
 };
-use crate::{engine::ChunkInfo, node::StorageNode};
+use crate::{engine::ChunkInfo, io_queue::IO_CLASSES, node::StorageNode};
 
 /// The writes of a node's local replicas.
 #[derive(Debug)]
 pub(crate) struct WritePath {
     node: Arc<StorageNode>,
     inflight: Arc<InflightWrites>,
-    commits: Arc<CommitQueue>,
+    /// By I/O class.
+    commits: [Arc<CommitQueue>; 4],
     uncommitted: Arc<UncommittedUploads>,
 }
 
@@ -24,7 +28,7 @@ impl WritePath {
     pub(crate) fn new(node: Arc<StorageNode>) -> Self {
         Self {
             inflight: Arc::new(InflightWrites::new(node.clone())),
-            commits: Arc::new(CommitQueue::new(node.clone())),
+            commits: IO_CLASSES.map(|class| Arc::new(CommitQueue::new(node.clone(), class))),
             uncommitted: Arc::default(),
             node,
         }
@@ -42,8 +46,8 @@ impl WritePath {
         &self.uncommitted
     }
 
-    pub(super) fn commits(&self) -> &Arc<CommitQueue> {
-        &self.commits
+    pub(super) fn commits(&self, class: IoClass) -> &Arc<CommitQueue> {
+        &self.commits[class as usize]
     }
 
     /// Charges `chunks` to the limit of their upload; see [`UncommittedUploads::charge`].

@@ -43,7 +43,12 @@ pub(super) async fn run(
     meta: &Arc<LeaderClient>,
     mut job: v1::CompactionJob,
 ) -> Result<ChunkRef, RpcError> {
-    let reader = ReplicaReader::new(writes.node(), meta, std::mem::take(&mut job.nodes));
+    let reader = ReplicaReader::new(
+        writes.node(),
+        meta,
+        std::mem::take(&mut job.nodes),
+        v1::IoClass::Background,
+    );
     let chunk = CompactionTask::parse(job, reader)?.run(writes).await?;
     failpoint::hit(Failpoint::CompactionStored);
     Ok(chunk)
@@ -210,7 +215,7 @@ impl CompactionTask {
                 Ok(data) if replica == local || *range == whole => return Ok(data),
                 Ok(data) => {
                     let hash = move || (checksum::sha256(&data), data);
-                    let (digest, data) = node.pool().run(hash).await?;
+                    let (digest, data) = node.run_blocking(hash).await?;
                     if unconfirmed.iter().any(|(_, other)| *other == digest) {
                         return Ok(data);
                     }
@@ -235,7 +240,7 @@ impl CompactionTask {
         let chunk = ChunkRef {
             id: ChunkId::of_compaction(self.upload_id),
             length: self.length as u32,
-            sha256: node.pool().run(move || checksum::sha256(&data)).await?,
+            sha256: node.run_blocking(move || checksum::sha256(&data)).await?,
             replicas: self.targets.iter().copied().collect(),
             capability: Capability::NONE,
         };
@@ -252,8 +257,7 @@ impl CompactionTask {
         let length = self.length as u32;
         let content = data.clone();
         let (sha256, block_crc32c) = node
-            .pool()
-            .run(move || (checksum::sha256(&content), checksum::block_crcs(&content)))
+            .run_blocking(move || (checksum::sha256(&content), checksum::block_crcs(&content)))
             .await?;
         let mut forward = Vec::new();
         for target in &self.targets {
@@ -275,6 +279,7 @@ impl CompactionTask {
             forward,
             write_quorum: self.write_quorum,
             node_id: member.node.0,
+            io_class: self.reader.class().into(),
             ..v1::PutChunkHeader::default()
         };
         let response = put::put_own_chunk(writes, header, data).await?;

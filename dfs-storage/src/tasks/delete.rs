@@ -12,16 +12,22 @@ use std::{
 };
 
 use dfs_os::failpoint::{self, Failpoint};
+use dfs_proto::v1::IoClass;
 use dfs_types::ChunkId;
+use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::{node::StorageNode, volume::set::VolumeSet};
+use crate::{
+    io_queue::{IoQueueError, IoSize},
+    node::StorageNode,
+    volume::set::VolumeSet,
+};
 
 /// Maximum queue length.
 const QUEUE_CAPACITY: usize = 65_536;
-/// Chunks deleted per I/O job, so that deletions share the I/O pool with other work.
+/// Chunks deleted at a time, so that deletions share a disk with other work.
 const BATCH_CHUNKS: usize = 64;
 
 /// How long a command is valid. After issuing a command, the leader does not rely on the replica
@@ -105,18 +111,33 @@ impl DeleteQueue {
         }
     }
 
+    /// Returns the deleted chunks and the chunks that failed.
+    async fn execute(
+        &self,
+        mut commands: Vec<DeleteCommand>,
+        node: &StorageNode,
+    ) -> Result<(Vec<ChunkId>, Vec<ChunkId>), IoQueueError> {
+        // Neighbors in this order share a directory or a segment.
+        commands.sort_unstable_by_key(|command| command.id);
+        let groups = node.group_by_queue(commands, |command| command.id).await?;
+        let jobs = groups.into_iter().map(|(queue, commands)| {
+            let volumes = node.volumes().clone();
+            let deletes = self.clone();
+            let stop = node.tasks().stop_token();
+            let job = move || delete_all(&volumes, &commands, &deletes, &stop);
+            async move { queue.run(IoClass::Background, IoSize::Small, job).await }
+        });
+        // No job may outlive the batch, even if another one fails.
+        let outcomes: Result<Vec<_>, _> = join_all(jobs).await.into_iter().collect();
+        let (deleted, failed): (Vec<_>, Vec<_>) = outcomes?.into_iter().unzip();
+        Ok((deleted.concat(), failed.concat()))
+    }
+
     async fn run(self, mut receiver: mpsc::Receiver<DeleteCommand>, node: Arc<StorageNode>) {
         let mut commands = Vec::with_capacity(BATCH_CHUNKS);
         while receiver.recv_many(&mut commands, BATCH_CHUNKS).await > 0 {
             let batch: Vec<ChunkId> = commands.iter().map(|command| command.id).collect();
-            let deletes = self.clone();
-            let pending = std::mem::take(&mut commands);
-
-            let stop = node.tasks().stop_token();
-            match node
-                .with_volumes(move |volumes| Ok(delete_all(volumes, &pending, &deletes, &stop)))
-                .await
-            {
+            match self.execute(std::mem::take(&mut commands), &node).await {
                 Ok((deleted, failed)) => {
                     failpoint::hit(Failpoint::ChunksDeleted);
                     // An immediate heartbeat after only failures would fetch more of them.

@@ -16,18 +16,17 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 pub(crate) fn start(node: &Arc<StorageNode>) {
     for volume in node.volumes().iter() {
         let span = tracing::error_span!("file_count", disk = %volume.path().display());
-        node.tasks()
-            .spawn_job(span, run(node.clone(), volume.clone()));
+        node.tasks().spawn_job(span, run(volume.clone()));
     }
 }
 
-async fn run(node: Arc<StorageNode>, volume: Arc<Volume>) {
+async fn run(volume: Arc<Volume>) {
     loop {
         sleep(STEP_INTERVAL).await;
         let Ok(true) = volume.with_engine(|engine| Ok(engine.needs_count())) else {
             continue;
         };
-        if let Err(error) = node.with_engine(&volume, VolumeEngine::count_files).await {
+        if let Err(error) = volume.run_in_background(VolumeEngine::count_files).await {
             tracing::warn!(%error, "cannot update the usage of a disk; retrying in {RETRY_DELAY:?}");
             sleep(RETRY_DELAY).await;
         }

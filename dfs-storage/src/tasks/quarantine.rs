@@ -21,7 +21,7 @@ use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::{self, NodeAddress, id_bytes},
     status::RpcError,
-    v1::{self, storage_service_client::StorageServiceClient},
+    v1::{self, IoClass, storage_service_client::StorageServiceClient},
 };
 use dfs_rpc::leader::LeaderClient;
 use dfs_rpc::with_timeout;
@@ -104,7 +104,7 @@ async fn restore(
     let node = writes.node();
     let mut candidates = Vec::new();
     let mut broken_stripes = Vec::new();
-    let quarantined = node.with_engine(volume, VolumeEngine::quarantined).await?;
+    let quarantined = volume.run_in_background(VolumeEngine::quarantined).await?;
     for replicas in quarantined.chunks(LOCATE_BATCH_MAX) {
         let located = locate(meta, replicas.iter().map(|replica| replica.id)).await?;
         for stripe in &located.stripes {
@@ -141,8 +141,8 @@ async fn restore(
         }
         let id = replica.id;
         let started = Instant::now();
-        let Some(info) = node
-            .with_engine(volume, move |engine| engine.restore(&replica))
+        let Some(info) = volume
+            .run_in_background(move |engine| engine.restore(&replica))
             .await?
         else {
             let duration = started.elapsed();
@@ -177,7 +177,7 @@ async fn reassemble(
     let node = writes.node();
     let budget = node.budgets().jobs();
     let _memory = budget.acquire(stripe.member_length().into()).await;
-    let decoder = ChunkDecoder::new(Arc::clone(node), Arc::clone(meta));
+    let decoder = ChunkDecoder::new(Arc::clone(node), Arc::clone(meta), IoClass::UrgentRepair);
     let data = decoder.decode_whole(id).await?;
     let upload_id = stripe.id.upload_id();
     let describe = move || {
@@ -190,8 +190,15 @@ async fn reassemble(
         };
         (info, data)
     };
-    let (info, data) = node.pool().run(describe).await?;
-    replica::store_local(writes, info, SpaceClass::Reclaiming, data.into()).await
+    let (info, data) = node.run_blocking(describe).await?;
+    replica::store_local(
+        writes,
+        info,
+        SpaceClass::Reclaiming,
+        IoClass::UrgentRepair,
+        data.into(),
+    )
+    .await
 }
 
 async fn purge(
@@ -201,7 +208,7 @@ async fn purge(
     limits: QuarantineLimits,
     retained: &mut HashSet<ChunkId>,
 ) -> Result<(), RpcError> {
-    let quarantined = node.with_engine(volume, VolumeEngine::quarantined).await?;
+    let quarantined = volume.run_in_background(VolumeEngine::quarantined).await?;
     let excess = select_over_limit(quarantined, limits, SystemTime::now());
     let mut excess = select_purge_batch(excess, retained);
     if excess.is_empty() {
@@ -217,8 +224,8 @@ async fn purge(
     excess.retain(|replica| !chunks_to_retain.contains(&replica.id));
     for replica in excess {
         let id = replica.id;
-        match node
-            .with_engine(volume, move |engine| engine.remove_quarantined(&replica))
+        match volume
+            .run_in_background(move |engine| engine.remove_quarantined(&replica))
             .await
         {
             Ok(()) => tracing::info!(chunk = %id, "deleted a quarantined replica"),
@@ -345,7 +352,7 @@ async fn is_intact(
     request: v1::VerifyChunkRequest,
     sha256: &[u8],
 ) -> bool {
-    let Ok(channel) = node.peers().get(address) else {
+    let Ok(channel) = node.peers(IoClass::Background).get(address) else {
         return false;
     };
     let mut client = StorageServiceClient::new(channel);

@@ -1,7 +1,7 @@
 //! Executes repair jobs: sends local replicas to other nodes on the leader's command.
 //!
 //! A job is dropped when its job timeout expires, because the leader then reassigns it. Concurrency is
-//! limited to protect client I/O. Urgent jobs (chunks with one replica left) have their own
+//! limited to bound memory and network traffic; the queues of the disks protect client I/O. Urgent jobs (chunks with one replica left) have their own
 //! capacity and never wait behind normal jobs.
 //!
 //! The leader sets the number of streams in every heartbeat response and assigns more jobs than can
@@ -28,7 +28,7 @@ use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert,
     status::RpcError,
-    v1::{RepairJob, RepairOutcome, ReportRepairResultRequest},
+    v1::{IoClass, RepairJob, RepairOutcome, ReportRepairResultRequest},
 };
 use dfs_rpc::{leader::LeaderClient, stream::MESSAGE_BYTES};
 use dfs_types::{ChunkId, ClusterId, ErrorCode, NodeId, layout::PACKED_BYTES_LIMIT};
@@ -44,10 +44,12 @@ use crate::{
     node::StorageNode,
     request_limit::RequestSlot,
     service::{
+        get::handle_read_error,
+        range_reader::RangeReader,
         replicate::{self, ReceiverTimeouts},
         replicate_batch,
     },
-    volume::{ChunkReader, ReadVerification},
+    volume::ReadVerification,
 };
 
 /// Maximum number of running and queued jobs. The leader assigns at most 512 normal and 512 urgent
@@ -182,6 +184,7 @@ struct RepairTask {
     target: NodeId,
     address: String,
     urgent: bool,
+    class: IoClass,
     /// When the job times out.
     deadline: Instant,
 }
@@ -196,6 +199,11 @@ impl RepairTask {
             target: NodeId(wire.target),
             address: wire.target_address.clone(),
             urgent: wire.urgent,
+            class: match (wire.urgent, wire.is_move) {
+                (true, _) => IoClass::UrgentRepair,
+                (false, false) => IoClass::Repair,
+                (false, true) => IoClass::Background,
+            },
             deadline: Instant::now() + Duration::from_millis(wire.lease_ms),
         })
     }
@@ -334,11 +342,9 @@ impl RepairRunner {
         let job = &running.job;
         let member = self.node.member()?;
         let id = job.chunk;
-        let chunk = self
-            .node
-            .with_volumes(move |volumes| volumes.open_chunk(id))
+        let chunk = RangeReader::open(&self.node, id, job.class, 0..job.length, Ok)
             .await
-            .inspect_err(|error| self.node.on_read_error(id, error))?;
+            .map_err(|error| handle_read_error(&self.node, id, error))?;
         let info = chunk.info().clone();
         if info.sha256 != job.sha256 {
             let error = RpcError::new(
@@ -388,8 +394,8 @@ impl RepairRunner {
             contended: None,
         };
         if info.length >= PACKED_BYTES_LIMIT {
-            let channel = self.node.peers().get(&job.address)?;
-            let header = replicate::header(&info, cluster.as_bytes(), job.target);
+            let channel = self.node.peers(job.class).get(&job.address)?;
+            let header = replicate::header(&info, cluster.as_bytes(), job.target, job.class);
             let on_progress = |bytes| {
                 if bytes >= job.length {
                     complete.notify_one();
@@ -406,10 +412,10 @@ impl RepairRunner {
                 data.extend_from_slice(&piece);
             }
         }
-        let request = replicate_batch::request(cluster, job.target, None, &[info]);
+        let request = replicate_batch::request(cluster, job.target, job.class, None, &[info]);
         let on_received = || complete.notify_one();
         self.node
-            .replicator()
+            .replicator(job.class)
             .send(&job.address, request, data.into(), policy, on_received)
             .await
             .map(drop)
@@ -419,7 +425,7 @@ impl RepairRunner {
     /// attributed to this node.
     async fn read(
         &self,
-        chunk: ChunkReader,
+        mut chunk: RangeReader,
         queue: &mpsc::Sender<Vec<Bytes>>,
     ) -> Result<(), RpcError> {
         let length = chunk.info().length;
@@ -427,21 +433,17 @@ impl RepairRunner {
         let stream = Arc::new(RequestSlot::default());
         while offset < length {
             let read_bytes = (length - offset).min(MESSAGE_BYTES as u32);
-            let mut buffer = self.node.buffers().acquire(
+            let buffer = self.node.buffers().acquire(
                 read_bytes as usize,
                 BufferGuard {
                     permit: None,
                     _stream: stream.clone(),
                 },
             );
-            let source = chunk.clone();
-            let read_job = self.node.with_volumes(move |_| {
-                source.read_at(buffer.as_mut_slice(), offset, ReadVerification::Verify)?;
-                Ok(buffer)
-            });
-            let buffer = read_job
+            let buffer = chunk
+                .read(&self.node, buffer, offset, ReadVerification::Verify)
                 .await
-                .inspect_err(|error| self.node.on_read_error(chunk.info().id, error))?;
+                .map_err(|error| handle_read_error(&self.node, chunk.info().id, error))?;
             if queue.send(vec![buffer.freeze()]).await.is_err() {
                 return Ok(()); // the target rejected the replica; its response says why
             }
@@ -488,6 +490,7 @@ mod tests {
             target: NodeId(1),
             address: String::new(),
             urgent,
+            class: IoClass::Repair,
             deadline: Instant::now(),
         }
     }

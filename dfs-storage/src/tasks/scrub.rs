@@ -7,6 +7,7 @@ use dfs_os::{
     clock::unix_now_ns,
     failpoint::{self, Failpoint},
 };
+use dfs_proto::v1::IoClass;
 use dfs_types::{
     ChunkId,
     disk_report::{DiskEventKind, ScrubPass},
@@ -16,6 +17,7 @@ use tracing::Instrument as _;
 
 use crate::{
     engine::{EngineError, OnUnreadable, VerifyOutcome},
+    io_queue::IoSize,
     node::StorageNode,
     scrub::{ScrubStep, ScrubbedChunk, Scrubber},
     volume::Volume,
@@ -160,16 +162,15 @@ async fn step(
     // the volume came back with an older checkpoint, or the last step failed.
     if prefetched.ids.is_empty() || prefetched.after != cursor {
         let volume = scrubber.volume().clone();
-        let ids = node
-            .run_io(move |_| {
-                let ids = volume.with_engine(|engine| engine.ids(cursor, IDS_PER_LISTING))?;
-                // An empty list ends the pass, unless the disk was unmounted or replaced.
-                if ids.is_empty() {
-                    volume.check_mounted()?;
-                }
-                Ok(ids)
-            })
-            .await?;
+        let list = scrubber.volume().run_in_background(move |engine| {
+            let ids = engine.ids(cursor, IDS_PER_LISTING)?;
+            // An empty list ends the pass, unless the disk was unmounted or replaced.
+            if ids.is_empty() {
+                volume.check_mounted()?;
+            }
+            Ok(ids)
+        });
+        let ids = list.await?;
         *prefetched = PrefetchedIds {
             ids: ids.into(),
             after: cursor,
@@ -182,15 +183,17 @@ async fn step(
         return Ok(Duration::ZERO);
     };
     prefetched.after = Some(id);
-    let started = Instant::now();
     let volume = scrubber.volume().clone();
-    let outcome = node
-        .pool()
-        .run(move || {
-            volume.with_engine(|engine| engine.verify_or_quarantine(id, OnUnreadable::Fail))
-        })
+    let verify = move || {
+        let started = Instant::now();
+        let outcome =
+            volume.with_engine(|engine| engine.verify_or_quarantine(id, OnUnreadable::Fail));
+        (outcome, started.elapsed())
+    };
+    let queue = scrubber.volume().queue();
+    let (outcome, duration) = queue
+        .run(IoClass::Background, IoSize::Large, verify)
         .await?;
-    let duration = started.elapsed();
     let intact_bytes = match outcome {
         Ok(VerifyOutcome::Intact(info)) => Some(info.length),
         Ok(VerifyOutcome::Missing) => None,
@@ -215,7 +218,7 @@ async fn step(
         intact_bytes,
         duration,
     };
-    Ok(scrubber.advance(read, node.pool().utilization()))
+    Ok(scrubber.advance(read))
 }
 
 fn report_pass(node: &StorageNode, volume: &Volume, pass: ScrubPass) {

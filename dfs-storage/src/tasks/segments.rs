@@ -3,11 +3,12 @@
 //!
 //! Each volume runs one task at a time. A round without work does no I/O.
 
+use dfs_proto::v1::IoClass;
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 
-use crate::{engine::VolumeEngine, node::StorageNode, volume::Volume};
+use crate::{engine::VolumeEngine, io_queue::IoSize, node::StorageNode, volume::Volume};
 
 /// Pause between maintenance rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,8 +34,8 @@ async fn run(node: Arc<StorageNode>, volume: Arc<Volume>) {
             continue;
         };
         for task in tasks {
-            match node
-                .with_engine(&volume, move |engine| engine.maintain(task))
+            match volume
+                .run_in_background(move |engine| engine.maintain(task))
                 .await
             {
                 Ok(damaged) => {
@@ -56,7 +57,10 @@ async fn run(node: Arc<StorageNode>, volume: Arc<Volume>) {
 pub(crate) async fn seal_all(node: &StorageNode) {
     let writable = node.volumes().iter().filter(|volume| volume.is_writable());
     let jobs = writable.map(|volume| async move {
-        if let Err(error) = node.with_engine(volume, VolumeEngine::seal_segments).await {
+        if let Err(error) = volume
+            .run(IoClass::Client, IoSize::Small, VolumeEngine::seal_segments)
+            .await
+        {
             tracing::info!(%error, "cannot seal a segment; the next start will scan it");
         }
     });

@@ -44,6 +44,7 @@ pub(super) async fn run(
     job: v1::StripeJob,
 ) -> Result<v1::StripeResult, RpcError> {
     let action = job.action();
+    let io_class = job.io_class();
     let stripe = Stripe::try_from(job.stripe.unwrap_or_default())?;
     let outputs = job.outputs.iter();
     let outputs: Vec<(usize, NodeId)> = outputs
@@ -56,14 +57,14 @@ pub(super) async fn run(
         return Err(malformed("output of a stripe job"));
     }
     let mut task = StripeTask {
-        reader: ReplicaReader::new(writes.node(), meta, job.nodes),
+        reader: ReplicaReader::new(writes.node(), meta, job.nodes, io_class),
         writes,
         stripe,
         outputs,
     };
     let parity_sha256 = match action {
         StripeAction::Encode => {
-            let decoder = ChunkDecoder::new(Arc::clone(writes.node()), Arc::clone(meta));
+            let decoder = ChunkDecoder::new(Arc::clone(writes.node()), Arc::clone(meta), io_class);
             task.decode_lost_data(&decoder).await?;
             task.encode().await?
         }
@@ -134,7 +135,7 @@ impl StripeTask<'_> {
         let memory = self.reserve_memory(self.stripe.parity().len()).await;
         let parity = self.compute(&self.parity_indexes()).await?;
         let hash_all = move || parity.iter().map(|data| checksum::sha256(data)).collect();
-        let hashes: Vec<_> = self.writes.node().pool().run(hash_all).await?;
+        let hashes: Vec<_> = self.writes.node().run_blocking(hash_all).await?;
         drop(memory);
         let reported = self.stripe.parity().iter().map(|chunk| &chunk.sha256);
         if reported.eq(&hashes) {
@@ -245,7 +246,7 @@ impl StripeTask<'_> {
                 Err(error) => return Ok(Err((sources[position], error))),
             };
             let add = move || combiner.add(position, &data).map(|()| combiner);
-            combiner = self.writes.node().pool().run(add).await??;
+            combiner = self.writes.node().run_blocking(add).await??;
         }
         Ok(Ok(combiner.finish()))
     }
@@ -285,7 +286,7 @@ impl StripeTask<'_> {
             },
             data: data.into(),
         };
-        Ok(self.writes.node().pool().run(describe).await?)
+        Ok(self.writes.node().run_blocking(describe).await?)
     }
 
     async fn copy(&self, index: usize, class: SpaceClass) -> Result<(), RpcError> {
@@ -331,23 +332,26 @@ impl StripeTask<'_> {
         let node = self.writes.node();
         let membership = node.member()?;
         let address = self.reader.address(target)?;
+        let io_class = self.reader.class();
         let timeouts = ReceiverTimeouts {
             timeout: node.transfers().stall,
             contended: None,
         };
         if info.length < PACKED_BYTES_LIMIT {
             let chunks = std::slice::from_ref(info);
-            let request = replicate_batch::request(membership.cluster, target, None, chunks);
-            let replicator = node.replicator();
+            let request =
+                replicate_batch::request(membership.cluster, target, io_class, None, chunks);
+            let replicator = node.replicator(io_class);
             let sent = replicator.send(address, request, data.clone(), timeouts, || ());
             return sent.await.map(drop);
         }
         if target == membership.node {
-            return replica::store_local(self.writes, info.clone(), class, data.clone()).await;
+            return replica::store_local(self.writes, info.clone(), class, io_class, data.clone())
+                .await;
         }
         let header = v1::PutChunkHeader {
             may_use_reserve: class == SpaceClass::Reclaiming,
-            ..replicate::header(info, membership.cluster.as_bytes(), target)
+            ..replicate::header(info, membership.cluster.as_bytes(), target, io_class)
         };
         let pieces = data
             .chunks(MESSAGE_BYTES)
@@ -356,7 +360,7 @@ impl StripeTask<'_> {
         queue
             .try_send(pieces.collect())
             .expect("the queue is empty");
-        let channel = node.peers().get(address)?;
+        let channel = node.peers(io_class).get(address)?;
         replicate::send(channel, header, batches, timeouts, |_| ())
             .await
             .map(drop)

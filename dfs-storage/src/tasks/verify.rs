@@ -17,12 +17,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dfs_proto::{convert::id_bytes, v1::VerifiedReplica};
+use dfs_proto::{
+    convert::id_bytes,
+    v1::{IoClass, VerifiedReplica},
+};
 use dfs_types::ChunkId;
 use tokio::time::Instant;
 
 use crate::{
     engine::{EngineError, OnUnreadable, VerifyOutcome},
+    io_queue::IoSize,
     node::StorageNode,
     verify_queue::VerifyTask,
     volume::{Volume, set::VolumeSet},
@@ -73,7 +77,15 @@ async fn verify(node: &StorageNode, id: ChunkId, task: VerifyTask) -> Option<[u8
     } else {
         OnUnreadable::Fail
     };
-    let outcome = node.run_io(move |volumes| verify_replica(volumes, id, on_unreadable));
+    // A replica that has failed a read is not repaired until it has been verified.
+    let class = if task.is_suspect() {
+        IoClass::Repair
+    } else {
+        IoClass::Background
+    };
+    let outcome = node.with_chunk(id, class, IoSize::Large, move |volumes| {
+        verify_replica(volumes, id, on_unreadable)
+    });
     match outcome.await {
         Ok((_, VerifyOutcome::Intact(info))) => {
             // After a failed read, the leader may consider the replica lost.
@@ -154,7 +166,11 @@ mod tests {
         writer
             .append(&[bytes::Bytes::from_static(b"x")])
             .expect("appends");
-        writer.finish().expect("finishes");
+        writer
+            .complete()
+            .expect("writes")
+            .commit()
+            .expect("commits");
         let queue = node.verify_queue();
         queue.submit([info.id]);
         let (id, task) = queue.try_next().expect("due");

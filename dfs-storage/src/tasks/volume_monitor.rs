@@ -1,11 +1,12 @@
 //! The volume monitor: takes failed volumes offline and brings recovered ones back online.
 //!
 //! Each volume is probed every few seconds, and immediately after an I/O error. Probes bypass the
-//! I/O pool, because all of its threads may be blocked on the disk being probed. [`crate::volume`]
+//! I/O queue, because its jobs may be blocked on the disk being probed. [`crate::volume`]
 //! evaluates the results.
 
 use std::{cmp::Reverse, sync::Arc, time::Duration};
 
+use dfs_proto::v1::IoClass;
 use dfs_types::{ChunkId, Uuid, disk_report::DiskEventKind};
 use tokio::{
     task::JoinHandle,
@@ -14,6 +15,7 @@ use tokio::{
 
 use crate::{
     engine::EngineError,
+    io_queue::IoSize,
     node::StorageNode,
     scrub::{Scrubber, catch_up},
     volume::{HealthAction, ProbeError, ProbeKind, Volume, VolumeError, set::VolumeSet},
@@ -151,7 +153,7 @@ pub(crate) fn report_missing(node: &Arc<StorageNode>, ids: Vec<ChunkId>) {
                 }
             }
         };
-        match worker.pool().run(check).await {
+        match worker.run_blocking(check).await {
             Ok(()) => worker.changes().wake(),
             Err(error) => tracing::debug!(%error, "cannot check for missing chunks; the full chunk report will reveal them"),
         }
@@ -212,7 +214,7 @@ async fn delete_duplicates(node: Arc<StorageNode>, recovered_volume: Option<Uuid
     let mut dropped = 0_u64;
     let mut last = false;
     while !last {
-        let listing = node.run_io(move |volumes| volumes.ids(cursor, IDS_PER_LISTING));
+        let listing = node.volumes().ids(cursor, IDS_PER_LISTING);
         let ids;
         (ids, last) = match listing.await {
             Ok(listed) => listed,
@@ -223,7 +225,9 @@ async fn delete_duplicates(node: Arc<StorageNode>, recovered_volume: Option<Uuid
         for same in ids.chunk_by(ChunkId::eq) {
             let [id, _, ..] = *same else { continue };
             match node
-                .run_io(move |volumes| delete_duplicate(volumes, recovered_volume, id))
+                .with_chunk(id, IoClass::Background, IoSize::Large, move |volumes| {
+                    delete_duplicate(volumes, recovered_volume, id)
+                })
                 .await
             {
                 Ok(is_deleted) => dropped += u64::from(is_deleted),
@@ -238,8 +242,8 @@ async fn delete_duplicates(node: Arc<StorageNode>, recovered_volume: Option<Uuid
 
 fn log_dedup_error(chunk: Option<ChunkId>, error: &EngineError) {
     let chunk = chunk.map(tracing::field::display);
-    // The pool fails at shutdown, and for a volume whose failure has been logged.
-    if matches!(error, EngineError::Pool(_)) {
+    // A queue fails at shutdown, and for a volume whose failure has been logged.
+    if matches!(error, EngineError::Queue(_)) {
         tracing::debug!(chunk, %error, "cannot delete duplicate replicas");
     } else {
         tracing::warn!(chunk, %error, "cannot delete duplicate replicas");

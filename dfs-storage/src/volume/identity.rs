@@ -4,13 +4,14 @@ use std::{io, sync::Arc};
 
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_process::data_dir::DataDirError;
+use dfs_proto::v1::IoClass;
 use dfs_types::Uuid;
 
 use super::{
     dir::{NodeMembership, VolumeDirError},
     set::VolumeSet,
 };
-use crate::io_pool::IoPool;
+use crate::io_queue::IoSize;
 
 /// The identity of a node and the volumes that store it.
 #[derive(Debug)]
@@ -52,14 +53,16 @@ impl NodeIdentity {
     pub(crate) async fn save_membership(
         &mut self,
         membership: NodeMembership,
-        pool: &IoPool,
     ) -> Result<(), VolumeDirError> {
         let mut failure = None;
         let mut any_saved = false;
         for volume in self.volumes.iter() {
             let target = volume.clone();
-            let saved = pool
-                .run(move || target.save_membership(membership))
+            let saved = volume
+                .queue()
+                .run(IoClass::Client, IoSize::Small, move || {
+                    target.save_membership(membership)
+                })
                 .await
                 .unwrap_or_else(|error| {
                     // The disk hung and the volume was taken offline.

@@ -1,17 +1,21 @@
 //! All volumes of a node as one chunk store.
 //!
-//! A new chunk is written to the volume with the highest fraction of free space. There is no index
-//! from chunks to volumes: a lookup costs at most one system call per volume.
+//! A new chunk is written to the volume with the shortest queue, and among equals to that with the
+//! highest fraction of free space. There is no index from chunks to volumes: a lookup costs at most
+//! one system call per volume.
 //!
 //! All operations, including listings, cover only the volumes that are online. Read-only volumes
 //! receive no chunks.
 
 use std::{
     cmp::Reverse,
+    ops::Range,
     sync::{Arc, OnceLock},
 };
 
+use dfs_proto::v1::IoClass;
 use dfs_types::{ChunkId, UploadId};
+use futures::future::try_join_all;
 
 use super::{ChunkReader, ChunkWriter, Volume};
 use crate::{
@@ -19,7 +23,7 @@ use crate::{
         ChunkEntry, ChunkInfo, ChunkPage, EngineError, PackOutcome, SpaceClass, SpaceUsage,
         VolumeEngine, WholeChunk,
     },
-    io_pool::IoSlot,
+    io_queue::IO_CLASSES,
 };
 
 /// The volume shared by concurrent writes of one chunk. The first write selects it.
@@ -59,6 +63,12 @@ impl VolumeSet {
         self.volumes
             .iter()
             .filter(|volume| volume.offline_reason().is_none())
+    }
+
+    /// Returns the online volume if there is exactly one, which then needs no lookup.
+    pub(crate) fn sole_online(&self) -> Option<&Arc<Volume>> {
+        let mut online = self.online();
+        online.next().filter(|_| online.next().is_none())
     }
 
     /// Returns whether at least one volume is online.
@@ -113,13 +123,19 @@ impl VolumeSet {
         }
     }
 
-    /// Calls [`VolumeEngine::export_file`] on the volume that stores the chunk.
+    /// Calls [`VolumeEngine::export_file`] on the volume that stores the chunk. Returns `None` for a
+    /// hard disk as well, because the reads of another process would bypass its queue.
     pub(crate) fn export_file(
         &self,
         id: ChunkId,
     ) -> Result<Option<(std::fs::File, ChunkInfo)>, EngineError> {
         self.find_chunk(id, |volume| {
-            volume.with_engine(|engine| engine.export_file(id))
+            volume.with_engine(|engine| {
+                if volume.is_rotating() && engine.contains(id)? {
+                    return Ok(None);
+                }
+                engine.export_file(id)
+            })
         })
     }
 
@@ -138,29 +154,15 @@ impl VolumeSet {
 
     /// Runs an operation on all online volumes in parallel, because each may have to seek. A caller
     /// blocked on a hung disk receives an error as soon as that volume goes offline.
-    fn run_on_all<T: Send>(
+    async fn run_on_all<T: Send + 'static>(
         &self,
-        operation: impl Fn(&VolumeEngine) -> Result<T, EngineError> + Sync,
+        operation: impl FnOnce(&VolumeEngine) -> Result<T, EngineError> + Clone + Send + 'static,
     ) -> Result<Vec<T>, EngineError> {
-        let volumes: Vec<&Arc<Volume>> = self.online().collect();
-        if let [volume] = volumes[..] {
-            return Ok(vec![volume.with_engine(operation)?]);
+        let mut jobs = Vec::new();
+        for volume in self.online() {
+            jobs.push(volume.run_in_background(operation.clone()));
         }
-        let operation = &operation;
-        let slot = IoSlot::current();
-        std::thread::scope(|scope| {
-            let threads: Vec<_> = volumes
-                .into_iter()
-                .map(|volume| {
-                    let slot = slot.clone();
-                    scope.spawn(move || IoSlot::share(slot, || volume.with_engine(operation)))
-                })
-                .collect();
-            threads
-                .into_iter()
-                .map(|thread| thread.join().expect("disk I/O does not panic"))
-                .collect()
-        })
+        try_join_all(jobs).await
     }
 
     /// Returns each volume's share of a page of `limit` chunks. Ids are uniformly distributed.
@@ -173,13 +175,15 @@ impl VolumeSet {
     ///
     /// # Errors
     /// A volume failed.
-    pub fn ids(
+    pub async fn ids(
         &self,
         after: Option<ChunkId>,
         limit: usize,
     ) -> Result<(Vec<ChunkId>, bool), EngineError> {
         let limit_per_volume = self.page_share(limit);
-        let lists = self.run_on_all(|engine| engine.ids(after, limit_per_volume))?;
+        let lists = self
+            .run_on_all(move |engine| engine.ids(after, limit_per_volume))
+            .await?;
         let end = lists
             .iter()
             .filter(|ids| ids.len() >= limit_per_volume)
@@ -196,12 +200,12 @@ impl VolumeSet {
     ///
     /// # Errors
     /// A volume failed.
-    pub fn list_ids_only(
+    pub async fn list_ids_only(
         &self,
         after: Option<ChunkId>,
         limit: usize,
     ) -> Result<ChunkPage, EngineError> {
-        let (mut ids, last) = self.ids(after, limit)?;
+        let (mut ids, last) = self.ids(after, limit).await?;
         ids.dedup();
 
         Ok(ChunkPage {
@@ -218,13 +222,25 @@ impl VolumeSet {
         })
     }
 
-    /// Stores small chunks with one group commit on the volume with the most free space, and
-    /// returns an outcome for each. Falls back to the other volumes on failure.
+    /// Returns the volume that should get the next chunks.
+    ///
+    /// # Errors
+    /// No volume is writable.
+    pub(crate) fn best(&self) -> Result<Arc<Volume>, EngineError> {
+        self.on_best(&SharedPlacement::default(), |volume| Ok(volume.clone()))
+    }
+
+    /// Stores small chunks with one group commit on `preferred`, and returns an outcome for each.
+    /// Falls back to the other volumes on failure.
     ///
     /// # Errors
     /// See [`VolumeEngine::pack`].
-    pub fn pack(&self, chunks: &[WholeChunk]) -> Result<Vec<PackOutcome>, EngineError> {
-        if let [volume] = self.online().collect::<Vec<_>>()[..] {
+    pub fn pack(
+        &self,
+        chunks: &[WholeChunk],
+        preferred: Arc<Volume>,
+    ) -> Result<Vec<PackOutcome>, EngineError> {
+        if let Some(volume) = self.sole_online() {
             return volume.pack(&chunks.iter().collect::<Vec<_>>());
         }
         let mut outcomes = vec![PackOutcome::NeedsFile; chunks.len()];
@@ -243,7 +259,7 @@ impl VolumeSet {
             }
         }
         let batch: Vec<&WholeChunk> = new.iter().map(|position| &chunks[*position]).collect();
-        let packed = self.on_best(&SharedPlacement::default(), |volume| volume.pack(&batch))?;
+        let packed = self.on_best(&Arc::new(preferred.into()), |volume| volume.pack(&batch))?;
         for (position, outcome) in new.into_iter().zip(packed) {
             outcomes[position] = outcome;
         }
@@ -268,8 +284,8 @@ impl VolumeSet {
         }
     }
 
-    /// Runs `write` on the shared volume, selecting the one with the most free space if none is
-    /// selected yet. Falls back to the other volumes on failure.
+    /// Runs `write` on the shared volume, selecting the best one if none is selected yet.
+    /// Falls back to the other volumes on failure.
     fn on_best<T>(
         &self,
         placement: &SharedPlacement,
@@ -283,7 +299,15 @@ impl VolumeSet {
                 Err(error) => failure = Some(error),
             }
         }
-        ranked.sort_by_key(|(free_ppm, _)| Reverse(*free_ppm));
+        // If free space alone decided, a new disk would get all writes while the others are idle.
+        // A disk with much less space than the emptiest is still spared.
+        let most_free = ranked.iter().map(|(free_ppm, _)| *free_ppm).max();
+        ranked.sort_by_cached_key(|(free_ppm, volume)| {
+            let classes = IO_CLASSES.into_iter();
+            let foreground = classes.filter(|class| *class != IoClass::Background);
+            let jobs: usize = foreground.map(|class| volume.queue().len(class)).sum();
+            (Some(free_ppm * 2) < most_free, jobs, Reverse(*free_ppm))
+        });
         if let Some((_, best)) = ranked.first() {
             let placement = placement.get_or_init(|| Arc::clone(best));
             ranked.sort_by_key(|(_, volume)| !Arc::ptr_eq(volume, placement));
@@ -303,9 +327,13 @@ impl VolumeSet {
         Err(EngineError::AllVolumesOffline)
     }
 
-    /// Opens a chunk on the volume that stores it.
-    pub(crate) fn open_chunk(&self, id: ChunkId) -> Result<ChunkReader, EngineError> {
-        self.find_chunk(id, |volume| volume.open_chunk(id))
+    /// Opens a chunk on the volume that stores it, to read `range`.
+    pub(crate) fn open_chunk(
+        &self,
+        id: ChunkId,
+        range: Range<u32>,
+    ) -> Result<ChunkReader, EngineError> {
+        self.find_chunk(id, |volume| volume.open_chunk(id, range.clone()))
     }
 
     /// Calls [`VolumeEngine::verify`] on the volume that stores the chunk.
@@ -348,13 +376,15 @@ impl VolumeSet {
     ///
     /// # Errors
     /// A volume failed.
-    pub fn list(&self, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, EngineError> {
+    pub async fn list(
+        &self,
+        after: Option<ChunkId>,
+        limit: usize,
+    ) -> Result<ChunkPage, EngineError> {
         // If all volumes are offline, return an empty list, so that the leader learns of the loss.
         let limit_per_volume = self.page_share(limit);
-        Ok(ChunkPage::merge(
-            self.run_on_all(|engine| engine.list(after, limit_per_volume))?,
-            limit,
-        ))
+        let pages = self.run_on_all(move |engine| engine.list(after, limit_per_volume));
+        Ok(ChunkPage::merge(pages.await?, limit))
     }
 
     /// Returns the total space usage.
@@ -454,6 +484,7 @@ mod tests {
                     share: 2,
                     ..VolumeLimits::default()
                 },
+                None,
                 crate::test_support::PROBE_INTERVAL,
             ))
         };
@@ -475,7 +506,11 @@ mod tests {
             writer
                 .append(&[bytes::Bytes::from_static(b"x")])
                 .expect("appends");
-            writer.finish().expect("finishes");
+            writer
+                .complete()
+                .expect("writes")
+                .commit()
+                .expect("commits");
             let both = VolumeSet::new(volumes.into_iter().cloned().collect());
             assert!(both.delete(info.id).expect("deleted"));
             both.delete(info.id)
@@ -493,7 +528,7 @@ mod tests {
             SpaceClass::Regular,
         )?;
         writer.append(&[bytes::Bytes::from_static(b"x")])?;
-        writer.finish().map(drop)
+        writer.complete()?.commit().map(drop)
     }
 
     fn small_chunk(id: ChunkId) -> WholeChunk {
@@ -511,8 +546,8 @@ mod tests {
             .expect_err("the error is passed on");
     }
 
-    #[test]
-    fn read_only_volume_serves_reads_and_rejects_changes() {
+    #[tokio::test]
+    async fn read_only_volume_serves_reads_and_rejects_changes() {
         let dir = tempfile::tempdir().expect("tmp");
         let volumes = two_volumes(dir.path());
         let [first, second] = [0, 1].map(|at| volumes.volumes[at].clone());
@@ -520,7 +555,9 @@ mod tests {
             [1, 2, 3, 4, 5].map(|n| ChunkId([n; ChunkId::LEN]));
         let only_first = VolumeSet::new(vec![first.clone()]);
         write_file_chunk(&only_first, file).expect("written");
-        only_first.pack(&[small_chunk(packed)]).expect("packed");
+        only_first
+            .pack(&[small_chunk(packed)], first.clone())
+            .expect("packed");
         assert_eq!(first.with_engine(|e| Ok(e.packed_chunks())).ok(), Some(1));
 
         fail_with_erofs(&first);
@@ -533,7 +570,10 @@ mod tests {
 
         write_file_chunk(&volumes, new_file).expect("written to the second volume");
         let outcomes = volumes
-            .pack(&[small_chunk(packed), small_chunk(new_packed)])
+            .pack(
+                &[small_chunk(packed), small_chunk(new_packed)],
+                second.clone(),
+            )
             .expect("a chunk of the read-only volume does not fail the batch");
         assert!(matches!(
             outcomes[..],
@@ -549,16 +589,16 @@ mod tests {
         let error = write_file_chunk(&volumes, rejected).expect_err("no volume is writable");
         assert!(error.is_read_only(), "{error}");
         assert_eq!(volumes.usage().expect("usage").capacity_bytes, 0);
-        assert_eq!(volumes.list(None, 10).expect("lists").chunks.len(), 3);
+        assert_eq!(volumes.list(None, 10).await.expect("lists").chunks.len(), 3);
     }
 
-    #[test]
-    fn volumes_are_queried_in_parallel() {
+    #[tokio::test]
+    async fn volumes_are_queried_in_parallel() {
         let dir = tempfile::tempdir().expect("tmp");
         let volumes = two_volumes(dir.path());
-        let started = Mutex::new(0);
-        let all = Condvar::new();
-        let overlapped = volumes.run_on_all(|_| {
+        let shared = Arc::new((Mutex::new(0), Condvar::new()));
+        let overlapped = volumes.run_on_all(move |_| {
+            let (started, all) = &*shared;
             let mut started = started.lock();
             *started += 1;
             all.notify_all();
@@ -569,6 +609,9 @@ mod tests {
             );
             Ok(!waited.timed_out())
         });
-        assert_eq!(overlapped.expect("both volumes are online"), [true, true]);
+        assert_eq!(
+            overlapped.await.expect("both volumes are online"),
+            [true, true]
+        );
     }
 }

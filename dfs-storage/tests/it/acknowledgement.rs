@@ -15,7 +15,11 @@ use crate::harness::{TestNode, chunk_id, content, issuer_keys, node_credentials}
 async fn forward(node: &TestNode, header: &PutChunkHeader, data: &Bytes) -> Bytes {
     let (queue, batches) = mpsc::channel(1);
     queue.try_send(vec![data.clone()]).expect("empty");
-    let channel = node.server.node().peers().get(&header.address);
+    let channel = node
+        .server
+        .node()
+        .peers(dfs_proto::v1::IoClass::Client)
+        .get(&header.address);
     let policy = ReceiverTimeouts {
         timeout: Duration::from_secs(60),
         contended: None,

@@ -4,8 +4,8 @@ use std::{fs, os::unix::fs::FileExt as _, path::Path, process::Command, sync::Ar
 
 use bytes::Bytes;
 use dfs_storage::engine::{
-    EngineError, OnUnreadable, SpaceClass, VerifyOutcome, VolumeEngine, VolumeLimits, WriteOutcome,
-    footer,
+    EngineError, IoCounters, OnUnreadable, SpaceClass, UnsyncedChunkFile, VerifyOutcome,
+    VolumeEngine, VolumeLimits, WriteOutcome, footer,
 };
 use dfs_types::{ChunkId, ErrorCode};
 use proptest::prelude::*;
@@ -29,6 +29,37 @@ fn store(engine: &VolumeEngine, id: ChunkId, data: &Bytes) -> Result<WriteOutcom
     let mut writer = engine.begin(info(id, data), SpaceClass::Regular)?;
     writer.append(std::slice::from_ref(data))?;
     writer.finish()
+}
+
+#[test]
+fn group_shares_its_directory_syncs_and_each_file_has_its_own_outcome() {
+    let tmp = tempfile::tempdir().expect("tmp");
+    let counters = Arc::new(IoCounters::default());
+    let engine = VolumeEngine::open(tmp.path(), VolumeLimits::default(), counters.clone());
+    let engine = engine.expect("opens");
+    store(&engine, chunk_id(0), &content(5000, 0)).expect("stores");
+    let syncs_before = counters.metadata_syncs();
+    let group = [(1, 1), (2, 2), (1, 1), (2, 9), (0, 0), (3, 3)].map(|(n, seed)| {
+        let data = content(5000, seed);
+        let writer = engine.begin(info(chunk_id(n), &data), SpaceClass::Regular);
+        let mut writer = writer.expect("begins");
+        writer.append(&[data]).expect("appends");
+        writer.complete().expect("completes")
+    });
+    assert_eq!(engine.ids(None, 10).expect("lists"), [chunk_id(0)]);
+
+    let outcomes = UnsyncedChunkFile::commit_all(group.into());
+    let outcomes: Vec<_> = outcomes.into_iter().map(Result::ok).collect();
+    let (created, exists) = (WriteOutcome::Created, WriteOutcome::AlreadyExists);
+    let expected = [Some(created), Some(created), Some(exists), None];
+    assert_eq!(outcomes[..4], expected);
+    assert_eq!(outcomes[4..], [Some(exists), Some(created)]);
+    assert_eq!(counters.metadata_syncs(), syncs_before + 1);
+    assert_eq!((engine.counts().0, tmp_files(tmp.path())), (4, 0));
+    for n in 0..4 {
+        let stored = engine.verify(chunk_id(n)).expect("is intact");
+        assert_eq!(stored, info(chunk_id(n), &content(5000, n)));
+    }
 }
 
 fn tmp_files(dir: &Path) -> usize {

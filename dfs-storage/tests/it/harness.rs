@@ -291,6 +291,7 @@ impl TestNode {
             index: index.expect("the id comes from `chunk_id`"),
             attempt: 0,
             upload_limit: None,
+            io_class: 0,
         }
     }
 
@@ -338,6 +339,7 @@ impl TestNode {
                 offset,
                 length,
                 capability: chunk_capability(id),
+                io_class: 0,
                 node_id: self.id,
                 cluster_id: id_bytes(CLUSTER.as_bytes()),
             },

@@ -53,6 +53,7 @@ fn response(meta: &FakeMeta, response: HeartbeatResponse) {
 
 fn job(id: u64, chunk: u64, data: &[u8], target: &TestNode) -> RepairJob {
     RepairJob {
+        is_move: false,
         job_id: id,
         chunk_id: id_bytes(chunk_id(chunk).as_bytes()),
         length: data.len() as u32,

@@ -192,3 +192,25 @@ async fn stalled_readers_do_not_block_others() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hard_disks_store_and_serve_concurrent_chunks_of_any_size() {
+    let primary = TestNode::start(1, &["--disk-kind", "hdd"]).await;
+    let secondary = TestNode::start(2, &["--disk-kind", "hdd"]).await;
+    let forward = [secondary.forward()];
+    let lengths = [1, 110_000, 300_001, 4 << 20, 4 << 20, (9 << 20) + 5];
+    let round_trips = (0..).zip(lengths).map(async |(n, length)| {
+        let data = content(length, n);
+        let response = primary.put(chunk_id(n), &data, &forward, 2).await;
+        assert_eq!(response.expect("stores").stored.len(), 2);
+        for node in [&primary, &secondary] {
+            let (_, whole) = node.get(chunk_id(n), 0, 0).await.expect("reads");
+            assert!(whole == data, "chunk {n}");
+            let offset = length / 3 / 4096 * 4096;
+            let rest = node.get(chunk_id(n), offset as u32, 0).await;
+            assert!(rest.expect("reads").1 == data[offset..], "chunk {n}");
+        }
+    });
+    futures::future::join_all(round_trips).await;
+    assert_eq!(primary.tmp_files() + secondary.tmp_files(), 0);
+}

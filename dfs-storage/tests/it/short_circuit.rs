@@ -74,6 +74,13 @@ async fn redeem(opened: &OpenChunkResponse) -> io::Result<File> {
 }
 
 #[tokio::test]
+async fn hard_disk_passes_no_descriptor() {
+    let (node, id) = node_with_chunk(LENGTH, &["--disk-kind", "hdd"]).await;
+    let opened = open_as(&node, &issue(Role::Client), id).await;
+    assert_eq!(opened, Err(ErrorCode::InvalidArgument));
+}
+
+#[tokio::test]
 async fn ticket_yields_one_read_only_descriptor() {
     let (node, id) = node_with_chunk(LENGTH, &[]).await;
     let opened = open_as(&node, &issue(Role::Client), id).await;

@@ -397,7 +397,7 @@ async fn hung_replica_times_out_sooner_under_memory_contention() {
         let channel = a
             .server
             .node()
-            .peers()
+            .peers(dfs_proto::v1::IoClass::Client)
             .get(&hung.address)
             .expect("an address");
         let policy = ReceiverTimeouts {

@@ -153,7 +153,8 @@ async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
     let page = node
         .server
         .node()
-        .with_volumes(|volumes| volumes.list(None, 100))
+        .volumes()
+        .list(None, 100)
         .await
         .expect("lists");
     assert_eq!(page.chunks.len(), 6);
@@ -338,7 +339,8 @@ async fn node_with_all_volumes_offline_is_unavailable_and_reports_no_chunks() {
     let page = node
         .server
         .node()
-        .with_volumes(|volumes| volumes.list(None, 100))
+        .volumes()
+        .list(None, 100)
         .await
         .expect("lists");
     assert!(

@@ -12,8 +12,9 @@ use dfs_admin_views::{
     exit::ExitStatus,
     format::{bytes, escape, format_duration_ms, percent},
     health::HealthLevel,
-    status::{ClusterStatus, MetaNodeStatus, StorageNodeStatus, complete_status},
+    status::{ClusterStatus, DiskStatus, MetaNodeStatus, StorageNodeStatus, complete_status},
 };
+use dfs_types::disk_report::DiskLoad;
 use futures::future::join_all;
 use serde::Serialize;
 
@@ -102,11 +103,7 @@ fn node_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
 pub(super) fn nodes(context: &Context) -> Result<(), CliError> {
     let status = context.with_client(async |dfs| Ok(ClusterStatus::fetch(dfs).await?))?;
     let mut lines = node_lines(&status.nodes);
-    // Omit the disk table if every node has a single working disk, because it would repeat the node
-    // table.
-    if status.nodes.iter().any(|node| {
-        node.disks.len() > 1 || node.disks.iter().any(|disk| disk.failed || disk.read_only)
-    }) {
+    if status.nodes.iter().any(|node| !node.disks.is_empty()) {
         lines.push(String::new());
         lines.extend(disk_lines(&status.nodes));
     }
@@ -127,12 +124,26 @@ fn disk_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
             percent(disk.used_bytes, disk.capacity_bytes)
         })
         .right("CHUNKS", |(_, disk)| disk.chunk_count)
+        .left("KIND", |(_, disk)| {
+            load_cell(disk, |load| if load.rotating { "hdd" } else { "ssd" })
+        })
+        .right("BUSY", |(_, disk)| {
+            load_cell(disk, |load| percent(load.busy_percent.into(), 100))
+        })
+        .right("QUEUE", |(_, disk)| {
+            load_cell(disk, |load| load.queue_length)
+        })
         .left("STATE", |(_, disk)| match (disk.failed, disk.read_only) {
             (true, _) => format!("FAILED: {}", escape(&disk.reason)),
             (false, true) => "READ-ONLY".into(),
             (false, false) => "ok".into(),
         })
         .lines()
+}
+
+fn load_cell<T: ToString>(disk: &DiskStatus, value: impl Fn(DiskLoad) -> T) -> String {
+    disk.load
+        .map_or_else(|| "-".into(), |load| value(load).to_string())
 }
 
 /// The space of the cluster. All sizes count every replica, except `storable_bytes`.

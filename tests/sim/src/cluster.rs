@@ -663,6 +663,8 @@ fn storage_args(
         "16M",
         "--stall-timeout",
         "3s",
+        "--disk-kind",
+        if seed % 7 < 3 { "hdd" } else { "ssd" },
         // Unix sockets are not simulated.
         "--no-short-circuit",
     ]

@@ -1,7 +1,7 @@
 //! A storage node as shown by `dfsctl status` and `dfsctl node list`.
 
 use dfs_proto::v1;
-use dfs_types::disk_report::FileSystemUsage;
+use dfs_types::disk_report::{DiskLoad, FileSystemUsage};
 use serde::{Serialize, Serializer};
 
 use crate::{
@@ -83,6 +83,8 @@ pub struct DiskStatus {
     /// Median milliseconds to make a chunk durable in the last minutes; `null` if there were too
     /// few writes.
     pub sync_latency_ms: Option<u64>,
+    /// State of the disk's I/O queue; `null` if the node does not report it.
+    pub load: Option<DiskLoad>,
 }
 
 impl From<v1::DiskReport> for DiskStatus {
@@ -100,6 +102,7 @@ impl From<v1::DiskReport> for DiskStatus {
             quarantined_bytes: wire.quarantined_bytes,
             file_system: wire.file_system.map(Into::into),
             sync_latency_ms: Some(wire.sync_latency_ms).filter(|ms| *ms > 0),
+            load: wire.load.map(Into::into),
             scrub_paused: wire
                 .scrub
                 .is_some_and(|scrub| scrub.state() == v1::ScrubState::Paused),

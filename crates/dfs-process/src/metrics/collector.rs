@@ -76,6 +76,21 @@ impl MetricWriter<'_> {
         });
     }
 
+    /// Writes a family of counters. `_total` is appended to `name`.
+    pub fn counters<L: EncodeLabelSet, V: EncodeCounterValue>(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl IntoIterator<Item = (L, V)>,
+    ) {
+        self.write(name, help, MetricType::Counter, |mut encoder| {
+            values.into_iter().try_for_each(|(labels, value)| {
+                let mut encoder = encoder.encode_family(&labels)?;
+                encoder.encode_counter::<NoLabelSet, _, f64>(&value, None)
+            })
+        });
+    }
+
     /// Writes a family of histograms.
     pub fn histograms<'h, L: EncodeLabelSet>(
         &mut self,

@@ -4,6 +4,7 @@ use std::{
     ffi::CString,
     fs::{self, File},
     io,
+    ops::Range,
     os::unix::{ffi::OsStrExt as _, fs::FileExt as _},
     path::{Path, PathBuf},
 };
@@ -170,6 +171,12 @@ impl RecordFile {
     ) -> Result<Self, EngineError> {
         let source = ReplicaFile::open(path, id)?;
         Ok(Self { source, address })
+    }
+
+    /// Loads the header and the data up to the end of `range` with one read.
+    pub(super) fn prefetch(&self, range: &Range<u32>) {
+        let end = self.address.data_offset() + u64::from(range.end.min(self.address.length));
+        self.source.prefetch(self.address.offset.into()..end);
     }
 
     /// Reads and verifies the header.

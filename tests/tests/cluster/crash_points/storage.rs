@@ -9,7 +9,16 @@ use super::{CrashFixture, builder, restart_after_crashes};
 
 #[test]
 fn chunk_write_is_atomic() -> Result<()> {
-    let mut case = CrashFixture::start(builder())?;
+    crash_in_chunk_writes("ssd")
+}
+
+#[test]
+fn group_commit_of_chunk_files_is_atomic() -> Result<()> {
+    crash_in_chunk_writes("hdd")
+}
+
+fn crash_in_chunk_writes(disk_kind: &str) -> Result<()> {
+    let mut case = CrashFixture::start(builder().storage_flag("--disk-kind", disk_kind))?;
     for (node, point) in [
         ("storage-1", "chunk-written"),
         ("storage-2", "chunk-synced"),

@@ -1,0 +1,315 @@
+//! Decides which job a disk serves next. Pure: the caller passes the time.
+//!
+//! A job starts if its lane has room, and if either of these holds:
+//!
+//! - No higher class is using the disk. The class then has all of it.
+//! - The class is below its guaranteed share of the disk's time. The job then overtakes those of
+//!   the higher classes, or they could starve it.
+//!
+//! Flash has one lane. A hard disk has a second one for large jobs, which run one at a time, because
+//! the head would otherwise move back and forth between them.
+
+use std::{collections::VecDeque, time::Duration};
+
+use dfs_proto::v1::IoClass;
+use dfs_types::layout::PACKED_BYTES_LIMIT;
+use tokio::time::Instant;
+
+use super::DiskKind;
+
+/// All classes, from the highest to the lowest. The position of each is its number.
+pub(crate) const IO_CLASSES: [IoClass; 4] = [
+    IoClass::Client,
+    IoClass::UrgentRepair,
+    IoClass::Repair,
+    IoClass::Background,
+];
+/// Concurrent jobs on flash. Most of them are usually blocked in fsync.
+const SSD_JOBS_MAX: usize = 32;
+/// Number of concurrent jobs that saturates flash. Shares refer to it.
+const SSD_PARALLELISM: f64 = 8.0;
+/// Concurrent small jobs on a hard disk, which sorts them to shorten its seeks.
+const HDD_SMALL_JOBS_MAX: usize = 8;
+/// How long a hard disk is kept for a class after its last job. A client sends its next request only
+/// when it has the response. If a lower class could start in each such gap, every read of 4 KiB would
+/// wait for the transfer of a whole chunk.
+const HDD_GRACE: Duration = Duration::from_millis(20);
+/// The same against background work, which can wait for real idleness. A reader of several disks leaves
+/// longer gaps on each, while it waits for the others.
+const HDD_BACKGROUND_GRACE: Duration = Duration::from_millis(250);
+/// Maximum time that a class pays for one job, so that a long scan does not stop the class until its
+/// other jobs have timed out.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// Returns the fraction of a disk's time that `class` gets while higher classes need all of it.
+fn guaranteed_share(class: IoClass) -> f64 {
+    match class {
+        IoClass::Client => 0.0,
+        IoClass::UrgentRepair => 1.0 / 2.0,
+        IoClass::Repair => 1.0 / 5.0,
+        // Enough to scrub a busy disk of 20 TB about twice a month.
+        IoClass::Background => 1.0 / 12.0,
+    }
+}
+
+/// How a job uses a hard disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum IoSize {
+    /// Its time is dominated by seeks.
+    Small,
+    /// It transfers much of a chunk file.
+    Large,
+    /// It commits such files. It runs alone like a large job, but before those that are waiting, so
+    /// that the writers of the files send their next chunks while the disk still has work.
+    Commit,
+}
+
+impl IoSize {
+    /// Returns the size of a read of `bytes` of one chunk.
+    pub(crate) fn of_read(bytes: usize) -> Self {
+        if bytes > PACKED_BYTES_LIMIT as usize {
+            Self::Large
+        } else {
+            Self::Small
+        }
+    }
+}
+
+/// A job that has started.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RunningJob {
+    class: IoClass,
+    lane: usize,
+    started: Instant,
+}
+
+/// The jobs of one class. The arrays are indexed by lane.
+#[derive(Debug)]
+struct ClassJobs<W> {
+    waiting: [VecDeque<W>; 2],
+    running: [usize; 2],
+    /// When its last job ended.
+    idle_since: Option<Instant>,
+    /// Until then, the class is above its share.
+    pause_end: Instant,
+}
+
+impl<W> ClassJobs<W> {
+    fn len(&self) -> usize {
+        let waiting: usize = self.waiting.iter().map(VecDeque::len).sum();
+        waiting + self.running.iter().sum::<usize>()
+    }
+}
+
+/// The waiting and running jobs of one disk. `W` stands for a waiting job.
+#[derive(Debug)]
+pub(super) struct IoScheduler<W> {
+    kind: DiskKind,
+    classes: [ClassJobs<W>; 4],
+    /// The total time with at least one running job, up to `counted_until`.
+    busy: Duration,
+    counted_until: Instant,
+}
+
+impl<W> IoScheduler<W> {
+    pub(super) fn new(kind: DiskKind, now: Instant) -> Self {
+        Self {
+            kind,
+            classes: std::array::from_fn(|_| ClassJobs {
+                waiting: Default::default(),
+                running: [0; 2],
+                idle_since: None,
+                pause_end: now,
+            }),
+            busy: Duration::ZERO,
+            counted_until: now,
+        }
+    }
+
+    pub(super) fn kind(&self) -> DiskKind {
+        self.kind
+    }
+
+    pub(super) fn set_kind(&mut self, kind: DiskKind) {
+        self.kind = kind;
+    }
+
+    /// Returns the number of waiting and running jobs of `class`.
+    pub(super) fn len(&self, class: IoClass) -> usize {
+        self.classes[class as usize].len()
+    }
+
+    /// Returns the total time during which a job was running.
+    pub(super) fn busy_time(&mut self, now: Instant) -> Duration {
+        if self.classes.iter().any(|jobs| jobs.running != [0; 2]) {
+            self.busy += now.saturating_duration_since(self.counted_until);
+        }
+        self.counted_until = now;
+        self.busy
+    }
+
+    pub(super) fn push(&mut self, class: IoClass, size: IoSize, job: W) {
+        let lane = usize::from(self.kind == DiskKind::Hdd && size != IoSize::Small);
+        let waiting = &mut self.classes[class as usize].waiting[lane];
+        match size {
+            IoSize::Small | IoSize::Large => waiting.push_back(job),
+            IoSize::Commit => waiting.push_front(job),
+        }
+    }
+
+    /// Starts the next job. If none may start, returns the time at which that changes without any
+    /// other event, if there is one.
+    pub(super) fn start_next(&mut self, now: Instant) -> Result<(W, RunningJob), Option<Instant>> {
+        let mut next_change = None;
+        for lane in 0..2 {
+            let running: usize = self.classes.iter().map(|jobs| jobs.running[lane]).sum();
+            if running >= self.lane_width(lane) {
+                continue;
+            }
+            let by_share = IO_CLASSES.map(|class| (class, self.share_start(class, lane)));
+            let by_idleness = IO_CLASSES.map(|class| (class, self.idle_start(class, now)));
+            for (class, start) in by_share.into_iter().chain(by_idleness) {
+                let jobs = &mut self.classes[class as usize];
+                let Some(start) = start.filter(|_| !jobs.waiting[lane].is_empty()) else {
+                    continue;
+                };
+                if start > now {
+                    next_change = Some(next_change.map_or(start, |other| start.min(other)));
+                    continue;
+                }
+                let job = jobs.waiting[lane].pop_front().expect("is not empty");
+                self.busy_time(now);
+                self.classes[class as usize].running[lane] += 1;
+                let running = RunningJob {
+                    class,
+                    lane,
+                    started: now,
+                };
+                return Ok((job, running));
+            }
+        }
+        Err(next_change)
+    }
+
+    pub(super) fn finish(&mut self, job: RunningJob, now: Instant) {
+        self.busy_time(now);
+        let share = self.share_in_jobs(job.class);
+        let jobs = &mut self.classes[job.class as usize];
+        jobs.running[job.lane] -= 1;
+        jobs.idle_since = Some(now);
+        if share > 0.0 && share < 1.0 {
+            let duration = now.saturating_duration_since(job.started);
+            let pause = duration.mul_f64(1.0 / share - 1.0).min(PAUSE_MAX);
+            jobs.pause_end = jobs.pause_end.max(now + pause);
+        }
+    }
+
+    fn lane_width(&self, lane: usize) -> usize {
+        match (self.kind, lane) {
+            (DiskKind::Ssd, _) => SSD_JOBS_MAX,
+            (DiskKind::Hdd, 0) => HDD_SMALL_JOBS_MAX,
+            (DiskKind::Hdd, _) => 1,
+        }
+    }
+
+    /// Returns the guaranteed share as an average number of running jobs.
+    fn share_in_jobs(&self, class: IoClass) -> f64 {
+        match self.kind {
+            DiskKind::Ssd => guaranteed_share(class) * SSD_PARALLELISM,
+            DiskKind::Hdd => guaranteed_share(class),
+        }
+    }
+
+    /// Returns when another job of `class` is within its share; `None` if one must end first.
+    fn share_start(&self, class: IoClass, lane: usize) -> Option<Instant> {
+        let jobs = &self.classes[class as usize];
+        ((jobs.running[lane] as f64) < self.share_in_jobs(class)).then_some(jobs.pause_end)
+    }
+
+    /// Returns when the higher classes give the disk up; `None` while they have jobs.
+    fn idle_start(&self, class: IoClass, now: Instant) -> Option<Instant> {
+        let grace = match (self.kind, class) {
+            (DiskKind::Ssd, _) => Duration::ZERO,
+            (DiskKind::Hdd, IoClass::Background) => HDD_BACKGROUND_GRACE,
+            (DiskKind::Hdd, _) => HDD_GRACE,
+        };
+        let mut higher = self.classes[..class as usize].iter();
+        higher.try_fold(now, |start, jobs| {
+            let grace_end = jobs.idle_since.map_or(now, |since| since + grace);
+            (jobs.len() == 0).then(|| start.max(grace_end))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TRANSFER: Duration = Duration::from_millis(30);
+
+    /// Keeps two large jobs of each of `classes` queued on a hard disk, and returns the percentage of
+    /// the time that each class gets.
+    fn shares_of(classes: &[IoClass]) -> [u32; 4] {
+        let start = Instant::now();
+        let mut now = start;
+        let mut scheduler = IoScheduler::new(DiskKind::Hdd, now);
+        for class in classes.iter().chain(classes) {
+            scheduler.push(*class, IoSize::Large, *class);
+        }
+        let mut jobs = [0; 4];
+        while now < start + TRANSFER * 1000 {
+            let (class, running) = scheduler.start_next(now).expect("the disk is never idle");
+            assert!(scheduler.start_next(now).is_err(), "transfers interleave");
+            now += TRANSFER;
+            scheduler.finish(running, now);
+            scheduler.push(class, IoSize::Large, class);
+            jobs[class as usize] += 1;
+        }
+        assert_eq!(scheduler.busy_time(now), now - start);
+        jobs.map(|count| (count + 5) / 10)
+    }
+
+    #[test]
+    fn lower_classes_get_their_share_of_a_busy_disk_and_all_of_an_idle_one() {
+        use IoClass::{Background, Client, Repair, UrgentRepair};
+        assert_eq!(shares_of(&[Client, UrgentRepair]), [50, 50, 0, 0]);
+        assert_eq!(shares_of(&[Client, Repair]), [80, 0, 20, 0]);
+        assert_eq!(shares_of(&[Client, Background]), [92, 0, 0, 8]);
+        assert_eq!(shares_of(&[Repair, Background]), [0, 0, 92, 8]);
+        assert_eq!(shares_of(&[Background]), [0, 0, 0, 100]);
+        let shares = shares_of(&IO_CLASSES);
+        assert!(shares.iter().all(|share| *share >= 8), "{shares:?}");
+    }
+
+    #[test]
+    fn pause_between_the_requests_of_a_client_is_not_idle_time() {
+        let mut now = Instant::now();
+        let mut scheduler = IoScheduler::new(DiskKind::Hdd, now);
+        for (class, size) in [
+            (IoClass::Repair, IoSize::Large),
+            (IoClass::Client, IoSize::Small),
+        ] {
+            scheduler.push(class, size, ());
+            let ((), running) = scheduler.start_next(now).expect("starts");
+            now += TRANSFER;
+            scheduler.finish(running, now);
+        }
+        scheduler.push(IoClass::Repair, IoSize::Large, ());
+        assert_eq!(scheduler.start_next(now).err(), Some(Some(now + HDD_GRACE)));
+        scheduler.start_next(now + HDD_GRACE).expect("is idle");
+    }
+
+    #[test]
+    fn flash_runs_jobs_concurrently_and_limits_repair_beside_clients() {
+        let now = Instant::now();
+        let mut scheduler = IoScheduler::new(DiskKind::Ssd, now);
+        for class in [IoClass::Client, IoClass::Repair] {
+            (0..100).for_each(|_| scheduler.push(class, IoSize::Large, class));
+        }
+        let mut started = [0; 4];
+        while let Ok((class, _)) = scheduler.start_next(now) {
+            started[class as usize] += 1;
+        }
+        assert_eq!(started, [30, 0, 2, 0]);
+    }
+}

@@ -1,0 +1,103 @@
+//! Reads a range of a local replica piece by piece.
+//!
+//! A hard disk must not wait for the network between two pieces, nor seek to other chunks. It
+//! therefore loads [`PREFETCH_BYTES`] at a time into the page cache, from which the pieces are copied.
+
+use std::ops::Range;
+
+use dfs_proto::v1::IoClass;
+use dfs_types::ChunkId;
+
+use crate::{
+    buffers::ReadBuffer,
+    engine::{ChunkInfo, EngineError},
+    io_queue::{DiskKind, IoSize},
+    node::StorageNode,
+    volume::{ChunkReader, ReadVerification},
+};
+
+/// Bytes that a hard disk reads in one turn: a whole chunk of the default size.
+const PREFETCH_BYTES: u32 = 4 << 20;
+
+/// A replica that is open for sequential reads.
+pub(crate) struct RangeReader {
+    chunk: ChunkReader,
+    class: IoClass,
+    /// The part of the range that a hard disk has not loaded yet.
+    unfetched: Range<u32>,
+}
+
+impl RangeReader {
+    /// Opens a replica to read `range`, which may exceed it, and calls `then` in the same I/O job.
+    ///
+    /// # Errors
+    /// See [`VolumeEngine::open_chunk`](crate::engine::VolumeEngine::open_chunk).
+    pub(crate) async fn open<T: Send + 'static>(
+        node: &StorageNode,
+        id: ChunkId,
+        class: IoClass,
+        mut range: Range<u32>,
+        then: impl FnOnce(Self) -> Result<T, EngineError> + Send + 'static,
+    ) -> Result<T, EngineError> {
+        let first = take_prefetch(&mut range);
+        // A range in the page cache need not wait for the transfers of others.
+        let size = match IoSize::of_read(first.len()) {
+            IoSize::Large if node.volumes().iter().any(|v| v.has_prefetched(id, &first)) => {
+                IoSize::Small
+            }
+            size => size,
+        };
+        let open = node.with_chunk(id, class, size, move |volumes| {
+            then(Self {
+                chunk: volumes.open_chunk(id, first)?,
+                class,
+                unfetched: range,
+            })
+        });
+        open.await
+    }
+
+    pub(crate) fn info(&self) -> &ChunkInfo {
+        self.chunk.info()
+    }
+
+    /// Returns the replica, for a read within the job that has opened it.
+    pub(crate) fn chunk(&self) -> &ChunkReader {
+        &self.chunk
+    }
+
+    /// Fills `buffer` with the next piece, which consists of the whole blocks at `offset`.
+    pub(crate) async fn read(
+        &mut self,
+        node: &StorageNode,
+        mut buffer: ReadBuffer,
+        offset: u32,
+        verification: ReadVerification,
+    ) -> Result<ReadBuffer, EngineError> {
+        let chunk = self.chunk.clone();
+        let read = move || {
+            let filled = chunk.read_at(buffer.as_mut_slice(), offset, verification);
+            filled.map(|()| buffer)
+        };
+        let volume = self.chunk.volume();
+        if volume.queue().kind() == DiskKind::Ssd {
+            return volume.queue().run(self.class, IoSize::Small, read).await?;
+        }
+        if offset >= self.unfetched.start {
+            let id = self.info().id;
+            let next = take_prefetch(&mut self.unfetched);
+            let prefetch = volume.run(self.class, IoSize::Large, move |engine| {
+                engine.prefetch(id, next)
+            });
+            // The open file stays readable if the replica has been deleted.
+            let _: Result<(), EngineError> = prefetch.await;
+        }
+        node.run_blocking(read).await?
+    }
+}
+
+/// Removes and returns the start of `range`.
+fn take_prefetch(range: &mut Range<u32>) -> Range<u32> {
+    let end = range.end.min(range.start.saturating_add(PREFETCH_BYTES));
+    std::mem::replace(&mut range.start, end)..end
+}

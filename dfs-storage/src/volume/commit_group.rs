@@ -1,0 +1,117 @@
+//! Group commit of chunk files on a hard disk.
+//!
+//! A commit of the file system's journal costs more than the transfer of a chunk, and each chunk file
+//! needs two. A writer therefore adds its file to a group, and waits while other writes are queued for
+//! the disk. Then it queues a job. The first such job that runs commits the whole group. A lone writer
+//! never waits.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use dfs_proto::v1::IoClass;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{oneshot, watch},
+    time::timeout,
+};
+
+use super::{UnsyncedChunk, Volume};
+use crate::{
+    engine::{EngineError, WriteOutcome},
+    io_queue::{IoQueueError, IoSize},
+};
+
+/// Number of files at which a group stops waiting for more.
+const FILES_MAX: usize = 8;
+/// Maximum time that a file waits for others, whose writes may be queued behind many reads.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// A file and the channel for its result, until a job takes them.
+type GroupMember = Mutex<
+    Option<(
+        UnsyncedChunk,
+        oneshot::Sender<Result<WriteOutcome, EngineError>>,
+    )>,
+>;
+
+/// The files of one volume and I/O class that will be committed together. Each class has its own, so
+/// that a client never waits for the turn of a lower one.
+#[derive(Debug, Default)]
+pub(super) struct CommitGroup {
+    /// The writers own the members, so the file of a cancelled write is discarded.
+    members: Vec<Weak<GroupMember>>,
+    /// Number of [`GroupCommit`]s whose file is not complete yet.
+    expected: usize,
+}
+
+/// Announces a file whose last write is about to be queued, so that the group waits for it.
+pub(crate) struct GroupCommit {
+    volume: Arc<Volume>,
+    class: IoClass,
+}
+
+impl GroupCommit {
+    pub(crate) fn announce(volume: &Arc<Volume>, class: IoClass) -> Self {
+        group_of(volume, class).send_modify(|group| group.expected += 1);
+        Self {
+            volume: volume.clone(),
+            class,
+        }
+    }
+
+    /// Makes `chunk` durable and visible, together with the others of its group.
+    pub(crate) async fn commit(self, chunk: UnsyncedChunk) -> Result<WriteOutcome, EngineError> {
+        let (volume, class) = (self.volume.clone(), self.class);
+        let (sender, mut result) = oneshot::channel();
+        let member = Arc::new(Mutex::new(Some((chunk, sender))));
+        let group = group_of(&volume, class);
+        group.send_modify(|group| group.members.push(Arc::downgrade(&member)));
+        drop(self);
+        let commit_group = async {
+            let is_ready =
+                |group: &CommitGroup| group.expected == 0 || group.members.len() >= FILES_MAX;
+            let _ = timeout(WAIT_MAX, group.subscribe().wait_for(is_ready)).await;
+            let job_volume = volume.clone();
+            let job = move || commit_members(&job_volume, class);
+            volume.queue().run(class, IoSize::Commit, job).await
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = &mut result => outcome.ok(),
+            ran = commit_group => {
+                ran?;
+                result.try_recv().ok()
+            }
+        };
+        // Commits run one at a time. If there is no result by now, an earlier job has taken the
+        // file, and its volume has gone offline.
+        outcome.unwrap_or(Err(IoQueueError::Abandoned.into()))
+    }
+}
+
+impl Drop for GroupCommit {
+    fn drop(&mut self) {
+        group_of(&self.volume, self.class).send_modify(|group| group.expected -= 1);
+    }
+}
+
+fn group_of(volume: &Volume, class: IoClass) -> &watch::Sender<CommitGroup> {
+    &volume.commit_groups[class as usize]
+}
+
+fn commit_members(volume: &Volume, class: IoClass) {
+    let mut members = Vec::new();
+    group_of(volume, class).send_modify(|group| members.append(&mut group.members));
+    let (chunks, senders): (Vec<_>, Vec<_>) = members
+        .iter()
+        .filter_map(|member| member.upgrade()?.lock().take())
+        .unzip();
+    // The writers find out from their closed channels that the volume is offline.
+    let outcomes = volume.commit(chunks).unwrap_or_default();
+    for (sender, outcome) in senders.into_iter().zip(outcomes) {
+        // If the writer was cancelled meanwhile, a full chunk report finds the replica.
+        let _ = sender.send(outcome);
+    }
+}

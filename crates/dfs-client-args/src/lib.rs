@@ -43,7 +43,7 @@ pub struct ClientArgs {
     )]
     pub rpc_timeout: HumanDuration,
     /// Concurrent chunk uploads per file
-    #[arg(long, env = "DFS_PARALLEL_UPLOADS", value_name = "COUNT", default_value_t = 4, global = true,
+    #[arg(long, env = "DFS_PARALLEL_UPLOADS", value_name = "COUNT", default_value_t = 12, global = true,
           hide = true, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub parallel_uploads: u16,
     /// Memory for write buffers and read-ahead, shared by all open files (at least 16M)

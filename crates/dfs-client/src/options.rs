@@ -36,7 +36,8 @@ pub struct Options {
     pub retry_attempts_max: Option<u32>,
     /// Memory limit for the write buffers and read-ahead of all files, in bytes.
     pub memory_bytes: u64,
-    /// Concurrent chunk uploads per file.
+    /// Concurrent chunk uploads per file. A hard disk commits eight chunks together, and needs some
+    /// more to write meanwhile.
     pub parallel_uploads: usize,
     /// Concurrent chunk downloads per file.
     pub parallel_downloads: usize,
@@ -71,8 +72,8 @@ impl Options {
             retry: BackoffPolicy::default(),
             retry_attempts_max: None,
             memory_bytes: 256 << 20,
-            parallel_uploads: 4,
-            parallel_downloads: 4,
+            parallel_uploads: 12,
+            parallel_downloads: 8,
             frame_bytes: 1 << 20,
             read_ahead_max_bytes: 32 << 20,
             local_host: None,

@@ -349,6 +349,12 @@ impl ReadAheadState {
             AccessPattern::First if read.end < FIRST_FETCH_BYTES.min(file.size()) => {
                 FIRST_FETCH_BYTES
             }
+            // Nobody reads this much for a header. The rest of the chunk would cost another seek.
+            AccessPattern::First
+                if read.end > FIRST_FETCH_BYTES && !self.pool.budget.is_far_exceeded() =>
+            {
+                self.batch_bytes
+            }
             AccessPattern::First | AccessPattern::Random => 0,
             // A demand fetch always gets its memory, so it has to be small under memory pressure.
             AccessPattern::Sequential if self.pool.budget.is_far_exceeded() => {
@@ -362,7 +368,10 @@ impl ReadAheadState {
     /// read would take as many requests as there are reads.
     fn refill_bytes(&self) -> u64 {
         let window = self.tracker.window();
-        ((window.end - window.start) / 2).min(self.batch_bytes)
+        match window.end - window.start {
+            length if length >= self.batch_bytes => self.batch_bytes,
+            length => length / 2,
+        }
     }
 
     fn batch_at(&mut self, at: u64) -> Option<Arc<Batch>> {

@@ -5,7 +5,7 @@
 //! order in which concurrent reads arrive does not matter.
 //!
 //! A run that starts at offset 0 will probably cover the whole file, and reads ahead by a multiple
-//! of its length. Any other run may end at any time, like a column chunk of a Parquet file, and
+//! of its length, and soon by a whole chunk: each piece of one costs a hard disk a seek. Any other run may end at any time, like a column chunk of a Parquet file, and
 //! reads ahead by a fraction of its length. That fraction bounds the bytes that are fetched in vain,
 //! whatever the size and the spacing of the runs. Short runs get no read-ahead.
 //!
@@ -28,6 +28,9 @@ const RUNS_MAX: usize = 16;
 const EXPIRE_AFTER_READS: u64 = 512;
 /// Bytes of read-ahead per byte read, for a run that starts at offset 0.
 const FROM_START_MULTIPLIER: u64 = 4;
+/// Length at which such a run gets a read-ahead of at least [`WHOLE_CHUNK_BYTES`].
+const WHOLE_CHUNK_AFTER_BYTES: u64 = 256 << 10;
+const WHOLE_CHUNK_BYTES: u64 = 4 << 20;
 /// Bytes read per byte of read-ahead, for any other run.
 const ELSEWHERE_DIVISOR: u64 = 4;
 
@@ -81,7 +84,11 @@ impl ReadRun {
     /// Returns the read-ahead in bytes that the length of the run justifies.
     fn allowance(&self) -> u64 {
         if self.range.start == 0 {
-            return self.read_bytes.saturating_mul(FROM_START_MULTIPLIER);
+            let bytes = self.read_bytes.saturating_mul(FROM_START_MULTIPLIER);
+            if self.read_bytes < WHOLE_CHUNK_AFTER_BYTES {
+                return bytes;
+            }
+            return bytes.max(WHOLE_CHUNK_BYTES);
         }
         let bytes = self.read_bytes / ELSEWHERE_DIVISOR;
         bytes - bytes % BLOCK_BYTES as u64
@@ -231,11 +238,16 @@ mod tests {
 
     #[test]
     fn whole_file_read_ramps_up_from_the_second_read() {
-        for len in [100, 4 * KIB, 128 * KIB, MIB] {
+        for (len, window) in [
+            (100, 1600),
+            (4 * KIB, 64 * KIB),
+            (128 * KIB, WHOLE_CHUNK_BYTES),
+            (MIB, 16 * MIB),
+        ] {
             let mut tracker = tracker();
             assert_eq!(tracker.observe(0..len), AccessPattern::First);
             assert_eq!(read(&mut tracker, offsets(len..4 * len, len), len), 3);
-            assert_eq!(tracker.window(), 4 * len..20 * len);
+            assert_eq!(tracker.window(), 4 * len..4 * len + window);
         }
     }
 

@@ -52,3 +52,37 @@ drop_disk() {
     release_disk
     drop_file
 }
+
+# mount_hard_disk DIR SLOWDOWN: creates DIR, and mounts a new ext4 file system on a simulated hard disk there.
+HARD_DISK_DIRS=()
+mount_hard_disk() {
+    local image=$1.image loop
+    mkdir "$1"
+    touch "$image"
+    # A disk does not wait for a processor.
+    nice -n -19 python3 -B scripts/bench/hard_disk.py "$image" "$2" &
+    until [ -s "$image" ]; do
+        kill -0 $! || die "cannot simulate a hard disk"
+        sleep 0.1
+    done
+    HARD_DISK_DIRS+=("$1")
+    loop=$(losetup --find --show "$image")
+    local queue=/sys/block/${loop##*/}/queue
+    echo mq-deadline >"$queue/scheduler"
+    echo 8 >"$queue/nr_requests"
+    echo 1 >"$queue/rotational"
+    mkfs.ext4 -q -N 100000 -J size=64 -E lazy_itable_init=0,nodiscard "$loop"
+    mount -o noatime "$loop" "$1"
+    rmdir "$1/lost+found"
+}
+
+drop_hard_disks() {
+    local dir
+    for dir in "${HARD_DISK_DIRS[@]}"; do
+        ! is_mounted "$dir" || umount --lazy "$dir"
+        losetup --noheadings --output NAME --associated "$dir.image" | xargs --no-run-if-empty losetup --detach
+        # The simulation ends when the loop device has closed the image.
+        umount --lazy "$dir.image"
+    done
+    HARD_DISK_DIRS=()
+}

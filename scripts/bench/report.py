@@ -116,6 +116,15 @@ for one operation carries over.
 
 {hosts_results}
 
+## Hard disks
+
+Measured in a separate run by `scripts/bench.sh hard-disks`. Each storage node has a simulated disk with ext4: 200 MB/s, 8 ms for a seek and
+4 ms for a flush. The disks run three times as slowly, so that the processor is no limit, and the rates are scaled back. The first five rows
+have three nodes, and the others four that have survived a fifth. Files have 64 MiB, a single one 256 MiB, and all reads are cold.
+A rate is compared with the limit of the disks, or with the rate of the same readers alone.
+
+{hard_disks_results}
+
 ## S3
 
 Measured in a separate run by `scripts/bench.sh s3`, with s5cmd and 32 workers over plain HTTP: four objects of 128 MiB, which s5cmd transfers in
@@ -249,6 +258,7 @@ class Report:
             round_trips=self.round_trips_table(),
             systems=self.systems_table(),
             hosts_results=published_table("hosts"),
+            hard_disks_results=published_table("hard-disks"),
             s3_results=published_table("s3"),
             mirror_results=published_table("mirror"),
             duckdb=self.first_run["duckdb"],

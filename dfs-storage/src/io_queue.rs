@@ -347,7 +347,7 @@ mod tests {
         run(IoClass::Background, long_job).await.expect("runs");
         run(IoClass::Client, || ()).await.expect("runs");
         let cancelled = run(IoClass::Background, || unreachable!());
-        drop(futures::FutureExt::now_or_never(cancelled));
+        assert_eq!(futures::FutureExt::now_or_never(cancelled), None);
         run(IoClass::Background, || ()).await.expect("runs");
         assert_eq!(queue.load().queue_length, 0);
     }

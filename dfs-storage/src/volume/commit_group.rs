@@ -63,7 +63,8 @@ impl GroupCommit {
 
     /// Makes `chunk` durable and visible, together with the others of its group.
     pub(crate) async fn commit(self, chunk: UnsyncedChunk) -> Result<WriteOutcome, EngineError> {
-        let (volume, class) = (self.volume.clone(), self.class);
+        let volume = self.volume.clone();
+        let class = self.class;
         let (sender, mut result) = oneshot::channel();
         let member = Arc::new(Mutex::new(Some((chunk, sender))));
         let group = group_of(&volume, class);

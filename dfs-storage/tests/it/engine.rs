@@ -50,7 +50,8 @@ fn group_shares_its_directory_syncs_and_each_file_has_its_own_outcome() {
 
     let outcomes = UnsyncedChunkFile::commit_all(group.into());
     let outcomes: Vec<_> = outcomes.into_iter().map(Result::ok).collect();
-    let (created, exists) = (WriteOutcome::Created, WriteOutcome::AlreadyExists);
+    let created = WriteOutcome::Created;
+    let exists = WriteOutcome::AlreadyExists;
     let expected = [Some(created), Some(created), Some(exists), None];
     assert_eq!(outcomes[..4], expected);
     assert_eq!(outcomes[4..], [Some(exists), Some(created)]);

@@ -157,7 +157,8 @@ impl ScanPlan {
 
     /// Whether every record that is the same in both states also counts the same.
     fn has_same_rules(&self, newer: &Self) -> bool {
-        let (before, after) = (self.state.chunks(), newer.state.chunks());
+        let before = self.state.chunks();
+        let after = newer.state.chunks();
         let mut subvolumes = before.summary().groups().map(|(group, ..)| group.subvolume);
         self.nodes == newer.nodes
             && subvolumes.all(|id| before.replication_of(id) == after.replication_of(id))

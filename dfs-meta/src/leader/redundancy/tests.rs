@@ -62,14 +62,16 @@ impl FollowingReports {
             assert!(steps < 10_000, "the scans do not end");
             self.step(state);
         }
-        let (found, expected) = (&self.redundancy, scan(state));
+        let found = &self.redundancy;
+        let expected = scan(state);
         assert!(found.is_current(state) && self.risks.is_current(state));
         assert_eq!(found.stats(), expected.stats());
         let lists = |report: &RedundancyReport| -> BTreeSet<(u32, ChunkId)> {
             let excess = report.over_replicated(None).map(|id| (u32::MAX, id));
             report.under_replicated(None).chain(excess).collect()
         };
-        let (listed, all) = (lists(found), lists(&expected));
+        let listed = lists(found);
+        let all = lists(&expected);
         assert!(listed.is_subset(&all), "{listed:?} is not in {all:?}");
         for (kind, _) in &all {
             let count = |list: &BTreeSet<(u32, _)>| list.iter().filter(|e| e.0 == *kind).count();

@@ -93,7 +93,8 @@ pub(crate) async fn measure_repair(smaller: u64, larger: u64) -> Result<()> {
         costs.push(run.measure_repair(directories * DIRECTORY_FILES).await?);
         run.finish().await?;
     }
-    let (small, large) = (&costs[0], &costs[1]);
+    let small = &costs[0];
+    let large = &costs[1];
     ensure!(
         large.reads_per_chunk <= small.reads_per_chunk * 1.2,
         "the leader reads more records per chunk of the larger node"

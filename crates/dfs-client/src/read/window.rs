@@ -5,9 +5,10 @@
 //! order in which concurrent reads arrive does not matter.
 //!
 //! A run that starts at offset 0 will probably cover the whole file, and reads ahead by a multiple
-//! of its length, and soon by a whole chunk: each piece of one costs a hard disk a seek. Any other run may end at any time, like a column chunk of a Parquet file, and
-//! reads ahead by a fraction of its length. That fraction bounds the bytes that are fetched in vain,
-//! whatever the size and the spacing of the runs. Short runs get no read-ahead.
+//! of its length, and soon by a whole chunk: each piece of one costs a hard disk a seek. Any other
+//! run may end at any time, like a column chunk of a Parquet file, and reads ahead by a fraction of
+//! its length. That fraction bounds the bytes that are fetched in vain, whatever the size and the
+//! spacing of the runs. Short runs get no read-ahead.
 //!
 //! Within these bounds, the window doubles when a read has to wait and halves when memory is
 //! denied. Unlike deriving it from the application's read rate, this needs no clock.

@@ -256,13 +256,11 @@ impl RedundancyReport {
     pub(super) fn advance(&self, state: &MetaState, limits: ScanLimits, now: Instant) -> Self {
         let plan = Self::plan(state);
         let size = plan.size();
-        let mut tally = self.tally.clone();
-        let followed = (self.scan.as_ref())
-            .and_then(|scan| scan.follow(&plan, |visit| tally.count(visit, limits)));
-        let mut scan = followed.unwrap_or_else(|| {
-            tally = RedundancyTally::default();
-            IncrementalScan::new(plan, limits)
-        });
+        let previous = self.scan.as_ref().map(|scan| (scan, &self.tally));
+        let (mut scan, mut tally) =
+            IncrementalScan::resume(previous, plan, limits, |tally, visit| {
+                tally.count(visit, limits)
+            });
         for (need, list) in &mut tally.candidates {
             let is_of_kind = |visit: &ChunkVisit<'_>| assess(visit).1.any(|other| other == *need);
             // The chunks that have been repaired are in a group with a replica too many, because
@@ -321,10 +319,16 @@ impl RedundancyReport {
         &self.totals.basis
     }
 
-    /// Whether a node has changed its replica class or a replication factor has changed since the
-    /// scan, or the first scan has not finished. The numbers may then be far off.
+    /// Whether the numbers may be far off: a scan has not finished, or a node has changed its replica
+    /// class or a replication factor has changed since the last one.
     pub(crate) fn is_outdated(&self, state: &MetaState) -> bool {
-        self.basis().is_outdated(state)
+        // A scan also starts over without such a change, if a disk loses very many replicas at once.
+        // The numbers are then those from before the loss, and would let health report OK.
+        self.is_counting() || self.basis().is_outdated(state)
+    }
+
+    fn is_counting(&self) -> bool {
+        self.scan.as_ref().is_some_and(|scan| !scan.is_complete())
     }
 
     /// Whether a scan of `state` would give the same numbers.
@@ -335,8 +339,7 @@ impl RedundancyReport {
     /// Whether the next step may list more chunks even if no record changes.
     pub(crate) fn is_unfinished(&self) -> bool {
         let mut lists = self.tally.candidates.values();
-        self.scan.as_ref().is_some_and(|scan| !scan.is_complete())
-            || lists.any(CandidateList::needs_refill)
+        self.is_counting() || lists.any(CandidateList::needs_refill)
     }
 
     /// The number of chunk records that the last step has read.

@@ -83,13 +83,9 @@ impl RiskReport {
     pub(super) fn advance(&self, state: &MetaState, limits: ScanLimits) -> Self {
         let plan = Self::plan(state);
         let size = plan.size();
-        let mut tally = self.tally.clone();
-        let followed =
-            (self.scan.as_ref()).and_then(|scan| scan.follow(&plan, |visit| tally.count(visit)));
-        let mut scan = followed.unwrap_or_else(|| {
-            tally = RiskTally::default();
-            IncrementalScan::new(plan, limits)
-        });
+        let previous = self.scan.as_ref().map(|scan| (scan, &self.tally));
+        let (mut scan, mut tally) =
+            IncrementalScan::resume(previous, plan, limits, RiskTally::count);
         scan.step(|visit| tally.count(visit));
         let totals = if scan.is_complete() {
             Arc::new(RiskTotals {
@@ -132,11 +128,11 @@ impl RiskReport {
         Self::plan(state).size()
     }
 
-    /// Whether the state of a node or a replication factor has changed since the scan, or the first
-    /// scan has not finished.
+    /// Whether a scan has not finished, or the state of a node or a replication factor has changed
+    /// since the last one.
     pub(crate) fn is_outdated(&self, state: &MetaState) -> bool {
         let known = self.totals.suspects.iter().copied();
-        self.totals.basis.is_outdated(state) || !known.eq(suspects(state))
+        self.is_unfinished() || self.totals.basis.is_outdated(state) || !known.eq(suspects(state))
     }
 
     /// Whether a scan of `state` would give the same numbers.

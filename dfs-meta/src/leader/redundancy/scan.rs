@@ -270,24 +270,34 @@ pub(super) struct IncrementalScan {
 }
 
 impl IncrementalScan {
-    /// Creates a scan whose tally is empty.
-    pub(super) fn new(plan: ScanPlan, limits: ScanLimits) -> Self {
-        Self {
-            limits,
-            order: Arc::new(SliceOrder::new(plan.size, limits)),
-            plan,
-            cursor: ScanPosition::Start,
-            reads: 0,
-        }
+    /// Returns the scan and its tally in the state of `plan`. It continues `previous` if it can, and
+    /// otherwise starts over with an empty tally.
+    pub(super) fn resume<T: Clone + Default>(
+        previous: Option<(&Self, &T)>,
+        plan: ScanPlan,
+        limits: ScanLimits,
+        count: impl Fn(&mut T, &ChunkVisit<'_>),
+    ) -> (Self, T) {
+        let followed = previous.and_then(|(scan, tally)| {
+            let mut tally = tally.clone();
+            let scan = scan.follow(&plan, |visit| count(&mut tally, visit))?;
+            Some((scan, tally))
+        });
+        followed.unwrap_or_else(|| {
+            let scan = Self {
+                limits,
+                order: Arc::new(SliceOrder::new(plan.size, limits)),
+                plan,
+                cursor: ScanPosition::Start,
+                reads: 0,
+            };
+            (scan, T::default())
+        })
     }
 
     /// Returns this scan in the state of `plan`, and passes the changes of its tally to `count`.
     /// Returns `None` without calling `count` if a new scan is necessary or cheaper.
-    pub(super) fn follow(
-        &self,
-        plan: &ScanPlan,
-        mut count: impl FnMut(&ChunkVisit<'_>),
-    ) -> Option<Self> {
+    fn follow(&self, plan: &ScanPlan, mut count: impl FnMut(&ChunkVisit<'_>)) -> Option<Self> {
         let version = self.plan.state.chunks().summary().chunks_version();
         let changed = plan.state.chunks().summary().changed_since(version)?;
         let is_dearer = plan.size <= self.limits.whole_chunks.min(changed.len() as u64);

@@ -368,6 +368,21 @@ fn endangered_chunks_are_listed_although_the_list_of_the_others_is_full() {
 }
 
 #[test]
+fn numbers_from_before_a_mass_loss_of_replicas_are_outdated() {
+    let mut cluster = Cluster::new();
+    (1..=20).for_each(|n| cluster.write(n, &[1, 2, 3]));
+    let mut reports = FollowingReports::default();
+    reports.verify(&cluster.state);
+    (1..=20).for_each(|n| cluster.lose_replica(n, 1));
+    reports.step(&cluster.state);
+    assert_eq!(reports.redundancy.stats().under_replicated, 0);
+    assert!(reports.redundancy.is_outdated(&cluster.state));
+    assert!(reports.risks.is_outdated(&cluster.state));
+    reports.verify(&cluster.state);
+    assert_eq!(reports.redundancy.stats().under_replicated, 20);
+}
+
+#[test]
 fn healthy_chunks_are_not_scanned() {
     let mut cluster = Cluster::new();
     cluster.set_replica_policy(Some(2));

@@ -14,6 +14,9 @@ use crate::io_queue::DiskKind;
 
 /// Maximum number of data directories per node.
 const DATA_DIRS_MAX: usize = 128;
+/// The default of `--memory`. A hard disk is fast only with a group of chunks in flight, so a node
+/// that had this much in total could keep only one of its disks busy.
+const MEMORY_BYTES_PER_DISK: u64 = 128 << 20;
 /// Minimum scrub interval. Without it, the scrub of an empty volume would run in a tight loop.
 const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
@@ -50,9 +53,10 @@ pub struct Config {
     #[arg(long, value_name = "ssd|hdd", hide_possible_values = true)]
     pub disk_kind: Option<DiskKind>,
     /// Memory for chunk data in flight, at least 16M. Background jobs, the replicas that they send
-    /// and degraded reads may each take another quarter of it
-    #[arg(long, default_value = "128M", value_name = "SIZE")]
-    pub memory: ByteSize,
+    /// and degraded reads may each take another quarter of it [default: 128M, or that for each hard
+    /// disk]
+    #[arg(long, value_name = "SIZE")]
+    pub memory: Option<ByteSize>,
     /// Abort a transfer with a peer or client that makes no progress for this long
     #[arg(long, default_value = "10s", value_name = "TIME")]
     pub stall_timeout: HumanDuration,
@@ -121,6 +125,12 @@ impl Config {
         DAEMON.load_config(args, Self::check)
     }
 
+    /// Returns the memory for chunk data in flight on a node with `hard_disks`, in bytes.
+    pub(crate) fn memory_bytes(&self, hard_disks: usize) -> u64 {
+        let default = MEMORY_BYTES_PER_DISK * hard_disks.max(1) as u64;
+        self.memory.map_or(default, |memory| memory.0)
+    }
+
     fn check(&self) -> Result<(), String> {
         for address in &self.meta {
             check_address(address).map_err(|error| format!("--meta: {error}"))?;
@@ -135,10 +145,11 @@ impl Config {
         if self.name.is_empty() || self.name.len() > 255 {
             return Err("--name must be 1 to 255 bytes long".into());
         }
-        if !(16 << 20..=64 << 30).contains(&self.memory.0) {
+        if let Some(memory) = self.memory
+            && !(16 << 20..=64 << 30).contains(&memory.0)
+        {
             return Err(format!(
-                "--memory must be between 16M and 64G, not {}",
-                self.memory
+                "--memory must be between 16M and 64G, not {memory}"
             ));
         }
         let interval = self.scrub_interval.0;
@@ -176,10 +187,11 @@ mod tests {
             .expect("the input is valid")
             .data_dir;
         assert_eq!(several, ["/d", "/e", "/f"].map(PathBuf::from));
-        assert_eq!(
-            (config.daemon.advertised().as_str(), config.memory.0),
-            ("127.0.0.1:4000", 128 << 20)
-        );
+        assert_eq!(config.daemon.advertised(), "127.0.0.1:4000");
+        assert_eq!(config.memory_bytes(0), 128 << 20);
+        assert_eq!(config.memory_bytes(8), 1 << 30);
+        let limited = load(&["--memory", "64M"]).expect("the input is valid");
+        assert_eq!(limited.memory_bytes(8), 64 << 20);
     }
 
     #[test]

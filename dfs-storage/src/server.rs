@@ -27,6 +27,7 @@ use tracing::Instrument as _;
 use crate::{
     config::Config,
     engine::{self, VolumeLimits},
+    io_queue::DiskKind,
     node::{ChunkTransferOptions, StorageNode},
     parallel,
     report::{
@@ -210,11 +211,15 @@ impl StorageServer {
                 ReadVerification::Skip
             },
         };
+        let kinds = scrubbers
+            .iter()
+            .map(|scrubber| scrubber.volume().queue().kind());
+        let hard_disks = kinds.filter(|kind| *kind == DiskKind::Hdd).count();
         let node = Arc::new(StorageNode::new(
             config.name.clone(),
             credentials.clone(),
             scrubbers,
-            config.memory.0,
+            config.memory_bytes(hard_disks),
             transfers,
         ));
         let identity = NodeIdentity::new(uuid, membership, node.volumes().clone());

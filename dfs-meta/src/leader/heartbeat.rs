@@ -420,7 +420,8 @@ async fn collect_commands(leader: &Leader, node: NodeId) -> Result<NodeCommands,
     let mut verify = leader.jobs.table().verifications(node);
     verify.extend(leader.replicas.verifications(node));
     let jobs = leader.jobs.issue(node);
-    let streams = leader.jobs.table().streams_per_source();
+    let hard_disks = leader.volumes.hard_disks(node);
+    let streams = leader.jobs.table().streams_per_source(hard_disks);
     Ok(NodeCommands {
         jobs,
         streams,

@@ -218,6 +218,17 @@ impl VolumeMonitor {
         self.table.lock().is_stable(node, grace, Instant::now())
     }
 
+    /// Returns the number of hard disks in the last heartbeat of `node`.
+    pub(super) fn hard_disks(&self, node: NodeId) -> u32 {
+        let table = self.table.lock();
+        let reports = table
+            .nodes
+            .get(&node)
+            .map_or(&[][..], |entry| &entry.reports);
+        let loads = reports.iter().filter_map(|disk| disk.load);
+        loads.map(|load| u32::from(load.rotating)).sum()
+    }
+
     pub(super) fn pending_scrub_command(&self, node: NodeId) -> Option<ScrubCommand> {
         self.table.lock().pending_command(node)
     }

@@ -91,7 +91,7 @@ pub enum RepairCommand {
 /// `dfsctl repair limits`.
 #[derive(Args, Debug)]
 pub struct LimitsArgs {
-    /// Concurrent transfers per storage node; small chunks share a stream
+    /// Concurrent transfers per storage node, or per hard disk; small chunks share a stream
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub streams: Option<u32>,
     /// Bytes per second across all storage nodes; 0 for no limit
@@ -370,7 +370,7 @@ fn describe_limits(limits: v1::RepairLimits) -> String {
         format!("{}/s", bytes(limits.bytes_per_s))
     };
     format!(
-        "{} per node, {} in total, {rate}",
+        "{} per node or hard disk, {} in total, {rate}",
         pluralize(limits.streams_per_node.into(), "stream"),
         limits.streams_total
     )

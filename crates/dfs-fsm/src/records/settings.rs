@@ -54,8 +54,8 @@ impl Default for ClusterSettings {
 /// Repair limits that an administrator can change at runtime.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RepairLimits {
-    /// Concurrent 4 MiB transfers per source node; smaller chunks share a stream. Endangered chunks
-    /// have a separate allowance of the same size.
+    /// Concurrent 4 MiB transfers per source node, or per hard disk of it; smaller chunks share a
+    /// stream. Endangered chunks have a separate allowance of the same size.
     pub streams_per_node: u32,
     /// Concurrent transfers in the whole cluster.
     pub streams_total: u32,

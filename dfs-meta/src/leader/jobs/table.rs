@@ -251,10 +251,12 @@ impl JobTable {
     }
 
     /// Returns how many copies of each priority a source may run concurrently: its share of the
-    /// total.
-    pub(crate) fn streams_per_source(&self) -> u32 {
+    /// total. The limit per node applies to each of its `hard_disks`, because a stream keeps at most
+    /// one of them busy.
+    pub(crate) fn streams_per_source(&self, hard_disks: u32) -> u32 {
+        let streams_max = self.limits.streams_per_node * hard_disks.max(1);
         let sources = u32::try_from(self.loads.sources().max(1)).unwrap_or(u32::MAX);
-        (self.limits.streams_total / sources).clamp(1, self.limits.streams_per_node)
+        (self.limits.streams_total / sources).clamp(1, streams_max)
     }
 
     /// Estimates the time to repair `bytes` more at the recent rate; `None` if repair makes no

@@ -577,7 +577,8 @@ fn escalated_job_is_issued_again() {
 #[test]
 fn limits_apply_from_next_round() {
     let mut fixture = Fixture::new(&[Alive, Alive, Dead, Alive]);
-    assert_eq!(fixture.table.streams_per_source(), 4);
+    assert_eq!(fixture.table.streams_per_source(0), 4);
+    assert_eq!(fixture.table.streams_per_source(12), 48);
     fixture.limit(RepairLimits {
         streams_per_node: 6,
         streams_total: 1,
@@ -612,14 +613,14 @@ fn limits_apply_from_next_round() {
         1,
         "a limit of one stream allows one source"
     );
-    assert_eq!(fixture.table.streams_per_source(), 1);
+    assert_eq!(fixture.table.streams_per_source(12), 1);
     fixture.limit(RepairLimits {
         streams_per_node: 6,
         streams_total: 12,
         bytes_per_s: 0,
     });
     assert_eq!(fixture.plan(&request(6, &[1, 2, 3])), Ok(()));
-    assert_eq!(fixture.table.streams_per_source(), 6);
+    assert_eq!(fixture.table.streams_per_source(1), 6);
 }
 
 #[test]

@@ -4,9 +4,10 @@
 //! replicas on other nodes, so a shared budget could deadlock two nodes. An incoming replica waits
 //! only for the local disk and therefore always completes.
 //!
-//! Background jobs and degraded reads hold memory while they read from other nodes, so each has a
-//! budget of its own too. So have the replicas that jobs send: they wait longer for the disk than those of
-//! clients, whose budget they would fill. These come on top of the configured total, which most nodes never exceed.
+//! Jobs and degraded reads hold memory while they read from other nodes, so each has a budget of its
+//! own too. So have the replicas that jobs send: they wait longer for the disk than those of clients,
+//! whose budget they would fill. For the same reason, repair shares no budget with background jobs.
+//! These budgets come on top of the configured total, which most nodes never exceed.
 
 use std::time::Duration;
 
@@ -25,23 +26,27 @@ pub(crate) const WAIT_LIMIT: WaitLimit = WaitLimit {
 pub(crate) struct NodeBudgets {
     uploads: MemoryBudget,
     replicas: MemoryBudget,
-    job_replicas: MemoryBudget,
+    repair_replicas: MemoryBudget,
+    background_replicas: MemoryBudget,
     reads: MemoryBudget,
-    jobs: MemoryBudget,
+    repair_jobs: MemoryBudget,
+    background_jobs: MemoryBudget,
     decodes: MemoryBudget,
 }
 
 impl NodeBudgets {
-    /// Splits `total` bytes: 3/8 each for uploads and incoming replicas, the rest for reads. Jobs,
-    /// their replicas and degraded reads get a further quarter each.
+    /// Splits `total` bytes: 3/8 each for uploads and incoming replicas, the rest for reads. Each
+    /// of the other budgets is a further quarter.
     pub(crate) fn new(total: u64) -> Self {
         let write_budget_bytes = total / 8 * 3;
         Self {
             uploads: MemoryBudget::new(write_budget_bytes),
             replicas: MemoryBudget::new(write_budget_bytes),
-            job_replicas: MemoryBudget::new(total / 4),
+            repair_replicas: MemoryBudget::new(total / 4),
+            background_replicas: MemoryBudget::new(total / 4),
             reads: MemoryBudget::new(total - 2 * write_budget_bytes),
-            jobs: MemoryBudget::new(total / 4),
+            repair_jobs: MemoryBudget::new(total / 4),
+            background_jobs: MemoryBudget::new(total / 4),
             decodes: MemoryBudget::new(total / 4),
         }
     }
@@ -55,7 +60,8 @@ impl NodeBudgets {
     pub(crate) fn replicas(&self, class: IoClass) -> &MemoryBudget {
         match class {
             IoClass::Client => &self.replicas,
-            _ => &self.job_replicas,
+            IoClass::UrgentRepair | IoClass::Repair => &self.repair_replicas,
+            IoClass::Background => &self.background_replicas,
         }
     }
 
@@ -65,8 +71,11 @@ impl NodeBudgets {
     }
 
     /// Returns the budget for compaction and stripe jobs.
-    pub(crate) fn jobs(&self) -> &MemoryBudget {
-        &self.jobs
+    pub(crate) fn jobs(&self, class: IoClass) -> &MemoryBudget {
+        match class {
+            IoClass::Background => &self.background_jobs,
+            _ => &self.repair_jobs,
+        }
     }
 
     /// Returns the budget for degraded reads.

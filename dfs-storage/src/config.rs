@@ -52,9 +52,8 @@ pub struct Config {
     /// virtual disks, ZFS and Btrfs count as ssd]
     #[arg(long, value_name = "ssd|hdd", hide_possible_values = true)]
     pub disk_kind: Option<DiskKind>,
-    /// Memory for chunk data in flight, at least 16M. Background jobs, the replicas that they send
-    /// and degraded reads may each take another quarter of it [default: 128M, or that for each hard
-    /// disk]
+    /// Memory for chunk data in flight, at least 16M. Repair, background jobs and degraded reads
+    /// may together take another 125 % of it [default: 128M, or that for each hard disk]
     #[arg(long, value_name = "SIZE")]
     pub memory: Option<ByteSize>,
     /// Abort a transfer with a peer or client that makes no progress for this long
@@ -99,8 +98,8 @@ pub const DAEMON: Daemon = Daemon {
     name: "dfs-storage",
     default_port: dfs_types::ports::STORAGE,
     quiet_crates: &[],
-    // The queue of each disk limits its threads. With a low limit here, threads that hang on a dead
-    // disk would starve the other disks.
+    // The queues limit their threads. With a low limit here, threads that hang on a dead disk would
+    // starve the other disks for good.
     max_blocking_threads: None,
     default_worker_threads: dfs_process::runtime::data_path_threads,
     single_worker_scheduler: dfs_process::runtime::SingleWorkerScheduler::CurrentThread,

@@ -104,12 +104,14 @@ async fn handle(
         .iter()
         .map(|to| node.peers(checked.class).get(&to.address))
         .collect::<Result<Vec<_>, _>>()?;
-    let permit = node
-        .budgets()
-        .uploads()
-        .acquire_within(length.into(), WAIT_LIMIT)
-        .await?;
-    let limiter = SlowSenderLimiter::new(node, node.budgets().uploads(), permit.downgrade());
+    let budget = node.budgets().uploads();
+    let permit = match checked.class {
+        IoClass::Client => budget.acquire_within(length.into(), WAIT_LIMIT).await?,
+        // A job has reserved the memory of its chunk. It may wait long for the disk, and would keep
+        // that of clients meanwhile.
+        _ => budget.force(0),
+    };
+    let limiter = SlowSenderLimiter::new(node, budget, permit.downgrade());
     let receiver = ChunkReceiver::new(&mut reader, traffic, length, node.transfers().stall);
     let mut upload = PrimaryUpload::new(writes, checked)?;
     let queues = upload.start_stream(header, channels, Arc::new(permit))?;
@@ -281,7 +283,7 @@ impl PrimaryUpload {
             let memory = memory.clone();
             let address = to.address;
             self.add_replica(target, async move {
-                let policy = receiver_timeouts(&node);
+                let policy = receiver_timeouts(&node, class);
                 let send = node
                     .replicator(class)
                     .send(&address, request, data, policy, || drop(memory));
@@ -555,18 +557,17 @@ async fn forward_stream(
             ingest::release_memory(&memory);
         }
     };
-    let policy = receiver_timeouts(&node);
+    let policy = receiver_timeouts(&node, header.io_class());
     let result = replicate::send(channel, header, queue, policy, on_progress).await;
     result.map_err(|error| forward_error(&node, NodeId(to.node_id), &to.address, error))
 }
 
-fn receiver_timeouts(node: &StorageNode) -> ReceiverTimeouts<'_> {
+fn receiver_timeouts(node: &StorageNode, class: IoClass) -> ReceiverTimeouts<'_> {
+    let timeout = node.transfers().stall;
+    let contended = (node.budgets().uploads(), timeout / CONTENDED_STALL_DIVISOR);
     ReceiverTimeouts {
-        timeout: node.transfers().stall,
-        contended: Some((
-            node.budgets().uploads(),
-            node.transfers().stall / CONTENDED_STALL_DIVISOR,
-        )),
+        timeout,
+        contended: (class == IoClass::Client).then_some(contended),
     }
 }
 

@@ -149,7 +149,11 @@ impl CompactionTask {
             .map(|read| read.range.len() as u64)
             .fold(READ_BYTES_MIN, u64::max);
         let bytes = self.length as u64 + read_bytes;
-        let memory = node.budgets().jobs().acquire(bytes).await;
+        let memory = node
+            .budgets()
+            .jobs(self.reader.class())
+            .acquire(bytes)
+            .await;
         let data = self.concatenate(node, read_bytes).await?;
         memory.downgrade().shrink_to(self.length as u64);
         match self.action {

@@ -175,7 +175,7 @@ async fn reassemble(
     id: ChunkId,
 ) -> Result<(), RpcError> {
     let node = writes.node();
-    let budget = node.budgets().jobs();
+    let budget = node.budgets().jobs(IoClass::UrgentRepair);
     let _memory = budget.acquire(stripe.member_length().into()).await;
     let decoder = ChunkDecoder::new(Arc::clone(node), Arc::clone(meta), IoClass::UrgentRepair);
     let data = decoder.decode_whole(id).await?;

@@ -187,7 +187,8 @@ impl StripeTask<'_> {
     /// One reservation covers the outputs and the reads, so that jobs cannot deadlock.
     async fn reserve_memory(&self, computed: usize) -> impl Sized + use<> {
         let bytes = (computed + READS_MAX) as u64 * u64::from(self.stripe.member_length());
-        self.writes.node().budgets().jobs().acquire(bytes).await
+        let budget = self.writes.node().budgets().jobs(self.reader.class());
+        budget.acquire(bytes).await
     }
 
     /// Like [`Self::compute`], with the checksums that are needed to store the members.

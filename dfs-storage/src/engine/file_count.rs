@@ -27,8 +27,8 @@ use crate::io_queue::IoSlot;
 const USAGE_FILE: &str = "USAGE";
 /// A start counts about this many files. A volume with fewer saves no totals.
 const FILES_AT_START: u64 = 2048;
-/// A background step counts about this many files.
-const FILES_PER_STEP: u64 = 32_768;
+/// A background step counts about this many files. On a busy hard disk, deletions wait for it.
+const FILES_PER_STEP: u64 = 4096;
 /// The totals are saved when they have changed by 1/N.
 const SAVE_DIVISOR: u64 = 100;
 
@@ -189,15 +189,18 @@ impl FileCounter {
             .map_err(|error| EngineError::io("write", path, error))
     }
 
-    /// Counts top-level directories until they had more than `limit` files. Calls `on_found` with
-    /// each second-level directory that exists.
+    /// Counts directories until they had more than `limit` files. Calls `on_found` with each
+    /// second-level directory that exists.
     fn count_up_to(&self, limit: u64, on_found: impl Fn(u8, u8)) -> Result<(), EngineError> {
         let mut files = 0;
-        while files <= limit {
+        loop {
             let CountProgress::Counting { next_top: top, .. } = self.state.lock().progress else {
                 break;
             };
-            files += self.count_top(top, &on_found)?;
+            files += self.count_top(top, limit - files, &on_found)?;
+            if files > limit {
+                break;
+            }
             self.update(|state| match (&mut state.progress, top.checked_add(1)) {
                 (CountProgress::Counting { next_top, .. }, Some(next)) => *next_top = next,
                 (progress, _) => *progress = CountProgress::Complete,
@@ -206,8 +209,13 @@ impl FileCounter {
         Ok(())
     }
 
-    /// Returns the number of files that it has counted.
-    fn count_top(&self, top: u8, on_found: impl Fn(u8, u8)) -> Result<u64, EngineError> {
+    /// Returns the number of files that it has counted. If that exceeds `limit`, some may be left.
+    fn count_top(
+        &self,
+        top: u8,
+        limit: u64,
+        on_found: impl Fn(u8, u8),
+    ) -> Result<u64, EngineError> {
         let state_of = |leaf| &self.leaves[shard::index(top, leaf)];
         let uncounted: Vec<u8> = (0..LEAVES_PER_TOP)
             .filter(|leaf| *state_of(*leaf).read() == LeafState::Uncounted)
@@ -233,6 +241,9 @@ impl FileCounter {
             *state = LeafState::Counted;
             files += totals.chunks;
             listing::record_scan_progress();
+            if files > limit {
+                break;
+            }
         }
         Ok(files)
     }

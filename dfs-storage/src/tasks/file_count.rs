@@ -7,8 +7,8 @@ use tokio::time::sleep;
 
 use crate::{engine::VolumeEngine, node::StorageNode, volume::Volume};
 
-/// Pause between two steps.
-const STEP_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause while there is nothing to do.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after an error. Frequent errors would take the volume offline.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
@@ -22,8 +22,8 @@ pub(crate) fn start(node: &Arc<StorageNode>) {
 
 async fn run(volume: Arc<Volume>) {
     loop {
-        sleep(STEP_INTERVAL).await;
         let Ok(true) = volume.with_engine(|engine| Ok(engine.needs_count())) else {
+            sleep(IDLE_INTERVAL).await;
             continue;
         };
         if let Err(error) = volume.run_in_background(VolumeEngine::count_files).await {

@@ -521,5 +521,7 @@ fn many_files_are_counted_after_the_start_and_their_totals_are_saved() {
     assert!(engine.delete(chunk_id(101)).expect("deletes"));
     assert_eq!(engine.counts(), totals(FILES - 11), "the estimate");
     engine.count_files().expect("counts");
+    assert!(engine.needs_count(), "a step is bounded");
+    engine.count_files().expect("counts");
     assert_eq!(engine.counts(), totals(FILES - 12));
 }

@@ -66,6 +66,32 @@ impl PeerConnections {
     }
 }
 
+/// The disk on which a chunk was found.
+#[derive(Clone, Debug)]
+pub(crate) struct ChunkDisk {
+    queue: IoQueue,
+    /// All volumes, because the replica may have been a duplicate that is gone when the job starts.
+    /// That of the chunk is the first: a job that waited for another disk would hold up this one.
+    volumes: Arc<VolumeSet>,
+}
+
+impl ChunkDisk {
+    pub(crate) fn queue(&self) -> &IoQueue {
+        &self.queue
+    }
+
+    /// See [`IoQueue::run`].
+    pub(crate) async fn run<T: Send + 'static>(
+        self,
+        class: IoClass,
+        size: IoSize,
+        work: impl FnOnce(&VolumeSet) -> T + Send + 'static,
+    ) -> Result<T, IoQueueError> {
+        let Self { queue, volumes } = self;
+        queue.run(class, size, move || work(&volumes)).await
+    }
+}
+
 /// The components of a running storage node.
 #[derive(Debug)]
 pub struct StorageNode {
@@ -286,32 +312,41 @@ impl StorageNode {
         self.run_blocking(move || work(&volumes)).await?
     }
 
-    /// Sorts `items` by the volume that stores their chunk, and returns each group with the queue of
-    /// that volume. The items whose chunk is not found get a queue too, because the job on them
-    /// reports the reason.
-    pub(crate) async fn group_by_queue<T>(
+    /// Sorts `items` by the volume that stores their chunk. The items whose chunk is not found form a
+    /// group too, because the job on them reports the reason.
+    pub(crate) async fn group_by_disk<T>(
         &self,
         items: Vec<T>,
         id_of: impl Fn(&T) -> ChunkId,
-    ) -> Result<Vec<(IoQueue, Vec<T>)>, IoQueueError> {
+    ) -> Result<Vec<(ChunkDisk, Vec<T>)>, IoQueueError> {
+        let disk_of = |volume: Option<&Arc<Volume>>| ChunkDisk {
+            queue: volume.map_or(&self.shared_queue, |v| v.queue()).clone(),
+            volumes: self.volumes.starting_with(volume),
+        };
         if let Some(volume) = self.volumes.sole_online() {
-            return Ok(vec![(volume.queue().clone(), items)]);
+            return Ok(vec![(disk_of(Some(volume)), items)]);
         }
         let ids: Vec<ChunkId> = items.iter().map(id_of).collect();
         let volumes = self.volumes.clone();
         let locate_all = move || {
-            let locate = |id| Some(volumes.locate(id).ok()??.queue().clone());
+            let locate = |id| volumes.locate(id).ok()?.cloned();
             ids.into_iter().map(locate).collect::<Vec<_>>()
         };
-        let mut groups: Vec<(IoQueue, Vec<T>)> = Vec::new();
-        for (queue, item) in self.run_blocking(locate_all).await?.into_iter().zip(items) {
-            let queue = queue.unwrap_or_else(|| self.shared_queue.clone());
-            match groups.iter_mut().find(|(other, _)| other.is_same(&queue)) {
+        let mut groups: Vec<(ChunkDisk, Vec<T>)> = Vec::new();
+        for (volume, item) in self.run_blocking(locate_all).await?.into_iter().zip(items) {
+            let disk = disk_of(volume.as_ref());
+            let is_same = |other: &ChunkDisk| other.queue.is_same(&disk.queue);
+            match groups.iter_mut().find(|(other, _)| is_same(other)) {
                 Some((_, group)) => group.push(item),
-                None => groups.push((queue, vec![item])),
+                None => groups.push((disk, vec![item])),
             }
         }
         Ok(groups)
+    }
+
+    /// Returns the disk for a job on the chunk `id`.
+    pub(crate) async fn disk_of(&self, id: ChunkId) -> Result<ChunkDisk, IoQueueError> {
+        Ok(self.group_by_disk(vec![id], |id| *id).await?.remove(0).0)
     }
 
     /// Runs `work` in the queue of the volume that stores the chunk `id`.
@@ -322,9 +357,7 @@ impl StorageNode {
         size: IoSize,
         work: impl FnOnce(&VolumeSet) -> Result<T, EngineError> + Send + 'static,
     ) -> Result<T, EngineError> {
-        let (queue, _) = self.group_by_queue(vec![id], |id| *id).await?.remove(0);
-        let volumes = self.volumes.clone();
-        queue.run(class, size, move || work(&volumes)).await?
+        self.disk_of(id).await?.run(class, size, work).await?
     }
 
     /// Like `run_io`, for a request.

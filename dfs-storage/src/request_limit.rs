@@ -1,4 +1,4 @@
-//! The limit on one credential's concurrent requests.
+//! The limits on one credential's concurrent requests.
 
 use std::{
     collections::HashMap,
@@ -8,22 +8,52 @@ use std::{
 use dfs_proto::status::RpcError;
 use dfs_types::{CredentialId, ErrorCode};
 use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::io_queue::{DiskKind, IoQueue};
 
 /// Maximum number of concurrent uploads and reads per credential. Outside the memory budgets, each
 /// may hold a header, a 64 KiB buffer and a file descriptor.
 const REQUESTS_PER_CREDENTIAL: usize = 1024;
+/// Maximum number of reads of one credential in the queue of a hard disk: enough to keep it busy, and
+/// at most half a second of work. If all its requests were queued, those of other credentials would time
+/// out behind them.
+const READS_PER_HARD_DISK: usize = 16;
+
+/// The places of one credential in the queue of each hard disk that it has used.
+type DiskPlaces = Mutex<Vec<(IoQueue, Arc<Semaphore>)>>;
 
 /// Limits the concurrent requests of each credential.
 #[derive(Debug, Default)]
 pub(crate) struct RequestLimiter {
     /// The strong count is the number of requests in progress.
-    credentials: Mutex<HashMap<CredentialId, Weak<()>>>,
+    credentials: Mutex<HashMap<CredentialId, Weak<DiskPlaces>>>,
 }
 
 /// Counts a request as in progress until dropped. The default counts against no limit.
 #[derive(Debug, Default)]
 pub(crate) struct RequestSlot {
-    _requests: Option<Arc<()>>,
+    places: Option<Arc<DiskPlaces>>,
+}
+
+impl RequestSlot {
+    /// Waits until the credential may add a read to `queue`, which it may while it has the permit.
+    pub(crate) async fn wait_for_place(&self, queue: &IoQueue) -> Option<OwnedSemaphorePermit> {
+        let places = self
+            .places
+            .as_ref()
+            .filter(|_| queue.kind() == DiskKind::Hdd)?;
+        let semaphore = {
+            let mut places = places.lock();
+            let known = places.iter().position(|(other, _)| other.is_same(queue));
+            let index = known.unwrap_or_else(|| {
+                places.push((queue.clone(), Arc::new(Semaphore::new(READS_PER_HARD_DISK))));
+                places.len() - 1
+            });
+            places[index].1.clone()
+        };
+        semaphore.acquire_owned().await.ok()
+    }
 }
 
 impl RequestLimiter {
@@ -44,14 +74,33 @@ impl RequestLimiter {
         let requests = entry.upgrade().unwrap_or_default();
         *entry = Arc::downgrade(&requests);
         Ok(RequestSlot {
-            _requests: Some(requests),
+            places: Some(requests),
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
+
+    #[test]
+    fn credential_cannot_fill_the_queue_of_a_hard_disk() {
+        let limiter = RequestLimiter::default();
+        let disks = [DiskKind::Hdd; 2].map(IoQueue::new);
+        let greedy = limiter.admit(CredentialId([1; 16])).expect("is admitted");
+        let other = limiter.admit(CredentialId([2; 16])).expect("is admitted");
+        let try_read = |slot: &RequestSlot, disk| slot.wait_for_place(disk).now_or_never();
+        let mut places: Vec<_> = (0..100)
+            .map_while(|_| try_read(&greedy, &disks[0]))
+            .collect();
+        assert_eq!(places.len(), READS_PER_HARD_DISK);
+        assert!(try_read(&greedy, &disks[1]).is_some());
+        assert!(try_read(&other, &disks[0]).is_some());
+        places.pop();
+        assert!(try_read(&greedy, &disks[0]).is_some());
+    }
 
     #[test]
     fn credential_at_its_limit_does_not_affect_others() {

@@ -95,6 +95,8 @@ pub struct Volume {
     queue: IoQueue,
     /// By I/O class.
     commit_groups: [watch::Sender<CommitGroup>; 4],
+    /// Each [`ChunkWriter`] has a clone.
+    writers: Arc<()>,
     state: RwLock<VolumeState>,
     health: Mutex<VolumeHealth>,
     /// Notified on an I/O error, to trigger a probe.
@@ -221,6 +223,7 @@ impl Volume {
             limits,
             kind,
             queue,
+            writers: Arc::default(),
             commit_groups: Default::default(),
             state: RwLock::new(state),
             health,
@@ -382,6 +385,11 @@ impl Volume {
         &self.queue
     }
 
+    /// Returns the number of chunk files that are being received.
+    fn open_writers(&self) -> usize {
+        Arc::strong_count(&self.writers) - 1
+    }
+
     fn is_rotating(&self) -> bool {
         self.queue.kind() == DiskKind::Hdd
     }
@@ -457,6 +465,7 @@ impl Volume {
     ) -> Result<ChunkWriter, EngineError> {
         self.check_not_read_only()?;
         let online = self.online()?;
+        let counted = self.writers.clone();
         let inner = self.call(&online, || {
             let writer = online.engine.begin(info, class)?;
             if self.is_rotating() {
@@ -464,7 +473,10 @@ impl Volume {
             }
             Ok(writer)
         })?;
-        Ok(ChunkWriter(MonitoredHandle::new(inner, self, online)))
+        Ok(ChunkWriter {
+            handle: MonitoredHandle::new(inner, self, online),
+            _counted: counted,
+        })
     }
 
     /// Calls [`UnsyncedChunkFile::commit_all`].
@@ -787,28 +799,31 @@ impl<T: Send + 'static> Drop for MonitoredHandle<T> {
 const PRESENT: &str = "present until dropped or taken";
 
 /// A chunk file being written on a volume. Dropping the writer discards the data.
-pub(crate) struct ChunkWriter(MonitoredHandle<ChunkFileWriter>);
+pub(crate) struct ChunkWriter {
+    handle: MonitoredHandle<ChunkFileWriter>,
+    _counted: Arc<()>,
+}
 
 impl ChunkWriter {
     /// See [`ChunkFileWriter::append`].
     pub(crate) fn append(&mut self, pieces: &[Bytes]) -> Result<(), EngineError> {
-        let handle = &mut self.0;
+        let handle = &mut self.handle;
         let append = || handle.inner.as_mut().expect(PRESENT).append(pieces);
         handle.volume.call(&handle.online, append)
     }
 
     pub(crate) fn volume(&self) -> &Arc<Volume> {
-        &self.0.volume
+        &self.handle.volume
     }
 
     /// See [`ChunkFileWriter::complete`].
     pub(crate) fn complete(mut self) -> Result<UnsyncedChunk, EngineError> {
-        let volume = self.0.volume.clone();
-        let online = self.0.online.clone();
+        let volume = self.handle.volume.clone();
+        let online = self.handle.online.clone();
         // `inner` is taken only if the volume is online. Otherwise it is cleaned up like an aborted
         // write.
         let file = volume.call(&online, || {
-            let file = self.0.take().complete()?;
+            let file = self.handle.take().complete()?;
             if volume.is_rotating() {
                 file.write_back();
             }
@@ -954,6 +969,19 @@ mod tests {
             .expect_err("the call is still hung");
         assert!(matches!(error, VolumeError::Busy), "{error}");
         drop(release);
+    }
+
+    #[test]
+    fn concurrent_uploads_go_to_different_disks() {
+        let dirs = [(); 3].map(|()| tempfile::tempdir().expect("tmp"));
+        let volumes = dirs.iter().map(|dir| open_volume(dir.path()).0);
+        let volumes = set::VolumeSet::new(volumes.collect());
+        let _writers = [1, 2, 3, 4, 5, 6].map(|n| {
+            let info = crate::test_support::chunk_info(ChunkId([n; ChunkId::LEN]), b"x");
+            let writer = volumes.begin(&Arc::default(), info, SpaceClass::Regular);
+            writer.expect("begins")
+        });
+        assert!(volumes.iter().all(|volume| volume.open_writers() == 2));
     }
 
     #[test]

@@ -83,7 +83,7 @@ pub(crate) async fn handle(
     let io_node = node.clone();
     let io_slot = slot.clone();
     let read_small = move |reader| read_if_small(&io_node, io_slot, reader, offset, length);
-    let opened = RangeReader::open(node, id, class, offset..end, read_small).await;
+    let opened = RangeReader::open(node, &slot, id, class, offset..end, read_small).await;
     let (mut sender, body) = stream::body(FRAMES);
     let (chunk, range) = match opened.map_err(|error| handle_read_error(node, id, error))? {
         OpenedChunk::Large(chunk, range) => (chunk, range),

@@ -13,6 +13,7 @@ use crate::{
     engine::{ChunkInfo, EngineError},
     io_queue::{DiskKind, IoSize},
     node::StorageNode,
+    request_limit::RequestSlot,
     volume::{ChunkReader, ReadVerification},
 };
 
@@ -34,6 +35,7 @@ impl RangeReader {
     /// See [`VolumeEngine::open_chunk`](crate::engine::VolumeEngine::open_chunk).
     pub(crate) async fn open<T: Send + 'static>(
         node: &StorageNode,
+        slot: &RequestSlot,
         id: ChunkId,
         class: IoClass,
         mut range: Range<u32>,
@@ -47,14 +49,16 @@ impl RangeReader {
             }
             size => size,
         };
-        let open = node.with_chunk(id, class, size, move |volumes| {
+        let disk = node.disk_of(id).await?;
+        let _place = slot.wait_for_place(disk.queue()).await;
+        let open = disk.run(class, size, move |volumes| {
             then(Self {
                 chunk: volumes.open_chunk(id, first)?,
                 class,
                 unfetched: range,
             })
         });
-        open.await
+        open.await?
     }
 
     pub(crate) fn info(&self) -> &ChunkInfo {

@@ -2,7 +2,8 @@
 //! [framed connection](dfs_rpc::transport::FramedConnection).
 //!
 //! A range of an open chunk file whose data is in the page cache is read on the thread that
-//! received the request. The other ranges of a request are read by one I/O job per disk.
+//! received the request. The other ranges of a request are read by one I/O job per disk. On a
+//! hard disk each has a job of its own, so that the disk can sort the seeks and others get a turn.
 
 use std::sync::Arc;
 
@@ -24,10 +25,10 @@ use super::{
 use crate::{
     buffers::{BufferGuard, ReadBuffer},
     engine::EngineError,
-    io_queue::IoSize,
+    io_queue::{DiskKind, IoSize},
     node::StorageNode,
     request_limit::RequestSlot,
-    volume::ReadVerification,
+    volume::{ReadVerification, set::VolumeSet},
 };
 
 /// A requested range that the caller may read.
@@ -99,14 +100,29 @@ pub(super) async fn handle(
         });
     }
     if !uncached.is_empty() {
-        let groups = node.group_by_queue(uncached, |(_, granted, _)| granted.id);
-        let jobs = groups.await?.into_iter().map(|(queue, ranges)| {
+        let groups = node.group_by_disk(uncached, |(_, granted, _)| granted.id);
+        let mut batches = Vec::new();
+        for (disk, ranges) in groups.await? {
+            match disk.queue().kind() {
+                DiskKind::Ssd => batches.push((disk, ranges)),
+                DiskKind::Hdd => {
+                    batches.extend(ranges.into_iter().map(|r| (disk.clone(), vec![r])))
+                }
+            }
+        }
+        let slot = &slot;
+        let jobs = batches.into_iter().map(|(disk, ranges)| {
             let node = node.clone();
-            let lengths = ranges.iter().map(|(_, granted, _)| granted.range.length);
-            let size = IoSize::of_read(lengths.max().unwrap_or(0) as usize);
-            let read = move |(at, granted, buffer)| (at, read_from_disk(&node, granted, buffer));
-            let read_all = move || ranges.into_iter().map(read).collect::<Vec<_>>();
-            async move { queue.run(IoClass::Client, size, read_all).await }
+            let size = IoSize::of_read(ranges[0].1.range.length as usize);
+            let read_all = move |volumes: &VolumeSet| {
+                let read =
+                    |(at, granted, buffer)| (at, read_from_disk(&node, volumes, granted, buffer));
+                ranges.into_iter().map(read).collect::<Vec<_>>()
+            };
+            async move {
+                let _place = slot.wait_for_place(disk.queue()).await;
+                disk.run(IoClass::Client, size, read_all).await
+            }
         });
         for (position, (id, outcome)) in try_join_all(jobs).await?.into_iter().flatten() {
             let outcome = outcome.map_err(|error| get::handle_read_error(node, id, error));
@@ -184,11 +200,12 @@ fn read_cached(
 
 fn read_from_disk(
     node: &StorageNode,
+    volumes: &VolumeSet,
     GrantedRange { id, range }: GrantedRange,
     mut buffer: ReadBuffer,
 ) -> (ChunkId, Result<(GetChunkHeader, Bytes), EngineError>) {
     let bytes = range.offset..range.offset.saturating_add(range.length);
-    let outcome = node.volumes().open_chunk(id, bytes).and_then(|chunk| {
+    let outcome = volumes.open_chunk(id, bytes).and_then(|chunk| {
         range.check_aligned(chunk.info())?;
         chunk.read_at(
             buffer.as_mut_slice(),

@@ -119,16 +119,18 @@ impl DeleteQueue {
     ) -> Result<(Vec<ChunkId>, Vec<ChunkId>), IoQueueError> {
         // Neighbors in this order share a directory or a segment.
         commands.sort_unstable_by_key(|command| command.id);
-        let groups = node.group_by_queue(commands, |command| command.id).await?;
-        let jobs = groups.into_iter().map(|(queue, commands)| {
-            let volumes = node.volumes().clone();
+        let groups = node.group_by_disk(commands, |command| command.id).await?;
+        let jobs = groups.into_iter().map(|(disk, commands)| {
             let deletes = self.clone();
             let stop = node.tasks().stop_token();
-            let job = move || delete_all(&volumes, &commands, &deletes, &stop);
-            async move { queue.run(IoClass::Background, IoSize::Small, job).await }
+            disk.run(IoClass::Background, IoSize::Small, move |volumes| {
+                delete_all(volumes, &commands, &deletes, &stop)
+            })
         });
         // No job may outlive the batch, even if another one fails.
         let outcomes: Result<Vec<_>, _> = join_all(jobs).await.into_iter().collect();
+        // A chunk that returned after its deletion was confirmed would be kept as an unexplained orphan.
+        node.volumes().persist_deletions().await;
         let (deleted, failed): (Vec<_>, Vec<_>) = outcomes?.into_iter().unzip();
         Ok((deleted.concat(), failed.concat()))
     }
@@ -191,8 +193,6 @@ fn delete_all(
             }
         }
     }
-    // A chunk that returned after its deletion was confirmed would be kept as an unexplained orphan.
-    volumes.persist_deletions();
     (deleted, failed)
 }
 

@@ -342,7 +342,8 @@ impl RepairRunner {
         let job = &running.job;
         let member = self.node.member()?;
         let id = job.chunk;
-        let chunk = RangeReader::open(&self.node, id, job.class, 0..job.length, Ok)
+        let slot = RequestSlot::default();
+        let chunk = RangeReader::open(&self.node, &slot, id, job.class, 0..job.length, Ok)
             .await
             .map_err(|error| handle_read_error(&self.node, id, error))?;
         let info = chunk.info().clone();

@@ -15,7 +15,7 @@ use std::{
 
 use dfs_proto::v1::IoClass;
 use dfs_types::{ChunkId, UploadId};
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 
 use super::{ChunkReader, ChunkWriter, Volume};
 use crate::{
@@ -35,7 +35,7 @@ pub struct VolumeSet {
     volumes: Vec<Arc<Volume>>,
     /// Held while deleting duplicate replicas. Otherwise two cleanup tasks could each delete the
     /// replica that the other keeps.
-    dedup_lock: tokio::sync::Mutex<()>,
+    dedup_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl VolumeSet {
@@ -45,8 +45,21 @@ impl VolumeSet {
         assert!(!volumes.is_empty(), "a node has at least one volume");
         Self {
             volumes,
-            dedup_lock: tokio::sync::Mutex::default(),
+            dedup_lock: Arc::default(),
         }
+    }
+
+    /// Returns the same volumes, in an order in which a search for a chunk begins with `first`.
+    pub(crate) fn starting_with(self: &Arc<Self>, first: Option<&Arc<Volume>>) -> Arc<Self> {
+        let Some(first) = first.filter(|first| !Arc::ptr_eq(first, &self.volumes[0])) else {
+            return self.clone();
+        };
+        let mut volumes = self.volumes.clone();
+        volumes.sort_by_key(|volume| !Arc::ptr_eq(volume, first));
+        Arc::new(Self {
+            volumes,
+            dedup_lock: self.dedup_lock.clone(),
+        })
     }
 
     /// Acquires the lock that serializes the deletion of duplicate replicas.
@@ -306,7 +319,10 @@ impl VolumeSet {
             let classes = IO_CLASSES.into_iter();
             let foreground = classes.filter(|class| *class != IoClass::Background);
             let jobs: usize = foreground.map(|class| volume.queue().len(class)).sum();
-            (Some(free_ppm * 2) < most_free, jobs, Reverse(*free_ppm))
+            // A write enters the queue only when its data has arrived. If just the queue counted, all
+            // uploads that begin until then would choose the same disk.
+            let load = jobs + volume.open_writers();
+            (Some(free_ppm * 2) < most_free, load, Reverse(*free_ppm))
         });
         if let Some((_, best)) = ranked.first() {
             let placement = placement.get_or_init(|| Arc::clone(best));
@@ -360,15 +376,16 @@ impl VolumeSet {
     }
 
     /// Calls [`VolumeEngine::persist_deletions`] on the writable volumes.
-    pub(crate) fn persist_deletions(&self) {
-        for volume in self.iter().filter(|volume| volume.is_writable()) {
-            let persisted = volume.with_engine(|engine| {
+    pub(crate) async fn persist_deletions(&self) {
+        let writable = self.iter().filter(|volume| volume.is_writable());
+        let jobs = writable.map(|volume| {
+            volume.run_in_background(|engine| {
                 engine.persist_deletions();
                 Ok(())
-            });
-            if let Err(error) = persisted {
-                tracing::debug!(%error, "cannot persist deletions");
-            }
+            })
+        });
+        for error in join_all(jobs).await.into_iter().filter_map(Result::err) {
+            tracing::debug!(%error, "cannot persist deletions");
         }
     }
 

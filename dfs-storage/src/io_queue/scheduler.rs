@@ -7,7 +7,9 @@
 //!   the higher classes, or they could starve it.
 //!
 //! Flash has one lane. A hard disk has a second one for large jobs, which run one at a time, because
-//! the head would otherwise move back and forth between them.
+//! the head would otherwise move back and forth between them. For the same reason, no small job starts
+//! during a large one: each of its writes and syncs would wait behind a new batch of reads, and it would
+//! take seconds. When both kinds are waiting, the lanes take turns.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -24,6 +26,9 @@ pub(crate) const IO_CLASSES: [IoClass; 4] = [
     IoClass::Repair,
     IoClass::Background,
 ];
+/// The only lane of flash.
+const SMALL_LANE: usize = 0;
+const LARGE_LANE: usize = 1;
 /// Concurrent jobs on flash. Most of them are usually blocked in fsync.
 const SSD_JOBS_MAX: usize = 32;
 /// Number of concurrent jobs that saturates flash. Shares refer to it.
@@ -80,7 +85,8 @@ impl IoSize {
 pub(super) struct RunningJob {
     class: IoClass,
     lane: usize,
-    started: Instant,
+    /// [`IoScheduler::service`] at that time.
+    service_before: Duration,
 }
 
 /// The jobs of one class. The arrays are indexed by lane.
@@ -108,6 +114,9 @@ pub(super) struct IoScheduler<W> {
     classes: [ClassJobs<W>; 4],
     /// The total time with at least one running job, up to `counted_until`.
     busy: Duration,
+    /// The time that a job would have been charged if it had always been running. The jobs of a hard
+    /// disk share its head, so each pays only for its part.
+    service: Duration,
     counted_until: Instant,
 }
 
@@ -122,6 +131,7 @@ impl<W> IoScheduler<W> {
                 pause_end: now,
             }),
             busy: Duration::ZERO,
+            service: Duration::ZERO,
             counted_until: now,
         }
     }
@@ -141,15 +151,24 @@ impl<W> IoScheduler<W> {
 
     /// Returns the total time during which a job was running.
     pub(super) fn busy_time(&mut self, now: Instant) -> Duration {
-        if self.classes.iter().any(|jobs| jobs.running != [0; 2]) {
-            self.busy += now.saturating_duration_since(self.counted_until);
+        let running = self.running(SMALL_LANE) + self.running(LARGE_LANE);
+        if running > 0 {
+            let elapsed = now.saturating_duration_since(self.counted_until);
+            self.busy += elapsed;
+            self.service += match self.kind {
+                DiskKind::Ssd => elapsed,
+                DiskKind::Hdd => elapsed / running as u32,
+            };
         }
         self.counted_until = now;
         self.busy
     }
 
     pub(super) fn push(&mut self, class: IoClass, size: IoSize, job: W) {
-        let lane = usize::from(self.kind == DiskKind::Hdd && size != IoSize::Small);
+        let lane = match (self.kind, size) {
+            (DiskKind::Hdd, IoSize::Large | IoSize::Commit) => LARGE_LANE,
+            _ => SMALL_LANE,
+        };
         let waiting = &mut self.classes[class as usize].waiting[lane];
         match size {
             IoSize::Small | IoSize::Large => waiting.push_back(job),
@@ -161,9 +180,8 @@ impl<W> IoScheduler<W> {
     /// other event, if there is one.
     pub(super) fn start_next(&mut self, now: Instant) -> Result<(W, RunningJob), Option<Instant>> {
         let mut next_change = None;
-        for lane in 0..2 {
-            let running: usize = self.classes.iter().map(|jobs| jobs.running[lane]).sum();
-            if running >= self.lane_width(lane) {
+        for lane in [SMALL_LANE, LARGE_LANE] {
+            if !self.has_room(lane) {
                 continue;
             }
             let by_share = IO_CLASSES.map(|class| (class, self.share_start(class, lane)));
@@ -183,7 +201,7 @@ impl<W> IoScheduler<W> {
                 let running = RunningJob {
                     class,
                     lane,
-                    started: now,
+                    service_before: self.service,
                 };
                 return Ok((job, running));
             }
@@ -198,17 +216,21 @@ impl<W> IoScheduler<W> {
         jobs.running[job.lane] -= 1;
         jobs.idle_since = Some(now);
         if share > 0.0 && share < 1.0 {
-            let duration = now.saturating_duration_since(job.started);
+            let duration = self.service - job.service_before;
             let pause = duration.mul_f64(1.0 / share - 1.0).min(PAUSE_MAX);
             jobs.pause_end = jobs.pause_end.max(now + pause);
         }
     }
 
-    fn lane_width(&self, lane: usize) -> usize {
-        match (self.kind, lane) {
-            (DiskKind::Ssd, _) => SSD_JOBS_MAX,
-            (DiskKind::Hdd, 0) => HDD_SMALL_JOBS_MAX,
-            (DiskKind::Hdd, _) => 1,
+    fn running(&self, lane: usize) -> usize {
+        self.classes.iter().map(|jobs| jobs.running[lane]).sum()
+    }
+
+    fn has_room(&self, lane: usize) -> bool {
+        match self.kind {
+            DiskKind::Ssd => self.running(lane) < SSD_JOBS_MAX,
+            DiskKind::Hdd if self.running(LARGE_LANE) > 0 => false,
+            DiskKind::Hdd => self.running(lane) < HDD_SMALL_JOBS_MAX,
         }
     }
 
@@ -279,6 +301,45 @@ mod tests {
         assert_eq!(shares_of(&[Background]), [0, 0, 0, 100]);
         let shares = shares_of(&IO_CLASSES);
         assert!(shares.iter().all(|share| *share >= 8), "{shares:?}");
+    }
+
+    /// Returns the percentage of the time that transfers of `class` get from a disk that serves the
+    /// seeks of a client first.
+    fn share_beside_random_reads(class: IoClass) -> u32 {
+        const SEEK: Duration = Duration::from_millis(4);
+        let start = Instant::now();
+        let mut now = start;
+        let mut scheduler = IoScheduler::new(DiskKind::Hdd, now);
+        (0..100).for_each(|_| scheduler.push(IoClass::Client, IoSize::Small, IoSize::Small));
+        scheduler.push(class, IoSize::Large, IoSize::Large);
+        let mut running = Vec::new();
+        let mut transfers = 0;
+        while now < start + TRANSFER * 1000 {
+            running.extend(std::iter::from_fn(|| scheduler.start_next(now).ok()));
+            running.sort_by_key(|(size, _)| *size == IoSize::Large);
+            let (size, job) = running.remove(0);
+            transfers += u32::from(size == IoSize::Large);
+            now += if size == IoSize::Large {
+                TRANSFER
+            } else {
+                SEEK
+            };
+            scheduler.finish(job, now);
+            scheduler.push(job.class, size, size);
+        }
+        transfers / 10
+    }
+
+    #[test]
+    fn random_reads_and_transfers_do_not_starve_each_other() {
+        for (class, expected) in [
+            (IoClass::Client, 45..=55),
+            (IoClass::UrgentRepair, 25..=50),
+            (IoClass::Repair, 12..=20),
+        ] {
+            let share = share_beside_random_reads(class);
+            assert!(expected.contains(&share), "{class:?} gets {share} %");
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::{
     io_queue::{DiskKind, IoSize},
     node::StorageNode,
     request_limit::RequestSlot,
-    volume::{ChunkReader, ReadVerification},
+    volume::{ChunkReader, ReadVerification, set::VolumeSet},
 };
 
 /// Bytes that a hard disk reads in one turn: a whole chunk of the default size.
@@ -42,23 +42,23 @@ impl RangeReader {
         then: impl FnOnce(Self) -> Result<T, EngineError> + Send + 'static,
     ) -> Result<T, EngineError> {
         let first = take_prefetch(&mut range);
-        // A range in the page cache need not wait for the transfers of others.
-        let size = match IoSize::of_read(first.len()) {
-            IoSize::Large if node.volumes().iter().any(|v| v.has_prefetched(id, &first)) => {
-                IoSize::Small
-            }
-            size => size,
-        };
-        let disk = node.disk_of(id).await?;
-        let _place = slot.wait_for_place(disk.queue()).await;
-        let open = disk.run(class, size, move |volumes| {
+        let size = IoSize::of_read(first.len());
+        let cached = node.volumes().iter().find(|v| v.has_prefetched(id, &first));
+        let open = move |volumes: &VolumeSet| {
             then(Self {
                 chunk: volumes.open_chunk(id, first)?,
                 class,
                 unfetched: range,
             })
-        });
-        open.await?
+        };
+        // A range in the page cache need not wait for the transfers of others.
+        if cached.is_some() {
+            let volumes = node.volumes().starting_with(cached);
+            return node.run_blocking(move || open(&volumes)).await?;
+        }
+        let disk = node.disk_of(id).await?;
+        let _place = slot.wait_for_place(disk.queue()).await;
+        disk.run(class, size, open).await?
     }
 
     pub(crate) fn info(&self) -> &ChunkInfo {

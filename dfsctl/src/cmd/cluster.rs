@@ -14,6 +14,7 @@ use dfs_admin_views::{
     health::HealthLevel,
     status::{ClusterStatus, DiskStatus, MetaNodeStatus, StorageNodeStatus, complete_status},
 };
+use dfs_proto::v1::NodeState;
 use dfs_types::disk_report::DiskLoad;
 use futures::future::join_all;
 use serde::Serialize;
@@ -133,10 +134,13 @@ fn disk_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
         .right("QUEUE", |(_, disk)| {
             load_cell(disk, |load| load.queue_length)
         })
-        .left("STATE", |(_, disk)| match (disk.failed, disk.read_only) {
-            (true, _) => format!("FAILED: {}", escape(&disk.reason)),
-            (false, true) => "READ-ONLY".into(),
-            (false, false) => "ok".into(),
+        .left("STATE", |(node, disk)| {
+            match (disk.failed, disk.read_only) {
+                _ if node.state == NodeState::Dead => "unknown".into(),
+                (true, _) => format!("FAILED: {}", escape(&disk.reason)),
+                (false, true) => "READ-ONLY".into(),
+                (false, false) => "ok".into(),
+            }
         })
         .lines()
 }

@@ -216,6 +216,11 @@ fn headline(progress: &v1::RepairProgress) -> String {
             progress.chunks_per_s,
             format_duration_ms(eta)
         ),
+        None if progress.active_replicas > 0 => {
+            format!(
+                "{missing_text}; repair is running, but has completed nothing in the last seconds"
+            )
+        }
         None => {
             format!("{missing_text}, but no repair is running; `dfsctl repair queue` shows why")
         }

@@ -11,11 +11,12 @@ use std::{cell::RefCell, sync::Arc, time::Duration};
 
 use dfs_proto::{status::RpcError, v1::IoClass};
 use dfs_types::{ErrorCode, disk_report::DiskLoad};
+use futures::future::OptionFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     runtime::Handle,
     sync::oneshot,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +30,7 @@ const UTILIZATION_SPAN: Duration = Duration::from_secs(2);
 /// The reason that a job produced no result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum IoQueueError {
-    /// The job's volume went offline. The outcome of the job is unknown.
+    /// The job's volume went offline, or its time has run out. The outcome of the job is unknown.
     #[error("the disk stopped responding and was taken offline")]
     Abandoned,
     /// The job panicked.
@@ -243,6 +244,18 @@ impl IoQueue {
         size: IoSize,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, IoQueueError> {
+        self.run_within(None, class, size, work).await
+    }
+
+    /// Like [`Self::run`], but abandons the job when it has run for `limit`. It may still have its
+    /// effect at any later time.
+    pub(crate) async fn run_within<T: Send + 'static>(
+        &self,
+        limit: Option<Duration>,
+        class: IoClass,
+        size: IoSize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, IoQueueError> {
         let (waiter, permit) = oneshot::channel();
         self.update(|state| state.scheduler.push(class, size, waiter));
         let permit = permit.await.map_err(|_| IoQueueError::ShuttingDown)?;
@@ -255,8 +268,9 @@ impl IoQueue {
             last_progress,
         });
         let span = tracing::Span::current();
+        let job_slot = slot.clone();
         let task = dfs_rpc::sim_hooks::spawn_blocking(move || {
-            let _guard = SlotGuard::begin(slot);
+            let _guard = SlotGuard::begin(job_slot);
             span.in_scope(work)
         });
         let done = tokio::select! {
@@ -264,6 +278,10 @@ impl IoQueue {
             biased;
             () = abandoned.cancelled() => return Err(IoQueueError::Abandoned),
             done = task => done,
+            Some(()) = OptionFuture::from(limit.map(sleep)) => {
+                slot.abandon();
+                return Err(IoQueueError::Abandoned);
+            }
         };
         done.map_err(|error| {
             if error.is_panic() {

@@ -31,7 +31,7 @@ use crate::{
     stats::ChunkTransferStats,
     task_group::TaskGroup,
     verify_queue::VerifyQueue,
-    volume::{ReadVerification, Volume, dir::NodeMembership, set::VolumeSet},
+    volume::{ReadVerification, STALL_TIME, Volume, dir::NodeMembership, set::VolumeSet},
 };
 
 /// Maximum number of idle 1 MiB read buffers.
@@ -312,6 +312,27 @@ impl StorageNode {
         self.run_blocking(move || work(&volumes)).await?
     }
 
+    /// Like [`Self::run_io`], for work that asks one volume after another but not the stalled ones, and
+    /// that has no effect if its result is dropped. It starts over if it gets stuck: otherwise, one hung
+    /// disk would soon hold all threads and memory of the node.
+    pub(crate) async fn search<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&VolumeSet) -> T + Clone + Send + 'static,
+    ) -> Result<T, IoQueueError> {
+        let volumes = self.volumes.clone();
+        let job = move || work(&volumes);
+        let limit = Some(STALL_TIME + STALL_TIME / 4);
+        for _ in 1..self.volumes.iter().count() {
+            let attempt =
+                (self.shared_queue).run_within(limit, IoClass::Client, IoSize::Small, job.clone());
+            match attempt.await {
+                Err(IoQueueError::Abandoned) => {}
+                outcome => return outcome,
+            }
+        }
+        self.run_blocking(job).await
+    }
+
     /// Sorts `items` by the volume that stores their chunk. The items whose chunk is not found form a
     /// group too, because the job on them reports the reason.
     pub(crate) async fn group_by_disk<T>(
@@ -327,13 +348,12 @@ impl StorageNode {
             return Ok(vec![(disk_of(Some(volume)), items)]);
         }
         let ids: Vec<ChunkId> = items.iter().map(id_of).collect();
-        let volumes = self.volumes.clone();
-        let locate_all = move || {
-            let locate = |id| volumes.locate(id).ok()?.cloned();
+        let locate_all = move |volumes: &VolumeSet| {
+            let locate = |id| volumes.probable_holder(id).cloned();
             ids.into_iter().map(locate).collect::<Vec<_>>()
         };
         let mut groups: Vec<(ChunkDisk, Vec<T>)> = Vec::new();
-        for (volume, item) in self.run_blocking(locate_all).await?.into_iter().zip(items) {
+        for (volume, item) in self.search(locate_all).await?.into_iter().zip(items) {
             let disk = disk_of(volume.as_ref());
             let is_same = |other: &ChunkDisk| other.queue.is_same(&disk.queue);
             match groups.iter_mut().find(|(other, _)| is_same(other)) {
@@ -469,5 +489,30 @@ mod tests {
             log.read_to_string(&mut text).expect("reads");
             assert!(text.contains(level), "{text}");
         }
+    }
+
+    #[tokio::test]
+    async fn write_that_is_stuck_on_a_hung_disk_moves_to_another() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().expect("tmp"));
+        let node = crate::test_support::node_with_volumes(&[dirs[0].path(), dirs[1].path()]);
+        let hung = node.volumes().iter().next().expect("exists").clone();
+        let id = ChunkId([1; ChunkId::LEN]);
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let first_attempt = Arc::new(Mutex::new(Some((hung.clone(), released))));
+        let placement = Arc::new(OnceLock::from(hung.clone()));
+        let begin = node.search(move |volumes| {
+            let hang = first_attempt.lock().take();
+            if let Some((volume, released)) = hang {
+                volume.with_engine(|_| Ok(released.recv().is_ok()))?;
+            }
+            let info = crate::test_support::chunk_info(id, b"x");
+            volumes.begin(&placement, info, crate::engine::SpaceClass::Regular)
+        });
+        let writer = begin.await.expect("starts over").expect("begins");
+        assert_eq!(writer.volume().path(), dirs[1].path());
+        assert_eq!(node.shared_queue.len(IoClass::Client), 0);
+        let disk = node.disk_of(id).await.expect("does not wait");
+        assert!(disk.queue().is_same(hung.queue()), "it may have the chunk");
+        drop(release);
     }
 }

@@ -35,12 +35,17 @@ pub(crate) fn open_volume(dir: &Path) -> (Arc<Volume>, dfs_types::Uuid) {
 
 /// Creates a node with one volume in `dir`.
 pub(crate) fn node_with_one_volume(dir: &Path) -> Arc<StorageNode> {
+    node_with_volumes(&[dir])
+}
+
+/// Creates a node with a volume in each of `dirs`.
+pub(crate) fn node_with_volumes(dirs: &[&Path]) -> Arc<StorageNode> {
     let name = "storage-1";
     let settings = ScrubSettings {
         interval: None,
         tranquility: 1.0,
     };
-    let scrubber = Scrubber::open(open_volume(dir).0, settings);
+    let open = |dir: &&Path| Arc::new(Scrubber::open(open_volume(dir).0, settings));
     let credentials = CertificateIssuer::generate(Duration::from_secs(3600))
         .and_then(|issuer| issuer.issue(name, Role::Storage, Default::default(), Vec::new()))
         .expect("issued");
@@ -51,7 +56,7 @@ pub(crate) fn node_with_one_volume(dir: &Path) -> Arc<StorageNode> {
     Arc::new(StorageNode::new(
         name.into(),
         credentials,
-        vec![Arc::new(scrubber)],
+        dirs.iter().map(open).collect(),
         1 << 20,
         transfers,
     ))

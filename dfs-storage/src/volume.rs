@@ -67,6 +67,8 @@ use crate::{
 /// disk, such as one device of a logical volume, can stop responding. A busy disk takes only
 /// seconds per file.
 const HUNG_CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time without progress of a call after which requests avoid the volume if the node has others.
+pub(crate) const STALL_TIME: Duration = Duration::from_secs(2);
 
 /// The reason that a volume cannot be brought online.
 #[derive(Debug, thiserror::Error)]
@@ -651,13 +653,7 @@ impl Volume {
         probe_result: Result<(), ProbeError>,
         now: Instant,
     ) -> Option<HealthAction> {
-        // Measure from the start of the call at the earliest, because the job may have waited for
-        // another volume first. A job on several volumes records progress for all of them, but it
-        // is soon blocked on the hung volume alone.
-        let is_hung = self.calls.lock().iter().any(|(slot, since)| {
-            let last_progress = slot.last_progress().max(*since);
-            now.saturating_duration_since(last_progress) >= HUNG_CALL_TIMEOUT
-        });
+        let is_hung = self.stall_duration(now) >= HUNG_CALL_TIMEOUT;
         let probe_result = match probe_result {
             Ok(()) if is_hung => Err(ProbeError::CallHung(HUNG_CALL_TIMEOUT)),
             probe_result => probe_result,
@@ -668,6 +664,23 @@ impl Volume {
     /// Records a failed attempt to bring the volume online.
     pub fn record_failed_recovery(&self) {
         self.health.lock().record_failed_recovery(Instant::now());
+    }
+
+    /// Returns the longest time for which a call has made no progress.
+    pub(crate) fn stall_duration(&self, now: Instant) -> Duration {
+        // Measure from the start of the call at the earliest, because the job may have waited for
+        // another volume first. A job on several volumes records progress for all of them, but it
+        // is soon blocked on the hung volume alone.
+        let calls = self.calls.lock();
+        let progress = calls
+            .iter()
+            .map(|(slot, since)| slot.last_progress().max(*since));
+        now.saturating_duration_since(progress.min().unwrap_or(now))
+    }
+
+    /// Returns whether the disk may be hung. It takes the probes half a minute to decide that.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stall_duration(Instant::now()) >= STALL_TIME
     }
 
     /// Takes the volume offline. Its chunks are no longer found, and calls in progress are

@@ -1,6 +1,6 @@
 //! Builds the heartbeat request.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_os::{atomic_file, clock::unix_now_ns};
@@ -10,6 +10,7 @@ use dfs_proto::{
     v1::{self, ChunkReportPage, HeartbeatRequest, QuarantinedReplica},
 };
 use dfs_types::{ChunkId, NodeId, chunk_digest::ChunkRangeDigest, disk_report::DiskReport};
+use tokio::time::Instant;
 
 use crate::{
     chunk_report::CorruptReplica,
@@ -17,6 +18,10 @@ use crate::{
     node::StorageNode,
     scrub::Scrubber,
 };
+
+/// Time without progress from which a call counts as the latency of its disk. The median of the completed
+/// syncs would let a hung disk look healthy.
+const REPORTED_STALL_MIN: Duration = Duration::from_secs(10);
 
 /// A full-report page requested by the leader.
 #[derive(Debug)]
@@ -121,6 +126,12 @@ fn disk_report(scrubber: &Scrubber) -> DiskReport {
     });
     // A failing volume is reported as empty for the few seconds until it goes offline.
     let (usage, quarantined, file_system) = stats.unwrap_or_default();
+    let stall = volume.stall_duration(Instant::now());
+    let latency = if stall >= REPORTED_STALL_MIN {
+        Some(stall)
+    } else {
+        volume.median_sync_latency()
+    };
     DiskReport {
         id: volume.id(),
         path: volume.path().display().to_string(),
@@ -133,7 +144,7 @@ fn disk_report(scrubber: &Scrubber) -> DiskReport {
         scrub: scrubber.report(),
         file_system,
         load: Some(volume.queue().load()),
-        sync_latency_ms: volume.median_sync_latency().map_or(0, |latency| {
+        sync_latency_ms: latency.map_or(0, |latency| {
             u64::try_from(latency.as_millis())
                 .unwrap_or(u64::MAX)
                 .max(1)

@@ -13,13 +13,14 @@ use dfs_proto::{status::RpcError, v1::IoClass};
 use dfs_rpc::memory_budget::MemoryPermit;
 use dfs_types::ErrorCode;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::timeout};
 
 use super::inflight_writes::WriteGuard;
 use crate::{
     engine::{EngineError, PackOutcome, SpaceClass, WholeChunk, WriteOutcome},
     io_queue::IoSize,
     node::StorageNode,
+    volume::STALL_TIME,
 };
 
 /// Bytes of chunks after which a batch is complete.
@@ -146,29 +147,36 @@ impl Drop for CommitTask {
 }
 
 async fn commit_until_idle(queue: &CommitQueue) {
-    let node = &queue.node;
     while let Some(batch) = queue.next_batch() {
-        let chunks: Vec<WholeChunk> = batch.iter().map(|write| write.chunk.clone()).collect();
-        let outcomes = match pack(node, queue.class, chunks).await {
-            Ok(outcomes) => outcomes,
-            Err(error) => {
-                let error = node.to_rpc_error(error);
-                for write in batch {
-                    write.complete(Err(error.clone()));
-                }
-                continue;
+        let mut commit = Box::pin(commit_batch(queue.node.clone(), queue.class, batch));
+        // If the disk has hung, the next batch goes to another one and must not wait for this one.
+        if timeout(STALL_TIME, &mut commit).await.is_err() {
+            queue.node.tasks().spawn(commit);
+        }
+    }
+}
+
+async fn commit_batch(node: Arc<StorageNode>, class: IoClass, batch: Vec<QueuedWrite>) {
+    let chunks: Vec<WholeChunk> = batch.iter().map(|write| write.chunk.clone()).collect();
+    let outcomes = match pack(&node, class, chunks).await {
+        Ok(outcomes) => outcomes,
+        Err(error) => {
+            let error = node.to_rpc_error(error);
+            for write in batch {
+                write.complete(Err(error.clone()));
             }
-        };
-        for (write, outcome) in batch.into_iter().zip(outcomes) {
-            match outcome {
-                PackOutcome::Packed(outcome) => write.complete(Ok(outcome)),
-                PackOutcome::Conflict => {
-                    let error = node.to_rpc_error(EngineError::Conflict(write.chunk.info().id));
-                    write.complete(Err(error));
-                }
-                // Each file needs its own syncs, which must not delay the next batch.
-                PackOutcome::NeedsFile => node.tasks().spawn(write_file(node.clone(), write)),
+            return;
+        }
+    };
+    for (write, outcome) in batch.into_iter().zip(outcomes) {
+        match outcome {
+            PackOutcome::Packed(outcome) => write.complete(Ok(outcome)),
+            PackOutcome::Conflict => {
+                let error = node.to_rpc_error(EngineError::Conflict(write.chunk.info().id));
+                write.complete(Err(error));
             }
+            // Each file needs its own syncs, which must not delay the next batch.
+            PackOutcome::NeedsFile => node.tasks().spawn(write_file(node.clone(), write)),
         }
     }
 }

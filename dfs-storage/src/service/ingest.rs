@@ -411,8 +411,8 @@ pub(crate) async fn write_local(
         Some(volume) => (volume.clone(), WriteState::New(info)),
         None => {
             let placement = guard.placement().clone();
-            let begin = node.with_volumes(move |volumes| volumes.begin(&placement, info, space));
-            let writer = Box::new(begin.await?);
+            let begin = node.search(move |volumes| volumes.begin(&placement, info, space));
+            let writer = Box::new(begin.await?.map_err(|error| node.to_rpc_error(error))?);
             (writer.volume().clone(), WriteState::Started(writer))
         }
     };

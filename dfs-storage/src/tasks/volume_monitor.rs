@@ -55,7 +55,7 @@ async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid, in
     let mut since_write_probe = Duration::ZERO;
     loop {
         let is_suspect = tokio::select! {
-            () = sleep(pause) => pause < interval,
+            () = sleep(pause) => pause < interval || volume.is_stalled(),
             () = volume.wait_for_io_error(), if pause == interval => true,
         };
         since_write_probe += pause;

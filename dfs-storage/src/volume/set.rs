@@ -102,6 +102,22 @@ impl VolumeSet {
         })
     }
 
+    /// Like [`Self::locate`], but does not ask the stalled volumes. A write may then create a
+    /// duplicate, which only costs space.
+    fn locate_promptly(&self, id: ChunkId) -> Result<Option<&Arc<Volume>>, EngineError> {
+        self.find_map(|volume| {
+            let is_found =
+                !volume.is_stalled() && volume.with_engine(|engine| engine.contains(id))?;
+            Ok(is_found.then_some(volume))
+        })
+    }
+
+    /// Returns the volume that stores a chunk, or else a stalled one that may store it.
+    pub(crate) fn probable_holder(&self, id: ChunkId) -> Option<&Arc<Volume>> {
+        let found = self.locate_promptly(id).ok().flatten();
+        found.or_else(|| self.online().find(|volume| volume.is_stalled()))
+    }
+
     /// See [`VolumeEngine::read_cached`].
     pub fn read_cached(
         &self,
@@ -260,7 +276,7 @@ impl VolumeSet {
         let mut new = Vec::with_capacity(chunks.len());
         for (position, chunk) in chunks.iter().enumerate() {
             // Reuse the volume that already has the chunk, to avoid a duplicate replica.
-            match self.locate(chunk.info().id) {
+            match self.locate_promptly(chunk.info().id) {
                 // An error must fail only this chunk, so it is left to the write of the file.
                 Ok(Some(volume)) if volume.is_read_only() => {}
                 Ok(Some(volume)) => outcomes[position] = volume.pack(&[chunk])?[0],
@@ -287,7 +303,7 @@ impl VolumeSet {
         class: SpaceClass,
     ) -> Result<ChunkWriter, EngineError> {
         // Reuse the volume that already has the chunk, to avoid a duplicate replica.
-        match self.locate(info.id) {
+        match self.locate_promptly(info.id) {
             Ok(Some(volume)) => volume.begin(info, class),
             Ok(None) => self.on_best(placement, |volume| volume.begin(info.clone(), class)),
             Err(error) => {
@@ -322,12 +338,18 @@ impl VolumeSet {
             // A write enters the queue only when its data has arrived. If just the queue counted, all
             // uploads that begin until then would choose the same disk.
             let load = jobs + volume.open_writers();
-            (Some(free_ppm * 2) < most_free, load, Reverse(*free_ppm))
+            (
+                volume.is_stalled(),
+                Some(free_ppm * 2) < most_free,
+                load,
+                Reverse(*free_ppm),
+            )
         });
         if let Some((_, best)) = ranked.first() {
             let placement = placement.get_or_init(|| Arc::clone(best));
             ranked.sort_by_key(|(_, volume)| !Arc::ptr_eq(volume, placement));
         }
+        ranked.sort_by_cached_key(|(_, volume)| volume.is_stalled());
         for (_, volume) in ranked {
             match write(volume) {
                 Ok(written) => return Ok(written),

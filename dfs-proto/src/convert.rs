@@ -407,6 +407,8 @@ pub struct NodeAddress {
     pub name: String,
     /// State of the node at the time of the response.
     pub state: NodeState,
+    /// Whether its storage class is `hdd`.
+    pub is_hdd: bool,
 }
 
 impl TryFrom<v1::NodeAddress> for NodeAddress {
@@ -422,6 +424,7 @@ impl TryFrom<v1::NodeAddress> for NodeAddress {
             },
             address: wire.address,
             name: wire.name,
+            is_hdd: wire.is_hdd,
         })
     }
 }
@@ -433,6 +436,7 @@ impl From<&NodeAddress> for v1::NodeAddress {
             address: node.address.clone(),
             name: node.name.clone(),
             state: state_to_wire(node.state).into(),
+            is_hdd: node.is_hdd,
         }
     }
 }

@@ -145,6 +145,19 @@ impl Footprint {
         footprint
     }
 
+    /// Returns the footprint of the removals that the leader proposes for an expiry policy.
+    #[must_use]
+    pub fn of_expiry(expiry: &v1::LogExpiry) -> Self {
+        let mut footprint = Self::default();
+        for file in &expiry.files {
+            footprint.add_name(file.parent, &file.name, OldEntry::Unlinked, NewEntry::None);
+        }
+        for dir in &expiry.directories {
+            footprint.add_name(dir.parent, &dir.name, OldEntry::Removed, NewEntry::None);
+        }
+        footprint
+    }
+
     fn add_operation(&mut self, op: &Op) {
         match op {
             Op::LeaseInodes(_) => {}

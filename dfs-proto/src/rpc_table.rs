@@ -217,6 +217,8 @@ pub static RPC_TABLE: &[RpcMethod] = rpc_table! {
         ListSubvolumes: ADMINS, "list the subvolumes";
         SetQuota: ADMINS, "set the quota";
         SetPolicy: ADMINS, "set the policy";
+        PreviewPolicy: ADMINS, "use the policy";
+        BucketLifecycle: FILE_USERS, "access the lifecycle rules";
         SetSnapshotSchedule: ADMINS, "set the snapshot schedule";
         CreateSnapshot: ADMINS, "create the snapshot";
         DeleteSnapshot: ADMINS, "delete the snapshot";

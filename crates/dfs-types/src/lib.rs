@@ -7,6 +7,7 @@ pub mod acl;
 pub mod attr;
 pub mod checksum;
 pub mod chunk_digest;
+pub mod class;
 pub mod commit;
 pub mod credential;
 pub mod disk_report;

@@ -1,9 +1,15 @@
 //! The settings of subvolumes: directory trees with their own snapshots, quota and policy.
 
-use crate::erasure::ErasurePolicy;
+use std::num::NonZeroU32;
+
+use crate::{class::ClassPolicy, erasure::ErasurePolicy};
 
 /// The hidden directory in the root of a subvolume that contains its snapshots.
 pub const SNAPSHOT_DIRECTORY: &[u8] = b".snapshot";
+
+/// The start of the names of the directories in which S3 gateways keep multipart uploads. The gateways
+/// remove abandoned uploads themselves, so expiry leaves these directories alone.
+pub const S3_UPLOADS_PREFIX: &str = ".s3-uploads";
 
 /// The space and inodes that a subvolume uses, including the subvolumes nested in it. Snapshots and
 /// unlinked files do not count.
@@ -36,6 +42,10 @@ pub struct SubvolumePolicy {
     pub trash_retention_ns: Option<i64>,
     /// How cold chunks are stored.
     pub erasure: ErasurePolicy,
+    /// The storage classes of its chunks.
+    pub classes: ClassPolicy,
+    /// When unchanged files go to the trash. The cluster has no such setting.
+    pub expiry: Option<Expiry>,
 }
 
 impl SubvolumePolicy {
@@ -51,6 +61,11 @@ impl SubvolumePolicy {
                 mode: self.erasure.mode.or(enclosing.erasure.mode),
                 after_s: self.erasure.after_s.or(enclosing.erasure.after_s),
             },
+            classes: self.classes.inheriting(enclosing.classes),
+            expiry: match (self.expiry, enclosing.expiry) {
+                (Some(own), Some(enclosing)) => Some(own.within(enclosing)),
+                (own, enclosing) => own.or(enclosing),
+            },
         }
     }
 
@@ -58,6 +73,40 @@ impl SubvolumePolicy {
     #[must_use]
     pub fn protects_trash(self) -> bool {
         self.trash_retention_ns.is_some()
+    }
+}
+
+/// The time after its last change at which a file goes to the trash.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Expiry {
+    /// Files stay, whatever the enclosing subvolumes say.
+    Never,
+    /// An administrator has set this number of seconds.
+    After(NonZeroU32),
+    /// An S3 lifecycle rule has set this number of seconds.
+    Rule(NonZeroU32),
+}
+
+impl Expiry {
+    /// Returns the time in seconds; `None` if files do not expire.
+    #[must_use]
+    pub fn after_s(self) -> Option<u32> {
+        match self {
+            Self::Never => None,
+            Self::After(seconds) | Self::Rule(seconds) => Some(seconds.get()),
+        }
+    }
+
+    /// An administrator's setting overrides those of the enclosing subvolumes. A lifecycle rule can only
+    /// shorten the time: that is how Amazon S3 combines rules, and a tenant could otherwise exempt its
+    /// files from the administrator's setting.
+    fn within(self, enclosing: Self) -> Self {
+        match (self, enclosing) {
+            (Self::Rule(own), Self::Rule(outer)) => Self::Rule(own.min(outer)),
+            (Self::Rule(own), Self::After(outer)) => Self::After(own.min(outer)),
+            (Self::Rule(own), Self::Never) => Self::After(own),
+            (Self::Never | Self::After(_), _) => self,
+        }
     }
 }
 
@@ -81,4 +130,34 @@ pub struct SnapshotSchedule {
     pub daily: u32,
     /// Number of weekly snapshots.
     pub weekly: u32,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the time for a lineage of subvolumes, innermost first.
+    fn expiry_s(lineage: &[Option<Expiry>]) -> Option<u32> {
+        let policies = lineage.iter().map(|expiry| SubvolumePolicy {
+            expiry: *expiry,
+            ..SubvolumePolicy::default()
+        });
+        policies
+            .reduce(SubvolumePolicy::inheriting)?
+            .expiry?
+            .after_s()
+    }
+
+    #[test]
+    fn only_an_administrator_can_extend_an_inherited_expiry() {
+        let after = |seconds| NonZeroU32::new(seconds).map(Expiry::After);
+        let rule = |seconds| NonZeroU32::new(seconds).map(Expiry::Rule);
+        let never = Some(Expiry::Never);
+        assert_eq!(expiry_s(&[None, after(5)]), Some(5));
+        assert_eq!(expiry_s(&[after(9), after(5)]), Some(9));
+        assert_eq!(expiry_s(&[never, rule(5)]), None);
+        assert_eq!(expiry_s(&[rule(9), None, after(5)]), Some(5));
+        assert_eq!(expiry_s(&[rule(9), rule(7), after(8), after(1)]), Some(7));
+        assert_eq!(expiry_s(&[rule(9), never, after(1)]), Some(9));
+    }
 }

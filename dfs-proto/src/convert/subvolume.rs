@@ -1,6 +1,11 @@
 //! Conversion of the settings of subvolumes. The state machine validates their ranges.
 
-use dfs_types::subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy, Usage};
+use std::num::NonZeroU32;
+
+use dfs_types::{
+    class::{ClassPolicy, StorageClass},
+    subvolume::{Expiry, Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy, Usage},
+};
 
 use super::malformed;
 use crate::{status::RpcError, v1};
@@ -20,6 +25,8 @@ impl From<SubvolumePolicy> for v1::SubvolumePolicy {
             write_once: policy.write_once,
             trash_retention_ns: policy.trash_retention_ns,
             erasure: Some(policy.erasure.into()),
+            classes: class_policy_if_set(policy.classes),
+            expiry: policy.expiry.map(Into::into),
         }
     }
 }
@@ -33,7 +40,71 @@ impl TryFrom<v1::SubvolumePolicy> for SubvolumePolicy {
             write_once: wire.write_once,
             trash_retention_ns: wire.trash_retention_ns,
             erasure: wire.erasure.unwrap_or_default().try_into()?,
+            classes: wire.classes.unwrap_or_default().try_into()?,
+            expiry: wire.expiry.map(Into::into),
         })
+    }
+}
+
+/// Parses the name of a storage class; `None` if it is empty.
+///
+/// # Errors
+/// Fails if the name is invalid.
+pub fn storage_class(wire: &str) -> Result<Option<StorageClass>, RpcError> {
+    let class = (!wire.is_empty()).then(|| wire.parse());
+    class.transpose().map_err(|_| malformed("storage class"))
+}
+
+/// Converts a storage class to the wire.
+#[must_use]
+pub fn storage_class_to_wire(class: Option<StorageClass>) -> String {
+    class.map(|class| class.to_string()).unwrap_or_default()
+}
+
+/// Converts a policy for a record, which must keep the encoding of release 0.2.0 if it sets nothing.
+#[must_use]
+pub fn class_policy_if_set(policy: ClassPolicy) -> Option<v1::ClassPolicy> {
+    (policy != ClassPolicy::default()).then(|| policy.into())
+}
+
+impl From<ClassPolicy> for v1::ClassPolicy {
+    fn from(policy: ClassPolicy) -> Self {
+        Self {
+            class: storage_class_to_wire(policy.class),
+            cold_class: storage_class_to_wire(policy.cold_class),
+            cold_after_s: policy.cold_after_s,
+        }
+    }
+}
+
+impl TryFrom<v1::ClassPolicy> for ClassPolicy {
+    type Error = RpcError;
+
+    fn try_from(wire: v1::ClassPolicy) -> Result<Self, RpcError> {
+        Ok(Self {
+            class: storage_class(&wire.class)?,
+            cold_class: storage_class(&wire.cold_class)?,
+            cold_after_s: wire.cold_after_s,
+        })
+    }
+}
+
+impl From<Expiry> for v1::Expiry {
+    fn from(expiry: Expiry) -> Self {
+        Self {
+            after_s: expiry.after_s().unwrap_or(0),
+            is_rule: matches!(expiry, Expiry::Rule(_)),
+        }
+    }
+}
+
+impl From<v1::Expiry> for Expiry {
+    fn from(wire: v1::Expiry) -> Self {
+        match NonZeroU32::new(wire.after_s) {
+            None => Self::Never,
+            Some(seconds) if wire.is_rule => Self::Rule(seconds),
+            Some(seconds) => Self::After(seconds),
+        }
     }
 }
 

@@ -25,8 +25,9 @@ use crate::{
     invalidation::Invalidation,
     kv::catch_overrun,
     operations::{
-        admin, attr, backup, batch, chunks, cluster, commit, compact, entries, erasure, garbage,
-        mirror, mirror_target, node, references, rename, safe_mode, subvolume_change, trash,
+        admin, attr, backup, batch, chunks, cluster, commit, compact, entries, erasure, expiry,
+        garbage, mirror, mirror_target, node, references, rename, safe_mode, subvolume_change,
+        trash,
     },
     query::{
         access::{AccessChecker, ReachCache},
@@ -171,6 +172,7 @@ fn work_budget(state: &CoreState, command: &Command) -> u64 {
         // only propose it again, and the work would never finish.
         Command::ReleaseInodes(_)
         | Command::DropTrash(_)
+        | Command::ExpireFiles(_)
         | Command::UpdateReferences(_)
         | Command::ExpireBackups(_)
         | Command::ReplicasLost(_)
@@ -203,6 +205,7 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
         Command::UpdateReferences(_) => references::step(state),
         Command::SetTrashRetentionNs(retention) => state.trash_mut().set_retention(*retention)?,
         Command::DropTrash(list) => return Ok(trash::drop_entries(state, &list.inodes())),
+        Command::ExpireFiles(command) => return Ok(expiry::expire(state, now_ns, command)),
         Command::Subvolume(command) => return subvolume_change::apply(state, now_ns, command),
         Command::Mirror(command) => return mirror::apply(state, now_ns, command),
 
@@ -252,7 +255,12 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
             state
                 .cluster_mut()
                 .set_erasure_policy((*policy).try_into()?);
-            state.chunks_mut().note_erasure_policy_change();
+            state.chunks_mut().note_policy_change();
+        }
+        Command::SetClassPolicy(policy) => {
+            let policy = policy.clone().try_into()?;
+            state.cluster_mut().set_class_policy(policy);
+            state.chunks_mut().note_policy_change();
         }
         Command::CreateStripe(command) => erasure::create_stripe(state, command)?,
         Command::RemoveStripes(list) => erasure::remove_stripes(state, &list.stripes()?)?,
@@ -463,12 +471,18 @@ fn cost(state: &CoreState, command: &Command) -> u64 {
                     SubvolumeChange::Create(_)
                     | SubvolumeChange::Convert(_)
                     | SubvolumeChange::Remove(_)
+                    | SubvolumeChange::CreateForRule(_)
+                    | SubvolumeChange::SetRule(0)
                     | SubvolumeChange::Reclaim(_),
                 ),
             ..
         }) => u64::MAX,
         Command::ReleaseInodes(list) | Command::DropTrash(list) => {
             bounded_sum(list.ids.iter().map(|id| release_cost(state, InodeId(*id))))
+        }
+        Command::ExpireFiles(command) => {
+            let files = command.files.iter();
+            bounded_sum(files.map(|file| unlink_cost(state, InodeId(file.parent), &file.name)))
         }
         Command::ReplicasAdded(list) => list.chunk_ids.len() as u64,
         Command::ReplicasLost(list)

@@ -66,6 +66,9 @@ pub(crate) const AUDIT_LIMITS_VERSION: u32 = 3;
 /// name that was leased exclusively.
 pub const EXCLUSIVE_NAMES_VERSION: u32 = 3;
 
+/// The feature version from which storage nodes have classes, and policies can name them and expire files.
+pub const LIFECYCLE_VERSION: u32 = 3;
+
 /// Like [`feature_version_of`], for a change of a mirror or backup. A node of an earlier release would
 /// ignore the new fields, and so derive another state.
 #[must_use]
@@ -292,6 +295,13 @@ pub enum CommandReply {
         files: Vec<Attr>,
         /// Why the next change has failed.
         error: Option<Box<ApplyError>>,
+    },
+    /// Of `ExpireFiles`.
+    FilesExpired {
+        /// Number of removed names, not counting directories.
+        files: u64,
+        /// Bytes of their content.
+        bytes: u64,
     },
 }
 

@@ -21,7 +21,7 @@ pub use self::{
     backup_holds::{BackupHolds, FinishedBackup},
     chunk_summary::{ChunkSummary, ChunkTotals, ClusterCounters, PendingDeleteStats},
     cluster::ClusterState,
-    event_log::{EventLog, JOIN_ACTION},
+    event_log::{EventLog, JOIN_ACTION, LIFECYCLE_ACTION},
     node_table::NodeTable,
     security::SecurityState,
     session::{SessionRecord, SessionRegistry},

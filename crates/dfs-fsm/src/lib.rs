@@ -76,13 +76,13 @@ mod view;
 
 pub use command::{
     ApplyResult, Command, CommandBatch, CommandReply, DecodeError, EXCLUSIVE_NAMES_VERSION,
-    FEATURE_VERSION_MAX, RESCUE_VERSION, compaction_command, decode_exact, feature_version_of,
-    feature_version_of_mirror_change,
+    FEATURE_VERSION_MAX, LIFECYCLE_VERSION, RESCUE_VERSION, compaction_command, decode_exact,
+    feature_version_of, feature_version_of_mirror_change,
 };
 pub use components::{
     BackupHolds, ChunkSummary, ChunkTotals, ClusterCounters, ClusterState, EventLog,
-    FinishedBackup, JOIN_ACTION, NodeTable, PendingDeleteStats, SecurityState, SessionRecord,
-    SessionRegistry, SubvolumeTable,
+    FinishedBackup, JOIN_ACTION, LIFECYCLE_ACTION, NodeTable, PendingDeleteStats, SecurityState,
+    SessionRecord, SessionRegistry, SubvolumeTable,
 };
 pub use error::{
     ApplyError, InvalidChunk, InvalidEdit, InvalidStripe, MirrorError, RefcountUnderflow,
@@ -109,4 +109,5 @@ pub use records::{
     TokenRecord, TrashCursor, TrashEntry, TrashReason, index_chunks,
 };
 pub use state::MetaState;
+pub use update::claim::LEADER_SESSION;
 pub use view::{ChunkView, NamespaceView};

@@ -7,7 +7,7 @@ use dfs_types::{SessionId, credential::Credential};
 
 use crate::{
     apply,
-    command::{ApplyResult, Command, CommandBatch},
+    command::{ApplyResult, Command, CommandBatch, LIFECYCLE_VERSION},
     components::{ClusterCounters, ClusterState},
     core_state::CoreState,
     invalidation::Invalidation,
@@ -226,13 +226,17 @@ impl MetaState {
     ///
     /// Cluster time follows the leader's clock. If that clock is behind and is then corrected, or
     /// another node becomes the leader, time jumps forward, and a file deleted a minute ago would
-    /// appear days old. Jumps are therefore subtracted from the age of trash and garbage. An idle
-    /// leader proposes empty batches, so a jump only occurs if a clock is wrong or the cluster was
+    /// appear days old. Jumps are therefore subtracted from the age of trash, garbage and files that
+    /// can expire. An idle leader proposes empty batches, so a jump only occurs if a clock is wrong or the cluster was
     /// down.
     pub fn advance_clock(&mut self, from_ns: i64, to_ns: i64) {
         let by_ns = to_ns.saturating_sub(from_ns);
         if by_ns > CLOCK_JUMP_MIN_NS {
-            let oldest_ns = self.namespace().oldest_removal_ns();
+            // An expiry policy may be set later, and then applies to files of any age.
+            let oldest_ns = match self.cluster().header().feature_version >= LIFECYCLE_VERSION {
+                true => Some(i64::MIN),
+                false => self.namespace().oldest_removal_ns(),
+            };
             self.core
                 .trash_mut()
                 .record_clock_jump(to_ns, by_ns, oldest_ns);

@@ -15,6 +15,7 @@ mod compaction;
 mod content_model;
 mod deletion;
 mod events;
+mod expiry;
 pub(crate) mod fixture;
 mod footprint;
 mod frozen_schema;

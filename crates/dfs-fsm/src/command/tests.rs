@@ -1,4 +1,4 @@
-use std::collections::HashSet;
+use std::{collections::HashSet, num::NonZeroU32};
 
 use dfs_proto::{
     convert::{set_attr_to_wire, subvolume::snapshot_period_to_wire},
@@ -6,11 +6,12 @@ use dfs_proto::{
 };
 use dfs_types::{
     ChunkRef, ChunkSlice, Extent, SetAttr, SetTime, SubvolumeId, Timestamp,
+    class::{ClassPolicy, StorageClass},
     commit::{Edit, FileCommit, NewInode, NewLink},
     credential::Capability,
     erasure::{ErasureMode, ErasurePolicy},
     node::NodeState,
-    subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
+    subvolume::{Expiry, Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
 };
 use strum::VariantNames as _;
 
@@ -41,6 +42,14 @@ fn chunk_ref() -> ChunkRef {
 
 fn time(seconds: i64) -> Timestamp {
     Timestamp::new(seconds, 999_999_999).unwrap()
+}
+
+fn class_policy() -> ClassPolicy {
+    ClassPolicy {
+        class: Some(StorageClass::SSD),
+        cold_class: Some(StorageClass::HDD),
+        cold_after_s: Some(0),
+    }
 }
 
 /// Every operation, with a distinct value in each field.
@@ -250,6 +259,8 @@ fn subvolume_changes() -> Vec<v1::LogSubvolume> {
                         mode: Some(ErasureMode::Off),
                         after_s: Some(0),
                     },
+                    classes: class_policy(),
+                    expiry: NonZeroU32::new(5).map(Expiry::Rule),
                 }
                 .into(),
             ),
@@ -267,6 +278,14 @@ fn subvolume_changes() -> Vec<v1::LogSubvolume> {
         ),
         v1::LogSubvolume::new(SubvolumeId::NONE, Change::DeleteSnapshot(4)),
         v1::LogSubvolume::new(SubvolumeId::NONE, Change::Reclaim(v1::LogEmpty {})),
+        v1::LogSubvolume::new(
+            SubvolumeId::NONE,
+            Change::CreateForRule(v1::LogRuleDirectory {
+                bucket: PARENT.0,
+                root: INO.0,
+            }),
+        ),
+        v1::LogSubvolume::new(id, Change::SetRule(0)),
     ];
     let periods = [
         None,
@@ -342,6 +361,7 @@ fn commands() -> Vec<Command> {
             name: "name".into(),
             address: "address".into(),
             rack: "rack".into(),
+            class: "class".into(),
             capacity_bytes: 1,
             incarnation: 2,
             ..Default::default()
@@ -390,6 +410,19 @@ fn commands() -> Vec<Command> {
         Command::ExpireBackups(v1::LogEmpty {}),
         Command::UpdateReferences(v1::LogEmpty {}),
         Command::SetFeatureVersion(2),
+        Command::SetClassPolicy(class_policy().into()),
+        Command::ExpireFiles(v1::LogExpiry {
+            files: vec![v1::LogDentry {
+                parent: PARENT.0,
+                name: b"\xff name".to_vec().into(),
+                ino: INO.0,
+            }],
+            directories: vec![v1::LogDentry {
+                parent: 1,
+                name: "directory".into(),
+                ino: PARENT.0,
+            }],
+        }),
         Command::SetReplication(v1::ClusterSettings {
             chunk_size: 0,
             replication: 5,
@@ -520,6 +553,21 @@ fn unknown_variants_inside_a_command_are_errors() {
         (
             Command::Subvolume(v1::LogSubvolume::default()),
             "unknown subvolume change",
+        ),
+        (
+            Command::SetClassPolicy(v1::ClassPolicy {
+                cold_class: "HDD".into(),
+                ..Default::default()
+            }),
+            "storage class",
+        ),
+        (
+            Command::RegisterNode(v1::RegisterNodeRequest {
+                node_uuid: id_bytes(&[3; 16]),
+                class: "a b".into(),
+                ..Default::default()
+            }),
+            "storage class",
         ),
         (event("future"), "unknown event \"future\""),
         (event("gc-halted"), "field reason of event gc-halted"),

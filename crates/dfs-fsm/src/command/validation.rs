@@ -4,12 +4,17 @@
 //! would diverge from the others.
 
 use dfs_proto::{
-    convert::{self, malformed, security::credential_id, subvolume::snapshot_period},
+    convert::{
+        self, malformed,
+        security::credential_id,
+        subvolume::{snapshot_period, storage_class},
+    },
     status::RpcError,
     v1::{log_administer::Action, log_subvolume::Change},
 };
 use dfs_types::{
     ChunkRef, ErrorCode, Uuid,
+    class::ClassPolicy,
     credential::Credential,
     erasure::{ErasurePolicy, Stripe},
     subvolume::SubvolumePolicy,
@@ -38,7 +43,10 @@ pub fn validate(command: &Command) -> Result<(), RpcError> {
             uuid(&open.client_id)?;
             Credential::try_from(required(open.credential.clone(), "credential")?)?;
         }
-        Command::RegisterNode(request) => _ = uuid(&request.node_uuid)?,
+        Command::RegisterNode(request) => {
+            uuid(&request.node_uuid)?;
+            storage_class(&request.class)?;
+        }
         Command::SetNodeHealth(change) => {
             node::liveness(change.health)?;
             node::liveness(change.from)?;
@@ -60,12 +68,13 @@ pub fn validate(command: &Command) -> Result<(), RpcError> {
             }
         }
         Command::Subvolume(change) => match known(change.change.as_ref(), "subvolume change")? {
-            Change::SetPolicy(policy) => _ = SubvolumePolicy::try_from(*policy)?,
+            Change::SetPolicy(policy) => _ = SubvolumePolicy::try_from(policy.clone())?,
             Change::CreateSnapshot(snapshot) => _ = snapshot_period(snapshot.period)?,
             _ => {}
         },
         Command::Mirror(request) => _ = known(request.change.as_ref(), "mirror change")?,
         Command::SetErasurePolicy(policy) => _ = ErasurePolicy::try_from(*policy)?,
+        Command::SetClassPolicy(policy) => _ = ClassPolicy::try_from(policy.clone())?,
         Command::CreateStripe(create) => {
             Stripe::try_from(create.stripe.clone().unwrap_or_default())?;
             create.replaces.clone().unwrap_or_default().stripes()?;

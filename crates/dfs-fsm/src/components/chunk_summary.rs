@@ -3,6 +3,7 @@
 
 use std::ops::{AddAssign, SubAssign};
 
+use dfs_proto::v1;
 use dfs_types::{ChunkId, InodeId, NodeId};
 use imbl::{OrdMap, Vector};
 use prost::Message;
@@ -46,6 +47,12 @@ impl ChunkTotals {
             chunks: self.chunks.saturating_mul(count.into()),
             bytes: self.bytes.saturating_mul(count.into()),
         }
+    }
+}
+
+impl From<ChunkTotals> for v1::ChunkTotals {
+    fn from(ChunkTotals { chunks, bytes }: ChunkTotals) -> Self {
+        Self { chunks, bytes }
     }
 }
 
@@ -255,7 +262,7 @@ impl ChunkSummary {
     }
 
     /// A counter that advances whenever a chunk record is created, changed or removed, or a policy
-    /// of erasure coding changes.
+    /// of erasure coding or of storage classes changes.
     #[must_use]
     pub fn chunks_version(&self) -> u64 {
         self.header.chunks_version
@@ -290,8 +297,8 @@ impl ChunkSummary {
         self.node_mut(node).version += 1;
     }
 
-    /// Advances the version of the chunks, because a policy of erasure coding has changed.
-    pub(crate) fn note_erasure_policy_change(&mut self) {
+    /// Advances the version of the chunks, because a policy of erasure coding or of classes has changed.
+    pub(crate) fn note_policy_change(&mut self) {
         self.header.chunks_version += 1;
         self.recent_changes.clear();
     }

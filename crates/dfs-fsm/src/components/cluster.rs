@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dfs_proto::v1::{self, SafeModeState};
 use dfs_types::{
-    ClusterId, CredentialId, NodeId, SessionId, Uuid, credential::Credential,
+    ClusterId, CredentialId, NodeId, SessionId, Uuid, class::ClassPolicy, credential::Credential,
     erasure::ErasurePolicy, node::NodeLiveness,
 };
 
@@ -139,6 +139,10 @@ impl ClusterState {
 
     pub(crate) fn set_erasure_policy(&mut self, policy: ErasurePolicy) {
         self.header_mut().erasure = policy;
+    }
+
+    pub(crate) fn set_class_policy(&mut self, policy: ClassPolicy) {
+        self.header_mut().classes = policy;
     }
 
     /// Changes the replication factor and the write quorum. No chunk record changes: the leader

@@ -17,6 +17,9 @@ const EVENTS: TableSchema<u64, Arc<Event>> = TableSchema::new(TableId::Events);
 
 /// The beginning of the action in the audit event of a join.
 pub const JOIN_ACTION: &str = "joined with token";
+/// The beginning of the action in the audit event of an S3 lifecycle rule. Tenants cause these events, so
+/// they count as ordinary ones.
+pub const LIFECYCLE_ACTION: &str = "lifecycle rule for";
 
 /// The events that share one set of limits.
 #[derive(Clone, Debug, Default)]
@@ -98,7 +101,9 @@ impl EventLog {
     fn class_of(&mut self, event: &Event) -> &mut EventClass {
         match &event.kind {
             EventKind::Audit { action, .. } if action.starts_with(JOIN_ACTION) => &mut self.joins,
-            EventKind::Audit { .. } => &mut self.audit,
+            EventKind::Audit { action, .. } if !action.starts_with(LIFECYCLE_ACTION) => {
+                &mut self.audit
+            }
             _ => &mut self.others,
         }
     }

@@ -79,6 +79,7 @@ impl NodeTable {
             name: request.name.to_owned(),
             address: request.address.to_owned(),
             rack: request.rack.to_owned(),
+            class: request.class,
             capacity_bytes: request.capacity_bytes,
             incarnation: request.incarnation,
             health: previous.map_or(NodeLiveness::Dead, |node| node.health),

@@ -124,6 +124,13 @@ impl SubvolumeTable {
             .filter(move |subvolume| subvolume.parent == parent)
     }
 
+    /// Whether an S3 lifecycle rule has created a subvolume directly in `parent`. It costs O(subvolumes).
+    #[must_use]
+    pub fn has_rule_child(&self, parent: SubvolumeId) -> bool {
+        self.children(parent)
+            .any(|child| child.rule_bucket.is_some())
+    }
+
     /// The settings of a subvolume together with those that it inherits from enclosing ones.
     #[must_use]
     pub fn policy_of(&self, id: SubvolumeId) -> SubvolumePolicy {
@@ -179,6 +186,7 @@ impl SubvolumeTable {
             quota: Quota::default(),
             policy: SubvolumePolicy::default(),
             schedule: SnapshotSchedule::default(),
+            rule_bucket: None,
             is_converting: true,
             snapshots_generation: 0,
             snapshots_changed_ns: 0,
@@ -245,6 +253,10 @@ impl SubvolumeTable {
 
     pub(crate) fn set_schedule(&mut self, id: SubvolumeId, schedule: SnapshotSchedule) {
         self.update(id, |subvolume| subvolume.schedule = schedule);
+    }
+
+    pub(crate) fn set_rule_bucket(&mut self, id: SubvolumeId, bucket: Option<InodeId>) {
+        self.update(id, |subvolume| subvolume.rule_bucket = bucket);
     }
 
     /// Adds to the usage of the [lineage](Self::lineage) of `id`.

@@ -57,7 +57,7 @@ impl TrashState {
     }
 
     /// Records a jump by `by_ns` to `to_ns`, and drops the jumps that no longer affect any age
-    /// because they precede the oldest removal.
+    /// because they precede the oldest removal. Each outage of the whole cluster leaves an entry of 20 bytes.
     pub(crate) fn record_clock_jump(&mut self, to_ns: i64, by_ns: i64, oldest_ns: Option<i64>) {
         let jumps = &mut Arc::make_mut(&mut self.0).clock_jumps;
         jumps.insert(to_ns, by_ns);

@@ -296,7 +296,7 @@ pub(crate) fn remove_tree(state: &mut CoreState, now_ns: i64, op: &v1::RemoveTre
     remove(state, now_ns, inode, &DentryKey::new(parent, name))
 }
 
-fn remove(
+pub(super) fn remove(
     state: &mut CoreState,
     now_ns: i64,
     inode: InodeUpdate,

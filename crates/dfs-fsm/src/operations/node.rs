@@ -2,7 +2,7 @@
 //!
 //! A change of a node's state changes no chunk record. The leader derives its effect on redundancy.
 
-use dfs_proto::v1;
+use dfs_proto::{convert::subvolume::storage_class, v1};
 use dfs_types::{NodeId, node::NodeLiveness};
 
 use crate::{
@@ -25,6 +25,7 @@ pub(crate) fn register(
         name: &command.name,
         address: &command.address,
         rack: &command.rack,
+        class: storage_class(&command.class)?,
         capacity_bytes: command.capacity_bytes,
         incarnation: command.incarnation,
     };

@@ -102,6 +102,8 @@ pub(crate) fn check_command(state: &CoreState, command: &Command) -> Result<(), 
         Command::ReleaseInodes(_)
         | Command::Compact(_)
         | Command::SetErasurePolicy(_)
+        | Command::SetClassPolicy(_)
+        | Command::ExpireFiles(_)
         | Command::CreateStripe(_)
         | Command::RemoveStripes(_)
         | Command::DeleteOrphans(_)

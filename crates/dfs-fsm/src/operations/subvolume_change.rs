@@ -9,7 +9,7 @@ use dfs_types::{
     subvolume::{SNAPSHOT_DIRECTORY, SnapshotPeriod, SubvolumePolicy},
 };
 
-use super::{conversion, reclaim};
+use super::{conversion, lifecycle_rule, reclaim};
 use crate::{
     command::{ApplyResult, CommandReply, validation::known},
     components::optional_snapshot,
@@ -63,8 +63,8 @@ pub(crate) fn apply(state: &mut CoreState, now_ns: i64, command: &v1::LogSubvolu
             converted(state, id)?;
             state.subvolumes_mut().set_quota(id, quota.into());
         }
-        Change::SetPolicy(policy) => {
-            let policy = policy.try_into()?;
+        Change::SetPolicy(ref policy) => {
+            let policy = policy.clone().try_into()?;
             converted(state, id)?;
             check_policy(&policy)?;
             set_policy(state, id, policy);
@@ -86,6 +86,8 @@ pub(crate) fn apply(state: &mut CoreState, now_ns: i64, command: &v1::LogSubvolu
         }
         Change::DeleteSnapshot(snapshot) => delete_snapshot(state, now_ns, SnapshotId(snapshot))?,
         Change::Reclaim(_) => reclaim::step(state)?,
+        Change::CreateForRule(ref directory) => lifecycle_rule::create(state, now_ns, directory)?,
+        Change::SetRule(after_s) => lifecycle_rule::set(state, id, after_s)?,
     }
     Ok(CommandReply::Done)
 }
@@ -203,8 +205,10 @@ pub(super) fn set_policy(state: &mut CoreState, id: SubvolumeId, policy: Subvolu
     let replication = replication::factor_of(state, id);
     let write_quorum = replication::write_quorum_in(state, id);
     let current = state.subvolumes().get(id);
-    if current.is_some_and(|current| current.policy.erasure != policy.erasure) {
-        state.chunks_mut().note_erasure_policy_change();
+    if current.is_some_and(|current| {
+        current.policy.erasure != policy.erasure || current.policy.classes != policy.classes
+    }) {
+        state.chunks_mut().note_policy_change();
     }
     state.subvolumes_mut().set_policy(id, policy);
     if replication::factor_of(state, id) != replication {

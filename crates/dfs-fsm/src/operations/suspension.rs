@@ -158,7 +158,11 @@ fn convert(
         }
         return Ok(Conversion::Running);
     }
-    subvolume_change::set_policy(state, id, settings.policy.unwrap_or_default().try_into()?);
+    subvolume_change::set_policy(
+        state,
+        id,
+        settings.policy.clone().unwrap_or_default().try_into()?,
+    );
     let subvolumes = state.subvolumes_mut();
     subvolumes.set_quota(id, settings.quota.unwrap_or_default().into());
     subvolumes.set_schedule(id, settings.schedule.unwrap_or_default().into());

@@ -5,7 +5,10 @@
 
 use std::{iter, ops::Bound};
 
-use dfs_types::{ErrorCode, InodeId, SnapshotId, Timestamp, subvolume::SNAPSHOT_DIRECTORY};
+use dfs_types::{
+    ErrorCode, InodeId, SnapshotId, Timestamp,
+    subvolume::{Expiry, SNAPSHOT_DIRECTORY},
+};
 
 use super::history;
 use crate::{
@@ -208,4 +211,18 @@ pub(crate) fn after(
 pub(crate) fn rooted_at(state: &CoreState, dir: InodeId) -> Option<&Subvolume> {
     let subvolume = state.subvolumes().get(get(state, dir)?.subvolume);
     subvolume.filter(|subvolume| subvolume.root == dir)
+}
+
+/// Whether `inode` is a regular file that has not changed for the time of `expiry`, not counting clock
+/// jumps. Other kinds of inodes never expire, because the trash could not keep them.
+pub(crate) fn has_expired(state: &CoreState, inode: &Inode, expiry: Expiry, now_ns: i64) -> bool {
+    const SECOND_NS: i64 = 1_000_000_000;
+    let Some((content, after_s)) = inode.content().zip(expiry.after_s()) else {
+        return false;
+    };
+    // A file from a backup or a mirror has the ctime of its original, but may have just arrived.
+    let arrived_ns = i64::from(content.created_s) * SECOND_NS;
+    let changed_ns = inode.ctime.saturating_ns().max(arrived_ns);
+    let jumps_ns = state.trash().clock_jumps_since_ns(changed_ns);
+    now_ns.saturating_sub(changed_ns).saturating_sub(jumps_ns) >= i64::from(after_s) * SECOND_NS
 }

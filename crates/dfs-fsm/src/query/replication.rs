@@ -2,6 +2,7 @@
 
 use dfs_types::{
     NodeId, SubvolumeId,
+    class::ClassPolicy,
     erasure::{ERASURE_AFTER_DEFAULT_S, ErasureMode, ErasureScheme},
     layout::Replicas,
     redundancy::ChunkRedundancy,
@@ -128,6 +129,12 @@ pub(crate) fn erasure_after_s(state: &CoreState, id: SubvolumeId) -> u32 {
         .after_s
         .or(state.cluster().header().erasure.after_s)
         .unwrap_or(ERASURE_AFTER_DEFAULT_S)
+}
+
+/// The storage classes in effect, for the same ids as [`factor_of`].
+pub(crate) fn classes_of(state: &CoreState, id: SubvolumeId) -> ClassPolicy {
+    let policy = state.subvolumes().policy_of(without_flag(id));
+    policy.classes.inheriting(state.cluster().header().classes)
 }
 
 /// The number of replicas that a chunk is worth at least, before and after it is encoded.

@@ -4,7 +4,10 @@
 use std::ops::{Bound, Deref};
 
 use dfs_types::{
-    ChunkId, ChunkRef, NodeId, SubvolumeId, credential::Capability, layout::Replicas,
+    ChunkId, ChunkRef, NodeId, SubvolumeId,
+    class::{ClassPolicy, StorageClass},
+    credential::Capability,
+    layout::Replicas,
     redundancy::MemberNeed,
 };
 use prost::Message;
@@ -240,6 +243,25 @@ impl ChunkRecord {
         match self.usage() {
             ChunkUsage::Stripe => MemberNeed::Decoding,
             _ => MemberNeed::Content,
+        }
+    }
+
+    /// The cluster time in seconds at which `policy` moves it to the cold class; `None` if its class
+    /// does not depend on its age.
+    #[must_use]
+    pub fn cold_at_s(&self, policy: ClassPolicy) -> Option<u32> {
+        let written_s = self.written_s.filter(|_| self.stripe.is_none())?;
+        Some(written_s.saturating_add(policy.moves_after_s()?))
+    }
+
+    /// The storage class on which `policy` keeps it at the cluster time `now_s`; `None` for any.
+    #[must_use]
+    pub fn wanted_class(&self, policy: ClassPolicy, now_s: u32) -> Option<StorageClass> {
+        let is_cold = self.cold_at_s(policy).is_some_and(|at_s| at_s <= now_s);
+        if is_cold || self.stripe.is_some() {
+            policy.final_class()
+        } else {
+            policy.class
         }
     }
 

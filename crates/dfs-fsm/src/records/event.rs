@@ -149,6 +149,8 @@ event_kinds! {
     TrashRestored "trash-restored" { name: String, bytes: u64 }
     /// Trash was evicted early because space ran low.
     TrashEvicted "trash-evicted" { files: u64, bytes: u64, reason: String }
+    /// Files have reached the age of the expiry policy of the subvolume at `path`.
+    FilesExpired "files-expired" { path: String, files: u64, bytes: u64 }
     /// Another metadata node became the leader.
     LeaderChanged "leader-changed" { raft_id: u64, name: String, term: u64 }
     /// A metadata node was added.
@@ -251,6 +253,7 @@ impl EventKind {
             | Self::RebalanceStopped { .. }
             | Self::TrashEmptied { .. }
             | Self::TrashRestored { .. }
+            | Self::FilesExpired { .. }
             | Self::LeaderChanged { .. }
             | Self::MemberAdded { .. }
             | Self::MemberRemoved { .. }
@@ -384,6 +387,17 @@ impl EventKind {
                     reason: why,
                 },
             ) if *reason == why => {
+                *files += more;
+                *bytes += more_bytes;
+            }
+            (
+                Self::FilesExpired { path, files, bytes },
+                Self::FilesExpired {
+                    path: same,
+                    files: more,
+                    bytes: more_bytes,
+                },
+            ) if *path == same => {
                 *files += more;
                 *bytes += more_bytes;
             }

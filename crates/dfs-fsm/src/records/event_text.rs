@@ -237,6 +237,9 @@ pub(crate) fn describe(kind: &EventKind, names: NodeNameLookup<'_>) -> String {
             let bytes = text::bytes(*bytes);
             format!("{name} was restored from the trash ({bytes})")
         }
+        EventKind::FilesExpired { path, files, bytes } => {
+            format!("expired {} in {path}", amount(*files, "file", *bytes))
+        }
         EventKind::TrashEvicted {
             files,
             bytes,

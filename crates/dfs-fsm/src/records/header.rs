@@ -1,7 +1,7 @@
 //! The single record with the settings and the counters of the cluster.
 
 use dfs_proto::{convert, v1};
-use dfs_types::{ClusterId, erasure::ErasurePolicy};
+use dfs_types::{ClusterId, class::ClassPolicy, erasure::ErasurePolicy};
 use prost::Message;
 
 use super::{
@@ -25,6 +25,8 @@ pub struct ClusterHeader {
     pub repair_limits: RepairLimits,
     /// The settings for erasure coding, which subvolumes can override.
     pub erasure: ErasurePolicy,
+    /// The settings for storage classes, which subvolumes can override.
+    pub classes: ClassPolicy,
     pub(crate) next_session: u64,
     pub(crate) next_node: u32,
     /// The running rebalance, or the last one.
@@ -46,6 +48,7 @@ impl Default for ClusterHeader {
             settings: ClusterSettings::default(),
             repair_limits: RepairLimits::default(),
             erasure: ErasurePolicy::default(),
+            classes: ClassPolicy::default(),
             next_session: 1,
             next_node: 1,
             rebalance: RebalanceState::default(),
@@ -99,6 +102,8 @@ struct StoredClusterHeader {
     restored: Option<RestoreInfo>,
     #[prost(message, optional, tag = "9")]
     erasure: Option<v1::ErasurePolicy>,
+    #[prost(message, optional, tag = "10")]
+    classes: Option<v1::ClassPolicy>,
     #[prost(message, optional, tag = "20")]
     safe_mode: Option<v1::SafeModeState>,
     #[prost(uint64, tag = "21")]
@@ -113,6 +118,7 @@ impl TableValue for ClusterHeader {
             settings: Some(self.settings.into()),
             repair_limits: Some(self.repair_limits.into()),
             erasure: Some(self.erasure.into()),
+            classes: convert::subvolume::class_policy_if_set(self.classes),
             next_session: self.next_session,
             next_node: self.next_node,
             rebalance: Some(self.rebalance),
@@ -132,6 +138,7 @@ impl TableValue for ClusterHeader {
             settings: stored.settings?.into(),
             repair_limits: stored.repair_limits?.into(),
             erasure: stored.erasure.unwrap_or_default().try_into().ok()?,
+            classes: stored.classes.unwrap_or_default().try_into().ok()?,
             next_session: stored.next_session,
             next_node: stored.next_node,
             rebalance: stored.rebalance?,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dfs_proto::{convert, status::RpcError, v1::TimelinePosition};
 use dfs_types::{
     ErrorCode, NodeId, Uuid,
+    class::StorageClass,
     node::{NodeLiveness, NodeState},
 };
 use prost::Message;
@@ -24,6 +25,8 @@ pub struct StorageNode {
     pub address: String,
     /// Failure domain; may be empty.
     pub rack: String,
+    /// Its storage class; `None` for a node of release 0.2.0.
+    pub class: Option<StorageClass>,
     /// Bytes it may use, as reported when it registered.
     pub capacity_bytes: u64,
     /// Identifies the run of its process, together with the credential that has registered it.
@@ -153,6 +156,7 @@ pub(crate) struct RegistrationRequest<'a> {
     pub(crate) name: &'a str,
     pub(crate) address: &'a str,
     pub(crate) rack: &'a str,
+    pub(crate) class: Option<StorageClass>,
     pub(crate) capacity_bytes: u64,
     pub(crate) incarnation: u64,
 }
@@ -191,6 +195,8 @@ struct StoredNode {
     saved_index: u64,
     #[prost(bool, tag = "14")]
     is_fenced: bool,
+    #[prost(string, tag = "15")]
+    class: String,
 }
 
 impl TableValue for StorageNode {
@@ -217,6 +223,7 @@ impl TableValue for StorageNode {
             saved_epoch: self.saved_position.epoch,
             saved_index: self.saved_position.index,
             is_fenced: self.is_fenced,
+            class: convert::subvolume::storage_class_to_wire(self.class),
         };
         stored.encode_to_vec()
     }
@@ -229,6 +236,7 @@ impl TableValue for StorageNode {
             name: stored.name,
             address: stored.address,
             rack: stored.rack,
+            class: convert::subvolume::storage_class(&stored.class).ok()?,
             capacity_bytes: stored.capacity_bytes,
             incarnation: stored.incarnation,
             health: liveness(stored.health).ok()?,

@@ -44,6 +44,8 @@ pub struct Subvolume {
     pub policy: SubvolumePolicy,
     /// The snapshots that the leader takes by itself.
     pub schedule: SnapshotSchedule,
+    /// The bucket whose S3 lifecycle rule has created it; `None` if it belongs to the administrators.
+    pub rule_bucket: Option<InodeId>,
     pub(crate) is_converting: bool,
     /// The generation of its `.snapshot` directory.
     pub(crate) snapshots_generation: u64,
@@ -99,6 +101,8 @@ struct StoredSubvolume {
     parent: u32,
     #[prost(uint64, tag = "12")]
     metadata_bytes: u64,
+    #[prost(uint64, optional, tag = "13")]
+    rule_bucket: Option<u64>,
 }
 
 impl TableValue for Subvolume {
@@ -112,6 +116,7 @@ impl TableValue for Subvolume {
             quota: Some(self.quota.into()),
             policy: Some(self.policy.into()),
             schedule: Some(self.schedule.into()),
+            rule_bucket: self.rule_bucket.map(|bucket| bucket.0),
             is_converting: self.is_converting,
             snapshots_generation: self.snapshots_generation,
             snapshots_changed_ns: self.snapshots_changed_ns,
@@ -130,6 +135,7 @@ impl TableValue for Subvolume {
             quota: stored.quota?.into(),
             policy: stored.policy?.try_into().ok()?,
             schedule: stored.schedule?.into(),
+            rule_bucket: stored.rule_bucket.map(InodeId),
             is_converting: stored.is_converting,
             snapshots_generation: stored.snapshots_generation,
             snapshots_changed_ns: stored.snapshots_changed_ns,

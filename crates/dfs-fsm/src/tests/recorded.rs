@@ -14,6 +14,7 @@ use std::{
     collections::BTreeSet,
     fmt::Debug,
     fs,
+    num::NonZeroU32,
     path::{Path, PathBuf},
 };
 
@@ -33,10 +34,11 @@ use dfs_types::{
     CredentialId, ErrorCode, FileKind, InodeId, NodeId, SessionId, SetAttr, SetTime, SubvolumeId,
     Timestamp,
     checksum::crc32c,
+    class::{ClassPolicy, StorageClass},
     commit::{Edit, FileCommit, NewLink},
     credential::{AccessScope, Credential, IdentityMapping, Role},
     node::NodeLiveness,
-    subvolume::{Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
+    subvolume::{Expiry, Quota, SnapshotPeriod, SnapshotSchedule, SubvolumePolicy},
 };
 use strum::VariantNames as _;
 
@@ -52,7 +54,13 @@ const HELP: &str = "If you changed the effect or the encoding of a command, node
     instead, and review the difference";
 
 /// Commands and admin actions that the log of 0.2.0 lacks. Other tests cover their effects.
-const UNRECORDED: [&str; 3] = ["EnterSafeMode", "LeaveSafeMode", "ExpireMaintenance"];
+const UNRECORDED: [&str; 5] = [
+    "CreateForRule",
+    "SetRule",
+    "EnterSafeMode",
+    "LeaveSafeMode",
+    "ExpireMaintenance",
+];
 
 fn path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/recorded.txt")
@@ -461,9 +469,10 @@ fn script() -> Vec<CommandBatch> {
     };
     fixture.administer(5, removal).expect("is empty");
     fixture.must(Command::StartRebalance(v1::LogEmpty {}));
-    fixture.must(Command::RecordEvents(
-        one_event_of_each_kind().iter().collect(),
-    ));
+    let (later_events, first_events): (Vec<_>, Vec<_>) = one_event_of_each_kind()
+        .into_iter()
+        .partition(|event| matches!(event, EventKind::FilesExpired { .. }));
+    fixture.must(Command::RecordEvents(first_events.iter().collect()));
     fixture.must(Command::EndRebalance("enough".into()));
 
     let scope = AccessScope {
@@ -556,7 +565,72 @@ fn script() -> Vec<CommandBatch> {
     let dirs = vec![ROOT.0, rescued.0];
     fixture.ok(rescuer, Op::ClaimDirectories(v1::ClaimDirectories { dirs }));
     fixture.must(Command::RecordLeaseLapses([d, rescuer].as_slice().into()));
+    fixture.must(Command::LeaveSafeMode(v1::LogEmpty {}));
+    script_lifecycle(&mut fixture);
+    fixture.must(Command::RecordEvents(later_events.iter().collect()));
     fixture.batches
+}
+
+/// Storage classes, and a file with two names that expires with its directory, but not by a clock jump.
+fn script_lifecycle(fixture: &mut Fixture) {
+    const SECOND_NS: i64 = 1_000_000_000;
+    let nodes = [(24, "ssd"), (25, "hdd")].map(|(n, class)| {
+        let mut command = fixture.register(n);
+        if let Command::RegisterNode(request) = &mut command {
+            request.class = class.into();
+        }
+        match fixture.must(command) {
+            CommandReply::Node { node, .. } => node.0,
+            other => panic!("{other:?}"),
+        }
+    });
+    let classes = ClassPolicy {
+        class: Some(StorageClass::SSD),
+        cold_class: Some(StorageClass::HDD),
+        cold_after_s: Some(30),
+    };
+    fixture.must(Command::SetClassPolicy(classes.into()));
+    let session = fixture.session(23);
+    let root = fixture.mkdir(session, ROOT, "scratch");
+    let created = fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+        SubvolumeId::NONE,
+        log_subvolume::Change::Create(root.0),
+    )));
+    let CommandReply::Subvolume { id } = created else {
+        panic!("{created:?}");
+    };
+    let policy = SubvolumePolicy {
+        classes: ClassPolicy {
+            class: Some(StorageClass::HDD),
+            ..ClassPolicy::default()
+        },
+        expiry: NonZeroU32::new(60).map(Expiry::After),
+        ..SubvolumePolicy::default()
+    };
+    fixture.must(Command::Subvolume(v1::LogSubvolume::new(
+        id,
+        log_subvolume::Change::SetPolicy(policy.into()),
+    )));
+    let dir = fixture.mkdir(session, root, "dir");
+    let file = fixture.publish_chunks(session, dir, "file", &[stored(95, &nodes)]);
+    fixture.ok(session, link(file.ino, root, "link"));
+    let entry = |parent: InodeId, name: &str, ino: InodeId| v1::LogDentry {
+        parent: parent.0,
+        name: name.to_owned().into(),
+        ino: ino.0,
+    };
+    let expire = Command::ExpireFiles(v1::LogExpiry {
+        files: vec![entry(dir, "file", file.ino), entry(root, "link", file.ino)],
+        directories: vec![entry(root, "dir", dir)],
+    });
+    let before_ns = fixture.now_ns;
+    fixture.now_ns += 2 * CLOCK_JUMP_MIN_NS;
+    fixture.state.advance_clock(before_ns, fixture.now_ns);
+    fixture.must(expire.clone());
+    assert_eq!(fixture.names(root), ["dir", "link"]);
+    fixture.now_ns += 61 * SECOND_NS;
+    fixture.must(expire);
+    assert_eq!(fixture.names(root), [""; 0]);
 }
 
 /// An overwrite that keeps the permissions, and a conditional removal.
@@ -727,6 +801,7 @@ fn script_subvolume(fixture: &mut Fixture, session: SessionId) {
         write_once: true,
         trash_retention_ns: Some(0),
         erasure: super::stripes::policy("2+1"),
+        ..SubvolumePolicy::default()
     };
     let schedule = SnapshotSchedule {
         hourly: 1,

@@ -448,6 +448,49 @@ fn root_of_a_subvolume_cannot_be_removed_or_replaced() {
 }
 
 #[test]
+fn lifecycle_rule_removes_only_an_unused_subvolume_that_it_has_created() {
+    let mut data = SubvolumeFixture::new();
+    let [plain, limited, overridden] = ["plain", "limited", "overridden"].map(|name| {
+        let root = data.fixture.mkdir(data.session, data.root, name);
+        let create = Change::CreateForRule(v1::LogRuleDirectory {
+            bucket: data.root.0,
+            root: root.0,
+        });
+        let create = v1::LogSubvolume::new(SubvolumeId::NONE, create);
+        change(&mut data.fixture, create).unwrap();
+        // This finds the existing subvolume.
+        mark(&mut data.fixture, root)
+    });
+    let existing = data.id;
+    let mut apply = |id, kind| change(&mut data.fixture, v1::LogSubvolume::new(id, kind));
+    for id in [existing, plain, limited, overridden] {
+        apply(id, Change::SetRule(5)).unwrap();
+    }
+    let quota = Quota {
+        bytes: Some(1),
+        inodes: None,
+    };
+    apply(limited, Change::SetQuota(quota.into())).unwrap();
+    let never = SubvolumePolicy {
+        expiry: Some(dfs_types::subvolume::Expiry::Never),
+        ..SubvolumePolicy::default()
+    };
+    apply(overridden, Change::SetPolicy(never.into())).unwrap();
+    let error = apply(overridden, Change::SetRule(5)).unwrap_err();
+    assert_eq!(error.code(), ErrorCode::NotPermitted);
+
+    for id in [existing, plain, limited, overridden] {
+        apply(id, Change::SetRule(0)).unwrap();
+    }
+    let namespace = data.fixture.state.namespace();
+    let policy_of = |id| namespace.subvolume(id).map(|subvolume| subvolume.policy);
+    assert_eq!(policy_of(plain), None);
+    assert_eq!(policy_of(existing), Some(SubvolumePolicy::default()));
+    assert_eq!(policy_of(limited), Some(SubvolumePolicy::default()));
+    assert_eq!(policy_of(overridden), Some(never));
+}
+
+#[test]
 fn conversion_waits_for_a_link_outside() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);

@@ -16,6 +16,9 @@ use crate::{
     records::{ClaimKey, Claimant, DirectoryWriter},
 };
 
+/// The writer of the changes that the leader makes by itself. Session ids start at 1.
+pub const LEADER_SESSION: SessionId = SessionId(0);
+
 /// Changes the writer of `dir`, if that is a directory.
 pub(crate) fn update(
     state: &mut CoreState,
@@ -37,6 +40,7 @@ pub(crate) fn update(
 pub(crate) fn claimant(state: &CoreState, writer: SessionId) -> Claimant {
     let cluster = state.cluster();
     let writes_behind = cluster.header().feature_version >= CLAIM_HISTORY_VERSION
+        && writer != LEADER_SESSION
         && cluster
             .session(writer)
             .is_none_or(|session| session.writes_behind);

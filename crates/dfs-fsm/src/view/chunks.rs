@@ -4,6 +4,7 @@ use std::ops::Bound;
 
 use dfs_types::{
     ChunkId, ChunkRef, NodeId, StripeId, SubvolumeId,
+    class::{ClassPolicy, StorageClass},
     erasure::{ErasureScheme, Stripe},
     layout::Replicas,
     redundancy::ChunkRedundancy,
@@ -15,8 +16,8 @@ use crate::{
     operations::references,
     query::{replicas, replication},
     records::{
-        CROWDED_STRIPES, ChunkGroup, ChunkRecord, ChunkUsage, StorageNode, StripeRecord, Subvolume,
-        chunk, chunk_index,
+        CROWDED_STRIPES, ChunkGroup, ChunkRecord, ChunkUsage, ReplicaClass, StorageNode,
+        StripeRecord, Subvolume, chunk, chunk_index,
     },
 };
 
@@ -242,6 +243,41 @@ impl<'a> ChunkView<'a> {
         includes: impl Fn(&StorageNode) -> bool,
     ) -> ChunkRedundancy {
         replication::redundancy_among(self.core, chunk, includes)
+    }
+
+    // Storage classes
+
+    /// The storage classes of the chunks of a subvolume.
+    #[must_use]
+    pub fn classes_of(self, id: SubvolumeId) -> ClassPolicy {
+        replication::classes_of(self.core, id)
+    }
+
+    /// The storage class on which `chunk` belongs at the cluster time `now_s`; `None` for any.
+    #[must_use]
+    pub fn wanted_class(self, chunk: &ChunkRecord, now_s: u32) -> Option<StorageClass> {
+        chunk.wanted_class(self.classes_of(chunk.subvolume), now_s)
+    }
+
+    /// The nodes of other classes than `class` that hold a counted replica of `chunk`.
+    #[must_use]
+    pub fn replicas_outside(self, chunk: &ChunkRecord, class: StorageClass) -> Replicas {
+        let holders = chunk.replicas.iter();
+        holders
+            .filter_map(|node| self.core.cluster().node(*node))
+            .filter(|node| node.replica_class() == ReplicaClass::Counted)
+            .filter(|node| node.class != Some(class))
+            .map(|node| node.id)
+            .collect()
+    }
+
+    /// Whether any policy names a storage class. It costs O(subvolumes).
+    #[must_use]
+    pub fn uses_classes(self) -> bool {
+        let subvolumes = self.core.subvolumes().iter();
+        std::iter::once(self.core.cluster().header().classes)
+            .chain(subvolumes.map(|subvolume| subvolume.policy.classes))
+            .any(|policy| policy.final_class().is_some())
     }
 
     // Deletion

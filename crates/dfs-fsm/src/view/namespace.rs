@@ -10,7 +10,7 @@ use dfs_types::{
     Attr, ChunkId, CredentialId, ErrorCode, InodeId, SnapshotId, SubvolumeId,
     acl::PosixAcl,
     commit::DirectoryClaim,
-    subvolume::{Quota, Usage},
+    subvolume::{Expiry, Quota, Usage},
 };
 
 use crate::{
@@ -417,6 +417,14 @@ impl<'a> NamespaceView<'a> {
                 .saturating_sub(self.clock_jumps_since_ns(*since_ns))
                 >= age_ns
         })
+    }
+
+    /// Whether `ino` is a regular file that has not changed for the time of `expiry` at `now_ns`,
+    /// excluding clock jumps.
+    #[must_use]
+    pub fn has_expired(self, ino: InodeId, expiry: Expiry, now_ns: i64) -> bool {
+        inode::get(self.core, ino)
+            .is_some_and(|file| inode::has_expired(self.core, &file, expiry, now_ns))
     }
 
     // Subvolumes and snapshots

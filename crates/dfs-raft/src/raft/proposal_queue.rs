@@ -57,6 +57,7 @@ impl Priority {
             | Command::Mirror(_)
             | Command::DeleteOrphans(_)
             | Command::DropTrash(_)
+            | Command::ExpireFiles(_)
             | Command::ForgetReplicas(_)
             | Command::Subvolume(v1::LogSubvolume {
                 change: Some(Change::Convert(_) | Change::Reclaim(_)),

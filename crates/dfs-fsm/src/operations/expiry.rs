@@ -1,0 +1,86 @@
+//! Applies [`Command::ExpireFiles`](crate::Command::ExpireFiles).
+//!
+//! The leader only nominates files. Their age is judged here, because a file may have been changed or the
+//! policy cleared since the leader looked, and because the leader's clock may have just jumped. Such a jump
+//! is recorded before the batch is applied, and so does not count.
+
+use std::collections::BTreeSet;
+
+use dfs_proto::v1;
+use dfs_types::InodeId;
+
+use super::entries;
+use crate::{
+    command::CommandReply,
+    core_state::CoreState,
+    limits::COMMAND_RECORDS_MAX,
+    query::{inode, subvolume},
+    records::DentryKey,
+    update::{
+        claim::{self, LEADER_SESSION},
+        inode_update::InodeUpdate,
+    },
+};
+
+pub(crate) fn expire(state: &mut CoreState, now_ns: i64, command: &v1::LogExpiry) -> CommandReply {
+    claim::track(state, LEADER_SESSION, |state| {
+        let mut files = 0;
+        let mut bytes = 0_u64;
+        let mut shrunk = BTreeSet::new();
+        // Each name costs walks to the root, and a tenant can make its tree as deep as it likes. The next
+        // pass finds what is left.
+        let is_spent = |state: &CoreState| state.tables().work() >= COMMAND_RECORDS_MAX / 4;
+        for entry in &command.files {
+            if is_spent(state) {
+                break;
+            }
+            if let Some(file_bytes) = expire_file(state, now_ns, entry) {
+                files += 1;
+                bytes = bytes.saturating_add(file_bytes);
+                shrunk.insert(entry.parent);
+            }
+        }
+        for entry in &command.directories {
+            if shrunk.contains(&entry.ino)
+                && !is_spent(state)
+                && let Some((name, dir)) = resolve(state, entry)
+                && entries::check_empty_directory(state, &dir, name.parent, &name.name).is_ok()
+                && entries::remove(state, now_ns, dir, &name).is_ok()
+            {
+                shrunk.insert(entry.parent);
+            }
+        }
+        CommandReply::FilesExpired { files, bytes }
+    })
+}
+
+/// Removes the name of a file if it has expired, and returns the size of its content.
+fn expire_file(state: &mut CoreState, now_ns: i64, entry: &v1::LogDentry) -> Option<u64> {
+    let (name, file) = resolve(state, entry)?;
+    let ino = file.ino();
+    let policy = state
+        .subvolumes()
+        .policy_of(subvolume::containing(state, &file));
+    if !inode::has_expired(state, &file, policy.expiry?, now_ns) {
+        return None;
+    }
+    let bytes = file.content()?.allocated_bytes;
+    let kept_ctime = (file.nlink > 1).then_some(file.ctime);
+    entries::remove(state, now_ns, file, &name).ok()?;
+    // Unlinking counts as a change. A file with many names would then lose only one in each period.
+    if let Some(ctime) = kept_ctime
+        && let Ok(mut file) = InodeUpdate::load(state, ino)
+    {
+        file.ctime = ctime;
+        file.store(state);
+    }
+    Some(bytes)
+}
+
+/// Returns `None` if the name has been given to another inode, or cannot be changed: it may be in the
+/// target of a mirror, or in a removed tree.
+fn resolve(state: &CoreState, entry: &v1::LogDentry) -> Option<(DentryKey, InodeUpdate)> {
+    let parent = InodeId(entry.parent);
+    let inode = entries::resolve(state, parent, &entry.name).ok()?;
+    (inode.ino().0 == entry.ino).then(|| (DentryKey::new(parent, &entry.name), inode))
+}

@@ -21,11 +21,12 @@
 //! | `jobs` | the jobs of all planners, with their limits and backoffs | |
 //! | `replicas` | orphans, early losses, grace periods, replicas to verify | records, drops or deletes replicas |
 //! | `repair` | scan positions | expires jobs, plans repairs |
-//! | `rebalance` | moves, placement audit | plans moves |
+//! | `rebalance` | moves, placement audit | plans moves, also between storage classes |
 //! | `trim` | scan position | plans trims |
 //! | `compaction` | recently written files | plans compactions |
 //! | `stripes` | the tasks of the last survey | plans the creation, repacking and removal of stripes |
 //! | `gc` | clock skew, pinned garbage | expires trash, releases unlinked files |
+//! | `expiry` | the position of each pass | moves old files to the trash |
 //! | `subvolumes` | blocked conversions | converts directories, reclaims deleted snapshots, runs snapshot schedules |
 //! | `events` | unproposed events | proposes them |
 //! | `security` | certificate issuer, last refreshes, session addresses | rotates capability keys, prunes expired tokens |
@@ -33,7 +34,7 @@
 //! | `redundancy` | redundancy statistics, repair candidates, risks | scans the chunks that may need work |
 //! | `load` | load of clients, directories and nodes, and its history | |
 //!
-//! `heartbeat`, `registration`, `node_admin`, `replication` and `stats` have no state; they
+//! `heartbeat`, `registration`, `node_admin`, `replication`, `classes` and `stats` have no state; they
 //! coordinate several components for one kind of request. One `housekeeping` task does the periodic
 //! work that needs neither the disk nor a proposal, such as dropping expired entries. The `handover`
 //! task gives up the leadership if most storage nodes cannot reach this node.
@@ -43,7 +44,7 @@
 //! Every component has its own lock and holds references only to the components that are created
 //! before it in `Leader::new`. It may call those while holding its lock, so that is the lock
 //! order. No lock is held across an `await`, except the one that serializes changes to the settings
-//! of subvolumes. Reading the replicated state takes no lock, but may wait for the disk.
+//! of subvolumes, and the passes of `expiry`. Reading the replicated state takes no lock, but may wait for the disk.
 //!
 //! Client requests never wait for planning. The planners (`repair`, `rebalance`, `trim`,
 //! `compaction`, `stripes`, `gc`) work on a snapshot of the replicated state and on copies of the node and pin
@@ -58,6 +59,7 @@
 
 mod admission;
 pub(crate) mod chunk_reports;
+pub(crate) mod classes;
 mod clocks;
 pub(crate) mod compaction;
 mod controller;
@@ -65,6 +67,7 @@ mod disk_history;
 mod error;
 mod events;
 pub(crate) mod exclusive_mode;
+pub(crate) mod expiry;
 mod gc;
 mod handover;
 pub(crate) mod heartbeat;
@@ -112,6 +115,7 @@ use self::{
     compaction::Compactor,
     disk_history::DiskHistory,
     events::EventRecorder,
+    expiry::FileExpirer,
     gc::{GarbageCollector, status::GcStatus},
     jobs::JobDispatcher,
     leases::LeaseManager,
@@ -159,7 +163,8 @@ pub(crate) struct Leader {
     rebalance: Rebalancer,
     trimmer: ReplicaTrimmer,
     compactor: Compactor,
-    stripes: StripeManager,
+    stripes: Arc<StripeManager>,
+    expiry: FileExpirer,
     redundancy: Arc<RedundancyMonitor>,
     security: SecurityManager,
     clocks: ClockTracker,
@@ -218,7 +223,24 @@ impl Leader {
             &replicas,
             repair_wakeup,
         ));
-        let rebalance = Rebalancer::new(&term, &events, &redundancy, &placement, &repair, &jobs);
+        let stripes = Arc::new(StripeManager::new(
+            &term,
+            &events,
+            &redundancy,
+            &placement,
+            &jobs,
+            &replicas,
+        ));
+        let rebalance = Rebalancer::new(
+            &term,
+            &events,
+            &redundancy,
+            &placement,
+            &repair,
+            &jobs,
+            &stripes,
+        );
+        let leases = LeaseManager::new(&term);
         let trimmer = ReplicaTrimmer::new(
             &term,
             &events,
@@ -230,8 +252,7 @@ impl Leader {
         );
         Self {
             compactor: Compactor::new(&term, &redundancy, &placement, &jobs, &replicas),
-            stripes: StripeManager::new(&term, &events, &redundancy, &placement, &jobs, &replicas),
-            leases: LeaseManager::new(&term),
+            expiry: FileExpirer::new(&term, &events, &reservations, &sessions, &leases),
             space: SpaceManager::new(&term, &reservations, &placement),
             admission: AdmissionMonitor::new(&term),
             disk_history: DiskHistory::default(),
@@ -255,6 +276,8 @@ impl Leader {
             repair,
             rebalance,
             trimmer,
+            stripes,
+            leases,
         }
     }
 
@@ -320,6 +343,10 @@ impl Leader {
 
     pub(crate) fn stripes(&self) -> &StripeManager {
         &self.stripes
+    }
+
+    pub(crate) fn expiry(&self) -> &FileExpirer {
+        &self.expiry
     }
 
     pub(crate) fn rebalance(&self) -> &Rebalancer {
@@ -394,4 +421,15 @@ pub(crate) async fn run_scan<R: Send + 'static>(
 /// Converts a duration to nanoseconds of cluster time, saturating.
 fn nanos(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
+}
+
+/// Converts a cluster time to seconds, saturating.
+pub(crate) fn whole_seconds(ns: i64) -> u32 {
+    u32::try_from(ns.max(0) / 1_000_000_000).unwrap_or(u32::MAX)
+}
+
+/// Returns the time between two searches for the files or chunks that have reached an age of `after_s`.
+/// Each is then read a bounded number of times before it is due, and is late by about 4 % at most.
+fn aging_interval(after_s: u32) -> Duration {
+    Duration::from_secs((after_s / 24).min(24 * 3600).into())
 }

@@ -3,9 +3,11 @@
 
 use dfs_fsm::{ClusterCounters, StorageNode};
 use dfs_process::metrics::{MetricWriter, Registry, register_collector};
+use dfs_proto::v1;
 use dfs_raft::{MemberStatus, RaftHandle, StoreStats};
+use dfs_types::node::NodeState;
 
-use crate::leader::{self, jobs::spec::JobKind, redundancy::RedundancyStats};
+use crate::leader::{self, jobs::spec::JobKind, redundancy::RedundancyStats, stats::NodeStats};
 
 /// Label values for the buckets of [`RedundancyStats::by_live`].
 const LIVE_REPLICA_LABELS: [&str; 5] = ["0", "1", "2", "3", "4+"];
@@ -39,6 +41,14 @@ pub(crate) fn register(registry: &mut Registry, raft: RaftHandle, controller: le
         collect_writers(collector, &leader);
         collect_leases(collector, &leader);
         collect_storage_nodes(collector, &leader, &nodes);
+        let by_class = leader.redundancy().latest_classes();
+        let classes = raft.read_local(|state| leader::classes::overview(&leader, state, &by_class));
+        collect_classes(collector, &leader, &nodes, &classes.classes);
+        collector.counter(
+            "dfs_expired_files",
+            "Files that expiry policies have removed since this node became the leader",
+            leader.expiry().expired_files(),
+        );
         collect_repair(collector, &leader, report.stats());
         collect_compaction(collector, &leader);
         collect_mirrors(collector, &raft);
@@ -382,6 +392,55 @@ fn collect_storage_nodes(
     );
 }
 
+fn collect_classes(
+    collector: &mut MetricWriter<'_>,
+    leader: &leader::Leader,
+    nodes: &[StorageNode],
+    classes: &[v1::ClassStatus],
+) {
+    let stats = leader::stats::node_stats(leader, nodes);
+    let sum = |class: &v1::ClassStatus, size: fn(&NodeStats) -> u64| {
+        let live = nodes.iter().zip(&stats).filter(|(node, _)| {
+            let is_in_class = node.class.is_some_and(|own| own.as_str() == class.name);
+            is_in_class && node.state() != NodeState::Dead
+        });
+        live.map(|(_, stats)| size(stats))
+            .fold(0, u64::saturating_add)
+    };
+    let mut gauges = |name: &str, help: &str, value: &dyn Fn(&v1::ClassStatus) -> u64| {
+        let series = classes
+            .iter()
+            .map(|class| ([("class", class.name.clone())], value(class)));
+        collector.gauges(name, help, series);
+    };
+    gauges(
+        "dfs_class_used_bytes",
+        "Space used by chunks on the nodes of the storage class that are not dead",
+        &|class| sum(class, |stats| stats.used_bytes),
+    );
+    gauges(
+        "dfs_class_capacity_bytes",
+        "Capacity of the nodes of the storage class that are not dead",
+        &|class| sum(class, |stats| stats.capacity_bytes),
+    );
+    gauges(
+        "dfs_class_incoming_bytes",
+        "Logical size of the chunks that have yet to move to the storage class",
+        &|class| class.incoming.unwrap_or_default().bytes,
+    );
+    gauges(
+        "dfs_class_lost_on_failure_bytes",
+        "Logical size of the chunks that cannot be read without the storage class; 0 unless a \
+         policy names a class",
+        &|class| class.lost_on_failure.unwrap_or_default().bytes,
+    );
+    gauges(
+        "dfs_class_unmet",
+        "1 if the storage class cannot take the chunks that a policy assigns to it",
+        &|class| u64::from(!class.problem.is_empty()),
+    );
+}
+
 fn collect_repair(
     collector: &mut MetricWriter<'_>,
     leader: &leader::Leader,
@@ -451,7 +510,7 @@ fn collect_compaction(collector: &mut MetricWriter<'_>, leader: &leader::Leader)
 fn collect_erasure(
     collector: &mut MetricWriter<'_>,
     leader: &leader::Leader,
-    totals: &dfs_proto::v1::ErasureTotals,
+    totals: &v1::ErasureTotals,
 ) {
     collector.gauge("dfs_meta_stripes", "Erasure-coded stripes", totals.stripes);
     let kinds = [

@@ -12,6 +12,7 @@ mod access_keys;
 mod admin;
 mod audit_trail;
 mod backup;
+mod bucket_lifecycle;
 mod capabilities;
 mod commits;
 mod credentials;
@@ -33,6 +34,7 @@ mod mirrors;
 mod mutation;
 mod namespace;
 mod nodes;
+mod policy_preview;
 mod proposal_shares;
 mod read_budget;
 mod repair;
@@ -59,10 +61,12 @@ use dfs_lease::HolderId;
 use dfs_proto::{convert::NodeAddress, status::RpcError};
 use dfs_raft::RaftHandle;
 use dfs_rpc::{server::ResponseStream, staleness::ReadBound};
-use dfs_types::{ErrorCode, NodeId, node::NodeState};
+use dfs_types::{ErrorCode, NodeId, class::StorageClass, node::NodeState};
 pub(crate) use dispatch::router;
 
-use self::{proposal_shares::ProposalShares, read_budget::ReadTurns};
+use self::{
+    bucket_lifecycle::BucketLocks, proposal_shares::ProposalShares, read_budget::ReadTurns,
+};
 use crate::leader;
 
 /// What the handlers of all services work on.
@@ -72,6 +76,7 @@ struct MetaService {
     controller: leader::Controller,
     shares: Arc<ProposalShares>,
     turns: Arc<ReadTurns>,
+    bucket_locks: Arc<BucketLocks>,
     /// Set only in the copy of the service that handles one follower read.
     read_bound: Option<ReadBound>,
     /// Set only in the copy that handles one request of a client that caches.
@@ -119,6 +124,7 @@ fn addresses(state: &MetaState, ids: impl IntoIterator<Item = NodeId>) -> Vec<No
             id: node.id,
             address: node.address.clone(),
             name: node.name.clone(),
+            is_hdd: node.class == Some(StorageClass::HDD),
             // Maintenance only affects placement, so clients see the node as alive.
             state: match node.state() {
                 NodeState::Maintenance => NodeState::Alive,

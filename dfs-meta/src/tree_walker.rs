@@ -1,9 +1,9 @@
-//! Traverses a directory tree in an immutable copy of the state.
+//! Traverses a directory tree.
 //!
 //! The traversal reads from disk, so it belongs on the blocking pool. Its memory is proportional to
 //! the depth of the tree, not to its size.
 
-use dfs_fsm::MetaState;
+use dfs_fsm::{DirEntry, MetaState};
 use dfs_types::{Attr, FileKind, InodeId};
 
 /// Number of directory entries read at a time.
@@ -28,11 +28,60 @@ impl OpenDirectory {
     }
 }
 
-/// Yields the attributes of an inode and of every entry below it. An inode with several names is
-/// yielded once for each.
+/// The position of a traversal. It holds no state, so a long traversal can continue in a newer one. It
+/// may then miss or repeat the entries that have been moved.
+pub(crate) struct TreeCursor {
+    stack: Vec<OpenDirectory>,
+}
+
+impl TreeCursor {
+    /// Starts with the entries of the directory `root`.
+    pub(crate) fn new(root: InodeId) -> Self {
+        Self {
+            stack: vec![OpenDirectory::new(root)],
+        }
+    }
+
+    /// Returns a directory and some of its entries; `None` at the end of the tree. Only the
+    /// subdirectories that `should_enter` accepts are visited later.
+    pub(crate) fn next_page(
+        &mut self,
+        state: &MetaState,
+        should_enter: impl Fn(&DirEntry) -> bool,
+    ) -> Option<(InodeId, Vec<DirEntry>)> {
+        loop {
+            let directory = self.stack.last_mut()?;
+            if let Some(child) = directory.subdirectories.pop() {
+                self.stack.push(OpenDirectory::new(child));
+                continue;
+            }
+            // The directory may have been removed since it was found.
+            let page = directory.cursor.take().and_then(|after| {
+                let namespace = state.namespace();
+                namespace.readdir(directory.ino, &after, PAGE_ENTRIES).ok()
+            });
+            let Some(page) = page else {
+                self.stack.pop();
+                continue;
+            };
+            if !page.end {
+                directory.cursor = page.entries.last().map(|entry| entry.name.clone());
+            }
+            for entry in &page.entries {
+                if entry.attr.kind == FileKind::Directory && should_enter(entry) {
+                    directory.subdirectories.push(entry.attr.ino);
+                }
+            }
+            return Some((directory.ino, page.entries));
+        }
+    }
+}
+
+/// Yields the attributes of an inode and of every entry below it, in an immutable copy of the state. An
+/// inode with several names is yielded once for each.
 pub(crate) struct TreeWalker {
     state: MetaState,
-    stack: Vec<OpenDirectory>,
+    cursor: TreeCursor,
     /// Entries that have been read but not yielded.
     page: Vec<Attr>,
 }
@@ -40,13 +89,9 @@ pub(crate) struct TreeWalker {
 impl TreeWalker {
     /// Starts at `root`, which must have been read from `state`.
     pub(crate) fn new(state: MetaState, root: Attr) -> Self {
-        let mut stack = Vec::new();
-        if root.kind == FileKind::Directory {
-            stack.push(OpenDirectory::new(root.ino));
-        }
         Self {
             state,
-            stack,
+            cursor: TreeCursor::new(root.ino),
             page: vec![root],
         }
     }
@@ -57,29 +102,9 @@ impl Iterator for TreeWalker {
 
     fn next(&mut self) -> Option<Attr> {
         while self.page.is_empty() {
-            let directory = self.stack.last_mut()?;
-            if let Some(child) = directory.subdirectories.pop() {
-                self.stack.push(OpenDirectory::new(child));
-                continue;
-            }
-            let Some(after) = directory.cursor.take() else {
-                self.stack.pop();
-                continue;
-            };
-            let page = self
-                .state
-                .namespace()
-                .readdir(directory.ino, &after, PAGE_ENTRIES)
-                .expect("the directory was found in the same state");
-            if !page.end {
-                directory.cursor = page.entries.last().map(|entry| entry.name.clone());
-            }
-            for entry in page.entries {
-                if entry.attr.kind == FileKind::Directory {
-                    directory.subdirectories.push(entry.attr.ino);
-                }
-                self.page.push(entry.attr);
-            }
+            let (_, entries) = self.cursor.next_page(&self.state, |_| true)?;
+            self.page
+                .extend(entries.into_iter().map(|entry| entry.attr));
         }
         self.page.pop()
     }

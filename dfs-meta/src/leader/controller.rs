@@ -167,6 +167,7 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
     });
     tasks.periodic("stripes", |leader| Box::pin(leader.stripes.tick()));
     tasks.periodic("gc", |leader| Box::pin(leader.gc.tick()));
+    tasks.periodic("expiry", |leader| Box::pin(leader.expiry.tick()));
     tasks.periodic("references", |leader| {
         Box::pin(leader.gc.update_references())
     });
@@ -203,6 +204,9 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
     });
     tasks.continuous("risks", |leader| {
         Box::pin(leader.redundancy.refresh_risks())
+    });
+    tasks.periodic("classes", |leader| {
+        Box::pin(leader.redundancy.refresh_classes())
     });
     tasks.continuous("forget_replicas", |leader| {
         Box::pin(node_admin::forget_replicas(leader))

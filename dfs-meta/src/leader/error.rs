@@ -55,6 +55,12 @@ pub enum LeaderError {
         /// What is lacking.
         reason: String,
     },
+    /// A storage class cannot hold what a policy asks for.
+    #[error("{reason}; add storage nodes or choose another class; see `dfsctl class`")]
+    ClassImpossible {
+        /// What is lacking.
+        reason: String,
+    },
     /// The lock table is full.
     #[error("cannot grant the lock: too many locks are held")]
     TooManyLocks,
@@ -260,6 +266,7 @@ impl LeaderError {
             | Self::RemovalLosesReadableData { .. }
             | Self::QuorumTooHigh { .. }
             | Self::ErasureImpossible { .. }
+            | Self::ClassImpossible { .. }
             | Self::ReplicasDoNotFit { .. } => ErrorCode::NotPermitted,
             Self::ScanFailed { .. } | Self::UnexpectedReply { .. } => ErrorCode::Internal,
         }

@@ -141,7 +141,9 @@ fn is_recurring(event: &EventKind) -> bool {
         }
         event => matches!(
             event,
-            EventKind::TrashEvicted { .. } | EventKind::WriteBehindFailed { .. }
+            EventKind::TrashEvicted { .. }
+                | EventKind::FilesExpired { .. }
+                | EventKind::WriteBehindFailed { .. }
         ),
     }
 }

@@ -33,7 +33,7 @@ use std::{
     time::Instant,
 };
 
-use dfs_fsm::{CLOCK_JUMP_MIN_NS, Command, CommandReply, EventKind, MetaState};
+use dfs_fsm::{CLOCK_JUMP_MIN_NS, Command, CommandReply, EventKind, LIFECYCLE_VERSION, MetaState};
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{status::RpcError, v1};
 use dfs_types::{InodeId, id::Pin};
@@ -249,9 +249,9 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// Proposes an empty entry if the log is idle while there is trash, garbage or a backup hold. The
-    /// state machine would otherwise treat the gap as a clock jump, which does not count towards
-    /// their age.
+    /// Proposes an empty entry if the log is idle. The state machine would otherwise treat the gap as a
+    /// clock jump, which does not count towards the age of trash, garbage, backup holds and files that
+    /// expire. Before the last of these is possible, the entry is needed only while the others exist.
     async fn advance_cluster_time(&self) -> Result<(), RpcError> {
         let idle_ns = self
             .term
@@ -260,6 +260,7 @@ impl GarbageCollector {
         if idle_ns > CLOCK_JUMP_MIN_NS / 2
             && self.term.read_local(|metadata| {
                 metadata.namespace().oldest_removal_ns().is_some()
+                    || metadata.cluster().header().feature_version >= LIFECYCLE_VERSION
                     || metadata.chunks().backup_holds().held_generation().is_some()
             })
         {

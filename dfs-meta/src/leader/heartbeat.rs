@@ -18,6 +18,7 @@ use dfs_proto::{status::RpcError, v1::TimelinePosition};
 use dfs_types::{
     ChunkId, NodeId,
     chunk_digest::ChunkRangeDigest,
+    class::StorageClass,
     disk_report::{DiskEvent, DiskEventKind, DiskReport, ScrubCommand},
     node::NodeLiveness,
 };
@@ -34,6 +35,7 @@ use super::{
         table::Job,
     },
     liveness::NodeLoad,
+    registration::recordable_class,
     replicas::{QuarantinedReplica, ReplicaOrigin},
 };
 
@@ -48,6 +50,8 @@ pub(crate) struct Heartbeat {
     pub(crate) node: NodeId,
     /// Random id of this run of the node's process.
     pub(crate) incarnation: u64,
+    /// Its storage class, as in its registration.
+    pub(crate) class: Option<StorageClass>,
     /// Its space and streams.
     pub(crate) load: NodeLoad,
     /// Replicas stored since the last acknowledged heartbeat.
@@ -132,7 +136,9 @@ pub(crate) async fn handle(
         .term
         .read_linearizable(|metadata| {
             let record = metadata.cluster().node(node)?;
-            let is_registered = record.incarnation == heartbeat.incarnation && record.is_member();
+            let is_registered = record.incarnation == heartbeat.incarnation
+                && record.is_member()
+                && record.class == recordable_class(metadata, heartbeat.class);
             is_registered.then(|| record.name.clone())
         })
         .await?;

@@ -116,7 +116,7 @@ fn is_needed(metadata: &MetaState, chunk: ChunkId, spec: &JobSpec) -> bool {
     };
     metadata.chunks().get(chunk).is_some_and(|record| {
         let is_being_moved = spec.kind() == JobKind::Move
-            && metadata.cluster().header().rebalance.running
+            && (metadata.cluster().header().rebalance.running || metadata.chunks().uses_classes())
             && record.is_long_lived();
         let is_missing = metadata
             .chunks()

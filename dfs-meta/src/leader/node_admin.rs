@@ -20,8 +20,8 @@ use dfs_types::{
 };
 
 use super::{
-    Leader, LeaderError, nanos,
-    placement::policy::Candidate,
+    Leader, LeaderError, classes, nanos,
+    placement::policy::{self as placement, Candidate},
     redundancy::{NodeImpact, RemovalEffect, nodes_relied_on},
     run_scan,
     scan_budget::{CHUNK_SCAN_BUDGET, FILE_SCAN_BUDGET, ScanBudget},
@@ -143,6 +143,12 @@ async fn try_change_node(
     let background = leader.redundancy.risks(&metadata).await?;
     // Refreshes the number of missing chunks, which the checks after the scan read.
     leader.redundancy.report(&metadata).await?;
+    let class_warning = match change {
+        NodeChange::Drain | NodeChange::Remove { .. } => {
+            classes::removal_warning(leader, &metadata, id)
+        }
+        _ => None,
+    };
     let mut preview = run_scan(move || {
         let background = background.impact(&metadata, id);
         let scan = scan_chunks(&metadata, id, background, CHUNK_SCAN_BUDGET);
@@ -151,6 +157,7 @@ async fn try_change_node(
     .await?;
     // The scan may have taken seconds, and the checks below rely on this term's components.
     term.ensure_active()?;
+    preview.warnings.extend(class_warning);
     let missing = leader.redundancy.latest().stats().missing;
     if change == NodeChange::Accept && missing > 0 {
         preview.warnings.push(format!(
@@ -534,7 +541,14 @@ fn preview(
             .iter()
             .filter(|c| c.state == NodeState::Alive && c.id != node.id)
     };
+    // If every other host has a replica of each chunk already, only the nodes of this host can take them.
+    let replication = state.cluster().settings().replication as usize;
+    let host = placement::find(candidates, node.id).map(|own| &own.host);
+    let is_confined = placement::has_hosts_for(candidates, replication)
+        && !placement::has_hosts_for(candidates, replication + 1)
+        && targets().any(|c| Some(&c.host) == host);
     let free_bytes = targets()
+        .filter(|c| !is_confined || Some(&c.host) == host)
         .map(|c| {
             c.capacity_bytes
                 .saturating_sub(c.used_bytes)

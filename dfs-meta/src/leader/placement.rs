@@ -197,6 +197,7 @@ impl ChunkAllocator {
                 draining: node.is_draining(),
                 rack: node.rack.clone(),
                 host: host(node).to_owned(),
+                class: node.class,
                 capacity_bytes: observed.load.capacity_bytes,
                 used_bytes: observed.load.used_bytes,
                 outstanding_bytes: outstanding.bytes(node.id, window, now),
@@ -217,6 +218,7 @@ impl ChunkAllocator {
             write_quorum: metadata.chunks().write_quorum_in(subvolume) as usize,
             chunk_bytes: metadata.cluster().settings().chunk_size.into(),
             reserve_bytes: self.term.settings().reserve_bytes,
+            class: metadata.chunks().classes_of(subvolume).class,
             avoid: &[],
             local_host: "",
         }

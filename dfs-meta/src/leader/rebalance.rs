@@ -1,8 +1,9 @@
-//! Moves replicas to even out utilization and to spread them over failure domains.
+//! Moves replicas to their storage class, to even out utilization, and to spread them over failure domains.
 //!
-//! The rebalance runs while the metadata says that one is in progress. The placement audit always
-//! runs.
+//! The rebalance runs while the metadata says that one is in progress. The placement audit and the moves
+//! between classes always run.
 
+mod class_move;
 pub(crate) mod placement_audit;
 pub(crate) mod planner;
 
@@ -14,6 +15,7 @@ use dfs_proto::{status::RpcError, v1};
 use dfs_types::{ChunkId, NodeId, node::NodeState, redundancy::RedundancyLevel};
 
 use self::{
+    class_move::MisclassedChunk,
     placement_audit::{MisplacedCount, PlacementAudit, Topology},
     planner::{
         ClusterUsage, NodeUsage, RebalancePlanner, ReplicaMove, destination, replica_states_known,
@@ -22,9 +24,13 @@ use self::{
 use super::{
     events::EventRecorder,
     jobs::{JobDispatcher, spec::JobKind, table::Job, throughput::Throughput},
-    placement::{ChunkAllocator, policy::Candidate},
+    placement::{
+        ChunkAllocator,
+        policy::{self as placement, Candidate},
+    },
     redundancy::{RedundancyMonitor, RedundancyReport},
     repair::RepairScheduler,
+    stripes::{StripeManager, domains::DomainLimits},
     tasks::Trigger,
     term::LeaderTerm,
 };
@@ -32,6 +38,9 @@ use crate::blocking::{PlannerMutex, allow_blocking};
 
 /// Maximum number of chunks scanned per round for moves to emptier nodes.
 const WINDOW_CHUNKS: usize = 2048;
+
+/// Maximum number of chunks outside their class that one round examines.
+const CLASS_WINDOW_CHUNKS: usize = 256;
 
 /// Maximum number of chunks audited per round. At two rounds per second, 100 million chunks take
 /// two hours.
@@ -62,6 +71,8 @@ enum RoundOutcome {
 struct RebalancerState {
     planner: RebalancePlanner,
     audit: PlacementAudit,
+    /// Where the last round stopped among the chunks outside their class.
+    class_cursor: Option<ChunkId>,
 }
 
 /// The cluster as seen by one round.
@@ -82,6 +93,7 @@ impl ClusterView {
 
     /// Returns the usage of the nodes in service after all moves in progress.
     fn projected_usage(&self, planner: &RebalancePlanner) -> ClusterUsage {
+        let uses_classes = self.metadata.chunks().uses_classes();
         let nodes = self
             .metadata
             .cluster()
@@ -93,6 +105,7 @@ impl ClusterView {
                 node: node.id,
                 bytes: self.metadata.chunks().summary().replicas_on(node.id).bytes,
                 capacity_bytes: candidate.capacity_bytes,
+                class: node.class.filter(|_| uses_classes),
             });
         planner.projected_usage(
             nodes,
@@ -127,8 +140,26 @@ impl ClusterView {
         topology: &Topology<'_>,
         record: &ChunkRecord,
     ) -> Option<(NodeId, NodeId)> {
-        let best = topology.improving_move(&self.metadata.chunks().supporting_nodes(record));
-        best.filter(|(from, _)| record.replicas.contains(from))
+        let supporting = self.metadata.chunks().supporting_nodes(record);
+        let (from, to) = topology.improving_move(&supporting)?;
+        let find = |id: NodeId| placement::find(&self.candidates, id);
+        // A stripe that is within its limits gains too little to leave its class, and would be moved back.
+        if let Some(stripe) = record.stripe
+            && !find(to)?.is_in(
+                self.metadata
+                    .chunks()
+                    .classes_of(record.subvolume)
+                    .final_class(),
+            )
+        {
+            let others = supporting.iter().filter(|id| **id != from);
+            let others = others.filter_map(|id| find(*id).filter(|node| !node.is_gone()));
+            let limits = DomainLimits::new(&self.candidates, stripe.scheme);
+            if limits.allow(find(from)?, &others.collect::<Vec<_>>()) {
+                return None;
+            }
+        }
+        record.replicas.contains(&from).then_some((from, to))
     }
 
     /// Returns whether a chunk that `planner` is not moving may be waiting for a trim.
@@ -160,6 +191,7 @@ pub(crate) struct Rebalancer {
     repair: Arc<RepairScheduler>,
     jobs: Arc<JobDispatcher>,
     redundancy: Arc<RedundancyMonitor>,
+    stripes: Arc<StripeManager>,
     state: PlannerMutex<RebalancerState>,
 }
 
@@ -171,6 +203,7 @@ impl Rebalancer {
         placement: &Arc<ChunkAllocator>,
         repair: &Arc<RepairScheduler>,
         jobs: &Arc<JobDispatcher>,
+        stripes: &Arc<StripeManager>,
     ) -> Self {
         Self {
             term: Arc::clone(term),
@@ -179,6 +212,7 @@ impl Rebalancer {
             repair: Arc::clone(repair),
             jobs: Arc::clone(jobs),
             redundancy: Arc::clone(redundancy),
+            stripes: Arc::clone(stripes),
             state: PlannerMutex::default(),
         }
     }
@@ -266,7 +300,7 @@ impl Rebalancer {
 
     /// Scans the next batch of chunks for misplaced ones.
     fn audit_placement(&self) {
-        let RebalancerState { planner, audit } = &mut *self.state.lock();
+        let RebalancerState { planner, audit, .. } = &mut *self.state.lock();
         let view = self.view();
         let now = Instant::now();
         let RebalanceState {
@@ -307,12 +341,8 @@ impl Rebalancer {
 
     /// Returns whether a replica fits on `node` without causing trash to be evicted.
     fn has_space(&self, view: &ClusterView, node: &Candidate) -> bool {
-        let settings = self.term.settings();
-        let headroom_bytes = node.capacity_bytes / 1000 * settings.trash_headroom_per_mille;
-        node.has_space(
-            view.metadata.cluster().settings().chunk_size.into(),
-            settings.reserve_bytes.max(headroom_bytes),
-        )
+        let chunk_size = view.metadata.cluster().settings().chunk_size;
+        node.has_headroom(chunk_size.into(), self.term.settings())
     }
 
     /// Removes finished moves and plans new ones, unless repair needs the capacity.
@@ -330,10 +360,11 @@ impl Rebalancer {
 
         let metadata = &view.metadata;
         // A move ends with a trim.
-        if metadata.cluster().header().rebalance.running
-            && !is_repair_busy
-            && metadata.cluster().may_trim()
-        {
+        let may_move = !is_repair_busy && metadata.cluster().may_trim();
+        if may_move {
+            self.move_between_classes(&mut state, &view);
+        }
+        if may_move && metadata.cluster().header().rebalance.running {
             self.plan_moves(&mut state, &view)
         } else {
             // A chunk that could not be moved may be movable in the next rebalance, or after repair.
@@ -343,7 +374,7 @@ impl Rebalancer {
     }
 
     /// Removes moves that have completed or can no longer complete, and records an event for each
-    /// completed move.
+    /// move that the rebalance has completed.
     fn remove_finished_moves(
         &self,
         planner: &mut RebalancePlanner,
@@ -370,7 +401,13 @@ impl Rebalancer {
             },
         );
         let now_ns = unix_now_ns();
+        let class_of = |node| placement::find(&view.candidates, node).map(|node| node.class);
         for replica_move in completed {
+            if class_of(replica_move.from) != class_of(replica_move.to)
+                && view.metadata.chunks().uses_classes()
+            {
+                continue;
+            }
             self.events.record(EventKind::RebalanceProgress {
                 chunks: 1,
                 bytes: replica_move.length.into(),
@@ -378,6 +415,65 @@ impl Rebalancer {
                 to_ns: now_ns,
             });
         }
+    }
+
+    /// Plans moves for the next chunks that have replicas outside their storage class.
+    fn move_between_classes(&self, state: &mut RebalancerState, view: &ClusterView) {
+        let report = self.redundancy.latest_classes();
+        let mut chunks = report.to_move(state.class_cursor).peekable();
+        if chunks.peek().is_none() {
+            state.class_cursor = None;
+            return;
+        }
+        let planner = &mut state.planner;
+        let mut usage = view.projected_usage(planner);
+        for (index, chunk) in chunks.enumerate() {
+            if index == CLASS_WINDOW_CHUNKS || !self.has_capacity(planner, &usage) {
+                return;
+            }
+            state.class_cursor = Some(chunk);
+            if planner.moved_from(chunk).is_none()
+                && let Some(replica_move) = self.class_move(view, chunk)
+            {
+                self.start_move(planner, &mut usage, chunk, replica_move);
+            }
+        }
+        state.class_cursor = None;
+    }
+
+    fn class_move(&self, view: &ClusterView, chunk: ChunkId) -> Option<ReplicaMove> {
+        let chunks = view.metadata.chunks();
+        let record = chunks.get(chunk).filter(|record| view.is_movable(record))?;
+        let policy = chunks.classes_of(record.subvolume);
+        let now_s = self.term.now_s();
+        // A chunk that is encoded as soon as it is cold reaches the cold class that way, with less I/O.
+        let awaits_encoding = record.cold_at_s(policy).is_some_and(|cold_s| {
+            (self.stripes.passed_over_until_s()..=now_s).contains(&cold_s)
+                && chunks.erasure_scheme_of(record.subvolume).is_some()
+                && Some(chunks.erasure_after_s(record.subvolume)) <= policy.moves_after_s()
+        });
+        let class = record
+            .wanted_class(policy, now_s)
+            .filter(|_| !awaits_encoding)?;
+        let misclassed = MisclassedChunk {
+            length: record.length,
+            class,
+            outside: &chunks.replicas_outside(&record, class),
+            supporting: &chunks.supporting_nodes(&record),
+            scheme: record.stripe.map(|stripe| stripe.scheme),
+        };
+        let table = self.jobs.table();
+        let (from, to) = misclassed.next_move(
+            &view.candidates,
+            |node| !node.recently_failed && self.has_space(view, node),
+            &|node| table.loads().receiving(node).bytes,
+            &mut rand::rng(),
+        )?;
+        Some(ReplicaMove {
+            length: record.length,
+            from,
+            to,
+        })
     }
 
     fn plan_moves(&self, state: &mut RebalancerState, view: &ClusterView) -> RoundOutcome {

@@ -1,21 +1,23 @@
 //! Redundancy statistics and repair candidates, which the leader derives from the chunk records.
 //!
-//! Two independent scans run on the blocking pool, each on a clone of the state:
+//! Three independent scans run on the blocking pool, each on a clone of the state:
 //!
 //! | report | visits the chunks | used for |
 //! |---|---|---|
 //! | [`RedundancyReport`] | on dead, draining and removed nodes, and those with too few or too many recorded replicas | repair, trimming, drains, status |
 //! | [`RiskReport`] | on these nodes and on suspect ones, and those with at most two recorded replicas | the cost of the next failure, node removal |
+//! | [`ClassReport`] | all, if a policy names a storage class | moves between classes, the cost of losing a class |
 //!
 //! The second visits every chunk of a cluster with two replicas, so repair must not wait for it.
 //!
-//! Both are incremental: they start over only when the state of a node or a replication factor
+//! All are incremental: they start over only when the state of a node or a policy
 //! changes. Repair gets the chunks that each step has found, and does not wait for the statistics.
 //!
 //! The size of a scan is known in advance. A request runs a small scan itself, and gets exact
 //! numbers. Large scans run only in the background, and a request gets the latest result.
 
 mod candidates;
+mod classes;
 mod impact;
 mod report;
 mod risk;
@@ -39,6 +41,7 @@ use tokio::{
 pub(super) use self::impact::{RemovalEffect, nodes_relied_on};
 use self::scan::ScanLimits;
 pub(crate) use self::{
+    classes::ClassReport,
     impact::NodeImpact,
     report::{RedundancyReport, RedundancyStats},
     risk::{NodeRisk, RiskReport},
@@ -54,6 +57,10 @@ const LIMITS: ScanLimits = ScanLimits {
     // 4 MB, and more than repair can have in progress.
     candidates: 100_000,
 };
+
+/// A step of the scan by class is followed by a pause of this many times its duration. It reads every chunk,
+/// and must leave the processor to repair and to clients.
+const CLASS_SCAN_PAUSE_FACTOR: u32 = 3;
 
 /// The latest report of a kind.
 struct LatestReport<R> {
@@ -82,13 +89,14 @@ impl<R> LatestReport<R> {
     }
 }
 
-/// Keeps the latest [`RedundancyReport`] and [`RiskReport`].
+/// Keeps the latest [`RedundancyReport`], [`RiskReport`] and [`ClassReport`].
 pub(crate) struct RedundancyMonitor {
     term: Arc<LeaderTerm>,
     events: Arc<EventRecorder>,
     repair_wakeup: Arc<Notify>,
     redundancy: LatestReport<RedundancyReport>,
     risks: LatestReport<RiskReport>,
+    classes: LatestReport<ClassReport>,
     reads: AtomicU64,
 }
 
@@ -104,6 +112,7 @@ impl RedundancyMonitor {
             repair_wakeup: Arc::clone(repair_wakeup),
             redundancy: LatestReport::new(term.read_local(RedundancyReport::estimate)),
             risks: LatestReport::new(RiskReport::default()),
+            classes: LatestReport::new(ClassReport::default()),
             reads: AtomicU64::new(0),
         }
     }
@@ -142,6 +151,34 @@ impl RedundancyMonitor {
             return Ok(latest);
         }
         self.scan_risks(state).await
+    }
+
+    /// Returns the latest report by class without scanning.
+    pub(crate) fn latest_classes(&self) -> Arc<ClassReport> {
+        self.classes.get()
+    }
+
+    /// Returns the report by class of `state` if that takes at most a small scan, else the latest one.
+    pub(crate) async fn classes(&self, state: &MetaState) -> Result<Arc<ClassReport>, RpcError> {
+        if !state.chunks().uses_classes() || ClassReport::scan_size(state) > SMALL_SCAN_MAX {
+            return Ok(self.classes.get());
+        }
+        self.scan_classes(state).await
+    }
+
+    /// Advances the report by class for as long as it is unfinished.
+    pub(super) async fn refresh_classes(&self) -> Result<(), RpcError> {
+        loop {
+            let started = Instant::now();
+            if !self
+                .scan_classes(&self.term.snapshot())
+                .await?
+                .is_unfinished()
+            {
+                return Ok(());
+            }
+            tokio::time::sleep(started.elapsed() * CLASS_SCAN_PAUSE_FACTOR).await;
+        }
     }
 
     /// Advances the redundancy report, and waits until the next step is due.
@@ -215,6 +252,15 @@ impl RedundancyMonitor {
         let scanned = state.clone();
         let report = Arc::new(run_scan(move || previous.advance(&scanned, LIMITS)).await?);
         self.risks.replace(state, &report);
+        Ok(report)
+    }
+
+    async fn scan_classes(&self, state: &MetaState) -> Result<Arc<ClassReport>, RpcError> {
+        let previous = self.classes.get();
+        let scanned = state.clone();
+        let now_s = self.term.now_s();
+        let report = Arc::new(run_scan(move || previous.advance(&scanned, LIMITS, now_s)).await?);
+        self.classes.replace(state, &report);
         Ok(report)
     }
 }

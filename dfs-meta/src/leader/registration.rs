@@ -1,13 +1,13 @@
 //! Startup, registration and shutdown of storage nodes.
 
-use dfs_fsm::{Command, CommandReply, StorageNode};
+use dfs_fsm::{Command, CommandReply, LIFECYCLE_VERSION, MetaState, StorageNode};
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
-    convert::id_bytes,
+    convert::{id_bytes, subvolume::storage_class_to_wire},
     status::RpcError,
     v1::{self, TimelinePosition},
 };
-use dfs_types::{ErrorCode, NodeId, Uuid, node::NodeLiveness};
+use dfs_types::{ErrorCode, NodeId, Uuid, class::StorageClass, node::NodeLiveness};
 
 use super::{
     Leader, LeaderError,
@@ -27,6 +27,8 @@ pub(crate) struct NodeRegistration {
     pub(crate) address: String,
     /// Failure domain; may be empty.
     pub(crate) rack: String,
+    /// Storage class; `None` from release 0.2.0.
+    pub(crate) class: Option<StorageClass>,
     /// Its space; it has no streams yet.
     pub(crate) load: NodeLoad,
     /// Random id of this run of the node's process.
@@ -65,11 +67,15 @@ async fn try_register(leader: &Leader, request: NodeRegistration) -> Result<Node
         name,
         address,
         rack,
+        class,
         load,
         incarnation,
         seen,
     } = request;
-    leader.term.read_linearizable(|_| ()).await?;
+    let class = leader
+        .term
+        .read_linearizable(|metadata| recordable_class(metadata, class))
+        .await?;
     let previous = find_by_uuid(leader, uuid);
     // A known node may serve reads despite a conflict. Any other would get a second id.
     let verdict = leader.admission.check(&name, seen).await?;
@@ -101,6 +107,7 @@ async fn try_register(leader: &Leader, request: NodeRegistration) -> Result<Node
         name: name.clone(),
         address: address.clone(),
         rack: rack.clone(),
+        class: storage_class_to_wire(class),
         capacity_bytes: load.capacity_bytes,
         incarnation,
         ..Default::default()
@@ -144,6 +151,7 @@ async fn try_register(leader: &Leader, request: NodeRegistration) -> Result<Node
         name,
         address,
         rack,
+        class = class.map(tracing::field::display),
         capacity_bytes = load.capacity_bytes,
         chunk_count = load.chunk_count,
         created,
@@ -151,6 +159,15 @@ async fn try_register(leader: &Leader, request: NodeRegistration) -> Result<Node
     );
     leader.liveness.evaluate(node).await?;
     Ok(node)
+}
+
+/// Returns the class that the metadata should have for a node that reports `class`. A metadata node of
+/// release 0.2.0 would not store it, and so derive another state.
+pub(super) fn recordable_class(
+    metadata: &MetaState,
+    class: Option<StorageClass>,
+) -> Option<StorageClass> {
+    class.filter(|_| metadata.cluster().header().feature_version >= LIFECYCLE_VERSION)
 }
 
 /// Records the graceful shutdown of a storage node.

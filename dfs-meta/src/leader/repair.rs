@@ -216,7 +216,7 @@ impl RepairScheduler {
         cleared
     }
 
-    /// Plans an additional replica of `chunk` on `target` for a rebalance. Returns `false` if the
+    /// Plans an additional replica of `chunk` on `target` for a move. Returns `false` if the
     /// chunk cannot be copied there now.
     pub(super) fn plan_move(&self, chunk: ChunkId, target: NodeId) -> bool {
         let mut table = self.jobs.table();
@@ -412,10 +412,12 @@ impl RepairScheduler {
         let mut targets = self.placement.candidates(&self.term.snapshot());
         // A node whose volumes have all failed is not merely full.
         targets.retain(|node| node.state == NodeState::Alive && node.capacity_bytes > 0);
+        let reserve_bytes = self.term.settings().reserve_bytes;
         self.sample().iter().any(|chunk| match chunk.wait {
-            Some(RepairWait::NoTarget) => targets
-                .iter()
-                .any(|node| !chunk.request.occupied().contains(&node.id)),
+            Some(RepairWait::NoTarget) => targets.iter().any(|node| {
+                !chunk.request.occupied().contains(&node.id)
+                    && !node.has_space(chunk.request.length.into(), reserve_bytes)
+            }),
             Some(RepairWait::Backoff) => chunk
                 .failure
                 .as_ref()
@@ -462,6 +464,7 @@ impl RepairScheduler {
     fn request(&self, metadata: &MetaState, chunk: ChunkId, record: &ChunkRecord) -> RepairRequest {
         RepairRequest {
             is_new: self.replicas.is_in_grace(chunk),
+            class: metadata.chunks().wanted_class(record, self.term.now_s()),
             ..RepairRequest::new(metadata, chunk, record)
         }
     }

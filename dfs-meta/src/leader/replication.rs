@@ -177,6 +177,7 @@ mod tests {
             draining: false,
             rack: String::new(),
             host: String::new(),
+            class: None,
             capacity_bytes: 2000,
             used_bytes: 950,
             outstanding_bytes: 0,

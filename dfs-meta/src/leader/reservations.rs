@@ -265,7 +265,29 @@ impl NameLockGuard<'_> {
             acked: mutation.acked,
             op: Some(mutation.op),
         });
-        let result = manager.term.propose(command).await;
+        self.submit(command).await
+    }
+
+    /// Like [`Self::propose`], for an `expiry` within the footprint that was locked.
+    pub(super) async fn propose_expiry(
+        mut self,
+        mut expiry: v1::LogExpiry,
+    ) -> Result<ApplyResult, RpcError> {
+        let footprint = Footprint::of_expiry(&expiry);
+        let manager = self.manager;
+        let admitted = manager.wait_for(|table, metadata, now| {
+            table.admit_removals(metadata, &footprint, &mut self.locks, now)
+        });
+        let kept = admitted.await?;
+        // The expiry may have fewer names than were locked at first.
+        manager.unblocked.notify_waiters();
+        (expiry.directories)
+            .retain(|dir| !kept.contains(&DentryName::new(InodeId(dir.parent), &dir.name)));
+        self.submit(Command::ExpireFiles(expiry)).await
+    }
+
+    async fn submit(&mut self, command: Command) -> Result<ApplyResult, RpcError> {
+        let result = self.manager.term.propose(command).await;
         if !result.as_ref().is_err_and(is_outcome_unknown) {
             self.release();
         }

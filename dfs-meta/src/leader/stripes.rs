@@ -16,7 +16,7 @@
 //! All work is derived from the replicated state, so a new leader just surveys again.
 
 pub(super) mod domains;
-mod planner;
+pub(super) mod planner;
 pub(crate) mod policy;
 mod survey;
 #[cfg(test)]
@@ -24,7 +24,10 @@ mod tests;
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -42,7 +45,7 @@ use parking_lot::Mutex;
 
 use self::{
     planner::{StripePlanner, TaskObstacle, check_topology},
-    survey::{ChunkGrouping, StripeSurvey, StripeTask},
+    survey::{ChunkGrouping, SETTLE_TIME_S, StripeSurvey, StripeTask},
 };
 use super::{
     events::EventRecorder,
@@ -56,6 +59,7 @@ use super::{
     replicas::ReplicaTracker,
     run_scan,
     term::LeaderTerm,
+    whole_seconds,
 };
 use crate::blocking::{PlannerMutex, allow_blocking};
 
@@ -91,6 +95,8 @@ pub(crate) struct StripeManager {
     backlog: PlannerMutex<StripeBacklog>,
     /// When the next survey may start, unless a node or a setting changes.
     next_survey: Mutex<Instant>,
+    /// A cluster time in seconds. All conversions that were due by then have been tried.
+    tried_until_s: AtomicU32,
 }
 
 impl StripeManager {
@@ -111,6 +117,7 @@ impl StripeManager {
             replicas: Arc::clone(replicas),
             backlog: PlannerMutex::default(),
             next_survey: Mutex::new(term.started()),
+            tried_until_s: AtomicU32::new(0),
         }
     }
 
@@ -131,19 +138,36 @@ impl StripeManager {
     }
 
     /// Lets the next tick survey the chunks, and drops the tasks that follow from earlier settings.
-    fn restart(&self) {
-        self.backlog.lock().tasks.clear();
+    pub(super) fn restart(&self) {
+        *self.backlog.lock() = StripeBacklog::default();
+        self.tried_until_s.store(0, Ordering::Relaxed);
         *self.next_survey.lock() = Instant::now();
     }
 
+    /// Returns a cluster time in seconds such that the chunks which were cold by then, and are still
+    /// replicated, will not be encoded soon. They fill no stripe, or the nodes cannot hold one.
+    pub(super) fn passed_over_until_s(&self) -> u32 {
+        if self.term.settings().erasure_bytes_per_s == 0 {
+            return u32::MAX;
+        }
+        (self.tried_until_s.load(Ordering::Relaxed)).saturating_sub(SETTLE_TIME_S + 1)
+    }
+
     async fn refresh_survey(&self) -> Result<(), RpcError> {
+        let now_s = self.term.now_s();
         let metadata = self.term.snapshot();
         let latest = Arc::clone(&self.backlog.lock().survey);
+        if let Some(started_ns) = latest.complete_as_of_ns() {
+            (self.tried_until_s).fetch_max(whole_seconds(started_ns), Ordering::Relaxed);
+        }
         if Instant::now() < *self.next_survey.lock()
             || !metadata.chunks().may_collect_garbage()
             || StripeSurvey::size(&metadata) == 0
-            || latest.is_final(&metadata, self.term.now_ns())
         {
+            return Ok(());
+        }
+        if latest.is_final(&metadata, self.term.now_ns()) {
+            self.tried_until_s.store(now_s, Ordering::Relaxed);
             return Ok(());
         }
         let grouping = std::mem::take(&mut self.backlog.lock().grouping);

@@ -9,7 +9,7 @@ use dfs_types::SessionId;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{LeaderError, LeaderSettings};
+use super::{LeaderError, LeaderSettings, whole_seconds};
 use crate::blocking::allow_blocking;
 
 /// One uninterrupted period in which this node leads.
@@ -67,6 +67,11 @@ impl LeaderTerm {
     /// Returns the cluster time in nanoseconds since the Unix epoch.
     pub(super) fn now_ns(&self) -> i64 {
         self.raft.now_ns()
+    }
+
+    /// Returns the cluster time in seconds, like the commit times of chunks.
+    pub(super) fn now_s(&self) -> u32 {
+        whole_seconds(self.now_ns())
     }
 
     pub(super) fn is_active(&self) -> bool {

@@ -35,6 +35,7 @@ use dfs_proto::{status::RpcError, v1};
 use dfs_types::{ChunkId, NodeId, layout::Replicas, node::NodeState};
 use parking_lot::Mutex;
 
+use self::planner::TrimPreference;
 use super::{
     chunk_reports::ChunkReportScheduler,
     events::EventRecorder,
@@ -165,8 +166,12 @@ impl ReplicaTrimmer {
             {
                 continue;
             }
+            let preference = TrimPreference {
+                victim: preferred,
+                class: metadata.chunks().wanted_class(&record, self.term.now_s()),
+            };
             let trim = match record.stripe.zip(metadata.chunks().stripe_of(&record)) {
-                None => planner::plan(replicas, redundancy.wanted, &candidates, preferred),
+                None => planner::plan(replicas, redundancy.wanted, &candidates, preference),
                 // Two trims could each leave a member on the same node.
                 Some((_, stripe))
                     if stripe.members.iter().any(|member| {
@@ -177,7 +182,7 @@ impl ReplicaTrimmer {
                     None
                 }
                 Some((membership, stripe)) => {
-                    planner::plan_member(&stripe, membership.index, &candidates, preferred)
+                    planner::plan_member(&stripe, membership.index, &candidates, preference)
                 }
             };
             if let Some(trim) = trim {

@@ -5,7 +5,7 @@ use dfs_fsm::{
 };
 use dfs_os::clock::unix_now_ns;
 use dfs_proto::{
-    convert::{id_bytes, state_to_wire},
+    convert::{id_bytes, state_to_wire, subvolume::storage_class_to_wire},
     status::RpcError,
     v1,
 };
@@ -25,7 +25,7 @@ use super::{
     trash::retention_ms,
 };
 use crate::leader::{
-    node_admin,
+    classes, node_admin,
     rebalance::placement_audit::MisplacedCount,
     redundancy::{NodeRisk, RedundancyStats},
     stats::{self, NodeStats, ReclaimableSpace},
@@ -71,6 +71,7 @@ pub(super) async fn handle_cluster_status(
     let report = leader.redundancy().report(&state).await?;
     let redundancy = report.stats();
     let risks = leader.redundancy().risks(&state).await?;
+    let by_class = leader.redundancy().classes(&state).await?;
     let stats = stats::node_stats(&leader, &nodes);
     let untracked_bytes = untracked_bytes(&state, &nodes, &stats, &pending_deletes);
     let mut node_statuses = Vec::with_capacity(nodes.len());
@@ -179,6 +180,7 @@ pub(super) async fn handle_cluster_status(
         timeline_conflicts: leader.admission().conflicts(),
         derivation_mismatches: leader.jobs().mismatches().recent(&state),
         erasure: Some(stripes::totals(&state)),
+        storage_classes: Some(classes::overview(&leader, &state, &by_class)),
         erasure_problem: leader
             .stripes()
             .topology_problem(&state)
@@ -368,6 +370,7 @@ pub(super) fn node_to_wire(
         name: node.name.clone(),
         address: node.address.clone(),
         rack: node.rack.clone(),
+        class: storage_class_to_wire(node.class),
         state: state_to_wire(node.state()).into(),
         capacity_bytes: stats.capacity_bytes,
         used_bytes: stats.used_bytes,
@@ -375,22 +378,15 @@ pub(super) fn node_to_wire(
         last_seen_ms: millis(stats.last_seen),
         node_uuid: id_bytes(node.uuid.as_bytes()),
         since_ns: node.since_ns,
-        lost_on_failure: Some(totals_to_wire(risk.lost)),
-        endangered_on_failure: Some(totals_to_wire(risk.endangered)),
+        lost_on_failure: Some(risk.lost.into()),
+        endangered_on_failure: Some(risk.endangered.into()),
         disks: disks.iter().map(Into::into).collect(),
         admin: admin.into(),
         maintenance_until_ns: until_ns,
-        drain_remaining: Some(totals_to_wire(to_drain)),
+        drain_remaining: Some(to_drain.into()),
         rescan_pending: stats.rescan_pending,
         clock_offset_ms: stats.clock_offset_ms,
         saved_index: node.saved_position.index,
-    }
-}
-
-pub(super) fn totals_to_wire(totals: ChunkTotals) -> v1::ChunkTotals {
-    v1::ChunkTotals {
-        chunks: totals.chunks,
-        bytes: totals.bytes,
     }
 }
 

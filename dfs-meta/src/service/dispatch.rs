@@ -25,11 +25,11 @@ use tonic::{
 };
 
 use super::{
-    MetaService, access_keys::*, admin::*, backup::*, credentials::*, disk_usage::*, drain::*,
-    erasure::*, events::*, files::*, follower, leases, leases::*, listing::*, load::*, locks::*,
-    members::*, mirrors::*, mutation::*, namespace::*, nodes::*, repair::*, replication::*,
-    reservations::*, response, safe_mode::*, scrub::*, security::*, session::*, snapshots::*,
-    subvolumes::*, trash::*,
+    MetaService, access_keys::*, admin::*, backup::*, bucket_lifecycle::*, credentials::*,
+    disk_usage::*, drain::*, erasure::*, events::*, files::*, follower, leases, leases::*,
+    listing::*, load::*, locks::*, members::*, mirrors::*, mutation::*, namespace::*, nodes::*,
+    policy_preview::*, repair::*, replication::*, reservations::*, response, safe_mode::*,
+    scrub::*, security::*, session::*, snapshots::*, subvolumes::*, trash::*,
 };
 use crate::leader;
 
@@ -55,6 +55,7 @@ pub(crate) fn router(
         controller,
         shares: Arc::default(),
         turns: Arc::default(),
+        bucket_locks: Arc::default(),
         read_bound: None,
         holder: None,
     };

@@ -4,13 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_fsm::MetaState;
-use dfs_proto::{status::RpcError, v1};
+use dfs_proto::{convert::subvolume::storage_class_to_wire, status::RpcError, v1};
 use dfs_rpc::security::Caller;
 use dfs_types::{NodeId, units::HumanDuration};
 
 use super::{
     MetaService,
-    admin::{misplaced_to_wire, node_to_wire, totals_to_wire},
+    admin::{misplaced_to_wire, node_to_wire},
     audit_trail, invalid,
 };
 use crate::leader::{
@@ -121,6 +121,7 @@ pub(super) async fn handle_rebalance(
         name: name(fill.node).unwrap_or_default(),
         bytes: fill.bytes,
         capacity_bytes: fill.capacity_bytes,
+        class: storage_class_to_wire(fill.class),
         balanced,
     };
     Ok(v1::RebalanceResponse {
@@ -146,11 +147,11 @@ fn paths_to_wire(paths: &[Arc<[u8]>]) -> Vec<Bytes> {
 fn impact_to_wire(preview: NodeChangePreview) -> v1::NodeImpact {
     let impact = preview.impact;
     v1::NodeImpact {
-        stored: Some(totals_to_wire(impact.stored)),
-        under_replicated: Some(totals_to_wire(impact.under_replicated)),
-        endangered: Some(totals_to_wire(impact.endangered)),
-        lost: Some(totals_to_wire(impact.lost)),
-        to_copy: Some(totals_to_wire(impact.to_copy)),
+        stored: Some(impact.stored.into()),
+        under_replicated: Some(impact.under_replicated.into()),
+        endangered: Some(impact.endangered.into()),
+        lost: Some(impact.lost.into()),
+        to_copy: Some(impact.to_copy.into()),
         free_bytes: preview.free_bytes,
         targets: u32::try_from(preview.targets).unwrap_or(u32::MAX),
         lost_paths: paths_to_wire(&preview.lost_paths),

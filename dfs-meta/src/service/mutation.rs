@@ -331,6 +331,7 @@ impl<'a> MutationContext<'a> {
             | CommandReply::Node { .. }
             | CommandReply::Compacted { .. }
             | CommandReply::Chunks { .. }
+            | CommandReply::FilesExpired { .. }
             | CommandReply::TrashDropped { .. } => {
                 let action = "apply the mutation";
                 return Err(LeaderError::UnexpectedReply { action }.into());

@@ -368,6 +368,7 @@ fn registration(
         name: request.name,
         address: request.address,
         rack: request.rack,
+        class: convert::subvolume::storage_class(&request.class)?,
         load: NodeLoad {
             capacity_bytes: request.capacity_bytes,
             used_bytes: request.used_bytes,
@@ -396,6 +397,7 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
     Ok(Heartbeat {
         node: NodeId(request.node_id),
         incarnation: bound_incarnation(caller.credential().id, request.incarnation),
+        class: convert::subvolume::storage_class(&request.class)?,
         load: NodeLoad {
             capacity_bytes: request.capacity_bytes,
             used_bytes: request.used_bytes,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dfs_fsm::{ApplyError, Command, CommandReply, MetaState, Subvolume};
+use dfs_fsm::{ApplyError, Command, CommandReply, LIFECYCLE_VERSION, MetaState, Subvolume};
 use dfs_proto::{
     status::RpcError,
     v1::{self, log_subvolume::Change},
@@ -11,14 +11,18 @@ use dfs_raft::ChangeObserver as _;
 use dfs_rpc::security::Caller;
 use dfs_types::{
     InodeId, SubvolumeId,
-    subvolume::{Quota, SnapshotSchedule, SubvolumePolicy},
+    class::ClassPolicy,
+    subvolume::{Expiry, Quota, SnapshotSchedule, SubvolumePolicy},
     units::HumanDuration,
 };
 
 use super::{
     MetaService, audit_trail, invalid, namespace::inode_error, trash::checked_retention_ns,
 };
-use crate::leader::{Leader, LeaderError};
+use crate::leader::{
+    Leader, LeaderError,
+    classes::{self, PolicyChange},
+};
 
 /// Maximum number of subvolumes per response.
 const PAGE_MAX: usize = 256;
@@ -163,16 +167,85 @@ pub(super) async fn handle_set_policy(
     let retention_ns = parse_update(request.trash_retention_ns, |retention_ns| {
         checked_retention_ns(Duration::from_nanos(retention_ns))
     })?;
-    let derive = |current: &Subvolume| {
-        let policy = SubvolumePolicy {
-            replicas: replicas.unwrap_or(current.policy.replicas),
-            write_once: request.write_once.unwrap_or(current.policy.write_once),
-            trash_retention_ns: retention_ns.unwrap_or(current.policy.trash_retention_ns),
-            erasure: current.policy.erasure,
-        };
-        Change::SetPolicy(policy.into())
+    let classes = request.classes.map(ClassPolicy::try_from).transpose()?;
+    let expiry = parse_update(request.expire_after_s, |seconds| {
+        let after_s = u32::try_from(seconds)
+            .map_err(|_| invalid(format!("cannot expire files after {seconds} s: too long")))?;
+        Ok(Expiry::from(v1::Expiry {
+            after_s,
+            is_rule: false,
+        }))
+    })?;
+    let edited = |current: SubvolumePolicy| SubvolumePolicy {
+        replicas: replicas.unwrap_or(current.replicas),
+        write_once: request.write_once.unwrap_or(current.write_once),
+        trash_retention_ns: retention_ns.unwrap_or(current.trash_retention_ns),
+        erasure: current.erasure,
+        classes: classes.unwrap_or(current.classes),
+        expiry: expiry.unwrap_or(current.expiry),
     };
-    update(service, caller, id, derive, describe_policy).await
+    let leader = service.controller.leader().await?;
+    let state = service.raft.read_linearizable(MetaState::clone).await?;
+    check_supported(&state, edited(SubvolumePolicy::default()))?;
+    if id != SubvolumeId::NONE {
+        find_subvolume(&state, id)?;
+    }
+    PolicyChange::of_subvolume(&state, id, |own| *own = edited(*own)).check(&leader, &state)?;
+    drop(state);
+    let response = match classes {
+        Some(classes) if id == SubvolumeId::NONE => {
+            set_cluster_classes(service, caller, classes).await?;
+            v1::UpdateSubvolumeResponse::default()
+        }
+        _ => {
+            let derive = |current: &Subvolume| Change::SetPolicy(edited(current.policy).into());
+            update(service, caller, id, derive, describe_policy).await?
+        }
+    };
+    if classes.is_some() {
+        classes::notify_changed(&leader);
+    }
+    Ok(response)
+}
+
+/// Refuses the settings that a metadata node of release 0.2.0 would ignore, while the cluster may have one.
+pub(super) fn check_supported(state: &MetaState, policy: SubvolumePolicy) -> Result<(), RpcError> {
+    let is_new = policy.classes != ClassPolicy::default() || policy.expiry.is_some();
+    if is_new && state.cluster().header().feature_version < LIFECYCLE_VERSION {
+        return Err(invalid(
+            "cannot set storage classes or expiry until all metadata nodes are upgraded",
+        ));
+    }
+    Ok(())
+}
+
+async fn set_cluster_classes(
+    service: &MetaService,
+    caller: &Caller,
+    classes: ClassPolicy,
+) -> Result<(), RpcError> {
+    // This also keeps the command out of the log of a cluster that cannot have any classes yet.
+    if (service.raft).read_local(|state| state.cluster().header().classes == classes) {
+        return Ok(());
+    }
+    let command = Command::SetClassPolicy(classes.into());
+    service.controller.apply(command).await?;
+    let action = format!("set the cluster to {}", describe_classes(classes));
+    audit_trail::record(service, caller, action).await;
+    Ok(())
+}
+
+fn describe_classes(classes: ClassPolicy) -> String {
+    format!(
+        "class {}, cold class {}, cold after {}",
+        display_or(classes.class, "default"),
+        display_or(classes.cold_class, "default"),
+        display_or(classes.cold_after_s.map(human_seconds), "default")
+    )
+}
+
+fn human_seconds(seconds: u32) -> HumanDuration {
+    HumanDuration(Duration::from_secs(seconds.into()))
 }
 
 /// Returns `None` to keep a setting, and `Some(None)` to clear it.
@@ -190,12 +263,20 @@ fn describe_policy(subvolume: &Subvolume, path: &str) -> String {
     let retention = policy
         .trash_retention_ns
         .map(|ns| HumanDuration(Duration::from_nanos(ns.unsigned_abs())));
-    format!(
+    let mut action = format!(
         "set the policy of {path} to replicas {}, write-once {}, trash retention {}",
         display_or(policy.replicas, "default"),
         if policy.write_once { "on" } else { "off" },
         display_or(retention, "default")
-    )
+    );
+    if policy.classes != ClassPolicy::default() {
+        action += &format!(", {}", describe_classes(policy.classes));
+    }
+    if let Some(expiry) = policy.expiry {
+        let after = display_or(expiry.after_s().map(human_seconds), "off");
+        action += &format!(", expiry {after}");
+    }
+    action
 }
 
 pub(super) async fn handle_set_snapshot_schedule(
@@ -298,6 +379,7 @@ pub(super) fn subvolume_to_wire(
         effective_write_quorum: state.chunks().write_quorum_in(id),
         effective_trash_retention_ns: state.namespace().trash_retention_of(id),
         effective_erasure: Some(super::erasure::effective_policy(state, id)),
+        effective_classes: Some(state.chunks().classes_of(id).into()),
         schedule: Some(subvolume.schedule.into()),
         snapshots: state.namespace().snapshots(id).count() as u64,
         mirror: state.namespace().mirror_status(subvolume, leader.now_ns()),

@@ -2,6 +2,7 @@
 
 mod access;
 mod backups;
+mod bucket_lifecycle;
 mod capabilities;
 mod cluster;
 mod compaction;
@@ -10,6 +11,7 @@ mod files;
 mod follower;
 mod leader;
 mod leases;
+mod lifecycle;
 mod locks;
 mod members;
 mod multiplex;

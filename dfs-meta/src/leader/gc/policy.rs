@@ -3,11 +3,11 @@
 //! Releasing a file too early destroys data that a client is reading. A file must therefore
 //! be old enough and unpinned, and the leader must know the pins of all sessions.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use dfs_types::{InodeId, node::NodeState};
 
-use crate::leader::placement::policy::Candidate;
+use crate::leader::placement::policy::{Candidate, has_hosts_for};
 
 /// Conditions under which the leader may release an unlinked file.
 #[derive(Clone, Copy, Debug)]
@@ -162,8 +162,8 @@ pub(crate) fn median_skew_ns(mut node_skews_ns: Vec<i64>) -> i64 {
     }
 }
 
-/// Returns the total free-space deficit, in bytes, of the `replication` emptiest writable nodes. A
-/// node needs `reserve_bytes` plus `headroom_per_mille` of its capacity.
+/// Returns the total free-space deficit, in bytes, of the `replication` emptiest writable nodes that can
+/// share a chunk. A node needs `reserve_bytes` plus `headroom_per_mille` of its capacity.
 ///
 /// Having fewer than `replication` nodes adds no deficit, because evicting trash would not help.
 pub(crate) fn bytes_to_free(
@@ -172,7 +172,7 @@ pub(crate) fn bytes_to_free(
     headroom_per_mille: u64,
     reserve_bytes: u64,
 ) -> u64 {
-    let mut deficits: Vec<u64> = candidates
+    let mut deficits: Vec<(u64, &str)> = candidates
         .iter()
         // A node without a working volume has no capacity, which evicting trash does not change.
         .filter(|c| {
@@ -185,12 +185,21 @@ pub(crate) fn bytes_to_free(
         .map(|c| {
             let required_free_bytes =
                 reserve_bytes.saturating_add(c.capacity_bytes / 1000 * headroom_per_mille);
-            required_free_bytes.saturating_sub(c.capacity_bytes.saturating_sub(c.used_bytes))
+            let free_bytes = c.capacity_bytes.saturating_sub(c.used_bytes);
+            (
+                required_free_bytes.saturating_sub(free_bytes),
+                c.host.as_str(),
+            )
         })
         .collect();
     deficits.sort_unstable();
+    if has_hosts_for(candidates, replication) {
+        let mut hosts = BTreeSet::new();
+        deficits.retain(|(_, host)| hosts.insert(*host));
+    }
     deficits
         .into_iter()
+        .map(|(deficit, _)| deficit)
         .take(replication)
         .fold(0, u64::saturating_add)
 }
@@ -247,12 +256,21 @@ mod tests {
             draining: false,
             rack: String::new(),
             host: String::new(),
+            class: None,
             capacity_bytes,
             used_bytes,
             outstanding_bytes: 0,
             active_streams: 0,
             recently_failed: false,
         }
+    }
+
+    #[test]
+    fn full_host_needs_space_although_other_hosts_have_several_nodes() {
+        let mut nodes = crate::leader::classes::tests::nodes("ssd:a hdd:a ssd:b hdd:b ssd:c");
+        nodes[4].used_bytes = 1000;
+        assert_eq!(bytes_to_free(&nodes, 3, 0, 10), 10);
+        assert_eq!(bytes_to_free(&nodes, 2, 0, 10), 0);
     }
 
     #[test]

@@ -26,7 +26,7 @@ impl JobKind {
 pub(crate) enum JobSpec {
     /// Adds a replica to an under-replicated chunk.
     Repair(CopySpec),
-    /// Adds a replica for a rebalance. A later trim deletes the old one.
+    /// Adds a replica for a rebalance, or on the storage class of the chunk. A later trim deletes the old one.
     Move(CopySpec),
     /// Verifies the other replicas of an over-replicated chunk, so that one can be deleted.
     Trim(TrimSpec),

@@ -1,7 +1,8 @@
 //! The placement policy: chooses the nodes for new replicas. Pure: the caller passes candidates and
 //! randomness.
 //!
-//! The policy is the derived order of [`PlacementScore`]; the lowest score wins.
+//! The policy is the derived order of [`PlacementScore`]; the lowest score wins. Failure domains rank
+//! above the storage class, so a chunk goes to another class rather than being less safe.
 //! [`OutstandingBytes`] counts bytes that were placed on a node but are not in its heartbeat yet,
 //! so that a burst of small files is spread over all nodes instead of hitting the one that was
 //! emptiest at its last heartbeat.
@@ -11,10 +12,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_types::{NodeId, layout::Replicas, node::NodeState};
+use dfs_types::{NodeId, class::StorageClass, layout::Replicas, node::NodeState};
 use rand::Rng;
 
-use crate::leader::LeaderError;
+use crate::leader::{LeaderError, LeaderSettings};
 
 /// Resolution of the utilization score. Nodes within a thousandth of each other take turns.
 const UTILIZATION_STEPS: u128 = 1000;
@@ -35,6 +36,8 @@ pub(crate) struct Candidate {
     pub(crate) rack: String,
     /// Host part of its address.
     pub(crate) host: String,
+    /// Storage class; `None` for a node of release 0.2.0.
+    pub(crate) class: Option<StorageClass>,
     /// Capacity in bytes.
     pub(crate) capacity_bytes: u64,
     /// Used bytes according to its last heartbeat.
@@ -52,6 +55,32 @@ impl Candidate {
     /// the same host.
     pub(crate) fn shared_domains(&self, other: &Self) -> usize {
         usize::from(self.rack == other.rack) + usize::from(self.host == other.host)
+    }
+
+    /// Returns whether a replica on this node is as well spread as one on `source`, given the `others` that
+    /// hold the chunk or its stripe.
+    pub(crate) fn spreads_as_well_as(&self, source: &Self, others: &[&Self]) -> bool {
+        let shared_domains =
+            |node: &Self| others.iter().map(|o| node.shared_domains(o)).sum::<usize>();
+        // Leaving a shared host does not make up for a rack that holds more.
+        let in_rack = |node: &Self| others.iter().filter(|o| o.rack == node.rack).count();
+        shared_domains(self) <= shared_domains(source) && in_rack(self) <= in_rack(source)
+    }
+
+    /// Returns whether the node has the class `wanted`, where `None` stands for any.
+    pub(crate) fn is_in(&self, wanted: Option<StorageClass>) -> bool {
+        wanted.is_none() || self.class == wanted
+    }
+
+    /// Returns whether the node is neither removed nor being drained.
+    pub(crate) fn is_staying(&self) -> bool {
+        self.state != NodeState::Decommissioned && !self.draining
+    }
+
+    /// Returns whether a replica of `bytes` fits without causing trash to be evicted.
+    pub(crate) fn has_headroom(&self, bytes: u64, settings: &LeaderSettings) -> bool {
+        let headroom_bytes = self.capacity_bytes / 1000 * settings.trash_headroom_per_mille;
+        self.has_space(bytes, settings.reserve_bytes.max(headroom_bytes))
     }
 
     /// Returns whether the node is dead or decommissioned, so that its replicas count as lost.
@@ -81,12 +110,14 @@ pub(crate) fn find(candidates: &[Candidate], id: NodeId) -> Option<&Candidate> {
 /// Rank of a candidate for the next replica; the lowest score wins. The field order is the policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PlacementScore {
-    /// Whether it is on another host than the writer, if the writer's host is preferred.
-    pub(crate) remote: bool,
     /// Failure domains shared with the other replicas, see [`Candidate::shared_domains`].
     pub(crate) shared_domains: usize,
-    /// Whether the node is busy. Failure domains rank higher, so a replica waits for a busy node in
-    /// a better domain.
+    /// Whether it has another storage class than the chunk should be on.
+    pub(crate) off_class: bool,
+    /// Whether it is on another host than the writer, if the writer's host is preferred.
+    pub(crate) remote: bool,
+    /// Whether the node is busy. Failure domains and the class rank higher, so a replica waits for a
+    /// busy node that is better in those.
     pub(crate) busy: bool,
     /// Whether it could not be reached recently, or is flapping.
     pub(crate) recently_failed: bool,
@@ -123,10 +154,41 @@ pub(crate) struct PlacementRules<'a> {
     pub(crate) chunk_bytes: u64,
     /// Bytes that stay free on every node.
     pub(crate) reserve_bytes: u64,
+    /// The storage class to prefer.
+    pub(crate) class: Option<StorageClass>,
     /// Nodes that have just failed for the caller, to be avoided if possible.
     pub(crate) avoid: &'a [NodeId],
     /// Host to prefer for the first replica; empty for none.
     pub(crate) local_host: &'a str,
+}
+
+/// Requirements for an additional replica of a chunk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TargetRules {
+    /// Size of the replica in bytes.
+    pub(crate) bytes: u64,
+    /// Bytes that stay free on every node.
+    pub(crate) reserve_bytes: u64,
+    /// The storage class to prefer.
+    pub(crate) class: Option<StorageClass>,
+    /// Whether the hosts of the other replicas are excluded, and not only avoided.
+    pub(crate) needs_own_host: bool,
+}
+
+/// Returns whether the cluster has a host for each of `replicas`, counting those that are down.
+///
+/// Replicas then never share a host. While one of three hosts is down, a third replica could go to the
+/// second node of another. That would hide the missing redundancy, and a write could reach its quorum on a
+/// single machine.
+pub(crate) fn has_hosts_for(candidates: &[Candidate], replicas: usize) -> bool {
+    let mut hosts = Vec::with_capacity(replicas);
+    let mut staying = candidates.iter().filter(|node| node.is_staying());
+    staying.any(|node| {
+        if !hosts.contains(&&node.host) {
+            hosts.push(&node.host);
+        }
+        hosts.len() >= replicas
+    })
 }
 
 /// Chooses the nodes for `count` new chunks: the target number for each, or fewer if too few nodes
@@ -141,6 +203,7 @@ pub(crate) fn place<R: Rng>(
     rng: &mut R,
 ) -> Result<Vec<Replicas>, LeaderError> {
     let eligible = eligible(candidates, rules)?;
+    let has_hosts = has_hosts_for(candidates, rules.replication);
     let mut placements = Vec::with_capacity(count);
     for _ in 0..count {
         let mut chosen: Vec<usize> = Vec::with_capacity(rules.replication);
@@ -154,11 +217,18 @@ pub(crate) fn place<R: Rng>(
                 .iter()
                 .copied()
                 .filter(|i| !chosen.contains(i))
+                .filter(|i| {
+                    // A host is shared only if the write would fail otherwise.
+                    let shares_host = |c: &usize| candidates[*c].host == candidates[*i].host;
+                    !has_hosts
+                        || chosen.len() < rules.write_quorum
+                        || !chosen.iter().any(shares_host)
+                })
                 .min_by_key(|i| {
                     score(
                         &candidates[*i],
                         chosen.iter().map(|c| &candidates[*c]),
-                        false,
+                        rules.class,
                         local_host,
                         rng.random(),
                     )
@@ -209,8 +279,7 @@ pub(crate) fn storable_bytes(candidates: &[Candidate], rules: PlacementRules<'_>
 pub(crate) fn choose_target<'a, R: Rng>(
     candidates: &'a [Candidate],
     replicas: &[NodeId],
-    bytes: u64,
-    reserve_bytes: u64,
+    rules: TargetRules,
     availability: &dyn Fn(NodeId) -> Availability,
     queued_bytes: &dyn Fn(NodeId) -> u64,
     rng: &mut R,
@@ -223,18 +292,14 @@ pub(crate) fn choose_target<'a, R: Rng>(
         .filter(|h| h.state != NodeState::Dead && !h.draining);
     others
         .into_iter()
-        .filter(|c| c.state == NodeState::Alive && c.has_space(bytes, reserve_bytes))
+        .filter(|c| c.state == NodeState::Alive && c.has_space(rules.bytes, rules.reserve_bytes))
+        .filter(|c| !rules.needs_own_host || counted_replicas.clone().all(|h| h.host != c.host))
         .map(|c| (c, availability(c.id)))
         .filter(|(_, availability)| *availability != Availability::No)
         .min_by_key(|(c, availability)| PlacementScore {
+            busy: *availability == Availability::Soon,
             backlog: queued_bytes(c.id) / BACKLOG_STEP_BYTES,
-            ..score(
-                c,
-                counted_replicas.clone(),
-                *availability == Availability::Soon,
-                "",
-                rng.random(),
-            )
+            ..score(c, counted_replicas.clone(), rules.class, "", rng.random())
         })
 }
 
@@ -242,7 +307,7 @@ pub(crate) fn choose_target<'a, R: Rng>(
 pub(crate) fn score<'a>(
     candidate: &Candidate,
     others: impl Iterator<Item = &'a Candidate>,
-    is_busy: bool,
+    class: Option<StorageClass>,
     local_host: &str,
     tie_breaker: u32,
 ) -> PlacementScore {
@@ -251,7 +316,8 @@ pub(crate) fn score<'a>(
     PlacementScore {
         remote: !local_host.is_empty() && candidate.host != local_host,
         shared_domains: others.map(|other| candidate.shared_domains(other)).sum(),
-        busy: is_busy,
+        off_class: !candidate.is_in(class),
+        busy: false,
         recently_failed: candidate.recently_failed,
         backlog: 0,
         utilization: u64::try_from(fill).unwrap_or(u64::MAX),
@@ -369,6 +435,7 @@ mod tests {
             draining: false,
             rack: rack.into(),
             host: format!("h{id}"),
+            class: None,
             capacity_bytes: 100 << 30,
             used_bytes: 0,
             outstanding_bytes: 0,
@@ -384,6 +451,7 @@ mod tests {
             chunk_bytes: CHUNK,
             reserve_bytes: 0,
             avoid: &[],
+            class: None,
             local_host: "",
         }
     }
@@ -535,8 +603,12 @@ mod tests {
             let best = choose_target(
                 &nodes,
                 &[NodeId(1), NodeId(2)],
-                CHUNK,
-                0,
+                TargetRules {
+                    bytes: CHUNK,
+                    reserve_bytes: 0,
+                    class: None,
+                    needs_own_host: false,
+                },
                 availability,
                 &|_| 0,
                 &mut rng(),

@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_types::{ChunkId, NodeId, node::NodeState};
+use dfs_types::{ChunkId, NodeId, class::StorageClass, node::NodeState};
 
 use crate::leader::placement::policy::{self as placement, Candidate};
 
@@ -45,14 +45,17 @@ pub(crate) struct NodeUsage {
     pub(crate) bytes: u64,
     /// Capacity in bytes.
     pub(crate) capacity_bytes: u64,
+    /// The node is balanced against those with the same value. While policies assign chunks to storage
+    /// classes, each class has its own utilization.
+    pub(crate) class: Option<StorageClass>,
 }
 
 /// Space usage of all nodes in service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClusterUsage {
     nodes: Vec<NodeUsage>,
-    bytes: u128,
-    capacity: u128,
+    /// The bytes and the capacity of each class.
+    sums: BTreeMap<Option<StorageClass>, (u128, u128)>,
     /// The chunk size: the minimum tolerance on the smallest node, because only whole chunks can be
     /// moved.
     chunk_size: u128,
@@ -67,11 +70,12 @@ impl ClusterUsage {
             .into_iter()
             .filter(|node| node.capacity_bytes > 0)
             .collect();
-        let bytes = nodes.iter().map(|node| u128::from(node.bytes)).sum();
-        let capacity = nodes
-            .iter()
-            .map(|node| u128::from(node.capacity_bytes))
-            .sum();
+        let mut sums: BTreeMap<_, (u128, u128)> = BTreeMap::new();
+        for node in &nodes {
+            let (bytes, capacity) = sums.entry(node.class).or_default();
+            *bytes += u128::from(node.bytes);
+            *capacity += u128::from(node.capacity_bytes);
+        }
         let smallest_capacity = nodes
             .iter()
             .map(|node| u128::from(node.capacity_bytes))
@@ -79,8 +83,7 @@ impl ClusterUsage {
             .unwrap_or(1);
         Self {
             nodes,
-            bytes,
-            capacity,
+            sums,
             chunk_size: chunk_size.into(),
             smallest_capacity,
         }
@@ -91,9 +94,10 @@ impl ClusterUsage {
         &self.nodes
     }
 
-    /// Returns the bytes that `node` would hold at the mean utilization.
+    /// Returns the bytes that `node` would hold at the mean utilization of its class.
     fn fair_share_bytes(&self, node: &NodeUsage) -> u128 {
-        self.bytes.saturating_mul(u128::from(node.capacity_bytes)) / self.capacity.max(1)
+        let (bytes, capacity) = self.sums.get(&node.class).copied().unwrap_or_default();
+        bytes.saturating_mul(u128::from(node.capacity_bytes)) / capacity.max(1)
     }
 
     /// Returns the bytes above (positive) or below the mean utilization.
@@ -162,6 +166,7 @@ impl ClusterUsage {
                     > target_cost.saturating_mul(source.capacity_bytes.into());
                 let is_below = self.excess(node) < 0;
                 node.node != from
+                    && node.class == source.class
                     && is_below
                     && reduces_imbalance
                     && !(self.is_balanced(source) && self.is_balanced(node))
@@ -352,19 +357,6 @@ pub(crate) fn destination(
         .filter_map(|id| find_alive(*id))
         .collect();
     let source = find_alive(from)?;
-    let shared_domains = |candidate: &Candidate| {
-        others
-            .iter()
-            .map(|other| candidate.shared_domains(other))
-            .sum::<usize>()
-    };
-    // Leaving a shared host does not make up for a rack that holds more.
-    let in_rack = |node: &Candidate| {
-        others
-            .iter()
-            .filter(|other| other.rack == node.rack)
-            .count()
-    };
     usage
         .targets(from, length)
         .into_iter()
@@ -373,8 +365,7 @@ pub(crate) fn destination(
             !replicas.contains(&target.id)
                 && !target.recently_failed
                 && target.has_space(length.into(), reserve_bytes)
-                && shared_domains(target) <= shared_domains(source)
-                && in_rack(target) <= in_rack(source)
+                && target.spreads_as_well_as(source, &others)
         })
         .map(|target| target.id)
 }

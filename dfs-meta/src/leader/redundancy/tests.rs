@@ -11,18 +11,31 @@ use dfs_proto::{
     v1::{self, log_administer::Action, log_subvolume::Change, mutate_request::Op},
 };
 use dfs_types::{
-    ChunkId, InodeId, NodeId, SubvolumeId, commit::NewLink, node::NodeLiveness,
+    ChunkId, InodeId, NodeId, SubvolumeId,
+    class::{ClassPolicy, StorageClass},
+    commit::NewLink,
+    node::NodeLiveness,
     subvolume::SubvolumePolicy,
 };
 use proptest::prelude::*;
 use tokio::time::Instant;
 
 use super::{
-    LIMITS, NodeImpact, NodeRisk, RedundancyReport, RedundancyStats, RiskReport, ScanLimits,
+    ClassReport, LIMITS, NodeImpact, NodeRisk, RedundancyReport, RedundancyStats, RiskReport,
+    ScanLimits,
 };
-use crate::test_support::{CHUNK_LENGTH, append_chunks, commit_all, new_file, unrestricted};
+use crate::{
+    leader::whole_seconds,
+    test_support::{CHUNK_LENGTH, append_chunks, commit_all, new_file, unrestricted},
+};
 
 const NODES: u32 = 5;
+const SSD: StorageClass = StorageClass::SSD;
+const HDD: StorageClass = StorageClass::HDD;
+const HOUR_S: u32 = 3600;
+/// The cluster time as of which [`FollowingReports`] judges the age of chunks. Random histories have
+/// chunks from before and after it.
+const CLASS_TIME_S: u32 = 40 * HOUR_S;
 
 fn chunk(n: u8) -> ChunkId {
     ChunkId([n; ChunkId::LEN])
@@ -30,6 +43,16 @@ fn chunk(n: u8) -> ChunkId {
 
 fn scan(state: &MetaState) -> RedundancyReport {
     RedundancyReport::default().advance(state, LIMITS, Instant::now())
+}
+
+pub(in crate::leader) fn scan_classes(state: &MetaState, now_s: u32) -> ClassReport {
+    ClassReport::default().advance(state, LIMITS, now_s)
+}
+
+/// The number of chunks that cannot be read without `class`.
+pub(in crate::leader) fn dependent_chunks(report: &ClassReport, class: StorageClass) -> u64 {
+    let groups = report.dependent(class);
+    groups.map(|(_, totals)| totals.chunks).sum()
 }
 
 /// Makes every scan large.
@@ -44,19 +67,24 @@ const TINY: ScanLimits = ScanLimits {
 pub(in crate::leader) struct FollowingReports {
     redundancy: RedundancyReport,
     risks: RiskReport,
+    classes: ClassReport,
 }
 
 impl FollowingReports {
     pub(in crate::leader) fn step(&mut self, state: &MetaState) {
         self.redundancy = self.redundancy.advance(state, TINY, Instant::now());
         self.risks = self.risks.advance(state, TINY);
+        self.classes = self.classes.advance(state, TINY, CLASS_TIME_S);
     }
 
     /// Finishes the scans, and compares them with new ones.
     pub(in crate::leader) fn verify(&mut self, state: &MetaState) {
         self.step(state);
         for steps in 0.. {
-            if !self.redundancy.is_unfinished() && !self.risks.is_unfinished() {
+            if !self.redundancy.is_unfinished()
+                && !self.risks.is_unfinished()
+                && !self.classes.is_unfinished()
+            {
                 break;
             }
             assert!(steps < 10_000, "the scans do not end");
@@ -84,10 +112,29 @@ impl FollowingReports {
             assert_eq!(self.risks.risk(node), risks.risk(node));
             assert_eq!(self.risks.impact(state, node), risks.impact(state, node));
         }
+        self.verify_classes(state);
+    }
+
+    fn verify_classes(&self, state: &MetaState) {
+        let found = &self.classes;
+        let expected = scan_classes(state, CLASS_TIME_S);
+        assert!(!found.is_outdated(state, CLASS_TIME_S));
+        for class in [SSD, HDD] {
+            assert_eq!(found.incoming(class), expected.incoming(class));
+            assert_eq!(
+                Vec::from_iter(found.dependent(class)),
+                Vec::from_iter(expected.dependent(class))
+            );
+        }
+        let listed = BTreeSet::from_iter(found.to_move(None));
+        let all = BTreeSet::from_iter(expected.to_move(None));
+        assert!(listed.is_subset(&all), "{listed:?} is not in {all:?}");
+        assert!(listed.len() >= all.len().min(TINY.candidates));
     }
 }
 
-/// Five nodes, a replication factor of three, a write quorum of one, and a subvolume.
+/// Five nodes, a replication factor of three, a write quorum of one, and a subvolume. The first three
+/// nodes have the class `ssd`, and the others `hdd`.
 struct Cluster {
     state: MetaState,
     now_ns: i64,
@@ -122,6 +169,7 @@ impl Cluster {
                 name: format!("storage-{n}"),
                 address: format!("host-{n}:1"),
                 rack: String::new(),
+                class: (if n <= 3 { SSD } else { HDD }).to_string(),
                 capacity_bytes: 1 << 30,
                 incarnation: 1,
                 ..Default::default()
@@ -244,16 +292,31 @@ impl Cluster {
     }
 
     fn set_replica_policy(&mut self, replicas: Option<u32>) {
+        self.edit_policy(|policy| policy.replicas = replicas);
+    }
+
+    fn edit_policy(&mut self, edit: impl FnOnce(&mut SubvolumePolicy)) {
+        let subvolume = self.state.namespace().subvolume(self.subvolume);
+        let mut policy = subvolume.expect("exists").policy;
+        edit(&mut policy);
         self.must(Command::Subvolume(v1::LogSubvolume::new(
             self.subvolume,
-            Change::SetPolicy(
-                SubvolumePolicy {
-                    replicas,
-                    ..SubvolumePolicy::default()
-                }
-                .into(),
-            ),
+            Change::SetPolicy(policy.into()),
         )));
+    }
+
+    /// Keeps the chunks of the cluster on `ssd`, until they are cold.
+    fn set_cold_after(&mut self, seconds: u32) {
+        let policy = ClassPolicy {
+            class: Some(SSD),
+            cold_class: Some(HDD),
+            cold_after_s: Some(seconds),
+        };
+        self.must(Command::SetClassPolicy(policy.into()));
+    }
+
+    fn now_s(&self) -> u32 {
+        whole_seconds(self.now_ns)
     }
 
     fn snapshot(&mut self) {
@@ -505,6 +568,112 @@ fn impact_separates_lost_endangered_and_spare_chunks() {
     assert_eq!((dead.spare.chunks, dead.to_copy.chunks), (1, 2));
 }
 
+#[test]
+fn chunks_are_counted_by_class_only_while_a_policy_names_one() {
+    let mut cluster = Cluster::new();
+    cluster.write(1, &[1, 2, 3]);
+    cluster.write(2, &[1, 2, 3]);
+    let unused = scan_classes(&cluster.state, cluster.now_s());
+    assert_eq!(dependent_chunks(&unused, SSD), 0);
+    assert!(!unused.is_outdated(&cluster.state, cluster.now_s()));
+
+    cluster.edit_policy(|policy| policy.classes.class = Some(HDD));
+    assert!(unused.is_outdated(&cluster.state, cluster.now_s()));
+    let report = unused.advance(&cluster.state, LIMITS, cluster.now_s());
+    assert_eq!(report.incoming(HDD), ChunkTotals::one(CHUNK_LENGTH));
+    assert!(report.to_move(None).eq([chunk(1)]));
+    assert_eq!(dependent_chunks(&report, SSD), 2);
+
+    cluster.edit_policy(|policy| policy.classes.class = None);
+    let report = report.advance(&cluster.state, LIMITS, cluster.now_s());
+    assert_eq!(report.to_move(None).count(), 0);
+}
+
+#[test]
+fn chunks_become_cold_without_a_change_of_their_records() {
+    let mut cluster = Cluster::new();
+    cluster.set_cold_after(10 * HOUR_S);
+    cluster.write(1, &[1, 2, 3]);
+    let cold_s = cluster.now_s() + 10 * HOUR_S;
+    cluster.write(2, &[1, 2, 4]);
+    let state = &cluster.state;
+    let warm = scan_classes(state, cluster.now_s());
+    let warm = warm.advance(state, LIMITS, cold_s - 1);
+    assert!(warm.to_move(None).eq([chunk(2)]));
+    assert_eq!([SSD, HDD].map(|class| warm.incoming(class).chunks), [1, 0]);
+    assert!(!warm.is_outdated(state, cold_s - 1) && warm.is_outdated(state, cold_s));
+    let mixed = warm.advance(state, LIMITS, cold_s);
+    assert_eq!([SSD, HDD].map(|class| mixed.incoming(class).chunks), [1, 1]);
+    let cold = mixed.advance(state, LIMITS, cold_s + 2 * HOUR_S);
+    assert_eq!([SSD, HDD].map(|class| cold.incoming(class).chunks), [0, 2]);
+    assert!(!cold.is_outdated(state, u32::MAX));
+}
+
+#[test]
+fn large_scan_starts_over_for_cold_chunks_only_at_intervals() {
+    let mut cluster = Cluster::new();
+    cluster.set_cold_after(24 * HOUR_S);
+    cluster.write(1, &[1, 2, 3]);
+    let cold_s = cluster.now_s() + 24 * HOUR_S;
+    let state = &cluster.state;
+    let finish = |previous: &ClassReport, now_s| {
+        let mut report = previous.advance(state, TINY, now_s);
+        while report.is_unfinished() {
+            report = report.advance(state, TINY, now_s);
+        }
+        report
+    };
+    let started_s = cold_s - 1;
+    let report = finish(&ClassReport::default(), started_s);
+    let report = finish(&report, started_s + HOUR_S - 1);
+    assert_eq!(report.incoming(HDD).chunks, 0);
+    let report = finish(&report, started_s + HOUR_S);
+    assert_eq!(report.incoming(HDD).chunks, 1);
+}
+
+#[test]
+fn files_depend_on_a_class_that_has_all_their_live_replicas() {
+    let mut cluster = Cluster::new();
+    cluster.must(Command::SetTrashRetentionNs(1 << 50));
+    cluster.set_cold_after(1000 * HOUR_S);
+    cluster.write(1, &[1, 2, 3]);
+    cluster.write(2, &[1, 2, 4]);
+    cluster.write(3, &[4, 5]);
+    // A chunk in the trash is neither counted nor moved.
+    cluster.write(4, &[4, 5]);
+    cluster.unlink(4).expect("exists");
+    let report = scan_classes(&cluster.state, cluster.now_s());
+    assert_eq!([SSD, HDD].map(|c| dependent_chunks(&report, c)), [1, 1]);
+    assert!(report.to_move(None).eq([chunk(2), chunk(3)]));
+    let (group, _) = report.dependent(HDD).next().expect("is counted");
+    let subvolume = cluster.state.chunks().subvolume_of_group(group);
+    assert_eq!(subvolume.map(|found| found.id), Some(cluster.subvolume));
+
+    // Repair, and not a move, replaces the replica on a dead node.
+    cluster.kill(4);
+    assert!(report.is_outdated(&cluster.state, cluster.now_s()));
+    let report = report.advance(&cluster.state, LIMITS, cluster.now_s());
+    assert_eq!([SSD, HDD].map(|c| dependent_chunks(&report, c)), [2, 1]);
+    assert!(report.to_move(None).eq([chunk(3)]));
+}
+
+#[test]
+fn every_chunk_outside_its_class_is_listed_in_turn() {
+    let mut cluster = Cluster::new();
+    cluster.set_cold_after(1000 * HOUR_S);
+    (1..=20).for_each(|n| cluster.write(n, &[1, 2, 4]));
+    let mut reports = FollowingReports::default();
+    for remaining in (1..=20).rev() {
+        reports.verify(&cluster.state);
+        assert_eq!(reports.classes.incoming(SSD).chunks, remaining);
+        let id = reports.classes.to_move(None).next().expect("is listed");
+        cluster.add_replica(id.0[0], 3);
+        cluster.lose_replica(id.0[0], 4);
+    }
+    reports.verify(&cluster.state);
+    assert_eq!(dependent_chunks(&reports.classes, SSD), 20);
+}
+
 /// Counts the replicas of a chunk on the nodes for which `condition` holds.
 fn count_replicas(
     state: &MetaState,
@@ -635,7 +804,7 @@ proptest! {
 
     #[test]
     fn scans_agree_with_a_count_over_all_chunks(
-        steps in prop::collection::vec((0..22_u8, 1..=NODES, 1..=8_u8, 0..32_u32), 1..60),
+        steps in prop::collection::vec((0..25_u8, 1..=NODES, 1..=8_u8, 0..32_u32), 1..60),
     ) {
         let mut cluster = Cluster::new();
         let mut reports = FollowingReports::default();
@@ -659,6 +828,8 @@ proptest! {
                 17 => drop(cluster.must(Command::SetReplication(v1::ClusterSettings { chunk_size: 0, replication: node, write_quorum: 1 }))),
                 18 | 19 => cluster.set_replica_policy(Some(node).filter(|node| *node < NODES)),
                 20 => cluster.snapshot(),
+                21 | 22 => cluster.set_cold_after(mask * HOUR_S),
+                23 => cluster.edit_policy(|policy| policy.classes.class = [None, Some(SSD), Some(HDD)][mask as usize % 3]),
                 _ => drop(cluster.must(Command::SetTrashRetentionNs(i64::from(mask % 2) << 50))),
             }
             verify_redundancy(&cluster.state);

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use dfs_fsm::{ChunkRecord, MetaState, ReplicaClass, StorageNode};
 use dfs_types::{
     ChunkId, NodeId,
+    class::StorageClass,
     erasure::Stripe,
     layout::Replicas,
     redundancy::{ChunkRedundancy, RedundancyLevel, StripeHolders},
@@ -21,7 +22,7 @@ use crate::leader::{
         spec::{CopySpec, JobKind, JobSpec, StripePhase, StripePurpose, StripeSpec},
         table::JobTable,
     },
-    placement::policy::{self as placement, Availability, Candidate},
+    placement::policy::{self as placement, Availability, Candidate, TargetRules},
     settings::LeaderSettings,
 };
 
@@ -49,6 +50,8 @@ pub(crate) struct RepairRequest {
     pub(crate) urgent: bool,
     /// Whether the chunk is new, so that its last replicas are probably still being written.
     pub(crate) is_new: bool,
+    /// The storage class to prefer for the replica.
+    pub(crate) class: Option<StorageClass>,
     /// `None` if the chunk is replicated.
     pub(crate) member: Option<MemberRequest>,
 }
@@ -101,7 +104,7 @@ pub(in crate::leader) fn responsive(metadata: &MetaState, nodes: &[NodeId]) -> R
 }
 
 impl RepairRequest {
-    /// Describes a chunk that is not new.
+    /// Describes a chunk that is not new, and may be on any class.
     pub(super) fn new(metadata: &MetaState, chunk: ChunkId, record: &ChunkRecord) -> Self {
         Self {
             chunk,
@@ -112,6 +115,7 @@ impl RepairRequest {
             redundancy: metadata.chunks().redundancy_of(record),
             urgent: is_urgent(metadata, record),
             is_new: false,
+            class: None,
             member: MemberRequest::new(metadata, record),
         }
     }
@@ -167,7 +171,7 @@ pub(crate) enum RepairWait {
     Grace,
     /// No responsive node has a replica, and too few have other members of its stripe.
     NoSource,
-    /// No live node without a replica has free space.
+    /// No live node without a replica has free space and a host of its own.
     NoTarget,
     /// The preferred target has failed for this chunk, or all targets have failed or are still
     /// deleting an earlier replica.
@@ -264,7 +268,6 @@ impl RepairPlanner<'_> {
             let lost_request = RepairRequest {
                 chunk: stripe.members[lost].id,
                 length: stripe.members[lost].length,
-                member: None,
                 ..request.clone()
             };
             let mut occupied = holders.reserved_by_others(lost);
@@ -380,12 +383,20 @@ impl RepairPlanner<'_> {
         excluded: &[NodeId],
         rng: &mut impl Rng,
     ) -> Result<NodeId, RepairWait> {
+        let rules = TargetRules {
+            bytes: request.length.into(),
+            reserve_bytes: self.settings.reserve_bytes,
+            class: request.class,
+            // The last replica of a chunk gets a second one wherever it can.
+            needs_own_host: request.member.is_none()
+                && !request.urgent
+                && placement::has_hosts_for(self.candidates, request.redundancy.wanted as usize),
+        };
         let mut find = |availability: &dyn Fn(NodeId) -> Availability| {
             let best = placement::choose_target(
                 self.candidates,
                 occupied,
-                request.length.into(),
-                self.settings.reserve_bytes,
+                rules,
                 availability,
                 &|node| self.table.loads().receiving(node).bytes,
                 rng,

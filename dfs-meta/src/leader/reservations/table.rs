@@ -51,7 +51,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{AccessChecker, ApplyError, MetaState};
+use dfs_fsm::{AccessChecker, ApplyError, LEADER_SESSION, MetaState};
 use dfs_lease::DentryName;
 use dfs_proto::{
     footprint::{Atomicity, Footprint, OldEntry},
@@ -515,6 +515,32 @@ impl ReservationTable {
         self.locked.unlock(std::mem::take(&mut locks.names));
         locks.names = self.locked.lock(targets, LockMode::Proposed);
         Attempt::Done(Ok(()))
+    }
+
+    /// Like [`Self::admit`], for removals that the leader makes by itself. Returns the names that must stay,
+    /// because they are directories in which files are being created.
+    pub fn admit_removals(
+        &mut self,
+        metadata: &MetaState,
+        footprint: &Footprint,
+        locks: &mut MutationLocks,
+        now: Instant,
+    ) -> Attempt<Vec<DentryName>> {
+        let root = RemovingUser::new(metadata, LEADER_SESSION, 0);
+        let (mut conditions, targets) = NameCondition::of(metadata, footprint, root);
+        if self.is_recovering(now) || targets.iter().any(|target| self.locked.is_proposed(target)) {
+            return Attempt::Blocked;
+        }
+        conditions
+            .retain(|(entry, condition)| self.violation(metadata, entry, *condition).is_some());
+        self.locked.unlock(std::mem::take(&mut locks.names));
+        locks.names = self.locked.lock(targets, LockMode::Proposed);
+        Attempt::Done(
+            conditions
+                .into_iter()
+                .map(|(entry, _)| entry.clone())
+                .collect(),
+        )
     }
 
     /// Returns the error for an operation if `entry` does not meet `condition`.

@@ -80,7 +80,7 @@ impl PinReport {
 }
 
 /// Maximum time that a renewal is assumed to be in transit.
-const TRANSIT_MAX: Duration = Duration::from_secs(1);
+pub(in crate::leader) const TRANSIT_MAX: Duration = Duration::from_secs(1);
 
 /// The number of sessions that have each pin. Cloning takes constant time.
 type PinCounts = imbl::HashMap<Pin, u32>;

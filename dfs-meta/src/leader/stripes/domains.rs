@@ -20,7 +20,7 @@ impl DomainLimits {
     /// Nodes that are down count too, so that the limits do not change when a rack fails.
     pub(in crate::leader) fn new(candidates: &[Candidate], scheme: ErasureScheme) -> Self {
         let limit = |domain: fn(&Candidate) -> &str| {
-            let staying = candidates.iter().filter(|node| is_staying(node));
+            let staying = candidates.iter().filter(|node| node.is_staying());
             match staying.map(domain).collect::<BTreeSet<_>>().len() {
                 0 | 1 => usize::MAX,
                 _ => scheme.parity() as usize,
@@ -37,7 +37,7 @@ impl DomainLimits {
     }
 
     /// Returns whether `node` may hold a member in addition to the `chosen` ones.
-    pub(super) fn allow(self, node: &Candidate, chosen: &[&Candidate]) -> bool {
+    pub(in crate::leader) fn allow(self, node: &Candidate, chosen: &[&Candidate]) -> bool {
         let in_rack = chosen.iter().filter(|other| other.rack == node.rack);
         let on_host = chosen.iter().filter(|other| other.host == node.host);
         chosen.iter().all(|other| other.id != node.id)
@@ -89,10 +89,6 @@ impl DomainLimits {
         }
         flow
     }
-}
-
-pub(in crate::leader) fn is_staying(node: &Candidate) -> bool {
-    node.state != NodeState::Decommissioned && !node.draining
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

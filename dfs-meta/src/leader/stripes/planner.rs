@@ -1,13 +1,15 @@
 //! Chooses the nodes for a stripe, and turns a task into a job. Pure: the caller passes the metadata,
 //! the job table, the nodes and randomness.
 //!
-//! Each member gets a node of its own, within the limits of its failure domains.
+//! Each member gets a node of its own, within the limits of its failure domains. A stripe is created only
+//! on the storage class that its policy names. Nothing is at risk while it waits for that class.
 
 use std::collections::BTreeMap;
 
 use dfs_fsm::{MetaState, ReplicaClass};
 use dfs_types::{
     ChunkId, ChunkRef, NodeId, StripeId,
+    class::StorageClass,
     credential::Capability,
     erasure::{ErasureCodec, ErasureScheme, Stripe},
     layout::Replicas,
@@ -23,7 +25,7 @@ use crate::leader::{
         spec::{JobKind, StripePhase, StripePurpose, StripeSpec},
         table::JobTable,
     },
-    placement::policy::{self as placement, Availability, Candidate},
+    placement::policy::{self as placement, Availability, Candidate, TargetRules},
     repair::planner::responsive,
     settings::LeaderSettings,
 };
@@ -44,11 +46,26 @@ pub(super) enum TaskObstacle {
     NoSpace,
 }
 
+/// Returns the candidates as if only the nodes of `class` were in service. The others still count as
+/// failure domains, so that a class cannot weaken the limits.
+pub(in crate::leader) fn restrict_to(
+    candidates: &[Candidate],
+    class: Option<StorageClass>,
+) -> Vec<Candidate> {
+    let mut candidates = candidates.to_vec();
+    for node in &mut candidates {
+        if !node.is_in(class) && node.state != NodeState::Decommissioned {
+            node.state = NodeState::Dead;
+        }
+    }
+    candidates
+}
+
 /// Checks that the nodes in service can hold a full stripe, whatever their free space.
 ///
 /// # Errors
 /// The reason why they cannot.
-pub(super) fn check_topology(
+pub(in crate::leader) fn check_topology(
     candidates: &[Candidate],
     scheme: ErasureScheme,
 ) -> Result<(), String> {
@@ -154,6 +171,7 @@ impl<'a> StripePlanner<'a> {
     ) -> Result<StripeSpec, TaskObstacle> {
         let metadata = self.metadata;
         let mut members = Vec::new();
+        let mut class = None;
         // Whether a metadata backup keeps what the job would free.
         let mut is_held = replaces.iter().any(|id| {
             let parity = metadata.chunks().get(ChunkId::of_parity(*id, 0));
@@ -172,6 +190,7 @@ impl<'a> StripePlanner<'a> {
             {
                 return Err(TaskObstacle::Outdated);
             }
+            class = metadata.chunks().classes_of(record.subvolume).final_class();
             members.push(ChunkRef {
                 replicas: readable,
                 ..record.into_chunk_ref(*id)
@@ -200,7 +219,7 @@ impl<'a> StripePlanner<'a> {
                 .then_some(node.capacity_bytes / HELD_HEADROOM_DIVISOR);
             node.has_space(length.into(), reserve_bytes + headroom.unwrap_or(0))
         };
-        let homes = match self.choose_homes(&stripe, has_space, rng) {
+        let homes = match self.choose_homes(&stripe, class, has_space, rng) {
             Some(homes) => homes,
             None if is_held => return Err(TaskObstacle::NoSpace),
             // A full node may take a member if the job frees another there. That borrows from its
@@ -209,7 +228,7 @@ impl<'a> StripePlanner<'a> {
             None => {
                 let relieved = self.relieved_nodes(&stripe, replaces);
                 let may_take = |node: &Candidate| relieved.contains(&node.id) || has_space(node);
-                let homes = self.choose_homes(&stripe, may_take, rng);
+                let homes = self.choose_homes(&stripe, class, may_take, rng);
                 homes.ok_or(TaskObstacle::NoSpace)?
             }
         };
@@ -245,11 +264,12 @@ impl<'a> StripePlanner<'a> {
         released.chain(replicas).collect()
     }
 
-    /// Chooses a node for each member. Within the best spread, a data chunk stays where it is, and
+    /// Chooses a node of `class` for each member. Within the best spread, a data chunk stays where it is, and
     /// otherwise the placement policy decides among the nodes for which `has_space` holds.
     fn choose_homes(
         &self,
         stripe: &Stripe,
+        class: Option<StorageClass>,
         has_space: impl Fn(&Candidate) -> bool,
         rng: &mut impl Rng,
     ) -> Option<Vec<NodeId>> {
@@ -265,11 +285,12 @@ impl<'a> StripePlanner<'a> {
                 let is_holder = |node: &Candidate| member.replicas.contains(&node.id);
                 let best = (self.candidates.iter())
                     .filter(|node| node.state == NodeState::Alive && limits.allow(node, &chosen))
+                    .filter(|node| node.is_in(class))
                     .filter(|node| is_holder(node) || has_space(node))
                     .filter(|node| !self.table.is_deleting(member.id, &[node.id]))
                     .min_by_key(|node| {
                         let others = chosen.iter().copied();
-                        let score = placement::score(node, others, false, "", rng.random());
+                        let score = placement::score(node, others, class, "", rng.random());
                         (score.shared_domains, !is_holder(node), score)
                     });
                 if let Some(node) = best.filter(|node| is_holder(node) || !must_stay) {
@@ -317,8 +338,15 @@ impl<'a> StripePlanner<'a> {
                 metadata.cluster().nodes().replica_class(**node) == ReplicaClass::Counted
             };
             let counted = holders.iter().filter(is_counted).count();
-            for _ in counted..metadata.chunks().replication_of(record.subvolume) as usize {
-                let target = self.choose_target(chunk, record.length, &holders, rng);
+            let replicas = metadata.chunks().replication_of(record.subvolume) as usize;
+            let rules = TargetRules {
+                bytes: record.length.into(),
+                reserve_bytes: self.settings.reserve_bytes,
+                class: metadata.chunks().classes_of(record.subvolume).final_class(),
+                needs_own_host: placement::has_hosts_for(self.candidates, replicas),
+            };
+            for _ in counted..replicas {
+                let target = self.choose_target(chunk, rules, &holders, rng);
                 let target = target.ok_or(TaskObstacle::NoSpace)?;
                 holders.push(target);
                 outputs.push((index, target));
@@ -348,31 +376,21 @@ impl<'a> StripePlanner<'a> {
     fn choose_target(
         &self,
         chunk: ChunkId,
-        length: u32,
+        rules: TargetRules,
         holders: &[NodeId],
         rng: &mut impl Rng,
     ) -> Option<NodeId> {
         let availability = |id: NodeId| {
             let has_headroom = placement::find(self.candidates, id).is_some_and(|node| {
                 let headroom = node.capacity_bytes / 1000 * self.settings.trash_headroom_per_mille;
-                node.has_space(u64::from(length) + node.outstanding_bytes, headroom)
+                node.has_space(rules.bytes + node.outstanding_bytes, headroom)
             });
             match has_headroom && !self.table.is_deleting(chunk, &[id]) {
                 true => Availability::Now,
                 false => Availability::No,
             }
         };
-        let reserve_bytes = self.settings.reserve_bytes;
-        let bytes = length.into();
-        placement::choose_target(
-            self.candidates,
-            holders,
-            bytes,
-            reserve_bytes,
-            &availability,
-            &|_| 0,
-            rng,
-        )
-        .map(|(node, _)| node.id)
+        placement::choose_target(self.candidates, holders, rules, &availability, &|_| 0, rng)
+            .map(|(node, _)| node.id)
     }
 }

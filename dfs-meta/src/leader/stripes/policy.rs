@@ -16,7 +16,7 @@ use dfs_types::{
 };
 
 use super::planner::check_topology;
-use crate::leader::{Leader, LeaderError};
+use crate::leader::{Leader, LeaderError, classes::PolicyChange};
 
 /// Checks that `policy` can replace the settings of `subvolume`, or those of the cluster for
 /// [`SubvolumeId::NONE`]. Returns its effect on the space.
@@ -67,6 +67,10 @@ pub(crate) async fn apply(
     erasure: ErasurePolicy,
 ) -> Result<(), RpcError> {
     if id == SubvolumeId::NONE {
+        // A subvolume may be about to get other classes as well, so `PreviewPolicy` checks its settings together.
+        let metadata = leader.term.snapshot();
+        PolicyChange::of_subvolume(&metadata, id, |own| own.erasure = erasure)
+            .check(leader, &metadata)?;
         let command = Command::SetErasurePolicy(erasure.into());
         leader.term.apply(command).await?;
     } else {

@@ -16,13 +16,13 @@ use std::{
 
 use dfs_fsm::{ChunkGroup, ChunkRecord, ChunkRole, ChunkUsage, MetaState, ReplicaClass};
 use dfs_types::{
-    ChunkId, InodeId, StripeId, SubvolumeId, erasure::ErasureScheme, redundancy::MemberNeed,
-    text::pluralize, units::HumanDuration,
+    ChunkId, InodeId, StripeId, SubvolumeId, class::StorageClass, erasure::ErasureScheme,
+    redundancy::MemberNeed, text::pluralize, units::HumanDuration,
 };
 use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
-use super::planner::{check_topology, data_count_max};
-use crate::leader::{placement::policy::Candidate, repair::planner::responsive};
+use super::planner::{check_topology, data_count_max, restrict_to};
+use crate::leader::{placement::policy::Candidate, repair::planner::responsive, whole_seconds};
 
 /// Number of stripes to create, to repack and to convert back, at which a survey stops
 /// looking for more of that kind.
@@ -30,7 +30,7 @@ const STRIPES_MAX: usize = 2048;
 /// Seconds for which a new chunk with too few replicas is left alone, because the last is in flight.
 const REPLICATION_TIME_S: u32 = 10;
 /// Seconds for which cold chunks that do not fill a stripe wait for more, before they form a short one.
-const SETTLE_TIME_S: u32 = 3;
+pub(super) const SETTLE_TIME_S: u32 = 3;
 /// A stripe is repacked once it takes 1/N more space than a full one would for its live chunks. At 4+2
 /// and 6+3, data thus takes at most 1.72 times its size.
 const REPACK_DIVISOR: usize = 7;
@@ -159,7 +159,7 @@ impl StripeSurvey {
         let mut surveyor = Surveyor {
             metadata,
             candidates,
-            now_s: u32::try_from(now_ns / SECOND_NS).unwrap_or(0),
+            now_s: whole_seconds(now_ns),
             survey: Self {
                 basis: Some(basis_of(metadata)),
                 started_ns: now_ns,
@@ -188,6 +188,11 @@ impl StripeSurvey {
 
     pub(super) fn tasks(&self) -> &[StripeTask] {
         &self.tasks
+    }
+
+    /// The cluster time at which it has started, unless it has stopped before it had found all work.
+    pub(super) fn complete_as_of_ns(&self) -> Option<i64> {
+        (self.tasks.len() < STRIPES_MAX).then_some(self.started_ns)
     }
 
     /// The number of records that were read, beyond what the work that was found justifies.
@@ -249,15 +254,25 @@ fn may_need_work(metadata: &MetaState, group: ChunkGroup) -> bool {
     }
 }
 
+/// The scheme of a stripe, and the storage class of its members.
+type StripeTarget = (ErasureScheme, Option<StorageClass>);
+
+fn target_of(metadata: &MetaState, scheme: ErasureScheme, subvolume: SubvolumeId) -> StripeTarget {
+    (
+        scheme,
+        metadata.chunks().classes_of(subvolume).final_class(),
+    )
+}
+
 /// A survey in progress.
 struct Surveyor<'a> {
     metadata: &'a MetaState,
     candidates: &'a [Candidate],
     now_s: u32,
     survey: StripeSurvey,
-    placeable: BTreeMap<ErasureScheme, bool>,
+    placeable: BTreeMap<StripeTarget, bool>,
     /// The results of [`data_count_max`].
-    capacities: BTreeMap<ErasureScheme, usize>,
+    capacities: BTreeMap<StripeTarget, usize>,
     pools: BTreeMap<ChunkClass, ChunkPool>,
     sparse: BTreeMap<ChunkClass, Vec<SparseStripe>>,
     sparse_count: usize,
@@ -267,12 +282,17 @@ struct Surveyor<'a> {
 }
 
 impl Surveyor<'_> {
-    fn is_placeable(&mut self, scheme: ErasureScheme) -> bool {
-        *self.placeable.entry(scheme).or_insert_with(|| {
-            let result = check_topology(self.candidates, scheme);
-            result
-                .map_err(|reason| self.survey.blocked = Some(reason))
-                .is_ok()
+    fn is_placeable(&mut self, scheme: ErasureScheme, subvolume: SubvolumeId) -> bool {
+        let target @ (_, class) = target_of(self.metadata, scheme, subvolume);
+        *self.placeable.entry(target).or_insert_with(|| {
+            let Err(reason) = check_topology(&restrict_to(self.candidates, class), scheme) else {
+                return true;
+            };
+            self.survey.blocked = Some(match class {
+                Some(class) => format!("on the class {class}, {reason}"),
+                None => reason,
+            });
+            false
         })
     }
 
@@ -281,10 +301,13 @@ impl Surveyor<'_> {
         let Some(scheme) = metadata.chunks().erasure_scheme_of(group.subvolume) else {
             return;
         };
-        if !self.is_placeable(scheme) {
+        if !self.is_placeable(scheme, group.subvolume) {
             return;
         }
         let mut after_s = metadata.chunks().erasure_after_s(group.subvolume);
+        // Stripes are on the cold class, so an earlier conversion would take new data off its own.
+        let classes = metadata.chunks().classes_of(group.subvolume);
+        after_s = after_s.max(classes.moves_after_s().unwrap_or(0));
         if u32::from(group.replicas) < metadata.chunks().replication_of(group.subvolume) {
             after_s = after_s.max(REPLICATION_TIME_S);
         }
@@ -376,7 +399,7 @@ impl Surveyor<'_> {
             .map(|(_, chunk)| metadata.chunks().erasure_scheme_of(chunk.subvolume));
         if let Some(policy) = policies.into_iter().find(|policy| *policy != Some(scheme)) {
             let is_possible = are_available
-                && policy.is_none_or(|policy| self.is_placeable(policy))
+                && policy.is_none_or(|policy| self.is_placeable(policy, longest.subvolume))
                 && self.mismatched.len() < STRIPES_MAX;
             self.mismatched.extend(is_possible.then_some(id));
             return is_possible;
@@ -389,9 +412,12 @@ impl Surveyor<'_> {
         if !(is_sparse || is_broken) || !are_available {
             return false;
         }
-        let capacity = self.capacities.entry(scheme);
-        let capacity = *capacity.or_insert_with(|| data_count_max(self.candidates, scheme));
-        if needed.len() > capacity && !self.is_placeable(scheme) {
+        let target = target_of(metadata, scheme, longest.subvolume);
+        let capacity = *self
+            .capacities
+            .entry(target)
+            .or_insert_with(|| data_count_max(&restrict_to(self.candidates, target.1), scheme));
+        if needed.len() > capacity && !self.is_placeable(scheme, longest.subvolume) {
             return false;
         }
         let class = ChunkClass::new(metadata, scheme, longest);
@@ -458,7 +484,8 @@ impl Surveyor<'_> {
             .take(STRIPES_MAX.saturating_sub(survey.tasks.len()))
             .collect();
         for (class, stripes) in self.sparse {
-            let capacity = self.capacities[&class.scheme];
+            let capacity =
+                self.capacities[&target_of(self.metadata, class.scheme, class.subvolume)];
             survey.tasks.extend(repack(class.scheme, capacity, stripes));
         }
         survey.tasks.extend(replicated);

@@ -4,11 +4,12 @@ use std::{collections::BTreeMap, time::Instant};
 
 use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, MetaState};
 use dfs_proto::{
-    convert::id_bytes,
+    convert::{id_bytes, subvolume::storage_class_to_wire},
     v1::{self, mutate_request::Op},
 };
 use dfs_types::{
     ChunkId, ChunkRef, ChunkSlice, InodeId, NodeId, SessionId, UploadId,
+    class::{ClassPolicy, StorageClass},
     commit::{Edit, FileCommit},
     credential::Capability,
     erasure::{ErasureMode, ErasurePolicy, ErasureScheme, Stripe},
@@ -24,13 +25,15 @@ use super::{
 use crate::leader::{
     jobs::{spec::StripePurpose, table::JobTable},
     placement::policy::Candidate,
-    redundancy::tests::FollowingReports,
+    redundancy::tests::{FollowingReports, dependent_chunks, scan_classes},
     settings::LeaderSettings,
 };
 use crate::test_support::commit_all;
 
 const MIB: u32 = 1 << 20;
 const SECOND_NS: i64 = 1_000_000_000;
+const SSD: StorageClass = StorageClass::SSD;
+const HDD: StorageClass = StorageClass::HDD;
 
 fn scheme(text: &str) -> ErasureScheme {
     let mode = text.parse().ok();
@@ -47,6 +50,7 @@ fn candidates(racks: &[usize]) -> Vec<Candidate> {
         draining: false,
         rack: format!("rack-{rack}"),
         host: format!("host-{id}"),
+        class: None,
         capacity_bytes: 1 << 40,
         used_bytes: 0,
         outstanding_bytes: 0,
@@ -82,17 +86,7 @@ impl Cluster {
             cluster_id: id_bytes(&[1; 16]),
             settings: Some(ClusterSettings::default().into()),
         }));
-        for node in cluster.nodes.clone() {
-            cluster.apply(Command::RegisterNode(v1::RegisterNodeRequest {
-                node_uuid: id_bytes(&[node.id.0 as u8; 16]),
-                name: node.host.clone(),
-                address: format!("{}:4000", node.host),
-                rack: node.rack,
-                capacity_bytes: node.capacity_bytes,
-                incarnation: 1,
-                ..Default::default()
-            }));
-        }
+        cluster.register_nodes();
         let CommandReply::Session { session } =
             cluster.apply(Command::OpenSession(v1::LogOpenSession {
                 client_id: id_bytes(&[99; 16]),
@@ -111,6 +105,39 @@ impl Cluster {
             .into(),
         ));
         cluster
+    }
+
+    fn register_nodes(&mut self) {
+        for node in self.nodes.clone() {
+            self.apply(Command::RegisterNode(v1::RegisterNodeRequest {
+                node_uuid: id_bytes(&[node.id.0 as u8; 16]),
+                name: node.host.clone(),
+                address: format!("{}:4000", node.host),
+                rack: node.rack,
+                class: storage_class_to_wire(node.class),
+                capacity_bytes: node.capacity_bytes,
+                incarnation: 1,
+                ..Default::default()
+            }));
+        }
+    }
+
+    /// Gives the first three nodes the class `ssd`, and the others `hdd`.
+    fn assign_classes(&mut self) {
+        for node in &mut self.nodes {
+            node.class = Some(if node.id.0 <= 3 { SSD } else { HDD });
+        }
+        self.register_nodes();
+    }
+
+    /// Keeps chunks on `ssd` for 100 s, and then on `cold_class`.
+    fn set_cold_class(&mut self, cold_class: StorageClass) {
+        let policy = ClassPolicy {
+            class: Some(SSD),
+            cold_class: Some(cold_class),
+            cold_after_s: Some(100),
+        };
+        self.apply(Command::SetClassPolicy(policy.into()));
     }
 
     fn apply(&mut self, command: Command) -> CommandReply {
@@ -319,6 +346,80 @@ fn only_cold_and_large_chunks_are_encoded() {
     assert_eq!(lengths, [4, 2]);
 }
 
+/// Returns a cluster with three `ssd` and four `hdd` nodes, and eight new chunks on the former.
+fn tiered_cluster(erasure_after_s: u32) -> Cluster {
+    let mut cluster = Cluster::new(&[7], "2+1", erasure_after_s);
+    cluster.assign_classes();
+    cluster.set_cold_class(HDD);
+    let cold_nodes = cluster.nodes.split_off(3);
+    cluster.create(&[MIB; 8]);
+    cluster.nodes.extend(cold_nodes);
+    cluster
+}
+
+#[test]
+fn chunks_are_encoded_onto_the_cold_class_once_both_ages_are_reached() {
+    for (erasure_after_s, due_s) in [(0, 100), (200, 200)] {
+        let mut cluster = tiered_cluster(erasure_after_s);
+        cluster.convert_after(due_s - 1);
+        assert_eq!(cluster.stripes.len(), 0);
+        cluster.convert_after(1);
+        assert_eq!(cluster.stripes.len(), 4);
+        for member in cluster.stripes.iter().flat_map(|stripe| &stripe.members) {
+            let node = &cluster.nodes[member.replicas[0].0 as usize - 1];
+            assert_eq!(node.class, Some(HDD));
+        }
+    }
+}
+
+#[test]
+fn encoding_waits_for_the_cold_class() {
+    let mut cluster = tiered_cluster(0);
+    for node in &mut cluster.nodes[5..] {
+        node.state = NodeState::Dead;
+    }
+    cluster.convert_after(200);
+    assert_eq!(cluster.stripes.len(), 0);
+    let Cluster { state, nodes, .. } = &cluster;
+    let now_ns = cluster.now_ns;
+    let survey = StripeSurvey::default().next(state, nodes, ChunkGrouping::ByFile, now_ns, 1);
+    let delay = survey.describe_delay(now_ns).expect("is blocked");
+    assert!(delay.starts_with("on the class hdd, "), "{delay}");
+    cluster.nodes[5].state = NodeState::Alive;
+    cluster.convert_after(0);
+    assert_eq!(cluster.stripes.len(), 4);
+}
+
+#[test]
+fn class_report_counts_the_members_of_stripes() {
+    // The incoming and the dependent chunks of `ssd` and `hdd`.
+    let counts = |cluster: &Cluster| {
+        let report = scan_classes(&cluster.state, 1000);
+        [SSD, HDD].map(|c| (report.incoming(c).chunks, dependent_chunks(&report, c)))
+    };
+    let mut cluster = tiered_cluster(0);
+    assert_eq!(counts(&cluster), [(0, 8), (8, 0)]);
+    cluster.convert_after(100);
+    assert_eq!(counts(&cluster), [(0, 0), (0, 8)]);
+    // The parity moves too.
+    cluster.set_cold_class(SSD);
+    assert_eq!(counts(&cluster), [(12, 0), (0, 8)]);
+
+    // With only its parity on `ssd`, a stripe still needs `hdd`.
+    let stripe = cluster.stripes[0].clone();
+    let mut move_member = |index: usize, to: u32| {
+        let member = &stripe.members[index];
+        let added = v1::LogReplicas::new(&[(member.id, NodeId(to))]);
+        cluster.apply(Command::ReplicasAdded(added));
+        let lost = v1::LogNodeChunks::new(member.replicas[0], &[member.id]);
+        cluster.apply(Command::ReplicasLost(lost));
+        counts(&cluster)
+    };
+    assert_eq!(move_member(2, 1), [(11, 0), (0, 8)]);
+    move_member(0, 2);
+    assert_eq!(move_member(1, 3), [(9, 2), (0, 6)]);
+}
+
 #[test]
 fn files_that_fill_stripes_need_no_repacking() {
     let mut cluster = Cluster::new(&[7], "4+2", 0);
@@ -359,6 +460,7 @@ fn redundancy_reports_follow_the_changes_of_stripes() {
     let mut cluster = Cluster::new(&[8], "4+2", 0);
     let mut files: Vec<InodeId> = (0..20).map(|_| cluster.create(&[MIB; 2])).collect();
     let mut reports = FollowingReports::default();
+    cluster.assign_classes();
     cluster.convert_after(10);
     cluster.apply(Command::SetNodeHealth(v1::LogNodeHealth {
         node_id: 8,
@@ -367,6 +469,9 @@ fn redundancy_reports_follow_the_changes_of_stripes() {
     }));
     cluster.nodes[7].state = NodeState::Dead;
     for round in 0..300 {
+        if round == 100 {
+            cluster.set_cold_class(HDD);
+        }
         let chunks = cluster.state.chunks().records_after(None);
         let (id, chunk) = chunks.choose(&mut cluster.rng).expect("some are left");
         let node = NodeId(cluster.rng.random_range(1..8));

@@ -3,6 +3,7 @@
 use dfs_fsm::StripeRecord;
 use dfs_types::{
     NodeId,
+    class::StorageClass,
     layout::Replicas,
     node::NodeState,
     redundancy::{ChunkRedundancy, StripeHolders},
@@ -11,17 +12,28 @@ use dfs_types::{
 use crate::leader::{
     jobs::spec::TrimSpec,
     placement::policy::{self as placement, Candidate},
-    stripes::domains::{DomainLimits, is_staying},
+    stripes::domains::DomainLimits,
 };
+
+/// What decides between the replicas of a chunk, apart from the nodes.
+#[derive(Clone, Copy, Default)]
+pub(super) struct TrimPreference {
+    /// The node whose replica is deleted if possible.
+    pub(super) victim: Option<NodeId>,
+    /// The storage class on which the chunk belongs.
+    pub(super) class: Option<StorageClass>,
+}
 
 /// Rank of a replica for deletion; the highest score is deleted. The field order is the policy.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct TrimScore {
-    /// Whether a rebalance is moving the chunk away from the node, or the node has reported a
+    /// Whether the chunk is being moved away from the node, or the node has reported a
     /// replica that nobody asked for.
     is_preferred: bool,
     /// Failure domains shared with the other replicas, see [`Candidate::shared_domains`].
     shared_domains: usize,
+    /// Whether the node has another storage class than the chunk should be on.
+    off_class: bool,
     /// Whether its node recently failed or is flapping.
     recently_failed: bool,
     /// Utilization of the node, in thousandths.
@@ -30,7 +42,7 @@ struct TrimScore {
     id: NodeId,
 }
 
-/// Returns the trim of the replica on `preferred` if possible, otherwise of the worst-placed one.
+/// Returns the trim of the preferred victim if possible, otherwise of the worst-placed one.
 /// Returns `None` unless `wanted` other replicas remain on nodes in service.
 ///
 /// Replicas on other nodes are neither counted nor chosen. A suspect or dead node cannot execute a
@@ -40,14 +52,14 @@ pub(super) fn plan(
     replicas: &[NodeId],
     wanted: u32,
     candidates: &[Candidate],
-    preferred: Option<NodeId>,
+    preference: TrimPreference,
 ) -> Option<TrimSpec> {
     let mut verifiers = Replicas::from_slice(replicas);
     verifiers.retain(|id| is_in_service(candidates, *id));
     if !ChunkRedundancy::with_replicas(verifiers.len() as u32, wanted).is_over_replicated() {
         return None;
     }
-    let victim = worst_placed(&verifiers, &verifiers, candidates, preferred)?;
+    let victim = worst_placed(&verifiers, &verifiers, candidates, preference)?;
     verifiers.retain(|id| *id != victim);
     Some(TrimSpec {
         victim,
@@ -65,10 +77,11 @@ pub(super) fn plan_member(
     stripe: &StripeRecord,
     index: usize,
     candidates: &[Candidate],
-    preferred: Option<NodeId>,
+    preference: TrimPreference,
 ) -> Option<TrimSpec> {
     let in_service = stripe.holders(|id| is_in_service(candidates, id));
-    let staying = stripe.holders(|id| placement::find(candidates, id).is_some_and(is_staying));
+    let staying =
+        stripe.holders(|id| placement::find(candidates, id).is_some_and(Candidate::is_staying));
     let without = |holders: &StripeHolders, victim: NodeId| {
         let own = holders.of(index).iter().copied();
         let mut remaining = holders.clone();
@@ -84,7 +97,7 @@ pub(super) fn plan_member(
             && keeps_spread(&in_service)
             && keeps_spread(&staying)
     });
-    let victim = worst_placed(&spare, &in_service.nodes(), candidates, preferred)?;
+    let victim = worst_placed(&spare, &in_service.nodes(), candidates, preference)?;
     let verifiers = Replicas::from_slice(without(&in_service, victim).of(index));
     Some(TrimSpec {
         victim,
@@ -102,7 +115,7 @@ fn worst_placed(
     victims: &[NodeId],
     all: &[NodeId],
     candidates: &[Candidate],
-    preferred: Option<NodeId>,
+    preference: TrimPreference,
 ) -> Option<NodeId> {
     let find = |id: &NodeId| placement::find(candidates, *id);
     let others = |id: NodeId| {
@@ -114,8 +127,9 @@ fn worst_placed(
         .iter()
         .filter_map(find)
         .max_by_key(|node| TrimScore {
-            is_preferred: preferred == Some(node.id),
+            is_preferred: preference.victim == Some(node.id),
             shared_domains: others(node.id).map(|o| node.shared_domains(o)).sum(),
+            off_class: !node.is_in(preference.class),
             recently_failed: node.recently_failed,
             utilization: node.used_bytes.saturating_mul(1000) / node.capacity_bytes.max(1),
             id: node.id,
@@ -138,6 +152,7 @@ mod tests {
             draining: state == Draining,
             rack: rack.into(),
             host: String::new(),
+            class: None,
             capacity_bytes: 1000,
             used_bytes: used,
             outstanding_bytes: 0,
@@ -153,7 +168,33 @@ mod tests {
     }
 
     fn victim(replicas: &[NodeId], nodes: &[Candidate], wanted: usize) -> Option<NodeId> {
-        plan(replicas, wanted as u32, nodes, None).map(|trim| trim.victim)
+        plan(replicas, wanted as u32, nodes, TrimPreference::default()).map(|trim| trim.victim)
+    }
+
+    fn prefer(victim: Option<NodeId>) -> TrimPreference {
+        TrimPreference {
+            victim,
+            class: None,
+        }
+    }
+
+    #[test]
+    fn class_decides_between_replicas_that_are_equally_well_spread() {
+        let mut nodes = [1, 2, 3, 4].map(|id| Candidate {
+            class: Some(StorageClass::SSD),
+            ..node(id, Alive, &id.to_string(), 0)
+        });
+        nodes[0].class = Some(StorageClass::HDD);
+        let preference = TrimPreference {
+            victim: None,
+            class: Some(StorageClass::SSD),
+        };
+        let victim = |nodes: &[Candidate]| {
+            plan(&ids(&[1, 2, 3, 4]), 3, nodes, preference).map(|trim| trim.victim)
+        };
+        assert_eq!(victim(&nodes), Some(NodeId(1)));
+        nodes[3].rack = "3".into();
+        assert_eq!(victim(&nodes), Some(NodeId(4)), "the spread comes first");
     }
 
     #[test]
@@ -198,11 +239,11 @@ mod tests {
     fn source_of_a_move_is_victim_while_it_is_in_service() {
         let mut nodes = [1, 2, 3, 4].map(|id| node(id, Alive, "", u64::from(id)));
         let all = ids(&[1, 2, 3, 4]);
-        let trim = plan(&all, 2, &nodes, Some(NodeId(1))).expect("over-replicated");
+        let trim = plan(&all, 2, &nodes, prefer(Some(NodeId(1)))).expect("over-replicated");
         assert_eq!(trim.victim, NodeId(1));
         assert_eq!(trim.verifiers[..], ids(&[2, 3, 4]));
         nodes[0].state = Suspect;
-        let trim = plan(&all, 2, &nodes, Some(NodeId(1))).expect("over-replicated");
+        let trim = plan(&all, 2, &nodes, prefer(Some(NodeId(1)))).expect("over-replicated");
         assert_eq!(trim.victim, NodeId(4));
         assert_eq!(trim.verifiers[..], ids(&[2, 3]));
     }
@@ -232,12 +273,13 @@ mod tests {
         // Node 5 has returned after repair put its member on node 4.
         let (stripe, mut nodes) = across_racks([&[3, 4], &[4, 5]]);
         for preferred in [None, Some(NodeId(4)), Some(NodeId(5))] {
-            let victim = |index| plan_member(&stripe, index, &nodes, preferred).map(|t| t.victim);
+            let victim =
+                |index| plan_member(&stripe, index, &nodes, prefer(preferred)).map(|t| t.victim);
             assert_eq!((victim(4), victim(5)), (Some(NodeId(3)), Some(NodeId(4))));
         }
         // Until it has, nothing is trimmed.
         nodes[4].state = Dead;
-        assert!(plan_member(&stripe, 4, &nodes, None).is_none());
+        assert!(plan_member(&stripe, 4, &nodes, prefer(None)).is_none());
     }
 
     proptest! {

@@ -739,6 +739,16 @@ async fn hostile_client_cannot_reach_anything_outside_of_its_subtree() {
     }
     assert_eq!(listed, [bytes("/a/own"), bytes("/a/removed")].into());
 
+    for bucket in ["ab", "missing", "..", "a/../ab"] {
+        for replacement in [None, Some(v1::BucketRules::default())] {
+            let request = v1::BucketLifecycleRequest {
+                bucket: bucket.to_owned(),
+                replacement,
+            };
+            assert_eq!(send!(log, admin, bucket_lifecycle, request), None);
+        }
+    }
+
     let chunk_id = id_bytes(SECRET_CHUNK.as_bytes());
     let request = v1::GetChunkLocationsRequest {
         chunk_ids: vec![chunk_id.clone()],

@@ -400,11 +400,11 @@ async fn concurrent_partial_updates_are_all_kept() {
         }),
         fixture.set_policy(v1::SetPolicyRequest {
             replicas: Some(set_to(1)),
-            ..policy
+            ..policy.clone()
         }),
         fixture.set_policy(v1::SetPolicyRequest {
             write_once: Some(true),
-            ..policy
+            ..policy.clone()
         }),
     );
     assert_eq!((replicas, write_once), (Ok(()), Ok(())));
@@ -427,7 +427,7 @@ async fn concurrent_partial_updates_are_all_kept() {
     for invalid in [0, 17, (1 << 32) + 1] {
         let request = v1::SetPolicyRequest {
             replicas: Some(set_to(invalid)),
-            ..policy
+            ..policy.clone()
         };
         assert_eq!(
             fixture.set_policy(request).await,

@@ -16,6 +16,7 @@ fn node(id: u32, rack: &str, host: &str) -> Candidate {
         draining: false,
         rack: rack.into(),
         host: host.into(),
+        class: None,
         capacity_bytes: 1 << 40,
         used_bytes: 0,
         outstanding_bytes: 0,
@@ -35,6 +36,7 @@ fn nodes(racks: &[&str]) -> Vec<Candidate> {
 /// Builds the usage of nodes that store the given numbers of chunks.
 fn fills(chunks: &[u64]) -> ClusterUsage {
     let fill = |(id, chunks): (u32, &u64)| NodeUsage {
+        class: None,
         node: NodeId(id),
         bytes: chunks * u64::from(LENGTH),
         capacity_bytes: 1000 * u64::from(LENGTH),

@@ -13,6 +13,7 @@ fn candidate(id: u32, rack: &str) -> Candidate {
         draining: false,
         rack: rack.into(),
         host: String::new(),
+        class: None,
         capacity_bytes: 1 << 40,
         used_bytes: 0,
         outstanding_bytes: 0,
@@ -26,6 +27,7 @@ fn fill(id: u32, chunks: u64, capacity: u64) -> NodeUsage {
         node: NodeId(id),
         bytes: chunks * u64::from(LENGTH),
         capacity_bytes: capacity * u64::from(LENGTH),
+        class: None,
     }
 }
 
@@ -69,6 +71,26 @@ fn utilization_is_relative_to_capacity() {
         (usage.sources(), usage.targets(NodeId(1), LENGTH)),
         (ids(&[1]), ids(&[2]))
     );
+}
+
+#[test]
+fn each_class_is_balanced_by_itself() {
+    let usage = |chunks: [u64; 4]| {
+        let classes = [StorageClass::SSD, StorageClass::HDD].map(|class| [Some(class); 2]);
+        let nodes = (1..).zip(chunks).zip(classes.concat());
+        let nodes = nodes.map(|((id, chunks), class)| NodeUsage {
+            class,
+            ..fill(id, chunks, 1000)
+        });
+        ClusterUsage::new(Vec::from_iter(nodes), LENGTH)
+    };
+    let even = usage([800, 800, 100, 100]);
+    assert!(even.all_balanced() && even.sources().is_empty());
+    let uneven = usage([900, 600, 200, 0]);
+    assert!(!uneven.all_balanced());
+    assert_eq!(uneven.sources(), ids(&[1, 3]));
+    assert_eq!(uneven.targets(NodeId(1), LENGTH), ids(&[2]));
+    assert_eq!(uneven.targets(NodeId(3), LENGTH), ids(&[4]));
 }
 
 #[test]

@@ -11,6 +11,7 @@ use dfs_types::{ErrorCode, node::NodeState};
 
 use super::*;
 use crate::leader::{
+    classes,
     jobs::{
         spec::{JobSpec, TrimSpec},
         table::{Job, JobOutcome, MOVE_BYTES_PER_S},
@@ -27,6 +28,7 @@ fn node(id: u32, state: NodeState) -> Candidate {
         draining: state == NodeState::Draining,
         rack: String::new(),
         host: String::new(),
+        class: None,
         capacity_bytes: 1 << 40,
         used_bytes: 0,
         outstanding_bytes: 0,
@@ -74,6 +76,8 @@ struct Fixture {
     settings: LeaderSettings,
     table: JobTable,
     nodes: Vec<Candidate>,
+    /// The storage class on which all chunks belong.
+    class: Option<StorageClass>,
     pending_deletes: Vec<(NodeId, ChunkId)>,
     now: Instant,
     rng: StdRng,
@@ -94,6 +98,7 @@ impl Fixture {
             table: JobTable::new(&settings, 300, now),
             settings,
             nodes,
+            class: None,
             pending_deletes: Vec::new(),
             now,
             rng: StdRng::seed_from_u64(5),
@@ -118,6 +123,7 @@ impl Fixture {
                 live.iter().filter(|node| !node.draining).count() as u32,
                 3,
             ),
+            class: self.class,
             member: None,
             is_new: stored.is_new,
         }
@@ -360,6 +366,59 @@ fn source_and_target_queues_are_bounded() {
         (fixture.repairing().len(), fixture.table.loads().sources()),
         (0, 0)
     );
+}
+
+/// Takes nodes in the format of [`classes::tests::nodes`]. The chunks belong on `ssd`.
+fn fixture_with_classes(text: &str) -> Fixture {
+    let described = classes::tests::nodes(text);
+    let mut fixture = Fixture::new(&vec![Alive; described.len()]);
+    for (node, description) in fixture.nodes.iter_mut().zip(described) {
+        node.class = description.class;
+        node.host = description.host;
+    }
+    fixture.class = Some(StorageClass::SSD);
+    fixture
+}
+
+#[test]
+fn repair_leaves_the_class_only_if_it_has_no_room_on_another_host() {
+    let mut fixture = fixture_with_classes("ssd:a ssd:b ssd:c ssd:d hdd:e ssd:a");
+    fixture.nodes[2].state = Dead;
+    fixture.nodes[3].used_bytes = fixture.nodes[3].capacity_bytes / 2;
+    assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), Ok(()));
+    assert_eq!(fixture.copy(1).target, NodeId(4), "although it is fuller");
+    fixture.nodes[3].used_bytes = fixture.nodes[3].capacity_bytes;
+    assert_eq!(fixture.plan(&request(2, &[1, 2, 3])), Ok(()));
+    assert_eq!(fixture.copy(2).target, NodeId(5));
+}
+
+#[test]
+fn only_the_last_replica_is_copied_to_its_own_host() {
+    let mut fixture = fixture_with_classes("ssd:a ssd:b ssd:c hdd:a hdd:b hdd:c");
+    let stored = request(1, &[1, 2, 3]);
+    for index in [2, 5] {
+        fixture.nodes[index].state = Dead;
+    }
+    assert_eq!(fixture.plan(&stored), Err(RepairWait::NoTarget));
+    for index in [1, 4] {
+        fixture.nodes[index].state = Dead;
+    }
+    assert_eq!(fixture.plan(&stored), Ok(()));
+    let job = fixture.copy(1);
+    assert_eq!((job.target, job.urgent), (NodeId(4), true));
+}
+
+#[test]
+fn host_takes_a_replica_in_place_of_one_that_is_leaving() {
+    let mut fixture = fixture_with_classes("ssd:a ssd:b ssd:c hdd:a hdd:b hdd:c");
+    fixture.nodes[2].state = Draining;
+    fixture.nodes[2].draining = true;
+    assert_eq!(fixture.plan(&request(1, &[1, 2, 3])), Ok(()));
+    assert_eq!(fixture.copy(1).target, NodeId(6));
+
+    // Two hosts are left for good, so the third replica must share one.
+    fixture.nodes[5].state = NodeState::Decommissioned;
+    assert_eq!(fixture.plan(&request(2, &[1, 2, 3])), Ok(()));
 }
 
 /// Two nodes in each of three racks. Node 5 is dead, and each chunk was on it and in both other
@@ -886,6 +945,7 @@ impl Simulation {
                     write_quorum: 2,
                     chunk_bytes: u64::from(LENGTH),
                     reserve_bytes: 0,
+                    class: None,
                     avoid: &[],
                     local_host: "",
                 };

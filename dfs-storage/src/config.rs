@@ -8,7 +8,10 @@ use dfs_process::{
     daemon::{Daemon, DaemonOptions},
 };
 use dfs_rpc::{security::DataEncryption, transport::check_address};
-use dfs_types::units::{ByteSize, HumanDuration};
+use dfs_types::{
+    class::StorageClass,
+    units::{ByteSize, HumanDuration},
+};
 
 use crate::io_queue::DiskKind;
 
@@ -41,6 +44,10 @@ pub struct Config {
     /// Failure domain; the replicas of a chunk are placed in different racks
     #[arg(long, default_value = "", value_name = "RACK")]
     pub rack: String,
+    /// Storage class, by which policies place data [default: hdd if a data directory is on a hard
+    /// disk, else ssd]
+    #[arg(long, value_name = "CLASS")]
+    pub class: Option<StorageClass>,
     /// Maximum size of the chunks in each data directory [default: the size of the file system]
     #[arg(long, value_name = "SIZE")]
     pub capacity: Option<ByteSize>,
@@ -130,6 +137,23 @@ impl Config {
         self.memory.map_or(default, |memory| memory.0)
     }
 
+    /// Returns the class of a node whose online volumes are on disks of these `kinds`.
+    pub(crate) fn storage_class(&self, kinds: &[DiskKind]) -> StorageClass {
+        if let Some(class) = self.class {
+            return class;
+        }
+        if !kinds.contains(&DiskKind::Hdd) {
+            return StorageClass::SSD;
+        }
+        if kinds.contains(&DiskKind::Ssd) {
+            tracing::warn!(
+                "the data directories are on both flash and hard disks, so this node has the class \
+                 hdd; run one node for each kind of disk, or set --class"
+            );
+        }
+        StorageClass::HDD
+    }
+
     fn check(&self) -> Result<(), String> {
         for address in &self.meta {
             check_address(address).map_err(|error| format!("--meta: {error}"))?;
@@ -194,6 +218,16 @@ mod tests {
     }
 
     #[test]
+    fn class_is_given_or_that_of_the_slowest_disk() {
+        let mixed = [DiskKind::Ssd, DiskKind::Hdd];
+        let detecting = load(&[]).expect("the input is valid");
+        assert_eq!(detecting.storage_class(&mixed[..1]), StorageClass::SSD);
+        assert_eq!(detecting.storage_class(&mixed), StorageClass::HDD);
+        let given = load(&["--class", "archive"]).expect("the input is valid");
+        assert_eq!(given.storage_class(&mixed).as_str(), "archive");
+    }
+
+    #[test]
     fn errors_name_the_invalid_option() {
         for (args, expected) in [
             (&["--listen", "0.0.0.0:4000"][..], "--advertise"),
@@ -203,6 +237,7 @@ mod tests {
             (&["--advertise", "[::]:4000"], "--advertise"),
             (&["--advertise", "h:0"], "--advertise"),
             (&["--memory", "1M"], "--memory"),
+            (&["--class", "SSD"], "--class"),
             (&["--data-encryption", "maybe"], "--data-encryption"),
             (&["--capacity", "lots"], "--capacity"),
             (&["--worker-threads", "0"], "--worker-threads"),

@@ -215,6 +215,14 @@ impl StorageServer {
             .iter()
             .map(|scrubber| scrubber.volume().queue().kind());
         let hard_disks = kinds.filter(|kind| *kind == DiskKind::Hdd).count();
+        // The kind of an offline disk is unknown, and must not change the class of the node.
+        let online_kinds: Vec<DiskKind> = scrubbers
+            .iter()
+            .map(|scrubber| scrubber.volume())
+            .filter(|volume| volume.offline_reason().is_none())
+            .map(|volume| volume.queue().kind())
+            .collect();
+        let class = config.storage_class(&online_kinds);
         let node = Arc::new(StorageNode::new(
             config.name.clone(),
             credentials.clone(),
@@ -248,6 +256,7 @@ impl StorageServer {
         let registration = Registration {
             address: advertised_address(config, address),
             rack: config.rack.clone(),
+            class,
         };
         verify::start(&node);
         tasks::scrub::start(&node);
@@ -271,7 +280,7 @@ impl StorageServer {
             timeline,
             interceptor,
         );
-        tracing::info!(name = %config.name, %address, disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node is serving");
+        tracing::info!(name = %config.name, %address, %class, disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node is serving");
         Ok(Self {
             serve_task: serve(&writes, &meta, listener, config, rpc_metrics),
             heartbeat: spawn_heartbeat(&node, heartbeat),

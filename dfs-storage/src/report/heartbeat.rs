@@ -31,6 +31,7 @@ use dfs_rpc::{
 };
 use dfs_types::{
     ChunkId, ErrorCode,
+    class::StorageClass,
     disk_report::{DiskReport, ScrubCommand},
 };
 use tokio::{
@@ -108,6 +109,8 @@ pub(crate) struct Registration {
     pub(crate) address: String,
     /// Failure domain; may be empty.
     pub(crate) rack: String,
+    /// Storage class. Heartbeats repeat it, so that a leader that could not record it asks again.
+    pub(crate) class: StorageClass,
 }
 
 /// The task that registers the node and sends its heartbeats.
@@ -279,6 +282,7 @@ impl HeartbeatTask {
             name: self.node.name().to_owned(),
             address: self.registration.address.clone(),
             rack: self.registration.rack.clone(),
+            class: self.registration.class.to_string(),
             capacity_bytes: self.usage.capacity_bytes,
             used_bytes: self.usage.used_bytes,
             chunk_count: self.usage.chunks,
@@ -360,6 +364,7 @@ impl HeartbeatTask {
         let full_report_due = self.node.changes().take_full_report_due();
         let mut request =
             message::heartbeat(&self.node, self.usage, &unreachable, self.page.as_ref())?;
+        request.class = self.registration.class.to_string();
         request.verified = confirmed;
         request.disks = self.disks.iter().map(Into::into).collect();
         let (applied, saved) = &mut self.scrub_seq;

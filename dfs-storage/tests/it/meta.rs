@@ -47,6 +47,30 @@ pub(crate) async fn start_registered_node(
     node
 }
 
+#[tokio::test]
+async fn registration_and_heartbeats_carry_the_class() {
+    for (flags, class) in [
+        (["--disk-kind", "hdd"], "hdd"),
+        (["--class", "nvme"], "nvme"),
+    ] {
+        let (meta, address) = FakeMeta::start().await;
+        let dir = tempfile::tempdir().expect("tmp");
+        let config = config(dir.path(), 1, &address.to_string(), &flags);
+        let server = StorageServer::start(&config, node_credentials())
+            .await
+            .expect("starts");
+        eventually("a heartbeat arrives", || {
+            meta.with(|state| !state.heartbeats.is_empty())
+        })
+        .await;
+        meta.with(|state| {
+            assert_eq!(state.registrations[0].class, class);
+            assert_eq!(state.heartbeats[0].class, class);
+        });
+        server.stop().await;
+    }
+}
+
 fn response(meta: &FakeMeta, response: HeartbeatResponse) {
     meta.with(|state| state.responses.push_back(response));
 }

@@ -57,6 +57,9 @@ const LOCAL_ADVANTAGE: u64 = 4;
 /// Minimum latency assumed for remote nodes, including unsampled ones, when a local host is
 /// configured.
 const REMOTE_LATENCY_MIN: Duration = Duration::from_millis(5);
+/// Factor for the latency of a node of the class `hdd`, about the ratio of a seek to a read from flash.
+/// Samples alone do not suffice: they decay, so every reader would keep probing the hard disks.
+const HDD_PENALTY: u64 = 32;
 /// Interval at which unused connections are closed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -83,6 +86,7 @@ struct Latency {
 struct StorageNodeState {
     address: Arc<str>,
     state: NodeState,
+    is_hdd: bool,
     failed_at: Option<Instant>,
     /// When the node, as primary, last failed to reach a write quorum.
     quorum_failed_at: Option<Instant>,
@@ -302,7 +306,11 @@ impl StoragePool {
             NodeState::Alive | NodeState::Draining | NodeState::Maintenance
         );
         let in_flight = node.in_flight.load(Ordering::Relaxed) as u64;
-        let latency_us = inner.latency.map_or(0, Latency::decayed_us);
+        let mut latency_us = inner.latency.map_or(0, Latency::decayed_us);
+        if inner.is_hdd {
+            // Without samples, a local hard disk would score 0, which no penalty raises.
+            latency_us = latency_us.max(REMOTE_LATENCY_MIN.as_micros() as u64);
+        }
         let load_us = match self.local_host.as_deref() {
             // The latency already reflects the node's queue depth.
             Some(local) if local == host => latency_us / LOCAL_ADVANTAGE,
@@ -315,7 +323,7 @@ impl StoragePool {
                 || inner
                     .failed_at
                     .is_some_and(|when| when.elapsed() < AVOID_TIME),
-            load_us,
+            load_us: load_us.saturating_mul(if inner.is_hdd { HDD_PENALTY } else { 1 }),
         }
     }
 
@@ -355,6 +363,7 @@ impl StorageNode {
             inner: Mutex::new(StorageNodeState {
                 address: Arc::from(address.address.as_str()),
                 state: address.state,
+                is_hdd: address.is_hdd,
                 failed_at: None,
                 quorum_failed_at: None,
                 latency: None,
@@ -373,6 +382,7 @@ impl StorageNode {
     fn update(&self, address: &NodeAddress) {
         let mut inner = self.lock();
         inner.state = address.state;
+        inner.is_hdd = address.is_hdd;
         if *inner.address != *address.address {
             inner.address = Arc::from(address.address.as_str());
             inner.connections = None;
@@ -516,6 +526,7 @@ mod tests {
             address: format!("{host}:4000"),
             name: String::new(),
             state,
+            is_hdd: false,
         }
     }
 
@@ -562,6 +573,25 @@ mod tests {
         assert!(nodes.score(&local) < nodes.score(&remote));
         set_latency(&local, 300);
         assert!(nodes.score(&local) > nodes.score(&remote));
+    }
+
+    #[test]
+    fn hard_disks_rank_after_flash_even_on_this_host() {
+        for local_host in [None, Some("here".to_owned())] {
+            let nodes = pool(local_host);
+            nodes.update_nodes(vec![
+                NodeAddress {
+                    is_hdd: true,
+                    ..address(1, "here", NodeState::Alive)
+                },
+                address(2, "there", NodeState::Alive),
+            ]);
+            let [hdd, ssd] = [1, 2].map(|id| nodes.get(NodeId(id)).expect("node is known"));
+            let _busy = ssd.start_request();
+            assert!(nodes.score(&ssd) < nodes.score(&hdd));
+            nodes.record_failure(NodeId(2));
+            assert!(nodes.score(&ssd) > nodes.score(&hdd));
+        }
     }
 
     #[test]

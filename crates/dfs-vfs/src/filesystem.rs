@@ -1235,6 +1235,7 @@ impl FileSystem {
         }
         if mode.modifies() {
             self.check_write_once(&file.attr())?;
+            file.announce_writer();
         }
         let handle = self.files.allocate();
         if !mode.modifies() {

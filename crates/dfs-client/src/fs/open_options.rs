@@ -166,6 +166,7 @@ impl OpenOptions {
                 Ok(file) => {
                     if self.access.is_writable() {
                         check_modifiable(&file.attr())?;
+                        file.announce_writer();
                     }
                     break file;
                 }

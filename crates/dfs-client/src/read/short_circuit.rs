@@ -536,6 +536,7 @@ mod tests {
             address: "127.0.0.1:1".to_owned(),
             name: "storage-1".to_owned(),
             state: NodeState::Alive,
+            is_hdd: false,
         }]);
         let node = pool.get(NodeId(1)).expect("just added");
         Arc::new(NodeAccess::new(node.clone(), node.address()))

@@ -223,6 +223,7 @@ impl Provisioner {
                 replicas: Some(setting(parameters.replicas.map(u64::from))),
                 write_once: Some(parameters.write_once),
                 trash_retention_ns: Some(setting(parameters.trash_retention_ns)),
+                ..v1::SetPolicyRequest::default()
             };
             self.admin.set_policy(policy).await?;
         }

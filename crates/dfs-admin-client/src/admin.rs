@@ -304,6 +304,25 @@ impl AdminClient {
         required_subvolume(self.send(request).await?.subvolume)
     }
 
+    /// Has the leader check a policy, and count what it would do to the existing files. Changes nothing.
+    ///
+    /// # Errors
+    /// `NotPermitted` if a storage class cannot hold what the policy assigns to it, `NotFound`, or the
+    /// leader failed during the traversal.
+    pub async fn preview_policy(
+        &self,
+        request: v1::PreviewPolicyRequest,
+    ) -> Result<v1::PreviewPolicyResponse, Error> {
+        let operation = operation(v1::PreviewPolicyRequest::PATH);
+        let mut responses = self.open_stream(request).await?;
+        while let Some(response) = next_message(operation, &mut responses).await? {
+            if response.done {
+                return Ok(response);
+            }
+        }
+        Err(stream_ended_early(operation))
+    }
+
     /// Updates the retention counts that are set in `request`, and returns the subvolume.
     ///
     /// # Errors

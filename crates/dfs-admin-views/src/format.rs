@@ -11,7 +11,7 @@ use std::{
 };
 
 use dfs_proto::v1;
-use dfs_types::{Attr, FileKind, Timestamp};
+use dfs_types::{Attr, FileKind, Timestamp, units::HumanDuration};
 use jiff::{civil::DateTime, tz::TimeZone};
 
 pub use dfs_types::{
@@ -117,6 +117,12 @@ pub fn quote_path(path: &Path) -> String {
 pub fn format_age(now_ns: i64, at_ns: i64) -> String {
     let age_ms = now_ns.saturating_sub(at_ns).max(0).unsigned_abs() / 1_000_000;
     format!("{} ago", format_duration_ms(age_ms))
+}
+
+/// Formats a number of seconds as the command line takes it, such as `90s` or `7d`.
+#[must_use]
+pub fn format_seconds(seconds: u32) -> String {
+    HumanDuration(Duration::from_secs(seconds.into())).to_string()
 }
 
 /// Formats a latency with three significant digits, such as `850 µs` or `12.3 ms`.

@@ -16,6 +16,7 @@ use dfs_proto::v1::{
 use dfs_types::{credential::Credential, disk_report::FileSystemUsage};
 use serde::Serialize;
 
+use crate::class::ClassOverview;
 use crate::format::{
     bytes, describe_restored_state, format_duration_ms, format_utc, pluralize, pluralize_with_verb,
 };
@@ -106,6 +107,8 @@ pub enum CheckCode {
     ChunksMisplaced,
     /// The racks or nodes cannot hold the stripes that an erasure coding policy asks for.
     ErasurePolicyUnmet,
+    /// The nodes of a storage class cannot take the chunks that a policy assigns to them.
+    StorageClassUnmet,
     /// Fewer storage nodes than the replication factor accept new chunks.
     TooFewStorageNodes,
     /// A storage node is suspect outside of maintenance.
@@ -192,6 +195,7 @@ impl CheckCode {
             | Self::ChunksRecomputing
             | Self::ChunksMisplaced
             | Self::ErasurePolicyUnmet
+            | Self::StorageClassUnmet
             | Self::TooFewStorageNodes
             | Self::StorageNodeSuspect
             | Self::StorageNodeDead
@@ -232,8 +236,8 @@ pub struct HealthCheck {
     pub code: CheckCode,
     /// `WARN` or `ERR`, as determined by `code`.
     pub level: HealthLevel,
-    /// `cluster`, the name of a node or credential, the path of a directory, `session N`, or `NODE:PATH` for a disk
-    /// of a storage node.
+    /// `cluster`, the name of a node, storage class or credential, the path of a directory, `session N`, or
+    /// `NODE:PATH` for a disk of a storage node.
     pub object: String,
     /// Human-readable description, which names the object.
     pub message: String,
@@ -291,6 +295,7 @@ pub fn evaluate(
             check_raft_group(&mut checks, status);
             check_clocks(&mut checks, &status.leader, members, &status.nodes);
             check_chunks(&mut checks, status);
+            check_classes(&mut checks, status);
             check_writes(&mut checks, status);
             check_garbage_collection(&mut checks, status);
             check_certificates(&mut checks, status);
@@ -628,6 +633,31 @@ fn check_chunks(checks: &mut CheckList, status: &ClusterStatusResponse) {
             CLUSTER,
             message,
             "run `dfsctl rebalance start` to move them apart",
+        );
+    }
+}
+
+fn check_classes(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    for class in ClassOverview::new(status).classes {
+        let Some(problem) = &class.problem else {
+            continue;
+        };
+        let name = &class.name;
+        let dependent = class.describe_dependent_data();
+        let otherwise = class
+            .lost_on_failure
+            .map_or("an unknown amount of data", |_| "no data");
+        checks.add(
+            CheckCode::StorageClassUnmet,
+            name,
+            format!(
+                "{problem}; its chunks go to other classes meanwhile, and {} depends on {name} alone",
+                dependent.as_deref().unwrap_or(otherwise)
+            ),
+            format!(
+                "start or add storage nodes of the class {name}, free space on it, or choose another \
+                 class with `dfsctl class set` or `dfsctl policy set`"
+            ),
         );
     }
 }

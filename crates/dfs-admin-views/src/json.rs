@@ -15,7 +15,7 @@ use crate::{
 
 /// A name or path under a given key, for use with `#[serde(flatten)]`. Displays in the form of
 /// [`escape`].
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NameField {
     key: &'static str,
     /// `None` is printed as `null`.

@@ -8,6 +8,7 @@
 //! with a [`error::CliError`], which has a message and a next step for the user. No file data
 //! passes through this crate.
 
+pub mod class;
 pub mod connection;
 pub mod credential;
 pub mod erasure;

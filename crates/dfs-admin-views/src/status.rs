@@ -13,6 +13,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::{
+    class::ClassOverview,
     connection::Connection,
     erasure,
     format::{
@@ -43,6 +44,8 @@ pub struct ClusterStatus {
     pub meta: MetaGroupStatus,
     /// Storage nodes.
     pub nodes: Vec<StorageNodeStatus>,
+    /// Their storage classes.
+    pub storage_classes: ClassOverview,
     /// Chunks that files reference, by replication state; `null` if no leader responded.
     pub chunks: Option<ChunkCounts>,
     /// Histogram of the same chunks by number of live replicas. The last bucket, `live == 4`,
@@ -184,6 +187,7 @@ impl ClusterStatus {
         let health = health::evaluate(Some(&wire), responses);
         let writable_nodes = health::writable_node_count(&wire);
         let repair = RepairProgress::new(&wire);
+        let storage_classes = ClassOverview::new(&wire);
         let chunks = wire.chunks.unwrap_or_default();
         let meta = MetaGroupStatus::new(&wire, responses);
         let mut nodes: Vec<_> = wire.nodes.into_iter().map(StorageNodeStatus::new).collect();
@@ -194,6 +198,7 @@ impl ClusterStatus {
             cluster_id: hex(&wire.cluster_id),
             meta,
             nodes,
+            storage_classes,
             chunks: Some(ChunkCounts {
                 total: chunks.total,
                 full: chunks.full,

@@ -5,14 +5,17 @@ use std::time::Duration;
 use dfs_proto::v1;
 use dfs_types::{
     ErrorCode, FileKind, InodeId,
-    erasure::{ErasureMode, ErasurePolicy},
+    class::ClassPolicy,
+    subvolume::{Expiry, SubvolumePolicy},
 };
 use serde::{Serialize, Serializer};
+use serde_json::json;
 use tokio::time::sleep;
 
 use crate::{
+    class,
     connection::Connection,
-    erasure::{ErasureSettings, policy_of},
+    erasure::ErasureSettings,
     error::{CliError, PathContext as _},
     files::stat_path,
     format::escape,
@@ -62,8 +65,12 @@ pub struct SubvolumeView {
     pub metadata_bytes: u64,
     /// The limit on `metadata_bytes`, which follows from the byte quota.
     pub metadata_limit_bytes: Option<u64>,
-    /// Settings that override those of the enclosing subvolumes and of the cluster.
-    pub policy: PolicyView,
+    /// Settings that override those of the enclosing subvolumes and of the cluster: `{replicas,
+    /// write_once, trash_retention_ms, erasure, erasure_after_s, class, cold_class, cold_after_s,
+    /// expire_after_s, expiry_is_s3_rule}`. A setting that is `null` is inherited. `expire_after_s` is 0
+    /// if expiry is turned off.
+    #[serde(serialize_with = "serialize_policy")]
+    pub policy: SubvolumePolicy,
     /// Whether its own policy or that of an enclosing subvolume makes files write-once.
     #[serde(skip)]
     pub effective_write_once: bool,
@@ -80,44 +87,42 @@ pub struct SubvolumeView {
     /// The erasure coding settings in effect.
     #[serde(skip)]
     pub effective_erasure: ErasureSettings,
+    /// The storage classes in effect.
+    #[serde(skip)]
+    pub effective_classes: ClassPolicy,
+    /// The expiry in effect; `None` if neither it nor an enclosing subvolume sets one.
+    #[serde(skip)]
+    pub effective_expiry: Option<Expiry>,
 }
 
-/// The policy of a subvolume. A setting that is `None` is inherited.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct PolicyView {
-    /// Replication factor.
-    pub replicas: Option<u32>,
-    /// Whether files are immutable once their creator has closed them.
-    pub write_once: bool,
-    /// How long the trash keeps entries, in milliseconds.
-    pub trash_retention_ms: Option<i64>,
-    /// `off` or the scheme of erasure coding.
-    #[serde(serialize_with = "serialize_mode")]
-    pub erasure: Option<ErasureMode>,
-    /// The age at which chunks are encoded, in seconds.
-    pub erasure_after_s: Option<u32>,
+fn serialize_policy<S: Serializer>(policy: &SubvolumePolicy, out: S) -> Result<S::Ok, S::Error> {
+    let expiry = policy.expiry.map(v1::Expiry::from);
+    let fields = json!({
+        "replicas": policy.replicas,
+        "write_once": policy.write_once,
+        "trash_retention_ms": policy.trash_retention_ns.map(|ns| ns / 1_000_000),
+        "erasure": policy.erasure.mode.map(|mode| mode.to_string()),
+        "erasure_after_s": policy.erasure.after_s,
+        "class": policy.classes.class,
+        "cold_class": policy.classes.cold_class,
+        "cold_after_s": policy.classes.cold_after_s,
+        "expire_after_s": expiry.map(|expiry| expiry.after_s),
+        "expiry_is_s3_rule": expiry.is_some_and(|expiry| expiry.is_rule),
+    });
+    fields.serialize(out)
 }
 
-impl PolicyView {
-    /// The settings for erasure coding.
-    #[must_use]
-    pub fn erasure_policy(self) -> ErasurePolicy {
-        ErasurePolicy {
-            mode: self.erasure,
-            after_s: self.erasure_after_s,
-        }
-    }
-}
-
-fn serialize_mode<S: Serializer>(mode: &Option<ErasureMode>, out: S) -> Result<S::Ok, S::Error> {
-    mode.map(|mode| mode.to_string()).serialize(out)
+/// Converts the settings in a response of the leader, which has validated them.
+#[must_use]
+pub fn policy_of(wire: Option<v1::SubvolumePolicy>) -> SubvolumePolicy {
+    wire.and_then(|wire| wire.try_into().ok())
+        .unwrap_or_default()
 }
 
 impl From<v1::SubvolumeInfo> for SubvolumeView {
     fn from(info: v1::SubvolumeInfo) -> Self {
         let mirrors = MirrorView::all_of(&info);
-        let policy = info.policy.unwrap_or_default();
-        let erasure = policy_of(policy.erasure);
+        let combined = policy_of(info.combined_policy);
         let blocked = Some(info.conversion_blocked).filter(|reason| !reason.is_empty());
         let retention_ns = info.effective_trash_retention_ns.unsigned_abs();
         Self {
@@ -136,17 +141,13 @@ impl From<v1::SubvolumeInfo> for SubvolumeView {
             quota: info.quota.unwrap_or_default(),
             metadata_bytes: info.metadata_bytes,
             metadata_limit_bytes: info.metadata_limit_bytes,
-            policy: PolicyView {
-                replicas: policy.replicas,
-                write_once: policy.write_once,
-                trash_retention_ms: policy.trash_retention_ns.map(|ns| ns / 1_000_000),
-                erasure: erasure.mode,
-                erasure_after_s: erasure.after_s,
-            },
+            policy: policy_of(info.policy),
             schedule: info.schedule.unwrap_or_default(),
-            effective_write_once: info.combined_policy.is_some_and(|policy| policy.write_once),
+            effective_write_once: combined.write_once,
             effective_replicas: info.effective_replicas,
             effective_erasure: info.effective_erasure.into(),
+            effective_classes: class::policy_of(info.effective_classes),
+            effective_expiry: combined.expiry,
             effective_trash_retention: Duration::from_nanos(retention_ns),
         }
     }

@@ -13,6 +13,7 @@ use axum::{
     routing::get,
 };
 use dfs_admin_views::{
+    class::{ClassStatus, describe_policy},
     error::CliError,
     event::EventView,
     format::{self, bytes, describe_totals, escape, lower_bound_prefix, pluralize, shell_quote},
@@ -53,8 +54,17 @@ struct NodesPage<'a> {
     state: &'a str,
     node_count: u64,
     rack_count: u64,
+    /// The default of the cluster, if it has one.
+    class_policy: Option<String>,
+    /// Empty if all nodes have the same class and no policy names one.
+    classes: Vec<ClassRow<'a>>,
     racks: Vec<RackSection<'a>>,
     pager: Pager,
+}
+
+struct ClassRow<'a> {
+    status: &'a ClassStatus,
+    meter: Meter,
 }
 
 /// The nodes of one rack on the current page.
@@ -181,7 +191,10 @@ async fn list(State(console): State<Arc<Console>>, url: PageUrl) -> PageResult {
     let state = url.text("state");
     let mut matching: Vec<&StorageNodeStatus> = nodes
         .iter()
-        .filter(|node| search.matches(&[&node.name, &node.address, &node.rack]))
+        .filter(|node| {
+            let class = node.class.as_ref().map_or("", |class| class.as_str());
+            search.matches(&[&node.name, &node.address, &node.rack, class])
+        })
         .filter(|node| match state.as_str() {
             "" => true,
             "attention" => needs_attention(node),
@@ -191,11 +204,21 @@ async fn list(State(console): State<Arc<Console>>, url: PageUrl) -> PageResult {
     matching.sort_by_key(|node| (natural_order(&node.rack), natural_order(&node.name)));
     let (shown, pager) = Pager::slice(&matching, NODES_PER_PAGE, &url)?;
     let loads = node_loads(&data);
+    let overview = &data.status.storage_classes;
+    let shows_classes = overview.is_mixed() || overview.in_use;
+    let classes = overview.classes.iter().filter(|_| shows_classes);
     let content = NodesPage {
         search,
         state: &state,
         node_count: nodes.len() as u64,
         rack_count: totals.keys().filter(|rack| !rack.is_empty()).count() as u64,
+        class_policy: describe_policy(overview.policy),
+        classes: classes
+            .map(|status| ClassRow {
+                status,
+                meter: Meter::usage(status.used_bytes, status.capacity_bytes),
+            })
+            .collect(),
         racks: shown
             .chunk_by(|a, b| a.rack == b.rack)
             .map(|nodes| RackSection {

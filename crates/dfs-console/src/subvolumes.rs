@@ -5,10 +5,11 @@ use std::{sync::Arc, time::Duration};
 use askama::Template;
 use axum::{Router, extract::State, routing::get};
 use dfs_admin_views::{
-    format::{self, percent, pluralize},
+    class::describe_policy,
+    format::{self, format_seconds, percent, pluralize},
     subvolume::{self, ConversionState, SubvolumeView},
 };
-use dfs_types::units::HumanDuration;
+use dfs_types::{subvolume::Expiry, units::HumanDuration};
 
 use crate::{
     console::Console,
@@ -117,9 +118,13 @@ impl<'a> SubvolumeSummary<'a> {
             .info
             .effective_write_once
             .then(|| "write-once".to_owned());
+        let classes = describe_policy(self.info.effective_classes);
+        let expiry_s = self.info.effective_expiry.and_then(Expiry::after_s);
         let settings: Vec<String> = encoded
             .into_iter()
+            .chain(classes.map(|classes| format!("on {classes}")))
             .chain(write_once)
+            .chain(expiry_s.map(|age| format!("files expire after {}", format_seconds(age))))
             .chain([trash])
             .collect();
         settings.join(", ")

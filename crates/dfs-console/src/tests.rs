@@ -151,6 +151,7 @@ fn storage_node(id: u32, suffix: &str) -> v1::NodeStatus {
         name: format!("storage-{id}{suffix}"),
         address: format!("10.0.{}.{}:4000{suffix}", id / 250, id % 250),
         rack: format!("r{}{suffix}", id.div_ceil(20)),
+        class: "hdd".to_owned(),
         state: state.into(),
         capacity_bytes: 128 * TIB,
         used_bytes: u64::from(60 + id * 7 % 55) * TIB,
@@ -207,6 +208,19 @@ fn cluster(nodes: u32, suffix: &str) -> ClusterData {
         detector: Some(v1::DetectorSettings {
             replication: 3,
             write_quorum: 2,
+            ..Default::default()
+        }),
+        storage_classes: Some(v1::ClassOverview {
+            classes: vec![v1::ClassStatus {
+                name: "hdd".to_owned(),
+                lost_on_failure: Some(v1::ChunkTotals {
+                    chunks: 1,
+                    bytes: 4 << 20,
+                }),
+                dependent_paths: vec![format!("/archive{suffix}").into()],
+                ..Default::default()
+            }],
+            in_use: true,
             ..Default::default()
         }),
         inodes: 812_345_678,
@@ -386,6 +400,14 @@ async fn invalid_requests_get_an_error_page() {
         assert_eq!(response.status, status, "{url}");
         assert!(response.body.contains("error-page"), "{url}");
     }
+}
+
+#[tokio::test]
+async fn nodes_page_names_the_data_that_depends_on_a_class() {
+    let console = TestConsole::start(cluster(3, "")).await;
+    let page = console.page("/nodes?q=hdd").await;
+    assert!(page.contains("LOST: 4.0 MiB in /archive"), "{page}");
+    assert_eq!(page.matches("<tr id=\"node-").count(), 3);
 }
 
 #[tokio::test]

@@ -187,6 +187,14 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
         (Code::ErasurePolicyUnmet, CLUSTER, |r| {
             r.status.erasure_problem = "4+2 needs 6 storage nodes".into();
         }),
+        (Code::StorageClassUnmet, "ssd", |r| {
+            let overview = r.status.storage_classes.get_or_insert_default();
+            overview.classes.push(v1::ClassStatus {
+                name: "ssd".into(),
+                problem: "the class ssd has no room for 3 replicas: 1 node is full".into(),
+                ..Default::default()
+            });
+        }),
         (Code::ChunksMisplaced, CLUSTER, |r| {
             r.status.misplaced.get_or_insert_default().chunks = 1
         }),

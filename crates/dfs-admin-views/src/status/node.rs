@@ -1,7 +1,10 @@
 //! A storage node as shown by `dfsctl status` and `dfsctl node list`.
 
 use dfs_proto::v1;
-use dfs_types::disk_report::{DiskLoad, FileSystemUsage};
+use dfs_types::{
+    class::StorageClass,
+    disk_report::{DiskLoad, FileSystemUsage},
+};
 use serde::{Serialize, Serializer};
 
 use crate::{
@@ -20,6 +23,8 @@ pub struct StorageNodeStatus {
     pub address: String,
     /// Failure domain.
     pub rack: String,
+    /// Storage class; `null` for a node of release 0.2.0.
+    pub class: Option<StorageClass>,
     /// Liveness and admin state combined: `alive`, `suspect`, `dead`, `draining` or `maintenance`.
     #[serde(serialize_with = "serialize_state")]
     pub state: v1::NodeState,
@@ -148,6 +153,7 @@ impl StorageNodeStatus {
             name: wire.name,
             address: wire.address,
             rack: wire.rack,
+            class: wire.class.parse().ok(),
             state,
             admin,
             maintenance_until_ns: wire.maintenance_until_ns,

@@ -9,8 +9,8 @@ use dfs_types::ChunkId;
 
 use crate::{
     cmd::{
-        backup, bench, ca, clients, clone, console, copy, credential, dev, doctor, erasure, events,
-        explain, fs, fsck, meta, mirror, mount, namespace, node,
+        backup, bench, ca, class, clients, clone, console, copy, credential, dev, doctor, erasure,
+        events, explain, fs, fsck, meta, mirror, mount, namespace, node,
         policy::{self, PolicyCommand},
         quota::{self, QuotaCommand},
         rebalance,
@@ -138,7 +138,7 @@ pub enum Command {
         "dfsctl quota list",
     ])]
     Quota(quota::QuotaArgs),
-    /// Set the replicas, erasure coding, write-once and trash retention of a directory
+    /// Set how the files of a directory are stored, and for how long
     #[command(after_help = examples![
         "dfsctl policy set /scratch --replicas 2",
         "dfsctl policy list",
@@ -243,7 +243,7 @@ pub enum Command {
         "dfsctl events --follow --kind node-state,repair-progress",
     ])]
     Events(events::EventsArgs),
-    /// Wait until the cluster is healthy or fully replicated
+    /// Wait until the cluster is healthy, or its data is stored as the policies say
     #[command(after_help = examples!["dfsctl wait healthy", "dfsctl wait replicated --timeout 2h"])]
     Wait(wait::WaitArgs),
     /// Inspect, add, remove and back up metadata nodes
@@ -292,7 +292,8 @@ pub enum Command {
     ///
     /// Also moves replicas apart that share a rack or a host. A rebalance ends when the utilization
     /// of every node is within a tenth of the mean, or when no further move is possible. It uses a
-    /// quarter of the repair limits and yields to repairs.
+    /// quarter of the repair limits and yields to repairs. If a policy names a storage class, each
+    /// class is balanced by itself.
     #[command(after_help = examples!["dfsctl rebalance start", "dfsctl rebalance status"])]
     Rebalance(rebalance::RebalanceArgs),
     /// Stop or resume changes and deletions
@@ -307,6 +308,12 @@ pub enum Command {
     /// Show or change the erasure coding of cold data
     #[command(after_help = examples!["dfsctl erasure", "dfsctl erasure set 4+2"])]
     Erasure(erasure::ErasureArgs),
+    /// Show the storage classes, or change where the cluster keeps new and cold data
+    ///
+    /// The class of a storage node is ssd, hdd, or the name that it was given. INCOMING is the data that
+    /// has yet to move to a class. IF IT FAILS names the data that cannot be read without the class.
+    #[command(after_help = examples!["dfsctl class", "dfsctl class set ssd --cold-class hdd"])]
+    Class(class::ClassArgs),
     /// Create a cluster, with this machine as its first metadata node
     ///
     /// Creates the certificate authority, the node's configuration and credentials, and
@@ -318,10 +325,12 @@ pub enum Command {
     ///
     /// Writes credentials for the token's role. For a server, also writes its configuration and
     /// starts it; a server that has data keeps its configuration, so joining again recovers from an
-    /// expired or revoked credential. With --credentials FILE, only that file is written.
+    /// expired or revoked credential. With --credentials FILE, only that file is written. A machine
+    /// runs one storage node per class: join again with another --class to add one.
     #[command(after_help = examples![
         "dfsctl join TOKEN",
         "dfsctl join TOKEN --data-dir /disk1 --data-dir /disk2 --rack rack-7",
+        "dfsctl join TOKEN --class hdd --data-dir /disk3,/disk4",
         "dfsctl join TOKEN --credentials team.pem",
     ])]
     Join(setup::JoinArgs),
@@ -486,6 +495,7 @@ impl Command {
             | Self::SafeMode(_)
             | Self::Replication(_)
             | Self::Erasure(_)
+            | Self::Class(_)
             | Self::Init(_)
             | Self::Join(_)
             | Self::Token(_)

@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod bench;
 pub mod ca;
+pub mod class;
 pub mod clients;
 pub mod clone;
 pub mod cluster;
@@ -40,6 +41,7 @@ pub mod wait;
 pub mod warmup;
 
 mod conversion;
+mod lifecycle;
 
 use dfs_admin_views::error::CliError;
 use dfs_process::manual::completion_script;
@@ -98,6 +100,7 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Rebalance(args) => rebalance::run(&context, &args),
         Command::Replication(args) => replication::run(&context, &args),
         Command::Erasure(args) => erasure::run(&context, &args),
+        Command::Class(args) => class::run(&context, &args),
         Command::SafeMode(args) => safe_mode::run(&context, &args),
         Command::Node(args) => node::run(&context, &args),
         Command::Init(args) => setup::init(&context, &args),

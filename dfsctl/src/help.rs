@@ -54,7 +54,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "node, rebalance",
             "meta, safe-mode",
             "replication",
-            "erasure",
+            "erasure, class",
             "repair, scrub",
         ],
     ),
@@ -99,7 +99,11 @@ const SHARED_SUMMARIES: &[(&str, &str)] = &[
     ),
     (
         "quota, policy",
-        "Limit a directory, set its replicas or write-once",
+        "Limit a directory, set its replicas, class or expiry",
+    ),
+    (
+        "erasure, class",
+        "Set the erasure coding and storage classes of the cluster",
     ),
     (
         "meta, safe-mode",

@@ -13,7 +13,7 @@ use dfs_admin_views::error::CliError;
 use indicatif::{ProgressBar, ProgressFinish};
 use serde::Serialize;
 
-use crate::secret;
+use crate::{secret, table::detail_lines};
 
 /// Writes a line to standard error, without any join token that it repeats. Errors are ignored:
 /// there is no other place to report them, and the work must continue.
@@ -104,6 +104,17 @@ impl Output {
         lines: &[String],
     ) -> Result<(), CliError> {
         self.print(view, if self.quiet { &[] } else { lines })
+    }
+
+    /// Like [`Output::print`], for the effect that a change would have, as labels and values.
+    pub(crate) fn print_dry_run(
+        self,
+        view: &impl Serialize,
+        details: &[(&str, String)],
+    ) -> Result<(), CliError> {
+        let mut lines = detail_lines(details);
+        lines.push("nothing was changed".to_owned());
+        self.print(view, &lines)
     }
 
     /// Prints a note about the result to standard error, unless `--quiet` or `--json` is given.

@@ -33,6 +33,20 @@ impl<'a, T> Table<'a, T> {
         self.column(header, CellAlignment::Right, &|item| cell(item).to_string())
     }
 
+    /// Adds a left-aligned column, unless no item has a value for it. A missing value is shown as `-`.
+    pub(crate) fn optional<C: Display>(
+        self,
+        header: &'a str,
+        cell: impl Fn(&'a T) -> Option<C>,
+    ) -> Self {
+        if self.items.iter().all(|item| cell(item).is_none()) {
+            return self;
+        }
+        self.left(header, |item| {
+            cell(item).map_or_else(|| "-".to_owned(), |value| value.to_string())
+        })
+    }
+
     fn column(
         mut self,
         header: &'a str,

@@ -2,11 +2,13 @@
 //!
 //! JSON: `status` prints [`ClusterStatus`]; `node list` prints the array of its
 //! `nodes`; `df` prints `{capacity_bytes, used_bytes, backup_bytes, available_bytes, replication,
-//! storable_bytes, inodes}`. All sizes count every replica, except `storable_bytes`.
+//! storable_bytes, inodes, classes}`. All sizes count every replica, except `storable_bytes`. `classes`
+//! is as in `dfsctl class`, and is empty without the role admin.
 
 use std::time::Duration;
 
 use dfs_admin_views::{
+    class::ClassStatus,
     connection::{Connection, with_leader_timeout},
     error::CliError,
     exit::ExitStatus,
@@ -15,10 +17,11 @@ use dfs_admin_views::{
     status::{ClusterStatus, DiskStatus, MetaNodeStatus, StorageNodeStatus, complete_status},
 };
 use dfs_proto::v1::NodeState;
-use dfs_types::disk_report::DiskLoad;
+use dfs_types::{credential::Role, disk_report::DiskLoad};
 use futures::future::join_all;
 use serde::Serialize;
 
+use super::class::space_table;
 use crate::{
     context::Context,
     table::{Table, detail_lines},
@@ -81,16 +84,18 @@ fn status_lines(status: &ClusterStatus) -> Vec<String> {
         members.lines(),
     ];
     if !status.nodes.is_empty() {
-        sections.push(node_lines(&status.nodes));
+        sections.push(node_lines(status));
     }
     sections.join(&String::new())
 }
 
-fn node_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
-    Table::new(nodes)
+fn node_lines(status: &ClusterStatus) -> Vec<String> {
+    let is_mixed = status.storage_classes.is_mixed();
+    Table::new(&status.nodes)
         .left("STORAGE", |node| escape(&node.name))
         .left("ADDRESS", |node| escape(&node.address))
         .left("RACK", |node| escape(&node.rack))
+        .optional("CLASS", |node| node.class.filter(|_| is_mixed))
         .left("STATE", StorageNodeStatus::state_label)
         .right("USED", |node| bytes(node.used_bytes))
         .right("CAPACITY", |node| bytes(node.capacity_bytes))
@@ -103,7 +108,7 @@ fn node_lines(nodes: &[StorageNodeStatus]) -> Vec<String> {
 
 pub(super) fn nodes(context: &Context) -> Result<(), CliError> {
     let status = context.with_client(async |dfs| Ok(ClusterStatus::fetch(dfs).await?))?;
-    let mut lines = node_lines(&status.nodes);
+    let mut lines = node_lines(&status);
     if status.nodes.iter().any(|node| !node.disks.is_empty()) {
         lines.push(String::new());
         lines.extend(disk_lines(&status.nodes));
@@ -163,10 +168,19 @@ struct CapacityView {
     erasure: Option<String>,
     storable_bytes: u64,
     inodes: u64,
+    classes: Vec<ClassStatus>,
 }
 
 pub(super) fn df(context: &Context) -> Result<(), CliError> {
-    let space = context.with_client(async |dfs| Ok(dfs.statfs().await?))?;
+    let (space, classes) = context.with_client(async |dfs| {
+        let space = dfs.statfs().await?;
+        // Clients may ask for the space, but not for the status of the cluster.
+        if dfs.options().credentials.credential().role != Role::Admin {
+            return Ok((space, Vec::new()));
+        }
+        let status = ClusterStatus::fetch(dfs).await?;
+        Ok((space, status.storage_classes.classes))
+    })?;
     let view = CapacityView {
         capacity_bytes: space.capacity_bytes,
         used_bytes: space.used_bytes,
@@ -176,6 +190,7 @@ pub(super) fn df(context: &Context) -> Result<(), CliError> {
         erasure: space.erasure.map(|scheme| scheme.to_string()),
         storable_bytes: space.usable_bytes(space.available_bytes),
         inodes: space.inodes,
+        classes,
     };
     let table = Table::new(std::slice::from_ref(&view))
         .right("CAPACITY", |view| bytes(view.capacity_bytes))
@@ -191,5 +206,10 @@ pub(super) fn df(context: &Context) -> Result<(), CliError> {
         .right("STORABLE", |view| bytes(view.storable_bytes))
         .right("INODES", |view| view.inodes)
         .right("BACKUPS", |view| bytes(view.backup_bytes));
-    context.out.print(&view, &table.lines())
+    let mut lines = table.lines();
+    if view.classes.len() > 1 {
+        lines.push(String::new());
+        lines.extend(space_table(&view.classes).lines());
+    }
+    context.out.print(&view, &lines)
 }

@@ -105,7 +105,7 @@ async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliErr
         }
     }
     if args.dry_run {
-        return preview.print_dry_run(out);
+        return out.print_dry_run(&preview, &preview.details());
     }
     if !args.yes {
         preview.confirm(out, &subject).await?;
@@ -116,10 +116,10 @@ async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliErr
     Ok(())
 }
 
-/// Converts the age at which data is encoded to whole seconds, rounding up.
+/// Converts the age at which data is encoded, moved or expired to whole seconds, rounding up.
 pub(super) fn seconds(time: HumanDuration) -> Result<u32, CliError> {
     u32::try_from(time.0.as_millis().div_ceil(1000))
-        .map_err(|_| CliError::usage(format!("cannot wait {time} before encoding: too long")))
+        .map_err(|_| CliError::usage(format!("cannot use the age {time}: too long")))
 }
 
 /// The settings of the cluster, and the progress of the conversion.
@@ -307,12 +307,6 @@ impl ErasurePreview {
             .await
     }
 
-    pub(super) fn print_dry_run(&self, out: Output) -> Result<(), CliError> {
-        let mut lines = self.lines();
-        lines.push("nothing was changed".to_owned());
-        out.print(self, &lines)
-    }
-
     pub(super) fn note_conversion(&self, out: Output) {
         if self.stored_bytes != self.stored_bytes_after {
             out.note("run `dfsctl wait encoded` to wait for the conversion");
@@ -320,6 +314,10 @@ impl ErasurePreview {
     }
 
     fn lines(&self) -> Vec<String> {
+        detail_lines(&self.details())
+    }
+
+    pub(super) fn details(&self) -> Vec<(&'static str, String)> {
         let effect = match self.stored_bytes.checked_sub(self.stored_bytes_after) {
             Some(saved) => format!("saves {}", bytes(saved)),
             None => format!(
@@ -338,15 +336,16 @@ impl ErasurePreview {
             pluralize(self.tolerated_failures_after.into(), "storage node"),
             self.tolerated_failures
         );
-        detail_lines(&[
+        vec![
             ("erasure", self.settings.describe()),
             ("space", space),
             ("survives", tolerance),
-        ])
+        ]
     }
 }
 
-fn stored_size(data_bytes: u64, mode: ErasureMode, replicas: u32) -> u64 {
+/// Returns the raw space that `data_bytes` of large chunks take.
+pub(super) fn stored_size(data_bytes: u64, mode: ErasureMode, replicas: u32) -> u64 {
     match mode {
         ErasureMode::Off => data_bytes.saturating_mul(replicas.into()),
         ErasureMode::On(scheme) => scheme.stored_bytes(data_bytes),

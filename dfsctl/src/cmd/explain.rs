@@ -2,11 +2,11 @@
 //!
 //! JSON: `{path, ino, kind, size, allocated_bytes, nlink, verdict, reasons, advice, extents, chunks,
 //! users: [{client, session_id, writing}], trash: [TRASH_ENTRY], nodes:
-//! [{node, state, last_seen_ms, replicas, response_ms, read_ms, verified_ns}], unreachable,
+//! [{node, class, state, last_seen_ms, replicas, response_ms, read_ms, verified_ns}], unreachable,
 //! findings: [{offset, chunk, health, good, missing, corrupt, unreachable, unrecorded}], layout:
 //! [{offset, length, chunk, chunk_offset, nodes}]}`. `layout` is present only with `--chunks`. For
 //! a chunk id, the output is the same object as in `repair queue`. A trash entry is a
-//! [`TrashEntryView`].
+//! [`TrashEntryView`]. `class_policy` is `{class, cold_class, cold_after_s}`, as in effect for the file.
 //!
 //! `verdict` is `good`, `slow`, `at-risk`, `unknown`, `unavailable` or `not-a-file`. `verified_ns`
 //! is the oldest last-scrub time of the file's replicas on the node, or `null` if the
@@ -17,6 +17,7 @@ use std::{collections::BTreeMap, ffi::OsString, time::Duration};
 use clap::Args;
 use dfs_admin_client::fsck::{ChunkHealth, Fsck, FsckTarget, LayoutPager, UnreachableNode};
 use dfs_admin_views::{
+    class::describe_policy,
     connection::Connection,
     error::{CliError, PathContext},
     files::stat_path,
@@ -27,10 +28,11 @@ use dfs_admin_views::{
     json::NameField,
     path::{cluster_path, from_root},
     status::{ClusterStatus, StorageNodeStatus, state_name},
+    subvolume,
     trash::TrashEntryView,
 };
 use dfs_proto::v1::{self, FileUser};
-use dfs_types::{Attr, ChunkId, ChunkRef, FileKind, Layout, NodeId};
+use dfs_types::{Attr, ChunkId, ChunkRef, FileKind, Layout, NodeId, class::ClassPolicy};
 use serde::{Serialize, Serializer};
 use serde_json::json;
 
@@ -95,6 +97,7 @@ struct FileDiagnosis {
     advice: Vec<String>,
     chunks: u64,
     extents: u64,
+    class_policy: ClassPolicy,
     /// The sessions that have the file open.
     users: Vec<FileUser>,
     /// Trash entries that match the path or the inode, newest first.
@@ -107,6 +110,9 @@ struct FileDiagnosis {
     layout: Option<Vec<ExtentRow>>,
     #[serde(skip)]
     fsck_summary: FsckTotals,
+    /// Whether the cluster has more than one storage class.
+    #[serde(skip)]
+    is_mixed: bool,
 }
 
 fn serialize_attr<S: Serializer>(attr: &Attr, serializer: S) -> Result<S::Ok, S::Error> {
@@ -138,8 +144,13 @@ fn serialize_node<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     let state = state_name(node.state);
-    json!({ "node": node.name, "state": state, "last_seen_ms": node.last_seen_ms })
-        .serialize(serializer)
+    let fields = json!({
+        "node": node.name,
+        "class": node.class,
+        "state": state,
+        "last_seen_ms": node.last_seen_ms,
+    });
+    fields.serialize(serializer)
 }
 
 impl ReplicaNode {
@@ -198,6 +209,8 @@ impl FileDiagnosis {
             path: NameField::path(path),
             chunks: 0,
             extents: 0,
+            class_policy: status.storage_classes.policy,
+            is_mixed: status.storage_classes.is_mixed(),
             unreachable: vec![],
             findings: vec![],
             layout: args.chunks.then(Vec::new),
@@ -227,6 +240,11 @@ impl FileDiagnosis {
             ino: diagnosis.attr.ino.0,
         };
         diagnosis.users = dfs.admin().send(request).await?.users;
+        if status.storage_classes.in_use
+            && let Some(subvolume) = subvolume::containing(dfs, diagnosis.attr.ino).await?
+        {
+            diagnosis.class_policy = subvolume.effective_classes;
+        }
         diagnosis.check_chunks(dfs, path, fsck, &status).await?;
         diagnosis.chunks = diagnosis.fsck_summary.stats.chunks;
         diagnosis.unreachable = diagnosis.fsck_summary.unreachable.clone();
@@ -503,6 +521,7 @@ impl FileDiagnosis {
             let extents = pluralize(self.extents, "extent");
             let chunks = pluralize(self.chunks, "chunk");
             details.push(("content", format!("{size} in {extents} and {chunks}")));
+            details.extend(describe_policy(self.class_policy).map(|text| ("class", text)));
         }
         for user in &self.users {
             let client = escape(&user.client);
@@ -526,6 +545,7 @@ impl FileDiagnosis {
         let time = |ms: Option<f64>| ms.map_or("-".into(), |ms| format!("{ms:.1} ms"));
         Table::new(&self.nodes)
             .left("STORAGE", |entry| escape(&entry.node.name))
+            .optional("CLASS", |entry| entry.node.class.filter(|_| self.is_mixed))
             .left("STATE", |entry| match entry.node.state {
                 v1::NodeState::Alive => "alive".to_owned(),
                 state => state_name(state).to_uppercase(),

@@ -436,6 +436,7 @@ mod tests {
             address: String::new(),
             name: format!("n{id}"),
             state,
+            is_hdd: false,
         };
         let nodes = [
             node(1, NodeState::Alive),

@@ -1,32 +1,33 @@
 //! Per-directory settings: `policy set`, `policy list` and `policy clear`.
 //!
 //! JSON: `set` and `clear` print the [`SubvolumeView`], and `list` an array of those
-//! that have a policy. `set --dry-run` prints an `ErasurePreview`.
+//! that have a policy. `set --dry-run` prints a `DryRunView`.
 
-use std::{ffi::OsString, slice, time::Duration};
+mod edit;
+
+use std::{ffi::OsString, num::NonZeroU32, slice, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand};
 use dfs_admin_views::{
+    class::describe_policy,
     connection::Connection,
-    erasure::ErasureSettings,
     error::CliError,
-    format::{escape, pluralize},
+    format::format_seconds,
     path::cluster_path,
-    status::ClusterStatus,
-    subvolume::{self, PolicyView, SubvolumeView},
+    subvolume::{self, SubvolumeView},
 };
-use dfs_proto::v1::{SetPolicyRequest, SettingUpdate, TrashRetentionRequest};
 use dfs_types::{
-    InodeId,
+    class::{ClassPolicy, StorageClass},
     erasure::{ErasureMode, ErasurePolicy},
+    subvolume::{Expiry, SubvolumePolicy},
     units::HumanDuration,
 };
 
+use self::edit::PolicyEdit;
 use super::{
     conversion::find_or_create,
-    erasure::{ErasurePreview, ErasureRequest, ErasureStatus, seconds},
-    quota::set_to,
-    trash,
+    erasure::{ErasurePreview, seconds},
+    lifecycle::{WAIT_PLACED_NOTE, check_cold_after, describe_expiry},
 };
 use crate::{context::Context, help::examples, output::Output, table::Table};
 
@@ -43,13 +44,13 @@ pub struct PolicyArgs {
 pub enum PolicyCommand {
     /// Change settings for everything in a directory
     ///
-    /// Makes the directory a subvolume. The settings apply to existing files too; replicas are
-    /// added, deleted or encoded in the background. A setting that is not given stays unchanged.
+    /// Makes the directory a subvolume. The settings apply to existing files too, in the
+    /// background. A setting that is not given stays unchanged.
     #[command(override_usage = "dfsctl policy set [OPTIONS] <PATH>")]
     #[command(after_help = examples![
-        "dfsctl policy set /scratch --replicas 2 --trash-retention 0",
-        "dfsctl policy set /archive --write-once",
-        "dfsctl policy set /archive --erasure 4+2 --erasure-after 1d --dry-run",
+        "dfsctl policy set /scratch --replicas 2 --expire-after 30d",
+        "dfsctl policy set /data --class ssd --cold-class hdd --cold-after 7d",
+        "dfsctl policy set /archive --write-once --erasure 4+2 --erasure-after 1d --dry-run",
     ])]
     Set(SetArgs),
     /// List all policies
@@ -78,24 +79,71 @@ pub struct SetArgs {
         value_parser = clap::value_parser!(u32).range(1..=16)
     )]
     pub replicas: Option<u32>,
-    /// Reject changes to the content of a file after its creator has closed it
+    /// Reject changes to a file's content once its creator closes it
     #[arg(long, group = "settings")]
     pub write_once: bool,
-    /// How long the trash keeps entries, such as 12h or 7d; 0 keeps nothing
+    /// How long the trash keeps entries, such as 7d; 0 keeps nothing
     #[arg(long, value_name = "TIME", group = "settings")]
     pub trash_retention: Option<HumanDuration>,
-    /// Store cold data in stripes of K data chunks and M parity chunks, such as 4+2; or off
+    /// Encode cold data as K data and M parity chunks (4+2); or off
     #[arg(long, value_name = "K+M", group = "settings")]
     pub erasure: Option<ErasureMode>,
     /// Age at which data is encoded [default: inherited, initially 1h]
     #[arg(long, value_name = "TIME", group = "settings")]
     pub erasure_after: Option<HumanDuration>,
-    /// Show the effect of --erasure on the space without changing anything
-    #[arg(long, requires = "erasure")]
+    /// Storage class of new data and of small files, such as ssd
+    #[arg(long, value_name = "CLASS", group = "settings")]
+    pub class: Option<StorageClass>,
+    /// Storage class of cold data, such as hdd
+    #[arg(long, value_name = "CLASS", group = "settings")]
+    pub cold_class: Option<StorageClass>,
+    /// Age at which data is cold [default: inherited, initially 7d]
+    #[arg(long, value_name = "TIME", group = "settings")]
+    pub cold_after: Option<HumanDuration>,
+    /// Move files to the trash this long after their last change; or off
+    #[arg(long, value_name = "TIME", group = "settings", value_parser = parse_expiry)]
+    pub expire_after: Option<Expiry>,
+    /// Show the effect on existing files without changing anything
+    #[arg(long)]
     pub dry_run: bool,
-    /// Do not ask before reducing redundancy or deleting trash entries
+    /// Do not ask before reducing redundancy or removing data
     #[arg(short, long)]
     pub yes: bool,
+}
+
+impl SetArgs {
+    /// Returns a policy with only the settings that are given.
+    fn settings(&self) -> Result<SubvolumePolicy, CliError> {
+        Ok(SubvolumePolicy {
+            replicas: self.replicas,
+            write_once: self.write_once,
+            // The leader rejects a retention that is too long.
+            trash_retention_ns: self
+                .trash_retention
+                .map(|time| time.0.as_nanos().try_into().unwrap_or(i64::MAX)),
+            erasure: ErasurePolicy {
+                mode: self.erasure,
+                after_s: self.erasure_after.map(seconds).transpose()?,
+            },
+            classes: ClassPolicy {
+                class: self.class,
+                cold_class: self.cold_class,
+                cold_after_s: self.cold_after.map(seconds).transpose()?,
+            },
+            expiry: self.expire_after,
+        })
+    }
+}
+
+fn parse_expiry(text: &str) -> Result<Expiry, CliError> {
+    if text == "off" {
+        return Ok(Expiry::Never);
+    }
+    let time = text.parse::<HumanDuration>().map_err(CliError::usage)?;
+    // 0 could be meant as "never" or as "at once", and a wrong guess would remove every file.
+    let after_s = NonZeroU32::new(seconds(time)?)
+        .ok_or_else(|| CliError::usage("the time must not be 0; write `off` to keep all files"))?;
+    Ok(Expiry::After(after_s))
 }
 
 /// `dfsctl policy clear`.
@@ -116,9 +164,40 @@ pub struct ClearArgs {
     /// Clear only the settings of erasure coding
     #[arg(long)]
     pub erasure: bool,
-    /// Do not ask before reducing redundancy or deleting trash entries
+    /// Clear only the storage classes and --cold-after
+    #[arg(long)]
+    pub class: bool,
+    /// Clear only the expiry
+    #[arg(long)]
+    pub expire_after: bool,
+    /// Do not ask before reducing redundancy or removing data
     #[arg(short, long)]
     pub yes: bool,
+}
+
+impl ClearArgs {
+    /// Returns what is left of `policy`. Without an option that selects settings, nothing is.
+    fn remainder(&self, policy: SubvolumePolicy) -> SubvolumePolicy {
+        let selection = [
+            self.replicas,
+            self.write_once,
+            self.trash_retention,
+            self.erasure,
+            self.class,
+            self.expire_after,
+        ];
+        if !selection.contains(&true) {
+            return SubvolumePolicy::default();
+        }
+        SubvolumePolicy {
+            replicas: policy.replicas.filter(|_| !self.replicas),
+            write_once: policy.write_once && !self.write_once,
+            trash_retention_ns: policy.trash_retention_ns.filter(|_| !self.trash_retention),
+            erasure: (Some(policy.erasure).filter(|_| !self.erasure)).unwrap_or_default(),
+            classes: (Some(policy.classes).filter(|_| !self.class)).unwrap_or_default(),
+            expiry: policy.expiry.filter(|_| !self.expire_after),
+        }
+    }
 }
 
 pub(super) fn run(context: &Context, args: &PolicyArgs) -> Result<(), CliError> {
@@ -127,7 +206,7 @@ pub(super) fn run(context: &Context, args: &PolicyArgs) -> Result<(), CliError> 
         PolicyCommand::Set(args) => set(out, dfs, args).await,
         PolicyCommand::List => {
             let mut subvolumes = subvolume::list(dfs).await?;
-            subvolumes.retain(|info| info.policy != PolicyView::default());
+            subvolumes.retain(|info| info.policy != SubvolumePolicy::default());
             out.print(&subvolumes, &table_lines(&subvolumes))
         }
         PolicyCommand::Clear(args) => clear(out, dfs, args).await,
@@ -136,175 +215,89 @@ pub(super) fn run(context: &Context, args: &PolicyArgs) -> Result<(), CliError> 
 
 async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliError> {
     let path = cluster_path(&args.path)?;
-    let mut request = SetPolicyRequest {
-        subvolume: 0,
-        replicas: args.replicas.map(|replicas| set_to(replicas.into())),
-        write_once: args.write_once.then_some(true),
-        // The leader rejects a retention that is too long.
-        trash_retention_ns: args
-            .trash_retention
-            .map(|time| set_to(time.0.as_nanos().try_into().unwrap_or(u64::MAX))),
-    };
+    let given = args.settings()?;
+    let edit = PolicyEdit::new(dfs, &path, |current| given.inheriting(current)).await?;
+    check_cold_after(given.classes, edit.effective_classes(), &edit.to_string())?;
+    // The leader checks the policy first, so that a refusal does not leave a new subvolume behind.
     let mut erasure = None;
-    // Checked first, so that a refusal does not leave a new subvolume behind.
-    if args.erasure.is_some() || args.erasure_after.is_some() {
-        let (dir, info) = subvolume::look_up(dfs, &path).await?;
-        let current = info.as_ref().map(|info| info.policy).unwrap_or_default();
-        let after_s = args.erasure_after.map(seconds).transpose()?;
-        let policy = ErasurePolicy {
-            mode: args.erasure.or(current.erasure),
-            after_s: after_s.or(current.erasure_after_s),
-        };
-        let preview = preview_erasure(dfs, &path, dir, info.as_ref(), &request, policy).await?;
-        if args.dry_run {
-            return preview.print_dry_run(out);
-        }
-        if !args.yes {
-            preview.confirm(out, &format!("/{}", escape(&path))).await?;
-        }
-        erasure = Some((policy, preview));
+    if given.erasure != ErasurePolicy::default() {
+        erasure = Some(edit.preview_erasure(dfs).await?);
+    }
+    if args.dry_run {
+        return edit.print_dry_run(out, dfs, erasure).await;
+    }
+    let lifecycle = edit.check_lifecycle(out, dfs).await?;
+    if !args.yes {
+        edit.confirm_previews(out, erasure.as_ref(), lifecycle.as_ref())
+            .await?;
     }
     let info = find_or_create(out, dfs, &path).await?;
-    request.subvolume = info.id;
     if !args.yes {
-        confirm_change(out, dfs, &info, &request).await?;
+        edit.confirm_losses(out, dfs, &info).await?;
     }
-    apply(out, dfs, &info, request, erasure).await
+    apply(out, dfs, &info, &edit, erasure).await
 }
 
 async fn clear(out: Output, dfs: &Connection, args: &ClearArgs) -> Result<(), CliError> {
-    let info = subvolume::find(dfs, &cluster_path(&args.path)?).await?;
-    let mut request = clear_request(&info);
-    let is_selective = args.replicas || args.write_once || args.trash_retention || args.erasure;
-    if is_selective {
-        request.replicas.take_if(|_| !args.replicas);
-        request.write_once.take_if(|_| !args.write_once);
-        request
-            .trash_retention_ns
-            .take_if(|_| !args.trash_retention);
-    }
-    let mut erasure = None;
-    if args.erasure || !is_selective {
-        erasure = preview_cleared_erasure(dfs, &info, &request).await?;
-    }
+    let path = cluster_path(&args.path)?;
+    let info = subvolume::find(dfs, &path).await?;
+    let edit = PolicyEdit::new(dfs, &path, |current| args.remainder(current)).await?;
+    let erasure = edit.preview_erasure_change(dfs).await?;
+    let lifecycle = edit.check_lifecycle(out, dfs).await?;
     if !args.yes {
-        if let Some(preview) = &erasure {
-            preview.confirm(out, &info.path.to_string()).await?;
-        }
-        confirm_change(out, dfs, &info, &request).await?;
+        edit.confirm_previews(out, erasure.as_ref(), lifecycle.as_ref())
+            .await?;
+        edit.confirm_losses(out, dfs, &info).await?;
     }
-    let erasure = erasure.map(|preview| (ErasurePolicy::default(), preview));
-    apply(out, dfs, &info, request, erasure).await
+    apply(out, dfs, &info, &edit, erasure).await
 }
 
-/// Returns the effect of giving up the subvolume's own erasure coding settings together with `request`;
-/// `None` if it has none.
-pub(super) async fn preview_cleared_erasure(
-    dfs: &Connection,
-    info: &SubvolumeView,
-    request: &SetPolicyRequest,
-) -> Result<Option<ErasurePreview>, CliError> {
-    let cleared = ErasurePolicy::default();
-    if info.policy.erasure_policy() == cleared {
-        return Ok(None);
-    }
-    let path = info.path.as_bytes();
-    let preview = preview_erasure(dfs, path, info.root, Some(info), request, cleared).await?;
-    Ok(Some(preview))
-}
-
-/// Returns the effect of `policy` and `request` on the directory `dir` at `path`. `info` is its
-/// subvolume, if it is one already.
-async fn preview_erasure(
+/// Asks for confirmation if the subvolume `info` at `path` would lose redundancy, files or trash entries
+/// together with its policy.
+///
+/// # Errors
+/// As [`Output::confirm`].
+pub(super) async fn confirm_removal(
+    out: Output,
     dfs: &Connection,
     path: &[u8],
-    dir: InodeId,
-    info: Option<&SubvolumeView>,
-    request: &SetPolicyRequest,
-    policy: ErasurePolicy,
-) -> Result<ErasurePreview, CliError> {
-    let inherited = InheritedSettings::fetch(dfs, dir).await?;
-    let before = info.map_or((inherited.erasure, inherited.replicas), |info| {
-        (info.effective_erasure, info.effective_replicas)
-    });
-    let replicas = match request.replicas.map(|update| update.value) {
-        None => before.1,
-        Some(None) => inherited.replicas,
-        Some(Some(replicas)) => replicas as u32,
-    };
-    let after = (inherited.erasure.overridden_by(policy), replicas);
-    if let Some(info) = info {
-        let subvolume = info.id;
-        return ErasureRequest { subvolume, policy }
-            .preview(dfs, before, after)
-            .await;
-    }
-    // The leader checks the scheme as if it were the cluster's, and the files give the space. Turning
-    // it off needs no check until the subvolume exists.
-    let cluster = ErasureStatus::fetch(dfs, 0).await?.settings;
-    let checked = ErasureRequest {
-        subvolume: 0,
-        policy: ErasurePolicy {
-            mode: Some(after.0.mode.scheme().map_or(cluster.mode, ErasureMode::On)),
-            after_s: None,
-        },
-    };
-    let preview = checked.preview(dfs, before, after).await?;
-    preview
-        .measure(dfs, path, (inherited.erasure.mode, inherited.replicas))
-        .await
-}
-
-/// What applies to a directory without a policy of its own.
-struct InheritedSettings {
-    replicas: u32,
-    erasure: ErasureSettings,
-    trash_retention: Duration,
-}
-
-impl InheritedSettings {
-    async fn fetch(dfs: &Connection, dir: InodeId) -> Result<Self, CliError> {
-        if let Some(enclosing) = subvolume::enclosing(dfs, dir).await? {
-            return Ok(Self {
-                replicas: enclosing.effective_replicas,
-                erasure: enclosing.effective_erasure,
-                trash_retention: enclosing.effective_trash_retention,
-            });
-        }
-        let trash = dfs.admin().send(TrashRetentionRequest::default()).await?;
-        Ok(Self {
-            replicas: ClusterStatus::fetch(dfs).await?.settings.replication,
-            erasure: ErasureStatus::fetch(dfs, 0).await?.settings,
-            trash_retention: Duration::from_millis(trash.retention_ms),
-        })
-    }
-}
-
-/// The request that clears the whole policy of a subvolume.
-pub(super) fn clear_request(info: &SubvolumeView) -> SetPolicyRequest {
-    SetPolicyRequest {
-        subvolume: info.id,
-        replicas: Some(SettingUpdate::default()),
-        write_once: Some(false),
-        trash_retention_ns: Some(SettingUpdate::default()),
-    }
+    info: &SubvolumeView,
+) -> Result<(), CliError> {
+    let edit = PolicyEdit::new(dfs, path, |_| SubvolumePolicy::default()).await?;
+    let erasure = edit.preview_erasure_change(dfs).await?;
+    let lifecycle = edit.check_lifecycle(out, dfs).await?;
+    edit.confirm_previews(out, erasure.as_ref(), lifecycle.as_ref())
+        .await?;
+    edit.confirm_losses(out, dfs, info).await
 }
 
 async fn apply(
     out: Output,
     dfs: &Connection,
     before: &SubvolumeView,
-    request: SetPolicyRequest,
-    erasure: Option<(ErasurePolicy, ErasurePreview)>,
+    edit: &PolicyEdit,
+    erasure: Option<ErasurePreview>,
 ) -> Result<(), CliError> {
-    if let Some((policy, _)) = erasure {
-        let subvolume = before.id;
-        ErasureRequest { subvolume, policy }.apply(dfs).await?;
-    }
-    let after = SubvolumeView::from(dfs.admin().set_policy(request).await?);
+    let after = edit.apply(dfs, before.id).await?;
     out.print_change(&after, &table_lines(slice::from_ref(&after)))?;
-    if let Some((_, preview)) = &erasure {
+    if let Some(preview) = erasure {
         preview.note_conversion(out);
+    }
+    let classes = after.effective_classes;
+    let names_class = classes.final_class().is_some();
+    if names_class && classes != before.effective_classes && after.usage.bytes > 0 {
+        out.note(WAIT_PLACED_NOTE);
+    }
+    let retention = after.effective_trash_retention;
+    if let Some(after_s) = after.effective_expiry.and_then(Expiry::after_s)
+        && (after.effective_expiry != before.effective_expiry
+            || retention != before.effective_trash_retention)
+    {
+        let text = format!("in {edit}, {}", describe_expiry(after_s, retention));
+        match retention {
+            Duration::ZERO => out.warn(text),
+            _ => out.note(text),
+        }
     }
     if after.effective_replicas > before.effective_replicas {
         let nodes = dfs.admin().cluster_status().await?.nodes.len();
@@ -321,41 +314,6 @@ async fn apply(
     Ok(())
 }
 
-/// Asks for confirmation if `request` would delete replicas or trash entries of the subvolume.
-///
-/// # Errors
-/// As [`Output::confirm`].
-pub(super) async fn confirm_change(
-    out: Output,
-    dfs: &Connection,
-    info: &SubvolumeView,
-    request: &SetPolicyRequest,
-) -> Result<(), CliError> {
-    let inherited = InheritedSettings::fetch(dfs, info.root).await?;
-    let mut losses = Vec::new();
-    if let Some(update) = request.replicas {
-        let replicas = update.value.unwrap_or(inherited.replicas.into());
-        let excess = u64::from(info.effective_replicas).saturating_sub(replicas);
-        if excess > 0 && (info.usage.bytes > 0 || info.snapshots > 0) {
-            let replicas = pluralize(excess, "replica");
-            losses.push(format!("{replicas} of each chunk in {}", info.path));
-        }
-    }
-    if let Some(update) = request.trash_retention_ns {
-        let retention = update
-            .value
-            .map_or(inherited.trash_retention, Duration::from_nanos);
-        let expiring = trash::count_expiring(dfs, info.path.as_bytes(), retention).await?;
-        if !expiring.is_empty() {
-            losses.push(format!("{expiring} in the trash"));
-        }
-    }
-    if losses.is_empty() {
-        return Ok(());
-    }
-    out.confirm(&losses.join(" and ")).await
-}
-
 fn table_lines(subvolumes: &[SubvolumeView]) -> Vec<String> {
     Table::new(subvolumes)
         .left("PATH", |info| &info.path)
@@ -367,7 +325,7 @@ fn table_lines(subvolumes: &[SubvolumeView]) -> Vec<String> {
             )
         })
         .left("ERASURE", |info| {
-            let origin = origin(info.policy.erasure);
+            let origin = origin(info.policy.erasure.mode);
             format!("{}{origin}", info.effective_erasure.describe())
         })
         .left("WRITE-ONCE", |info| {
@@ -378,13 +336,31 @@ fn table_lines(subvolumes: &[SubvolumeView]) -> Vec<String> {
             }
         })
         .left("TRASH RETENTION", |info| {
-            let origin = origin(info.policy.trash_retention_ms);
+            let origin = origin(info.policy.trash_retention_ns);
             match info.effective_trash_retention {
                 Duration::ZERO => format!("0{origin}"),
                 retention => format!("{}{origin}", HumanDuration(retention)),
             }
         })
+        .optional("CLASS", |info| {
+            let own = Some(info.policy.classes).filter(|own| *own != ClassPolicy::default());
+            describe_policy(info.effective_classes).map(|text| text + origin(own))
+        })
+        .optional("EXPIRY", expiry_cell)
         .lines()
+}
+
+fn expiry_cell(info: &SubvolumeView) -> Option<String> {
+    let effective = info.effective_expiry?;
+    let after_s = effective.after_s();
+    // A lifecycle rule yields to a shorter time of an enclosing subvolume.
+    let own = info.policy.expiry.filter(|own| own.after_s() == after_s);
+    let origin = match (own, effective) {
+        (Some(Expiry::Rule(_)), _) => " (S3 rule)",
+        (None, Expiry::Rule(_)) => " (inherited S3 rule)",
+        _ => origin(own),
+    };
+    Some(after_s.map_or_else(|| "off".to_owned(), format_seconds) + origin)
 }
 
 /// Marks a value that the policy does not set.
@@ -394,7 +370,8 @@ fn origin<T>(setting: Option<T>) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use dfs_proto::v1::{SubvolumeInfo, SubvolumePolicy};
+    use dfs_proto::v1::{self, SubvolumeInfo};
+    use serde_json::json;
 
     use super::*;
 
@@ -402,9 +379,9 @@ mod tests {
     fn table_marks_inherited_settings() {
         let archive = SubvolumeInfo {
             path: "/archive".into(),
-            policy: Some(SubvolumePolicy {
+            policy: Some(v1::SubvolumePolicy {
                 write_once: true,
-                ..SubvolumePolicy::default()
+                ..v1::SubvolumePolicy::default()
             }),
             effective_replicas: 3,
             effective_trash_retention_ns: 86_400_000_000_000,
@@ -416,11 +393,11 @@ mod tests {
         };
         let scratch = SubvolumeInfo {
             path: "/scratch".into(),
-            policy: Some(SubvolumePolicy {
+            policy: Some(v1::SubvolumePolicy {
                 replicas: Some(2),
-                write_once: false,
                 trash_retention_ns: Some(0),
                 erasure: Some(encoded.into()),
+                ..v1::SubvolumePolicy::default()
             }),
             effective_replicas: 2,
             effective_erasure: Some(encoded.into()),
@@ -434,5 +411,48 @@ mod tests {
                 "/scratch  2              4+2 after 1h     no          0",
             ]
         );
+    }
+
+    fn subvolume_with(own: Option<Expiry>, enclosing: Option<Expiry>) -> SubvolumeView {
+        let [own, enclosing] = [own, enclosing].map(|expiry| SubvolumePolicy {
+            expiry,
+            ..SubvolumePolicy::default()
+        });
+        SubvolumeView::from(SubvolumeInfo {
+            policy: Some(own.into()),
+            combined_policy: Some(own.inheriting(enclosing).into()),
+            ..SubvolumeInfo::default()
+        })
+    }
+
+    #[test]
+    fn expiry_shows_where_it_comes_from() {
+        let after = |seconds| NonZeroU32::new(seconds).map(Expiry::After);
+        let rule = |seconds| NonZeroU32::new(seconds).map(Expiry::Rule);
+        for (own, enclosing, cell) in [
+            (after(9), after(5), "9s"),
+            (Some(Expiry::Never), after(5), "off"),
+            (None, after(5), "5s (inherited)"),
+            (rule(3), after(5), "3s (S3 rule)"),
+            (rule(9), after(5), "5s (inherited)"),
+            (None, rule(5), "5s (inherited S3 rule)"),
+        ] {
+            let shown = expiry_cell(&subvolume_with(own, enclosing));
+            assert_eq!(shown.as_deref(), Some(cell));
+        }
+        let json = json!(subvolume_with(rule(3), None));
+        assert_eq!(json["policy"]["expire_after_s"], 3);
+        assert_eq!(json["policy"]["expiry_is_s3_rule"], true);
+    }
+
+    #[test]
+    fn expiry_of_zero_is_refused_in_favor_of_off() {
+        assert_eq!(parse_expiry("off"), Ok(Expiry::Never));
+        assert_eq!(parse_expiry("1ms").map(Expiry::after_s), Ok(Some(1)));
+        for zero in ["0", "0s"] {
+            let error = parse_expiry(zero).expect_err("is refused");
+            assert!(error.message.contains("`off`"), "{error}");
+        }
+        assert!(parse_expiry("1000y").is_err());
     }
 }

@@ -120,7 +120,7 @@ async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliErr
 }
 
 /// The update that gives a setting this value.
-pub(super) fn set_to(value: u64) -> SettingUpdate {
+fn set_to(value: u64) -> SettingUpdate {
     SettingUpdate { value: Some(value) }
 }
 

@@ -2,9 +2,10 @@
 //! and replicas are spread across failure domains.
 //!
 //! All subcommands print the same JSON: `{running, started_ns, ended_ns, chunks, bytes, active,
-//! bytes_per_s, balanced, nodes: [{name, bytes, capacity_bytes, balanced}], misplaced: {chunks,
-//! at_ns}}`. Times are in nanoseconds since the Unix epoch, or 0 if unset. `misplaced` is `null`
-//! until the first placement audit ends.
+//! bytes_per_s, balanced, nodes: [{name, bytes, capacity_bytes, balanced, class}], misplaced:
+//! {chunks, at_ns}}`. Times are in nanoseconds since the Unix epoch, or 0 if unset. `misplaced` is
+//! `null` until the first placement audit ends. `class` is the storage class within which a node is
+//! balanced, and is empty unless a policy names one.
 
 use clap::{Args, Subcommand};
 use dfs_admin_views::{
@@ -92,6 +93,9 @@ fn lines(response: &v1::RebalanceResponse) -> Vec<String> {
     }
     let table = Table::new(&response.nodes)
         .left("STORAGE", |node| escape(&node.name))
+        .optional("CLASS", |node| {
+            (!node.class.is_empty()).then(|| escape(&node.class))
+        })
         .right("STORED", |node| bytes(node.bytes))
         .right("CAPACITY", |node| bytes(node.capacity_bytes))
         .right("USE%", |node| {
@@ -100,5 +104,8 @@ fn lines(response: &v1::RebalanceResponse) -> Vec<String> {
         })
         .left("BALANCED", |node| if node.balanced { "yes" } else { "NO" });
     lines.extend(table.lines());
+    if response.nodes.iter().any(|node| !node.class.is_empty()) {
+        lines.push("each storage class is balanced by itself".to_owned());
+    }
     lines
 }

@@ -431,7 +431,7 @@ impl QueuedChunkView {
             RepairWait::NoSource => ("no_source", "NO SOURCE: no live node has a replica"),
             RepairWait::NoTarget => (
                 "no_target",
-                "NO TARGET: every live node has a replica or is full",
+                "NO TARGET: every live node is full, or has a replica on its host",
             ),
             RepairWait::Backoff => ("backoff", "backing off after a failure"),
             RepairWait::Busy => ("busy", "waiting for a free stream"),

@@ -8,6 +8,8 @@
 //! ~/.config/dfs/credentials.pem    credentials of any other user
 //! ```
 //!
+//! A further storage node of the machine has `storage-CLASS` in place of `storage`.
+//!
 //! A server's credentials are written last. It cannot start without them, so an interrupted command
 //! can be repeated.
 //!
@@ -18,17 +20,20 @@
 
 mod address;
 mod init;
+mod instance;
 mod join;
 mod machine;
 mod server_config;
+mod siblings;
 
 use std::{net::SocketAddr, path::PathBuf};
 
 use clap::Args;
-use dfs_types::units::HumanDuration;
+use dfs_types::{class::StorageClass, units::HumanDuration};
 
 pub(super) use self::{
     init::run as init,
+    instance::ServerInstance,
     join::{read_token, run as join},
     machine::{check_replaceable, default_name},
 };
@@ -84,6 +89,9 @@ pub struct JoinArgs {
     /// Failure domain of a storage node
     #[arg(long, value_name = "RACK")]
     pub rack: Option<String>,
+    /// Class of a storage node [default: ssd or hdd, detected]
+    #[arg(long, value_name = "CLASS")]
+    pub class: Option<StorageClass>,
     /// Also replace credentials of another authority or role
     #[arg(long)]
     pub force: bool,

@@ -57,7 +57,7 @@ pub struct RemoveArgs {
     /// Root of the subvolume
     #[arg(value_name = "PATH")]
     pub path: OsString,
-    /// Do not ask before deleting replicas or trash entries that only the policy keeps
+    /// Do not ask before removing replicas, files or trash entries that only the policy keeps
     #[arg(short, long)]
     pub yes: bool,
 }
@@ -82,11 +82,7 @@ async fn remove(out: Output, dfs: &Connection, args: &RemoveArgs) -> Result<(), 
     let info = subvolume::find(dfs, &path).await?;
     // With snapshots, the leader rejects the request, so there is nothing to confirm.
     if !args.yes && info.snapshots == 0 {
-        let request = policy::clear_request(&info);
-        if let Some(preview) = policy::preview_cleared_erasure(dfs, &info, &request).await? {
-            preview.confirm(out, &info.path.to_string()).await?;
-        }
-        policy::confirm_change(out, dfs, &info, &request).await?;
+        policy::confirm_removal(out, dfs, &path, &info).await?;
     }
     dfs.admin().remove_subvolume(SubvolumeId(info.id)).await?;
     out.note(format!("/{} is now an ordinary directory", escape(&path)));

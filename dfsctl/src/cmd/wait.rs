@@ -52,6 +52,8 @@ pub enum TargetState {
     Replicated,
     /// All data that was written so far is stored as its erasure coding policy says
     Encoded,
+    /// Every chunk is on the storage class that its policy names
+    Placed,
 }
 
 impl TargetState {
@@ -59,6 +61,15 @@ impl TargetState {
         match self {
             Self::Healthy => status.health.level == HealthLevel::Ok,
             Self::Replicated | Self::Encoded => status.health.replicated,
+            Self::Placed => status.storage_classes.describe_pending().is_none(),
+        }
+    }
+
+    /// Explains why the state is not reached.
+    fn describe_pending(self, status: &ClusterStatus) -> String {
+        match self {
+            Self::Healthy | Self::Replicated | Self::Encoded => status.describe_health(),
+            Self::Placed => (status.storage_classes.describe_pending()).unwrap_or_default(),
         }
     }
 }
@@ -95,7 +106,7 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
                     {
                         context
                             .out
-                            .note(format!("waiting: {}", status.describe_health()));
+                            .note(format!("waiting: {}", target.describe_pending(&status)));
                         last_note = Some(Instant::now());
                     }
                     last_status = Some(status);
@@ -123,7 +134,7 @@ pub(super) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
         }
     })?;
     if let Some(status) = &last_status {
-        // After a timeout, the error describes the health.
+        // After a timeout, the error describes what is pending.
         let lines = if failure.is_none() {
             status.summary()
         } else {
@@ -175,7 +186,7 @@ fn timeout_error(
         }
         Some(status) => CliError::unhealthy(format!(
             "timed out after {timeout}; {}",
-            status.describe_health()
+            target.describe_pending(status)
         )),
         None => CliError::unreachable(format!("no metadata leader responded within {timeout}")),
     }

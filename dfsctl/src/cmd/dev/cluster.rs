@@ -385,8 +385,9 @@ impl DevCluster {
                 words.push(format!("--write-quorum={}", spec.replication / 2 + 1));
                 words.extend(spec.meta_options.arguments());
             }
-            ProcessName::Storage(_) => {
+            ProcessName::Storage(number) => {
                 words.extend(node_flags);
+                words.extend(spec.class(number).map(|class| format!("--class={class}")));
                 words.push(format!("--meta={metas}"));
                 words.extend(spec.storage_options.arguments());
             }

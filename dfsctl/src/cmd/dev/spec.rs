@@ -11,7 +11,10 @@ use std::{
 use clap::Args;
 use dfs_admin_views::{error::CliError, format::pluralize};
 use dfs_rpc::security::CERTIFICATE_LIFETIME_DEFAULT;
-use dfs_types::units::{ByteSize, HumanDuration};
+use dfs_types::{
+    class::StorageClass,
+    units::{ByteSize, HumanDuration},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{cmd::ca::parse_certificate_lifetime, local::failed, output::Output};
@@ -102,11 +105,11 @@ pub struct SpecArgs {
     /// Forget an earlier --mount
     #[arg(long, conflicts_with = "mount")]
     pub no_mount: bool,
-    /// Do not run the web console
+    /// Do not run the web console; --console undoes this
     #[arg(long)]
     pub no_console: bool,
     /// Forget an earlier --no-console
-    #[arg(long, conflicts_with = "no_console")]
+    #[arg(long, conflicts_with = "no_console", hide_short_help = true)]
     pub console: bool,
     /// Run an S3 gateway, and put an access key into DIR/env
     #[arg(long)]
@@ -129,6 +132,9 @@ pub struct SpecArgs {
     /// Capacity of each storage node
     #[arg(long, value_name = "SIZE")]
     pub capacity: Option<ByteSize>,
+    /// Storage classes, assigned to the storage nodes in turn
+    #[arg(long, value_name = "CLASS,...", value_delimiter = ',')]
+    pub classes: Vec<StorageClass>,
     /// Encrypt chunk data in transit [default: on]
     #[arg(long, value_name = "on|off", value_parser = ["on", "off"], hide_possible_values = true)]
     pub data_encryption: Option<String>,
@@ -170,6 +176,9 @@ pub(super) struct ClusterSpec {
     pub(super) ports: BTreeMap<String, u16>,
     pub(super) meta_options: ServerOptions,
     pub(super) storage_options: ServerOptions,
+    /// Assigned to the storage nodes in turn. If there are none, each node detects its class.
+    #[serde(default)]
+    classes: Vec<String>,
     pub(super) mount_options: Vec<String>,
 }
 
@@ -267,7 +276,16 @@ impl ClusterSpec {
                 stored.clone_from(given);
             }
         }
+        if !args.classes.is_empty() {
+            self.classes = args.classes.iter().map(ToString::to_string).collect();
+        }
         Ok(*self != before)
+    }
+
+    /// The class that was given for the storage node `number`, counted from 1.
+    pub(super) fn class(&self, number: u32) -> Option<&str> {
+        let index = (number as usize - 1).checked_rem(self.classes.len())?;
+        Some(&self.classes[index])
     }
 
     /// The lifetime of the certificates of a new cluster.

@@ -46,8 +46,9 @@ const LOGS_MAX: usize = 100;
 
 /// The server options whose values are names, addresses or paths. The value of any other option is
 /// included only if it is a number, a size, a duration or a boolean.
-const TEXT_OPTIONS: [&str; 14] = [
+const TEXT_OPTIONS: [&str; 15] = [
     "advertise",
+    "class",
     "config",
     "credentials",
     "data-dir",
@@ -242,7 +243,7 @@ impl SupportBundle {
     }
 
     async fn add_journals(&mut self, servers: &[LocalServer]) {
-        let units: BTreeSet<_> = servers.iter().map(LocalServer::program).collect();
+        let units: BTreeSet<_> = servers.iter().map(LocalServer::unit).collect();
         let journals = units
             .iter()
             .map(|unit| timeout(LOCAL_TIMEOUT, read_journal(unit)));

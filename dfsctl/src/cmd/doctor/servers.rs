@@ -27,7 +27,7 @@ use super::{
     processes::LocalProcess,
     report::{Check, DoctorCode},
 };
-use crate::local::is_tmpfs;
+use crate::{cmd::setup::ServerInstance, local::is_tmpfs};
 
 /// Option values by long option name. Lists are joined with commas.
 pub(super) type OptionValues = BTreeMap<String, String>;
@@ -56,8 +56,16 @@ pub(super) async fn find(
         .filter(|process| matches!(process.role, Role::Meta | Role::Storage))
         .map(LocalServer::running)
         .collect();
-    for role in [Role::Meta, Role::Storage] {
-        let stopped = LocalServer::configured(role, config_dir);
+    let dir = config_dir.to_owned();
+    let further = run_blocking(move || {
+        ensure_local(&dir)?;
+        ServerInstance::list_further(&dir)
+    });
+    // An unusable directory is reported below, with the files of the first servers.
+    let further = further.await.unwrap_or_default();
+    let first = [Role::Meta, Role::Storage].map(ServerInstance::first);
+    for instance in first.into_iter().chain(further) {
+        let stopped = LocalServer::configured(instance, config_dir);
         if !servers
             .iter()
             .any(|server| server.path("config") == stopped.path("config"))
@@ -139,17 +147,24 @@ impl LocalServer {
         }
     }
 
-    fn configured(role: Role, config_dir: &Path) -> Self {
-        let file = config_dir.join(format!("{role}.toml"));
+    fn configured(instance: ServerInstance, config_dir: &Path) -> Self {
+        let file = config_dir.join(format!("{instance}.toml"));
         Self {
-            role,
+            role: instance.role(),
             pid: None,
             working_dir: PathBuf::new(),
             options: [("config".to_owned(), file.display().to_string())].into(),
         }
     }
 
-    /// Returns the name of the program, which is also the name of its systemd unit.
+    /// Returns the name of the systemd unit that goes with the configuration file.
+    pub(super) fn unit(&self) -> String {
+        let file = self.path("config").unwrap_or_default();
+        let further = ServerInstance::of_further_config(&file);
+        further.unwrap_or(ServerInstance::first(self.role)).unit()
+    }
+
+    /// Returns the name of the program.
     pub(super) fn program(&self) -> String {
         format!("dfs-{}", self.role)
     }
@@ -253,11 +268,12 @@ impl LocalServer {
                 );
             }
         }
+        let unit = self.unit();
         Check::fail(
             code,
             self.name(),
             format!("{program} is configured but not running"),
-            format!("read `journalctl -u {program}`, then run `systemctl start {program}`"),
+            format!("read `journalctl -u {unit}`, then run `systemctl start {unit}`"),
         )
     }
 

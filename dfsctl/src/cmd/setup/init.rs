@@ -21,6 +21,7 @@ use serde_json::json;
 
 use super::{
     InitArgs,
+    instance::ServerInstance,
     machine::{Machine, ServiceStart, absolute, prepare_file, write_error},
     server_config::ServerConfig,
 };
@@ -31,7 +32,7 @@ const TOKEN_TTL_NS: i64 = 24 * 60 * 60 * 1_000_000_000;
 
 pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliError> {
     let machine = Machine::new(&args.node)?;
-    let mut config = ServerConfig::load(&machine, Role::Meta)?;
+    let mut config = ServerConfig::load(&machine, ServerInstance::first(Role::Meta))?;
     if let Some(dir) = config.used_data_dir() {
         return Err(cluster_exists(&dir));
     }
@@ -99,7 +100,7 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
         .map_err(|error| write_error(&meta_file, &error))?;
 
     // The tokens are printed even if the service does not start, because they are stored nowhere.
-    let start = machine.start(Role::Meta);
+    let start = machine.start(config.instance());
     let [meta_token, storage_token, client_token] = tokens.map(|token| token.reveal());
     if context.out.json {
         context.out.print_json(&json!({
@@ -118,7 +119,7 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
         format!("configuration:     {}", config.path().display()),
         format!("admin credentials: {}", admin_file.display()),
     ];
-    lines.extend(start.iter().map(|start| start.describe(Role::Meta)));
+    lines.extend(start.iter().map(|start| start.describe(config.instance())));
     lines.extend([
         String::new(),
         "on each further metadata node (2 or 4), run:".to_owned(),

@@ -23,11 +23,13 @@ use serde_json::json;
 
 use super::{
     JoinArgs,
+    instance::ServerInstance,
     machine::{
         Machine, ServiceStart, absolute, check_replaceable, default_name, is_superuser,
         prepare_file,
     },
     server_config::ServerConfig,
+    siblings::SiblingNodes,
 };
 use crate::{context::Context, secret::SecretArg};
 
@@ -118,9 +120,21 @@ fn join_server(
             "cannot use --rack: only storage nodes have a rack",
         ));
     }
-    let mut config = ServerConfig::load(machine, role)?;
+    if role == Role::Meta && args.class.is_some() {
+        return Err(CliError::usage(
+            "cannot use --class: only storage nodes have a class",
+        ));
+    }
+    let (mut config, siblings) = if role == Role::Storage {
+        SiblingNodes::select(machine, args.class)?
+    } else {
+        let config = ServerConfig::load(machine, ServerInstance::first(role))?;
+        (config, SiblingNodes::default())
+    };
     if config.used_data_dir().is_some() {
-        if server_option(args).is_some() || args.node.name.is_some() {
+        // The class has selected the node, so it is not ignored.
+        if server_option(args).is_some_and(|option| option != "--class") || args.node.name.is_some()
+        {
             context.out.warn(format!(
                 "the node has data, so {} is kept and the options are ignored; edit the file to \
                  change them",
@@ -128,14 +142,19 @@ fn join_server(
             ));
         }
     } else {
+        siblings.set_defaults(&mut config, &args.node)?;
         config.complete(machine, &args.node, &token.meta_addresses)?;
         config.set_cluster(&token.meta_addresses);
         if let Some(rack) = &args.rack {
             config.set("rack", rack.as_str());
         }
+        if let Some(class) = args.class {
+            config.set("class", class.as_str());
+        }
         if let Some(file) = &given_file {
             config.set_credentials_file(file)?;
         }
+        siblings.check(&config)?;
     }
     let file = match given_file {
         Some(file) => file,
@@ -164,7 +183,7 @@ fn join_server(
     failpoint::hit(Failpoint::JoinConfigured);
     machine.save_server_credentials(&credentials, &file)?;
 
-    let start = machine.start(role)?;
+    let start = machine.start(config.instance())?;
     if context.out.json {
         let config = Some(config.path());
         return print_json(context, &credentials, &file, config, Some(&start));
@@ -174,7 +193,7 @@ fn join_server(
     if !config.is_modified() {
         lines.push("a running node switches to the new credentials by itself".to_owned());
     }
-    lines.push(start.describe(role));
+    lines.push(start.describe(config.instance()));
     context.out.lines(&lines)
 }
 
@@ -192,13 +211,14 @@ pub(in crate::cmd) fn read_token(argument: &SecretArg) -> Result<JoinToken, CliE
     line.parse().map_err(CliError::usage)
 }
 
-/// Returns an option that was given and only applies to the configuration of a server.
+/// Returns the first option that was given and only applies to the configuration of a server.
 fn server_option(args: &JoinArgs) -> Option<&'static str> {
     [
         ("--advertise", args.node.advertise.is_some()),
         ("--listen", args.node.listen.is_some()),
         ("--data-dir", !args.node.data_dir.is_empty()),
         ("--rack", args.rack.is_some()),
+        ("--class", args.class.is_some()),
     ]
     .into_iter()
     .find_map(|(option, is_given)| is_given.then_some(option))

@@ -15,8 +15,8 @@ use dfs_os::atomic_file;
 use dfs_rpc::security::Credentials;
 use dfs_types::credential::{CREDENTIAL_NAME_MAX, Role};
 
-use super::NodeArgs;
-use crate::context::host_name;
+use super::{NodeArgs, instance::ServerInstance};
+use crate::{context::host_name, local::failed};
 
 const CONFIG_DIR: &str = "etc/dfs";
 const STATE_DIR: &str = "var/lib/dfs";
@@ -63,9 +63,9 @@ pub(super) enum ServiceStart {
 }
 
 impl ServiceStart {
-    pub(super) fn describe(&self, role: Role) -> String {
+    pub(super) fn describe(&self, instance: ServerInstance) -> String {
         match self {
-            Self::Started => format!("the service dfs-{role} is enabled and started"),
+            Self::Started => format!("the service {} is enabled and started", instance.unit()),
             Self::Manual(command) => format!("start the node with:\n  {command}"),
         }
     }
@@ -95,12 +95,23 @@ impl Machine {
         root.join(relative)
     }
 
-    pub(super) fn config_file(&self, role: Role) -> PathBuf {
-        self.dir(CONFIG_DIR).join(format!("{role}.toml"))
+    pub(super) fn config_file(&self, instance: ServerInstance) -> PathBuf {
+        self.dir(CONFIG_DIR).join(format!("{instance}.toml"))
     }
 
-    pub(super) fn default_data_dir(&self, role: Role) -> PathBuf {
-        self.dir(STATE_DIR).join(role.to_string())
+    pub(super) fn default_data_dir(&self, instance: ServerInstance) -> PathBuf {
+        self.dir(STATE_DIR).join(instance.to_string())
+    }
+
+    /// Lists the storage nodes that are configured besides the first one.
+    pub(super) fn further_storage_nodes(&self) -> Result<Vec<ServerInstance>, CliError> {
+        let dir = self.dir(CONFIG_DIR);
+        ServerInstance::list_further(&dir).map_err(failed("read", &dir))
+    }
+
+    /// Returns the default place of the credentials of a server.
+    pub(super) fn server_credentials_file(&self, instance: ServerInstance) -> PathBuf {
+        self.dir(STATE_DIR).join(format!("{instance}.pem"))
     }
 
     /// Returns the default place of the credentials of `role`.
@@ -108,12 +119,11 @@ impl Machine {
     /// # Errors
     /// The user has no home directory.
     pub(super) fn credentials_file(&self, role: Role) -> Result<PathBuf, CliError> {
-        let name = format!("{role}.pem");
         if matches!(role, Role::Meta | Role::Storage | Role::S3) {
-            return Ok(self.dir(STATE_DIR).join(name));
+            return Ok(self.server_credentials_file(ServerInstance::first(role)));
         }
         if self.root.is_some() || is_superuser() {
-            return Ok(self.dir(CONFIG_DIR).join(name));
+            return Ok(self.dir(CONFIG_DIR).join(format!("{role}.pem")));
         }
         user_credentials_path().ok_or_else(|| {
             CliError::usage("cannot choose a credentials file: the user has no home directory")
@@ -161,12 +171,14 @@ impl Machine {
             })
     }
 
-    /// Enables and starts the server of `role` if systemd manages it.
+    /// Enables and starts a server if systemd manages it.
     ///
     /// # Errors
     /// systemd has the unit but cannot start it.
-    pub(super) fn start(&self, role: Role) -> Result<ServiceStart, CliError> {
-        let unit = format!("dfs-{role}.service");
+    pub(super) fn start(&self, instance: ServerInstance) -> Result<ServiceStart, CliError> {
+        let role = instance.role();
+        let service = instance.unit();
+        let unit = format!("{service}.service");
         // sd_booted(3) describes this test.
         let has_unit = self.root.is_none()
             && Path::new("/run/systemd/system").is_dir()
@@ -176,17 +188,17 @@ impl Machine {
                 Some(_) => "runuser -u dfs -- ",
                 None => "",
             };
-            let config = quote_path(&self.config_file(role));
+            let config = quote_path(&self.config_file(instance));
             let command = format!("{user}dfs-{role} --config {config}");
             return Ok(ServiceStart::Manual(command));
         }
-        let command = format!("systemctl enable --now dfs-{role}");
+        let command = format!("systemctl enable --now {service}");
         if self.no_start {
             return Ok(ServiceStart::Manual(command));
         }
         systemctl(&["enable", "--now", &unit]).map_err(|error| {
             CliError::io(format!("cannot start {unit}"), &error).hint(format!(
-                "all files have been written; see `journalctl -u dfs-{role}`, then run `{command}`"
+                "all files have been written; see `journalctl -u {service}`, then run `{command}`"
             ))
         })?;
         Ok(ServiceStart::Started)

@@ -7,6 +7,7 @@
 use std::{
     fs::{self, Permissions},
     io,
+    net::{Ipv4Addr, SocketAddr},
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
 };
@@ -20,6 +21,7 @@ use toml::{Table, Value};
 use super::{
     NodeArgs,
     address::NodeAddresses,
+    instance::ServerInstance,
     machine::{
         Machine, absolute, default_name, has_raft_id_zero, is_name_character, prepare_file,
         write_error,
@@ -30,7 +32,7 @@ use crate::local::failed;
 /// The options of a metadata or storage node, by their names on its command line.
 #[derive(Debug)]
 pub(super) struct ServerConfig {
-    role: Role,
+    instance: ServerInstance,
     path: PathBuf,
     /// The content of the file, or `None` if it does not exist.
     stored: Option<Table>,
@@ -38,9 +40,9 @@ pub(super) struct ServerConfig {
 }
 
 impl ServerConfig {
-    /// Reads the configuration of the server of `role`, which is empty if there is no file.
-    pub(super) fn load(machine: &Machine, role: Role) -> Result<Self, CliError> {
-        let path = machine.config_file(role);
+    /// Reads the configuration of a server, which is empty if there is no file.
+    pub(super) fn load(machine: &Machine, instance: ServerInstance) -> Result<Self, CliError> {
+        let path = machine.config_file(instance);
         let stored: Option<Table> = match fs::read_to_string(&path) {
             Ok(text) => {
                 let table: Table = toml::from_str(&text).map_err(|error| {
@@ -57,11 +59,19 @@ impl ServerConfig {
             Err(error) => return Err(failed("read", &path)(error)),
         };
         Ok(Self {
-            role,
+            instance,
             path,
             options: stored.clone().unwrap_or_default(),
             stored,
         })
+    }
+
+    pub(super) fn instance(&self) -> ServerInstance {
+        self.instance
+    }
+
+    fn role(&self) -> Role {
+        self.instance.role()
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -77,6 +87,19 @@ impl ServerConfig {
         self.options.insert(key.to_owned(), value.into());
     }
 
+    /// Sets an option unless it has a value.
+    pub(super) fn set_default(&mut self, key: &str, value: impl Into<Value>) {
+        self.options.entry(key).or_insert(value.into());
+    }
+
+    /// Returns whether the server has data, or has credentials and may just not have started yet.
+    pub(super) fn has_joined(&self, machine: &Machine) -> bool {
+        let has_credentials = self
+            .credentials_file(machine)
+            .is_ok_and(|file| file.exists());
+        self.stored.is_some() && (has_credentials || self.used_data_dir().is_some())
+    }
+
     /// Returns whether the configuration names other metadata nodes.
     pub(super) fn has_peers(&self) -> bool {
         self.options.contains_key("join") || self.options.contains_key("peers")
@@ -87,7 +110,13 @@ impl ServerConfig {
         self.stored.as_ref() != Some(&self.options)
     }
 
-    fn data_dirs(&self) -> Vec<PathBuf> {
+    /// Returns the address on which a storage node with these options listens.
+    pub(super) fn storage_listen_address(&self) -> SocketAddr {
+        let configured = self.get("listen").and_then(|text| text.parse().ok());
+        configured.unwrap_or(SocketAddr::from((Ipv4Addr::LOCALHOST, ports::STORAGE)))
+    }
+
+    pub(super) fn data_dirs(&self) -> Vec<PathBuf> {
         let values = match self.options.get("data-dir") {
             Some(Value::Array(values)) => values.as_slice(),
             Some(value) => std::slice::from_ref(value),
@@ -110,7 +139,7 @@ impl ServerConfig {
     pub(super) fn credentials_file(&self, machine: &Machine) -> Result<PathBuf, CliError> {
         match self.get("credentials") {
             Some(path) => absolute(path.as_ref()),
-            None => machine.credentials_file(self.role),
+            None => Ok(machine.server_credentials_file(self.instance)),
         }
     }
 
@@ -131,7 +160,7 @@ impl ServerConfig {
         meta_addresses: &[String],
     ) -> Result<(), CliError> {
         let name = args.name.as_deref().or(self.get("name"));
-        let name = name.map_or_else(|| default_name(self.role), str::to_owned);
+        let name = name.map_or_else(|| default_name(self.role()), str::to_owned);
         self.check_name(&name)?;
         self.set("name", name);
 
@@ -146,8 +175,10 @@ impl ServerConfig {
             })?;
             (self.get("advertise"), listen)
         };
-        let default_port = match self.role {
+        let default_port = match self.role() {
             Role::Meta => ports::META,
+            // The first storage node has the default port, so `--advertise HOST` keeps the chosen one.
+            _ if self.instance.suffix().is_some() => self.storage_listen_address().port(),
             _ => ports::STORAGE,
         };
         let addresses = NodeAddresses::choose(advertise, listen, default_port, meta_addresses)?;
@@ -158,10 +189,10 @@ impl ServerConfig {
             [] if self.options.contains_key("data-dir") => {}
             [] => self.set(
                 "data-dir",
-                path_value(&machine.default_data_dir(self.role))?,
+                path_value(&machine.default_data_dir(self.instance))?,
             ),
             [dir] => self.set("data-dir", path_value(dir)?),
-            _ if self.role == Role::Meta => {
+            _ if self.role() == Role::Meta => {
                 return Err(CliError::usage(
                     "cannot use several --data-dir: a metadata node has one",
                 ));
@@ -177,7 +208,7 @@ impl ServerConfig {
     fn check_name(&self, name: &str) -> Result<(), CliError> {
         let cause = if !name.chars().all(is_name_character) {
             "use letters, digits, '-', '_' and '.'"
-        } else if self.role == Role::Meta && has_raft_id_zero(name) {
+        } else if self.role() == Role::Meta && has_raft_id_zero(name) {
             "its numeric suffix is the Raft id and must be at least 1"
         } else {
             return Ok(());
@@ -189,7 +220,7 @@ impl ServerConfig {
 
     /// Makes the node a part of the cluster that has these metadata nodes.
     pub(super) fn set_cluster(&mut self, meta_addresses: &[String]) {
-        if self.role == Role::Meta {
+        if self.role() == Role::Meta {
             // With `peers`, or without `join`, the node would create a new cluster.
             self.options.remove("peers");
             self.set("join", meta_addresses.to_vec());
@@ -221,7 +252,10 @@ impl ServerConfig {
             return Ok(());
         }
         let options = toml::to_string(&self.options).map_err(CliError::local)?;
-        let text = format!("# `dfs-{} --help` lists all options.\n{options}", self.role);
+        let text = format!(
+            "# `dfs-{} --help` lists all options.\n{options}",
+            self.role()
+        );
         atomic_file::write_tmp(&self.path, text.as_bytes())
             .and_then(|temporary| {
                 fs::set_permissions(&temporary, Permissions::from_mode(0o644))?;
@@ -271,13 +305,14 @@ mod tests {
             ..NodeArgs::default()
         };
         let machine = Machine::new(&args).expect("a valid root");
-        let path = machine.config_file(Role::Meta);
+        let meta = ServerInstance::first(Role::Meta);
+        let path = machine.config_file(meta);
         prepare_file(&path).expect("writable");
         let prepared = "name = \"m-2\"\ngc_grace = \"1h\"\npeers = [\"m-2=old:1\"]\n";
         fs::write(&path, prepared).expect("written");
 
         let addresses = ["a:1".to_owned()];
-        let mut config = ServerConfig::load(&machine, Role::Meta).expect("loaded");
+        let mut config = ServerConfig::load(&machine, meta).expect("loaded");
         assert!(config.has_peers() && !config.is_modified());
         config.complete(&machine, &args, &addresses).expect("valid");
         config.set_cluster(&addresses);
@@ -290,7 +325,7 @@ mod tests {
              join = ['a:1']\nauto-add = true\ndata-dir = '{state}/meta'\n\
              credentials = '{state}/meta.pem'"
         );
-        let saved = ServerConfig::load(&machine, Role::Meta).expect("loaded");
+        let saved = ServerConfig::load(&machine, meta).expect("loaded");
         let expected: Table = toml::from_str(&expected).expect("TOML");
         assert_eq!(saved.options, expected);
     }

@@ -82,6 +82,15 @@ fn omitted_options_keep_their_values() {
 }
 
 #[test]
+fn classes_are_assigned_in_turn_and_kept() {
+    assert_eq!(spec("").class(1), None);
+    let mut spec = spec("--classes ssd,hdd");
+    assert_eq!(spec.update(&up("")), Ok(false));
+    let classes = [1, 2, 3].map(|number| spec.class(number));
+    assert_eq!(classes, ["ssd", "hdd", "ssd"].map(Some));
+}
+
+#[test]
 fn number_of_metadata_nodes_is_odd_and_small() {
     for count in ["0", "2", "4", "7"] {
         assert!(

@@ -17,6 +17,7 @@ use crate::{
     destination::{UMASK, ignore},
     directory,
     error::{GatewayError, Result, not_implemented, reject},
+    lifecycle,
     object::{self, OBJECT_XATTR},
     path::{self, look_up_bucket, no_such_bucket},
 };
@@ -212,8 +213,23 @@ pub(crate) async fn delete_bucket(
             ancestors.push(entry.attr.ino);
         }
     }
+    // Any other key cannot remove the bucket itself, and would leave it without its rules.
+    let may_remove_rules = client
+        .options()
+        .credentials
+        .credential()
+        .scope
+        .is_unrestricted();
     for (parent, name) in removals.into_iter().rev() {
-        match client.rmdir(parent, &name).await {
+        let mut removed = client.rmdir(parent, &name).await;
+        // The root of a subvolume cannot be removed, but the subvolume of a lifecycle rule ends with the rule.
+        if may_remove_rules
+            && matches!(&removed, Err(error) if error.code() == ErrorCode::NotPermitted)
+        {
+            lifecycle::remove_rules(client, bucket).await?;
+            removed = client.rmdir(parent, &name).await;
+        }
+        match removed {
             Err(error) if error.code() == ErrorCode::NotEmpty => return Err(not_empty(&name)),
             Err(error) if error.code() == ErrorCode::NotFound && parent == InodeId::ROOT => {
                 return Err(no_such_bucket(bucket));

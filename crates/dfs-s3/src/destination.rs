@@ -352,7 +352,7 @@ impl<'a> Destination<'a> {
     }
 
     /// Ensures that the first `count` names are directories.
-    async fn create_directories(&mut self, count: usize) -> Result<()> {
+    pub(crate) async fn create_directories(&mut self, count: usize) -> Result<()> {
         let client = self.client;
         while self.directories.len() < count {
             let name = self.names[self.directories.len()];

@@ -9,7 +9,7 @@
 //! | `server`, `connections`, `cors`, `tls`, `metrics` | connections |
 //! | `screening`, `access`, `sessions` | admission of a request, and the clients of the access keys |
 //! | `service` | the table of operations |
-//! | `bucket`, `read`, `write`, `delete`, `tagging`, `listing`, `multipart` | the operations |
+//! | `bucket`, `lifecycle`, `read`, `write`, `delete`, `tagging`, `listing`, `multipart` | the operations |
 //! | `path`, `object`, `directory`, `body`, `checksum`, `destination` | keys, stored objects, and the steps of a write |
 
 #![cfg(feature = "gateway")]
@@ -27,6 +27,7 @@ mod delete;
 mod destination;
 mod directory;
 mod error;
+mod lifecycle;
 mod listing;
 mod metrics;
 mod multipart;

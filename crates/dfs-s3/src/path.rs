@@ -7,7 +7,7 @@ use s3s::{S3ErrorCode, dto::CopySource, path::check_key};
 use crate::error::{GatewayError, Result, not_implemented, reject};
 
 /// The start of the names of the directories with multipart uploads. No key may lead into one.
-pub(crate) const UPLOADS_PREFIX: &str = ".s3-uploads";
+pub(crate) const UPLOADS_PREFIX: &str = dfs_types::subvolume::S3_UPLOADS_PREFIX;
 
 /// A bucket and a key that a file system can hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -3,8 +3,8 @@
 use s3s::{S3, S3Request, S3Response, S3Result, dto};
 
 use crate::{
-    access::AdmittedRequest, bucket, delete, error::not_implemented, listing, multipart, read,
-    tagging, write,
+    access::AdmittedRequest, bucket, delete, error::not_implemented, lifecycle, listing, multipart,
+    read, tagging, write,
 };
 
 /// Passes each request to its handler, with the client of its access key.
@@ -39,6 +39,9 @@ operations! {
     bucket::get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput;
     bucket::head_bucket(HeadBucketInput) -> HeadBucketOutput;
     bucket::list_buckets(ListBucketsInput) -> ListBucketsOutput;
+    lifecycle::get_bucket_lifecycle_configuration(GetBucketLifecycleConfigurationInput) -> GetBucketLifecycleConfigurationOutput;
+    lifecycle::put_bucket_lifecycle_configuration(PutBucketLifecycleConfigurationInput) -> PutBucketLifecycleConfigurationOutput;
+    lifecycle::delete_bucket_lifecycle(DeleteBucketLifecycleInput) -> DeleteBucketLifecycleOutput;
     read::get_object(GetObjectInput) -> GetObjectOutput;
     read::get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput;
     read::head_object(HeadObjectInput) -> HeadObjectOutput;

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks the packages in target/debian, and follows docs/operations/install.md in containers that run systemd: three
-# metadata nodes, four storage nodes and a client. Run scripts/package.sh first.
+# metadata nodes, four storage machines and a client. Run scripts/package.sh first.
 #
 #   scripts/suites/install.sh [--keep]     --keep leaves the containers running; the next run removes them
 . "$(dirname "$0")/../lib/common.sh"
@@ -73,7 +73,7 @@ boot() {
     docker run --detach --name "$project-$1" --hostname "$1" --label "$project" --network "$project" \
         --cap-add SYS_ADMIN --security-opt apparmor=unconfined --cgroupns private --device /dev/fuse \
         --tmpfs /run --tmpfs /run/lock --env container=docker \
-        --volume /var/lib/dfs --volume "$packages:/packages:ro" "$project-machine" \
+        --volume /var/lib/dfs --volume /srv --volume "$packages:/packages:ro" "$project-machine" \
         sh -c 'umount -R /sys/fs/cgroup && mount -t cgroup2 cgroup2 /sys/fs/cgroup && exec /lib/systemd/systemd' >/dev/null
 }
 
@@ -130,6 +130,7 @@ tokens[STORAGE_TOKEN]=$(token_for "storage node")
 tokens[CLIENT_TOKEN]=$(token_for "client")
 for machine in "${metas[@]:1}"; do follow "Other metadata nodes" "$machine"; done
 for machine in "${storages[@]}"; do follow "Storage nodes" "$machine"; done
+follow "A second kind of disk" storage3
 follow Clients client
 
 say "Checking the cluster"
@@ -147,7 +148,7 @@ count() { printf '%s' "\$(dfsctl --json $2 | grep -oE '$1' | wc -l)"; }
 eventually "three metadata nodes are voters" meta1 \
     "dfsctl meta status; [ $(count '"role": ?"(leader|follower)"' 'meta status') = 3 ]
      [ $(count '"voter": ?false' 'meta status') = 0 ]"
-eventually "four storage nodes are alive" meta1 "dfsctl node list; [ $(count '"state": ?"alive"' 'node list') = 4 ]"
+eventually "five storage nodes are alive" meta1 "dfsctl node list; [ $(count '"state": ?"alive"' 'node list') = 5 ]"
 eventually "health is OK" meta1 'dfsctl status'
 cat "$work/check.log"
 
@@ -181,6 +182,9 @@ for machine in meta1 storage1; do
         systemd-analyze verify --man=no /usr/lib/systemd/system/dfs-* 2>&1 | tee /root/verify.log
         [ ! -s /root/verify.log ]'
 done
+check "the two storage units differ only in their names and files" storage1 '
+    settings() { grep -vE "^(#|Description=|ExecStart=)" "/usr/lib/systemd/system/$1"; }
+    diff <(settings dfs-storage.service) <(settings dfs-storage@.service)'
 check "man pages and completion scripts are installed" meta1 '
     dpkg -L dfs-client dfs-meta >/root/files
     for name in dfsctl-meta-backup.1.gz mount.dfs.8.gz dfs-meta.8.gz _dfsctl dfsctl.fish; do
@@ -211,6 +215,12 @@ check "an upgrade restarts a running server" storage1 '
     dpkg -i dfs-client_*.deb dfs-storage_*.deb
     systemctl is-active dfs-storage
     [ "$(systemctl show -P MainPID dfs-storage)" != "$before" ]'
+check "it also restarts the second storage node of a machine" storage3 '
+    before=$(systemctl show -P MainPID dfs-storage@hdd)
+    dpkg -i dfs-storage_*.deb
+    after=$(systemctl show -P MainPID dfs-storage@hdd)
+    [ "$after" != 0 ]
+    [ "$after" != "$before" ]'
 check "neither installation nor upgrade starts a server" client '
     dpkg -i dfs-storage_*.deb
     dpkg -i dfs-storage_*.deb
@@ -221,6 +231,7 @@ for role in meta storage; do
         [ \$(systemctl show -P MainPID dfs-$role) = 0 ]
         ls /etc/dfs/$role.toml /var/lib/dfs/$role.pem /var/lib/dfs/$role/IDENTITY"
 done
+check "it also stops the second storage node" storage3 '[ "$(systemctl show -P MainPID dfs-storage@hdd)" = 0 ]'
 
 say "Checking the tarball and the Dockerfile"
 docker build --quiet --network host --file deploy/Dockerfile --build-arg "BASE=$base" --tag "$project-image" "$packages" \

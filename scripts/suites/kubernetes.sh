@@ -542,6 +542,8 @@ say "Linting the chart"
 "$tools/bin/helm" lint --strict --quiet $chart
 "$tools/bin/helm" lint --strict --quiet $chart --set console.enabled=true,s3.enabled=true,s3.tlsSecret=tls,csi.snapshotter.enabled=true,meta.antiAffinity=required
 "$tools/bin/helm" lint --strict --quiet $chart --set 'external.metaAddresses={meta:4001},external.tokenSecret=tokens'
+# Each pod of a group needs a machine of its own, so groups cannot be installed here.
+"$tools/bin/helm" lint --strict --quiet $chart --set storage.class=ssd,storage.groups.hdd.persistence.size=1Ti
 
 if [ -z "$bin" ]; then
     say "Building the programs"

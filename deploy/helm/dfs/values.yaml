@@ -47,6 +47,8 @@ meta:
 storage:
   # One more than `replication`, so that lost replicas can be re-created. Drain and remove nodes before you lower it.
   replicas: 4
+  # The storage class of dfs that these nodes have. Default: ssd or hdd, as detected; virtual disks count as ssd.
+  class: ""
   persistence:
     storageClass: ""
     size: 100Gi
@@ -60,6 +62,12 @@ storage:
   tolerations: []
   priorityClassName: ""
   podAnnotations: {}
+  # Further groups of storage nodes by their class, each a StatefulSet. A group inherits the values above that it omits:
+  #   hdd: {replicas: 6, persistence: {storageClass: local-hdd, size: 8Ti}, nodeSelector: {disks: hdd}}
+  # With groups, every storage pod is reached through a port of its Kubernetes node, so that dfs never puts two replicas on
+  # one machine. A Kubernetes node then runs at most one pod of each group. The pods above use port 4000, and a group uses
+  # its `port`, by default 4002.
+  groups: {}
 
 # During a rolling update, the time for which a server must be ready before the next one is restarted. A restarted pod has a
 # new IP address, so this should be at least the time for which the cluster DNS caches the old one (CoreDNS: 30 s).

@@ -38,6 +38,7 @@ pub struct Builder {
     gateways: usize,
     meta_flags: Vec<(String, String)>,
     storage_flags: Vec<(String, String)>,
+    storage_classes: Vec<String>,
     expected: ExpectedLogs,
     /// Number of network namespaces for mounts; `None` if all processes share the loopback
     /// interface.
@@ -83,6 +84,14 @@ impl Builder {
     #[must_use]
     pub fn storage_flag(mut self, flag: &str, value: &str) -> Self {
         set(&mut self.storage_flags, flag, value);
+        self
+    }
+
+    /// Assigns `classes` to the storage nodes in turn: with `["ssd", "hdd"]`, the odd nodes are `ssd`.
+    /// By default, each node detects its class.
+    #[must_use]
+    pub fn storage_classes(mut self, classes: &[&str]) -> Self {
+        self.storage_classes = classes.iter().map(|&class| class.to_owned()).collect();
         self
     }
 
@@ -205,8 +214,13 @@ impl Builder {
             let process = cluster.meta_process(i, &flags)?;
             cluster.processes.push(process);
         }
+        let mut classes = self.storage_classes.iter().cycle();
         for i in 1..=self.storages {
-            let process = cluster.storage_process(i, &self.storage_flags)?;
+            let mut flags = self.storage_flags.clone();
+            if let Some(class) = classes.next() {
+                set(&mut flags, "--class", class);
+            }
+            let process = cluster.storage_process(i, &flags)?;
             cluster.processes.push(process);
         }
         for i in 1..=self.gateways {
@@ -264,6 +278,7 @@ impl Cluster {
             gateways: 0,
             meta_flags: vec![("--heartbeat-interval".to_owned(), "300ms".to_owned())],
             storage_flags: Vec::new(),
+            storage_classes: Vec::new(),
             expected: ExpectedLogs::default(),
             network_namespaces_for_mounts: None,
             delay_proxies: false,

@@ -46,6 +46,8 @@ pub struct ClusterOptions {
     pub meta_flags: Vec<(&'static str, &'static str)>,
     /// Flags of `dfs-storage` with their values. They replace the defaults of this crate.
     pub storage_flags: Vec<(&'static str, &'static str)>,
+    /// Classes that are assigned to the storage nodes in turn. Without any, each node detects its own.
+    pub storage_classes: Vec<&'static str>,
     /// Maps the listen address and the credentials of a node to the address that it advertises, such
     /// as that of a proxy.
     pub advertise: fn(&str, &Credentials) -> String,
@@ -58,6 +60,7 @@ impl Default for ClusterOptions {
             storages: 3,
             meta_flags: Vec::new(),
             storage_flags: Vec::new(),
+            storage_classes: Vec::new(),
             advertise: |listen, _| listen.to_owned(),
         }
     }
@@ -236,7 +239,10 @@ impl LocalCluster {
             ("--reserve", "64K"),
             ("--memory", "32M"),
         ];
-        let args = command_line("dfs-storage", &defaults, &self.options.storage_flags);
+        let mut flags = self.options.storage_flags.clone();
+        let class = self.options.storage_classes.iter().cycle().nth(index);
+        flags.extend(class.map(|&class| ("--class", class)));
+        let args = command_line("dfs-storage", &defaults, &flags);
         let config = dfs_storage::config::Config::load(args).expect("valid flags");
         let credentials = self.storage_credentials(index);
         let (started, registered) = oneshot::channel();

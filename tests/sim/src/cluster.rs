@@ -56,6 +56,10 @@ const SHORT_LIFETIME: Duration = Duration::from_secs(900);
 /// Time without a renewal after which a session expires.
 pub(crate) const SESSION_LEASE: Duration = Duration::from_secs(12);
 
+/// With [`DataLifecycle::Managed`], this many storage nodes have the class `ssd`: enough for three
+/// replicas, but not for every stripe. The others have `hdd`.
+pub(crate) const SSD_NODES: u32 = 3;
+
 /// Added to the last byte of a node's address to get that of its duplicate.
 const DUPLICATE_HOST_OFFSET: u32 = 100;
 
@@ -87,6 +91,7 @@ pub(crate) enum Role {
     SubvolumeAdmin,
     MirrorAdmin,
     Worker,
+    LifecycleAdmin,
 }
 
 /// What some runs do besides the workload. No run does both, because a rotation would wait for the
@@ -97,6 +102,14 @@ pub(crate) enum ExtraActivity {
     Rotation,
     /// A [`MirrorAdministrator`] and a worker mirror the workload's directory.
     Mirror,
+}
+
+/// Whether a run uses storage classes and expiry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum DataLifecycle {
+    Unused,
+    /// The storage nodes have two classes, and an administrator changes the policies.
+    Managed,
 }
 
 /// State of a process that the run can inspect.
@@ -137,6 +150,7 @@ pub(crate) struct SimCluster {
     seed: u64,
     defect: Option<Defect>,
     metas: u32,
+    pub(crate) lifecycle: DataLifecycle,
     /// The `--capacity` of the storage nodes that start from now on.
     pub(crate) disk_capacity: &'static str,
     pub(crate) false_reports: FalseReports,
@@ -160,6 +174,7 @@ fn address(role: Role, number: u32) -> SocketAddr {
         Role::SubvolumeAdmin => (5, 1),
         Role::MirrorAdmin => (6, 1),
         Role::Worker => (7, 1),
+        Role::LifecycleAdmin => (8, 1),
     };
     SocketAddr::from(([10, 0, net, number as u8], port))
 }
@@ -172,6 +187,7 @@ impl SimCluster {
         counts: [u32; 3],
         defect: Option<Defect>,
         extra: Option<ExtraActivity>,
+        lifecycle: DataLifecycle,
     ) -> Self {
         let mut rng = Rng::new(seed, 10);
         let mut processes = Vec::new();
@@ -206,12 +222,18 @@ impl SimCluster {
                 has_mirror.into(),
             ),
             (Role::Worker, credential::Role::Admin, has_mirror.into()),
+            (
+                Role::LifecycleAdmin,
+                credential::Role::Admin,
+                (lifecycle == DataLifecycle::Managed).into(),
+            ),
         ] {
             for number in 1..=count {
                 let name = match role {
                     Role::SubvolumeAdmin => format!("subvolume-admin-{number}"),
                     Role::MirrorAdmin => format!("mirror-admin-{number}"),
                     Role::Worker => format!("worker-{number}"),
+                    Role::LifecycleAdmin => format!("lifecycle-admin-{number}"),
                     _ => format!("{credential_role}-{number}"),
                 };
                 let scope = AccessScope::default();
@@ -279,6 +301,7 @@ impl SimCluster {
             seed,
             defect,
             metas,
+            lifecycle,
             disk_capacity: "64M",
             false_reports: FalseReports::new(seed, defect),
             admin: has_admin.then(|| Arc::new(Administrator::new(layout))),
@@ -442,7 +465,15 @@ impl SimCluster {
                 );
             }
             Role::Storage => {
-                let args = storage_args(process, &meta, &disk, self.disk_capacity, seed);
+                let mut args = storage_args(process, &meta, &disk, self.disk_capacity, seed);
+                if self.lifecycle == DataLifecycle::Managed {
+                    let class = if process.number <= SSD_NODES {
+                        "ssd"
+                    } else {
+                        "hdd"
+                    };
+                    args.extend(["--class", class].map(OsString::from));
+                }
                 let interceptor = self.false_reports.interceptor(index);
                 world.boot(
                     process.node,
@@ -480,6 +511,11 @@ impl SimCluster {
                 world.boot(process.node, admin.run(credentials, seed));
             }
             Role::Worker => world.boot(process.node, mirror_admin::run_worker(credentials)),
+            Role::LifecycleAdmin => {
+                let seed = seed ^ (process.starts << 40);
+                let admin = workload::lifecycle::run(credentials, seed, self.shared.clone());
+                world.boot(process.node, admin);
+            }
         }
     }
 

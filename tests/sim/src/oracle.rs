@@ -4,6 +4,7 @@
 //! time is `Ns::MAX`.
 
 pub(crate) mod claims;
+pub(crate) mod lifecycle;
 pub(crate) mod logs;
 pub(crate) mod mirror;
 pub(crate) mod parity;

@@ -24,10 +24,14 @@ use parking_lot::Mutex;
 use crate::{
     admin::leader_client,
     cluster::{
-        ExtraActivity, Role, SimCluster, SimulatedMachine, has_default_elections, is_mirror_seed,
+        DataLifecycle, ExtraActivity, Role, SSD_NODES, SimCluster, SimulatedMachine,
+        has_default_elections, is_mirror_seed,
     },
     faults::{FaultInjector, FaultMix},
-    oracle::{claims::Reservations, mirror::MirrorOracle, parity::parity_chunk},
+    oracle::{
+        claims::Reservations, lifecycle::find_misclassed_chunk, mirror::MirrorOracle,
+        parity::parity_chunk,
+    },
     shim, workload,
     world::{MS, NodeIndex, Ns, SECOND, World},
 };
@@ -193,6 +197,9 @@ const STARTUP_TIMEOUT: Ns = 30 * SECOND;
 const CHAOS_TIME: Ns = 15 * SECOND;
 /// Longest time from the last fault until the cluster has recovered.
 const RECOVERY_TIMEOUT: Ns = 150 * SECOND;
+/// Longest time from the last fault until all files have expired and all chunks are on their class. Moves
+/// get only a share of the streams of repair.
+const LIFECYCLE_TIMEOUT: Ns = 300 * SECOND;
 /// Longest duration of the final reads.
 const AUDIT_TIMEOUT: Ns = 90 * SECOND;
 /// Guaranteed failover time with the default Raft timeouts. Doubled for seeds that double the
@@ -316,12 +323,19 @@ fn run_on_this_thread(settings: &RunSettings) -> RunReport {
 impl Run {
     fn new(world: &World, settings: &RunSettings, root: &Path) -> Self {
         let (settings, seed) = (settings.clone(), settings.seed);
-        let counts = settings
-            .scenario
-            .map_or([3, 4, 3], Scenario::process_counts);
         let is_random = settings.scenario.is_none() && settings.defect.is_none();
         let mistake = Mistake::of_seed(seed).filter(|_| is_random);
         let gray_plan = GrayPlan::of_seed(seed).filter(|_| is_random && mistake.is_none());
+        // The mistakes and the gray faults are planned for four storage nodes.
+        let has_only_random_faults = is_random && mistake.is_none() && gray_plan.is_none();
+        let (lifecycle, storages) = if has_only_random_faults && (11..24).contains(&(seed % 37)) {
+            (DataLifecycle::Managed, SSD_NODES + 4)
+        } else {
+            (DataLifecycle::Unused, 4)
+        };
+        let counts = settings
+            .scenario
+            .map_or([3, storages, 3], Scenario::process_counts);
         // A defect must be detected by the workload, and a rotation would lock out the operator.
         let may_rotate = is_random && mistake.is_none();
         let extra = if may_rotate && seed % 13 < 4 {
@@ -333,7 +347,7 @@ impl Run {
         } else {
             None
         };
-        let cluster = SimCluster::new(world, seed, root, counts, settings.defect, extra);
+        let cluster = SimCluster::new(world, seed, root, counts, settings.defect, extra, lifecycle);
         let erasure = match settings.scenario {
             Some(Scenario::WrongParity) => Some("2+2"),
             _ if !is_random || seed % 23 >= 15 => None,
@@ -422,6 +436,7 @@ impl Run {
                 self.check_stripes();
                 self.check_quotas();
                 self.check_mirror();
+                self.check_expiry();
                 self.check_safe_mode();
             });
             match observed {
@@ -458,6 +473,15 @@ impl Run {
         };
         let read_chunks = |chunks: &[ChunkRef]| self.cluster.read_chunks(chunks);
         let checked = leader.read_local(|state| self.mirror.check(state, read_chunks));
+        self.record_once(checked.err());
+    }
+
+    /// Checks the files that have expired in the leader's state.
+    fn check_expiry(&mut self) {
+        let Some(leader) = self.cluster.leader() else {
+            return;
+        };
+        let checked = leader.read_local(|state| self.cluster.shared.lock().expiry.check(state));
         self.record_once(checked.err());
     }
 
@@ -589,6 +613,15 @@ impl Run {
             })
             .map_err(|error| format!("cannot enable erasure coding: {error}"))?;
         }
+        if let Some(&admin) = self.cluster.with_role(Role::LifecycleAdmin).first() {
+            let node = self.cluster.processes[admin].node;
+            let credentials = self.cluster.processes[admin].credentials.clone();
+            let shared = self.cluster.shared.clone();
+            self.on_machine(world, node, STARTUP_TIMEOUT, async move {
+                workload::lifecycle::prepare(&credentials, &shared).await
+            })
+            .map_err(|error| format!("cannot set the classes and the expiry: {error}"))?;
+        }
         let clients: Vec<_> = self.cluster.with_role(Role::Client);
         let names: Vec<_> = clients
             .iter()
@@ -605,6 +638,7 @@ impl Run {
             Role::SubvolumeAdmin,
             Role::MirrorAdmin,
             Role::Worker,
+            Role::LifecycleAdmin,
         ]
         .map(|role| self.cluster.with_role(role));
         for at in [clients, admins.concat()].concat() {
@@ -661,6 +695,9 @@ impl Run {
         self.faults.recover(world, &mut self.cluster, true);
         self.cluster.shared.stop.store(true, Ordering::Relaxed);
         let since = world.now();
+        if self.cluster.lifecycle == DataLifecycle::Managed {
+            self.await_lifecycle(world);
+        }
         let mut missing = String::new();
         let recovered = self.wait_for(world, RECOVERY_TIMEOUT, |run| {
             match run.unrecovered_reason() {
@@ -691,6 +728,25 @@ impl Run {
         // The slow-clock defect must be detected by its effects on clients, not by a late election.
         if self.settings.defect.is_none() {
             self.check_election(world);
+        }
+    }
+
+    /// Checks that all files expire, and that the chunks reach their storage classes.
+    fn await_lifecycle(&mut self, world: &World) {
+        let unfinished_reason = |run: &Self| {
+            let Some(leader) = run.cluster.leader() else {
+                return Some("no leader".to_owned());
+            };
+            let unexpired = run.cluster.shared.lock().expiry.find_unexpired();
+            unexpired.or_else(|| leader.read_local(find_misclassed_chunk))
+        };
+        let is_finished = |run: &mut Self| unfinished_reason(run).is_none();
+        if !self.wait_for(world, LIFECYCLE_TIMEOUT, is_finished) {
+            self.violations.push(format!(
+                "{} s after the last fault, {}",
+                LIFECYCLE_TIMEOUT / SECOND,
+                unfinished_reason(self).unwrap_or_default()
+            ));
         }
     }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod hosts;
 mod journals;
+pub(crate) mod lifecycle;
 mod locks;
 pub(crate) mod mirror_admin;
 mod quota;
@@ -33,6 +34,7 @@ use crate::{
     oracle::{
         self,
         claims::{self, Claim, ClaimState, Reservations},
+        lifecycle::ExpiryOracle,
         logs::{self, LogAppend, LogHistory, LogRead},
         pattern,
         quota::QuotaHistory,
@@ -131,6 +133,7 @@ pub(crate) struct WorkloadRecords {
     /// The directory with the quota, once the quota is in effect.
     quota_dir: Option<InodeId>,
     quota_history: QuotaHistory,
+    pub(crate) expiry: ExpiryOracle,
     snapshots: Vec<ObservedSnapshot>,
     snapshot_reads: u64,
     removed_trees: u64,

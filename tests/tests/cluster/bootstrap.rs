@@ -401,6 +401,56 @@ fn rejoin_revoked_storage_node(site: &Deployment) -> Result<()> {
 }
 
 #[test]
+fn machine_runs_one_storage_node_per_class() -> Result<()> {
+    let mut site = Deployment::new()?;
+    let [_, token, _] = init(&mut site)?;
+    let first = ["join", &token, "--class", "ssd", "--rack", "rack-7"];
+    expect(0, &mut site.setup(&first, "mixed", 4000)?)?;
+    let first_file = site.path("mixed/etc/dfs/storage.toml");
+    let first_config = fs::read_to_string(&first_file)?;
+
+    // The first node has not started yet, so only its files show what it uses.
+    let second = ["join", &token, "--root", "mixed", "--class", "hdd"];
+    for (options, cause) in [
+        ("", "needs --data-dir"),
+        ("--data-dir mixed/var/lib/dfs/storage", "own --data-dir"),
+        ("--data-dir disk --name mixed", "own --name"),
+        ("--data-dir disk --advertise other", "same host"),
+        ("--data-dir disk --rack rack-8", "same rack"),
+    ] {
+        let options: Vec<&str> = options.split_whitespace().collect();
+        let refused = site.expect(2, &[&second[..], &options[..]].concat())?;
+        ensure!(refused.stderr.contains(cause), "{refused:?}");
+    }
+    site.expect(0, &[&second[..], &["--data-dir", "disk"]].concat())?;
+    ensure!(fs::read_to_string(&first_file)? == first_config);
+    ensure!(mode(&site.path("mixed/var/lib/dfs/storage-hdd.pem"))? == 0o600);
+
+    let doctor = ["doctor", "--config-dir", "mixed/etc/dfs"];
+    let report = program::output(&mut site.command(&doctor)?)?;
+    ensure!(report.stdout.contains("dfs-storage@hdd"), "{report:?}");
+
+    site.start("mixed", Role::Storage)?;
+    let second_file = site.path("mixed/etc/dfs/storage-hdd.toml");
+    site.spawn("mixed-hdd", "dfs-storage", &["--config", &second_file])?;
+    site.wait_for(&["node", "list"], |nodes| {
+        nodes.len() == 2 && nodes.iter().all(|node| node["class"].is_string())
+    })?;
+    let nodes = site.list(&["node", "list"])?;
+    for (name, class, port) in [("mixed", "ssd", 4000), ("mixed-hdd", "hdd", 4002)] {
+        let node = nodes.iter().find(|node| node["name"] == name);
+        let node = node.with_context(|| format!("no {name} in {nodes:?}"))?;
+        ensure!(node["class"] == class && node["rack"] == "rack-7", "{node}");
+        ensure!(node["address"] == format!("{}:{port}", site.host), "{node}");
+
+        // The class selects the node that joins again.
+        let joined = site.json(&["join", &token, "--root", "mixed", "--class", class])?;
+        ensure!(joined["credential"]["name"] == name, "{joined}");
+    }
+    site.finish()
+}
+
+#[test]
 fn own_authority_and_recovery_of_the_admin_credential() -> Result<()> {
     let mut site = Deployment::new()?;
     files::sh(

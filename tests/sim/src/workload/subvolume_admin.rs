@@ -543,7 +543,7 @@ async fn read_named(mount: &Mount, dir: InodeId, name: String) -> Result<FileCon
     mount.read_file(ino).await
 }
 
-async fn call<Q: Clone, R, Fut>(
+pub(super) async fn call<Q: Clone, R, Fut>(
     leader: &LeaderClient,
     request: Q,
     rpc: impl Fn(AdminServiceClient<Channel>, Q) -> Fut,
@@ -558,7 +558,7 @@ where
     Ok(response.await?)
 }
 
-fn set_to(value: u64) -> v1::SettingUpdate {
+pub(super) fn set_to(value: u64) -> v1::SettingUpdate {
     v1::SettingUpdate { value: Some(value) }
 }
 
@@ -582,7 +582,7 @@ pub(crate) async fn create_with_quota(
 }
 
 /// Returns the id of the subvolume. Requests that need a finished conversion fail until then.
-async fn create_subvolume(leader: &LeaderClient, root: InodeId) -> anyhow::Result<u32> {
+pub(super) async fn create_subvolume(leader: &LeaderClient, root: InodeId) -> anyhow::Result<u32> {
     let request = v1::CreateSubvolumeRequest { root: root.0 };
     let response = call(leader, request, |mut service, request| async move {
         service.create_subvolume(request).await

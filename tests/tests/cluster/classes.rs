@@ -1,0 +1,200 @@
+//! Storage classes with real nodes: where new and cold data is, and what happens without a class.
+
+use std::{collections::BTreeSet, fs};
+
+use anyhow::{Context as _, Result, ensure};
+use dfs_tests::{
+    Builder, Cluster, Mount, bins,
+    files::{self, CHUNK},
+};
+use serde_json::Value;
+
+use crate::erasure::{converting, wait_encoded};
+
+const SSD_NODES: [&str; 3] = ["storage-1", "storage-3", "storage-5"];
+
+/// Three nodes of each class.
+fn mixed() -> Builder {
+    converting(Cluster::builder().storages(6)).storage_classes(&["ssd", "hdd"])
+}
+
+fn json(cluster: &Cluster, args: &[&str]) -> Result<Value> {
+    let output = cluster.dfsctl_ok(&[args, &["--json"]].concat())?;
+    Ok(serde_json::from_str(&output)?)
+}
+
+/// Starts the cluster, and waits until the leader has recorded the classes.
+fn start(builder: Builder) -> Result<(Cluster, Mount)> {
+    let mut cluster = builder.start()?;
+    let mount = cluster.mount()?;
+    dfs_tests::wait::until("every node has its class", || {
+        let classes = json(&cluster, &["class"]).unwrap_or_default();
+        classes["classes"][0]["nodes"] == 3 && classes["classes"][1]["nodes"] == 3
+    })?;
+    Ok((cluster, mount))
+}
+
+fn wait_placed(cluster: &Cluster) -> Result<()> {
+    cluster.dfsctl_ok(&["wait", "replicated", "--timeout", "90s"])?;
+    cluster.dfsctl_ok(&["wait", "placed", "--timeout", "90s"])?;
+    Ok(())
+}
+
+/// Returns the classes of all nodes with a replica of the file.
+fn classes_of(cluster: &Cluster, path: &str) -> Result<Vec<String>> {
+    fn collect(value: &Value, classes: &mut BTreeSet<String>) {
+        match value {
+            Value::Array(items) => items.iter().for_each(|item| collect(item, classes)),
+            Value::Object(fields) => {
+                classes.extend(value["class"].as_str().map(str::to_owned));
+                fields.values().for_each(|field| collect(field, classes));
+            }
+            _ => {}
+        }
+    }
+    let mut explanation = json(cluster, &["explain", path])?;
+    explanation["class_policy"].take();
+    let mut classes = BTreeSet::new();
+    collect(&explanation, &mut classes);
+    Ok(classes.into_iter().collect())
+}
+
+#[test]
+fn large_chunks_move_to_the_cold_class_and_small_ones_stay() -> Result<()> {
+    let (cluster, mut mount) = start(mixed())?;
+    let refused = cluster.dfsctl(&["class", "set", "nvme"])?;
+    ensure!(
+        refused.stderr.contains("the class nvme has 0"),
+        "{refused:?}"
+    );
+    cluster.dfsctl_ok(&["class", "set", "ssd", "--cold-class", "hdd"])?;
+    let content = files::noise(1, 5 * CHUNK);
+    for dir in ["replicated", "encoded"] {
+        fs::create_dir(mount.join(dir))?;
+        files::write(&mount.join(dir).join("large"), &content)?;
+        files::write(&mount.join(dir).join("small"), b"small")?;
+    }
+    let policy = ["policy", "set", "/encoded", "--erasure-after", "0", "--yes"];
+    let refused = cluster.dfsctl(&[&policy[..], &["--erasure", "4+2"]].concat())?;
+    ensure!(
+        refused.stderr.contains("the class hdd has 3"),
+        "{refused:?}"
+    );
+    cluster.dfsctl_ok(&[&policy[..], &["--erasure", "2+1"]].concat())?;
+    wait_placed(&cluster)?;
+    for path in ["/replicated/large", "/encoded/large"] {
+        ensure!(classes_of(&cluster, path)? == ["ssd"], "{path}");
+    }
+
+    let cool = ["class", "set", "ssd", "--cold-after", "0"];
+    let preview = json(&cluster, &[&cool[..], &["--dry-run"]].concat())?;
+    ensure!(preview["moving"][0]["bytes"] == 10 * CHUNK, "{preview}");
+    cluster.dfsctl_ok(&cool)?;
+    wait_placed(&cluster)?;
+    mount.remount()?;
+    for dir in ["replicated", "encoded"] {
+        ensure!(
+            classes_of(&cluster, &format!("/{dir}/large"))? == ["hdd"],
+            "{dir}"
+        );
+        ensure!(
+            classes_of(&cluster, &format!("/{dir}/small"))? == ["ssd"],
+            "{dir}"
+        );
+        ensure!(fs::read(mount.join(dir).join("large"))? == content, "{dir}");
+    }
+    ensure!(wait_encoded(&cluster)?["stripes"] == 2);
+    cluster.finish([mount])
+}
+
+#[test]
+fn writes_outlive_their_class_and_return_to_it() -> Result<()> {
+    let (mut cluster, mount) = start(mixed().faults())?;
+    fs::create_dir(mount.join("data"))?;
+    cluster.dfsctl_ok(&["policy", "set", "/data", "--class", "ssd"])?;
+    files::write(&mount.join("data/before"), &files::noise(1, CHUNK))?;
+    wait_placed(&cluster)?;
+
+    for node in SSD_NODES {
+        cluster.kill(node)?;
+    }
+    let content = files::noise(2, 2 * CHUNK);
+    files::write(&mount.join("data/during"), &content)?;
+    ensure!(classes_of(&cluster, "/data/during")? == ["hdd"]);
+    let status = cluster.wait_for_check("STORAGE_CLASS_UNMET", "ssd")?;
+    let checks = status["checks"].to_string();
+    ensure!(
+        checks.contains("4.0 MiB in /data depends on ssd"),
+        "{checks}"
+    );
+
+    for node in SSD_NODES {
+        cluster.start(node)?;
+    }
+    wait_placed(&cluster)?;
+    ensure!(classes_of(&cluster, "/data/during")? == ["ssd"]);
+    ensure!(fs::read(mount.join("data/during"))? == content);
+    cluster.wait_healthy()?;
+    cluster.finish([mount])
+}
+
+#[test]
+fn full_class_stops_no_write() -> Result<()> {
+    let builder = mixed()
+        .storage_flag("--capacity", "64MiB")
+        .storage_flag("--reserve", "0")
+        .faults()
+        .expect_log("space");
+    let (cluster, mount) = start(builder)?;
+    cluster.dfsctl_ok(&["class", "set", "ssd"])?;
+    files::write(&mount.join("first"), &files::noise(1, 12 * CHUNK))?;
+    let content = files::noise(2, 8 * CHUNK);
+    files::write(&mount.join("second"), &content)?;
+    ensure!(classes_of(&cluster, "/second")?.contains(&"hdd".to_owned()));
+    cluster.wait_for_check("STORAGE_CLASS_UNMET", "ssd")?;
+
+    fs::remove_file(mount.join("first"))?;
+    wait_placed(&cluster)?;
+    ensure!(classes_of(&cluster, "/second")? == ["ssd"]);
+    ensure!(fs::read(mount.join("second"))? == content);
+    cluster.finish([mount])
+}
+
+/// Runs the commands of the guide, and compares their output except for the numbers.
+#[test]
+fn commands_of_the_guide_work() -> Result<()> {
+    let (cluster, mount) = start(mixed())?;
+    cluster.dfsctl_ok(&["trash", "retention", "1d"])?;
+    let guide = fs::read_to_string(bins::repository().join("docs/operations/mixed-hardware.md"))?;
+    let mount_point = mount.path().to_str().context("a UTF-8 path")?;
+    let dfsctl = bins::path("dfsctl")?;
+    let dfsctl = format!("{} --meta {}", dfsctl.display(), cluster.meta_addresses());
+    let words = |text: &str| {
+        let text = text.replace(|c: char| c.is_ascii_digit() || c == '.', "");
+        let words = text.split_whitespace().filter(|word| !word.ends_with('B'));
+        words.map(str::to_owned).collect::<Vec<_>>()
+    };
+    let blocks = guide.split("```console").skip(1);
+    let blocks = blocks.filter_map(|block| block.split("```").next());
+    let steps: Vec<&str> = blocks
+        .flat_map(|block| block.split("\n$ ").skip(1))
+        .collect();
+    ensure!(steps.len() >= 10, "the guide has lost its commands");
+    for step in steps {
+        let (command, expected) = step.split_once('\n').unwrap_or((step, ""));
+        let script = command
+            .replace("/mnt/dfs", mount_point)
+            .replace("dfsctl", &dfsctl);
+        let mut shell = cluster.admin_command("sh".as_ref())?;
+        let output = shell
+            .args(["-c", &format!("exec 2>&1; {script}")])
+            .output()?;
+        let actual = String::from_utf8_lossy(&output.stdout);
+        ensure!(output.status.success(), "{command}: {actual}");
+        ensure!(
+            expected.is_empty() || words(&actual) == words(expected),
+            "{command}:\n{actual}"
+        );
+    }
+    cluster.finish([mount])
+}

@@ -48,6 +48,13 @@ groups:
           severity: ticket
         annotations:
           summary: No storage node has enough free space for re-replication
+      - alert: DfsStorageClassUnmet
+        expr: dfs_class_unmet == 1
+        for: 30m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Chunks of the storage class {{ $labels.class }} go to other classes; see dfsctl class"
       - alert: DfsStorageNodeNotAlive
         # This also fires for a node that is down for maintenance, because such a node is suspect.
         expr: dfs_node_state{state=~"suspect|dead"} == 1

@@ -120,13 +120,16 @@ fn writes_outlive_their_class_and_return_to_it() -> Result<()> {
     }
     let content = files::noise(2, 2 * CHUNK);
     files::write(&mount.join("data/during"), &content)?;
+    // `explain` calls its answer incomplete while a node is unreachable but not yet dead.
+    for node in SSD_NODES {
+        cluster.wait_for_check("STORAGE_NODE_DEAD", node)?;
+    }
     ensure!(classes_of(&cluster, "/data/during")? == ["hdd"]);
-    let status = cluster.wait_for_check("STORAGE_CLASS_UNMET", "ssd")?;
-    let checks = status["checks"].to_string();
-    ensure!(
-        checks.contains("4.0 MiB in /data depends on ssd"),
-        "{checks}"
-    );
+    // The amount is reported as unknown until the leader has scanned the chunks again.
+    dfs_tests::wait::until("health names the data that depends on the class", || {
+        let checks = cluster.status().unwrap_or_default()["checks"].to_string();
+        checks.contains("4.0 MiB in /data depends on ssd")
+    })?;
 
     for node in SSD_NODES {
         cluster.start(node)?;
@@ -150,6 +153,8 @@ fn full_class_stops_no_write() -> Result<()> {
     files::write(&mount.join("first"), &files::noise(1, 12 * CHUNK))?;
     let content = files::noise(2, 8 * CHUNK);
     files::write(&mount.join("second"), &content)?;
+    // A chunk that a full node has refused is committed without that replica, which repair adds.
+    cluster.dfsctl_ok(&["wait", "replicated", "--timeout", "90s"])?;
     ensure!(classes_of(&cluster, "/second")?.contains(&"hdd".to_owned()));
     cluster.wait_for_check("STORAGE_CLASS_UNMET", "ssd")?;
 

@@ -158,6 +158,17 @@ impl Footprint {
         footprint
     }
 
+    /// Returns the footprint of `files` without their names. Recalling it keeps clients from opening them
+    /// unnoticed while they wait for their expiry.
+    #[must_use]
+    pub fn of_nominees(files: &[v1::LogDentry]) -> Self {
+        let mut footprint = Self::default();
+        for file in files {
+            footprint.add_inode(file.ino, InodeUse::Affected);
+        }
+        footprint
+    }
+
     fn add_operation(&mut self, op: &Op) {
         match op {
             Op::LeaseInodes(_) => {}

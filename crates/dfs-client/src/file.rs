@@ -315,21 +315,6 @@ impl ClusterFile {
         self.state().lock()
     }
 
-    /// Reports at once that a file which has long been unchanged is open, without waiting for that. Call it
-    /// after opening the file for writing.
-    ///
-    /// The leader otherwise learns of it with the next renewal of the session. An expiry policy could remove
-    /// the file until then, and the writer would not notice that its data goes to the trash.
-    pub fn announce_writer(&self) {
-        /// Most files that are opened for writing are younger, and cost no request.
-        const UNCHANGED_MIN_NS: i64 = 600_000_000_000;
-        let meta = self.meta();
-        let changed_ns = self.attr().ctime.saturating_ns();
-        if meta.clock().now_ns().saturating_sub(changed_ns) >= UNCHANGED_MIN_NS {
-            meta.sessions().renew_now();
-        }
-    }
-
     fn meta(&self) -> &Arc<MetaClient> {
         self.state().meta()
     }

@@ -1235,7 +1235,6 @@ impl FileSystem {
         }
         if mode.modifies() {
             self.check_write_once(&file.attr())?;
-            file.announce_writer();
         }
         let handle = self.files.allocate();
         if !mode.modifies() {

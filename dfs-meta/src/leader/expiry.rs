@@ -1,16 +1,21 @@
 //! Expiry: moves the files that have not changed for the time of their policy to the trash, and removes the
 //! directories that this leaves empty.
 //!
-//! ```text
-//!   resting ──► waiting for every client to report its open files ──► traversing, in steps ──► resting
-//! ```
+//! Each subvolume with a policy is traversed by a pass of its own, and the passes take turns. They hold only a
+//! position, so a new leader starts them over. A removal goes through the same name locks and recalls as an
+//! `unlink` of a client, and the state machine decides whether the file has expired.
 //!
-//! Each subvolume with a policy has a pass of its own, and the passes take turns. They hold only a position,
-//! so a new leader starts them over. A removal goes through the same name locks and recalls as an `unlink` of
-//! a client, and the state machine decides whether the file has expired.
+//! Open files must stay, or their writers would write to a deleted file without noticing. But a client opens a
+//! cached file without a request, and reports it only with the next renewal of its session. A pass therefore
+//! only *nominates* a file, which is removed after three steps:
+//!
+//! 1. Its leases are recalled, and it gets no new ones. From then on, opening it takes a request for its layout,
+//!    which withdraws the nomination.
+//! 2. Every client reports its open files once more. That reveals those opened before the recall.
+//! 3. The removal is proposed. Requests for the layout wait until it is applied.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -25,12 +30,13 @@ use dfs_types::{
     id::Pin,
     subvolume::{Expiry, S3_UPLOADS_PREFIX},
 };
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::{
     LeaderError, aging_interval,
     events::EventRecorder,
-    leases::LeaseManager,
+    leases::{LeaseManager, RecalledChange},
     reservations::ReservationManager,
     run_scan,
     sessions::{
@@ -45,6 +51,15 @@ use crate::tree_walker::TreeCursor;
 const STEP_ENTRIES: usize = 4096;
 /// Number of expired files after which a step ends. All other mutations wait while they are removed.
 const STEP_FILES: usize = 256;
+/// Number of steps whose files may wait for the reports of the clients. They hold up to 10 MB of names.
+const NOMINATIONS_MAX: usize = 128;
+
+/// The leader as the origin of a change.
+const ORIGIN: ChangeOrigin = ChangeOrigin {
+    session: LEADER_SESSION,
+    credential: CredentialId([0; 16]),
+    holder: None,
+};
 
 /// Whether expiry applies to the files in the directory `entry`.
 pub(crate) fn is_subject_to_expiry(entry: &DirEntry) -> bool {
@@ -58,20 +73,40 @@ struct ExpiryPass {
 }
 
 enum PassState {
-    Resting {
-        until: Instant,
-    },
-    /// Clients report their open files only periodically. Without a report from after `since`, a file that
-    /// was opened just before the policy was set, or before it came of age, would look unused.
-    AwaitingPins {
-        since: Instant,
-        since_ns: i64,
-    },
-    /// Files count as expired if they were at the cluster time `as_of_ns`.
-    Traversing {
-        cursor: TreeCursor,
-        as_of_ns: i64,
-    },
+    Resting { until: Instant },
+    Traversing(TreeCursor),
+}
+
+/// Whether a client has asked for the layout of a file since its nomination.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NomineeState {
+    Unused,
+    Opened,
+}
+
+type Nominees = Mutex<BTreeMap<InodeId, NomineeState>>;
+
+/// The expired files that one step has found. They are among the nominees until it is dropped.
+struct Nomination<'a> {
+    subvolume: SubvolumeId,
+    files: Vec<v1::LogDentry>,
+    nominees: &'a Nominees,
+}
+
+impl Drop for Nomination<'_> {
+    fn drop(&mut self) {
+        let mut nominees = self.nominees.lock();
+        for file in &self.files {
+            nominees.remove(&InodeId(file.ino));
+        }
+    }
+}
+
+/// A nomination whose files no client has had in its cache since `recalled_at`.
+struct RecalledNomination<'a> {
+    nomination: Nomination<'a>,
+    recall: RecalledChange<'a>,
+    recalled_at: Instant,
 }
 
 /// Runs the passes of all subvolumes.
@@ -83,6 +118,9 @@ pub(crate) struct FileExpirer {
     leases: Arc<LeaseManager>,
     /// Only the task of this component uses it.
     passes: tokio::sync::Mutex<BTreeMap<SubvolumeId, ExpiryPass>>,
+    nominees: Nominees,
+    /// Held from the last look at the nominees until their removal is applied.
+    removal: tokio::sync::Mutex<()>,
     expired_files: AtomicU64,
 }
 
@@ -101,6 +139,8 @@ impl FileExpirer {
             sessions: Arc::clone(sessions),
             leases: Arc::clone(leases),
             passes: tokio::sync::Mutex::default(),
+            nominees: Mutex::default(),
+            removal: tokio::sync::Mutex::default(),
             expired_files: AtomicU64::new(0),
         }
     }
@@ -110,95 +150,172 @@ impl FileExpirer {
         self.expired_files.load(Ordering::Relaxed)
     }
 
-    /// Advances the passes in turn until none is traversing. Each step is followed by a pause of the same
-    /// length, which leaves at least half of the time to clients.
+    /// Keeps `ino` from expiring in this pass, because a client may be opening it. Call it before reading the
+    /// file's layout. If the removal has been proposed already, waits for it, so that the client finds the file
+    /// unlinked.
+    pub(crate) async fn withdraw_nomination(&self, ino: InodeId) {
+        if !self.nominees.lock().contains_key(&ino) {
+            return;
+        }
+        let _removal = self.removal.lock().await;
+        if let Some(state) = self.nominees.lock().get_mut(&ino) {
+            *state = NomineeState::Opened;
+        }
+    }
+
+    /// Advances the passes in turn until none is traversing and no file is waiting. Each step and each removal
+    /// is followed by a pause of the same length, which leaves at least half of the time to clients.
     pub(super) async fn tick(&self) -> Result<(), RpcError> {
         let mut passes = self.passes.lock().await;
-        let mut is_traversing = true;
-        while std::mem::take(&mut is_traversing) {
+        let mut waiting = VecDeque::new();
+        loop {
             let policies = self.term.read_local(active_policies);
             passes.retain(|id, pass| policies.get(id) == Some(&pass.expiry));
+            let mut is_traversing = false;
             for (id, expiry) in policies {
                 let started = Instant::now();
+                let state = passes.get(&id).map(|pass| &pass.state);
+                if matches!(state, Some(PassState::Resting { until }) if *until > started) {
+                    continue;
+                }
                 // A pass whose step fails is dropped, and starts over.
-                let state = passes.remove(&id).map(|pass| pass.state);
-                let state = state.unwrap_or(PassState::Resting { until: started });
-                let was_traversing = matches!(state, PassState::Traversing { .. });
-                let state = self.advance(id, expiry, state).await?;
-                is_traversing |= matches!(state, PassState::Traversing { .. });
-                passes.insert(id, ExpiryPass { expiry, state });
-                if was_traversing {
-                    sleep(started.elapsed()).await;
+                let (pass, files) = self.step(id, expiry, passes.remove(&id)).await?;
+                is_traversing |= matches!(pass.state, PassState::Traversing(_));
+                passes.insert(id, pass);
+                waiting.extend(self.nominate(id, files).await?);
+                sleep(started.elapsed()).await;
+                self.remove_reported(&mut waiting).await?;
+            }
+            if !is_traversing {
+                if waiting.is_empty() {
+                    return Ok(());
                 }
+                sleep(self.term.settings().tick).await;
+                self.remove_reported(&mut waiting).await?;
             }
         }
-        Ok(())
     }
 
-    async fn advance(
+    /// Completes the nominations for which every client has reported. Waits for that while there are too many.
+    async fn remove_reported(
         &self,
-        id: SubvolumeId,
-        expiry: Expiry,
-        state: PassState,
-    ) -> Result<PassState, RpcError> {
-        let now = Instant::now();
-        match state {
-            PassState::Resting { until } if until <= now => Ok(PassState::AwaitingPins {
-                since: now,
-                since_ns: self.term.now_ns(),
-            }),
-            PassState::Resting { .. } => Ok(state),
-            PassState::AwaitingPins { since, since_ns } => {
-                let metadata = self.term.snapshot();
-                let pins = self.sessions.pin_snapshot(&metadata);
-                let are_known =
-                    pins.is_complete() && pins.oldest_report_age() + TRANSIT_MAX < now - since;
-                Ok(match metadata.namespace().subvolume(id) {
-                    Some(subvolume) if are_known => PassState::Traversing {
-                        cursor: TreeCursor::new(subvolume.root),
-                        as_of_ns: since_ns,
-                    },
-                    _ => state,
-                })
-            }
-            PassState::Traversing { cursor, as_of_ns } => {
-                let metadata = self.term.snapshot();
-                let step = ExpiryStep {
-                    pins: self.sessions.pin_snapshot(&metadata),
-                    metadata,
-                    subvolume: id,
-                    expiry,
-                    as_of_ns,
-                };
-                let (removals, cursor) = run_scan(move || step.run(cursor)).await?;
-                if !removals.files.is_empty() {
-                    self.remove(id, removals).await?;
-                }
-                Ok(match cursor {
-                    Some(cursor) => PassState::Traversing { cursor, as_of_ns },
-                    None => PassState::Resting {
-                        until: Instant::now() + aging_interval(expiry.after_s().unwrap_or(0)),
-                    },
-                })
+        waiting: &mut VecDeque<RecalledNomination<'_>>,
+    ) -> Result<(), RpcError> {
+        loop {
+            let started = Instant::now();
+            if let Some(recalled) = waiting.pop_front_if(|first| self.has_all_reports(first)) {
+                self.remove(&recalled.nomination).await?;
+                recalled.recall.end();
+                sleep(started.elapsed()).await;
+            } else if waiting.len() >= NOMINATIONS_MAX {
+                sleep(self.term.settings().tick).await;
+            } else {
+                return Ok(());
             }
         }
     }
 
-    async fn remove(&self, id: SubvolumeId, mut removals: v1::LogExpiry) -> Result<(), RpcError> {
+    /// Continues the pass of a subvolume or begins one. Returns the expired files that the step has found.
+    async fn step(
+        &self,
+        subvolume: SubvolumeId,
+        expiry: Expiry,
+        pass: Option<ExpiryPass>,
+    ) -> Result<(ExpiryPass, Vec<v1::LogDentry>), RpcError> {
+        let scanner = self.scanner(subvolume);
+        let cursor = match pass.map(|pass| pass.state) {
+            Some(PassState::Traversing(cursor)) => Some(cursor),
+            Some(PassState::Resting { .. }) | None => scanner.first_position(),
+        };
+        let now_ns = self.term.now_ns();
+        let (files, cursor) = match cursor {
+            Some(cursor) => run_scan(move || scanner.find_expired(cursor, expiry, now_ns)).await?,
+            None => (Vec::new(), None),
+        };
+        let state = match cursor {
+            Some(cursor) => PassState::Traversing(cursor),
+            None => PassState::Resting {
+                until: Instant::now() + aging_interval(expiry.after_s().unwrap_or(0)),
+            },
+        };
+        Ok((ExpiryPass { expiry, state }, files))
+    }
+
+    fn scanner(&self, subvolume: SubvolumeId) -> ExpiryScanner {
+        let metadata = self.term.snapshot();
+        ExpiryScanner {
+            pins: self.sessions.pin_snapshot(&metadata),
+            metadata,
+            subvolume,
+        }
+    }
+
+    /// Makes `files` nominees, and recalls them. Returns `None` if there are none.
+    async fn nominate(
+        &self,
+        subvolume: SubvolumeId,
+        mut files: Vec<v1::LogDentry>,
+    ) -> Result<Option<RecalledNomination<'_>>, RpcError> {
+        {
+            // A file may be waiting already, under another name or from the previous pass. Nominating it again
+            // would forget that it has been opened.
+            let mut nominees = self.nominees.lock();
+            files.retain(|file| !nominees.contains_key(&InodeId(file.ino)));
+            nominees.extend((files.iter()).map(|file| (InodeId(file.ino), NomineeState::Unused)));
+        }
+        if files.is_empty() {
+            return Ok(None);
+        }
+        let footprint = Footprint::of_nominees(&files);
+        let nomination = Nomination {
+            subvolume,
+            files,
+            nominees: &self.nominees,
+        };
+        let recall = self.leases.recall(ORIGIN, &footprint).await?;
+        Ok(Some(RecalledNomination {
+            nomination,
+            recall,
+            recalled_at: Instant::now(),
+        }))
+    }
+
+    /// Whether every client has reported its open files since the recall.
+    fn has_all_reports(&self, recalled: &RecalledNomination<'_>) -> bool {
+        let waited = recalled.recalled_at.elapsed();
+        let pins = self.sessions.pin_snapshot(&self.term.snapshot());
+        pins.is_complete() && pins.oldest_report_age() + TRANSIT_MAX < waited
+    }
+
+    /// Removes the nominated files that are unused, and the directories that this leaves empty.
+    async fn remove(&self, nomination: &Nomination<'_>) -> Result<(), RpcError> {
+        let id = nomination.subvolume;
+        let scanner = self.scanner(id);
+        // Safe mode may have begun since the nomination.
+        if active_policy(&scanner.metadata, id).is_none() {
+            return Ok(());
+        }
+        let files = nomination.files.clone();
+        // The state machine keeps a directory if one of the files in it stays after all.
+        let mut removals = run_scan(move || v1::LogExpiry {
+            directories: scanner.emptied_directories(&files),
+            files,
+        })
+        .await?;
         let footprint = Footprint::of_expiry(&removals);
         let locks = self.reservations.lock_names(&footprint).await?;
-        let origin = ChangeOrigin {
-            session: LEADER_SESSION,
-            credential: CredentialId([0; 16]),
-            holder: None,
-        };
-        let recalled = self.leases.recall(origin, &footprint).await?;
-        // The recall may have taken seconds, in which clients have opened some of the files.
+        let recalled = self.leases.recall(ORIGIN, &footprint).await?;
+        let removal = self.removal.lock().await;
         let pins = self.sessions.pin_snapshot(&self.term.snapshot());
-        let is_unused = |entry: &v1::LogDentry| !pins.is_pinned(Pin::Inode(InodeId(entry.ino)));
+        let is_unused = |entry: &v1::LogDentry| {
+            let ino = InodeId(entry.ino);
+            !pins.is_pinned(Pin::Inode(ino))
+                && self.nominees.lock().get(&ino) != Some(&NomineeState::Opened)
+        };
         removals.files.retain(is_unused);
         removals.directories.retain(is_unused);
         let outcome = locks.propose_expiry(removals).await?;
+        drop(removal);
         recalled.end();
         if let CommandReply::FilesExpired {
             files: files @ 1..,
@@ -219,34 +336,47 @@ impl FileExpirer {
     }
 }
 
-/// Returns the settings of the subvolumes in which files may expire now. None may while nothing is deleted:
-/// in safe mode, and after a restore, when the files look older than they were.
 fn active_policies(metadata: &MetaState) -> BTreeMap<SubvolumeId, Expiry> {
-    let subvolumes = metadata.namespace().subvolumes();
-    if !metadata.chunks().may_collect_garbage() {
-        return BTreeMap::new();
-    }
+    let subvolumes = metadata.namespace().subvolumes().iter();
     subvolumes
-        .iter()
-        .filter(|subvolume| !subvolume.is_converting())
-        .filter(|subvolume| metadata.namespace().mirror_target(subvolume).is_none())
-        .filter_map(|subvolume| Some((subvolume.id, subvolumes.policy_of(subvolume.id).expiry?)))
-        .filter(|(_, expiry)| expiry.after_s().is_some())
+        .filter_map(|subvolume| Some((subvolume.id, active_policy(metadata, subvolume.id)?)))
         .collect()
 }
 
-/// The inputs of one step of a pass. It reads from the disk, so it must run on a blocking thread.
-struct ExpiryStep {
+/// Returns the setting of a subvolume if its files may expire now. None may while nothing is deleted: in safe
+/// mode, and after a restore, when the files look older than they were.
+fn active_policy(metadata: &MetaState, id: SubvolumeId) -> Option<Expiry> {
+    let namespace = metadata.namespace();
+    let subvolume = namespace.subvolume(id)?;
+    let expiry = namespace.subvolumes().policy_of(id).expiry?;
+    let is_active = expiry.after_s().is_some()
+        && metadata.chunks().may_collect_garbage()
+        && !subvolume.is_converting()
+        && namespace.mirror_target(subvolume).is_none();
+    is_active.then_some(expiry)
+}
+
+/// Finds what to remove from a subvolume. It reads from the disk, so it must run on a blocking thread.
+struct ExpiryScanner {
     metadata: MetaState,
     pins: PinSnapshot,
     subvolume: SubvolumeId,
-    expiry: Expiry,
-    as_of_ns: i64,
 }
 
-impl ExpiryStep {
-    /// Returns what to remove, and the position of the next step unless the pass has ended.
-    fn run(&self, mut cursor: TreeCursor) -> (v1::LogExpiry, Option<TreeCursor>) {
+impl ExpiryScanner {
+    /// Returns `None` if the subvolume has been deleted.
+    fn first_position(&self) -> Option<TreeCursor> {
+        let subvolume = self.metadata.namespace().subvolume(self.subvolume)?;
+        Some(TreeCursor::new(subvolume.root))
+    }
+
+    /// Returns the files that one step finds, and the position of the next step unless the pass has ended.
+    fn find_expired(
+        &self,
+        mut cursor: TreeCursor,
+        expiry: Expiry,
+        now_ns: i64,
+    ) -> (Vec<v1::LogDentry>, Option<TreeCursor>) {
         let namespace = self.metadata.namespace();
         // A nested subvolume has a pass of its own.
         let should_enter =
@@ -263,7 +393,7 @@ impl ExpiryStep {
             let expired = entries.into_iter().filter(|entry| {
                 entry.attr.kind == FileKind::File
                     && !self.pins.is_pinned(Pin::Inode(entry.attr.ino))
-                    && namespace.has_expired(entry.attr.ino, self.expiry, self.as_of_ns)
+                    && namespace.has_expired(entry.attr.ino, expiry, now_ns)
             });
             files.extend(expired.map(|entry| v1::LogDentry {
                 parent: dir.0,
@@ -271,11 +401,7 @@ impl ExpiryStep {
                 ino: entry.attr.ino.0,
             }));
         }
-        let removals = v1::LogExpiry {
-            directories: self.emptied_directories(&files),
-            files,
-        };
-        (removals, (!has_ended).then_some(cursor))
+        (files, (!has_ended).then_some(cursor))
     }
 
     /// Returns the directories that are empty without `files`, innermost first.

@@ -54,6 +54,9 @@ pub(super) async fn handle_get_layout(
         )));
     }
     let granter = leases::granter(service, caller);
+    if let Ok(leader) = service.controller.try_leader() {
+        leader.expiry().withdraw_nomination(ino).await;
+    }
     let (attr, page, parent) = logged_changes::read(
         service,
         caller,

@@ -166,7 +166,6 @@ impl OpenOptions {
                 Ok(file) => {
                     if self.access.is_writable() {
                         check_modifiable(&file.attr())?;
-                        file.announce_writer();
                     }
                     break file;
                 }

@@ -342,10 +342,14 @@ impl<'a> BucketView<'a> {
             let message = "the directory of a rule does not exist";
             return Err(RpcError::new(ErrorCode::NotFound, message));
         }
+        // The state machine keeps the subvolume of a bucket while it encloses those of rules, also after a mount
+        // has moved it into this bucket. Clearing it would change nothing, and be repeated without end.
         let is_needed_bucket = |subvolume: &Subvolume| {
-            subvolume.root == self.ino
-                && rule_of(subvolume).is_none()
-                && (!wanted.is_empty() || self.namespace.subvolumes().has_rule_child(subvolume.id))
+            let is_own = subvolume.root == self.ino;
+            let has_rule_child = || self.namespace.subvolumes().has_rule_child(subvolume.id);
+            rule_of(subvolume).is_none()
+                && (is_own || subvolume.rule_bucket == Some(subvolume.root))
+                && ((is_own && !wanted.is_empty()) || has_rule_child())
         };
         let (old_rules, leftovers): (Vec<_>, Vec<_>) = self
             .managed_subvolumes()

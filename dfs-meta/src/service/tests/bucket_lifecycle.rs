@@ -211,6 +211,30 @@ async fn refused_lifecycle_rules_change_nothing_and_reveal_nothing() {
 }
 
 #[tokio::test]
+async fn rules_of_a_bucket_that_was_moved_into_another_can_be_removed() {
+    let mut fixture = BucketFixture::start().await;
+    let mut key = fixture.key(scope("/"));
+    key.put(&[("logs/", 5)]).await.expect("allowed");
+    let root = InodeId::ROOT.0;
+    let outer = mkdir(&mut fixture.client, root, "outer").await;
+    for (name, new_parent) in [("data", outer), ("outer", root)] {
+        let rename = Op::Rename(v1::Rename {
+            parent: root,
+            name: name.into(),
+            new_parent,
+            new_name: "data".into(),
+            ..Default::default()
+        });
+        fixture.client.mutate(rename).await.expect("renames");
+    }
+    assert_eq!(key.get().await, Ok(rules(&[("data/logs/", 5)])));
+
+    key.put(&[]).await.expect("allowed");
+    assert!(fixture.subvolume_ids().is_empty());
+    fixture.cluster.stop().await;
+}
+
+#[tokio::test]
 async fn lifecycle_rules_wait_for_the_upgrade_of_all_metadata_nodes() {
     let fixture = BucketFixture::populate(TestCluster::start(fast_settings()).await).await;
     let mut key = fixture.key(scope("/data"));

@@ -8,7 +8,8 @@ use dfs_proto::{status::RpcError, v1};
 use dfs_types::{NodeId, SubvolumeId, node::NodeState};
 
 use super::{
-    Leader, LeaderError, LeaderSettings, error::nodes_in_service, placement::policy::Candidate,
+    Leader, LeaderError, LeaderSettings, classes::PolicyChange, error::nodes_in_service,
+    placement::policy::Candidate,
 };
 
 /// The effects of a replication change.
@@ -71,6 +72,10 @@ pub(crate) async fn change(
         |id| metadata.chunks().summary().replicas_on(id).bytes,
         leader.term.settings(),
     )?;
+    PolicyChange::of_subvolume(&metadata, SubvolumeId::NONE, |own| {
+        own.replicas = Some(replication);
+    })
+    .check(leader, &metadata)?;
     if dry_run || after == before {
         return Ok((before, preview));
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dfs_fsm::{LIFECYCLE_VERSION, MetaState};
 use dfs_proto::{
-    WIRE_VERSION,
+    HOLDER_HEADER, WIRE_VERSION,
     status::RpcError,
     v1::{self, mutate_request::Op, reserve_name_response},
 };
@@ -150,6 +150,17 @@ impl Fixture {
         }
     }
 
+    /// Sends the request with which the client opens a file that it has not cached.
+    async fn get_layout(&mut self, holder: u64, ino: InodeId) -> v1::GetLayoutResponse {
+        let mut request = tonic::Request::new(v1::GetLayoutRequest {
+            ino: ino.0,
+            ..Default::default()
+        });
+        request.metadata_mut().insert(HOLDER_HEADER, holder.into());
+        let response = self.client.meta.get_layout(request).await;
+        response.expect("is a file").into_inner()
+    }
+
     fn names(&self, dir: InodeId) -> Vec<String> {
         let raft = self.cluster.raft();
         let page = raft.read_local(|state| state.namespace().readdir(dir, b"", 100));
@@ -219,6 +230,47 @@ async fn expiry_spares_open_files_and_directories_in_use() {
         fixture.names(root),
         [".s3-uploads", "busy", "mounted", "young"]
     );
+    fixture.cluster.stop().await;
+}
+
+/// A client reports a file only with the next renewal of its session, which may come after the removal.
+#[tokio::test]
+async fn file_that_is_opened_after_the_last_report_does_not_expire() {
+    let mut fixture = Fixture::start().await;
+    let (root, subvolume) = fixture.create_subvolume("scratch").await;
+    let cached = fixture.write(root, "cached").await;
+    let requested = fixture.write(root, "requested").await;
+    let unused = fixture.write(root, "unused").await;
+    fixture.cluster.raft().set_clock_ahead(CLOCK_STEP);
+    let holder = fixture.client.renew_leases(0, 0).await.holder;
+    assert_ne!(fixture.get_layout(holder, cached).await.lease, 0);
+    let request = v1::SetPolicyRequest {
+        subvolume,
+        trash_retention_ns: set_to(1 << 50),
+        expire_after_s: set_to(AGE_S.into()),
+        ..Default::default()
+    };
+    fixture.set_policy(request).await.expect("sets the policy");
+
+    // The client has reported no open file so far. It opens one from its cache just before the recall arrives.
+    let recalled = async {
+        loop {
+            fixture.client.renew(true, &[], &[]).await;
+            let response = fixture.client.renew_leases(holder, 0).await;
+            if !response.recalls.is_empty() {
+                return response.position;
+            }
+        }
+    };
+    let serial = tokio::time::timeout(TIMEOUT, recalled).await;
+    let serial = serial.expect("the files are recalled");
+    fixture.pins = vec![Pin::Inode(cached)];
+    fixture.client.renew_leases(holder, serial).await;
+    // It has to ask for the other one, and does not get to report it.
+    assert_eq!(fixture.get_layout(holder, requested).await.lease, 0);
+
+    fixture.wait_until_trashed(unused).await;
+    assert_eq!(fixture.names(root), ["cached", "requested"]);
     fixture.cluster.stop().await;
 }
 
@@ -300,6 +352,20 @@ async fn class_policy_that_the_nodes_cannot_satisfy_is_refused() {
         (class.name.as_str(), class.incoming.expect("present").chunks)
     });
     assert_eq!(Vec::from_iter(incoming), [("hdd", 0), ("ssd", 1)]);
+
+    let on_flash = v1::SetPolicyRequest {
+        classes: classes("ssd", "ssd"),
+        ..Default::default()
+    };
+    let accepted = fixture.set_policy(on_flash).await;
+    accepted.expect("three nodes can hold three replicas");
+    let raised = v1::SetReplicationRequest {
+        replication: 4,
+        ..Default::default()
+    };
+    let refusal = fixture.cluster.admin().set_replication(raised).await;
+    let error = RpcError::from(refusal.expect_err("is refused"));
+    assert!(error.message.contains("too few for 4 replicas"), "{error}");
     fixture.cluster.stop().await;
 }
 

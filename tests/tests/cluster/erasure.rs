@@ -358,18 +358,24 @@ fn rebuilding_reads_k_chunks_per_stripe() -> Result<()> {
     let mut case = ErasureFixture::start(builder.faults(), 8)?;
     case.write("f", 48 * SMALL)?;
     let stripes = usize::try_from(case.encode("4+2")?)?;
-    let down = ["storage-1", "storage-2"];
-    let lost = case.cluster.replicas(down[0])?.len() + case.cluster.replicas(down[1])?.len();
-    ensure!(lost > stripes, "no stripe loses two members");
-    let before = case.storage_metric(READ_BYTES, &down)?;
+    // Placement is random. The two fullest nodes have at least a quarter of all members, and thus both have one
+    // of some stripe.
+    let mut nodes = Vec::new();
+    for name in (1..=8).map(storage) {
+        nodes.push((case.cluster.replicas(&name)?.len(), name));
+    }
+    nodes.sort_unstable();
+    let names: Vec<&str> = nodes.iter().map(|(_, name)| name.as_str()).collect();
+    let (survivors, down) = names.split_at(6);
+    let before = case.storage_metric(READ_BYTES, down)?;
     for node in down {
         case.cluster.kill(node)?;
     }
     wait::until("the six other nodes have all members", || {
-        let counts = (3..=8).map(|node| case.cluster.replicas(&storage(node)));
+        let counts = survivors.iter().map(|node| case.cluster.replicas(node));
         counts.flatten().map(|held| held.len()).eq([stripes; 6])
     })?;
-    let read = case.storage_metric(READ_BYTES, &down)? - before;
+    let read = case.storage_metric(READ_BYTES, down)? - before;
     ensure!(
         read <= stripes * 4 * SMALL,
         "{read} bytes for {stripes} stripes"
@@ -377,12 +383,12 @@ fn rebuilding_reads_k_chunks_per_stripe() -> Result<()> {
 
     // The rebuilt members are enough to survive the next two failures.
     case.cluster.dfsctl_ok(&["wait", "replicated"])?;
-    for node in ["storage-3", "storage-4"] {
+    for node in &survivors[..2] {
         case.cluster.kill(node)?;
     }
     case.read_all()?;
-    for node in 1..=4 {
-        case.cluster.start(&storage(node))?;
+    for node in down.iter().chain(&survivors[..2]) {
+        case.cluster.start(node)?;
     }
     case.wait_for_overhead(1.55)?;
     case.finish()

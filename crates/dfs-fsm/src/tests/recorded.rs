@@ -53,15 +53,6 @@ const HELP: &str = "If you changed the effect or the encoding of a command, node
     (crates/dfs-fsm/src/command.rs). Before the first release, run this test with DFS_UPDATE_LOG=1 \
     instead, and review the difference";
 
-/// Commands and admin actions that the log of 0.2.0 lacks. Other tests cover their effects.
-const UNRECORDED: [&str; 5] = [
-    "CreateForRule",
-    "SetRule",
-    "EnterSafeMode",
-    "LeaveSafeMode",
-    "ExpireMaintenance",
-];
-
 fn path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/recorded.txt")
 }
@@ -206,8 +197,7 @@ fn check_complete(commands: &[Command], tables: &BTreeSet<TableId>) {
             .map(|table| table.name())
             .collect(),
     ];
-    let mut missing = missing.concat();
-    missing.retain(|name| !UNRECORDED.contains(name));
+    let missing = missing.concat();
     assert_eq!(
         missing, [""; 0],
         "add them to the end of the script, and run the test with DFS_UPDATE_LOG=1"
@@ -568,7 +558,118 @@ fn script() -> Vec<CommandBatch> {
     fixture.must(Command::LeaveSafeMode(v1::LogEmpty {}));
     script_lifecycle(&mut fixture);
     fixture.must(Command::RecordEvents(later_events.iter().collect()));
+    let session = fixture.session(24);
+    script_lifecycle_rule(&mut fixture, session);
+    script_whiteout(&mut fixture, session);
+    script_backup_condition(&mut fixture, session);
+    script_expired_maintenance(&mut fixture);
     fixture.batches
+}
+
+/// Makes the new directory `name` a subvolume with the command that `change` returns for it.
+fn new_subvolume(
+    fixture: &mut Fixture,
+    session: SessionId,
+    (parent, name): (InodeId, &str),
+    change: impl FnOnce(InodeId) -> log_subvolume::Change,
+) -> (InodeId, SubvolumeId) {
+    let root = fixture.mkdir(session, parent, name);
+    let create = v1::LogSubvolume::new(SubvolumeId::NONE, change(root));
+    fixture.must(Command::Subvolume(create));
+    let subvolume = fixture.state.namespace().subvolume_of(root);
+    (root, subvolume.expect("just created").id)
+}
+
+/// The subvolumes of a bucket and of a prefix, which end with their S3 lifecycle rule.
+fn script_lifecycle_rule(fixture: &mut Fixture, session: SessionId) {
+    let create = |bucket: InodeId, root: InodeId| {
+        log_subvolume::Change::CreateForRule(v1::LogRuleDirectory {
+            bucket: bucket.0,
+            root: root.0,
+        })
+    };
+    let (bucket, outer) = new_subvolume(fixture, session, (ROOT, "bucket"), |root| {
+        create(root, root)
+    });
+    let (_, inner) = new_subvolume(fixture, session, (bucket, "logs"), |root| {
+        create(bucket, root)
+    });
+    for (id, after_s) in [(inner, 86_400), (outer, 0), (inner, 0), (outer, 0)] {
+        let change = log_subvolume::Change::SetRule(after_s);
+        fixture.must(Command::Subvolume(v1::LogSubvolume::new(id, change)));
+    }
+    assert!(fixture.state.namespace().subvolume(outer).is_none());
+}
+
+/// A rename that leaves a whiteout behind.
+fn script_whiteout(fixture: &mut Fixture, session: SessionId) {
+    let dir = fixture.mkdir(session, ROOT, "upper");
+    fixture.publish(session, dir, "hidden", &[]);
+    let mut op = rename((dir, "hidden"), (dir, "moved"));
+    if let Op::Rename(request) = &mut op {
+        request.whiteout = Some(v1::Whiteout { uid: 3, gid: 4 });
+    }
+    fixture.ok(session, op);
+    assert_eq!(fixture.names(dir), ["hidden", "moved"]);
+}
+
+/// A scheduled backup with a retention by age, whose run finds damage in the repository.
+fn script_backup_condition(fixture: &mut Fixture, session: SessionId) {
+    const REPOSITORY: &str = "file:///repository";
+    let (_, id) = new_subvolume(fixture, session, (ROOT, "backed-up"), |root| {
+        log_subvolume::Change::Create(root.0)
+    });
+    let periodic = SnapshotSchedule {
+        hourly: 1,
+        daily: 2,
+        weekly: 3,
+    };
+    let settings = SetSource {
+        credentials: Some(v1::MirrorCredentials { text: "key".into() }),
+        destination: REPOSITORY.into(),
+        interval_s: 60,
+        periodic: Some(periodic.into()),
+        verification_period_s: 3600,
+        ..SetSource::default()
+    };
+    let release = Release {
+        session: session.0,
+        condition: Some(v1::BackupCondition {
+            damage: "one file".into(),
+            verified_ns: fixture.now_ns,
+        }),
+        ..Release::default()
+    };
+    for change in [
+        Change::SetSource(settings),
+        Change::Claim(session.0),
+        Change::Release(release),
+    ] {
+        fixture.must(Command::Mirror(v1::ChangeMirrorRequest {
+            subvolume: id.0,
+            repository: REPOSITORY.into(),
+            change: Some(change),
+        }));
+    }
+}
+
+/// A maintenance window that the leader can end only once it is over.
+fn script_expired_maintenance(fixture: &mut Fixture) {
+    let node = match fixture.must(fixture.register(26)) {
+        CommandReply::Node { node, .. } => node.0,
+        other => panic!("{other:?}"),
+    };
+    let until_ns = fixture.now_ns + 1_000_000;
+    fixture
+        .administer(node, maintenance_until(until_ns))
+        .expect("may be maintained");
+    fixture
+        .administer(node, admin(Action::ExpireMaintenance))
+        .expect_err("is not over");
+    fixture.now_ns = until_ns;
+    fixture
+        .administer(node, admin(Action::ExpireMaintenance))
+        .expect("is over");
 }
 
 /// Storage classes, and a file with two names that expires with its directory, but not by a clock jump.

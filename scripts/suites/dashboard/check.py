@@ -206,6 +206,9 @@ def main():
         run_workload(directory, 0)
         run_workload(directory, 1)
         dfsctl("scrub", "start")
+        expiring = directory.with_name("expiring")
+        expiring.mkdir()
+        (expiring / "file").write_bytes(b"old")
         # The metrics of transfers exist only in a cluster that has one.
         directory.with_name("origin").mkdir()
         token = json.loads(dfsctl("mirror", "token", "/replica", "--json"))["token"]
@@ -216,6 +219,8 @@ def main():
         leader = json.loads(dfsctl("dev", "status", "--json"))["leader"]
         dfsctl("dev", "kill", "meta-2" if leader == "meta-1" else "meta-1")
         dfsctl("dev", "kill", "storage-4")
+        # Prometheus has seen the counter at zero by now. Otherwise it would compute no rate.
+        dfsctl("policy", "set", "--quiet", "--yes", "/expiring", "--expire-after", "1s")
 
         deadline = time.monotonic() + TIMEOUT_S
         pending = queries

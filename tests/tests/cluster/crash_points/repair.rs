@@ -108,6 +108,25 @@ fn run_until_crash(
     case.restart_after_crash(node, point)
 }
 
+/// The next leader does not know which replica was being moved, and must still trim the right one.
+#[test]
+fn class_move_is_completed_after_leader_crash() -> Result<()> {
+    let classes = ["ssd", "hdd", "hdd", "hdd"];
+    let mut case = CrashFixture::start(builder().storages(4).storage_classes(&classes))?;
+    while case.cluster.replicas("storage-1")?.len() < 4 {
+        case.write()?;
+    }
+    case.cluster.wait_healthy()?;
+    case.cluster.arm("meta-1", "trim-confirmed")?;
+    let command = ["class", "set", "hdd"];
+    run_until_crash(&mut case, "meta-1", "trim-confirmed", &command)?;
+    let placed = ["wait", "placed", "--timeout", "90s"];
+    case.cluster.dfsctl_ok(&placed)?;
+    case.check()?;
+    ensure!(case.cluster.replicas("storage-1")?.is_empty());
+    case.cluster.finish([case.mount])
+}
+
 fn flip_bit(replica: &ReplicaLocation) -> Result<()> {
     Ok(replicas::flip_bit(replica, 4000)?)
 }

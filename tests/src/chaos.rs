@@ -7,7 +7,8 @@
 //! every node must be available, every chunk must be fully replicated, and everything that was
 //! acknowledged must be readable (`audit`). The histories of the register workload must be
 //! linearizable (`checker`). In [`run`], two S3 gateways suffer the same faults, and that workload
-//! uses them as well as the mounts.
+//! uses them as well as the mounts. In every run, chunks move between storage classes and files
+//! expire (`lifecycle`).
 //!
 //! During faults, operations may fail, but only within their deadline. The following always fail
 //! the test: corrupt data, loss of acknowledged data, operations that exceed their deadline,
@@ -23,6 +24,7 @@ pub mod copies;
 mod damage;
 pub mod gray;
 pub mod journal;
+mod lifecycle;
 mod nemesis;
 mod quota;
 mod recovery;
@@ -68,7 +70,7 @@ pub struct ChaosReport {
     /// Operations of the register workload: the total, and the number with an unknown outcome.
     pub operations: (usize, usize),
     /// Success and failure counts of each command (`cp`, `mv`, ...) of the directory tree, snapshot,
-    /// quota and S3 workloads.
+    /// quota, lifecycle and S3 workloads.
     pub command_counts: BTreeMap<String, (u64, u64)>,
     /// Files acknowledged in the directory tree workload and in the register workload.
     pub acknowledged: (usize, usize),
@@ -202,6 +204,7 @@ fn run_in_mode(settings: &ChaosSettings, mode: FaultMode) -> Result<ChaosReport>
     let builder = Cluster::builder()
         .metas(3)
         .storages(4)
+        .storage_classes(&lifecycle::CLASSES)
         .network_namespaces_for_mounts(MOUNT_COUNT)
         .faults()
         // As on a large machine, whatever the size of this one.

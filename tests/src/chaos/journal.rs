@@ -41,7 +41,7 @@ pub enum JournalRecord {
         /// State of the tree.
         state: TreeState,
     },
-    /// Result of one command of the directory tree, snapshot, quota or S3 workload.
+    /// Result of one command of the directory tree, snapshot, quota, lifecycle or S3 workload.
     Step {
         /// Name of the command, such as `cp`.
         what: String,

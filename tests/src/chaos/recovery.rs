@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::Value;
 
-use super::{checker, copies, nemesis::Nemesis, quota, snapshots, worker::WorkerKind, workers};
+use super::{
+    checker, copies, lifecycle, nemesis::Nemesis, quota, snapshots, worker::WorkerKind, workers,
+};
 use crate::{cluster::alive, files, wait};
 
 /// Timeout for all nodes and mounts to be up and all metadata nodes to catch up.
@@ -16,6 +18,8 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
 const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for every chunk to be fully replicated.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(150);
+/// Timeout for every cold chunk to be on its storage class.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(150);
 /// Timeout for `fsck --verify` to pass. Includes detecting and repairing latent corruption.
 const FSCK_TIMEOUT: Duration = Duration::from_secs(150);
 /// Timeout of the audit, which reads all files.
@@ -66,6 +70,16 @@ impl Nemesis {
             &mut detail,
             |nemesis, detail| {
                 nemesis.dfsctl_succeeds(&["wait", "replicated", "--timeout", "3s"], detail)
+            },
+        )?;
+        self.require(
+            "cold chunks have moved to their class",
+            PLACEMENT_TIMEOUT,
+            &mut detail,
+            |nemesis, detail| {
+                let args = ["wait", "placed", "--timeout", "3s"];
+                Ok(nemesis.dfsctl_succeeds(&args, detail)?
+                    && lifecycle::has_witness_moved(&nemesis.cluster, detail))
             },
         )?;
         self.require(
@@ -200,7 +214,10 @@ impl Nemesis {
             return Ok(());
         }
         // `rmdir` refuses the root of a subvolume.
-        for root in [quota::ROOT, snapshots::ROOT] {
+        for root in [quota::ROOT, snapshots::ROOT]
+            .into_iter()
+            .chain(lifecycle::ROOTS)
+        {
             let args = ["subvolume", "remove", &format!("/{root}"), "--yes"];
             if let Err(error) = self.cluster.dfsctl_ok(&args) {
                 self.record_finding(format!("cannot remove the subvolume /{root}: {error:#}"));
@@ -209,7 +226,7 @@ impl Nemesis {
         let path = self.mount_path();
         // A directory in which a killed mount has reserved a name cannot be removed until that
         // session expires.
-        let script = "cd \"$1\" && { timeout 60 sh -c 'until rm -rf trees registers quota snapshots shared copied 2>/dev/null; do sleep 1; done' || rm -rf trees registers quota snapshots shared copied; }";
+        let script = "cd \"$1\" && { timeout 60 sh -c 'until rm -rf trees registers quota snapshots shared copied moved encoded scratch 2>/dev/null; do sleep 1; done' || rm -rf trees registers quota snapshots shared copied moved encoded scratch; }";
         if let Err(error) = files::sh(script, &[&path]) {
             self.record_finding(format!(
                 "the files of the round cannot be removed: {error:#}"

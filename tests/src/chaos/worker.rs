@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result};
 
 use super::{
     journal::{Journal, JournalRecord, now},
-    quota, register, shared_dirs, snapshots, tree,
+    lifecycle, quota, register, shared_dirs, snapshots, tree,
 };
 use crate::{history::Ns, rng::Rng};
 
@@ -34,6 +34,8 @@ pub enum WorkerKind {
     Snapshot,
     /// Files in a subvolume with a quota.
     Quota,
+    /// Files that move to another storage class, or expire.
+    Lifecycle,
     /// Files in directories that all mounts use and move.
     Shared,
     /// The same on the mount with write-behind.
@@ -116,6 +118,7 @@ pub fn work(task: WorkerArgs) -> Result<()> {
         WorkerKind::Tree | WorkerKind::Logged => tree::work(worker),
         WorkerKind::Snapshot => snapshots::work(worker),
         WorkerKind::Quota => quota::work(worker),
+        WorkerKind::Lifecycle => lifecycle::work(worker),
         WorkerKind::Shared | WorkerKind::SharedLogged | WorkerKind::Fill => {
             shared_dirs::work(worker)
         }

@@ -14,7 +14,7 @@ use clap::ValueEnum as _;
 use super::{
     FaultMode, MOUNT_TIMEOUT, WRITE_BEHIND_MOUNT,
     journal::{self, JournalRecord, now},
-    quota, register, shared_dirs, snapshots,
+    lifecycle, quota, register, shared_dirs, snapshots,
     worker::{self, WorkerArgs, WorkerKind},
 };
 use crate::{Cluster, bins, history::Outcome, process, wait};
@@ -75,6 +75,7 @@ impl Workers {
         self.hung.clear();
         quota::prepare(cluster)?;
         snapshots::prepare(cluster)?;
+        lifecycle::prepare(cluster, &self.mounts[0])?;
         let counts = match mode {
             FaultMode::Mixed | FaultMode::Copies => WORKERS.as_slice(),
             FaultMode::Gray => {
@@ -92,7 +93,8 @@ impl Workers {
             .iter()
             .flat_map(|&(kind, count)| std::iter::repeat_n(kind, count))
             .chain(std::iter::repeat_n(WorkerKind::S3, s3_workers))
-            .chain((mode == FaultMode::Copies).then_some(WorkerKind::Copied));
+            .chain((mode == FaultMode::Copies).then_some(WorkerKind::Copied))
+            .chain([WorkerKind::Lifecycle]);
         for (number, kind) in (0..).zip(kinds) {
             self.launch(cluster, kind, number, seed)?;
         }
@@ -115,7 +117,11 @@ impl Workers {
             WorkerKind::Shared | WorkerKind::Fill | WorkerKind::Copied | WorkerKind::S3 => {
                 mounts.rotate_left(usize::try_from(number)? % WRITE_BEHIND_MOUNT);
             }
-            WorkerKind::Register | WorkerKind::Tree | WorkerKind::Snapshot | WorkerKind::Quota => {
+            WorkerKind::Register
+            | WorkerKind::Tree
+            | WorkerKind::Snapshot
+            | WorkerKind::Quota
+            | WorkerKind::Lifecycle => {
                 mounts.truncate(WRITE_BEHIND_MOUNT);
                 mounts.rotate_left(usize::try_from(number)? % WRITE_BEHIND_MOUNT);
             }

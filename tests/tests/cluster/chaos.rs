@@ -123,6 +123,9 @@ fn run_chaos_round(seconds: u64, script: &[(u64, Fault, u64)]) -> Result<()> {
     for step in [
         "read snapshot",
         "write under quota",
+        "change scratch file",
+        "open scratch file",
+        "trash restore",
         "s3 get",
         "s3 put",
         "s3 complete upload",

@@ -433,7 +433,7 @@ impl Rebalancer {
             }
             state.class_cursor = Some(chunk);
             if planner.moved_from(chunk).is_none()
-                && let Some(replica_move) = self.class_move(view, chunk)
+                && let Some(replica_move) = self.class_move(view, &usage, chunk)
             {
                 self.start_move(planner, &mut usage, chunk, replica_move);
             }
@@ -441,7 +441,12 @@ impl Rebalancer {
         state.class_cursor = None;
     }
 
-    fn class_move(&self, view: &ClusterView, chunk: ChunkId) -> Option<ReplicaMove> {
+    fn class_move(
+        &self,
+        view: &ClusterView,
+        usage: &ClusterUsage,
+        chunk: ChunkId,
+    ) -> Option<ReplicaMove> {
         let chunks = view.metadata.chunks();
         let record = chunks.get(chunk).filter(|record| view.is_movable(record))?;
         let policy = chunks.classes_of(record.subvolume);
@@ -455,10 +460,14 @@ impl Rebalancer {
         let class = record
             .wanted_class(policy, now_s)
             .filter(|_| !awaits_encoding)?;
+        // The class may fill up before all replicas have moved. If the same nodes always gave theirs up first,
+        // the free space would end up on too few nodes to take all replicas of a new chunk.
+        let mut outside = chunks.replicas_outside(&record, class);
+        usage.sort_fullest_first(&mut outside);
         let misclassed = MisclassedChunk {
             length: record.length,
             class,
-            outside: &chunks.replicas_outside(&record, class),
+            outside: &outside,
             supporting: &chunks.supporting_nodes(&record),
             scheme: record.stripe.map(|stripe| stripe.scheme),
         };

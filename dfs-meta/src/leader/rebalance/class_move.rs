@@ -15,7 +15,7 @@ use crate::leader::{
 pub(super) struct MisclassedChunk<'a> {
     pub(super) length: u32,
     pub(super) class: StorageClass,
-    /// The nodes of those replicas.
+    /// The nodes of those replicas, in the order in which they should give them up.
     pub(super) outside: &'a [NodeId],
     /// All nodes that hold the chunk or another member of its stripe.
     pub(super) supporting: &'a [NodeId],

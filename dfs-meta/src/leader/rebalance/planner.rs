@@ -135,6 +135,13 @@ impl ClusterUsage {
         nodes.into_iter().map(|(_, node)| node).collect()
     }
 
+    /// Sorts `nodes` by how far they are above the mean of their class, fullest first.
+    pub(crate) fn sort_fullest_first(&self, nodes: &mut [NodeId]) {
+        nodes.sort_by_key(|id| {
+            std::cmp::Reverse(self.find(*id).map(|node| self.relative_excess(node)))
+        });
+    }
+
     /// Returns the nodes above the mean, fullest first.
     pub(crate) fn sources(&self) -> Vec<NodeId> {
         let mut sources: Vec<&NodeUsage> = self

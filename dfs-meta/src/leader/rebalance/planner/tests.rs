@@ -36,6 +36,24 @@ fn ids(ids: &[u32]) -> Vec<NodeId> {
 }
 
 #[test]
+fn holders_of_the_same_chunks_take_turns_in_giving_up_a_replica() {
+    let nodes = (1..=3).map(|id| fill(id, 100, 1000));
+    let mut usage = ClusterUsage::new(nodes.collect(), LENGTH);
+    let mut sources = Vec::new();
+    for _ in 0..6 {
+        let mut holders = ids(&[1, 2, 3]);
+        usage.sort_fullest_first(&mut holders);
+        sources.push(holders[0]);
+        usage.apply_move(ReplicaMove {
+            length: LENGTH,
+            from: holders[0],
+            to: NodeId(4),
+        });
+    }
+    assert_eq!(sources, ids(&[1, 2, 3, 1, 2, 3]));
+}
+
+#[test]
 fn fullest_node_is_source_and_emptiest_is_target() {
     let usage = ClusterUsage::new(
         vec![

@@ -323,7 +323,11 @@ impl<'a> BucketView<'a> {
             return Err(self.error(ErrorCode::ReadOnly, prefix, "is in the target of a mirror"));
         }
         let expiry = self.subvolume_at(dir).and_then(|own| own.policy.expiry);
-        if matches!(expiry, Some(Expiry::Never | Expiry::After(_))) {
+        // An administrator who exempts a directory also means the directories in it.
+        let is_exempt = subvolume.is_some_and(|subvolume| {
+            self.namespace.subvolumes().policy_of(subvolume.id).expiry == Some(Expiry::Never)
+        });
+        if is_exempt || matches!(expiry, Some(Expiry::After(_))) {
             let cause = "has an expiry policy that an administrator has set; see `dfsctl policy`";
             return Err(self.error(ErrorCode::PermissionDenied, prefix, cause));
         }

@@ -74,8 +74,10 @@ def test_lifecycle_rules_follow_administrators_and_renames(bucket):
     dfsctl("policy", "set", bucket.path / "overridden", "--expire-after", "off")
     (bucket.path / "renamed").rename(bucket.path / "moved")
     assert [found["Filter"] for found in rules_of(bucket)] == [{"Prefix": "moved/"}]
-    with fails_with("AccessDenied"):
-        put_rules(bucket, rule("again", "overridden/", 1))
+    for prefix in ["overridden/", "overridden/inner/"]:
+        (bucket.path / prefix).mkdir(exist_ok=True)
+        with fails_with("AccessDenied"):
+            put_rules(bucket, rule("again", prefix, 1))
     bucket.delete_bucket_lifecycle()
     assert [is_subvolume(bucket, name) for name in ["cleared", "overridden", "moved"]] == [False, True, False]
 

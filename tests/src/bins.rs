@@ -1,5 +1,5 @@
 //! Finds the programs under test. They are next to the test executable, in the target directory of
-//! the same profile.
+//! the same profile, unless `DFS_TEST_PROGRAMS` names another directory, such as that of an earlier release.
 
 use std::path::PathBuf;
 
@@ -12,11 +12,11 @@ use anyhow::{Context, Result, ensure};
 pub fn path(name: &str) -> Result<PathBuf> {
     let here = std::env::current_exe().context("cannot find the current executable")?;
     // The executable is target/PROFILE/deps/cluster-1234 or target/PROFILE/dfs-chaos.
-    let dir = here
+    let built = here
         .ancestors()
         .find(|dir| dir.join("dfsctl").is_file())
-        .unwrap_or(&here)
-        .to_path_buf();
+        .unwrap_or(&here);
+    let dir = std::env::var_os("DFS_TEST_PROGRAMS").map_or_else(|| built.to_owned(), PathBuf::from);
     // Cargo does not allow a dot in the name of a target, so the mount program is built as
     // mount-dfs.
     let file = if name == "mount.dfs" {

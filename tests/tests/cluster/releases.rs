@@ -1,11 +1,12 @@
 //! The compatibility promise: the data of every release opens, and a cluster is upgraded under load.
 //!
-//! `tests/releases/VERSION.tar.gz` has the files that a release has written, and what they must contain.
-//! `DFS_UPDATE_RELEASE=1` records the archive of this version. An archive never changes after its
-//! release.
+//! Each `tests/releases/NAME.tar.gz` has the files that a release has written, and what they must contain.
+//! `DFS_RECORD_ARCHIVE=NAME` records one. An archive never changes afterwards.
+
+mod s3;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     env,
     fs::{self, File},
     io::Write as _,
@@ -17,18 +18,47 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use dfs_tests::{Builder, Cluster, background::DaemonMount, bins, files, program, wait};
+use dfs_fsm::FEATURE_VERSION_MAX;
+use dfs_tests::{
+    Builder, Cluster, background::DaemonMount, bins, files, program, replicas::ReplicaKind, wait,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use self::s3::RecordedBucket;
 use crate::{
     contention::contend,
     erasure::{SMALL, wait_encoded},
     mirrors::{Site, overwrite},
-    snapshots::{column, describe_tree, dfsctl, ensure_fails, ensure_tree, run, set_xattr},
+    snapshots::{
+        column, describe_tree, dfsctl, dfsctl_json, ensure_fails, ensure_tree, run, set_xattr,
+    },
 };
 
 const STORAGE_NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
+/// The age at which anything in an archive expires. Archives are opened many years after their recording.
+const CENTURY_DAYS: u32 = 36_500;
+const ARCHIVE_BYTES_MAX: u64 = 1_000_000;
+
+/// The optional features that an archive uses.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum FeatureSet {
+    /// Those of release 0.2.0.
+    #[default]
+    Basic,
+    /// Also storage classes, expiry and S3 lifecycle rules.
+    Lifecycle,
+}
+
+impl FeatureSet {
+    /// Returns the features of the programs under test, which may be those of an earlier release.
+    fn of_programs() -> Result<Self> {
+        Ok(match program::dfsctl(&["class", "--help"])?.code {
+            0 => Self::Lifecycle,
+            _ => Self::Basic,
+        })
+    }
+}
 
 /// What the files of a release must contain.
 #[derive(Serialize, Deserialize)]
@@ -37,11 +67,22 @@ struct ReleaseContents {
     trees: BTreeMap<String, BTreeMap<PathBuf, String>>,
     /// A command of `dfsctl`, a column of its output, and the values in that.
     listings: Vec<(String, String, Value)>,
+    #[serde(default)]
+    features: FeatureSet,
+    /// `None` in the first archive of 0.2.0, which has no credentials for a gateway either.
+    bucket: Option<RecordedBucket>,
 }
 
 /// The options of the recorded cluster. Its certificates last almost as long as their authority.
-fn recorded_cluster() -> Builder {
-    Cluster::builder()
+fn recorded_cluster(features: FeatureSet) -> Builder {
+    let builder = match features {
+        FeatureSet::Basic => Cluster::builder(),
+        // The default class is that of `STORAGE_NODES`, so these have the same data in every archive.
+        FeatureSet::Lifecycle => Cluster::builder()
+            .storages(6)
+            .storage_classes(&["ssd", "ssd", "ssd", "hdd", "hdd", "hdd"]),
+    };
+    builder
         .faults()
         .certificate_lifetime(Duration::from_secs(19 * 365 * 24 * 3600))
         .meta_flag("--chunk-size", "256K")
@@ -121,12 +162,87 @@ fn write_settings(site: &Site, root: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Makes `ssd` the default class, once the leader has recorded the classes of all `node_count` nodes.
+fn set_default_class(cluster: &Cluster, node_count: u64) -> Result<()> {
+    wait::until("every node has its class", || {
+        let overview = dfsctl_json(cluster, "class").unwrap_or_default();
+        let classes = overview["classes"].as_array().into_iter().flatten();
+        let counts = classes.filter_map(|class| class["nodes"].as_u64());
+        counts.sum::<u64>() == node_count
+    })?;
+    dfsctl(cluster, 0, "class set ssd").map(drop)
+}
+
+/// Gives `/tiered` a cold class and an expiry, and a file that has moved to that class.
+fn write_lifecycle_policy(cluster: &Cluster, root: &Path) -> Result<()> {
+    fs::create_dir(root.join("tiered"))?;
+    files::write(
+        &root.join("tiered/cold"),
+        &numbered_blocks("cold", 2 * SMALL),
+    )?;
+    let settings = format!("--cold-class hdd --cold-after 0 --expire-after {CENTURY_DAYS}d");
+    dfsctl(cluster, 0, &format!("policy set /tiered {settings} --yes"))?;
+    dfsctl(cluster, 0, "wait placed --timeout 180s")?;
+    check_lifecycle_policy(cluster)
+}
+
+fn check_lifecycle_policy(cluster: &Cluster) -> Result<()> {
+    let overview = dfsctl_json(cluster, "class")?;
+    ensure!(overview["class"] == "ssd", "{overview}");
+    let subvolumes = dfsctl_json(cluster, "policy list")?;
+    let mut rows = subvolumes.as_array().into_iter().flatten();
+    let tiered = rows.find(|row| row["path"] == "/tiered");
+    let policy = &tiered.context("/tiered has no policy")?["policy"];
+    ensure!(policy["cold_class"] == "hdd", "{policy}");
+    ensure!(policy["cold_after_s"] == 0, "{policy}");
+    ensure!(
+        policy["expire_after_s"] == CENTURY_DAYS * 86_400,
+        "{policy}"
+    );
+    cluster
+        .first_replica_of("/tiered/cold", "storage-4")
+        .map(drop)
+}
+
+/// Checks that `storage-1` has small chunks, and that all their segments are sealed.
+fn ensure_segments_are_sealed(cluster: &Cluster) -> Result<()> {
+    let segments: BTreeSet<_> = cluster
+        .replicas("storage-1")?
+        .into_iter()
+        .filter(|replica| replica.kind == ReplicaKind::Packed)
+        .map(|replica| replica.path)
+        .collect();
+    ensure!(!segments.is_empty());
+    for path in segments {
+        // A footer ends with the salt from the file name, the number of records and a checksum.
+        let bytes = fs::read(&path)?;
+        let salt = u64::from_le_bytes(bytes[bytes.len() - 16..][..8].try_into()?);
+        let name = path.display().to_string();
+        ensure!(
+            name.ends_with(&format!("-{salt:016x}.seg")),
+            "{name} is not sealed"
+        );
+    }
+    Ok(())
+}
+
 fn record_release(archive: &Path) -> Result<()> {
-    let mut site = Site::start(recorded_cluster())?;
+    ensure!(!archive.exists(), "{} exists", archive.display());
+    let features = FeatureSet::of_programs()?;
+    let mut site = Site::start(recorded_cluster(features).gateways(1))?;
     let root = site.data().with_file_name("");
+    if features == FeatureSet::Lifecycle {
+        set_default_class(site.cluster(), 6)?;
+    }
     site.mirror_to(&site, "mirror token /replica", "")?;
     write_data(&site)?;
     write_settings(&site, &root)?;
+    let bucket = RecordedBucket::write(site.cluster())?;
+    if features == FeatureSet::Lifecycle {
+        bucket.write_rule(site.cluster())?;
+        write_lifecycle_policy(site.cluster(), &root)?;
+    }
+    site.cluster_mut().stop("s3-1")?;
     dfsctl(site.cluster(), 0, "snapshot create /data second")?;
     // The mirror is left with a transfer in progress, which a snapshot above it must not show.
     for number in 0..20 {
@@ -150,6 +266,8 @@ fn record_release(archive: &Path) -> Result<()> {
     let mut contents = ReleaseContents {
         trees: BTreeMap::new(),
         listings: Vec::new(),
+        features,
+        bucket: Some(bucket),
     };
     for path in [
         "",
@@ -183,14 +301,19 @@ fn record_release(archive: &Path) -> Result<()> {
 
     // The killed nodes leave logs to replay, and the others a clean shutdown.
     site.cluster_mut().stop("storage-1")?;
-    for name in ["meta-1", "storage-2", "storage-3"] {
-        site.cluster_mut().kill(name)?;
+    for node in site.cluster_mut().nodes() {
+        if node.pid().is_some() {
+            node.kill()?;
+        }
     }
+    ensure_segments_are_sealed(site.cluster())?;
     files::sh(
         "cd \"$1\" && tar --create --gzip --sparse --file \"$2\" --exclude repository/reserve \
          contents.json credentials meta-1 storage-? metadata.backup repository repository.key",
         &[&dir, archive],
     )?;
+    let bytes = fs::metadata(archive)?.len();
+    ensure!(bytes < ARCHIVE_BYTES_MAX, "the archive has {bytes} bytes");
     Ok(())
 }
 
@@ -206,12 +329,23 @@ fn ensure_contents(cluster: &Cluster, root: &Path, contents: &ReleaseContents) -
 }
 
 fn unpack(archive: &Path) -> Result<(Cluster, ReleaseContents)> {
-    let cluster = recorded_cluster().build()?;
+    let contents = files::sh(
+        "tar --extract --to-stdout --file \"$1\" contents.json",
+        &[archive],
+    )?;
+    let contents: ReleaseContents = serde_json::from_str(&contents)?;
+    let mut cluster = recorded_cluster(contents.features)
+        .gateways(usize::from(contents.bucket.is_some()))
+        .build()?;
+    if contents.bucket.is_some() {
+        // By default, the gateway would remove the open upload a week after the recording.
+        let expiry = format!("{CENTURY_DAYS}d");
+        cluster.node("s3-1").set_flag("--upload-expiry", &expiry);
+    }
     files::sh(
         "tar --extract --file \"$1\" --directory \"$2\"",
         &[archive, cluster.dir()],
     )?;
-    let contents = serde_json::from_slice(&fs::read(cluster.dir().join("contents.json"))?)?;
     Ok((cluster, contents))
 }
 
@@ -226,6 +360,13 @@ fn check_data_directories(archive: &Path) -> Result<()> {
     ensure_fails(&root, "echo x > once/f", "not permitted")?;
     dfsctl(&cluster, 0, "trash restore /doomed")?;
     ensure!(fs::read(root.join("doomed/f"))? == b"b\n");
+    if let Some(bucket) = &contents.bucket {
+        bucket.check(&cluster)?;
+        if contents.features == FeatureSet::Lifecycle {
+            bucket.check_rule(&cluster)?;
+            check_lifecycle_policy(&cluster)?;
+        }
+    }
 
     // The target has another address now.
     let token = dfsctl(&cluster, 0, "mirror token /replica")?.stdout;
@@ -277,6 +418,19 @@ fn check_data_directories(archive: &Path) -> Result<()> {
     cluster.finish([mount])
 }
 
+/// Reads small files while their only available replicas are in a segment that the release has sealed.
+fn check_sealed_segment(archive: &Path) -> Result<()> {
+    let (mut cluster, contents) = unpack(archive)?;
+    ensure_segments_are_sealed(&cluster)?;
+    cluster.start_all()?;
+    let mount = cluster.mount()?;
+    cluster.stop("storage-2")?;
+    cluster.stop("storage-3")?;
+    let path = "data/.snapshot/second";
+    ensure_tree(&mount.join(path), &contents.trees[path])?;
+    cluster.finish([mount])
+}
+
 fn check_metadata_backup(archive: &Path) -> Result<()> {
     let (mut cluster, contents) = unpack(archive)?;
     let data_dir = cluster.data_dir("meta-1");
@@ -298,15 +452,16 @@ fn check_metadata_backup(archive: &Path) -> Result<()> {
 #[test]
 fn data_of_every_release_opens() -> Result<()> {
     let dir = bins::repository().join("tests/releases");
-    if env::var_os("DFS_UPDATE_RELEASE").is_some() {
-        fs::create_dir_all(&dir)?;
-        record_release(&dir.join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz")))?;
+    if let Some(name) = env::var_os("DFS_RECORD_ARCHIVE") {
+        // The programs may be those of an earlier release, which cannot open the later archives.
+        return record_release(&dir.join(format!("{}.tar.gz", name.display())));
     }
     let names = files::names(&dir)?;
     ensure!(!names.is_empty());
     for name in names {
         let archive = dir.join(name);
         check_data_directories(&archive)
+            .and_then(|()| check_sealed_segment(&archive))
             .and_then(|()| check_metadata_backup(&archive))
             .with_context(|| archive.display().to_string())?;
     }
@@ -363,6 +518,37 @@ fn run_load(mounts: [&Path; 2], progress: &SyncSender<()>) -> Result<u64> {
     unreachable!("the range has no end")
 }
 
+/// Uses storage classes and expiry, which the two `mounts` of the previous release may not know.
+fn use_new_features(cluster: &Cluster, mounts: [&Path; 2]) -> Result<()> {
+    wait::until("the feature version is raised", || {
+        column(cluster, "meta status", "feature_version")
+            .is_ok_and(|versions| versions == Value::from(vec![FEATURE_VERSION_MAX; 3]))
+    })?;
+    set_default_class(cluster, 3)?;
+
+    let [writer, reader] = mounts.map(|mount| mount.join("scratch"));
+    fs::create_dir(&writer)?;
+    // The open file is the older one, so it has come of age by the time the other one expires.
+    files::write(&writer.join("open"), b"before")?;
+    files::write(&writer.join("closed"), b"closed")?;
+    let mut open = File::options().append(true).open(writer.join("open"))?;
+    dfsctl(
+        cluster,
+        0,
+        "policy set /scratch --class ssd --expire-after 1s --yes",
+    )?;
+    wait::until("the closed file has expired", || {
+        files::names(&reader).is_ok_and(|names| names.iter().all(|name| name != "closed"))
+    })?;
+    ensure!(files::names(&writer)? == ["open"]);
+
+    dfsctl(cluster, 0, "policy clear /scratch --expire-after")?;
+    open.write_all(b" and after")?;
+    files::close(open)?;
+    ensure!(fs::read(reader.join("open"))? == b"before and after");
+    Ok(())
+}
+
 /// Follows `docs/operations/upgrade.md`. The load completes some rounds after each step.
 fn upgrade_everything(
     cluster: &mut Cluster,
@@ -370,6 +556,10 @@ fn upgrade_everything(
     progress: &Receiver<()>,
 ) -> Result<()> {
     let wait_for_load = || (0..4).try_for_each(|_| progress.recv_timeout(wait::TIMEOUT));
+    // This takes effect at the next start. The detected class would depend on the machine's disk.
+    for name in STORAGE_NODES {
+        cluster.node(name).set_flag("--class", "ssd");
+    }
     let mut install = |name: &str, program: PathBuf| -> Result<()> {
         cluster.stop(name)?;
         cluster.node(name).set_program(program);
@@ -385,6 +575,8 @@ fn upgrade_everything(
     for name in STORAGE_NODES {
         install(name, bins::path("dfs-storage")?)?;
     }
+    use_new_features(cluster, [mounts[0].1.path(), mounts[1].1.path()])?;
+    wait_for_load().context("with the previous mounts and the new features")?;
     for (program, mount) in mounts {
         fs::remove_file(program)?;
         fs::copy(bins::path("mount.dfs")?, program)?;

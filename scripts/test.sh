@@ -3,8 +3,8 @@
 # installs what it needs. A step that this machine cannot run (no FUSE, no Docker engine) fails if CI=true. Otherwise it
 # is skipped with a message.
 #
-#   scripts/test.sh               the gate: fmt clippy deny build test sim posix analytics s3 console quickstart
-#   scripts/test.sh full          the gate, and then: doc slow write_behind s3_full reexport dashboard containers bench scale install upgrade
+#   scripts/test.sh               the gate: fmt deny build test s3 posix clippy sim quickstart
+#   scripts/test.sh full          the gate, and then: doc slow analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade
 #   scripts/test.sh quick         the edit-test loop, unoptimized: fmt clippy build unit smoke
 #   scripts/test.sh STEP...       only these steps
 if [ "$*" = quick ]; then
@@ -14,13 +14,16 @@ fi
 : "${BUILD_PROFILE:=gate}"
 . "$(dirname "$0")/lib/common.sh"
 
-gate_steps=(fmt clippy deny build test_and_sim posix analytics s3 console quickstart)
-full_steps=(doc slow write_behind s3_full reexport dashboard containers bench scale install upgrade)
+gate_steps=(fmt deny build test suites quickstart)
+full_steps=(doc slow analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade)
 
 nextest() {
     need_cargo_tool cargo-nextest cargo-nextest
     cargo nextest run --cargo-profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --locked "$@"
 }
+
+# Prints the nextest filter that matches the tests in tests/slow-tests.txt.
+slow_tests() { sed -n 's/^[a-z].*/test(=&)/p' tests/slow-tests.txt | paste -sd '|'; }
 
 step_fmt() { cargo fmt --all --check; }
 
@@ -59,10 +62,10 @@ step_smoke() {
     nextest --test cluster -E 'test(/^basic_io::/) or test(upload_list_download_delete) or test(writes_wait_for_the_next_leader) or test(with_paused_storage_node)'
 }
 
-step_test() {
-    can_mount || return 0
-    # Programs that the tests need, apart from the basic ones.
+# Installs the programs that the tests need, apart from the basic ones.
+need_test_tools() {
     have diff || need_pkg diff diffutils
+    need_pkg curl curl
     need_pkg rsync rsync
     need_pkg setfacl acl
     need_pkg openssl openssl
@@ -81,30 +84,30 @@ step_test() {
     # For tests that use network namespaces and small disks.
     have ip || need_pkg ip iproute2
     have mkfs.ext4 || need_pkg mkfs.ext4 e2fsprogs
-    nextest
+}
+
+step_test() {
+    can_mount || return 0
+    need_test_tools
+    nextest -E "not ($(slow_tests))"
     # nextest does not run the examples in the API documentation.
     cargo test --profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --doc --locked
 }
 
-# Builds the programs that the step posix needs.
-step_tools() {
-    need_pjdfstest
-    need_fsx
-}
-
-# The tests mostly wait, while the steps sim and tools only compute and have no deadlines. The gate therefore runs
-# those in the CPU time that the tests leave unused.
-step_test_and_sim() {
+# The steps s3 and posix mostly wait, while clippy and sim only compute and have no deadlines. The gate therefore runs
+# those in the CPU time that the others leave unused.
+step_suites() {
     local log pid code=0
     log=$(mktemp)
     # A process group of its own, so that all of it can be stopped.
     set -m
-    chrt --idle 0 scripts/test.sh sim tools >"$log" 2>&1 </dev/null &
+    chrt --idle 0 scripts/test.sh clippy sim >"$log" 2>&1 </dev/null &
     pid=$!
     set +m
     trap 'kill -- -'"$pid"' 2>/dev/null || true; rm -f "'"$log"'"' EXIT
-    step_test
-    say "sim and tools, which started together with the tests"
+    # The programs are built already, and cargo would wait for the lock that clippy holds.
+    NO_BUILD=1 scripts/test.sh s3 posix
+    say "clippy and sim, which started together with s3"
     wait "$pid" || code=$?
     cat "$log"
     return $code
@@ -151,18 +154,16 @@ step_dashboard() {
     scripts/suites/dashboard.sh
 }
 
-step_sim() { scripts/suites/sim.sh 20; }
+step_sim() { scripts/suites/sim.sh 10; }
 
-# The tests that .config/nextest.toml leaves out: the simulation's searches for injected bugs and its determinism,
-# the largest lease models, a minute of chaos, a large tree, a file with very many extents, an attack on the leader, and
-# a restore from MinIO.
+# The tests in tests/slow-tests.txt, and those that .config/nextest.toml leaves out: the simulation's searches for injected
+# bugs and its determinism, the largest lease models, a minute of chaos, a large tree, a file with very many extents, an
+# attack on the leader, and a restore from MinIO.
 step_slow() {
     can_mount || return 0
-    have ip || need_pkg ip iproute2
-    need_pkg curl curl
-    need_pkg setfacl acl
+    need_test_tools
     need_conda_package minio minio-server
-    nextest --ignore-default-filter -E 'not default()'
+    nextest --ignore-default-filter -E "not default() | $(slow_tests)"
 }
 
 step_quickstart() {

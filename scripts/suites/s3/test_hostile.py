@@ -100,6 +100,7 @@ def test_user_of_a_sticky_bucket_cannot_block_the_uploads_of_another(cluster, bu
     assert bucket.tree() == sorted([*before, "f", "own/f"])
 
 
+@pytest.mark.full
 def test_listing_of_many_hidden_directories_ends_its_pages_early(bucket):
     for number in range(8500):
         hidden = bucket.path / f"hidden-{number:04}"

@@ -150,7 +150,7 @@ class TwoDoors:
             assert bucket.has(directory) == bool(rests)
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(3, 20))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 20))])
 def test_both_doors_agree_and_no_step_widens_access(bucket, seed):
     doors = TwoDoors(bucket, random.Random(seed))
     for _ in range(STEPS):

@@ -4,7 +4,7 @@
 # is skipped with a message.
 #
 #   scripts/test.sh               the gate: fmt deny build test s3 posix clippy sim quickstart
-#   scripts/test.sh full          the gate, and then: doc slow analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade
+#   scripts/test.sh full          the gate, and then: doc slow fsx analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade
 #   scripts/test.sh quick         the edit-test loop, unoptimized: fmt clippy build unit smoke
 #   scripts/test.sh STEP...       only these steps
 if [ "$*" = quick ]; then
@@ -15,7 +15,7 @@ fi
 . "$(dirname "$0")/lib/common.sh"
 
 gate_steps=(fmt deny build test suites quickstart)
-full_steps=(doc slow analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade)
+full_steps=(doc slow fsx analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade)
 
 nextest() {
     need_cargo_tool cargo-nextest cargo-nextest
@@ -50,7 +50,11 @@ step_deny() {
     fi
 }
 
-step_doc() { RUSTDOCFLAGS="-D warnings" cargo doc --profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --no-deps --locked --quiet; }
+step_doc() {
+    RUSTDOCFLAGS="-D warnings" cargo doc --profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --no-deps --locked --quiet
+    # nextest does not run the examples in the API documentation.
+    cargo test --profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --doc --locked
+}
 
 step_build() { build --locked; }
 
@@ -90,8 +94,6 @@ step_test() {
     can_mount || return 0
     need_test_tools
     nextest -E "not ($(slow_tests))"
-    # nextest does not run the examples in the API documentation.
-    cargo test --profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --doc --locked
 }
 
 # The steps s3 and posix mostly wait, while clippy and sim only compute and have no deadlines. The gate therefore runs
@@ -117,10 +119,18 @@ step_posix() {
     can_mount || return 0
     [ "$(id -u)" = 0 ] || missing "pjdfstest needs root to switch users" || return 0
     scripts/suites/pjdfstest.sh
+}
+
+step_fsx() {
+    can_mount || return 0
     scripts/suites/fsx.sh 1500 1 2 3 4
 }
 
-step_write_behind() { DFS_WRITE_BEHIND=true step_posix; }
+step_write_behind() {
+    export DFS_WRITE_BEHIND=true
+    step_posix
+    step_fsx
+}
 
 step_analytics() {
     can_mount || return 0

@@ -3,8 +3,8 @@
 #
 #   scripts/suites/s3.sh [--full] [PYTEST_ARGUMENT...]     for example `-k multipart`
 #
-# --full runs the slow tests instead: the conformance tests of the crate object_store, an upload of 10,000 parts, and
-# one of 5 GiB, which needs 16 GiB in TMPDIR.
+# --full runs the slow tests instead: among them the conformance tests of the crate object_store, an upload of 10,000
+# parts, and one of 5 GiB, which needs 16 GiB in TMPDIR.
 . "$(dirname "$0")/../lib/common.sh"
 
 can_mount || die "the tests compare objects with the files on a mount"

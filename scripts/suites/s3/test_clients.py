@@ -39,6 +39,7 @@ def test_recipes(cluster, tmp_path):
     assert not (cluster.mount / "data").exists()
 
 
+@pytest.mark.full
 def test_aws_cli_and_mc_verify_checksums_of_large_objects(bucket, tmp_path):
     (tmp_path / "large").write_bytes(os.urandom(70 * MIB))
     script = f"""
@@ -53,6 +54,7 @@ def test_aws_cli_and_mc_verify_checksums_of_large_objects(bucket, tmp_path):
     assert bucket.head_object(Key="sha256", ChecksumMode="ENABLED")["ChecksumSHA256"].endswith("-9")
 
 
+@pytest.mark.full
 def test_two_delta_lake_writers_lose_no_commit(cluster, bucket, start_gateway):
     table = f"s3://{bucket.name}/table"
     deltalake.write_deltalake(table, pyarrow.table({"id": ["first"]}))

@@ -6,10 +6,12 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import boto3
+import pytest
 from botocore.config import Config
 from harness import MIB
 
 
+@pytest.mark.full
 def test_no_request_fails_during_or_after_a_rotation(tmp_path):
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("DFS_", "AWS_"))}
     select = ["--dir", tmp_path / "cluster", "--quiet"]

@@ -110,6 +110,8 @@ impl StatusSocket {
         let ino = fs::metadata(&temporary_path)
             .with_context(|| format!("cannot stat {}", temporary_path.display()))?
             .ino();
+        // Without the lock, the mount is still better off with a socket that may be removed than with none.
+        let _lock = lock_run_dir(run_dir);
         if !is_mounted() {
             fs::remove_file(&temporary_path)
                 .with_context(|| format!("cannot remove {}", temporary_path.display()))?;
@@ -123,11 +125,29 @@ impl StatusSocket {
 
 impl Drop for StatusSocket {
     fn drop(&mut self) {
-        // After an unmount, another mount may already have the device number and its own socket.
-        if fs::metadata(&self.path).is_ok_and(|found| found.ino() == self.ino)
+        // After an unmount, another mount may already have the device number and its own socket. If it
+        // put that in place between the check and the removal, it would lose it for good.
+        if let Some(_lock) = self.path.parent().and_then(lock_run_dir)
+            && fs::metadata(&self.path).is_ok_and(|found| found.ino() == self.ino)
             && let Err(error) = fs::remove_file(&self.path)
         {
             tracing::debug!(path = %self.path.display(), %error, "cannot remove the status socket");
+        }
+    }
+}
+
+/// Excludes other mounts from replacing or removing a socket until the result is dropped. Returns `None` after
+/// a second, because the holder may be stopped, or be another user's program.
+fn lock_run_dir(run_dir: &Path) -> Option<fs::File> {
+    let dir = fs::File::open(run_dir).ok()?;
+    let deadline = Instant::now() + Duration::from_secs(1);
+    loop {
+        match dir.try_lock() {
+            Ok(()) => return Some(dir),
+            Err(fs::TryLockError::WouldBlock) if Instant::now() < deadline => {
+                thread::sleep(Duration::from_millis(1));
+            }
+            Err(_) => return None,
         }
     }
 }
@@ -476,6 +496,17 @@ mod tests {
             fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).expect("chmod");
             assert_eq!(prepare_run_dir(dir.path()).is_ok(), is_accepted, "{mode:o}");
         }
+    }
+
+    #[test]
+    fn socket_is_not_removed_while_another_mount_may_be_replacing_it() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let mut old = StatusSocket::open(dir.path(), 7, || true).expect("open");
+        let next = StatusSocket::open(dir.path(), 7, || {
+            drop(old.take());
+            mount_control::socket(dir.path(), 7).exists()
+        });
+        assert!(next.expect("open").is_some());
     }
 
     #[test]

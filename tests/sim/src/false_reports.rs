@@ -23,11 +23,20 @@ use crate::run::Defect;
 #[derive(Clone)]
 pub(crate) struct FalseReports(Arc<Mutex<LiarState>>);
 
+/// What the liar falsifies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Deception {
+    /// Only the chunks that it derives in compactions and stripe jobs.
+    DerivedChunks,
+    /// Also its replicas, its verifications and its timeline position.
+    Everything,
+}
+
 struct LiarState {
     rng: Rng,
     defect: Option<Defect>,
-    /// Index of the process that lies.
-    liar: Option<usize>,
+    /// Index of the process that lies, and what it falsifies.
+    liar: Option<(usize, Deception)>,
     /// Replicas that any node has reported since the liar's last heartbeat.
     new_replicas: Vec<ChunkEntry>,
     /// Chunks that the liar was asked to verify.
@@ -52,7 +61,7 @@ impl FalseReports {
     }
 
     /// Makes the process with the index `liar` lie, and all others tell the truth.
-    pub(crate) fn set_liar(&self, liar: Option<usize>) {
+    pub(crate) fn set_liar(&self, liar: Option<(usize, Deception)>) {
         self.0.lock().liar = liar;
     }
 
@@ -77,7 +86,7 @@ impl HeartbeatInterceptor for LyingInterceptor {
                 .verified
                 .insert(replica.chunk_id.clone(), replica.clone());
         }
-        if state.liar != Some(self.process) {
+        if state.liar != Some((self.process, Deception::Everything)) {
             return;
         }
         for replica in state.new_replicas.drain(..) {
@@ -104,8 +113,8 @@ impl HeartbeatInterceptor for LyingInterceptor {
 
     fn on_response(&self, response: &mut HeartbeatResponse) {
         let state = &mut *self.reports.0.lock();
-        let is_liar = state.liar == Some(self.process);
-        if is_liar {
+        let is_liar = state.liar.is_some_and(|(liar, _)| liar == self.process);
+        if state.liar == Some((self.process, Deception::Everything)) {
             state.unverified.append(&mut response.verify);
         }
         for job in &mut response.compact {

@@ -10,6 +10,7 @@ use dfs_test_model::rng::Rng;
 use super::{AUDIT_TIMEOUT, Defect, Run, STARTUP_TIMEOUT, current_nodes};
 use crate::{
     cluster::Role,
+    false_reports::Deception,
     operator::{self, Operator},
     world::{MS, Ns, RealIoGuard, SECOND, World},
 };
@@ -173,12 +174,18 @@ fn jump_clock(run: &mut Run, world: &World, rng: &mut Rng) {
 
 fn report_falsely(run: &mut Run, world: &World, rng: &mut Rng) {
     let liar = *rng.pick(&run.cluster.with_role(Role::Storage));
+    let reports = run.cluster.false_reports.clone();
+    // False reports of replicas cause repairs, and no compaction starts during a repair. A node that
+    // told all its lies at once would hardly get a chunk to falsify.
+    record(run, world, liar, "derives wrong chunks");
+    reports.set_liar(Some((liar, Deception::DerivedChunks)));
+    idle(run, world, MISTAKE_TIME);
     record(run, world, liar, "reports falsely");
-    run.cluster.false_reports.set_liar(Some(liar));
-    // Trimming and compaction wait for a stable cluster.
+    reports.set_liar(Some((liar, Deception::Everything)));
+    // Trimming waits for a stable cluster.
     idle(run, world, MISTAKE_TIME / 2);
     run.chaos(world, MISTAKE_TIME / 2);
-    run.cluster.false_reports.set_liar(None);
+    reports.set_liar(None);
     // The full chunk report after the restart corrects the claims.
     restart(run, world, liar);
 }

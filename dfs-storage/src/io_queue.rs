@@ -7,7 +7,7 @@
 mod disk_kind;
 mod scheduler;
 
-use std::{cell::RefCell, sync::Arc, time::Duration};
+use std::{any::Any, cell::RefCell, sync::Arc, time::Duration};
 
 use dfs_proto::{status::RpcError, v1::IoClass};
 use dfs_types::{ErrorCode, disk_report::DiskLoad};
@@ -256,6 +256,19 @@ impl IoQueue {
         size: IoSize,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, IoQueueError> {
+        let work = Box::new(move || -> Box<dyn Any + Send> { Box::new(work()) });
+        let output = self.run_erased(limit, class, size, work).await?;
+        Ok(*output.downcast().expect("the work returns a T"))
+    }
+
+    /// Not generic, so that it is compiled once and not for each of some sixty kinds of jobs.
+    async fn run_erased(
+        &self,
+        limit: Option<Duration>,
+        class: IoClass,
+        size: IoSize,
+        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
+    ) -> Result<Box<dyn Any + Send>, IoQueueError> {
         let (waiter, permit) = oneshot::channel();
         self.update(|state| state.scheduler.push(class, size, waiter));
         let permit = permit.await.map_err(|_| IoQueueError::ShuttingDown)?;

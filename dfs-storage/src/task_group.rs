@@ -1,5 +1,6 @@
 //! Tracking and cancellation of a node's background tasks.
 
+use futures::FutureExt as _;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{Instrument as _, Span};
 
@@ -13,15 +14,16 @@ pub(crate) struct TaskGroup {
 impl TaskGroup {
     /// Spawns a task that is allowed to finish during the shutdown grace period.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(task);
+        // Boxed, so that all tasks share one instantiation of the runtime's task code.
+        self.tracker.spawn(task.boxed());
     }
 
     /// Spawns a background job, which runs in `span` and is dropped when shutdown begins. Job spans
     /// have the level ERROR, so that log lines of every level name their job.
     pub(crate) fn spawn_job(&self, span: Span, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop_token();
-        self.tracker
-            .spawn(async move { stop.run_until_cancelled(task.instrument(span)).await });
+        let task = task.boxed().instrument(span);
+        self.tracker.spawn(stop.run_until_cancelled_owned(task));
     }
 
     /// Returns a token that is cancelled when shutdown begins.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use dfs_rpc::request_id;
-use futures::future::BoxFuture;
+use futures::{FutureExt as _, future::BoxFuture};
 use tokio::{runtime::Handle, task::JoinHandle};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -25,7 +25,8 @@ pub(crate) struct BackgroundTasks {
 impl BackgroundTasks {
     /// Runs `task` until it ends by itself.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-        self.tracker.spawn(task)
+        // Boxed, so that all tasks share one instantiation of the runtime's task code.
+        self.tracker.spawn(task.boxed())
     }
 
     /// Runs `task` until it ends or the client stops. For use in destructors too: without a runtime

@@ -4,11 +4,21 @@
 //! it starts the first node. Clocks, random numbers and files need no hooks, because the simulation
 //! intercepts them below the standard library.
 
-use std::{future::Future, io, net::SocketAddr, pin::Pin, sync::OnceLock, time::Duration};
+use std::{
+    any::Any,
+    future::Future,
+    io,
+    marker::PhantomData,
+    net::SocketAddr,
+    pin::Pin,
+    sync::OnceLock,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
 
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    task::JoinHandle,
+    task::{JoinError, JoinHandle},
 };
 
 /// One end of a simulated connection.
@@ -78,10 +88,21 @@ pub fn map_concurrently<'a, I: Sync, T: Send>(
     })
 }
 
-/// Runs `work` on the blocking thread pool. It runs to completion even if the handle is dropped.
+/// Runs `work` on the blocking thread pool. It runs to completion even if the task is dropped.
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> JoinHandle<T> {
+) -> BlockingTask<T> {
+    BlockingTask {
+        handle: spawn_erased(Box::new(move || Box::new(work()))),
+        output: PhantomData,
+    }
+}
+
+/// Not generic, because the compiler generates tokio's whole task machinery for each type that is
+/// spawned. Two allocations cost little beside the hand-over to another thread.
+fn spawn_erased(
+    work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
+) -> JoinHandle<Box<dyn Any + Send>> {
     match installed() {
         None => tokio::task::spawn_blocking(work),
         Some(hooks) => {
@@ -91,5 +112,21 @@ pub fn spawn_blocking<T: Send + 'static>(
                 work()
             })
         }
+    }
+}
+
+/// The future of a call of [`spawn_blocking`]. It fails if the work panics or the runtime shuts down.
+#[derive(Debug)]
+pub struct BlockingTask<T> {
+    handle: JoinHandle<Box<dyn Any + Send>>,
+    output: PhantomData<fn() -> T>,
+}
+
+impl<T: 'static> Future for BlockingTask<T> {
+    type Output = Result<T, JoinError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let output = ready!(Pin::new(&mut self.handle).poll(context))?;
+        Poll::Ready(Ok(*output.downcast().expect("the work returns a T")))
     }
 }

@@ -3,6 +3,7 @@
 
 use dfs_client::{Client, MetadataCache};
 use dfs_types::{Attr, credential::AccessScope};
+use futures::FutureExt as _;
 use tokio_util::sync::CancellationToken;
 
 use crate::{error::Error, kernel::KernelState, types::MountOptions};
@@ -49,7 +50,8 @@ impl MountContext {
 
     /// Runs `task` in the background until it ends or the mount stops.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(self.stopped.clone().run_until_cancelled_owned(task));
+        // Boxed, so that all tasks share one instantiation of the runtime's task code.
+        tokio::spawn(self.stopped.clone().run_until_cancelled_owned(task.boxed()));
     }
 
     /// Cancels all background tasks.

@@ -446,7 +446,7 @@ impl OpenInode {
                 inode.table.deferred.record_error(&error);
             }
         };
-        self.mount.spawn(commit.boxed());
+        self.mount.spawn(commit);
     }
 
     fn inode_record(&self, inner: &InodeState) -> CheckpointRecord {

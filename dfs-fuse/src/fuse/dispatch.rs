@@ -10,7 +10,6 @@
 use std::{
     future::{pending, poll_fn},
     panic::{AssertUnwindSafe, catch_unwind},
-    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -22,6 +21,7 @@ use std::{
 use dfs_client::{CallingThread, Client};
 use dfs_vfs::{Error, FileSystem, cancellation};
 use fuser::Errno;
+use futures::{FutureExt as _, future::BoxFuture};
 use tokio::{runtime::Handle, time::sleep};
 use tracing::Instrument as _;
 
@@ -77,6 +77,12 @@ pub(crate) struct Dispatcher {
     gate: Arc<QuiesceGate>,
     policy: RequestPolicy,
 }
+
+/// Releases what an abandoned request has acquired.
+type CleanupFn<T> = Box<dyn FnOnce(T) -> BoxFuture<'static, ()> + Send>;
+
+/// Sends the result of a request to the kernel.
+type ReplyFn<T> = Box<dyn FnOnce(Result<T, Errno>) + Send>;
 
 /// Cleanup for results that hold no resources.
 async fn no_cleanup<T>(_: T) {}
@@ -201,10 +207,28 @@ impl Dispatcher {
         T: RequestOutput + Send + 'static,
         C: Future<Output = ()> + Send + 'static,
     {
+        let cleanup = Box::new(move |unclaimed| cleanup(unclaimed).boxed());
+        self.start(
+            observed,
+            stop_waiting,
+            work.boxed(),
+            cleanup,
+            Box::new(reply),
+        );
+    }
+
+    /// Takes boxes, so that it is compiled once for each type of result and not for each operation.
+    /// `work` is also large, and the wrappers around it would copy it.
+    fn start<T: RequestOutput + Send + 'static>(
+        self: &Arc<Self>,
+        observed: ObservedRequest,
+        stop_waiting: Option<Arc<AtomicBool>>,
+        work: BoxFuture<'static, Result<T, Error>>,
+        cleanup: CleanupFn<T>,
+        reply: ReplyFn<T>,
+    ) {
         let request = observed.context();
-        // The future is large; box it so that the wrappers do not copy it.
-        let future =
-            Arc::clone(self).execute(observed, stop_waiting, Box::pin(work), cleanup, reply);
+        let future = Arc::clone(self).execute(observed, stop_waiting, work, cleanup, reply);
         let future = Box::pin(request.id.scope(future).instrument(request.span()));
         if catch_unwind(AssertUnwindSafe(|| lazy_task::start(&self.runtime, future))).is_err() {
             // Dropping the reply has sent EIO. The mount continues.
@@ -212,13 +236,13 @@ impl Dispatcher {
         }
     }
 
-    async fn execute<T: RequestOutput, C: Future<Output = ()>>(
+    async fn execute<T: RequestOutput>(
         self: Arc<Self>,
         mut observed: ObservedRequest,
         stop_waiting: Option<Arc<AtomicBool>>,
-        work: Pin<Box<impl Future<Output = Result<T, Error>>>>,
-        cleanup: impl FnOnce(T) -> C,
-        reply: impl FnOnce(Result<T, Errno>),
+        work: BoxFuture<'static, Result<T, Error>>,
+        cleanup: CleanupFn<T>,
+        reply: ReplyFn<T>,
     ) {
         let request = observed.context();
         tracing::trace!(pid = request.pid, "request received");

@@ -20,6 +20,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// One round of a task.
 pub(super) type Round<'a> = BoxFuture<'a, Result<(), RpcError>>;
 
+/// Starts a round of a task that can be woken.
+type RoundFn<C> = Box<dyn Fn(&C, Trigger) -> Round<'_> + Send + Sync>;
+
 /// Why a round runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Trigger {
@@ -55,6 +58,11 @@ impl<C: Send + Sync + 'static> TaskSet<C> {
         wakeup: Arc<Notify>,
         round: impl Fn(&C, Trigger) -> Round<'_> + Send + Sync + 'static,
     ) {
+        self.spawn_wakeable(name, wakeup, Box::new(round));
+    }
+
+    /// Takes a box, so that the task is compiled once and not for each caller.
+    fn spawn_wakeable(&mut self, name: &'static str, wakeup: Arc<Notify>, round: RoundFn<C>) {
         let context = Arc::clone(&self.context);
         let mut ticks = tokio::time::interval(self.tick);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -7,11 +7,9 @@
 use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use dfs_proto::v1::IoClass;
+use dfs_rpc::sim_hooks::BlockingTask;
 use dfs_types::{ChunkId, Uuid, disk_report::DiskEventKind};
-use tokio::{
-    task::JoinHandle,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 
 use crate::{
     engine::EngineError,
@@ -46,7 +44,7 @@ pub(crate) fn start(node: &Arc<StorageNode>, uuid: Uuid, interval: Duration) {
     start_dedup(node, None);
 }
 
-type ProbeHandle = JoinHandle<Result<(), ProbeError>>;
+type ProbeHandle = BlockingTask<Result<(), ProbeError>>;
 
 async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid, interval: Duration) {
     let volume = scrubber.volume().clone();

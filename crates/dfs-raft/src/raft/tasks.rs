@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::{FutureExt as _, future::BoxFuture};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -18,6 +19,11 @@ pub(super) struct RaftTasks {
 impl RaftTasks {
     /// Runs `task` until it ends or the group is cancelled.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(task.boxed());
+    }
+
+    /// Not generic, so that all tasks share one instantiation of the runtime's task code.
+    fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
         let cancel = self.cancel.clone();
         self.tracker.spawn(async move {
             tokio::select! {
@@ -43,7 +49,8 @@ impl RaftTasks {
         F: Future<Output = Result<(), RaftNodeError>> + Send + 'static,
     {
         let task = start(self.cancel.clone());
-        self.tracker.spawn(self.clone().record_failure(task));
+        self.tracker
+            .spawn(self.clone().record_failure(task).boxed());
     }
 
     async fn record_failure(self, task: impl Future<Output = Result<(), RaftNodeError>>) {

@@ -61,24 +61,48 @@ fn visible_device(mounts: &[Mount], mountpoint: &Path) -> Option<u32> {
         .map(|mount| mount.device.1)
 }
 
-/// Returns the default directory for control sockets: `/run/dfs` for root, and a directory under
-/// `XDG_RUNTIME_DIR` for other users.
+/// The run directory of root.
+const ROOT_RUN_DIR: &str = "/run/dfs";
+
+/// The start of the names of run directories in the temporary directory. For release 0.3.0 and earlier
+/// it is the whole name.
+const TEMPORARY_RUN_DIR_PREFIX: &str = "dfs-run";
+
+/// Returns the default directory for the control sockets of the user `uid`, who runs this process:
+/// `/run/dfs` for root, and for others a directory in `XDG_RUNTIME_DIR` or else in the temporary
+/// directory. The name of the last contains `uid`, because a mount refuses the directory of another user.
 #[must_use]
-pub fn run_dir(is_root: bool) -> PathBuf {
-    match env::var_os("XDG_RUNTIME_DIR") {
-        Some(dir) if !is_root && !dir.is_empty() => PathBuf::from(dir).join("dfs"),
-        _ if is_root => PathBuf::from("/run/dfs"),
-        _ => env::temp_dir().join("dfs-run"),
+pub fn run_dir(uid: u32) -> PathBuf {
+    if uid == 0 {
+        return ROOT_RUN_DIR.into();
     }
+    session_run_dir()
+        .unwrap_or_else(|| env::temp_dir().join(format!("{TEMPORARY_RUN_DIR_PREFIX}-{uid}")))
+}
+
+/// Returns the run directory of the caller's login session, if there is one.
+fn session_run_dir() -> Option<PathBuf> {
+    let dir = env::var_os("XDG_RUNTIME_DIR").filter(|dir| !dir.is_empty())?;
+    Some(PathBuf::from(dir).join("dfs"))
 }
 
 /// Returns all directories that may contain control sockets.
 pub(crate) fn run_dirs() -> Vec<PathBuf> {
-    let mut dirs = vec![
-        run_dir(true),
-        run_dir(false),
-        env::temp_dir().join("dfs-run"),
-    ];
+    let mut dirs = vec![ROOT_RUN_DIR.into()];
+    dirs.extend(session_run_dir());
+    for entry in fs::read_dir(env::temp_dir())
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        if entry
+            .file_name()
+            .to_string_lossy()
+            .starts_with(TEMPORARY_RUN_DIR_PREFIX)
+        {
+            dirs.push(entry.path());
+        }
+    }
     let users = fs::read_dir("/run/user").into_iter().flatten().flatten();
     dirs.extend(users.map(|user| user.path().join("dfs")));
     dirs.sort_unstable();
@@ -351,6 +375,13 @@ mod tests {
         40 22 0:42 / /m\\040x rw,relatime - fuse.dfs a:1,b:2:/c ro,user_id=0\n\
         41 22 0:43 / /n rw - fuse.dfs a:1 rw,user_id=0\n\
         42 22 0:44 / /n rw - tmpfs none rw\n";
+
+    #[test]
+    fn users_do_not_share_a_run_directory() {
+        assert_eq!(run_dir(0), Path::new("/run/dfs"));
+        // A session has a directory of its own, which does not depend on the argument.
+        assert!(session_run_dir().is_some() || run_dir(1000) != run_dir(1001));
+    }
 
     #[test]
     fn last_mount_on_a_path_is_visible() {

@@ -345,7 +345,8 @@ impl<'a> MountStarter<'a> {
             ));
         }
         let run_dir = self.args.run_dir.clone();
-        let run_dir = run_dir.unwrap_or_else(|| mount_control::run_dir(is_root()));
+        let run_dir =
+            run_dir.unwrap_or_else(|| mount_control::run_dir(rustix::process::geteuid().as_raw()));
         let is_mounted = || sessions::is_connected(connection);
         let dispatcher = Arc::clone(dispatcher);
         let socket = status::serve(&run_dir, libc::minor(device), is_mounted, dispatcher, info);

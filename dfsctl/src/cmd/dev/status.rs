@@ -204,7 +204,8 @@ impl DevStatus {
             [] => "the mount does not respond".to_owned(),
             names => format!("some processes are not running: {}", names.join(", ")),
         };
-        let hint = format!("run `dfsctl dev up --dir {}` to start them", self.dir);
+        let dir = quote_path(Path::new(&self.dir));
+        let hint = format!("run `dfsctl dev up --dir {dir}` to start them");
         Err(CliError::unhealthy(message).hint(hint))
     }
 }

@@ -87,10 +87,15 @@ impl LocalCluster {
     /// Starts a cluster, and waits until it has a leader and all storage nodes have registered.
     pub async fn start_with(options: ClusterOptions) -> Self {
         static CLUSTERS: AtomicU32 = AtomicU32::new(0);
-        let number = CLUSTERS.fetch_add(1, Ordering::Relaxed) % 100;
-        let [.., high, low] = std::process::id().to_be_bytes();
+        // The usual limit of 1,024 is too low for the clusters of one test per core.
+        dfs_os::rlimit::raise_open_file_limit().expect("the limit on open files can be raised");
+        // All tests of an executable run in one process, and none may get the address of another. The
+        // 23 free bits of 127.128.0.0/9 hold the number of the cluster and the end of the pid.
+        let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
+        assert!(number < 511, "too many clusters in one process");
+        let host = 0x7f80_0000 | (number << 14) | (std::process::id() % (1 << 14));
         let mut cluster = Self {
-            host: Ipv4Addr::new(127, 128 + number as u8, high, low),
+            host: Ipv4Addr::from_bits(host),
             issuer: CertificateIssuer::generate(CERTIFICATE_LIFETIME_DEFAULT)
                 .expect("an authority can be generated"),
             credentials: Mutex::default(),
@@ -321,7 +326,7 @@ impl NodeThread {
         let (stop, stopped) = oneshot::channel();
         let thread = thread::Builder::new().name(name).spawn(move || {
             let runtime = runtime::Builder::new_multi_thread()
-                .worker_threads(1)
+                .worker_threads(4)
                 .enable_all()
                 .build();
             runtime

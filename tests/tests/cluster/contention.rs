@@ -7,11 +7,11 @@ use std::{
     path::{Path, PathBuf},
     sync::Barrier,
     thread,
-    time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
-use dfs_tests::{Cluster, Mount, cluster::Builder, files};
+use dfs_tests::{Cluster, Mount, cluster::Builder, files, require};
+use rustix::fs::{XattrFlags, getxattr, listxattr, setxattr};
 
 use crate::{
     coherence::wait_leased,
@@ -142,6 +142,7 @@ fn files_that_are_visited_in_order_are_leased_in_advance_and_stay_coherent() -> 
 
 #[test]
 fn attributes_of_a_busy_directory_are_current() -> Result<()> {
+    require::root()?;
     let busy = BusyDirectory::start()?;
     for round in 0..60 {
         let [writer, reader] = [round, round + 1].map(|mount| &busy.dirs[mount % 3]);
@@ -263,38 +264,43 @@ fn new_files_in_a_busy_directory_survive_a_failover() -> Result<()> {
 
 #[test]
 fn mounts_that_replace_each_others_files_do_not_wait_for_their_kernels() -> Result<()> {
+    const ROUNDS: usize = 7;
+    /// What a mount logs after it has waited in vain for its kernel to expire a dentry.
+    const WAITED: &str = "a busy directory has kept dentries until their timeout";
+
     let mut cluster = Cluster::builder().start()?;
-    let mounts = [cluster.mount()?, cluster.mount()?];
+    let options = "log=dfs_vfs::kernel=debug";
+    let mounts = [cluster.mount_with(options)?, cluster.mount_with(options)?];
     mounts.iter().try_for_each(wait_leased)?;
     let step = Barrier::new(2);
-    let rank = |own: usize| -> Result<Vec<Duration>> {
-        let mut times = Vec::new();
-        for round in 0..7 {
+    let rank = |own: usize| -> Result<()> {
+        for round in 0..ROUNDS {
             let dir = mounts[own].join(round.to_string());
             fs::create_dir_all(&dir)?;
             for state in ["started", "done"] {
                 let staged = dir.join(format!(".{own}"));
                 files::write(&staged, state.as_bytes())?;
                 step.wait();
-                let began = Instant::now();
                 fs::rename(staged, dir.join(own.to_string()))?;
-                times.extend((state == "done").then(|| began.elapsed()));
                 step.wait();
                 ensure!(fs::read_to_string(dir.join((1 - own).to_string()))? == state);
             }
         }
-        Ok(times)
+        Ok(())
     };
-    let mut times = thread::scope(|scope| {
+    thread::scope(|scope| {
         let other = scope.spawn(|| rank(1));
-        anyhow::Ok([rank(0)?, other.join().expect("no panic")?].concat())
+        rank(0)?;
+        other.join().expect("no panic")
     })?;
-    times.sort_unstable();
-    // Waiting for the loans takes a second.
-    ensure!(
-        times[times.len() * 3 / 4] < Duration::from_millis(500),
-        "{times:?}"
-    );
+    let mut waits = 0;
+    for mount in &mounts {
+        waits += fs::read_to_string(mount.process().log())?
+            .matches(WAITED)
+            .count();
+    }
+    // Mounts that block each other wait in every round.
+    ensure!(waits <= ROUNDS / 2, "{waits} waits in {ROUNDS} rounds");
     cluster.finish(mounts)
 }
 
@@ -311,17 +317,21 @@ fn extended_attributes_are_cached_until_they_change() -> Result<()> {
             ["GetXattr", "ListXattr"].map(|method| page.sum("dfs_rpc_requests_total", method));
         Ok(counts.iter().sum())
     };
-    let show = || {
-        let script = "import os, sys; p = sys.argv[1]; \
-                      print([os.getxattr(p, name) for name in os.listxattr(p)])";
-        files::sh(&format!("python3 -c '{script}' \"$1\""), &[&read])
+    // Direct system calls: in the time that a program takes to start on a busy machine, the lease can end.
+    let show = || -> Result<Vec<u8>> {
+        let mut buffer = [0; 64];
+        let length = listxattr(&read, &mut buffer)?;
+        ensure!(&buffer[..length] == b"user.a\0");
+        let length = getxattr(&read, "user.a", &mut buffer)?;
+        Ok(buffer[..length].to_vec())
     };
-    for value in ["first", "second"] {
-        let script = format!("import os, sys; os.setxattr(sys.argv[1], \"user.a\", b\"{value}\")");
-        files::sh(&format!("python3 -c '{script}' \"$1\""), &[&written])?;
-        ensure!(show()?.contains(value));
-        let before = requests()?;
-        ensure!(show()?.contains(value) && requests()? == before);
-    }
+    setxattr(&written, "user.a", b"first", XattrFlags::empty())?;
+    ensure!(show()? == b"first");
+    let before = requests()?;
+    ensure!(show()? == b"first");
+    ensure!(requests()? == before);
+    // Requests are not counted again: if this recall is slow, the reader gets no new lease for a while.
+    setxattr(&written, "user.a", b"second", XattrFlags::empty())?;
+    ensure!(show()? == b"second");
     cluster.finish(mounts)
 }

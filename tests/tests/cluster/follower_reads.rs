@@ -33,19 +33,6 @@ fn query(reader: &Mount) -> Result<()> {
     Ok(())
 }
 
-/// Runs queries for `duration`. None may fail or take a second.
-fn query_without_pause(reader: &Mount, duration: Duration) -> Result<()> {
-    let end = Instant::now() + duration;
-    while Instant::now() < end {
-        let started = Instant::now();
-        query(reader)?;
-        let elapsed = started.elapsed();
-        ensure!(elapsed < Duration::from_secs(1), "a query took {elapsed:?}");
-        thread::sleep(Duration::from_millis(10));
-    }
-    Ok(())
-}
-
 /// Name of the node that `dfsctl mount status` shows.
 fn serving_node(cluster: &Cluster, reader: &Mount) -> Result<String> {
     let path = reader.path().display().to_string();
@@ -60,30 +47,47 @@ fn serving_node(cluster: &Cluster, reader: &Mount) -> Result<String> {
 }
 
 #[test]
-fn query_loop_does_not_pause_when_a_node_fails() -> Result<()> {
-    // An election takes longer than the tolerated pause.
-    let mut cluster = Cluster::builder()
-        .metas(3)
-        .meta_flag("--election-timeout-max", "2s")
-        .faults()
-        .start()?;
+fn queries_need_neither_a_frozen_node_nor_a_leader() -> Result<()> {
+    let mut cluster = Cluster::builder().metas(3).faults().start()?;
     let mut writer = cluster.mount()?;
     create_table(&writer)?;
     writer.stop()?;
-    let reader = cluster.mount_with("ro,stale=5s")?;
+    // Every query reaches a server, and the bound is far longer than the test.
+    let reader = cluster.mount_with("ro,stale=30s,attr_timeout=0")?;
     query(&reader)?;
 
     let frozen = serving_node(&cluster, &reader)?;
     cluster.node(&frozen).signal(libc::SIGSTOP)?;
-    let outcome = query_without_pause(&reader, Duration::from_secs(1));
-    cluster.node(&frozen).signal(libc::SIGCONT)?;
-    outcome.context("with a frozen node")?;
-    ensure!(serving_node(&cluster, &reader)? != frozen);
+    query(&reader).context("with a frozen node")?;
+    let serving = serving_node(&cluster, &reader)?;
+    ensure!(serving != frozen);
 
+    // One node of three cannot elect a leader, so a query that waited for one would fail.
+    for name in ["meta-1", "meta-2", "meta-3"] {
+        if name != serving {
+            cluster.kill(name)?;
+        }
+    }
+    query(&reader).context("without a quorum")?;
+    cluster.finish([reader])
+}
+
+#[test]
+fn new_leader_confirms_the_serving_node() -> Result<()> {
+    let mut cluster = Cluster::builder().metas(3).faults().start()?;
+    let mut writer = cluster.mount()?;
+    create_table(&writer)?;
+    writer.stop()?;
+    let reader = cluster.mount_with("ro,stale=2s,attr_timeout=0")?;
+    query(&reader)?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
-    // Longer than the bound, so the new leader must confirm the serving node.
-    query_without_pause(&reader, Duration::from_secs(6)).context("without the leader")?;
+    // Longer than the bound, so that the old leader's last confirmation runs out.
+    let end = Instant::now() + Duration::from_secs(3);
+    while Instant::now() < end {
+        query(&reader)?;
+    }
+    query(&reader)?;
     cluster.finish([reader])
 }
 
@@ -118,21 +122,24 @@ fn isolated_node_stops_serving_after_the_bound() -> Result<()> {
 
 #[test]
 fn remote_changes_invalidate_cached_names_and_content() -> Result<()> {
+    /// `stale` plus `attr_timeout`. A call that starts this long after a commit must see it, however
+    /// long the call itself takes.
+    const BOUND: Duration = Duration::from_secs(3);
+
     let mut cluster = Cluster::builder().metas(3).start()?;
     let writer = cluster.mount()?;
-    let reader = cluster.mount_with("ro,stale=2s")?;
-    let bound = Duration::from_secs(3);
+    let reader = cluster.mount_with("ro,stale=2s,attr_timeout=1")?;
     for content in ["first", "the second"] {
         let before = fs::metadata(reader.join("f")).map(|found| found.len());
         ensure!(before.ok() != Some(content.len() as u64));
         files::write(&writer.join("f"), content.as_bytes())?;
-        wait::within("the new size", bound, || {
-            fs::metadata(reader.join("f")).is_ok_and(|found| found.len() == content.len() as u64)
-        })?;
+        thread::sleep(BOUND);
+        ensure!(fs::metadata(reader.join("f"))?.len() == content.len() as u64);
         ensure!(fs::read_to_string(reader.join("f"))? == content);
     }
     fs::remove_file(writer.join("f"))?;
-    wait::within("the removal", bound, || !reader.join("f").exists())?;
+    thread::sleep(BOUND);
+    ensure!(!reader.join("f").try_exists()?);
     cluster.finish([writer, reader])
 }
 

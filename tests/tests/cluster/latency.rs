@@ -1,12 +1,10 @@
 //! Metadata nodes with a long round trip between them, and default Raft settings.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::{fs, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{Cluster, wait};
+use serde_json::Value;
 
 const METAS: [&str; 3] = ["meta-1", "meta-2", "meta-3"];
 const HIGH_LATENCY: &str = "high latency to a metadata node";
@@ -54,31 +52,32 @@ fn writes_succeed_and_high_latency_is_reported() -> Result<()> {
     cluster.finish([])
 }
 
+/// With timeouts that are too short for the round trip, each candidate would start a new term before
+/// the votes of its last one arrive. The simulation checks the duration of a failover, in virtual time.
 #[test]
-fn leader_is_elected_within_two_seconds_at_high_latency() -> Result<()> {
+fn failover_takes_few_elections_at_high_latency() -> Result<()> {
     let mut cluster = start()?;
     cluster.set_meta_round_trip(ROUND_TRIP_MAX);
     cluster.dfsctl_ok(&["mkdir", "/before"])?;
     let leader = cluster.leader()?;
-    // Read the logs, because polling with dfsctl would add several round trips.
-    let elections = |cluster: &Cluster| {
-        count_lines(cluster, |line| {
-            line.contains("metadata leader") && line.contains("meta-") && !line.contains(&leader)
-        })
-    };
-    let before = elections(&cluster);
+    let term_before = term(&cluster)?;
     cluster.kill(&leader)?;
-    let killed = Instant::now();
-    wait::until("another leader is elected", || elections(&cluster) > before)?;
-    let elapsed = killed.elapsed();
-    println!("a leader was elected after {elapsed:?}");
-    ensure!(
-        elapsed < Duration::from_secs(2),
-        "the election took {elapsed:?}"
-    );
     cluster.dfsctl_ok(&["mkdir", "/after"])?;
+    let elections = term(&cluster)? - term_before;
+    // Two candidates can split the vote by chance.
+    ensure!((1..=3).contains(&elections), "{elections} elections");
     cluster.set_meta_round_trip(Duration::ZERO);
     cluster.start(&leader)?;
     cluster.wait_alive(3)?;
     cluster.finish([])
+}
+
+/// The highest Raft term of the metadata nodes that respond.
+fn term(cluster: &Cluster) -> Result<u64> {
+    // The exit code reports the nodes that do not.
+    let output = cluster.dfsctl(&["meta", "status", "--json"])?;
+    let nodes: Vec<Value> =
+        serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
+    let terms = nodes.iter().filter_map(|node| node["term"].as_u64());
+    terms.max().with_context(|| format!("{output:?}"))
 }

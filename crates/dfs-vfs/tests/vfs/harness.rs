@@ -339,3 +339,19 @@ pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> b
         "timed out waiting until {what}"
     );
 }
+
+/// Runs `future` while no time passes for the mounts of this test, however slow the machine is. The
+/// servers have runtimes of their own, whose clocks go on.
+///
+/// # Panics
+/// `future` does not end, probably because it waits for a timer.
+pub(crate) async fn with_stopped_clock(future: impl Future<Output = ()>) {
+    let (_running, ended) = std::sync::mpsc::channel::<()>();
+    // An idle runtime advances a paused clock to the next timer, but not during a blocking task.
+    let watchdog = tokio::task::spawn_blocking(move || ended.recv_timeout(Duration::from_secs(60)));
+    tokio::time::pause();
+    tokio::select! {
+        () = future => tokio::time::resume(),
+        _ = watchdog => panic!("the calls have not returned while the clock stood still"),
+    }
+}

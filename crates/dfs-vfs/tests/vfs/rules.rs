@@ -8,10 +8,12 @@ use std::{
 use dfs_client::RenameFlags;
 use dfs_local_cluster::{LocalCluster, wait_until};
 use dfs_types::{SetAttr, SetTime, Timestamp, lock::LockClass};
-use dfs_vfs::{Caller, FallocateMode, MountOptions, Visibility, WriteOffset};
+use dfs_vfs::{Caller, CheckpointLog, FallocateMode, MountOptions, Visibility, WriteOffset};
 use libc::{EIO, EPERM, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
-use crate::harness::{Mount, NOBODY, ROOT, ROOT_USER, errno, eventually, options};
+use crate::harness::{
+    Mount, NOBODY, ROOT, ROOT_USER, connect, errno, eventually, options, with_stopped_clock,
+};
 
 fn periodic() -> MountOptions {
     MountOptions {
@@ -308,15 +310,31 @@ async fn f4_fsync_does_not_wait_for_its_own_page_aligned_append() {
     let a = Mount::new(&cluster).await;
     let log = a.file("log", O_CREAT | O_APPEND | O_WRONLY).await;
     let _idle = a.file("log", O_APPEND | O_WRONLY).await;
-    let mut fastest = Duration::MAX;
-    for _ in 0..10 {
-        log.append(&"x".repeat(4096)).await.unwrap();
-        let started = Instant::now();
-        log.fsync().await.unwrap();
-        fastest = fastest.min(started.elapsed());
-    }
-    // The wait for a continuation takes a second.
-    assert!(fastest < Duration::from_millis(500), "{fastest:?}");
+    // Only a timeout would end the wait for a continuation of the append.
+    with_stopped_clock(async {
+        for _ in 0..3 {
+            log.append(&"x".repeat(4096)).await.unwrap();
+            log.fsync().await.unwrap();
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn f5_short_lived_reader_gets_one_version_of_a_rewritten_file() {
+    let cluster = LocalCluster::start().await;
+    let writer = Mount::new(&cluster).await;
+    let reader = Mount::new(&cluster).await;
+    writer.put("status", "old").await;
+    with_stopped_clock(async {
+        let file = reader.file("status", O_RDONLY).await;
+        assert_eq!(file.content().await.unwrap(), "old");
+        writer.put("status", "new and longer").await;
+        assert_eq!(file.content().await.unwrap(), "old");
+        file.close().await.unwrap();
+    })
+    .await;
+    assert_eq!(reader.cat("status").await.unwrap(), "new and longer");
 }
 
 #[tokio::test]
@@ -407,6 +425,26 @@ async fn f5_open_handles_follow_the_inode_even_after_unlink() {
 }
 
 #[tokio::test]
+async fn f5_calls_on_an_open_file_do_not_wait_for_the_end_of_a_metadata_outage() {
+    let mut cluster = LocalCluster::start().await;
+    let client = connect(&cluster, Duration::from_secs(24 * 3600)).await;
+    let uncached = MountOptions {
+        attr_timeout: Duration::ZERO,
+        ..options()
+    };
+    let a = Mount::stopped(client, uncached, CheckpointLog::default());
+    a.put("f", "content").await;
+    let file = a.file("f", O_RDWR).await;
+    file.pwrite(0, "CONTENT").await.unwrap();
+    cluster.stop_meta(0).await;
+    // The mount has no lease, so it tries to refresh the file. A call that waited for the outcome
+    // would take a day.
+    let calls = async { (file.attr().await.size, file.content().await.unwrap()) };
+    let results = tokio::time::timeout(Duration::from_secs(60), calls).await;
+    assert_eq!(results.unwrap(), (7, "CONTENT".to_owned()));
+}
+
+#[tokio::test]
 async fn f5_open_files_outlast_a_metadata_outage() {
     let mut cluster = LocalCluster::start().await;
     let short_lease = MountOptions {
@@ -420,10 +458,8 @@ async fn f5_open_files_outlast_a_metadata_outage() {
     file.pwrite(0, "C").await.unwrap();
     let outage = Instant::now();
     while outage.elapsed() < crate::harness::SHORT_DEADLINE + Duration::from_secs(1) {
-        let started = Instant::now();
         assert_eq!(file.attr().await.size, 7);
         assert_eq!(file.content().await.unwrap(), "Content");
-        assert!(started.elapsed() < Duration::from_millis(2500));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     cluster.start_meta(0).await;

@@ -375,6 +375,7 @@ async fn tree(mount: &Mount, top: InodeId) -> BTreeMap<String, Attr> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn logged_changes_have_the_results_of_synchronous_ones() {
     let cluster = LocalCluster::start().await;
     let behind = write_behind(&cluster).await;

@@ -7,18 +7,18 @@ default:
 quick:
     scripts/test.sh quick
 
-# The gate, which every change must pass
+# What CI runs, and every change must pass
 verify:
-    scripts/test.sh
+    .ci/run
 
 # Apply automatic fixes
 fix:
     cargo fmt --all
     cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
-# Tests only; `just test -E 'test(rename::)'` selects some
-test *ARGS: build
-    cargo nextest run --workspace {{ARGS}}
+# Tests only; `just test rename::` selects some
+test *ARGS:
+    cargo test --workspace {{ARGS}}
 
 # Build all binaries, unoptimized
 build:

@@ -27,6 +27,7 @@
 #   --unsynced     run MooseFS with Debian's defaults, which acknowledge data that is only in the page cache
 #   --smoke        tiny sizes, to check the scripts
 # shellcheck disable=SC2034 # the benchmarks read the options
+: "${BUILD_PROFILE:=dist}"
 . "$(dirname "$0")/lib/common.sh"
 . scripts/bench/disk.sh
 
@@ -142,14 +143,14 @@ cleanup() {
 
 [ "$(id -u)" = 0 ] || die "cold measurements need root to drop the page cache"
 need_toolchain
-can_mount || die "the benchmark needs FUSE"
+need can_mount
 need_pkg python3 python3
 need_pkg pgrep procps
 need_pkg mkfs.ext4 e2fsprogs
 for system in "${systems[@]}"; do
     [[ $system = dfs-* ]] || "$(driver "$system")" install
 done
-if [ "$benchmark" = s3 ]; then build_programs; else build; fi
+if [ "$benchmark" = s3 ]; then build_programs --locked; else build --locked; fi
 
 base=$(mktemp -d -p /var/tmp --suffix=.dfs-bench)
 # The system that is running, and the id of a background process that must not outlive the script.

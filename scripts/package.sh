@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Builds the Debian packages dfs-client, dfs-meta, dfs-storage and dfs-s3, and a tarball of their files and dfs-csi, into target/debian.
 #
-#   scripts/package.sh             build the programs (BUILD_PROFILE, default release) and package them
+#   scripts/package.sh             build the programs (BUILD_PROFILE, default dist) and package them
 #   scripts/package.sh --bin DIR   package dfsctl, mount-dfs, dfs-meta, dfs-storage, dfs-s3 and dfs-csi from DIR
 #
 # The packages require the C library of this machine or a newer one, so build them on the oldest release that you deploy.
 # DEBFULLNAME and DEBEMAIL name the maintainer. deploy/Dockerfile builds an image from the tarball.
+: "${BUILD_PROFILE:=dist}"
 . "$(dirname "$0")/lib/common.sh"
 
 usage() { sed -n '2,8s/^# \{0,1\}//p' "$0"; }

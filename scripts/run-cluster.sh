@@ -68,7 +68,7 @@ credentials() {
 make_image() {
     say "Building the programs"
     need_toolchain
-    build
+    build --locked
     find_base
     say "Building the image $image from $base"
     local context=$work/image program
@@ -223,7 +223,7 @@ up() {
     [ -n "$detach" ] || exec "${COMPOSE[@]}" --project-name "$project" --file "$work/docker-compose.yml" logs -f
 }
 
-need_docker || die "no Docker engine"
+need_docker
 case $verb in
 up) up "$@" ;;
 down | logs)

@@ -1,130 +1,221 @@
 #!/usr/bin/env bash
-# Runs everything that a change must pass. CI runs only this script. Prints the name and duration of each step, and
-# installs what it needs. A step that this machine cannot run (no FUSE, no Docker engine) fails if CI=true. Otherwise it
-# is skipped with a message.
+# Runs the tests, and installs the packages that they need.
 #
-#   scripts/test.sh               the gate: fmt deny build test s3 posix clippy sim quickstart
-#   scripts/test.sh full          the gate, and then: doc slow fsx analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade
-#   scripts/test.sh quick         the edit-test loop, unoptimized: fmt clippy build unit smoke
-#   scripts/test.sh STEP...       only these steps
-if [ "$*" = quick ]; then
-    BUILD_PROFILE=dev
-    set -- fmt clippy build unit smoke
-fi
-: "${BUILD_PROFILE:=gate}"
+#   scripts/test.sh           unit tests, real clusters and the simulation; needs only Rust and Debian packages
+#   scripts/test.sh ci        what CI runs after that: lints, all cluster tests that are not slow, pjdfstest and S3
+#   scripts/test.sh full      both, and then the slow tests and the longer suites
+#   scripts/test.sh quick     the edit-test loop: format, lints, unit tests and a few clusters
+#   scripts/test.sh STEP...   only these steps
+#
+# A test that this machine cannot run, for example without root or FUSE, is skipped and named in the summary. With CI=true
+# it fails instead. BUILD_PROFILE overrides the Cargo profile of the programs under test.
+chosen_profile=${BUILD_PROFILE:-}
 . "$(dirname "$0")/lib/common.sh"
 
-gate_steps=(fmt deny build test suites quickstart)
-full_steps=(doc slow fsx analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade)
+default_steps=(build unit smoke sim quickstart)
+ci_steps=(fmt shellcheck ruff workflows deny clippy cluster seeds posix s3 quickstart_s3)
+long_steps=(doc slow fsx analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade fresh)
+quick_steps=(fmt clippy build unit smoke)
 
-nextest() {
-    need_cargo_tool cargo-nextest cargo-nextest
-    cargo nextest run --cargo-profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --locked "$@"
+# Prints the Cargo profile of the programs of a step. The default steps spend most of their time compiling, so theirs are
+# not optimized.
+profile_of() {
+    if [ -n "$chosen_profile" ]; then
+        echo "$chosen_profile"
+    elif [[ " ${default_steps[*]} " == *" $1 "* ]]; then
+        echo dev
+    else
+        echo checked
+    fi
 }
 
-# Prints the nextest filter that matches the tests in tests/slow-tests.txt.
-slow_tests() { sed -n 's/^[a-z].*/test(=&)/p' tests/slow-tests.txt | paste -sd '|'; }
+# Installs the Debian packages of a step, and fails like the functions can_* if this machine cannot run the step at all.
+# This runs for all steps before the first one starts, so that nobody waits for the compiler only to be asked for a tool.
+can_run_step() {
+    case $1 in
+    fmt) cargo fmt --version >/dev/null 2>&1 || lacks "rustfmt (rustup component add rustfmt)" ;;
+    clippy) cargo clippy --version >/dev/null 2>&1 || lacks "clippy (rustup component add clippy)" ;;
+    shellcheck) can_run shellcheck shellcheck ;;
+    ruff) can_run python3 python3 ;;
+    workflows) can_get_from_conda actionlint ;;
+    deny) can_get_from_conda cargo-deny ;;
+    # Each of these tests checks its own requirements.
+    smoke | quickstart) can_mount || true ;;
+    cluster) install_test_tools ;;
+    slow) install_test_tools && can_get_from_conda minio ;;
+    quickstart_s3) can_run curl curl ;;
+    s3 | s3_full)
+        can_act_as_root && can_mount && { have micromamba || lacks "micromamba, to install the AWS CLI and the MinIO client"; }
+        ;;
+    posix | write_behind | reexport | bench) can_act_as_root && can_mount ;;
+    fsx | analytics | console | dashboard | upgrade) can_mount ;;
+    containers | install | fresh) can_use_docker ;;
+    esac
+}
+
+# Installs the programs that cluster tests run. A test whose program stays missing reports itself as skipped.
+install_test_tools() {
+    PATH=$PATH:/usr/sbin:/sbin
+    local tool
+    for tool in curl rsync setfacl:acl openssl tmux tcpdump setcap:libcap2-bin ip:iproute2 mkfs.ext4:e2fsprogs git make zip \
+        unzip sqlite3 vim python3 fusermount3:fuse3; do
+        can_run "${tool%:*}" "${tool#*:}" || true
+    done
+}
+
+# Records that the current step has skipped NAME for REASON.
+skip() {
+    ! in_ci || die "$1 $2, and nothing may be skipped with CI=true"
+    printf '%s\t%s\n' "$2" "$1" >>"$results/skipped"
+}
+
+# Runs a command that prints what `cargo test` prints, and keeps the output for the summary.
+counted() { "$@" | tee -a "$results/$step.log"; }
+
+# cargo_test CARGO_ARGUMENT... -- TEST_ARGUMENT...
+cargo_test() { DFS_TEST_PROGRAMS=$BIN counted cargo test --workspace --locked --no-fail-fast "$@"; }
+
+# Prints "REASON<tab>NAME" for each test that the given logs show as ignored and never as passed.
+ignored_tests() {
+    # The standard harness prints "ignored, REASON", and that of the cluster tests "ignored (REASON)".
+    sed -nE 's/^test (\[[a-z]+\] +)?([^ ]+) +\.\.\. (ok|ignored), (.*)$/\4\t\2/p
+        s/^test (\[[a-z]+\] +)?([^ ]+) +\.\.\. (ok|ignored) \((.*)\)$/\4\t\2/p
+        s/^test (\[[a-z]+\] +)?([^ ]+) +\.\.\. ok$/ok\t\2/p' "$@" |
+        awk -F '\t' '$1 == "ok" { passed[$2] } $1 != "ok" { reason[$2] = $1 }
+            END { for (name in reason) if (!(name in passed)) print reason[name] "\t" name }'
+}
+
+step_build() {
+    note "the first build takes about 15 minutes of CPU time"
+    # One run of cargo for the programs and the tests keeps all cores busy.
+    if [ "$BUILD_PROFILE" = dev ]; then build --tests --locked; else build --locked; fi
+}
+
+step_unit() {
+    # Many of these tests wait for servers that they run on threads.
+    cargo_test --tests -- --skip '[cluster]' --skip '[smoke]' --test-threads $(($(nproc) * 2))
+    # The standard harness cannot decide at run time to skip a test, so it ignores these, and they are run by name.
+    local privileged
+    mapfile -t privileged < <(ignored_tests "$results/$step.log" | sed -n 's/^needs root\t//p')
+    if can_act_as_root; then
+        cargo_test --test it -- --ignored --exact "${privileged[@]}"
+    elif in_ci; then
+        die "${#privileged[@]} tests need $LACKING, and nothing may be skipped with CI=true"
+    fi
+}
+
+step_smoke() {
+    build --quiet --locked
+    cargo_test --test cluster -- '[smoke]'
+}
+
+step_sim() { scripts/suites/sim.sh 4; }
+
+# run_quickstart ARGUMENT...: runs the quickstart in a directory whose name has a space, and sets `dir` to it.
+run_quickstart() {
+    if [ -z "${dir:-}" ]; then
+        dir=$(mktemp -d -t 'dfs quickstart.XXXXXX')
+        trap 'scripts/quickstart.sh --down --dir "$dir/cluster" >/dev/null 2>&1 || true; rm -rf "$dir"' EXIT
+    fi
+    scripts/quickstart.sh "$dir/mnt" --dir "$dir/cluster" "$@" | tee "$dir/output"
+}
+
+# Runs the command that the quickstart has printed beside LABEL, as a user who pastes it into a new shell would.
+run_printed_command() {
+    local command
+    command=$(sed -n "s/^    $1  *//p" "$dir/output")
+    [ -n "$command" ] || die "the quickstart has printed no command for \"$1\""
+    note "\$ $command"
+    (cd / && bash -c "$command")
+}
+
+step_quickstart() {
+    can_mount || skip "the quickstart with a mount" "needs $LACKING"
+    run_quickstart
+    # A second run changes nothing and does not fail.
+    run_quickstart >/dev/null
+    local label
+    for label in "cluster health" "kill a node" "your files" "restart the node" "stop everything"; do
+        run_printed_command "$label"
+    done
+    ! is_mounted "$dir/mnt" || die "the mount is still there after --down"
+}
+
+step_quickstart_s3() {
+    run_quickstart >/dev/null
+    # Adds the gateway to the running cluster.
+    run_quickstart --s3
+    # shellcheck source=/dev/null
+    . "$dir/cluster/env"
+    # Older versions of curl do not add the hash of the body, which S3 requires.
+    curl --fail --silent --show-error --max-time 60 --noproxy '*' --aws-sigv4 "aws:amz:$AWS_REGION:s3" \
+        --user "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" \
+        --header "x-amz-content-sha256: $(sha256sum </dev/null | cut -d' ' -f1)" \
+        "$AWS_ENDPOINT_URL/quickstart/README.md" | cmp - README.md
+}
 
 step_fmt() { cargo fmt --all --check; }
 
-# The same profile everywhere, so that the dependencies are built only once.
-step_clippy() {
-    cargo clippy --profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --all-targets --locked -- -D warnings
-    # The workspace as a whole always has the feature test-support, so only this shows that a release compiles without it.
-    cargo clippy --profile "$BUILD_PROFILE" --features dfs-s3/gateway --bin dfs-meta --bin dfs-storage --locked -- -D warnings
+step_shellcheck() {
+    local scripts
+    mapfile -t scripts < <(grep -rlE '^#!.*\b(ba)?sh$|^# shellcheck shell=' .ci deploy scripts)
+    shellcheck "${scripts[@]}"
+}
+
+step_ruff() {
+    need_python_packages ruff==0.17.8
+    "$PYTHON" -m ruff check --no-cache
+}
+
+step_workflows() {
+    need_conda_package actionlint actionlint
+    actionlint .github/workflows/*.yml
 }
 
 step_deny() {
-    # Building cargo-deny takes minutes, so prefer the binary from conda-forge.
-    PATH=$PATH:$TARGET/cargo-deny/bin
-    have cargo-deny || ! have micromamba ||
-        micromamba create --quiet --yes --prefix "$TARGET/cargo-deny" --channel conda-forge cargo-deny ||
-        note "cannot install cargo-deny from conda-forge"
-    need_cargo_tool cargo-deny cargo-deny
+    need_conda_package cargo-deny cargo-deny
     cargo deny --locked check licenses bans sources
     # The advisories are in a Git repository, which a machine without full internet access cannot fetch.
     if timeout 120 cargo deny --locked fetch db >/dev/null 2>&1; then
         cargo deny --locked check --disable-fetch advisories
     else
-        note "NOT CHECKED: advisories, since their database cannot be fetched from here"
+        printf '%s\t%s\n' "needs the database on github.com" "the check for security advisories" >>"$results/skipped"
     fi
 }
+
+step_clippy() {
+    cargo clippy --workspace "${GATEWAY[@]}" --all-targets --locked -- -D warnings
+    # The workspace as a whole always has the feature test-support, so only this shows that a release compiles without it.
+    cargo clippy --features dfs-s3/gateway --bin dfs-meta --bin dfs-storage --locked -- -D warnings
+}
+
+step_cluster() {
+    build_all --locked
+    cargo_test --test cluster --test node
+}
+
+step_seeds() { scripts/suites/sim.sh 10 --from 5; }
+
+step_posix() { scripts/suites/pjdfstest.sh; }
+
+step_s3() { scripts/suites/s3.sh; }
 
 step_doc() {
-    RUSTDOCFLAGS="-D warnings" cargo doc --profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --no-deps --locked --quiet
-    # nextest does not run the examples in the API documentation.
-    cargo test --profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --doc --locked
+    RUSTDOCFLAGS="-D warnings" cargo doc --workspace "${GATEWAY[@]}" --no-deps --locked --quiet
+    cargo_test --doc
 }
 
-step_build() { build --locked; }
-
-step_unit() { nextest --lib --bins; }
-
-# Real clusters and mounts: file contents at all boundary sizes, dfsctl, and the failure of each kind of node.
-step_smoke() {
-    can_mount || return 0
-    nextest --test cluster -E 'test(/^basic_io::/) or test(upload_list_download_delete) or test(writes_wait_for_the_next_leader) or test(with_paused_storage_node)'
+step_slow() {
+    need_conda_package minio minio-server
+    build_all --locked
+    cargo_test --profile "$BUILD_PROFILE" "${GATEWAY[@]}" --tests -- --ignored
 }
 
-# Installs the programs that the tests need, apart from the basic ones.
-need_test_tools() {
-    have diff || need_pkg diff diffutils
-    need_pkg curl curl
-    need_pkg rsync rsync
-    need_pkg setfacl acl
-    need_pkg openssl openssl
-    need_pkg tmux tmux
-    PATH=$PATH:/usr/sbin need_pkg tcpdump tcpdump
-    PATH=$PATH:/usr/sbin:/sbin need_pkg setcap libcap2-bin
-    # Everyday programs that some tests run on a mount. On a developer's machine they may be missing; the tests then
-    # print a message.
-    if in_ci; then
-        local program
-        for program in git make zip unzip sqlite3 vim python3; do
-            have "$program" || need_pkg "$program" "$program"
-        done
-        have gcc && have ar || need_pkg gcc gcc
-    fi
-    # For tests that use network namespaces and small disks.
-    have ip || need_pkg ip iproute2
-    have mkfs.ext4 || need_pkg mkfs.ext4 e2fsprogs
-}
+step_fsx() { scripts/suites/fsx.sh 1500 1 2 3 4; }
 
-step_test() {
-    can_mount || return 0
-    need_test_tools
-    nextest -E "not ($(slow_tests))"
-}
+step_analytics() { scripts/suites/analytics.sh; }
 
-# The steps s3 and posix mostly wait, while clippy and sim only compute and have no deadlines. The gate therefore runs
-# those in the CPU time that the others leave unused.
-step_suites() {
-    local log pid code=0
-    log=$(mktemp)
-    # A process group of its own, so that all of it can be stopped.
-    set -m
-    chrt --idle 0 scripts/test.sh clippy sim >"$log" 2>&1 </dev/null &
-    pid=$!
-    set +m
-    trap 'kill -- -'"$pid"' 2>/dev/null || true; rm -f "'"$log"'"' EXIT
-    # The programs are built already, and cargo would wait for the lock that clippy holds.
-    NO_BUILD=1 scripts/test.sh s3 posix
-    say "clippy and sim, which started together with s3"
-    wait "$pid" || code=$?
-    cat "$log"
-    return $code
-}
-
-step_posix() {
-    can_mount || return 0
-    [ "$(id -u)" = 0 ] || missing "pjdfstest needs root to switch users" || return 0
-    scripts/suites/pjdfstest.sh
-}
-
-step_fsx() {
-    can_mount || return 0
-    scripts/suites/fsx.sh 1500 1 2 3 4
-}
+step_console() { scripts/suites/console.sh; }
 
 step_write_behind() {
     export DFS_WRITE_BEHIND=true
@@ -132,82 +223,15 @@ step_write_behind() {
     step_fsx
 }
 
-step_analytics() {
-    can_mount || return 0
-    scripts/suites/analytics.sh
-}
+step_s3_full() { scripts/suites/s3.sh --full; }
 
-step_s3() {
-    can_mount || return 0
-    [ "$(id -u)" = 0 ] || missing "the S3 tests need root to change the owners of files" || return 0
-    scripts/suites/s3.sh
-}
+step_reexport() { scripts/suites/reexport.sh; }
 
-step_s3_full() {
-    can_mount || return 0
-    scripts/suites/s3.sh --full
-}
+step_dashboard() { scripts/suites/dashboard.sh; }
 
-step_reexport() {
-    can_mount || return 0
-    [ "$(id -u)" = 0 ] || missing "NFS-Ganesha and Samba need root" || return 0
-    scripts/suites/reexport.sh
-}
+step_containers() { scripts/suites/containers.sh; }
 
-step_console() {
-    can_mount || return 0
-    scripts/suites/console.sh
-}
-
-step_dashboard() {
-    can_mount || return 0
-    scripts/suites/dashboard.sh
-}
-
-step_sim() { scripts/suites/sim.sh 10; }
-
-# The tests in tests/slow-tests.txt, and those that .config/nextest.toml leaves out: the simulation's searches for injected
-# bugs and its determinism, the largest lease models, a minute of chaos, a large tree, a file with very many extents, an
-# attack on the leader, and a restore from MinIO.
-step_slow() {
-    can_mount || return 0
-    need_test_tools
-    need_conda_package minio minio-server
-    nextest --ignore-default-filter -E "not default() | $(slow_tests)"
-}
-
-step_quickstart() {
-    can_mount || return 0
-    local dir
-    dir=$(mktemp -d)
-    # Stops the cluster in any case.
-    trap 'scripts/quickstart.sh --down --dir "'"$dir"'/c" >/dev/null 2>&1 || true; rm -rf "'"$dir"'"' EXIT
-    scripts/quickstart.sh "$dir/mnt" --dir "$dir/c"
-    scripts/quickstart.sh "$dir/mnt" --dir "$dir/c" >/dev/null # again: nothing changes, nothing fails
-    scripts/quickstart.sh "$dir/mnt" --dir "$dir/c" --s3 # adds the gateway to the running cluster
-    need_pkg curl curl
-    (
-        . "$dir/c/env"
-        # Older versions of curl do not add the hash of the body, which S3 requires.
-        curl --fail --silent --show-error --max-time 60 --noproxy '*' --aws-sigv4 "aws:amz:$AWS_REGION:s3" \
-            --user "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" \
-            --header "x-amz-content-sha256: $(sha256sum </dev/null | cut -d' ' -f1)" \
-            "$AWS_ENDPOINT_URL/quickstart/README.md"
-    ) | cmp - "$dir/mnt/quickstart/README.md"
-    scripts/quickstart.sh --down --dir "$dir/c"
-    ! is_mounted "$dir/mnt" || die "the mount is still there after --down"
-}
-
-step_containers() {
-    need_docker || return 0
-    scripts/suites/containers.sh
-}
-
-step_bench() {
-    can_mount || return 0
-    [ "$(id -u)" = 0 ] || missing "the benchmark needs root to drop the page cache" || return 0
-    scripts/bench.sh --smoke
-}
+step_bench() { scripts/bench.sh --smoke; }
 
 step_scale() {
     scripts/suites/scale.sh 1000000
@@ -215,42 +239,113 @@ step_scale() {
 }
 
 step_install() {
-    need_docker || return 0
     scripts/package.sh
     scripts/suites/install.sh
 }
 
-step_upgrade() {
-    can_mount || return 0
-    scripts/suites/upgrade.sh
-}
+step_upgrade() { scripts/suites/upgrade.sh; }
 
-case $* in
-"") steps=("${gate_steps[@]}") ;;
-full) steps=("${gate_steps[@]}" "${full_steps[@]}") ;;
--h | --help) sed -n '2,9s/^# \{0,1\}//p' "$0" && exit ;;
-*) steps=("$@") ;;
-esac
-for step in "${steps[@]}"; do
-    declare -F "step_$step" >/dev/null || die "unknown step $step; see $0 --help"
-done
-need_toolchain
-# Incremental compilation adds a fifth to the time of a clean build. Fewer and larger codegen units save another tenth.
-! in_ci || export CARGO_INCREMENTAL=0 CARGO_PROFILE_GATE_CODEGEN_UNITS=4
-begun=$SECONDS
-for step in "${steps[@]}"; do
+step_fresh() { scripts/suites/fresh-machine.sh; }
+
+# Prints the sum of the numbers before WORD in the result lines of the current step.
+count() { awk -v word="$1;" '/^test result: / { for (i = 2; i <= NF; i++) if ($i == word) sum += $(i - 1) } END { print sum + 0 }' "$results/$step.log"; }
+
+# Runs the current step, and adds it to `summary`, `passed` and `failed`. A step without tests of cargo counts as one test.
+run_step() {
+    local started=$SECONDS code step_passed step_failed outcome
     say "$step"
-    at=$SECONDS
+    : >"$results/$step.log"
     # Use a subshell, so that the traps of a step end with it. Do not append `||` to it, because that would disable
     # `set -e` inside.
     set +e
     (
         set -e
+        BUILD_PROFILE=$(profile_of "$step")
+        BIN=$TARGET/${BUILD_PROFILE/#dev/debug}
         "step_$step"
     )
     code=$?
     set -e
-    [ $code = 0 ] || die "step $step failed after $((SECONDS - at)) s"
-    note "$step: $((SECONDS - at)) s"
+    step_passed=$(count passed)
+    step_failed=$(count failed)
+    if [ $code != 0 ]; then
+        outcome=FAILED
+        ((step_failed == 0)) || outcome="$step_failed FAILED, $step_passed passed"
+        ((step_failed > 0)) || step_failed=1
+    elif [ -s "$results/$step.log" ]; then
+        outcome="$step_passed passed"
+    else
+        outcome=passed
+        step_passed=1
+    fi
+    summary+=("$(printf '%-14s %5d s   %s' "$step" $((SECONDS - started)) "$outcome")")
+    passed=$((passed + step_passed))
+    failed=$((failed + step_failed))
+}
+
+print_summary() {
+    local reason names
+    say "Summary, after $SECONDS s"
+    printf '    %s\n' "${summary[@]}"
+    ignored_tests "$results"/*.log >>"$results/skipped"
+    while read -r reason; do
+        mapfile -t names < <(awk -F '\t' -v reason="$reason" '$1 == reason { print $2 }' "$results/skipped" | sort)
+        if [ "$reason" = slow ]; then
+            note "Skipped ${#names[@]} tests that are marked as slow. \`scripts/test.sh slow\` runs them."
+        else
+            note "Skipped, because each $reason:"
+            printf '        %s\n' "${names[@]}"
+        fi
+    done < <(cut -f1 "$results/skipped" | sort -u)
+    [ "${steps[*]}" != "${default_steps[*]}" ] ||
+        note "Not part of this command: the lints, most cluster tests, pjdfstest and S3. \`scripts/test.sh ci\` runs them."
+    echo "$passed passed, $failed failed, $(wc -l <"$results/skipped") skipped"
+}
+
+case $* in
+"") steps=("${default_steps[@]}") ;;
+ci) steps=("${ci_steps[@]}") ;;
+full) steps=("${default_steps[@]}" "${ci_steps[@]}" "${long_steps[@]}") ;;
+quick) steps=("${quick_steps[@]}") ;;
+-h | --help)
+    sed -n '2,11s/^# \{0,1\}//p' "$0"
+    printf '\nSteps:\n'
+    printf '  %s\n' "default: ${default_steps[*]}" "ci:      ${ci_steps[*]}" "full:    ${long_steps[*]}"
+    exit
+    ;;
+*) steps=("$@") ;;
+esac
+for step in "${steps[@]}"; do
+    declare -F "step_$step" >/dev/null || die "unknown step $step; see $0 --help"
 done
-say "All steps passed in $((SECONDS - begun)) s: ${steps[*]}"
+
+results=$(mktemp -d)
+trap 'rm -rf "$results"' EXIT
+touch "$results/skipped" "$results/none.log"
+# The tests make their own clusters. Those of a shell in which the quickstart's `env` was sourced must stay untouched.
+unset DFS_META_ADDRS DFS_CREDENTIALS DFS_DEV_DIR DFS_MOUNT DFS_CONSOLE_URL
+
+say "Preparing this machine"
+need_toolchain
+declare -A unmet
+for step in "${steps[@]}"; do
+    can_run_step "$step" && continue
+    unmet[$step]="needs $LACKING"
+    skip "the step $step" "${unmet[$step]}"
+    note "the step $step will be skipped, because it ${unmet[$step]}"
+done
+
+summary=()
+passed=0
+failed=0
+for step in "${steps[@]}"; do
+    if [ -n "${unmet[$step]:-}" ]; then
+        summary+=("$(printf '%-24s skipped' "$step")")
+    elif ((failed > 0)); then
+        summary+=("$(printf '%-24s not run' "$step")")
+    else
+        run_step
+    fi
+done
+print_summary
+((failed == 0))

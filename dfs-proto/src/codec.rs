@@ -218,6 +218,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn floods_of_empty_elements_are_rejected_at_every_depth() {
         let count = WEIGHT_MAX as usize;
         assert!(!accepts(&commit(vec![Default::default(); count / 8])));

@@ -91,8 +91,7 @@ def repeat(operation, items, seconds, threads=1):
 def write_file(path, blocks):
     """Writes and syncs a file."""
     with open(path, "wb") as file:
-        for block in blocks:
-            file.write(block)
+        file.writelines(blocks)
         file.flush()
         os.fsync(file.fileno())
 
@@ -179,7 +178,7 @@ class Benchmark:
             expected = duckdb.connect().execute(query, [str(source)]).fetchall()
             self.make_cold()
             with duckdb.connect() as connection:
-                result, seconds = timed(lambda: connection.execute(query, [str(path)]).fetchall())
+                result, seconds = timed(lambda query=query: connection.execute(query, [str(path)]).fetchall())
             expect(query, result, expected)
             self.record(f"Parquet scan, {name}", "Mrows/s", self.scale.parquet_rows / 1e6 / seconds)
 

@@ -5,11 +5,11 @@ set -Eeuo pipefail
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
-# The cargo profile: release, gate or dev (see Cargo.toml). Scripts inherit it from the script that calls them.
+# The cargo profile: dev, checked, release or dist (see Cargo.toml). Scripts inherit it from the script that calls them.
 export BUILD_PROFILE=${BUILD_PROFILE:-release}
 BIN=$TARGET/${BUILD_PROFILE/#dev/debug}
-# Selects all packages for cargo, with the S3 gateway. Its library s3s declares a newer Rust than it needs.
-WORKSPACE=(--workspace --features dfs-s3/gateway --ignore-rust-version)
+# Makes cargo build the S3 gateway too. Its library s3s declares a newer Rust than it needs.
+GATEWAY=(--features dfs-s3/gateway --ignore-rust-version)
 cd "$ROOT"
 
 # Prints a heading.
@@ -29,15 +29,16 @@ have() { command -v "$1" >/dev/null 2>&1; }
 # Whether the script runs in continuous integration, where nothing may be skipped silently.
 in_ci() { [ "${CI:-}" = true ]; }
 
-# Reports that something needed by a step is missing. In CI this is an error, elsewhere the step is skipped with a
-# message. Returns 1, so that `can_x || return 0` skips the step.
-missing() {
-    if in_ci; then
-        die "$1"
-    fi
-    printf '    SKIPPED: %s\n' "$1"
+# The functions can_* test for something that a script cannot install. If it is missing, they return 1 and leave its
+# description in LACKING, so that the caller can say "needs $LACKING" and then skip its work or fail.
+LACKING=
+lacks() {
+    LACKING=$1
     return 1
 }
+
+# need COMMAND...: ends the script unless the function can_* in COMMAND succeeds.
+need() { "$@" || die "${0##*/} needs $LACKING"; }
 
 # Runs a command as root, directly or with sudo.
 as_root() {
@@ -50,7 +51,6 @@ as_root() {
     fi
 }
 
-APT_UPDATED=
 # need_pkg COMMAND PACKAGE: installs the Debian or Ubuntu package PACKAGE if COMMAND is missing.
 need_pkg() {
     have "$1" && return 0
@@ -58,16 +58,23 @@ need_pkg() {
     have "$1" || die "package $2 does not provide the command $1"
 }
 
+# can_run COMMAND PACKAGE: like need_pkg, for a program without which the caller can go on.
+can_run() {
+    have "$1" || (need_pkg "$1" "$2") || lacks "the program $1 from the package $2"
+}
+
+APT_UPDATED=
 # install_pkg PACKAGE...: installs packages with apt-get.
 install_pkg() {
     have apt-get || die "please install: $* (automatic installation needs apt-get)"
     note "installing $*"
     if [ -z "$APT_UPDATED" ]; then
-        as_root apt-get update -qq >/dev/null || die "apt-get update failed"
+        # One unreachable repository of a third party makes this fail, although the packages can be installed.
+        as_root apt-get update -qq >/dev/null || note "apt-get update failed; trying the old package lists"
         APT_UPDATED=1
     fi
     as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@" >/dev/null ||
-        die "apt-get install $* failed"
+        die "cannot install $*: apt-get failed; install it as root and run this script again"
 }
 
 # install_servers PACKAGE...: installs Debian packages without starting their services.
@@ -87,7 +94,8 @@ need_toolchain() {
     have cargo || [ ! -f "$HOME/.cargo/env" ] || . "$HOME/.cargo/env"
     have cargo || die "no Rust toolchain: install one from https://rustup.rs (rustc 1.95 or newer)"
     # The linker, and the compiler for the few parts that are not written in Rust.
-    have cc || need_pkg cc build-essential
+    need_pkg cc gcc
+    [ -e "$(cc -print-file-name=crt1.o)" ] || install_pkg libc6-dev
 }
 
 # need_cargo_tool COMMAND CRATE: installs a cargo subcommand if it is missing.
@@ -98,11 +106,16 @@ need_cargo_tool() {
     cargo install --locked --quiet --debug "$2"
 }
 
+# can_get_from_conda COMMAND: whether need_conda_package can provide COMMAND.
+can_get_from_conda() {
+    have "$1" || have micromamba || lacks "the program $1, or micromamba to install it (https://mamba.readthedocs.io)"
+}
+
 # need_conda_package COMMAND PACKAGE: installs a program that Debian does not have from conda-forge, below target/.
 need_conda_package() {
     PATH=$PATH:$TARGET/$2/bin
     have "$1" && return 0
-    have micromamba || die "cannot install $2: install micromamba, or put $1 on PATH"
+    need can_get_from_conda "$1"
     note "installing $2"
     timeout 600 micromamba create --yes --quiet --prefix "$TARGET/$2" --channel conda-forge "$2"
 }
@@ -150,28 +163,31 @@ need_fsx() {
     cargo install --locked --quiet --version 0.3.0 fsx
 }
 
-# Builds the four programs of a cluster; arguments go to cargo. In the test profiles it builds the whole workspace
-# instead, because another selection of packages would resolve other features and compile the dependencies again.
+# Builds at least the four programs of a cluster; arguments go to cargo. Each profile always gets the same selection of
+# packages and features, because another one would resolve other features and compile the dependencies again.
 build() {
-    if [ "$BUILD_PROFILE" = release ]; then
-        # The feature builds nothing here, but gives the dependencies the features that they have with the gateway.
-        build_packages --features dfs-s3/gateway --bin dfs-meta --bin dfs-storage --bin mount-dfs --bin dfsctl "$@"
-    else
-        build_all "$@"
-    fi
+    case $BUILD_PROFILE in
+    # As `cargo test --workspace` does.
+    dev) build_packages --workspace --bins "$@" ;;
+    checked) build_all "$@" ;;
+    # The feature builds nothing here, but gives the dependencies the features that they have with the gateway.
+    *) build_packages --features dfs-s3/gateway --bin dfs-meta --bin dfs-storage --bin mount-dfs --bin dfsctl "$@" ;;
+    esac
 }
 
 # Like build, but with the CSI driver and the S3 gateway.
 build_programs() {
-    if [ "$BUILD_PROFILE" = release ]; then
-        build_packages --features dfs-s3/gateway --ignore-rust-version --bins "$@"
-    else
-        build_all "$@"
-    fi
+    case $BUILD_PROFILE in
+    dev | checked) build_all "$@" ;;
+    *) build_packages "${GATEWAY[@]}" --bins "$@" ;;
+    esac
 }
 
 # Builds all programs and the test tools: sim, dfs-chaos and dfs-scale.
-build_all() { build_packages "${WORKSPACE[@]}" --bins "$@"; }
+build_all() { build_packages --workspace "${GATEWAY[@]}" --bins "$@"; }
+
+# cluster_tests ARGUMENT...: runs tests of tests/tests/cluster with the programs in DFS_TEST_PROGRAMS, by default those in BIN.
+cluster_tests() { DFS_TEST_PROGRAMS=${DFS_TEST_PROGRAMS:-$BIN} cargo test --workspace --locked --test cluster -- "$@"; }
 
 build_packages() {
     cargo build --profile "$BUILD_PROFILE" "$@"
@@ -179,24 +195,46 @@ build_packages() {
     ln -sfn mount-dfs "$BIN/mount.dfs"
 }
 
-# Whether FUSE mounts are possible on this machine.
-can_mount() {
-    [ -c /dev/fuse ] || {
-        missing "/dev/fuse does not exist: run modprobe fuse, or pass the device to this container"
-        return 1
-    }
-    [ "$(id -u)" = 0 ] || have fusermount3 || need_pkg fusermount3 fuse3
+# Whether this script may act as other users and mount file systems. Root in a container usually may not.
+can_act_as_root() {
+    [ "$(id -u)" = 0 ] || lacks root || return 1
+    # Capabilities, seccomp and AppArmor can each forbid mounting, so try it.
+    local dir code=0
+    dir=$(mktemp -d)
+    { mount -t tmpfs none "$dir" && umount "$dir"; } 2>/dev/null || code=$?
+    rmdir "$dir"
+    [ $code = 0 ] || lacks "the privilege to mount file systems"
 }
 
-# Sets COMPOSE to the docker compose command, and ensures that the Docker engine is running.
+# Whether this script can mount a FUSE file system. tests/src/require.rs makes the same checks for each test.
+can_mount() {
+    # Opening the device fails in a container that may see it but not use it.
+    { [ -c /dev/fuse ] && (: <>/dev/fuse) 2>/dev/null; } || lacks "access to /dev/fuse" || return 1
+    if [ "$(id -u)" = 0 ]; then
+        can_act_as_root
+        return
+    fi
+    # fusermount3 is set-user-ID root, which gains nothing in most containers.
+    local bounding_set cap_sys_admin=21
+    bounding_set=$(sed -n 's/^CapBnd:\s*/0x/p' /proc/self/status)
+    if grep -q '^NoNewPrivs:\s*1' /proc/self/status || ((!(bounding_set >> cap_sys_admin & 1))); then
+        lacks "the privilege to mount file systems"
+        return
+    fi
+    can_run fusermount3 fuse3 || return 1
+    [ -u "$(command -v fusermount3)" ] || lacks "a set-user-ID fusermount3"
+}
+
+# Whether a Docker engine responds.
+can_use_docker() {
+    have docker || lacks "Docker (the packages docker.io and docker-compose)" || return 1
+    timeout 20 docker info >/dev/null 2>&1 || lacks "a running Docker engine that $(id -un) may use"
+}
+
+# Ends the script unless a Docker engine responds. Sets COMPOSE to the docker compose command.
 # shellcheck disable=SC2034 # COMPOSE is for the scripts that source this
 need_docker() {
-    if ! have docker; then
-        missing "no docker command: install docker.io and docker-compose" || return 1
-    fi
-    timeout 20 docker info >/dev/null 2>&1 || {
-        missing "the Docker engine does not respond: start dockerd, and let $(id -un) use it" || return 1
-    }
+    need can_use_docker
     if docker compose version >/dev/null 2>&1; then
         COMPOSE=(docker compose)
     else
@@ -206,4 +244,7 @@ need_docker() {
 }
 
 # is_mounted PATH: does not access the mount.
-is_mounted() { awk -v path="$1" '$5 == path { found = 1 } END { exit !found }' /proc/self/mountinfo; }
+is_mounted() {
+    # The mount table escapes spaces in octal.
+    MOUNT_POINT=${1// /\\040} awk '$5 == ENVIRON["MOUNT_POINT"] { found = 1 } END { exit !found }' /proc/self/mountinfo
+}

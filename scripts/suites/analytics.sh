@@ -5,9 +5,10 @@
 #   scripts/suites/analytics.sh
 . "$(dirname "$0")/../lib/common.sh"
 
-can_mount || die "without FUSE there is nothing to test"
+need can_mount
 need_analytics_tools
-[ -x "$BIN/mount.dfs" ] && [ -x "$BIN/dfsctl" ] || build
+need_toolchain
+build --quiet --locked
 
 dir=$(mktemp -d)
 cleanup() {

@@ -11,12 +11,12 @@
 # S determines the schedule of faults of the first round, S+1 that of the second, and so on. The schedule is printed.
 # Exit code 0: all guarantees held. 3: some were violated; logs and data are kept, and the command to repeat the run is
 # printed.
-: "${BUILD_PROFILE:=gate}"
+: "${BUILD_PROFILE:=checked}"
 . "$(dirname "$0")/../lib/common.sh"
 
 [ $# -gt 0 ] || die "usage: scripts/suites/chaos.sh MINUTES [--seed S]"
 [ "$(id -u)" = 0 ] || die "network namespaces and loop mounts need root: sudo scripts/suites/chaos.sh $*"
-can_mount || die "the mounts need FUSE"
+need can_mount
 need_toolchain
 need_pkg ip iproute2
 need_pkg mkfs.ext4 e2fsprogs

@@ -12,9 +12,10 @@ if [ $# -gt 0 ]; then
     options=(--screenshots "$(cd "$OLDPWD" && realpath -m "$2")")
 fi
 
-can_mount || die "the test creates its files through a FUSE mount"
+need can_mount
 need_browser_tools
-[ -x "$BIN/mount.dfs" ] && [ -x "$BIN/dfsctl" ] || build
+need_toolchain
+build --quiet --locked
 
 dir=$(mktemp -d)
 cleanup() {

@@ -4,7 +4,7 @@
 # container and a metadata container, and stops the cluster. Needs a Docker engine and /dev/fuse.
 . "$(dirname "$0")/../lib/common.sh"
 
-need_docker || die "no Docker engine"
+need_docker
 # At the end, everything with this project name is removed. In CI it can only be left over from an earlier run.
 of_project=label=com.docker.compose.project=dfs
 if [ -n "$(docker ps -aq --filter "$of_project"; docker volume ls -q --filter "$of_project")" ]; then

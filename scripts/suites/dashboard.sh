@@ -24,10 +24,11 @@ need_prometheus() {
     done
 }
 
-can_mount || die "without FUSE there is nothing to test"
+need can_mount
 need_pkg python3 python3
 need_prometheus
-[ -x "$BIN/mount.dfs" ] && [ -x "$BIN/dfsctl" ] || build
+need_toolchain
+build --quiet --locked
 
 promtool check rules docs/operations/examples/alerts.yml
 

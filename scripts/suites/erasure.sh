@@ -9,10 +9,10 @@
 mib=${1:-1024}
 erasure_rate=${2:-10M}
 [ "$(id -u)" = 0 ] || die "dropping the page cache needs root"
-can_mount || die "the benchmark needs FUSE"
+need can_mount
 need_toolchain
 need_pkg jq jq
-[ -n "${NO_BUILD:-}" ] || build_all --quiet --locked
+build_all --quiet --locked
 PATH=$BIN:$PATH
 
 dir=$(mktemp -d -p "${TMPDIR:-/var/tmp}")
@@ -21,6 +21,7 @@ trap 'dfsctl dev down --dir "$dir/cluster" --quiet >/dev/null || true; rm -rf --
 dfsctl dev up --dir "$dir/cluster" --storage-nodes 7 --mount "$mnt" --no-console --dead-timeout 1h \
     --mount-opt short_circuit=off --meta-arg=--trash-retention=0 --meta-arg=--gc-grace=1s \
     --meta-arg=--erasure-rate="$erasure_rate" --quiet >/dev/null
+# shellcheck source=/dev/null
 . "$dir/cluster/env"
 
 write_file() {

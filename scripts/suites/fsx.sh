@@ -10,9 +10,10 @@
 operations=${1:-1000000}
 [ $# -eq 0 ] || shift
 [ $# -gt 0 ] && seeds=("$@") || seeds=(1 2 3 4)
-can_mount || die "without FUSE there is nothing to test"
+need can_mount
 need_fsx
-[ -x "$BIN/mount.dfs" ] && [ -x "$BIN/dfsctl" ] || build
+need_toolchain
+build --quiet --locked
 
 dir=$(mktemp -d)
 leave() {

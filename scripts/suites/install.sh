@@ -3,6 +3,7 @@
 # metadata nodes, four storage machines and a client. Run scripts/package.sh first.
 #
 #   scripts/suites/install.sh [--keep]     --keep leaves the containers running; the next run removes them
+# shellcheck disable=SC2016 # the shells in the containers expand the quoted commands
 . "$(dirname "$0")/../lib/common.sh"
 . scripts/lib/base-image.sh
 

@@ -534,8 +534,8 @@ while [ $# -gt 0 ]; do
 done
 
 [ "$(id -u)" = 0 ] || die "cannot run a kubelet without root: run this script as root"
-can_mount || die "cannot mount FUSE file systems"
-need_docker || die "cannot build the image without Docker"
+need can_mount
+need_docker
 install_tools
 
 say "Linting the chart"
@@ -548,7 +548,7 @@ say "Linting the chart"
 if [ -z "$bin" ]; then
     say "Building the programs"
     need_toolchain
-    build_programs
+    build_programs --locked
     bin=$BIN
 fi
 

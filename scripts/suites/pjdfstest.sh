@@ -8,9 +8,10 @@
 . "$(dirname "$0")/../lib/common.sh"
 
 [ "$(id -u)" = 0 ] || die "pjdfstest changes users, so only root can run it: sudo $0"
-can_mount || die "without FUSE there is nothing to test"
+need can_mount
 need_pjdfstest
-[ -x "$BIN/mount.dfs" ] && [ -x "$BIN/dfsctl" ] || build
+need_toolchain
+build --quiet --locked
 
 # mount(8) needs this helper to change an existing mount, which the tests of read-only file systems do.
 HELPER=/sbin/mount.fuse.dfs

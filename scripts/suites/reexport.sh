@@ -5,13 +5,13 @@
 
 if [ "${1:-}" != --inside ]; then
     [ "$(id -u)" = 0 ] || die "namespaces and the servers need root"
-    can_mount || die "the test exports a FUSE mount"
+    need can_mount
     need_toolchain
     need_pkg ip iproute2
     need_pkg python3 python3
     have ganesha.nfsd && have smbd && have nfs-cp && have smbclient ||
         install_servers nfs-ganesha nfs-ganesha-vfs rpcbind libnfs-utils samba smbclient
-    [ -n "${NO_BUILD:-}" ] || build --quiet --locked
+    build --quiet --locked
     exec timeout -k 10 600 unshare --net --mount scripts/suites/reexport.sh --inside
 fi
 
@@ -73,6 +73,7 @@ for private in /mnt /run /var/lib/nfs /var/lib/samba /var/cache/samba /var/log/s
 mkdir /mnt/dfs /run/{rpcbind,samba} /var/lib/nfs/ganesha /var/lib/samba/private
 trap finish EXIT
 dfsctl dev up --dir "$dir/cluster" --mount "$dir/other" --no-console --quiet >/dev/null
+# shellcheck source=/dev/null
 . "$dir/cluster/env"
 mount.dfs /mnt/dfs
 # The test looks at the files through another mount than the exported one.

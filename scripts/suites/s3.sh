@@ -7,7 +7,7 @@
 # parts, and one of 5 GiB, which needs 16 GiB in TMPDIR.
 . "$(dirname "$0")/../lib/common.sh"
 
-can_mount || die "the tests compare objects with the files on a mount"
+need can_mount
 need_toolchain
 need_pkg rclone rclone
 need_pkg openssl openssl
@@ -19,7 +19,7 @@ need_conda_package "$TARGET/minio-client/bin/mc" minio-client
 PATH=$TARGET/awscli/bin:$TARGET/minio-client/bin:$PATH
 need_analytics_tools
 need_python_packages pytest==9.0.1 pytest-timeout==2.4.0 hypothesis==6.148.7 boto3==1.42.4 deltalake==1.2.1
-[ -n "${NO_BUILD:-}" ] || build_programs --quiet --locked
+build_programs --quiet --locked
 
 markers="not full"
 if [ "${1:-}" = --full ]; then

@@ -23,7 +23,7 @@ case ${1:-} in
 *) die "unknown option $1; see $0 --help" ;;
 esac
 need_toolchain
-[ -n "${NO_BUILD:-}" ] || build_all --quiet --locked
+build_all --quiet --locked
 
 ulimit -n "$(ulimit -Hn)"
 # /tmp is often in memory.

@@ -5,11 +5,12 @@
 #   scripts/suites/sim.sh --reproduce SEED                     a single seed, with a trace of everything that happens
 #
 # Exit code 0: all guarantees held. 3: some were violated; each violation is reported with its seed.
-: "${BUILD_PROFILE:=gate}"
+: "${BUILD_PROFILE:=checked}"
 . "$(dirname "$0")/../lib/common.sh"
 
 need_toolchain
-build_all --quiet
+# In the profile dev, `build` includes the simulation and saves compiling the gateway.
+if [ "$BUILD_PROFILE" = dev ]; then build --quiet; else build_all --quiet; fi
 case " $* " in
 *" --reproduce "* | *" --only "* | *" --jobs "*) exec "$BIN/sim" "$@" ;;
 *) exec "$BIN/sim" --jobs "$(nproc)" "$@" ;;

@@ -5,13 +5,12 @@
 #
 #   scripts/suites/upgrade.sh [COMMIT]
 #   DFS_RECORD_ARCHIVE=NAME scripts/suites/upgrade.sh [COMMIT]   instead, record tests/releases/NAME.tar.gz with its programs
-: "${BUILD_PROFILE:=gate}"
+: "${BUILD_PROFILE:=checked}"
 . "$(dirname "$0")/../lib/common.sh"
 
 need_toolchain
 need_pkg git git
-need_cargo_tool cargo-nextest cargo-nextest
-can_mount || die "the test needs FUSE"
+need can_mount
 
 previous_release() {
     local version
@@ -38,23 +37,24 @@ if [ "$(cat "$previous/commit" 2>/dev/null)" != "$commit" ]; then
 fi
 packages=(-p dfs-meta -p dfs-storage -p dfs-fuse)
 if [ -n "${DFS_RECORD_ARCHIVE:-}" ]; then
-    packages+=(-p dfsctl -p dfs-s3 --features dfs-s3/gateway --ignore-rust-version)
+    packages+=(-p dfsctl -p dfs-s3 "${GATEWAY[@]}")
 fi
+# Every commit has the profile release.
 cargo build --manifest-path "$previous/source/Cargo.toml" --target-dir "$previous" --locked --quiet \
-    --profile "$BUILD_PROFILE" --bins "${packages[@]}"
-programs=$previous/${BIN##*/}
+    --release --bins "${packages[@]}"
+programs=$previous/release
 ln -sfn mount-dfs "$programs/mount.dfs"
 
 if [ -n "${DFS_RECORD_ARCHIVE:-}" ]; then
     say "Recording tests/releases/$DFS_RECORD_ARCHIVE.tar.gz"
     need_pkg curl curl
     need_pkg setfacl acl
-    DFS_TEST_PROGRAMS=$programs cargo nextest run --cargo-profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --locked \
-        -E 'package(dfs-tests) and test(data_of_every_release_opens)'
+    DFS_TEST_PROGRAMS=$programs cluster_tests data_of_every_release_opens
     exit
 fi
 
 say "Upgrading"
 build_all --quiet
-DFS_PREVIOUS_RELEASE=$programs cargo nextest run --cargo-profile "$BUILD_PROFILE" "${WORKSPACE[@]}" --locked \
-    -E 'package(dfs-tests) and (test(rolling_upgrade_under_load) or test(mounts_of_two_releases))'
+export DFS_PREVIOUS_RELEASE=$programs
+cluster_tests --include-ignored rolling_upgrade_under_load
+cluster_tests --include-ignored mounts_of_two_releases

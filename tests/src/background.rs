@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 
-use crate::{Cluster, bins, crash::VARIABLE, mount, process, program, wait};
+use crate::{Cluster, bins, crash::VARIABLE, mount, process, program, require, wait};
 
 /// A mount in the background. Dropping it kills its processes and detaches the mount point.
 #[derive(Debug)]
@@ -52,6 +52,9 @@ impl DaemonMount {
         options: &str,
         point: &str,
     ) -> Result<Self> {
+        require::fuse()?;
+        // An older kernel gets no supervisor.
+        require::mount_takeover()?;
         let path = cluster.dir().join(name);
         let log = cluster.log(name);
         fs::create_dir_all(&path)?;

@@ -1,22 +1,31 @@
-//! Finds the programs under test. They are next to the test executable, in the target directory of
-//! the same profile, unless `DFS_TEST_PROGRAMS` names another directory, such as that of an earlier release.
+//! Builds and finds the programs under test.
+//!
+//! Cargo builds only the programs of a test's own package, and does not know that these tests run
+//! those of other packages. A test therefore calls cargo itself, once, so that it never runs a program
+//! that is older than its source. The programs get the profile `checked` even if the test has another,
+//! because unoptimized servers would make the tests several times slower.
 
-use std::path::PathBuf;
+use std::{
+    env,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::OnceLock,
+};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+
+/// The Cargo profile of the programs that a test builds.
+const PROFILE: &str = "checked";
+
+/// The environment variable that names a directory with programs to run as they are, such as those of
+/// an earlier release.
+pub const DIRECTORY_VARIABLE: &str = "DFS_TEST_PROGRAMS";
 
 /// Path of the program `name` (`dfs-meta`, `dfs-storage`, `mount.dfs`, `dfsctl`).
 ///
 /// # Errors
-/// The program has not been built.
+/// The program cannot be built.
 pub fn path(name: &str) -> Result<PathBuf> {
-    let here = std::env::current_exe().context("cannot find the current executable")?;
-    // The executable is target/PROFILE/deps/cluster-1234 or target/PROFILE/dfs-chaos.
-    let built = here
-        .ancestors()
-        .find(|dir| dir.join("dfsctl").is_file())
-        .unwrap_or(&here);
-    let dir = std::env::var_os("DFS_TEST_PROGRAMS").map_or_else(|| built.to_owned(), PathBuf::from);
     // Cargo does not allow a dot in the name of a target, so the mount program is built as
     // mount-dfs.
     let file = if name == "mount.dfs" {
@@ -24,13 +33,66 @@ pub fn path(name: &str) -> Result<PathBuf> {
     } else {
         name
     };
-    let path = dir.join(file);
-    ensure!(
-        path.is_file(),
-        "{name} is not built: run `cargo build --workspace --bins` with the same profile \
-         first"
-    );
+    let path = directory()?.join(file);
+    ensure!(path.is_file(), "{} does not exist", path.display());
     Ok(path)
+}
+
+/// The directory with the programs. In a test, the first call builds them.
+///
+/// # Errors
+/// The programs cannot be built.
+pub fn directory() -> Result<&'static Path> {
+    static DIRECTORY: OnceLock<Result<PathBuf>> = OnceLock::new();
+    let directory = DIRECTORY.get_or_init(find_or_build).as_deref();
+    directory.map_err(|error| anyhow!("{error:#}"))
+}
+
+fn find_or_build() -> Result<PathBuf> {
+    if let Some(directory) = env::var_os(DIRECTORY_VARIABLE) {
+        return Ok(directory.into());
+    }
+    let mut directory = env::current_exe().context("cannot find the current executable")?;
+    directory.pop();
+    // A test is TARGET/PROFILE/deps/NAME. A tool such as TARGET/PROFILE/dfs-chaos is built together
+    // with the programs beside it.
+    if !directory.ends_with("deps") {
+        return Ok(directory);
+    }
+    let target = directory
+        .ancestors()
+        .nth(2)
+        .context("no target directory")?;
+    build(target)?;
+    Ok(target.join(PROFILE))
+}
+
+/// Builds all programs, as `build_all` in scripts/lib/common.sh does.
+fn build(target: &Path) -> Result<()> {
+    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo
+        .current_dir(repository())
+        .args(["build", "--workspace", "--bins", "--profile", PROFILE])
+        .args(["--features", "dfs-s3/gateway", "--ignore-rust-version"])
+        .arg("--target-dir")
+        .arg(target);
+    // Cargo has set these for the test. Build scripts watch some of them, so the next ordinary build
+    // would compile their packages again.
+    for (key, _) in env::vars_os() {
+        let name = key.to_string_lossy();
+        if name.starts_with("CARGO_PKG_")
+            || name.starts_with("CARGO_MANIFEST_")
+            || name == "OUT_DIR"
+        {
+            cargo.env_remove(&key);
+        }
+    }
+    let status = cargo.status().context("cannot run cargo")?;
+    ensure!(
+        status.success(),
+        "cannot build the programs under test: cargo ended with {status}"
+    );
+    Ok(())
 }
 
 /// Path of the repository.

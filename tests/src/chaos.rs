@@ -207,8 +207,6 @@ fn run_in_mode(settings: &ChaosSettings, mode: FaultMode) -> Result<ChaosReport>
         .storage_classes(&lifecycle::CLASSES)
         .network_namespaces_for_mounts(MOUNT_COUNT)
         .faults()
-        // As on a large machine, whatever the size of this one.
-        .meta_flag("--worker-threads", "4")
         .meta_flag("--session-lease", "12s")
         .meta_flag("--gc-grace", "5s")
         .meta_flag("--trash-retention", "2s")

@@ -24,7 +24,7 @@ use crate::{
     program::{self, CREDENTIALS_VARIABLE},
     proxy::DelayProxy,
     replicas::{self, ReplicaKind, ReplicaLocation},
-    wait,
+    require, wait,
 };
 
 pub use crate::program::{Output, dfsctl, run};
@@ -496,9 +496,13 @@ impl Cluster {
             // Shorter than many outages that tests cause, so that requests also fail midway.
             "--deadline=10s".to_owned(),
         ];
-        let program = bins::path("dfs-s3")
-            .context("cannot find the S3 gateway; `scripts/test.sh build` builds it")?;
-        let process = Process::new(&name, program, args, Vec::new(), self.log(&name));
+        let process = Process::new(
+            &name,
+            bins::path("dfs-s3")?,
+            args,
+            Vec::new(),
+            self.log(&name),
+        );
         Ok(process.on(self.site.namespace(&name)))
     }
 
@@ -836,6 +840,7 @@ impl Cluster {
     /// # Errors
     /// The mount does not come up.
     pub fn mount_supervised(&mut self, options: &str) -> Result<Mount> {
+        require::mount_takeover()?;
         self.mount_with_args(options, &["--supervise"])
     }
 

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 
-use crate::files;
+use crate::{files, require};
 
 /// Name of the file that fills the disk.
 const BALLAST: &str = "ballast";
@@ -28,6 +28,7 @@ impl Disk {
     /// # Errors
     /// This needs root, a loop device and `mkfs.ext4`.
     pub fn new(data_dir: &Path, bytes: u64) -> Result<Self> {
+        require::loop_devices()?;
         let image = data_dir.with_extension("image");
         let mounted = data_dir.with_extension("disk");
         File::create(&image)?.set_len(bytes)?;
@@ -36,9 +37,7 @@ impl Disk {
             "mkfs.ext4 -q -m 0 \"$1\" && mount -o loop \"$1\" \"$2\"",
             &[&image, &mounted],
         )
-        .context(
-            "cannot make a small disk: it takes root, loop devices and mkfs.ext4 (e2fsprogs)",
-        )?;
+        .context("cannot make a small disk")?;
         let disk = Self { mounted };
         fs::create_dir(disk.mounted.join("data"))?;
         symlink(disk.mounted.join("data"), data_dir)?;

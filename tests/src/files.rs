@@ -12,6 +12,8 @@ use anyhow::{Context, Result, ensure};
 pub use dfs_test_model::noise::{Noise, noise};
 use sha2::{Digest as _, Sha256};
 
+use crate::require;
+
 /// Size of a chunk with default settings, in bytes.
 pub const CHUNK: usize = 4 << 20;
 
@@ -131,12 +133,21 @@ pub fn sha256_of(bytes: &[u8]) -> String {
 /// Runs a program, which must succeed, and returns its output.
 ///
 /// # Errors
-/// The program cannot be started or fails. The error contains its output.
+/// The program cannot be started or fails. The error contains its output. If the program, or one that a
+/// shell script names, is not installed, the test is [skipped](crate::require).
 pub fn run(program: &str, args: &[&str]) -> Result<String> {
+    if !program.contains('/') {
+        require::programs(&[program])?;
+    }
     let output = Command::new(program)
         .args(args)
         .output()
         .with_context(|| program.to_owned())?;
+    if !output.status.success() {
+        require::programs(&commands_not_found(&String::from_utf8_lossy(
+            &output.stderr,
+        )))?;
+    }
     ensure!(
         output.status.success(),
         "{program} {args:?}: {}\n{}{}",
@@ -145,6 +156,17 @@ pub fn run(program: &str, args: &[&str]) -> Result<String> {
         String::from_utf8_lossy(&output.stderr)
     );
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// The commands that dash or bash has not found, according to its messages.
+fn commands_not_found(messages: &str) -> Vec<&str> {
+    let lines = messages.lines().filter_map(|line| {
+        let start = line.strip_suffix(": not found");
+        start.or_else(|| line.strip_suffix(": command not found"))
+    });
+    lines
+        .filter_map(|start| start.rsplit(": ").next())
+        .collect()
 }
 
 /// Runs a shell script with `args` as `$1`, `$2` and so on. The script must succeed.

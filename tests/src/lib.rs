@@ -25,9 +25,10 @@ pub mod process;
 pub mod program;
 pub mod proxy;
 pub mod replicas;
+pub mod require;
+pub mod runner;
 pub mod shared;
 pub mod size;
-pub mod tools;
 pub mod wait;
 
 pub use background::DaemonMount;

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use crate::{Cluster, bins, process::Process, program::CREDENTIALS_VARIABLE, wait};
+use crate::{Cluster, bins, process::Process, program::CREDENTIALS_VARIABLE, require, wait};
 
 /// A `mount.dfs` process and its mount point. Dropping it kills the process and detaches the mount
 /// point.
@@ -44,6 +44,7 @@ impl Mount {
         extra_args: &[&str],
         log: PathBuf,
     ) -> Result<Self> {
+        require::fuse()?;
         fs::create_dir_all(path)?;
         let mut args = vec![
             source.to_owned(),
@@ -191,10 +192,16 @@ fn responds(path: &Path) -> bool {
     stat.status().is_ok_and(|status| status.success())
 }
 
-pub(crate) fn detach(path: &Path) {
-    let mut umount = Command::new("umount");
+/// Detaches whatever is mounted at `path`, even if it is busy or its process has died.
+pub fn detach(path: &Path) {
+    let (program, options) = if rustix::process::geteuid().is_root() {
+        ("umount", "-l")
+    } else {
+        ("fusermount3", "-uz")
+    };
+    let mut umount = Command::new(program);
     umount
-        .arg("-l")
+        .arg(options)
         .arg(path)
         .stdout(Stdio::null())
         .stderr(Stdio::null());

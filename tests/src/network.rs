@@ -20,6 +20,8 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
+use crate::require;
+
 /// Prefix of the names of all namespaces created by this harness. The pid of the creating process
 /// follows.
 const PREFIX: &str = "dfs-test-";
@@ -76,7 +78,7 @@ fn ip(namespace: Option<&str>, script: &str) -> Result<()> {
     let output_text = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.success(),
-        "ip (namespace {namespace:?}) fails; it needs root: {output_text}\n{script}"
+        "ip (namespace {namespace:?}) fails: {output_text}\n{script}"
     );
     Ok(())
 }
@@ -106,6 +108,8 @@ impl Network {
             names.len() < usize::from(HUB_NUMBER),
             "at most {HUB_NUMBER} machines"
         );
+        require::root()?;
+        require::programs(&["ip", "tc"])?;
         remove_stale_namespaces();
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
         let prefix = format!("{PREFIX}{}-{count}-", std::process::id());

@@ -1,9 +1,12 @@
-//! Sizes of workloads that the gate runs in a reduced form.
+//! Sizes of workloads that tests run in a reduced form by default.
+
+/// Whether `DFS_TEST_FULL_SIZE` is set.
+#[must_use]
+pub fn is_full() -> bool {
+    std::env::var_os("DFS_TEST_FULL_SIZE").is_some()
+}
 
 /// Returns `full` if `DFS_TEST_FULL_SIZE` is set, and `reduced` otherwise.
 pub fn scaled<T>(reduced: T, full: T) -> T {
-    match std::env::var_os("DFS_TEST_FULL_SIZE") {
-        Some(_) => full,
-        None => reduced,
-    }
+    if is_full() { full } else { reduced }
 }

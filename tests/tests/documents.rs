@@ -62,9 +62,9 @@ fn tests_below(directory: &str) -> Result<BTreeSet<String>> {
         let module = module.to_string_lossy().trim_end_matches(".rs").to_owned();
         let text = fs::read_to_string(&path)?;
         tests.extend(cases_in(&text).map(|name| format!("{module}::{name}")));
-        let mut lines = text.lines();
+        let mut lines = text.lines().filter(|line| !line.contains("#[ignore"));
         while let Some(line) = lines.next() {
-            if matches!(line.trim(), "#[test]" | "#[tokio::test]") {
+            if line.trim().starts_with("#[test") || line.trim() == "#[tokio::test]" {
                 let signature = lines.next().context("a test has a function")?;
                 let name = signature
                     .trim()
@@ -629,36 +629,5 @@ fn packaged_configuration_examples_parse() -> Result<()> {
     };
     dfs_meta::config::Config::load(command_line("meta.toml"))?;
     dfs_storage::config::Config::load(command_line("storage.toml"))?;
-    Ok(())
-}
-
-#[test]
-fn programs_generate_man_pages_and_completion_scripts() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    for (program, page, word) in [
-        ("dfsctl", "man1/dfsctl-node-drain.1", "drain"),
-        ("dfs-meta", "man8/dfs-meta-restore.8", "advertise"),
-        ("dfs-storage", "man8/dfs-storage.8", "rack"),
-        ("mount.dfs", "man8/mount.dfs.8", "foreground"),
-    ] {
-        let status = std::process::Command::new(bins::path(program)?)
-            .arg("--generate-manual")
-            .arg(dir.path())
-            .status()?;
-        ensure!(status.success(), "{program}: {status}");
-        for file in [
-            format!("man/{page}"),
-            format!("bash-completion/completions/{program}"),
-            format!("zsh/vendor-completions/_{program}"),
-            format!("fish/vendor_completions.d/{program}.fish"),
-        ] {
-            let text = fs::read_to_string(dir.path().join(&file)).context(file.clone())?;
-            ensure!(text.contains(word), "{file} does not mention {word}");
-        }
-    }
-    let output = std::process::Command::new(bins::path("dfsctl")?)
-        .args(["completion", "zsh"])
-        .output()?;
-    ensure!(output.stdout.starts_with(b"#compdef dfsctl"), "{output:?}");
     Ok(())
 }

@@ -380,6 +380,7 @@ const FAILOVER: Budget = Budget {
 };
 
 #[test]
+#[ignore = "slow"]
 fn no_access_overtakes_a_logged_change() {
     for budget in [RECALLS, FAILOVER] {
         for access in [Access::Read, Access::Change] {

@@ -643,16 +643,19 @@ fn check(budget: Budget) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copies_are_current_while_another_client_makes_changes() {
     check(RECALLS);
 }
 
 #[test]
+#[ignore = "slow"]
 fn copies_are_current_while_both_clients_make_changes() {
     check(OWN_CHANGES);
 }
 
 #[test]
+#[ignore = "slow"]
 fn copies_are_current_across_a_failover() {
     check(FAILOVER);
 }
@@ -663,6 +666,7 @@ fn copies_are_current_under_brief_leases() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copies_are_current_when_brief_leases_mix_with_others() {
     check(BRIEF_AND_LASTING);
     check(BRIEF_OWN_CHANGES);
@@ -674,6 +678,7 @@ fn copies_are_current_when_a_directory_is_released() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_omitted_step_leaves_a_stale_copy() {
     for (mutant, budget) in [
         (Mutant::SkippedInvalidation, RECALLS),

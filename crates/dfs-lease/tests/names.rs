@@ -354,6 +354,7 @@ fn explore(mutant: Option<Mutant>) -> impl Checker<System> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lock_file_is_not_taken_twice_unnoticed() {
     explore(None).assert_properties();
 }

@@ -457,9 +457,6 @@ mod tests {
         }
     }
 
-    /// Run by the next test in a child process.
-    #[test]
-    #[ignore = "dies"]
     fn dies_at_third_hit() {
         let armed = arm().expect("known").expect("set");
         assert_eq!(armed.hit, 3);
@@ -475,13 +472,16 @@ mod tests {
 
     #[test]
     fn process_is_killed_at_requested_hit() {
+        // The test runs itself in a child process, which is the one that dies.
+        if env::var_os(VARIABLE).is_some() {
+            return dies_at_third_hit();
+        }
         let me = env::current_exe().expect("known");
         let mut child = Command::new(me);
         child.args([
-            "--ignored",
             "--exact",
             "--nocapture",
-            "failpoint::tests::dies_at_third_hit",
+            "failpoint::tests::process_is_killed_at_requested_hit",
         ]);
         let output = child
             .env(VARIABLE, "chunk-renamed:3")

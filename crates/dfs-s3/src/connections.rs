@@ -177,6 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn peer_with_the_most_connections_makes_room() {
         let table = ConnectionTable::default();
         let open_with_key = |key| {

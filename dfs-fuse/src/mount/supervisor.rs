@@ -491,6 +491,10 @@ mod tests {
     use super::*;
     use crate::channel::{FORMAT, MountInfo};
 
+    /// Held by each test that runs a supervisor. The tests share a process, so the signal that one
+    /// of them sends would also stop the supervisors of the others.
+    static SIGNALS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
     /// A supervisor whose server has died. Its next servers are shells that run `script`, with the
     /// command in `$order` and their sequence number in `$life`. They send events with `say`.
     fn supervisor(dir: &Path, script: &str) -> Supervisor {
@@ -555,6 +559,7 @@ mod tests {
 
     #[tokio::test]
     async fn restart_uses_last_good_binary() {
+        let _signals = SIGNALS.lock().await;
         let dir = tempfile::tempdir().expect("tmp");
         let script = r#"
             case $life in
@@ -613,6 +618,7 @@ mod tests {
 
     #[tokio::test]
     async fn replay_is_allowed_until_a_server_starts_serving() {
+        let _signals = SIGNALS.lock().await;
         let dir = tempfile::tempdir().expect("tmp");
         let script = r#"
             case $life in
@@ -634,6 +640,7 @@ mod tests {
 
     #[tokio::test]
     async fn signal_unmounts_between_servers() {
+        let _signals = SIGNALS.lock().await;
         let dir = tempfile::tempdir().expect("tmp");
         // The shell dies from the forwarded signal, like a server that has not installed its
         // handlers yet.

@@ -229,8 +229,8 @@ fn recovery_removes_temporary_files_and_counts_chunks() {
     assert!(leaf.with_file_name("notes.txt").exists());
 }
 
-/// Requires root for a bind mount; skipped otherwise.
 #[test]
+#[ignore = "needs root"]
 fn unremovable_temporary_file_is_tolerated() {
     let tmp = tempfile::tempdir().expect("tmp");
     drop(open(tmp.path()));
@@ -241,11 +241,8 @@ fn unremovable_temporary_file_is_tolerated() {
     let mounted = Command::new("mount")
         .arg("--bind")
         .args([&source, &left])
-        .output();
-    if !mounted.is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: cannot mount a file here");
-        return;
-    }
+        .status();
+    assert!(mounted.expect("mount runs").success());
     let removed = fs::remove_file(&left);
     let opened = try_open(tmp.path(), None);
     assert!(
@@ -326,19 +323,10 @@ fn capacity_is_enforced_before_the_first_byte() {
     store(&engine, chunk_id(2), &content(200_000, 2)).expect("fits again");
 }
 
-/// Requires root to mount a tmpfs; skipped otherwise.
 #[test]
+#[ignore = "needs root"]
 fn full_disk_returns_no_space_and_leaves_no_file() {
-    let tmp = tempfile::tempdir().expect("tmp");
-    let mounted = Command::new("mount")
-        .args(["-t", "tmpfs", "-o", "size=2m", "dfs-test"])
-        .arg(tmp.path())
-        .output();
-    if !mounted.is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: cannot mount a tmpfs here");
-        return;
-    }
-    let result = std::panic::catch_unwind(|| {
+    crate::segments::with_tmpfs("2m", |tmp| {
         let engine = open(tmp.path());
         // Another process fills the disk after the engine has reserved the space.
         let mut writer = engine
@@ -360,14 +348,6 @@ fn full_disk_returns_no_space_and_leaves_no_file() {
         fs::remove_file(tmp.path().join("other")).expect("remove");
         store(&engine, chunk_id(1), &content(1 << 20, 1)).expect("fits again");
     });
-    let unmounted = Command::new("umount")
-        .arg(tmp.path())
-        .status()
-        .expect("umount runs");
-    assert!(unmounted.success());
-    if let Err(panic) = result {
-        std::panic::resume_unwind(panic);
-    }
 }
 
 #[test]

@@ -104,18 +104,14 @@ fn segment_bytes(dir: &Path) -> u64 {
     paths.map(|path| path.metadata().expect("stat").len()).sum()
 }
 
-/// Runs `test` in a tmpfs of `size`. That requires root, so it is skipped otherwise, except in CI.
+/// Runs `test` in a tmpfs of `size`, which needs root.
 pub(crate) fn with_tmpfs(size: &str, test: impl FnOnce(&TempDir) + UnwindSafe) {
     let tmp = tempfile::tempdir().expect("tmp");
     let mounted = Command::new("mount")
         .args(["-t", "tmpfs", "-o", &format!("size={size}"), "dfs-test"])
         .arg(tmp.path())
-        .output();
-    if !mounted.is_ok_and(|output| output.status.success()) {
-        assert!(env::var_os("CI").is_none(), "cannot mount a tmpfs");
-        eprintln!("skipped: cannot mount a tmpfs here");
-        return;
-    }
+        .status();
+    assert!(mounted.expect("mount runs").success());
     let result = std::panic::catch_unwind(|| test(&tmp));
     let unmounted = Command::new("umount").arg(tmp.path()).status();
     assert!(unmounted.expect("umount runs").success());
@@ -474,6 +470,7 @@ fn preallocation_takes_no_available_space() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn failed_write_is_not_acknowledged_and_does_not_affect_later_records() {
     with_tmpfs("32m", |tmp| {
         let engine = open(tmp.path());
@@ -553,14 +550,9 @@ fn readers_are_not_disturbed_by_reclamation() {
 const CRASH_DIR: &str = "DFS_TEST_CRASH_DIR";
 
 /// Passes every crash point of segments, and prints each step that has been acknowledged.
-#[test]
-#[ignore = "run in a child process by segments_survive_each_crash_point"]
-fn crash_workload() {
-    let Some(dir) = env::var_os(CRASH_DIR).map(PathBuf::from) else {
-        return;
-    };
+fn crash_workload(dir: &Path) {
     failpoint::arm().expect("known");
-    let engine = open(&dir);
+    let engine = open(dir);
     for n in 0..10 {
         store(&engine, [n], 5000);
         println!("stored {n}");
@@ -575,10 +567,10 @@ fn crash_workload() {
     settle(&engine);
     store(&engine, [10], 5000);
     println!("stored 10");
-    corrupt(&dir, 9);
+    corrupt(dir, 9);
     println!("corrupted 9");
     quarantine(&engine, 9);
-    let location = &inspect::quarantined(&dir).expect("lists")[0];
+    let location = &inspect::quarantined(dir).expect("lists")[0];
     flip_byte(&location.path, location.offset);
     println!("repaired 9");
     engine
@@ -588,6 +580,10 @@ fn crash_workload() {
 
 #[test]
 fn segments_survive_each_crash_point() {
+    // The test runs itself in child processes, which are the ones that crash.
+    if let Some(dir) = env::var_os(CRASH_DIR) {
+        return crash_workload(Path::new(&dir));
+    }
     for point in [
         "segment-created",
         "segment-created:2",
@@ -605,8 +601,8 @@ fn segments_survive_each_crash_point() {
     ] {
         let tmp = tempfile::tempdir().expect("tmp");
         let output = Command::new(env::current_exe().expect("known"))
-            .args(["--ignored", "--exact", "--nocapture", "--quiet"])
-            .arg("segments::crash_workload")
+            .args(["--exact", "--nocapture", "--quiet"])
+            .arg("segments::segments_survive_each_crash_point")
             .env(CRASH_DIR, tmp.path())
             .env(failpoint::VARIABLE, point)
             .output()

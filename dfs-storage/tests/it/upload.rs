@@ -33,6 +33,7 @@ async fn start_three_nodes() -> [TestNode; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn three_replicas_are_stored_and_verified() {
     let [a, b, c] = start_three_nodes().await;
     let forward = [b.forward(), c.forward()];

@@ -57,7 +57,7 @@ def main():
             time.sleep(0.05)
         killer.result()
 
-    pause = max(later - earlier for earlier, later in zip(completions, completions[1:]))
+    pause = max(later - earlier for earlier, later in itertools.pairwise(completions))
     new_leader = leader()
     print(f"    {len(completions) - 1} queries, longest pause {pause:.2f} s, leader {old_leader}, then {new_leader}")
     if new_leader in (None, old_leader):

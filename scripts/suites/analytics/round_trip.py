@@ -62,7 +62,7 @@ lazy.filter(pl.col("part") < 5).select("id").sink_parquet(f"{rw}/sunk.parquet")
 expect("Polars, sunk", pl.scan_parquet(f"{ro}/sunk.parquet").select(pl.len()).collect().item(), ROWS // 20)
 expect("Polars, CSV", (pl.DataFrame({"a": range(1000)}).write_csv(f"{rw}/a.csv"), pl.read_csv(f"{ro}/a.csv")["a"].sum())[1], 499_500)
 
-for change in (lambda: open(f"{ro}/new", "w"), lambda: os.remove(f"{ro}/one.parquet")):
+for change in (lambda: open(f"{ro}/new", "w").close(), lambda: os.remove(f"{ro}/one.parquet")):
     try:
         change()
     except OSError as error:

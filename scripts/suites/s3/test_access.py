@@ -7,7 +7,19 @@ import urllib.request
 
 import boto3
 import pytest
-from harness import MIB, PART, dfsctl, exchange, fails_with, free_address, metric, permissions_of, signed_head, status_of, wait_until
+from harness import (
+    MIB,
+    PART,
+    dfsctl,
+    exchange,
+    fails_with,
+    free_address,
+    metric,
+    permissions_of,
+    signed_head,
+    status_of,
+    wait_until,
+)
 
 
 def test_requests_need_a_valid_signature(cluster, bucket):

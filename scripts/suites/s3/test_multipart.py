@@ -196,7 +196,7 @@ def test_concurrent_completions_of_one_upload_all_succeed(bucket):
     with ThreadPoolExecutor(4) as pool:
         for key in "abcde":
             completion = bucket.upload_parts(key, [b"x"])
-            results = pool.map(lambda _: bucket.complete_multipart_upload(**completion), range(4))
+            results = pool.map(lambda same: bucket.complete_multipart_upload(**same), [completion] * 4)
             assert len({result["ETag"] for result in results}) == 1 and bucket.get(key) == b"x"
 
 

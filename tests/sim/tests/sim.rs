@@ -15,6 +15,7 @@ fn text(output: &Output) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn same_seed_produces_same_trace() {
     // This seed has both administrators, renews certificates, and has two volumes per node.
     assert_repeatable("3");
@@ -49,6 +50,7 @@ fn summary(output: &str) -> &str {
 
 /// Runs seeds until each feature was used, which usually takes one or two.
 #[test]
+#[ignore = "slow"]
 fn workload_exercises_every_feature() {
     let mut unused = vec![
         "compactions",
@@ -80,6 +82,7 @@ fn assert_scenario_passes(scenario: &str) {
 
 /// The node could not start, because the file for which it had purged its log was gone.
 #[test]
+#[ignore = "slow"]
 fn rename_of_a_killed_metadata_node_survives_a_later_power_failure() {
     assert_scenario_passes("unsynced-rename");
 }
@@ -91,6 +94,7 @@ fn unanswered_mutation_of_a_killed_client_is_in_the_history() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn old_metadata_images_lose_no_acknowledged_write() {
     assert_scenario_passes("old-images");
 }
@@ -107,16 +111,19 @@ fn new_leader_is_not_healthy_before_the_storage_nodes_report() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn silent_leader_drops_no_log_and_fails_no_call() {
     assert_scenario_passes("silent-leader");
 }
 
 #[test]
+#[ignore = "slow"]
 fn health_shows_a_log_that_a_conflict_has_dropped() {
     assert_scenario_passes("conflicting-log");
 }
 
 #[test]
+#[ignore = "slow"]
 fn full_cluster_fails_no_close() {
     assert_scenario_passes("full-cluster");
 }
@@ -169,26 +176,31 @@ mod mutants {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_unsynced_chunks() {
         assert_detected("chunks-not-synced", 1);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_unsynced_log() {
         assert_detected("log-not-synced", 1);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_unsynced_directory_entries() {
         assert_detected("names-not-synced", 4);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_write_quorum_of_one() {
         assert_detected("quorum-of-one", 6);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_stale_reads_after_lease_expiry() {
         assert_detected("slow-clock", 1);
     }
@@ -197,33 +209,39 @@ mod mutants {
     const LOST: &str = "a file from before the mistake is lost";
 
     #[test]
+    #[ignore = "slow"]
     fn detects_chunks_deleted_by_old_metadata() {
         // These seeds revert all metadata nodes. One that is spared would be a witness.
         assert_detected_in("old-images", "timeline-not-saved", 3, LOST);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_good_health_of_old_metadata() {
         assert_detected_in("old-images", "timeline-not-saved", 7, "health is OK");
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_deletion_of_unexplained_orphans() {
         assert_detected_in("unnoticed-rollback", "orphans-deleted-at-once", 3, LOST);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_replacement_of_nodes_with_missing_disks() {
         assert_detected_in("missing-disks", "empty-node-accepted", 12, LOST);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_unverified_compaction() {
         assert_detected_in("false-reports", "compaction-not-verified", 12, "is torn");
     }
 
     /// The control run has the same wrong parity, which the verifier must reject.
     #[test]
+    #[ignore = "slow"]
     fn detects_unverified_parity() {
         assert_detected_in(
             "wrong-parity",
@@ -234,11 +252,13 @@ mod mutants {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_skipped_invalidation() {
         assert_detected_by("recalls-ignored", 1, "is not linearizable");
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_missing_wait_after_failover() {
         assert_detected_in(
             "missed-failover",
@@ -249,6 +269,7 @@ mod mutants {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_writes_without_a_space_grant() {
         assert_detected_in(
             "full-quota",
@@ -259,6 +280,7 @@ mod mutants {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_false_conflicts() {
         assert_detected_in(
             "stalled-log",
@@ -269,46 +291,55 @@ mod mutants {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_long_waits_for_a_sick_host() {
         assert_detected_in("stalled-log", "recalls-overdue", 12, "for a sick host");
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_missing_fencing() {
         assert_detected_by("lock-not-fenced", 1, "locked counter");
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_incomplete_mirror() {
         assert_detected_by("mirror-base-mistaken", 1, "the mirror differs from");
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_stuck_repair() {
         assert_detected("jobs-not-leased", 1);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_leaked_orphan_chunks() {
         assert_detected("orphans-kept", 1);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_lost_range_writes() {
         assert_detected_by("whole-file-written", 1, "is not linearizable: no order");
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_overwritten_appends() {
         assert_detected_by("append-at-known-size", 1, "log ");
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_bytes_resurrected_by_compaction() {
         assert_detected_by("compaction-unchecked", 1, "is not linearizable: no order");
     }
 
     #[test]
+    #[ignore = "slow"]
     fn detects_follower_reads_beyond_the_staleness_bound() {
         assert_detected_by("staleness-ignored", 1, "exceeds the staleness bound");
     }

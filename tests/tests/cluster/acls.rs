@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use dfs_tests::{Cluster, Mount, files};
+use dfs_tests::{Cluster, Mount, files, require};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, XattrFlags, linkat};
 
 use crate::metrics::{MetricsPage, start_with_metrics};
@@ -59,6 +59,7 @@ fn ensure_output(dir: &Path, script: &str, expected: &str) -> Result<()> {
 
 #[test]
 fn rsync_and_cp_preserve_acls_and_capabilities() -> Result<()> {
+    require::root()?;
     let (cluster, first, second) = start_with_two_mounts()?;
     let local = cluster.dir();
     run(
@@ -87,6 +88,7 @@ fn rsync_and_cp_preserve_acls_and_capabilities() -> Result<()> {
 
 #[test]
 fn acl_is_enforced_on_every_mount() -> Result<()> {
+    require::root()?;
     let (cluster, first, second) = start_with_two_mounts()?;
     run(first.path(), "echo x > f; chmod 600 f")?;
     ensure_output(second.path(), "stat -c %a f", "600")?;
@@ -113,6 +115,8 @@ fn acl_is_enforced_on_every_mount() -> Result<()> {
 fn default_acl_is_inherited_instead_of_the_umask() -> Result<()> {
     const FILE_ACL: &str = "user::rw- user:4711:rwx group::r-x mask::rw- other::---";
     const DIR_ACL: &str = "user::rwx user:4711:rwx group::r-x mask::rwx other::---";
+    require::linux(6, 1)?;
+    require::root()?;
     let (cluster, first, second) = start_with_two_mounts()?;
     run(
         first.path(),
@@ -185,6 +189,7 @@ fn acl_and_mode_of_an_uncommitted_file_change_in_order() -> Result<()> {
 
 #[test]
 fn acl_set_from_outside_the_group_clears_set_group_id() -> Result<()> {
+    require::root()?;
     let (cluster, first, second) = start_with_two_mounts()?;
     ensure_output(
         first.path(),
@@ -199,6 +204,7 @@ fn acl_set_from_outside_the_group_clears_set_group_id() -> Result<()> {
 
 #[test]
 fn capability_is_removed_by_write_truncate_and_chown() -> Result<()> {
+    require::root()?;
     let (cluster, first, second) = start_with_two_mounts()?;
     let count = "getcap f | wc -l";
     run(first.path(), "echo x > f")?;
@@ -248,6 +254,7 @@ fn clone_and_trash_keep_the_acls_of_the_source() -> Result<()> {
 #[test]
 fn inodes_without_acls_need_no_requests_for_them() -> Result<()> {
     const FILES: u32 = 100;
+    require::root()?;
     let (mut cluster, addresses) = start_with_metrics(Cluster::builder())?;
     fs::set_permissions(cluster.dir(), Permissions::from_mode(0o755))?;
     let writer = cluster.mount()?;

@@ -12,6 +12,7 @@ use anyhow::{Result, ensure};
 use dfs_tests::{
     Cluster,
     files::{self, CHUNK},
+    require,
 };
 
 #[test]
@@ -210,6 +211,8 @@ fn truncated_range_reads_as_zeros() -> Result<()> {
 
 #[test]
 fn cp_and_rsync_keep_attributes() -> Result<()> {
+    require::root()?;
+    require::programs(&["rsync"])?;
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let source = cluster.scratch()?.join("src");
@@ -223,16 +226,12 @@ fn cp_and_rsync_keep_attributes() -> Result<()> {
         &[&source],
     )?;
     files::sh("cp -a \"$1\" \"$2\"/cp", &[&source, mount.path()])?;
-    let mut copies = vec!["cp"];
-    if dfs_tests::tools::have("rsync")? {
-        files::sh(
-            "rsync -a \"$1\"/ \"$2\"/rsync && rsync -a \"$1\"/ \"$2\"/rsync",
-            &[&source, mount.path()],
-        )?;
-        copies.push("rsync");
-    }
+    files::sh(
+        "rsync -a \"$1\"/ \"$2\"/rsync && rsync -a \"$1\"/ \"$2\"/rsync",
+        &[&source, mount.path()],
+    )?;
     mount.remount()?;
-    for copy in copies {
+    for copy in ["cp", "rsync"] {
         let copy = mount.join(copy);
         files::same_tree(&source, &copy)?;
         files::same_attributes(&source, &copy, "%p %y %m %U %G %T@ %l\\n", "")?;
@@ -246,6 +245,7 @@ fn cp_and_rsync_keep_attributes() -> Result<()> {
 
 #[test]
 fn special_files() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     files::sh(

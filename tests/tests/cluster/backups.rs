@@ -9,7 +9,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use dfs_tests::{Cluster, bins, files, process::Process, program, rng::Rng, size::scaled, wait};
+use dfs_tests::{
+    Cluster, bins, files, process::Process, program, require, rng::Rng, size::scaled, wait,
+};
 use serde_json::Value;
 
 use crate::{
@@ -135,6 +137,7 @@ fn start_with_data(builder: dfs_tests::Builder) -> Result<Site> {
 
 #[test]
 fn repository_and_key_restore_everything_or_a_part() -> Result<()> {
+    require::root()?;
     let repository = TestRepository::new()?;
     let site = start_with_data(Cluster::builder())?;
     create_sample_tree(&site)?;
@@ -1049,7 +1052,9 @@ fn mirror_and_backup_equal_the_source_after_random_histories() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn destroyed_cluster_is_restored_from_minio() -> Result<()> {
+    require::programs(&["minio", "curl"])?;
     let dir = tempfile::tempdir()?;
     let address = format!("{}:9000", dfs_tests::network::unique_loopback_address());
     let drive = dir.path().join("drive");

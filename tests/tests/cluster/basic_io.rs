@@ -28,7 +28,7 @@ const SIZES: [usize; 11] = [
     3 * CHUNK + 12_345,
 ];
 
-#[test]
+#[test(smoke)]
 fn round_trip_at_boundary_sizes() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;

@@ -14,7 +14,7 @@ use dfs_rpc::join::{JoinToken, TOKEN_PREFIX, TokenSecret};
 use dfs_tests::{
     Output, bins, cluster, files, logs, mount, network,
     process::{self, Process},
-    program, wait,
+    program, require, wait,
 };
 use dfs_types::credential::Role;
 use serde_json::Value;
@@ -131,7 +131,7 @@ impl Drop for Deployment {
         self.processes.clear();
         let mount_point = self.path("mnt");
         if mount::is_mounted(mount_point.as_ref()) {
-            let _ = files::run("umount", &["-l", &mount_point]);
+            mount::detach(mount_point.as_ref());
         }
     }
 }
@@ -160,6 +160,7 @@ fn text(value: &Value) -> Result<&str> {
 
 #[test]
 fn init_and_join_build_a_cluster() -> Result<()> {
+    require::fuse()?;
     let mut site = Deployment::new()?;
     let [meta_token, storage_token, client_token] = init(&mut site)?;
     for (name, port) in [("meta-2", 4002), ("meta-3", 4003)] {

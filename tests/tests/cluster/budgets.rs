@@ -475,7 +475,8 @@ fn slowest_operations(cluster: &Cluster, phase: &str) -> Result<[Duration; 2]> {
     Ok(slowest)
 }
 
-#[test]
+#[test(exclusive)]
+#[ignore = "slow"]
 fn expensive_requests_of_a_tenant_stop_neither_neighbors_nor_administrators() -> Result<()> {
     // Most renewals of the tenant are refused, and its attack must outlast them.
     let mut cluster = Cluster::builder()

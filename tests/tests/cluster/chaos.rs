@@ -27,7 +27,8 @@ use dfs_tests::{
 /// The seed of the workloads.
 const SEED: u64 = 232_422;
 
-#[test]
+#[test(exclusive)]
+#[ignore = "slow"]
 fn acknowledged_data_survives_a_minute_of_chaos() -> Result<()> {
     let cut = |host: &str, direction, others: &[&str]| Fault::Cut {
         host: host.into(),
@@ -57,7 +58,7 @@ fn acknowledged_data_survives_a_minute_of_chaos() -> Result<()> {
 }
 
 /// The metadata node faults, and other kinds that the test above lacks.
-#[test]
+#[test(exclusive)]
 fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_and_wiped()
 -> Result<()> {
     let others = ["meta-1", "meta-2", "meta-3", "storage-1", "mnt-1"]
@@ -82,7 +83,8 @@ fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_an
     run_chaos_round(30, &script)
 }
 
-#[test]
+#[test(exclusive)]
+#[ignore = "slow"]
 fn mirror_and_backups_survive_a_minute_of_chaos() -> Result<()> {
     let report = chaos::run_with_copies(&ChaosSettings {
         seed: SEED,

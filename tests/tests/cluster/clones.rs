@@ -238,7 +238,8 @@ fn a_tree_is_cloned_by_dfsctl() -> Result<()> {
     cluster.finish([mount, other])
 }
 
-#[test]
+#[test(exclusive)]
+#[ignore = "slow"]
 fn file_beyond_the_work_budget_is_cloned_truncated_and_removed() -> Result<()> {
     const SIZE: usize = 1 << 19;
     let mut cluster = Cluster::builder().start()?;

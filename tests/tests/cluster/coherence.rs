@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
     Cluster, Mount, cluster, files,
     network::{self, Direction},
-    wait,
+    require, wait,
 };
 use serde_json::Value;
 
@@ -178,6 +178,7 @@ fn remote_change_invalidates_cache() -> Result<()> {
 
 #[test]
 fn remote_change_invalidates_cached_listing() -> Result<()> {
+    require::programs(&["python3"])?;
     let mut cluster = Cluster::builder().start()?;
     let (one, other) = start_two_leased_mounts(&mut cluster)?;
     let mut names = Vec::new();
@@ -289,6 +290,7 @@ fn local_changes_are_visible_immediately() -> Result<()> {
 
 #[test]
 fn no_stale_data_while_cluster_is_down() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().faults().start()?;
     let mut mount = cluster.mount_with("timeout=8s")?;
     files::write(&mount.join("f"), b"x")?;
@@ -438,6 +440,7 @@ fn fail_commit(mount: &Mount, other: &Mount, name: &str) -> Result<()> {
 
 #[test]
 fn submount_survives_failed_commits_and_lookups() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount_with("timeout=8s")?;
     let other = cluster.mount()?;
@@ -480,6 +483,7 @@ fn submount_survives_failed_commits_and_lookups() -> Result<()> {
 
 #[test]
 fn submount_in_other_namespace_survives_invalidation() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder()
         .expect_log("cannot commit a file")
         .start()?;

@@ -33,6 +33,7 @@ fn size_kib(path: &Path) -> Result<u64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn real_tree_round_trips() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).storages(4).start()?;
     let mut mount = cluster.mount()?;

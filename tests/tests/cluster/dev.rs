@@ -52,6 +52,7 @@ impl DevCluster {
     }
 
     fn up(&self, metas: usize, storages: usize) -> Result<String> {
+        dfs_tests::require::fuse()?;
         let mount = self.mount().display().to_string();
         let m = metas.to_string();
         let s = storages.to_string();
@@ -111,7 +112,7 @@ impl Drop for DevCluster {
             let _ = dfs_tests::process::send(pid, libc::SIGKILL);
         }
         if mount::is_mounted(&self.mount()) {
-            let _ = files::run("umount", &["-l", &self.mount().display().to_string()]);
+            dfs_tests::mount::detach(&self.mount());
         }
     }
 }

@@ -24,7 +24,7 @@ fn run_expecting_code(cluster: &Cluster, code: i32, args: &[&str]) -> Result<Out
     Ok(output)
 }
 
-#[test]
+#[test(smoke)]
 fn upload_list_download_delete() -> Result<()> {
     let cluster = Cluster::builder().start()?;
     let dir = cluster.scratch()?;

@@ -12,7 +12,7 @@ use dfs_tests::{
     disk::Disk,
     files::{self, CHUNK, noise},
     program::{self, Output},
-    wait,
+    require, wait,
 };
 use serde_json::Value;
 
@@ -186,6 +186,7 @@ fn flipped_bits_are_never_returned() -> Result<()> {
 
 #[test]
 fn warmup_reports_why_it_cannot_cache() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().expect_log(FAULT_WARNING).start()?;
     let plain = cluster.mount()?;
     let content = noise(1, 4 * CHUNK);

@@ -53,6 +53,7 @@ struct LoopDisk {
 
 impl LoopDisk {
     fn create(dir: &Path, name: &str, size: &str) -> Result<Self> {
+        dfs_tests::require::loop_devices()?;
         let at = dir.join(name);
         let image = dir.join(format!("{name}.img"));
         fs::create_dir_all(&at)?;

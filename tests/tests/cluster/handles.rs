@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use dfs_tests::{
     Cluster,
     files::{self, CHUNK},
-    wait,
+    require, wait,
 };
 
 #[test]
@@ -127,6 +127,7 @@ fn exit_without_close_commits() -> Result<()> {
 
 #[test]
 fn write_once_moves_file_of_killed_writer_to_trash() -> Result<()> {
+    require::programs(&["python3"])?;
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount_with("write_once")?;
     // The last thread to exit closes the file.

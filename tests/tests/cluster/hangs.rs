@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use dfs_tests::{
     Cluster, Mount, cluster,
     files::{self, CHUNK},
-    process, wait,
+    process, require, wait,
 };
 use serde_json::Value;
 
@@ -248,6 +248,7 @@ fn check_processes_are_killable(role: &str, options: &str) -> Result<()> {
 
 #[test]
 fn blocked_processes_are_killable_while_metadata_is_down() -> Result<()> {
+    require::root()?;
     check_processes_are_killable("meta", "hard")
 }
 

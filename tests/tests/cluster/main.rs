@@ -4,6 +4,9 @@
 //! `docs/semantics.md` refers to these tests for each of its statements; tests/documents.rs
 //! verifies this.
 
+#[macro_use]
+extern crate dfs_test_macros;
+
 mod acls;
 mod attributes;
 mod backups;
@@ -42,6 +45,8 @@ mod linearizability;
 mod links;
 mod live_load;
 mod locks;
+mod main_job;
+mod manuals;
 mod mapped;
 mod members;
 mod memory;
@@ -79,3 +84,7 @@ mod trash;
 mod two_mounts;
 mod write_behind;
 mod xattrs;
+
+fn main() -> anyhow::Result<std::process::ExitCode> {
+    dfs_tests::runner::main()
+}

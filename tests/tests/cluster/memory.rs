@@ -6,7 +6,7 @@ use dfs_tests::{Cluster, files};
 
 const MIB: u64 = 1 << 20;
 
-#[test]
+#[test(exclusive)]
 fn a_large_file_stays_within_the_memory_budgets() -> Result<()> {
     let gib: u64 = match std::env::var("DFS_TEST_BIG_GIB") {
         Ok(text) => text.parse()?,

@@ -24,7 +24,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use dfs_tests::{Cluster, files};
+use dfs_tests::{Cluster, files, require};
 use proptest::{
     prelude::*,
     test_runner::{Config, FileFailurePersistence, TestCaseError, TestError, TestRunner},
@@ -254,6 +254,7 @@ fn fail(reason: impl ToString) -> TestCaseError {
 
 #[test]
 fn one_mount_matches_local_directory() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let scratch = cluster.scratch()?;
@@ -264,6 +265,7 @@ fn one_mount_matches_local_directory() -> Result<()> {
 
 #[test]
 fn two_mounts_match_local_directory() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().start()?;
     let one = cluster.mount()?;
     let other = cluster.mount()?;
@@ -338,6 +340,7 @@ fn check_at_full_speed(mount: &Path, other: &Path, scratch: &Path) -> Result<()>
 }
 
 fn check_mount_at_full_speed(options: &str) -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount_with(options)?;
     let other = cluster.mount()?;

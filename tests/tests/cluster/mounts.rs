@@ -14,7 +14,7 @@ use dfs_tests::{
     Cluster, Mount, bins, cluster,
     files::{self, errno},
     mount::is_mounted,
-    program,
+    program, require,
 };
 use dfs_types::credential::{AccessScope, Role};
 
@@ -24,6 +24,7 @@ const HELPERS: [&str; 2] = ["/sbin/mount.dfs", "/sbin/mount.fuse.dfs"];
 
 /// Runs a program with user and group id `id` and the supplementary group `also`.
 fn as_user(id: u32, extra_group: u32, program: &str, args: &[&str]) -> Result<cluster::Output> {
+    require::root()?;
     let uid = format!("--reuid={id}");
     let gid = format!("--regid={id}");
     let groups = format!("--groups={extra_group}");
@@ -78,6 +79,7 @@ fn mount_options(path: &Path) -> Result<String> {
 
 #[test]
 fn root_mount_serves_all_users_with_permission_checks() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().start()?;
     open_to_all(&cluster)?;
     let mount = cluster.mount()?;
@@ -127,6 +129,7 @@ fn root_mount_serves_all_users_with_permission_checks() -> Result<()> {
 
 #[test]
 fn setuid_and_devices_require_suid_and_dev_options() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().start()?;
     open_to_all(&cluster)?;
     let mut mount = cluster.mount_with("suid,dev")?;
@@ -189,6 +192,7 @@ fn setuid_and_devices_require_suid_and_dev_options() -> Result<()> {
 
 #[test]
 fn noallow_other_keeps_a_mount_to_root() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().start()?;
     open_to_all(&cluster)?;
     let mount = cluster.mount_with("noallow_other")?;
@@ -228,6 +232,8 @@ impl Drop for FuseDeviceAccess {
 
 #[test]
 fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
+    require::mount_takeover()?;
+    require::root()?;
     let cluster = Cluster::builder().start()?;
     let _device = FuseDeviceAccess::new()?;
     open_to_all(&cluster)?;
@@ -451,6 +457,7 @@ impl Drop for MountHelperLinks {
 
 #[test]
 fn mount_fstab_remount_and_umount_work() -> Result<()> {
+    require::root()?;
     let cluster = Cluster::builder().start()?;
     let _helpers = MountHelperLinks::install()?;
     let mount_point = cluster.dir().join("a place");
@@ -546,6 +553,7 @@ fn mount_fstab_remount_and_umount_work() -> Result<()> {
 
 #[test]
 fn missing_prerequisites_are_reported() -> Result<()> {
+    require::root()?;
     let dir = tempfile::tempdir()?;
     let program = bins::path("mount.dfs")?;
     let mount_point = text(dir.path());
@@ -597,6 +605,7 @@ fn missing_prerequisites_are_reported() -> Result<()> {
 
 #[test]
 fn credentials_determine_the_cluster_the_subtree_and_the_access() -> Result<()> {
+    require::mount_takeover()?;
     // The rejected requests may be logged as warnings.
     let mut cluster = Cluster::builder().faults().start()?;
     let mount = cluster.mount()?;
@@ -672,6 +681,7 @@ fn credentials_determine_the_cluster_the_subtree_and_the_access() -> Result<()> 
 
 #[test]
 fn other_users_cannot_control_a_mount_or_read_its_log() -> Result<()> {
+    require::root()?;
     let cluster = Cluster::builder().start()?;
     open_to_all(&cluster)?;
     let run_dir = cluster.dir().join("run");
@@ -714,6 +724,7 @@ fn other_users_cannot_control_a_mount_or_read_its_log() -> Result<()> {
 
 #[test]
 fn umount_helper_waits_for_closed_files_and_reports_failures() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder()
         .faults()
         .expect_log("cannot commit all written data")

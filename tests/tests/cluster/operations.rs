@@ -58,7 +58,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use dfs_tests::{Case, Cluster, Mount, shared};
+use dfs_tests::{Case, Cluster, Mount, require, shared};
 use rustix::{
     fs::{Mode, OFlags},
     io::Errno,
@@ -77,41 +77,28 @@ fn names() -> Result<()> {
         &lookup::dot_and_dotdot_resolve,
         &lookup::negative_lookup_is_invalidated_by_create,
         &lookup::replaced_name_resolves_to_new_inode,
-        &lookup::file_handle_opens_on_a_mount_that_never_saw_the_name,
-        &mkdir::invalid_creations_fail,
-        &mkdir::mode_owner_group_and_parent_attributes,
         &mkdir::concurrent_mkdir_has_one_winner,
-        &rmdir::invalid_removals_fail,
         &rmdir::parent_link_count_decreases,
         &rmdir::uncommitted_file_blocks_rmdir_but_open_handle_does_not,
         &mknod::pipes_and_sockets_carry_bytes,
-        &mknod::devices_and_plain_files,
         &mknod::invalid_arguments_fail,
-        &symlink::invalid_creations_fail,
-        &symlink::owner_mode_size_and_target,
         &readlink::target_round_trips_exactly,
         &readlink::non_symlink_returns_einval,
-        &link::invalid_links_fail,
         &link::link_updates_nlink_and_ctime,
         &link::committed_file_can_be_linked_while_written,
         &link::a_new_file_gets_a_second_name_before_it_is_closed,
-        &unlink::invalid_removals_fail,
         &unlink::removes_only_the_name,
         &unlink::unlinked_committed_file_stays_writable,
         &unlink::file_unlinked_on_another_mount_stays_writable,
         &unlink::unlinking_uncommitted_file_frees_its_name,
-        &rename::invalid_renames_fail,
         &rename::rename_to_same_inode_is_a_no_op,
         &rename::parent_times_and_link_counts,
-        &forget::inode_numbers_are_stable_after_forget,
-        &forget::an_open_file_stays_when_its_name_is_forgotten,
     ])
 }
 
 #[test]
 fn listings() -> Result<()> {
     shared::run(&[
-        &opendir::non_directory_or_unreadable_directory_fails,
         &opendir::directory_handle_survives_rename_and_rmdir,
         &readdir::each_entry_has_its_kind_and_inode,
         &readdir::rewinddir_shows_new_entries,
@@ -126,43 +113,30 @@ fn listings() -> Result<()> {
 #[test]
 fn attributes() -> Result<()> {
     shared::run(&[
-        &access::mode_bits_apply_to_non_root_users,
         &access::root_needs_an_execute_bit,
-        &access::directory_without_search_permission_hides_entries,
         &access::read_only_mount_returns_erofs,
-        &getattr::every_file_type_is_reported,
         &getattr::uncommitted_size_is_visible_only_locally,
         &getattr::an_open_file_without_a_name_has_no_links,
-        &setattr::requires_owner_or_root,
         &setattr::chown_clears_setid_bits,
         &setattr::nanosecond_times_utime_now_and_omit,
         &setattr::sizes_by_path_and_by_descriptor,
-        &setattr::change_by_user_outside_the_group_clears_set_group_id,
-        &statx::birth_time_is_reported_and_never_changes,
         &statfs::reports_fuse_magic,
         &getxattr::returns_value_size_or_erange,
-        &getxattr::directories_symlinks_and_other_users,
         &setxattr::create_and_replace_flags,
-        &setxattr::invalid_arguments_fail,
-        &listxattr::all_names_and_no_others,
-        &removexattr::attribute_is_removed_once,
     ])
 }
 
 #[test]
 fn handles() -> Result<()> {
     shared::run(&[
-        &create::owner_mode_and_umask,
         &create::creator_can_write_regardless_of_mode,
         &create::invalid_creations_fail,
         &create::an_existing_file_is_opened_and_keeps_its_mode,
-        &open::invalid_opens_fail,
         &open::access_mode_is_enforced,
         &open::o_trunc_is_visible_locally_at_once_and_remotely_at_close,
         &open::local_tar_sees_uncommitted_appends,
         &open::writer_reads_own_data_through_second_open,
         &open::programs_run_from_the_mount_and_are_busy_meanwhile,
-        &tmpfile::unnamed_file_is_invisible_until_linked,
         &flush::each_close_commits_dirty_data,
         &flush::closing_clean_file_changes_nothing,
         &flush::two_writers_on_one_mount_share_what_they_write,
@@ -213,10 +187,51 @@ fn locks() -> Result<()> {
 #[test]
 fn mounting() -> Result<()> {
     shared::run(&[
-        &init::kernel_checks_permissions_and_sends_large_requests,
         &destroy::busy_mount_survives_umount,
         &destroy::mapped_writes_survive_unmount,
         &destroy::umount_leaves_only_committed_data,
+    ])
+}
+
+/// The cases that act as another user, create devices, or drop the kernel's caches.
+#[test]
+fn as_root() -> Result<()> {
+    require::root()?;
+    shared::run(&[
+        &access::directory_without_search_permission_hides_entries,
+        &access::mode_bits_apply_to_non_root_users,
+        &create::owner_mode_and_umask,
+        &forget::an_open_file_stays_when_its_name_is_forgotten,
+        &forget::inode_numbers_are_stable_after_forget,
+        &getattr::every_file_type_is_reported,
+        &getxattr::directories_symlinks_and_other_users,
+        &init::kernel_checks_permissions_and_sends_large_requests,
+        &link::invalid_links_fail,
+        &listxattr::all_names_and_no_others,
+        &lookup::file_handle_opens_on_a_mount_that_never_saw_the_name,
+        &mkdir::invalid_creations_fail,
+        &mkdir::mode_owner_group_and_parent_attributes,
+        &mknod::devices_and_plain_files,
+        &open::invalid_opens_fail,
+        &opendir::non_directory_or_unreadable_directory_fails,
+        &removexattr::attribute_is_removed_once,
+        &rename::invalid_renames_fail,
+        &rmdir::invalid_removals_fail,
+        &setattr::change_by_user_outside_the_group_clears_set_group_id,
+        &setattr::requires_owner_or_root,
+        &setxattr::invalid_arguments_fail,
+        &symlink::invalid_creations_fail,
+        &symlink::owner_mode_size_and_target,
+        &unlink::invalid_removals_fail,
+    ])
+}
+
+#[test]
+fn on_a_recent_kernel() -> Result<()> {
+    require::linux(6, 6)?;
+    shared::run(&[
+        &statx::birth_time_is_reported_and_never_changes,
+        &tmpfile::unnamed_file_is_invisible_until_linked,
     ])
 }
 

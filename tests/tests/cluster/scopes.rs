@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use anyhow::{Result, ensure};
-use dfs_tests::{Cluster, Mount, files};
+use dfs_tests::{Cluster, Mount, files, require};
 use dfs_types::credential::{AccessScope, IdentityMapping, Role};
 
 /// Mounts the directory `dir` with a new credential.
@@ -47,6 +47,7 @@ fn ensure_fails(dir: &Path, command: &str, message: &str) -> Result<()> {
 
 #[test]
 fn mounts_work_within_the_scope_of_their_credential() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().start()?;
     let full = cluster.mount()?;
     cluster.dfsctl_ok(&["mkdir", "-p", "--owner", "7:8", "/teams/vision"])?;

@@ -22,7 +22,7 @@ use dfs_rpc::{
     stream,
     transport::{self, Channel},
 };
-use dfs_tests::{Cluster, bins, files, process, program, size::scaled, wait};
+use dfs_tests::{Cluster, bins, files, process, program, require, size::scaled, wait};
 use dfs_types::{
     ErrorCode,
     credential::{AccessScope, NOBODY, Role},
@@ -206,6 +206,7 @@ fn extreme_values_in_any_field_stop_no_server() -> Result<()> {
 
 #[test]
 fn unprivileged_user_gets_nothing() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     let key = mount.join("key");
@@ -391,6 +392,8 @@ fn contains(haystack: &[u8], needle: &[u8]) -> bool {
 
 #[test]
 fn packet_capture_shows_no_names_and_no_content() -> Result<()> {
+    require::programs(&["tcpdump"])?;
+    require::root()?;
     let name = "quarterly-payroll";
     let content = b"salary: 123456 ";
     let packets = capture_workload("on", name, content)?;

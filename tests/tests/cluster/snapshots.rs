@@ -19,7 +19,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use dfs_tests::{
     Cluster, Mount, Output,
     files::{self, CHUNK},
-    wait,
+    require, wait,
 };
 use dfs_types::credential::{AccessScope, IdentityMapping, Role};
 use serde_json::{Value, json};
@@ -316,6 +316,7 @@ fn check_file_commands(cluster: &Cluster, first: &Path) -> Result<()> {
 
 #[test]
 fn scopes_and_permissions_apply_inside_snapshots() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().start()?;
     let full = cluster.mount()?;
     run(
@@ -394,6 +395,7 @@ fn diff_lists_changed_paths() -> Result<()> {
 
 #[test]
 fn restore_makes_the_tree_equal_to_the_snapshot() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().start()?;
     let mut mount = cluster.mount()?;
     let data = mount.join("data");

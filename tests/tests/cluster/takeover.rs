@@ -19,7 +19,7 @@ use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
     Cluster, DaemonMount, background, bins,
     files::{self, errno, noise},
-    process, program, wait,
+    process, program, require, wait,
 };
 use rustix::{
     fs::AtFlags,
@@ -832,6 +832,7 @@ fn hold_connection(server: u32) -> Result<Vec<OwnedFd>> {
 
 #[test]
 fn sigterm_during_takeover_unmounts() -> Result<()> {
+    require::root()?;
     let cluster = cluster()?;
     let installed = cluster.dir().join("mount.dfs");
     fs::copy(bins::path("mount.dfs")?, &installed)?;

@@ -3,7 +3,7 @@
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use dfs_tests::{Cluster, Mount, bins, files, tools};
+use dfs_tests::{Cluster, Mount, bins, files, require};
 
 /// Runs a bash script with the mount point as `$1`. The script ends at the first command that
 /// fails.
@@ -21,26 +21,20 @@ fn bash(mount: &Mount, script: &str) -> Result<String> {
     )
 }
 
-/// A cluster with one mount; `None` if a program is missing.
-fn start(programs: &[&str]) -> Result<Option<(Cluster, Mount)>> {
-    for program in programs {
-        if !tools::have(program)? {
-            return Ok(None);
-        }
-    }
+/// A cluster with one mount, for a test that runs `programs`.
+fn start(programs: &[&str]) -> Result<(Cluster, Mount)> {
+    require::programs(programs)?;
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
-    Ok(Some((cluster, mount)))
+    Ok((cluster, mount))
 }
 
 #[test]
 fn tar_and_zip_round_trip() -> Result<()> {
-    let Some((cluster, mut mount)) = start(&["tar", "zip", "unzip", "gzip"])? else {
-        return Ok(());
-    };
+    let (cluster, mut mount) = start(&["tar", "zip", "unzip", "gzip"])?;
     // Sources of this project: some hundred files in several directories.
     let source = bins::repository().join("dfs-meta/src");
-    files::sh("cp -a \"$1\" \"$2\"/src", &[&source, mount.path()])?;
+    files::sh("cp -R \"$1\" \"$2\"/src", &[&source, mount.path()])?;
     bash(
         &mount,
         r#"
@@ -65,9 +59,7 @@ fn tar_and_zip_round_trip() -> Result<()> {
 
 #[test]
 fn git_commits_clones_collects_and_checks() -> Result<()> {
-    let Some((cluster, mount)) = start(&["git"])? else {
-        return Ok(());
-    };
+    let (cluster, mount) = start(&["git"])?;
     let output_text = bash(
         &mount,
         r#"
@@ -93,9 +85,7 @@ fn git_commits_clones_collects_and_checks() -> Result<()> {
 
 #[test]
 fn make_rebuilds_only_changed_files() -> Result<()> {
-    let Some((cluster, mount)) = start(&["gcc", "make", "ar"])? else {
-        return Ok(());
-    };
+    let (cluster, mount) = start(&["gcc", "make", "ar"])?;
     let output_text = bash(
         &mount,
         r#"
@@ -122,9 +112,7 @@ fn make_rebuilds_only_changed_files() -> Result<()> {
 
 #[test]
 fn sqlite_works_in_every_journal_mode() -> Result<()> {
-    let Some((cluster, mut mount)) = start(&["sqlite3"])? else {
-        return Ok(());
-    };
+    let (cluster, mut mount) = start(&["sqlite3"])?;
     for mode in ["delete", "truncate", "persist", "wal"] {
         let output_text = bash(
             &mount,
@@ -164,9 +152,7 @@ fn sqlite_works_in_every_journal_mode() -> Result<()> {
 
 #[test]
 fn databases_are_changed_in_turn_by_two_mounts() -> Result<()> {
-    let Some((mut cluster, one)) = start(&["sqlite3"])? else {
-        return Ok(());
-    };
+    let (mut cluster, one) = start(&["sqlite3"])?;
     let two = cluster.mount()?;
     for (mode, synchronous) in [
         ("delete", "full"),
@@ -213,9 +199,7 @@ fn databases_are_changed_in_turn_by_two_mounts() -> Result<()> {
 
 #[test]
 fn editors_and_copiers_change_files_in_place() -> Result<()> {
-    let Some((cluster, mount)) = start(&["vim", "rsync", "sed", "dd"])? else {
-        return Ok(());
-    };
+    let (cluster, mount) = start(&["vim", "rsync", "sed", "dd"])?;
     let output_text = bash(
         &mount,
         r#"
@@ -251,9 +235,7 @@ fn editors_and_copiers_change_files_in_place() -> Result<()> {
 
 #[test]
 fn python_copies_maps_and_makes_temporary_files() -> Result<()> {
-    let Some((cluster, mount)) = start(&["python3"])? else {
-        return Ok(());
-    };
+    let (cluster, mount) = start(&["python3"])?;
     let output_text = bash(
         &mount,
         r#"
@@ -289,9 +271,7 @@ P
 
 #[test]
 fn sqlite_wal_keeps_rows_of_concurrent_and_killed_writers() -> Result<()> {
-    let Some((mut cluster, mount)) = start(&["sqlite3", "python3"])? else {
-        return Ok(());
-    };
+    let (mut cluster, mount) = start(&["sqlite3", "python3"])?;
     let other = cluster.mount()?;
     bash(
         &mount,

@@ -43,6 +43,7 @@ impl TmuxTerminal {
     }
 
     fn tmux(&self, args: &[&str]) -> Result<String> {
+        dfs_tests::require::programs(&["tmux"])?;
         let mut command = Command::new("tmux");
         let output = program::output(command.args(["-u", "-S"]).arg(&self.socket).args(args))?;
         ensure!(output.code == 0, "tmux {args:?}: {output:?}");

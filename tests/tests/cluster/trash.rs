@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use dfs_tests::{
     Cluster, Output,
     files::{self, CHUNK},
-    wait,
+    require, wait,
 };
 use serde_json::{Value, json};
 
@@ -101,6 +101,7 @@ fn removed_and_replaced_files_are_restored() -> Result<()> {
 
 #[test]
 fn removed_tree_is_restored_with_directories() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;
     fs::create_dir_all(mount.join("a/b/c"))?;

@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use dfs_tests::{
     Cluster,
     files::{self, CHUNK},
+    require,
 };
 
 fn c(bytes: &[u8]) -> CString {
@@ -134,6 +135,7 @@ fn replica_locations_attribute() -> Result<()> {
 
 #[test]
 fn trusted_and_security_attributes() -> Result<()> {
+    require::root()?;
     let mut cluster = Cluster::builder().start()?;
     std::fs::set_permissions(
         cluster.dir(),

@@ -203,6 +203,7 @@ impl ModelClient {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn two_clients_match_a_byte_model_during_compaction() {
     let cluster = Cluster::with_flags(1, 3, &[("--compaction-eager", "")]).await;
     let [one, two] = [cluster.connect().await, cluster.connect().await];

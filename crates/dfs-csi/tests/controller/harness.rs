@@ -27,7 +27,10 @@ use dfs_proto::v1;
 use dfs_rpc::join::JoinToken;
 use dfs_types::credential::{AccessScope, Role};
 use tempfile::TempDir;
-use tokio::process::{Child, Command};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::{Child, Command},
+};
 use tonic::{Code, Status, transport::Channel};
 
 pub(crate) const MIB: i64 = 1 << 20;
@@ -56,7 +59,7 @@ impl ControllerProcess {
     }
 
     fn spawn(dir: &TempDir, crash_point: &str) -> Child {
-        Command::new(env!("CARGO_BIN_EXE_dfs-csi"))
+        let mut child = Command::new(env!("CARGO_BIN_EXE_dfs-csi"))
             .args(["controller", "--endpoint", &Self::endpoint(dir)])
             .arg("--key-file")
             .arg(dir.path().join(KEY_FILE))
@@ -64,8 +67,17 @@ impl ControllerProcess {
             .env("DFS_CREDENTIALS", dir.path().join("admin.pem"))
             .env("DFS_CRASH_POINT", crash_point)
             .kill_on_drop(true)
+            .stderr(std::process::Stdio::piped())
             .spawn()
-            .expect("dfs-csi starts")
+            .expect("dfs-csi starts");
+        // Through `eprintln!`, the log is shown only if the test fails.
+        let mut log = BufReader::new(child.stderr.take().expect("piped")).lines();
+        tokio::spawn(async move {
+            while let Ok(Some(line)) = log.next_line().await {
+                eprintln!("{line}");
+            }
+        });
+        child
     }
 
     async fn start(dir: &TempDir, crash_point: &str) -> Self {

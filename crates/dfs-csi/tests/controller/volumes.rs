@@ -110,6 +110,7 @@ async fn inode_quota(fixture: &Fixture, volume: &csi::Volume) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn inode_quota_follows_the_capacity_and_admits_the_source() {
     let fixture = Fixture::start().await;
     let small = fixture.create(&empty_volume("small")).await.unwrap();

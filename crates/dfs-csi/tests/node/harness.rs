@@ -17,7 +17,7 @@ use dfs_csi::csi::{
 };
 use dfs_mount_control::protocol::MountStatus;
 use dfs_process::mount_table::{self, Mount};
-use dfs_tests::{Cluster, bins, process, program, wait};
+use dfs_tests::{Cluster, bins, process, program, require, wait};
 use dfs_types::credential::{AccessScope, Role};
 use rustix::mount::{MountPropagationFlags, UnmountFlags};
 use tokio::runtime::Runtime;
@@ -59,6 +59,9 @@ pub(crate) struct TestNode {
 impl TestNode {
     /// Starts the controller plugin and the node plugin.
     pub(crate) fn start(cluster: Cluster) -> Result<Self> {
+        require::root()?;
+        require::fuse()?;
+        require::linux(5, 12)?;
         let scope = AccessScope {
             path: "/csi/records".parse()?,
             read_only: true,
@@ -80,7 +83,7 @@ impl TestNode {
         for name in ["kubelet", "container", "image"] {
             fs::create_dir(node.path(name))?;
         }
-        rustix::mount::mount_bind(&kubelet, &kubelet).context("these tests need root")?;
+        rustix::mount::mount_bind(&kubelet, &kubelet)?;
         rustix::mount::mount_change(&kubelet, MountPropagationFlags::PRIVATE)?;
         rustix::mount::mount_change(&kubelet, MountPropagationFlags::SHARED)?;
         rustix::mount::mount_bind(&kubelet, node.path("container"))?;
@@ -91,6 +94,7 @@ impl TestNode {
 
     /// Creates a child of this process's cgroup in the unified and in the `pids` hierarchy.
     fn create_pod_cgroups(&mut self) -> Result<()> {
+        const CGROUPS: &str = "a writable cgroup file system";
         let own = fs::read_to_string("/proc/self/cgroup")?;
         let name = self.cluster.dir().file_name().context("a name")?;
         for mount in mount_table::read()? {
@@ -101,11 +105,10 @@ impl TestNode {
             };
             let parent = own.lines().find_map(|line| line.split_once(marker));
             let cgroup = mount.path.join(parent.context("a cgroup")?.1).join(name);
-            fs::create_dir(&cgroup).context("these tests need a writable cgroup file system")?;
+            require::available(CGROUPS, fs::create_dir(&cgroup).is_ok())?;
             self.cgroups.push(cgroup);
         }
-        ensure!(!self.cgroups.is_empty(), "no cgroup hierarchy is mounted");
-        Ok(())
+        require::available(CGROUPS, !self.cgroups.is_empty())
     }
 
     /// Returns the path of `name` in the test's directory.

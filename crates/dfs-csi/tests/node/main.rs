@@ -1,6 +1,9 @@
 //! Tests of the node plugin over its Unix socket, with a real cluster and real mounts. They need
 //! root and a writable cgroup file system.
 
+#[macro_use]
+extern crate dfs_test_macros;
+
 mod harness;
 
 use std::{
@@ -23,9 +26,13 @@ use dfs_csi::{
     },
 };
 use dfs_process::mount_table;
-use dfs_tests::{Cluster, files, process, wait};
+use dfs_tests::{Cluster, files, process, require, wait};
 use harness::{CAPACITY_BYTES, TestNode, capability, mount_program, read_write};
 use tonic::{Code, Status};
+
+fn main() -> Result<std::process::ExitCode> {
+    dfs_tests::runner::main()
+}
 
 fn start() -> Result<TestNode> {
     TestNode::start(Cluster::builder().metas(1).start()?)
@@ -223,6 +230,7 @@ fn replace_pods(node: &mut TestNode, lines: &AtomicUsize) -> Result<()> {
 
 #[test]
 fn writes_continue_while_the_plugin_is_deleted_and_upgraded() -> Result<()> {
+    require::mount_takeover()?;
     let mut node = start()?;
     let id = &node.create_volume("a")?;
     node.stage(id, "s", read_write())?;
@@ -259,6 +267,7 @@ fn writes_continue_while_the_plugin_is_deleted_and_upgraded() -> Result<()> {
 
 #[test]
 fn mount_renews_its_credential_and_recovers_from_a_crash_without_the_plugin() -> Result<()> {
+    require::mount_takeover()?;
     let builder = Cluster::builder().certificate_lifetime(Duration::from_secs(30));
     let mut node = TestNode::start(builder.metas(1).start()?)?;
     let id = &node.create_volume("a")?;
@@ -295,6 +304,7 @@ fn mount_renews_its_credential_and_recovers_from_a_crash_without_the_plugin() ->
 
 #[test]
 fn hung_and_dead_mounts_are_reported_and_replaced() -> Result<()> {
+    require::mount_takeover()?;
     let node = start()?;
     let id = &node.create_volume("a")?;
     node.stage(id, "s", read_write())?;

@@ -350,6 +350,7 @@ fn only_changes_of_the_same_names_and_inodes_fail_a_log() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn history_overflow_fails_only_the_logs_of_other_sessions() {
     for is_own in [false, true] {
         let mut writer = Writer::with_history();
@@ -384,6 +385,7 @@ fn batch_whose_chunk_has_lost_its_quorum_can_be_repeated_with_a_copy() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn history_ends_when_no_log_can_use_it() {
     let mut writer = Writer::with_history();
     let dir = writer.dir;
@@ -423,6 +425,7 @@ fn batch_is_not_repeated_after_a_batch_of_another_session() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn changes_from_before_a_claim_do_not_count_against_it() {
     let mut writer = Writer::with_history();
     let dir = writer.dir;

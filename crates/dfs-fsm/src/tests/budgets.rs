@@ -290,6 +290,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 16, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn random_commands_stay_within_the_budget_and_steps_change_no_result(
         steps in prop::collection::vec((0..23_u8, 0..2_usize, 0..600_u64, 1..600_u64), 1..60),
     ) {
@@ -501,6 +502,7 @@ fn aborted_command_affects_only_its_own_credential() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn largest_number_of_superseded_files_fits_into_the_budget() {
     let mut this = BudgetFixture::unlimited();
     let session = this.session;

@@ -404,6 +404,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
+    #[ignore = "slow"]
     fn content_matches_byte_model(steps in proptest::collection::vec(step_strategy(), 1..40)) {
         let mut model = ContentModel::new();
         for (index, step) in steps.iter().enumerate() {

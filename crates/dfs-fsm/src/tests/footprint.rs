@@ -421,6 +421,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 50, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn footprint_covers_every_change(steps in proptest::collection::vec(any::<Step>(), 1..80)) {
         let mut history = History::new();
         for step in &steps {

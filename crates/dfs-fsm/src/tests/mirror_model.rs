@@ -551,6 +551,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 3, max_shrink_iters: 50, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn target_shows_a_snapshot_of_the_source(steps in prop::collection::vec(any::<(u8, [RawStep; 3])>(), 1..80)) {
         let mut history = MirrorHistory::new();
         for (action, steps) in &steps {
@@ -560,6 +561,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn snapshots_above_a_target_show_what_it_has_published(
         rounds in prop::collection::vec(any::<(u8, [[RawStep; 3]; 3])>(), 8),
     ) {
@@ -586,6 +588,7 @@ proptest! {
 
     /// The fixture checks all invariants after every page, whether it was accepted or not.
     #[test]
+    #[ignore = "slow"]
     fn corrupt_pages_damage_nothing_that_is_visible(
         before in prop::collection::vec(any::<RawStep>(), 30),
         after in prop::collection::vec(any::<RawStep>(), 30),

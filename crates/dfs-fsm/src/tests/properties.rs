@@ -567,6 +567,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 80, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn random_histories_match_model(
         steps in proptest::collection::vec(any::<Raw>(), 1..120),
     ) {

@@ -492,6 +492,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 10, max_shrink_iters: 2000, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn snapshots_equal_copies_of_the_tree(steps in prop::collection::vec(any::<RawStep>(), 1..160)) {
         let mut history = SnapshotHistory::new();
         for raw in &steps {

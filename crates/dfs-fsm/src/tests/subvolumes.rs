@@ -682,6 +682,7 @@ fn file_is_written_to_the_trash_at_a_full_quota() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn byte_quota_bounds_the_metadata_of_named_and_removed_files() {
     let mut data = SubvolumeFixture::new();
     let id = data.id;

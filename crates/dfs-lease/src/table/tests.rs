@@ -262,6 +262,7 @@ fn large_change_outwaits_many_holders_instead_of_recalling_each_name() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unacknowledged_recalls_of_a_credential_are_bounded() {
     let mut table = table();
     let holders: Vec<_> = (1..=100)

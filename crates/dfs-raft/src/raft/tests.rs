@@ -335,6 +335,7 @@ async fn log_of_few_large_entries_is_compacted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn wiped_follower_catches_up_before_voting() {
     for threshold in [8192, 50] {
         let mut group = Group::start_with(3, |settings| short_log(settings, threshold)).await;

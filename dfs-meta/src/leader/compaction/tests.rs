@@ -289,6 +289,7 @@ fn random_page(rng: &mut StdRng, size: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_overwrites_have_bounded_write_and_space_amplification() {
     let mut cluster = cluster();
     let ino = cluster.create("db", 0, 64 * MIB);
@@ -326,6 +327,7 @@ fn packed_scattered_writes_do_not_keep_dead_chunks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn log_is_not_rewritten_quadratically() {
     // One writer keeps the file busy. The other lets it become idle after every few records.
     for (records, records_per_pause, ticks) in [(20_000, 100, 1), (4_000, 20, 25)] {

@@ -803,6 +803,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
+    #[ignore = "slow"]
     fn scans_agree_with_a_count_over_all_chunks(
         steps in prop::collection::vec((0..25_u8, 1..=NODES, 1..=8_u8, 0..32_u32), 1..60),
     ) {

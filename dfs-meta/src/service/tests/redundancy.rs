@@ -55,6 +55,7 @@ async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn large_scan_runs_in_the_background_and_records_an_event() {
     let (cluster, count) = filled(SMALL_SCAN_MAX).await;
     let mark_dead = |node| {

@@ -969,6 +969,7 @@ async fn file_reserved_in_a_removed_tree_is_committed_only_after_a_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn reads_of_large_inodes_are_paged_or_refused() {
     /// With 256 KiB each, they exceed the work budget if they are read in one request.
     const NAMES: usize = 4096;

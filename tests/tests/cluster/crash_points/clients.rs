@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use dfs_tests::{Cluster, Output, bins, cluster, crash, files, process, wait};
+use dfs_tests::{Cluster, Output, bins, cluster, crash, files, process, require, wait};
 
 use super::{CrashFixture, builder, content, name};
 
@@ -89,6 +89,7 @@ fn staged_clone_is_collected_after_mount_crash() -> Result<()> {
 
 #[test]
 fn lost_response_is_replayed() -> Result<()> {
+    require::root()?;
     let mut case = CrashFixture::start(builder())?;
     // A mount leases inode numbers at its first create.
     case.cluster.arm("meta-1", "inodes-leased")?;

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use dfs_tests::Case;
+use dfs_tests::{Case, require};
 use rustix::fs::OFlags;
 use std::io::{BufRead, BufReader};
 
@@ -21,6 +21,7 @@ sys.stdin.read()
 ";
 
 pub(super) fn lock_holder_and_range_are_reported(case: &mut Case) -> Result<()> {
+    require::programs(&["python3"])?;
     let mount = start_mount(case)?;
     let path = mount.join("f");
     write_file(&path, &[0; 1000])?;

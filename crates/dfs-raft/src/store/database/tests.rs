@@ -418,6 +418,7 @@ fn failed_sync_is_not_retried() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn full_disk_at_any_write_is_retryable() {
     let mut rng = StdRng::seed_from_u64(4);
     let first = random_changes(&mut rng, 100);

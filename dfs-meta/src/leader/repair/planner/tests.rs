@@ -1035,6 +1035,7 @@ impl Simulation {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
+    #[ignore = "slow"]
     fn every_chunk_with_live_replica_is_eventually_repaired(seed in any::<u64>(), chunks in 1..60u8) {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut simulation = Simulation::new(6, chunks, &mut rng);

@@ -13,7 +13,7 @@ chosen_profile=${BUILD_PROFILE:-}
 . "$(dirname "$0")/lib/common.sh"
 
 default_steps=(build unit smoke sim quickstart)
-ci_steps=(fmt shellcheck ruff workflows deny clippy cluster seeds posix s3 quickstart_s3)
+ci_steps=(fmt shellcheck ruff workflows deny clippy cluster seeds posix s3_unit s3 quickstart_s3)
 long_steps=(doc slow fsx analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade fresh)
 quick_steps=(fmt clippy build unit smoke)
 
@@ -86,7 +86,7 @@ ignored_tests() {
 }
 
 step_build() {
-    note "the first build takes about 15 minutes of CPU time"
+    note "the first build takes about 13 minutes of CPU time"
     # One run of cargo for the programs and the tests keeps all cores busy.
     if [ "$BUILD_PROFILE" = dev ]; then build --tests --locked; else build --locked; fi
 }
@@ -197,6 +197,9 @@ step_cluster() {
 step_seeds() { scripts/suites/sim.sh 10 --from 5; }
 
 step_posix() { scripts/suites/pjdfstest.sh; }
+
+# The step `unit` builds the workspace without the gateway.
+step_s3_unit() { counted cargo test --package dfs-s3 "${GATEWAY[@]}" --lib --locked -- --include-ignored; }
 
 step_s3() { scripts/suites/s3.sh; }
 

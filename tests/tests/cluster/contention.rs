@@ -89,6 +89,7 @@ impl BusyDirectory {
 
 #[test]
 fn operations_in_a_busy_directory_take_at_most_two_requests() -> Result<()> {
+    require::root()?;
     let busy = BusyDirectory::start()?;
     let create = busy.requests_per_call(|dir, call| {
         Ok(files::write(&dir.join(call.to_string()), b"content")?)

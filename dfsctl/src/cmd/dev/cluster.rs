@@ -79,6 +79,11 @@ impl DevCluster {
     pub(super) fn configure(dir: &Path, args: &SpecArgs, out: Output) -> Result<Self, CliError> {
         atomic_file::create_dir_all(dir).map_err(failed("create", dir))?;
         let dir = canonical_dir(dir)?;
+        // A storage node would read its --data-dir as a list, and write outside of `dir`.
+        if dir.to_string_lossy().contains(',') {
+            let message = format!("cannot use {}: the path contains a comma", dir.display());
+            return Err(CliError::local(message).hint("choose another directory with --dir"));
+        }
         let lock = lock(&dir, out)?;
         let stored = load_spec(&dir)?;
         let mut cluster = Self {

@@ -70,6 +70,14 @@ fn missing_and_damaged_clusters_are_reported() {
 }
 
 #[test]
+fn directory_with_a_comma_is_rejected() {
+    let dir = tempfile::tempdir().expect("tmp");
+    let outcome = DevCluster::configure(&dir.path().join("a,b"), &up(""), QUIET);
+    let error = outcome.expect_err("has a comma");
+    assert!(error.message.contains("comma"), "{error}");
+}
+
+#[test]
 fn data_is_cleared_only_if_the_cluster_never_served() {
     let dir = tempfile::tempdir().expect("tmp");
     let data = dir.path().join("data/meta-1");

@@ -33,13 +33,22 @@ pub(super) fn has_fatal_signal(thread: u32) -> ProcResult<bool> {
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
+    use std::{os::unix::process::CommandExt as _, process::Command};
 
     use super::*;
 
     #[test]
     fn only_signals_that_end_the_process_are_fatal() {
-        let mut child = Command::new("sleep").arg("60").spawn().expect("sleep");
+        let mut command = Command::new("sleep");
+        // A shell script starts its background jobs with SIGQUIT ignored, and children inherit that.
+        let restore_default = || {
+            // SAFETY: signal(2) is async-signal-safe, and takes only numbers here.
+            unsafe { libc::signal(libc::SIGQUIT, libc::SIG_DFL) };
+            Ok(())
+        };
+        // SAFETY: the closure makes one system call and does not allocate.
+        unsafe { command.pre_exec(restore_default) };
+        let mut child = command.arg("60").spawn().expect("sleep");
         let pid = child.id();
         let send = |signal| {
             // SAFETY: plain system call without pointers, to a child that has not been reaped.

@@ -263,10 +263,10 @@ pub fn make_repeatable() -> std::io::Result<()> {
 }
 
 /// Directory for the disks of the run in process `process`. All these paths have the same length,
-/// because they are part of messages.
+/// because they are part of messages. They have no common parent, which would belong to one user.
 #[must_use]
 pub fn directory(process: u32) -> PathBuf {
-    PathBuf::from(format!("/dev/shm/dfs-sim/{process:07}"))
+    PathBuf::from(format!("/dev/shm/dfs-sim-{process:07}"))
 }
 
 /// All nodes except those whose disk was replaced. A node with a new disk is registered as a new

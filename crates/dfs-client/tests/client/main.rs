@@ -190,8 +190,13 @@ impl Cluster {
 
 /// Creates a file in the root directory, without committing it.
 pub(crate) async fn create(dfs: &Client, name: &str) -> ClusterFile {
+    // A download keeps the mode, and only root could read a copy without any permission.
+    let readable = NewFile {
+        mode: 0o644,
+        ..NewFile::default()
+    };
     match dfs
-        .create_file(ROOT, name.as_bytes(), NewFile::default())
+        .create_file(ROOT, name.as_bytes(), readable)
         .await
         .expect("created")
     {

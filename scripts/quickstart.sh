@@ -30,7 +30,13 @@ while [ $# -gt 0 ]; do
     esac
     shift
 done
+if [ -z "$mount" ] && [ -f "$dir/env" ]; then
+    # The mount point of the last run.
+    # shellcheck source=/dev/null
+    mount=$(. "$dir/env" && printf %s "${DFS_MOUNT:-}")
+fi
 mount=${mount:-$dir/mnt}
+stop_command="$(quote "$ROOT/scripts/quickstart.sh") --down --dir $(quote "$dir")"
 
 if [ -n "$down" ]; then
     [ -x "$BIN/dfsctl" ] || die "cannot stop the cluster: $BIN/dfsctl does not exist; run $0 first"
@@ -41,9 +47,11 @@ fi
 
 say "Preparing this machine"
 need_toolchain
+mount_options=(--mount "$mount")
 if ! can_mount; then
     note "there will be no mount, because that needs $LACKING"
     mount=
+    mount_options=(--no-mount)
 fi
 
 say "Building (the first time takes about 12 minutes of CPU time)"
@@ -54,13 +62,19 @@ else
 fi
 
 say "Starting one metadata node, three storage nodes${mount:+, a mount}${s3:+, an S3 gateway} and the web console"
-"$BIN/dfsctl" dev up --dir "$dir" ${mount:+--mount "$mount"} ${s3:+--s3}
+"$BIN/dfsctl" dev up --dir "$dir" "${mount_options[@]}" ${s3:+--s3}
 # shellcheck source=/dev/null
 . "$dir/env"
 
 say "Copying real files in and out"
 work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
+leave() {
+    local code=$?
+    rm -rf "$work"
+    [ $code = 0 ] || printf 'error: the quickstart has not finished. The cluster is still running; stop it with\n    %s\n' "$stop_command" >&2
+}
+trap leave EXIT
+trap 'exit 130' INT
 mkdir "$work/original" "$work/copy"
 cp -R README.md docs "$BIN/dfsctl" "$work/original"
 # This replaces the files of an earlier run, and leaves alone what the user has put beside them.
@@ -92,7 +106,7 @@ fi
 show "cluster health" "$enter dfsctl status"
 show "kill a node" "$enter dfsctl dev kill storage-2    # files stay readable and writable"
 show "restart the node" "$enter dfsctl dev start storage-2"
-show "stop everything" "$(quote "$ROOT/scripts/quickstart.sh") --down --dir $(quote "$dir")"
+show "stop everything" "$stop_command"
 if [ -n "$s3" ]; then
     show "S3 gateway" "$AWS_ENDPOINT_URL    (each top-level directory is a bucket; see docs/s3.md)"
     show "use an S3 client" "$enter aws s3 ls s3://quickstart/"

@@ -23,7 +23,7 @@ need_toolchain
 need_pkg dpkg-shlibdeps dpkg-dev
 need_pkg strip binutils
 need_pkg xz xz-utils
-need_cargo_tool cargo-deb cargo-deb
+need_cargo_tool cargo-deb cargo-deb@3.8.0
 
 if [ -z "$bin" ]; then
     say "Building the programs"

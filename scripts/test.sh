@@ -24,6 +24,9 @@ profile_of() {
         echo "$chosen_profile"
     elif [[ " ${default_steps[*]} " == *" $1 "* ]]; then
         echo dev
+    elif [ "$1" = install ]; then
+        # The packages are tested as they are released.
+        echo dist
     else
         echo checked
     fi
@@ -36,19 +39,26 @@ can_run_step() {
     fmt) cargo fmt --version >/dev/null 2>&1 || lacks "rustfmt (rustup component add rustfmt)" ;;
     clippy) cargo clippy --version >/dev/null 2>&1 || lacks "clippy (rustup component add clippy)" ;;
     shellcheck) can_run shellcheck shellcheck ;;
-    ruff) can_run python3 python3 ;;
+    ruff) can_create_venv ;;
     workflows) can_get_from_conda actionlint ;;
     deny) can_get_from_conda cargo-deny ;;
     # Each of these tests checks its own requirements.
     smoke | quickstart) can_mount || true ;;
-    cluster) install_test_tools ;;
-    slow) install_test_tools && can_get_from_conda minio ;;
+    cluster | slow) install_test_tools ;;
     quickstart_s3) can_run curl curl ;;
     s3 | s3_full)
-        can_act_as_root && can_mount && { have micromamba || lacks "micromamba, to install the AWS CLI and the MinIO client"; }
+        can_act_as_root && can_mount && can_create_venv &&
+            { have micromamba || lacks "micromamba, to install the AWS CLI and the MinIO client"; }
         ;;
     posix | write_behind | reexport | bench) can_act_as_root && can_mount ;;
-    fsx | analytics | console | dashboard | upgrade) can_mount ;;
+    fsx) can_mount ;;
+    analytics) can_mount && can_create_venv ;;
+    # These two install large packages when they start.
+    console | dashboard) can_mount && can_create_venv && { (as_root true) 2>/dev/null || lacks "root or sudo"; } ;;
+    upgrade)
+        can_mount && can_run git git &&
+            { [ "$(git rev-parse --is-shallow-repository 2>/dev/null)" = false ] || lacks "a Git clone with its history"; }
+        ;;
     containers | install | fresh) can_use_docker ;;
     esac
 }
@@ -85,6 +95,10 @@ ignored_tests() {
             END { for (name in reason) if (!(name in passed)) print reason[name] "\t" name }'
 }
 
+# Prints the names of the unit tests that need root. The standard harness cannot decide at run time to skip a test, so it
+# ignores these, and they are run by name.
+privileged_tests() { grep -rhA1 -F '#[ignore = "needs root"]' dfs-storage/tests | sed -n 's/^fn \([a-z_0-9]*\).*/\1/p'; }
+
 step_build() {
     note "the first build takes about 13 minutes of CPU time"
     # One run of cargo for the programs and the tests keeps all cores busy.
@@ -94,11 +108,10 @@ step_build() {
 step_unit() {
     # Many of these tests wait for servers that they run on threads.
     cargo_test --tests -- --skip '[cluster]' --skip '[smoke]' --test-threads $(($(nproc) * 2))
-    # The standard harness cannot decide at run time to skip a test, so it ignores these, and they are run by name.
     local privileged
-    mapfile -t privileged < <(ignored_tests "$results/$step.log" | sed -n 's/^needs root\t//p')
+    mapfile -t privileged < <(privileged_tests)
     if can_act_as_root; then
-        cargo_test --test it -- --ignored --exact "${privileged[@]}"
+        cargo_test --test it -- --ignored "${privileged[@]}"
     elif in_ci; then
         die "${#privileged[@]} tests need $LACKING, and nothing may be skipped with CI=true"
     fi
@@ -176,8 +189,10 @@ step_deny() {
     need_conda_package cargo-deny cargo-deny
     cargo deny --locked check licenses bans sources
     # The advisories are in a Git repository, which a machine without full internet access cannot fetch.
-    if timeout 120 cargo deny --locked fetch db >/dev/null 2>&1; then
+    if timeout 120 cargo deny --locked fetch db; then
         cargo deny --locked check --disable-fetch advisories
+    elif [ -n "${GITHUB_ACTIONS:-}" ]; then
+        die "cannot fetch the database of security advisories"
     else
         printf '%s\t%s\n' "needs the database on github.com" "the check for security advisories" >>"$results/skipped"
     fi
@@ -209,9 +224,13 @@ step_doc() {
 }
 
 step_slow() {
-    need_conda_package minio minio-server
+    # Without MinIO, the one test that needs it reports itself as skipped.
+    ! can_get_from_conda minio || need_conda_package minio minio-server
     build_all --locked
-    cargo_test --profile "$BUILD_PROFILE" "${GATEWAY[@]}" --tests -- --ignored
+    # These are ignored for another reason, and belong to the step `unit`.
+    local privileged
+    mapfile -t privileged < <(privileged_tests)
+    cargo_test --profile "$BUILD_PROFILE" "${GATEWAY[@]}" --tests -- --ignored "${privileged[@]/#/--skip=}"
 }
 
 step_fsx() { scripts/suites/fsx.sh 1500 1 2 3 4; }

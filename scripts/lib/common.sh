@@ -98,7 +98,7 @@ need_toolchain() {
     [ -e "$(cc -print-file-name=crt1.o)" ] || install_pkg libc6-dev
 }
 
-# need_cargo_tool COMMAND CRATE: installs a cargo subcommand if it is missing.
+# need_cargo_tool COMMAND CRATE@VERSION: installs a cargo subcommand if it is missing.
 need_cargo_tool() {
     have "$1" && return 0
     note "building $2 (once)"
@@ -120,14 +120,19 @@ need_conda_package() {
     timeout 600 micromamba create --yes --quiet --prefix "$TARGET/$2" --channel conda-forge "$2"
 }
 
+# Whether Python can create a virtual environment.
+can_create_venv() {
+    can_run python3 python3 || return 1
+    python3 -c 'import ensurepip' 2>/dev/null || (install_pkg python3-venv) || lacks "the package python3-venv"
+}
+
 # need_python_packages REQUIREMENT...: installs packages from PyPI into a virtual environment, and sets PYTHON to its
 # interpreter. The environment is kept in PYTHON_VENV, by default target/venv.
 need_python_packages() {
     local venv=${PYTHON_VENV:-$TARGET/venv}
     PYTHON=$venv/bin/python
     if [ ! -x "$venv/bin/pip" ]; then
-        need_pkg python3 python3
-        python3 -c 'import ensurepip' 2>/dev/null || install_pkg python3-venv
+        need can_create_venv
         python3 -m venv "$venv"
     fi
     "$PYTHON" -m pip install --quiet --disable-pip-version-check "$@"

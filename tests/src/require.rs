@@ -8,7 +8,7 @@
 use std::{
     env,
     fs::{self, File},
-    os::unix::fs::MetadataExt as _,
+    os::unix::fs::{FileTypeExt as _, MetadataExt as _},
     path::{Path, PathBuf},
     process::Command,
     sync::OnceLock,
@@ -69,7 +69,11 @@ fn may_mount() -> bool {
 /// It cannot.
 pub fn fuse() -> Result<()> {
     let device = File::options().read(true).write(true).open("/dev/fuse");
-    available("access to /dev/fuse", device.is_ok())?;
+    let device = device.and_then(|device| device.metadata());
+    available(
+        "access to /dev/fuse",
+        device.is_ok_and(|device| device.file_type().is_char_device()),
+    )?;
     if geteuid().is_root() {
         return root();
     }

@@ -97,10 +97,12 @@ ignored_tests() {
 
 # Prints the names of the unit tests that need root. The standard harness cannot decide at run time to skip a test, so it
 # ignores these, and they are run by name.
-privileged_tests() { grep -rhA1 -F '#[ignore = "needs root"]' dfs-storage/tests | sed -n 's/^fn \([a-z_0-9]*\).*/\1/p'; }
+privileged_tests() {
+    grep -rhA1 -F '#[ignore = "needs the privilege' dfs-storage/tests | sed -n 's/^fn \([a-z_0-9]*\).*/\1/p'
+}
 
 step_build() {
-    note "the first build takes about 13 minutes of CPU time"
+    note "the first build takes about 15 minutes of CPU time"
     # One run of cargo for the programs and the tests keeps all cores busy.
     if [ "$BUILD_PROFILE" = dev ]; then build --tests --locked; else build --locked; fi
 }

@@ -230,7 +230,7 @@ fn recovery_removes_temporary_files_and_counts_chunks() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs the privilege to mount file systems"]
 fn unremovable_temporary_file_is_tolerated() {
     let tmp = tempfile::tempdir().expect("tmp");
     drop(open(tmp.path()));
@@ -324,7 +324,7 @@ fn capacity_is_enforced_before_the_first_byte() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs the privilege to mount file systems"]
 fn full_disk_returns_no_space_and_leaves_no_file() {
     crate::segments::with_tmpfs("2m", |tmp| {
         let engine = open(tmp.path());

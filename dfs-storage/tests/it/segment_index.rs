@@ -198,7 +198,7 @@ fn audit_finds_dead_space_in_every_group_after_a_start() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs the privilege to mount file systems"]
 fn full_disk_serves_deletes_and_catches_up() {
     with_tmpfs("4m", |tmp| {
         let engine = open(tmp.path());
@@ -223,7 +223,7 @@ fn full_disk_serves_deletes_and_catches_up() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs the privilege to mount file systems"]
 fn read_only_disk_uses_its_index_file() {
     with_tmpfs("4m", |tmp| {
         store_indexed(&open(tmp.path()), 0..10);
@@ -237,7 +237,7 @@ fn read_only_disk_uses_its_index_file() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs the privilege to mount file systems"]
 fn large_index_is_not_rebuilt_in_memory() {
     const CHUNKS: u64 = 110_000;
     with_tmpfs("64m", |tmp| {

@@ -470,7 +470,7 @@ fn preallocation_takes_no_available_space() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs the privilege to mount file systems"]
 fn failed_write_is_not_acknowledged_and_does_not_affect_later_records() {
     with_tmpfs("32m", |tmp| {
         let engine = open(tmp.path());

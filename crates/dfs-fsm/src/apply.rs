@@ -228,6 +228,7 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
                 sessions.note_lease_lapse(SessionId(*id));
             }
         }
+        Command::MarkSessions(marks) => state.cluster_mut().sessions_mut().apply_marks(marks),
 
         // Storage nodes
         Command::RegisterNode(command) => return node::register(state, now_ns, command),

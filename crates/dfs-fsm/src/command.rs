@@ -46,7 +46,7 @@ use crate::{
 ///
 /// Version 2 behaves like version 1. The frozen log of 0.2.0 in `tests/recorded.txt` activates it, so
 /// it cannot be given an effect.
-pub const FEATURE_VERSION_MAX: u32 = 3;
+pub const FEATURE_VERSION_MAX: u32 = 4;
 
 /// The feature version from which a directory remembers what other sessions have changed since the
 /// claim of a session that writes behind, and a commit whose chunks have lost their quorum can be repeated.
@@ -68,6 +68,9 @@ pub const EXCLUSIVE_NAMES_VERSION: u32 = 3;
 
 /// The feature version from which storage nodes have classes, and policies can name them and expire files.
 pub const LIFECYCLE_VERSION: u32 = 3;
+
+/// The feature version from which the log marks sessions for the next leader.
+pub const SESSION_MARKS_VERSION: u32 = 4;
 
 /// Like [`feature_version_of`], for a change of a mirror or backup. A node of an earlier release would
 /// ignore the new fields, and so derive another state.

@@ -187,7 +187,7 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
         Box::pin(leader.subvolumes.run_schedules())
     });
     tasks.continuous("reservations", |leader| {
-        Box::pin(leader.reservations.resolve_proposals())
+        Box::pin(leader.reservations.propose_next())
     });
     tasks.continuous("redundancy", |leader| {
         Box::pin(leader.redundancy.refresh_redundancy())

@@ -9,6 +9,7 @@
 //! leader neither grants nor refuses a name.
 
 mod name_locks;
+mod recovery;
 mod sticky;
 pub mod table;
 
@@ -17,7 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{ApplyResult, Command, MetaState};
+use dfs_fsm::{ApplyResult, Command, MetaState, SESSION_MARKS_VERSION};
 use dfs_lease::DentryName;
 use dfs_proto::{
     footprint::{Footprint, NameUse},
@@ -27,7 +28,9 @@ use dfs_proto::{
 use dfs_types::{ErrorCode, InodeId, SessionId, commit::NameReservation};
 use tokio::sync::Notify;
 
-use self::table::{Attempt, CreateMode, Mutation, MutationLocks, ReservationTable, ReserveOutcome};
+use self::table::{
+    Attempt, CreateMode, Mutation, MutationLocks, ProposalBarrier, ReservationTable, ReserveOutcome,
+};
 use super::{LeaderError, term::LeaderTerm};
 use crate::blocking::PlannerMutex;
 
@@ -41,8 +44,8 @@ pub(crate) struct ReservationManager {
     table: PlannerMutex<ReservationTable>,
     /// Wakes the requests that wait for a name lock or for the recovery.
     unblocked: Notify,
-    /// Wakes the task that proposes barriers.
-    barrier_needed: Notify,
+    /// Wakes the task that proposes barriers and marks.
+    proposal_needed: Notify,
 }
 
 impl ReservationManager {
@@ -54,7 +57,7 @@ impl ReservationManager {
             term: Arc::clone(term),
             table: PlannerMutex::new(table),
             unblocked: Notify::new(),
-            barrier_needed: Notify::new(),
+            proposal_needed: Notify::new(),
         }
     }
 
@@ -68,7 +71,9 @@ impl ReservationManager {
         self.term
             .read_local(|metadata| table::prefetch_reservation(metadata, session, request));
         let outcome = self
-            .wait_for(|table, metadata, now| table.reserve(metadata, session, request, mode, now))
+            .wait_for(|table, metadata| {
+                table.reserve(metadata, session, request, mode, Instant::now())
+            })
             .await?;
         self.term.read_linearizable(|_| ()).await?;
         Ok(outcome?)
@@ -89,14 +94,12 @@ impl ReservationManager {
 
     /// See [`ReservationTable::is_unreserved`].
     pub(crate) fn is_unreserved(&self, name: &DentryName) -> bool {
-        self.table.lock().is_unreserved(name, Instant::now())
+        self.table.lock().is_unreserved(name)
     }
 
     /// See [`ReservationTable::is_sole_creator`].
     pub(crate) fn is_sole_creator(&self, session: SessionId, dir: InodeId) -> bool {
-        self.with_table(|table, metadata| {
-            table.is_sole_creator(metadata, session, dir, Instant::now())
-        })
+        self.with_table(|table, metadata| table.is_sole_creator(metadata, session, dir))
     }
 
     /// Ends the share of `session` in all reservations. A renewal can restore them.
@@ -113,7 +116,7 @@ impl ReservationManager {
         footprint: &Footprint,
     ) -> Result<NameLockGuard<'_>, RpcError> {
         let locks = if footprint.names().iter().any(NameUse::is_changed) {
-            self.wait_for(|table, _, _| table.lock_names(footprint))
+            self.wait_for(|table, _| table.lock_names(footprint))
                 .await?
         } else {
             MutationLocks::default()
@@ -126,7 +129,7 @@ impl ReservationManager {
 
     /// Returns whether this leader still waits for sessions to report what its predecessor granted.
     pub(super) fn is_recovering(&self) -> bool {
-        self.table.lock().is_recovering(Instant::now())
+        self.table.lock().is_recovering()
     }
 
     /// Runs `f` on the table and on the metadata as of after the table was locked.
@@ -138,32 +141,27 @@ impl ReservationManager {
     /// Repeats `attempt` until it is no longer blocked.
     async fn wait_for<R>(
         &self,
-        mut attempt: impl FnMut(&mut ReservationTable, &MetaState, Instant) -> Attempt<R>,
+        mut attempt: impl FnMut(&mut ReservationTable, &MetaState) -> Attempt<R>,
     ) -> Result<R, RpcError> {
-        let recovery_end = self.term.started() + self.term.settings().reservation_recovery;
-        let mut now = Instant::now();
-        let deadline = now.max(recovery_end) + WAIT_MAX;
+        let deadline = Instant::now().max(self.recovery_deadline()) + WAIT_MAX;
         loop {
             // Created before the attempt, so that a wakeup in between is not missed.
             let unblocked = self.unblocked.notified();
-            match self.with_table(|table, metadata| attempt(table, metadata, now)) {
-                Attempt::Done(result) => return Ok(result),
-                Attempt::Blocked if now >= deadline => return Err(LeaderError::NameBusy.into()),
-                Attempt::Blocked => {}
+            if let Attempt::Done(result) = self.with_table(&mut attempt) {
+                return Ok(result);
             }
-            let wake_at = if now < recovery_end {
-                recovery_end
-            } else {
-                deadline
-            };
             tokio::select! {
                 biased;
                 () = self.term.wait_until_ended() => return Err(self.term.raft().not_leader()),
+                () = tokio::time::sleep_until(deadline.into()) => return Err(LeaderError::NameBusy.into()),
                 () = unblocked => {}
-                () = tokio::time::sleep_until(wake_at.into()) => {}
             }
-            now = Instant::now();
         }
+    }
+
+    /// Returns when this leader stops waiting for sessions to list their reservations.
+    fn recovery_deadline(&self) -> Instant {
+        self.term.started() + self.term.settings().reservation_recovery
     }
 
     /// Reconciles the reservations of `session` with those that its client listed at `captured`.
@@ -191,6 +189,9 @@ impl ReservationManager {
             if was_awaited && !is_awaited {
                 self.unblocked.notify_waiters();
             }
+            if table.is_marked(session) {
+                self.proposal_needed.notify_one();
+            }
             is_awaited
         })
     }
@@ -201,18 +202,45 @@ impl ReservationManager {
         self.unblocked.notify_waiters();
     }
 
-    /// Waits until there are proposals with an unknown outcome, and decides them with a barrier.
+    /// Waits until the table needs an entry in the log, and proposes it.
+    pub(super) async fn propose_next(&self) -> Result<(), RpcError> {
+        let deadline = self.recovery_deadline();
+        loop {
+            let now = Instant::now();
+            let barrier = self.table.lock().next_barrier();
+            if let Some(barrier) = barrier {
+                return self.propose_barrier(barrier).await;
+            }
+            let marks = self.table.lock().next_marks(now);
+            if let Some(marks) = marks {
+                return self.propose_marks(marks).await;
+            }
+            tokio::select! {
+                biased;
+                () = self.proposal_needed.notified() => {}
+                () = tokio::time::sleep_until(deadline.into()), if now < deadline => {}
+            }
+        }
+    }
+
+    async fn propose_marks(&self, marks: v1::LogSessionMarks) -> Result<(), RpcError> {
+        let feature_version =
+            (self.term).read_local(|metadata| metadata.cluster().header().feature_version);
+        if feature_version >= SESSION_MARKS_VERSION {
+            self.term
+                .apply(Command::MarkSessions(marks.clone()))
+                .await?;
+        }
+        self.table.lock().marks_applied(&marks);
+        self.unblocked.notify_waiters();
+        Ok(())
+    }
+
+    /// Decides the proposals whose outcome is unknown.
     ///
     /// Mutations and empty commands are applied in the order in which they were queued. Once an empty
     /// command is applied, every earlier mutation has therefore been applied too, or never will be.
-    pub(super) async fn resolve_proposals(&self) -> Result<(), RpcError> {
-        let barrier = loop {
-            let barrier = self.table.lock().next_barrier();
-            match barrier {
-                Some(barrier) => break barrier,
-                None => self.barrier_needed.notified().await,
-            }
-        };
+    async fn propose_barrier(&self, barrier: ProposalBarrier) -> Result<(), RpcError> {
         let command = Command::RecordEvents(v1::LogEvents::default());
         self.term.apply(command).await?;
         self.with_table(|table, metadata| table.barrier_applied(metadata, barrier));
@@ -246,8 +274,8 @@ impl NameLockGuard<'_> {
     ) -> Result<ApplyResult, RpcError> {
         let manager = self.manager;
         if !footprint.names().is_empty() || !footprint.claims().is_empty() {
-            let admitted = manager.wait_for(|table, metadata, now| {
-                table.admit(metadata, &mut mutation, footprint, &mut self.locks, now)
+            let admitted = manager.wait_for(|table, metadata| {
+                table.admit(metadata, &mut mutation, footprint, &mut self.locks)
             });
             if let Err(refusal) = admitted.await? {
                 manager.term.read_linearizable(|_| ()).await?;
@@ -275,8 +303,8 @@ impl NameLockGuard<'_> {
     ) -> Result<ApplyResult, RpcError> {
         let footprint = Footprint::of_expiry(&expiry);
         let manager = self.manager;
-        let admitted = manager.wait_for(|table, metadata, now| {
-            table.admit_removals(metadata, &footprint, &mut self.locks, now)
+        let admitted = manager.wait_for(|table, metadata| {
+            table.admit_removals(metadata, &footprint, &mut self.locks)
         });
         let kept = admitted.await?;
         // The expiry may have fewer names than were locked at first.
@@ -310,7 +338,7 @@ impl Drop for NameLockGuard<'_> {
         if self.locks.is_proposed() {
             let locks = std::mem::take(&mut self.locks);
             self.manager.table.lock().release_after_barrier(locks);
-            self.manager.barrier_needed.notify_one();
+            self.manager.proposal_needed.notify_one();
         } else {
             self.release();
         }

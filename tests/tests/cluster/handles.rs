@@ -457,3 +457,24 @@ fn exclusive_create_holds_across_leader_change() -> Result<()> {
     cluster.start(&leader)?;
     cluster.finish([one, other])
 }
+
+#[test]
+fn mount_that_sleeps_through_a_leader_change_notices_that_its_lock_file_was_taken() -> Result<()> {
+    let mut cluster = Cluster::builder().metas(3).faults().start()?;
+    let one = cluster.mount()?;
+    let other = cluster.mount()?;
+    let leader = cluster.leader()?;
+    let lock = File::create_new(one.join("lock"))?;
+    let bystander = File::create_new(one.join("bystander"))?;
+    // This makes the mount report the names, if it has reserved them by itself.
+    ensure!(files::errno(File::create_new(other.join("lock"))) == libc::EEXIST);
+    one.process().signal(libc::SIGSTOP)?;
+    cluster.kill(&leader)?;
+    files::close(File::create_new(other.join("lock"))?)?;
+    fs::remove_file(other.join("lock"))?;
+    one.process().signal(libc::SIGCONT)?;
+    ensure!(files::errno(files::close(lock)) == libc::EEXIST);
+    files::close(bystander)?;
+    cluster.start(&leader)?;
+    cluster.finish([one, other])
+}

@@ -356,6 +356,11 @@ fn commands() -> Vec<Command> {
         Command::CloseSession(0),
         Command::ExpireSessions([SessionId(2), SessionId(1)].as_slice().into()),
         Command::RecordLeaseLapses([SessionId(3)].as_slice().into()),
+        Command::MarkSessions(v1::LogSessionMarks {
+            mark: v1::SessionMark::Overdue.into(),
+            set: vec![1],
+            cleared: vec![2],
+        }),
         Command::RegisterNode(v1::RegisterNodeRequest {
             node_uuid: id_bytes(&[3; 16]),
             name: "name".into(),

@@ -10,7 +10,7 @@ use dfs_proto::{
         subvolume::{snapshot_period, storage_class},
     },
     status::RpcError,
-    v1::{log_administer::Action, log_subvolume::Change},
+    v1::{SessionMark, log_administer::Action, log_subvolume::Change},
 };
 use dfs_types::{
     ChunkRef, ErrorCode, Uuid,
@@ -53,6 +53,9 @@ pub fn validate(command: &Command) -> Result<(), RpcError> {
         }
         Command::Administer(change) if change.action() == Action::Unspecified => {
             return Err(invalid(format!("unknown admin action {}", change.action)));
+        }
+        Command::MarkSessions(marks) if marks.mark() == SessionMark::Unspecified => {
+            return Err(invalid(format!("unknown session mark {}", marks.mark)));
         }
         Command::ReplicasAdded(list) => _ = list.replicas()?,
         Command::ReplicasLost(list)

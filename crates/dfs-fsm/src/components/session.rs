@@ -56,6 +56,9 @@ pub struct SessionRecord {
     pub writes_behind: bool,
     /// How often a leader has stopped waiting for the recall of its exclusive leases.
     pub lease_lapses: u32,
+    /// Whether a leader has stopped waiting for the list of its name reservations, and none has settled
+    /// them since.
+    pub is_overdue: bool,
     /// The lowest write quorum that was raised during the session.
     earlier_write_quorum: Option<u32>,
     /// The results of the mutations above `acked`.
@@ -226,6 +229,7 @@ impl SessionRegistry {
             has_leased_inodes: false,
             writes_behind: false,
             lease_lapses: 0,
+            is_overdue: false,
             earlier_write_quorum: None,
             outcomes: OrdMap::new(),
             outcome_bytes: 0,
@@ -334,6 +338,20 @@ impl SessionRegistry {
     pub(crate) fn note_lease_lapse(&mut self, id: SessionId) {
         if let Some(session) = self.get_mut(id) {
             session.lease_lapses = session.lease_lapses.saturating_add(1);
+        }
+    }
+
+    pub(crate) fn apply_marks(&mut self, marks: &v1::LogSessionMarks) {
+        let set = marks.set.iter().map(|id| (id, true));
+        let cleared = marks.cleared.iter().map(|id| (id, false));
+        for (id, is_marked) in set.chain(cleared) {
+            let Some(session) = self.get_mut(SessionId(*id)) else {
+                continue;
+            };
+            match marks.mark() {
+                v1::SessionMark::Overdue => session.is_overdue = is_marked,
+                v1::SessionMark::Unspecified => {}
+            }
         }
     }
 
@@ -446,6 +464,9 @@ struct StoredSession {
     /// Since feature version 3.
     #[prost(uint32, tag = "10")]
     lease_lapses: u32,
+    /// Since feature version 4.
+    #[prost(bool, tag = "11")]
+    is_overdue: bool,
 }
 
 impl TableValue for SessionRecord {
@@ -460,6 +481,7 @@ impl TableValue for SessionRecord {
             has_leased_inodes: self.has_leased_inodes,
             writes_behind: self.writes_behind,
             lease_lapses: self.lease_lapses,
+            is_overdue: self.is_overdue,
             earlier_write_quorum: self.earlier_write_quorum,
         };
         stored.encode_to_vec()
@@ -477,6 +499,7 @@ impl TableValue for SessionRecord {
             has_leased_inodes: stored.has_leased_inodes,
             writes_behind: stored.writes_behind,
             lease_lapses: stored.lease_lapses,
+            is_overdue: stored.is_overdue,
             earlier_write_quorum: stored.earlier_write_quorum,
             outcomes: OrdMap::new(),
             outcome_bytes: 0,

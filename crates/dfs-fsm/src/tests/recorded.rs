@@ -563,7 +563,23 @@ fn script() -> Vec<CommandBatch> {
     script_whiteout(&mut fixture, session);
     script_backup_condition(&mut fixture, session);
     script_expired_maintenance(&mut fixture);
+
+    fixture.must(Command::SetFeatureVersion(4));
+    script_session_marks(&mut fixture, v1::SessionMark::Overdue, [session, rescuer]);
     fixture.batches
+}
+
+/// Marks two sessions and one that does not exist, and clears the mark of the second.
+fn script_session_marks(fixture: &mut Fixture, mark: v1::SessionMark, sessions: [SessionId; 2]) {
+    let [first, second] = sessions.map(|session| session.0);
+    for (set, cleared) in [(vec![first, second, 1], vec![]), (vec![], vec![second])] {
+        let mark = mark.into();
+        fixture.must(Command::MarkSessions(v1::LogSessionMarks {
+            mark,
+            set,
+            cleared,
+        }));
+    }
 }
 
 /// Makes the new directory `name` a subvolume with the command that `change` returns for it.

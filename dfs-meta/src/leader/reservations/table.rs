@@ -28,6 +28,7 @@
 //! Every renewal lists the reservations of its session. The table restores those that it lacks, and
 //! drops those that are no longer listed. A new leader blocks all decisions until each session that
 //! may hold reservations has sent a list that it captured in this term, or until a deadline.
+//! `super::recovery` explains what becomes of the reservations of a session that is later.
 //!
 //! # Exclusive leases
 //!
@@ -68,6 +69,7 @@ use lru::LruCache;
 
 use super::{
     name_locks::{LockMode, LockTarget, NameLockTable, NameLocks},
+    recovery::{ReservationFate, ReservationRecovery},
     sticky::RemovingUser,
 };
 use crate::leader::{LeaderError, LeaderSettings};
@@ -222,10 +224,8 @@ pub struct ReservationTable {
     ended: LruCache<(SessionId, InodeId), ()>,
     /// A delayed duplicate of a refused mutation must not take effect.
     refused: LruCache<MutationId, ApplyError>,
-    /// Sessions that may hold reservations that this leader does not know yet.
-    awaited: BTreeSet<SessionId>,
+    recovery: ReservationRecovery,
     term_start: Instant,
-    recovery_end: Instant,
     grace: Duration,
 }
 
@@ -233,13 +233,6 @@ impl ReservationTable {
     /// Creates the table of a term that began at `term_start`.
     #[must_use]
     pub fn new(metadata: &MetaState, settings: &LeaderSettings, term_start: Instant) -> Self {
-        let awaited = metadata
-            .cluster()
-            .sessions()
-            .iter()
-            .filter(|session| session.has_leased_inodes)
-            .map(|session| session.id)
-            .collect();
         Self {
             names: BTreeMap::new(),
             holds: BTreeMap::new(),
@@ -248,9 +241,11 @@ impl ReservationTable {
             undecided: VecDeque::from([UndecidedProposal::BeforeTerm]),
             ended: LruCache::new(HISTORY_MAX),
             refused: LruCache::new(HISTORY_MAX),
-            awaited,
+            recovery: ReservationRecovery::new(
+                metadata,
+                term_start + settings.reservation_recovery,
+            ),
             term_start,
-            recovery_end: term_start + settings.reservation_recovery,
             grace: settings.reservation_grace,
         }
     }
@@ -302,7 +297,7 @@ impl ReservationTable {
             return Attempt::Done(Err(LeaderError::Rejected(error)));
         }
         let entry = entry_of(request);
-        if self.is_recovering(now) || self.is_locked(&entry) {
+        if self.is_recovering() || self.is_locked(&entry) {
             return Attempt::Blocked;
         }
         if let Some(earlier) = self.live_reservation(metadata, &entry) {
@@ -325,6 +320,7 @@ impl ReservationTable {
         }
         self.ended.pop(&(session, reservation.ino));
         self.add_hold(session, &reservation, now);
+        self.recovery.record_uses(session, [&entry]);
         Attempt::Done(Ok(ReserveOutcome::Reserved(reservation)))
     }
 
@@ -449,7 +445,6 @@ impl ReservationTable {
         mutation: &mut Mutation,
         footprint: &Footprint,
         locks: &mut MutationLocks,
-        now: Instant,
     ) -> Attempt<Result<(), ApplyError>> {
         let MutationId { session, seq } = mutation.id;
         // The state machine responds to these with a cached result or an error, and changes
@@ -482,8 +477,14 @@ impl ReservationTable {
         }
         // Any other commit does not wait for the recovery, because its client has reserved its names.
         let mut files = mutation.op.files().iter();
-        if self.is_recovering(now)
+        if self.is_recovering()
             && (!conditions.is_empty() || files.any(v1::FileCommit::requires_free_name))
+        {
+            return Attempt::Blocked;
+        }
+        let mut files = mutation.op.files().iter();
+        if !matches!(mutation.op, Op::Batch(_))
+            && files.any(|file| self.fate(metadata, session, file) == ReservationFate::Doubtful)
         {
             return Attempt::Blocked;
         }
@@ -512,6 +513,9 @@ impl ReservationTable {
             .iter()
             .filter(|file| file.create.is_some());
         locks.created = created.map(|file| (session, InodeId(file.ino))).collect();
+        let changed = footprint.names().iter().filter(|name| name.is_changed());
+        self.recovery
+            .record_uses(session, changed.map(|name| &name.entry));
         self.locked.unlock(std::mem::take(&mut locks.names));
         locks.names = self.locked.lock(targets, LockMode::Proposed);
         Attempt::Done(Ok(()))
@@ -524,11 +528,10 @@ impl ReservationTable {
         metadata: &MetaState,
         footprint: &Footprint,
         locks: &mut MutationLocks,
-        now: Instant,
     ) -> Attempt<Vec<DentryName>> {
         let root = RemovingUser::new(metadata, LEADER_SESSION, 0);
         let (mut conditions, targets) = NameCondition::of(metadata, footprint, root);
-        if self.is_recovering(now) || targets.iter().any(|target| self.locked.is_proposed(target)) {
+        if self.is_recovering() || targets.iter().any(|target| self.locked.is_proposed(target)) {
             return Attempt::Blocked;
         }
         conditions
@@ -595,9 +598,38 @@ impl ReservationTable {
                 return;
             }
         }
-        if is_writable {
+        if !is_writable {
+            return;
+        }
+        if self.fate(metadata, session, file) == ReservationFate::Lost {
+            *file = refused_commit();
+        } else {
             self.settle_claim(metadata, session, file);
             self.divert_if_reserved(metadata, file);
+        }
+    }
+
+    /// Returns what has become of the reservation that `file` relies on, if it creates a file with
+    /// `O_EXCL`. Any other file only needs a name that is free now.
+    fn fate(
+        &self,
+        metadata: &MetaState,
+        session: SessionId,
+        file: &v1::FileCommit,
+    ) -> ReservationFate {
+        let ino = InodeId(file.ino);
+        // A precondition is a fence of its own.
+        let Some(new) = (file.create.as_ref())
+            .filter(|new| new.link() == Link::Exclusive && file.precondition.is_none())
+        else {
+            return ReservationFate::Kept;
+        };
+        match (self.recovery).fate(session, ino, &entry_key(new.parent, &new.name)) {
+            ReservationFate::Kept => ReservationFate::Kept,
+            _ if self.holds(session, ino) || metadata.namespace().getattr(ino).is_ok() => {
+                ReservationFate::Kept
+            }
+            fate => fate,
         }
     }
 
@@ -658,15 +690,9 @@ impl ReservationTable {
 
     /// Whether `session` knows all reservations in `dir`, and so could add further ones locally.
     #[must_use]
-    pub fn is_sole_creator(
-        &self,
-        metadata: &MetaState,
-        session: SessionId,
-        dir: InodeId,
-        now: Instant,
-    ) -> bool {
+    pub fn is_sole_creator(&self, metadata: &MetaState, session: SessionId, dir: InodeId) -> bool {
         let mut names = self.names_in(dir);
-        !self.is_recovering(now)
+        !self.is_recovering()
             && !names
                 .by_ref()
                 .take(LOCAL_RESERVATIONS_MAX)
@@ -676,8 +702,8 @@ impl ReservationTable {
 
     /// Returns whether it is certain that no session has reserved `name` at the leader.
     #[must_use]
-    pub fn is_unreserved(&self, name: &DentryName, now: Instant) -> bool {
-        !self.is_recovering(now) && !self.names.contains_key(name)
+    pub fn is_unreserved(&self, name: &DentryName) -> bool {
+        !self.is_recovering() && !self.names.contains_key(name)
     }
 
     fn names_in(&self, dir: InodeId) -> impl Iterator<Item = &ReservedName> {
@@ -697,11 +723,10 @@ impl ReservationTable {
         if !is_taken || metadata.namespace().getattr(ino).is_ok() {
             return;
         }
-        let refused = || v1::FileCommit::from(&FileCommit::new(REFUSED_INODE));
         match new.link() {
-            Link::Exclusive => *file = refused(),
+            Link::Exclusive => *file = refused_commit(),
             Link::Shared => new.set_link(Link::Trash),
-            Link::Replacing if requires_free_name => *file = refused(),
+            Link::Replacing if requires_free_name => *file = refused_commit(),
             // Like a rename, a replacing commit ends the reservation.
             Link::Replacing | Link::None | Link::Trash => {}
         }
@@ -766,10 +791,6 @@ impl ReservationTable {
         listed: &[NameReservation],
         captured: Instant,
     ) {
-        // An older list may lack reservations that the previous leader granted.
-        if captured >= self.term_start {
-            self.awaited.remove(&session);
-        }
         if let Some(holds) = self.holds.get_mut(&session) {
             for reservation in listed {
                 if let Some(hold) = holds.get_mut(&reservation.ino)
@@ -790,13 +811,23 @@ impl ReservationTable {
                 self.remove_hold(session, ino);
             }
         }
+        let mut lost = BTreeSet::new();
         for reservation in listed {
-            if !self.holds(session, reservation.ino)
-                && let Ok(reservation) = self.authorize(metadata, session, reservation)
+            let ino = reservation.ino;
+            if self.holds(session, ino) {
+                continue;
+            }
+            if self.recovery.fate(session, ino, &entry_of(reservation)) != ReservationFate::Kept {
+                lost.insert(ino);
+            } else if let Ok(reservation) = self.authorize(metadata, session, reservation)
                 && self.may_restore(metadata, session, &reservation)
             {
                 self.add_hold(session, &reservation, captured);
             }
+        }
+        // An older list may lack reservations that the previous leader granted.
+        if captured >= self.term_start {
+            self.recovery.record_list(session, lost);
         }
     }
 
@@ -827,13 +858,28 @@ impl ReservationTable {
     /// Returns whether this leader lacks a list of the reservations of `session`.
     #[must_use]
     pub fn is_awaited(&self, session: SessionId) -> bool {
-        self.awaited.contains(&session)
+        self.recovery.lacks_list(session)
+    }
+
+    /// Returns whether the log may have marked `session` as overdue.
+    #[must_use]
+    pub fn is_marked(&self, session: SessionId) -> bool {
+        self.recovery.is_marked(session)
+    }
+
+    /// Returns the marks of overdue sessions that the log must set or clear now, if any.
+    pub fn next_marks(&mut self, now: Instant) -> Option<v1::LogSessionMarks> {
+        self.recovery.next_marks(now)
+    }
+
+    /// Records that the log has `marks`, and stops waiting for the sessions that they mark.
+    pub fn marks_applied(&mut self, marks: &v1::LogSessionMarks) {
+        self.recovery.marks_applied(marks);
     }
 
     /// Drops the reservations of sessions that are not in `metadata`.
     pub fn drop_ended_sessions(&mut self, metadata: &MetaState) {
-        self.awaited
-            .retain(|session| metadata.cluster().session(*session).is_some());
+        self.recovery.drop_ended_sessions(metadata);
         let ended: Vec<(SessionId, InodeId)> = self
             .holds
             .iter()
@@ -851,9 +897,9 @@ impl ReservationTable {
         self.names.len()
     }
 
-    pub(super) fn is_recovering(&self, now: Instant) -> bool {
+    pub(super) fn is_recovering(&self) -> bool {
         matches!(self.undecided.front(), Some(UndecidedProposal::BeforeTerm))
-            || (!self.awaited.is_empty() && now < self.recovery_end)
+            || self.recovery.is_waiting()
     }
 
     fn is_locked(&self, entry: &DentryName) -> bool {
@@ -1016,6 +1062,10 @@ pub fn prefetch_reservation(metadata: &MetaState, session: SessionId, request: &
     if let Some(credential) = metadata.cluster().sessions().restricted_credential(session) {
         _ = AccessChecker::new(metadata, credential).authorize_reservation(request);
     }
+}
+
+fn refused_commit() -> v1::FileCommit {
+    v1::FileCommit::from(&FileCommit::new(REFUSED_INODE))
 }
 
 /// Returns whether `error` is the result of a file that [`ReservationTable::admit`] has refused.

@@ -79,6 +79,33 @@ impl Fixture {
         self.table = ReservationTable::new(&self.metadata, &LeaderSettings::default(), self.now);
     }
 
+    /// Applies the marks that the table asks for.
+    fn apply_marks(&mut self) {
+        let marks = self.table.next_marks(self.now).expect("marks are due");
+        let command = Command::MarkSessions(marks.clone());
+        self.apply(command).expect("marks");
+        self.table.marks_applied(&marks);
+    }
+
+    /// Changes the leader, which hears from B and stops waiting for A.
+    fn fail_over_without_a(&mut self) {
+        self.fail_over();
+        self.apply_barrier();
+        self.renew(B, &[]);
+        assert_eq!(self.table.next_marks(self.now), None);
+        self.now += LeaderSettings::default().reservation_recovery;
+        assert!(self.is_blocked(mkdir("early")), "the log lacks the mark");
+        self.apply_marks();
+    }
+
+    /// Returns whether the file that A has reserved with `O_EXCL` gets its name.
+    fn commits_exclusive(&mut self, name: &str, ino: u64) -> bool {
+        let op = commit(name, ino, NewLink::Exclusive);
+        self.run(A, op)
+            .expect("a commit is never refused as a whole");
+        self.metadata.namespace().entry(ROOT, name.as_bytes()) == Some(InodeId(ino))
+    }
+
     fn next_id(&mut self, session: SessionId) -> MutationId {
         self.seq += 1;
         MutationId {
@@ -108,13 +135,10 @@ impl Fixture {
             op,
             caller_uid: self.caller_uid,
         };
-        let refusal = match self.table.admit(
-            &self.metadata,
-            &mut mutation,
-            &footprint,
-            &mut locks,
-            self.now,
-        ) {
+        let refusal = match self
+            .table
+            .admit(&self.metadata, &mut mutation, &footprint, &mut locks)
+        {
             Attempt::Done(Ok(())) => {
                 let op = mutation.op;
                 return Attempt::Done(Ok(InFlight { id, op, locks }));
@@ -586,9 +610,54 @@ fn recovery_needs_a_barrier_and_a_recent_list_from_every_session() {
     f.now += LeaderSettings::default().reservation_recovery;
     assert_eq!(f.exclusive(B, &claim("f", 3)), Attempt::Blocked);
     f.apply_barrier();
+    f.apply_marks();
     assert_eq!(f.exclusive(B, &claim("f", 3)), granted(3));
     f.renew(A, &[claim("f", 2)]);
     assert_eq!(f.exclusive(A, &claim("f", 2)), TAKEN);
+}
+
+#[test]
+fn overdue_session_loses_only_the_names_that_others_have_used() {
+    let mut f = Fixture::new();
+    f.fail_over_without_a();
+    assert_eq!(f.exclusive(B, &claim("reserved", 9)), granted(9));
+    f.table.abandon(B, InodeId(9));
+    f.run(B, mkdir("removed")).expect("is free");
+    f.run(B, rmdir("removed")).expect("exists");
+
+    assert!(f.commits_exclusive("unlisted", 2), "needs no list");
+    let id = f.next_id(A);
+    let early = f.admit(id, commit("removed", 3, NewLink::Exclusive));
+    assert!(matches!(early, Attempt::Blocked));
+    let listed = [claim("removed", 3), claim("reserved", 4), claim("kept", 5)];
+    f.renew(A, &listed);
+    f.renew(A, &listed);
+    assert_eq!(f.exclusive(B, &claim("kept", 10)), TAKEN);
+    assert!(!f.commits_exclusive("removed", 3));
+    assert!(!f.commits_exclusive("reserved", 4));
+    assert!(f.commits_exclusive("kept", 5));
+    assert!(f.commits_exclusive("removed", 6), "is another file");
+}
+
+#[test]
+fn overdue_session_loses_its_names_in_another_failover_until_they_are_settled() {
+    let mut f = Fixture::new();
+    f.fail_over_without_a();
+    for _ in 0..2 {
+        f.fail_over();
+        f.apply_barrier();
+        f.renew(A, &[claim("lock", 2)]);
+        f.renew(B, &[]);
+        assert_eq!(f.table.next_marks(f.now), None);
+    }
+    assert!(!f.commits_exclusive("lock", 2));
+
+    f.renew(A, &[]);
+    f.apply_marks();
+    f.fail_over();
+    f.apply_barrier();
+    f.renew(A, &[claim("lock", 3)]);
+    assert!(f.commits_exclusive("lock", 3));
 }
 
 #[test]

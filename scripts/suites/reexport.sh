@@ -82,8 +82,13 @@ mkdir -m 777 "$shared"
 head -c 20M /dev/urandom >"$dir/data"
 
 say "NFS"
-# Without a grace period, NFS 4 is available at once.
-echo 'NFSV4 { Graceless = true; }' | cat - <(guide_block text) >"$dir/ganesha.conf"
+{
+    # Without a grace period, NFS 4 is available at once.
+    echo 'NFSV4 { Graceless = true; }'
+    # The client that waits for Ganesha connects from ports below 1024. If it takes that of the quota service, Ganesha exits.
+    echo 'NFS_CORE_PARAM { Enable_RQUOTA = false; }'
+    guide_block text
+} >"$dir/ganesha.conf"
 start rpcbind rpcbind -f
 await rpcinfo -p $host
 start_ganesha

@@ -90,6 +90,9 @@ impl Cluster {
         Options {
             // Short-circuit reads would bypass the proxies.
             short_circuit: false,
+            // The servers are not optimized, so a large commit can take a slow machine longer than
+            // the default. Tests of the deadline set their own.
+            deadline: 10 * TEST_TIMEOUT,
             ..Options::new(addresses.collect(), credentials)
         }
     }

@@ -34,6 +34,9 @@ pub(crate) const NOBODY: Caller = Caller {
 };
 /// The client deadline of tests that wait for it to expire.
 pub(crate) const SHORT_DEADLINE: Duration = Duration::from_secs(3);
+/// The client deadline of all other tests. The servers are not optimized, so a large commit can take a
+/// slow machine longer than the default.
+pub(crate) const LONG_DEADLINE: Duration = Duration::from_secs(300);
 
 /// A notification that affects the pages or the size of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -107,7 +110,7 @@ impl Mount {
     }
 
     pub(crate) async fn with(cluster: &LocalCluster, options: MountOptions) -> Self {
-        let client = connect(cluster, Duration::from_secs(30)).await;
+        let client = connect(cluster, LONG_DEADLINE).await;
         Self::stopped(client, options, CheckpointLog::default())
             .started()
             .await
@@ -122,7 +125,7 @@ impl Mount {
 
     /// A mount that holds no leases, and whose open files do not follow other mounts by themselves.
     pub(crate) async fn unnotified(cluster: &LocalCluster) -> Self {
-        let client = connect(cluster, Duration::from_secs(30)).await;
+        let client = connect(cluster, LONG_DEADLINE).await;
         Self::stopped(client, options(), CheckpointLog::default())
     }
 

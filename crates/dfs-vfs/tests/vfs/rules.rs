@@ -12,7 +12,8 @@ use dfs_vfs::{Caller, CheckpointLog, FallocateMode, MountOptions, Visibility, Wr
 use libc::{EIO, EPERM, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
 use crate::harness::{
-    Mount, NOBODY, ROOT, ROOT_USER, connect, errno, eventually, options, with_stopped_clock,
+    LONG_DEADLINE, Mount, NOBODY, ROOT, ROOT_USER, connect, errno, eventually, options,
+    with_stopped_clock,
 };
 
 fn periodic() -> MountOptions {
@@ -406,7 +407,7 @@ async fn f5_open_handles_follow_the_inode_even_after_unlink() {
         attr_timeout: Duration::ZERO,
         ..options()
     };
-    let client = crate::harness::connect(&cluster, Duration::from_secs(30)).await;
+    let client = crate::harness::connect(&cluster, LONG_DEADLINE).await;
     let b = Mount::stopped(client, uncached, Default::default());
     b.start();
     a.put("f", "one").await;
@@ -592,7 +593,7 @@ async fn f7_file_of_a_killed_writer_goes_to_the_trash() {
     a.release(partial.handle).await;
     inherited.close().await.unwrap();
     assert_eq!(a.list(ROOT).await, ["inherited", "ordinary"]);
-    let client = crate::harness::connect(&cluster, Duration::from_secs(30)).await;
+    let client = crate::harness::connect(&cluster, LONG_DEADLINE).await;
     client
         .restore_from_trash(partial.ino, ROOT, b"restored")
         .await

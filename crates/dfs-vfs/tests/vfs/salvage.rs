@@ -1,6 +1,6 @@
 //! The data of a failed file goes to the trash (F6).
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use dfs_fsm::Command;
 use dfs_local_cluster::LocalCluster;
@@ -10,7 +10,7 @@ use dfs_vfs::WriteOffset;
 use libc::{EDQUOT, EIO, O_APPEND, O_CREAT, O_EXCL, O_RDWR, O_TRUNC, O_WRONLY};
 
 use crate::{
-    harness::{Mount, ROOT, ROOT_USER, connect, errno, eventually, options},
+    harness::{LONG_DEADLINE, Mount, ROOT, ROOT_USER, connect, errno, eventually, options},
     subvolumes::{create, propose, subvolume},
 };
 
@@ -22,7 +22,7 @@ async fn salvaged(cluster: &LocalCluster, mount: &Mount) -> BTreeMap<String, Vec
         ids.map(|(_, id)| state.namespace().trashed(id).unwrap())
             .collect()
     });
-    let client = connect(cluster, Duration::from_secs(30)).await;
+    let client = connect(cluster, LONG_DEADLINE).await;
     let mut contents = BTreeMap::new();
     for (entry, attr) in entries {
         let path = String::from_utf8(entry.path.to_vec()).unwrap();

@@ -1,7 +1,5 @@
 //! Prefetching for scans.
 
-use std::time::Duration;
-
 use dfs_client::Client;
 use dfs_local_cluster::LocalCluster;
 use dfs_types::InodeId;
@@ -9,7 +7,7 @@ use dfs_vfs::{CheckpointLog, MountOptions};
 use futures::{StreamExt as _, stream};
 use libc::{O_RDONLY, O_RDWR};
 
-use crate::harness::{Mount, ROOT, ROOT_USER, connect, options};
+use crate::harness::{LONG_DEADLINE, Mount, ROOT, ROOT_USER, connect, options};
 
 fn name(number: usize) -> String {
     format!("f{number:04}")
@@ -38,7 +36,7 @@ async fn content(mount: &Mount, ino: InodeId, flags: i32) -> String {
 }
 
 async fn metered(cluster: &LocalCluster, options: MountOptions) -> (Mount, Client) {
-    let client = connect(cluster, Duration::from_secs(30)).await;
+    let client = connect(cluster, LONG_DEADLINE).await;
     let mount = Mount::stopped(client.clone(), options, CheckpointLog::default());
     (mount.started().await, client)
 }

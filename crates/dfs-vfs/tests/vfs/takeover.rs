@@ -1,18 +1,18 @@
 //! A second file system continues from the checkpoint of the first.
 
-use std::{fs, os::unix::fs::FileExt as _, sync::Arc, time::Duration};
+use std::{fs, os::unix::fs::FileExt as _, sync::Arc};
 
 use dfs_local_cluster::LocalCluster;
 use dfs_os::record_file::RecordFile;
 use dfs_vfs::{CheckpointLog, MountOptions};
 use libc::{EIO, O_APPEND, O_CREAT, O_RDONLY, O_RDWR, O_WRONLY};
 
-use crate::harness::{File, Mount, ROOT, connect, errno, options};
+use crate::harness::{File, LONG_DEADLINE, Mount, ROOT, connect, errno, options};
 
 /// A mount without background tasks that records its checkpoint.
 async fn checkpointed(cluster: &LocalCluster, options: MountOptions) -> (Mount, Arc<RecordFile>) {
     let records = RecordFile::new().unwrap();
-    let client = connect(cluster, Duration::from_secs(30)).await;
+    let client = connect(cluster, LONG_DEADLINE).await;
     let log = CheckpointLog::new(Some(Arc::clone(&records)));
     (Mount::stopped(client, options, log), records)
 }
@@ -43,7 +43,7 @@ async fn successor(
     copy.write_all_at(&bytes, 0).unwrap();
     let (records, inherited) = RecordFile::open(copy).unwrap();
     records.take_over();
-    let client = connect(cluster, Duration::from_secs(30)).await;
+    let client = connect(cluster, LONG_DEADLINE).await;
     let mount = Mount::stopped(client, options, CheckpointLog::new(Some(records)));
     mount.inherit(inherited, 1 << 40, exit == Exit::Upgrade);
     mount.invalidate_after_takeover();

@@ -24,6 +24,7 @@ pub mod network;
 pub mod process;
 pub mod program;
 pub mod proxy;
+pub mod readers;
 pub mod replicas;
 pub mod require;
 pub mod runner;

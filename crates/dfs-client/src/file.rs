@@ -362,6 +362,19 @@ impl ClusterFile {
         self.layers().is_dirty()
     }
 
+    /// Returns whether there are changes that no commit has taken yet. The response to their commit
+    /// brings the file up to date with all commits of other clients that have finished by now.
+    #[must_use]
+    pub fn has_unsent_changes(&self) -> bool {
+        self.layers().has_unsent_changes()
+    }
+
+    /// Returns whether the next commit replaces all of the committed content.
+    #[must_use]
+    pub fn replaces_content(&self) -> bool {
+        self.layers().replaces_content()
+    }
+
     /// Returns whether there is appended data whose offset is not final, because it is not committed.
     #[must_use]
     pub fn has_uncommitted_appends(&self) -> bool {
@@ -574,7 +587,7 @@ impl ClusterFile {
     /// Same as [`ClusterFile::write_at`].
     pub async fn truncate(&self, size: u64) -> Result<(), Error> {
         self.state().checked_end(size, 0)?;
-        ContentWriter::edit(self, size, |transaction| transaction.changes.truncate(size)).await
+        ContentWriter::truncate(self, size).await
     }
 
     /// Sets the size to `size` bytes, unless the file is already at least that large.
@@ -583,7 +596,7 @@ impl ClusterFile {
     /// Same as [`ClusterFile::write_at`].
     pub async fn extend(&self, size: u64) -> Result<(), Error> {
         self.state().checked_end(size, 0)?;
-        if size <= self.state().lock_checked()?.size() {
+        if self.own_size()?.is_some_and(|own| size <= own) {
             return Ok(());
         }
         ContentWriter::edit(self, size, |transaction| transaction.changes.extend(size)).await
@@ -596,7 +609,7 @@ impl ClusterFile {
     pub async fn punch_hole(&self, offset: u64, length: u64) -> Result<(), Error> {
         let end = offset
             .saturating_add(length)
-            .min(self.state().lock_checked()?.size());
+            .min(self.own_size()?.unwrap_or(FILE_SIZE_MAX));
         if offset >= end {
             return Ok(());
         }
@@ -604,6 +617,13 @@ impl ClusterFile {
             transaction.changes.punch_hole(offset..end)
         })
         .await
+    }
+
+    /// Returns the size of a file that is not created yet. The size of any other file says nothing about
+    /// the effect of an edit, because another client may have changed it.
+    fn own_size(&self) -> Result<Option<u64>, Error> {
+        let layers = self.state().lock_checked()?;
+        Ok(layers.is_new().then(|| layers.size()))
     }
 
     /// Empties the file, like `O_TRUNC`. The next commit moves the old content to the trash.

@@ -741,7 +741,8 @@ impl FileSystem {
         Ok(inode)
     }
 
-    /// Sets the size in place. Without a handle there will be no close, so it commits at once.
+    /// Sets the size in place. Without a handle there will be no close, so it commits even a private
+    /// file.
     async fn truncate(
         &self,
         inode: &Arc<OpenInode>,
@@ -749,15 +750,22 @@ impl FileSystem {
         size: u64,
         caller: Caller,
     ) -> Result<(), Error> {
+        inode.prepare_layout_change().await?;
         let change = self.begin_unprivileged_write(inode, handle, caller).await?;
         let outcome = change.file().truncate(size).await;
         let outcome = change.finish(outcome);
-        if handle.is_none() {
-            inode
-                .commit(FileEvent::Sync, None, StalledCommit::Fail)
-                .await?;
+        match handle {
+            Some(handle) => {
+                outcome?;
+                inode.commit_layout_change(handle).await
+            }
+            None => {
+                inode
+                    .commit(FileEvent::Sync, None, StalledCommit::Fail)
+                    .await?;
+                outcome
+            }
         }
-        outcome
     }
 
     /// Begins a change for which the kernel does not say whether it clears set-id bits.
@@ -1435,10 +1443,19 @@ impl FileSystem {
         }
         let access = Access::of(mode, origin);
         inode.add_handle(handle, access)?;
-        // A new file is replaced too, because another mount that shares it may commit first.
-        if mode.truncates()
-            && let Err(error) = inode.replace(self.visibility(&attr, mode)).await
-        {
+        let begin_content = async {
+            // A new file is replaced too, because another mount that shares it may commit first.
+            if mode.truncates() {
+                inode.replace(self.visibility(&attr, mode)).await?;
+            }
+            if origin == Origin::Emptied && self.mount.options().visibility == Visibility::Live {
+                // This event leaves a write-once file private, and a file without a name uncommitted.
+                let commit = inode.commit(FileEvent::SyncShared, Some(handle), StalledCommit::Fail);
+                commit.boxed().await?;
+            }
+            Ok::<(), Error>(())
+        };
+        if let Err(error) = begin_content.await {
             inode.remove_handle(handle);
             return Err(error);
         }
@@ -1667,6 +1684,7 @@ impl FileSystem {
             let file = open.inode.file().await?;
             file.check_quota(offset..end).boxed().await?;
         }
+        open.inode.prepare_layout_change().await?;
         let change = self
             .begin_unprivileged_write(&open.inode, Some(handle), caller)
             .await?;
@@ -1677,7 +1695,8 @@ impl FileSystem {
         if outcome.is_ok() && matches!(mode, FallocateMode::Extend | FallocateMode::Zero) {
             outcome = change.file().extend(end).await;
         }
-        change.finish(outcome)
+        change.finish(outcome)?;
+        open.inode.commit_layout_change(handle).await
     }
 
     /// Clones a range from one open file to another; `from` and `to` are `(handle, offset)`.
@@ -1765,13 +1784,20 @@ impl FileSystem {
     }
 
     /// Commits all dirty data of the file, whichever handle wrote it, after all logged changes.
+    /// Afterwards the caller sees every commit that had finished on any mount before the call (F5).
     pub async fn fsync(&self, handle: u64) -> Result<(), Error> {
         let open = self.handle(handle)?;
+        let inode = &open.inode;
         self.client().drain_log().await?;
+        let is_refreshed_by_commit = inode.has_unsent_changes();
         let outcome = self
             .commit_and_report(handle, &open, FileEvent::Sync, Syscall::Fsync)
             .await;
-        outcome.and(self.inodes.deferred().take_error())
+        outcome.and(self.inodes.deferred().take_error())?;
+        if !is_refreshed_by_commit {
+            inode.ensure_current().await?;
+        }
+        inode.update_kernel().await
     }
 
     /// Commits the log and all shared files, and reports the errors of deferred changes.
@@ -1882,9 +1908,7 @@ impl FileSystem {
             return Ok(());
         }
         inode.revalidate(grant.attr).await?;
-        inode.update_kernel_attr(inode.file().await?).await;
-        inode.invalidate_pages().await;
-        Ok(())
+        inode.update_kernel().await
     }
 
     /// Returns a lock that conflicts with `request`.

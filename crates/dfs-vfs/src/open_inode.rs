@@ -381,6 +381,11 @@ impl OpenInode {
         self.file.get().is_some_and(ClusterFile::is_covered_by_log)
     }
 
+    /// See [`ClusterFile::has_unsent_changes`].
+    pub(crate) fn has_unsent_changes(&self) -> bool {
+        self.file.get().is_some_and(ClusterFile::has_unsent_changes)
+    }
+
     /// Whether the mount option or the last known policy makes the file write-once (F7).
     pub(crate) fn is_write_once(&self) -> bool {
         self.mount.options().write_once || self.known_attr().is_some_and(|attr| attr.write_once)
@@ -734,6 +739,33 @@ impl OpenInode {
         change.finish(outcome)?;
         self.set_kernel_size_max(&mut self.inner.lock(), 0);
         Ok(())
+    }
+
+    /// Prepares a truncation or fallocate(2). Another mount that shares a new file may have committed
+    /// data to it, to which the change then has to apply.
+    pub(crate) async fn prepare_layout_change(self: &Arc<Self>) -> Result<(), Error> {
+        if self.is_new() && !self.file().await?.replaces_content() {
+            self.ensure_current().await?;
+        }
+        Ok(())
+    }
+
+    /// Commits a truncation or fallocate(2) through `handle`, unless the file is private or has no name.
+    ///
+    /// A commit applies its edits to whatever the file contains by then. If a truncation waited for the
+    /// next one, it would erase what other mounts have written and synced after the call had returned.
+    pub(crate) async fn commit_layout_change(self: &Arc<Self>, handle: u64) -> Result<(), Error> {
+        let file = self.file().await?;
+        if file.attr().nlink == 0 {
+            return Ok(());
+        }
+        // A new file is no longer private once another mount has committed it.
+        let event = if file.is_created() && !file.replaces_content() {
+            FileEvent::Sync
+        } else {
+            FileEvent::SyncShared
+        };
+        self.commit(event, Some(handle), StalledCommit::Fail).await
     }
 
     /// Adds `change` to the next commit if the file is dirty, so that the commit cannot undo it.
@@ -1321,6 +1353,13 @@ impl OpenInode {
             self.mount.kernel().invalidate_data(self.ino, 0).await;
             self.confirm_pages(epoch);
         }
+    }
+
+    /// Returns when every way of reading sees the known content, after a refresh for a lock or fsync(2).
+    pub(crate) async fn update_kernel(self: &Arc<Self>) -> Result<(), Error> {
+        self.update_kernel_attr(self.file().await?).await;
+        self.invalidate_pages().await;
+        Ok(())
     }
 
     /// Corrects the attributes that the kernel has cached, after a refresh for open(2) or a lock.

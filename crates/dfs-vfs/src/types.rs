@@ -46,7 +46,7 @@ impl Default for MountOptions {
 pub enum Visibility {
     /// After its first close, fsync or unlock.
     Commit,
-    /// Also after the next background commit.
+    /// Before open(2) returns. Its data follows with each background commit.
     Live,
 }
 

@@ -915,12 +915,15 @@ impl WorkloadClient {
         }
         let called = now();
         let mut edits = Vec::new();
-        let mut written = self.edit_ranges(handle, &mut edits).await;
+        let edited = self.edit_ranges(handle, &mut edits).await;
+        let hole = edited.as_ref().ok().cloned().flatten();
+        let mut written = edited.map(drop);
         if edits.is_empty() {
             return self.finish(handle, written).await;
         }
-        // A truncate comes last, because its reply may wait for a refresh of the attributes.
-        let may_truncate = written.is_ok() && now() == called;
+        // A hole or a truncate comes last, because it commits the file.
+        edits.extend(hole.clone().map(CellEdit::PunchHole));
+        let may_truncate = written.is_ok() && hole.is_none() && now() == called;
         let length = (may_truncate && self.rng.once_in(6)).then(|| self.index_below(CELLS + 1));
         edits.extend(length.map(CellEdit::Truncate));
         trace(&format!(
@@ -928,6 +931,13 @@ impl WorkloadClient {
             self.name
         ));
         let position = self.record_range_call(index, RangeCall::Commit(edits), called, Ns::MAX);
+        if let Some(hole) = hole {
+            let (offset, length) = (cell_offset(hole.start), cell_offset(hole.len()));
+            let fs = &self.mount.fs;
+            written = fs
+                .allocate(handle, offset, length, FallocateMode::Punch, CALLER)
+                .await;
+        }
         if let Some(length) = length {
             let size = Some(cell_offset(length));
             let fs = &self.mount.fs;
@@ -943,8 +953,12 @@ impl WorkloadClient {
     }
 
     /// Changes a file, and adds each change to `edits`. No time passes after the first change, so
-    /// that no background commit separates them.
-    async fn edit_ranges(&mut self, handle: u64, edits: &mut Vec<CellEdit>) -> Result<(), Error> {
+    /// that no background commit separates them. Returns the cells that the caller is to turn into a hole.
+    async fn edit_ranges(
+        &mut self,
+        handle: u64,
+        edits: &mut Vec<CellEdit>,
+    ) -> Result<Option<std::ops::Range<usize>>, Error> {
         let kind = self.rng.below(7);
         let started = now();
         match kind {
@@ -953,7 +967,7 @@ impl WorkloadClient {
                 self.write_cells(handle, edits).await?;
                 // A background commit may have queued behind a write that had to wait.
                 if now() != started {
-                    return Ok(());
+                    return Ok(None);
                 }
             }
             _ => {}
@@ -964,25 +978,13 @@ impl WorkloadClient {
         let written = tokio::select! {
             biased;
             written = self.write_cells(handle, edits) => written?,
-            () = std::future::ready(()), if !may_wait => return Ok(()),
+            () = std::future::ready(()), if !may_wait => return Ok(None),
         };
-        // A hole ends at the size that the mount knows, so it must precede the written cells.
         if kind == 4 && written > 0 && now() == started {
             let first = self.index_below(written);
-            let end = written.min(first + 2);
-            let length = cell_offset(end - first);
-            let fs = &self.mount.fs;
-            fs.allocate(
-                handle,
-                cell_offset(first),
-                length,
-                FallocateMode::Punch,
-                CALLER,
-            )
-            .await?;
-            edits.push(CellEdit::PunchHole(first..end));
+            return Ok(Some(first..written.min(first + 2)));
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Writes new values to some adjacent cells, and returns the index of the first one.

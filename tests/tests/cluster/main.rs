@@ -57,6 +57,7 @@ mod model;
 mod mounts;
 mod names;
 mod observe;
+mod open_files;
 mod operations;
 mod quotas;
 mod read_only;

@@ -249,14 +249,20 @@ impl Changes {
 
     /// Sets the size, which must not exceed [`Self::append_start`].
     pub(super) fn truncate(&mut self, size: u64) {
-        self.clear(size..u64::MAX);
-        self.appended_bytes = 0;
-        self.min_size = size;
+        self.truncate_own(size);
         self.base = match self.base {
             BaseContent::Kept => BaseContent::Truncated(size),
             BaseContent::Truncated(earlier) => BaseContent::Truncated(earlier.min(size)),
             BaseContent::Replaced => BaseContent::Replaced,
         };
+    }
+
+    /// Like [`Self::truncate`], for a file that has no content below. If another client gives it some
+    /// before the commit, that was written after the truncation, and is kept.
+    pub(super) fn truncate_own(&mut self, size: u64) {
+        self.clear(size..u64::MAX);
+        self.appended_bytes = 0;
+        self.min_size = size;
     }
 
     pub(super) fn extend(&mut self, size: u64) {

@@ -198,6 +198,11 @@ impl<F: Clone> FileLayers<F> {
         self.transactions().next().is_some() || link.is_some_and(|link| link != NewLink::None)
     }
 
+    /// Returns whether there are changes that no commit has taken yet.
+    pub(super) fn has_unsent_changes(&self) -> bool {
+        self.dirty.is_some() || (self.committing.is_none() && self.is_dirty())
+    }
+
     /// Fails the file if it has lost a lock, or if its changes may depend on a lost lock.
     pub(super) fn notice_losses(&mut self, lost_locks: &LostLocks) {
         let ino = self.attr.ino;
@@ -239,10 +244,19 @@ impl<F: Clone> FileLayers<F> {
         }
     }
 
+    /// Returns whether the file is not known to exist in the cluster, and no commit is creating it.
+    pub(super) fn is_new(&self) -> bool {
+        self.pending_inode.is_some() && self.committing.is_none()
+    }
+
+    /// Returns whether the next commit replaces all of the committed content.
+    pub(super) fn replaces_content(&self) -> bool {
+        (self.dirty.as_ref()).is_some_and(|dirty| dirty.changes.replaces_content())
+    }
+
     /// Returns whether the dirty changes are all of a new or rewritten file.
     fn writes_whole_content(&self) -> bool {
-        let is_new = self.pending_inode.is_some() && self.committing.is_none();
-        is_new || (self.dirty.as_ref()).is_some_and(|dirty| dirty.changes.replaces_content())
+        self.is_new() || self.replaces_content()
     }
 
     /// Like [`Self::discard`], but saves the data to the trash if the client does that and the file

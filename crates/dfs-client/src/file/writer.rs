@@ -235,6 +235,17 @@ impl<'a> ContentWriter<'a> {
         writer.apply(apply)
     }
 
+    /// Sets the size of `file`.
+    pub(super) async fn truncate(file: &'a ClusterFile, size: u64) -> Result<(), Error> {
+        let mut writer = Self::lock(file, size, None, ContentStep::Edit).await?;
+        // The write lock keeps the first commit from beginning after this check.
+        if file.state().lock().is_new() {
+            writer.apply(|transaction| transaction.changes.truncate_own(size))
+        } else {
+            writer.apply(|transaction| transaction.changes.truncate(size))
+        }
+    }
+
     /// Places the whole content of `staging`, which has the attributes `attr`, at `offset`.
     pub(super) async fn insert_staged(
         file: &'a ClusterFile,

@@ -93,6 +93,13 @@ pub fn store(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
     }
 }
 
+/// Returns the size of a page of memory, in bytes.
+#[must_use]
+pub fn page_bytes() -> usize {
+    // SAFETY: plain library call without pointers.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
+}
+
 /// Calls `step` with the number of bytes so far, until it has delivered `length` or delivers none.
 fn fill(length: usize, mut step: impl FnMut(usize) -> io::Result<usize>) -> io::Result<usize> {
     let mut filled = 0;

@@ -637,7 +637,13 @@ impl FileSystem {
             let inode = self.inode_to_truncate(ino, handle, attempt).await?;
             let resize = async {
                 self.truncate(&inode, handle, size, caller).await?;
-                self.set_other_attrs(ino, change, false, caller).await
+                if change != SetAttr::default() {
+                    self.set_other_attrs(ino, change, false, caller).await?;
+                }
+                // Another mount may have made the file grow since. The kernel cannot be prepared for
+                // that now, because it writes back no pages during a truncation, and so drops none.
+                let attr = inode.file().await?.attr();
+                Ok(inode.attr_reply(Attr { size, ..attr }))
             };
             inode.resize(caller, resize).await?
         } else {
@@ -645,8 +651,9 @@ impl FileSystem {
             // before a write to a set-id file, so it cannot be refused, and only the owner's has an
             // effect.
             let is_empty = change == SetAttr::default();
-            let reply = self.set_other_attrs(ino, change, is_empty, caller).await?;
+            let mut reply = self.set_other_attrs(ino, change, is_empty, caller).await?;
             self.check_attempt(attempt, &reply.attr)?;
+            (self.inodes.prepare_unconditional_reply(&mut reply.attr)).await?;
             reply
         };
         // Older kernels adopt this reply even if the inode was invalidated since the request.
@@ -697,7 +704,7 @@ impl FileSystem {
                 change.gid.take_if(|gid| *gid == attr.gid);
             }
             if inode.set_attr_with_commit(change).await? {
-                return Ok(inode.attr_reply(inode.file().await?));
+                return Ok(inode.attr_reply(inode.file().await?.attr()));
             }
         }
         if change.mtime.is_some() {
@@ -793,7 +800,11 @@ impl FileSystem {
 
     /// Clears the set-id bits of a file that the unprivileged `caller` is about to modify.
     pub async fn clear_set_id(&self, ino: InodeId, caller: Caller) -> Result<(), Error> {
-        let attr = self.getattr(ino).await?.attr;
+        // Getattr may wait for the kernel to drop pages, which the write of the caller has locked.
+        let attr = match self.inodes.get(ino) {
+            Some(inode) => inode.refreshed_file(None).await?.attr(),
+            None => self.getattr(ino).await?.attr,
+        };
         if let Some(mode) = permissions::mode_without_set_id(&attr, caller) {
             self.change_attr(ino, mode_change(mode)).await?;
             self.mount.kernel().invalidate_attr(ino);
@@ -1069,10 +1080,9 @@ impl FileSystem {
         }
         let change = self.client().link(ino, parent, name).boxed().await?;
         self.record_namespace_change(&change);
-        Ok(self
-            .inodes
-            .entry_reply(parent, name, change.attr)
-            .without_attr_ttl())
+        let mut reply = self.inodes.entry_reply(parent, name, change.attr);
+        (self.inodes.prepare_unconditional_reply(&mut reply.attr)).await?;
+        Ok(reply.without_attr_ttl())
     }
 
     /// Removes a name. The file stays usable through its open handles.
@@ -1250,7 +1260,7 @@ impl FileSystem {
             (inode.fresh_readers()).add(handle, CallingThread::new(caller.pid));
         }
         if !mode.truncates() {
-            inode.update_kernel_attr(file).await;
+            inode.update_kernel_for_open(file).await;
         }
         self.add_handle(&inode, handle, mode, Origin::Unchanged, caller)
             .await
@@ -1348,6 +1358,9 @@ impl FileSystem {
         }
         let inode = self.fetch_inode(attr.ino).await?;
         let file = inode.file().await?;
+        if !mode.truncates() {
+            inode.update_kernel_for_open(file).await;
+        }
         let opened = self
             .add_handle(
                 &inode,
@@ -1357,7 +1370,8 @@ impl FileSystem {
                 caller,
             )
             .await?;
-        Ok((EntryReply::uncached(inode.attr_reply(file).attr), opened))
+        let attr = inode.attr_reply(file.attr()).attr;
+        Ok((EntryReply::uncached(attr), opened))
     }
 
     /// Creates and opens a file without a name (`O_TMPFILE`). The reply shows one link, which the

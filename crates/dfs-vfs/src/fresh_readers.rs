@@ -53,10 +53,6 @@ impl FreshReaders {
         self.changed.notify_waiters();
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.latest_end(|_| true).is_none()
-    }
-
     /// Decides about a rewrite, for a call that reads through the handle `reader` if it has one. Returns
     /// false if that handle must not see the rewrite yet. Otherwise waits until no other thread than the
     /// calling one is reading, but at most for [`FRESH_TIME`].

@@ -309,8 +309,8 @@ impl KernelState {
         }
     }
 
-    /// Returns false if the size is being corrected.
-    fn try_invalidate_attr(&self, ino: InodeId) -> bool {
+    /// Like [`Self::invalidate_attr`]. Returns false if it has to be left to a correction of the size.
+    pub(crate) fn try_invalidate_attr(&self, ino: InodeId) -> bool {
         let Some(kernel) = self.kernel.get() else {
             return true;
         };

@@ -7,6 +7,10 @@
 //!   file leaves `Clean` before its content changes, so a crash never loses data unnoticed.
 //! - No lock that a read or write needs is held while the kernel invalidates pages, because the
 //!   kernel waits for reads and writes of those pages.
+//! - The kernel learns that another mount has made the file grow only after it has dropped its pages,
+//!   and only from [`OpenInode::catch_up_kernel`]. Its last page is padded with zeros. Given a larger
+//!   size in a reply, the kernel adopts that first and drops the pages afterwards, so a concurrent
+//!   reader would take the padding for content.
 
 use std::{
     collections::BTreeMap,
@@ -36,7 +40,7 @@ use crate::{
     file_state::{FileAction, FileEvent, FileState, Remaining},
     fresh_readers::FreshReaders,
     kernel::NameState,
-    page_cache::PageCacheTracker,
+    page_cache::{PageCacheTracker, SizeBounds},
     size_correction::{INVALIDATION_PAUSE, SETTLE_TIME, ShortReadVerdict},
     takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord},
     types::{AttrReply, CacheMode, Caller, CommitStats, EntryReply, Visibility},
@@ -52,9 +56,11 @@ const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const RECALL_DELAY: Duration = Duration::from_millis(2);
 /// Number of these attempts, after which the periodic refresh takes over.
 const RECALL_ATTEMPTS: u32 = 8;
-/// How long open(2) waits for the kernel to accept a larger size. That waits for reads in progress,
-/// and one may be stuck on an unresponsive storage node.
-const EXTEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long getattr and open(2) wait for the kernel to drop stale pages and to accept a larger size.
+/// That waits for reads in progress, and one may be stuck on an unresponsive storage node.
+const KERNEL_WAIT: Duration = Duration::from_secs(1);
+/// How long the last byte of a file is waited for, without which the kernel cannot be notified of a size.
+const LAST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of commits for one reader of a file to which more is appended during each of them.
 const SETTLE_ATTEMPTS: u32 = 3;
 /// Maximum number of open files that are refreshed concurrently in the background.
@@ -122,7 +128,9 @@ impl OpenInodes {
             let mut inner = inode.inner.lock();
             inner.valid_epoch = file.content_epoch();
             if file.is_created() {
-                inner.kernel_size_max = self.pages.size_max(ino);
+                inner.kernel_size = self.pages.size_bounds(ino);
+                // A lookup that is in progress may not have found this inode.
+                inner.kernel_size.include(file.size());
             }
             // The reply to open(2) makes the kernel drop stale pages.
             inner.page_epoch_offset = u64::from(!has_valid_pages);
@@ -139,7 +147,7 @@ impl OpenInodes {
             let inode = OpenInode::new(self, ino, None, state);
             let mut inner = inode.inner.lock();
             inner.page_epoch_offset = 1;
-            inner.kernel_size_max = u64::MAX;
+            inner.kernel_size = SizeBounds::UNKNOWN;
             drop(inner);
             inode
         })
@@ -188,10 +196,20 @@ impl OpenInodes {
         if attr.kind == FileKind::File {
             if let Some(inode) = self.get(attr.ino) {
                 attr = inode.merge_attr(attr);
+                inode.prepare_reply(attr.size);
             }
             self.pages.replace_attr(&attr);
         }
         attr
+    }
+
+    /// Makes `attr` fit for the reply to a setattr or link request. The kernel adopts such a reply even
+    /// if the inode was invalidated since the request, so it must be brought up to date first.
+    pub(crate) async fn prepare_unconditional_reply(&self, attr: &mut Attr) -> Result<(), Error> {
+        if let Some(inode) = self.get(attr.ino).filter(|inode| inode.handle_count() > 0) {
+            attr.size = inode.attr_for_kernel().await?.size;
+        }
+        Ok(())
     }
 
     /// Builds the reply for `attr`, with the uncommitted changes of this mount on top.
@@ -281,7 +299,7 @@ enum BackgroundRefresh {
 struct InodeState {
     state: FileState,
     descriptors: BTreeMap<u64, (Descriptor, CheckpointEntry)>,
-    /// Records whether the state is dirty, and `kernel_size_max`. Empty until the file has a handle.
+    /// Records whether the state is dirty, and the upper bound in `kernel_size`. Empty until the file has a handle.
     checkpoint: Option<CheckpointEntry>,
     /// Number of changes of the content that are in progress.
     changes: usize,
@@ -301,8 +319,13 @@ struct InodeState {
     valid_epoch: u64,
     /// The latest page epoch for which an invalidation has been requested.
     requested_epoch: u64,
-    /// Upper bound of the size that the kernel has cached, bytes.
-    kernel_size_max: u64,
+    /// The page epoch at which the oldest of the current handles was opened. No reader can get at
+    /// earlier pages, because the kernel drops them before open(2) returns.
+    opened_epoch: u64,
+    /// The last page epoch in which the kernel was not missing any growth of the file. It follows the
+    /// changes of this mount by itself.
+    sized_epoch: Option<u64>,
+    kernel_size: SizeBounds,
 }
 
 impl InodeState {
@@ -338,7 +361,9 @@ impl OpenInode {
                 page_epoch_offset: 0,
                 valid_epoch: 0,
                 requested_epoch: 0,
-                kernel_size_max: 0,
+                opened_epoch: 0,
+                sized_epoch: None,
+                kernel_size: SizeBounds::exactly(0),
             }),
             commits: Arc::default(),
             invalidating: tokio::sync::Mutex::default(),
@@ -458,7 +483,7 @@ impl OpenInode {
         CheckpointRecord::Inode {
             ino: self.ino,
             is_dirty: inner.state.is_dirty(),
-            size_max: inner.kernel_size_max,
+            size_max: inner.kernel_size.max(),
         }
     }
 
@@ -485,7 +510,11 @@ impl OpenInode {
             inner.checkpoint = Some(log.add(self.inode_record(&inner))?);
         }
         let entry = log.add(self.handle_record(handle, &descriptor))?;
+        if inner.descriptors.is_empty() {
+            inner.opened_epoch = self.page_epoch_in(&inner);
+        }
         inner.descriptors.insert(handle, (descriptor, entry));
+        self.update_sized_epoch(&mut inner);
         drop(inner);
         if self.may_be_larger_in_kernel() {
             let corrections = self.mount.kernel().size_corrections();
@@ -513,7 +542,7 @@ impl OpenInode {
         let mut inner = self.inner.lock();
         inner.checkpoint = Some(entry);
         if !inner.state.is_dirty() {
-            inner.kernel_size_max = kernel_size_max;
+            inner.kernel_size.set_max(kernel_size_max);
         }
     }
 
@@ -737,7 +766,7 @@ impl OpenInode {
             self.fail(change.failures, &error.clone().into());
         }
         change.finish(outcome)?;
-        self.set_kernel_size_max(&mut self.inner.lock(), 0);
+        self.record_resize(&mut self.inner.lock(), 0);
         Ok(())
     }
 
@@ -1083,7 +1112,6 @@ impl OpenInode {
     /// Takes note of attributes from the cluster, and returns those that this mount shows.
     pub(crate) fn merge_attr(self: &Arc<Self>, attr: Attr) -> Attr {
         let Some(file) = self.file.get() else {
-            self.record_kernel_size(attr.size);
             return attr;
         };
         self.end_stall();
@@ -1093,13 +1121,20 @@ impl OpenInode {
         }
         // Without a handle, nothing can read the old content.
         let is_unused = self.state() == FileState::Clean && self.handle_count() == 0;
-        let attr = if !is_adopted && is_unused {
+        if !is_adopted && is_unused {
             attr
         } else {
             file.attr()
-        };
-        self.record_kernel_size(attr.size);
-        attr
+        }
+    }
+
+    /// Prepares a reply with the size `size` that cannot wait for [`Self::catch_up_kernel`]. If that is
+    /// due, this invalidates the attributes. The kernel then ignores those in the replies to all earlier
+    /// requests, and sends a getattr request when it needs them.
+    fn prepare_reply(&self, size: u64) {
+        if !(self.is_kernel_behind() && self.mount.kernel().try_invalidate_attr(self.ino)) {
+            self.record_kernel_size(size);
+        }
     }
 
     /// Returns the attributes. If they may be outdated and the cluster does not respond promptly,
@@ -1108,13 +1143,27 @@ impl OpenInode {
     /// `reader` is the handle of a read that has reached the end of the file.
     pub(crate) async fn getattr(self: &Arc<Self>, reader: Option<u64>) -> Result<AttrReply, Error> {
         self.settle_appends().await;
-        let file = self.refreshed_file(reader).await?;
-        if file.content_epoch() > 0 && !self.fresh_readers.is_empty() {
-            // The caller may be about to read as many bytes as the new version has, from the old pages.
-            // If another read holds those up, they are dropped in the background.
-            drop(timeout(REFRESH_WAIT, self.invalidate_pages().boxed()).await);
+        self.refreshed_file(reader).await?;
+        Ok(self.attr_reply(self.attr_for_kernel().await?))
+    }
+
+    /// Returns the attributes for a reply, after waiting briefly for [`Self::catch_up_kernel`].
+    async fn attr_for_kernel(self: &Arc<Self>) -> Result<Attr, Error> {
+        let file = self.file().await?;
+        // Read first, because the check says nothing about content that is adopted after it.
+        let mut attr = file.attr();
+        if self.is_kernel_behind() {
+            match self.catch_up_kernel_briefly(file).await {
+                Some(known_to_kernel) => attr = known_to_kernel,
+                // stat(2) gets the attributes from the reply although the kernel does not keep them.
+                None if self.has_stale_readable_pages(&self.inner.lock()) => {
+                    self.mount.kernel().invalidate_attr(self.ino);
+                }
+                None => {}
+            }
         }
-        Ok(self.attr_reply(file))
+        self.record_kernel_size(attr.size);
+        Ok(attr)
     }
 
     /// Commits appended data that a reader on this mount is about to learn of.
@@ -1177,10 +1226,9 @@ impl OpenInode {
         Ok(file)
     }
 
-    /// Builds a reply from the known attributes of `file`, which is this inode's.
-    pub(crate) fn attr_reply(&self, file: &ClusterFile) -> AttrReply {
+    /// Builds a reply from `attr`, which are attributes of this inode's file.
+    pub(crate) fn attr_reply(&self, attr: Attr) -> AttrReply {
         let kernel = self.mount.kernel();
-        let attr = file.attr();
         self.table.pages.replace_attr(&attr);
         self.record_kernel_size(attr.size);
         let dentry = self.table.uncommitted_names().name_of(self.ino);
@@ -1193,16 +1241,21 @@ impl OpenInode {
 
     /// Records that the kernel may take `size` bytes as the size of the file.
     pub(crate) fn record_kernel_size(&self, size: u64) {
-        let mut inner = self.inner.lock();
-        if size > inner.kernel_size_max {
-            self.set_kernel_size_max(&mut inner, size);
-        }
+        self.change_kernel_size(&mut self.inner.lock(), |bounds| bounds.include(size));
     }
 
-    fn set_kernel_size_max(&self, inner: &mut InodeState, size: u64) {
-        inner.kernel_size_max = size;
+    /// Records that the kernel sets the size to `size` bytes, because it has asked for that.
+    fn record_resize(&self, inner: &mut InodeState, size: u64) {
+        self.change_kernel_size(inner, |bounds| *bounds = SizeBounds::exactly(size));
+        self.update_sized_epoch(inner);
+    }
+
+    fn change_kernel_size(&self, inner: &mut InodeState, change: impl FnOnce(&mut SizeBounds)) {
+        let previous_max = inner.kernel_size.max();
+        change(&mut inner.kernel_size);
         if let Some(checkpoint) = &inner.checkpoint
             && !inner.state.is_dirty()
+            && inner.kernel_size.max() != previous_max
         {
             checkpoint.set(self.inode_record(inner));
         }
@@ -1210,7 +1263,36 @@ impl OpenInode {
 
     fn may_be_larger_in_kernel(&self) -> bool {
         let size = self.file.get().map_or(0, ClusterFile::size);
-        self.mount.kernel().is_connected() && self.inner.lock().kernel_size_max > size
+        self.mount.kernel().is_connected() && self.inner.lock().kernel_size.max() > size
+    }
+
+    /// Advances `sized_epoch` if the kernel's size is known to be large enough. Returns whether it is.
+    fn update_sized_epoch(&self, inner: &mut InodeState) -> bool {
+        // Read before the size, which may already belong to a later epoch.
+        let epoch = Some(self.page_epoch_in(inner));
+        let size = self.file.get().map_or(u64::MAX, ClusterFile::size);
+        if inner.sized_epoch != epoch && size <= inner.kernel_size.min() {
+            inner.sized_epoch = epoch;
+            inner.kernel_size.include(size);
+        }
+        inner.sized_epoch == epoch
+    }
+
+    /// Whether another mount may have made the file grow beyond the size that the kernel has.
+    fn may_be_smaller_in_kernel(&self) -> bool {
+        self.mount.kernel().is_connected() && !self.update_sized_epoch(&mut self.inner.lock())
+    }
+
+    fn has_stale_readable_pages(&self, inner: &InodeState) -> bool {
+        self.page_epoch_in(inner) > inner.valid_epoch.max(inner.opened_epoch)
+    }
+
+    /// Whether an open descriptor may get an outdated page or size from the kernel.
+    fn is_kernel_behind(&self) -> bool {
+        let mut inner = self.inner.lock();
+        self.mount.kernel().is_connected()
+            && !inner.descriptors.is_empty()
+            && (self.has_stale_readable_pages(&inner) || !self.update_sized_epoch(&mut inner))
     }
 
     /// Runs `resize`, which serves a request of `caller` to change the size.
@@ -1222,13 +1304,13 @@ impl OpenInode {
         let mut last_resize = self.last_resize.lock().await;
         let reply = resize.await?;
         let mut inner = self.inner.lock();
-        if reply.attr.size < inner.kernel_size_max {
+        if reply.attr.size < inner.kernel_size.max() {
             *last_resize = Some(FinishedResize {
                 thread: caller.pid,
                 at: Instant::now(),
             });
         }
-        self.set_kernel_size_max(&mut inner, reply.attr.size);
+        self.record_resize(&mut inner, reply.attr.size);
         Ok(reply)
     }
 
@@ -1253,14 +1335,14 @@ impl OpenInode {
             sleep_until(resize.at + SETTLE_TIME).await;
         }
         let size = self.file().await?.size().min(end);
-        let is_too_large = self.inner.lock().kernel_size_max > size;
+        let is_too_large = self.inner.lock().kernel_size.max() > size;
         let corrections = self.mount.kernel().size_corrections();
         let now = std::time::Instant::now();
         match corrections.judge(self.ino, handle, range, is_too_large, now) {
             ShortReadVerdict::Reply => Ok(()),
             ShortReadVerdict::Correct => {
                 if is_too_large {
-                    self.set_kernel_size_max(&mut self.inner.lock(), end);
+                    self.change_kernel_size(&mut self.inner.lock(), |bounds| bounds.set_max(end));
                     self.invalidate_padding(end);
                 }
                 self.finish_size_correction();
@@ -1347,8 +1429,12 @@ impl OpenInode {
     }
 
     /// Returns when the kernel has no stale pages, also in mappings.
-    pub(crate) async fn invalidate_pages(&self) {
-        let _invalidating = self.invalidating.lock().await;
+    async fn invalidate_pages(&self) {
+        let invalidating = self.invalidating.lock().await;
+        self.invalidate_pages_under(&invalidating).await;
+    }
+
+    async fn invalidate_pages_under(&self, _invalidating: &tokio::sync::MutexGuard<'_, ()>) {
         if let (CacheMode::Drop, epoch) = self.cache_mode() {
             self.mount.kernel().invalidate_data(self.ino, 0).await;
             self.confirm_pages(epoch);
@@ -1357,43 +1443,98 @@ impl OpenInode {
 
     /// Returns when every way of reading sees the known content, after a refresh for a lock or fsync(2).
     pub(crate) async fn update_kernel(self: &Arc<Self>) -> Result<(), Error> {
-        self.update_kernel_attr(self.file().await?).await;
-        self.invalidate_pages().await;
+        let file = self.file().await?;
+        self.invalidate_outdated_attr(file).await;
+        if self.is_kernel_behind() {
+            Box::pin(self.catch_up_kernel(file)).await;
+        }
         Ok(())
     }
 
-    /// Corrects the attributes that the kernel has cached, after a refresh for open(2) or a lock.
-    ///
-    /// read(2) and fstat(2) revalidate invalid attributes. But execve(2), sendfile(2) and
-    /// copy_file_range(2) stop at the cached size, so a size that is too small is also extended.
-    pub(crate) async fn update_kernel_attr(&self, file: &ClusterFile) {
+    /// Like [`Self::update_kernel`], for open(2), whose reply makes the kernel drop stale pages.
+    pub(crate) async fn update_kernel_for_open(self: &Arc<Self>, file: &ClusterFile) {
+        self.invalidate_outdated_attr(file).await;
+        if self.may_be_smaller_in_kernel() {
+            self.catch_up_kernel_briefly(file).await;
+        }
+    }
+
+    /// Invalidates the attributes that the kernel has cached, unless they are those of `file`.
+    async fn invalidate_outdated_attr(&self, file: &ClusterFile) {
         let attr = file.attr();
-        let size = attr.size;
-        let kernel = self.mount.kernel();
-        self.record_kernel_size(size);
-        let Some(cached) = self.table.pages.replace_attr(&attr) else {
-            return kernel.invalidate_attr_and_wait(self.ino).await;
-        };
-        // The kernel follows this mount's own writes.
-        if cached.generation == attr.generation && (cached.size == size || file.is_dirty()) {
-            return;
+        let is_current = self.table.pages.replace_attr(&attr).is_some_and(|cached| {
+            // The kernel follows this mount's own writes.
+            cached.generation == attr.generation && (cached.size == attr.size || file.is_dirty())
+        });
+        if !is_current {
+            self.mount.kernel().invalidate_attr_and_wait(self.ino).await;
         }
-        kernel.invalidate_attr_and_wait(self.ino).await;
-        if cached.size >= size || !kernel.is_connected() {
-            return;
+    }
+
+    /// Runs [`Self::catch_up_kernel`] in the background, and returns its result if that comes promptly.
+    async fn catch_up_kernel_briefly(self: &Arc<Self>, file: &ClusterFile) -> Option<Attr> {
+        let (sender, result) = oneshot::channel();
+        let inode = Arc::clone(self);
+        let file = file.clone();
+        self.mount.spawn(async move {
+            // The caller may have stopped waiting.
+            let _ = sender.send(inode.catch_up_kernel(&file).await);
+        });
+        timeout(KERNEL_WAIT, result).await.ok()?.ok()
+    }
+
+    /// Makes the kernel drop its stale pages, and then extends its size. Returns the attributes that it
+    /// has caught up with.
+    ///
+    /// The size needs a notification of its own. The kernel ignores the reply to a request during which
+    /// the inode was invalidated, and only read(2) and stat(2) ask for the size at all: a mapping,
+    /// execve(2), sendfile(2) and copy_file_range(2) stop at the cached one.
+    async fn catch_up_kernel(self: &Arc<Self>, file: &ClusterFile) -> Attr {
+        let epoch = Some(self.cache_mode().1);
+        let attr = file.attr();
+        let mut last_byte = None;
+        if attr.size > 0 && self.may_be_smaller_in_kernel() {
+            last_byte = self.read_byte(file, attr.size - 1).await;
         }
-        let extend = async {
-            let pieces = file.reader().read_at(size - 1, 1).await?;
-            if let Some(last) = pieces.iter().find_map(|piece| piece.first()) {
-                self.invalidate_pages().await;
-                kernel.extend_size(self.ino, size, *last).await;
+        let invalidating = self.invalidating.lock().await;
+        self.invalidate_pages_under(&invalidating).await;
+        // Another task may have got here first, and with a later byte.
+        if self.inner.lock().sized_epoch >= epoch {
+            return attr;
+        }
+        if let Some(last_byte) = last_byte.filter(|_| file.size() >= attr.size) {
+            self.record_kernel_size(attr.size);
+            (self
+                .mount
+                .kernel()
+                .extend_size(self.ino, attr.size, last_byte))
+            .await;
+            // A truncation may have come between the reading of the size and the notification.
+            self.record_kernel_size(attr.size);
+            let size = file.size();
+            self.inner.lock().kernel_size.set_min(size.min(attr.size));
+            if size < attr.size {
+                self.mark_pages_stale();
+                self.invalidate_stale_pages();
             }
-            Ok::<(), Error>(())
-        };
-        let outcome = timeout(EXTEND_TIMEOUT, Box::pin(extend)).await;
-        if let Err(error) = outcome.unwrap_or(Err(Error::TimedOut(EXTEND_TIMEOUT))) {
-            tracing::debug!(ino = self.ino.0, %error, "cannot extend the size in the kernel");
         }
+        // Also if the byte is unreadable. Replies then carry the size, so that a reader gets the bytes
+        // before the damage and an error, instead of an early end of the file.
+        let mut inner = self.inner.lock();
+        inner.sized_epoch = inner.sized_epoch.max(epoch);
+        attr
+    }
+
+    /// Returns the byte at `offset`, unless the file has become shorter or cannot be read promptly.
+    async fn read_byte(&self, file: &ClusterFile, offset: u64) -> Option<u8> {
+        let reader = file.reader();
+        let error = match timeout(LAST_BYTE_TIMEOUT, reader.read_at(offset, 1).boxed()).await {
+            Ok(Ok(pieces)) => return pieces.iter().find_map(|piece| piece.first().copied()),
+            Ok(Err(error)) => Error::from(error),
+            Err(_) => Error::TimedOut(LAST_BYTE_TIMEOUT),
+        };
+        tracing::debug!(ino = self.ino.0, %error, "cannot extend the size in the kernel");
+        None
     }
 }
 
@@ -1402,10 +1543,8 @@ impl Drop for OpenInode {
         let is_valid = self.state() == FileState::Clean && self.cache_mode().0 == CacheMode::Keep;
         let attr = self.known_attr().filter(|_| is_valid);
         let data_version = attr.map(|attr| attr.data_version);
-        let size_max = self.inner.lock().kernel_size_max;
-        self.table
-            .pages
-            .record_close(self.ino, data_version, size_max);
+        let size = self.inner.lock().kernel_size;
+        self.table.pages.record_close(self.ino, data_version, size);
         self.mount.kernel().size_corrections().forget(self.ino);
         self.table.remove_uncommitted_name(self.ino);
         self.table.forget(self.ino);
@@ -1439,7 +1578,17 @@ impl ContentChange<'_> {
         if let Some(handle) = self.handle {
             self.inode.report(handle, Syscall::Write)?;
         }
-        self.inode.record_kernel_size(self.file.size());
+        let mut inner = self.inode.inner.lock();
+        let size = self.file.size();
+        // Read after the size, which otherwise might include what another mount has added.
+        let is_followed = inner.sized_epoch == Some(self.inode.page_epoch_in(&inner));
+        self.inode.change_kernel_size(&mut inner, |bounds| {
+            bounds.include(size);
+            if is_followed {
+                bounds.set_min(size);
+            }
+        });
+        drop(inner);
         self.inode.invalidate_stale_pages();
         Ok(outcome?)
     }

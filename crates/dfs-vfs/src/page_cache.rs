@@ -21,14 +21,61 @@ pub(crate) struct KernelAttr {
     pub(crate) generation: u64,
 }
 
+/// Bounds of the size that the kernel has cached of a file, in bytes. The size itself is unknown,
+/// because the kernel ignores the attributes in a reply that has raced with an invalidation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct SizeBounds {
+    min: u64,
+    max: u64,
+}
+
+impl SizeBounds {
+    pub(crate) const UNKNOWN: Self = Self {
+        min: 0,
+        max: u64::MAX,
+    };
+
+    pub(crate) fn exactly(size: u64) -> Self {
+        Self {
+            min: size,
+            max: size,
+        }
+    }
+
+    pub(crate) fn min(self) -> u64 {
+        self.min
+    }
+
+    pub(crate) fn max(self) -> u64 {
+        self.max
+    }
+
+    /// Records that the kernel may have adopted `size`.
+    pub(crate) fn include(&mut self, size: u64) {
+        self.min = self.min.min(size);
+        self.max = self.max.max(size);
+    }
+
+    /// Records that the kernel's size is at least `size`.
+    pub(crate) fn set_min(&mut self, size: u64) {
+        self.include(size);
+        self.min = size;
+    }
+
+    /// Records that the kernel's size is at most `size`.
+    pub(crate) fn set_max(&mut self, size: u64) {
+        self.include(size);
+        self.max = size;
+    }
+}
+
 #[derive(Clone, Copy, Default)]
 struct CachedFile {
     /// The data version of the pages; `None` if they may be stale or the file is open.
     data_version: Option<u64>,
     attr: Option<KernelAttr>,
-    /// Upper bound of the kernel's size in bytes, since it may ignore the attributes that it is
-    /// given. The open inode keeps the bound while there is one.
-    size_max: Option<u64>,
+    /// The open inode keeps the bounds while there is one.
+    size: Option<SizeBounds>,
 }
 
 /// The kernel's view of recently used files.
@@ -44,27 +91,28 @@ impl PageCacheTracker {
         self.0.lock().get_mut(&ino)?.data_version.take()
     }
 
-    /// Returns an upper bound of the size that the kernel has for a file that is being opened.
-    pub(crate) fn size_max(&self, ino: InodeId) -> u64 {
+    /// Returns the bounds of the size that the kernel has for a file that is being opened.
+    pub(crate) fn size_bounds(&self, ino: InodeId) -> SizeBounds {
         let files = self.0.lock();
-        let known = files.peek(&ino).and_then(|file| file.size_max);
-        known.unwrap_or(u64::MAX)
+        let known = files.peek(&ino).and_then(|file| file.size);
+        known.unwrap_or(SizeBounds::UNKNOWN)
     }
 
-    /// Records the data version of the cached pages of a file that is no longer open, and the upper
-    /// bound of its size.
-    pub(crate) fn record_close(&self, ino: InodeId, data_version: Option<u64>, size_max: u64) {
+    /// Records the data version of the cached pages of a file that is no longer open, and the bounds
+    /// of its size.
+    pub(crate) fn record_close(&self, ino: InodeId, data_version: Option<u64>, size: SizeBounds) {
         let mut files = self.0.lock();
         let file = files.get_or_insert_mut(ino, CachedFile::default);
         file.data_version = data_version;
-        file.size_max = Some(size_max);
+        file.size = Some(size);
     }
 
     /// Records the attributes that the kernel is given, and returns the previous ones.
     pub(crate) fn replace_attr(&self, attr: &Attr) -> Option<KernelAttr> {
         let mut files = self.0.lock();
         let file = files.get_or_insert_mut(attr.ino, CachedFile::default);
-        file.size_max = file.size_max.max(Some(attr.size));
+        let size = file.size.get_or_insert(SizeBounds::exactly(attr.size));
+        size.include(attr.size);
         file.attr.replace(KernelAttr {
             size: attr.size,
             generation: attr.generation,

@@ -58,6 +58,7 @@ mod mounts;
 mod names;
 mod observe;
 mod open_files;
+mod open_model;
 mod operations;
 mod quotas;
 mod read_only;

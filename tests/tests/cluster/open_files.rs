@@ -2,17 +2,24 @@
 
 use std::{
     fs::{self, File},
-    io::Write as _,
+    io::{self, Write as _},
     os::unix::fs::FileExt as _,
     path::Path,
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::Duration,
 };
 
 use anyhow::{Result, ensure};
 use dfs_tests::{
     Cluster, files,
     readers::{self, ReadMethod},
+    size,
 };
 use rustix::fs::{FallocateFlags, fallocate};
+
+/// Pause of a program that watches a file, which leaves the processors to its writer.
+const FOLLOWER_PAUSE: Duration = Duration::from_millis(2);
 
 fn open(path: &Path) -> Result<File> {
     Ok(File::options().read(true).write(true).open(path)?)
@@ -109,4 +116,82 @@ fn fsync_brings_every_way_of_reading_up_to_date() -> Result<()> {
     }
     drop((reader, writer));
     cluster.finish([here, there])
+}
+
+#[test]
+fn followers_of_a_growing_file_see_no_zeros() -> Result<()> {
+    let records = size::scaled(1000, 20_000);
+    let record = [b'x'; 100];
+    let mut cluster = Cluster::builder().start()?;
+    let writing = cluster.mount()?;
+    let following = cluster.mount()?;
+    let mut log = File::options()
+        .create(true)
+        .append(true)
+        .open(writing.join("log"))?;
+    log.sync_all()?;
+    let path = &following.join("log");
+    let is_written = &AtomicBool::new(false);
+    // Each of these calls gives the kernel the size in another kind of reply.
+    let watchers: [&(dyn Fn() -> io::Result<()> + Sync); 2] =
+        [&|| fs::metadata(path).map(drop), &|| {
+            fs::read_dir(following.path())?.try_for_each(|entry| entry?.metadata().map(drop))
+        }];
+    thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for watch in watchers {
+            threads.push(scope.spawn(move || {
+                while !is_written.load(Ordering::Relaxed) {
+                    watch()?;
+                    thread::sleep(FOLLOWER_PAUSE);
+                }
+                Ok(())
+            }));
+        }
+        for method in ReadMethod::ALL {
+            threads.push(scope.spawn(move || {
+                let length = follow(path, method, is_written)?;
+                ensure!(length == records * 100, "{method:?} has got {length} bytes");
+                Ok(())
+            }));
+        }
+        let written = (0..records).try_for_each(|_| {
+            log.write_all(&record)?;
+            log.sync_all()
+        });
+        is_written.store(true, Ordering::Relaxed);
+        written?;
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().expect("does not panic"))
+    })?;
+    drop(log);
+    cluster.finish([writing, following])
+}
+
+/// Reads a growing file until `is_written`, and then its rest. Returns the number of bytes.
+fn follow(path: &Path, method: ReadMethod, is_written: &AtomicBool) -> Result<u64> {
+    let file = File::open(path)?;
+    let mut offset = 0;
+    loop {
+        let is_last = is_written.load(Ordering::Relaxed);
+        if is_last {
+            file.sync_all()?;
+        }
+        let length = match method {
+            ReadMethod::Map => (file.metadata()?.len() - offset) as usize,
+            ReadMethod::Read | ReadMethod::Sendfile if is_last => 4 << 20,
+            ReadMethod::Read | ReadMethod::Sendfile => 64 << 10,
+        };
+        let bytes = readers::read(&file, method, offset, length)?;
+        ensure!(
+            !bytes.contains(&0),
+            "{method:?} has got zeros after {offset}"
+        );
+        offset += bytes.len() as u64;
+        if is_last {
+            return Ok(offset);
+        }
+        thread::sleep(FOLLOWER_PAUSE);
+    }
 }

@@ -28,7 +28,7 @@ async fn pages_survive_own_changes_but_not_those_of_other_mounts() {
     file.fsync().await.unwrap();
     file.lock(LockClass::Flock).await.unwrap();
     file.close().await.unwrap();
-    a.put("f", "three").await;
+    a.put("f", "new").await;
     assert_eq!(caching_of_next_open(&a, "f").await, CacheMode::Keep);
     assert_eq!(a.kernel.notifications(), []);
     assert_eq!(caching_of_next_open(&b, "f").await, CacheMode::Drop);
@@ -86,6 +86,26 @@ async fn open_extends_a_cached_size_that_is_too_small() {
             .notifications()
             .contains(&PageNotification::Extend(ino, 6, b'r'))
     );
+}
+
+#[tokio::test]
+async fn padded_page_is_dropped_before_the_size_is_extended() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let b = Mount::unnotified(&cluster).await;
+    let ino = a.put("f", "one").await;
+    let follower = b.file("f", O_RDWR).await;
+    follower.content().await.unwrap();
+    let log = a.file("f", O_WRONLY | O_APPEND).await;
+    log.append("two").await.unwrap();
+    log.fsync().await.unwrap();
+    follower.fsync().await.unwrap();
+    assert_eq!(follower.attr().await.size, 6);
+    let expected = [
+        PageNotification::Invalidate(ino),
+        PageNotification::Extend(ino, 6, b'o'),
+    ];
+    assert_eq!(b.kernel.notifications()[..2], expected);
 }
 
 #[tokio::test]

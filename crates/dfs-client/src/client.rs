@@ -421,8 +421,7 @@ impl Client {
     /// background and through an outage of any length. It becomes the trash entry
     /// `NAME.uncommitted-ID`, with each written range at its offset and holes elsewhere.
     ///
-    /// Nothing is saved if the file has no name, if the cluster is full, or if a write has returned
-    /// [`Error::SpaceRefused`]. Clones are left out.
+    /// Nothing is saved if the file has no name. Clones are left out.
     pub fn enable_salvage(&self) {
         self.inner.files.enable_salvage();
     }

@@ -92,6 +92,7 @@ use new_inode::PendingInode;
 use read_plan::{LayoutRequest, ReadPlan};
 use registry::BufferOwner;
 use state::OpenFileState;
+use transaction::Transaction;
 use uncreated::UncreatedFile;
 use write_lock::WriteLock;
 use writer::{ContentWriter, WritePosition};
@@ -536,7 +537,9 @@ impl ClusterFile {
     ///
     /// # Errors
     /// `TooLarge`, `ReadOnly` in a snapshot, [`Error::Stalled`], or the file has [failed](Self#failure).
-    /// [`Error::SpaceRefused`], with which the file fails only if it is new or its content was replaced.
+    /// [`Error::SpaceRefused`], after which the file keeps its earlier writes. They are only a fragment
+    /// of what was intended, so their commit fails with the same error if it would replace all data of
+    /// an existing file, is a [publication](ClusterFile::publish), or creates a write-once file.
     pub async fn write_at(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
         ContentWriter::write(self, WritePosition::At(offset), data).await
     }
@@ -571,7 +574,7 @@ impl ClusterFile {
     /// added by then.
     ///
     /// # Errors
-    /// Same as [`ClusterFile::write_at`], but [`Error::SpaceRefused`] never fails the file.
+    /// Same as [`ClusterFile::write_at`], but [`Error::SpaceRefused`] never fails the commit.
     pub async fn append(&self, data: &[u8], end: AppendEnd) -> Result<(), Error> {
         ContentWriter::write(self, WritePosition::End(end), data).await
     }
@@ -631,7 +634,7 @@ impl ClusterFile {
     /// # Errors
     /// Same as [`ClusterFile::write_at`].
     pub async fn replace_content(&self) -> Result<(), Error> {
-        ContentWriter::edit(self, 0, |transaction| transaction.changes.replace()).await
+        ContentWriter::edit(self, 0, Transaction::replace_content).await
     }
 
     /// Clones `length` bytes at `source_offset` of `source`, which may be this file, to `offset`.

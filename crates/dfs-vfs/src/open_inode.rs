@@ -1564,13 +1564,17 @@ impl ContentChange<'_> {
         self.file
     }
 
-    /// Ends the change with the client's result. An error fails the file if data is missing from
-    /// it now, so that close(2) cannot commit a partial file.
+    /// Ends the change with the client's result. A change for which there is no space fails alone.
+    /// Other errors fail the file if data is missing from it now, so that close(2) cannot commit it.
     pub(crate) fn finish<T>(self, outcome: Result<T, dfs_client::Error>) -> Result<T, Error> {
         if let Err(error) = &outcome {
             let has_stalled = error.code() == ErrorCode::TimedOut
                 || matches!(error, dfs_client::Error::Stalled { .. });
-            if has_stalled || self.file.failure().is_some() {
+            // Nobody could add the rest later, so a write-once file appears whole or not at all.
+            let is_fragment = matches!(error, dfs_client::Error::SpaceRefused(_))
+                && self.inode.is_write_once()
+                && self.inode.state() == FileState::Private;
+            if has_stalled || is_fragment || self.file.failure().is_some() {
                 self.inode.fail(self.failures, &error.clone().into());
             }
         }

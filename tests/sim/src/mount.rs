@@ -1,11 +1,12 @@
 //! A mount without a kernel: the sequences of [`FileSystem`] calls that system calls cause.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dfs_client::{Client, Credentials, ErrorCode, LookupIntent, Options};
 use dfs_rpc::backoff::BackoffPolicy;
 use dfs_types::InodeId;
 use dfs_vfs::{Caller, CheckpointLog, Error, FileSystem, MountOptions, OpenMode, WriteOffset};
+use parking_lot::Mutex;
 
 /// The process that makes all requests.
 pub(crate) const CALLER: Caller = Caller {
@@ -43,11 +44,18 @@ pub(crate) fn client_options(credentials: &Credentials, name: &str) -> Options {
     }
 }
 
+/// Whether the cluster or a quota is full.
+pub(crate) fn is_lack_of_space(error: &Error) -> bool {
+    matches!(error.errno(), libc::ENOSPC | libc::EDQUOT)
+}
+
 /// A file system and its connection to the cluster.
 #[derive(Clone)]
 pub(crate) struct Mount {
     pub(crate) client: Client,
     pub(crate) fs: Arc<FileSystem>,
+    /// The handles through which a write has found no space.
+    refused_handles: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl Mount {
@@ -98,7 +106,11 @@ impl Mount {
         }
         let fs = FileSystem::new(client.clone(), options, CheckpointLog::default());
         fs.start();
-        Ok(Self { client, fs })
+        Ok(Self {
+            client,
+            fs,
+            refused_handles: Arc::default(),
+        })
     }
 
     pub(crate) async fn unmount(self) -> Result<(), Error> {
@@ -139,11 +151,28 @@ impl Mount {
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), Error> {
-        self.fs.write(handle, WriteOffset::At(offset), bytes).await
+        let written = self.fs.write(handle, WriteOffset::At(offset), bytes).await;
+        if written.as_ref().is_err_and(is_lack_of_space) {
+            self.refused_handles.lock().insert(handle);
+        }
+        written
     }
 
     /// Closes a handle, which commits what was written through it.
+    ///
+    /// Most oracles know only whole files. So if a write has found no space, a file that the handle has
+    /// created or emptied is given up instead, as a careful program would remove its fragment.
     pub(crate) async fn close(&self, handle: u64) -> Result<(), Error> {
+        if self.refused_handles.lock().remove(&handle) {
+            self.fs.release_orphan_handle(handle).await;
+            return Ok(());
+        }
+        self.close_with_fragment(handle).await
+    }
+
+    /// Closes a handle, and commits even a fragment.
+    pub(crate) async fn close_with_fragment(&self, handle: u64) -> Result<(), Error> {
+        self.refused_handles.lock().remove(&handle);
         let outcome = self.fs.flush(handle, 0, CALLER).await;
         self.fs.release(handle).await;
         outcome

@@ -551,7 +551,8 @@ impl WorkloadClient {
 
     /// Closes a handle through which `written` was attempted, half of the time after an fsync.
     async fn finish(&mut self, handle: u64, written: Result<(), Error>) -> Result<(), Error> {
-        let synced = if self.rng.once_in(2) {
+        let is_fragment = written.as_ref().is_err_and(crate::mount::is_lack_of_space);
+        let synced = if self.rng.once_in(2) && !is_fragment {
             self.mount.fs.fsync(handle).await
         } else {
             Ok(())

@@ -1,6 +1,6 @@
 //! The quota workload. One worker on each mount creates and removes files of equal size in a
-//! subvolume that is usually full. The committed files must fit into the quota, and the data of a
-//! file that was rejected with `EDQUOT` must not be visible.
+//! subvolume that is usually full. The committed files must fit into the quota, and a file
+//! that has got `EDQUOT` must not be complete.
 
 use std::{collections::BTreeSet, fs, io};
 
@@ -72,7 +72,9 @@ impl QuotaWorkload {
 
     fn check_rejected(&mut self, name: &str) -> Result<()> {
         let size = self.size_of(name, 1)?;
-        if let Ok(size @ 1..) = size {
+        if let Ok(size) = size
+            && size >= FILE_BYTES as u64
+        {
             let text = format!("{name} has {size} bytes although it was rejected with EDQUOT");
             self.worker.journal.violation(text)?;
         }

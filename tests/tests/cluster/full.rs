@@ -16,7 +16,7 @@ use dfs_tests::{
 };
 
 #[test]
-fn full_storage_is_enospc_and_leaves_nothing_half_visible() -> Result<()> {
+fn full_storage_is_enospc_and_keeps_the_old_content() -> Result<()> {
     let mut cluster = Cluster::builder()
         .storage_flag("--capacity", "40MiB")
         .storage_flag("--reserve", "0")
@@ -30,13 +30,12 @@ fn full_storage_is_enospc_and_leaves_nothing_half_visible() -> Result<()> {
     let mut mount = cluster.mount_with("timeout=5s")?;
     let original_content = files::noise(1, 3 * CHUNK);
     files::write(&mount.join("kept"), &original_content)?;
-    let errno = files::errno(files::write(
-        &mount.join("too-large"),
-        &files::noise(2, 20 * CHUNK),
-    ));
+    let too_large = files::noise(2, 20 * CHUNK);
+    let errno = files::errno(files::write(&mount.join("too-large"), &too_large));
     ensure!(errno == libc::ENOSPC, "errno {errno}");
-    let gone = || fs::metadata(mount.join("too-large")).is_err();
-    wait::until("the failed file is not visible", gone)?;
+    let accepted = fs::read(mount.join("too-large"))?;
+    ensure!(accepted.len() > CHUNK && too_large.starts_with(&accepted));
+    fs::remove_file(mount.join("too-large"))?;
     // The old content stays intact if its replacement does not fit.
     let errno = files::errno(files::write(
         &mount.join("kept"),
@@ -47,7 +46,7 @@ fn full_storage_is_enospc_and_leaves_nothing_half_visible() -> Result<()> {
     mount.remount()?;
     ensure!(files::names(mount.path())? == ["kept"]);
     ensure!(fs::read(mount.join("kept"))? == original_content);
-    // The chunks of the failed writes are garbage. Their space is freed automatically.
+    // The accepted parts of the failed files are in the trash, which a full cluster evicts.
     wait::until("there is space again", || {
         files::write(&mount.join("fits"), &files::noise(4, 3 * CHUNK)).is_ok()
     })?;

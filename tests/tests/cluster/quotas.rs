@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    io::Write as _,
+    io::{Seek as _, Write as _},
     os::unix::fs::{FileExt as _, MetadataExt as _},
     path::Path,
     process::Stdio,
@@ -41,9 +41,14 @@ fn mount_subtree(cluster: &Cluster, path: &str) -> Result<Mount> {
 /// Writes files of `data` until the quota is reached, and returns their number.
 fn fill(dir: &Path, writer: usize, data: &[u8]) -> Result<usize> {
     for count in 0..100 {
-        match files::write(&dir.join(format!("{writer}-{count}")), data) {
-            Ok(()) => {}
-            Err(error) if error.raw_os_error() == Some(libc::EDQUOT) => return Ok(count),
+        let path = dir.join(format!("{writer}-{count}"));
+        let mut file = File::create(&path)?;
+        match file.write_all(data) {
+            Ok(()) => files::close(file)?,
+            Err(error) if error.raw_os_error() == Some(libc::EDQUOT) => {
+                fs::remove_file(path)?;
+                return Ok(count);
+            }
             Err(error) => return Err(error.into()),
         }
     }
@@ -83,7 +88,7 @@ fn eight_writers_on_two_mounts_never_exceed_the_quota() -> Result<()> {
 }
 
 #[test]
-fn writer_gets_edquot_early_and_leaves_nothing_visible() -> Result<()> {
+fn writer_gets_edquot_early_and_keeps_what_was_accepted() -> Result<()> {
     let mut cluster = start()?;
     limit_bytes(&cluster, 2 * CHUNK)?;
     let mount = cluster.mount()?;
@@ -92,9 +97,11 @@ fn writer_gets_edquot_early_and_leaves_nothing_visible() -> Result<()> {
     let mut file = File::create(mount.join("v/huge"))?;
     let written = (0..32).try_for_each(|_| file.write_all(&chunk));
     ensure!(files::errno(written) == libc::EDQUOT);
-    ensure!(files::errno(files::close(file)) == libc::EDQUOT);
-    ensure!(files::names(&other.join("v"))?.is_empty());
-    ensure!(files::names(&mount.join("v"))?.is_empty());
+    let accepted = file.stream_position()? as usize;
+    files::close(file)?;
+    ensure!(accepted > CHUNK, "only {accepted} bytes were accepted");
+    ensure!(fs::read(other.join("v/huge"))? == chunk.repeat(2)[..accepted]);
+    fs::remove_file(mount.join("v/huge"))?;
 
     files::write(&mount.join("v/f"), &files::noise(2, 2 * CHUNK))?;
     files::write(&mount.join("v/f"), &files::noise(3, 2 * CHUNK))?;
@@ -121,11 +128,57 @@ fn write_fails_when_the_quota_is_full() -> Result<()> {
     ensure!(files::errno(fs::write(mount.join("v/new"), b"x")) == libc::EDQUOT);
     ensure!(files::errno(fs::copy(mount.join("source"), mount.join("v/copy"))) == libc::EDQUOT);
     ensure!(files::errno(fs::write(mount.join("v/log"), b"too large")) == libc::EDQUOT);
-    ensure!(files::names(&mount.join("v"))? == ["log"]);
+    for name in ["v/new", "v/copy"] {
+        ensure!(fs::read(mount.join(name))?.is_empty());
+    }
     ensure!(fs::read(mount.join("v/log"))? == b"12345678");
 
     limit_bytes(&cluster, 9)?;
     files::write(&mount.join("v/new"), b"x")?;
+    cluster.finish([mount])
+}
+
+/// Restores the only entry of the trash to `/saved`, once `mount` has put it there, and returns its content.
+fn saved_content(cluster: &Cluster, mount: &Mount) -> Result<Vec<u8>> {
+    File::open(mount.path())?.sync_all()?;
+    let listed = cluster.dfsctl_ok(&["trash", "list", "--json"])?;
+    let entries: serde_json::Value = serde_json::from_str(&listed)?;
+    let path = entries[0]["path"].as_str().unwrap_or_default();
+    ensure!(path.starts_with("/v/f.uncommitted-"), "{entries}");
+    limit_bytes(cluster, CHUNK)?;
+    cluster.dfsctl_ok(&["trash", "restore", path, "--to", "/v/saved"])?;
+    Ok(fs::read(mount.join("v/saved"))?)
+}
+
+#[test]
+fn fragment_goes_to_the_trash_instead_of_replacing_a_file() -> Result<()> {
+    let mut cluster = start()?;
+    limit_bytes(&cluster, 8)?;
+    let mount = cluster.mount()?;
+    let path = mount.join("v/f");
+    files::write(&path, b"good")?;
+    let mut file = File::create(&path)?;
+    file.write_all(b"one\n")?;
+    ensure!(files::errno(file.write_all(b"too large\n")) == libc::EDQUOT);
+    file.write_all(b"two\n")?;
+    ensure!(fs::read(&path)? == b"one\ntwo\n");
+    ensure!(files::errno(files::close(file)) == libc::EDQUOT);
+    ensure!(saved_content(&cluster, &mount)? == b"one\ntwo\n");
+    ensure!(fs::read(&path)? == b"good");
+    cluster.finish([mount])
+}
+
+#[test]
+fn write_once_file_is_whole_or_absent() -> Result<()> {
+    let mut cluster = start()?;
+    limit_bytes(&cluster, 8)?;
+    let mount = cluster.mount_with("write_once")?;
+    let mut file = File::create(mount.join("v/f"))?;
+    file.write_all(b"one\n")?;
+    ensure!(files::errno(file.write_all(b"too large\n")) == libc::EDQUOT);
+    ensure!(files::errno(files::close(file)) == libc::EDQUOT);
+    ensure!(files::names(&mount.join("v"))?.is_empty());
+    ensure!(saved_content(&cluster, &mount)? == b"one\n");
     cluster.finish([mount])
 }
 
@@ -178,6 +231,7 @@ fn accepted_write_keeps_its_quota_against_other_mounts() -> Result<()> {
 
     let too_large = fs::write(other.join("v/large"), files::noise(2, CHUNK));
     ensure!(files::errno(too_large) == libc::EDQUOT);
+    fs::remove_file(other.join("v/large"))?;
     // The first mount gives up what it has been granted beyond its needs.
     files::write(&other.join("v/rest"), &files::noise(3, CHUNK - 7))?;
     ensure!(files::errno(fs::create_dir(other.join("v/dir"))) == libc::EDQUOT);

@@ -143,6 +143,10 @@ impl CommitBatch {
                     intervened: false,
                 })
             });
+            if result.is_err() {
+                // The file may have failed only now, with tasks that wait for this commit.
+                file.state().notify_changed();
+            }
             results.push(result);
         }
         for batch in prepared.chunk_by(|a, b| Arc::ptr_eq(a.uploads.session(), b.uploads.session()))

@@ -16,7 +16,6 @@ use dfs_types::{
     Attr, ChunkRef, ErrorCode, InodeId, Layout, SubvolumeId,
     commit::{CommitPrecondition, DirectoryClaim, FileCommit, NewLink, SupersededFiles},
 };
-use tokio_util::sync::CancellationToken;
 
 use super::{
     changes::{Location, SealedChunk},
@@ -100,8 +99,6 @@ pub(super) struct FileLayers<F> {
     /// The lock losses that have been taken into account.
     lock_losses: LockLossCursor,
     failure: Option<Error>,
-    /// Stops saving a new or rewritten file for which the cluster had no room.
-    blocked_salvage: Option<CancellationToken>,
     content_epoch: u64,
     /// Sent with the next commit.
     precondition: Option<CommitPrecondition>,
@@ -126,7 +123,6 @@ impl<F: Clone> FileLayers<F> {
             session,
             lock_losses,
             failure: None,
-            blocked_salvage: None,
             content_epoch: 0,
             precondition: None,
             log: LogState::Unlogged,
@@ -226,22 +222,9 @@ impl<F: Clone> FileLayers<F> {
     }
 
     fn fail(&mut self, error: Error) {
-        // `SpaceRefused` is the result of a write, so the program knows that its file is incomplete.
-        let is_salvaged = !matches!(error, Error::SpaceRefused(_));
-        let is_blocked = error.code() == ErrorCode::NoSpace && self.writes_whole_content();
         let first = self.failure.take().unwrap_or(error);
-        let salvage = is_salvaged.then(|| self.start_salvage()).flatten();
-        self.discard();
-        self.blocked_salvage = salvage.filter(|_| is_blocked);
+        self.salvage_writes();
         self.failure = Some(first);
-    }
-
-    /// Records that a write has returned the error of this file. If the program thereby knows that all of
-    /// its output is lost, a full cluster is not made to keep the fragment until there is room for its end.
-    pub(super) fn record_failed_write(&mut self) {
-        if let Some(salvage) = self.blocked_salvage.take() {
-            salvage.cancel();
-        }
     }
 
     /// Returns whether the file is not known to exist in the cluster, and no commit is creating it.
@@ -254,11 +237,6 @@ impl<F: Clone> FileLayers<F> {
         (self.dirty.as_ref()).is_some_and(|dirty| dirty.changes.replaces_content())
     }
 
-    /// Returns whether the dirty changes are all of a new or rewritten file.
-    fn writes_whole_content(&self) -> bool {
-        self.is_new() || self.replaces_content()
-    }
-
     /// Like [`Self::discard`], but saves the data to the trash if the client does that and the file
     /// has a name.
     pub(super) fn salvage_writes(&mut self) {
@@ -266,19 +244,20 @@ impl<F: Clone> FileLayers<F> {
         self.discard();
     }
 
-    fn start_salvage(&mut self) -> Option<CancellationToken> {
+    fn start_salvage(&mut self) {
         let attr = self.attr();
         let is_enabled = self
             .transactions()
             .any(|transaction| transaction.uploads().context().is_salvage_enabled());
         if !is_enabled || attr.nlink == 0 {
-            return None;
+            return;
         }
         let pending = self.pending_inode.as_ref().map(PendingInode::inode);
         let name = pending.map(|inode| DentryName::new(inode.parent, &inode.name));
         let base_size = self.attr.size;
-        SalvagedWrites::take(self.transactions_mut(), base_size, attr, name)
-            .map(SalvagedWrites::start)
+        if let Some(writes) = SalvagedWrites::take(self.transactions_mut(), base_size, attr, name) {
+            writes.start();
+        }
     }
 
     pub(super) fn discard(&mut self) {
@@ -286,7 +265,6 @@ impl<F: Clone> FileLayers<F> {
         self.committing = None;
         self.dirty = None;
         self.failure = None;
-        self.blocked_salvage = None;
         if let Some(pending) = &mut self.pending_inode {
             pending.drop_name();
         }
@@ -430,12 +408,24 @@ impl<F: Clone> FileLayers<F> {
         dirty.missing_quota(&base, added_bytes)
     }
 
-    /// Handles a write for which there is no space. A new or rewritten file fails, so that it is not
-    /// published in part. Any other keeps its earlier writes, and so does one that counts as closed.
-    pub(super) fn reject_write(&mut self, error: &Error) {
-        if !self.is_logged() && self.writes_whole_content() {
-            self.fail(error.clone());
+    /// Records that a write was refused for lack of space. The file keeps its earlier writes. If those
+    /// are all of its content, and it does not count as closed, it is a fragment from now on.
+    pub(super) fn record_refused_write(&mut self, context: &Arc<FileContext>, error: &Error) {
+        if !self.is_logged() && (self.is_new() || self.replaces_content()) {
+            self.dirty(context).mark_as_fragment(error);
         }
+    }
+
+    /// Returns the error of the commit in flight if that must not publish a fragment: one that would
+    /// replace data, that is an atomic put, or that nobody could complete later.
+    fn fragment_error(&self) -> Option<Error> {
+        let (transaction, _) = self.committing.as_ref()?;
+        let refusal = transaction.refusal()?;
+        let link = (self.pending_inode.as_ref()).map(|pending| pending.inode().link);
+        let must_be_whole = (transaction.changes.replaces_content() && self.attr.size > 0)
+            || matches!(link, Some(NewLink::Replacing { .. }))
+            || self.attr.write_once;
+        must_be_whole.then(|| refusal.clone())
     }
 
     /// Gives a file that is not created yet the name of `reservation`. Returns false if the file is
@@ -624,6 +614,10 @@ impl<F: Clone> FileLayers<F> {
 
     /// Returns the commit to send, once its chunks are uploaded.
     pub(super) fn send_commit(&mut self) -> Result<FileCommit, Error> {
+        // Only now, so that the data has been stored with its own grant and needs no room in the trash.
+        if let Some(error) = self.fragment_error() {
+            self.fail(error);
+        }
         self.check()?;
         let ino = self.attr.ino;
         let (transaction, phase) = self
@@ -678,6 +672,7 @@ impl<F: Clone> FileLayers<F> {
             && self.committing.is_none()
             && self.precondition.is_none()
             && !self.lacks_grant()
+            && self.dirty.as_ref().and_then(Transaction::refusal).is_none()
             && self.fits_log(0);
         is_loggable.then(|| LoggableFile {
             attr: self.attr(),

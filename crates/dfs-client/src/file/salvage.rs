@@ -14,7 +14,6 @@ use dfs_types::{
     commit::{Edit, FileCommit, NewInode, NewLink},
     name::NAME_MAX,
 };
-use tokio_util::sync::CancellationToken;
 
 use super::{
     changes::{DirtyChunk, SealedChunk},
@@ -89,18 +88,15 @@ impl SalvagedWrites {
         })
     }
 
-    /// Saves the data in the background, unless the result is cancelled.
-    pub(super) fn start(self) -> CancellationToken {
+    /// Saves the data in the background.
+    pub(super) fn start(self) {
         let context = self.context.clone();
         let ino = self.attr.ino.0;
-        let cancel = CancellationToken::new();
-        let run = cancel.clone().run_until_cancelled_owned(self.run());
         context.spawn_salvage(async move {
-            if let Some(Err(error)) = run.await {
+            if let Err(error) = self.run().await {
                 tracing::warn!(ino, %error, "cannot save the uncommitted data of a file to the trash");
             }
         });
-        cancel
     }
 
     async fn run(mut self) -> Result<(), Error> {

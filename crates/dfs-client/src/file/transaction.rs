@@ -44,6 +44,8 @@ pub(super) struct Transaction<F> {
     /// Bytes of data that were put where the file was not known to have any.
     grown_bytes: u64,
     charges: ContentCharges,
+    /// The error of a write that is missing from the new content, because there was no space for it.
+    refusal: Option<Error>,
     uploads: Arc<UploadGroup>,
 }
 
@@ -60,6 +62,7 @@ impl<F> Transaction<F> {
             staged_hole_bytes: 0,
             grown_bytes: 0,
             charges: ContentCharges::default(),
+            refusal: None,
             uploads: UploadGroup::new(context, session, ino),
         }
     }
@@ -72,6 +75,22 @@ impl<F> Transaction<F> {
     pub(super) fn touch(&mut self, now: Timestamp) {
         self.attrs.mtime = Some(SetTime::At(now));
         self.ctime = Some(now);
+    }
+
+    /// Empties the file. A write that was refused earlier is not missing from what follows.
+    pub(super) fn replace_content(&mut self) {
+        self.changes.replace();
+        self.refusal = None;
+    }
+
+    /// Records that a write was refused with `error`, so that the content is not what was intended.
+    pub(super) fn mark_as_fragment(&mut self, error: &Error) {
+        self.refusal.get_or_insert_with(|| error.clone());
+    }
+
+    /// Returns the error that has made the content a fragment, if it is one.
+    pub(super) fn refusal(&self) -> Option<&Error> {
+        self.refusal.as_ref()
     }
 
     pub(super) fn set_attr(&mut self, change: SetAttr, now: Timestamp) {

@@ -162,8 +162,7 @@ impl StepCharges {
             // A log is complete at any length, so it keeps its lines and can go on later.
             (charged, ContentStep::Write(WritePosition::End(_), _)) => charged?,
             (Err(error @ Error::SpaceRefused(_)), _) => {
-                state.lock().reject_write(&error);
-                state.notify_changed();
+                state.lock().record_refused_write(state.context(), &error);
                 return Err(error);
             }
             (charged, _) => charged?,
@@ -214,15 +213,8 @@ impl<'a> ContentWriter<'a> {
             WritePosition::End(_) => 0,
         };
         let first = ContentStep::Write(position, length.min(ATOMIC_WRITE_BYTES as u64));
-        let written = async {
-            let mut writer = Self::lock(file, reach, Some(length), first).await?;
-            writer.write_pieces(position, data).await
-        };
-        let result = written.await;
-        if result.is_err() && !matches!(position, WritePosition::Unattended(_)) {
-            file.state().lock().record_failed_write();
-        }
-        result
+        let mut writer = Self::lock(file, reach, Some(length), first).await?;
+        writer.write_pieces(position, data).await
     }
 
     /// Applies a change of the bytes before the offset `reach` that adds no data.

@@ -64,10 +64,6 @@ async fn data_over_the_quota_is_saved() {
         propose(&cluster, change)
     };
     limit_bytes(text.len() + 10_000).await;
-    // A file whose write has failed is not saved.
-    let rejected = create(&mount, root, "rejected").await.unwrap();
-    rejected.pwrite(0, "first").await.unwrap();
-    assert_eq!(errno(rejected.pwrite(5, &text.repeat(2)).await), EDQUOT);
     let large = create(&mount, root, "large").await.unwrap();
     let log = create(&mount, root, "log").await.unwrap();
     log.pwrite(0, "old").await.unwrap();

@@ -127,7 +127,8 @@ async fn write_fails_if_an_open_file_has_the_rest_of_the_quota() {
     first.pwrite(0, "123").await.unwrap();
     let late = create(&mount, root, "b").await.unwrap();
     assert_eq!(errno(late.pwrite(0, "456").await), libc::EDQUOT);
-    assert_eq!(errno(late.close().await), libc::EDQUOT);
+    late.close().await.unwrap();
+    mount.unlink(root, b"b", ROOT_USER).await.unwrap();
     first.close().await.unwrap();
     assert_eq!(mount.list(root).await, ["a"]);
     let space = mount.statfs(root).await;

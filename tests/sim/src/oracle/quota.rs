@@ -1,7 +1,7 @@
 //! Immutable files with unique names, which several mounts create in a subvolume with a quota.
 //!
-//! The files of a listing fit into the quota. A file that was rejected with `EDQUOT` is never
-//! listed, and an acknowledged one remains until it is unlinked.
+//! The files of a listing fit into the quota. A file whose `open` or `close` has failed with `EDQUOT`
+//! is never listed, and an acknowledged one remains until it is unlinked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,9 @@ pub(crate) enum CreateOutcome {
     /// `close` has not returned, or a fault has caused an error.
     Unknown,
     Committed,
-    /// `open`, `write` or `close` failed with `EDQUOT`.
+    /// A `write` failed with `EDQUOT`, and `close` has committed the earlier ones.
+    CutShort,
+    /// `open` or `close` failed with `EDQUOT`.
     Rejected,
 }
 
@@ -37,11 +39,16 @@ pub(crate) struct QuotaHistory {
 }
 
 impl QuotaHistory {
-    /// The number of files that were rejected with `EDQUOT`.
+    /// The number of files for which a call has failed with `EDQUOT`.
     pub(crate) fn rejections(&self) -> u64 {
         let files = self.files.values();
         files
-            .filter(|file| file.outcome == CreateOutcome::Rejected)
+            .filter(|file| {
+                matches!(
+                    file.outcome,
+                    CreateOutcome::CutShort | CreateOutcome::Rejected
+                )
+            })
             .count() as u64
     }
 }
@@ -67,7 +74,11 @@ pub(crate) fn check(history: &QuotaHistory) -> Result<(), String> {
         return Ok(());
     };
     for (id, file) in &history.files {
-        let must_exist = file.outcome == CreateOutcome::Committed && !history.unlinked.contains(id);
+        let is_acknowledged = matches!(
+            file.outcome,
+            CreateOutcome::Committed | CreateOutcome::CutShort
+        );
+        let must_exist = is_acknowledged && !history.unlinked.contains(id);
         if must_exist && !last.contains(id) {
             return Err(format!("the acknowledged file {id} is missing"));
         }

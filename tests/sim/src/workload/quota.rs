@@ -1,6 +1,6 @@
 //! The quota workload. Every client creates and unlinks files in a subvolume that is usually full.
 //!
-//! Once all writes of a file have succeeded, its `close` must not fail for lack of quota.
+//! A file keeps the writes that have succeeded, and its `close` must not fail for lack of quota.
 
 use std::{sync::Arc, time::Duration};
 
@@ -66,15 +66,27 @@ async fn create(
     };
     shared.lock().quota_history.files.insert(id, file);
     let closed = async {
-        let handle = write_file(mount, dir, id, length, rng).await?;
-        mount.close(handle).await.inspect_err(|error| {
-            if error.errno() == libc::EDQUOT && now() < reachable_at + OUTAGE_MIN {
-                shared.record_violation(format!("file {id} lacks space in close: {error}"));
-            }
-        })
+        let (_, handle) = mount.create(dir, id.to_string().as_bytes()).await?;
+        let (accepted, written) = write_file(mount, handle, id, length, rng).await;
+        // The file is private, so nobody has seen it with another length.
+        file.length = accepted;
+        shared.lock().quota_history.files.insert(id, file);
+        let closed = mount.close_with_fragment(handle).await;
+        if let Err(error) = &closed
+            && error.errno() == libc::EDQUOT
+            && now() < reachable_at + OUTAGE_MIN
+        {
+            shared.record_violation(format!("file {id} lacks space in close: {error}"));
+        }
+        match written {
+            Ok(()) => closed.map(|()| CreateOutcome::Committed),
+            Err(error) if error.errno() == libc::EDQUOT => closed.map(|()| CreateOutcome::CutShort),
+            Err(error) => Err(error),
+        }
     };
-    file.outcome = match closed.await {
-        Ok(()) => CreateOutcome::Committed,
+    let closed = closed.await;
+    file.outcome = match closed {
+        Ok(outcome) => outcome,
         Err(error) if error.errno() == libc::EDQUOT => CreateOutcome::Rejected,
         Err(error) => return Err(error),
     };
@@ -83,28 +95,27 @@ async fn create(
     Ok(())
 }
 
-/// Creates and writes a file, and returns its handle.
+/// Writes a file in two halves. Returns the number of bytes that were accepted, and the error if that
+/// is not all.
 async fn write_file(
     mount: &Mount,
-    dir: InodeId,
+    handle: u64,
     id: u64,
     length: u64,
     rng: &mut Rng,
-) -> Result<u64, Error> {
+) -> (u64, Result<(), Error>) {
     let bytes = pattern(id, length as usize);
     let (head, tail) = bytes.split_at(bytes.len() / 2);
-    let (_, handle) = mount.create(dir, id.to_string().as_bytes()).await?;
-    let mut written = mount.write_at(handle, 0, head).await;
+    let written = mount.write_at(handle, 0, head).await;
     // Other mounts use up the remaining quota in the meantime.
     sleep(Duration::from_millis(rng.range(5, 600))).await;
-    if written.is_ok() {
-        written = mount.write_at(handle, head.len() as u64, tail).await;
-    }
     if written.is_err() {
-        // The error of the write is the one that counts.
-        _ = mount.close(handle).await;
+        return (0, written);
     }
-    written.map(|()| handle)
+    match mount.write_at(handle, head.len() as u64, tail).await {
+        Ok(()) => (length, Ok(())),
+        Err(error) => (head.len() as u64, Err(error)),
+    }
 }
 
 /// Checks and unlinks a random file. Fails if another client unlinks it first.

@@ -106,13 +106,22 @@ impl<S: Clone + PartialEq> RangeMap<S> {
     }
 
     pub(crate) fn remove(&mut self, range: Range<u64>) {
+        self.remove_each(range, drop);
+    }
+
+    /// Like [`Self::remove`], and passes each piece that it removes to `on_removed`.
+    pub(crate) fn remove_each(
+        &mut self,
+        range: Range<u64>,
+        mut on_removed: impl FnMut(Mapping<S>),
+    ) {
         if range.is_empty() {
             return;
         }
         self.split_at(range.start);
         self.split_at(range.end);
         while let Some((&start, _)) = self.ranges.range(range.clone()).next() {
-            self.take(start);
+            on_removed(self.take(start));
         }
     }
 

@@ -243,6 +243,31 @@ fn accepted_write_keeps_its_quota_against_other_mounts() -> Result<()> {
 }
 
 #[test]
+fn open_file_costs_only_what_it_holds() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .storage_flag("--capacity", "64MiB")
+        .storage_flag("--reserve", "0")
+        .meta_flag("--gc-grace", "1s")
+        .meta_flag("--session-lease", "6s")
+        .start()?;
+    cluster.dfsctl_ok(&["mkdir", "/v"])?;
+    limit_bytes(&cluster, 2 * CHUNK)?;
+    let mount = cluster.mount()?;
+    let other = cluster.mount()?;
+    let scratch = File::create(mount.join("v/scratch"))?;
+    // Twice the capacity of the cluster in all.
+    for round in 0..16 {
+        scratch.write_all_at(&files::noise(round, 2 * CHUNK), 0)?;
+    }
+    scratch.set_len(CHUNK as u64)?;
+    files::write(&other.join("v/rest"), &files::noise(16, CHUNK))?;
+    ensure!(files::names(&other.join("v"))? == ["rest"]);
+    files::close(scratch)?;
+    ensure!(fs::read(other.join("v/scratch"))? == files::noise(15, 2 * CHUNK)[..CHUNK]);
+    cluster.finish([mount, other])
+}
+
+#[test]
 fn write_into_a_hole_needs_quota_and_a_rewrite_does_not() -> Result<()> {
     let mut cluster = start()?;
     limit_bytes(&cluster, 8)?;

@@ -6,13 +6,18 @@
 //! ```
 //!
 //! Writes are appended to one buffer. Sealing turns it into a chunk that holds only the live bytes,
-//! in file order. A sequentially written buffer already has that form and is not copied again.
+//! in file order. A sequentially written buffer already has that form and is not copied again. A
+//! chunk whose last byte is overwritten or cut off becomes *unused*, and leaves the changes.
 //!
 //! The changes do not depend on the content below them, which other clients may modify. They are
 //! equivalent to these edits, in order: truncate or replace, disjoint positional edits, extend,
 //! append.
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeMap, btree_map},
+    ops::Range,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use dfs_types::{
@@ -48,7 +53,7 @@ enum BaseContent {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Source {
-    /// Index into [`Changes::chunks`].
+    /// A key of [`Changes::chunks`].
     Chunk(u32),
     /// A staging inode.
     Staged(InodeId),
@@ -58,6 +63,13 @@ enum Source {
 pub(super) enum DirtyChunk {
     Uploading(Bytes),
     Uploaded(Arc<ChunkRef>),
+}
+
+/// A chunk of the changes.
+struct MappedChunk {
+    data: DirtyChunk,
+    /// The number of its bytes that are part of the file. It is 0 only while the chunk is uploading.
+    live_bytes: u64,
 }
 
 /// A chunk that the caller must upload and then report with [`Changes::chunk_uploaded`].
@@ -89,7 +101,11 @@ pub(super) struct Changes {
     buffered: RangeMap<()>,
     sealed: RangeMap<Source>,
     holes: RangeMap<()>,
-    chunks: Vec<DirtyChunk>,
+    /// By the index with which they were sealed.
+    chunks: BTreeMap<u32, MappedChunk>,
+    next_index: u32,
+    /// Stored chunks of which no byte is part of the file.
+    unused_chunks: Vec<ChunkRef>,
     uploads_in_flight: usize,
     /// Total length of the chunks in flight.
     uploading_bytes: u64,
@@ -109,7 +125,9 @@ impl Changes {
             buffered: RangeMap::default(),
             sealed: RangeMap::default(),
             holes: RangeMap::default(),
-            chunks: Vec::new(),
+            chunks: BTreeMap::new(),
+            next_index: 0,
+            unused_chunks: Vec::new(),
             uploads_in_flight: 0,
             uploading_bytes: 0,
             next_edit_count_at: EDITS_MAX,
@@ -211,7 +229,7 @@ impl Changes {
             Lookup::Mapped(range) => {
                 let location = match *range.source {
                     Source::Staged(ino) => Location::Staged(ino, range.offset),
-                    Source::Chunk(index) => match &self.chunks[index as usize] {
+                    Source::Chunk(index) => match &self.chunks[&index].data {
                         DirtyChunk::Uploading(data) => Location::Uploading(data, range.offset),
                         DirtyChunk::Uploaded(chunk) => Location::Stored(chunk, range.offset),
                     },
@@ -301,8 +319,36 @@ impl Changes {
 
     fn clear(&mut self, range: Range<u64>) {
         self.buffered.remove(range.clone());
-        self.sealed.remove(range.clone());
-        self.holes.remove(range);
+        self.holes.remove(range.clone());
+        let mut emptied = Vec::new();
+        self.sealed.remove_each(range, |removed| {
+            if let Source::Chunk(index) = removed.source
+                && let Some(chunk) = self.chunks.get_mut(&index)
+            {
+                chunk.live_bytes -= removed.length;
+                emptied.extend((chunk.live_bytes == 0).then_some(index));
+            }
+        });
+        for index in emptied {
+            self.retire_if_unused(index);
+        }
+    }
+
+    /// Moves a chunk to the unused ones if it is stored, and none of its bytes is part of the file.
+    fn retire_if_unused(&mut self, index: u32) {
+        if let btree_map::Entry::Occupied(entry) = self.chunks.entry(index)
+            && entry.get().live_bytes == 0
+            && let DirtyChunk::Uploaded(chunk) = &entry.get().data
+        {
+            self.unused_chunks.push(ChunkRef::clone(chunk));
+            entry.remove();
+        }
+    }
+
+    /// Removes and returns the stored chunks of which no byte is part of the file any more. The caller
+    /// must have them deleted.
+    pub(super) fn take_unused_chunks(&mut self) -> Vec<ChunkRef> {
+        std::mem::take(&mut self.unused_chunks)
     }
 
     fn buffer_data(&mut self, mut position: u64, mut data: &[u8]) -> Vec<SealedChunk> {
@@ -344,8 +390,7 @@ impl Changes {
             Some(buffer) if buffer.len() + buffer.remaining() >= length => buffer,
             smaller => {
                 // A file that has filled a chunk will probably fill the next one too.
-                let is_streaming =
-                    !self.chunks.is_empty() && !self.memory.has_excess_open_buffers();
+                let is_streaming = self.next_index > 0 && !self.memory.has_excess_open_buffers();
                 let expected = if is_streaming {
                     self.chunk_size
                 } else {
@@ -399,7 +444,10 @@ impl Changes {
     pub(super) fn seal(&mut self) -> Option<SealedChunk> {
         self.pack();
         let data = self.buffer.take().filter(|buffer| buffer.len() > 0)?.seal();
-        let index = u32::try_from(self.chunks.len()).expect("fewer than 2^32 chunks fit in memory");
+        let index = self.next_index;
+        self.next_index = index
+            .checked_add(1)
+            .expect("a commit has fewer than 2^32 chunks");
         for (start, range) in std::mem::take(&mut self.buffered).iter() {
             let mapping = Mapping {
                 source: Source::Chunk(index),
@@ -408,7 +456,11 @@ impl Changes {
             };
             self.sealed.insert(start, mapping);
         }
-        self.chunks.push(DirtyChunk::Uploading(data.clone()));
+        let chunk = MappedChunk {
+            data: DirtyChunk::Uploading(data.clone()),
+            live_bytes: data.len() as u64,
+        };
+        self.chunks.insert(index, chunk);
         self.uploads_in_flight += 1;
         self.uploading_bytes += data.len() as u64;
         Some(SealedChunk { index, data })
@@ -416,8 +468,17 @@ impl Changes {
 
     pub(super) fn chunk_uploaded(&mut self, index: u32, chunk: ChunkRef) {
         self.uploading_bytes -= u64::from(chunk.length);
-        self.chunks[index as usize] = DirtyChunk::Uploaded(Arc::new(chunk));
         self.uploads_in_flight -= 1;
+        let mapped = self.chunks.get_mut(&index);
+        mapped.expect("a chunk stays while it is uploading").data =
+            DirtyChunk::Uploaded(Arc::new(chunk));
+        self.retire_if_unused(index);
+    }
+
+    /// Returns a function from the index of a chunk to its position among [`Self::chunks`].
+    fn chunk_positions(&self) -> impl Fn(u32) -> usize + use<> {
+        let indexes: Vec<u32> = self.chunks.keys().copied().collect();
+        move |index| indexes.partition_point(|earlier| *earlier < index)
     }
 
     /// Applies the changes to `ranges`, which map the data of the layers below to indexes of chunks.
@@ -435,13 +496,14 @@ impl Changes {
             ranges.remove(start..start + hole.length);
         }
         let append_start = self.size_before_appends(base_size);
+        let position_of = self.chunk_positions();
         for (position, range) in self.sealed.iter() {
             let appended = position.checked_sub(APPEND_BASE);
             let start = appended.map_or(position, |offset| append_start + offset);
             match range.source {
                 Source::Chunk(index) => {
                     let mapping = Mapping {
-                        source: first_index + index as usize,
+                        source: first_index + position_of(index),
                         offset: range.offset,
                         length: range.length,
                     };
@@ -450,7 +512,8 @@ impl Changes {
                 Source::Staged(_) => ranges.remove(start..start + range.length),
             }
         }
-        std::mem::take(&mut self.chunks)
+        let chunks = std::mem::take(&mut self.chunks).into_values();
+        chunks.map(|chunk| chunk.data).collect()
     }
 
     /// Returns whether a commit would be too large even with staging, which needs one edit per run
@@ -486,16 +549,18 @@ impl Changes {
 
     /// Returns the commit of these changes. The buffer must be sealed and all chunks uploaded.
     ///
-    /// Chunks that were overwritten entirely are listed too, so that the cluster deletes them.
+    /// Unused chunks that nobody has taken are listed too, so that the cluster deletes them.
     pub(super) fn to_commit(&self, ino: InodeId) -> FileCommit {
         assert!(self.buffer.is_none(), "the buffer is sealed");
         let mut commit = FileCommit::new(ino);
-        for chunk in &self.chunks {
-            match chunk {
+        for chunk in self.chunks.values() {
+            match &chunk.data {
                 DirtyChunk::Uploaded(chunk) => commit.chunks.push(ChunkRef::clone(chunk)),
                 DirtyChunk::Uploading(_) => unreachable!("all chunks are uploaded"),
             }
         }
+        commit.chunks.extend_from_slice(&self.unused_chunks);
+        let position_of = self.chunk_positions();
         // The size that the edits so far guarantee.
         let mut size = 0;
         match self.base {
@@ -519,9 +584,9 @@ impl Changes {
                     offset,
                     length: range.length,
                 },
-                Source::Chunk(chunk) => {
+                Source::Chunk(index) => {
                     let data = ChunkSlice {
-                        chunk,
+                        chunk: position_of(index) as u32,
                         offset: range.offset as u32,
                         length: range.length as u32,
                     };
@@ -546,6 +611,8 @@ impl Changes {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use dfs_types::{ChunkId, credential::Capability};
     use proptest::prelude::*;
 
@@ -614,11 +681,7 @@ mod tests {
                     Location::Hole => (&zeros, 0),
                     Location::Buffered(buffer, offset) => (buffer, offset),
                     Location::Uploading(data, offset) => (data, offset),
-                    Location::Stored(chunk, offset) => {
-                        let index =
-                            u32::from_le_bytes(chunk.id.0[..4].try_into().expect("4 bytes"));
-                        (&self.chunks[index as usize], offset)
-                    }
+                    Location::Stored(chunk, offset) => (self.data_of(chunk), offset),
                     Location::Staged(_, offset) => (STAGED, offset),
                     Location::Unknown => (base, at),
                 };
@@ -643,10 +706,12 @@ mod tests {
                         overwrite(
                             &mut content,
                             extent.offset as usize,
-                            self.slice(extent.data),
+                            self.slice(&commit.chunks, extent.data),
                         );
                     }
-                    Edit::Append(data) => content.extend_from_slice(self.slice(data)),
+                    Edit::Append(data) => {
+                        content.extend_from_slice(self.slice(&commit.chunks, data))
+                    }
                     Edit::Truncate { size } => content.resize(size as usize, 0),
                     Edit::Extend { size } => overwrite(&mut content, size as usize, &[]),
                     Edit::PunchHole { offset, length } => {
@@ -667,8 +732,14 @@ mod tests {
             content
         }
 
-        fn slice(&self, data: ChunkSlice) -> &[u8] {
-            &self.chunks[data.chunk as usize][data.offset as usize..][..data.length as usize]
+        fn data_of(&self, chunk: &ChunkRef) -> &[u8] {
+            let index = u32::from_le_bytes(chunk.id.0[..4].try_into().expect("4 bytes"));
+            &self.chunks[index as usize]
+        }
+
+        fn slice(&self, chunks: &[ChunkRef], data: ChunkSlice) -> &[u8] {
+            &self.data_of(&chunks[data.chunk as usize])[data.offset as usize..]
+                [..data.length as usize]
         }
     }
 
@@ -732,6 +803,15 @@ mod tests {
             let allocated = file.changes.allocated_bytes(base.len() as u64, base.len() as u64);
             prop_assert!(allocated >= model.iter().filter(|byte| **byte != 0).count() as u64);
             prop_assert_eq!(file.commit(&base), model);
+            // Each chunk is either unused or referred to by the commit.
+            let unused = file.changes.take_unused_chunks();
+            let commit = file.changes.to_commit(InodeId(2));
+            let used: BTreeSet<_> = commit.edits.iter().filter_map(|edit| match edit {
+                Edit::Write(Extent { data, .. }) | Edit::Append(data) => Some(data.chunk),
+                _ => None,
+            }).collect();
+            prop_assert_eq!(used.len(), commit.chunks.len());
+            prop_assert_eq!(used.len() + unused.len(), file.chunks.len());
             // Readers also see what the commit would produce after another client's commit.
             prop_assert_eq!(file.read(&other_base), file.commit(&other_base));
         }

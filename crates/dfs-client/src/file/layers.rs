@@ -401,11 +401,33 @@ impl<F: Clone> FileLayers<F> {
         let Some(dirty) = self.dirty.as_ref().filter(|_| added_bytes > 0) else {
             return added_bytes;
         };
+        dirty.missing_quota(&self.attr_below_dirty(), added_bytes)
+    }
+
+    fn attr_below_dirty(&self) -> Attr {
         let mut base = self.attr.clone();
         if let Some((lower, _)) = &self.committing {
             lower.apply_to(&mut base);
         }
-        dirty.missing_quota(&base, added_bytes)
+        base
+    }
+
+    /// Returns the quota of dirty data that has been cut off.
+    pub(super) fn release_unused_quota(&mut self) {
+        let base = self.attr_below_dirty();
+        if let Some(dirty) = &mut self.dirty {
+            dirty.release_unused_quota(&base);
+        }
+    }
+
+    /// Has the dirty chunks deleted that are no longer part of the file. Otherwise a file that is
+    /// overwritten again and again would take more and more space until its commit, which may never come.
+    pub(super) fn release_unused_chunks(&mut self) {
+        let pending = self.pending_inode.as_ref();
+        let neighbor = pending.map_or(self.attr.ino, |pending| pending.inode().parent);
+        if let Some(dirty) = &mut self.dirty {
+            dirty.release_unused_chunks(neighbor);
+        }
     }
 
     /// Records that a write was refused for lack of space. The file keeps its earlier writes. If those
@@ -582,7 +604,10 @@ impl<F: Clone> FileLayers<F> {
             return;
         };
         match result {
-            Ok(chunk) => transaction.chunk_uploaded(index, chunk),
+            Ok(chunk) => {
+                transaction.chunk_uploaded(index, chunk);
+                self.release_unused_chunks();
+            }
             Err(error) => self.fail(error.context(format!("write inode {}", self.attr.ino))),
         }
     }

@@ -18,7 +18,7 @@ use crate::{
     Error, PinGuard,
     meta_client::Retry,
     session::{Session, SpaceCharge},
-    write::CHUNK_OVERHEAD_BYTES,
+    write::{CHUNK_OVERHEAD_BYTES, new_staging_inode, send_commits},
 };
 
 /// The space that is set aside for changes of a file's content.
@@ -151,6 +151,25 @@ impl<F> Transaction<F> {
             .shrink_to(self.changes.unstored_bytes());
     }
 
+    /// Returns the quota that the changes no longer need, because data was cut off. `base` describes
+    /// the content below.
+    pub(super) fn release_unused_quota(&mut self, base: &Attr) {
+        let allocated = self
+            .changes
+            .allocated_bytes(base.size, base.allocated_bytes);
+        let growth = allocated.saturating_sub(base.allocated_bytes);
+        self.charges.quota.shrink_to(growth);
+    }
+
+    /// Has the chunks deleted that are no longer part of the file. `neighbor` is an inode that exists
+    /// in the file's subvolume.
+    pub(super) fn release_unused_chunks(&mut self, neighbor: InodeId) {
+        let chunks = self.changes.take_unused_chunks();
+        if !chunks.is_empty() {
+            self.uploads.delete_in_background(chunks, neighbor);
+        }
+    }
+
     /// Ends a transaction whose commit has been applied.
     pub(super) fn committed(mut self) {
         self.charges.quota.consume_all();
@@ -234,6 +253,10 @@ pub(super) struct UploadGroup {
     cancel: CancellationToken,
     cleanup: Mutex<Cleanup>,
     space_policy: Mutex<SpacePolicy>,
+    /// The chunks that wait for [`Self::delete_unused`].
+    unused: Mutex<Vec<ChunkRef>>,
+    /// The unnamed inode to which that function commits them. Locked while it does.
+    disposal_inode: tokio::sync::Mutex<Option<(InodeId, PinGuard)>>,
     _pin: PinGuard,
 }
 
@@ -251,6 +274,8 @@ impl UploadGroup {
             cancel: CancellationToken::new(),
             cleanup: Mutex::new(Cleanup::None),
             space_policy: Mutex::new(SpacePolicy::Granted),
+            unused: Mutex::default(),
+            disposal_inode: tokio::sync::Mutex::default(),
             _pin: context.meta().sessions().pin(Pin::Upload(upload_id)),
         })
     }
@@ -295,6 +320,53 @@ impl UploadGroup {
             *self.space_policy.lock(),
             SpacePolicy::AwaitGrant | SpacePolicy::RequestGrant
         )
+    }
+
+    fn delete_in_background(self: &Arc<Self>, chunks: Vec<ChunkRef>, neighbor: InodeId) {
+        self.unused.lock().extend(chunks);
+        let group = Arc::clone(self);
+        let delete = async move {
+            if let Err(error) = group.delete_unused(neighbor).await {
+                // They become orphans once the upload is no longer pinned.
+                let ino = group.upload_id.ino();
+                tracing::debug!(%ino, %error, "cannot delete the unused chunks of an open file");
+            }
+        };
+        let tasks = self.context.meta().tasks();
+        tasks.spawn_until_stopped(Box::pin(delete));
+    }
+
+    /// Has the cluster delete the unused chunks, while the others stay pinned for a later commit.
+    ///
+    /// The cluster deletes each chunk that a commit lists and no edit uses. The file itself must not be
+    /// committed yet, so these are committed to an empty inode without a name.
+    async fn delete_unused(&self, neighbor: InodeId) -> Result<(), Error> {
+        let meta = self.context.meta();
+        // One request at a time, which takes all chunks that have accumulated during the previous one.
+        let mut disposal_inode = self.disposal_inode.lock().await;
+        let chunks = std::mem::take(&mut *self.unused.lock());
+        if chunks.is_empty() {
+            return Ok(());
+        }
+        let ino = match &*disposal_inode {
+            Some((ino, _)) => *ino,
+            None => {
+                // The neighbor may exist only in the write-behind log.
+                meta.log().wait_for(meta.log().end()).await;
+                let ino = meta
+                    .allocate_inode_in(&self.session, Retry::Forever)
+                    .await?;
+                *disposal_inode = Some((ino, meta.sessions().pin(Pin::Inode(ino))));
+                ino
+            }
+        };
+        let commit = FileCommit {
+            create: Some(new_staging_inode(meta, neighbor)),
+            chunks,
+            ..FileCommit::new(ino)
+        };
+        let mut results = send_commits(meta, &self.session, vec![commit], Retry::Forever).await;
+        results.remove(0).map(drop)
     }
 
     /// Completes when the transaction has been dropped.

@@ -265,6 +265,8 @@ impl<'a> ContentWriter<'a> {
         transaction.touch(context.meta().clock().now());
         apply(transaction);
         self.space.settle(transaction);
+        layers.release_unused_quota();
+        layers.release_unused_chunks();
         Ok(())
     }
 
@@ -392,6 +394,7 @@ impl<'a> ContentWriter<'a> {
         };
         self.space.settle(transaction);
         let uploads = transaction.uploads().clone();
+        layers.release_unused_chunks();
         drop(layers);
         if allocates {
             context

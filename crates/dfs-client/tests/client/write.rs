@@ -318,6 +318,28 @@ async fn dropped_file_releases_its_name_and_chunks() {
 }
 
 #[tokio::test]
+async fn overwritten_chunks_are_deleted_before_the_first_commit() {
+    let flags = [("--gc-grace", "1s"), ("--session-lease", "6s")];
+    let cluster = Cluster::with_flags(1, 3, &flags).await;
+    let dfs = cluster.connect().await;
+    let file = create(&dfs, "scratch").await;
+    let mut data = Vec::new();
+    for round in 0..5 {
+        data = pattern(2 * CHUNK, round);
+        file.write_at(0, &data).await.expect("written");
+    }
+    eventually("only the last two chunks are left", || {
+        cluster.puts() >= 10 && cluster.replica_count() == 6
+    })
+    .await;
+    file.truncate(1).await.expect("truncated");
+    eventually("one chunk is left", || cluster.replica_count() == 3).await;
+    assert!(!file.is_created());
+    commit(&file).await;
+    assert_eq!(content(&dfs, file.ino()).await, data[..1]);
+}
+
+#[tokio::test]
 async fn uncreated_file_can_be_named_and_trashed() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;

@@ -362,8 +362,7 @@ impl StatusService {
                     .context("cannot checkpoint the open directories")
             };
             let listings = dfs
-                .stall_timeout(deadline * TRANSFER_TIME_FACTOR)
-                .wait(save)
+                .wait_for_commits(deadline * TRANSFER_TIME_FACTOR, save)
                 .await
                 .context("cannot save the open files and directories")??;
             supervisor

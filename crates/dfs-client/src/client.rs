@@ -13,7 +13,10 @@ use dfs_proto::{
     space::SpacePool,
     v1::{self, list_files_request::Depth, mutate_request::Op},
 };
-use dfs_rpc::{security::Dialer, stall_timeout::StallTimeout};
+use dfs_rpc::{
+    security::Dialer,
+    stall_timeout::{StallTimeout, TimeoutError},
+};
 use dfs_types::{
     Attr, ChunkRef, ClusterId, ErrorCode, FileKind, InodeId, Layout, NodeId, SetAttr,
     credential::IdentityMapping, id::Pin, load::LoadReport, name,
@@ -309,6 +312,31 @@ impl Client {
         self.writer().stall_timeout(limit)
     }
 
+    /// Returns whether a large commit of any file has taken a step within the last
+    /// [`Options::deadline`]. Saving the data of a failed file counts as one.
+    #[must_use]
+    pub fn is_any_commit_advancing(&self) -> bool {
+        self.meta().is_any_commit_advancing()
+    }
+
+    /// Awaits `work`, which may wait for the uploads and commits of any file.
+    ///
+    /// # Errors
+    /// A [`Self::stall_timeout`] of `limit` has expired while no commit was advancing.
+    pub async fn wait_for_commits<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = T>,
+    ) -> Result<T, TimeoutError> {
+        let mut work = std::pin::pin!(work);
+        loop {
+            match self.stall_timeout(limit).wait(&mut work).await {
+                Err(_) if self.is_any_commit_advancing() => {}
+                outcome => return outcome,
+            }
+        }
+    }
+
     /// Returns the address of the metadata node that serves this client's reads. `None` without
     /// [`Options::max_staleness`], and before the first read.
     #[must_use]
@@ -432,7 +460,8 @@ impl Client {
     /// The deadline expired. The data is still being saved.
     pub async fn wait_for_salvage(&self) -> Result<(), Error> {
         let files = &self.inner.files;
-        let saved = files.writer().within_deadline(files.wait_for_salvage());
+        let is_advancing = || self.meta().is_any_commit_advancing();
+        let saved = (files.writer()).within_deadline(files.wait_for_salvage(), is_advancing);
         saved.await.ok_or_else(|| {
             self.meta()
                 .stalled("save uncommitted data to the trash".to_owned())

@@ -78,7 +78,7 @@ pub use reader::FileReader;
 
 use crate::{
     Error, NewFile, PinGuard, PutCondition, XattrMode,
-    meta_client::MetaClient,
+    meta_client::{MetaClient, Retry},
     read::{Span, SpanSource},
     reservation::{InheritedAttr, Reservation},
     session::{Session, SpaceCharge},
@@ -100,7 +100,8 @@ use writer::{ContentWriter, WritePosition};
 /// How long a commit may take, and where it may cut a stream of appends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CommitMode {
-    /// The caller waits at most until the deadline, unless [`crate::Options::hard`] is set.
+    /// The caller waits until the commit has made no progress for the deadline, unless
+    /// [`crate::Options::hard`] is set.
     Foreground,
     /// The caller waits through an outage of any length.
     Background,
@@ -368,6 +369,13 @@ impl ClusterFile {
     #[must_use]
     pub fn has_unsent_changes(&self) -> bool {
         self.layers().has_unsent_changes()
+    }
+
+    /// Returns whether a commit of the file has made progress within the last [`crate::Options::deadline`].
+    /// Whoever waits for such a commit should go on waiting: a large one takes any number of steps.
+    #[must_use]
+    pub fn is_commit_advancing(&self) -> bool {
+        self.state().is_commit_advancing()
     }
 
     /// Returns whether the next commit replaces all of the committed content.
@@ -681,7 +689,7 @@ impl ClusterFile {
             offset: 0,
             length: length.min(FILE_SIZE_MAX - source_offset),
         });
-        let committed = send_commit(self.meta(), &session, commit)
+        let committed = send_commit(self.meta(), &session, commit, Retry::UntilDeadline)
             .await
             .map_err(|error| error.context(format!("clone inode {}", self.ino())))?;
         failpoint::hit(Failpoint::CommitStaged);

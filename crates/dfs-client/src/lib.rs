@@ -95,7 +95,7 @@ pub use inode::*;
 /// [`Client`] addresses inodes by number, and adds file locks, extended attributes, a
 /// metadata cache and batched commits. [`ClusterFile`] is an open inode without a cursor.
 pub mod inode {
-    pub use dfs_rpc::stall_timeout::StallTimeout;
+    pub use dfs_rpc::stall_timeout::{StallTimeout, TimeoutError};
 
     pub use crate::{
         caller::CallingThread,

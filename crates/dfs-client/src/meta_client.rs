@@ -154,6 +154,8 @@ pub(crate) struct MetaClient {
     mutation_permits: Semaphore,
     /// The latest error after which a request was retried, to explain a stalled operation.
     last_retried: Mutex<Option<(Instant, RpcError)>>,
+    /// When any commit that takes several requests has last got a response.
+    last_commit_step: Mutex<Option<Instant>>,
 }
 
 impl MetaClient {
@@ -194,6 +196,7 @@ impl MetaClient {
             tasks,
             mutation_permits: Semaphore::new(MUTATIONS_MAX),
             last_retried: Mutex::default(),
+            last_commit_step: Mutex::default(),
         }))
     }
 
@@ -445,6 +448,17 @@ impl MetaClient {
     /// Records why a request to a metadata or storage node is being retried.
     pub(crate) fn record_retry(&self, error: RpcError) {
         *self.last_retried.lock() = Some((Instant::now(), error));
+    }
+
+    /// Records that a commit which takes several requests has got a response.
+    pub(crate) fn record_commit_step(&self) {
+        *self.last_commit_step.lock() = Some(Instant::now());
+    }
+
+    /// Returns whether that has happened within the last deadline.
+    pub(crate) fn is_any_commit_advancing(&self) -> bool {
+        let last_step = *self.last_commit_step.lock();
+        last_step.is_some_and(|at| at.elapsed() < self.options.deadline)
     }
 
     /// Delays the retry of a request that has found no space for data that must not be dropped. Returns

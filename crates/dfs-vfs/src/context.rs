@@ -1,7 +1,7 @@
 //! What all components of one mount need: the client, the options, the kernel, and a way to
 //! run background tasks.
 
-use dfs_client::{Client, MetadataCache};
+use dfs_client::{Client, ClusterFile, MetadataCache};
 use dfs_types::{Attr, credential::AccessScope};
 use futures::FutureExt as _;
 use tokio_util::sync::CancellationToken;
@@ -59,15 +59,23 @@ impl MountContext {
         self.stopped.cancel();
     }
 
-    /// Limits a wait for background work to the client's deadline, unless the mount is `hard`.
-    pub(crate) async fn with_deadline<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+    /// Limits a wait for the commits of `file` to the client's deadline, unless the mount is `hard` or
+    /// they are advancing.
+    pub(crate) async fn with_deadline<T>(
+        &self,
+        file: &ClusterFile,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Error> {
         let options = self.client.options();
-        if options.hard {
-            return Ok(work.await);
+        let mut work = std::pin::pin!(work);
+        loop {
+            let mut timeout = self.client.stall_timeout(options.deadline);
+            match timeout.wait(&mut work).await {
+                Ok(output) => return Ok(output),
+                Err(_) if options.hard || file.is_commit_advancing() => {}
+                Err(_) => return Err(Error::TimedOut(options.deadline)),
+            }
         }
-        let mut timeout = self.client.stall_timeout(options.deadline);
-        let outcome = timeout.wait(work).await;
-        outcome.map_err(|_| Error::TimedOut(options.deadline))
     }
 
     /// Whether only the open file that has created the file with `attr` may modify it (F7).

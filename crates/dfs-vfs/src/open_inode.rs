@@ -755,7 +755,8 @@ impl OpenInode {
         if self.is_logged() {
             self.mount.client().drain_log().await?;
         }
-        let _no_commits = self.mount.with_deadline(self.commits.write()).await?;
+        let file = self.file().await?;
+        let _no_commits = self.mount.with_deadline(file, self.commits.write()).await?;
         cancellation::check()?;
         let change = self
             .begin_change(None, FileEvent::Replace(visibility))
@@ -929,7 +930,7 @@ impl OpenInode {
             self.complete_append_of(handle, file);
             Ok(self
                 .mount
-                .with_deadline(file.commit(CommitMode::Periodic))
+                .with_deadline(file, file.commit(CommitMode::Periodic))
                 .await??)
         } else {
             Ok(file.commit(CommitMode::Foreground).await?)

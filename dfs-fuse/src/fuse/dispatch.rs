@@ -340,7 +340,13 @@ impl Dispatcher {
         if self.policy.outage == OutagePolicy::Hard || operation == Operation::SetlkWait {
             return pending().await;
         }
-        self.deadline(operation).await
+        loop {
+            let limit = self.deadline(operation).await;
+            // The request may be waiting for that commit. If not, it still has the client's deadline.
+            if !self.dfs.is_any_commit_advancing() {
+                return limit;
+            }
+        }
     }
 
     /// Waits for the timeout of `operation` on a soft mount, and returns it.

@@ -97,8 +97,7 @@ impl RunningMount {
             Some(limit) => match self
                 .dispatcher
                 .client()
-                .stall_timeout(limit)
-                .wait(commit)
+                .wait_for_commits(limit, commit)
                 .await
             {
                 Ok(outcome) => outcome.map_err(anyhow::Error::from),

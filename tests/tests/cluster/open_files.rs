@@ -7,7 +7,7 @@ use std::{
     path::Path,
     sync::atomic::{AtomicBool, Ordering},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
@@ -194,4 +194,27 @@ fn follow(path: &Path, method: ReadMethod, is_written: &AtomicBool) -> Result<u6
         }
         thread::sleep(FOLLOWER_PAUSE);
     }
+}
+
+#[test]
+fn commit_that_advances_outlasts_the_timeout() -> Result<()> {
+    const EXTENTS: usize = 17_000;
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    let mut cluster = Cluster::builder().delay_proxies().start()?;
+    let mount = cluster.mount_with(&format!("timeout={}s", TIMEOUT.as_secs()))?;
+    // A first commit fetches the ids and the placement that any later one needs before its first step.
+    files::write(&mount.join("first"), b"x")?;
+    let file = File::create(mount.join("scattered"))?;
+    for index in 0..EXTENTS {
+        file.write_all_at(b"x", 2 * index as u64 + 1)?;
+    }
+    // The commit takes more than five requests.
+    cluster.set_meta_round_trip(TIMEOUT / 5);
+    let started = Instant::now();
+    files::close(file)?;
+    ensure!(started.elapsed() > TIMEOUT, "the commit is too small");
+    cluster.set_meta_round_trip(Duration::ZERO);
+    let other = cluster.mount()?;
+    ensure!(fs::read(other.join("scattered"))? == b"\0x".repeat(EXTENTS));
+    cluster.finish([mount, other])
 }

@@ -9,6 +9,7 @@ use dfs_types::{
 
 use crate::{
     Client, Error, NewFile,
+    meta_client::Retry,
     reservation::{Reservation, ReserveOutcome},
     session::Session,
     write,
@@ -148,7 +149,8 @@ impl Destination {
             commit.create = Some(inode);
             reservation = Some(reserved);
         }
-        let committed = write::send_commit(dfs.meta(), session, commit).await?;
+        let committed =
+            write::send_commit(dfs.meta(), session, commit, Retry::UntilDeadline).await?;
         if let Some(reservation) = reservation {
             reservation.end();
             if committed.attr.write_once {

@@ -28,7 +28,7 @@ use super::{
 use crate::{
     Error,
     meta_client::Retry,
-    write::{Committed, send_commits},
+    write::{CommitProgress, Committed, send_commits},
 };
 
 /// Number of files of a batch whose last chunks are uploaded concurrently.
@@ -70,7 +70,10 @@ pub(crate) async fn commit_files(
             .await
     };
     let results = match mode {
-        CommitMode::Foreground => context.writer().within_deadline(commit).await,
+        CommitMode::Foreground => {
+            let is_advancing = || files.iter().any(ClusterFile::is_commit_advancing);
+            context.writer().within_deadline(commit, is_advancing).await
+        }
         CommitMode::Background | CommitMode::Periodic => Some(commit.await),
     };
     files
@@ -151,16 +154,24 @@ impl CommitBatch {
         }
         for batch in prepared.chunk_by(|a, b| Arc::ptr_eq(a.uploads.session(), b.uploads.session()))
         {
-            let responses = self.send(batch).await;
+            let progress = Arc::<CommitProgress>::default();
+            for prepared in batch {
+                prepared.uploads.set_progress(Arc::clone(&progress));
+            }
+            let responses = self.send(batch, &progress).await;
             for (prepared, response) in batch.iter().zip(responses) {
-                results[prepared.index] = self.finish(prepared, response).await;
+                results[prepared.index] = self.finish(prepared, response, &progress).await;
             }
         }
         results
     }
 
     /// Sends a non-empty batch of commits of one session, and returns a result for each.
-    async fn send(&self, batch: &[PreparedCommit]) -> Vec<Result<Committed, Error>> {
+    async fn send(
+        &self,
+        batch: &[PreparedCommit],
+        progress: &CommitProgress,
+    ) -> Vec<Result<Committed, Error>> {
         let session = batch[0].uploads.session();
         if session.is_lost() {
             let error = Error::rejected(ErrorCode::SessionExpired, "commit files");
@@ -176,9 +187,10 @@ impl CommitBatch {
                 prepared.uploads.cancelled().await;
             }
         };
+        let meta = self.context.meta();
         let responses = tokio::select! {
             biased;
-            responses = send_commits(self.context.meta(), session, commits, Retry::Forever) => responses,
+            responses = send_commits(meta, session, commits, Retry::Forever, progress) => responses,
             () = all_discarded => {
                 let discarded = batch.iter().map(|prepared| prepared.commit.ino);
                 discarded.map(|ino| Err(Error::ChangesDiscarded { ino })).collect()
@@ -196,6 +208,7 @@ impl CommitBatch {
         &self,
         prepared: &PreparedCommit,
         mut response: Result<Committed, Error>,
+        progress: &CommitProgress,
     ) -> Result<CommitOutcome, Error> {
         let state = self.files[prepared.index].state();
         let mut commit = prepared.commit.clone();
@@ -206,7 +219,13 @@ impl CommitBatch {
             )
         {
             let session = prepared.uploads.session();
-            let resubmit = Box::pin(resubmit::resubmit(state, session, &mut commit, error));
+            let resubmit = Box::pin(resubmit::resubmit(
+                state,
+                session,
+                &mut commit,
+                error,
+                progress,
+            ));
             response = tokio::select! {
                 biased;
                 response = resubmit => response,

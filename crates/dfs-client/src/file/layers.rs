@@ -16,6 +16,7 @@ use dfs_types::{
     Attr, ChunkRef, ErrorCode, InodeId, Layout, SubvolumeId,
     commit::{CommitPrecondition, DirectoryClaim, FileCommit, NewLink, SupersededFiles},
 };
+use tokio::time::Instant;
 
 use super::{
     changes::{Location, SealedChunk},
@@ -100,6 +101,8 @@ pub(super) struct FileLayers<F> {
     lock_losses: LockLossCursor,
     failure: Option<Error>,
     content_epoch: u64,
+    /// When the last commit has succeeded.
+    committed_at: Option<Instant>,
     /// Sent with the next commit.
     precondition: Option<CommitPrecondition>,
     log: LogState,
@@ -124,6 +127,7 @@ impl<F: Clone> FileLayers<F> {
             lock_losses,
             failure: None,
             content_epoch: 0,
+            committed_at: None,
             precondition: None,
             log: LogState::Unlogged,
         }
@@ -631,6 +635,13 @@ impl<F: Clone> FileLayers<F> {
         Some((uploads, last_chunk))
     }
 
+    /// Returns when a commit of the file has last succeeded or taken a step.
+    pub(super) fn last_commit_progress(&self) -> Option<Instant> {
+        let committing = self.committing.as_ref();
+        let step = committing.and_then(|(transaction, _)| transaction.uploads().last_commit_step());
+        step.max(self.committed_at)
+    }
+
     /// Returns whether the commit has chunks that are not stored yet.
     pub(super) fn is_commit_uploading(&self) -> bool {
         let committing = self.committing.as_ref();
@@ -810,6 +821,7 @@ impl<F: Clone> FileLayers<F> {
             }
         };
         transaction.committed();
+        self.committed_at = Some(Instant::now());
         let changes_content = commit.create.is_some() || commit.replace || !commit.edits.is_empty();
         let intervened = attr.data_version != self.attr.data_version + u64::from(changes_content);
         if intervened {

@@ -19,7 +19,7 @@ use crate::{
     Error,
     meta_client::Retry,
     session::Session,
-    write::{Committed, send_commits},
+    write::{Committed, send_commit},
 };
 
 /// A logged file whose changes have been taken and uploaded, or have failed. Dropping it takes the file
@@ -138,11 +138,7 @@ impl LoggedCommit {
                 new.parent = dir;
             }
             let session = uploads.session();
-            let commits = vec![commit.clone()];
-            match send_commits(self.file.meta(), session, commits, Retry::Forever)
-                .await
-                .remove(0)
-            {
+            match send_commit(self.file.meta(), session, commit.clone(), Retry::Forever).await {
                 Err(_) if session.is_lost() && self.file.meta().keeps_retrying(Retry::Forever) => {}
                 result => return result,
             }

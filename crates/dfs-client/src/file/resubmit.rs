@@ -26,7 +26,7 @@ use crate::{
     Error,
     meta_client::Retry,
     session::Session,
-    write::{Committed, send_commits},
+    write::{CommitProgress, Committed, send_commits},
 };
 
 /// Pause before a step that has missed its deadline is repeated.
@@ -46,6 +46,7 @@ pub(super) async fn resubmit(
     session: &Arc<Session>,
     commit: &mut FileCommit,
     failure: &Error,
+    progress: &CommitProgress,
 ) -> Result<Committed, Error> {
     let mut expiry = failure.clone();
     while expiry.code() == ErrorCode::ChunkMissing {
@@ -53,7 +54,8 @@ pub(super) async fn resubmit(
         let _copies = store_again(state.context(), commit, subvolume).await?;
         // If the session has expired since, the leader says so, and the copies are not used.
         let commits = vec![commit.clone()];
-        let mut responses = send_commits(state.meta(), session, commits, Retry::Forever).await;
+        let mut responses =
+            send_commits(state.meta(), session, commits, Retry::Forever, progress).await;
         match responses.remove(0) {
             Err(error) if error.code() == ErrorCode::SessionExpired => expiry = error,
             // A cached placement has named the removed node again.
@@ -70,7 +72,7 @@ pub(super) async fn resubmit(
             true => EarlierAttempts::MaybeApplied,
             false => EarlierAttempts::NotApplied,
         };
-        let error = match resubmit_once(state, commit, earlier).await {
+        let error = match resubmit_once(state, commit, earlier, progress).await {
             Ok(committed) => return Ok(committed),
             Err(error) => error,
         };
@@ -93,6 +95,7 @@ async fn resubmit_once(
     state: &OpenFileState,
     commit: &mut FileCommit,
     earlier: EarlierAttempts,
+    progress: &CommitProgress,
 ) -> Result<Committed, Error> {
     let lost = Error::WritesLost { ino: state.ino() };
     let (base_version, subvolume) = {
@@ -109,7 +112,14 @@ async fn resubmit_once(
     // Checked again, because further sessions may have expired with their locks.
     state.lock_checked()?.continue_in(copies.session().clone());
     let commits = vec![commit.clone()];
-    let mut responses = send_commits(state.meta(), copies.session(), commits, Retry::Forever).await;
+    let mut responses = send_commits(
+        state.meta(),
+        copies.session(),
+        commits,
+        Retry::Forever,
+        progress,
+    )
+    .await;
     responses.remove(0)
 }
 

@@ -25,7 +25,7 @@ use crate::{
     Error,
     meta_client::{Retry, Route},
     range_map::RangeMap,
-    write::{new_staging_inode, send_commits},
+    write::{new_staging_inode, send_commit},
 };
 
 /// Maximum number of extents of one commit. A much larger one would be staged, which needs free quota.
@@ -105,18 +105,22 @@ impl SalvagedWrites {
         let mut inode = self.trash_inode(id).await?;
         let mut lost_bytes = 0;
         while !self.chunks.is_empty() {
-            let part = self.next_part();
-            lost_bytes += match self.commit(id, &inode, &part).await {
+            let (mut part, extents) = self.next_part();
+            lost_bytes += match self.commit(id, &inode, &mut part).await {
                 // The directory may be gone, or no longer writable.
                 Err(error) if error.code() != ErrorCode::QuotaExceeded => {
                     let root = meta.subtree_root().await;
                     if std::mem::replace(&mut inode.parent, root) == root {
                         return Err(error);
                     }
-                    self.commit(id, &inode, &part).await?
+                    self.commit(id, &inode, &mut part).await?
                 }
                 result => result?,
             };
+            meta.record_commit_step();
+            if let Some(last) = part.pop().filter(|_| !extents.is_empty()) {
+                self.chunks.push(SalvagedChunk { extents, ..last });
+            }
         }
         let ino = self.attr.ino.0;
         let name = inode.name.escape_ascii();
@@ -128,24 +132,19 @@ impl SalvagedWrites {
         Ok(())
     }
 
-    /// Removes and returns the chunks for one commit.
-    fn next_part(&mut self) -> Vec<SalvagedChunk> {
+    /// Removes and returns the chunks for one commit, and the extents of the last one that do not fit.
+    fn next_part(&mut self) -> (Vec<SalvagedChunk>, Vec<Extent>) {
         let mut room = COMMIT_EXTENTS_MAX;
         let mut part = Vec::new();
+        let mut rest = Vec::new();
         while room > 0
             && let Some(mut chunk) = self.chunks.pop()
         {
-            if chunk.extents.len() > room {
-                self.chunks.push(SalvagedChunk {
-                    data: chunk.data.clone(),
-                    uploads: chunk.uploads.clone(),
-                    extents: chunk.extents.split_off(room),
-                });
-            }
+            rest = chunk.extents.split_off(room.min(chunk.extents.len()));
             room -= chunk.extents.len();
             part.push(chunk);
         }
-        part
+        (part, rest)
     }
 
     /// Describes the trash entry `id`. Its name differs from that of the file, so that a restore by
@@ -182,12 +181,13 @@ impl SalvagedWrites {
     }
 
     /// Adds `part` to the trash entry `id`, which is created if necessary. Returns the number of bytes
-    /// whose chunks have been deleted.
+    /// whose chunks have been deleted. Afterwards `part` refers to the chunks of the entry, so that one
+    /// with further extents is not copied again.
     async fn commit(
         &self,
         id: InodeId,
         inode: &NewInode,
-        part: &[SalvagedChunk],
+        part: &mut [SalvagedChunk],
     ) -> Result<u64, Error> {
         let context = &self.context;
         let meta = context.meta();
@@ -199,15 +199,17 @@ impl SalvagedWrites {
             commit.create = Some(inode.clone());
             let mut groups = Vec::new();
             let mut lost_bytes = 0;
-            for chunk in part {
+            let mut committed = Vec::new();
+            for (position, chunk) in part.iter().enumerate() {
                 let index = commit.chunks.len() as u32;
                 let Some((stored, uploads)) = self.store(chunk, &copies, index).await? else {
                     let extents = chunk.extents.iter();
                     lost_bytes += extents.map(|e| u64::from(e.data.length)).sum::<u64>();
                     continue;
                 };
-                commit.chunks.push(stored);
-                groups.push(uploads);
+                commit.chunks.push(stored.clone());
+                committed.push((position, stored));
+                groups.push(Arc::clone(uploads));
                 for mut extent in chunk.extents.iter().copied() {
                     extent.data.chunk = index;
                     commit.edits.push(Edit::Write(extent));
@@ -220,9 +222,7 @@ impl SalvagedWrites {
             for uploads in &groups {
                 uploads.set_cleanup(Cleanup::None);
             }
-            let result = send_commits(meta, &session, vec![commit], Retry::Forever)
-                .await
-                .remove(0);
+            let result = send_commit(meta, &session, commit, Retry::Forever).await;
             if (result.as_ref()).is_err_and(|error| error.code() == ErrorCode::ChunkMissing) {
                 // A storage node has been removed. Without a cleanup, the groups count as unusable, so
                 // the next round copies their chunks.
@@ -237,7 +237,14 @@ impl SalvagedWrites {
                 Err(_) if session.is_lost() && meta.keeps_retrying(Retry::Forever) => {}
                 Err(error)
                     if error.code() == ErrorCode::NoSpace && meta.wait_for_space(&error).await => {}
-                result => return result.map(|_| lost_bytes),
+                Err(error) => return Err(error),
+                Ok(_) => {
+                    for ((position, stored), uploads) in committed.into_iter().zip(groups) {
+                        part[position].data = DirtyChunk::Uploaded(Arc::new(stored));
+                        part[position].uploads = uploads;
+                    }
+                    return Ok(lost_bytes);
+                }
             }
         }
     }

@@ -96,13 +96,20 @@ impl OpenFileState {
         }
     }
 
+    /// See [`ClusterFile::is_commit_advancing`].
+    pub(super) fn is_commit_advancing(&self) -> bool {
+        let progress = self.lock().last_commit_progress();
+        progress.is_some_and(|at| at.elapsed() < self.meta().options().deadline)
+    }
+
     /// Runs `work`, which waits for background activity, until the caller's deadline.
     pub(super) async fn within_deadline<T>(
         &self,
         verb: &str,
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        match self.context().writer().within_deadline(work).await {
+        let writer = self.context().writer();
+        match (writer.within_deadline(work, || self.is_commit_advancing())).await {
             Some(result) => result,
             None => Err(self.stalled(verb)),
         }

@@ -8,6 +8,7 @@ use dfs_types::{
     id::Pin,
 };
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -18,7 +19,7 @@ use crate::{
     Error, PinGuard,
     meta_client::Retry,
     session::{Session, SpaceCharge},
-    write::{CHUNK_OVERHEAD_BYTES, new_staging_inode, send_commits},
+    write::{CHUNK_OVERHEAD_BYTES, CommitProgress, new_staging_inode, send_commit},
 };
 
 /// The space that is set aside for changes of a file's content.
@@ -253,6 +254,8 @@ pub(super) struct UploadGroup {
     cancel: CancellationToken,
     cleanup: Mutex<Cleanup>,
     space_policy: Mutex<SpacePolicy>,
+    /// The progress of the commit, once that is being sent.
+    progress: Mutex<Option<Arc<CommitProgress>>>,
     /// The chunks that wait for [`Self::delete_unused`].
     unused: Mutex<Vec<ChunkRef>>,
     /// The unnamed inode to which that function commits them. Locked while it does.
@@ -274,6 +277,7 @@ impl UploadGroup {
             cancel: CancellationToken::new(),
             cleanup: Mutex::new(Cleanup::None),
             space_policy: Mutex::new(SpacePolicy::Granted),
+            progress: Mutex::default(),
             unused: Mutex::default(),
             disposal_inode: tokio::sync::Mutex::default(),
             _pin: context.meta().sessions().pin(Pin::Upload(upload_id)),
@@ -292,6 +296,16 @@ impl UploadGroup {
     /// Returns whether `session` has pinned the chunks, and no commit of theirs can still be applied.
     pub(super) fn may_commit_in(&self, session: &Arc<Session>) -> bool {
         Arc::ptr_eq(&self.session, session) && *self.cleanup.lock() == Cleanup::Abandon
+    }
+
+    /// Keeps the `progress` of the commit, and with it the chunks that the commit has staged.
+    pub(super) fn set_progress(&self, progress: Arc<CommitProgress>) {
+        *self.progress.lock() = Some(progress);
+    }
+
+    /// See [`CommitProgress::last_step`].
+    pub(super) fn last_commit_step(&self) -> Option<Instant> {
+        self.progress.lock().as_ref()?.last_step()
     }
 
     pub(super) fn set_cleanup(&self, cleanup: Cleanup) {
@@ -365,8 +379,8 @@ impl UploadGroup {
             chunks,
             ..FileCommit::new(ino)
         };
-        let mut results = send_commits(meta, &self.session, vec![commit], Retry::Forever).await;
-        results.remove(0).map(drop)
+        let sent = send_commit(meta, &self.session, commit, Retry::Forever);
+        sent.await.map(drop)
     }
 
     /// Completes when the transaction has been dropped.

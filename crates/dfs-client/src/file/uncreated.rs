@@ -15,6 +15,7 @@ use dfs_types::{
 use super::{ClusterFile, new_inode::PendingInode, state::OpenFileState};
 use crate::{
     Error,
+    meta_client::Retry,
     reservation::{Reservation, ReserveMode, ReserveOutcome},
     session::Session,
     write::send_commit,
@@ -101,7 +102,8 @@ impl<'a> UncreatedFile<'a> {
         // Other clients may share the reservation. Creating the inode without a name ends it for
         // them too; otherwise the name would come back with this inode number.
         if let Some((session, commit)) = unlinked_creation(state) {
-            let committed = send_commit(state.meta(), &session, commit).await?;
+            let committed =
+                send_commit(state.meta(), &session, commit, Retry::UntilDeadline).await?;
             if committed.attr.nlink > 0 {
                 drop(uncreated);
                 file.refresh().await?;

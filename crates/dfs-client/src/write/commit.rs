@@ -7,6 +7,8 @@
 //! A request of any size can exceed the work budget of the state machine, which depends on the
 //! extents that it touches. A batch is then halved, and a single commit is applied in steps to a
 //! staging inode, whose content the file then takes over atomically.
+//!
+//! The steps of a commit can take any time in all, so its owner watches a [`CommitProgress`].
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -21,9 +23,11 @@ use dfs_types::{
     id::Pin,
     layout::FILE_SIZE_MAX,
 };
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::{
-    Error,
+    Error, PinGuard,
     meta_client::{MetaClient, Retry, Route},
     session::Session,
 };
@@ -45,6 +49,23 @@ pub(crate) struct Committed {
     pub(crate) parent: Option<Attr>,
 }
 
+/// How far commits have got that take several requests.
+#[derive(Default)]
+pub(crate) struct CommitProgress {
+    last_step: Mutex<Option<Instant>>,
+    /// A chunk that is committed to a staging inode is no longer protected by the pin of its upload, and
+    /// is deleted with that inode. If the commit fails or is given up, its owner still needs the chunk to
+    /// save the data. So the staging inodes stay pinned until the owner drops this.
+    staging_pins: Mutex<Vec<PinGuard>>,
+}
+
+impl CommitProgress {
+    /// Returns when the leader has last responded to a step.
+    pub(crate) fn last_step(&self) -> Option<Instant> {
+        *self.last_step.lock()
+    }
+}
+
 /// Applies `commits` in order, and returns one result for each.
 ///
 /// The ranges of a commit's `Write`, `Copy` and `PunchHole` edits must be disjoint. They must come
@@ -54,11 +75,13 @@ pub(crate) async fn send_commits(
     session: &Session,
     commits: Vec<FileCommit>,
     retry: Retry,
+    progress: &CommitProgress,
 ) -> Vec<Result<Committed, Error>> {
     let sender = CommitSender {
         meta,
         session,
         retry,
+        progress,
     };
     let mut results = Vec::with_capacity(commits.len());
     let mut batch = Vec::new();
@@ -81,13 +104,15 @@ pub(crate) async fn send_commits(
     results
 }
 
-/// Applies one commit, retrying until the deadline.
+/// Applies one commit whose progress nobody watches.
 pub(crate) async fn send_commit(
     meta: &MetaClient,
     session: &Session,
     commit: FileCommit,
+    retry: Retry,
 ) -> Result<Committed, Error> {
-    let mut results = send_commits(meta, session, vec![commit], Retry::UntilDeadline).await;
+    let progress = CommitProgress::default();
+    let mut results = send_commits(meta, session, vec![commit], retry, &progress).await;
     results.remove(0)
 }
 
@@ -118,9 +143,24 @@ struct CommitSender<'a> {
     meta: &'a MetaClient,
     session: &'a Session,
     retry: Retry,
+    progress: &'a CommitProgress,
 }
 
 impl CommitSender<'_> {
+    fn record_step(&self) {
+        *self.progress.last_step.lock() = Some(Instant::now());
+        self.meta.record_commit_step();
+    }
+
+    /// Returns the number for a new staging inode, and pins it.
+    async fn allocate_staging_inode(&self) -> Result<InodeId, Error> {
+        let meta = self.meta;
+        let ino = meta.allocate_inode_in(self.session, self.retry).await?;
+        let pin = meta.sessions().pin(Pin::Inode(ino));
+        self.progress.staging_pins.lock().push(pin);
+        Ok(ino)
+    }
+
     /// Sends one request, or several if that exceeds a budget of the state machine.
     async fn send_batch(&self, batch: &[FileCommit]) -> Vec<Result<Committed, Error>> {
         let mut results = Vec::with_capacity(batch.len());
@@ -161,16 +201,15 @@ impl CommitSender<'_> {
 
     /// Sends a commit that is expected to fit into the work budget.
     async fn send_step(&self, commit: FileCommit) -> Result<Committed, Error> {
-        self.request(&[commit]).await?.remove(0)
+        let committed = self.request(&[commit]).await?.remove(0)?;
+        self.record_step();
+        Ok(committed)
     }
 
     /// Applies a commit that exceeds the work budget.
     async fn send_in_steps(&self, commit: &FileCommit) -> Result<Committed, Error> {
-        let staging = self
-            .meta
-            .allocate_inode_in(self.session, self.retry)
-            .await?;
-        let _pin = self.meta.sessions().pin(Pin::Inode(staging));
+        self.record_step();
+        let staging = self.allocate_staging_inode().await?;
         let neighbor = commit.create.as_ref().map_or(commit.ino, |new| new.parent);
         self.send_step(FileCommit {
             create: Some(new_staging_inode(self.meta, neighbor)),
@@ -205,7 +244,9 @@ impl CommitSender<'_> {
         let mut remaining = vec![&commit.edits[..]];
         while let Some(edits) = remaining.pop() {
             let step = commit_of(ino, edits, &commit.chunks);
-            match (self.request(&[step]).await, edits) {
+            let response = self.request(&[step]).await;
+            self.record_step();
+            match (response, edits) {
                 (Ok(mut results), _) => _ = results.remove(0)?,
                 (Err(error), [_, ..]) if error.code() == ErrorCode::TooLarge => match edits {
                     [edit] => self.send_large_edit(ino, *edit, &commit.chunks).await?,
@@ -319,6 +360,7 @@ impl CommitSender<'_> {
         };
         let call = self.meta.call(Route::Read, self.retry, &operation, request);
         let response = call.await?;
+        self.record_step();
         let attr = response.attr.ok_or(Error::MissingField { field: "attr" })?;
         let layout = response.layout.filter(|layout| layout.end > offset);
         let layout = layout.ok_or(Error::MissingField { field: "layout" })?;
@@ -326,17 +368,24 @@ impl CommitSender<'_> {
     }
 
     async fn send_staged(&self, commit: FileCommit) -> Result<Committed, Error> {
-        let meta = self.meta;
-        let staging = meta.allocate_inode_in(self.session, self.retry).await?;
-        let _pin = meta.sessions().pin(Pin::Inode(staging));
+        let staging = self.allocate_staging_inode().await?;
         // The chunks were stored with the write quorum of the file's subvolume.
         let neighbor = commit.create.as_ref().map_or(commit.ino, |new| new.parent);
-        let (mut parts, commit) = split(commit, staging);
-        if let Some(first) = parts.first_mut() {
-            first.create = Some(new_staging_inode(meta, neighbor));
-        }
+        let (parts, commit) = split(commit, staging);
+        let mut create = Some(new_staging_inode(self.meta, neighbor));
         for part in parts {
-            self.send_batch(&[part]).await.remove(0)?;
+            let chunks = unused_chunks(&part);
+            if create.is_some() || !chunks.is_empty() {
+                self.send_step(FileCommit {
+                    create: create.take(),
+                    chunks,
+                    ..FileCommit::new(staging)
+                })
+                .await?;
+            }
+            // Nobody sees the staging inode, so a part need not be atomic. Making it so would copy all
+            // earlier parts.
+            self.send_edits(staging, &part).await?;
             failpoint::hit(Failpoint::CommitStaged);
         }
         self.send_batch(&[commit]).await.remove(0)

@@ -84,8 +84,13 @@ impl ChunkWriter {
     }
 
     /// Awaits `work`, which waits for uploads or commits that have no deadline of their own. Returns
-    /// `None` if the caller's deadline ends the wait.
-    pub(crate) async fn within_deadline<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    /// `None` if the caller's deadline ends the wait. The deadline begins anew if `is_advancing` holds
+    /// when it expires.
+    pub(crate) async fn within_deadline<T>(
+        &self,
+        work: impl Future<Output = T>,
+        is_advancing: impl Fn() -> bool,
+    ) -> Option<T> {
         let mut work = std::pin::pin!(work);
         // Most writes never wait, and need no timer.
         if let Some(output) = futures::future::poll_immediate(&mut work).await {
@@ -95,7 +100,7 @@ impl ChunkWriter {
             let mut timeout = self.stall_timeout(self.meta.options().deadline);
             match timeout.wait(&mut work).await {
                 Ok(output) => return Some(output),
-                Err(_) if self.meta.waits_past_deadline() => {}
+                Err(_) if is_advancing() || self.meta.waits_past_deadline() => {}
                 Err(_) => return None,
             }
         }

@@ -7,7 +7,7 @@ use dfs_client::{
 };
 use dfs_fsm::Command;
 use dfs_proto::v1::{self, log_administer::Action};
-use dfs_types::{ErrorCode, SetAttr};
+use dfs_types::{ErrorCode, InodeId, SetAttr};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -244,6 +244,50 @@ async fn huge_commit_is_staged_and_applied_atomically() {
         assert!(cluster.meta().calls("Mutate") >= mutations + 2);
         assert!(read_all(&file).await == data);
     }
+}
+
+#[tokio::test]
+async fn staged_chunks_outlive_a_commit_that_is_given_up() {
+    let flags = [("--gc-grace", "1s"), ("--session-lease", "6s")];
+    let cluster = Cluster::with_flags(1, 3, &flags).await;
+    let dfs = cluster.connect().await;
+    dfs.enable_salvage();
+    let root = dfs.getattr(ROOT).await.expect("exists");
+    let witness = dfs.create_unnamed(&root, NewFile::default()).await;
+    let witness = witness.expect("created");
+    witness.write_at(0, b"x").await.expect("written");
+    let witness_ino = commit(&witness).await.attr.ino;
+    let exists = |ino| cluster.state(|state| state.namespace().getattr(ino).is_ok());
+
+    let file = create(&dfs, "f").await;
+    let data = b"\0x".repeat(20_000);
+    for offset in (1..data.len()).step_by(2) {
+        file.write_at(offset as u64, b"x").await.expect("written");
+    }
+    let give_up = async {
+        // The staging inode has the next number, and gets its first chunks in the second step.
+        let staging = InodeId(file.ino().0 + 1);
+        let staged = || cluster.state(|state| state.namespace().getattr(staging));
+        while !staged().is_ok_and(|attr| attr.size > 0) {
+            sleep(Duration::from_millis(1)).await;
+        }
+        for method in ["GetChunk", "ReadBlocks"] {
+            cluster.inject_storage(method, Fault::HoldRequest);
+        }
+        file.salvage_writes();
+    };
+    let (committed, ()) = tokio::join!(file.commit(CommitMode::Background), give_up);
+    committed.expect_err("was given up");
+    // Garbage collection would reach the staging inode no later than this one.
+    drop(witness);
+    eventually("the witness is collected", || !exists(witness_ino)).await;
+    assert!(exists(InodeId(file.ino().0 + 1)));
+
+    cluster.heal();
+    dfs.wait_for_salvage().await.expect("saved");
+    let entry = cluster.state(|state| state.namespace().trash_by_age().next());
+    let (_, entry) = entry.expect("is in the trash");
+    assert!(content(&dfs, entry).await == data);
 }
 
 #[tokio::test]

@@ -48,6 +48,8 @@ pub struct TrashEntryView {
     pub gid: u32,
     /// Whether the entry is a directory with everything in it.
     pub tree: bool,
+    /// Whether the entry holds uncommitted data that is not all of its file. The rest reads as zeros.
+    pub incomplete: bool,
     /// The nearest directories of the path when the entry was added, from the parent upwards.
     #[serde(skip)]
     pub ancestors: Vec<DirectoryPermissions>,
@@ -74,6 +76,7 @@ impl TryFrom<TrashEntry> for TrashEntryView {
             uid: entry.uid,
             gid: entry.gid,
             tree: entry.tree,
+            incomplete: entry.incomplete,
             ancestors: entry.ancestors,
         })
     }

@@ -12,6 +12,10 @@ use crate::{
 /// Name of the extended attribute that holds the capabilities of a file; see capabilities(7).
 pub const CAPABILITY_XATTR: &[u8] = b"security.capability";
 
+/// Name of the extended attribute that marks a saved copy of uncommitted data as lacking a part of its
+/// file. The value is empty.
+pub const INCOMPLETE_COPY_XATTR: &[u8] = b"user.dfs-incomplete";
+
 /// Returns whether the extended attribute `name` describes the content of an S3 object, so that a write
 /// removes it. S3 clients keep times and hashes in user metadata, and would take a changed file for unchanged.
 #[must_use]

@@ -11,8 +11,8 @@ use dfs_fsm::{
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 use dfs_types::{
-    Attr, FileKind, InodeId, credential::SubtreePath, name::PATH_MAX, text::pluralize,
-    units::HumanDuration,
+    Attr, FileKind, InodeId, attr::INCOMPLETE_COPY_XATTR, credential::SubtreePath, name::PATH_MAX,
+    text::pluralize, units::HumanDuration,
 };
 
 use super::{
@@ -57,7 +57,11 @@ pub(super) async fn handle_list_trash(
                     .namespace()
                     .trash_retention_of(attr.subvolume)
                     .saturating_add(state.namespace().clock_jumps_since_ns(entry.at_ns));
-                Some(entry_to_wire(&entry, &attr, effective_retention_ns))
+                let mark = state.namespace().getxattr(*id, INCOMPLETE_COPY_XATTR);
+                Some(v1::TrashEntry {
+                    incomplete: mark.is_ok(),
+                    ..entry_to_wire(&entry, &attr, effective_retention_ns)
+                })
             });
             (entries.collect::<Vec<_>>(), page.next)
         })
@@ -357,6 +361,7 @@ fn entry_to_wire(entry: &TrashEntry, attr: &Attr, effective_retention_ns: i64) -
         mtime: Some(attr.mtime.into()),
         tree: attr.kind == FileKind::Directory,
         ancestors: ancestors.collect(),
+        incomplete: false,
     }
 }
 

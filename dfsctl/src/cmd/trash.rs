@@ -210,7 +210,15 @@ fn entry_line(entry: &TrashEntryView) -> String {
     if entry.tree {
         format!("{at}  {reason:<8}  {:>12}  {id:>12}  {path}/", "tree")
     } else {
-        format!("{at}  {reason:<8}  {:>12}  {id:>12}  {path}", entry.size)
+        let note = if entry.incomplete {
+            " (incomplete)"
+        } else {
+            ""
+        };
+        format!(
+            "{at}  {reason:<8}  {:>12}  {id:>12}  {path}{note}",
+            entry.size
+        )
     }
 }
 

@@ -13,7 +13,7 @@ use anyhow::{Result, ensure};
 use dfs_tests::{
     Cluster, Mount, bins,
     files::{self, CHUNK},
-    wait,
+    readers, wait,
 };
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
@@ -145,6 +145,7 @@ fn saved_content(cluster: &Cluster, mount: &Mount) -> Result<Vec<u8>> {
     let entries: serde_json::Value = serde_json::from_str(&listed)?;
     let path = entries[0]["path"].as_str().unwrap_or_default();
     ensure!(path.starts_with("/v/f.uncommitted-"), "{entries}");
+    ensure!(entries[0]["incomplete"] == false, "{entries}");
     limit_bytes(cluster, CHUNK)?;
     cluster.dfsctl_ok(&["trash", "restore", path, "--to", "/v/saved"])?;
     Ok(fs::read(mount.join("v/saved"))?)
@@ -165,6 +166,26 @@ fn fragment_goes_to_the_trash_instead_of_replacing_a_file() -> Result<()> {
     ensure!(files::errno(files::close(file)) == libc::EDQUOT);
     ensure!(saved_content(&cluster, &mount)? == b"one\ntwo\n");
     ensure!(fs::read(&path)? == b"good");
+    cluster.finish([mount])
+}
+
+#[test]
+fn trash_list_says_that_a_copy_is_incomplete() -> Result<()> {
+    let mut cluster = start()?;
+    limit_bytes(&cluster, 8)?;
+    let mount = cluster.mount_with("commit_interval=0")?;
+    files::write(&mount.join("v/f"), b"12345678")?;
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .open(mount.join("v/f"))?;
+    file.set_len(8192)?;
+    // The pages of a mapping are accepted without quota, so their commit fails.
+    readers::store(&file, 8191, b"x")?;
+    ensure!(files::errno(files::close(file)) == libc::EDQUOT);
+    File::open(mount.path())?.sync_all()?;
+    let trash = cluster.dfsctl_ok(&["trash", "list"])?;
+    ensure!(trash.trim_end().ends_with(" (incomplete)"), "{trash}");
     cluster.finish([mount])
 }
 

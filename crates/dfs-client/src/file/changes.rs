@@ -481,14 +481,15 @@ impl Changes {
         move |index| indexes.partition_point(|earlier| *earlier < index)
     }
 
-    /// Applies the changes to `ranges`, which map the data of the layers below to indexes of chunks.
+    /// Applies the changes to `ranges`, which map the data of the layers below to indexes of chunks, or
+    /// to `None` where it is not at hand.
     /// Removes and returns the chunks of this layer, which get the indexes from `first_index` on.
-    /// Clones are left out. Afterwards the changes can no longer be read or committed.
+    /// Clones are not at hand. Afterwards the changes can no longer be read or committed.
     pub(super) fn take_data(
         &mut self,
         base_size: u64,
         first_index: usize,
-        ranges: &mut RangeMap<usize>,
+        ranges: &mut RangeMap<Option<usize>>,
     ) -> Vec<DirtyChunk> {
         self.seal();
         ranges.remove(self.kept_bytes(base_size)..u64::MAX);
@@ -500,17 +501,16 @@ impl Changes {
         for (position, range) in self.sealed.iter() {
             let appended = position.checked_sub(APPEND_BASE);
             let start = appended.map_or(position, |offset| append_start + offset);
-            match range.source {
-                Source::Chunk(index) => {
-                    let mapping = Mapping {
-                        source: first_index + position_of(index),
-                        offset: range.offset,
-                        length: range.length,
-                    };
-                    ranges.insert(start, mapping);
-                }
-                Source::Staged(_) => ranges.remove(start..start + range.length),
-            }
+            let source = match range.source {
+                Source::Chunk(index) => Some(first_index + position_of(index)),
+                Source::Staged(_) => None,
+            };
+            let mapping = Mapping {
+                source,
+                offset: range.offset,
+                length: range.length,
+            };
+            ranges.insert(start, mapping);
         }
         let chunks = std::mem::take(&mut self.chunks).into_values();
         chunks.map(|chunk| chunk.data).collect()
@@ -844,7 +844,7 @@ mod tests {
         chunks.extend(upper.changes.take_data(14, chunks.len(), &mut ranges));
         let mut content = Vec::new();
         for (start, range) in ranges.iter() {
-            let DirtyChunk::Uploading(data) = &chunks[range.source] else {
+            let DirtyChunk::Uploading(data) = &chunks[range.source.expect("is at hand")] else {
                 panic!("nothing was uploaded");
             };
             let bytes = &data[range.offset as usize..][..range.length as usize];

@@ -4,13 +4,17 @@
 //! The data becomes a new inode, so it conflicts with nothing and needs no lock. Every range keeps its
 //! offset, and the rest of the inode is a hole. The commits that write it are idempotent, and are
 //! repeated through outages, in later sessions, and until a full cluster has room for them.
+//!
+//! Those holes look like data to whoever restores the entry. It is therefore created with a mark that
+//! says that it is incomplete, which is removed only once it has all of the file.
 
 use std::sync::Arc;
 
 use dfs_lease::DentryName;
-use dfs_proto::v1;
+use dfs_proto::v1::{self, mutate_request::Op};
 use dfs_types::{
     Attr, ChunkRef, ChunkSlice, ErrorCode, Extent, InodeId,
+    attr::INCOMPLETE_COPY_XATTR,
     commit::{Edit, FileCommit, NewInode, NewLink},
     name::NAME_MAX,
 };
@@ -24,7 +28,7 @@ use super::{
 use crate::{
     Error,
     meta_client::{Retry, Route},
-    range_map::RangeMap,
+    range_map::{Mapping, RangeMap},
     write::{new_staging_inode, send_commit},
 };
 
@@ -48,6 +52,8 @@ pub(super) struct SalvagedWrites {
     /// The name of the file, if the cluster does not know it.
     pending_name: Option<DentryName>,
     chunks: Vec<SalvagedChunk>,
+    /// Whether `chunks` have all data of the file, because none of it is committed or cloned.
+    is_whole_file: bool,
 }
 
 impl SalvagedWrites {
@@ -60,6 +66,12 @@ impl SalvagedWrites {
         pending_name: Option<DentryName>,
     ) -> Option<Self> {
         let mut ranges = RangeMap::default();
+        let committed = Mapping {
+            source: None,
+            offset: 0,
+            length: base_size,
+        };
+        ranges.insert(0, committed);
         let mut chunks = Vec::new();
         for transaction in transactions {
             let changes = &mut transaction.changes;
@@ -71,13 +83,18 @@ impl SalvagedWrites {
                 extents: Vec::new(),
             }));
         }
+        let mut is_whole_file = true;
         for (offset, range) in ranges.iter() {
+            let Some(index) = range.source else {
+                is_whole_file = false;
+                continue;
+            };
             let data = ChunkSlice {
                 chunk: 0,
                 offset: range.offset as u32,
                 length: range.length as u32,
             };
-            chunks[range.source].extents.push(Extent { offset, data });
+            chunks[index].extents.push(Extent { offset, data });
         }
         chunks.retain(|chunk| !chunk.extents.is_empty());
         Some(Self {
@@ -85,6 +102,7 @@ impl SalvagedWrites {
             attr,
             pending_name,
             chunks,
+            is_whole_file,
         })
     }
 
@@ -122,6 +140,9 @@ impl SalvagedWrites {
                 self.chunks.push(SalvagedChunk { extents, ..last });
             }
         }
+        if self.is_whole_file && lost_bytes == 0 {
+            self.mark_as_complete(id).await?;
+        }
         let ino = self.attr.ino.0;
         let name = inode.name.escape_ascii();
         if lost_bytes == 0 {
@@ -130,6 +151,25 @@ impl SalvagedWrites {
             tracing::warn!(ino, %name, lost_bytes, "saved only part of a file to the trash");
         }
         Ok(())
+    }
+
+    async fn mark_as_complete(&self, id: InodeId) -> Result<(), Error> {
+        let meta = self.context.meta();
+        let op = Op::RemoveXattr(v1::RemoveXattr {
+            ino: id.0,
+            name: INCOMPLETE_COPY_XATTR.into(),
+        });
+        let operation = "mark the trash entry as complete";
+        loop {
+            let session = retry_forever(&self.context, || meta.session()).await?;
+            let removed = meta.mutate_in_session(&session, Retry::Forever, operation, op.clone());
+            match removed.await {
+                Err(_) if session.is_lost() && meta.keeps_retrying(Retry::Forever) => {}
+                // An attempt in an earlier session has succeeded.
+                Err(error) if error.code() == ErrorCode::NoAttribute => return Ok(()),
+                result => return result.map(drop),
+            }
+        }
     }
 
     /// Removes and returns the chunks for one commit, and the extents of the last one that do not fit.
@@ -163,6 +203,7 @@ impl SalvagedWrites {
             mode: 0o600,
             uid: self.attr.uid,
             gid: self.attr.gid,
+            xattrs: vec![(INCOMPLETE_COPY_XATTR.to_vec(), Vec::new())],
             ..new_staging_inode(self.context.meta(), dentry.dir)
         })
     }

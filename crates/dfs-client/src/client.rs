@@ -25,9 +25,10 @@ use tokio::time::Instant;
 
 use crate::{
     CacheWarmup, ClusterClock, ClusterFile, ClusterSettings, CommitMode, CommitOutcome, DirEntry,
-    DirPage, Error, FileLayout, FilePage, InodeName, LeaseHolder, ListDepth, ListQuery, ListedFile,
-    LockClient, LookupIntent, MetadataCache, MknodOptions, NamespaceChange, NewFile, Options,
-    PathLookup, PinGuard, ReadStats, RenameFlags, SavedSession, StatFs, XattrMode,
+    DirPage, Error, FileLayout, FilePage, GrantKeeper, InodeName, LeaseHolder, ListDepth,
+    ListQuery, ListedFile, LockClient, LookupIntent, MetadataCache, MknodOptions, NamespaceChange,
+    NewFile, Options, PathLookup, PinGuard, ReadStats, RenameFlags, SavedSession, StatFs,
+    XattrMode,
     budget::ClientMemory,
     cache::{DiskCache, DiskCacheStatus},
     file::{self, FileContext, SharedFileState},
@@ -490,6 +491,13 @@ impl Client {
     pub fn is_short_of_space(&self, attr: &Attr, bytes: u64) -> bool {
         let space = self.meta().sessions().space();
         space.may_refuse(attr.subvolume, bytes)
+    }
+
+    /// Keeps space set aside for writes to the file with the attributes `attr`, also while there are
+    /// none, so that they can continue through an outage.
+    #[must_use]
+    pub fn keep_space_for(&self, attr: &Attr) -> GrantKeeper {
+        self.meta().sessions().space().keep(attr.subvolume)
     }
 
     /// Like [`Self::check_log`], but allows changes again.

@@ -107,7 +107,7 @@ pub mod inode {
         locks::{LockClient, LockGrant, LockOutcome, LockRequest},
         metadata_cache::{CacheStatus, MetadataCache},
         read::ReadStats,
-        session::{LockLossCursor, PinGuard, RESERVED_RECORD_KINDS, SavedSession},
+        session::{GrantKeeper, LockLossCursor, PinGuard, RESERVED_RECORD_KINDS, SavedSession},
         types::{
             DirEntry, DirPage, FilePage, InodeName, ListDepth, ListQuery, ListedFile, LookupIntent,
             MknodOptions, NamespaceChange, NewFile, PathLookup, RenameFlags, StatFs, XattrMode,

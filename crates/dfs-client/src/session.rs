@@ -35,6 +35,7 @@ pub(crate) use lost_locks::{LockLoss, LostLocks};
 pub use pins::PinGuard;
 pub(crate) use reservation_table::ReservationOrigin;
 pub use resume::{RESERVED_RECORD_KINDS, SavedSession};
+pub use space_grants::GrantKeeper;
 pub(crate) use space_grants::{GrantOutcome, SpaceCharge, SpaceGrants};
 
 use crate::{ClusterSettings, Error};

@@ -16,8 +16,8 @@ use std::{
 use bytes::Bytes;
 use dfs_client::{
     AppendEnd, CacheStatus, CallingThread, Client, ClusterFile, CreateOutcome, FileLayout,
-    FileReader, LockRequest, LogObserver, MknodOptions, NamespaceChange, NewFile, RenameFlags,
-    Seek, XattrMode,
+    FileReader, GrantKeeper, LockRequest, LogObserver, MknodOptions, NamespaceChange, NewFile,
+    RenameFlags, Seek, XattrMode,
 };
 use dfs_lease::DentryName;
 use dfs_os::{
@@ -116,6 +116,8 @@ struct FileHandle {
     /// The inode's page epoch when it was opened. Any request with this handle proves that the
     /// kernel has dropped older pages.
     page_epoch: u64,
+    /// Present for a writer.
+    _grant_keeper: Option<GrantKeeper>,
 }
 
 /// One of the two attempts that the kernel makes at a system call on a path.
@@ -1482,6 +1484,7 @@ impl FileSystem {
             opener: caller.pid,
             reader: OnceLock::new(),
             page_epoch,
+            _grant_keeper: (access != Access::Read).then(|| self.client().keep_space_for(&attr)),
         };
         self.files.insert(handle, open);
         failpoint::hit(Failpoint::HandleRecorded);
@@ -2061,6 +2064,8 @@ impl FileSystem {
                 opener: 0,
                 reader: OnceLock::new(),
                 page_epoch: 0,
+                // The subvolume is unknown until the file is used.
+                _grant_keeper: None,
             };
             open.inode.inherit_handle(handle, descriptor, entry);
             self.files.insert(handle, open);

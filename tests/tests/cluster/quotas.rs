@@ -7,6 +7,7 @@ use std::{
     path::Path,
     process::Stdio,
     thread,
+    time::Duration,
 };
 
 use anyhow::{Result, ensure};
@@ -319,6 +320,26 @@ fn new_log_keeps_its_lines_at_the_quota_and_continues() -> Result<()> {
     log.write_all(b"two\n")?;
     files::close(log)?;
     ensure!(fs::read(path)? == b"one\ntwo\n");
+    cluster.finish([mount])
+}
+
+#[test]
+fn output_under_a_quota_continues_through_an_outage() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    cluster.dfsctl_ok(&["mkdir", "/v"])?;
+    limit_bytes(&cluster, CHUNK)?;
+    let mount = cluster.mount_with("timeout=5s")?;
+    let mut log = File::create(mount.join("v/log"))?;
+    log.write_all(b"one\n")?;
+    log.sync_all()?;
+    // Long enough for a mount to give up a grant that it has no use for.
+    thread::sleep(Duration::from_secs(5));
+    cluster.node("meta-1").signal(libc::SIGSTOP)?;
+    let written = log.write_all(b"two\n");
+    cluster.node("meta-1").signal(libc::SIGCONT)?;
+    written?;
+    files::close(log)?;
+    ensure!(fs::read(mount.join("v/log"))? == b"one\ntwo\n");
     cluster.finish([mount])
 }
 

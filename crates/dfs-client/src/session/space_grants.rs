@@ -101,6 +101,8 @@ struct Refusal {
 #[derive(Debug, Default)]
 struct GrantsState {
     accounts: BTreeMap<SpacePool, Account>,
+    /// The number of [`GrantKeeper`]s of each subvolume that has any.
+    keepers: BTreeMap<SubvolumeId, usize>,
     /// The number of reports that have been made.
     reports: u64,
     /// The number of the last report that got a response.
@@ -116,6 +118,34 @@ impl GrantsState {
         for pool in SpacePool::all_of(subvolume) {
             let account = self.accounts.entry(pool);
             account.or_insert_with(|| Account::new(now)).active_at = now;
+        }
+    }
+}
+
+/// Returns the pools that a write in `subvolume` draws on.
+fn data_pools(subvolume: SubvolumeId) -> impl Iterator<Item = SpacePool> {
+    SpacePool::all_of(subvolume).filter(|pool| pool.kind != v1::SpaceKind::Inodes)
+}
+
+/// Makes the client keep its space grants in one subvolume, until it is dropped.
+///
+/// A client gives up an idle grant of scarce space, and without the leader it cannot get one back. A job
+/// that writes a line now and then would so fail during an outage, although its quota is almost empty.
+/// The leader can still take back the part that is not in use, whenever another client waits for it.
+#[derive(Debug)]
+pub struct GrantKeeper {
+    grants: Arc<SpaceGrants>,
+    subvolume: SubvolumeId,
+}
+
+impl Drop for GrantKeeper {
+    fn drop(&mut self) {
+        let keepers = &mut self.grants.state.lock().keepers;
+        if let Some(count) = keepers.get_mut(&self.subvolume) {
+            *count -= 1;
+            if *count == 0 {
+                keepers.remove(&self.subvolume);
+            }
         }
     }
 }
@@ -191,6 +221,22 @@ impl SpaceGrants {
         self.report_needed.notify_one();
     }
 
+    /// Keeps the grants for data in `subvolume` from being given up as idle.
+    pub(crate) fn keep(self: &Arc<Self>, subvolume: SubvolumeId) -> GrantKeeper {
+        let mut state = self.state.lock();
+        *state.keepers.entry(subvolume).or_default() += 1;
+        let is_given_up = data_pools(subvolume)
+            .filter_map(|pool| state.accounts.get(&pool))
+            .any(|account| account.is_scarce && !account.is_reported);
+        if is_given_up {
+            self.report_needed.notify_one();
+        }
+        GrantKeeper {
+            grants: Arc::clone(self),
+            subvolume,
+        }
+    }
+
     /// Returns whether the grants cover all charges in `subvolume`.
     pub(crate) fn covers(&self, subvolume: SubvolumeId) -> bool {
         let state = self.state.lock();
@@ -202,8 +248,7 @@ impl SpaceGrants {
     /// Returns whether a write of `bytes` in `subvolume` would have to ask for scarce space.
     pub(crate) fn may_refuse(&self, subvolume: SubvolumeId, bytes: u64) -> bool {
         let state = self.state.lock();
-        SpacePool::all_of(subvolume)
-            .filter(|pool| pool.kind != v1::SpaceKind::Inodes)
+        data_pools(subvolume)
             .filter_map(|pool| state.accounts.get(&pool))
             .any(|account| account.is_scarce && !account.fits(bytes))
     }
@@ -300,6 +345,14 @@ impl SpaceGrants {
         let now = Instant::now();
         let mut state = self.state.lock();
         state.reports += 1;
+        let GrantsState {
+            accounts, keepers, ..
+        } = &mut *state;
+        for pool in keepers.keys().copied().flat_map(data_pools) {
+            if let Some(account) = accounts.get_mut(&pool) {
+                account.active_at = now;
+            }
+        }
         (state.accounts).retain(|_, account| !account.is_idle_for(IDLE_TIME, now));
         let accounts = state.accounts.iter_mut().filter_map(|(pool, account)| {
             account.is_reported =

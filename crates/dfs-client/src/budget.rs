@@ -1,8 +1,9 @@
 //! The client's memory budget, shared by the write buffers and read-ahead of all open files.
 //!
 //! Writers wait while write buffers occupy three quarters of the budget. They check before they
-//! allocate, so each thread can exceed that share by one write. Readers never wait: read-ahead is
-//! skipped if the budget is exhausted, and data that a caller is waiting for is always admitted.
+//! allocate, so each thread can exceed that share by one write. Readers never wait. They fetch more
+//! than they were asked for only if the budget has room for it. Otherwise they fetch just the caller's
+//! range, and keep it no longer than the call lasts, so an idle reader never exceeds the budget.
 
 use std::sync::{
     Arc,
@@ -53,14 +54,15 @@ impl ClientMemory {
         (self.used.load(SeqCst), self.peak.load(SeqCst))
     }
 
-    /// Returns whether usage is at least twice the budget.
-    pub(crate) fn is_far_exceeded(&self) -> bool {
-        self.used.load(SeqCst) / 2 >= self.capacity
+    /// Returns whether `bytes` more fit into the budget.
+    pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
+        self.used.load(SeqCst) + bytes <= self.capacity
     }
 
     /// Acquires memory for read-ahead if it is available.
     pub(crate) fn try_acquire_for_read(self: &Arc<Self>, bytes: u64) -> Option<ReadPermit> {
-        (self.used.load(SeqCst) + bytes <= self.capacity).then(|| self.acquire_for_read(bytes))
+        self.has_room_for(bytes)
+            .then(|| self.acquire_for_read(bytes))
     }
 
     /// Acquires memory for data that a reader is waiting for, even beyond the budget.

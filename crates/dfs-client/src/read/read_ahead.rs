@@ -293,10 +293,13 @@ impl ReadAhead {
         let mut at = range.start;
         while at < range.end {
             let batch = match state.batch_at(at) {
-                Some(batch) => batch,
+                Some(batch) => Some(batch),
                 // Nothing is shared with other reads, so the caller needs no task.
-                None if demand_bytes == 0 && batches.is_empty() => break,
+                None if demand_bytes == 0 && batches.is_empty() => None,
                 None => state.fetch_on_demand(file, at, demand_bytes.max(range.end - at)),
+            };
+            let Some(batch) = batch else {
+                break;
             };
             at = batch.range.end;
             batches.push(batch);
@@ -328,11 +331,11 @@ impl ReadAheadState {
     fn record_read(&mut self, read: Range<u64>) -> AccessPattern {
         self.last_read_at = Instant::now();
         let pattern = self.tracker.observe(read.clone());
-        let budget = &self.pool.budget;
+        let has_room = self.pool.budget.has_room_for(self.batch_bytes);
         self.batches.retain(|_, batch| {
             self.tracker.is_ahead(&batch.range)
                 || (batch.range.start < read.end && batch.range.end > read.start)
-                || (self.tracker.is_just_behind(&batch.range) && !budget.is_far_exceeded())
+                || (self.tracker.is_just_behind(&batch.range) && has_room)
         });
         pattern
     }
@@ -345,21 +348,16 @@ impl ReadAheadState {
         read: &Range<u64>,
         pattern: AccessPattern,
     ) -> u64 {
+        let has_room = self.pool.budget.has_room_for(self.batch_bytes);
         match pattern {
             AccessPattern::First if read.end < FIRST_FETCH_BYTES.min(file.size()) => {
                 FIRST_FETCH_BYTES
             }
             // Nobody reads this much for a header. The rest of the chunk would cost another seek.
-            AccessPattern::First
-                if read.end > FIRST_FETCH_BYTES && !self.pool.budget.is_far_exceeded() =>
-            {
-                self.batch_bytes
-            }
+            AccessPattern::First if read.end > FIRST_FETCH_BYTES && has_room => self.batch_bytes,
             AccessPattern::First | AccessPattern::Random => 0,
-            // A demand fetch always gets its memory, so it has to be small under memory pressure.
-            AccessPattern::Sequential if self.pool.budget.is_far_exceeded() => {
-                self.refill_bytes().min(FIRST_FETCH_BYTES)
-            }
+            // A small batch may still fit, and saves a reader of small pieces most of its requests.
+            AccessPattern::Sequential if !has_room => self.refill_bytes().min(FIRST_FETCH_BYTES),
             AccessPattern::Sequential => self.refill_bytes(),
         }
     }
@@ -396,13 +394,19 @@ impl ReadAheadState {
         start..file.align_to_extents(start..end)
     }
 
-    /// Starts a batch of at most `length` bytes at `start`, for which a read is waiting.
-    fn fetch_on_demand(&mut self, file: &impl SpanSource, start: u64, length: u64) -> Arc<Batch> {
+    /// Starts a batch of at most `length` bytes at `start`, for which a read is waiting. Returns `None`
+    /// if the memory budget has no room for it.
+    fn fetch_on_demand(
+        &mut self,
+        file: &impl SpanSource,
+        start: u64,
+        length: u64,
+    ) -> Option<Arc<Batch>> {
         let range = self.batch_range(file, start, length);
-        let memory = self.pool.budget.acquire_for_read(range.end - start);
+        let memory = self.pool.budget.try_acquire_for_read(range.end - start)?;
         let batch = self.pool.start_batch(file, range, memory, None);
         self.batches.insert(start, batch.clone());
-        batch
+        Some(batch)
     }
 
     /// Fills the current window, as far as the memory budget allows.

@@ -388,3 +388,23 @@ async fn memory_does_not_grow_with_the_number_of_readers() {
     drop(readers);
     eventually("all memory is released", || dfs.memory_usage().0 == 0).await;
 }
+
+#[tokio::test]
+async fn idle_readers_stay_within_the_memory_budget() {
+    let cluster = cluster_with_big_chunks().await;
+    let memory = 2 * BIG as u64;
+    let options = Options {
+        memory_bytes: memory,
+        ..cluster.options()
+    };
+    let dfs = Client::connect(options).await.expect("connects");
+    let data = pattern(BIG, 1);
+    let file = put(&dfs, "f", &data).await;
+    let readers: Vec<_> = (0..50).map(|_| file.reader()).collect();
+    for at in [0, 64 << 10, 128 << 10] {
+        for reader in &readers {
+            check(reader, &data, at, 64 << 10).await;
+            assert!(dfs.memory_usage().0 <= memory, "{:?}", dfs.memory_usage());
+        }
+    }
+}

@@ -11,7 +11,7 @@
 //! | `admission` | timeline conflicts, refused registrations | |
 //! | `disk_history` | positions that the disks of storage nodes have saved | commits them |
 //! | `sessions` | renewal times, pins | expires sessions |
-//! | `locks` | file locks | |
+//! | `locks` | file locks | clears the marks of sessions that no longer lock |
 //! | `reservations` | names of uncommitted files, name locks | resolves proposals with an unknown outcome |
 //! | `leases` | what clients cache, recalls, changes in progress, health of logs | |
 //! | `placement` | bytes recently placed on each node | |

@@ -174,6 +174,9 @@ impl LockClient {
         wait: bool,
     ) -> Result<LockOutcome, Error> {
         let session = self.meta.session().await?;
+        // From now on, a new leader may wait for this session.
+        session.mark_requested_locks();
+        self.meta.leader().probe_during_long_polls();
         let lock = request.held_by(session.id());
         let action = if wait {
             LockAction::Wait

@@ -57,6 +57,8 @@ pub(crate) struct Session {
     inodes: tokio::sync::Mutex<InodeNumberLease>,
     /// Whether a new leader waits for this session's reservations.
     has_leased_inodes: AtomicBool,
+    /// Whether a new leader may wait for this session's file locks.
+    has_requested_locks: AtomicBool,
     /// Whether the leader is told that this session writes behind.
     announces_write_behind: AtomicBool,
     lost: AtomicBool,
@@ -81,6 +83,7 @@ impl Session {
             unsealed: Mutex::default(),
             inodes: tokio::sync::Mutex::default(),
             has_leased_inodes: AtomicBool::new(false),
+            has_requested_locks: AtomicBool::new(false),
             announces_write_behind: AtomicBool::new(false),
             lost: AtomicBool::new(false),
             leased_until_ns: AtomicU64::new(0),
@@ -111,6 +114,16 @@ impl Session {
     /// Records that the session leases inode numbers. Returns whether it is the first time.
     pub(crate) fn mark_leased_inodes(&self) -> bool {
         !self.has_leased_inodes.swap(true, Ordering::Relaxed)
+    }
+
+    /// Records that the session requests a file lock.
+    pub(crate) fn mark_requested_locks(&self) {
+        self.has_requested_locks.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether a new leader may delay other clients until this session has reported to it.
+    fn is_awaited_after_failover(&self) -> bool {
+        self.has_leased_inodes() || self.has_requested_locks.load(Ordering::Relaxed)
     }
 
     /// Records whether the leader is told that this session writes behind. Returns the previous value.
@@ -323,11 +336,11 @@ impl SessionTracker {
     }
 
     /// Renews the session because the leader may have changed. A new leader delays the creation of
-    /// names until it knows the reservations of all sessions that may have any.
+    /// names until it knows the reservations of all sessions that may have any, and likewise file locks.
     pub(crate) fn report_to_new_leader(&self) {
         if self
             .live_session()
-            .is_some_and(|session| session.has_leased_inodes())
+            .is_some_and(|session| session.is_awaited_after_failover())
         {
             self.renew_now();
         }

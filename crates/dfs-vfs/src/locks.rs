@@ -94,8 +94,8 @@ pub(crate) fn whole_file(class: LockClass, owner: u64) -> LockRequest {
     }
 }
 
-/// During a new leader's grace period no locks are granted, until all clients have reclaimed theirs
-/// or their sessions have expired. This is reported as EAGAIN, which applications handle, instead
+/// During a new leader's grace period no locks are granted, until the clients that may hold any have
+/// reclaimed theirs or their sessions have expired. This is reported as EAGAIN, which applications handle, instead
 /// of EIO.
 fn lock_error(error: dfs_client::Error) -> Error {
     match error.code() {

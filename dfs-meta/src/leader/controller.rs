@@ -177,6 +177,9 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
     tasks.periodic("unlinked_files", |leader| {
         Box::pin(leader.gc.measure_unlinked_files())
     });
+    tasks.periodic("lock marks", |leader| {
+        Box::pin(leader.locks.clear_idle_marks())
+    });
     tasks.periodic("security", |leader| Box::pin(leader.security.tick()));
     tasks.periodic("conversion", |leader| Box::pin(leader.subvolumes.convert()));
     tasks.periodic("reclaim", |leader| Box::pin(leader.subvolumes.reclaim()));

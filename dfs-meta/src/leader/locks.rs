@@ -1,9 +1,14 @@
 //! File locks (`flock` and `fcntl`).
 //!
 //! Locks are not replicated. After a failover, each client reports its locks with its next full
-//! renewal. No lock is granted until every earlier session has reported or ended, because another
-//! client may already hold the lock. Unlocks during that time are kept and replayed, because the
-//! session's report may predate them.
+//! renewal. No lock is granted until every earlier session that may hold one has reported or ended,
+//! because another client may already hold the lock. Unlocks during that time are kept and replayed,
+//! because the session's report may predate them.
+//!
+//! Most sessions never take a lock, and one of them that has died with the old leader must not stop
+//! all locks until it expires. The log therefore *marks* a session before its first lock is granted, and
+//! a new leader waits only for marked sessions. The mark is cleared once the session has been without
+//! locks for as long as a session lease, so a job that keeps locking causes no further entries.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -12,14 +17,17 @@ use std::{
     time::Duration,
 };
 
-use dfs_fsm::AccessChecker;
-use dfs_proto::status::RpcError;
+use dfs_fsm::{AccessChecker, Command, SESSION_MARKS_VERSION};
+use dfs_proto::{status::RpcError, v1};
 use dfs_types::{
     InodeId, SessionId,
     lock::{Lock, LockClass, LockTable},
 };
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, futures::Notified};
+use tokio::{
+    sync::{Notify, RwLock, futures::Notified},
+    time::{Instant, timeout_at},
+};
 
 use super::{LeaderError, term::LeaderTerm};
 
@@ -28,6 +36,9 @@ const LOCKS_MAX: usize = 1 << 20;
 /// Maximum number of locks over all sessions of a restricted credential. Unlocks that split a lock
 /// may exceed it by as many again.
 const RESTRICTED_LOCKS_MAX: usize = 1 << 14;
+/// How long a request waits for the reports of other sessions before the client must retry. Clients
+/// report as soon as they find the new leader, which is about when the first request arrives.
+const RECOVERY_WAIT: Duration = Duration::from_millis(500);
 /// Number of wait queues; far more than the number of files that are contended at one time.
 const WAIT_QUEUES: usize = 256;
 
@@ -61,8 +72,11 @@ impl WaitQueues {
 #[derive(Debug, Default)]
 struct LockState {
     table: LockTable,
-    /// Sessions that have reported their locks to this leader.
+    /// Sessions that have reported their locks to this leader, or were known to have none.
     recovered: HashSet<SessionId>,
+    /// The sessions that the log has certainly marked, each with the last time at which it held or
+    /// requested a lock. Only these are granted locks.
+    marked: HashMap<SessionId, Instant>,
     /// Unlocks by sessions that have not reported their locks yet.
     early_unlocks: Vec<(InodeId, Lock)>,
     /// Whether all sessions from earlier terms have reported their locks or ended. This stays true,
@@ -100,10 +114,26 @@ impl LockState {
         }
     }
 
+    /// Returns whether the mark of `session` is to be cleared, because it has had no lock for `idle_time`.
+    /// From then on it is granted none until it is marked again.
+    fn expire_mark(&mut self, session: SessionId, idle_time: Duration, now: Instant) -> bool {
+        if !self.recovered.contains(&session) || self.table.len_of(session) > 0 {
+            self.marked.entry(session).and_modify(|used| *used = now);
+            return false;
+        }
+        let used = self.marked.get(&session);
+        let is_idle = used.is_none_or(|used| now.saturating_duration_since(*used) >= idle_time);
+        if is_idle {
+            self.marked.remove(&session);
+        }
+        is_idle
+    }
+
     /// Drops the sessions for which `keep` returns false. Returns whether any dropped session held
     /// a lock.
     fn retain_sessions(&mut self, keep: impl Fn(SessionId) -> bool) -> bool {
         self.recovered.retain(|session| keep(*session));
+        self.marked.retain(|session, _| keep(*session));
         self.early_unlocks
             .retain(|(_, lock)| keep(lock.owner.session));
         self.table.retain(keep)
@@ -113,27 +143,102 @@ impl LockState {
 /// The file locks of all sessions.
 pub(crate) struct LockManager {
     term: Arc<LeaderTerm>,
-    /// The sessions that existed when the term began. No other can hold an unknown lock.
+    /// The sessions that were marked when the term began. No other can hold an unknown lock.
     inherited: Vec<SessionId>,
     state: Mutex<LockState>,
     waiters: WaitQueues,
+    /// Notified when a session has reported its locks.
+    reported: Notify,
+    /// Shared while a mark is being set, and exclusive while marks are being cleared. Otherwise the entry
+    /// that clears a mark could follow the one that sets it again, and the session would hold a lock
+    /// of which the next leader knows nothing.
+    marking: RwLock<()>,
 }
 
 impl LockManager {
     pub(super) fn new(term: &Arc<LeaderTerm>) -> Self {
+        let mut state = LockState::default();
+        let mut inherited = Vec::new();
+        let now = Instant::now();
+        term.read_local(|metadata| {
+            for session in metadata.cluster().sessions().iter() {
+                if session.may_hold_locks {
+                    inherited.push(session.id);
+                    state.marked.insert(session.id, now);
+                } else {
+                    // Its report is ignored: it could be older than the locks that it gets from this leader.
+                    state.recovered.insert(session.id);
+                }
+            }
+        });
         Self {
             term: Arc::clone(term),
-            inherited: term.read_local(|metadata| {
-                metadata
-                    .cluster()
-                    .sessions()
-                    .iter()
-                    .map(|session| session.id)
-                    .collect()
-            }),
-            state: Mutex::default(),
+            inherited,
+            state: Mutex::new(state),
             waiters: WaitQueues::new(),
+            reported: Notify::new(),
+            marking: RwLock::new(()),
         }
+    }
+
+    /// Returns whether `session` is marked. If so, it stays marked long enough to request a lock.
+    pub(crate) fn renew_mark(&self, session: SessionId) -> bool {
+        let mut state = self.state.lock();
+        let used = state.marked.get_mut(&session);
+        used.map(|used| *used = Instant::now()).is_some()
+    }
+
+    /// Records in the log that `session` may hold locks.
+    pub(crate) async fn mark(&self, session: SessionId) -> Result<(), RpcError> {
+        let _marking = self.marking.read().await;
+        // Before that, all sessions count as marked.
+        if self.are_marks_enabled() {
+            self.propose_marks(vec![session.0], Vec::new()).await?;
+        }
+        self.state.lock().marked.insert(session, Instant::now());
+        Ok(())
+    }
+
+    /// Clears the marks of the sessions that have been without locks for a while.
+    pub(super) async fn clear_idle_marks(&self) -> Result<(), RpcError> {
+        let Ok(_marking) = self.marking.try_write() else {
+            return Ok(());
+        };
+        if !self.are_marks_enabled() {
+            return Ok(());
+        }
+        // From the metadata, because a proposal that seems to have failed may have left a mark.
+        let mut idle: Vec<_> = self.term.read_local(|metadata| {
+            let sessions = metadata.cluster().sessions().iter();
+            let marked = sessions.filter(|session| session.may_hold_locks);
+            marked.map(|session| session.id.0).collect()
+        });
+        {
+            let idle_time = self.term.settings().session_lease;
+            let mut state = self.state.lock();
+            let now = Instant::now();
+            idle.retain(|session| state.expire_mark(SessionId(*session), idle_time, now));
+        }
+        if idle.is_empty() {
+            return Ok(());
+        }
+        self.propose_marks(Vec::new(), idle).await
+    }
+
+    fn are_marks_enabled(&self) -> bool {
+        let version =
+            (self.term).read_local(|metadata| metadata.cluster().header().feature_version);
+        version >= SESSION_MARKS_VERSION
+    }
+
+    async fn propose_marks(&self, set: Vec<u64>, cleared: Vec<u64>) -> Result<(), RpcError> {
+        let marks = v1::LogSessionMarks {
+            mark: v1::SessionMark::Locking.into(),
+            set,
+            cleared,
+        };
+        self.term.apply(Command::MarkSessions(marks)).await?;
+        Ok(())
     }
 
     /// Returns the number of locks of each session that holds any.
@@ -145,14 +250,16 @@ impl LockManager {
         counts
     }
 
-    /// Acquires a lock, waiting up to `timeout`. Returns the conflicting lock if that fails.
+    /// Acquires a lock, waiting up to `timeout`. Returns the conflicting lock if that fails. The session
+    /// must be marked.
     pub(crate) async fn lock(
         &self,
         ino: InodeId,
         request: Lock,
         timeout: Duration,
     ) -> Result<Option<Lock>, RpcError> {
-        let deadline = tokio::time::Instant::now() + timeout;
+        let deadline = Instant::now() + timeout;
+        self.wait_for_recovery().await;
         loop {
             // Register the waiter before the attempt, so that a release in between is not missed.
             let mut released = pin!(self.waiters.wait(ino));
@@ -161,7 +268,7 @@ impl LockManager {
             let Some(conflict) = self.try_lock(ino, request)? else {
                 return Ok(None);
             };
-            if tokio::time::timeout_at(deadline, released).await.is_err() {
+            if timeout_at(deadline, released).await.is_err() {
                 return Ok(Some(conflict));
             }
         }
@@ -169,6 +276,10 @@ impl LockManager {
 
     fn try_lock(&self, ino: InodeId, request: Lock) -> Result<Option<Lock>, LeaderError> {
         let mut state = self.recovered_state()?;
+        // This process may have been suspended since the session was marked. The retry marks it again.
+        if !state.marked.contains_key(&request.owner.session) {
+            return Err(LeaderError::LocksNotRecovered);
+        }
         if state.table.len() >= LOCKS_MAX
             || self.restricted_count(&state, request.owner.session) >= RESTRICTED_LOCKS_MAX
         {
@@ -187,6 +298,7 @@ impl LockManager {
 
     /// Returns a lock that conflicts with `request`, if there is one.
     pub(crate) async fn test(&self, ino: InodeId, request: Lock) -> Result<Option<Lock>, RpcError> {
+        self.wait_for_recovery().await;
         self.term.check_session(request.owner.session).await?;
         Ok(self.recovered_state()?.table.conflict(ino, &request))
     }
@@ -219,6 +331,19 @@ impl LockManager {
                     sessions.map(|session| state.table.len_of(session)).sum()
                 })
         })
+    }
+
+    /// Waits briefly until the locks of all sessions are known.
+    async fn wait_for_recovery(&self) {
+        let deadline = Instant::now() + RECOVERY_WAIT;
+        loop {
+            // Created before the check, so that a report in between is not missed.
+            let reported = self.reported.notified();
+            let is_complete = self.recovered_state().is_ok();
+            if is_complete || timeout_at(deadline, reported).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Locks the state, provided that the locks of all sessions are known.
@@ -264,6 +389,7 @@ impl LockManager {
         }
         let conflicts = state.recover(session, locks);
         drop(state);
+        self.reported.notify_waiters();
         for (ino, lock) in conflicts {
             tracing::warn!(
                 %session,

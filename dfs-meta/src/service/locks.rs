@@ -52,6 +52,13 @@ pub(super) async fn handle_lock(
         }
     };
     check_lock(service, caller, session, ino, lock.kind).await?;
+    if !locks.renew_mark(session) {
+        let credential = caller.credential().id;
+        service
+            .shares
+            .run(credential, 0, locks.mark(session))
+            .await?;
+    }
     if let Some(conflict) = locks.lock(ino, lock, timeout).await? {
         return Ok(not_granted(ino, Some(conflict)));
     }

@@ -392,7 +392,7 @@ fn locks_survive_leader_failover() -> Result<()> {
     wait::until("a new leader is elected", || {
         cluster.leader().is_ok_and(|new| new != leader)
     })?;
-    // The new leader may grant locks only after each client has renewed its lease. This lock must
+    // The new leader may grant locks only after the holder has renewed its lease. This lock must
     // be denied in any case.
     ensure!(files::errno(flock(&b, libc::LOCK_EX | libc::LOCK_NB)) == BUSY);
     let waiting = thread::spawn(move || flock(&b, libc::LOCK_EX).map(|()| b));
@@ -403,6 +403,30 @@ fn locks_survive_leader_failover() -> Result<()> {
     cluster.wait_alive(3)?;
     drop((a, b));
     cluster.finish([one, two])
+}
+
+#[test]
+fn dead_mount_without_locks_delays_none_after_a_failover() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .metas(3)
+        .faults()
+        // A lock that waited for a periodic renewal, or for an expiry, would fail.
+        .meta_flag("--session-lease", "1h")
+        .start()?;
+    let (mut idle, locker) = two(&mut cluster)?;
+    let rival = cluster.mount()?;
+    let held = open(&locker)?;
+    let wanted = open(&rival)?;
+    flock(&held, libc::LOCK_SH)?;
+    let leader = cluster.leader()?;
+    idle.kill()?;
+    cluster.kill(&leader)?;
+    flock(&wanted, libc::LOCK_SH | libc::LOCK_NB)?;
+    ensure!(files::errno(flock(&wanted, libc::LOCK_EX | libc::LOCK_NB)) == BUSY);
+    cluster.start(&leader)?;
+    cluster.wait_alive(3)?;
+    drop((held, wanted));
+    cluster.finish([locker, rival])
 }
 
 /// Starts `flock FILE` of util-linux, which waits for the lock.

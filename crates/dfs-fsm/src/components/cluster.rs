@@ -15,7 +15,7 @@ use super::{
     session::{SessionRecord, SessionRegistry},
 };
 use crate::{
-    command::{ApplyResult, CommandReply},
+    command::{ApplyResult, CommandReply, SESSION_MARKS_VERSION},
     error::{ApplyError, SecurityError},
     kv::Tables,
     records::{
@@ -303,6 +303,10 @@ impl ClusterState {
         let session = SessionId(self.header.next_session);
         self.sessions
             .open(now_ns, session, client_id, description, credential)?;
+        // From this version on, the leader marks a session before it grants its first lock.
+        if self.header.feature_version >= SESSION_MARKS_VERSION {
+            self.sessions.note_lock_free(session);
+        }
         self.header_mut().next_session += 1;
         Ok(CommandReply::Session { session })
     }

@@ -59,6 +59,8 @@ pub struct SessionRecord {
     /// Whether a leader has stopped waiting for the list of its name reservations, and none has settled
     /// them since.
     pub is_overdue: bool,
+    /// Whether it may hold file locks, which a new leader must learn before it grants any.
+    pub may_hold_locks: bool,
     /// The lowest write quorum that was raised during the session.
     earlier_write_quorum: Option<u32>,
     /// The results of the mutations above `acked`.
@@ -230,6 +232,7 @@ impl SessionRegistry {
             writes_behind: false,
             lease_lapses: 0,
             is_overdue: false,
+            may_hold_locks: true,
             earlier_write_quorum: None,
             outcomes: OrdMap::new(),
             outcome_bytes: 0,
@@ -323,6 +326,12 @@ impl SessionRegistry {
         self.sessions.get_mut(&id).map(Arc::make_mut)
     }
 
+    pub(crate) fn note_lock_free(&mut self, id: SessionId) {
+        if let Some(session) = self.get_mut(id) {
+            session.may_hold_locks = false;
+        }
+    }
+
     pub(crate) fn note_inode_lease(&mut self, id: SessionId) {
         if let Some(session) = self.get_mut(id) {
             session.has_leased_inodes = true;
@@ -350,6 +359,7 @@ impl SessionRegistry {
             };
             match marks.mark() {
                 v1::SessionMark::Overdue => session.is_overdue = is_marked,
+                v1::SessionMark::Locking => session.may_hold_locks = is_marked,
                 v1::SessionMark::Unspecified => {}
             }
         }
@@ -467,6 +477,9 @@ struct StoredSession {
     /// Since feature version 4.
     #[prost(bool, tag = "11")]
     is_overdue: bool,
+    /// Since feature version 4. Inverted, because an older session may hold locks.
+    #[prost(bool, tag = "12")]
+    is_lock_free: bool,
 }
 
 impl TableValue for SessionRecord {
@@ -482,6 +495,7 @@ impl TableValue for SessionRecord {
             writes_behind: self.writes_behind,
             lease_lapses: self.lease_lapses,
             is_overdue: self.is_overdue,
+            is_lock_free: !self.may_hold_locks,
             earlier_write_quorum: self.earlier_write_quorum,
         };
         stored.encode_to_vec()
@@ -500,6 +514,7 @@ impl TableValue for SessionRecord {
             writes_behind: stored.writes_behind,
             lease_lapses: stored.lease_lapses,
             is_overdue: stored.is_overdue,
+            may_hold_locks: !stored.is_lock_free,
             earlier_write_quorum: stored.earlier_write_quorum,
             outcomes: OrdMap::new(),
             outcome_bytes: 0,

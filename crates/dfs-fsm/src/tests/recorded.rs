@@ -566,6 +566,8 @@ fn script() -> Vec<CommandBatch> {
 
     fixture.must(Command::SetFeatureVersion(4));
     script_session_marks(&mut fixture, v1::SessionMark::Overdue, [session, rescuer]);
+    let lock_free = fixture.session(77);
+    script_session_marks(&mut fixture, v1::SessionMark::Locking, [lock_free, session]);
     fixture.batches
 }
 

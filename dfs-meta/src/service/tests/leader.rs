@@ -75,6 +75,8 @@ async fn ended_term_rejects_requests_and_its_successor_starts_empty() {
     let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;
     assert!(!client.renew(false, &[], &[]).await.need_full);
+    let lock = exclusive_lock(&client);
+    client.meta.lock(lock).await.expect("locks");
     let old = cluster.controller().try_leader().expect("leads");
 
     old.end_term();

@@ -1,7 +1,9 @@
 //! File locks.
 
+use std::time::Duration;
+
 use dfs_proto::{status::RpcError, v1};
-use dfs_types::ErrorCode;
+use dfs_types::{ErrorCode, SessionId};
 
 use super::cluster::{TestClient, TestCluster};
 use crate::leader::LeaderSettings;
@@ -85,6 +87,50 @@ async fn exclusive_lock_blocks_until_released() {
     assert_eq!(
         send_lock(&mut a, v1::LockAction::TryLock, false).await,
         None
+    );
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn new_leader_waits_only_for_sessions_that_may_hold_locks() {
+    let settings = LeaderSettings {
+        session_lease: Duration::from_secs(10),
+        ..LeaderSettings::default()
+    };
+    let cluster = TestCluster::start_with_all_features(settings).await;
+    let mut locker = TestClient::open(&cluster, 1).await;
+    let mut idle = TestClient::open(&cluster, 2).await;
+    let is_marked = |client: &TestClient| {
+        cluster.raft().read_local(|state| {
+            let session = state.cluster().session(SessionId(client.session));
+            session.expect("has not expired").may_hold_locks
+        })
+    };
+    send_lock(&mut locker, v1::LockAction::TryLock, true).await;
+    assert!(is_marked(&locker));
+    send_lock(&mut locker, v1::LockAction::Unlock, true).await;
+    for _ in 0..600 {
+        if !is_marked(&locker) && !is_marked(&idle) {
+            break;
+        }
+        locker.renew(true, &[], &[]).await;
+        idle.renew(true, &[], &[]).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+
+    // Neither session reports to the next leader.
+    cluster.controller().try_leader().expect("leads").end_term();
+    assert_eq!(
+        send_lock(&mut locker, v1::LockAction::TryLock, true).await,
+        None
+    );
+    assert!(is_marked(&locker) && !is_marked(&idle));
+    // A report that was captured earlier must not undo what this leader has granted.
+    locker.renew(true, &[], &[]).await;
+    assert!(
+        send_lock(&mut idle, v1::LockAction::TryLock, true)
+            .await
+            .is_some()
     );
     cluster.stop().await;
 }

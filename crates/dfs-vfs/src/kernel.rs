@@ -43,8 +43,9 @@ pub trait KernelCache: Send + Sync {
     /// Extends the cached size of a file to `size` bytes; `last` is its last byte.
     fn extend_size(&self, ino: InodeId, size: u64, last: u8);
     /// Makes the kernel look a name up again before its next use, without detaching what is mounted
-    /// on it. Waits for operations in the directory.
-    fn expire_entry(&self, parent: InodeId, name: &[u8]);
+    /// on it. Waits for operations in the directory. Returns false without doing anything if the kernel
+    /// cannot do that.
+    fn expire_entry(&self, parent: InodeId, name: &[u8]) -> bool;
     /// Removes a name from the kernel's cache, and detaches what is mounted on it. Waits for operations
     /// in the directory.
     fn drop_entry(&self, parent: InodeId, name: &[u8]);
@@ -223,6 +224,8 @@ impl KernelState {
     /// busy machine that can be after the expiry, which it then undoes. It cannot bring back a dentry that
     /// was dropped. But the name may survive the recall, if the change fails, and dropping is then visible:
     /// mounts on the name are detached, and `/proc` shows an open file as deleted.
+    ///
+    /// An older kernel can only drop a dentry. For the same reason, the others are then left to time out.
     pub(crate) async fn recall_entries(
         &self,
         names: Vec<DentryName>,
@@ -248,18 +251,29 @@ impl KernelState {
             .map(|(loan, _)| loan.file.is_some_and(&may_drop));
         let unused: Vec<_> = unused.collect();
         let expiry = dfs_rpc::sim_hooks::spawn_blocking(move || {
-            for ((_, name), is_unused) in names.iter().zip(unused) {
+            let recall = |(name, is_unused): (&DentryName, bool)| {
                 if is_unused && !kernel.has_submounts() {
                     kernel.drop_entry(name.dir, &name.name);
-                } else {
-                    kernel.expire_entry(name.dir, &name.name);
+                    return true;
                 }
-            }
+                kernel.expire_entry(name.dir, &name.name)
+            };
+            let names = names.iter().map(|(_, name)| name);
+            names.zip(unused).map(recall).collect::<Vec<bool>>()
         });
         match timeout(ends_at.saturating_sub(MetadataCache::now()), expiry).await {
-            Ok(Ok(())) => {
-                let mut loans = self.loans.lock();
-                lent.iter().for_each(|(loan, name)| loans.end(name, *loan));
+            Ok(Ok(are_recalled)) => {
+                let mut last_end = None;
+                for ((loan, name), is_recalled) in lent.iter().zip(are_recalled) {
+                    if is_recalled {
+                        self.loans.lock().end(name, *loan);
+                    } else {
+                        last_end = last_end.max(Some(loan.ends_at));
+                    }
+                }
+                if let Some(last_end) = last_end {
+                    sleep_until(last_end).await;
+                }
             }
             Ok(Err(error)) => {
                 tracing::error!(%error, "cannot expire dentries in the kernel");

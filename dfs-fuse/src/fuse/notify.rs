@@ -175,18 +175,16 @@ impl KernelCache for KernelNotifier {
         );
     }
 
-    fn expire_entry(&self, parent: InodeId, name: &[u8]) {
-        let kernel_parent = self.kernel_ino(parent);
+    fn expire_entry(&self, parent: InodeId, name: &[u8]) -> bool {
         let name = OsStr::from_bytes(name);
-        // An expired dentry is revalidated before its next use. Dropping it, which is all that
-        // kernels before 6.2 can do, detaches submounts and breaks working directories inside it.
-        let outcome = match self.notifier.expire_entry(kernel_parent, name) {
-            Err(error) if error.raw_os_error() == Some(libc::ENOTSUP) => {
-                self.notifier.inval_entry(kernel_parent, name)
+        match self.notifier.expire_entry(self.kernel_ino(parent), name) {
+            // FUSE_INIT has not announced FUSE_HAS_EXPIRE_ONLY.
+            Err(error) if error.raw_os_error() == Some(libc::ENOTSUP) => false,
+            outcome => {
+                log_failure("a dentry", parent, outcome);
+                true
             }
-            outcome => outcome,
-        };
-        log_failure("a dentry", parent, outcome);
+        }
     }
 
     fn drop_entry(&self, parent: InodeId, name: &[u8]) {

@@ -68,7 +68,9 @@ impl KernelCache for RecordingKernel {
     fn has_submounts(&self) -> bool {
         false
     }
-    fn expire_entry(&self, _: InodeId, _: &[u8]) {}
+    fn expire_entry(&self, _: InodeId, _: &[u8]) -> bool {
+        true
+    }
 
     fn drop_entry(&self, _: InodeId, _: &[u8]) {}
 }

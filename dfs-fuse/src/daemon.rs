@@ -9,6 +9,9 @@
 //! All three run the same binary. When the mount is ready, the supervisor writes a zero byte to its
 //! standard output. On failure it writes the error instead, which the launcher prints, so that
 //! `mount` shows it and fails.
+//!
+//! A server that cannot be replaced, for lack of a supervisor or of kernel support, has a child
+//! `dfs-watchdog`. See `mount::watchdog`.
 
 use std::{
     env,
@@ -39,6 +42,8 @@ pub(crate) enum ProcessRole {
     Supervisor(PathBuf),
     /// Serves the mount at this path.
     Server(PathBuf),
+    /// Disconnects a mount when its server dies.
+    Watchdog,
 }
 
 impl ProcessRole {
@@ -53,6 +58,7 @@ impl ProcessRole {
         {
             Some("supervisor") => Self::Supervisor(mountpoint),
             Some("server") => Self::Server(mountpoint),
+            Some("watchdog") => Self::Watchdog,
             Some(_) | None => Self::Launcher,
         }
     }
@@ -170,6 +176,14 @@ pub(crate) fn server(
         .chain(arguments.iter().cloned())
         .collect();
     command(binary, "mount.dfs", "server", mountpoint, &arguments)
+}
+
+/// Builds the command that starts a watchdog.
+pub(crate) fn watchdog() -> Command {
+    let binary = Path::new(OWN_BINARY);
+    let mut command = command(binary, "dfs-watchdog", "watchdog", Path::new(""), &[]);
+    command.current_dir("/");
+    command
 }
 
 fn command(

@@ -46,6 +46,9 @@ const EXIT_USAGE: u8 = 1;
 const EXIT_FAILED: u8 = 32;
 
 fn main() -> ExitCode {
+    if ProcessRole::from_env() == ProcessRole::Watchdog {
+        return mount::watchdog::run();
+    }
     let command_line: Vec<_> = std::env::args_os().collect();
     if let Some(exit) =
         manual::generate_if_requested(&command_line, ManSection::Administration, Args::command)
@@ -114,6 +117,7 @@ fn print_usage_error(usage_error: &UsageError) -> ExitCode {
 fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Result<()> {
     let mountpoint = match ProcessRole::from_env() {
         ProcessRole::Launcher => mount::check_mountpoint(&args.mountpoint())?,
+        ProcessRole::Watchdog => unreachable!("the watchdog parses no arguments"),
         ProcessRole::Supervisor(mountpoint) => {
             start_log(args, false)?;
             daemon::new_session().context("cannot daemonize")?;

@@ -8,6 +8,7 @@ mod sessions;
 mod shutdown;
 mod supervisor;
 pub(crate) mod target;
+pub(crate) mod watchdog;
 
 use std::{
     path::{Component, Path, PathBuf},
@@ -37,8 +38,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 /// The mount point does not exist, is not a directory, or is a mount whose process has died.
 pub(crate) fn check_mountpoint(path: &Path) -> anyhow::Result<PathBuf> {
-    let canonical_path = path
+    // Resolving the path need not ask the file system that is mounted there, but its attributes do.
+    let (canonical_path, metadata) = path
         .canonicalize()
+        .and_then(|canonical| canonical.metadata().map(|metadata| (canonical, metadata)))
         .map_err(|error| match error.raw_os_error() {
             Some(libc::ENOENT) => anyhow!(
                 "mount point {} does not exist; create it: mkdir -p {0}",
@@ -50,7 +53,7 @@ pub(crate) fn check_mountpoint(path: &Path) -> anyhow::Result<PathBuf> {
             ),
             _ => anyhow!("cannot access mount point {}: {error}", path.display()),
         })?;
-    if !canonical_path.is_dir() {
+    if !metadata.is_dir() {
         bail!("mount point {} is not a directory", path.display());
     }
     Ok(canonical_path)

@@ -21,6 +21,7 @@ use super::{
     sessions,
     shutdown::ShutdownSignals,
     target::MountTarget,
+    watchdog,
 };
 use crate::{
     channel::{FORMAT, MountInfo, ServerEvent, SupervisorChannel, TakeoverState},
@@ -202,6 +203,14 @@ impl<'a> MountStarter<'a> {
             } else {
                 tracing::info!("mount takeover is disabled: it requires Linux 6.9");
             }
+        }
+        if info.supervisor.is_none()
+            && let Err(error) = watchdog::start(device)
+        {
+            tracing::info!(
+                %error,
+                "cannot start the watchdog; if this process is killed, the mount may hang until `umount -f`"
+            );
         }
         Ok(RunningMount {
             ended,

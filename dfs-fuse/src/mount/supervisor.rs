@@ -25,7 +25,7 @@
 use std::{
     ffi::OsString,
     fs::{File, OpenOptions},
-    io,
+    io::{self, Write as _},
     os::{
         fd::{AsRawFd, OwnedFd},
         unix::fs::OpenOptionsExt as _,
@@ -46,6 +46,7 @@ use super::{
     device::{ServerState, detach},
     sessions,
     shutdown::ShutdownSignals,
+    watchdog,
 };
 use crate::{
     channel::{ServerEvent, SupervisorChannel, SupervisorCommand, TakeoverState},
@@ -174,6 +175,13 @@ pub(crate) fn run(
         is_stopping: false,
     };
     let outcome = runtime.block_on(supervisor.supervise());
+    if let Err(error) = &outcome {
+        // In the background, nobody else learns why the mount has ended.
+        if !supervisor.in_foreground && supervisor.report.is_none() {
+            tracing::error!("{error:#}");
+        }
+        supervisor.disconnect();
+    }
     if let (Err(error), Some(report)) = (&outcome, supervisor.report.take()) {
         report
             .failed(&format!("{error:#}"))
@@ -211,8 +219,10 @@ impl Supervisor {
             let Some(takeover) = &self.takeover else {
                 match exit.was_ready {
                     true => bail!(
-                        "the FUSE server died ({}), and mount takeover requires Linux 6.9",
-                        describe_exit(exit.status)
+                        "the FUSE server died ({}), and mount takeover requires Linux 6.9; run \
+                         `umount -l {}` and mount again",
+                        describe_exit(exit.status),
+                        self.mountpoint.display()
                     ),
                     false => {
                         bail!(
@@ -272,6 +282,18 @@ impl Supervisor {
                     _ = stop.recv() => return self.unmount().await,
                 }
             }
+        }
+    }
+
+    /// Makes all calls on the mount fail. Closing the descriptors is not enough while a dead server has
+    /// threads that are stuck in the kernel; see [`watchdog`].
+    fn disconnect(&self) {
+        let takeover = self.takeover.as_ref();
+        if let Some(takeover) = takeover.filter(|held| sessions::is_connected(&held.connection))
+            && let Err(error) = watchdog::open_abort_file(takeover.info.device)
+                .and_then(|mut file| file.write_all(b"1\n"))
+        {
+            tracing::warn!(%error, "cannot disconnect the mount; run `umount -f` if it hangs");
         }
     }
 

@@ -499,3 +499,47 @@ fn open_files_survive_metadata_outage_and_hard_mount_waits() -> Result<()> {
     ensure!(fs::read(soft.join("hard"))? == b"synced" && soft.join("d").is_dir());
     cluster.finish([soft, hard])
 }
+
+#[test]
+fn killed_mount_whose_device_stays_open_is_disconnected() -> Result<()> {
+    use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+    require::root()?;
+    let mut cluster = Cluster::builder().faults().start()?;
+    let mount = cluster.mount()?;
+    // A thread of the killed process that is stuck in the kernel has the same effect as this descriptor.
+    let pid = mount.process().pid().expect("is running");
+    let process = pidfd_open(
+        Pid::from_raw(pid.cast_signed()).expect("not zero"),
+        PidfdFlags::empty(),
+    )?;
+    let mut devices = Vec::new();
+    for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
+        let entry = entry?;
+        if fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str() == "/dev/fuse") {
+            let number = entry.file_name().to_string_lossy().parse()?;
+            devices.push(pidfd_getfd(&process, number, PidfdGetfdFlags::empty())?);
+        }
+    }
+    ensure!(!devices.is_empty());
+    wait::until("the watchdog has started", || {
+        !mount.process().children().is_empty()
+    })?;
+    mount.process().signal(libc::SIGKILL)?;
+    let errno = files::errno(fs::create_dir(mount.join("d")));
+    ensure!(
+        matches!(errno, libc::ENOTCONN | libc::ECONNABORTED),
+        "errno {errno}"
+    );
+
+    // The dead mount is named as the obstacle to a new one.
+    let mut again = cluster.command(&dfs_tests::bins::path("mount.dfs")?, "client");
+    let output = again
+        .arg(cluster.meta_addresses())
+        .arg(mount.path())
+        .output()?;
+    let message = String::from_utf8_lossy(&output.stderr);
+    ensure!(message.contains("is a disconnected mount"), "{message}");
+    drop(mount);
+    cluster.finish([])
+}

@@ -137,7 +137,7 @@ fn doctor_diagnoses_failures_with_any_credentials() -> Result<()> {
     client.expect("OK", "CREDENTIALS_ACCEPTED", "team")?;
     client.expect("WARN", "CREDENTIALS_MODE", "0644")?;
     client.expect("WARN", "OPEN_FILE_LIMIT", "512")?;
-    client.expect("WARN", "KERNEL_FEATURE", "mount takeover")?;
+    client.expect("SKIP", "KERNEL_FEATURE", "mount takeover")?;
     client.expect("OK", "METADATA_PORT", &meta)?;
     client.expect("OK", "STORAGE_PORT", &cluster.storage_addresses()[1])?;
     client.expect("SKIP", "CLUSTER_DISKS", "admin credential")?;

@@ -180,11 +180,11 @@ fn check_kernel(release: &str) -> Vec<Check> {
                 format!("supported since Linux {major}.{minor}"),
             )
         } else {
-            Check::warn(
+            // The machine is healthy without the feature, so this must not change the exit code.
+            Check::skip(
                 code,
                 feature.name,
-                format!("not in Linux {release}, so {}", feature.without),
-                format!("if you need the feature, upgrade to Linux {major}.{minor} or later"),
+                format!("needs Linux {major}.{minor}; here {}", feature.without),
             )
         });
     }
@@ -270,7 +270,7 @@ mod tests {
             ("7.0.1", 0),
         ] {
             let text = serde_json::to_string(&check_kernel(release)).expect("serializes");
-            assert_eq!(text.matches("WARN").count(), missing, "{release}");
+            assert_eq!(text.matches("SKIP").count(), missing, "{release}");
         }
         assert_eq!(parse_kernel_version("unknown"), None);
     }

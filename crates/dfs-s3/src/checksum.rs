@@ -5,6 +5,7 @@ use std::ops::Range;
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use crc_fast::CrcAlgorithm;
 use dfs_client::{Attr, Client, FileVersion};
+use dfs_types::xattr;
 use http::{HeaderMap, HeaderName};
 use s3s::{
     S3ErrorCode,
@@ -195,6 +196,29 @@ impl ObjectChecksum {
     pub(crate) fn from_xattr(xattr: &[u8]) -> Option<Self> {
         let (algorithm, value) = str::from_utf8(xattr).ok()?.split_once(' ')?;
         Self::parse(ChecksumAlgorithm::parse(algorithm).ok()?, value)
+    }
+
+    /// Encodes the checksums of all parts of an object as the name of their algorithm, a space, and the digests.
+    /// Returns `None` if a part has none, if their algorithms differ, or if they do not fit into an attribute.
+    pub(crate) fn encode_parts(parts: &[Option<&Self>]) -> Option<Vec<u8>> {
+        let algorithm = parts.first()?.as_ref()?.algorithm;
+        let mut encoded = format!("{} ", algorithm.name()).into_bytes();
+        for part in parts {
+            encoded.extend(&part.filter(|part| part.algorithm == algorithm)?.digest);
+        }
+        (encoded.len() <= xattr::VALUE_BYTES_MAX).then_some(encoded)
+    }
+
+    /// Returns the checksum at `index` in the result of [`Self::encode_parts`].
+    pub(crate) fn decode_part(xattr: &[u8], index: usize) -> Option<Self> {
+        let mut fields = xattr.splitn(2, |byte| *byte == b' ');
+        let algorithm = ChecksumAlgorithm::parse(str::from_utf8(fields.next()?).ok()?).ok()?;
+        let mut digests = fields.next()?.chunks_exact(algorithm.digest_bytes());
+        Some(Self {
+            algorithm,
+            digest: digests.nth(index)?.to_vec(),
+            parts: None,
+        })
     }
 
     /// Reads `range` of the version of a file that has the attributes `attr`.

@@ -31,7 +31,8 @@ use crate::{
     error::{GatewayError, Result, reject},
     listing::{self, KeyEncoding},
     object::{
-        self, CHECKSUM_XATTR, PARTS_XATTR, ReadConditions, StoredObject, UPLOAD_ID_XATTR, Xattrs,
+        self, CHECKSUM_XATTR, PART_CHECKSUMS_XATTR, PARTS_XATTR, ReadConditions, StoredObject,
+        UPLOAD_ID_XATTR, Xattrs,
     },
     path::{self, ObjectPath},
     tagging, write,
@@ -303,6 +304,8 @@ async fn assemble(
     let (mut parts, etag) = select_parts(listed, area.parts(&upload.id).await?)?;
     area.add_checksums(&upload.id, &mut parts).await?;
     let checksum = verify_checksums(upload, listed, &parts, headers)?;
+    let part_checksums = Vec::from_iter(parts.values().map(|part| part.checksum.as_ref()));
+    let part_checksums = ObjectChecksum::encode_parts(&part_checksums);
     let superseded = upload.files(parts.keys().copied());
     let sizes: Vec<u64> = parts.values().map(|part| part.attr.size).collect();
     let size: u64 = sizes
@@ -342,6 +345,7 @@ async fn assemble(
             .as_ref()
             .map(|checksum| (CHECKSUM_XATTR.into(), checksum.to_xattr())),
     );
+    xattrs.extend(part_checksums.map(|checksums| (PART_CHECKSUMS_XATTR.into(), checksums)));
     xattrs.insert(PARTS_XATTR.into(), object::encode_part_sizes(&sizes));
     xattrs.insert(UPLOAD_ID_XATTR.into(), upload.id.clone().into());
     file.describe(&etag, &xattrs).await?;

@@ -2,7 +2,7 @@
 //!
 //! Mounts change files without updating these attributes, and copy the attributes to other files. The
 //! entity tag therefore names the inode and the data version for which it was computed, and the
-//! checksum and the part sizes count only together with it. User metadata describes the content too: clients
+//! checksums and the part sizes count only together with it. User metadata describes the content too: clients
 //! keep times and hashes there. The commit of a write removes it, and it counts on another file only if that is
 //! a faithful copy, such as a mirror's.
 //!
@@ -38,6 +38,8 @@ pub(crate) const CHECKSUM_XATTR: &str = "user.s3.checksum";
 pub(crate) const TAGS_XATTR: &str = "user.s3.tags";
 /// See [`encode_part_sizes`].
 pub(crate) const PARTS_XATTR: &str = "user.s3.parts";
+/// See [`ObjectChecksum::encode_parts`].
+pub(crate) const PART_CHECKSUMS_XATTR: &str = "user.s3.part-checksums";
 /// The multipart upload that has created the object.
 pub(crate) const UPLOAD_ID_XATTR: &str = "user.s3.completes";
 /// `SIZE MTIME BTIME` of the file that the user metadata describes, with the times in nanoseconds.
@@ -296,7 +298,13 @@ impl StoredObject {
                 (self.xattr(STAMP_XATTR)).is_none_or(|stamp| is_faithful_copy(&self.attr, stamp))
             }
         };
-        let bound = [CHECKSUM_XATTR, PARTS_XATTR, UPLOAD_ID_XATTR].map(str::as_bytes);
+        let bound = [
+            CHECKSUM_XATTR,
+            PARTS_XATTR,
+            PART_CHECKSUMS_XATTR,
+            UPLOAD_ID_XATTR,
+        ]
+        .map(str::as_bytes);
         (self.xattrs).retain(|name, _| {
             !bound.contains(&&name[..]) && (is_described || !describes_object_content(name))
         });
@@ -316,6 +324,12 @@ impl StoredObject {
 
     pub(crate) fn checksum(&self) -> Option<ObjectChecksum> {
         ObjectChecksum::from_xattr(self.xattr(CHECKSUM_XATTR)?)
+    }
+
+    /// Returns the checksum with which the part `number`, counted from 1, was uploaded.
+    pub(crate) fn part_checksum(&self, number: i32) -> Option<ObjectChecksum> {
+        let index = usize::try_from(number).ok()?.checked_sub(1)?;
+        ObjectChecksum::decode_part(self.xattr(PART_CHECKSUMS_XATTR)?, index)
     }
 
     pub(crate) fn last_modified(&self) -> Timestamp {

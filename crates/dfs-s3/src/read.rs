@@ -96,13 +96,20 @@ macro_rules! respond {
         check_unversioned(input.version_id.as_deref())?;
         check_conditions(object, conditions)?;
         let selected = SelectedRange::new(object, input.range.as_ref(), input.part_number)?;
-        let has_checksum = input.checksum_mode.is_some() && selected.content_range.is_none();
-        let checksum = has_checksum.then(|| object.checksum()).flatten();
+        let checksum = match input.part_number.filter(|_| selected.parts_count.is_some()) {
+            _ if input.checksum_mode.is_none() => None,
+            Some(part) => object.part_checksum(part),
+            None if input.range.is_none() => object.checksum(),
+            None => None,
+        };
+        // In the response for a part, the type still describes the checksum of the whole object.
+        let checksum_type =
+            (checksum.as_ref().and_then(|_| object.checksum())).map(|whole| whole.checksum_type());
         let content_type = object.content_header("content-type");
         let output = with_checksum!(
             checksum.as_ref(),
             $output {
-                checksum_type: checksum.as_ref().map(ObjectChecksum::checksum_type),
+                checksum_type,
                 accept_ranges: Some("bytes".to_owned()),
                 cache_control: object.content_header("cache-control"),
                 content_disposition: object.content_header("content-disposition"),
@@ -164,14 +171,17 @@ pub(crate) async fn get_object_attributes(
         .filter(|_| is_wanted(ObjectAttributes::OBJECT_PARTS));
     let object_parts = sizes.map(|sizes| {
         let mut remaining = (1..).zip(&sizes).filter(|(number, _)| *number > marker);
-        let page = remaining
-            .by_ref()
-            .take(size)
-            .map(|(number, bytes)| ObjectPart {
-                part_number: Some(number),
-                size: Some(*bytes as i64),
-                ..ObjectPart::default()
-            });
+        let page = remaining.by_ref().take(size).map(|(number, bytes)| {
+            let checksum = object.part_checksum(number);
+            with_checksum!(
+                checksum.as_ref(),
+                ObjectPart {
+                    part_number: Some(number),
+                    size: Some(*bytes as i64),
+                    ..ObjectPart::default()
+                }
+            )
+        });
         let parts: Vec<_> = page.collect();
         GetObjectAttributesParts {
             is_truncated: Some(size > 0 && remaining.next().is_some()),

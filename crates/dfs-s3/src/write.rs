@@ -18,8 +18,8 @@ use crate::{
     destination::{Destination, FILE_MODE, PendingObject, WriteConditions, replace_xattrs},
     error::{GatewayError, Result, contended, reject},
     object::{
-        self, CHECKSUM_XATTR, ConditionOutcome, OBJECT_XATTR, PARTS_XATTR, ReadConditions,
-        STAMP_XATTR, StoredObject, TAGS_XATTR, Xattrs,
+        self, CHECKSUM_XATTR, ConditionOutcome, OBJECT_XATTR, PART_CHECKSUMS_XATTR, PARTS_XATTR,
+        ReadConditions, STAMP_XATTR, StoredObject, TAGS_XATTR, Xattrs,
     },
     path::ObjectPath,
     tagging,
@@ -146,11 +146,9 @@ pub(crate) async fn copy_object(
                 .as_ref()
                 .map(|checksum| (CHECKSUM_XATTR.into(), checksum.to_xattr())),
         );
-        xattrs.extend(
-            source
-                .xattr(PARTS_XATTR)
-                .map(|sizes| (PARTS_XATTR.into(), sizes.into())),
-        );
+        for name in [PARTS_XATTR, PART_CHECKSUMS_XATTR] {
+            xattrs.extend(source.xattr(name).map(|value| (name.into(), value.into())));
+        }
         // Only a commit evaluates a condition atomically.
         if source_path == path && conditions.is_empty() {
             describe_in_place(client, &source, xattrs).await?

@@ -103,6 +103,14 @@ def test_object_gets_a_checksum_over_all_parts(bucket, algorithm, checksum_type)
     assert (attributes["Checksum"][field], attributes["ObjectSize"]) == (expected, PART + 3) and "ETag" not in attributes
     assert [part["Size"] for part in attributes["ObjectParts"]["Parts"]] == [PART, 3]
 
+    sent = [part[field] for part in parts]
+    assert [part[field] for part in attributes["ObjectParts"]["Parts"]] == sent
+    for read in [bucket.head_object, bucket.get_object]:
+        assert [read(Key="f", PartNumber=number, ChecksumMode="ENABLED")[field] for number in [1, 2]] == sent
+    with (bucket.path / "f").open("r+b") as file:
+        file.write(b"changed")
+    assert field not in bucket.head_object(Key="f", PartNumber=1, ChecksumMode="ENABLED")
+
 
 @pytest.mark.parametrize("key_options", [[], ["--uid", "1000"]])
 def test_parts_follow_the_policy_and_the_quota_of_their_directory(cluster, bucket, key_options):

@@ -710,6 +710,7 @@ impl Client {
                 response => response?,
             };
             let is_complete = found.attrs.len() == batch.len();
+            lookup.expire_after_s = found.expire_after_s;
             for attr in found.attrs.into_iter().take(batch.len()) {
                 lookup.attrs.push(Attr::try_from(attr)?);
             }

@@ -80,6 +80,9 @@ pub struct PathLookup {
     pub attrs: Vec<Attr>,
     /// The requested extended attributes of the last name, if all names exist.
     pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The seconds after their last change at which files expire in the subvolume of the last inode; `None` if
+    /// they stay.
+    pub expire_after_s: Option<u32>,
 }
 
 /// The entries that a [`ListQuery`] selects.

@@ -159,6 +159,8 @@ pub(crate) struct Destination<'a> {
     replaced: Option<Attr>,
     /// Whether a directory that S3 does not show has the name.
     has_hidden_directory: bool,
+    /// The expiry policy of the deepest directory that exists.
+    expire_after_s: Option<u32>,
 }
 
 impl<'a> Destination<'a> {
@@ -176,6 +178,7 @@ impl<'a> Destination<'a> {
             directories: Vec::new(),
             replaced: None,
             has_hidden_directory: false,
+            expire_after_s: None,
         };
         destination.replaced = destination.look_up().await?;
         Ok(destination)
@@ -191,7 +194,9 @@ impl<'a> Destination<'a> {
     async fn look_up(&mut self) -> Result<Option<Attr>> {
         let mut file = None;
         self.has_hidden_directory = false;
-        let mut attrs = path::look_up(self.client, &self.names, None).await?.attrs;
+        let lookup = path::look_up(self.client, &self.names, None).await?;
+        self.expire_after_s = lookup.expire_after_s;
+        let mut attrs = lookup.attrs;
         if attrs.len() == self.names.len() && !self.path.is_directory() {
             let existing = attrs.remove(self.names.len() - 1);
             if existing.kind == FileKind::Directory {
@@ -221,6 +226,11 @@ impl<'a> Destination<'a> {
             String::from_utf8_lossy(&self.names[..depth].join(&b'/')),
         );
         reject(S3ErrorCode::InvalidRequest, message)
+    }
+
+    /// Returns the seconds after which the object will expire; `None` if it will stay.
+    pub(crate) fn expire_after_s(&self) -> Option<u32> {
+        self.expire_after_s
     }
 
     /// Returns the deepest directory that exists.

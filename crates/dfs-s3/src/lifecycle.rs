@@ -11,7 +11,7 @@ use std::{
 };
 
 use dfs_admin_client::AdminClient;
-use dfs_client::{Client, ErrorCode, XattrMode};
+use dfs_client::{Attr, Client, ErrorCode, FileKind, XattrMode};
 use dfs_proto::v1;
 use dfs_types::{InodeId, checksum::crc32c};
 use s3s::{
@@ -21,6 +21,7 @@ use s3s::{
         GetBucketLifecycleConfigurationInput, GetBucketLifecycleConfigurationOutput,
         LifecycleExpiration, LifecycleRule, LifecycleRuleFilter,
         PutBucketLifecycleConfigurationInput, PutBucketLifecycleConfigurationOutput,
+        TimestampFormat,
     },
 };
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     destination::{Destination, WriteConditions, ignore},
     error::{Result, not_implemented, reject},
+    object,
     path::{self, ObjectPath, fits_xml},
 };
 
@@ -37,6 +39,8 @@ const LIFECYCLE_XATTR: &[u8] = b"user.s3.lifecycle";
 const LIFECYCLE_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of characters of an ID, as on Amazon S3.
 const ID_LENGTH_MAX: usize = 255;
+/// Stands for an expiry policy that no stored rule describes, such as an administrator's.
+const UNDESCRIBED_RULE_ID: &str = "dfs-policy";
 const DAY_S: u32 = 24 * 60 * 60;
 const DAYS_MAX: u32 = u32::MAX / DAY_S;
 /// How long a request waits for directories to become subvolumes. Most clients time out after 60 s.
@@ -197,6 +201,42 @@ fn policies_of(rules: &[ExpirationRule]) -> BTreeMap<String, u32> {
 async fn look_up(client: &Client, bucket: &str) -> Result<(InodeId, Option<Vec<u8>>)> {
     let mut lookup = path::look_up(client, &[bucket.as_bytes()], Some(LIFECYCLE_XATTR)).await?;
     Ok((lookup.attrs[0].ino, lookup.xattrs.remove(LIFECYCLE_XATTR)))
+}
+
+/// Returns the header `x-amz-expiration` for the object at `path`, which has the attributes `attr` and is in a
+/// directory whose files expire after `after_s`. The date is the earliest at which it can go.
+pub(crate) async fn expiration_header(
+    client: &Client,
+    path: ObjectPath<'_>,
+    attr: &Attr,
+    after_s: Option<u32>,
+) -> Option<String> {
+    let after_s =
+        after_s.filter(|_| attr.kind == FileKind::File && attr.ino.snapshot_parts().is_none())?;
+    // The name of the rule is not worth failing a request for, least of all a write that has succeeded. A key for
+    // a part of the bucket may not even read the rules.
+    let stored = match look_up(client, path.bucket()).await {
+        Ok((_, stored)) => stored,
+        Err(error) => {
+            tracing::debug!(%error, bucket = path.bucket(), "cannot read the lifecycle rules");
+            None
+        }
+    };
+    let rules: Vec<ExpirationRule> =
+        postcard::from_bytes(&stored.unwrap_or_default()).unwrap_or_default();
+    let rule = rules.iter().find(|rule| {
+        rule.is_valid() && rule.after_s() == Some(after_s) && path.key().starts_with(&rule.prefix)
+    });
+    let id = rule.map_or(UNDESCRIBED_RULE_ID, |rule| &rule.id);
+    let mut date = Vec::new();
+    object::timestamp_of_seconds(attr.ctime.seconds().saturating_add(after_s.into()))
+        .format(TimestampFormat::HttpDate, &mut date)
+        .ok()?;
+    Some(format!(
+        "expiry-date=\"{}\", rule-id=\"{}\"",
+        String::from_utf8_lossy(&date),
+        String::from_iter(form_urlencoded::byte_serialize(id.as_bytes())),
+    ))
 }
 
 pub(crate) async fn get_bucket_lifecycle_configuration(

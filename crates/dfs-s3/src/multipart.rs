@@ -29,6 +29,7 @@ use crate::{
     checksum::{ChecksumAlgorithm, ChecksumPlan, ObjectChecksum, with_checksum},
     destination::{Destination, FILE_MODE, PendingObject, WriteConditions, ignore},
     error::{GatewayError, Result, reject},
+    lifecycle,
     listing::{self, KeyEncoding},
     object::{
         self, CHECKSUM_XATTR, PART_CHECKSUMS_XATTR, PARTS_XATTR, ReadConditions, StoredObject,
@@ -244,8 +245,12 @@ pub(crate) async fn complete_multipart_upload(
         Some(upload) => assemble(client, &area, &upload, &input, &request.headers).await,
         None => Err(no_such_upload()),
     };
-    let (etag, checksum) = match assembled {
-        Ok(digests) => digests,
+    let CompletedObject {
+        etag,
+        checksum,
+        expiration,
+    } = match assembled {
+        Ok(completed) => completed,
         // An abort or another completion may have ended the upload meanwhile.
         Err(error) if area.find(path, id).await?.is_some() => return Err(error),
         Err(_) => find_completed(client, path, id).await?,
@@ -266,36 +271,54 @@ pub(crate) async fn complete_multipart_upload(
             bucket: Some(input.bucket),
             key: Some(input.key),
             e_tag: Some(etag),
+            expiration,
             ..CompleteMultipartUploadOutput::default()
         }
     )))
 }
 
-/// Returns the entity tag and the checksum of the object that the upload `id` has become. A client repeats the
-/// completion if the response is lost.
+/// What the response to a completion says about its object.
+struct CompletedObject {
+    etag: ETag,
+    checksum: Option<ObjectChecksum>,
+    /// The header `x-amz-expiration`.
+    expiration: Option<String>,
+}
+
+/// Returns the object that the upload `id` has become. A client repeats the completion if the response is lost.
 async fn find_completed(
     client: &Client,
     path: ObjectPath<'_>,
     id: &str,
-) -> Result<(ETag, Option<ObjectChecksum>)> {
+) -> Result<CompletedObject> {
     let existing = match StoredObject::find(client, path).await {
         Err(error) if error.is(ErrorCode::PermissionDenied) => None,
         found => found?,
     };
-    existing
+    let object = existing
         .filter(|object| object.xattr(UPLOAD_ID_XATTR) == Some(id.as_bytes()))
-        .map(|object| (object.etag(), object.checksum()))
-        .ok_or_else(no_such_upload)
+        .ok_or_else(no_such_upload)?;
+    Ok(CompletedObject {
+        etag: object.etag(),
+        checksum: object.checksum(),
+        expiration: lifecycle::expiration_header(
+            client,
+            path,
+            object.attr(),
+            object.expire_after_s(),
+        )
+        .await,
+    })
 }
 
-/// Commits the object of an upload, and returns its entity tag and its checksum.
+/// Commits the object of an upload.
 async fn assemble(
     client: &Client,
     area: &UploadArea<'_>,
     upload: &MultipartUpload,
     input: &CompleteMultipartUploadInput,
     headers: &HeaderMap,
-) -> Result<(ETag, Option<ObjectChecksum>)> {
+) -> Result<CompletedObject> {
     let listed = input
         .multipart_upload
         .as_ref()
@@ -351,8 +374,13 @@ async fn assemble(
     file.describe(&etag, &xattrs).await?;
 
     destination.refresh().await?;
-    destination.publish(file, Some(&superseded)).await?;
-    Ok((ETag::Strong(etag), checksum))
+    let attr = destination.publish(file, Some(&superseded)).await?;
+    Ok(CompletedObject {
+        etag: ETag::Strong(etag),
+        checksum,
+        expiration: lifecycle::expiration_header(client, path, &attr, destination.expire_after_s())
+            .await,
+    })
 }
 
 /// Compares the checksums in a completion with those of the `parts` that it has `listed`. Returns the checksum

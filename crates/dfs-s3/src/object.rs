@@ -203,7 +203,12 @@ pub(crate) fn owner(uid: u32) -> Owner {
 
 /// Converts a time to whole seconds, so that listings agree with `Last-Modified`.
 pub(crate) fn timestamp(time: dfs_types::Timestamp) -> Timestamp {
-    let seconds = time.seconds().clamp(0, TIME_MAX_S).unsigned_abs();
+    timestamp_of_seconds(time.seconds())
+}
+
+/// Converts seconds since the Unix epoch to the nearest time that S3 can express.
+pub(crate) fn timestamp_of_seconds(seconds: i64) -> Timestamp {
+    let seconds = seconds.clamp(0, TIME_MAX_S).unsigned_abs();
     (SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)).into()
 }
 
@@ -240,6 +245,8 @@ pub(crate) struct StoredObject {
     xattrs: Xattrs,
     /// Whether a directory on its path keeps other users out.
     is_enclosed: bool,
+    /// The expiry policy of its directory.
+    expire_after_s: Option<u32>,
 }
 
 impl StoredObject {
@@ -254,6 +261,7 @@ impl StoredObject {
             attr: lookup.attrs.remove(names.len() - 1),
             xattrs: lookup.xattrs,
             is_enclosed: encloses(&lookup.attrs),
+            expire_after_s: lookup.expire_after_s,
         };
         let is_object = match (object.attr.kind, path.is_directory()) {
             (FileKind::File, false) => {
@@ -312,6 +320,10 @@ impl StoredObject {
 
     pub(crate) fn is_enclosed(&self) -> bool {
         self.is_enclosed
+    }
+
+    pub(crate) fn expire_after_s(&self) -> Option<u32> {
+        self.expire_after_s
     }
 
     pub(crate) fn size(&self) -> u64 {

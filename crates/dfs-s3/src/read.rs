@@ -23,7 +23,7 @@ use crate::{
     access::AdmittedRequest,
     checksum::{ObjectChecksum, with_checksum},
     error::{GatewayError, Result, contended, reject},
-    listing,
+    lifecycle, listing,
     object::{self, ConditionOutcome, ReadConditions, StoredObject},
     path::{ObjectPath, check_unversioned},
     tagging,
@@ -149,8 +149,12 @@ pub(crate) async fn head_object(
     request: S3Request<HeadObjectInput>,
 ) -> Result<S3Response<HeadObjectOutput>> {
     let input = &request.input;
-    let object = StoredObject::require(client, ObjectPath::new(&input.bucket, &input.key)?).await?;
-    Ok(respond!(HeadObjectOutput, &object, input).0)
+    let path = ObjectPath::new(&input.bucket, &input.key)?;
+    let object = StoredObject::require(client, path).await?;
+    let (mut response, _) = respond!(HeadObjectOutput, &object, input);
+    response.output.expiration =
+        lifecycle::expiration_header(client, path, object.attr(), object.expire_after_s()).await;
+    Ok(response)
 }
 
 pub(crate) async fn get_object_attributes(
@@ -212,8 +216,8 @@ pub(crate) async fn get_object(
     mut request: S3Request<GetObjectInput>,
 ) -> Result<S3Response<GetObjectOutput>> {
     let input = &mut request.input;
-    let mut object =
-        StoredObject::require(client, ObjectPath::new(&input.bucket, &input.key)?).await?;
+    let path = ObjectPath::new(&input.bucket, &input.key)?;
+    let mut object = StoredObject::require(client, path).await?;
     if object.attr().kind == FileKind::Directory {
         return Ok(respond!(GetObjectOutput, &object, &*input).0);
     }
@@ -230,6 +234,8 @@ pub(crate) async fn get_object(
         input.range = None;
     }
     let (mut response, bytes) = respond!(GetObjectOutput, &object, &*input);
+    response.output.expiration =
+        lifecycle::expiration_header(client, path, object.attr(), object.expire_after_s()).await;
     let mut content = ObjectContent {
         reader: file.reader(),
         version: FileVersion::of(object.attr()),

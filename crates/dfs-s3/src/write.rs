@@ -17,6 +17,7 @@ use crate::{
     checksum::{ChecksumAlgorithm, ObjectChecksum, with_checksum},
     destination::{Destination, FILE_MODE, PendingObject, WriteConditions, replace_xattrs},
     error::{GatewayError, Result, contended, reject},
+    lifecycle,
     object::{
         self, CHECKSUM_XATTR, ConditionOutcome, OBJECT_XATTR, PART_CHECKSUMS_XATTR, PARTS_XATTR,
         ReadConditions, STAMP_XATTR, StoredObject, TAGS_XATTR, Xattrs,
@@ -36,23 +37,25 @@ pub(crate) async fn put_object(
     let mut body = UploadBody::new(&request, stream, request.input.content_length)?;
     let stored = store(client, &request, &mut body).await;
     body.drain().await;
-    let verified = stored?;
+    let (verified, expiration) = stored?;
     let checksum = verified.checksum.as_ref();
     Ok(S3Response::new(with_checksum!(
         checksum,
         PutObjectOutput {
             checksum_type: checksum.map(ObjectChecksum::checksum_type),
             e_tag: Some(ETag::Strong(verified.etag)),
+            expiration,
             ..PutObjectOutput::default()
         }
     )))
 }
 
+/// Returns the digests of the body, and the header `x-amz-expiration`.
 async fn store(
     client: &Client,
     request: &S3Request<PutObjectInput>,
     body: &mut UploadBody,
-) -> Result<VerifiedBody> {
+) -> Result<(VerifiedBody, Option<String>)> {
     let input = &request.input;
     let path = ObjectPath::new(&input.bucket, &input.key)?;
     let mut xattrs = object::describe(&request.headers, input.metadata.as_ref())?;
@@ -71,15 +74,17 @@ async fn store(
     if path.is_directory() {
         let verified = body.skip().await?;
         destination.publish_directory(&xattrs).await?;
-        return Ok(verified);
+        return Ok((verified, None));
     }
     let file = destination.create(FILE_MODE).await?;
     let verified = receive(body, &file, xattrs).await?;
     if body.has_waited() || body.length() > SMALL_UPLOAD_BYTES {
         destination.refresh().await?;
     }
-    destination.publish(&file, None).await?;
-    Ok(verified)
+    let attr = destination.publish(&file, None).await?;
+    let expiration =
+        lifecycle::expiration_header(client, path, &attr, destination.expire_after_s()).await;
+    Ok((verified, expiration))
 }
 
 /// Gives `file` the content of `body`, its digests, and `xattrs`.
@@ -134,12 +139,12 @@ pub(crate) async fn copy_object(
         None => source.checksum(),
     };
     let etag = source.etag();
-    let attr = if path.is_directory() {
+    let (attr, expire_after_s) = if path.is_directory() {
         if source.size() > 0 {
             return Err(directory_with_content(path));
         }
         let mut destination = Destination::resolve(client, path, conditions).await?;
-        destination.publish_directory(&xattrs).await?
+        (destination.publish_directory(&xattrs).await?, None)
     } else {
         xattrs.extend(
             checksum
@@ -151,7 +156,10 @@ pub(crate) async fn copy_object(
         }
         // Only a commit evaluates a condition atomically.
         if source_path == path && conditions.is_empty() {
-            describe_in_place(client, &source, xattrs).await?
+            (
+                describe_in_place(client, &source, xattrs).await?,
+                source.expire_after_s(),
+            )
         } else {
             let mut destination = Destination::resolve(client, path, conditions).await?;
             let file = destination
@@ -160,7 +168,10 @@ pub(crate) async fn copy_object(
             file.clone_from(client, source.attr(), 0..source.size(), 0)
                 .await?;
             file.describe(etag.value(), &xattrs).await?;
-            destination.publish(&file, None).await?
+            (
+                destination.publish(&file, None).await?,
+                destination.expire_after_s(),
+            )
         }
     };
     let bound = object::bind_etag(attr.ino, attr.data_version, etag.value());
@@ -175,6 +186,7 @@ pub(crate) async fn copy_object(
     );
     Ok(S3Response::new(CopyObjectOutput {
         copy_object_result: Some(result),
+        expiration: lifecycle::expiration_header(client, path, &attr, expire_after_s).await,
         ..CopyObjectOutput::default()
     }))
 }

@@ -102,8 +102,9 @@ pub(super) async fn handle_lookup_path(
         caller,
         "LookupPath",
         InodeId(request.parent),
-        |_, checker| {
+        |state, checker| {
             let mut attrs = Vec::new();
+            let mut subvolume = None;
             let mut parent = InodeId(request.parent);
             for name in &request.names {
                 let attr = match checker.lookup(parent, name) {
@@ -113,13 +114,17 @@ pub(super) async fn handle_lookup_path(
                     Err(error) => return Err(error),
                 };
                 attrs.push((&attr).into());
+                subvolume = Some(attr.subvolume);
                 if attr.kind != FileKind::Directory {
                     break;
                 }
                 parent = attr.ino;
             }
+            let subvolumes = state.namespace().subvolumes();
+            let expiry = subvolume.and_then(|id| subvolumes.policy_of(id).expiry);
             let mut response = v1::LookupPathResponse {
                 attrs,
+                expire_after_s: expiry.and_then(dfs_types::subvolume::Expiry::after_s),
                 xattrs: Vec::new(),
             };
             if let Some(last) = response.attrs.last()

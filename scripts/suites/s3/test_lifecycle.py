@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+from email.utils import formatdate
 
 from harness import PART, dfsctl, fails_with
 
@@ -39,6 +40,26 @@ def test_lifecycle_rules_round_trip_and_replace_each_other(bucket):
     with fails_with("NoSuchLifecycleConfiguration"):
         rules_of(bucket)
     assert not is_subvolume(bucket, "a/b") and bucket.keys() == ["a/b/f"]
+
+
+def test_responses_say_when_an_object_expires(bucket):
+    put_rules(bucket, rule("all", "", 90), rule("scratch files", "tmp/", 3))
+
+    def expected(key, rule_id, days):
+        date = formatdate(int((bucket.path / key).stat().st_ctime) + days * 86400, usegmt=True)
+        return f'expiry-date="{date}", rule-id="{rule_id}"'
+
+    assert bucket.put_object(Key="tmp/new/f", Body=b"x")["Expiration"] == expected("tmp/new/f", "scratch+files", 3)
+    for read in [bucket.head_object, bucket.get_object]:
+        assert read(Key="tmp/new/f")["Expiration"] == expected("tmp/new/f", "scratch+files", 3)
+    assert bucket.copy_object(Key="copy", CopySource=f"{bucket.name}/tmp/new/f")["Expiration"] == expected("copy", "all", 90)
+    assert bucket.complete_multipart_upload(**bucket.upload_parts("parts", [b"x"]))["Expiration"] == expected("parts", "all", 90)
+
+    # The header follows the policy that is in effect, whatever the rules say.
+    dfsctl("policy", "set", bucket.path / "tmp", "--expire-after", "10d")
+    assert bucket.head_object(Key="tmp/new/f")["Expiration"] == expected("tmp/new/f", "dfs-policy", 10)
+    dfsctl("policy", "set", bucket.path / "tmp", "--expire-after", "off")
+    assert "Expiration" not in bucket.head_object(Key="tmp/new/f")
 
 
 def test_refused_lifecycle_rules_change_nothing(cluster, bucket):

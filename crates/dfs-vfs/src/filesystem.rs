@@ -543,7 +543,8 @@ impl FileSystem {
     }
 
     fn begin_attempt(&self, ino: InodeId, caller: Caller) -> Attempt {
-        if self.retried_calls.lock().pop(&caller.pid) == Some(ino) {
+        // All threads of other PID namespaces have the id 0, so any of their requests may be a retry.
+        if caller.pid == 0 || self.retried_calls.lock().pop(&caller.pid) == Some(ino) {
             Attempt::Retry
         } else {
             Attempt::First { thread: caller.pid }

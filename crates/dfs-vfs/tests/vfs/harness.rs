@@ -23,7 +23,8 @@ pub(crate) const ROOT: InodeId = InodeId::ROOT;
 pub(crate) const ROOT_USER: Caller = Caller {
     uid: 0,
     gid: 0,
-    pid: 0,
+    // Above the largest id that Linux assigns, so `/proc` says nothing about this thread.
+    pid: 1 << 30,
     umask: 0,
 };
 pub(crate) const NOBODY: Caller = Caller {

@@ -169,6 +169,14 @@ async fn open_of_an_unlinked_file_is_stale_until_it_is_retried() {
     let current = b.stat("f").await.unwrap().ino;
     a.unlink(ROOT, b"f", ROOT_USER).await.unwrap();
     b.open_inode(current, O_RDONLY).await.unwrap();
+
+    // A request from another PID namespace may be the retry of any thread there.
+    let invisible = dfs_vfs::Caller {
+        pid: 0,
+        ..ROOT_USER
+    };
+    let mode = dfs_vfs::OpenMode::from_flags(O_RDONLY);
+    b.open(old, mode, invisible).await.unwrap();
 }
 
 #[tokio::test]

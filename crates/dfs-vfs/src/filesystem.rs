@@ -1866,6 +1866,7 @@ impl FileSystem {
 
     async fn close_handle(&self, handle: u64, open: &FileHandle) {
         let inode = &open.inode;
+        let _closing = self.locks.begin_close(handle, inode.ino());
         let mut outcome = Ok(());
         if inode.remove_handle(handle) {
             outcome = inode

@@ -16,6 +16,7 @@ use dfs_types::{
     lock::{Lock, LockClass, LockMode},
 };
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::{
     error::Error,
@@ -109,6 +110,25 @@ pub(crate) struct LockTable {
     client: LockClient,
     checkpoint_log: CheckpointLog,
     owners: Mutex<LockOwners>,
+    /// For each file, a channel with one receiver per [`ClosingHandle`].
+    closing: Mutex<HashMap<InodeId, watch::Sender<()>>>,
+}
+
+/// Exists from the last close of a handle until the locks taken through it are released.
+pub(crate) struct ClosingHandle<'a> {
+    table: &'a LockTable,
+    ino: InodeId,
+    receiver: Option<watch::Receiver<()>>,
+}
+
+impl Drop for ClosingHandle<'_> {
+    fn drop(&mut self) {
+        let mut closing = self.table.closing.lock();
+        drop(self.receiver.take());
+        if closing.get(&self.ino).is_some_and(watch::Sender::is_closed) {
+            closing.remove(&self.ino);
+        }
+    }
 }
 
 impl LockTable {
@@ -117,6 +137,7 @@ impl LockTable {
             client,
             checkpoint_log,
             owners: Mutex::default(),
+            closing: Mutex::default(),
         }
     }
 
@@ -135,6 +156,25 @@ impl LockTable {
         self.owners.lock().by_handle.contains_key(&handle)
     }
 
+    /// Makes lock requests for `ino` wait until the result is dropped, if `handle` may have locks.
+    ///
+    /// close(2) returns without waiting for the RELEASE request, which commits and then unlocks. A program that
+    /// reopens the file and locks it without blocking, as HDF5 does, would otherwise conflict with itself.
+    pub(crate) fn begin_close(&self, handle: u64, ino: InodeId) -> Option<ClosingHandle<'_>> {
+        self.has_handle(handle).then(|| ClosingHandle {
+            table: self,
+            ino,
+            receiver: Some(self.closing.lock().entry(ino).or_default().subscribe()),
+        })
+    }
+
+    async fn wait_for_closing_handles(&self, ino: InodeId) {
+        let closing = self.closing.lock().get(&ino).cloned();
+        if let Some(closing) = closing {
+            closing.closed().await;
+        }
+    }
+
     /// Acquires a lock through `handle`. A blocking request ends when `cancelled` is set.
     pub(crate) async fn lock(
         &self,
@@ -150,6 +190,9 @@ impl LockTable {
             .lock()
             .add(&self.checkpoint_log, handle, owner)?;
         let blocks = wait == LockWait::Block;
+        if !blocks {
+            self.wait_for_closing_handles(ino).await;
+        }
         loop {
             match self.client.try_lock(ino, request, blocks).await {
                 Ok(LockOutcome::Granted(grant)) => return Ok(*grant),

@@ -399,6 +399,19 @@ async fn f5_open_and_lock_see_earlier_commits_without_a_notification() {
 }
 
 #[tokio::test]
+async fn lock_waits_for_the_release_of_a_closed_handle() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    a.put("f", "one").await;
+    let closed = a.file("f", O_RDWR).await;
+    closed.lock(LockClass::Flock).await.unwrap();
+    closed.pwrite(0, "two").await.unwrap();
+    let reopened = a.file("f", O_RDWR).await;
+    let ((), locked) = tokio::join!(a.release(closed.handle), reopened.lock(LockClass::Flock));
+    locked.unwrap();
+}
+
+#[tokio::test]
 async fn f5_open_handles_follow_the_inode_even_after_unlink() {
     let cluster = LocalCluster::start().await;
     let a = Mount::new(&cluster).await;

@@ -14,7 +14,7 @@ chosen_profile=${BUILD_PROFILE:-}
 
 default_steps=(build unit smoke sim quickstart)
 ci_steps=(fmt shellcheck ruff workflows deny clippy cluster seeds posix s3_unit s3 quickstart_s3)
-long_steps=(doc slow fsx analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade fresh)
+long_steps=(doc slow fsx mpi analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade fresh)
 quick_steps=(fmt clippy build unit smoke)
 
 # Prints the Cargo profile of the programs of a step. The default steps spend most of their time compiling, so theirs are
@@ -53,8 +53,9 @@ can_run_step() {
     posix | write_behind | reexport | bench) can_act_as_root && can_mount ;;
     fsx) can_mount ;;
     analytics) can_mount && can_create_venv ;;
-    # These two install large packages when they start.
-    console | dashboard) can_mount && can_create_venv && { (as_root true) 2>/dev/null || lacks "root or sudo"; } ;;
+    # These install large packages when they start.
+    console | dashboard) can_mount && can_create_venv && can_install_packages ;;
+    mpi) can_mount && can_install_packages ;;
     upgrade)
         can_mount && can_run git git &&
             { [ "$(git rev-parse --is-shallow-repository 2>/dev/null)" = false ] || lacks "a Git clone with its history"; }
@@ -62,6 +63,8 @@ can_run_step() {
     containers | install | fresh) can_use_docker ;;
     esac
 }
+
+can_install_packages() { (as_root true) 2>/dev/null || lacks "root or sudo"; }
 
 # Installs the programs that cluster tests run. A test whose program stays missing reports itself as skipped.
 install_test_tools() {
@@ -236,6 +239,8 @@ step_slow() {
 }
 
 step_fsx() { scripts/suites/fsx.sh 1500 1 2 3 4; }
+
+step_mpi() { scripts/suites/mpi.sh; }
 
 step_analytics() { scripts/suites/analytics.sh; }
 

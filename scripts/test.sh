@@ -14,7 +14,7 @@ chosen_profile=${BUILD_PROFILE:-}
 
 default_steps=(build unit smoke sim quickstart)
 ci_steps=(fmt shellcheck ruff workflows deny clippy cluster seeds posix s3_unit s3 quickstart_s3)
-long_steps=(doc slow fsx mpi analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade fresh)
+long_steps=(doc slow fsx kernels mpi analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade fresh)
 quick_steps=(fmt clippy build unit smoke)
 
 # Prints the Cargo profile of the programs of a step. The default steps spend most of their time compiling, so theirs are
@@ -55,6 +55,7 @@ can_run_step() {
     analytics) can_mount && can_create_venv ;;
     # These install large packages when they start.
     console | dashboard) can_mount && can_create_venv && can_install_packages ;;
+    kernels) { [ "$(uname -m)" = x86_64 ] || lacks "an x86-64 machine"; } && can_install_packages ;;
     mpi) can_mount && can_install_packages ;;
     upgrade)
         can_mount && can_run git git &&
@@ -239,6 +240,8 @@ step_slow() {
 }
 
 step_fsx() { scripts/suites/fsx.sh 1500 1 2 3 4; }
+
+step_kernels() { scripts/suites/kernels.sh; }
 
 step_mpi() { scripts/suites/mpi.sh; }
 

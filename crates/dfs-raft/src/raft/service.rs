@@ -158,6 +158,10 @@ impl RaftRpcService {
             if let Some(index) = fork_index(applied.timeline(), &request.timeline)? {
                 return Err(self.forked(index));
             }
+        } else if self.local.settings().join.is_empty() && self.local.settings().peers.len() == 1 {
+            // The sender can only be in another cluster, which has had a member at this address. Its
+            // entries would be mixed with those that this node is writing to found its own.
+            return Err(self.unavailable("is forming a cluster of its own"));
         }
         // Otherwise requests would pile up in memory behind the disk.
         self.read_lease.check_disk()?;

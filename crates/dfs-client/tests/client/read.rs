@@ -171,7 +171,7 @@ async fn deleted_chunk_leads_to_a_layout_refetch() {
 #[tokio::test]
 async fn open_file_is_readable_without_metadata_nodes() {
     let cluster = Cluster::start(1, 3).await;
-    let dfs = cluster.connect_impatient().await;
+    let dfs = cluster.connect().await;
     let data = pattern(5 * CHUNK, 9);
     let file = dfs
         .open_file(put(&dfs, "f", &data).await.ino())
@@ -180,7 +180,8 @@ async fn open_file_is_readable_without_metadata_nodes() {
     cluster
         .meta()
         .inject(ANY_METHOD, Fault::Reject(ErrorCode::Unavailable), ALWAYS);
-    file.refresh().await.expect_err("no leader");
+    let refreshed = tokio::time::timeout(SHORT_DEADLINE, file.refresh()).await;
+    refreshed.expect_err("no leader");
     assert!(read_all(&file).await == data);
 }
 

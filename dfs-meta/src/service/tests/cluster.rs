@@ -58,6 +58,15 @@ pub(super) fn fast_settings() -> LeaderSettings {
     }
 }
 
+/// The default settings, except that nodes which send no heartbeats stay alive however long a test takes.
+pub(super) fn no_failure_detection() -> LeaderSettings {
+    LeaderSettings {
+        suspect: Duration::from_secs(3600),
+        dead: Duration::from_secs(7200),
+        ..LeaderSettings::default()
+    }
+}
+
 /// Settings for tests that wait for unresponsive nodes to be declared dead.
 pub(super) fn fast_failure_detection() -> LeaderSettings {
     LeaderSettings {

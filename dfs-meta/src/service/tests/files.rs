@@ -8,15 +8,12 @@ use dfs_types::{
     id::Pin,
 };
 
-use super::cluster::{TestClient, TestCluster, commit, commit_results};
-use crate::{
-    leader::LeaderSettings,
-    test_support::{append_chunks, new_file},
-};
+use super::cluster::{TestClient, TestCluster, commit, commit_results, no_failure_detection};
+use crate::test_support::{append_chunks, new_file};
 
 #[tokio::test]
 async fn layout_is_fetched_in_ranges_with_healthy_replicas_first() {
-    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let cluster = TestCluster::start(no_failure_detection()).await;
     cluster.add_storage(3).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let file = client.create("f").await;
@@ -67,7 +64,7 @@ async fn layout_is_fetched_in_ranges_with_healthy_replicas_first() {
 
 #[tokio::test]
 async fn layout_batch_is_bounded_and_omits_other_inodes() {
-    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let cluster = TestCluster::start(no_failure_detection()).await;
     cluster.add_storage(3).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let mut inodes = vec![InodeId::ROOT.0, u64::MAX];
@@ -97,7 +94,7 @@ async fn layout_batch_is_bounded_and_omits_other_inodes() {
 
 #[tokio::test]
 async fn files_of_a_commit_fail_independently() {
-    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let cluster = TestCluster::start(no_failure_detection()).await;
     cluster.add_storage(3).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let ino = client.allocate_inode().await;
@@ -117,7 +114,7 @@ async fn files_of_a_commit_fail_independently() {
 
 #[tokio::test]
 async fn file_users_are_derived_from_pins() {
-    let cluster = TestCluster::start(LeaderSettings::default()).await;
+    let cluster = TestCluster::start(no_failure_detection()).await;
     let ino = InodeId(7);
     let _reader = TestClient::open_with(&cluster, 1, &[Pin::Inode(ino)]).await;
     let upload = Pin::Upload(UploadId::generate(ino));

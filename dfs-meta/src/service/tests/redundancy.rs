@@ -6,20 +6,14 @@ use dfs_fsm::{Command, EventKind, MetaState, test_support::check};
 use dfs_proto::v1::{self, log_administer::Action};
 use dfs_types::{ChunkId, NodeId};
 
-use super::cluster::{TestClient, TestCluster};
-use crate::leader::{LeaderSettings, redundancy::SMALL_SCAN_MAX};
+use super::cluster::{TestClient, TestCluster, no_failure_detection};
+use crate::leader::redundancy::SMALL_SCAN_MAX;
 
 const CHUNKS_PER_FILE: u32 = 4_000;
 
 /// Starts a cluster with more than `count` chunks on the nodes 1, 2 and 3. Returns their number.
 async fn filled(count: u64) -> (TestCluster, u64) {
-    // The nodes send no heartbeats.
-    let settings = LeaderSettings {
-        suspect: Duration::from_secs(3600),
-        dead: Duration::from_secs(7200),
-        ..LeaderSettings::default()
-    };
-    let cluster = TestCluster::start(settings).await;
+    let cluster = TestCluster::start(no_failure_detection()).await;
     cluster.add_storage(3).await;
     let mut client = TestClient::open(&cluster, 1).await;
     let files = count / u64::from(CHUNKS_PER_FILE) + 1;

@@ -431,8 +431,9 @@ fn dead_mount_without_locks_delays_none_after_a_failover() -> Result<()> {
 
 /// Starts `flock FILE` of util-linux, which waits for the lock.
 fn waiting(mount: &Mount) -> Result<Child> {
-    let mut flock = Command::new("flock");
-    Ok(flock
+    // A shell ignores SIGINT for a job in the background, and children inherit that.
+    Ok(Command::new("env")
+        .args(["--default-signal=INT", "flock"])
         .arg(mount.join("f"))
         .arg("true")
         .stdin(Stdio::null())

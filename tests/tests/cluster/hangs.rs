@@ -506,7 +506,7 @@ fn killed_mount_whose_device_stays_open_is_disconnected() -> Result<()> {
 
     require::root()?;
     let mut cluster = Cluster::builder().faults().start()?;
-    let mount = cluster.mount()?;
+    let mut mount = cluster.mount()?;
     // A thread of the killed process that is stuck in the kernel has the same effect as this descriptor.
     let pid = mount.process().pid().expect("is running");
     let process = pidfd_open(
@@ -525,7 +525,8 @@ fn killed_mount_whose_device_stays_open_is_disconnected() -> Result<()> {
     wait::until("the watchdog has started", || {
         !mount.process().children().is_empty()
     })?;
-    mount.process().signal(libc::SIGKILL)?;
+    // Waits for the exit. The kernel fails a request with EIO if a dying thread is the one to receive it.
+    mount.process_mut().kill()?;
     let errno = files::errno(fs::create_dir(mount.join("d")));
     ensure!(
         matches!(errno, libc::ENOTCONN | libc::ECONNABORTED),

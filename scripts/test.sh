@@ -13,8 +13,8 @@ chosen_profile=${BUILD_PROFILE:-}
 . "$(dirname "$0")/lib/common.sh"
 
 default_steps=(build unit smoke sim quickstart)
-ci_steps=(fmt shellcheck ruff workflows deny clippy cluster seeds posix s3_unit s3 quickstart_s3)
-long_steps=(doc slow fsx kernels mpi analytics console write_behind s3_full reexport dashboard containers bench scale install upgrade fresh)
+ci_steps=(fmt shellcheck ruff workflows deny clippy cluster seeds posix s3 quickstart_s3)
+long_steps=(doc slow fsx kernels mpi analytics console write_behind s3_unit s3_full reexport dashboard containers bench scale install upgrade fresh)
 quick_steps=(fmt clippy build unit smoke)
 
 # Prints the Cargo profile of the programs of a step. The default steps spend most of their time compiling, so theirs are
@@ -219,7 +219,7 @@ step_seeds() { scripts/suites/sim.sh 10 --from 5; }
 
 step_posix() { scripts/suites/pjdfstest.sh; }
 
-# The step `unit` builds the workspace without the gateway.
+# The step `unit` builds the workspace without the gateway. With it, a hundred crates are compiled again.
 step_s3_unit() { counted cargo test --package dfs-s3 "${GATEWAY[@]}" --lib --locked -- --include-ignored; }
 
 step_s3() { scripts/suites/s3.sh; }

@@ -18,6 +18,8 @@ use dfs_tests::{
 };
 use rustix::fs::{FallocateFlags, fallocate};
 
+use crate::metrics::{MetricsPage, start_with_metrics};
+
 /// Pause of a program that watches a file, which leaves the processors to its writer.
 const FOLLOWER_PAUSE: Duration = Duration::from_millis(2);
 
@@ -214,6 +216,26 @@ fn commit_that_advances_outlasts_the_timeout() -> Result<()> {
     files::close(file)?;
     ensure!(started.elapsed() > TIMEOUT, "the commit is too small");
     cluster.set_meta_round_trip(Duration::ZERO);
+    let other = cluster.mount()?;
+    ensure!(fs::read(other.join("scattered"))? == b"\0x".repeat(EXTENTS));
+    cluster.finish([mount, other])
+}
+
+#[test]
+#[ignore = "slow"]
+fn new_file_beyond_the_work_budget_is_committed_without_exceeding_it() -> Result<()> {
+    const EXTENTS: usize = 200_000;
+    let (mut cluster, addresses) = start_with_metrics(Cluster::builder())?;
+    let mount = cluster.mount()?;
+    let file = File::create(mount.join("scattered"))?;
+    for index in 0..EXTENTS {
+        file.write_all_at(b"x", 2 * index as u64 + 1)?;
+    }
+    files::close(file)?;
+    // Every refused change has kept the leader from all other work for a second.
+    let page = MetricsPage::fetch(&addresses["meta-1"])?;
+    let changes = |labels| page.sum("dfs_rpc_requests_total", labels) as u64;
+    ensure!(changes(r#"Mutate""#) == changes(r#"Mutate",code="Ok""#));
     let other = cluster.mount()?;
     ensure!(fs::read(other.join("scattered"))? == b"\0x".repeat(EXTENTS));
     cluster.finish([mount, other])

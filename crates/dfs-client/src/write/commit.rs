@@ -34,6 +34,9 @@ use crate::{
 
 /// Maximum weight of a request; see [`weight`]. About 1 MB, and a few milliseconds to apply.
 const REQUEST_WEIGHT_MAX: usize = 8192;
+/// Number of edits beyond which a commit is known to exceed the work budget. The leader would find that
+/// out too, but only after a second of work in which it serves nobody and the commit does not advance.
+const EDITS_PER_COMMAND_MAX: usize = 100_000;
 /// Weight of a file without its chunks and edits. A request thus has at most 1,024 files.
 const FILE_WEIGHT: usize = 8;
 /// Bytes of extended attributes per unit of weight.
@@ -93,7 +96,11 @@ pub(crate) async fn send_commits(
             batch.clear();
             batch_weight = 0;
         }
-        if commit_weight > REQUEST_WEIGHT_MAX {
+        // With earlier content in the staging inode, the new chunks would need quota for all of it.
+        let starts_empty = commit.replace || commit.create.is_some();
+        if starts_empty && commit.edits.len() > EDITS_PER_COMMAND_MAX {
+            results.push(Box::pin(sender.send_in_steps(&commit)).await);
+        } else if commit_weight > REQUEST_WEIGHT_MAX {
             results.push(Box::pin(sender.send_staged(commit)).await);
         } else {
             batch.push(commit);
@@ -244,6 +251,10 @@ impl CommitSender<'_> {
         let mut remaining = vec![&commit.edits[..]];
         while let Some(edits) = remaining.pop() {
             let step = commit_of(ino, edits, &commit.chunks);
+            if weight(&step) > REQUEST_WEIGHT_MAX {
+                push_halves(&mut remaining, edits);
+                continue;
+            }
             let response = self.request(&[step]).await;
             self.record_step();
             match (response, edits) {

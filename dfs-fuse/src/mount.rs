@@ -21,6 +21,7 @@ use dfs_client::{Client, SavedSession};
 use dfs_os::record_file::RecordFile;
 use dfs_process::mount_table;
 use dfs_types::ErrorCode;
+use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use tokio::time::timeout;
 
 use self::{request::MountRequest, server::MountStarter, shutdown::ShutdownSignals};
@@ -38,10 +39,14 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 /// The mount point does not exist, is not a directory, or is a mount whose process has died.
 pub(crate) fn check_mountpoint(path: &Path) -> anyhow::Result<PathBuf> {
-    // Resolving the path need not ask the file system that is mounted there, but its attributes do.
-    let (canonical_path, metadata) = path
+    let (canonical_path, status) = path
         .canonicalize()
-        .and_then(|canonical| canonical.metadata().map(|metadata| (canonical, metadata)))
+        .and_then(|canonical| {
+            // A plain stat may be answered from the kernel's cache, even if the file system is dead.
+            let flags = AtFlags::STATX_FORCE_SYNC;
+            let status = statx(CWD, &canonical, flags, StatxFlags::BASIC_STATS)?;
+            Ok((canonical, status))
+        })
         .map_err(|error| match error.raw_os_error() {
             Some(libc::ENOENT) => anyhow!(
                 "mount point {} does not exist; create it: mkdir -p {0}",
@@ -53,7 +58,7 @@ pub(crate) fn check_mountpoint(path: &Path) -> anyhow::Result<PathBuf> {
             ),
             _ => anyhow!("cannot access mount point {}: {error}", path.display()),
         })?;
-    if !metadata.is_dir() {
+    if !FileType::from_raw_mode(status.stx_mode.into()).is_dir() {
         bail!("mount point {} is not a directory", path.display());
     }
     Ok(canonical_path)

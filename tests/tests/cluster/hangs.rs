@@ -525,6 +525,8 @@ fn killed_mount_whose_device_stays_open_is_disconnected() -> Result<()> {
     wait::until("the watchdog has started", || {
         !mount.process().children().is_empty()
     })?;
+    // Attributes that the kernel has cached must not make the dead mount look alive.
+    fs::metadata(mount.path())?;
     // Waits for the exit. The kernel fails a request with EIO if a dying thread is the one to receive it.
     mount.process_mut().kill()?;
     let errno = files::errno(fs::create_dir(mount.join("d")));

@@ -10,7 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_proto::{space::SpacePool, v1::SpaceAccount};
+use dfs_proto::{
+    space::SpacePool,
+    v1::{SpaceAccount, SpaceKind},
+};
 use dfs_types::{CredentialId, SessionId, SubvolumeId};
 
 use crate::leader::{
@@ -260,21 +263,24 @@ impl SpaceLedger {
         }
     }
 
-    /// Removes the grant that `account` reports on, and returns its size.
+    /// Removes the grant that `account` reports on, and returns what is left of it.
     fn end_grant(&mut self, session: SessionId, account: &SpaceAccount, now: Instant) -> u64 {
         let grants = self.sessions.get_mut(&session);
         let Some(grant) = grants.and_then(|known| known.grants.remove(&account.pool())) else {
             return 0;
         };
         self.subtract(&grant);
-        for limit in &grant.limits {
-            if matches!(limit, SpaceLimit::Storage | SpaceLimit::Uploads(_)) && account.consumed > 0
-            {
-                let bytes = account.consumed.min(grant.held);
-                self.stored.add(*limit, bytes, now);
-            }
+        // Committed quota shows in the usage at once, but stored bytes only with the next heartbeats.
+        let stored = match account.kind() {
+            SpaceKind::Storage => account.consumed.min(grant.held),
+            SpaceKind::Bytes | SpaceKind::Inodes => 0,
+        };
+        for limit in grant.limits.iter().filter(|_| stored > 0) {
+            self.stored.add(*limit, stored, now);
         }
-        grant.held
+        // If the session could keep what it has consumed, it could report the same bytes as stored again
+        // and again, until the cluster seemed full to everybody.
+        grant.held - stored
     }
 
     fn add(&mut self, session: SessionId, pool: SpacePool, grant: Grant) {
@@ -449,8 +455,6 @@ impl SpaceLedger {
 
 #[cfg(test)]
 mod tests {
-    use dfs_proto::v1::SpaceKind;
-
     use super::*;
 
     const QUOTA: SpaceLimit = SpaceLimit::Bytes(SubvolumeId(1));
@@ -495,6 +499,13 @@ mod tests {
             used,
             wanted,
             ..SpaceAccount::default()
+        }
+    }
+
+    fn stored_account(held: u64, wanted: u64) -> SpaceAccount {
+        SpaceAccount {
+            kind: SpaceKind::Storage.into(),
+            ..account(held, 0, wanted)
         }
     }
 
@@ -571,14 +582,34 @@ mod tests {
     #[test]
     fn stored_bytes_count_until_heartbeats_include_them() {
         let mut fixture = Fixture::new(SpaceLimit::Storage, 1000);
-        fixture.report(1, account(0, 0, 1000));
+        fixture.report(1, stored_account(0, 1000));
         let stored = SpaceAccount {
             consumed: 1000,
-            ..account(0, 0, 1)
+            ..stored_account(0, 1)
         };
         assert_eq!(may_retry(fixture.report(1, stored)), Some(true));
         fixture.now += 8 * SECOND;
-        assert_eq!(may_retry(fixture.report(1, account(0, 0, 1))), None);
+        assert_eq!(may_retry(fixture.report(1, stored_account(0, 1))), None);
+    }
+
+    #[test]
+    fn grant_is_consumed_only_once() {
+        let mut fixture = Fixture::new(SpaceLimit::Storage, 1000);
+        let uploads = FreeSpace {
+            limit: SpaceLimit::Uploads(CredentialId([1; 16])),
+            amount: 100,
+        };
+        let limits = [fixture.free, uploads];
+        let lie = SpaceAccount {
+            consumed: 100,
+            ..stored_account(100, 0)
+        };
+        for account in [stored_account(0, 100)].into_iter().chain([lie; 20]) {
+            let listed = BTreeSet::from([account.pool()]);
+            assert!((fixture.ledger).begin_report(SessionId(1), 1, &listed, fixture.now));
+            (fixture.ledger).grant(SessionId(1), &account, &limits, fixture.state, fixture.now);
+        }
+        assert_eq!(fixture.report(2, stored_account(0, 900)).limit, 900);
     }
 
     #[test]

@@ -34,6 +34,10 @@ use super::{
     term::LeaderTerm,
 };
 
+/// Maximum number of ledger entries over all sessions of a restricted credential. A grant has one for
+/// each limit that applies to it, and an entry takes about 150 bytes.
+const LEDGER_ENTRIES_MAX: usize = 1 << 16;
+
 /// The report of a session, and what its credential allows.
 pub(crate) struct SpaceRequest {
     pub(crate) serial: u64,
@@ -79,18 +83,15 @@ impl SpaceManager {
             true => Vec::new(),
             false => self.placement.candidates(&self.term.snapshot()),
         };
-        if request.accounts.iter().any(|account| account.wanted > 0) {
-            self.drop_ended_sessions();
-        }
 
         let mut ledger = self.ledger.lock();
         let metadata = self.term.snapshot();
         let now = Instant::now();
-        if !ledger.begin_report(session, request.serial, &request.permitted, now) {
+        let mut undecided = recordable_pools(&ledger, &metadata, session, &request.permitted);
+        if !ledger.begin_report(session, request.serial, &undecided, now) {
             // The client no longer waits for this response.
             return Vec::new();
         }
-        let mut undecided = request.permitted.clone();
         let decisions = request.accounts.iter().map(|account| {
             let pool = account.pool();
             if !undecided.remove(&pool) {
@@ -234,8 +235,13 @@ impl SpaceManager {
         })
     }
 
+    /// Frees the grants of a session that was removed from the metadata.
+    pub(crate) fn closed(&self, session: SessionId) {
+        self.ledger.lock().end_session(session);
+    }
+
     /// Frees the grants of the sessions that have ended.
-    pub(crate) fn drop_ended_sessions(&self) {
+    pub(super) fn drop_ended_sessions(&self) {
         let mut ledger = self.ledger.lock();
         self.term.read_local(|metadata| {
             let exists = |id| metadata.cluster().session(id).is_some();
@@ -254,6 +260,33 @@ impl Drop for GrowthGuard<'_> {
     fn drop(&mut self) {
         self.manager.ledger.lock().end_growth(&self.uncovered);
     }
+}
+
+/// Returns as many of `pools` as the ledger has room for on behalf of the credential of `session`.
+fn recordable_pools(
+    ledger: &SpaceLedger,
+    metadata: &MetaState,
+    session: SessionId,
+    pools: &BTreeSet<SpacePool>,
+) -> BTreeSet<SpacePool> {
+    let sessions = metadata.cluster().sessions();
+    let credential = sessions.restricted_credential(session);
+    let Some(credential) = credential.filter(|_| !pools.is_empty()) else {
+        return pools.clone();
+    };
+    let others = (sessions.of_credential(credential.id)).filter(|other| *other != session);
+    let mut entries: usize = others.map(|other| ledger.entry_count(other)).sum();
+    let fitting = pools.iter().copied().take_while(|pool| {
+        entries += match pool.kind {
+            // The free space of the cluster, and the limit on uploads.
+            SpaceKind::Storage => 2,
+            SpaceKind::Bytes | SpaceKind::Inodes => {
+                (metadata.namespace().subvolumes().lineage(pool.subvolume)).count()
+            }
+        };
+        entries <= LEDGER_ENTRIES_MAX
+    });
+    fitting.collect()
 }
 
 fn free_quota(metadata: &MetaState, limit: SpaceLimit) -> FreeSpace {

@@ -158,6 +158,7 @@ pub(super) async fn handle_revoke_credential(
     service.controller.apply(command).await?;
     for session in sessions {
         leader.sessions().closed(session);
+        leader.space().closed(session);
     }
     let action = format!("revoked the credential {description}");
     audit_trail::record(service, caller, action).await;
@@ -353,6 +354,7 @@ pub(super) async fn handle_evict_client(
     let command = Command::CloseSession(session.0);
     service.controller.apply(command).await?;
     leader.sessions().closed(session);
+    leader.space().closed(session);
     let action = format!("evicted session {session} of {owner}");
     audit_trail::record(service, caller, action).await;
     Ok(v1::EvictClientResponse {})

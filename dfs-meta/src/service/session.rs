@@ -217,7 +217,7 @@ pub(super) async fn handle_close_session(
     let leader = service.controller.try_leader()?;
     leader.sessions().closed(session);
     leader.leases().close_session(session);
-    leader.space().drop_ended_sessions();
+    leader.space().closed(session);
     Ok(v1::CloseSessionResponse {})
 }
 

@@ -109,7 +109,6 @@ pub(super) async fn admit<'a>(
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     let rehearsal = async { rehearse(&state, service.raft.now_ns(), mutation, &subvolumes) };
     let growth = read_budget::with_checks(service, caller, ReadSize::Large, rehearsal).await?;
-    leader.space().drop_ended_sessions();
     loop {
         match leader.space().admit(source, &growth, since) {
             Ok(guard) => return Ok(Some(guard)),

@@ -28,6 +28,10 @@ const SLACK_DIVISOR: u64 = 4;
 /// clients report on scarce space, so that each of them is asked to return its slack.
 const STARVATION_TIME: Duration = Duration::from_secs(2);
 
+/// Number of holders after which the shortages of one report are no longer examined: about a
+/// millisecond under the lock for which all writers wait. The client repeats the other requests.
+const EXAMINED_HOLDERS_MAX: usize = 1 << 14;
+
 /// A bound that the grants of several pools share.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum SpaceLimit {
@@ -111,6 +115,8 @@ struct SessionGrants {
     spent: BTreeMap<SpaceLimit, u64>,
     /// The same for the time before the report, which may not have known of these commits yet.
     spent_before: BTreeMap<SpaceLimit, u64>,
+    /// The number of holders that were visited to explain the shortages of the report.
+    examined_holders: usize,
 }
 
 impl SessionGrants {
@@ -123,29 +129,30 @@ impl SessionGrants {
             .copied()
             .fold(0, u64::saturating_add)
     }
-
-    /// Returns the amounts that are held and needed under `limit`.
-    fn under(&self, limit: SpaceLimit) -> (u64, u64) {
-        let grants = self.grants.values();
-        grants.filter(|grant| grant.limits.contains(&limit)).fold(
-            (0, 0),
-            |(held, needed), grant| {
-                (
-                    grant.held.saturating_add(held),
-                    grant.needed.saturating_add(needed),
-                )
-            },
-        )
-    }
 }
 
-/// The sums for one limit, so that a request that fits does not visit the other sessions.
+/// The sums of the grants of one session under one limit.
+#[derive(Clone, Copy, Default)]
+struct GrantSums {
+    held: u128,
+    needed: u128,
+}
+
+/// The sums for one limit, so that a request that fits visits no other session, and one that does not
+/// fit visits only those that it competes with.
 #[derive(Default)]
 struct LimitTotals {
     /// The grants, and the growth of the mutations in progress that no grant covers.
     promised: u128,
-    holders: u64,
+    /// The number of grants, including the empty ones.
+    grants: u64,
+    /// The sessions that hold more than nothing.
+    holders: BTreeMap<SessionId, GrantSums>,
     starved_until: Option<Instant>,
+}
+
+fn saturate(amount: u128) -> u64 {
+    u64::try_from(amount).unwrap_or(u64::MAX)
 }
 
 pub(super) struct SpaceLedger {
@@ -174,7 +181,14 @@ impl SpaceLedger {
     }
 
     pub(super) fn has_holders(&self, limit: SpaceLimit) -> bool {
-        (self.totals.get(&limit)).is_some_and(|totals| totals.holders > 0)
+        (self.totals.get(&limit)).is_some_and(|totals| totals.grants > 0)
+    }
+
+    /// Returns the number of limits over all grants of `session`, which determines their memory.
+    pub(super) fn entry_count(&self, session: SessionId) -> usize {
+        let grants = self.sessions.get(&session).map(|known| &known.grants);
+        let grants = grants.into_iter().flat_map(BTreeMap::values);
+        grants.map(|grant| grant.limits.len()).sum()
     }
 
     /// Begins a report of `session`, and ends its grants for all pools but the `listed` ones. Returns
@@ -195,7 +209,7 @@ impl SpaceLedger {
             .map(|known| (known.grants, known.spent))
             .unwrap_or_default();
         for (_, grant) in grants.extract_if(.., |pool, _| !listed.contains(pool)) {
-            self.subtract(&grant);
+            self.subtract(session, &grant);
         }
         let reported = SessionGrants {
             serial,
@@ -203,6 +217,7 @@ impl SpaceLedger {
             grants,
             spent: BTreeMap::new(),
             spent_before,
+            examined_holders: 0,
         };
         self.sessions.insert(session, reported);
         true
@@ -245,7 +260,7 @@ impl SpaceLedger {
                 .zip(free.first())
                 .map(|(own, free)| own.committed(free.limit));
             let uncommitted = asked - account.used.min(committed.unwrap_or(0));
-            let shortage = self.tightest_shortage(free, uncommitted, since, now);
+            let shortage = self.tightest_shortage(session, free, uncommitted, since, now);
             (account.used, 0, shortage)
         };
         let limit = needed.min(available) + slack;
@@ -269,7 +284,7 @@ impl SpaceLedger {
         let Some(grant) = grants.and_then(|known| known.grants.remove(&account.pool())) else {
             return 0;
         };
-        self.subtract(&grant);
+        self.subtract(session, &grant);
         // Committed quota shows in the usage at once, but stored bytes only with the next heartbeats.
         let stored = match account.kind() {
             SpaceKind::Storage => account.consumed.min(grant.held),
@@ -290,16 +305,28 @@ impl SpaceLedger {
         for limit in &grant.limits {
             let totals = self.totals.entry(*limit).or_default();
             totals.promised += u128::from(grant.held);
-            totals.holders += 1;
+            totals.grants += 1;
+            if grant.held > 0 {
+                let sums = totals.holders.entry(session).or_default();
+                sums.held += u128::from(grant.held);
+                sums.needed += u128::from(grant.needed);
+            }
         }
         known.grants.insert(pool, grant);
     }
 
-    fn subtract(&mut self, grant: &Grant) {
+    fn subtract(&mut self, session: SessionId, grant: &Grant) {
         for limit in &grant.limits {
             let totals = self.totals.entry(*limit).or_default();
             totals.promised -= u128::from(grant.held);
-            totals.holders -= 1;
+            totals.grants -= 1;
+            if let Some(sums) = totals.holders.get_mut(&session) {
+                sums.held -= u128::from(grant.held);
+                sums.needed -= u128::from(grant.needed);
+                if sums.held == 0 {
+                    totals.holders.remove(&session);
+                }
+            }
         }
     }
 
@@ -311,7 +338,7 @@ impl SpaceLedger {
         let promised = (self.totals.get(&free.limit)).map_or(0, |totals| totals.promised);
         let stored = self.stored.bytes(free.limit, self.heartbeat_delay, now);
         free.amount
-            .saturating_sub(u64::try_from(promised).unwrap_or(u64::MAX))
+            .saturating_sub(saturate(promised))
             .saturating_sub(stored)
     }
 
@@ -329,7 +356,7 @@ impl SpaceLedger {
             if totals.starved_until.is_some_and(|until| now < until) {
                 return 0;
             }
-            holders = holders.max(totals.holders);
+            holders = holders.max(totals.grants);
         }
         spare / (SLACK_DIVISOR * (holders + 1))
     }
@@ -343,16 +370,38 @@ impl SpaceLedger {
     /// Explains why `asked` was not available, preferring a limit for which waiting is of no use.
     fn tightest_shortage(
         &mut self,
+        session: SessionId,
         free: &[FreeSpace],
         asked: u64,
         since: Instant,
         now: Instant,
     ) -> Option<Shortage> {
-        let mut tightest_first = free.to_vec();
-        tightest_first.sort_by_cached_key(|free| self.unpromised(*free, now));
-        let shortages = tightest_first.iter();
-        let shortages = shortages.map(|free| self.shortage(*free, asked, None, since, now));
-        let shortage = shortages.min_by_key(|shortage| shortage.may_retry)?;
+        let mut limits: Vec<_> = (free.iter())
+            .map(|free| (self.unpromised(*free, now), *free))
+            .collect();
+        limits.sort_by_key(|(unpromised, _)| *unpromised);
+        let mut shortage = Shortage {
+            limit: limits.first()?.1.limit,
+            may_retry: true,
+            holder: None,
+        };
+        let mut examined = self.sessions.get(&session)?.examined_holders;
+        for (unpromised, free) in limits {
+            if asked <= unpromised || examined >= EXAMINED_HOLDERS_MAX {
+                break;
+            }
+            if asked <= free.amount {
+                examined += (self.totals.get(&free.limit)).map_or(0, |totals| totals.holders.len());
+            }
+            let found = self.shortage(free, asked, None, since, now);
+            if !found.may_retry || found.limit == shortage.limit {
+                shortage = found;
+            }
+            if !shortage.may_retry {
+                break;
+            }
+        }
+        self.sessions.get_mut(&session)?.examined_holders = examined;
         self.starve(shortage, now);
         Some(shortage)
     }
@@ -375,28 +424,33 @@ impl SpaceLedger {
         since: Instant,
         now: Instant,
     ) -> Shortage {
-        let others = self.sessions.iter().filter(|(id, _)| Some(**id) != except);
-        let certain = others.map(|(id, other)| {
-            let (held, needed) = other.under(free.limit);
-            let amount = if now.saturating_duration_since(other.reported_at) >= self.silence {
+        // No holder matters for a request that would not fit without any of them.
+        let totals = (self.totals.get(&free.limit)).filter(|_| asked <= free.amount);
+        let holders = totals.into_iter().flat_map(|totals| &totals.holders);
+        let mut total = asked;
+        let mut largest = None;
+        for (id, sums) in holders.filter(|(id, _)| Some(**id) != except) {
+            let Some(other) = self.sessions.get(id) else {
+                continue;
+            };
+            let certain = if now.saturating_duration_since(other.reported_at) >= self.silence {
                 // The session may have accepted writes for all of it before it went silent.
-                held
+                saturate(sums.held)
             } else if other.reported_at >= since {
-                needed.saturating_sub(other.committed(free.limit))
+                saturate(sums.needed).saturating_sub(other.committed(free.limit))
             } else {
                 // It may have committed or discarded its files before this request began.
                 0
             };
-            (amount, *id)
-        });
-        let largest = certain.clone().max();
-        let total = certain.fold(asked, |sum, (amount, _)| sum.saturating_add(amount));
+            total = total.saturating_add(certain);
+            if certain > 0 {
+                largest = largest.max(Some((certain, *id)));
+            }
+        }
         Shortage {
             limit: free.limit,
             may_retry: total <= free.amount,
-            holder: largest
-                .filter(|(amount, _)| *amount > 0 && asked <= free.amount)
-                .map(|(_, session)| session),
+            holder: largest.map(|(_, session)| session),
         }
     }
 
@@ -415,7 +469,9 @@ impl SpaceLedger {
         let mut uncovered = Vec::new();
         for &(free, amount) in growth {
             let own = owner.and_then(|session| self.sessions.get(&session));
-            let held = own.map_or(0, |own| own.under(free.limit).0);
+            let sums =
+                owner.and_then(|session| self.totals.get(&free.limit)?.holders.get(&session));
+            let held = sums.map_or(0, |sums| saturate(sums.held));
             let spent = own.and_then(|own| own.spent.get(&free.limit).copied());
             let covered = amount.min(held.saturating_sub(spent.unwrap_or(0)));
             if amount > free.amount || amount - covered > self.unpromised(free, now) {
@@ -439,15 +495,23 @@ impl SpaceLedger {
         }
     }
 
+    /// Ends the grants of `session`.
+    pub(super) fn end_session(&mut self, session: SessionId) {
+        let ended = self.sessions.remove(&session);
+        for grant in ended.iter().flat_map(|known| known.grants.values()) {
+            self.subtract(session, grant);
+        }
+    }
+
     /// Ends the grants of the sessions for which `exists` does not hold.
     pub(super) fn retain(&mut self, exists: impl Fn(SessionId) -> bool, now: Instant) {
-        let ended: Vec<_> = (self.sessions.extract_if(.., |id, _| !exists(*id))).collect();
-        for grant in ended.iter().flat_map(|(_, known)| known.grants.values()) {
-            self.subtract(grant);
+        let sessions = self.sessions.keys().copied();
+        for session in Vec::from_iter(sessions.filter(|session| !exists(*session))) {
+            self.end_session(session);
         }
         self.totals.retain(|_, totals| {
             totals.promised > 0
-                || totals.holders > 0
+                || totals.grants > 0
                 || totals.starved_until.is_some_and(|until| now < until)
         });
     }
@@ -623,6 +687,37 @@ mod tests {
             may_retry(fixture.report(2, account(0, 0, 500))),
             Some(false)
         );
+    }
+
+    #[test]
+    fn report_examines_a_bounded_number_of_holders() {
+        const HOLDERS: u64 = EXAMINED_HOLDERS_MAX as u64 / 2;
+        let mut fixture = Fixture::new(QUOTA, HOLDERS);
+        for session in 1..=HOLDERS {
+            // Any slack would leave nothing for the last sessions.
+            let starved = Shortage {
+                limit: QUOTA,
+                may_retry: true,
+                holder: None,
+            };
+            fixture.ledger.starve(starved, fixture.now);
+            assert_eq!(fixture.report(session, account(0, 0, 1)).limit, 1);
+        }
+        let accounts = [2, 3, 4, 5].map(|subvolume| SpaceAccount {
+            subvolume,
+            ..account(0, 0, 1)
+        });
+        let listed = BTreeSet::from(accounts.map(|account| account.pool()));
+        let Fixture {
+            mut ledger,
+            free,
+            state,
+            now,
+        } = fixture;
+        assert!(ledger.begin_report(SessionId(0), 1, &listed, now));
+        let outcomes = accounts
+            .map(|account| may_retry(ledger.grant(SessionId(0), &account, &[free], state, now)));
+        assert_eq!(outcomes, [false, false, true, true].map(Some));
     }
 
     #[test]

@@ -20,6 +20,10 @@ use super::{
 };
 use crate::blocking::{PlannerMutex, allow_blocking};
 
+/// Number of unverified pins that a session may have beyond those of its reservations. Each renewal
+/// checks all of them again, so a small request must not be able to keep many.
+const UNVERIFIED_PINS_MAX: usize = 128;
+
 struct SessionState {
     table: SessionTable,
     pauses: PauseDetector,
@@ -104,7 +108,7 @@ impl SessionManager {
             pins,
             ..PinReport::default()
         };
-        self.apply_scope(session, &mut report)?;
+        self.apply_scope(session, &mut report, &[])?;
         let (mut state, now) = self.lock();
         state.table.opened(session, report.pins, now)?;
         drop(state);
@@ -139,7 +143,7 @@ impl SessionManager {
         reservations: &[NameReservation],
     ) -> Result<bool, RpcError> {
         self.term.check_session(session).await?;
-        self.apply_scope(session, &mut report)?;
+        self.apply_scope(session, &mut report, reservations)?;
         let is_full = report.full;
         let (mut state, now) = self.lock();
         let captured = report.captured(now);
@@ -156,7 +160,12 @@ impl SessionManager {
 
     /// Keeps the report of a restricted credential from affecting other clients. Garbage collection
     /// and the recovery of locks wait for complete and recent reports of all sessions.
-    fn apply_scope(&self, session: SessionId, report: &mut PinReport) -> Result<(), LeaderError> {
+    fn apply_scope(
+        &self,
+        session: SessionId,
+        report: &mut PinReport,
+        reservations: &[NameReservation],
+    ) -> Result<(), LeaderError> {
         let snapshot = self.term.read_local(|metadata| {
             let credential = metadata
                 .cluster()
@@ -188,10 +197,7 @@ impl SessionManager {
         }
         report.age = report.age.min(lease);
         let checker = AccessChecker::new(&metadata, &credential);
-        report.pins.retain(|pin| match pin {
-            Pin::Inode(ino) => !checker.is_outside(*ino),
-            Pin::Upload(upload) => !checker.is_outside(upload.ino()),
-        });
+        self.verify_pins(session, report, reservations.len(), &metadata, &checker);
         if report.pins.len() > PINS_PER_STEP {
             for pins in report.pins.chunks(PINS_PER_STEP) {
                 let (mut state, now) = self.lock();
@@ -204,6 +210,46 @@ impl SessionManager {
             }
         }
         Ok(())
+    }
+
+    /// Reduces the pins of `report` to the files that its credential could have opened.
+    ///
+    /// A pin on a number that does not exist yet would apply to whichever file gets that number, and
+    /// would keep another tenant's file from being freed. It cannot simply be dropped either: the file
+    /// may be an uncommitted one whose reservation the session shares with another credential, and a
+    /// client reports each pin only once. Such a pin therefore waits until its file exists.
+    fn verify_pins(
+        &self,
+        session: SessionId,
+        report: &mut PinReport,
+        reservations: usize,
+        metadata: &MetaState,
+        checker: &AccessChecker<'_>,
+    ) {
+        let previous = self.state.lock().table.unverified(session);
+        if !report.full {
+            report.pins.extend(previous.iter().copied().map(Pin::Inode));
+        }
+        let mut unverified = Vec::new();
+        report.pins.retain(|pin| match *pin {
+            Pin::Inode(ino) if checker.may_open(ino) => true,
+            Pin::Inode(ino) => {
+                if metadata.namespace().link_state(ino).is_none() {
+                    unverified.push(ino);
+                }
+                false
+            }
+            // Its id has a random part, so it cannot be that of another client's future upload.
+            Pin::Upload(upload) => !checker.is_outside(upload.ino()),
+        });
+        if unverified.is_empty() && previous.is_empty() {
+            return;
+        }
+        let closed: HashSet<_> = report.unpins.iter().collect();
+        unverified.retain(|ino| !closed.contains(&Pin::Inode(*ino)));
+        let limit = UNVERIFIED_PINS_MAX + reservations;
+        let (mut state, now) = self.lock();
+        (state.table).replace_unverified(session, &previous, unverified, limit, now);
     }
 
     /// Releases the pins that a large report or session has dropped, and lets other requests use

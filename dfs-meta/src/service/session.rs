@@ -120,9 +120,11 @@ fn check_pins(checker: &AccessChecker<'_>, pins: Option<&v1::PinSet>) {
         .uploads
         .iter()
         .map_while(|id| convert::upload_id(id).ok());
-    let open = pins.inodes.iter().copied().map(InodeId);
-    for ino in open.chain(uploads.map(|upload| upload.ino())) {
-        _ = checker.is_outside(ino);
+    for ino in &pins.inodes {
+        _ = checker.may_open(InodeId(*ino));
+    }
+    for upload in uploads {
+        _ = checker.is_outside(upload.ino());
     }
 }
 

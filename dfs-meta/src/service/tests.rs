@@ -22,4 +22,5 @@ mod security;
 mod servers;
 mod sessions;
 mod subvolumes;
+mod tenants;
 mod trash;

@@ -397,6 +397,14 @@ impl<'a> AccessChecker<'a> {
         })
     }
 
+    /// Returns whether the credential could have opened `ino`, which may be one of its own uncommitted
+    /// files.
+    #[must_use]
+    pub fn may_open(&self, ino: InodeId) -> bool {
+        self.check_lock(ino, LockMode::Shared).is_ok()
+            || (self.require(ino, MAY_SEARCH)).is_ok_and(|inode| inode.is_directory())
+    }
+
     /// Returns whether `ino` exists outside of the subtree.
     #[must_use]
     pub fn is_outside(&self, ino: InodeId) -> bool {

@@ -33,6 +33,9 @@ struct SessionEntry {
     /// The uploads among `pins`, each with the time of the last report that lacked it. The upload
     /// began after that time.
     uploads: HashMap<UploadId, Instant>,
+    /// Reported as open, but neither committed nor numbered by the session's credential. They pin
+    /// nothing until the leader can check the access to them.
+    unverified: Vec<InodeId>,
 }
 
 impl SessionEntry {
@@ -44,6 +47,7 @@ impl SessionEntry {
             was_resumed: false,
             pins: HashSet::new(),
             uploads: HashMap::new(),
+            unverified: Vec::new(),
         }
     }
 }
@@ -267,6 +271,35 @@ impl SessionTable {
         }
     }
 
+    /// Returns the files of `session` whose pins could not be checked so far.
+    pub(super) fn unverified(&self, session: SessionId) -> Vec<InodeId> {
+        let entry = self.sessions.get(&session);
+        entry.map_or_else(Vec::new, |entry| entry.unverified.clone())
+    }
+
+    /// Replaces `previous`, an earlier result of [`Self::unverified`], with `remaining`. Files that a
+    /// concurrent renewal has added in the meantime stay, as far as they are within `limit`.
+    pub(super) fn replace_unverified(
+        &mut self,
+        session: SessionId,
+        previous: &[InodeId],
+        mut remaining: Vec<InodeId>,
+        limit: usize,
+        now: Instant,
+    ) {
+        let entry = self
+            .sessions
+            .entry(session)
+            .or_insert_with(|| SessionEntry::new(now, self.term_start));
+        let added = (entry.unverified.iter()).filter(|ino| previous.binary_search(ino).is_err());
+        remaining.extend(added);
+        remaining.sort_unstable();
+        remaining.dedup();
+        remaining.truncate(limit);
+        remaining.shrink_to_fit();
+        entry.unverified = remaining;
+    }
+
     /// Releases one step of the pins that sessions have dropped. Returns whether more remain.
     pub(super) fn release_step(&mut self) -> bool {
         let remaining = self.dropped.len().saturating_sub(PINS_PER_STEP);
@@ -311,12 +344,12 @@ impl SessionTable {
             .is_some_and(|entry| entry.has_full_pins)
     }
 
-    /// Returns the number of pins of a session.
+    /// Returns the number of pins of a session, including the unverified ones.
     #[must_use]
     pub fn pin_count(&self, session: SessionId) -> usize {
         self.sessions
             .get(&session)
-            .map_or(0, |entry| entry.pins.len())
+            .map_or(0, |entry| entry.pins.len() + entry.unverified.len())
     }
 
     /// Whether any session has `pin`.

@@ -1,0 +1,128 @@
+//! A hostile client beside an honest one: what it claims and what it may not use cost the other nothing.
+
+use bytes::Bytes;
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, mutate_request::Op},
+};
+use dfs_types::{
+    ErrorCode, InodeId, SessionId,
+    commit::NewLink,
+    credential::{AccessScope, IdentityMapping},
+    id::Pin,
+};
+
+use super::cluster::{TestClient, TestCluster, commit, commit_results, fast_settings};
+use crate::test_support::new_file;
+
+const ALICE: u32 = 1000;
+const BOB: u32 = 1001;
+
+/// A cluster with a session of the administrator.
+struct Fixture {
+    cluster: TestCluster,
+    admin: TestClient,
+}
+
+impl Fixture {
+    async fn start() -> Self {
+        let cluster = TestCluster::start_with_all_features(fast_settings()).await;
+        cluster.add_storage(3).await;
+        let admin = TestClient::open(&cluster, 1).await;
+        Self { cluster, admin }
+    }
+
+    async fn open(&self, scope: AccessScope) -> TestClient {
+        let credentials = self.cluster.client_credentials(scope);
+        TestClient::open_as(&self.cluster, &credentials, 2).await
+    }
+
+    /// Opens a session for the whole tree, with the rights of `uid`.
+    async fn open_as_user(&self, uid: u32) -> TestClient {
+        let identity = IdentityMapping::Fixed { uid, gid: uid };
+        let scope = AccessScope {
+            identity,
+            ..AccessScope::default()
+        };
+        self.open(scope).await
+    }
+
+    async fn mkdir(&mut self, parent: InodeId, name: &str, uid: u32, mode: u32) -> InodeId {
+        let op = Op::Mkdir(v1::Mkdir {
+            parent: parent.0,
+            name: bytes(name),
+            mode,
+            uid,
+            gid: uid,
+            ..Default::default()
+        });
+        let response = self.admin.mutate(op).await.expect("creates");
+        InodeId(response.attr.expect("present").ino)
+    }
+
+    /// Creates an empty file of root with the given number.
+    async fn create(&mut self, ino: InodeId, parent: InodeId, mode: u32) {
+        let name = ino.to_string();
+        let mut file = new_file(ino, parent, name.as_bytes(), NewLink::Exclusive);
+        file.attrs.mode = Some(mode);
+        let response = self.admin.mutate(commit(&[file])).await.expect("commits");
+        assert_eq!(commit_results(&response), [Ok(ino)]);
+    }
+
+    async fn is_pinned_by(&self, client: &TestClient, ino: InodeId) -> bool {
+        let leader = self.cluster.controller().leader().await.expect("leads");
+        let users = leader.sessions().users(ino);
+        (users.iter()).any(|user| user.session == SessionId(client.session))
+    }
+}
+
+fn bytes(text: &str) -> Bytes {
+    text.to_owned().into()
+}
+
+#[tokio::test]
+async fn pin_counts_only_for_a_file_that_the_client_could_have_opened() {
+    let mut fixture = Fixture::start().await;
+    let shared = fixture.mkdir(InodeId::ROOT, "shared", 0, 0o755).await;
+    let private = fixture.mkdir(InodeId::ROOT, "private", BOB, 0o700).await;
+    let mut alice = fixture.open_as_user(ALICE).await;
+    let own = alice.allocate_inode().await;
+    let mut files = Vec::new();
+    for (parent, mode) in [(shared, 0o644), (shared, 0o600), (private, 0o644)] {
+        files.push((fixture.admin.allocate_inode().await, parent, mode));
+    }
+    let inodes = [own, files[0].0, files[1].0, files[2].0];
+    let pins = inodes.map(Pin::Inode);
+    let pinned = async |fixture: &Fixture, alice: &TestClient| {
+        let mut pinned = Vec::new();
+        for ino in inodes {
+            pinned.push(fixture.is_pinned_by(alice, ino).await);
+        }
+        pinned
+    };
+
+    alice.renew(true, &pins, &[]).await;
+    assert_eq!(pinned(&fixture, &alice).await, [true, false, false, false]);
+    for (ino, parent, mode) in files {
+        fixture.create(ino, parent, mode).await;
+    }
+    // A client reports a pin only once, so the one that has become valid must not have been forgotten.
+    alice.renew(false, &[], &[]).await;
+    assert_eq!(pinned(&fixture, &alice).await, [true, true, false, false]);
+    alice.renew(true, &pins, &[]).await;
+    assert_eq!(pinned(&fixture, &alice).await, [true, true, false, false]);
+    fixture.cluster.stop().await;
+}
+
+#[tokio::test]
+async fn file_that_was_closed_before_its_first_commit_stays_unpinned() {
+    let mut fixture = Fixture::start().await;
+    let mut alice = fixture.open_as_user(ALICE).await;
+    let ino = fixture.admin.allocate_inode().await;
+    alice.renew(false, &[Pin::Inode(ino)], &[]).await;
+    alice.renew(false, &[], &[Pin::Inode(ino)]).await;
+    fixture.create(ino, InodeId::ROOT, 0o644).await;
+    alice.renew(false, &[], &[]).await;
+    assert!(!fixture.is_pinned_by(&alice, ino).await);
+    fixture.cluster.stop().await;
+}

@@ -344,17 +344,18 @@ impl Footprint {
     }
 
     /// Returns the part of the footprint for which the filters hold. `keeps_inode` also selects the
-    /// claimed directories. The growth stays the same.
+    /// claimed directories, as [`InodeUse::Affected`]. The growth stays the same.
     #[must_use]
     pub fn filtered(
         &self,
         keeps_name: impl Fn(&DentryName) -> bool,
-        keeps_inode: impl Fn(InodeId) -> bool,
+        keeps_inode: impl Fn(InodeId, InodeUse) -> bool,
     ) -> Self {
         let mut part = self.clone();
         part.names.retain(|name| keeps_name(&name.entry));
-        part.inodes.retain(|(ino, _)| keeps_inode(*ino));
-        part.claims.retain(|dir| keeps_inode(*dir));
+        part.inodes.retain(|(ino, usage)| keeps_inode(*ino, *usage));
+        part.claims
+            .retain(|dir| keeps_inode(*dir, InodeUse::Affected));
         part
     }
 

@@ -10,7 +10,10 @@ use std::{collections::HashSet, sync::Arc, time::Instant};
 
 use dfs_fsm::{AccessChecker, Command, MetaState};
 use dfs_proto::status::RpcError;
-use dfs_types::{InodeId, SessionId, UploadId, commit::NameReservation, id::Pin, lock::Lock};
+use dfs_types::{
+    InodeId, SessionId, SubvolumeId, UploadId, commit::NameReservation,
+    credential::IdentityMapping, id::Pin, lock::Lock,
+};
 use parking_lot::MutexGuard;
 
 use self::table::{FileUser, PINS_MAX, PINS_PER_STEP, PinReport, PinSnapshot, SessionTable};
@@ -198,6 +201,18 @@ impl SessionManager {
         report.age = report.age.min(lease);
         let checker = AccessChecker::new(&metadata, &credential);
         self.verify_pins(session, report, reservations.len(), &metadata, &checker);
+        if credential.scope.identity != IdentityMapping::Trusted {
+            let files = report.pins.iter().map(|pin| match pin {
+                Pin::Inode(ino) => *ino,
+                Pin::Upload(upload) => upload.ino(),
+            });
+            let dirs: HashSet<_> = reservations.iter().map(|name| name.parent).collect();
+            let writable = files.chain(dirs);
+            let writable = writable.filter_map(|ino| checker.writable_subvolume(ino));
+            let writable = writable.collect();
+            let (mut state, now) = self.lock();
+            state.table.record_writable(session, report, writable, now);
+        }
         if report.pins.len() > PINS_PER_STEP {
             for pins in report.pins.chunks(PINS_PER_STEP) {
                 let (mut state, now) = self.lock();
@@ -269,6 +284,12 @@ impl SessionManager {
     /// Removes the pin of `session` on an upload. Returns whether the session had the pin.
     pub(super) fn unpin_upload(&self, session: SessionId, upload: UploadId) -> bool {
         self.state.lock().table.unpin(session, Pin::Upload(upload))
+    }
+
+    /// Returns whether `session`, whose credential has an identity mapping, has opened a file that it may
+    /// write in `subvolume`, or has reserved a name there.
+    pub(crate) fn has_writable_file_in(&self, session: SessionId, subvolume: SubvolumeId) -> bool {
+        self.state.lock().table.is_writable(session, subvolume)
     }
 
     /// Returns the sessions that have the file `ino` open, sorted by id.

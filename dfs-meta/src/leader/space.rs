@@ -44,6 +44,8 @@ pub(crate) struct SpaceRequest {
     pub(crate) accounts: Vec<v1::SpaceAccount>,
     /// The pools of `accounts` that the credential may draw on. The others are granted nothing.
     pub(crate) permitted: BTreeSet<SpacePool>,
+    /// The pools that it may draw on only if the session has a writable file in their subvolume.
+    pub(crate) conditional: Vec<SpacePool>,
     /// The credential and its limit on uncommitted uploads in bytes, if it has one.
     pub(crate) upload_limit: Option<(CredentialId, u64)>,
 }
@@ -96,10 +98,14 @@ impl SpaceManager {
             let pool = account.pool();
             if !undecided.remove(&pool) {
                 // An open file's subvolume may have been removed. Its upload and commit are then checked
-                // like those of a client without grants, so the client need not hold back.
-                let asked = account.used.saturating_add(account.wanted);
+                // like those of a client without grants, so the client need not hold back. An idle client
+                // gets nothing, so that it asks again with its first write, when it may get a real grant.
+                let limit = match account.used.saturating_add(account.wanted) {
+                    0 => 0,
+                    asked => asked.saturating_add(pool.slack_max()),
+                };
                 return GrantDecision {
-                    limit: asked.saturating_add(pool.slack_max()),
+                    limit,
                     is_scarce: false,
                     shortage: None,
                 };

@@ -83,6 +83,18 @@ pub(super) fn subvolume_in_scope(
     SubvolumeId::NONE
 }
 
+/// Returns whether the caller may write to the top directory of the subvolume `id`, or to that of its
+/// subtree if that is in the subvolume.
+pub(super) fn may_write_top_of(
+    state: &MetaState,
+    checker: &AccessChecker<'_>,
+    id: SubvolumeId,
+) -> bool {
+    let root = (state.namespace().subvolume(id)).map(|subvolume| subvolume.root);
+    let mut tops = root.into_iter().chain(checker.subtree_root());
+    tops.any(|dir| checker.writable_subvolume(dir) == Some(id))
+}
+
 /// Returns the innermost subvolume that contains the top of the caller's subtree, or
 /// [`SubvolumeId::NONE`]. Returns `None` if the subtree does not exist.
 pub(super) fn subtree_subvolume(state: &MetaState, caller: &Caller) -> Option<SubvolumeId> {

@@ -2,17 +2,21 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use dfs_fsm::{ApplyError, COMMIT_FILES_MAX, ClusterSettings, MetaState, ReplicaClass};
+use dfs_fsm::{
+    AccessChecker, ApplyError, COMMIT_FILES_MAX, ClusterSettings, MetaState, ReplicaClass,
+};
 use dfs_proto::{
     convert,
     status::RpcError,
-    v1::{self, commit_result, mutate_request::Op},
+    v1::{self, commit_result, mutate_request::Op, new_inode::Link},
 };
 use dfs_rpc::security::Caller;
 use dfs_types::{
-    Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SubvolumeId,
+    Attr, ChunkId, ChunkRef, ErrorCode, InodeId, NodeId, SessionId, SubvolumeId,
     commit::{CLAIMED_DIRECTORIES_MAX, SUPERSEDED_FILES_MAX},
+    credential::IdentityMapping,
     redundancy::ChunkRedundancy,
+    subvolume::Quota,
 };
 
 use super::{
@@ -20,7 +24,7 @@ use super::{
 };
 use crate::leader::{
     Leader,
-    reservations::table::{Mutation, MutationId, is_refusal},
+    reservations::table::{Mutation, MutationId, denied_commit, explain_refusal},
 };
 
 /// Maximum number of chunks over all files of a commit: 1 TiB of full chunks. Clients stage larger
@@ -146,6 +150,7 @@ impl AdmittedFiles {
             return Ok(Self::default());
         }
         authorize_commit(service, caller, id, files).await?;
+        authorize_unnamed_files(service, caller, leader, id.session, files);
         let refused = RefusedFiles::refuse(service, caller, leader, files);
         check_replicas_live(service, leader, id, files).await?;
         let written = files
@@ -197,9 +202,8 @@ impl AdmittedFiles {
         error: &ApplyError,
     ) -> v1::ErrorDetail {
         access::audit_if_denial(caller, "Mutate", error);
-        let (code, message) = if is_refusal(error) {
-            let message = "cannot create the file: its name is reserved for another file";
-            (ErrorCode::AlreadyExists, message.to_owned())
+        let (code, message) = if let Some((code, message)) = explain_refusal(error) {
+            (code, message.to_owned())
         } else if let Some(refusal) = self.refused.explain(index, error) {
             (refusal.code, refusal.message)
         } else {
@@ -209,6 +213,52 @@ impl AdmittedFiles {
             code: code as u32,
             message,
             leader: String::new(),
+        }
+    }
+}
+
+/// Keeps a credential with an identity mapping from charging a new file without a name to a quota that it
+/// may not use.
+///
+/// The state machine takes the subvolume of such a file from any parent that the credential can reach, and
+/// otherwise from the top of its subtree. That cannot change, because old logs must replay.
+fn authorize_unnamed_files(
+    service: &MetaService,
+    caller: &Caller,
+    leader: &Leader,
+    session: SessionId,
+    files: &mut [v1::FileCommit],
+) {
+    if caller.credential().scope.identity == IdentityMapping::Trusted {
+        return;
+    }
+    let state = service.raft.read_local(MetaState::clone);
+    let namespace = state.namespace();
+    let checker = AccessChecker::new(&state, caller.credential());
+    for file in files {
+        let Some(new) = (file.create.as_mut()).filter(|new| new.link() == Link::None) else {
+            continue;
+        };
+        if checker.check_reachable(InodeId(file.ino)).is_ok() {
+            // Its creation is ignored.
+            continue;
+        }
+        if checker.check_reachable(InodeId(new.parent)).is_err() {
+            // Decided here, because the number may be that of a directory which is just being created.
+            new.parent = checker.subtree_root().unwrap_or(InodeId::ROOT).0;
+            new.name.clear();
+        }
+        let parent = InodeId(new.parent);
+        let Some(subvolume) = namespace.subvolume_of(parent) else {
+            continue;
+        };
+        // The directory of an open file may have been removed or restricted since the file was created.
+        let is_allowed = checker.writable_subvolume(parent).is_some()
+            || (namespace.subvolumes().lineage(subvolume.id))
+                .all(|subvolume| subvolume.quota == Quota::default())
+            || (leader.sessions()).has_writable_file_in(session, subvolume.id);
+        if !is_allowed {
+            *file = denied_commit();
         }
     }
 }

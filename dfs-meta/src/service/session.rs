@@ -4,6 +4,7 @@ use dfs_fsm::{AccessChecker, ClusterSettings, Command, CommandReply};
 use dfs_lease::DentryName;
 use dfs_proto::{
     convert::{self, id_bytes},
+    space::SpacePool,
     status::RpcError,
     v1,
 };
@@ -183,7 +184,13 @@ async fn renew(
         .renew(session, renewal, locks, &reservations)
         .await?;
     local_inodes.retain(|ino| leader.reservations().holds(session, *ino));
-    let space_grants = space.map(|space| leader.space().renew(session, &space));
+    let space_grants = space.map(|mut space| {
+        // After the renewal, which may have reported the first file in a subvolume.
+        let has_file =
+            |pool: &SpacePool| (leader.sessions()).has_writable_file_in(session, pool.subvolume);
+        (space.permitted).extend(space.conditional.iter().copied().filter(has_file));
+        leader.space().renew(session, &space)
+    });
     Ok(v1::RenewSessionResponse {
         space_grants: space_grants.unwrap_or_default(),
         confirmed_reservations: local_inodes.iter().map(|ino| ino.0).collect(),

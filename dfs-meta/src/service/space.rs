@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{Command, CommandBatch, CommandReply, MetaState};
+use dfs_fsm::{AccessChecker, Command, CommandBatch, CommandReply, MetaState};
 use dfs_proto::{
     footprint::{Atomicity, Footprint, InodeUse},
     space::SPACE_ACCOUNTS_MAX,
@@ -16,6 +16,7 @@ use dfs_proto::{
 use dfs_rpc::security::Caller;
 use dfs_types::{
     ErrorCode, SubvolumeId,
+    credential::IdentityMapping,
     subvolume::{Quota, Usage},
 };
 
@@ -58,11 +59,19 @@ pub(super) async fn scoped_request(
         };
         let pools = report.accounts.iter().map(v1::SpaceAccount::pool);
         let permitted = pools.filter(|pool| is_permitted(pool.subvolume));
+        // With an identity mapping, reaching a subvolume does not mean that one may write in it.
+        let checker = AccessChecker::new(state, credential);
+        let (permitted, conditional): (Vec<_>, _) = permitted.partition(|pool| {
+            credential.scope.identity == IdentityMapping::Trusted
+                || pool.kind == v1::SpaceKind::Storage
+                || access::may_write_top_of(state, &checker, pool.subvolume)
+        });
         let upload_limit = access::upload_limit(state, caller);
         SpaceRequest {
             serial: report.serial,
             accounts: report.accounts.clone(),
-            permitted: permitted.collect(),
+            permitted: permitted.into_iter().collect(),
+            conditional,
             upload_limit: upload_limit.map(|limit| (credential.id, limit.bytes)),
         }
     };

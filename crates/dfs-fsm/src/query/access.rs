@@ -28,7 +28,7 @@ use dfs_proto::{
     v1::{self, mutate_request::Op},
 };
 use dfs_types::{
-    Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime, Timestamp,
+    Attr, ErrorCode, FileKind, InodeId, SetAttr, SetTime, SubvolumeId, Timestamp,
     acl::{ACCESS_ACL_XATTR, MAY_READ, MAY_SEARCH, MAY_WRITE, PosixAcl},
     attr::{CAPABILITY_XATTR, may_set_xattr},
     commit::{CommitPrecondition, Edit, FileCommit, NameReservation, NewInode, NewLink},
@@ -36,7 +36,7 @@ use dfs_types::{
     lock::LockMode,
 };
 
-use super::{dentry, inode, namespace};
+use super::{dentry, inode, namespace, subvolume};
 use crate::{
     core_state::CoreState,
     error::ApplyError,
@@ -405,6 +405,21 @@ impl<'a> AccessChecker<'a> {
             || (self.require(ino, MAY_SEARCH)).is_ok_and(|inode| inode.is_directory())
     }
 
+    /// Returns the subvolume whose quota the credential can use through `ino`, or `None` if that is not
+    /// a file or directory that it may write.
+    #[must_use]
+    pub fn writable_subvolume(&self, ino: InodeId) -> Option<SubvolumeId> {
+        let inode = inode::get(self.state, ino).filter(|_| !ino.is_snapshot())?;
+        let wanted = match inode.kind {
+            InodeKind::File(_) => MAY_WRITE,
+            InodeKind::Directory { .. } => MAY_WRITE | MAY_SEARCH,
+            InodeKind::Symlink { .. } | InodeKind::Special { .. } => return None,
+        };
+        self.check_not_read_only().ok()?;
+        self.check(ino, wanted).ok()?;
+        Some(subvolume::containing(self.state, &inode))
+    }
+
     /// Returns whether `ino` exists outside of the subtree.
     #[must_use]
     pub fn is_outside(&self, ino: InodeId) -> bool {
@@ -528,7 +543,14 @@ impl<'a> AccessChecker<'a> {
                     && (self.check_writable_directory(entry.dir).is_ok()
                         || (is_batch && !self.exists(entry.dir)))
             },
-            |ino| !self.is_outside(ino),
+            |ino, usage| {
+                let wanted = if usage == InodeUse::Read {
+                    MAY_READ
+                } else {
+                    MAY_WRITE
+                };
+                self.check(ino, wanted).is_ok() || !self.exists(ino)
+            },
         )
     }
 

@@ -89,6 +89,9 @@ const MODE_SETGID: u32 = 0o2000;
 /// part of the result that a retry gets.
 const REFUSED_INODE: InodeId = InodeId(0);
 
+/// Like [`REFUSED_INODE`], for a file that its credential may not create.
+const DENIED_INODE: InodeId = InodeId(u64::MAX);
+
 /// No claim on a directory has this epoch.
 const BROKEN_CLAIM_EPOCH: u64 = 0;
 
@@ -1068,10 +1071,28 @@ fn refused_commit() -> v1::FileCommit {
     v1::FileCommit::from(&FileCommit::new(REFUSED_INODE))
 }
 
-/// Returns whether `error` is the result of a file that [`ReservationTable::admit`] has refused.
+/// Returns a commit that fails, as a substitute for that of a file that its credential may not create.
 #[must_use]
-pub fn is_refusal(error: &ApplyError) -> bool {
-    matches!(error, ApplyError::Inode { ino, .. } if *ino == REFUSED_INODE)
+pub fn denied_commit() -> v1::FileCommit {
+    v1::FileCommit::from(&FileCommit::new(DENIED_INODE))
+}
+
+/// If `error` is the result of a commit that the leader has substituted, returns the code and the message
+/// for the client.
+#[must_use]
+pub fn explain_refusal(error: &ApplyError) -> Option<(ErrorCode, &'static str)> {
+    match error {
+        ApplyError::Inode { ino, .. } if *ino == REFUSED_INODE => Some((
+            ErrorCode::AlreadyExists,
+            "cannot create the file: its name is reserved for another file",
+        )),
+        ApplyError::Inode { ino, .. } if *ino == DENIED_INODE => Some((
+            ErrorCode::PermissionDenied,
+            "cannot create the file: the credential may not write to its directory, or another user \
+             is creating a file of that name in a sticky directory",
+        )),
+        _ => None,
+    }
 }
 
 /// Validates a reservation, and returns the attributes of its directory.

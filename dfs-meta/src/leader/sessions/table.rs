@@ -9,7 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_types::{InodeId, SessionId, UploadId, id::Pin};
+use dfs_proto::space::SPACE_ACCOUNTS_MAX;
+use dfs_types::{InodeId, SessionId, SubvolumeId, UploadId, id::Pin};
 
 use crate::leader::LeaderError;
 
@@ -36,6 +37,9 @@ struct SessionEntry {
     /// Reported as open, but neither committed nor numbered by the session's credential. They pin
     /// nothing until the leader can check the access to them.
     unverified: Vec<InodeId>,
+    /// For a credential with an identity mapping: the subvolumes in which the session has reported a
+    /// file that it may write, since its last full report.
+    writable: HashSet<SubvolumeId>,
 }
 
 impl SessionEntry {
@@ -48,6 +52,7 @@ impl SessionEntry {
             pins: HashSet::new(),
             uploads: HashMap::new(),
             unverified: Vec::new(),
+            writable: HashSet::new(),
         }
     }
 }
@@ -298,6 +303,30 @@ impl SessionTable {
         remaining.truncate(limit);
         remaining.shrink_to_fit();
         entry.unverified = remaining;
+    }
+
+    /// Records that `report` has shown `session` to have writable files in `subvolumes`.
+    pub(super) fn record_writable(
+        &mut self,
+        session: SessionId,
+        report: &PinReport,
+        subvolumes: HashSet<SubvolumeId>,
+        now: Instant,
+    ) {
+        let entry = self
+            .sessions
+            .entry(session)
+            .or_insert_with(|| SessionEntry::new(now, self.term_start));
+        if report.full || entry.writable.len() + subvolumes.len() > SPACE_ACCOUNTS_MAX {
+            entry.writable.clear();
+        }
+        (entry.writable).extend(subvolumes.into_iter().take(SPACE_ACCOUNTS_MAX));
+    }
+
+    /// Returns whether [`Self::record_writable`] has recorded `subvolume` for `session`.
+    pub(super) fn is_writable(&self, session: SessionId, subvolume: SubvolumeId) -> bool {
+        let entry = self.sessions.get(&session);
+        entry.is_some_and(|entry| entry.writable.contains(&subvolume))
     }
 
     /// Releases one step of the pins that sessions have dropped. Returns whether more remain.

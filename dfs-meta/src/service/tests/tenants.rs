@@ -1,12 +1,15 @@
 //! A hostile client beside an honest one: what it claims and what it may not use cost the other nothing.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use dfs_fsm::MetaState;
 use dfs_proto::{
     status::RpcError,
     v1::{self, mutate_request::Op},
 };
 use dfs_types::{
-    ErrorCode, InodeId, SessionId,
+    ErrorCode, InodeId, SessionId, SubvolumeId,
     commit::NewLink,
     credential::{AccessScope, IdentityMapping},
     id::Pin,
@@ -17,6 +20,7 @@ use crate::test_support::new_file;
 
 const ALICE: u32 = 1000;
 const BOB: u32 = 1001;
+const QUOTA_BYTES: u64 = 100 << 20;
 
 /// A cluster with a session of the administrator.
 struct Fixture {
@@ -67,6 +71,40 @@ impl Fixture {
         file.attrs.mode = Some(mode);
         let response = self.admin.mutate(commit(&[file])).await.expect("commits");
         assert_eq!(commit_results(&response), [Ok(ino)]);
+    }
+
+    /// Makes `root` a subvolume with a byte quota, and returns its id.
+    async fn set_quota(&self, root: InodeId) -> u32 {
+        let mut admin = self.cluster.admin();
+        let created = admin.create_subvolume(v1::CreateSubvolumeRequest { root: root.0 });
+        let created = created.await.expect("creates").into_inner();
+        let subvolume = created.subvolume.expect("present").id;
+        let is_converting = |state: &MetaState| {
+            let subvolume = state.namespace().subvolume(SubvolumeId(subvolume));
+            subvolume.expect("exists").is_converting()
+        };
+        let converted = async {
+            while self.cluster.raft().read_local(is_converting) {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        let converted = tokio::time::timeout(Duration::from_secs(120), converted).await;
+        converted.expect("the conversion ends");
+        let request = v1::SetQuotaRequest {
+            subvolume,
+            bytes: Some(v1::SettingUpdate {
+                value: Some(QUOTA_BYTES),
+            }),
+            inodes: None,
+        };
+        admin.set_quota(request).await.expect("sets the quota");
+        subvolume
+    }
+
+    /// Returns whether any session has a grant of the quota of `subvolume`.
+    async fn has_grants(&self, subvolume: u32) -> bool {
+        let leader = self.cluster.controller().leader().await.expect("leads");
+        leader.space().has_grants_in(SubvolumeId(subvolume))
     }
 
     async fn is_pinned_by(&self, client: &TestClient, ino: InodeId) -> bool {
@@ -124,5 +162,75 @@ async fn file_that_was_closed_before_its_first_commit_stays_unpinned() {
     fixture.create(ino, InodeId::ROOT, 0o644).await;
     alice.renew(false, &[], &[]).await;
     assert!(!fixture.is_pinned_by(&alice, ino).await);
+    fixture.cluster.stop().await;
+}
+
+/// Asks for the whole quota of `subvolume`.
+async fn ask_for_quota(client: &mut TestClient, subvolume: u32) {
+    let account = v1::SpaceAccount {
+        kind: v1::SpaceKind::Bytes.into(),
+        subvolume,
+        wanted: QUOTA_BYTES,
+        ..Default::default()
+    };
+    let request = v1::RenewSessionRequest {
+        session_id: client.session,
+        space: Some(v1::SpaceReport {
+            serial: 1,
+            accounts: vec![account],
+        }),
+        ..Default::default()
+    };
+    client.meta.renew_session(request).await.expect("renews");
+}
+
+async fn create(
+    client: &mut TestClient,
+    parent: InodeId,
+    name: &str,
+    link: NewLink,
+) -> Result<(), ErrorCode> {
+    let file = new_file(client.allocate_inode().await, parent, name.as_bytes(), link);
+    let response = client.mutate(commit(&[file])).await.expect("has results");
+    commit_results(&response).remove(0).map(drop)
+}
+
+#[tokio::test]
+async fn quota_is_charged_only_through_a_writable_file_or_directory() {
+    let mut fixture = Fixture::start().await;
+    let home = fixture.mkdir(InodeId::ROOT, "bob", BOB, 0o755).await;
+    let subvolume = fixture.set_quota(home).await;
+    let (readable, writable) = (
+        fixture.admin.allocate_inode().await,
+        fixture.admin.allocate_inode().await,
+    );
+    fixture.create(readable, home, 0o644).await;
+    fixture.create(writable, home, 0o666).await;
+
+    let mut alice = fixture.open_as_user(ALICE).await;
+    let pins = [home, readable].map(Pin::Inode);
+    alice.renew(false, &pins, &[]).await;
+    ask_for_quota(&mut alice, subvolume).await;
+    assert!(!fixture.has_grants(subvolume).await);
+    for parent in [home, readable] {
+        let created = create(&mut alice, parent, "", NewLink::None).await;
+        assert_eq!(created, Err(ErrorCode::PermissionDenied));
+    }
+    // A large commit is staged in a file whose parent is the file that it changes.
+    assert_eq!(
+        create(&mut alice, writable, "", NewLink::None).await,
+        Ok(())
+    );
+    alice.renew(false, &[Pin::Inode(writable)], &[]).await;
+    ask_for_quota(&mut alice, subvolume).await;
+    assert!(fixture.has_grants(subvolume).await);
+
+    let request = v1::CloseSessionRequest {
+        session_id: alice.session,
+    };
+    alice.meta.close_session(request).await.expect("closes");
+    assert!(!fixture.has_grants(subvolume).await);
+    ask_for_quota(&mut fixture.open_as_user(BOB).await, subvolume).await;
+    assert!(fixture.has_grants(subvolume).await);
     fixture.cluster.stop().await;
 }

@@ -55,7 +55,7 @@ use std::{
 use dfs_fsm::{AccessChecker, ApplyError, LEADER_SESSION, MetaState};
 use dfs_lease::DentryName;
 use dfs_proto::{
-    footprint::{Atomicity, Footprint, OldEntry},
+    footprint::{Atomicity, Footprint, NameUse, NewEntry, OldEntry},
     v1::{self, mutate_request::Op, new_inode::Link},
 };
 use dfs_types::{
@@ -606,10 +606,34 @@ impl ReservationTable {
         }
         if self.fate(metadata, session, file) == ReservationFate::Lost {
             *file = refused_commit();
+        } else if self.replaces_sticky_reservation(metadata, session, file) {
+            *file = denied_commit();
         } else {
             self.settle_claim(metadata, session, file);
             self.divert_if_reserved(metadata, file);
         }
+    }
+
+    /// Returns whether `file` would take its name from an uncommitted file that the sticky bit protects.
+    /// The state machine applies the same rule, but knows only committed files.
+    fn replaces_sticky_reservation(
+        &self,
+        metadata: &MetaState,
+        session: SessionId,
+        file: &v1::FileCommit,
+    ) -> bool {
+        let Some(new) = (file.create.as_ref()).filter(|new| new.link() == Link::Replacing) else {
+            return false;
+        };
+        let name = NameUse {
+            entry: entry_key(new.parent, &new.name),
+            old: OldEntry::Unlinked,
+            new: NewEntry::Created,
+        };
+        // A commit names no user, so it has the rights of its credential.
+        let user = RemovingUser::new(metadata, session, 0);
+        self.live_reservation(metadata, &name.entry)
+            .is_some_and(|reserved| user.must_own(metadata, &name) && !user.acts_as(reserved.uid))
     }
 
     /// Returns what has become of the reservation that `file` relies on, if it creates a file with

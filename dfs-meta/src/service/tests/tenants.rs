@@ -234,3 +234,35 @@ async fn quota_is_charged_only_through_a_writable_file_or_directory() {
     assert!(fixture.has_grants(subvolume).await);
     fixture.cluster.stop().await;
 }
+
+#[tokio::test]
+async fn sticky_bit_protects_a_file_that_is_being_created() {
+    let mut fixture = Fixture::start().await;
+    let mut alice = fixture.open_as_user(ALICE).await;
+    let denied = Err(ErrorCode::PermissionDenied);
+    let cases = [
+        (0o1777, 0, denied),
+        (0o1777, ALICE, Ok(())),
+        (0o777, 0, Ok(())),
+    ];
+    for (index, (mode, uid, expected)) in cases.into_iter().enumerate() {
+        let name = index.to_string();
+        let dir = fixture.mkdir(InodeId::ROOT, &name, 0, mode).await;
+        let request = v1::ReserveNameRequest {
+            session_id: fixture.admin.session,
+            reservation: Some(v1::NameReservation {
+                parent: dir.0,
+                name: bytes("f"),
+                ino: fixture.admin.allocate_inode().await.0,
+                uid,
+                ..Default::default()
+            }),
+            exclusive: true,
+        };
+        let reserved = fixture.admin.meta.reserve_name(request).await;
+        reserved.expect("reserves");
+        let replacing = NewLink::Replacing { umask: 0 };
+        assert_eq!(create(&mut alice, dir, "f", replacing).await, expected);
+    }
+    fixture.cluster.stop().await;
+}

@@ -159,8 +159,14 @@ fn list(
         .rposition(|b| *b == b'/')
         .map_or(0, |slash| slash + 1);
     let (base, name_prefix) = prefix.split_at(base_len);
-    let Some(ino) = find_directory(state, base)? else {
-        return Ok(ListPage::default());
+    let ino = match find_directory(checker, base) {
+        Ok(Some(ino)) => ino,
+        Ok(None) => return Ok(ListPage::default()),
+        // A listing of files omits whatever the caller may not list.
+        Err(ErrorCode::PermissionDenied) if query.depth == Depth::Files => {
+            return Ok(ListPage::default());
+        }
+        Err(code) => return Err(code),
     };
     if query.depth != Depth::Files {
         checker.check_listable(ino).map_err(|error| error.code())?;
@@ -238,12 +244,20 @@ fn list(
 }
 
 /// Resolves a directory path with a trailing `/`. Returns `None` if it is not a directory.
-fn find_directory(state: &MetaState, path: &[u8]) -> Result<Option<InodeId>, ErrorCode> {
+///
+/// # Errors
+/// The path is invalid, or leads through a directory that the caller may not search. The rest of the
+/// path makes no difference then, or the error would reveal what that directory contains.
+fn find_directory(checker: &AccessChecker<'_>, path: &[u8]) -> Result<Option<InodeId>, ErrorCode> {
     let mut ino = InodeId::ROOT;
     for name in dfs_types::name::split(path)? {
-        match lookup_directory(state, ino, name) {
-            Some(child) => ino = child,
-            None => return Ok(None),
+        if dfs_types::name::check(name).is_err() {
+            return Ok(None);
+        }
+        match checker.lookup(ino, name) {
+            Ok(child) if child.kind == FileKind::Directory => ino = child.ino,
+            Err(error) if error.is_denial() => return Err(error.code()),
+            Ok(_) | Err(_) => return Ok(None),
         }
     }
     Ok(Some(ino))

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dfs_fsm::MetaState;
 use dfs_proto::{
     status::RpcError,
-    v1::{self, mutate_request::Op},
+    v1::{self, list_files_request::Depth, mutate_request::Op},
 };
 use dfs_types::{
     ErrorCode, InodeId, SessionId, SubvolumeId,
@@ -263,6 +263,33 @@ async fn sticky_bit_protects_a_file_that_is_being_created() {
         reserved.expect("reserves");
         let replacing = NewLink::Replacing { umask: 0 };
         assert_eq!(create(&mut alice, dir, "f", replacing).await, expected);
+    }
+    fixture.cluster.stop().await;
+}
+
+#[tokio::test]
+async fn listing_does_not_reveal_the_subdirectories_of_a_private_directory() {
+    let mut fixture = Fixture::start().await;
+    let private = fixture.mkdir(InodeId::ROOT, "private", BOB, 0o700).await;
+    fixture.mkdir(private, "present", BOB, 0o755).await;
+    let mut alice = fixture.open_as_user(ALICE).await;
+    let denied = Err(ErrorCode::PermissionDenied);
+    for (depth, expected) in [
+        (Depth::Files, Ok(0)),
+        (Depth::Tree, denied),
+        (Depth::Directory, denied),
+    ] {
+        for prefix in ["/private/present/", "/private/missing/"] {
+            let request = v1::ListFilesRequest {
+                prefix: bytes(prefix),
+                depth: depth.into(),
+                ..Default::default()
+            };
+            let listed = (alice.meta.list_files(request).await)
+                .map(|page| page.into_inner().files.len())
+                .map_err(|status| RpcError::from(status).code);
+            assert_eq!(listed, expected, "{prefix} with {depth:?}");
+        }
     }
     fixture.cluster.stop().await;
 }

@@ -150,13 +150,15 @@ impl FileExpirer {
         self.expired_files.load(Ordering::Relaxed)
     }
 
+    /// Returns whether `ino` is about to expire.
+    pub(crate) fn is_nominated(&self, ino: InodeId) -> bool {
+        self.nominees.lock().contains_key(&ino)
+    }
+
     /// Keeps `ino` from expiring in this pass, because a client may be opening it. Call it before reading the
     /// file's layout. If the removal has been proposed already, waits for it, so that the client finds the file
     /// unlinked.
     pub(crate) async fn withdraw_nomination(&self, ino: InodeId) {
-        if !self.nominees.lock().contains_key(&ino) {
-            return;
-        }
         let _removal = self.removal.lock().await;
         if let Some(state) = self.nominees.lock().get_mut(&ino) {
             *state = NomineeState::Opened;

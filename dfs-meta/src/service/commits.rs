@@ -107,8 +107,8 @@ pub(super) struct AdmittedFiles {
     refused: RefusedFiles,
     /// See [`track_incomplete_chunks`].
     incomplete_chunks: Vec<(usize, ChunkId)>,
-    /// The files whose content changes.
-    written: Vec<InodeId>,
+    /// The files whose content changes, each with its index.
+    written: Vec<(usize, InodeId)>,
 }
 
 impl AdmittedFiles {
@@ -155,10 +155,13 @@ impl AdmittedFiles {
         check_replicas_live(service, leader, id, files).await?;
         let written = files
             .iter()
-            .filter(|file| !file.edits.is_empty() || file.move_from.is_some());
+            .enumerate()
+            .filter(|(_, file)| !file.edits.is_empty() || file.move_from.is_some());
         Ok(Self {
             refused,
-            written: written.map(|file| InodeId(file.ino)).collect(),
+            written: written
+                .map(|(index, file)| (index, InodeId(file.ino)))
+                .collect(),
             incomplete_chunks: track_incomplete_chunks(service, leader, files).await?,
         })
     }
@@ -171,9 +174,12 @@ impl AdmittedFiles {
         leader.replicas().notify_committed(chunks.collect());
     }
 
-    /// Tells the compactor which files may have become fragmented.
-    pub(super) fn notify_written(&self, leader: &Leader) {
-        leader.compactor().notify_written(&self.written);
+    /// Tells the compactor which of the files for whose index `is_committed` holds may have become
+    /// fragmented.
+    pub(super) fn notify_written(&self, leader: &Leader, is_committed: impl Fn(usize) -> bool) {
+        let written = self.written.iter();
+        let written = written.filter_map(|(file, ino)| is_committed(*file).then_some(*ino));
+        leader.compactor().notify_written(&Vec::from_iter(written));
     }
 
     /// Converts the results of the first files for the response.

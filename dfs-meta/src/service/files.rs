@@ -54,7 +54,12 @@ pub(super) async fn handle_get_layout(
         )));
     }
     let granter = leases::granter(service, caller);
-    if let Ok(leader) = service.controller.try_leader() {
+    if let Ok(leader) = service.controller.try_leader()
+        && leader.expiry().is_nominated(ino)
+    {
+        // Otherwise anybody could keep the files of other tenants from expiring.
+        let check = |_: &MetaState, checker: &AccessChecker<'_>| checker.check_readable(ino);
+        access::read(service, caller, "GetLayout", check).await?;
         leader.expiry().withdraw_nomination(ino).await;
     }
     let (attr, page, parent) = logged_changes::read(

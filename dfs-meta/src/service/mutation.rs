@@ -171,6 +171,11 @@ impl<'a> MutationContext<'a> {
         if let Op::Rmdir(op) = &mutation.op
             && let ino @ InodeId(1..) = InodeId(op.expected_ino)
             && (leader.sessions().may_be_pinned(ino) || leader.leases().is_leased(ino))
+            // The refusal must not reveal that a directory of another tenant is in use.
+            && service.raft.read_local(|state| {
+                let checker = AccessChecker::new(state, caller.credential());
+                checker.check_reachable(ino).is_ok()
+            })
         {
             return Err(LeaderError::Rejected(ApplyError::PreconditionFailed { ino }).into());
         }
@@ -301,8 +306,9 @@ impl<'a> MutationContext<'a> {
                 response.replaced = replaced.as_deref().map(Into::into);
             }
             CommandReply::Committed { files: results } => {
-                files.notify_committed(leader, |file| results.get(file).is_some_and(Result::is_ok));
-                files.notify_written(leader);
+                let is_committed = |file: usize| results.get(file).is_some_and(Result::is_ok);
+                files.notify_committed(leader, is_committed);
+                files.notify_written(leader, is_committed);
                 response.commits =
                     files.results_to_wire(caller, results.iter().map(Result::as_ref));
             }

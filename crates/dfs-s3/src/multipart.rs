@@ -241,8 +241,9 @@ pub(crate) async fn complete_multipart_upload(
     let id = &input.upload_id;
     let home = UploadArea::new(client, &input.bucket);
     let area = home.holding(path, id);
-    let assembled = match area.find(path, id).await? {
-        Some(upload) => assemble(client, &area, &upload, &input, &request.headers).await,
+    let upload = area.find(path, id).await?;
+    let assembled = match &upload {
+        Some(upload) => assemble(client, &area, upload, &input, &request.headers).await,
         None => Err(no_such_upload()),
     };
     let CompletedObject {
@@ -256,7 +257,8 @@ pub(crate) async fn complete_multipart_upload(
         Err(_) => find_completed(client, path, id).await?,
     };
     failpoint::hit(Failpoint::S3UploadCompleted);
-    if let Err(error) = home.discard(path, id).await {
+    let ended = upload.map(|upload| upload.directory.ino);
+    if let Err(error) = home.discard(path, id, ended).await {
         tracing::warn!(%error, "cannot remove the directory of a completed upload; it will expire");
     }
     Ok(S3Response::new(with_checksum!(
@@ -512,9 +514,10 @@ pub(crate) async fn abort_multipart_upload(
     let path = ObjectPath::new(&input.bucket, &input.key)?;
     let home = UploadArea::new(client, &input.bucket);
     let area = home.holding(path, &input.upload_id);
-    area.abort(&area.require(path, &input.upload_id).await?)
+    let upload = area.require(path, &input.upload_id).await?;
+    area.abort(&upload).await?;
+    home.discard(path, &upload.id, Some(upload.directory.ino))
         .await?;
-    home.discard(path, &input.upload_id).await?;
     Ok(S3Response::new(AbortMultipartUploadOutput::default()))
 }
 

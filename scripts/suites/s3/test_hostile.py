@@ -79,6 +79,40 @@ def test_foreign_directory_for_uploads_stops_neither_uploads_nor_their_expiry(s3
     assert bucket.get("f") == b"data"
 
 
+@pytest.mark.parametrize("uid", [0, 1001])
+def test_cleanup_leaves_other_directories_with_the_names_of_uploads(cluster, bucket, start_gateway, uid):
+    bucket.path.chmod(0o777)
+    user = bucket.through(cluster.client(key=cluster.create_key("--uid", str(uid)))) if uid else bucket
+    area = bucket.path / f".s3-uploads.{uid}"
+    user.upload_parts("f", [b"x"])
+    [abandoned] = area.iterdir()
+    record = os.getxattr(abandoned / "upload", "user.s3.upload")
+    in_area = area / ("0" * 48)
+    private, shared, with_foreign_record = (bucket.path / f"{area.name}.{digit * 47}x" for digit in "abc")
+    planted = {in_area: 0o700, private: 0o700, shared: 0o1777, with_foreign_record: 0o700}
+    for directory, mode in planted.items():
+        (directory / "d").mkdir(parents=True)
+        for name in ["00001", "d/f", "upload"]:
+            (directory / name).write_text("precious")
+        for path in [directory, *directory.rglob("*")]:
+            os.chown(path, uid, uid)
+        directory.chmod(mode)
+    os.setxattr(shared, "user.s3.multipart-directory", b"")
+    os.setxattr(with_foreign_record / "upload", "user.s3.upload", record)
+    os.chown(with_foreign_record / "upload", 1234, 1234)
+    # The cleanup reaches this directory last, and removes it because it is empty.
+    last = bucket.path / f"{area.name}.{'f' * 47}x"
+    last.mkdir(0o700)
+    os.chown(last, uid, uid)
+    for directory in [abandoned, *planted, last]:
+        os.utime(directory, (0, 0))
+    start_gateway()
+    wait_until(lambda: not last.exists())
+    assert not abandoned.exists()
+    for directory in planted:
+        assert [(directory / name).read_text() for name in ["00001", "d/f", "upload"]] == ["precious"] * 3
+
+
 @pytest.mark.parametrize("squatted", ["", "own/"])
 def test_user_of_a_sticky_bucket_cannot_block_the_uploads_of_another(cluster, bucket, squatted):
     bucket.path.chmod(0o1777)

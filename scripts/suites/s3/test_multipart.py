@@ -166,6 +166,31 @@ def test_abandoned_uploads_expire(bucket, start_gateway):
     bucket.complete_multipart_upload(**active)
 
 
+def test_parts_that_remain_of_an_ended_upload_expire(bucket, start_gateway):
+    bucket.upload_parts("f", [b"x"])
+    [directory] = bucket.path.glob(".s3-uploads.0/*")
+    (directory / "upload").unlink()
+    os.utime(directory, (0, 0))
+    start_gateway()
+    wait_until(lambda: not directory.exists())
+
+
+def test_uploads_of_earlier_releases_leave_nothing_behind(bucket, start_gateway):
+    """Releases up to 0.3.0 did not mark the directory of an upload."""
+    completed, aborted, abandoned = (bucket.upload_parts(key, [b"x", b"unused"]) for key in "abc")
+    area = bucket.path / ".s3-uploads.0"
+    for directory in area.iterdir():
+        os.removexattr(directory, "user.s3.multipart-directory")
+    completed["MultipartUpload"]["Parts"].pop()
+    bucket.complete_multipart_upload(**completed)
+    bucket.abort_multipart_upload(Key="b", UploadId=aborted["UploadId"])
+    assert os.listdir(area) == [abandoned["UploadId"]]
+    os.utime(area / abandoned["UploadId"], (0, 0))
+    start_gateway()
+    wait_until(lambda: not area.exists())
+    assert bucket.tree() == ["a"]
+
+
 def test_abort_and_completion_never_both_succeed(bucket):
     with ThreadPoolExecutor(2) as pool:
         for number in range(20):

@@ -16,6 +16,10 @@
 //!
 //! Anybody who may write to ROOT can take the name of an area, and the sticky bit may keep its user from taking it
 //! back. The upload then gets a *detached* id, and the directory `ROOT/.s3-uploads.UID.ID`, which nobody can guess.
+//!
+//! The same people can rename a directory in ROOT that they may not empty, and give it the name of an upload. The
+//! gateway cleans up with the keys of all users, so it must not trust that name. It unlinks files only in a directory
+//! that no other user can write to, and that has the [`RECORD_FILE`] or the [`DIRECTORY_XATTR`]. It never recurses.
 
 use std::{collections::BTreeMap, future::ready, pin::pin, time::Duration};
 
@@ -24,6 +28,7 @@ use dfs_client::{
     XattrMode, fs::SymlinkPolicy,
 };
 use dfs_os::failpoint::{self, Failpoint};
+use dfs_types::InodeId;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use s3s::{S3ErrorCode, dto::ETag};
 use serde::{Deserialize, Serialize};
@@ -41,6 +46,9 @@ use crate::{
 const RECORD_FILE: &[u8] = b"upload";
 /// The attribute of the [`RECORD_FILE`] that holds the [`UploadRecord`].
 const RECORD_XATTR: &[u8] = b"user.s3.upload";
+/// An empty attribute on the directory of an upload, which identifies the directory once the [`RECORD_FILE`] is gone.
+/// Releases up to 0.3.0 did not set it.
+const DIRECTORY_XATTR: &[u8] = b"user.s3.multipart-directory";
 /// The entry of [`UploadRecord::xattrs`] that holds the [`ChecksumPlan`]. The object does not get it.
 pub(super) const PLAN_XATTR: &str = "user.s3.checksum-plan";
 /// On the directory of an upload, followed by an octal mode: a part is the copy of a private file.
@@ -50,7 +58,7 @@ const ID_DIGITS: usize = 48;
 const DEPTH_DIGITS: usize = 4;
 /// Takes the place of the last random digit in a detached id.
 const DETACHED_MARK: char = 'x';
-/// Maximum attempts to create an upload while others remove the empty area.
+/// Maximum attempts to create an upload while others remove the empty area, and to remove one while parts arrive.
 const ATTEMPTS_MAX: usize = 32;
 /// Maximum number of parts that are removed, or of uploads that are looked up, at a time.
 const REQUESTS_IN_FLIGHT_MAX: usize = 32;
@@ -261,7 +269,7 @@ impl<'a> UploadArea<'a> {
         }
         let created = self.holding(path, &id).create(&id, record).await;
         if !matches!(created, Ok(true)) {
-            self.remove(&id).await?;
+            self.remove(&id, None).await?;
         }
         Ok(created?.then_some(id))
     }
@@ -274,6 +282,9 @@ impl<'a> UploadArea<'a> {
                 Ok(None) => break,
                 Ok(Some(dir)) => {
                     failpoint::hit(Failpoint::S3UploadCreated);
+                    self.client
+                        .setxattr(dir.ino, DIRECTORY_XATTR, b"", XattrMode::Any)
+                        .await?;
                     let file = PendingObject::create(self.client, &dir).await?;
                     file.setxattr(RECORD_XATTR, &value, XattrMode::Any).await?;
                     file.publish(dir.ino, RECORD_FILE, 0o077, None, None)
@@ -352,11 +363,16 @@ impl<'a> UploadArea<'a> {
         if self.directory(&lookup.attrs).is_none() {
             return Ok(None);
         }
+        // The owner of a file can set its attributes, even in a directory that is private to another user.
+        let record_file = lookup.attrs.get(names.len() - 1);
+        let is_owned = record_file.is_some_and(|file| file.uid == self.owner.0);
         let record = lookup
             .xattrs
             .get(RECORD_XATTR)
+            .filter(|_| is_owned)
             .and_then(|record| postcard::from_bytes(record).ok());
         let directory = lookup.attrs.into_iter().nth(names.len() - 2);
+        let directory = directory.filter(|directory| directory.kind == FileKind::Directory);
         Ok(directory.map(|directory| (directory, record)))
     }
 
@@ -473,29 +489,84 @@ impl<'a> UploadArea<'a> {
         }
     }
 
-    /// Removes all that remains of the upload `id` for `path`, in this area and in a nested one.
-    pub(super) async fn discard(&self, path: ObjectPath<'_>, id: &str) -> Result<()> {
+    /// Removes all that remains of the upload `id` for `path`, in this area and in a nested one. `ended` is the
+    /// directory whose [`RECORD_FILE`] the caller has just unlinked, if any. Returns whether all is gone.
+    pub(super) async fn discard(
+        &self,
+        path: ObjectPath<'_>,
+        id: &str,
+        ended: Option<InodeId>,
+    ) -> Result<bool> {
+        let mut is_gone = true;
         if id.len() > ID_DIGITS {
-            self.holding(path, id).remove(id).await?;
+            is_gone = self.holding(path, id).remove(id, ended).await?;
         }
-        self.remove(id).await
+        Ok(self.remove(id, ended).await? && is_gone)
     }
 
-    /// Removes the directory of an upload with its files, and the area if that was the last.
-    async fn remove(&self, id: &str) -> Result<()> {
-        let client = self.client;
+    /// Removes the directory of an upload with its files, and the area if that was the last. Returns whether the
+    /// directory is gone. It stays if it has anything that the gateway has not put there.
+    async fn remove(&self, id: &str, ended: Option<InodeId>) -> Result<bool> {
         let Some((directory, record)) = self.look_up(id).await? else {
-            return Ok(());
+            return Ok(true);
         };
-        let directory = directory.ino;
-        // This ends the upload. If a later step fails, the rest expires.
-        if record.is_some() {
-            ignore(
-                client.unlink(directory, RECORD_FILE).await,
-                ErrorCode::NotFound,
-            )?;
+        let has_had_record = record.is_some() || ended == Some(directory.ino);
+        let is_upload =
+            self.is_private(&directory) && (has_had_record || self.is_marked(&directory).await?);
+        // A gateway that dies before it has marked a new directory leaves it empty, so rmdir is tried in any case.
+        let mut is_gone = false;
+        for _ in 0..ATTEMPTS_MAX {
+            if is_upload {
+                self.unlink_parts(id, directory.ino).await?;
+                // After the parts, because nothing else may identify the directory if this removal is interrupted.
+                if record.is_some() {
+                    let unlinked = self.client.unlink(directory.ino, RECORD_FILE).await;
+                    ignore(unlinked, ErrorCode::NotFound)?;
+                }
+            }
+            is_gone = self.remove_empty_directory(id).await?;
+            // Requests that were in progress when the upload ended may still add parts.
+            if is_gone || !is_upload {
+                break;
+            }
         }
-        // One by one, because a whole tree would count against the quota while it is in the trash.
+        if !is_gone {
+            tracing::warn!(
+                path = self.path_of(id),
+                "a directory with the name of a multipart upload stays, because the gateway may not have \
+                 created its content; rename or remove it on a mount"
+            );
+        } else if UploadPlacement::of(id) == UploadPlacement::InArea
+            && let Err(error) = self
+                .dfs()
+                .remove_dir(self.prefix(UploadPlacement::InArea))
+                .await
+        {
+            // Usually it has other uploads. If not, the next removal tries again.
+            tracing::trace!(%error, "the directory of the uploads remains");
+        }
+        Ok(is_gone)
+    }
+
+    /// Returns whether only the user of this area can create files in `directory` and set its attributes. If there
+    /// is an ACL, the group bits of the mode are its mask.
+    fn is_private(&self, directory: &Attr) -> bool {
+        directory.uid == self.owner.0 && directory.mode & 0o022 == 0
+    }
+
+    async fn is_marked(&self, directory: &Attr) -> Result<bool> {
+        match self.client.listxattr(directory.ino).await {
+            Ok(names) => Ok(names.iter().any(|name| name.as_slice() == DIRECTORY_XATTR)),
+            // Another gateway has removed the directory meanwhile.
+            Err(error) if error.code() == ErrorCode::NotFound => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Unlinks the parts of the upload `id`. They are unlinked from the inode `directory`, because another directory
+    /// may have taken its path since it was checked.
+    async fn unlink_parts(&self, id: &str, directory: InodeId) -> Result<()> {
+        let client = self.client;
         stream::iter(self.parts(id).await?.into_keys())
             .map(|number| async move {
                 let removed = client.unlink(directory, part_name(number).as_bytes()).await;
@@ -503,22 +574,16 @@ impl<'a> UploadArea<'a> {
             })
             .buffer_unordered(REQUESTS_IN_FLIGHT_MAX)
             .try_collect::<()>()
-            .await?;
+            .await
+    }
+
+    /// Removes the directory of the upload `id` if it is empty. Returns whether it is gone.
+    async fn remove_empty_directory(&self, id: &str) -> Result<bool> {
         let dfs = self.dfs();
-        let path = self.path_of(id);
-        let removed = match dfs.remove_dir(&path).await {
-            // A part has arrived meanwhile.
-            Err(error) if error.code() == ErrorCode::NotEmpty => dfs.remove_dir_all(&path).await,
-            removed => removed,
-        };
-        ignore(removed, ErrorCode::NotFound)?;
-        if UploadPlacement::of(id) == UploadPlacement::InArea
-            && let Err(error) = dfs.remove_dir(self.prefix(UploadPlacement::InArea)).await
-        {
-            // Usually it has other uploads. If not, the next removal tries again.
-            tracing::trace!(%error, "the directory of the uploads remains");
+        match dfs.remove_dir(self.path_of(id)).await {
+            Err(error) if error.code() == ErrorCode::NotEmpty => Ok(false),
+            removed => ignore(removed, ErrorCode::NotFound).map(|()| true),
         }
-        Ok(())
     }
 
     /// Removes the uploads that have received no part in the `expiry` before `now_ns`, and directories
@@ -556,13 +621,13 @@ impl<'a> UploadArea<'a> {
         };
         let key = record.map(|record| record.key).unwrap_or_default();
         let Ok(path) = ObjectPath::new(&self.names[0], &key) else {
-            return self.remove(id).await.map(|()| true);
+            return self.remove(id, None).await;
         };
         let holder = self.holding(path, id).look_up(id).await?;
         if holder.is_some_and(|(dir, _)| !is_expired(&dir)) {
             return Ok(false);
         }
-        self.discard(path, id).await.map(|()| true)
+        self.discard(path, id, None).await
     }
 }
 

@@ -215,10 +215,20 @@ pub async fn look_up(
         let message = format!("cannot use /{}: it is not a directory", escape(path));
         return Err(CliError::from_code(ErrorCode::NotDirectory, message));
     }
-    let info = dfs.admin().subvolume_of(attr.ino).await;
-    let info = info.context("cannot find", path)?;
-    let own = info.filter(|info| info.root == attr.ino.0);
-    Ok((attr.ino, own.map(Into::into)))
+    let own = rooted_at(dfs, attr.ino).await;
+    Ok((attr.ino, own.context("cannot find", path)?))
+}
+
+/// Returns the subvolume whose root is the directory `root`, and never an enclosing one.
+///
+/// # Errors
+/// The deadline expired.
+pub async fn rooted_at(
+    dfs: &Connection,
+    root: InodeId,
+) -> Result<Option<SubvolumeView>, dfs_client::Error> {
+    let info = dfs.admin().subvolume_of(root).await?;
+    Ok(info.filter(|info| info.root == root.0).map(Into::into))
 }
 
 /// Returns the subvolume whose root is the directory at `path`.
@@ -255,6 +265,19 @@ pub async fn find_or_create(
     on_progress: impl Fn(ConversionProgress<'_>),
 ) -> Result<SubvolumeView, CliError> {
     let (root, existing) = look_up(dfs, path).await?;
+    convert(dfs, root, existing, on_progress).await
+}
+
+/// Like [`find_or_create`], for the directory `root`. `existing` is the result of [`rooted_at`].
+///
+/// # Errors
+/// Same as [`find_or_create`].
+pub async fn convert(
+    dfs: &Connection,
+    root: InodeId,
+    existing: Option<SubvolumeView>,
+    on_progress: impl Fn(ConversionProgress<'_>),
+) -> Result<SubvolumeView, CliError> {
     let is_new = existing.is_none();
     let mut subvolume = match existing {
         Some(subvolume) if subvolume.state == ConversionState::Ready => subvolume,

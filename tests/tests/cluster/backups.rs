@@ -314,6 +314,27 @@ fn backup_prune_and_restore_resume_after_each_crash_point() -> Result<()> {
 }
 
 #[test]
+fn restore_of_a_part_refuses_another_directory_with_its_temporary_name() -> Result<()> {
+    require::root()?;
+    let repository = TestRepository::new()?;
+    let site = start_with_data(with_faults())?;
+    run(&site.data(), "echo small > small")?;
+    repository.create(&site)?;
+    let restore = repository.restore_line("--only small --to /copy");
+    site.crash(&restore, "restore-staged")?;
+
+    let root = site.data().join("..");
+    run(
+        &root,
+        "name=$(echo .dfs-restore-*); mv $name aside; mkdir -m 700 $name; \
+         touch $name/restored $name/other",
+    )?;
+    ensure_rejected(site.cluster(), 4, &restore, "a restore has not created")?;
+    run(&root, "test -e .dfs-restore-*/restored; test ! -e copy")?;
+    site.finish()
+}
+
+#[test]
 fn damage_and_a_wrong_key_are_reported() -> Result<()> {
     let repository = TestRepository::new()?;
     let site = start_with_data(Cluster::builder())?;

@@ -178,10 +178,15 @@ async fn restore_whole(
     dfs.create_dir_all(to_path(&path))
         .await
         .context("cannot create", &path)?;
-    receive(out, dfs, selection, &path, losses).await
+    let (root, _) = subvolume::look_up(dfs, &path).await?;
+    receive(out, dfs, selection, root, &path, losses).await
 }
 
 /// Receives the part in a temporary subvolume beside `to`, and then moves it.
+///
+/// Whoever may write to the parent can give the temporary name to another directory at any time. The directory is
+/// therefore checked once, and then addressed only by its inode. Otherwise the last steps would delete the snapshots,
+/// the quota and the policy of whichever subvolume has the name by then.
 async fn restore_part(
     out: Output,
     dfs: &Connection,
@@ -221,10 +226,16 @@ async fn restore_part(
     let staging = attr.ino;
     let mut stats = StreamStats::default();
     if find(dfs, staging, PART_NAME.as_bytes()).await?.is_none() {
-        stats = receive(out, dfs, selection, &staging_path, losses).await?;
+        stats = receive(out, dfs, selection, staging, &staging_path, losses).await?;
+    } else if client.readdir(staging, b"", 2, false).await?.entries.len() > 1 {
+        let message = format!(
+            "cannot use /{}: it has files that a restore has not created",
+            escape(&staging_path)
+        );
+        return Err(CliError::already_exists(message).hint("rename it"));
     }
     failpoint::hit(Failpoint::RestoreStaged);
-    if let (_, Some(info)) = subvolume::look_up(dfs, &staging_path).await? {
+    if let Some(info) = subvolume::rooted_at(dfs, staging).await? {
         let id = SubvolumeId(info.id);
         finish_promotion(dfs, id).await?;
         let request = v1::ListSnapshotsRequest {
@@ -259,16 +270,17 @@ async fn find(dfs: &Connection, dir: InodeId, name: &[u8]) -> Result<Option<Inod
     }
 }
 
-/// Restores into the directory `path`, which must be empty or have an interrupted restore. Counts the
-/// paths that are not restored exactly in `losses`.
+/// Restores into the directory `root`, which must be empty or have an interrupted restore. Errors call it
+/// `path`. Counts the paths that are not restored exactly in `losses`.
 async fn receive(
     out: Output,
     dfs: &Connection,
     selection: BackupSelection<'_>,
+    root: InodeId,
     path: &[u8],
     losses: &Cell<u64>,
 ) -> Result<StreamStats, CliError> {
-    let (root, info) = subvolume::look_up(dfs, path).await?;
+    let info = subvolume::rooted_at(dfs, root).await?;
     let refusal = |reason: &str| {
         CliError::from_code(
             ErrorCode::NotEmpty,
@@ -297,7 +309,7 @@ async fn receive(
         _ if is_empty => {}
         _ => return Err(refusal("it is not empty")),
     }
-    let info = subvolume::find_or_create(dfs, path, |_| {}).await?;
+    let info = subvolume::convert(dfs, root, info, |_| {}).await?;
     revoke_senders(dfs, &info).await?;
     let id = SubvolumeId(info.id);
     let settings = SetTarget {

@@ -110,7 +110,7 @@ impl Provisioner {
         }
     }
 
-    /// Creates the directories of the layout, unless they exist.
+    /// Creates the directories of the layout, unless they exist, and checks that only root can write to them.
     pub(super) async fn create_layout(&self) -> Result<(), CsiError> {
         let volumes = self.layout.volumes();
         if let Some(root) = Path::new(&volumes).parent() {
@@ -123,6 +123,17 @@ impl Provisioner {
             self.layout.snapshot_records(),
         ] {
             self.create_directory(&path, LAYOUT_MODE).await?;
+            // Another user may have taken the name first. The controller would then revoke the tokens and delete the
+            // directories that this user's records name, with the rights of an administrator.
+            let attr = self.dfs.symlink_metadata(&path).await?.into_attr();
+            if attr.kind != FileKind::Directory || attr.uid != 0 || attr.mode & 0o022 != 0 {
+                let reason = "it is not a directory that only root can write to; check its content, \
+                              and give it the owner 0 and the mode 0700";
+                return Err(CsiError::Damaged {
+                    path,
+                    reason: reason.to_owned(),
+                });
+            }
         }
         Ok(())
     }

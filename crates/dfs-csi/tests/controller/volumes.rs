@@ -9,6 +9,7 @@ use dfs_csi::{
         volume_capability::{AccessType, BlockVolume, access_mode::Mode},
     },
 };
+use dfs_types::SetAttr;
 use futures::{StreamExt as _, stream};
 use tonic::Code;
 
@@ -344,4 +345,22 @@ async fn volume_is_created_and_deleted_within_an_enclosing_subvolume() {
         .await
         .unwrap();
     fixture.assert_clean().await;
+}
+
+#[tokio::test]
+async fn directory_of_records_that_another_user_can_write_to_is_refused() {
+    let fixture = Fixture::start().await;
+    fixture.create(&empty_volume("a")).await.unwrap();
+    let metadata = fixture.dfs.metadata("/csi/deleted").await.unwrap();
+    for (uid, mode) in [(1000, 0o700), (0, 0o1777)] {
+        let change = SetAttr {
+            uid: Some(uid),
+            mode: Some(mode),
+            ..SetAttr::default()
+        };
+        let client = fixture.dfs.client();
+        client.setattr(metadata.attr().ino, change).await.unwrap();
+        let status = fixture.create(&empty_volume("b")).await.unwrap_err();
+        assert!(status.message().contains("/csi/deleted"), "{status:?}");
+    }
 }

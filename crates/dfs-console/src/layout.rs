@@ -39,7 +39,7 @@ const REFRESH_CACHE_TTL: Duration = Duration::from_millis(1500);
 /// Time after which the handler of a page is cancelled.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which the browser gets a response although its action is still running.
-const ACTION_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const ACTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Age of the data from which the banner appears although no poll has failed yet.
 const STALE_AGE: Duration = Duration::from_secs(5);
 /// Maximum number of notices that wait for their redirect.

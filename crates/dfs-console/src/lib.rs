@@ -17,6 +17,7 @@ mod events;
 mod files;
 mod layout;
 mod links;
+mod listener;
 mod metadata;
 mod monitor;
 mod nodes;
@@ -51,6 +52,7 @@ use tokio::net::TcpListener;
 use crate::{
     console::Console,
     layout::PageServer,
+    listener::{BoundedListener, CONNECTION_AGE_MAX, close_connection},
     page::{Page, PageError},
 };
 
@@ -84,6 +86,7 @@ pub async fn serve(
     listener: TcpListener,
 ) -> io::Result<()> {
     let console = Console::new(dfs.clone(), login_token);
+    let listener = BoundedListener::new(listener, CONNECTION_AGE_MAX);
     tokio::select! {
         result = axum::serve(listener, router(&console)).into_future() => result,
         never = console.monitor().run(dfs) => match never {},
@@ -102,6 +105,7 @@ fn router(console: &Arc<Console>) -> Router {
     assets()
         .merge(pages)
         .layer(middleware::map_response(add_security_headers))
+        .layer(middleware::map_response(close_connection))
 }
 
 /// The routes that need a login.

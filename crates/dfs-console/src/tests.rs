@@ -13,12 +13,13 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     task::JoinHandle,
-    time::Instant,
+    time::{Instant, timeout},
 };
 
 use dfs_admin_views::{error::CliError, event::EventView, status::ClusterStatus};
 
 use super::{
+    listener::CONNECTIONS_MAX,
     monitor::{ClusterData, PollResult},
     url::PageUrl,
     *,
@@ -30,6 +31,8 @@ const TIB: u64 = 1 << 40;
 const HOSTILE: &str = "\"'><img src=x onerror=alert(1)>`<b>`";
 /// Upper limit for the size of a page, however large the cluster is.
 const PAGE_BYTES_MAX: usize = 200_000;
+/// How long a test waits for a connection to be closed. Less than [`CONNECTION_AGE_MAX`].
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 struct TestConsole {
     console: Arc<Console>,
@@ -46,6 +49,10 @@ struct HttpResponse {
 
 impl TestConsole {
     async fn start(data: ClusterData) -> Self {
+        Self::start_with_age_limit(data, CONNECTION_AGE_MAX).await
+    }
+
+    async fn start_with_age_limit(data: ClusterData, age_max: Duration) -> Self {
         let credentials = admin_credentials();
         let options = Options::new(vec!["127.0.0.1:1".into()], credentials);
         let token = SecretToken::generate();
@@ -56,8 +63,10 @@ impl TestConsole {
             ..Default::default()
         });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let listener = BoundedListener::new(listener, age_max);
         Self {
-            address: listener.local_addr().unwrap(),
+            address,
             server: tokio::spawn(axum::serve(listener, router(&console)).into_future()),
             console,
             token: token_text,
@@ -66,6 +75,13 @@ impl TestConsole {
 
     fn cookie(&self) -> String {
         format!("Cookie: dfs_console_{}={}", self.address.port(), self.token)
+    }
+
+    /// Opens a connection, and sends `text` on it.
+    async fn connect(&self, text: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(self.address).await.unwrap();
+        stream.write_all(text.as_bytes()).await.unwrap();
+        stream
     }
 
     async fn send(&self, request_line: &str, headers: &[&str], body: &str) -> HttpResponse {
@@ -78,8 +94,7 @@ impl TestConsole {
             request += &format!("{header}\r\n");
         }
         request += &format!("\r\n{body}");
-        let mut stream = TcpStream::connect(self.address).await.unwrap();
-        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut stream = self.connect(&request).await;
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
@@ -109,6 +124,16 @@ impl Drop for TestConsole {
     fn drop(&mut self) {
         self.server.abort();
     }
+}
+
+/// Returns what the console sends until it closes or resets the connection.
+async fn read_until_closed(stream: &mut TcpStream) -> Vec<u8> {
+    let mut received = Vec::new();
+    let read = timeout(CLOSE_TIMEOUT, stream.read_to_end(&mut received)).await;
+    if let Err(error) = read.expect("the console closes the connection") {
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+    }
+    received
 }
 
 fn admin_credentials() -> Credentials {
@@ -476,6 +501,41 @@ async fn outage_shows_the_last_data_with_its_age() {
     assert!(page.contains("The cluster is unreachable.") && page.contains(" s old."));
     assert!(page.contains("data-level=\"unknown\"") && page.contains("storage-3"));
     assert_eq!(console.get("/nodes/1/drain").await.status, 503);
+}
+
+#[tokio::test]
+async fn request_that_does_not_finish_is_closed() {
+    let age_max = Duration::from_millis(200);
+    let console = TestConsole::start_with_age_limit(cluster(3, ""), age_max).await;
+    let without_body = format!(
+        "POST /nodes/1/drain HTTP/1.1\r\nHost: {}\r\n{}\r\nContent-Length: 100\r\n\r\ncsrf=",
+        console.address,
+        console.cookie()
+    );
+    for text in ["", "GET / HTTP/1.1\r\nHost: ", without_body.as_str()] {
+        let mut stream = console.connect(text).await;
+        assert!(read_until_closed(&mut stream).await.is_empty(), "{text:?}");
+    }
+}
+
+#[tokio::test]
+async fn connection_is_closed_after_its_response() {
+    let console = TestConsole::start(cluster(3, "")).await;
+    let request = "GET /assets/logo.svg HTTP/1.1\r\nHost: console\r\n\r\n";
+    let mut stream = console.connect(request).await;
+    let response = read_until_closed(&mut stream).await;
+    assert!(response.starts_with(b"HTTP/1.1 200"));
+}
+
+#[tokio::test]
+async fn idle_connections_make_room_for_a_request() {
+    let console = TestConsole::start(cluster(3, "")).await;
+    let mut idle = Vec::new();
+    for _ in 0..CONNECTIONS_MAX {
+        idle.push(console.connect("").await);
+    }
+    console.page("/").await;
+    assert!(read_until_closed(&mut idle[0]).await.is_empty());
 }
 
 #[test]

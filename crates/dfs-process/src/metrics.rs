@@ -48,6 +48,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// exited by then.
 const ATTEMPTS_MAX: u32 = 10;
 
+/// Maximum number of connections.
+const CONNECTIONS_MAX: usize = 16;
 /// Maximum number of concurrent requests per connection; each may hold a response in memory.
 const STREAMS_MAX: u32 = 4;
 /// Age at which a connection is closed, even during a response, because the client may never read
@@ -129,7 +131,7 @@ async fn serve_on(
         .max_concurrent_streams(STREAMS_MAX)
         .add_routes(Routes::from(routes))
         .serve_with_incoming_shutdown(
-            transport::incoming_plain(listener, CONNECTION_AGE_MAX),
+            transport::incoming_plain(listener, CONNECTIONS_MAX, CONNECTION_AGE_MAX),
             stop,
         )
         .await

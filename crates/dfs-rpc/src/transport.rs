@@ -88,8 +88,6 @@ const HANDSHAKE_TIMEOUT: Duration = IDLE_TIMEOUT;
 /// How long a connection without a valid certificate may stay open: enough to join the cluster or
 /// to receive an error.
 const UNAUTHENTICATED_AGE_MAX: Duration = Duration::from_secs(5);
-/// Connections to a listener without TLS.
-const PLAIN_CONNECTIONS_MAX: usize = 16;
 /// Concurrent requests per connection.
 const STREAMS_MAX: u32 = 4096;
 
@@ -510,11 +508,16 @@ fn accept_connections(
     })
 }
 
-/// Returns the connections of a listener without TLS, for an HTTP server that has no secrets. Each is
-/// closed after `age_max`, or earlier if there are too many.
-pub fn incoming_plain(listener: impl Into<Listener>, age_max: Duration) -> Incoming {
+/// Returns the connections of a listener without TLS, for an HTTP server. Each is closed after
+/// `age_max`, or when it has sent 256 KiB. Beyond `connections_max`, a new connection evicts the oldest
+/// one of the address that has the most.
+pub fn incoming_plain(
+    listener: impl Into<Listener>,
+    connections_max: usize,
+    age_max: Duration,
+) -> Incoming {
     let limits = ConnectionLimits {
-        unauthenticated: PLAIN_CONNECTIONS_MAX,
+        unauthenticated: connections_max,
         ..ConnectionLimits::from_rlimit()
     };
     Box::pin(

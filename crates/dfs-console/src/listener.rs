@@ -1,0 +1,69 @@
+//! Accepts connections within limits on their number and their age.
+//!
+//! A connection carries one request, so the limit on its age is a deadline for that request. It
+//! covers a peer that sends nothing, one that sends its headers or its body slowly, and one that
+//! does not read the response.
+
+use std::{future::pending, io, time::Duration};
+
+use axum::{
+    http::{HeaderValue, header},
+    response::Response,
+    serve::Listener,
+};
+use dfs_rpc::transport::{self, Connection, Incoming};
+use futures::StreamExt as _;
+use tokio::net::TcpListener;
+
+use crate::layout::ACTION_TIMEOUT;
+
+/// Maximum number of connections. A browser opens up to six.
+pub(crate) const CONNECTIONS_MAX: usize = 128;
+/// Age at which a connection is closed: the time of the slowest handler, and some for the network.
+pub(crate) const CONNECTION_AGE_MAX: Duration =
+    ACTION_TIMEOUT.saturating_add(Duration::from_secs(15));
+
+/// A listener that keeps at most [`CONNECTIONS_MAX`] connections open. A further one evicts the
+/// oldest of the address that has the most, so idle connections cannot keep a browser out.
+pub(crate) struct BoundedListener(Incoming);
+
+impl BoundedListener {
+    /// Each connection of `listener` is closed when it has been open for `age_max`.
+    pub(crate) fn new(listener: TcpListener, age_max: Duration) -> Self {
+        Self(transport::incoming_plain(
+            listener,
+            CONNECTIONS_MAX,
+            age_max,
+        ))
+    }
+}
+
+impl Listener for BoundedListener {
+    type Io = Connection;
+    /// No handler needs the address of its peer.
+    type Addr = ();
+
+    async fn accept(&mut self) -> (Self::Io, Self::Addr) {
+        while let Some(accepted) = self.0.next().await {
+            match accepted {
+                Ok(connection) => return (connection, ()),
+                // If the process is out of descriptors, the stream has already warned and paused.
+                Err(error) => tracing::debug!(%error, "cannot accept a connection"),
+            }
+        }
+        // The stream of a TCP listener does not end.
+        pending().await
+    }
+
+    fn local_addr(&self) -> io::Result<Self::Addr> {
+        Ok(())
+    }
+}
+
+/// Middleware that closes the connection after `response`. A browser could otherwise send an action
+/// on a connection that is about to reach its age limit, and would not learn the result.
+pub(crate) async fn close_connection(mut response: Response) -> Response {
+    let close = HeaderValue::from_static("close");
+    response.headers_mut().insert(header::CONNECTION, close);
+    response
+}

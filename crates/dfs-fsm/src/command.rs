@@ -72,6 +72,10 @@ pub const LIFECYCLE_VERSION: u32 = 3;
 /// The feature version from which the log marks sessions for the next leader.
 pub const SESSION_MARKS_VERSION: u32 = 4;
 
+/// The feature version from which the depth, the extended attributes and the damage of one part of a
+/// tree do not stop the mirror of the rest.
+pub(crate) const MIRROR_ISOLATION_VERSION: u32 = 4;
+
 /// Like [`feature_version_of`], for a change of a mirror or backup. A node of an earlier release would
 /// ignore the new fields, and so derive another state.
 #[must_use]

@@ -20,6 +20,7 @@ pub(crate) mod fixture;
 mod footprint;
 mod frozen_schema;
 mod layers;
+mod mirror_isolation;
 mod mirror_model;
 mod model;
 mod namespace;

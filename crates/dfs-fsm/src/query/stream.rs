@@ -13,6 +13,10 @@
 //!
 //! Pages depend only on the two snapshots and the cursor, so any metadata node can continue a stream.
 //! The cursor has passed through the receiver, and is validated.
+//!
+//! Every page lists the ancestors of its records again, and the depth of a tree has no limit. The
+//! longest path of a page therefore does not count towards its size. If it did, each page in a deep
+//! tree would be full before its first record, and the stream would take quadratic time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +35,7 @@ use prost::{Message as _, bytes::Bytes};
 
 use super::{dentry, extent, history, inode};
 use crate::{
+    command::MIRROR_ISOLATION_VERSION,
     core_state::CoreState,
     error::ApplyError,
     kv::{Key as _, TableId, encode_key},
@@ -40,8 +45,13 @@ use crate::{
     },
 };
 
-/// A page ends once its records and inodes take this many bytes.
-const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// A page ends once its records take this many bytes.
+const RECORD_BYTES_MAX: usize = 1 << 20;
+/// A page ends once its inodes take this many bytes, apart from its longest path. The limit is high
+/// because the changes of several deep trees can alternate in the change index.
+const LOCATOR_BYTES_MAX: usize = 6 << 20;
+/// Decoding this many bytes of extended attributes counts as one visit.
+const XATTR_BYTES_PER_VISIT: usize = 1024;
 /// A page ends once it has examined this many changes and extents for each record that it may have.
 const VISITS_PER_RECORD: usize = 32;
 /// A page ends once it moves this many directories. For each, the receiver visits all its ancestors.
@@ -73,6 +83,16 @@ struct ChangeRange {
     goal: SnapshotId,
 }
 
+/// The rules by which a page ends. A rewind reads its pages in the state machine, so all nodes must end
+/// them at the same record, whatever their release.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PagingRules {
+    /// Before [`MIRROR_ISOLATION_VERSION`]: all ancestors count towards the limits of the records.
+    Original,
+    /// The longest path is free, and each name is looked up only once.
+    Amortized,
+}
+
 /// Produces one page. `None` stands for an empty tree on either side.
 pub(crate) struct StreamReader<'a> {
     state: &'a CoreState,
@@ -84,15 +104,23 @@ pub(crate) struct StreamReader<'a> {
     /// The top directories of the targets whose content is replaced.
     replaced: BTreeSet<InodeId>,
     limits: StreamLimits,
+    rules: PagingRules,
     cursor: v1::StreamCursor,
     page: StreamPage,
     inode_indexes: BTreeMap<InodeId, u32>,
     chunk_indexes: BTreeMap<ChunkId, u32>,
     /// Whether a directory is present in a snapshot.
     present: BTreeMap<(SnapshotId, InodeId), bool>,
-    message_bytes: usize,
+    /// The results of [`Self::name_in`].
+    names: BTreeMap<(SnapshotId, InodeId), Option<DentryKey>>,
+    record_bytes: usize,
+    locator_bytes: usize,
+    /// The most that one inode and its ancestors have added to `locator_bytes`.
+    longest_path_bytes: usize,
     data_bytes: u64,
     visits: usize,
+    /// The most that the ancestors of one inode in one snapshot have added to `visits`.
+    longest_walk: usize,
     directory_moves: usize,
 }
 
@@ -127,6 +155,11 @@ impl<'a> StreamReader<'a> {
                 }
             }
         }
+        let rules = if state.cluster().header().feature_version >= MIRROR_ISOLATION_VERSION {
+            PagingRules::Amortized
+        } else {
+            PagingRules::Original
+        };
         Self {
             state,
             root: subvolume.root,
@@ -135,14 +168,19 @@ impl<'a> StreamReader<'a> {
             ranges,
             replaced,
             limits,
+            rules,
             cursor: v1::StreamCursor::default(),
             page: StreamPage::default(),
             inode_indexes: BTreeMap::new(),
             chunk_indexes: BTreeMap::new(),
             present: BTreeMap::new(),
-            message_bytes: 0,
+            names: BTreeMap::new(),
+            record_bytes: 0,
+            locator_bytes: 0,
+            longest_path_bytes: 0,
             data_bytes: 0,
             visits: 0,
+            longest_walk: 0,
             directory_moves: 0,
         }
     }
@@ -178,11 +216,30 @@ impl<'a> StreamReader<'a> {
     }
 
     fn is_full(&self) -> bool {
-        self.page.message.records.len() >= self.limits.records
-            || self.visits >= self.limits.records * VISITS_PER_RECORD
+        let visits_max = self.limits.records * VISITS_PER_RECORD;
+        let is_spent = match self.rules {
+            PagingRules::Original => {
+                self.visits >= visits_max
+                    || self.record_bytes + self.locator_bytes >= RECORD_BYTES_MAX
+            }
+            // The longest path is walked once in each of the two snapshots.
+            PagingRules::Amortized => {
+                self.visits >= visits_max + 2 * self.longest_walk
+                    || self.record_bytes >= RECORD_BYTES_MAX
+                    || self.locator_bytes >= LOCATOR_BYTES_MAX + self.longest_path_bytes
+            }
+        };
+        is_spent
+            || self.page.message.records.len() >= self.limits.records
             || self.directory_moves >= DIRECTORY_MOVES_MAX
             || self.data_bytes >= self.limits.data_bytes
-            || self.message_bytes >= MESSAGE_BYTES_MAX
+    }
+
+    /// Counts work that the original rules ignore.
+    fn charge(&mut self, visits: usize) {
+        if self.rules == PagingRules::Amortized {
+            self.visits += visits;
+        }
     }
 
     fn continue_in(&mut self, dir: InodeId, after: &[u8]) {
@@ -353,6 +410,14 @@ impl<'a> StreamReader<'a> {
         inode::get(self.state, ino.in_snapshot(snapshot?))
     }
 
+    /// Like [`Self::inode_in`], for an inode that every record of a page may decode again.
+    fn charged_inode_in(&mut self, snapshot: Option<SnapshotId>, ino: InodeId) -> Option<Inode> {
+        let inode = self.inode_in(snapshot, ino)?;
+        let value_bytes: usize = inode.xattrs.values().map(Vec::len).sum();
+        self.charge(inode.xattrs.len() + value_bytes / XATTR_BYTES_PER_VISIT);
+        Some(inode)
+    }
+
     fn is_present(&mut self, snapshot: Option<SnapshotId>, ino: InodeId) -> bool {
         let Some(snapshot) = snapshot else {
             return false;
@@ -385,6 +450,7 @@ impl<'a> StreamReader<'a> {
             }
         };
         self.visits += descendants.len();
+        self.longest_walk = self.longest_walk.max(descendants.len());
         let found = descendants.into_iter().map(|key| (key, is_present));
         self.present.extend(found);
         is_present
@@ -392,8 +458,21 @@ impl<'a> StreamReader<'a> {
 
     /// The first name of an inode that is in a present directory.
     fn name_in(&mut self, snapshot: Option<SnapshotId>, ino: InodeId) -> Option<DentryKey> {
-        let inode = self.inode_in(snapshot, ino)?;
         let snapshot = snapshot?;
+        // If the first name of a file is in the trash, the search reads all its names. Without the
+        // earlier result, it would do so again for the record of each name.
+        if let Some(name) = self.names.get(&(snapshot, ino)) {
+            return name.clone();
+        }
+        let name = self.find_name(snapshot, ino);
+        if self.rules == PagingRules::Amortized {
+            self.names.insert((snapshot, ino), name.clone());
+        }
+        name
+    }
+
+    fn find_name(&mut self, snapshot: SnapshotId, ino: InodeId) -> Option<DentryKey> {
+        let inode = self.inode_in(Some(snapshot), ino)?;
         let state = self.state;
         // A file can have very many names, and the first is almost always present.
         let others =
@@ -428,7 +507,7 @@ impl<'a> StreamReader<'a> {
     // Records
 
     fn push(&mut self, kind: Kind) {
-        self.message_bytes += kind.encoded_len();
+        self.record_bytes += kind.encoded_len();
         let record = v1::StreamRecord { kind: Some(kind) };
         self.page.message.records.push(record);
     }
@@ -450,17 +529,20 @@ impl<'a> StreamReader<'a> {
             unlisted.push((ino, entry.name, in_base));
             ino = entry.parent;
         };
+        let mut path_bytes = 0;
         for (ino, name, in_base) in unlisted.into_iter().rev() {
             let locator = v1::InodeLocator {
                 directory: index,
                 name: name.into(),
                 in_base,
             };
-            self.message_bytes += locator.encoded_len();
+            path_bytes += locator.encoded_len();
             self.page.message.inodes.push(locator);
             index = self.page.message.inodes.len() as u32;
             self.inode_indexes.insert(ino, index);
         }
+        self.locator_bytes += path_bytes;
+        self.longest_path_bytes = self.longest_path_bytes.max(path_bytes);
         Ok(index)
     }
 
@@ -482,14 +564,18 @@ impl<'a> StreamReader<'a> {
             name: Bytes::copy_from_slice(&entry.name),
             inode: None,
         };
+        let inode = self.charged_inode_in(self.goal, ino);
         if self.is_present(self.base, ino) {
-            let kind = self.inode_in(self.goal, ino).map(|inode| inode.file_kind());
-            self.directory_moves += usize::from(kind == Some(FileKind::Directory));
+            if inode.is_some_and(|inode| inode.is_directory()) {
+                self.directory_moves += 1;
+                // The receiver walks up from the new name, which must not exceed its work budget.
+                self.charge(self.longest_walk);
+            }
             addition.inode = Some(stream_addition::Inode::Existing(self.locate(ino)?));
             self.push(Kind::Addition(addition));
             return Ok(());
         }
-        let inode = self.inode_in(self.goal, ino).ok_or_else(invalid_cursor)?;
+        let inode = inode.ok_or_else(invalid_cursor)?;
         let mut created = v1::StreamInode {
             kind: kind_to_wire(inode.file_kind()).into(),
             link_key: if inode.nlink > 1 { ino.0 } else { 0 },
@@ -559,6 +645,7 @@ impl<'a> StreamReader<'a> {
         let mut old_extents = base.map(extents_in).into_iter().flatten().peekable();
         let mut new_extents = extents_in(goal).peekable();
         let index = self.locate(ino)?;
+        let first_offset = offset;
         let mut written_end = None;
         loop {
             while old_extents
@@ -573,7 +660,12 @@ impl<'a> StreamReader<'a> {
             let Some(start) = next.iter().flatten().map(|extent| extent.offset).min() else {
                 break;
             };
-            if self.is_full() {
+            // Finding the file may have filled the page. If the page ended there, the next one would
+            // start from the same cursor, and the stream would never end.
+            let must_advance = self.rules == PagingRules::Amortized
+                && self.page.message.records.is_empty()
+                && offset == first_offset;
+            if self.is_full() && !must_advance {
                 self.cursor.file = Some(stream_cursor::File { ino: ino.0, offset });
                 return Ok(());
             }
@@ -631,8 +723,15 @@ impl<'a> StreamReader<'a> {
         };
         if let Some(base) = self.base.filter(|_| range.is_shared) {
             for source in [clone_source, part.chunk.ino()] {
-                let mut extents =
-                    extent::extents_of(self.state, source.in_snapshot(base), part.offset);
+                let inode = self.charged_inode_in(Some(base), source);
+                let content = inode.and_then(|inode| inode.file().ok());
+                let mut extents = extent::overlapping(
+                    self.state,
+                    source.in_snapshot(base),
+                    &content.unwrap_or_default(),
+                    part.offset,
+                    u64::MAX,
+                );
                 let found = extents
                     .next()
                     .and_then(|found| found.clip(part.offset, part.end()));

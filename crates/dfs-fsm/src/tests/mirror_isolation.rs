@@ -1,0 +1,229 @@
+//! What one tenant puts into its directory does not stop or slow the mirror of an enclosing one.
+
+use dfs_proto::v1::{
+    self,
+    change_mirror_request::{Change, Empty, SetTarget},
+    log_subvolume,
+    mutate_request::Op,
+};
+use dfs_types::{
+    InodeId, SessionId, SnapshotId, SubvolumeId,
+    commit::FileCommit,
+    credential::{Credential, Role},
+};
+
+use super::fixture::*;
+use crate::{
+    ApplyError, ApplyResult, Command, CommandBatch, CommandReply, MetaState, StreamLimits,
+    command::MIRROR_ISOLATION_VERSION, limits::WorkLimits,
+};
+
+/// The limits with which the leader serves a stream.
+const LIMITS: StreamLimits = StreamLimits {
+    records: 4096,
+    data_bytes: 8 << 20,
+};
+/// With the longest names, the path through this many directories exceeds the records of a page.
+const DEPTH: usize = 4600;
+/// No transfer of these tests needs more pages.
+const PAGES_MAX: usize = 5;
+
+/// A cluster that mirrors `/source` to `/target`. Unlike [`Fixture`], it does not check the
+/// invariants after each command, which would take quadratic time for these trees.
+struct MirrorFixture {
+    state: MetaState,
+    now_ns: i64,
+    session: SessionId,
+    seq: u64,
+    source: InodeId,
+    target: InodeId,
+    /// The snapshot that the target has. Its token is `transfers`.
+    base: Option<SnapshotId>,
+    transfers: u64,
+}
+
+impl MirrorFixture {
+    fn new() -> Self {
+        let mut fixture = Fixture::new();
+        *fixture.state.core_mut().limits_mut() = WorkLimits::default();
+        fixture.must(Command::SetFeatureVersion(MIRROR_ISOLATION_VERSION));
+        let client = fixture.session(1);
+        let [source, target] = ["source", "target"].map(|name| {
+            let root = fixture.mkdir(client, ROOT, name);
+            let create = log_subvolume::Change::Create(root.0);
+            let create = v1::LogSubvolume::new(SubvolumeId::NONE, create);
+            fixture.must(Command::Subvolume(create));
+            root
+        });
+        let administrator = Credential {
+            role: Role::Admin,
+            ..unrestricted()
+        };
+        let session = fixture.session_of(&administrator, 2);
+        let mut mirror = Self {
+            state: fixture.state,
+            now_ns: fixture.now_ns,
+            session,
+            seq: 0,
+            source,
+            target,
+            base: None,
+            transfers: 0,
+        };
+        mirror.change_target(Change::SetTarget(SetTarget {
+            keep: 1,
+            ..SetTarget::default()
+        }));
+        mirror
+    }
+
+    fn apply(&mut self, command: Command) -> ApplyResult {
+        self.now_ns += 10;
+        let batch = CommandBatch {
+            now_ns: self.now_ns,
+            commands: vec![command],
+        };
+        self.state.apply(&batch).remove(0)
+    }
+
+    fn run(&mut self, op: Op) -> ApplyResult {
+        self.seq += 1;
+        flatten(self.apply(Command::Mutate(v1::MutateRequest {
+            session_id: self.session.0,
+            seq: self.seq,
+            acked: self.seq - 1,
+            op: Some(op),
+        })))
+    }
+
+    fn create(&mut self, op: Op) -> InodeId {
+        match self.run(op) {
+            Ok(CommandReply::Mutated { attr, .. }) => attr.ino,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Returns the commit that creates a file whose content is the chunk with the number `chunk`.
+    fn new_file(&mut self, parent: InodeId, name: &str, chunk: u8) -> FileCommit {
+        let reply = self.run(Op::LeaseInodes(v1::LeaseInodes { count: 1 }));
+        let Ok(CommandReply::InodesLeased { first }) = reply else {
+            panic!("{reply:?}");
+        };
+        appending(creating(first, parent, name), &[stored(chunk, &[1, 2, 3])])
+    }
+
+    fn create_file(&mut self, parent: InodeId, name: &str, chunk: u8) -> InodeId {
+        let file = self.new_file(parent, name, chunk);
+        self.create(commit(file))
+    }
+
+    /// Creates [`DEPTH`] directories inside each other, and returns the innermost one.
+    fn create_deep_tree(&mut self) -> InodeId {
+        let name = "d".repeat(255);
+        (0..DEPTH).fold(self.source, |dir, _| self.create(mkdir(dir, &name)))
+    }
+
+    fn subvolume(&self, root: InodeId) -> SubvolumeId {
+        self.state.namespace().subvolume_of(root).unwrap().id
+    }
+
+    fn change_target(&mut self, change: Change) {
+        let request = v1::ChangeMirrorRequest {
+            subvolume: self.subvolume(self.target).0,
+            repository: String::new(),
+            change: Some(change),
+        };
+        self.apply(Command::Mirror(request)).unwrap();
+    }
+
+    fn describe_target(&self) -> v1::GetMirrorTargetResponse {
+        let namespace = self.state.namespace();
+        namespace.describe_mirror_target(self.target).unwrap()
+    }
+
+    fn take_snapshot(&mut self) -> SnapshotId {
+        let id = self.subvolume(self.source);
+        let snapshot = v1::LogSnapshot {
+            name: self.now_ns.to_string(),
+            period: v1::SnapshotPeriod::Unspecified.into(),
+            token: self.transfers + 1,
+        };
+        let create = v1::LogSubvolume::new(id, log_subvolume::Change::CreateSnapshot(snapshot));
+        self.apply(Command::Subvolume(create)).unwrap();
+        self.state.namespace().snapshots(id).next_back().unwrap().id
+    }
+
+    /// Sends a new snapshot, and returns the number of its pages.
+    fn sync(&mut self) -> Result<usize, ApplyError> {
+        let snapshot = self.take_snapshot();
+        let mut request = v1::Receive {
+            root: self.target.0,
+            base_token: self.transfers,
+            snapshot: Some(v1::IncomingSnapshot {
+                token: self.transfers + 1,
+                name: format!("mirror-{}", self.transfers),
+                ..v1::IncomingSnapshot::default()
+            }),
+            ..v1::Receive::default()
+        };
+        self.run(receive(request.clone(), Vec::new()))?;
+        for pages in 1..=PAGES_MAX {
+            let namespace = self.state.namespace();
+            let page =
+                namespace.read_stream(self.base, snapshot, &request.previous_cursor, LIMITS)?;
+            let cursor = page.message.cursor.clone();
+            let is_last = page.message.is_last;
+            request.page = Some(page.message);
+            self.run(receive(request.clone(), page.chunks))?;
+            request.previous_cursor = cursor;
+            if is_last {
+                while self.describe_target().target.unwrap().is_busy() {
+                    self.change_target(Change::Advance(Empty {}));
+                }
+                self.base = Some(snapshot);
+                self.transfers += 1;
+                return Ok(pages);
+            }
+        }
+        panic!("the stream has more than {PAGES_MAX} pages");
+    }
+}
+
+#[test]
+fn nested_directories_take_as_many_pages_as_adjacent_ones() {
+    let mut mirror = MirrorFixture::new();
+    for number in 0..DEPTH {
+        mirror.create(mkdir(mirror.source, &format!("{number:0255}")));
+    }
+    let adjacent_pages = mirror.sync().unwrap();
+
+    let innermost = mirror.create_deep_tree();
+    assert_eq!(mirror.sync().unwrap(), adjacent_pages);
+
+    for number in 0..100 {
+        mirror.create_file(innermost, &number.to_string(), 1);
+    }
+    assert_eq!(mirror.sync().unwrap(), 1);
+}
+
+#[test]
+fn links_of_a_file_whose_first_name_is_in_the_trash_take_linear_work() {
+    const LINKS: u64 = 1000;
+    let mut mirror = MirrorFixture::new();
+    let dir = mirror.create(mkdir(mirror.source, "removed"));
+    let file = mirror.create_file(dir, "first", 1);
+    for number in 0..LINKS {
+        let name = number.to_string();
+        mirror.run(link(file, mirror.source, &name)).unwrap();
+    }
+    let removal = v1::RemoveTree {
+        parent: mirror.source.0,
+        name: "removed".into(),
+    };
+    mirror.run(Op::RemoveTree(removal)).unwrap();
+
+    let snapshot = mirror.take_snapshot();
+    let read = |state: &MetaState| state.namespace().read_stream(None, snapshot, b"", LIMITS);
+    let page = mirror.state.read_metered(50 * LINKS, read);
+    assert!(page.expect("within the budget").unwrap().message.is_last);
+}

@@ -15,12 +15,12 @@ use dfs_proto::{
 };
 use dfs_types::{
     ChunkId, ChunkRef, ChunkSlice, CredentialId, ErrorCode, InodeId, SnapshotId, SubvolumeId,
-    Timestamp, credential::Capability, layout::Replicas, name,
+    Timestamp, acl::ACCESS_ACL_XATTR, credential::Capability, layout::Replicas, name,
 };
 
 use super::{attr::initial_xattrs, commit::resolve_slice, entries};
 use crate::{
-    command::RESCUE_VERSION,
+    command::{MIRROR_ISOLATION_VERSION, RESCUE_VERSION},
     core_state::CoreState,
     error::{ApplyError, InvalidEdit},
     query::{dentry, inode, path, replicas, replication},
@@ -314,13 +314,19 @@ impl<'a> StreamWriter<'a> {
     fn set_attributes(&mut self, attributes: &v1::StreamAttributes) -> Result<(), ApplyError> {
         let mut inode = self.load(attributes.inode)?;
         let xattrs = attributes.xattrs.iter();
-        let xattrs: Vec<_> = xattrs
+        // A new file inherits its ACL after its other attributes have been checked, so on the source
+        // they can exceed the limits together. The ACL is therefore checked on its own.
+        let is_acl_separate =
+            self.state.cluster().header().feature_version >= MIRROR_ISOLATION_VERSION;
+        let (acl, others): (Vec<_>, Vec<_>) = xattrs
             .map(|xattr| (xattr.name.to_vec(), xattr.value.to_vec()))
-            .collect();
+            .partition(|(name, _)| is_acl_separate && name.as_slice() == ACCESS_ACL_XATTR);
+        let invalid = |_: ErrorCode| ApplyError::stream("an extended attribute is invalid");
+        let mut xattrs = initial_xattrs(&inode.kind, &others).map_err(invalid)?;
+        xattrs.extend(initial_xattrs(&inode.kind, &acl).map_err(invalid)?);
         let time =
             |wire| convert::timestamp(wire).map_err(|_| ApplyError::stream("a time is invalid"));
-        inode.xattrs = initial_xattrs(&inode.kind, &xattrs)
-            .map_err(|_| ApplyError::stream("an extended attribute is invalid"))?;
+        inode.xattrs = xattrs;
         inode.mode = attributes.mode & 0o7777;
         inode.uid = attributes.uid;
         inode.gid = attributes.gid;

@@ -24,7 +24,7 @@ fn encode(entries: &[(u16, u16, u32)]) -> Vec<u8> {
 }
 
 /// An ACL with `u:7:rw-` and `g::---`, whose other entries correspond to `mode`.
-fn extended_acl(mode: u16) -> Vec<u8> {
+pub(super) fn extended_acl(mode: u16) -> Vec<u8> {
     encode(&[
         (0x01, mode >> 6, u32::MAX),
         (0x02, 6, 7),
@@ -42,7 +42,7 @@ fn minimal_acl(mode: u16) -> Vec<u8> {
     ])
 }
 
-fn set_xattr(ino: InodeId, name: &[u8], value: Vec<u8>) -> Op {
+pub(super) fn set_xattr(ino: InodeId, name: &[u8], value: Vec<u8>) -> Op {
     Op::SetXattr(v1::SetXattr {
         ino: ino.0,
         name: name.to_vec().into(),

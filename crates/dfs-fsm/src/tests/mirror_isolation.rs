@@ -7,12 +7,17 @@ use dfs_proto::v1::{
     mutate_request::Op,
 };
 use dfs_types::{
-    InodeId, SessionId, SnapshotId, SubvolumeId,
-    commit::FileCommit,
+    Attr, InodeId, SessionId, SnapshotId, SubvolumeId,
+    acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
+    commit::{FileCommit, NewLink},
     credential::{Credential, Role},
+    xattr::VALUE_BYTES_MAX,
 };
 
-use super::fixture::*;
+use super::{
+    acls::{extended_acl, set_xattr},
+    fixture::*,
+};
 use crate::{
     ApplyError, ApplyResult, Command, CommandBatch, CommandReply, MetaState, StreamLimits,
     command::MIRROR_ISOLATION_VERSION, limits::WorkLimits,
@@ -141,6 +146,12 @@ impl MirrorFixture {
         namespace.describe_mirror_target(self.target).unwrap()
     }
 
+    /// Looks up a name in the top directory of the published snapshot.
+    fn published(&self, name: &str) -> Option<Attr> {
+        let namespace = self.state.namespace();
+        namespace.lookup(self.target, name.as_bytes()).ok()
+    }
+
     fn take_snapshot(&mut self) -> SnapshotId {
         let id = self.subvolume(self.source);
         let snapshot = v1::LogSnapshot {
@@ -226,4 +237,30 @@ fn links_of_a_file_whose_first_name_is_in_the_trash_take_linear_work() {
     let read = |state: &MetaState| state.namespace().read_stream(None, snapshot, b"", LIMITS);
     let page = mirror.state.read_metered(50 * LINKS, read);
     assert!(page.expect("within the budget").unwrap().message.is_last);
+}
+
+#[test]
+fn target_accepts_an_inherited_acl_beyond_the_limit_of_extended_attributes() {
+    let mut mirror = MirrorFixture::new();
+    let default_acl = set_xattr(mirror.source, DEFAULT_ACL_XATTR, extended_acl(0o770));
+    mirror.run(default_acl).unwrap();
+    let mut file = mirror.new_file(mirror.source, "full", 1);
+    let new = file.create.as_mut().unwrap();
+    new.link = NewLink::Replacing { umask: 0 };
+    new.xattrs = (0..4)
+        .map(|number| {
+            (
+                format!("user.{number}").into_bytes(),
+                vec![0; VALUE_BYTES_MAX],
+            )
+        })
+        .collect();
+    let original = mirror.create(commit(file));
+
+    mirror.sync().unwrap();
+    let copy = mirror.published("full").unwrap().ino;
+    let namespace = mirror.state.namespace();
+    let acl = namespace.getxattr(original, ACCESS_ACL_XATTR).unwrap();
+    assert_eq!(namespace.getxattr(copy, ACCESS_ACL_XATTR), Ok(acl));
+    assert_eq!(namespace.listxattr(copy), namespace.listxattr(original));
 }

@@ -618,7 +618,9 @@ impl ChunkFetch<'_> {
     fn record_failure(&mut self, node: &Arc<StorageNode>, error: &RpcError) {
         self.tried.record(&node.address(), error);
         match error.code {
-            ErrorCode::Corrupt | ErrorCode::ChunkMissing => {
+            // A node refuses a range that does not fit its replica, which happens if the chunk was
+            // committed with a false length. The node is healthy, and waiting would change nothing.
+            ErrorCode::Corrupt | ErrorCode::ChunkMissing | ErrorCode::InvalidArgument => {
                 self.bad_nodes.push(node.id);
                 self.fetcher
                     .locator

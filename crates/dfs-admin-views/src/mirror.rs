@@ -134,7 +134,11 @@ impl MirrorView {
             keep: Some(target.keep),
             periodic: counts(target.periodic_or_default()),
             damage: (!target.incomplete_files.is_empty()).then(|| {
-                let files = pluralize(target.incomplete_files.len() as u64, "file");
+                let files = if target.has_unlisted_files() {
+                    "more files than the target can list".to_owned()
+                } else {
+                    pluralize(target.incomplete_files.len() as u64, "file")
+                };
                 format!("the source could not read all data of {files}")
             }),
             last_complete_snapshot: (target.last_complete != 0).then_some(target.last_complete),

@@ -10,7 +10,15 @@
 mod clones;
 mod repack;
 
-use std::{num::NonZeroU64, ops::AddAssign, sync::Arc, time::Duration};
+use std::{
+    num::NonZeroU64,
+    ops::AddAssign,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use dfs_os::failpoint::{self, Failpoint};
@@ -80,6 +88,11 @@ pub trait StreamSource {
         chunks: Vec<v1::ChunkRef>,
         slices: &[v1::ChunkSlice],
     ) -> impl Future<Output = Result<Vec<Option<Bytes>>, Self::Error>>;
+
+    /// Whether [`Self::read_data`] has reported data as lost only because its storage nodes are dead.
+    fn has_met_outage(&self) -> bool {
+        false
+    }
 }
 
 /// The stream between two snapshots of a cluster.
@@ -87,6 +100,7 @@ pub struct SnapshotReader<'a> {
     client: &'a Client,
     base: Option<SnapshotId>,
     snapshot: SnapshotId,
+    has_met_outage: AtomicBool,
 }
 
 impl<'a> SnapshotReader<'a> {
@@ -97,6 +111,7 @@ impl<'a> SnapshotReader<'a> {
             client,
             base,
             snapshot,
+            has_met_outage: AtomicBool::new(false),
         }
     }
 
@@ -171,7 +186,12 @@ impl StreamSource for SnapshotReader<'_> {
         let probes = ranges.iter().map(|range| async move {
             match reader.read_all(std::slice::from_ref(range)).await {
                 Ok(mut data) => Ok(data.pop()),
-                Err(error) if self.is_lost(range, &error) => Ok(None),
+                Err(error) if self.is_lost(range, &error) => {
+                    if matches!(error, Error::ChunkUnavailable { .. }) {
+                        self.has_met_outage.store(true, Ordering::Relaxed);
+                    }
+                    Ok(None)
+                }
                 Err(error) => Err(error),
             }
         });
@@ -180,6 +200,10 @@ impl StreamSource for SnapshotReader<'_> {
             .buffered(PROBES_MAX)
             .try_collect()
             .await
+    }
+
+    fn has_met_outage(&self) -> bool {
+        self.has_met_outage.load(Ordering::Relaxed)
     }
 }
 
@@ -438,6 +462,8 @@ struct StreamSender<'a> {
 struct StoredPage {
     page: v1::StreamPage,
     data_bytes: u64,
+    /// See [`v1::Receive::allows_unlisted_files`].
+    allows_unlisted_files: bool,
     _pin: PinGuard,
 }
 
@@ -483,11 +509,13 @@ impl<'a> StreamSender<'a> {
         };
         let apply = async move {
             let mut count = 0;
-            while let Some(page) = receiver.recv().await {
+            while let Some(mut page) = receiver.recv().await {
                 if count == SMALL_PAGES_MAX && self.records_max < PAGE_RECORDS_MAX {
                     return Ok(StreamProgress::Partial);
                 }
                 count += 1;
+                // Not only for the page that has met the outage: later ones may clone its lost ranges.
+                page.allows_unlisted_files &= !source.has_met_outage();
                 on_page(
                     self.apply_page(page, cursor)
                         .await
@@ -511,6 +539,7 @@ impl<'a> StreamSender<'a> {
         Ok(StoredPage {
             page,
             data_bytes: chunks.iter().map(|data| data.len() as u64).sum(),
+            allows_unlisted_files: self.plan.request.allows_unlisted_files,
             _pin: pin,
         })
     }
@@ -540,6 +569,7 @@ impl<'a> StreamSender<'a> {
         let request = v1::Receive {
             page: Some(stored.page),
             previous_cursor: cursor.clone(),
+            allows_unlisted_files: stored.allows_unlisted_files,
             ..self.plan.request.clone()
         };
         let request_bytes = request.encoded_len();

@@ -1,9 +1,10 @@
 //! Finds the ranges of files that the target of a mirror cannot read.
 //!
-//! The target knows the files in which a transfer has skipped data. Of the data that it has lost itself it
-//! knows only the chunks, because no index leads from a chunk to its files. Those take a walk of the tree.
+//! The target names a limited number of the files in which a transfer has skipped data. Of the data that it
+//! has lost itself it knows only the chunks, because no index leads from a chunk to its files. Those chunks,
+//! and the files that it does not name, take a walk of the tree.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use dfs_client::{
@@ -15,6 +16,20 @@ use dfs_proto::v1;
 use dfs_types::{ChunkId, FileKind, InodeId};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
+use tokio::time::timeout;
+
+/// The time that a transfer spends on examining the files that the target names. Their owner chooses how
+/// many directories and extents that takes.
+const NAMED_SEARCH_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// The files with skipped data that a transfer looks for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GapScope {
+    /// Those that the target names. Otherwise a client that has damaged enough of its own files would add
+    /// a walk of the whole tree to every scheduled transfer.
+    Named,
+    All,
+}
 
 /// The unreadable parts of one file.
 pub(crate) struct FileGaps {
@@ -28,6 +43,7 @@ pub(crate) struct FileGaps {
 pub(crate) async fn find(
     target: &Client,
     state: &v1::GetMirrorTargetResponse,
+    scope: GapScope,
 ) -> Result<Vec<FileGaps>, Error> {
     let root = InodeId(state.published_root);
     let lost = state.lost_chunk_ids.iter();
@@ -37,17 +53,19 @@ pub(crate) async fn find(
         unreadable: lost.chain([ChunkId::LOST]).collect(),
         found: Mutex::default(),
     };
-    if state.lost_chunk_ids.is_empty() {
-        for path in &state.incomplete_paths {
-            let mut ino = root;
-            for name in path.split(|byte| *byte == b'/') {
-                ino = target.lookup(ino, name).await?.ino;
-            }
-            search.examine(path.clone(), ino).await?;
-        }
-    } else {
-        tracing::debug!("the target has lost chunks, so all its files are examined");
+    let has_unnamed_files = state
+        .target
+        .as_ref()
+        .is_some_and(|record| record.incomplete_files.len() > state.incomplete_paths.len());
+    if !state.lost_chunk_ids.is_empty() || (has_unnamed_files && scope == GapScope::All) {
+        tracing::debug!("the target does not name all files that lack data, so all are examined");
         walk_tree(&search, (Vec::new(), root)).await?;
+    } else {
+        let named = search.examine_paths(root, &state.incomplete_paths);
+        match timeout(NAMED_SEARCH_TIME_MAX, named).await {
+            Ok(result) => result?,
+            Err(_) => tracing::debug!("the remaining incomplete files wait for a later transfer"),
+        }
     }
     Ok(search.found.into_inner())
 }
@@ -59,6 +77,17 @@ struct GapSearch<'a> {
 }
 
 impl GapSearch<'_> {
+    async fn examine_paths(&self, root: InodeId, paths: &[Bytes]) -> Result<(), Error> {
+        for path in paths {
+            let mut ino = root;
+            for name in path.split(|byte| *byte == b'/') {
+                ino = self.target.lookup(ino, name).await?.ino;
+            }
+            self.examine(path.clone(), ino).await?;
+        }
+        Ok(())
+    }
+
     async fn examine(&self, path: Bytes, ino: InodeId) -> Result<(), Error> {
         let mut ranges = Vec::new();
         let mut offset = 0;

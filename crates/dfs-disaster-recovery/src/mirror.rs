@@ -12,6 +12,7 @@ pub use self::verification::{Mismatch, VerifyStats, verify};
 use crate::{
     StreamStats, SyncMode, TransferError,
     error::failure,
+    gaps::GapScope,
     snapshot_tree::SnapshotTree,
     source::{ClaimedSource, Destination, NAMED_FILES_MAX, summarize},
     target::TargetSite,
@@ -45,7 +46,8 @@ pub async fn connect(source: &Client, credentials: Credentials) -> Result<Client
 /// Returns `None` if another process is running the mirror. `progress` receives cumulative statistics.
 ///
 /// Data that the cluster has lost is skipped, and tried again by each later transfer. The record of the
-/// mirror names those files. Data that the target has lost is sent again.
+/// mirror names those files. A scheduled run tries only those that the target names. Data that the target
+/// has lost is sent again.
 ///
 /// If the future is dropped, the claim on the mirror lasts until the session of `client` ends.
 ///
@@ -64,7 +66,11 @@ pub async fn sync(
             let reason = "the cluster is in safe mode; run `dfsctl safe-mode leave` first";
             return Err(failure(ErrorCode::ReadOnly, reason).into());
         }
-        source.send(target, mode, progress).await
+        let target = target.with_gap_scope(match mode {
+            SyncMode::Scheduled => GapScope::Named,
+            SyncMode::Current | SyncMode::Restart => GapScope::All,
+        });
+        source.send(&target, mode, progress).await
     })
     .await
 }
@@ -122,13 +128,16 @@ fn condition_of(
             path.escape_ascii()
         )
     });
-    let count = target
-        .target
-        .as_ref()
-        .map_or(0, |t| t.incomplete_files.len());
+    let record = target.target.as_ref();
+    let count = record.map_or(0, |record| record.listed_files().count());
     let mut damage = summarize(named.collect(), count);
+    if record.is_some_and(v1::MirrorTarget::has_unlisted_files) {
+        damage += if damage.is_empty() { "" } else { "; " };
+        damage += "the target cannot list all incomplete files: `dfsctl mirror verify` names them, and \
+                   `dfsctl mirror sync` tries them again";
+    }
     if !target.lost_chunk_ids.is_empty() {
-        damage += if count == 0 { "" } else { "; " };
+        damage += if damage.is_empty() { "" } else { "; " };
         damage += "the target has lost data, whose files `dfsctl mirror verify` names";
     }
     v1::BackupCondition {

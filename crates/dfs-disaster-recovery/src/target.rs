@@ -14,7 +14,10 @@ use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    StreamStats, TransferError, error::failure, gaps, repository::SnapshotFiles as _,
+    StreamStats, TransferError,
+    error::failure,
+    gaps::{self, GapScope},
+    repository::SnapshotFiles as _,
     snapshot_tree::SnapshotTree,
 };
 
@@ -29,11 +32,21 @@ pub(crate) struct TargetSite<'a> {
     client: &'a Client,
     /// [`SubvolumeId::NONE`] for the target of the client's credential.
     subvolume: SubvolumeId,
+    gap_scope: GapScope,
 }
 
 impl<'a> TargetSite<'a> {
     pub(crate) fn new(client: &'a Client, subvolume: SubvolumeId) -> Self {
-        Self { client, subvolume }
+        Self {
+            client,
+            subvolume,
+            gap_scope: GapScope::Named,
+        }
+    }
+
+    /// Returns the same target, to which transfers send the skipped data in `gap_scope` again.
+    pub(crate) fn with_gap_scope(&self, gap_scope: GapScope) -> Self {
+        Self { gap_scope, ..*self }
     }
 
     pub(crate) fn client(&self) -> &'a Client {
@@ -79,6 +92,7 @@ impl<'a> TargetSite<'a> {
                     root: state.root,
                     base_token,
                     snapshot: Some(snapshot.clone()),
+                    allows_unlisted_files: state.accepts_unlisted_files,
                     ..v1::Receive::default()
                 },
                 rate_limit,
@@ -132,7 +146,8 @@ impl<'a> TargetSite<'a> {
         // Data on dead nodes must not delay everything else by a deadline for each range. The order is
         // random, so that every file gets its turn in some run.
         let mut patience = RESEND_WAIT_MAX;
-        let mut files = (gaps::find(self.client, state).await).map_err(TransferError::Target)?;
+        let files = gaps::find(self.client, state, self.gap_scope).await;
+        let mut files = files.map_err(TransferError::Target)?;
         files.shuffle(&mut rand::rng());
         for gaps::FileGaps { path, ranges } in &files {
             let names = path.split(|byte| *byte == b'/');

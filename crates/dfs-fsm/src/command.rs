@@ -109,6 +109,7 @@ pub fn feature_version_of(op: &Op) -> u32 {
         Op::Rename(op) if op.whiteout.is_some() => 3,
         Op::Unlink(op) if op.expected_ino != 0 => 3,
         Op::ClaimDirectories(_) => 3,
+        Op::Receive(request) if request.allows_unlisted_files => MIRROR_ISOLATION_VERSION,
         Op::Receive(v1::Receive {
             page: Some(page), ..
         }) if page.records.iter().any(is_lost_range) => RESCUE_VERSION,

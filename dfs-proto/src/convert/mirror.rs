@@ -98,6 +98,24 @@ impl v1::MirrorStatus {
 }
 
 impl v1::MirrorTarget {
+    /// The key in `incomplete_files` that stands for the files which did not fit. No inode has this number.
+    pub const UNLISTED_FILES_KEY: u64 = 0;
+
+    /// The inode number and the number of lost extents of each file that `incomplete_files` lists.
+    pub fn listed_files(&self) -> impl Iterator<Item = (u64, u32)> {
+        let entries = self.incomplete_files.iter();
+        entries
+            .map(|(ino, extents)| (*ino, *extents))
+            .filter(|(ino, _)| *ino != Self::UNLISTED_FILES_KEY)
+    }
+
+    /// Whether other files than the [listed](Self::listed_files) ones may lack data.
+    #[must_use]
+    pub fn has_unlisted_files(&self) -> bool {
+        self.incomplete_files
+            .contains_key(&Self::UNLISTED_FILES_KEY)
+    }
+
     /// The hourly, daily and weekly snapshots that the target keeps.
     #[must_use]
     pub fn periodic_or_default(&self) -> SnapshotSchedule {

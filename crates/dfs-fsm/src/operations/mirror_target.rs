@@ -24,9 +24,12 @@ use dfs_types::{
     subvolume::Usage,
 };
 
-use super::{stream_writer::StreamWriter, subvolume_change, suspension};
+use super::{
+    stream_writer::{ExcessLoss, StreamWriter},
+    subvolume_change, suspension,
+};
 use crate::{
-    command::{ApplyResult, CommandReply, RESCUE_VERSION},
+    command::{ApplyResult, CommandReply, MIRROR_ISOLATION_VERSION, RESCUE_VERSION},
     components::optional_snapshot,
     core_state::CoreState,
     error::{ApplyError, MirrorError},
@@ -36,7 +39,7 @@ use crate::{
         stream::{StreamLimits, StreamReader},
         subvolume,
     },
-    records::{ChunkUsage, NewSnapshot, SnapshotOrigin, SnapshotRecord, Subvolume},
+    records::{ChunkUsage, LinkState, NewSnapshot, SnapshotOrigin, SnapshotRecord, Subvolume},
     update::inode_update::InodeUpdate,
 };
 
@@ -139,10 +142,17 @@ pub(crate) fn receive(
             && update
                 .incoming()
                 .is_some_and(|incoming| incoming.token == snapshot.token);
+        let excess_loss = if request.allows_unlisted_files {
+            ExcessLoss::LeaveUnlisted
+        } else {
+            ExcessLoss::Refuse
+        };
         match &request.page {
             None if is_current => Ok(()),
             None => update.begin(request.base_token, snapshot),
-            Some(page) if is_current => update.write_received(page, &request.previous_cursor),
+            Some(page) if is_current => {
+                update.write_received(page, &request.previous_cursor, excess_loss)
+            }
             Some(_) => Err(update.error(MirrorError::Moved)),
         }
     })?;
@@ -306,6 +316,7 @@ impl TargetUpdate<'_> {
         &mut self,
         page: &v1::StreamPage,
         previous_cursor: &[u8],
+        excess_loss: ExcessLoss,
     ) -> Result<(), ApplyError> {
         let transfer = self.target.transfer.take();
         let mut transfer = transfer
@@ -317,7 +328,8 @@ impl TargetUpdate<'_> {
         let chunks = page.chunks.iter().map(ChunkRef::try_from);
         let chunks: Vec<_> = chunks.collect::<Result<_, _>>()?;
         let before = self.state.savepoint();
-        self.writer(&mut transfer).write(page, &chunks)?;
+        self.writer(&mut transfer)
+            .write(page, &chunks, excess_loss)?;
         if transfer.is_complete && transfer.parked == 0 {
             self.check_result(&transfer)?;
         }
@@ -361,8 +373,14 @@ impl TargetUpdate<'_> {
         };
         let reader = StreamReader::new(self.state, &self.subvolume, base, goal, limits);
         let page = reader.read(&transfer.cursor)?;
+        let feature_version = self.state.cluster().header().feature_version;
+        let excess_loss = if feature_version >= MIRROR_ISOLATION_VERSION {
+            ExcessLoss::LeaveUnlisted
+        } else {
+            ExcessLoss::Refuse
+        };
         self.writer(&mut transfer)
-            .write(&page.message, &page.chunks)?;
+            .write(&page.message, &page.chunks, excess_loss)?;
         self.target.transfer = Some(transfer);
         Ok(())
     }
@@ -417,6 +435,11 @@ impl TargetUpdate<'_> {
 
     fn publish(&mut self, snapshot: v1::IncomingSnapshot) -> Result<(), ApplyError> {
         drop_unlisted(self.state, self.now_ns, self.target.base)?;
+        if self.target.has_unlisted_files() && self.is_all_loss_listed() {
+            self.target
+                .incomplete_files
+                .remove(&v1::MirrorTarget::UNLISTED_FILES_KEY);
+        }
         if self.target.incomplete_files.is_empty() {
             self.target.last_complete = 0;
         }
@@ -438,6 +461,23 @@ impl TargetUpdate<'_> {
         self.target.base = self.target.published;
         self.target.progress.get_or_insert_default().complete_ns = taken_ns;
         invalidate_view(self.state, self.subvolume.root)
+    }
+
+    /// Whether the targets of this cluster list every lost extent of its current files.
+    ///
+    /// A target does not notice when an unlisted file is repaired or removed. But all lost extents refer
+    /// to one chunk, whose refcount shows whether any is left. That count covers the whole cluster, so
+    /// unlisted loss in another directory keeps this target incomplete too.
+    fn is_all_loss_listed(&self) -> bool {
+        let lost = self.state.chunk(ChunkId::LOST);
+        let existing = lost.map_or(0, |chunk| chunk.refs_from(LinkState::Linked));
+        let others = self.state.mirrors().targets().map(|(_, target)| target);
+        let listed: u64 = others
+            .chain([&self.target])
+            .flat_map(|target| target.listed_files())
+            .map(|(_, extents)| u64::from(extents))
+            .sum();
+        u64::from(existing) <= listed
     }
 
     /// Deletes the snapshots of mirrors that are beyond the retention, to make room for one more.

@@ -35,9 +35,19 @@ use crate::{
 
 /// Maximum number of names of one inode during a transfer, in which each may also be parked.
 const NAMES_MAX: u32 = 2 * entries::LINK_MAX + 1;
-/// Maximum number of files with lost data in a target. A source that has lost more has a failure that
-/// will probably end, and the last snapshot is the better copy until then.
+/// Maximum number of files with lost data that the record of a target lists. Every page rewrites that
+/// record.
 const INCOMPLETE_FILES_MAX: usize = 4096;
+
+/// What a page does if more than [`INCOMPLETE_FILES_MAX`] files lack data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ExcessLoss {
+    /// It fails. The source may have an outage, and the last snapshot is the better copy until that ends.
+    Refuse,
+    /// It records only that there are further files. Any client can damage as many of its own files as it
+    /// likes, which must not keep the files of the others from the target.
+    LeaveUnlisted,
+}
 
 /// Changes the working tree on behalf of one transfer.
 pub(super) struct StreamWriter<'a> {
@@ -49,6 +59,7 @@ pub(super) struct StreamWriter<'a> {
     transfer: &'a mut v1::MirrorTransfer,
     /// See [`v1::MirrorTarget::incomplete_files`].
     incomplete_files: &'a mut BTreeMap<u64, u32>,
+    excess_loss: ExcessLoss,
     locators: &'a [v1::InodeLocator],
     /// The inode for each index of the page, once it has been used.
     located: Vec<Option<InodeId>>,
@@ -72,6 +83,7 @@ impl<'a> StreamWriter<'a> {
             base,
             transfer,
             incomplete_files,
+            excess_loss: ExcessLoss::Refuse,
             locators: &[],
             located: Vec::new(),
         }
@@ -82,7 +94,9 @@ impl<'a> StreamWriter<'a> {
         mut self,
         page: &'a v1::StreamPage,
         chunks: &[ChunkRef],
+        excess_loss: ExcessLoss,
     ) -> Result<(), ApplyError> {
+        self.excess_loss = excess_loss;
         self.locators = &page.inodes;
         self.located = vec![None; page.inodes.len() + 1];
         self.located[0] = Some(self.root);
@@ -411,19 +425,38 @@ impl<'a> StreamWriter<'a> {
         Ok(())
     }
 
+    /// The count of a file is never too high. It can be too low, or absent, only while the target has
+    /// unlisted files.
     fn count_lost_extents(&mut self, ino: InodeId, added: i64) -> Result<(), ApplyError> {
         let before = self.incomplete_files.remove(&ino.0).unwrap_or(0);
         if let Ok(count @ 1..) = u32::try_from(i64::from(before) + added) {
-            self.incomplete_files.insert(ino.0, count);
+            if self.excess_loss == ExcessLoss::LeaveUnlisted
+                && self.listed_file_count() >= INCOMPLETE_FILES_MAX
+            {
+                self.incomplete_files
+                    .insert(v1::MirrorTarget::UNLISTED_FILES_KEY, 1);
+            } else {
+                self.incomplete_files.insert(ino.0, count);
+            }
         }
         // A rewind only returns to an earlier state, and must not fail.
-        if self.incomplete_files.len() > INCOMPLETE_FILES_MAX && self.transfer.incoming().is_some()
+        if self.excess_loss == ExcessLoss::Refuse
+            && self.listed_file_count() > INCOMPLETE_FILES_MAX
+            && self.transfer.incoming().is_some()
         {
             return Err(ApplyError::stream(
-                "its source has lost data of too many files",
+                "its source cannot read too many files; start or remove the dead storage nodes of the \
+                 source, or upgrade the source if it has none",
             ));
         }
         Ok(())
+    }
+
+    fn listed_file_count(&self) -> usize {
+        let has_unlisted = self
+            .incomplete_files
+            .contains_key(&v1::MirrorTarget::UNLISTED_FILES_KEY);
+        self.incomplete_files.len() - usize::from(has_unlisted)
     }
 }
 

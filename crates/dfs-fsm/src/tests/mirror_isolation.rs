@@ -5,9 +5,11 @@ use dfs_proto::v1::{
     change_mirror_request::{Change, Empty, SetTarget},
     log_subvolume,
     mutate_request::Op,
+    stream_range::Content,
+    stream_record::Kind,
 };
 use dfs_types::{
-    Attr, InodeId, SessionId, SnapshotId, SubvolumeId,
+    Attr, ErrorCode, InodeId, SessionId, SnapshotId, SubvolumeId,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
     commit::{FileCommit, NewLink},
     credential::{Credential, Role},
@@ -20,7 +22,7 @@ use super::{
 };
 use crate::{
     ApplyError, ApplyResult, Command, CommandBatch, CommandReply, MetaState, StreamLimits,
-    command::MIRROR_ISOLATION_VERSION, limits::WorkLimits,
+    StreamPage, command::MIRROR_ISOLATION_VERSION, limits::WorkLimits,
 };
 
 /// The limits with which the leader serves a stream.
@@ -32,6 +34,22 @@ const LIMITS: StreamLimits = StreamLimits {
 const DEPTH: usize = 4600;
 /// No transfer of these tests needs more pages.
 const PAGES_MAX: usize = 5;
+/// The number of the chunk that the source cannot read.
+const DAMAGED_CHUNK: u8 = 9;
+/// More files than a target lists.
+const DAMAGED_FILES: usize = 4200;
+
+/// Turns the data of [`DAMAGED_CHUNK`] into lost ranges, as the sender does.
+fn skip_damaged_data(page: &mut StreamPage) {
+    for record in &mut page.message.records {
+        if let Some(Kind::Range(range)) = &mut record.kind
+            && let Some(Content::Data(data)) = range.content
+            && page.chunks[data.chunk as usize].id == chunk_id(DAMAGED_CHUNK)
+        {
+            range.content = Some(Content::LostBytes(data.length));
+        }
+    }
+}
 
 /// A cluster that mirrors `/source` to `/target`. Unlike [`Fixture`], it does not check the
 /// invariants after each command, which would take quadratic time for these trees.
@@ -45,6 +63,8 @@ struct MirrorFixture {
     /// The snapshot that the target has. Its token is `transfers`.
     base: Option<SnapshotId>,
     transfers: u64,
+    /// See [`v1::Receive::allows_unlisted_files`].
+    allows_unlisted_files: bool,
 }
 
 impl MirrorFixture {
@@ -74,6 +94,7 @@ impl MirrorFixture {
             target,
             base: None,
             transfers: 0,
+            allows_unlisted_files: true,
         };
         mirror.change_target(Change::SetTarget(SetTarget {
             keep: 1,
@@ -128,6 +149,15 @@ impl MirrorFixture {
         (0..DEPTH).fold(self.source, |dir, _| self.create(mkdir(dir, &name)))
     }
 
+    /// Creates a directory with [`DAMAGED_FILES`] files, whose names are their numbers in four digits.
+    fn create_damaged_files(&mut self) -> InodeId {
+        let dir = self.create(mkdir(self.source, "damaged"));
+        for number in 0..DAMAGED_FILES {
+            self.create_file(dir, &format!("{number:04}"), DAMAGED_CHUNK);
+        }
+        dir
+    }
+
     fn subvolume(&self, root: InodeId) -> SubvolumeId {
         self.state.namespace().subvolume_of(root).unwrap().id
     }
@@ -175,19 +205,25 @@ impl MirrorFixture {
                 name: format!("mirror-{}", self.transfers),
                 ..v1::IncomingSnapshot::default()
             }),
+            allows_unlisted_files: self.allows_unlisted_files,
             ..v1::Receive::default()
         };
         self.run(receive(request.clone(), Vec::new()))?;
         for pages in 1..=PAGES_MAX {
             let namespace = self.state.namespace();
-            let page =
+            let mut page =
                 namespace.read_stream(self.base, snapshot, &request.previous_cursor, LIMITS)?;
+            skip_damaged_data(&mut page);
             let cursor = page.message.cursor.clone();
             let is_last = page.message.is_last;
             request.page = Some(page.message);
             self.run(receive(request.clone(), page.chunks))?;
             request.previous_cursor = cursor;
             if is_last {
+                // A large page leaves the refcounts of the files that it removes to later steps.
+                while self.state.chunks().has_outdated_references() {
+                    self.apply(Command::UpdateReferences(v1::LogEmpty {}))?;
+                }
                 while self.describe_target().target.unwrap().is_busy() {
                     self.change_target(Change::Advance(Empty {}));
                 }
@@ -263,4 +299,60 @@ fn target_accepts_an_inherited_acl_beyond_the_limit_of_extended_attributes() {
     let acl = namespace.getxattr(original, ACCESS_ACL_XATTR).unwrap();
     assert_eq!(namespace.getxattr(copy, ACCESS_ACL_XATTR), Ok(acl));
     assert_eq!(namespace.listxattr(copy), namespace.listxattr(original));
+}
+
+#[test]
+fn damage_of_many_files_is_reported_and_does_not_stop_the_others() {
+    let mut mirror = MirrorFixture::new();
+    mirror.sync().unwrap();
+    let complete = mirror.describe_target().target.unwrap().published;
+    let dir = mirror.create_damaged_files();
+    mirror.create_file(mirror.source, "other", 1);
+    mirror.sync().unwrap();
+    assert!(mirror.published("other").is_some());
+    let target = mirror.describe_target().target.unwrap();
+    assert_eq!(target.listed_files().count(), 4096);
+    assert!(target.has_unlisted_files());
+
+    // The last file is not listed, and alone keeps the target incomplete.
+    let last = DAMAGED_FILES - 1;
+    for number in 0..last {
+        mirror.run(unlink(dir, &format!("{number:04}"))).unwrap();
+    }
+    mirror.sync().unwrap();
+    let target = mirror.describe_target().target.unwrap();
+    assert_eq!(target.listed_files().count(), 0);
+    assert!(target.has_unlisted_files());
+    assert_eq!(target.last_complete, complete);
+
+    mirror.run(unlink(dir, &format!("{last:04}"))).unwrap();
+    mirror.sync().unwrap();
+    let target = mirror.describe_target().target.unwrap();
+    assert!(target.incomplete_files.is_empty());
+    assert_eq!(target.last_complete, 0);
+}
+
+#[test]
+fn outage_of_many_files_leaves_the_last_snapshot() {
+    let mut mirror = MirrorFixture::new();
+    mirror.allows_unlisted_files = false;
+    mirror.sync().unwrap();
+    mirror.create_damaged_files();
+    let error = mirror.sync().unwrap_err();
+    assert_eq!(error.code(), ErrorCode::InvalidArgument);
+    assert!(error.to_string().contains("too many files"), "{error}");
+    assert_eq!(mirror.describe_target().published_token, 1);
+}
+
+#[test]
+fn deep_incomplete_file_does_not_hide_the_path_of_another() {
+    let mut mirror = MirrorFixture::new();
+    let innermost = mirror.create_deep_tree();
+    mirror.create_file(innermost, "deep", DAMAGED_CHUNK);
+    mirror.create_file(mirror.source, "other", DAMAGED_CHUNK);
+    // With consecutive tokens, each of the two files comes first once.
+    for _ in 0..2 {
+        mirror.sync().unwrap();
+        assert_eq!(mirror.describe_target().incomplete_paths, ["other"]);
+    }
 }

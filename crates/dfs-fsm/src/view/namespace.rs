@@ -15,7 +15,7 @@ use dfs_types::{
 
 use crate::{
     apply,
-    command::RESCUE_VERSION,
+    command::{MIRROR_ISOLATION_VERSION, RESCUE_VERSION},
     components::SubvolumeTable,
     core_state::CoreState,
     error::ApplyError,
@@ -40,6 +40,8 @@ use crate::{
 
 /// Maximum total length of the paths of incomplete files in the state of a target.
 const INCOMPLETE_PATH_BYTES_MAX: usize = 256 << 10;
+/// Maximum length of one of these paths, so that a deep file leaves room for others.
+const ONE_INCOMPLETE_PATH_BYTES_MAX: usize = 16 << 10;
 
 /// Reads the file tree of a [`MetaState`](crate::MetaState). All queries also accept the numbers of
 /// inodes in snapshots. Times are nanoseconds of cluster time.
@@ -608,17 +610,24 @@ impl<'a> NamespaceView<'a> {
         let published = self.subvolumes().snapshot(SnapshotId(target.published));
         let base = self.subvolumes().snapshot(SnapshotId(target.base));
         let start_points = mirror_target::start_points(self.core, subvolume, target);
-        let incomplete = target.incomplete_files.keys().map(|ino| InodeId(*ino));
+        // The source retries the files whose paths it gets. If those were always the first ones, files
+        // that are lost for good would keep the others from their turn. Tokens are random.
+        let mut incomplete: Vec<_> = target.listed_files().map(|(ino, _)| InodeId(ino)).collect();
+        let base_token = base.map_or(0, |snapshot| snapshot.token);
+        let first = base_token.checked_rem(incomplete.len() as u64).unwrap_or(0);
+        incomplete.rotate_left(first as usize);
         // The source chooses the depth of the tree, so the paths must not determine the cost.
         let mut room = INCOMPLETE_PATH_BYTES_MAX;
         let path_in_base = |ino: InodeId| {
             let top = root.in_snapshot(base?.id);
             let ancestry = path::ancestry(self.core, ino.in_snapshot(base?.id));
             let mut names = Vec::new();
+            let mut path_bytes = 0;
             for (_, inode) in ancestry.take_while(|(ino, _)| *ino != top) {
                 let name = inode.name?.name;
                 room = room.saturating_sub(name.len() + 1);
-                if room == 0 {
+                path_bytes += name.len() + 1;
+                if room == 0 || path_bytes > ONE_INCOMPLETE_PATH_BYTES_MAX {
                     return None;
                 }
                 names.push(name);
@@ -626,16 +635,18 @@ impl<'a> NamespaceView<'a> {
             let names: Vec<&[u8]> = names.iter().rev().map(|name| &name[..]).collect();
             (!names.is_empty()).then(|| names.join(&b'/').into())
         };
+        let feature_version = self.core.cluster().header().feature_version;
         Some(v1::GetMirrorTargetResponse {
             root: root.0,
             subvolume: subvolume.id.0,
             target: Some(target.clone()),
-            base_token: base.map_or(0, |snapshot| snapshot.token),
+            base_token,
             published_token: published.map_or(0, |snapshot| snapshot.token),
             published_root: published.map_or(0, |snapshot| root.in_snapshot(snapshot.id).0),
             tokens: start_points.map(|snapshot| snapshot.token).collect(),
-            accepts_lost_data: self.core.cluster().header().feature_version >= RESCUE_VERSION,
-            incomplete_paths: incomplete.filter_map(path_in_base).collect(),
+            accepts_lost_data: feature_version >= RESCUE_VERSION,
+            accepts_unlisted_files: feature_version >= MIRROR_ISOLATION_VERSION,
+            incomplete_paths: incomplete.into_iter().filter_map(path_in_base).collect(),
             // Only the leader knows them.
             lost_chunk_ids: Vec::new(),
         })

@@ -574,3 +574,78 @@ proptest! {
         runtime.block_on(apply_batches(&batches))?;
     }
 }
+
+/// A snapshot whose data cannot be read.
+struct LostContent;
+
+impl SnapshotFiles for LostContent {
+    type Error = RepositoryError;
+
+    async fn read(&self, _: &[Bytes], _: u64, _: u32) -> Result<Option<Bytes>, RepositoryError> {
+        Ok(None)
+    }
+}
+
+#[tokio::test]
+async fn check_reports_each_link_of_a_deep_skipped_file_with_a_bounded_path()
+-> Result<(), RepositoryError> {
+    const DEPTH: u32 = 100;
+    let name = Bytes::from(vec![b'd'; 255]);
+    let mut page = v1::StreamPage {
+        is_last: true,
+        ..v1::StreamPage::default()
+    };
+    let mut records = Vec::new();
+    for directory in 0..=DEPTH {
+        let kind = match directory {
+            DEPTH => v1::FileKind::File,
+            _ => v1::FileKind::Directory,
+        };
+        records.push(Kind::Addition(v1::StreamAddition {
+            directory,
+            name: name.clone(),
+            inode: Some(stream_addition::Inode::Created(v1::StreamInode {
+                kind: kind.into(),
+                ..v1::StreamInode::default()
+            })),
+        }));
+        page.inodes.push(v1::InodeLocator {
+            directory,
+            name: name.clone(),
+            in_base: false,
+        });
+    }
+    records.push(Kind::Range(v1::StreamRange {
+        inode: DEPTH + 1,
+        content: Some(Content::LostBytes(1)),
+        ..v1::StreamRange::default()
+    }));
+    records.push(Kind::Addition(v1::StreamAddition {
+        directory: 0,
+        name: "link".into(),
+        inode: Some(stream_addition::Inode::Existing(DEPTH + 1)),
+    }));
+    let records = records.into_iter();
+    page.records = records
+        .map(|kind| v1::StreamRecord { kind: Some(kind) })
+        .collect();
+
+    let (_dir, repository) = new_repository().await;
+    let mut writer = begin(&repository, 1, 0).await;
+    let chunks = Vec::new();
+    writer.write(&PackedPage { page, chunks }).await?;
+    writer.finish(&LostContent).await?;
+
+    let mut paths = Vec::new();
+    let on_progress = |_: CheckStats, damage: Option<Damage>| {
+        if let Some(Damage::File { path, .. }) = damage {
+            paths.push(path);
+        }
+    };
+    check(&repository, 1000, |_| true, PackSample::All, on_progress).await?;
+    assert_eq!(paths.len(), 2);
+    assert!(paths[0].ends_with(b"d/..."));
+    assert_eq!(paths[0].len(), dfs_types::name::PATH_MAX + "/...".len());
+    assert_eq!(paths[1], b"/link");
+    Ok(())
+}

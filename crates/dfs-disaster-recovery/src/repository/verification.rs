@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use dfs_proto::v1::{self, catalog_record::Value};
+use dfs_types::name::PATH_MAX;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 
@@ -78,7 +79,7 @@ pub enum Damage {
     File {
         /// The token of the backup.
         backup: u64,
-        /// Absolute, in the cluster.
+        /// Absolute, in the cluster. After [`PATH_MAX`] bytes, `...` replaces the remaining names.
         path: Vec<u8>,
         /// What is lost.
         reason: String,
@@ -300,8 +301,12 @@ pub async fn check(
             let mut walk = LossWalk::new(repository, backup, &damaged).await?;
             while let Some(file) = walk.next().await? {
                 let mut path = backup.path.to_vec();
-                for name in &file.names {
+                for name in walk.names_of(&file) {
                     path.extend((!path.ends_with(b"/")).then_some(b'/'));
+                    if path.len() > PATH_MAX {
+                        path.extend_from_slice(b"...");
+                        break;
+                    }
                     path.extend_from_slice(name);
                 }
                 let damage = Damage::File {

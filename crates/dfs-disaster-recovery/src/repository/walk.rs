@@ -2,7 +2,7 @@
 //!
 //! Damage costs only the files that depend on it. The walk reports each of them, and continues.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 use bytes::Bytes;
 use dfs_proto::v1;
@@ -68,8 +68,9 @@ pub(crate) struct CatalogWalk<'a> {
     catalog: Catalog<'a>,
     damaged: &'a DamagedBlobs,
     stack: Vec<WalkPosition>,
-    /// The visited inodes that have several names.
-    linked: HashSet<u64>,
+    /// The visited inodes that have several names, each with its loss. Finding that reads all extents of
+    /// the file, which must not be repeated for each name.
+    linked: HashMap<u64, Option<FileLoss>>,
 }
 
 impl<'a> CatalogWalk<'a> {
@@ -100,7 +101,7 @@ impl<'a> CatalogWalk<'a> {
             catalog,
             damaged,
             stack: vec![WalkPosition::Start { ino }],
-            linked: HashSet::new(),
+            linked: HashMap::new(),
         })
     }
 
@@ -190,13 +191,19 @@ impl<'a> CatalogWalk<'a> {
             self.stack.push(entries);
             return Ok(WalkStep::Enter { name, ino, inode });
         }
+        match self.linked.get(&ino).copied() {
+            Some(Some(loss)) => return Ok(WalkStep::Lost { name, ino, loss }),
+            Some(None) => return Ok(WalkStep::Link { name, ino, inode }),
+            None => {}
+        }
         let size = inode.size;
         // Checked first, because a stream cannot take back a file that it has begun.
-        if let Some(loss) = self.loss_of_content(ino, size).await? {
-            return Ok(WalkStep::Lost { name, ino, loss });
+        let loss = self.loss_of_content(ino, size).await?;
+        if inode.links > 1 {
+            self.linked.insert(ino, loss);
         }
-        if inode.links > 1 && !self.linked.insert(ino) {
-            return Ok(WalkStep::Link { name, ino, inode });
+        if let Some(loss) = loss {
+            return Ok(WalkStep::Lost { name, ino, loss });
         }
         self.stack.push(WalkPosition::Extents {
             ino,
@@ -274,8 +281,8 @@ pub(super) struct LossWalk<'a> {
 
 /// A result of a [`LossWalk`].
 pub(super) struct LostFile {
-    /// The names below the top directory.
-    pub(super) names: Vec<Bytes>,
+    /// Empty for the directory that the walk is in.
+    name: Bytes,
     pub(super) ino: u64,
     pub(super) loss: FileLoss,
 }
@@ -299,12 +306,17 @@ impl<'a> LossWalk<'a> {
                 WalkStep::Leave => _ = self.names.pop(),
                 WalkStep::Link { .. } | WalkStep::Extent(_) => {}
                 WalkStep::Lost { name, ino, loss } => {
-                    let names = self.names.iter().chain([&name]);
-                    let names = names.filter(|name| !name.is_empty()).cloned().collect();
-                    return Ok(Some(LostFile { names, ino, loss }));
+                    return Ok(Some(LostFile { name, ino, loss }));
                 }
             }
         }
         Ok(None)
+    }
+
+    /// The names from the top directory to `file`, which must be the last result. They are not part of
+    /// the result, because copying them for each file of a deep tree would take quadratic time.
+    pub(super) fn names_of<'n>(&'n self, file: &'n LostFile) -> impl Iterator<Item = &'n Bytes> {
+        let names = self.names.iter().chain([&file.name]);
+        names.filter(|name| !name.is_empty())
     }
 }

@@ -8,7 +8,10 @@
 //! therefore reads the affected ranges from the snapshot again. If the base's catalog itself is damaged,
 //! the backup has no base.
 
-use std::time::{Duration, Instant};
+use std::{
+    ops::Range,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use dfs_client::snapshot_stream::PackedPage;
@@ -21,7 +24,7 @@ use super::{
     catalog::{Catalog, PARKING_DIRECTORY, StoredExtent, TOP_DIRECTORY},
     pack::{BlobKind, PackWriter},
     tree_of,
-    walk::{FileLoss, LossWalk, LostFile},
+    walk::{FileLoss, LossWalk},
 };
 
 /// File data after which a checkpoint is due. With one more page, it bounds what a crash repeats.
@@ -29,9 +32,10 @@ const CHECKPOINT_BYTES: usize = 48 << 20;
 /// Changed records after which a checkpoint is due, which bounds the memory.
 const CHECKPOINT_CHANGES: usize = 100_000;
 
-/// The time that a backup spends on skipped files which are still unreadable. A read from a dead node takes
-/// a whole deadline, so thousands of such files would delay the backup of all others for days.
-const FAILED_READS_TIME_MAX: Duration = Duration::from_secs(120);
+/// The time that each of the two passes of a backup spends on skipped files which are still unreadable. A
+/// read from a dead node takes a whole deadline, so thousands of such files would delay the backup of all
+/// others for days.
+const FAILED_READS_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The files of the snapshot that is backed up.
 pub(crate) trait SnapshotFiles {
@@ -225,16 +229,12 @@ impl<'a> BackupWriter<'a> {
             // The walk needs a stored tree, which does not change under it.
             self.save(BackupState::Partial).await?;
             let backup = self.checkpoint.backup.clone().unwrap_or_default();
-            let mut walk = LossWalk::new(self.repository, &backup, &damaged).await?;
-            let mut wasted = Duration::ZERO;
-            while let Some(file) = walk.next().await? {
-                if file.loss == FileLoss::Skipped && wasted >= FAILED_READS_TIME_MAX {
-                    continue;
-                }
-                let started = Instant::now();
-                if !self.store_again(&file, &damaged, files).await? {
-                    wasted += started.elapsed();
-                }
+            let untried = self.repair_from(0, &backup, &damaged, files).await?;
+            // Files that are lost for good would use up the time of every backup, and those behind them
+            // would never be tried. From a random position, each gets its turn in some backup.
+            if let Some(untried) = untried {
+                let first = rand::random_range(untried);
+                self.repair_from(first, &backup, &damaged, files).await?;
             }
         }
         self.save(BackupState::Complete).await?;
@@ -249,16 +249,49 @@ impl<'a> BackupWriter<'a> {
         Ok(self.repository.update(end).await?)
     }
 
-    /// Replaces the `damaged` extents of `file` with new copies, as far as the cluster has them. Returns
-    /// whether it has all.
+    /// Stores the lost files of `backup` again, from the one at the position `first` among them. Returns
+    /// the positions from the first to the last skipped file for which there was no time.
+    async fn repair_from<S: SnapshotFiles>(
+        &mut self,
+        first: u64,
+        backup: &v1::StoredBackup,
+        damaged: &DamagedBlobs,
+        files: &S,
+    ) -> Result<Option<Range<u64>>, S::Error> {
+        let mut walk = LossWalk::new(self.repository, backup, damaged).await?;
+        let mut wasted = Duration::ZERO;
+        let mut untried: Option<Range<u64>> = None;
+        for position in 0_u64.. {
+            let Some(file) = walk.next().await? else {
+                break;
+            };
+            if position < first {
+                continue;
+            }
+            if file.loss == FileLoss::Skipped && wasted >= FAILED_READS_TIME_MAX {
+                untried.get_or_insert(position..position).end = position + 1;
+                continue;
+            }
+            let started = Instant::now();
+            let names: Vec<Bytes> = walk.names_of(&file).cloned().collect();
+            if !self.store_again(file.ino, &names, damaged, files).await? {
+                wasted += started.elapsed();
+            }
+        }
+        Ok(untried)
+    }
+
+    /// Replaces the `damaged` extents of the file `ino` with new copies, as far as the cluster has them.
+    /// Returns whether it has all.
     async fn store_again<S: SnapshotFiles>(
         &mut self,
-        file: &LostFile,
+        ino: u64,
+        names: &[Bytes],
         damaged: &DamagedBlobs,
         files: &S,
     ) -> Result<bool, S::Error> {
         let mut offset = 0;
-        while let Some(extent) = self.catalog.next_extent(file.ino, offset).await? {
+        while let Some(extent) = self.catalog.next_extent(ino, offset).await? {
             offset = extent.end();
             if !damaged.contains(extent.blob) {
                 continue;
@@ -267,7 +300,7 @@ impl<'a> BackupWriter<'a> {
             for start in (extent.offset..offset).step_by(BLOB_BYTES_MAX) {
                 let length = (offset - start).min(BLOB_BYTES_MAX as u64) as u32;
                 // The file stays incomplete in any case, and each further attempt may take a deadline.
-                let Some(data) = files.read(&file.names, start, length).await? else {
+                let Some(data) = files.read(names, start, length).await? else {
                     return Ok(false);
                 };
                 let copy = StoredExtent {
@@ -276,8 +309,8 @@ impl<'a> BackupWriter<'a> {
                     blob: self.packs.add(BlobKind::Data, &data).await?,
                     blob_offset: 0,
                 };
-                self.catalog.punch_hole(file.ino, start, copy.end()).await?;
-                self.catalog.put_extent(file.ino, copy);
+                self.catalog.punch_hole(ino, start, copy.end()).await?;
+                self.catalog.put_extent(ino, copy);
                 self.unsaved_bytes += data.len();
                 self.save_if_due().await?;
             }

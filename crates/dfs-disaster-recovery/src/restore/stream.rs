@@ -86,7 +86,10 @@ impl StreamSource for BackupReader<'_> {
                 .map_err(|_| self.repository.error(RepositoryProblem::Superseded))?;
             while builder.steps < skipped && !builder.page.is_last {
                 builder.step().await?;
-                builder.take_page();
+                // Not after every step, because each page lists the ancestors again.
+                if builder.is_full(records_max) || builder.steps == skipped {
+                    builder.take_page();
+                }
             }
             Ok(stream::try_unfold(
                 Some(builder),
@@ -178,8 +181,11 @@ impl PageBuilder<'_> {
 
     /// Returns the index of the innermost open inode, and lists it and its ancestors if necessary.
     fn locate(&mut self) -> u32 {
+        // The ancestors of a listed inode are listed too.
+        let innermost_listed = self.stack.iter().rposition(|open| open.index.is_some());
+        let remaining = self.stack[innermost_listed.unwrap_or(0)..].iter_mut();
         let mut directory = 0;
-        for open in self.stack.iter_mut().filter(|open| !open.name.is_empty()) {
+        for open in remaining.filter(|open| !open.name.is_empty()) {
             directory = *open.index.get_or_insert_with(|| {
                 self.page.inodes.push(v1::InodeLocator {
                     directory,

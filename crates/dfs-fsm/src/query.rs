@@ -7,6 +7,7 @@ pub(crate) mod extent;
 pub(crate) mod history;
 pub(crate) mod inode;
 pub(crate) mod layout;
+pub(crate) mod metadata_growth;
 pub(crate) mod namespace;
 pub(crate) mod path;
 pub(crate) mod replicas;

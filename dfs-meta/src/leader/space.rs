@@ -50,6 +50,16 @@ pub(crate) struct SpaceRequest {
     pub(crate) upload_limit: Option<(CredentialId, u64)>,
 }
 
+/// What a mutation adds under one limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LimitGrowth {
+    pub(crate) limit: SpaceLimit,
+    /// In the unit of the limit.
+    pub(crate) amount: u64,
+    /// All grants that one mutation draws on belong to the same session.
+    pub(crate) source: GrowthSource,
+}
+
 /// The space grants of all sessions.
 pub(crate) struct SpaceManager {
     term: Arc<LeaderTerm>,
@@ -146,20 +156,21 @@ impl SpaceManager {
         nodes: &[Candidate],
         pool: SpacePool,
     ) -> Vec<FreeSpace> {
-        let limit_of = match pool.kind {
+        let limits_of: fn(SubvolumeId) -> Vec<SpaceLimit> = match pool.kind {
             SpaceKind::Storage => {
                 return vec![FreeSpace {
                     limit: SpaceLimit::Storage,
                     amount: self.placement.grantable(metadata, nodes, pool.subvolume),
                 }];
             }
-            SpaceKind::Bytes => SpaceLimit::Bytes,
-            SpaceKind::Inodes => SpaceLimit::Inodes,
+            SpaceKind::Bytes => |id| vec![SpaceLimit::Bytes(id)],
+            SpaceKind::Inodes => |id| vec![SpaceLimit::Inodes(id), SpaceLimit::Metadata(id)],
         };
         // Also those without a quota, so that the grant counts as soon as they get one.
         let lineage = metadata.namespace().subvolumes().lineage(pool.subvolume);
         lineage
-            .map(|subvolume| free_quota(metadata, limit_of(subvolume.id)))
+            .flat_map(|subvolume| limits_of(subvolume.id))
+            .map(|limit| free_quota(metadata, limit))
             .collect()
     }
 
@@ -185,20 +196,19 @@ impl SpaceManager {
             || ledger.has_holders(SpaceLimit::Inodes(subvolume))
     }
 
-    /// Admits a mutation that adds `growth` to each listed subvolume, and that has waited `since`. No
-    /// session is granted that space until the result is dropped.
+    /// Admits a mutation that adds `growth`, and that has waited `since`. No session is granted that
+    /// space until the result is dropped.
     ///
     /// # Errors
     /// The growth exceeds a quota, or needs space that is granted.
     pub(crate) fn admit(
         &self,
-        source: GrowthSource,
-        growth: &[(SubvolumeId, Usage)],
+        growth: &[LimitGrowth],
         since: Instant,
     ) -> Result<GrowthGuard<'_>, Shortage> {
         let mut ledger = self.ledger.lock();
-        self.begin_growth(&mut ledger, source, growth)
-            .map_err(|(free, amount)| {
+        self.begin_growth(&mut ledger, growth)
+            .map_err(|(source, free, amount)| {
                 let now = Instant::now();
                 let shortage = ledger.shortage(free, amount, source.owner(), since, now);
                 ledger.starve(shortage, now);
@@ -207,34 +217,40 @@ impl SpaceManager {
     }
 
     /// Like [`Self::admit`], for an upper bound of the growth. No session loses its slack if that fails.
-    pub(crate) fn try_admit(
-        &self,
-        source: GrowthSource,
-        growth_max: &[(SubvolumeId, Usage)],
-    ) -> Option<GrowthGuard<'_>> {
-        self.begin_growth(&mut self.ledger.lock(), source, growth_max)
-            .ok()
+    pub(crate) fn try_admit(&self, growth_max: &[LimitGrowth]) -> Option<GrowthGuard<'_>> {
+        self.begin_growth(&mut self.ledger.lock(), growth_max).ok()
     }
 
     fn begin_growth(
         &self,
         ledger: &mut SpaceLedger,
-        source: GrowthSource,
-        growth: &[(SubvolumeId, Usage)],
-    ) -> Result<GrowthGuard<'_>, (FreeSpace, u64)> {
-        let amounts = growth.iter().flat_map(|(id, usage)| {
-            [
-                (SpaceLimit::Bytes(*id), usage.bytes),
-                (SpaceLimit::Inodes(*id), usage.inodes),
-            ]
-        });
-        let amounts: Vec<_> = self.term.read_local(|metadata| {
-            amounts
-                .map(|(limit, amount)| (free_quota(metadata, limit), amount))
-                .filter(|(free, amount)| *amount > 0 && free.amount < u64::MAX)
-                .collect()
-        });
-        let uncovered = ledger.begin_growth(source, &amounts, Instant::now())?;
+        growth: &[LimitGrowth],
+    ) -> Result<GrowthGuard<'_>, (GrowthSource, FreeSpace, u64)> {
+        let (unpromised, granted): (Vec<LimitGrowth>, Vec<LimitGrowth>) = growth
+            .iter()
+            .copied()
+            .partition(|part| part.source == GrowthSource::Unpromised);
+        let mut uncovered = Vec::new();
+        // The grant comes last, because what is spent of it cannot be taken back.
+        for parts in [unpromised, granted] {
+            let Some(source) = parts.first().map(|part| part.source) else {
+                continue;
+            };
+            let amounts: Vec<_> = self.term.read_local(|metadata| {
+                parts
+                    .iter()
+                    .map(|part| (free_quota(metadata, part.limit), part.amount))
+                    .filter(|(free, amount)| *amount > 0 && free.amount < u64::MAX)
+                    .collect()
+            });
+            match ledger.begin_growth(source, &amounts, Instant::now()) {
+                Ok(added) => uncovered.extend(added),
+                Err((free, amount)) => {
+                    ledger.end_growth(&uncovered);
+                    return Err((source, free, amount));
+                }
+            }
+        }
         Ok(GrowthGuard {
             manager: self,
             uncovered,
@@ -300,6 +316,7 @@ fn free_quota(metadata: &MetaState, limit: SpaceLimit) -> FreeSpace {
     let amount = match limit {
         SpaceLimit::Bytes(id) => namespace.subvolume(id).and_then(free_bytes),
         SpaceLimit::Inodes(id) => namespace.subvolume(id).and_then(free_inodes),
+        SpaceLimit::Metadata(id) => namespace.subvolume(id).and_then(free_metadata),
         SpaceLimit::Storage | SpaceLimit::Uploads(_) => None,
     };
     FreeSpace {
@@ -312,12 +329,20 @@ fn free_bytes(subvolume: &Subvolume) -> Option<u64> {
     Some(subvolume.quota.bytes?.saturating_sub(subvolume.usage.bytes))
 }
 
-/// A new file needs an inode and some metadata, so both limits count in units of files.
 fn free_inodes(subvolume: &Subvolume) -> Option<u64> {
-    let inodes = (subvolume.quota.inodes).map(|limit| limit.saturating_sub(subvolume.usage.inodes));
-    let records = (subvolume.metadata_limit())
-        .map(|limit| limit.saturating_sub(subvolume.metadata_bytes) / LOGGED_METADATA_BYTES_MAX);
-    inodes.into_iter().chain(records).min()
+    Some(
+        subvolume
+            .quota
+            .inodes?
+            .saturating_sub(subvolume.usage.inodes),
+    )
+}
+
+fn free_metadata(subvolume: &Subvolume) -> Option<u64> {
+    let bytes = subvolume
+        .metadata_limit()?
+        .saturating_sub(subvolume.metadata_bytes);
+    Some(bytes / LOGGED_METADATA_BYTES_MAX)
 }
 
 /// Returns the error for a request that does not fit.
@@ -339,15 +364,15 @@ fn limit_error(metadata: &MetaState, limit: SpaceLimit) -> RpcError {
         let added = Usage { bytes, inodes };
         metadata.namespace().check_quota(id, added).err()
     };
-    let free = free_quota(metadata, limit).amount;
     let exceeded = match limit {
         SpaceLimit::Storage => return LeaderError::StorageExhausted.into(),
         SpaceLimit::Uploads(_) => return LeaderError::TooManyUploads.into(),
         SpaceLimit::Bytes(id) => exceed(id, u64::MAX, 0),
-        // The first attempt tells the inode quota from the metadata limit.
-        SpaceLimit::Inodes(id) => {
-            exceed(id, 0, free.saturating_add(1)).or_else(|| exceed(id, 0, u64::MAX))
-        }
+        SpaceLimit::Inodes(id) => exceed(id, 0, u64::MAX),
+        SpaceLimit::Metadata(id) => metadata
+            .namespace()
+            .check_metadata_limit(id, u64::MAX)
+            .err(),
     };
     exceeded
         .map_or(LeaderError::QuotaContended, LeaderError::Rejected)

@@ -15,7 +15,8 @@ use dfs_proto::{
 };
 use dfs_rpc::security::Caller;
 use dfs_types::{
-    ErrorCode, SubvolumeId,
+    ErrorCode, SessionId, SubvolumeId,
+    commit::LOGGED_METADATA_BYTES_MAX,
     credential::IdentityMapping,
     subvolume::{Quota, Usage},
 };
@@ -27,7 +28,7 @@ use super::{
 use crate::leader::{
     Leader, LeaderError,
     reservations::table::Mutation,
-    space::{self, GrowthGuard, GrowthSource, SpaceRequest},
+    space::{self, GrowthGuard, GrowthSource, LimitGrowth, SpaceLimit, SpaceRequest},
 };
 
 /// Time for which a mutation waits for sessions to return grants, before its client is told to retry.
@@ -78,6 +79,47 @@ pub(super) async fn scoped_request(
     read_budget::read(service, caller, scoped).await
 }
 
+/// What a mutation adds to one subvolume with a quota.
+struct QuotaGrowth {
+    subvolume: SubvolumeId,
+    usage: Usage,
+    metadata_bytes: u64,
+}
+
+impl QuotaGrowth {
+    /// Returns the growth under each limit, and whether the grants of `session` may cover it.
+    ///
+    /// A client takes a charge from its grants for the bytes and the inode of a file, and for each
+    /// logged change. It takes none for further extents and extended attributes. If those could use
+    /// its grants, it would go on logging changes for which there is no room. Its log would then
+    /// wait, and with it the changes of all other users of the mount, in whatever quota.
+    fn by_limit(&self, session: SessionId, atomicity: Atomicity) -> [LimitGrowth; 3] {
+        let Usage { bytes, inodes } = self.usage;
+        let metadata = self.metadata_bytes.div_ceil(LOGGED_METADATA_BYTES_MAX);
+        let grant = GrowthSource::Grant(session);
+        let (usage_source, metadata_source) = match atomicity {
+            Atomicity::Whole => (GrowthSource::Unpromised, GrowthSource::Unpromised),
+            Atomicity::PerFile if metadata > inodes => (grant, GrowthSource::Unpromised),
+            Atomicity::PerFile | Atomicity::LogPrefix => (grant, grant),
+        };
+        let id = self.subvolume;
+        [
+            (SpaceLimit::Bytes(id), bytes, usage_source),
+            (SpaceLimit::Inodes(id), inodes, usage_source),
+            (
+                SpaceLimit::Metadata(id),
+                metadata.max(inodes),
+                metadata_source,
+            ),
+        ]
+        .map(|(limit, amount, source)| LimitGrowth {
+            limit,
+            amount,
+            source,
+        })
+    }
+}
+
 /// Returns when `mutation` can grow without using quota that another file has been granted. There is
 /// no guard if no quota applies to it.
 ///
@@ -91,35 +133,42 @@ pub(super) async fn admit<'a>(
     mutation: &Mutation,
     footprint: &Footprint,
 ) -> Result<Option<GrowthGuard<'a>>, RpcError> {
-    let mut growth_max = footprint.growth();
-    if growth_max == Usage::default() && !footprint.adds_metadata() {
+    // A commit without new data still adds metadata if it splits an extent or fills the trash.
+    let may_add_metadata = footprint.adds_metadata() || !mutation.op.files().is_empty();
+    if footprint.growth() == Usage::default() && !may_add_metadata {
         return Ok(None);
     }
     let subvolumes = (service.raft).read_local(|state| subvolumes_with_quota(state, footprint));
     if subvolumes.is_empty() {
         return Ok(None);
     }
-    let source = match footprint.atomicity() {
-        Atomicity::Whole => GrowthSource::Unpromised,
-        Atomicity::PerFile => GrowthSource::Grant(mutation.id.session),
-        Atomicity::LogPrefix => {
-            // A logged link adds metadata, but no inode.
-            growth_max.inodes = growth_max.inodes.max(1);
-            GrowthSource::Grant(mutation.id.session)
-        }
-    };
+    let by_limit =
+        |growth: QuotaGrowth| growth.by_limit(mutation.id.session, footprint.atomicity());
     let since = Instant::now();
-    let growth: Vec<_> = subvolumes.iter().map(|id| (*id, growth_max)).collect();
-    if let Some(guard) = leader.space().try_admit(source, &growth) {
+    let metadata_bytes_max =
+        (service.raft).read_local(|state| state.namespace().metadata_growth_max(&mutation.op));
+    let growth_max = subvolumes.iter().map(|id| QuotaGrowth {
+        subvolume: *id,
+        usage: footprint.growth(),
+        metadata_bytes: metadata_bytes_max,
+    });
+    let growth_max: Vec<_> = growth_max.flat_map(by_limit).collect();
+    if let Some(guard) = leader.space().try_admit(&growth_max) {
         return Ok(Some(guard));
     }
 
     // The footprint counts a rewrite like new data, and does not know the size of a restored tree.
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     let rehearsal = async { rehearse(&state, service.raft.now_ns(), mutation, &subvolumes) };
-    let growth = read_budget::with_checks(service, caller, ReadSize::Large, rehearsal).await?;
+    let mut growth = read_budget::with_checks(service, caller, ReadSize::Large, rehearsal).await?;
+    for added in &mut growth {
+        // The rest is what directories remember for their claims. The state machine refuses nothing
+        // for that, and a log of removals must get through when the limit is reached.
+        added.metadata_bytes = added.metadata_bytes.min(metadata_bytes_max);
+    }
+    let growth: Vec<_> = growth.into_iter().flat_map(by_limit).collect();
     loop {
-        match leader.space().admit(source, &growth, since) {
+        match leader.space().admit(&growth, since) {
             Ok(guard) => return Ok(Some(guard)),
             // This is a retry, and an earlier attempt has been applied since the rehearsal. The space that
             // seems to be missing is what that attempt has used, and the client must learn of its success.
@@ -171,7 +220,7 @@ fn rehearse(
     now_ns: i64,
     mutation: &Mutation,
     subvolumes: &BTreeSet<SubvolumeId>,
-) -> Result<Vec<(SubvolumeId, Usage)>, RpcError> {
+) -> Result<Vec<QuotaGrowth>, RpcError> {
     let commands = vec![Command::Mutate(v1::MutateRequest {
         session_id: mutation.id.session.0,
         seq: mutation.id.seq,
@@ -189,13 +238,16 @@ fn rehearse(
         return Err(LeaderError::Rejected(*error).into());
     }
     let growth = subvolumes.iter().filter_map(|id| {
-        let before = state.namespace().subvolume(*id)?.usage;
-        let after = changed.namespace().subvolume(*id)?.usage;
-        let added = Usage {
-            bytes: after.bytes.saturating_sub(before.bytes),
-            inodes: after.inodes.saturating_sub(before.inodes),
-        };
-        Some((*id, added))
+        let before = state.namespace().subvolume(*id)?;
+        let after = changed.namespace().subvolume(*id)?;
+        Some(QuotaGrowth {
+            subvolume: *id,
+            usage: Usage {
+                bytes: after.usage.bytes.saturating_sub(before.usage.bytes),
+                inodes: after.usage.inodes.saturating_sub(before.usage.inodes),
+            },
+            metadata_bytes: after.metadata_bytes.saturating_sub(before.metadata_bytes),
+        })
     });
     Ok(growth.collect())
 }

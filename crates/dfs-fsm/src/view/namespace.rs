@@ -27,6 +27,7 @@ use crate::{
         diff::{self, SnapshotChange},
         extent, inode,
         layout::{self, LayoutWithAttr},
+        metadata_growth,
         namespace::{self, DirEntry, DirPage},
         path,
         stream::{StreamLimits, StreamPage, StreamReader},
@@ -479,6 +480,26 @@ impl<'a> NamespaceView<'a> {
         subvolume::check_quota(self.core, id, additional)?;
         let metadata_bytes = additional.inodes.saturating_mul(INODE_METADATA_BYTES);
         subvolume::check_metadata_limit(self.core, id, metadata_bytes)
+    }
+
+    /// Checks that the metadata of a subvolume and of all that enclose it may grow by
+    /// `additional_bytes`.
+    ///
+    /// # Errors
+    /// `MetadataLimitExceeded`.
+    pub fn check_metadata_limit(
+        self,
+        id: SubvolumeId,
+        additional_bytes: u64,
+    ) -> Result<(), ApplyError> {
+        subvolume::check_metadata_limit(self.core, id, additional_bytes)
+    }
+
+    /// An upper bound of the bytes that `op` adds to [`Subvolume::metadata_bytes`], or `u64::MAX` if
+    /// only applying it would tell. Reads at most one inode per file that `op` commits.
+    #[must_use]
+    pub fn metadata_growth_max(self, op: &v1::mutate_request::Op) -> u64 {
+        metadata_growth::bytes_max(self.core, op)
     }
 
     /// The subvolume of an inode, and its share of [`Subvolume::metadata_bytes`].

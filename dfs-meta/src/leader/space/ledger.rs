@@ -42,8 +42,11 @@ pub(crate) enum SpaceLimit {
     Uploads(CredentialId),
     /// The byte quota of a subvolume, which includes the nested ones.
     Bytes(SubvolumeId),
-    /// The inode quota and the metadata limit of a subvolume.
+    /// The inode quota of a subvolume.
     Inodes(SubvolumeId),
+    /// The metadata limit of a subvolume, in units of the most that one logged change adds. A grant
+    /// of inodes includes one such unit for each.
+    Metadata(SubvolumeId),
 }
 
 /// What is free under a limit, regardless of grants.
@@ -257,7 +260,7 @@ impl SpaceLedger {
             let since = now.checked_sub(waited).unwrap_or(now);
             let own = self.sessions.get(&session);
             let committed = own
-                .zip(free.first())
+                .zip(free.iter().find(|free| free.amount < u64::MAX))
                 .map(|(own, free)| own.committed(free.limit));
             let uncommitted = asked - account.used.min(committed.unwrap_or(0));
             let shortage = self.tightest_shortage(session, free, uncommitted, since, now);

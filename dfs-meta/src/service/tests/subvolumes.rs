@@ -17,7 +17,7 @@ use dfs_rpc::{
 };
 use dfs_types::{
     ChunkId, ErrorCode, InodeId, SubvolumeId,
-    commit::{Edit, FileCommit, NewLink},
+    commit::{Edit, FileCommit, LOGGED_METADATA_BYTES_MAX, NewLink},
     credential::{AccessScope, IdentityMapping},
     id::Pin,
 };
@@ -698,6 +698,97 @@ async fn hostile_client_cannot_exceed_a_quota() {
         Err(ErrorCode::QuotaExceeded)
     );
     assert_eq!(fixture.disk_usage(root).await, Ok(usage(FILE_BYTES, 3)));
+    fixture.cluster.stop().await;
+}
+
+fn set_large_xattr(ino: u64) -> Op {
+    Op::SetXattr(v1::SetXattr {
+        ino,
+        name: bytes("user.a"),
+        value: vec![0; 65_000].into(),
+        ..Default::default()
+    })
+}
+
+#[tokio::test]
+async fn extended_attributes_cannot_use_the_metadata_that_is_granted_for_logged_changes() {
+    /// Leaves less than 2 MiB of the metadata limit.
+    const WANTED_INODES: u64 = 4000;
+    const ATTEMPTS: usize = 40;
+    let mut fixture = Fixture::start().await;
+    let root = fixture.mkdir(ROOT, "alice").await;
+    let subvolume = fixture.convert(root).await;
+    let quota = v1::SetQuotaRequest {
+        subvolume,
+        bytes: Some(set_to(10 << 20)),
+        inodes: None,
+    };
+    fixture.set_quota(quota).await;
+    let mut dirs = Vec::new();
+    for n in 0..ATTEMPTS {
+        dirs.push(fixture.mkdir(root, &format!("d{n}")).await);
+    }
+    let client = &mut fixture.client;
+    let account = v1::SpaceAccount {
+        kind: v1::SpaceKind::Inodes.into(),
+        subvolume,
+        wanted: WANTED_INODES,
+        ..Default::default()
+    };
+    let request = v1::RenewSessionRequest {
+        session_id: client.session,
+        space: Some(v1::SpaceReport {
+            serial: 1,
+            accounts: vec![account],
+        }),
+        ..Default::default()
+    };
+    let renewed = into_result(client.meta.renew_session(request).await);
+    let granted = renewed.expect("renews").space_grants[0].limit;
+    assert!(granted >= WANTED_INODES, "{granted}");
+
+    let mut result = Ok(0);
+    for dir in dirs {
+        result = mutate(client, set_large_xattr(dir)).await;
+        if result.is_err() {
+            break;
+        }
+    }
+    assert_eq!(result, Err(ErrorCode::QuotaExceeded));
+
+    // A commit draws on the grant of its session, but only for what the client has been charged.
+    let ino = client.allocate_inode().await;
+    let mut large = new_file(ino, InodeId(root), b"f", NewLink::Exclusive);
+    let small = large.clone();
+    large.create.as_mut().expect("is new").xattrs = vec![(b"user.a".to_vec(), vec![0; 65_000])];
+    assert_eq!(
+        commit_file(client, large).await,
+        Err(ErrorCode::QuotaExceeded)
+    );
+    let info = fixture.subvolume_of(root).await.expect("exists");
+    let free_bytes = info.metadata_limit_bytes.expect("is limited") - info.metadata_bytes;
+    assert!(
+        free_bytes >= granted * LOGGED_METADATA_BYTES_MAX,
+        "{free_bytes}"
+    );
+    assert_eq!(commit_file(&mut fixture.client, small).await, Ok(ino.0));
+    fixture.cluster.stop().await;
+}
+
+#[tokio::test]
+async fn extended_attributes_need_no_free_inode() {
+    let mut fixture = Fixture::start().await;
+    let root = fixture.mkdir(ROOT, "v").await;
+    let quota = v1::SetQuotaRequest {
+        subvolume: fixture.convert(root).await,
+        bytes: Some(set_to(10 << 20)),
+        inodes: Some(set_to(1)),
+    };
+    fixture.set_quota(quota).await;
+    assert_eq!(
+        mutate(&mut fixture.client, set_large_xattr(root)).await,
+        Ok(root)
+    );
     fixture.cluster.stop().await;
 }
 

@@ -29,7 +29,7 @@ use super::{
 use crate::{
     Error,
     reservation::Reservation,
-    session::{LockLoss, LockLossCursor, LostLocks, Session},
+    session::{LockLoss, LockLossCursor, LostLocks, Session, SpaceGrants},
     write::Committed,
 };
 
@@ -456,7 +456,11 @@ impl<F: Clone> FileLayers<F> {
 
     /// Gives a file that is not created yet the name of `reservation`. Returns false if the file is
     /// created.
-    pub(super) fn set_name(&mut self, reservation: Reservation) -> Result<bool, Error> {
+    pub(super) fn set_name(
+        &mut self,
+        reservation: Reservation,
+        grants: &Arc<SpaceGrants>,
+    ) -> Result<bool, Error> {
         let Some(pending) = &mut self.pending_inode else {
             return Ok(false);
         };
@@ -470,6 +474,10 @@ impl<F: Clone> FileLayers<F> {
         self.attr.subvolume = inherited.subvolume;
         self.attr.write_once = inherited.write_once;
         pending.set_name(reservation);
+        pending.charge_for_name(grants, self.attr.subvolume);
+        if let Some(dirty) = &mut self.dirty {
+            dirty.charge_for_name(grants, self.attr.subvolume);
+        }
         Ok(true)
     }
 

@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
+use dfs_proto::{space::SpacePool, v1::SpaceKind};
 use dfs_types::{
-    ErrorCode, InodeId, XattrPresence,
+    ErrorCode, InodeId, SubvolumeId, XattrPresence,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, PosixAcl},
     commit::{DirectoryClaim, NewInode, NewLink, SupersededFiles},
     xattr,
@@ -13,13 +14,13 @@ use dfs_types::{
 use crate::{
     XattrMode,
     reservation::Reservation,
-    session::{Session, SpaceCharge},
+    session::{Session, SpaceCharge, SpaceGrants},
 };
 
 pub(super) struct PendingInode {
     inode: NewInode,
     reservation: Option<Reservation>,
-    /// Its share of the inode quota. Empty for a file that was opened without a name.
+    /// Its share of the inode quota. Empty for a file that has never had a name.
     charge: SpaceCharge,
 }
 
@@ -85,6 +86,14 @@ impl PendingInode {
         self.inode.link = NewLink::Exclusive;
         if let Some(reservation) = self.reservation.take() {
             reservation.end();
+        }
+    }
+
+    /// Charges the inode of a file that gets its name, unless it has had one before.
+    pub(super) fn charge_for_name(&mut self, grants: &Arc<SpaceGrants>, subvolume: SubvolumeId) {
+        if self.charge.amount() == 0 {
+            let kind = SpaceKind::Inodes;
+            self.charge = grants.overdraw(SpacePool { kind, subvolume }, 1);
         }
     }
 

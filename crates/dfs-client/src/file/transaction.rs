@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use dfs_proto::{space::SpacePool, v1::SpaceKind};
 use dfs_types::{
     Attr, ChunkRef, InodeId, SetAttr, SetTime, SubvolumeId, Timestamp, UploadId,
     commit::{FileCommit, NewInode},
@@ -18,7 +19,7 @@ use super::{
 use crate::{
     Error, PinGuard,
     meta_client::Retry,
-    session::{Session, SpaceCharge},
+    session::{Session, SpaceCharge, SpaceGrants},
     write::{CHUNK_OVERHEAD_BYTES, CommitProgress, new_staging_inode, send_commit},
 };
 
@@ -150,6 +151,18 @@ impl<F> Transaction<F> {
         self.charges
             .storage
             .shrink_to(self.changes.unstored_bytes());
+    }
+
+    /// Charges the data of a new file that gets its name. Its clones have not counted so far.
+    pub(super) fn charge_for_name(&mut self, grants: &Arc<SpaceGrants>, subvolume: SubvolumeId) {
+        let missing = self
+            .changes
+            .allocated_bytes(0, 0)
+            .saturating_sub(self.staged_hole_bytes)
+            .saturating_sub(self.charges.quota.amount());
+        let kind = SpaceKind::Bytes;
+        let pool = SpacePool { kind, subvolume };
+        self.charges.quota.merge(grants.overdraw(pool, missing));
     }
 
     /// Returns the quota that the changes no longer need, because data was cut off. `base` describes

@@ -87,7 +87,8 @@ impl<'a> UncreatedFile<'a> {
                 format!("name inode {}", attr.ino),
             ));
         };
-        state.lock_checked()?.set_name(reservation)
+        let grants = state.meta().sessions().space();
+        state.lock_checked()?.set_name(reservation, grants)
     }
 
     /// See [`ClusterFile::drop_name`].

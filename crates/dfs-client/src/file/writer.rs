@@ -122,12 +122,17 @@ impl StepCharges {
             (SpaceKind::Storage, storage_bytes, &mut self.charges.storage),
         ];
         for (kind, bytes, charge) in needs {
-            if self.waived.contains(&kind) {
-                continue;
-            }
             let pool = SpacePool { kind, subvolume };
             let missing = bytes.saturating_sub(charge.amount());
-            match state.meta().sessions().space().try_charge(pool, missing) {
+            let grants = state.meta().sessions().space();
+            if self.waived.contains(&kind) {
+                // An upload gets a grant of its own, but the commit does not.
+                if kind == SpaceKind::Bytes {
+                    charge.merge(grants.overdraw(pool, missing));
+                }
+                continue;
+            }
+            match grants.try_charge(pool, missing) {
                 Some(added) => charge.merge(added),
                 None => return Some((pool, missing)),
             }
@@ -301,7 +306,7 @@ impl<'a> ContentWriter<'a> {
                     }
                     let reserve = |bytes| state.meta().log().reserve(bytes);
                     // Data that waits for room would hold up the log, and with it every removal.
-                    let loggable_bytes = written_bytes.filter(|_| space.has_storage());
+                    let loggable_bytes = written_bytes.filter(|_| space.waived.is_empty());
                     if state.lock().admit_change(loggable_bytes, reserve) {
                         return Ok(LockOutcome::Locked(guard));
                     }

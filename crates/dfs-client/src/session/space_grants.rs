@@ -215,6 +215,25 @@ impl SpaceGrants {
         Some(SpaceCharge { source, amount })
     }
 
+    /// Like [`Self::try_charge`], for a change that is accepted whether or not it fits.
+    ///
+    /// The leader lets the commit of such a change use the session's grant. Without a charge, the
+    /// client would not know that the grant no longer [covers](Self::covers) its other files. It would
+    /// log one of them, and the log would wait for room, with all later changes of the client.
+    pub(crate) fn overdraw(self: &Arc<Self>, pool: SpacePool, amount: u64) -> SpaceCharge {
+        if amount == 0 || !pool.is_limited() {
+            return SpaceCharge::default();
+        }
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        let account = state.accounts.entry(pool);
+        let account = account.or_insert_with(|| Account::new(now));
+        account.used += amount;
+        account.active_at = now;
+        let source = Some((Arc::clone(self), pool));
+        SpaceCharge { source, amount }
+    }
+
     /// Asks in the background for grants in `subvolume`.
     pub(crate) fn prefetch(&self, subvolume: SubvolumeId) {
         self.state.lock().open(subvolume, Instant::now());
@@ -464,5 +483,34 @@ impl SpaceCharge {
 impl Drop for SpaceCharge {
     fn drop(&mut self) {
         self.shrink_to(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn grant_does_not_cover_a_file_whose_space_an_overdraft_has_used() {
+        let subvolume = SubvolumeId(1);
+        let kind = v1::SpaceKind::Bytes;
+        let pool = SpacePool { kind, subvolume };
+        let grants = Arc::new(SpaceGrants::default());
+        grants.prefetch(subvolume);
+        let report = grants.report();
+        let grant = v1::SpaceGrant {
+            limit: 1000,
+            ..v1::SpaceGrant::default()
+        };
+        grants.apply(&report, vec![grant; report.wire.accounts.len()]);
+        let _file = grants.try_charge(pool, 800).unwrap();
+
+        let discarded = grants.overdraw(pool, 500);
+        assert!(!grants.covers(subvolume));
+        drop(discarded);
+        assert!(grants.covers(subvolume));
+
+        grants.overdraw(pool, 500).consume_all();
+        assert!(!grants.covers(subvolume));
     }
 }

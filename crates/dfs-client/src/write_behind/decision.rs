@@ -311,8 +311,12 @@ impl<'a> Decision<'a> {
         // A name from a lease that has lapsed is fenced by its own commit.
         if self.entry(&dir, &file.name)?.is_some()
             || file.claim.is_some_and(|reserved| reserved != claim)
-            || !self.space.covers(file.attr.subvolume)
         {
+            return None;
+        }
+        // If the directory has become a subvolume since the file was opened, the charges of the file
+        // are not from its quota.
+        if file.attr.subvolume != dir.subvolume || !self.space.covers(dir.subvolume) {
             return None;
         }
         self.add_inode(file.attr.clone(), &dir, &file.name);

@@ -298,7 +298,10 @@ impl Leader {
 
     #[cfg(test)]
     pub(crate) async fn measure_unlinked_files(&self) {
-        self.gc.measure_unlinked_files().await.expect("measures");
+        self.gc
+            .measure_unlinked_files(&self.leases)
+            .await
+            .expect("measures");
     }
 
     pub(crate) fn admission(&self) -> &AdmissionMonitor {

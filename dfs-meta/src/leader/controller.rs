@@ -175,7 +175,7 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
         Box::pin(leader.gc.relieve_metadata_pressure())
     });
     tasks.periodic("unlinked_files", |leader| {
-        Box::pin(leader.gc.measure_unlinked_files())
+        Box::pin(leader.gc.measure_unlinked_files(&leader.leases))
     });
     tasks.periodic("lock marks", |leader| {
         Box::pin(leader.locks.clear_idle_marks())

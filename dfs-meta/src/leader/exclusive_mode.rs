@@ -21,7 +21,7 @@ pub(crate) fn grantable(
         return None;
     }
     let accepts_log = metadata.cluster().session(session)?.writes_behind
-        && leader.unlinked_excess().check(subvolume).is_ok()
+        && leader.gc.measured_excess().check(subvolume).is_ok()
         && leader.term.raft().member_admin().disk_shortage().is_none()
         && leader.space.covers_log(session, subvolume);
     Some(match accepts_log {

@@ -34,9 +34,10 @@ use std::{
 };
 
 use dfs_fsm::{CLOCK_JUMP_MIN_NS, Command, CommandReply, EventKind, LIFECYCLE_VERSION, MetaState};
+use dfs_lease::ExclusiveMode;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{status::RpcError, v1};
-use dfs_types::{InodeId, id::Pin};
+use dfs_types::{InodeId, SessionId, id::Pin};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -49,8 +50,9 @@ use self::{
     unlinked_files::UnlinkedExcess,
 };
 use super::{
-    LeaderError, events::EventRecorder, liveness::LivenessMonitor, placement::ChunkAllocator,
-    redundancy::RedundancyMonitor, run_scan, sessions::SessionManager, stripes, term::LeaderTerm,
+    LeaderError, events::EventRecorder, leases::LeaseManager, liveness::LivenessMonitor,
+    placement::ChunkAllocator, redundancy::RedundancyMonitor, run_scan, sessions::SessionManager,
+    stripes, term::LeaderTerm,
 };
 
 /// Maximum number of commands per step and round. This frees a million files within minutes.
@@ -77,6 +79,9 @@ pub(super) struct GarbageCollector {
     clock: Mutex<ClockMonitor>,
     growth: Mutex<SubvolumeGrowth>,
     held_trash: Mutex<HeldTrash>,
+    /// The result of the last measurement.
+    measured_excess: Mutex<Arc<UnlinkedExcess>>,
+    /// Follows `measured_excess` once the write-behind logs in those subvolumes are applied.
     unlinked_excess: Mutex<Arc<UnlinkedExcess>>,
     /// Keeps an older measurement from replacing a newer one.
     measuring: tokio::sync::Mutex<()>,
@@ -104,6 +109,7 @@ impl GarbageCollector {
             clock: Mutex::new(ClockMonitor::new(term.now_ns(), term.started())),
             growth: Mutex::new(SubvolumeGrowth::new(&term.snapshot(), term.started())),
             held_trash: Mutex::default(),
+            measured_excess: Mutex::default(),
             unlinked_excess: Mutex::default(),
             measuring: tokio::sync::Mutex::new(()),
             halt_logged: Once::new(),
@@ -205,7 +211,10 @@ impl GarbageCollector {
     }
 
     /// Finds the subvolumes whose unlinked open files exceed their limits.
-    pub(super) async fn measure_unlinked_files(&self) -> Result<(), RpcError> {
+    pub(super) async fn measure_unlinked_files(
+        &self,
+        leases: &LeaseManager,
+    ) -> Result<(), RpcError> {
         let _measuring = self.measuring.lock().await;
         let started = tokio::time::Instant::now();
         let metadata = self.term.snapshot();
@@ -222,12 +231,45 @@ impl GarbageCollector {
         } else {
             UnlinkedExcess::default()
         };
-        *self.unlinked_excess.lock() = Arc::new(excess);
-        tokio::time::sleep(started.elapsed() * MEASUREMENT_PAUSE_FACTOR).await;
+        let pause = started.elapsed() * MEASUREMENT_PAUSE_FACTOR;
+        let excess = Arc::new(excess);
+        // From here on, no lease allows logging in these subvolumes. What has been logged must be
+        // applied before new data is refused. Its writer has been told of success, and the refusal
+        // would stop the whole log of its mount, including the changes of users in other quotas.
+        *self.measured_excess.lock() = Arc::clone(&excess);
+        let wait = leases.recall_exclusive(self.writers_in_new_excess(&excess, leases));
+        leases.wait_exclusive(wait).await;
+        *self.unlinked_excess.lock() = excess;
+        tokio::time::sleep(pause).await;
         Ok(())
     }
 
-    /// Returns the result of the last measurement.
+    /// Returns the sessions that may have logged changes in a subvolume of `excess` that still gets
+    /// new data.
+    fn writers_in_new_excess(
+        &self,
+        excess: &UnlinkedExcess,
+        leases: &LeaseManager,
+    ) -> Vec<SessionId> {
+        if excess.is_empty() {
+            return Vec::new();
+        }
+        let enforced = self.unlinked_excess();
+        let mut users = leases.exclusive_users();
+        users.retain(|(id, mode), _| {
+            *mode == ExclusiveMode::WriteBehind
+                && excess.check(*id).is_err()
+                && enforced.check(*id).is_ok()
+        });
+        users.into_values().flatten().collect()
+    }
+
+    /// Returns the subvolumes that get no new data, or are about to get none.
+    pub(super) fn measured_excess(&self) -> Arc<UnlinkedExcess> {
+        Arc::clone(&self.measured_excess.lock())
+    }
+
+    /// Returns the subvolumes that get no new data.
     pub(super) fn unlinked_excess(&self) -> Arc<UnlinkedExcess> {
         Arc::clone(&self.unlinked_excess.lock())
     }

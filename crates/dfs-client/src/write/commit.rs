@@ -168,13 +168,20 @@ impl CommitSender<'_> {
         Ok(ino)
     }
 
-    /// Sends one request, or several if that exceeds a budget of the state machine.
+    /// Sends one request, or several if that exceeds a budget of the state machine or a quota.
     async fn send_batch(&self, batch: &[FileCommit]) -> Vec<Result<Committed, Error>> {
         let mut results = Vec::with_capacity(batch.len());
         let mut remaining = vec![batch];
         while let Some(batch) = remaining.pop() {
             match (self.request(batch).await, batch) {
                 (Ok(committed), _) => results.extend(committed),
+                // The leader refuses the whole request if one file needs quota that is granted for
+                // other changes. The other files may belong to other users, in other quotas.
+                (Err(error), [_, _, ..])
+                    if error.code() == ErrorCode::QuotaExceeded && !error.is_ambiguous() =>
+                {
+                    push_halves(&mut remaining, batch);
+                }
                 (Err(error), _) if error.code() != ErrorCode::TooLarge => {
                     results.extend(vec![Err(error); batch.len()]);
                 }

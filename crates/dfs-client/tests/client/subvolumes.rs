@@ -128,6 +128,28 @@ async fn file_over_the_quota_does_not_fail_others_in_its_batch() -> io::Result<(
 }
 
 #[tokio::test]
+async fn commit_that_the_leader_refuses_for_one_file_does_not_fail_the_others() -> io::Result<()> {
+    let fixture = Fixture::start().await;
+    let client = fixture.dfs.client();
+    let mut files = Vec::new();
+    for dir in [fixture.root, ROOT] {
+        let created = client.create_file(dir, b"f", NewFile::default());
+        let CreateOutcome::Created(file) = created.await? else {
+            panic!("the name is taken");
+        };
+        file.write_at(0, b"data").await?;
+        files.push(file);
+    }
+    // The two requests that contain the first file.
+    let refusal = Fault::Reject(ErrorCode::QuotaExceeded);
+    fixture.cluster.meta().inject("Mutate", refusal, 2);
+    let results = client.commit_files(&files, CommitMode::Foreground).await;
+    let errors = results.iter().map(|r| r.as_ref().err().map(Error::code));
+    assert!(errors.eq([Some(ErrorCode::QuotaExceeded), None]));
+    Ok(())
+}
+
+#[tokio::test]
 async fn full_quota_allows_rewrites_and_recovers_after_a_removal() -> io::Result<()> {
     let fixture = Fixture::start().await;
     fixture.limit_bytes(4 * CHUNK).await;

@@ -877,8 +877,12 @@ fn check_clients(checks: &mut CheckList, status: &ClusterStatusResponse) {
             ),
         };
         let object = format!("session {}", client.session_id);
-        let description = client.description.escape_debug();
-        let message = format!("the client {description} ({object}) {problem}");
+        // A client chooses its description, so only the credential tells whose report this is.
+        let owner = match client.credential.clone().map(Credential::try_from) {
+            Some(Ok(credential)) => credential.to_string(),
+            Some(Err(_)) | None => "an unknown client".to_owned(),
+        };
+        let message = format!("{object} of {owner} ({:?}) {problem}", client.description);
         checks.add(code, &object, message, next_step);
     }
 }

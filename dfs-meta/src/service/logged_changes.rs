@@ -13,7 +13,10 @@ use dfs_proto::{
     v1::mutate_request::Op,
 };
 use dfs_rpc::security::Caller;
-use dfs_types::{InodeId, SessionId, credential::SubtreePath};
+use dfs_types::{
+    InodeId, SessionId,
+    credential::{Credential, IdentityMapping, Role, SubtreePath},
+};
 
 use super::{MetaService, read_budget};
 use crate::leader::Leader;
@@ -91,6 +94,17 @@ fn overlap(left: &SubtreePath, right: &SubtreePath) -> bool {
         .all(|(left, right)| left == right)
 }
 
+/// Returns whether the sessions of `credential` can get the leases under which changes are logged. What
+/// any other session says about a log is false.
+///
+/// It does not matter whether the session has sent a batch. A mount that has dropped changes sends
+/// none until that is acknowledged, and must be able to report the loss in a later session.
+pub(super) fn may_have_log(credential: &Credential) -> bool {
+    matches!(credential.role, Role::Client | Role::Admin)
+        && !credential.scope.read_only
+        && credential.scope.identity == IdentityMapping::Trusted
+}
+
 /// Returns whether a mutation is a batch of a session whose leases still allow it to write behind.
 ///
 /// The client has reported these changes as successful, so they may use the reserve of the metadata
@@ -134,24 +148,37 @@ impl BatchDirectories {
         changes.filter_map(|change| change.created).collect()
     }
 
-    /// Returns the event which tells operators that `session` has lost all but the first `applied`
-    /// changes.
+    /// Returns the event which tells operators that `session` of `credential` has lost all but the first
+    /// `applied` changes, unless it cannot have a log.
+    ///
+    /// A client chooses its description and the directories of its batch. So that it cannot blame another
+    /// tenant, the event names its credential, and only a directory that the credential can reach.
     pub(super) fn failure_event(
         &self,
         state: &MetaState,
+        credential: &Credential,
         session: SessionId,
         applied: u32,
         reason: &str,
-    ) -> EventKind {
-        let failed = self.0.get(applied as usize);
-        let path = failed.and_then(|change| state.namespace().path_of(change.first?));
-        EventKind::WriteBehindFailed {
-            client: state
-                .cluster()
-                .session(session)
-                .map_or_else(String::new, |session| session.description.clone()),
-            path: path.map_or_else(|| "/".to_owned(), |path| path.escape_ascii().to_string()),
-            reason: reason.to_owned(),
+    ) -> Option<EventKind> {
+        if !may_have_log(credential) {
+            return None;
         }
+        let checker = AccessChecker::new(state, credential);
+        let failed = self.0.get(applied as usize);
+        let path = failed
+            .and_then(|change| change.first)
+            .filter(|dir| checker.check_reachable(*dir).is_ok())
+            .and_then(|dir| state.namespace().path_of(dir));
+        let record = state.cluster().session(session);
+        let description = record.map_or("", |record| record.description.as_str());
+        Some(EventKind::WriteBehindFailed {
+            client: format!("session {session} of {credential} ({description:?})"),
+            path: path.map_or_else(
+                || credential.scope.path.to_string(),
+                |path| path.escape_ascii().to_string(),
+            ),
+            reason: reason.to_owned(),
+        })
     }
 }

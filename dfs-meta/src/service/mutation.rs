@@ -324,9 +324,17 @@ impl<'a> MutationContext<'a> {
                 if let Some(error) = error {
                     let detail = files.error_to_wire(caller, attrs.len(), &error);
                     let event = service.raft.read_local(|state| {
-                        batch.failure_event(state, self.session, changes, &detail.message)
+                        batch.failure_event(
+                            state,
+                            caller.credential(),
+                            self.session,
+                            changes,
+                            &detail.message,
+                        )
                     });
-                    leader.events().record(event);
+                    if let Some(event) = event {
+                        leader.events().record(event);
+                    }
                     response.batch_error = Some(detail);
                 }
             }

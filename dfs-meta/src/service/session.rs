@@ -15,7 +15,7 @@ use dfs_types::{
 };
 
 use super::{
-    MetaService, access, invalid,
+    MetaService, access, invalid, logged_changes,
     read_budget::{self, ReadSize},
     space,
 };
@@ -151,7 +151,9 @@ async fn renew(
     let leader = service.controller.leader().await?;
     access::verify_session(service, caller, session).await?;
     leader.security().record_session_address(session, caller);
-    leader.leases().record_log_health(session, log_health);
+    if logged_changes::may_have_log(caller.credential()) {
+        leader.leases().record_log_health(session, log_health);
+    }
     let mut reservations: Vec<NameReservation> =
         request.reservations.into_iter().map(Into::into).collect();
     let mut local_inodes = Vec::new();

@@ -13,6 +13,7 @@ mod leader;
 mod leases;
 mod lifecycle;
 mod locks;
+mod logged_changes;
 mod members;
 mod multiplex;
 mod nodes;

@@ -103,6 +103,30 @@ fn health_after(change: Change) -> ClusterHealth {
     evaluate(Some(&responses.status), &responses.members)
 }
 
+#[test]
+fn write_behind_warning_names_the_credential_that_has_reported_it() {
+    let health = health_after(|r| {
+        let credential = Credential {
+            id: dfs_types::CredentialId([1; 16]),
+            name: "mallory".into(),
+            role: dfs_types::credential::Role::Client,
+            scope: Default::default(),
+        };
+        r.status.unhealthy_clients = vec![v1::ClientStatus {
+            session_id: 7,
+            description: "mount of bob".into(),
+            credential: Some((&credential).into()),
+            log_health: v1::LogHealth::Dropped.into(),
+            ..Default::default()
+        }];
+    });
+    let message = &health.checks[0].message;
+    assert!(
+        message.starts_with("session 7 of client mallory ("),
+        "{message}"
+    );
+}
+
 fn objection() -> v1::NodeObjection {
     v1::NodeObjection {
         name: "storage-1".into(),

@@ -84,7 +84,7 @@ impl NameUse {
 }
 
 /// How an operation uses an inode that it specifies by number.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum InodeUse {
     /// It reads the content.
     Read,
@@ -345,6 +345,9 @@ impl Footprint {
 
     /// Returns the part of the footprint for which the filters hold. `keeps_inode` also selects the
     /// claimed directories, as [`InodeUse::Affected`]. The growth stays the same.
+    ///
+    /// Repeated uses of an inode are merged. A request can name one large inode 100,000 times, and the
+    /// leader would read it for each of them, outside of any work budget.
     #[must_use]
     pub fn filtered(
         &self,
@@ -353,7 +356,9 @@ impl Footprint {
     ) -> Self {
         let mut part = self.clone();
         part.names.retain(|name| keeps_name(&name.entry));
-        part.inodes.retain(|(ino, usage)| keeps_inode(*ino, *usage));
+        let mut seen = BTreeSet::new();
+        part.inodes
+            .retain(|(ino, usage)| seen.insert((*ino, *usage)) && keeps_inode(*ino, *usage));
         part.claims
             .retain(|dir| keeps_inode(*dir, InodeUse::Affected));
         part
@@ -483,4 +488,29 @@ fn sorted_set<T: Ord>(items: impl Iterator<Item = T>) -> Vec<T> {
     items.sort_unstable();
     items.dedup();
     items
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn filter_examines_a_repeated_inode_once() {
+        let files = (0..4096).map(|index| v1::FileCommit {
+            ino: 2 + index % 2,
+            ..v1::FileCommit::default()
+        });
+        let files = files.collect();
+        let footprint = Footprint::of(&Op::Commit(v1::Commit { files }));
+        let checks = Cell::new(0_u32);
+        let keeps_inode = |ino: InodeId, _| {
+            checks.set(checks.get() + 1);
+            ino == InodeId(3)
+        };
+        let part = footprint.filtered(|_| true, keeps_inode);
+        assert_eq!(part.inodes(), [(InodeId(3), InodeUse::Written)]);
+        assert_eq!(checks.get(), 2);
+    }
 }

@@ -24,6 +24,7 @@ mod stripe;
 mod subvolume;
 pub(crate) mod time;
 pub(crate) mod trash;
+mod xattr;
 
 pub(crate) use self::{
     change_index::{CHANGE_INDEX, ChangeEvent, ChangeKey, RECLAIM_QUEUE, ReclaimTask},
@@ -45,6 +46,7 @@ pub(crate) use self::{
     subvolume::{CONVERSION_QUEUE, REMOVED_SUBVOLUMES, SUBVOLUMES},
     time::observed_or_now,
     trash::{TRASH, TRASH_BY_AGE, TRASH_BY_PATH},
+    xattr::ExtendedAttributes,
 };
 pub use self::{
     chunk::{ChunkRecord, ChunkUsage, EarlierLayout, LinkState, ReplicaSet},

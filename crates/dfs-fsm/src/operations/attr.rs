@@ -1,7 +1,5 @@
 //! Attributes and extended attributes of an inode.
 
-use std::collections::BTreeMap;
-
 use dfs_proto::{convert, v1};
 use dfs_types::{
     ErrorCode, InodeId, Timestamp,
@@ -15,7 +13,7 @@ use crate::{
     core_state::CoreState,
     error::ApplyError,
     query::subvolume,
-    records::{Inode, InodeKind},
+    records::{ExtendedAttributes, Inode, InodeKind},
     update::inode_update::InodeUpdate,
 };
 
@@ -43,7 +41,7 @@ pub(crate) fn set_xattr(state: &mut CoreState, now_ns: i64, op: &v1::SetXattr) -
         .and_then(|()| decode_acl(&inode.kind, name, &op.value))
         .map_err(|code| ApplyError::inode(code, ino))?;
     let bytes_before = inode.metadata_bytes();
-    inode.xattrs.insert(name.to_vec(), op.value.to_vec());
+    inode.xattrs.insert(name, &op.value);
     if let Some(acl) = acl
         && name == ACCESS_ACL_XATTR
     {
@@ -70,7 +68,7 @@ pub(crate) fn remove_xattr(
     subvolume::check_writable(state, &inode)?;
     // As on Linux, removing an ACL that does not exist is not an error.
     let is_acl = matches!(name, ACCESS_ACL_XATTR | DEFAULT_ACL_XATTR);
-    if inode.xattrs.remove(name).is_none() && !is_acl {
+    if !inode.xattrs.remove(name) && !is_acl {
         return Err(ApplyError::inode(ErrorCode::NoAttribute, ino));
     }
     inode.ctime = Timestamp::from_ns(now_ns);
@@ -82,13 +80,14 @@ pub(crate) fn remove_xattr(
 pub(super) fn initial_xattrs(
     kind: &InodeKind,
     xattrs: &[(Vec<u8>, Vec<u8>)],
-) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, ErrorCode> {
+) -> Result<ExtendedAttributes, ErrorCode> {
     for (name, value) in xattrs {
         xattr::check(name, value)?;
         decode_acl(kind, name, value)?;
     }
-    let xattrs: BTreeMap<_, _> = xattrs.iter().cloned().collect();
-    xattr::check_totals(xattrs.iter().map(|(name, value)| (&name[..], &value[..])))?;
+    let entries = xattrs.iter().map(|(name, value)| (&name[..], &value[..]));
+    let xattrs: ExtendedAttributes = entries.collect();
+    xattr::check_totals(xattrs.iter())?;
     Ok(xattrs)
 }
 
@@ -114,10 +113,6 @@ fn check_set_xattr(inode: &Inode, op: &v1::SetXattr) -> Result<(), ErrorCode> {
         None if op.replace => return Err(ErrorCode::NoAttribute),
         _ => {}
     }
-    let others = inode
-        .xattrs
-        .iter()
-        .map(|(name, value)| (&name[..], &value[..]))
-        .filter(|(other, _)| *other != name);
+    let others = inode.xattrs.iter().filter(|(other, _)| *other != name);
     xattr::check_totals(others.chain([(name, value)]))
 }

@@ -254,9 +254,7 @@ fn commit_file(
             inode.xattrs.remove(CAPABILITY_XATTR);
         }
         if !is_new && is_modified && state.cluster().header().feature_version >= 3 {
-            inode
-                .xattrs
-                .retain(|name, _| !describes_object_content(name));
+            inode.xattrs.remove_matching(describes_object_content);
         }
         // No other change can have happened since the observed one.
         if is_new && let Some(ctime) = observed_ctime(now, &commit.attrs) {
@@ -369,10 +367,9 @@ fn prepare_new_file<'a>(
         inode.gid = overwritten.gid;
         inode.mode = overwritten.mode & 0o777;
         inode.xattrs.remove(ACCESS_ACL_XATTR);
-        let acl = overwritten.xattrs.get_key_value(ACCESS_ACL_XATTR);
-        inode
-            .xattrs
-            .extend(acl.map(|(name, value)| (name.clone(), value.clone())));
+        if let Some(acl) = overwritten.xattr(ACCESS_ACL_XATTR) {
+            inode.xattrs.insert(ACCESS_ACL_XATTR, acl);
+        }
     } else if let (NewLink::Replacing { umask }, Some(parent)) = (new.link, &parent) {
         entries::inherit_permissions(&mut inode, parent, umask);
     }

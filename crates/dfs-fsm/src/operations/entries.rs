@@ -64,12 +64,12 @@ pub(super) fn inherit_permissions(inode: &mut Inode, parent: &Inode, umask: u32)
     let permissions = InitialPermissions::new(inode.mode, umask, default_acl.as_ref());
     inode.mode = permissions.mode;
     if let Some(acl) = permissions.access_acl {
-        inode.xattrs.insert(ACCESS_ACL_XATTR.into(), acl.encode());
+        inode.xattrs.insert(ACCESS_ACL_XATTR, &acl.encode());
     }
     if inode.is_directory()
         && let Some(acl) = default_acl
     {
-        inode.xattrs.insert(DEFAULT_ACL_XATTR.into(), acl.encode());
+        inode.xattrs.insert(DEFAULT_ACL_XATTR, &acl.encode());
     }
     if parent.mode & S_ISGID != 0 {
         inode.gid = parent.gid;

@@ -337,7 +337,9 @@ impl<'a> StreamWriter<'a> {
             .partition(|(name, _)| is_acl_separate && name.as_slice() == ACCESS_ACL_XATTR);
         let invalid = |_: ErrorCode| ApplyError::stream("an extended attribute is invalid");
         let mut xattrs = initial_xattrs(&inode.kind, &others).map_err(invalid)?;
-        xattrs.extend(initial_xattrs(&inode.kind, &acl).map_err(invalid)?);
+        for (name, value) in initial_xattrs(&inode.kind, &acl).map_err(invalid)?.iter() {
+            xattrs.insert(name, value);
+        }
         let time =
             |wire| convert::timestamp(wire).map_err(|_| ApplyError::stream("a time is invalid"));
         inode.xattrs = xattrs;

@@ -512,8 +512,10 @@ impl<'a> AccessChecker<'a> {
         }
         self.check_readable(ino)?;
         let inode = inode::require(self.state, ino)?;
-        let mut xattrs = inode.xattrs;
-        xattrs.retain(|name, _| name.starts_with(prefix) && self.sees_xattr(name));
+        let mut xattrs: BTreeMap<_, _> = (inode.xattrs.iter())
+            .filter(|(name, _)| name.starts_with(prefix) && self.sees_xattr(name))
+            .map(|(name, value)| (name.to_vec(), value.to_vec()))
+            .collect();
         if let Some(acl) = xattrs.get_mut(ACCESS_ACL_XATTR) {
             *acl = self.getxattr(ino, ACCESS_ACL_XATTR)?;
         }

@@ -90,7 +90,8 @@ pub(crate) fn getxattr(state: &CoreState, ino: InodeId, name: &[u8]) -> Result<V
 
 pub(crate) fn listxattr(state: &CoreState, ino: InodeId) -> Result<Vec<Vec<u8>>, ErrorCode> {
     let inode = inode::get(state, ino).ok_or(ErrorCode::NotFound)?;
-    Ok(inode.xattrs.into_keys().collect())
+    let names = inode.xattrs.iter().map(|(name, _)| name.to_vec());
+    Ok(names.collect())
 }
 
 /// Checks that the name is valid and that the entries of `parent` can be changed. Returns the

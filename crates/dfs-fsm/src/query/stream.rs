@@ -413,8 +413,7 @@ impl<'a> StreamReader<'a> {
     /// Like [`Self::inode_in`], for an inode that every record of a page may decode again.
     fn charged_inode_in(&mut self, snapshot: Option<SnapshotId>, ino: InodeId) -> Option<Inode> {
         let inode = self.inode_in(snapshot, ino)?;
-        let value_bytes: usize = inode.xattrs.values().map(Vec::len).sum();
-        self.charge(inode.xattrs.len() + value_bytes / XATTR_BYTES_PER_VISIT);
+        self.charge(inode.xattrs.content_bytes() / XATTR_BYTES_PER_VISIT);
         Some(inode)
     }
 

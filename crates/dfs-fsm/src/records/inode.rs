@@ -1,7 +1,5 @@
 //! The inode table. Inodes are changed through `InodeUpdate`.
 
-use std::collections::BTreeMap;
-
 use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId, SessionId, SetAttr, SnapshotId, SubvolumeId, Timestamp,
     XattrPresence,
@@ -16,6 +14,7 @@ use super::{
     dentry::DentryKey,
     extent::ExtentMapId,
     time::{observed_ctime, seconds},
+    xattr::ExtendedAttributes,
 };
 use crate::{
     kv::{TableId, TableSchema, TableValue},
@@ -175,7 +174,7 @@ pub(crate) struct Inode {
     pub(crate) ctime: Timestamp,
     pub(crate) btime: Timestamp,
     pub(crate) generation: u64,
-    pub(crate) xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub(crate) xattrs: ExtendedAttributes,
     /// Its first name. Further ones are in the table of links.
     pub(crate) name: Option<DentryKey>,
     /// The innermost subvolume. The id of one that was removed stands for the one that enclosed it.
@@ -201,7 +200,7 @@ impl Inode {
             ctime: btime,
             btime,
             generation: 1,
-            xattrs: BTreeMap::new(),
+            xattrs: ExtendedAttributes::default(),
             name: None,
             subvolume: SubvolumeId::NONE,
             unlinked_in: None,
@@ -256,8 +255,7 @@ impl Inode {
 
     /// Estimates the size of its records, which counts whether or not the inode has a name.
     pub(crate) fn metadata_bytes(&self) -> u64 {
-        let xattrs = self.xattrs.iter();
-        let xattr_bytes: usize = xattrs.map(|(name, value)| name.len() + value.len()).sum();
+        let xattr_bytes = self.xattrs.content_bytes();
         let link_bytes = u64::from(self.nlink.saturating_sub(1)) * LINK_METADATA_BYTES;
         let content_bytes = match &self.kind {
             InodeKind::File(content) => content.extent_metadata_bytes(),
@@ -299,7 +297,7 @@ impl Inode {
             data_version: 0,
             allocated_bytes: 0,
             allocated_blocks: 0,
-            xattrs: XattrPresence::from_fn(|name| self.xattrs.contains_key(name)),
+            xattrs: XattrPresence::from_fn(|name| self.xattr(name).is_some()),
             subvolume,
             write_once: policy.write_once,
         };
@@ -331,7 +329,7 @@ impl Inode {
 
     /// The stored value of an extended attribute.
     pub(crate) fn xattr(&self, name: &[u8]) -> Option<&[u8]> {
-        self.xattrs.get(name).map(Vec::as_slice)
+        self.xattrs.get(name)
     }
 
     pub(crate) fn default_acl(&self) -> Option<PosixAcl> {
@@ -380,8 +378,7 @@ struct StoredInode {
     content: Option<FileContent>,
     #[prost(uint32, tag = "12")]
     subdirs: u32,
-    #[prost(message, repeated, tag = "13")]
-    xattrs: Vec<StoredXattr>,
+    // Field 13 has the extended attributes, which `ExtendedAttributes` reads and writes.
     #[prost(uint32, optional, tag = "14")]
     unlinked_in: Option<u32>,
     #[prost(bytes = "vec", tag = "16")]
@@ -390,14 +387,6 @@ struct StoredInode {
     rdev: u32,
     #[prost(message, optional, tag = "18")]
     writer: Option<DirectoryWriter>,
-}
-
-#[derive(Message)]
-struct StoredXattr {
-    #[prost(bytes = "vec", tag = "1")]
-    name: Vec<u8>,
-    #[prost(bytes = "vec", tag = "2")]
-    value: Vec<u8>,
 }
 
 pub(super) fn encode_kind(kind: FileKind) -> u32 {
@@ -411,10 +400,6 @@ pub(super) fn decode_kind(stored: u32) -> Option<FileKind> {
 
 impl TableValue for Inode {
     fn encode(&self) -> Vec<u8> {
-        let xattrs = self.xattrs.iter().map(|(name, value)| StoredXattr {
-            name: name.clone(),
-            value: value.clone(),
-        });
         let mut stored = StoredInode {
             kind: encode_kind(self.file_kind()),
             mode: self.mode,
@@ -430,7 +415,6 @@ impl TableValue for Inode {
                 .map(|entry| entry.name.clone())
                 .unwrap_or_default(),
             subvolume: self.subvolume.0,
-            xattrs: xattrs.collect(),
             unlinked_in: self.unlinked_in.map(|epoch| epoch.0),
             writer: self.is_directory().then(|| self.writer.clone()),
             ..StoredInode::default()
@@ -441,7 +425,7 @@ impl TableValue for Inode {
             InodeKind::Symlink { target } => stored.target.clone_from(target),
             InodeKind::Special { rdev, .. } => stored.rdev = *rdev,
         }
-        stored.encode_to_vec()
+        self.xattrs.embed(stored.encode_to_vec())
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
@@ -450,7 +434,10 @@ impl TableValue for Inode {
             times: Vec::with_capacity(8),
             ..StoredInode::default()
         };
-        stored.merge(bytes).ok()?;
+        let (xattrs, other_fields) = ExtendedAttributes::extract(bytes)?;
+        for fields in other_fields {
+            stored.merge(fields).ok()?;
+        }
         let kind = match decode_kind(stored.kind)? {
             FileKind::File => InodeKind::File(stored.content?),
             FileKind::Directory => InodeKind::Directory {
@@ -465,7 +452,6 @@ impl TableValue for Inode {
             },
         };
         let [btime, atime, mtime, ctime] = decode_times(&stored.times)?;
-        let xattrs = stored.xattrs.into_iter();
         Some(Self {
             kind,
             mode: stored.mode,
@@ -477,7 +463,7 @@ impl TableValue for Inode {
             ctime,
             btime,
             generation: stored.generation,
-            xattrs: xattrs.map(|xattr| (xattr.name, xattr.value)).collect(),
+            xattrs,
             name: stored.parent.map(|parent| DentryKey {
                 parent: InodeId(parent),
                 name: stored.name,

@@ -90,6 +90,7 @@ pub(crate) mod scan_budget;
 mod security;
 pub mod sessions;
 pub mod settings;
+mod shares;
 pub(crate) mod space;
 pub(crate) mod stats;
 pub(crate) mod stripes;

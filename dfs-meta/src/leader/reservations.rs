@@ -8,12 +8,14 @@
 //! A decision is returned to a client only after the leadership has been confirmed, so a deposed
 //! leader neither grants nor refuses a name.
 
+mod history;
 mod name_locks;
 mod recovery;
 mod sticky;
 pub mod table;
 
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -81,10 +83,11 @@ impl ReservationManager {
 
     /// Ends the share of `session` in the reservations for `inodes`.
     pub(crate) fn abandon(&self, session: SessionId, inodes: impl Iterator<Item = InodeId>) {
-        let mut table = self.table.lock();
-        for ino in inodes {
-            table.abandon(session, ino);
-        }
+        self.with_table(|table, metadata| {
+            for ino in inodes {
+                table.abandon(metadata, session, ino);
+            }
+        });
     }
 
     /// Returns whether `session` has a share in a reservation for `ino`.
@@ -172,19 +175,20 @@ impl ReservationManager {
         listed: &[NameReservation],
         captured: Instant,
     ) -> bool {
-        let unknown: Vec<_> = {
-            let table = self.table.lock();
-            let is_unknown = |listed: &&NameReservation| !table.holds(session, listed.ino);
-            listed.iter().filter(is_unknown).collect()
-        };
-        self.term.read_local(|metadata| {
-            for reservation in unknown {
-                table::prefetch_reservation(metadata, session, reservation);
-            }
-        });
+        let unknown = self.table.lock().begin_renewal(session, listed, captured);
+        let mut lost = BTreeSet::new();
+        // The table is unlocked after each reservation. Its access check walks to the root, so a long list
+        // in a deep tree would otherwise keep all other clients from changing names for minutes.
+        for reservation in unknown {
+            self.term
+                .read_local(|metadata| table::prefetch_reservation(metadata, session, reservation));
+            self.with_table(|table, metadata| {
+                table.restore(metadata, session, reservation, captured, &mut lost);
+            });
+        }
         self.with_table(|table, metadata| {
             let was_awaited = table.is_awaited(session);
-            table.renew(metadata, session, listed, captured);
+            table.finish_renewal(metadata, session, lost, captured);
             let is_awaited = table.is_awaited(session);
             if was_awaited && !is_awaited {
                 self.unblocked.notify_waiters();
@@ -194,6 +198,12 @@ impl ReservationManager {
             }
             is_awaited
         })
+    }
+
+    /// Drops the reservations of a session that has ended.
+    pub(super) fn drop_session(&self, session: SessionId) {
+        self.table.lock().drop_session(session);
+        self.unblocked.notify_waiters();
     }
 
     /// Drops the reservations of sessions that are no longer in the metadata.

@@ -133,7 +133,7 @@ impl SessionManager {
         self.lock().0.table.closed(session);
         self.release_dropped_pins();
         self.locks.retain_sessions(|other| other != session);
-        self.reservations.drop_ended_sessions();
+        self.reservations.drop_session(session);
     }
 
     /// Renews a session. Returns whether the next renewal must contain the full set of pins and

@@ -109,6 +109,14 @@ impl ReservationRecovery {
         }
     }
 
+    /// Returns the number of reservations that `session` has listed and lost.
+    pub(super) fn lost_count(&self, session: SessionId) -> usize {
+        match self.unsettled.get(&session) {
+            Some(SessionRecovery::Lost(lost)) => lost.len(),
+            Some(_) | None => 0,
+        }
+    }
+
     /// Records that `session` has reserved or changed `names`.
     pub(super) fn record_uses<'a>(
         &mut self,
@@ -182,6 +190,11 @@ impl ReservationRecovery {
     /// Returns whether the log may have marked `session` as overdue.
     pub(super) fn is_marked(&self, session: SessionId) -> bool {
         self.marked.contains(&session)
+    }
+
+    pub(super) fn drop_session(&mut self, session: SessionId) {
+        self.unsettled.remove(&session);
+        self.marked.remove(&session);
     }
 
     pub(super) fn drop_ended_sessions(&mut self, metadata: &MetaState) {

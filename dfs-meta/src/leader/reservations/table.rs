@@ -48,7 +48,6 @@ mod tests;
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet, VecDeque},
-    num::NonZeroUsize,
     time::{Duration, Instant},
 };
 
@@ -65,22 +64,24 @@ use dfs_types::{
     credential::Credential,
     subvolume::Usage,
 };
-use lru::LruCache;
 
 use super::{
+    history::DecisionHistory,
     name_locks::{LockMode, LockTarget, NameLockTable, NameLocks},
     recovery::{ReservationFate, ReservationRecovery},
     sticky::RemovingUser,
 };
-use crate::leader::{LeaderError, LeaderSettings};
+use crate::leader::{LeaderError, LeaderSettings, shares::share_usage};
 
 /// Maximum number of reservations per session, and over all sessions of a restricted credential.
 const SESSION_RESERVATIONS_MAX: usize = 1 << 16;
-/// Maximum number of reservations over all sessions. One takes about 400 bytes.
+/// Maximum number of reservations over all sessions. One takes about 400 bytes, and at most 1,200.
 const RESERVATIONS_MAX: usize = 1 << 18;
-/// Number of ended reservations, and of refused mutations, that are remembered in order to
-/// recognize delayed requests.
-const HISTORY_MAX: NonZeroUsize = NonZeroUsize::new(1 << 14).expect("not zero");
+/// Number of reservations that a session, or a restricted credential, gets even if others have filled
+/// the table.
+const GUARANTEED_RESERVATIONS: usize = LOCAL_RESERVATIONS_MAX;
+/// In these limits, a reservation counts once more for this many bytes of its name and its ACL.
+const BYTES_PER_RESERVATION: usize = 512;
 /// The set-group-id bit of a mode.
 const MODE_SETGID: u32 = 0o2000;
 
@@ -205,6 +206,8 @@ struct ReservationHold {
     entry: DentryName,
     /// When the client last requested or listed the reservation.
     confirmed: Instant,
+    /// See [`weight_of`].
+    weight: usize,
 }
 
 #[derive(Debug)]
@@ -219,14 +222,14 @@ enum UndecidedProposal {
 pub struct ReservationTable {
     names: BTreeMap<DentryName, ReservedName>,
     holds: BTreeMap<SessionId, BTreeMap<InodeId, ReservationHold>>,
+    /// The number of holds, each counted with its weight.
     hold_count: usize,
+    /// The part of `hold_count` of each session in `holds`.
+    session_counts: BTreeMap<SessionId, usize>,
     locked: NameLockTable,
     /// Oldest first.
     undecided: VecDeque<UndecidedProposal>,
-    /// Holds that ended without a commit. A delayed renewal must not restore them.
-    ended: LruCache<(SessionId, InodeId), ()>,
-    /// A delayed duplicate of a refused mutation must not take effect.
-    refused: LruCache<MutationId, ApplyError>,
+    history: DecisionHistory,
     recovery: ReservationRecovery,
     term_start: Instant,
     grace: Duration,
@@ -240,10 +243,10 @@ impl ReservationTable {
             names: BTreeMap::new(),
             holds: BTreeMap::new(),
             hold_count: 0,
+            session_counts: BTreeMap::new(),
             locked: NameLockTable::default(),
             undecided: VecDeque::from([UndecidedProposal::BeforeTerm]),
-            ended: LruCache::new(HISTORY_MAX),
-            refused: LruCache::new(HISTORY_MAX),
+            history: DecisionHistory::default(),
             recovery: ReservationRecovery::new(
                 metadata,
                 term_start + settings.reservation_recovery,
@@ -318,10 +321,10 @@ impl ReservationTable {
         } else if let Err(error) = self.check_subvolume(metadata, session, request) {
             return Attempt::Done(Err(LeaderError::Rejected(error)));
         }
-        if self.hold(session, reservation.ino).is_none() && !self.has_room(metadata, session) {
+        if !self.has_room(metadata, session, &reservation) {
             return Attempt::Done(Err(LeaderError::TooManyReservations));
         }
-        self.ended.pop(&(session, reservation.ino));
+        self.history.forget_end(metadata, session, reservation.ino);
         self.add_hold(session, &reservation, now);
         self.recovery.record_uses(session, [&entry]);
         Attempt::Done(Ok(ReserveOutcome::Reserved(reservation)))
@@ -405,9 +408,9 @@ impl ReservationTable {
 
     /// Ends the share of `session` in the reservation for `ino`. The name stays reserved while
     /// other sessions hold it.
-    pub fn abandon(&mut self, session: SessionId, ino: InodeId) {
+    pub fn abandon(&mut self, metadata: &MetaState, session: SessionId, ino: InodeId) {
         self.remove_hold(session, ino);
-        self.ended.put((session, ino), ());
+        self.history.record_end(metadata, session, ino);
     }
 
     /// Ends the share of `session` in all reservations. A renewal can restore them.
@@ -459,8 +462,8 @@ impl ReservationTable {
         if is_decided {
             return Attempt::Done(Ok(()));
         }
-        if let Some(error) = self.refused.peek(&mutation.id) {
-            return Attempt::Done(Err(error.clone()));
+        if let Some(error) = self.history.refusal(metadata, mutation.id) {
+            return Attempt::Done(Err(error));
         }
 
         let checker = metadata
@@ -498,7 +501,8 @@ impl ReservationTable {
             .iter()
             .filter_map(|(entry, condition)| self.violation(metadata, entry, *condition));
         if let Some(error) = denial.or_else(|| violations.next()) {
-            self.refused.put(mutation.id, error.clone());
+            self.history
+                .record_refusal(metadata, mutation.id, error.clone());
             return Attempt::Done(Err(error));
         }
 
@@ -780,8 +784,8 @@ impl ReservationTable {
                 && self.names.contains_key(&entry)
                 && metadata.namespace().lookup(entry.dir, &entry.name).is_ok()
             {
-                for hold in self.remove_name(&entry) {
-                    self.ended.put(hold, ());
+                for (session, ino) in self.remove_name(&entry) {
+                    self.history.record_end(metadata, session, ino);
                 }
             }
         }
@@ -810,14 +814,15 @@ impl ReservationTable {
         }
     }
 
-    /// Reconciles the reservations of `session` with those that its client held at `captured`.
-    pub fn renew(
+    /// Begins to reconcile the reservations of `session` with those that its client held at `captured`.
+    /// Returns the listed ones that the table lacks. Pass each to [`Self::restore`], and then call
+    /// [`Self::finish_renewal`]. The table may be unlocked between these calls.
+    pub fn begin_renewal<'r>(
         &mut self,
-        metadata: &MetaState,
         session: SessionId,
-        listed: &[NameReservation],
+        listed: &'r [NameReservation],
         captured: Instant,
-    ) {
+    ) -> Vec<&'r NameReservation> {
         if let Some(holds) = self.holds.get_mut(&session) {
             for reservation in listed {
                 if let Some(hold) = holds.get_mut(&reservation.ino)
@@ -838,22 +843,54 @@ impl ReservationTable {
                 self.remove_hold(session, ino);
             }
         }
-        let mut lost = BTreeSet::new();
-        for reservation in listed {
-            let ino = reservation.ino;
-            if self.holds(session, ino) {
-                continue;
-            }
-            if self.recovery.fate(session, ino, &entry_of(reservation)) != ReservationFate::Kept {
-                lost.insert(ino);
-            } else if let Ok(reservation) = self.authorize(metadata, session, reservation)
-                && self.may_restore(metadata, session, &reservation)
-            {
-                self.add_hold(session, &reservation, captured);
-            }
+        let is_unknown = |listed: &&NameReservation| !self.holds(session, listed.ino);
+        listed.iter().filter(is_unknown).collect()
+    }
+
+    /// Restores a reservation that `session` has listed, if that is allowed. Adds its inode to `lost` if
+    /// another session may have had the name in the meantime.
+    pub fn restore(
+        &mut self,
+        metadata: &MetaState,
+        session: SessionId,
+        reservation: &NameReservation,
+        captured: Instant,
+        lost: &mut BTreeSet<InodeId>,
+    ) {
+        let ino = reservation.ino;
+        if self.holds(session, ino) {
+            return;
         }
+        if self.recovery.fate(session, ino, &entry_of(reservation)) != ReservationFate::Kept {
+            lost.insert(ino);
+        } else if let Ok(reservation) = self.authorize(metadata, session, reservation)
+            && self.may_restore(metadata, session, &reservation)
+        {
+            self.add_hold(session, &reservation, captured);
+        }
+    }
+
+    /// Records that the list of `session` is reconciled, and that the reservations for `lost` are lost.
+    pub fn finish_renewal(
+        &mut self,
+        metadata: &MetaState,
+        session: SessionId,
+        lost: BTreeSet<InodeId>,
+        captured: Instant,
+    ) {
+        let lost_count = |other: SessionId| {
+            if other == session {
+                lost.len()
+            } else {
+                self.recovery.lost_count(other)
+            }
+        };
+        // No leader has granted that many, so the list is false. Ignoring it leaves the reservations of
+        // this session in doubt, and affects no other session.
+        let is_excessive =
+            !lost.is_empty() && share_usage(metadata, session, lost_count) > RESERVATIONS_MAX;
         // An older list may lack reservations that the previous leader granted.
-        if captured >= self.term_start {
+        if captured >= self.term_start && !is_excessive {
             self.recovery.record_list(session, lost);
         }
     }
@@ -865,11 +902,11 @@ impl ReservationTable {
         reservation: &NameReservation,
     ) -> bool {
         let ino = reservation.ino;
-        if self.ended.contains(&(session, ino)) {
+        if self.history.has_ended(metadata, session, ino) {
             return false;
         }
         let entry = entry_of(reservation);
-        self.has_room(metadata, session)
+        self.has_room(metadata, session, reservation)
             && check_request(metadata, session, reservation).is_ok()
             && metadata
                 .namespace()
@@ -904,9 +941,16 @@ impl ReservationTable {
         self.recovery.marks_applied(marks);
     }
 
+    /// Drops the reservations of a session that has ended.
+    pub fn drop_session(&mut self, session: SessionId) {
+        self.recovery.drop_session(session);
+        self.abandon_all(session);
+    }
+
     /// Drops the reservations of sessions that are not in `metadata`.
     pub fn drop_ended_sessions(&mut self, metadata: &MetaState) {
         self.recovery.drop_ended_sessions(metadata);
+        self.history.drop_unused(metadata);
         let ended: Vec<(SessionId, InodeId)> = self
             .holds
             .iter()
@@ -947,21 +991,23 @@ impl ReservationTable {
         self.holds.get(&session)?.get(&ino)
     }
 
-    fn has_room(&self, metadata: &MetaState, session: SessionId) -> bool {
-        if self.hold_count < SESSION_RESERVATIONS_MAX {
+    /// Returns whether `session` may add `reservation`, or replace the one that it has for the inode.
+    fn has_room(
+        &self,
+        metadata: &MetaState,
+        session: SessionId,
+        reservation: &NameReservation,
+    ) -> bool {
+        let replaced = self.hold(session, reservation.ino);
+        let added = weight_of(reservation).saturating_sub(replaced.map_or(0, |hold| hold.weight));
+        let total = self.hold_count + added;
+        if added == 0 || total <= SESSION_RESERVATIONS_MAX {
             return true;
         }
-        let count = |session| self.holds.get(&session).map_or(0, BTreeMap::len);
-        let held = match metadata.cluster().sessions().restricted_credential(session) {
-            Some(credential) => metadata
-                .cluster()
-                .sessions()
-                .of_credential(credential.id)
-                .map(count)
-                .sum(),
-            None => count(session),
-        };
-        self.hold_count < RESERVATIONS_MAX && held < SESSION_RESERVATIONS_MAX
+        let count = |other: SessionId| self.session_counts.get(&other).copied().unwrap_or(0);
+        let held = share_usage(metadata, session, count) + added;
+        held <= GUARANTEED_RESERVATIONS
+            || (held <= SESSION_RESERVATIONS_MAX && total <= RESERVATIONS_MAX)
     }
 
     /// Adds or refreshes a hold. The name must not have a live reservation for another inode.
@@ -983,9 +1029,19 @@ impl ReservationTable {
                 holders: Vec::new(),
             });
         name.holders.push(session);
+        // Of the copy in the table, which stays there for this session if the other holders leave.
+        let weight = weight_of(&name.reservation);
         let holds = self.holds.entry(session).or_default();
-        holds.insert(reservation.ino, ReservationHold { entry, confirmed });
-        self.hold_count += 1;
+        holds.insert(
+            reservation.ino,
+            ReservationHold {
+                entry,
+                confirmed,
+                weight,
+            },
+        );
+        self.hold_count += weight;
+        *self.session_counts.entry(session).or_default() += weight;
     }
 
     fn remove_hold(&mut self, session: SessionId, ino: InodeId) {
@@ -995,9 +1051,12 @@ impl ReservationTable {
         let Some(hold) = holds.remove(&ino) else {
             return;
         };
-        self.hold_count -= 1;
+        self.hold_count -= hold.weight;
         if holds.is_empty() {
             self.holds.remove(&session);
+            self.session_counts.remove(&session);
+        } else if let Some(count) = self.session_counts.get_mut(&session) {
+            *count -= hold.weight;
         }
         if let Some(name) = self.names.get_mut(&hold.entry) {
             name.holders.retain(|holder| *holder != session);
@@ -1089,6 +1148,11 @@ pub fn prefetch_reservation(metadata: &MetaState, session: SessionId, request: &
     if let Some(credential) = metadata.cluster().sessions().restricted_credential(session) {
         _ = AccessChecker::new(metadata, credential).authorize_reservation(request);
     }
+}
+
+/// Returns how many times a reservation counts towards the limits. An inherited ACL takes up to 4 KB.
+fn weight_of(reservation: &NameReservation) -> usize {
+    1 + (reservation.name.len() + reservation.access_acl.len()) / BYTES_PER_RESERVATION
 }
 
 fn refused_commit() -> v1::FileCommit {

@@ -1,4 +1,4 @@
-use dfs_fsm::{ApplyResult, ClusterSettings, Command, CommandBatch};
+use dfs_fsm::{ApplyResult, ClusterSettings, Command, CommandBatch, CommandReply};
 use dfs_proto::convert::{id_bytes, set_attr_to_wire};
 use dfs_types::{
     CredentialId, SetAttr,
@@ -7,7 +7,10 @@ use dfs_types::{
 };
 
 use super::*;
-use crate::test_support::{commit_all, new_file};
+use crate::{
+    leader::reservations::history::HISTORY_MAX,
+    test_support::{commit_all, new_file},
+};
 
 const A: SessionId = SessionId(1);
 const B: SessionId = SessionId(2);
@@ -232,7 +235,30 @@ impl Fixture {
     }
 
     fn renew(&mut self, session: SessionId, listed: &[NameReservation]) {
-        self.table.renew(&self.metadata, session, listed, self.now);
+        self.renew_as_of(session, listed, self.now);
+    }
+
+    fn renew_as_of(&mut self, session: SessionId, listed: &[NameReservation], captured: Instant) {
+        let mut lost = BTreeSet::new();
+        for reservation in self.table.begin_renewal(session, listed, captured) {
+            self.table
+                .restore(&self.metadata, session, reservation, captured, &mut lost);
+        }
+        self.table
+            .finish_renewal(&self.metadata, session, lost, captured);
+    }
+
+    /// Opens a session for the client `number` with `credential`.
+    fn open_session(&mut self, credential: &Credential, number: u8) -> SessionId {
+        let open = Command::OpenSession(v1::LogOpenSession {
+            client_id: id_bytes(&[number; 16]),
+            description: String::new(),
+            credential: Some(credential.into()),
+        });
+        match self.apply(open) {
+            Ok(CommandReply::Session { session }) => session,
+            other => panic!("{other:?}"),
+        }
     }
 }
 
@@ -385,7 +411,7 @@ fn shared_reservation_lasts_until_its_last_holder_leaves() {
     let mut f = Fixture::new();
     assert_eq!(f.exclusive(A, &claim("f", 2)), granted(2));
     assert_eq!(f.reserve(B, &claim("f", 3), CreateMode::Shared), granted(2));
-    f.table.abandon(A, InodeId(2));
+    f.table.abandon(&f.metadata, A, InodeId(2));
     assert_eq!(f.exclusive(A, &claim("f", 4)), TAKEN);
     f.apply(Command::CloseSession(B.0)).expect("ok");
     f.table.drop_ended_sessions(&f.metadata);
@@ -482,7 +508,7 @@ fn commit_in_flight_keeps_the_name_after_its_reservation_is_dropped() {
     let mut f = Fixture::new();
     assert_eq!(f.exclusive(A, &claim("f", 2)), granted(2));
     let in_flight = f.start(A, commit("f", 2, NewLink::Exclusive));
-    f.table.abandon(A, InodeId(2));
+    f.table.abandon(&f.metadata, A, InodeId(2));
     assert_eq!(f.exclusive(B, &claim("f", 3)), Attempt::Blocked);
     assert!(f.is_blocked(mkdir("f")));
     f.finish(in_flight).expect("commits");
@@ -523,7 +549,7 @@ fn directory_with_reservations_cannot_be_removed() {
     f.finish(in_flight).expect("renames");
     assert_eq!(f.run(B, rmdir("empty")), Err(ErrorCode::NotEmpty));
 
-    f.table.abandon(A, InodeId(2));
+    f.table.abandon(&f.metadata, A, InodeId(2));
     let in_flight = f.start(B, rmdir("empty"));
     assert_eq!(f.exclusive(A, &claim_in(dir, "g", 3)), Attempt::Blocked);
     f.finish(in_flight).expect("removes");
@@ -560,7 +586,7 @@ fn duplicate_gets_the_result_of_the_original() {
 
     let refused = f.next_id(B);
     assert_eq!(f.run_as(refused, mkdir("d")), Err(ErrorCode::AlreadyExists));
-    f.table.abandon(A, InodeId(2));
+    f.table.abandon(&f.metadata, A, InodeId(2));
     assert_eq!(f.run_as(refused, mkdir("d")), Err(ErrorCode::AlreadyExists));
     assert_eq!(
         f.metadata.namespace().lookup(ROOT, b"d"),
@@ -587,7 +613,7 @@ fn delayed_renewal_restores_neither_committed_nor_abandoned_files() {
     let mut f = Fixture::new();
     f.run(A, commit("f", 2, NewLink::Exclusive)).expect("ok");
     f.run(A, rename("f", "moved")).expect("renames");
-    f.table.abandon(A, InodeId(3));
+    f.table.abandon(&f.metadata, A, InodeId(3));
     f.renew(A, &[claim("f", 2), claim("g", 3), claim("moved", 4)]);
     assert_eq!(f.table.reservation_count(), 0);
 }
@@ -599,7 +625,7 @@ fn recovery_needs_a_barrier_and_a_recent_list_from_every_session() {
     f.fail_over();
     f.apply_barrier();
     f.renew(B, &[]);
-    f.table.renew(&f.metadata, A, &[], previous_term);
+    f.renew_as_of(A, &[], previous_term);
     assert!(f.table.is_awaited(A));
     assert_eq!(f.exclusive(B, &claim("f", 3)), Attempt::Blocked);
     assert!(f.is_blocked(mkdir("f")));
@@ -621,7 +647,7 @@ fn overdue_session_loses_only_the_names_that_others_have_used() {
     let mut f = Fixture::new();
     f.fail_over_without_a();
     assert_eq!(f.exclusive(B, &claim("reserved", 9)), granted(9));
-    f.table.abandon(B, InodeId(9));
+    f.table.abandon(&f.metadata, B, InodeId(9));
     f.run(B, mkdir("removed")).expect("is free");
     f.run(B, rmdir("removed")).expect("exists");
 
@@ -674,6 +700,80 @@ fn reservations_per_session_are_bounded() {
     f.renew(A, &[claim("more", end)]);
     assert_eq!(f.exclusive(A, &claim("2", 2)), granted(2), "a retry");
     assert_eq!(f.exclusive(B, &claim("more", end + 1)), granted(end + 1));
+}
+
+/// Returns a reservation that counts `weight` times.
+fn heavy_claim(ino: u64, weight: usize) -> NameReservation {
+    NameReservation {
+        access_acl: vec![0; (weight - 1) * BYTES_PER_RESERVATION],
+        ..claim(&ino.to_string(), ino)
+    }
+}
+
+#[test]
+fn reservations_count_by_their_size() {
+    let mut f = Fixture::new();
+    let weight = SESSION_RESERVATIONS_MAX / 2;
+    f.renew(A, &[2, 3, 4].map(|ino| heavy_claim(ino, weight)));
+    assert_eq!(f.table.reservation_count(), 2);
+    assert_eq!(
+        f.exclusive(A, &claim("more", 5)),
+        Attempt::Done(Err(ErrorCode::Overloaded))
+    );
+    f.table.abandon(&f.metadata, A, InodeId(2));
+    assert_eq!(f.exclusive(A, &claim("more", 5)), granted(5));
+    f.table.drop_session(A);
+    assert_eq!((f.table.reservation_count(), f.table.hold_count), (0, 0));
+    assert!(f.table.session_counts.is_empty());
+}
+
+#[test]
+fn full_table_leaves_each_session_some_reservations() {
+    let mut f = Fixture::new();
+    for number in 10..14 {
+        let session = f.open_session(&crate::test_support::unrestricted(), number);
+        let reservation = heavy_claim(number.into(), SESSION_RESERVATIONS_MAX);
+        f.renew(session, &[reservation]);
+    }
+    assert_eq!(f.table.hold_count, RESERVATIONS_MAX);
+    let end = 100 + GUARANTEED_RESERVATIONS as u64;
+    for ino in 100..end {
+        assert_eq!(f.exclusive(A, &claim(&ino.to_string(), ino)), granted(ino));
+    }
+    assert_eq!(
+        f.exclusive(A, &claim("more", end)),
+        Attempt::Done(Err(ErrorCode::Overloaded))
+    );
+}
+
+#[test]
+fn credential_cannot_evict_the_history_of_another() {
+    let mut f = Fixture::new();
+    let credential = Credential::client(CredentialId([3; 16]), AccessScope::default());
+    let hostile = f.open_session(&credential, 3);
+    assert_eq!(f.exclusive(A, &claim("f", 2)), granted(2));
+    let refused = f.next_id(B);
+    assert_eq!(f.run_as(refused, mkdir("f")), Err(ErrorCode::AlreadyExists));
+    f.table.abandon(&f.metadata, A, InodeId(2));
+
+    assert_eq!(f.exclusive(A, &claim("g", 3)), granted(3));
+    for ino in 0..HISTORY_MAX.get() as u64 {
+        f.table.abandon(&f.metadata, hostile, InodeId(ino));
+        assert_eq!(f.run(hostile, mkdir("g")), Err(ErrorCode::AlreadyExists));
+    }
+    f.renew(A, &[claim("f", 2)]);
+    assert!(!f.table.holds(A, InodeId(2)));
+    assert_eq!(f.run_as(refused, mkdir("f")), Err(ErrorCode::AlreadyExists));
+}
+
+#[test]
+fn list_with_more_lost_reservations_than_a_leader_grants_is_ignored() {
+    let mut f = Fixture::new();
+    f.fail_over_without_a();
+    let lost = (0..=RESERVATIONS_MAX as u64).map(InodeId).collect();
+    f.table.finish_renewal(&f.metadata, A, lost, f.now);
+    assert!(f.table.is_awaited(A));
+    assert_eq!(f.table.recovery.lost_count(A), 0);
 }
 
 /// Returns a fixture whose root is sticky, with the file `own` of user 7, the file `committed` and

@@ -4,7 +4,7 @@
 //! The two classes are independent, as on a local file system. A record lock replaces its owner's
 //! existing locks in the range, and is split when part of it is unlocked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{InodeId, SessionId};
 
@@ -78,6 +78,8 @@ pub struct LockTable {
     count: usize,
     /// Number of locks of each session that has any.
     session_counts: BTreeMap<SessionId, usize>,
+    /// The files on which each session has a lock.
+    session_files: BTreeSet<(SessionId, InodeId)>,
 }
 
 impl LockTable {
@@ -111,6 +113,7 @@ impl LockTable {
             request.end,
         );
         self.files.entry(ino).or_default().push(request);
+        self.session_files.insert((request.owner.session, ino));
         self.count += 1;
         *self
             .session_counts
@@ -157,6 +160,9 @@ impl LockTable {
             }
         }
         *held = remaining;
+        if !held.iter().any(|lock| lock.owner.session == owner.session) {
+            self.session_files.remove(&(owner.session, ino));
+        }
         if held.is_empty() {
             self.files.remove(&ino);
         }
@@ -166,14 +172,34 @@ impl LockTable {
     /// Keeps only the locks of sessions for which `keep` returns true. Returns whether any lock was
     /// removed.
     pub fn retain(&mut self, keep: impl Fn(SessionId) -> bool) -> bool {
-        let old_count = self.count;
-        self.files
-            .values_mut()
-            .for_each(|held| held.retain(|lock| keep(lock.owner.session)));
-        self.files.retain(|_, held| !held.is_empty());
-        self.count = self.files.values().map(Vec::len).sum();
-        self.session_counts.retain(|session, _| keep(*session));
-        self.count != old_count
+        let sessions = self.session_counts.keys().copied();
+        let ended: Vec<_> = sessions.filter(|session| !keep(*session)).collect();
+        for session in &ended {
+            self.remove_session(*session);
+        }
+        !ended.is_empty()
+    }
+
+    /// Releases all locks of `session`, and returns whether it had any. It visits only the files on
+    /// which the session has a lock.
+    pub fn remove_session(&mut self, session: SessionId) -> bool {
+        let Some(count) = self.session_counts.remove(&session) else {
+            return false;
+        };
+        self.count -= count;
+        let keys = (session, InodeId(0))..=(session, InodeId(u64::MAX));
+        let locked: Vec<_> = self.session_files.range(keys).copied().collect();
+        for (_, ino) in locked {
+            self.session_files.remove(&(session, ino));
+            if let Some(held) = self.files.get_mut(&ino) {
+                held.retain(|lock| lock.owner.session != session);
+                held.shrink_to_fit();
+                if held.is_empty() {
+                    self.files.remove(&ino);
+                }
+            }
+        }
+        true
     }
 
     /// Every lock, by inode.
@@ -311,6 +337,26 @@ mod tests {
         locks
             .try_lock(FILE, lock(1, LockMode::Exclusive, 0, 39))
             .expect("free again");
+    }
+
+    #[test]
+    fn session_is_indexed_until_its_last_lock_on_a_file_ends() {
+        let mut locks = LockTable::default();
+        // The owners 1 and 3 belong to session 1.
+        for owner in 1..=3 {
+            locks
+                .try_lock(FILE, flock(owner, LockMode::Shared))
+                .expect("shared");
+        }
+        let first = flock(1, LockMode::Shared);
+        assert!(locks.unlock(FILE, first.class, first.owner, 0, u64::MAX));
+        assert!(locks.remove_session(SessionId(1)));
+        assert!(!locks.remove_session(SessionId(1)));
+        assert_eq!((locks.len(), locks.iter().count()), (1, 1));
+
+        let second = flock(2, LockMode::Shared);
+        assert!(locks.unlock(FILE, second.class, second.owner, 0, u64::MAX));
+        assert!(locks.is_empty() && locks.session_files.is_empty());
     }
 
     proptest! {

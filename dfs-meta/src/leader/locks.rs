@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_fsm::{AccessChecker, Command, SESSION_MARKS_VERSION};
+use dfs_fsm::{AccessChecker, Command, MetaState, SESSION_MARKS_VERSION};
 use dfs_proto::{status::RpcError, v1};
 use dfs_types::{
     InodeId, SessionId,
@@ -29,13 +29,18 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{LeaderError, term::LeaderTerm};
+use super::{LeaderError, shares::share_usage, term::LeaderTerm};
 
 /// Maximum number of locks over all sessions. A lock takes about 100 bytes.
 const LOCKS_MAX: usize = 1 << 20;
 /// Maximum number of locks over all sessions of a restricted credential. Unlocks that split a lock
 /// may exceed it by as many again.
 const RESTRICTED_LOCKS_MAX: usize = 1 << 14;
+/// Number of locks that a session, or a restricted credential, gets even if others have filled the table.
+const GUARANTEED_LOCKS: usize = 256;
+/// Maximum number of unlocks that are kept for a session, or a restricted credential, until it has
+/// reported its locks. The client retries further ones.
+const EARLY_UNLOCKS_MAX: usize = 1024;
 /// How long a request waits for the reports of other sessions before the client must retry. Clients
 /// report as soon as they find the new leader, which is about when the first request arrives.
 const RECOVERY_WAIT: Duration = Duration::from_millis(500);
@@ -78,7 +83,7 @@ struct LockState {
     /// requested a lock. Only these are granted locks.
     marked: HashMap<SessionId, Instant>,
     /// Unlocks by sessions that have not reported their locks yet.
-    early_unlocks: Vec<(InodeId, Lock)>,
+    early_unlocks: HashMap<SessionId, Vec<(InodeId, Lock)>>,
     /// Whether all sessions from earlier terms have reported their locks or ended. This stays true,
     /// because new sessions hold no locks.
     is_complete: bool,
@@ -96,22 +101,42 @@ impl LockState {
             return Vec::new();
         }
         locks.retain(|(ino, lock)| self.table.try_lock(*ino, *lock).is_err());
-        for (ino, lock) in self
-            .early_unlocks
-            .extract_if(.., |(_, lock)| lock.owner.session == session)
-        {
+        for (ino, lock) in self.early_unlocks.remove(&session).unwrap_or_default() {
             self.table
                 .unlock(ino, lock.class, lock.owner, lock.start, lock.end);
         }
         locks
     }
 
-    fn unlock(&mut self, ino: InodeId, lock: Lock) {
+    /// Fails without an effect if the unlock would have to be kept, and there is no room for it.
+    fn unlock(
+        &mut self,
+        metadata: &MetaState,
+        ino: InodeId,
+        lock: Lock,
+    ) -> Result<(), LeaderError> {
+        let session = lock.owner.session;
+        if !self.recovered.contains(&session) {
+            let kept = |other: SessionId| self.early_unlocks.get(&other).map_or(0, Vec::len);
+            if share_usage(metadata, session, kept) >= EARLY_UNLOCKS_MAX {
+                return Err(LeaderError::LocksNotRecovered);
+            }
+            self.early_unlocks
+                .entry(session)
+                .or_default()
+                .push((ino, lock));
+        }
         self.table
             .unlock(ino, lock.class, lock.owner, lock.start, lock.end);
-        if !self.recovered.contains(&lock.owner.session) && self.early_unlocks.len() < LOCKS_MAX {
-            self.early_unlocks.push((ino, lock));
-        }
+        Ok(())
+    }
+
+    /// Drops a session that has ended. Returns whether it held a lock.
+    fn drop_session(&mut self, session: SessionId) -> bool {
+        self.recovered.remove(&session);
+        self.marked.remove(&session);
+        self.early_unlocks.remove(&session);
+        self.table.remove_session(session)
     }
 
     /// Returns whether the mark of `session` is to be cleared, because it has had no lock for `idle_time`.
@@ -134,8 +159,7 @@ impl LockState {
     fn retain_sessions(&mut self, keep: impl Fn(SessionId) -> bool) -> bool {
         self.recovered.retain(|session| keep(*session));
         self.marked.retain(|session, _| keep(*session));
-        self.early_unlocks
-            .retain(|(_, lock)| keep(lock.owner.session));
+        self.early_unlocks.retain(|session, _| keep(*session));
         self.table.retain(keep)
     }
 }
@@ -280,7 +304,12 @@ impl LockManager {
         if !state.marked.contains_key(&request.owner.session) {
             return Err(LeaderError::LocksNotRecovered);
         }
-        if state.table.len() >= LOCKS_MAX
+        let held = |metadata: &MetaState| {
+            share_usage(metadata, request.owner.session, |session| {
+                state.table.len_of(session)
+            })
+        };
+        if (state.table.len() >= LOCKS_MAX && self.term.read_local(held) >= GUARANTEED_LOCKS)
             || self.restricted_count(&state, request.owner.session) >= RESTRICTED_LOCKS_MAX
         {
             return Err(LeaderError::TooManyLocks);
@@ -313,7 +342,8 @@ impl LockManager {
         {
             return Err(LeaderError::TooManyLocks.into());
         }
-        state.unlock(ino, lock);
+        self.term
+            .read_local(|metadata| state.unlock(metadata, ino, lock))?;
         drop(state);
         self.waiters.wake(ino);
         Ok(())
@@ -400,6 +430,13 @@ impl LockManager {
         }
     }
 
+    /// Releases the locks of a session that has ended.
+    pub(super) fn drop_session(&self, session: SessionId) {
+        if self.state.lock().drop_session(session) {
+            self.waiters.wake_all();
+        }
+    }
+
     /// Releases the locks of all sessions for which `keep` returns false.
     pub(super) fn retain_sessions(&self, keep: impl Fn(SessionId) -> bool) {
         if self.state.lock().retain_sessions(keep) {
@@ -480,10 +517,30 @@ mod tests {
     }
 
     #[test]
+    fn early_unlocks_of_one_session_do_not_displace_those_of_another() {
+        let mut state = LockState::default();
+        let metadata = MetaState::default();
+        for _ in 0..EARLY_UNLOCKS_MAX {
+            state.unlock(&metadata, FILE, lock(1)).expect("is kept");
+        }
+        let refused = state.unlock(&metadata, FILE, lock(1));
+        assert!(matches!(refused, Err(LeaderError::LocksNotRecovered)));
+
+        state.unlock(&metadata, FILE, lock(2)).expect("is kept");
+        assert_eq!(state.recover(SessionId(2), vec![(FILE, lock(2))]), []);
+        assert!(state.table.is_empty());
+        assert_eq!(state.recover(SessionId(1), Vec::new()), []);
+        state
+            .unlock(&metadata, FILE, lock(1))
+            .expect("has reported");
+    }
+
+    #[test]
     fn stale_report_does_not_restore_released_lock() {
         let mut state = LockState::default();
-        state.unlock(FILE, lock(1));
-        state.unlock(FILE, lock(2));
+        let metadata = MetaState::default();
+        state.unlock(&metadata, FILE, lock(1)).expect("is kept");
+        state.unlock(&metadata, FILE, lock(2)).expect("is kept");
         assert_eq!(
             state.recover(SessionId(1), vec![(FILE, lock(1)), (InodeId(8), lock(1))]),
             []

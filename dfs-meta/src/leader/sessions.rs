@@ -132,7 +132,7 @@ impl SessionManager {
     pub(crate) fn closed(&self, session: SessionId) {
         self.lock().0.table.closed(session);
         self.release_dropped_pins();
-        self.locks.retain_sessions(|other| other != session);
+        self.locks.drop_session(session);
         self.reservations.drop_session(session);
     }
 

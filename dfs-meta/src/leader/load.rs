@@ -141,6 +141,12 @@ impl LoadMonitor {
         interval
     }
 
+    /// Drops the measurements of a session that was closed. A client that keeps opening and closing
+    /// sessions would otherwise fill the table, and lengthen the report interval of all others.
+    pub(crate) fn forget_client(&self, session: SessionId) {
+        self.tables.lock().clients.remove(&session);
+    }
+
     /// Records the counters in a heartbeat of a registered node.
     pub(crate) fn record_node(&self, node: NodeId, reading: NodeCounters, now: Instant) {
         let expires = now + self.node_expiry;

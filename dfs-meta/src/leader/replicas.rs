@@ -44,7 +44,10 @@ use std::{
 use dfs_fsm::{Command, CommandReply, EventKind, MetaState, StorageNode};
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{status::RpcError, v1};
-use dfs_types::{ChunkId, NodeId, SessionId, UploadId, id::Pin, redundancy::RedundancyLevel};
+use dfs_types::{
+    ChunkId, NodeId, SessionId, UploadId, credential::Credential, id::Pin,
+    redundancy::RedundancyLevel,
+};
 use lru::LruCache;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
@@ -52,10 +55,11 @@ use tokio::sync::{Notify, mpsc};
 use self::{
     commits::CommitTable,
     orphans::{
-        DueOrphan, OrphanGrace, OrphanStatus, OrphanTable, UncommittedReplicas, UploadOwnership,
+        AbandonLimiter, DueOrphan, OrphanGrace, OrphanStatus, OrphanTable, UncommittedReplicas,
+        UploadOwnership,
     },
     unchecked::UncheckedReplicas,
-    verify_queue::VerifyQueue,
+    verify_queue::{ReplicaReporter, VerifyQueue},
 };
 use super::{
     LeaderError,
@@ -138,6 +142,7 @@ pub(crate) struct ReplicaTracker {
     /// May be held for a scan of all orphans, so commits send `messages` instead.
     orphans: Mutex<OrphanState>,
     messages: mpsc::Sender<WriterMessage>,
+    abandon_limiter: Mutex<AbandonLimiter>,
     verify_queue: VerifyQueue,
     unchecked: Mutex<UncheckedReplicas>,
     /// The node that has reported a replica of a chunk that had enough of them.
@@ -168,6 +173,7 @@ impl ReplicaTracker {
                 messages: receiver,
             }),
             messages: sender,
+            abandon_limiter: Mutex::new(AbandonLimiter::new(term.started())),
             verify_queue: VerifyQueue::default(),
             unchecked: Mutex::default(),
             surplus: Mutex::new(LruCache::sparse(SURPLUS_MAX)),
@@ -197,14 +203,20 @@ impl ReplicaTracker {
             .any(|node| node.is_responsive() && table.contains(node.id, chunk))
     }
 
-    /// Asks nodes to verify replicas that they have reported lost, because a commit needs them.
-    /// `lost` is a result of [`Self::lost_among`].
-    pub(crate) fn recheck_lost(&self, lost: &HashMap<ChunkId, Vec<NodeId>>) {
+    /// Asks nodes to verify replicas that they have reported lost, because a commit of `credential`
+    /// needs them. `lost` is a result of [`Self::lost_among`].
+    pub(crate) fn recheck_lost(
+        &self,
+        credential: &Credential,
+        lost: &HashMap<ChunkId, Vec<NodeId>>,
+    ) {
         let reason = "it was lost before its file was committed";
+        let reporter = ReplicaReporter::of(credential);
         let now = Instant::now();
         for (chunk, nodes) in lost {
             for node in nodes {
-                self.verify_queue.report(*node, *chunk, reason, now);
+                self.verify_queue
+                    .report(reporter, *node, *chunk, reason, now);
             }
         }
     }
@@ -265,14 +277,24 @@ impl ReplicaTracker {
     }
 
     /// Reports that `session` will never commit `upload`, so that its orphans can be deleted
-    /// without a grace period. Never waits for a planner.
-    pub(crate) fn notify_abandoned(&self, session: SessionId, upload: UploadId) {
+    /// without a grace period. `credential` is that of the session. Never waits for a planner.
+    pub(crate) fn notify_abandoned(
+        &self,
+        credential: &Credential,
+        session: SessionId,
+        upload: UploadId,
+    ) {
         let was_pinned = self.sessions.unpin_upload(session, upload);
         // A hostile client could pin another client's upload before that client does.
-        let is_trusted = self.term.read_local(|metadata| {
-            let record = metadata.cluster().session(session);
-            record.is_some_and(|record| record.credential.scope.is_unrestricted())
-        });
+        let is_trusted = credential.scope.is_unrestricted();
+        if !is_trusted
+            && !self
+                .abandon_limiter
+                .lock()
+                .admit(credential.id, Instant::now())
+        {
+            return;
+        }
         let ownership = if was_pinned && is_trusted {
             UploadOwnership::Verified
         } else {
@@ -285,6 +307,7 @@ impl ReplicaTracker {
     /// the metadata. Returns whether the request is new.
     pub(crate) async fn record_bad_replica(
         &self,
+        credential: &Credential,
         node: NodeId,
         chunk: ChunkId,
         reason: &str,
@@ -295,9 +318,13 @@ impl ReplicaTracker {
             .read_linearizable(|metadata| is_recorded(metadata, node, chunk))
             .await?;
         Ok(is_recorded
-            && self
-                .verify_queue
-                .report(node, chunk, reason, Instant::now()))
+            && self.verify_queue.report(
+                ReplicaReporter::of(credential),
+                node,
+                chunk,
+                reason,
+                Instant::now(),
+            ))
     }
 
     pub(crate) fn verify_queue(&self) -> &VerifyQueue {

@@ -152,7 +152,7 @@ impl AdmittedFiles {
         authorize_commit(service, caller, id, files).await?;
         authorize_unnamed_files(service, caller, leader, id.session, files);
         let refused = RefusedFiles::refuse(service, caller, leader, files);
-        check_replicas_live(service, leader, id, files).await?;
+        check_replicas_live(service, caller, leader, id, files).await?;
         let written = files
             .iter()
             .enumerate()
@@ -310,6 +310,7 @@ async fn track_incomplete_chunks(
 /// can still be notified. The writer retries until its deadline in case a replica returns.
 async fn check_replicas_live(
     service: &MetaService,
+    caller: &Caller,
     leader: &Leader,
     id: MutationId,
     files: &[v1::FileCommit],
@@ -321,13 +322,14 @@ async fn check_replicas_live(
         }
         let batch = batch.iter().map(|chunk| ChunkRef::try_from(*chunk));
         let batch: Vec<_> = batch.collect::<Result<_, _>>()?;
-        check_batch_live(service, leader, id, &batch).await?;
+        check_batch_live(service, caller, leader, id, &batch).await?;
     }
     Ok(())
 }
 
 async fn check_batch_live(
     service: &MetaService,
+    caller: &Caller,
     leader: &Leader,
     id: MutationId,
     chunks: &[ChunkRef],
@@ -360,7 +362,9 @@ async fn check_batch_live(
     for chunk in lost_chunks {
         if !leader.replicas().is_on_live_node(chunk) {
             // A node may not have reported yet that its replica is readable again.
-            leader.replicas().recheck_lost(&lost_replicas);
+            leader
+                .replicas()
+                .recheck_lost(caller.credential(), &lost_replicas);
             let message = format!(
                 "cannot commit the file: every replica of chunk {chunk} is lost or on a \
                  dead node"

@@ -387,7 +387,10 @@ pub(super) async fn handle_report_corruption(
     let node = NodeId(request.node_id);
     let leader = service.controller.leader().await?;
     let replicas = leader.replicas();
-    if replicas.record_bad_replica(node, chunk, &reason).await? {
+    if replicas
+        .record_bad_replica(caller.credential(), node, chunk, &reason)
+        .await?
+    {
         tracing::info!(
             %chunk,
             %node,

@@ -109,7 +109,9 @@ pub(super) async fn handle_abandon(
     let inodes = request.reservations.into_iter().map(InodeId);
     leader.reservations().abandon(session, inodes);
     for upload in uploads {
-        leader.replicas().notify_abandoned(session, upload);
+        leader
+            .replicas()
+            .notify_abandoned(caller.credential(), session, upload);
     }
     Ok(v1::AbandonResponse {})
 }

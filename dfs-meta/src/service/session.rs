@@ -227,6 +227,7 @@ pub(super) async fn handle_close_session(
         .await?;
     let leader = service.controller.try_leader()?;
     leader.sessions().closed(session);
+    leader.load().forget_client(session);
     leader.leases().close_session(session);
     leader.space().closed(session);
     Ok(v1::CloseSessionResponse {})

@@ -90,6 +90,16 @@ fn client_rate_holds_between_reports_and_then_becomes_zero() {
 }
 
 #[test]
+fn closed_sessions_do_not_lengthen_the_report_interval() {
+    let fixture = Fixture::new();
+    for session in 0..=CLIENTS_PER_INTERVAL as u64 {
+        let interval = fixture.report(session, one_second(counters(1)));
+        assert_eq!(interval, REPORT_INTERVAL);
+        fixture.monitor.forget_client(SessionId(session));
+    }
+}
+
+#[test]
 fn node_rate_survives_lost_reordered_and_rapid_heartbeats() {
     let mut fixture = Fixture::new();
     fixture.heartbeat(7, 1000, 5000);

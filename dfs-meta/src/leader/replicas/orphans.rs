@@ -6,12 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_types::{ChunkId, NodeId, UploadId};
+use dfs_types::{ChunkId, CredentialId, NodeId, UploadId};
 use lru::LruCache;
 
 /// Number of abandoned uploads, and of committed chunks, that are remembered. Replicas that are
 /// reported after their entry was evicted wait for the grace period, like those of a crashed writer.
 const HISTORY_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("not zero");
+
+/// Number of abandoned uploads that are accepted from one restricted credential per [`ABANDON_PERIOD`].
+const ABANDONED_PER_PERIOD_MAX: usize = HISTORY_MAX.get() / 4;
+const ABANDON_PERIOD: Duration = Duration::from_secs(60);
 
 /// Maximum number of (upload, node) pairs with their own overflow counter. Further uploads share
 /// one counter per node.
@@ -108,6 +112,36 @@ pub(crate) struct UncommittedReplicas {
     pub(crate) chunks: Vec<ChunkId>,
     /// Number of those that overflowed the table.
     pub(crate) untracked: u64,
+}
+
+/// Limits the rate at which restricted credentials add to the history of abandoned uploads.
+///
+/// A client can abandon any id, so one request could replace the whole history. The abandoned chunks of
+/// other tenants would then stay for the grace period, and count against their limits on uploads.
+#[derive(Debug)]
+pub(super) struct AbandonLimiter {
+    period_end: Instant,
+    counts: BTreeMap<CredentialId, usize>,
+}
+
+impl AbandonLimiter {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            period_end: now,
+            counts: BTreeMap::new(),
+        }
+    }
+
+    /// Counts an upload that `credential` has abandoned, and returns whether to remember it.
+    pub(super) fn admit(&mut self, credential: CredentialId, now: Instant) -> bool {
+        if now >= self.period_end {
+            self.period_end = now + ABANDON_PERIOD;
+            self.counts.clear();
+        }
+        let count = self.counts.entry(credential).or_default();
+        *count += 1;
+        *count <= ABANDONED_PER_PERIOD_MAX
+    }
 }
 
 /// Orphan chunks: replicas that storage nodes have reported and that no file references.
@@ -526,6 +560,17 @@ mod tests {
             orphans.take_overflowed_node(|_| true, |_| false),
             Some(NODE)
         );
+    }
+
+    #[test]
+    fn credential_cannot_replace_the_history_of_abandoned_uploads() {
+        let now = Instant::now();
+        let [hostile, honest] = [1, 2].map(|n| CredentialId([n; 16]));
+        let mut limiter = AbandonLimiter::new(now);
+        let admitted = (0..HISTORY_MAX.get()).filter(|_| limiter.admit(hostile, now));
+        assert_eq!(admitted.count(), ABANDONED_PER_PERIOD_MAX);
+        assert!(limiter.admit(honest, now));
+        assert!(limiter.admit(hostile, now + ABANDON_PERIOD));
     }
 
     #[test]

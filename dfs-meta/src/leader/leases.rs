@@ -401,6 +401,11 @@ impl LeaseManager {
         self.with_table(|table, _| table.writing_behind().clone())
     }
 
+    /// Returns whether `session` may have logged changes.
+    pub(crate) fn is_writing_behind(&self, session: SessionId) -> bool {
+        self.with_table(|table, _| table.writing_behind().contains(&session))
+    }
+
     /// Returns the sessions with exclusive leases, by their subvolume and mode.
     pub(super) fn exclusive_users(&self) -> BTreeMap<(SubvolumeId, ExclusiveMode), Vec<SessionId>> {
         let mut users: BTreeMap<_, Vec<_>> = BTreeMap::new();

@@ -114,8 +114,7 @@ pub(super) fn is_promised_space(
     session: SessionId,
     footprint: &Footprint,
 ) -> bool {
-    footprint.atomicity() == Atomicity::LogPrefix
-        && leader.leases().writing_behind().contains(&session)
+    footprint.atomicity() == Atomicity::LogPrefix && leader.leases().is_writing_behind(session)
 }
 
 /// The directories of each change of a batch, which the leader needs after it has proposed the batch.

@@ -270,6 +270,9 @@ impl Holder {
                 ended.push(LeaseKey::Inode(ino));
             }
         }
+        if let Some(queue) = &mut self.queue {
+            release_spare_capacity(queue);
+        }
         ended
     }
 
@@ -284,6 +287,7 @@ impl Holder {
                 ended.push(key);
             }
         }
+        release_spare_capacity(&mut self.ending);
         ended
     }
 
@@ -311,5 +315,39 @@ impl Holder {
             delay: self.delay,
             last_delayed: self.last_delayed,
         }
+    }
+}
+
+/// Shrinks a queue that is mostly empty. The limits of a credential count entries, so it could otherwise
+/// fill and drain the queues of its holders one after another, and keep megabytes for each.
+fn release_spare_capacity<T>(queue: &mut VecDeque<T>) {
+    let needed = queue.len().max(16);
+    if queue.capacity() > 4 * needed {
+        queue.shrink_to(2 * needed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_types::InodeId;
+
+    use super::*;
+
+    #[test]
+    fn drained_queues_release_their_memory() {
+        let mut holder = Holder::new(HolderOwner {
+            session: SessionId(1),
+            credential: CredentialId([1; 16]),
+            is_restricted: true,
+        });
+        for ino in 0..1000 {
+            let key = LeaseKey::Inode(InodeId(ino));
+            holder.grant(key);
+            holder.revoke(key);
+        }
+        assert_eq!(holder.acknowledge(999).len(), 999);
+        holder.expire(Duration::ZERO);
+        assert!(holder.queue.as_ref().expect("is not retired").capacity() <= 64);
+        assert!(holder.ending.capacity() <= 64);
     }
 }

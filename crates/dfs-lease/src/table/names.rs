@@ -11,12 +11,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_types::SessionId;
+use dfs_types::{SessionId, commit::LOCAL_RESERVATIONS_MAX};
 
 use crate::{DentryName, LeaseKey, Target};
 
 /// Number of names that a new leader remembers. After that, it assumes that every name has been used.
 const USED_MAX: usize = 1 << 15;
+/// Maximum number of names of one session. They are recalled at half of it, but a client that never answers
+/// keeps them, and could add another after each recall that the leader has given up.
+const SESSION_NAMES_MAX: usize = 2 * LOCAL_RESERVATIONS_MAX;
 
 /// What a leader knows about a name that a session has reserved under an exclusive lease on it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,8 +84,11 @@ impl ExclusiveNames {
         }
     }
 
-    /// Returns false if another session has the name or has wanted it.
+    /// Returns false if another session has the name or has wanted it, or if `session` has too many.
     pub(super) fn insert(&mut self, session: SessionId, name: DentryName) -> bool {
+        if self.count(session) >= SESSION_NAMES_MAX {
+            return false;
+        }
         let held = (session, NameState::Held);
         let is_held = *self.names.entry(name.clone()).or_insert(held) == held;
         if is_held {

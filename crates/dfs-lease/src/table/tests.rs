@@ -516,3 +516,19 @@ fn names_that_are_never_created_do_not_accumulate() {
     assert_eq!(acknowledge_all(&mut table, id), [Recall::Exclusive]);
     assert!(lease_name(&mut table, id, &DentryName::new(DIR, b"name")));
 }
+
+#[test]
+fn names_of_a_client_that_ignores_recalls_are_bounded() {
+    let mut table = table();
+    let mut now = START;
+    let mut granted = 0;
+    for number in 0..3 * LOCAL_RESERVATIONS_MAX {
+        let id = active_holder(&mut table, 1, now);
+        let name = DentryName::new(DIR, &number.to_le_bytes());
+        let name = (name, SubvolumeId::NONE);
+        granted += usize::from(table.grant_exclusive_name(id, name, table.stamp(), now));
+        now += 2 * LEASE_TERM;
+        table.tick(|_| true, now);
+    }
+    assert_eq!(granted, 2 * LOCAL_RESERVATIONS_MAX);
+}

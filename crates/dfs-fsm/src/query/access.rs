@@ -20,7 +20,11 @@
 //!
 //! [`AccessScope`]: dfs_types::credential::AccessScope
 
-use std::{borrow::Cow, cell::RefCell, collections::BTreeMap};
+use std::{
+    borrow::Cow,
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use dfs_proto::{
     convert,
@@ -538,13 +542,14 @@ impl<'a> AccessChecker<'a> {
         if is_batch && self.identity() != IdentityMapping::Trusted {
             return Footprint::default();
         }
+        // Once for each directory, whose inode may be large, and not for each of its names.
+        let mut dirs = BTreeSet::from_iter(footprint.names().iter().map(|name| name.entry.dir));
+        // A batch can create the directories of its names.
+        dirs.retain(|dir| {
+            self.check_writable_directory(*dir).is_ok() || (is_batch && !self.exists(*dir))
+        });
         footprint.filtered(
-            |entry| {
-                // A batch can create the directories of its names.
-                dfs_types::name::check(&entry.name).is_ok()
-                    && (self.check_writable_directory(entry.dir).is_ok()
-                        || (is_batch && !self.exists(entry.dir)))
-            },
+            |entry| dfs_types::name::check(&entry.name).is_ok() && dirs.contains(&entry.dir),
             |ino, usage| {
                 let wanted = if usage == InodeUse::Read {
                     MAY_READ

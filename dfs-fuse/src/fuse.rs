@@ -46,7 +46,7 @@ use self::{
     observer::{BytesCopied, BytesWritten, ObservedRequest},
     replies::stale_if_missing,
 };
-use crate::operation::Operation;
+use crate::{config::Visibility, operation::Operation};
 pub(crate) use dispatch::{Dispatcher, ReplayPolicy, RequestPolicy, TRANSFER_TIME_FACTOR};
 pub(crate) use inflight::BlockedRequest;
 pub(crate) use notify::KernelNotifier;
@@ -97,6 +97,7 @@ pub(crate) struct FuseAdapter {
     lock_scope: LockScope,
     permission_checks: PermissionChecks,
     read_mode: ReadMode,
+    visibility: Visibility,
 }
 
 /// The lock operation that `l_type` and the `sleep` flag of a request select.
@@ -114,6 +115,7 @@ impl FuseAdapter {
         lock_scope: LockScope,
         permission_checks: PermissionChecks,
         read_mode: ReadMode,
+        visibility: Visibility,
     ) -> Self {
         Self {
             fs: Arc::clone(dispatcher.fs()),
@@ -121,6 +123,7 @@ impl FuseAdapter {
             lock_scope,
             permission_checks,
             read_mode,
+            visibility,
         }
     }
 
@@ -274,6 +277,16 @@ impl Filesystem for FuseAdapter {
             if config.add_capabilities(flag).is_err() {
                 tracing::debug!(?flag, "FUSE capability not supported by the kernel");
             }
+        }
+        // The kernel then asks for the attributes before a read, unless it has valid ones, and a recall
+        // invalidates those before another mount can commit. Otherwise a read could come before the
+        // pages are dropped. A job cannot prevent that: MPICH skips the sync of a rank that has not written.
+        if self.visibility == Visibility::Live
+            && config
+                .add_capabilities(InitFlags::FUSE_AUTO_INVAL_DATA)
+                .is_err()
+        {
+            tracing::warn!("the kernel may serve reads from before the commits of other mounts");
         }
         // This flag implies `default_permissions`. Without it, ACLs are stored but not enforced.
         if self.permission_checks == PermissionChecks::Enforced

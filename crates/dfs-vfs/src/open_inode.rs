@@ -1141,10 +1141,21 @@ impl OpenInode {
     /// Returns the attributes. If they may be outdated and the cluster does not respond promptly,
     /// returns the known ones, so that open files stay usable during an outage.
     ///
-    /// `reader` is the handle of a read that has reached the end of the file.
+    /// `reader` is the handle of a read that has reached the end of the file. With [`Visibility::Live`],
+    /// the kernel asks before any read for which it lacks valid attributes. Such a read waits for the
+    /// cluster, because a job must not compute with old data just because the leader is slow.
     pub(crate) async fn getattr(self: &Arc<Self>, reader: Option<u64>) -> Result<AttrReply, Error> {
         self.settle_appends().await;
-        self.refreshed_file(reader).await?;
+        if reader.is_some() && self.mount.options().visibility == Visibility::Live {
+            if self.file().await?.is_created() && !self.is_current() {
+                self.refresh_for(reader).boxed().await?;
+            }
+            if self.is_kernel_behind() {
+                Box::pin(self.catch_up_kernel(self.file().await?)).await;
+            }
+        } else {
+            self.refreshed_file(reader).await?;
+        }
         Ok(self.attr_reply(self.attr_for_kernel().await?))
     }
 

@@ -333,6 +333,7 @@ impl<'a> MountStarter<'a> {
             lock_scope,
             permission_checks,
             read_mode,
+            self.args.visibility,
         )
     }
 

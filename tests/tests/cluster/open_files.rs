@@ -121,6 +121,29 @@ fn fsync_brings_every_way_of_reading_up_to_date() -> Result<()> {
 }
 
 #[test]
+fn live_reader_sees_each_commit_without_a_sync_of_its_own() -> Result<()> {
+    const LENGTH: usize = 8192;
+    let mut cluster = Cluster::builder().start()?;
+    let here = cluster.mount_with("visibility=live")?;
+    let there = cluster.mount_with("visibility=live")?;
+    files::write(&here.join("f"), &[0; LENGTH])?;
+    let descriptors = [open(&here.join("f"))?, open(&there.join("f"))?];
+    // The size never changes, so nothing but the commit tells the kernel that its pages are old.
+    for round in 1..=200 {
+        let writer = &descriptors[usize::from(round % 4 == 0)];
+        writer.write_all_at(&[round; LENGTH], 0)?;
+        writer.sync_all()?;
+        for reader in &descriptors {
+            let mut seen = [0; LENGTH];
+            reader.read_exact_at(&mut seen, 0)?;
+            ensure!(seen == [round; LENGTH], "round {round} reads {}", seen[0]);
+        }
+    }
+    drop(descriptors);
+    cluster.finish([here, there])
+}
+
+#[test]
 fn followers_of_a_growing_file_see_no_zeros() -> Result<()> {
     let records = size::scaled(1000, 20_000);
     let record = [b'x'; 100];

@@ -26,7 +26,7 @@ use crate::world::World;
 
 /// Refers to all replaced functions, so that the linker includes them.
 pub(crate) fn installed() -> usize {
-    let functions: [*const (); 22] = [
+    let functions: [*const (); 23] = [
         clock_gettime as *const (),
         getrandom as *const (),
         getentropy as *const (),
@@ -47,6 +47,7 @@ pub(crate) fn installed() -> usize {
         unlink as *const (),
         mkdir as *const (),
         rmdir as *const (),
+        statvfs as *const (),
         nanosleep as *const (),
         syscall as *const (),
     ];
@@ -488,6 +489,23 @@ extern "C" fn rmdir(path: *const c_char) -> c_int {
     }
     // SAFETY: the system call takes these arguments.
     unsafe { libc::syscall(libc::SYS_unlinkat, libc::AT_FDCWD, path, libc::AT_REMOVEDIR) as c_int }
+}
+
+/// Shows the simulation an empty file system of 64 GiB. Otherwise the free space of a storage node
+/// would depend on the size of the host's tmpfs, and on what other runs keep there.
+#[unsafe(no_mangle)]
+extern "C" fn statvfs(path: *const c_char, out: *mut libc::statvfs) -> c_int {
+    const BLOCKS: u64 = 1 << 24;
+    // SAFETY: on 64-bit systems, this is another name for the replaced function.
+    let result = unsafe { libc::statvfs64(path, out.cast()) };
+    if result == 0 && World::with(|_| ()).is_some() {
+        // SAFETY: the call has filled in the structure.
+        let stats = unsafe { &mut *out };
+        stats.f_frsize = 4096;
+        (stats.f_blocks, stats.f_bfree, stats.f_bavail) = (BLOCKS, BLOCKS, BLOCKS);
+        (stats.f_files, stats.f_ffree, stats.f_favail) = (BLOCKS, BLOCKS, BLOCKS);
+    }
+    result
 }
 
 /// The generic function of the C library for system calls. Some libraries use it to get random

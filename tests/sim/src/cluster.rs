@@ -333,6 +333,14 @@ impl SimCluster {
         issued.expect("the name is valid")
     }
 
+    /// Issues the credentials of a client that is not among the processes.
+    pub(crate) fn issue_client_credentials(&self, name: &str, scope: AccessScope) -> Credentials {
+        let metas = addresses(Role::Meta, self.metas);
+        let role = credential::Role::Client;
+        let issued = self.issuer.issue(name, role, scope, metas);
+        issued.expect("the name is valid")
+    }
+
     /// Passes the credentials of a process through a file, which drops their estimate of cluster time.
     pub(crate) fn copy_credentials(&self, index: usize) -> Credentials {
         let _bypass = RealIoGuard::new();

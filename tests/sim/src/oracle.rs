@@ -12,6 +12,7 @@ pub(crate) mod quota;
 pub(crate) mod ranges;
 pub(crate) mod snapshots;
 pub(crate) mod staleness;
+pub(crate) mod tenants;
 
 use dfs_test_model::rng::Rng;
 

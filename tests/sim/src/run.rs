@@ -3,6 +3,7 @@
 mod gray;
 mod mistake;
 mod scenario;
+mod tenants;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,6 +40,7 @@ use crate::{
 use gray::GrayPlan;
 use mistake::Mistake;
 pub use scenario::Scenario;
+use tenants::TenantFaults;
 
 /// A bug that is injected on purpose, to check that the simulation detects it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -90,6 +92,8 @@ pub enum Defect {
     ConflictsByDirectory,
     /// The clocks of all metadata nodes run at a quarter of the speed, so a recall lasts 16 s.
     RecallsOverdue,
+    /// The credentials of a hostile tenant are not restricted, so the leader believes all it says.
+    ScopeIgnored,
 }
 
 /// Settings of a run.
@@ -287,6 +291,8 @@ struct Run {
     settings: RunSettings,
     mistake: Option<Mistake>,
     gray_plan: Option<GrayPlan>,
+    /// Whether an honest and a hostile tenant take the place of the usual workload.
+    has_tenants: bool,
     /// Whether a majority of the metadata nodes runs from wrong disks. Nothing else may cause safe
     /// mode.
     may_enter_safe_mode: bool,
@@ -326,8 +332,10 @@ impl Run {
         let is_random = settings.scenario.is_none() && settings.defect.is_none();
         let mistake = Mistake::of_seed(seed).filter(|_| is_random);
         let gray_plan = GrayPlan::of_seed(seed).filter(|_| is_random && mistake.is_none());
+        let has_no_plan = is_random && mistake.is_none() && gray_plan.is_none();
+        let has_tenants = has_no_plan && tenants::is_tenant_seed(seed);
         // The mistakes and the gray faults are planned for four storage nodes.
-        let has_only_random_faults = is_random && mistake.is_none() && gray_plan.is_none();
+        let has_only_random_faults = has_no_plan && !has_tenants;
         let (lifecycle, storages) = if has_only_random_faults && (11..24).contains(&(seed % 37)) {
             (DataLifecycle::Managed, SSD_NODES + 4)
         } else {
@@ -377,6 +385,7 @@ impl Run {
             settings,
             mistake,
             gray_plan,
+            has_tenants,
             may_enter_safe_mode: false,
             replaced_nodes: Vec::new(),
             violations: Vec::new(),
@@ -413,6 +422,9 @@ impl Run {
             (Some(scenario), ..) => scenario.play(self, world),
             (None, Some(mistake), _) => mistake.play(self, world),
             (None, None, Some(plan)) => plan.play(self, world),
+            (None, None, None) if self.has_tenants => {
+                tenants::play(self, world, TenantFaults::LeaderChanges)
+            }
             (None, None, None) => self.start(world).map(|()| {
                 self.chaos(world, CHAOS_TIME);
                 self.recover_and_audit(world);

@@ -1,5 +1,6 @@
 //! The client workload, which uses the public API of dfs-vfs, and the checks that run during it.
 
+pub(crate) mod attackers;
 pub(crate) mod hosts;
 mod journals;
 pub(crate) mod lifecycle;
@@ -7,6 +8,7 @@ mod locks;
 pub(crate) mod mirror_admin;
 mod quota;
 pub(crate) mod subvolume_admin;
+pub(crate) mod tenants;
 mod trees;
 
 use std::{
@@ -41,6 +43,7 @@ use crate::{
         ranges::{self, CELL_BYTES, CELLS, CellEdit, RangeCall, RangeOperation},
         snapshots::{self, LiveHistories, ObservedSnapshot},
         staleness::{self, CounterHistory},
+        tenants::TenantHistory,
     },
     run::{Defect, SubvolumeCounts},
     stale_reader,
@@ -130,6 +133,7 @@ pub(crate) struct WorkloadRecords {
     pub(crate) locked_counter: LockedCounter,
     journals: Vec<journals::Journal>,
     pub(crate) hosts: hosts::HostHistory,
+    pub(crate) tenants: TenantHistory,
     /// The directory with the quota, once the quota is in effect.
     quota_dir: Option<InodeId>,
     quota_history: QuotaHistory,
@@ -194,7 +198,7 @@ impl WorkloadRecords {
             )
         }));
         (
-            unknown.len() + self.hosts.calls,
+            unknown.len() + self.hosts.calls + self.tenants.file_count(),
             unknown.iter().filter(|is_unknown| **is_unknown).count(),
         )
     }

@@ -128,6 +128,11 @@ fn full_cluster_fails_no_close() {
     assert_scenario_passes("full-cluster");
 }
 
+#[test]
+fn hostile_tenant_does_not_hurt_an_honest_one() {
+    assert_scenario_passes("hostile-tenant");
+}
+
 /// Searches for injected defects. Each test may run hundreds of seeds.
 mod mutants {
     use super::{sim, text};
@@ -294,6 +299,14 @@ mod mutants {
     #[ignore = "slow"]
     fn detects_long_waits_for_a_sick_host() {
         assert_detected_in("stalled-log", "recalls-overdue", 12, "for a sick host");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn detects_harm_by_a_hostile_tenant() {
+        for check in ["is allowed to", "honest tenant fails", "has not expired"] {
+            assert_detected_in("hostile-tenant", "scope-ignored", 12, check);
+        }
     }
 
     #[test]

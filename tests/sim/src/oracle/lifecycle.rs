@@ -90,6 +90,11 @@ impl ExpiryOracle {
         Ok(())
     }
 
+    /// Returns whether a leader has shown `ino` in the trash.
+    pub(crate) fn has_expired(&self, ino: InodeId) -> bool {
+        (self.files.get(&ino)).is_some_and(|file| matches!(file.state, ScratchFileState::Expired))
+    }
+
     /// Describes a file that has had a name, and has not reached the trash.
     pub(crate) fn find_unexpired(&self) -> Option<String> {
         let mut files = self.files.iter();

@@ -15,6 +15,7 @@ use super::{
     Defect, Mistake, Run, STARTUP_TIMEOUT,
     gray::{GrayPlan, GrayTarget},
     mistake::{self, DiskMistake},
+    tenants::{self, TenantFaults},
 };
 use crate::{
     admin::leader_client,
@@ -62,6 +63,8 @@ pub enum Scenario {
     FullQuota,
     /// The same with the space of the cluster.
     FullCluster,
+    /// A hostile tenant attacks an honest one, and no fault excuses an error or a delay.
+    HostileTenant,
 }
 
 impl Scenario {
@@ -106,6 +109,7 @@ impl Scenario {
             }
             Self::FullQuota => exhaust_space(run, world, SpaceLimit::Quota),
             Self::FullCluster => exhaust_space(run, world, SpaceLimit::Cluster),
+            Self::HostileTenant => tenants::play(run, world, TenantFaults::None),
         }
     }
 }

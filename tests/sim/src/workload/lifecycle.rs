@@ -58,13 +58,18 @@ pub(crate) async fn prepare(
         trace(&format!("the storage classes are refused: {error}"));
         sleep(RETRY_DELAY).await;
     }
+    create_with_expiry(&leader, dir).await
+}
+
+/// Makes `root` a subvolume whose files expire, and then stay in the trash.
+pub(super) async fn create_with_expiry(leader: &LeaderClient, root: InodeId) -> anyhow::Result<()> {
     let request = v1::SetPolicyRequest {
-        subvolume: create_subvolume(&leader, dir).await?,
+        subvolume: create_subvolume(leader, root).await?,
         trash_retention_ns: Some(set_to(RETENTION_NS)),
         expire_after_s: Some(set_to(EXPIRY_AGE_S)),
         ..Default::default()
     };
-    set_policy(&leader, request).await
+    set_policy(leader, request).await
 }
 
 /// Runs the administrator's process.

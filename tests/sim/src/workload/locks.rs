@@ -22,7 +22,7 @@ use crate::{mount::Mount, run::Defect};
 /// Name of the counter in the root.
 pub(super) const FILE_NAME: &str = "locked";
 
-const WHOLE_FILE: LockRequest = LockRequest {
+pub(super) const WHOLE_FILE: LockRequest = LockRequest {
     class: LockClass::Flock,
     owner: 1,
     kind: LockMode::Exclusive,

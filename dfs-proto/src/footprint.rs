@@ -351,11 +351,11 @@ impl Footprint {
     #[must_use]
     pub fn filtered(
         &self,
-        keeps_name: impl Fn(&DentryName) -> bool,
+        keeps_name: impl Fn(&NameUse) -> bool,
         keeps_inode: impl Fn(InodeId, InodeUse) -> bool,
     ) -> Self {
         let mut part = self.clone();
-        part.names.retain(|name| keeps_name(&name.entry));
+        part.names.retain(keeps_name);
         let mut seen = BTreeSet::new();
         part.inodes
             .retain(|(ino, usage)| seen.insert((*ino, *usage)) && keeps_inode(*ino, *usage));

@@ -61,7 +61,7 @@ pub(super) async fn handle_mutate(
     // Stages 3 to 5 must not hold a turn: they wait for clients, and delivering a recall to a client
     // of the same credential may need one.
     let size = ReadSize::of_checks(service, caller, |checker| {
-        _ = checker.permitted_part(&footprint);
+        _ = checker.permitted_part(&footprint, |_| false);
         _ = checker.authorize(&mutation.op);
     });
 
@@ -193,7 +193,9 @@ impl<'a> MutationContext<'a> {
         }
         let files = AdmittedFiles::admit(service, caller, leader, mutation).await?;
         let mut permitted = service.raft.read_local(|state| {
-            AccessChecker::new(state, caller.credential()).permitted_part(self.footprint)
+            let is_reserved = |ino| leader.reservations().holds(self.session, ino);
+            let checker = AccessChecker::new(state, caller.credential());
+            checker.recalled_part(&mutation.op, self.footprint, is_reserved)
         });
         if let Op::ClaimDirectories(op) = &mut mutation.op {
             // The client only expects to change them, which is no reason to disturb anybody.

@@ -536,28 +536,68 @@ impl<'a> AccessChecker<'a> {
     ///
     /// The leader locks and recalls only this part. A request that is going to be denied thus neither
     /// delays other clients nor learns anything from them.
+    ///
+    /// A number without an inode counts only if the credential could create it: the number is leased to
+    /// the credential, or `is_reserved` says that the session shares its reservation. The response lists
+    /// the inodes of this part, and would otherwise tell unused numbers from the files of other tenants.
     #[must_use]
-    pub fn permitted_part(&self, footprint: &Footprint) -> Footprint {
+    pub fn permitted_part(
+        &self,
+        footprint: &Footprint,
+        is_reserved: impl Fn(InodeId) -> bool,
+    ) -> Footprint {
         let is_batch = footprint.atomicity() == Atomicity::LogPrefix;
         if is_batch && self.identity() != IdentityMapping::Trusted {
             return Footprint::default();
         }
+        let may_create = |ino: InodeId| {
+            !self.exists(ino)
+                && (self.state.namespace().is_leased_to(self.credential.id, ino)
+                    || is_reserved(ino))
+        };
         // Once for each directory, whose inode may be large, and not for each of its names.
         let mut dirs = BTreeSet::from_iter(footprint.names().iter().map(|name| name.entry.dir));
         // A batch can create the directories of its names.
         dirs.retain(|dir| {
-            self.check_writable_directory(*dir).is_ok() || (is_batch && !self.exists(*dir))
+            self.check_writable_directory(*dir).is_ok() || (is_batch && may_create(*dir))
         });
         footprint.filtered(
-            |entry| dfs_types::name::check(&entry.name).is_ok() && dirs.contains(&entry.dir),
+            |NameUse { entry, .. }| {
+                dfs_types::name::check(&entry.name).is_ok() && dirs.contains(&entry.dir)
+            },
             |ino, usage| {
                 let wanted = if usage == InodeUse::Read {
                     MAY_READ
                 } else {
                     MAY_WRITE
                 };
-                self.check(ino, wanted).is_ok() || !self.exists(ino)
+                self.check(ino, wanted).is_ok() || may_create(ino)
             },
+        )
+    }
+
+    /// Returns the part of the `footprint` of `op` for which the leader may disturb other clients. That
+    /// is [`Self::permitted_part`], without what a further rule such as the sticky bit is going to deny.
+    #[must_use]
+    pub fn recalled_part(
+        &self,
+        op: &Op,
+        footprint: &Footprint,
+        is_reserved: impl Fn(InodeId) -> bool,
+    ) -> Footprint {
+        // The leader reduces a claim to the directories of this part.
+        if !matches!(op, Op::ClaimDirectories(_)) && self.authorize(op).is_err() {
+            return Footprint::default();
+        }
+        let permitted = self.permitted_part(footprint, is_reserved);
+        if self.identity() == IdentityMapping::Trusted || !matches!(op, Op::Commit(_)) {
+            return permitted;
+        }
+        permitted.filtered(
+            |name| {
+                !name.is_vacated() || self.check_removal(name.entry.dir, &name.entry.name).is_ok()
+            },
+            |_, _| true,
         )
     }
 

@@ -474,7 +474,7 @@ impl ReservationTable {
         // The credential may have gained access to further names since they were first locked.
         let permitted = checker
             .as_ref()
-            .map(|checker| checker.permitted_part(footprint));
+            .map(|checker| checker.permitted_part(footprint, |ino| self.holds(session, ino)));
         let footprint = permitted.as_ref().unwrap_or(footprint);
         let user = RemovingUser::new(metadata, session, mutation.caller_uid);
         let (conditions, targets) = NameCondition::of(metadata, footprint, user);

@@ -10,11 +10,12 @@ use dfs_fsm::{AccessChecker, EventKind, MetaState};
 use dfs_proto::{
     footprint::{Atomicity, Footprint},
     status::RpcError,
-    v1::mutate_request::Op,
+    v1::{self, mutate_request::Op},
 };
 use dfs_rpc::security::Caller;
 use dfs_types::{
     InodeId, SessionId,
+    commit::DirectoryClaim,
     credential::{Credential, IdentityMapping, Role, SubtreePath},
 };
 
@@ -115,6 +116,39 @@ pub(super) fn is_promised_space(
     footprint: &Footprint,
 ) -> bool {
     footprint.atomicity() == Atomicity::LogPrefix && leader.leases().is_writing_behind(session)
+}
+
+/// Breaks the claims of those changes of `batch` that use an inode which is in its `footprint`, but not
+/// in the `permitted` part.
+///
+/// They would fail anyway. But the state machine checks the claims of a change before the access, and its
+/// error would name the directory of another tenant's file. That order is fixed, because old logs must replay.
+pub(super) fn fail_denied_changes(
+    batch: &mut v1::Batch,
+    footprint: &Footprint,
+    permitted: &Footprint,
+) {
+    if permitted.inodes().len() == footprint.inodes().len() {
+        return;
+    }
+    let allowed: BTreeSet<_> = permitted.changed_inodes().collect();
+    let is_denied = |ino: InodeId| !allowed.contains(&ino);
+    let mut files = batch.files.iter();
+    for change in &mut batch.changes {
+        let fails = match change.op() {
+            Some(op) => Footprint::of(op).changed_inodes().any(is_denied),
+            None => (files.next()).is_some_and(|file| is_denied(InodeId(file.ino))),
+        };
+        if !fails {
+            continue;
+        }
+        if change.directories.is_empty() {
+            change.directories.push(v1::ClaimedDirectory::default());
+        }
+        for dir in &mut change.directories {
+            dir.epoch = DirectoryClaim::BROKEN.epoch;
+        }
+    }
 }
 
 /// The directories of each change of a batch, which the leader needs after it has proposed the batch.

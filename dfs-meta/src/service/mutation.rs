@@ -171,10 +171,11 @@ impl<'a> MutationContext<'a> {
         if let Op::Rmdir(op) = &mutation.op
             && let ino @ InodeId(1..) = InodeId(op.expected_ino)
             && (leader.sessions().may_be_pinned(ino) || leader.leases().is_leased(ino))
-            // The refusal must not reveal that a directory of another tenant is in use.
+            // Only a caller who may remove the directory learns that it is in use.
             && service.raft.read_local(|state| {
                 let checker = AccessChecker::new(state, caller.credential());
-                checker.check_reachable(ino).is_ok()
+                checker.authorize(&mutation.op).is_ok()
+                    && state.namespace().entry(InodeId(op.parent), &op.name) == Some(ino)
             })
         {
             return Err(LeaderError::Rejected(ApplyError::PreconditionFailed { ino }).into());
@@ -197,6 +198,9 @@ impl<'a> MutationContext<'a> {
             let checker = AccessChecker::new(state, caller.credential());
             checker.recalled_part(&mutation.op, self.footprint, is_reserved)
         });
+        if let Op::Batch(batch) = &mut mutation.op {
+            logged_changes::fail_denied_changes(batch, self.footprint, &permitted);
+        }
         if let Op::ClaimDirectories(op) = &mut mutation.op {
             // The client only expects to change them, which is no reason to disturb anybody.
             let dirs = permitted.changed_inodes().filter(|dir| {

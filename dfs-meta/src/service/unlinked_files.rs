@@ -8,7 +8,7 @@
 
 use std::collections::HashMap;
 
-use dfs_fsm::{ApplyError, MetaState};
+use dfs_fsm::{AccessChecker, ApplyError, MetaState};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 use dfs_types::{
@@ -42,11 +42,12 @@ impl RefusedFiles {
         let state = service.raft.read_local(MetaState::clone);
         // The state machine moves a new file with an invalid parent to the caller's subtree.
         let own = access::upload_limit(&state, caller).map(|limit| SubvolumeId(limit.subvolume));
+        let checker = AccessChecker::new(&state, caller.credential());
         for (index, file) in files.iter_mut().enumerate() {
             if file.chunks.is_empty() {
                 continue;
             }
-            let error = [own, subvolume_of(&state, file)]
+            let error = [own, subvolume_of(&state, &checker, file)]
                 .into_iter()
                 .flatten()
                 .find_map(|id| {
@@ -76,11 +77,17 @@ impl RefusedFiles {
     }
 }
 
-fn subvolume_of(state: &MetaState, file: &v1::FileCommit) -> Option<SubvolumeId> {
+/// Returns `None` for a file that the caller cannot reach, which must fail like one that does not exist.
+fn subvolume_of(
+    state: &MetaState,
+    checker: &AccessChecker<'_>,
+    file: &v1::FileCommit,
+) -> Option<SubvolumeId> {
     let member = match &file.create {
         Some(new) if state.namespace().getattr(InodeId(file.ino)).is_err() => new.parent,
         Some(_) | None => file.ino,
     };
+    checker.check_reachable(InodeId(member)).ok()?;
     state
         .namespace()
         .subvolume_of(InodeId(member))

@@ -507,7 +507,7 @@ impl ReservationTable {
         }
 
         match &mut mutation.op {
-            Op::Batch(batch) => self.break_contested_claims(metadata, session, batch),
+            Op::Batch(batch) => self.break_contested_claims(metadata, session, footprint, batch),
             op => {
                 for file in op.files_mut() {
                     self.admit_file(metadata, session, checker.as_ref(), file);
@@ -596,7 +596,7 @@ impl ReservationTable {
                 .check_writable_directory(InodeId(new.parent))
                 .is_ok()
         });
-        if checker.is_some() && metadata.namespace().getattr(ino).is_err() {
+        if checker.is_some_and(|checker| checker.check_reachable(ino).is_err()) {
             // No reservation has the parent 0, so only the session's own numbers remain.
             let parent = if is_writable { new.parent } else { 0 };
             if !self.may_create(metadata, session, ino, &entry_key(parent, &new.name)) {
@@ -689,20 +689,24 @@ impl ReservationTable {
     }
 
     /// Makes those changes of a batch fail that conflict with the reservations of other sessions: they
-    /// use a reserved name, or remove a directory that has one.
+    /// use a reserved name, or remove a directory that has one. Only the directories that the `permitted`
+    /// part claims are consulted, so that the outcome does not reveal the names in others.
     fn break_contested_claims(
         &self,
         metadata: &MetaState,
         session: SessionId,
+        permitted: &Footprint,
         batch: &mut v1::Batch,
     ) {
         let is_foreign = |name: &ReservedName| name.is_foreign(metadata, session);
-        let mut contested: BTreeSet<_> = batch.directories().collect();
+        let mut contested = permitted.claims().clone();
         contested.retain(|dir| self.names_in(*dir).any(is_foreign));
         if contested.is_empty() {
             return;
         }
-        let is_reserved = |entry: &DentryName| self.names.get(entry).is_some_and(is_foreign);
+        let is_reserved = |entry: &DentryName| {
+            contested.contains(&entry.dir) && self.names.get(entry).is_some_and(is_foreign)
+        };
         let mut files = batch.files.iter();
         for change in &mut batch.changes {
             let conflicts = match change.op() {

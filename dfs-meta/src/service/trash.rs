@@ -43,6 +43,8 @@ pub(super) async fn handle_list_trash(
         0 => PAGE_MAX,
         limit => limit.min(PAGE_MAX),
     };
+    let mut listed = Vec::new();
+    let mut budget = PageBudget::default();
     loop {
         let (entries, next) = read_budget::large_read(service, caller, |state| {
             let checker = AccessChecker::new(state, caller.credential());
@@ -66,21 +68,34 @@ pub(super) async fn handle_list_trash(
             (entries.collect::<Vec<_>>(), page.next)
         })
         .await?;
-        let next = match (next, entries.last()) {
-            (None, _) => None,
-            (Some(next), _) if scope.is_unrestricted() => Some(cursor_to_wire(next)),
-            // A cursor contains a path, so it must be that of an entry that the caller may see.
-            (Some(_), Some(last)) => Some(v1::TrashCursor {
-                path: last.path.clone(),
-                at_ns: last.at_ns,
-                id: last.id,
-            }),
-            (Some(next), None) => {
-                after = Some(next);
-                continue;
+        if scope.is_unrestricted() {
+            let next = next.map(cursor_to_wire);
+            return Ok(v1::ListTrashResponse { entries, next });
+        }
+        // Only the entries that the caller may see decide where its page ends. It could otherwise count
+        // the others after any cursor, and so find their paths by bisection.
+        for entry in entries {
+            budget.add(entry.path.len());
+            let position = v1::TrashCursor {
+                path: entry.path.clone(),
+                at_ns: entry.at_ns,
+                id: entry.id,
+            };
+            listed.push(entry);
+            if listed.len() == limit || budget.is_spent() {
+                return Ok(v1::ListTrashResponse {
+                    entries: listed,
+                    next: filter.id.is_none().then_some(position),
+                });
             }
-        };
-        return Ok(v1::ListTrashResponse { entries, next });
+        }
+        if next.is_none() {
+            return Ok(v1::ListTrashResponse {
+                entries: listed,
+                next: None,
+            });
+        }
+        after = next;
     }
 }
 

@@ -254,8 +254,7 @@ impl SessionManager {
                 }
                 false
             }
-            // Its id has a random part, so it cannot be that of another client's future upload.
-            Pin::Upload(upload) => !checker.is_outside(upload.ino()),
+            Pin::Upload(upload) => checker.may_upload(upload.ino()),
         });
         if unverified.is_empty() && previous.is_empty() {
             return;
@@ -282,7 +281,7 @@ impl SessionManager {
     }
 
     /// Removes the pin of `session` on an upload. Returns whether the session had the pin.
-    pub(super) fn unpin_upload(&self, session: SessionId, upload: UploadId) -> bool {
+    pub(crate) fn unpin_upload(&self, session: SessionId, upload: UploadId) -> bool {
         self.state.lock().table.unpin(session, Pin::Upload(upload))
     }
 

@@ -1,5 +1,6 @@
 //! `ReserveName` and `Abandon`: the life of a new file before its first commit.
 
+use dfs_fsm::{AccessChecker, MetaState};
 use dfs_lease::{ChangeOrigin, DentryName};
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
@@ -108,10 +109,26 @@ pub(super) async fn handle_abandon(
     leader.check_session(session).await?;
     let inodes = request.reservations.into_iter().map(InodeId);
     leader.reservations().abandon(session, inodes);
-    for upload in uploads {
-        leader
-            .replicas()
-            .notify_abandoned(caller.credential(), session, upload);
-    }
+    let size = ReadSize::of_checks(service, caller, |checker| {
+        for upload in &uploads {
+            _ = checker.may_upload(upload.ino());
+        }
+    });
+    let abandoned = async {
+        let state = service.raft.read_local(MetaState::clone);
+        let checker = AccessChecker::new(&state, caller.credential());
+        for &upload in &uploads {
+            if checker.may_upload(upload.ino()) {
+                leader
+                    .replicas()
+                    .notify_abandoned(caller.credential(), session, upload);
+            } else {
+                // The caller may have lost its access since it pinned the upload.
+                leader.sessions().unpin_upload(session, upload);
+            }
+        }
+        Ok(())
+    };
+    read_budget::with_checks(service, caller, size, abandoned).await?;
     Ok(v1::AbandonResponse {})
 }

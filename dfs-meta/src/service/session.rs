@@ -125,7 +125,7 @@ fn check_pins(checker: &AccessChecker<'_>, pins: Option<&v1::PinSet>) {
         _ = checker.may_open(InodeId(*ino));
     }
     for upload in uploads {
-        _ = checker.is_outside(upload.ino());
+        _ = checker.may_upload(upload.ino());
     }
 }
 

@@ -142,10 +142,6 @@ impl<'a> AccessChecker<'a> {
         inode::get(self.state, ino).is_some()
     }
 
-    fn reach(&self, ino: InodeId) -> Reach {
-        inode::get(self.state, ino).map_or(Reach::Outside, |inode| self.reach_of(ino, &inode))
-    }
-
     fn reach_of(&self, ino: InodeId, inode: &Inode) -> Reach {
         if inode.nlink == 0 {
             return self.reach_of_unlinked(ino);
@@ -424,10 +420,12 @@ impl<'a> AccessChecker<'a> {
         Some(subvolume::containing(self.state, &inode))
     }
 
-    /// Returns whether `ino` exists outside of the subtree.
+    /// Returns whether the credential can have an upload for `ino`. A file that does not exist may be an
+    /// uncommitted one. The id of an upload has a random part, so it is not that of another client's.
     #[must_use]
-    pub fn is_outside(&self, ino: InodeId) -> bool {
-        self.is_restricted && self.exists(ino) && self.reach(ino) == Reach::Outside
+    pub fn may_upload(&self, ino: InodeId) -> bool {
+        self.check_not_read_only().is_ok()
+            && (self.check(ino, MAY_WRITE).is_ok() || !self.exists(ino))
     }
 
     /// Returns whether the credential may list and restore the trash entry `id`. With an identity

@@ -140,13 +140,13 @@ fn write_fails_when_the_quota_is_full() -> Result<()> {
 }
 
 /// Restores the only entry of the trash to `/saved`, once `mount` has put it there, and returns its content.
-fn saved_content(cluster: &Cluster, mount: &Mount) -> Result<Vec<u8>> {
+fn saved_fragment(cluster: &Cluster, mount: &Mount) -> Result<Vec<u8>> {
     File::open(mount.path())?.sync_all()?;
     let listed = cluster.dfsctl_ok(&["trash", "list", "--json"])?;
     let entries: serde_json::Value = serde_json::from_str(&listed)?;
     let path = entries[0]["path"].as_str().unwrap_or_default();
     ensure!(path.starts_with("/v/f.uncommitted-"), "{entries}");
-    ensure!(entries[0]["incomplete"] == false, "{entries}");
+    ensure!(entries[0]["incomplete"] == true, "{entries}");
     limit_bytes(cluster, CHUNK)?;
     cluster.dfsctl_ok(&["trash", "restore", path, "--to", "/v/saved"])?;
     Ok(fs::read(mount.join("v/saved"))?)
@@ -165,8 +165,33 @@ fn fragment_goes_to_the_trash_instead_of_replacing_a_file() -> Result<()> {
     file.write_all(b"two\n")?;
     ensure!(fs::read(&path)? == b"one\ntwo\n");
     ensure!(files::errno(files::close(file)) == libc::EDQUOT);
-    ensure!(saved_content(&cluster, &mount)? == b"one\ntwo\n");
+    ensure!(saved_fragment(&cluster, &mount)? == b"one\ntwo\n");
     ensure!(fs::read(&path)? == b"good");
+    cluster.finish([mount])
+}
+
+#[test]
+fn rewrite_survives_a_refused_write_if_it_starts_over_or_has_no_name() -> Result<()> {
+    let mut cluster = start()?;
+    limit_bytes(&cluster, 8)?;
+    let mount = cluster.mount()?;
+    let path = mount.join("v/f");
+    files::write(&path, b"good")?;
+    let mut file = File::create(&path)?;
+    ensure!(files::errno(file.write_all(b"too large\n")) == libc::EDQUOT);
+    file.set_len(0)?;
+    file.write_all(b"small")?;
+    files::close(file)?;
+    ensure!(fs::read(&path)? == b"small");
+
+    let mut options = File::options();
+    let mut scratch = options.read(true).write(true).truncate(true).open(&path)?;
+    fs::remove_file(&path)?;
+    scratch.write_all(b"one\n")?;
+    ensure!(files::errno(scratch.write_all(b"too large\n")) == libc::EDQUOT);
+    scratch.sync_all()?;
+    ensure!(readers::read(&scratch, readers::ReadMethod::Read, 0, 8)? == b"one\n");
+    files::close(scratch)?;
     cluster.finish([mount])
 }
 
@@ -200,7 +225,7 @@ fn write_once_file_is_whole_or_absent() -> Result<()> {
     ensure!(files::errno(file.write_all(b"too large\n")) == libc::EDQUOT);
     ensure!(files::errno(files::close(file)) == libc::EDQUOT);
     ensure!(files::names(&mount.join("v"))?.is_empty());
-    ensure!(saved_content(&cluster, &mount)? == b"one\n");
+    ensure!(saved_fragment(&cluster, &mount)? == b"one\n");
     cluster.finish([mount])
 }
 

@@ -448,7 +448,10 @@ impl<F: Clone> FileLayers<F> {
         let (transaction, _) = self.committing.as_ref()?;
         let refusal = transaction.refusal()?;
         let link = (self.pending_inode.as_ref()).map(|pending| pending.inode().link);
-        let must_be_whole = (transaction.changes.replaces_content() && self.attr.size > 0)
+        // The old content of a file without a name is of no use to anybody, and the fragment could
+        // not be saved to the trash.
+        let has_content = self.attr.size > 0 && self.attr.nlink > 0;
+        let must_be_whole = (transaction.changes.replaces_content() && has_content)
             || matches!(link, Some(NewLink::Replacing { .. }))
             || self.attr.write_once;
         must_be_whole.then(|| refusal.clone())

@@ -52,7 +52,7 @@ pub(super) struct SalvagedWrites {
     /// The name of the file, if the cluster does not know it.
     pending_name: Option<DentryName>,
     chunks: Vec<SalvagedChunk>,
-    /// Whether `chunks` have all data of the file, because none of it is committed or cloned.
+    /// Whether `chunks` have all data of the file, because none of it is committed, cloned or refused.
     is_whole_file: bool,
 }
 
@@ -73,7 +73,9 @@ impl SalvagedWrites {
         };
         ranges.insert(0, committed);
         let mut chunks = Vec::new();
+        let mut is_whole_file = true;
         for transaction in transactions {
+            is_whole_file &= transaction.refusal().is_none();
             let changes = &mut transaction.changes;
             let taken = changes.take_data(base_size, chunks.len(), &mut ranges);
             base_size = changes.size(base_size);
@@ -83,7 +85,6 @@ impl SalvagedWrites {
                 extents: Vec::new(),
             }));
         }
-        let mut is_whole_file = true;
         for (offset, range) in ranges.iter() {
             let Some(index) = range.source else {
                 is_whole_file = false;

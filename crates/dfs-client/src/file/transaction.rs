@@ -85,6 +85,13 @@ impl<F> Transaction<F> {
         self.refusal = None;
     }
 
+    /// Records that the file has been cut to `size` bytes. If nothing is left, no write is missing.
+    pub(super) fn record_truncation(&mut self, size: u64) {
+        if size == 0 {
+            self.refusal = None;
+        }
+    }
+
     /// Records that a write was refused with `error`, so that the content is not what was intended.
     pub(super) fn mark_as_fragment(&mut self, error: &Error) {
         self.refusal.get_or_insert_with(|| error.clone());

@@ -236,11 +236,15 @@ impl<'a> ContentWriter<'a> {
     pub(super) async fn truncate(file: &'a ClusterFile, size: u64) -> Result<(), Error> {
         let mut writer = Self::lock(file, size, None, ContentStep::Edit).await?;
         // The write lock keeps the first commit from beginning after this check.
-        if file.state().lock().is_new() {
-            writer.apply(|transaction| transaction.changes.truncate_own(size))
-        } else {
-            writer.apply(|transaction| transaction.changes.truncate(size))
-        }
+        let is_new = file.state().lock().is_new();
+        writer.apply(|transaction| {
+            if is_new {
+                transaction.changes.truncate_own(size);
+            } else {
+                transaction.changes.truncate(size);
+            }
+            transaction.record_truncation(size);
+        })
     }
 
     /// Places the whole content of `staging`, which has the attributes `attr`, at `offset`.

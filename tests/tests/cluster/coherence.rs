@@ -7,7 +7,8 @@ use std::{
     os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::Path,
     process::{Command, Stdio},
-    time::Instant,
+    thread,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -304,9 +305,17 @@ fn no_stale_data_while_cluster_is_down() -> Result<()> {
         files::errno(kept) == libc::EIO,
         "possibly stale attributes were returned"
     );
-    // Unlike a lookup, this does not wait for the cluster, and shows that the mount is in use.
-    ensure!(mount.path().exists());
-    ensure!(report(&mount)?["cache"]["lost"]["since_ms"].is_number());
+    let report = thread::scope(|scope| {
+        let reporting = scope.spawn(|| report(&mount));
+        // A report takes seconds without a cluster, and an unused mount would be idle by then. Unlike a
+        // lookup, this call does not wait for the cluster.
+        while !reporting.is_finished() {
+            ensure!(mount.path().exists());
+            thread::sleep(Duration::from_millis(100));
+        }
+        reporting.join().expect("does not panic")
+    })?;
+    ensure!(report["cache"]["lost"]["since_ms"].is_number(), "{report}");
     cluster.node("meta-1").signal(libc::SIGCONT)?;
     wait_leased(&mount)?;
     ensure!(fs::metadata(mount.join("f"))?.len() == 1);

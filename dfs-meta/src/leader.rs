@@ -106,7 +106,7 @@ use std::{
 };
 
 use dfs_proto::status::RpcError;
-use dfs_types::{InodeId, SessionId};
+use dfs_types::{InodeId, SessionId, SubvolumeId};
 use tokio::sync::{Notify, watch};
 
 use self::{
@@ -290,6 +290,11 @@ impl Leader {
     /// Returns the subvolumes that get no new data because of their unlinked open files.
     pub(crate) fn unlinked_excess(&self) -> Arc<gc::unlinked_files::UnlinkedExcess> {
         self.gc.unlinked_excess()
+    }
+
+    /// Counts the file `ino`, which is older than `subvolume` and not in it, among its unlinked files.
+    pub(crate) fn adopt_unlinked_file(&self, ino: InodeId, subvolume: SubvolumeId) {
+        self.gc.adopt(ino, subvolume);
     }
 
     /// Releases the quota of the trees among the trash entries that have just been `dropped`.

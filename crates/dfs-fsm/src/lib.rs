@@ -90,7 +90,8 @@ pub use error::{
 };
 pub use invalidation::Invalidation;
 pub use limits::{
-    CLOCK_JUMP_MIN_NS, COMMAND_RECORDS_MAX, COMMIT_FILES_MAX, RELEASE_STEP, TRANSIENT_BYTES_MIN,
+    CLOCK_JUMP_MIN_NS, COMMAND_RECORDS_MAX, COMMIT_FILES_MAX, EXTENT_METADATA_BYTES, RELEASE_STEP,
+    TRANSIENT_BYTES_MIN,
 };
 pub use operations::admin::check_admin_action;
 pub use query::{

@@ -30,7 +30,7 @@ pub(crate) const INODE_METADATA_BYTES: u64 = 256;
 /// The metadata of each further name, in bytes.
 pub(crate) const LINK_METADATA_BYTES: u64 = 512;
 /// The metadata of an extent, in bytes.
-pub(crate) const EXTENT_METADATA_BYTES: u64 = 64;
+pub const EXTENT_METADATA_BYTES: u64 = 64;
 /// Longest maintenance. For a longer outage, it is better to drain the node or to repair its
 /// chunks.
 pub(crate) const MAINTENANCE_HOURS_MAX: i64 = 24;

@@ -29,6 +29,7 @@ pub(super) mod status;
 pub(super) mod unlinked_files;
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Once},
     time::Instant,
 };
@@ -37,7 +38,7 @@ use dfs_fsm::{CLOCK_JUMP_MIN_NS, Command, CommandReply, EventKind, LIFECYCLE_VER
 use dfs_lease::ExclusiveMode;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{status::RpcError, v1};
-use dfs_types::{InodeId, SessionId, id::Pin};
+use dfs_types::{InodeId, SessionId, SubvolumeId, id::Pin};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -79,6 +80,8 @@ pub(super) struct GarbageCollector {
     clock: Mutex<ClockMonitor>,
     growth: Mutex<SubvolumeGrowth>,
     held_trash: Mutex<HeldTrash>,
+    /// See [`Self::adopt`].
+    adopted: Mutex<BTreeMap<InodeId, SubvolumeId>>,
     /// The result of the last measurement.
     measured_excess: Mutex<Arc<UnlinkedExcess>>,
     /// Follows `measured_excess` once the write-behind logs in those subvolumes are applied.
@@ -109,6 +112,7 @@ impl GarbageCollector {
             clock: Mutex::new(ClockMonitor::new(term.now_ns(), term.started())),
             growth: Mutex::new(SubvolumeGrowth::new(&term.snapshot(), term.started())),
             held_trash: Mutex::default(),
+            adopted: Mutex::default(),
             measured_excess: Mutex::default(),
             unlinked_excess: Mutex::default(),
             measuring: tokio::sync::Mutex::new(()),
@@ -210,6 +214,14 @@ impl GarbageCollector {
         Ok(())
     }
 
+    /// Counts the file `ino` among the unlinked files of `subvolume`, although it is not in it.
+    ///
+    /// A file that was removed before its directory became a subvolume never joins that. Its tenant can still
+    /// write to it, and no quota would apply.
+    pub(super) fn adopt(&self, ino: InodeId, subvolume: SubvolumeId) {
+        self.adopted.lock().insert(ino, subvolume);
+    }
+
     /// Finds the subvolumes whose unlinked open files exceed their limits.
     pub(super) async fn measure_unlinked_files(
         &self,
@@ -223,11 +235,27 @@ impl GarbageCollector {
             .subvolumes()
             .iter()
             .any(|subvolume| subvolume.quota.bytes.is_some());
-        let excess = if has_quota && metadata.namespace().oldest_removal_ns().is_some() {
+        let mut adopted = std::mem::take(&mut *self.adopted.lock());
+        let has_files = !adopted.is_empty() || metadata.namespace().oldest_removal_ns().is_some();
+        let excess = if has_quota && has_files {
             let pins = self.sessions.pin_snapshot(&metadata);
             let sessions = Arc::clone(&self.sessions);
             let user_of = move |ino: InodeId| sessions.users(ino).first().map(|user| user.session);
-            run_scan(move || UnlinkedExcess::measure(&metadata, pins.open_files(), user_of)).await?
+            let (excess, adopted) = run_scan(move || {
+                let namespace = metadata.namespace();
+                adopted.retain(|ino, id| {
+                    (namespace.getattr(*ino))
+                        .is_ok_and(|attr| !namespace.subvolumes().is_within(attr.subvolume, *id))
+                });
+                let open = pins.open_files();
+                (
+                    UnlinkedExcess::measure(&metadata, open, &adopted, user_of),
+                    adopted,
+                )
+            })
+            .await?;
+            self.adopted.lock().extend(adopted);
+            excess
         } else {
             UnlinkedExcess::default()
         };

@@ -223,8 +223,8 @@ impl AdmittedFiles {
     }
 }
 
-/// Keeps a credential with an identity mapping from charging a new file without a name to a quota that it
-/// may not use.
+/// Keeps a restricted credential from charging a new file without a name to a quota that it may not use,
+/// or to none.
 ///
 /// The state machine takes the subvolume of such a file from any parent that the credential can reach, and
 /// otherwise from the top of its subtree. That cannot change, because old logs must replay.
@@ -235,12 +235,16 @@ fn authorize_unnamed_files(
     session: SessionId,
     files: &mut [v1::FileCommit],
 ) {
-    if caller.credential().scope.identity == IdentityMapping::Trusted {
+    let scope = &caller.credential().scope;
+    let mut created = files.iter().filter_map(|file| file.create.as_ref());
+    if scope.is_unrestricted() || !created.any(|new| new.link() == Link::None) {
         return;
     }
     let state = service.raft.read_local(MetaState::clone);
     let namespace = state.namespace();
     let checker = AccessChecker::new(&state, caller.credential());
+    let own = access::subtree_subvolume(&state, caller).unwrap_or(SubvolumeId::NONE);
+    let is_mapped = scope.identity != IdentityMapping::Trusted;
     for file in files {
         let Some(new) = (file.create.as_mut()).filter(|new| new.link() == Link::None) else {
             continue;
@@ -249,13 +253,23 @@ fn authorize_unnamed_files(
             // Its creation is ignored.
             continue;
         }
-        if checker.check_reachable(InodeId(new.parent)).is_err() {
-            // Decided here, because the number may be that of a directory which is just being created.
+        let is_misplaced = match checker.check_reachable(InodeId(new.parent)) {
+            // A parent that was removed before the subvolume was created is not in it.
+            Ok(()) => {
+                let actual = namespace.subvolume_of(InodeId(new.parent));
+                let actual = actual.map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
+                !namespace.subvolumes().is_within(actual, own)
+            }
+            // Decided here, because the number may be that of another user's directory which is just
+            // being created. Without a mapping, it may be one that the same batch creates.
+            Err(_) => is_mapped,
+        };
+        if is_misplaced {
             new.parent = checker.subtree_root().unwrap_or(InodeId::ROOT).0;
             new.name.clear();
         }
         let parent = InodeId(new.parent);
-        let Some(subvolume) = namespace.subvolume_of(parent) else {
+        let Some(subvolume) = namespace.subvolume_of(parent).filter(|_| is_mapped) else {
             continue;
         };
         // The directory of an open file may have been removed or restricted since the file was created.

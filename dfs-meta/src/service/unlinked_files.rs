@@ -9,7 +9,10 @@
 use std::collections::HashMap;
 
 use dfs_fsm::{AccessChecker, ApplyError, MetaState};
-use dfs_proto::{status::RpcError, v1};
+use dfs_proto::{
+    status::RpcError,
+    v1::{self, edit, new_inode::Link},
+};
 use dfs_rpc::security::Caller;
 use dfs_types::{
     ErrorCode, InodeId, SubvolumeId,
@@ -27,7 +30,7 @@ const REFUSED_INODE: InodeId = InodeId(0);
 pub(super) struct RefusedFiles(HashMap<usize, String>);
 
 impl RefusedFiles {
-    /// Replaces the `files` that would add chunks to a subvolume above its limit.
+    /// Replaces the `files` that would add data to a subvolume above its limit.
     pub(super) fn refuse(
         service: &MetaService,
         caller: &Caller,
@@ -36,15 +39,27 @@ impl RefusedFiles {
     ) -> Self {
         let mut refused = Self::default();
         let excess = leader.unlinked_excess();
-        if excess.is_empty() {
+        if excess.is_empty() && caller.credential().scope.is_unrestricted() {
             return refused;
         }
         let state = service.raft.read_local(MetaState::clone);
         // The state machine moves a new file with an invalid parent to the caller's subtree.
         let own = access::upload_limit(&state, caller).map(|limit| SubvolumeId(limit.subvolume));
+        if excess.is_empty() && own.is_none() {
+            return refused;
+        }
         let checker = AccessChecker::new(&state, caller.credential());
         for (index, file) in files.iter_mut().enumerate() {
-            if file.chunks.is_empty() {
+            if !adds_data(&state, file) {
+                continue;
+            }
+            let ino = InodeId(file.ino);
+            if let (Some(own), Some(actual)) = (own, checker.writable_subvolume(ino))
+                && !state.namespace().subvolumes().is_within(actual, own)
+            {
+                leader.adopt_unlinked_file(ino, own);
+            }
+            if excess.is_empty() {
                 continue;
             }
             let error = [own, subvolume_of(&state, &checker, file)]
@@ -75,6 +90,17 @@ impl RefusedFiles {
         );
         Some(RpcError::new(ErrorCode::QuotaExceeded, message.to_owned()))
     }
+}
+
+/// Returns whether `file` has new chunks, or clones into a file without a name, for which no quota is charged.
+fn adds_data(state: &MetaState, file: &v1::FileCommit) -> bool {
+    let mut edits = file.edits.iter();
+    let is_unnamed = || match state.namespace().getattr(InodeId(file.ino)) {
+        Ok(attr) => attr.nlink == 0,
+        Err(_) => (file.create.as_ref()).is_some_and(|new| new.link() == Link::None),
+    };
+    !file.chunks.is_empty()
+        || (edits.any(|edit| matches!(edit.kind, Some(edit::Kind::Copy(_)))) && is_unnamed())
 }
 
 /// Returns `None` for a file that the caller cannot reach, which must fail like one that does not exist.

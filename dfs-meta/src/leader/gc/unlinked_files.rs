@@ -4,9 +4,9 @@
 //! never released, so a subvolume above its [limit](dfs_fsm::Subvolume::transient_limit), with those
 //! nested in it, gets no new data until files are closed or the sessions that have them open end.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
-use dfs_fsm::MetaState;
+use dfs_fsm::{EXTENT_METADATA_BYTES, MetaState};
 use dfs_types::{InodeId, SessionId, SubvolumeId};
 
 use crate::leader::LeaderError;
@@ -25,37 +25,89 @@ struct SubvolumeExcess {
     session: Option<SessionId>,
 }
 
+/// The unlinked files of one subvolume.
+#[derive(Clone, Copy, Debug, Default)]
+struct UnlinkedTotal {
+    bytes: u64,
+    /// The bytes and the number of the largest file.
+    largest: Option<(u64, InodeId)>,
+}
+
+impl UnlinkedTotal {
+    fn add(&mut self, bytes: u64, largest: Option<(u64, InodeId)>) {
+        self.bytes = self.bytes.saturating_add(bytes);
+        self.largest = self.largest.max(largest);
+    }
+}
+
+/// Returns the bytes that the file `ino` keeps from being freed.
+///
+/// One byte keeps its whole chunk, and unlinked files are not compacted. An extent therefore also counts
+/// with its share of the dead bytes of its chunk, and at least with the size of its record.
+fn retained_bytes(metadata: &MetaState, ino: InodeId) -> u64 {
+    let extents = metadata.namespace().extents(ino, 0).map(|extent| {
+        let length = u64::from(extent.length);
+        let chunk = metadata.chunks().get(extent.chunk);
+        let share = chunk.and_then(|chunk| {
+            (length * u64::from(chunk.length)).checked_div(chunk.referenced_bytes())
+        });
+        share.unwrap_or(0).max(length).max(EXTENT_METADATA_BYTES)
+    });
+    extents.fold(0, u64::saturating_add)
+}
+
 impl UnlinkedExcess {
-    /// Adds up the `open` files that have no name. `user_of` returns a session that has a file open.
+    /// Adds up the `open` files that have no name, and the `adopted` ones, each of which counts for the given
+    /// subvolume instead of its own. `user_of` returns a session that has a file open.
     pub(super) fn measure(
         metadata: &MetaState,
         open: impl Iterator<Item = InodeId>,
+        adopted: &BTreeMap<InodeId, SubvolumeId>,
         user_of: impl Fn(InodeId) -> Option<SessionId>,
     ) -> Self {
-        let mut unlinked: HashMap<SubvolumeId, Vec<(u64, InodeId)>> = HashMap::new();
-        let attrs = open.filter_map(|ino| metadata.namespace().getattr(ino).ok());
-        for attr in attrs.filter(|attr| attr.nlink == 0) {
-            for subvolume in metadata.namespace().subvolumes().lineage(attr.subvolume) {
-                let files = unlinked.entry(subvolume.id).or_default();
-                files.push((attr.allocated_bytes, attr.ino));
+        let namespace = metadata.namespace();
+        let unlinked = open.filter(|ino| !adopted.contains_key(ino));
+        let unlinked = unlinked.filter_map(|ino| namespace.getattr(ino).ok());
+        let unlinked =
+            (unlinked.filter(|attr| attr.nlink == 0)).map(|attr| (attr.ino, attr.subvolume));
+        // By depth and id, so that the last entry is never one that encloses another.
+        let mut totals: BTreeMap<(usize, SubvolumeId), UnlinkedTotal> = BTreeMap::new();
+        for (ino, id) in unlinked.chain(adopted.iter().map(|(ino, id)| (*ino, *id))) {
+            let lineage = || namespace.subvolumes().lineage(id);
+            if let Some(innermost) = lineage().next()
+                && lineage().any(|subvolume| subvolume.transient_limit().is_some())
+            {
+                let bytes = retained_bytes(metadata, ino);
+                let total = totals.entry((lineage().count(), innermost.id)).or_default();
+                total.add(bytes, Some((bytes, ino)));
             }
         }
-        let exceeded = unlinked.into_iter().filter_map(|(id, files)| {
-            let subvolume = metadata.namespace().subvolume(id)?;
-            let limit_bytes = subvolume.transient_limit()?;
-            let bytes = files.iter().map(|file| file.0).fold(0, u64::saturating_add);
-            if bytes <= limit_bytes {
-                return None;
+        let mut exceeded = Vec::new();
+        while let Some(((depth, id), total)) = totals.pop_last() {
+            let mut lineage = namespace.subvolumes().lineage(id);
+            let Some(subvolume) = lineage.next() else {
+                continue;
+            };
+            let limit_bytes = subvolume.transient_limit().unwrap_or(u64::MAX);
+            if total.bytes > limit_bytes {
+                exceeded.push((subvolume, total, limit_bytes));
             }
-            let (_, largest) = files.into_iter().max()?;
+            // Its own limit stops a subvolume that has more. If the excess counted for the enclosing
+            // ones too, a tenant could stop all its neighbors with clones, which cost it nothing.
+            if let Some(outer) = lineage.next() {
+                let outer = totals.entry((depth - 1, outer.id)).or_default();
+                outer.add(total.bytes.min(limit_bytes), total.largest);
+            }
+        }
+        let exceeded = exceeded.into_iter().map(|(subvolume, total, limit_bytes)| {
             let path = metadata.namespace().path_of(subvolume.root);
             let excess = SubvolumeExcess {
                 path: String::from_utf8_lossy(path.as_deref().unwrap_or(b"/")).into_owned(),
-                bytes,
+                bytes: total.bytes,
                 limit_bytes,
-                session: user_of(largest),
+                session: total.largest.and_then(|(_, ino)| user_of(ino)),
             };
-            Some((id, excess))
+            (subvolume.id, excess)
         });
         let exceeded: HashMap<_, _> = exceeded.collect();
         let subvolumes = metadata

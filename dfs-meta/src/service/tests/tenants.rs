@@ -9,14 +9,14 @@ use dfs_proto::{
     v1::{self, list_files_request::Depth, mutate_request::Op},
 };
 use dfs_types::{
-    ErrorCode, InodeId, SessionId, SubvolumeId,
-    commit::NewLink,
+    ChunkId, ChunkSlice, ErrorCode, InodeId, SessionId, SubvolumeId, UploadId,
+    commit::{Edit, FileCommit, NewLink},
     credential::{AccessScope, IdentityMapping},
     id::Pin,
 };
 
-use super::cluster::{TestClient, TestCluster, commit, commit_results, fast_settings};
-use crate::test_support::new_file;
+use super::cluster::{CHUNK_SIZE, TestClient, TestCluster, commit, commit_results, fast_settings};
+use crate::test_support::{append_chunks, new_file};
 
 const ALICE: u32 = 1000;
 const BOB: u32 = 1001;
@@ -73,8 +73,8 @@ impl Fixture {
         assert_eq!(commit_results(&response), [Ok(ino)]);
     }
 
-    /// Makes `root` a subvolume with a byte quota, and returns its id.
-    async fn set_quota(&self, root: InodeId) -> u32 {
+    /// Makes `root` a subvolume with a quota of `bytes`, and returns its id.
+    async fn set_quota(&self, root: InodeId, bytes: u64) -> u32 {
         let mut admin = self.cluster.admin();
         let created = admin.create_subvolume(v1::CreateSubvolumeRequest { root: root.0 });
         let created = created.await.expect("creates").into_inner();
@@ -92,9 +92,7 @@ impl Fixture {
         converted.expect("the conversion ends");
         let request = v1::SetQuotaRequest {
             subvolume,
-            bytes: Some(v1::SettingUpdate {
-                value: Some(QUOTA_BYTES),
-            }),
+            bytes: Some(v1::SettingUpdate { value: Some(bytes) }),
             inodes: None,
         };
         admin.set_quota(request).await.expect("sets the quota");
@@ -105,6 +103,22 @@ impl Fixture {
     async fn has_grants(&self, subvolume: u32) -> bool {
         let leader = self.cluster.controller().leader().await.expect("leads");
         leader.space().has_grants_in(SubvolumeId(subvolume))
+    }
+
+    /// Opens a session for the subtree `path`.
+    async fn open_in(&self, path: &str) -> TestClient {
+        let scope = AccessScope {
+            path: path.parse().expect("valid"),
+            ..AccessScope::default()
+        };
+        self.open(scope).await
+    }
+
+    /// Returns whether `subvolume` gets no new data because of its unlinked files.
+    async fn has_unlinked_excess(&self, subvolume: u32) -> bool {
+        let leader = self.cluster.controller().leader().await.expect("leads");
+        leader.measure_unlinked_files().await;
+        (leader.unlinked_excess().check(SubvolumeId(subvolume))).is_err()
     }
 
     async fn is_pinned_by(&self, client: &TestClient, ino: InodeId) -> bool {
@@ -199,7 +213,7 @@ async fn create(
 async fn quota_is_charged_only_through_a_writable_file_or_directory() {
     let mut fixture = Fixture::start().await;
     let home = fixture.mkdir(InodeId::ROOT, "bob", BOB, 0o755).await;
-    let subvolume = fixture.set_quota(home).await;
+    let subvolume = fixture.set_quota(home, QUOTA_BYTES).await;
     let (readable, writable) = (
         fixture.admin.allocate_inode().await,
         fixture.admin.allocate_inode().await,
@@ -291,5 +305,104 @@ async fn listing_does_not_reveal_the_subdirectories_of_a_private_directory() {
             assert_eq!(listed, expected, "{prefix} with {depth:?}");
         }
     }
+    fixture.cluster.stop().await;
+}
+
+/// A quota whose limit on unlinked files is 258 MiB.
+const SMALL_QUOTA_BYTES: u64 = 1 << 20;
+/// A number of chunks that together exceed that limit.
+const EXCESS_CHUNKS: u32 = (260 << 20) / CHUNK_SIZE;
+
+/// Returns the commit of a new open file without a name.
+async fn unnamed_file(client: &mut TestClient, parent: InodeId) -> FileCommit {
+    let ino = client.allocate_inode().await;
+    client.renew(false, &[Pin::Inode(ino)], &[]).await;
+    new_file(ino, parent, b"", NewLink::None)
+}
+
+/// Commits `file` with `count` new chunks of the full size, of each of which it uses `length` bytes.
+async fn write_chunks(client: &mut TestClient, file: FileCommit, count: u32, length: u32) {
+    let ino = file.ino;
+    let ids = (0..count).map(|_| ChunkId::derive(UploadId::generate(ino), 0, 0));
+    let mut file = append_chunks(file, &Vec::from_iter(ids), &[1, 2, 3]);
+    for chunk in &mut file.chunks {
+        chunk.length = CHUNK_SIZE;
+    }
+    let slices = (0..count).map(|chunk| ChunkSlice {
+        chunk,
+        offset: 0,
+        length,
+    });
+    file.edits = slices.map(Edit::Append).collect();
+    let response = client.mutate(commit(&[file])).await.expect("commits");
+    assert_eq!(commit_results(&response), [Ok(ino)]);
+}
+
+#[tokio::test]
+async fn unlinked_file_counts_with_the_whole_chunks_that_it_keeps() {
+    let mut fixture = Fixture::start().await;
+    let dir = fixture.mkdir(InodeId::ROOT, "a", 0, 0o755).await;
+    let subvolume = fixture.set_quota(dir, SMALL_QUOTA_BYTES).await;
+    let mut tenant = fixture.open_in("/a").await;
+    let file = unnamed_file(&mut tenant, dir).await;
+    write_chunks(&mut tenant, file, EXCESS_CHUNKS, 1).await;
+    assert!(fixture.has_unlinked_excess(subvolume).await);
+    fixture.cluster.stop().await;
+}
+
+#[tokio::test]
+async fn clones_in_an_unlinked_file_stop_only_their_own_subvolume() {
+    let mut fixture = Fixture::start().await;
+    let outer = fixture.mkdir(InodeId::ROOT, "teams", 0, 0o755).await;
+    let outer_subvolume = fixture.set_quota(outer, QUOTA_BYTES).await;
+    let dir = fixture.mkdir(outer, "a", 0, 0o755).await;
+    let subvolume = fixture.set_quota(dir, SMALL_QUOTA_BYTES).await;
+    let mut tenant = fixture.open_in("/teams/a").await;
+    let file = unnamed_file(&mut tenant, dir).await;
+    let ino = file.ino;
+    write_chunks(&mut tenant, file, 1, CHUNK_SIZE).await;
+    let mut double = async |doublings: u32| {
+        let size = u64::from(CHUNK_SIZE) << doublings;
+        let file = FileCommit {
+            edits: vec![Edit::Copy {
+                source: ino,
+                source_offset: 0,
+                offset: size,
+                length: size,
+            }],
+            ..FileCommit::new(ino)
+        };
+        let response = tenant.mutate(commit(&[file])).await.expect("has results");
+        commit_results(&response).remove(0)
+    };
+    // The last doubling takes the file from 256 MiB past the limits of both subvolumes.
+    for doublings in 0..13 {
+        assert_eq!(double(doublings).await, Ok(ino));
+    }
+    assert!(fixture.has_unlinked_excess(subvolume).await);
+    assert!(!fixture.has_unlinked_excess(outer_subvolume).await);
+    assert_eq!(double(13).await, Err(ErrorCode::QuotaExceeded));
+    fixture.cluster.stop().await;
+}
+
+#[tokio::test]
+async fn file_that_is_older_than_a_quota_is_no_way_around_it() {
+    let mut fixture = Fixture::start().await;
+    let dir = fixture.mkdir(InodeId::ROOT, "a", 0, 0o755).await;
+    let mut tenant = fixture.open_in("/a").await;
+    let file = unnamed_file(&mut tenant, dir).await;
+    let old = file.ino;
+    write_chunks(&mut tenant, file, 1, 1).await;
+    let subvolume = fixture.set_quota(dir, SMALL_QUOTA_BYTES).await;
+
+    let file = unnamed_file(&mut tenant, old).await;
+    let ino = file.ino;
+    write_chunks(&mut tenant, file, 1, 1).await;
+    let attr = (fixture.cluster.raft()).read_local(|state| state.namespace().getattr(ino));
+    assert_eq!(attr.expect("exists").subvolume, SubvolumeId(subvolume));
+
+    assert!(!fixture.has_unlinked_excess(subvolume).await);
+    write_chunks(&mut tenant, FileCommit::new(old), EXCESS_CHUNKS, CHUNK_SIZE).await;
+    assert!(fixture.has_unlinked_excess(subvolume).await);
     fixture.cluster.stop().await;
 }

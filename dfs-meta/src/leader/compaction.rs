@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 
 use self::planner::{CompactionPlanner, FILES_MAX};
 use super::{
+    disk_history::may_have_old_images,
     jobs::{
         JobDispatcher,
         derivation::{NextStep, unexpected_result},
@@ -114,7 +115,8 @@ impl Compactor {
 
     fn plan(&self) {
         // The result would not be committed.
-        if self.redundancy.latest().stats().missing > 0 {
+        if self.redundancy.latest().stats().missing > 0 && self.term.read_local(may_have_old_images)
+        {
             return;
         }
         let mut planner = self.planner.lock();
@@ -189,10 +191,12 @@ impl Compactor {
             return Err(RpcError::new(ErrorCode::ChunkMissing, message));
         }
         // Storage nodes may be running from old disk images. A chunk written to those disks is gone
-        // when the current ones return, and so is the data that it has replaced.
+        // when the current ones return, and so is the data that it has replaced. Other missing chunks
+        // are no reason to stop, because any tenant can commit one.
         let report = self.redundancy.report(&self.term.snapshot()).await?;
-        if report.stats().missing > 0 {
-            let message = "no file is compacted while chunks are missing";
+        if report.stats().missing > 0 && self.term.read_local(may_have_old_images) {
+            let message =
+                "no file is compacted while storage nodes may be running from old disk images";
             return Err(RpcError::new(ErrorCode::ChunkMissing, message));
         }
         failpoint::hit(Failpoint::CompactionReported);

@@ -197,6 +197,13 @@ pub(super) async fn lift_fences(leader: &Leader) -> Result<(), RpcError> {
     Ok(())
 }
 
+/// Returns whether missing chunks may mean that storage nodes are running from old images of their disks.
+/// Such nodes are fenced before their loss is recorded, once all metadata nodes support that.
+pub(super) fn may_have_old_images(metadata: &MetaState) -> bool {
+    metadata.cluster().header().feature_version < RESCUE_VERSION
+        || fenced(metadata).next().is_some()
+}
+
 fn fenced(metadata: &MetaState) -> impl Iterator<Item = &StorageNode> {
     let nodes = metadata.cluster().nodes().iter();
     nodes.filter(|node| node.is_fenced && node.is_member())

@@ -69,7 +69,11 @@ async fn first_job(cluster: &TestCluster) -> v1::CompactionJob {
 
 impl Scenario {
     async fn start() -> Self {
-        let cluster = TestCluster::start(LeaderSettings {
+        Self::start_on(TestCluster::start).await
+    }
+
+    async fn start_on(start: impl AsyncFnOnce(LeaderSettings) -> TestCluster) -> Self {
+        let cluster = start(LeaderSettings {
             orphan_grace: ORPHAN_GRACE,
             compaction: CompactionSettings {
                 job_timeout: 2 * TIMEOUT,
@@ -248,8 +252,17 @@ async fn writer_cannot_choose_the_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn result_is_not_committed_while_a_chunk_is_missing() {
-    let mut scenario = Scenario::start().await;
+async fn missing_chunk_stops_compaction_if_nodes_cannot_be_fenced() {
+    assert!(!commits_while_a_chunk_is_missing(Scenario::start().await).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_chunk_does_not_stop_compaction_while_no_node_is_fenced() {
+    let scenario = Scenario::start_on(TestCluster::start_with_all_features).await;
+    assert!(commits_while_a_chunk_is_missing(scenario).await);
+}
+
+async fn commits_while_a_chunk_is_missing(mut scenario: Scenario) -> bool {
     let extents = scenario.extents();
     let upload = scenario.client.create("lost").await;
     let lost = [ChunkId::derive(upload, 0, 0)];
@@ -267,6 +280,7 @@ async fn result_is_not_committed_while_a_chunk_is_missing() {
     assert_eq!(scenario.failures(), 0);
 
     scenario.report_result(scenario.verifier).await;
-    assert_eq!(scenario.failures(), 1);
-    assert_eq!(scenario.extents(), extents);
+    let is_committed = scenario.extents() != extents;
+    assert_eq!(scenario.failures() == 0, is_committed);
+    is_committed
 }

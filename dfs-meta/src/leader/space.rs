@@ -299,13 +299,9 @@ fn recordable_pools(
     let others = (sessions.of_credential(credential.id)).filter(|other| *other != session);
     let mut entries: usize = others.map(|other| ledger.entry_count(other)).sum();
     let fitting = pools.iter().copied().take_while(|pool| {
-        entries += match pool.kind {
-            // The free space of the cluster, and the limit on uploads.
-            SpaceKind::Storage => 2,
-            SpaceKind::Bytes | SpaceKind::Inodes => {
-                (metadata.namespace().subvolumes().lineage(pool.subvolume)).count()
-            }
-        };
+        // At most two limits of each enclosing subvolume apply, or the two on stored data.
+        let depth = (metadata.namespace().subvolumes().lineage(pool.subvolume)).count();
+        entries += 2 * depth.max(1);
         entries <= LEDGER_ENTRIES_MAX
     });
     fitting.collect()

@@ -42,6 +42,15 @@ fn log_changes(cluster: &mut Cluster, dir: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Creates a directory under the name that the file of [`log_changes`] had first.
+///
+/// If the mount has renewed its session while that file was open, the leader knows the name as reserved.
+/// mkdir would then fail, and so would the removal of `dir`. A rename ends the reservation.
+fn take_logged_name(dir: &Path) -> Result<()> {
+    fs::create_dir(dir.join("taken"))?;
+    Ok(fs::rename(dir.join("taken"), dir.join("new"))?)
+}
+
 fn check_applied(dir: &Path) -> Result<()> {
     ensure!(files::names(dir)? == ["sub"]);
     ensure!(fs::read(dir.join("sub/published"))? == b"logged");
@@ -263,7 +272,7 @@ fn conflicting_log_goes_to_the_trash() -> Result<()> {
     log_changes(&mut cluster, &dir)?;
     mount.process().signal(SIGSTOP)?;
     signal_storage(&mut cluster, SIGCONT)?;
-    fs::create_dir(other.join("dir/new"))?;
+    take_logged_name(&other.join("dir"))?;
     fs::rename(other.join("dir/new"), other.join("dir/theirs"))?;
     mount.process().signal(SIGCONT)?;
 
@@ -313,6 +322,8 @@ fn log_of_a_removed_directory_goes_to_the_trash_of_the_subtree() -> Result<()> {
     log_changes(&mut cluster, &dir)?;
     mount.process().signal(SIGSTOP)?;
     signal_storage(&mut cluster, SIGCONT)?;
+    take_logged_name(&other.join("tenant/dir"))?;
+    fs::remove_dir(other.join("tenant/dir/new"))?;
     fs::remove_dir(other.join("tenant/dir"))?;
     mount.process().signal(SIGCONT)?;
 

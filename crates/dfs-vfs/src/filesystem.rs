@@ -1674,7 +1674,13 @@ impl FileSystem {
                 outcome
             }
         };
-        change.finish(outcome)
+        change.finish(outcome)?;
+        if let WriteOffset::At(start) | WriteOffset::End { expected: start } = offset {
+            let last = start.saturating_add(data.len() as u64).saturating_sub(1);
+            let page = last - last % PAGE_BYTES;
+            inode.record_written_page(page..page.saturating_add(PAGE_BYTES));
+        }
+        Ok(())
     }
 
     /// Records that a write through `handle` was rejected without reaching this file system, so

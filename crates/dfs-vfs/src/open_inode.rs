@@ -326,6 +326,8 @@ struct InodeState {
     /// changes of this mount by itself.
     sized_epoch: Option<u64>,
     kernel_size: SizeBounds,
+    /// See [`OpenInode::record_written_page`].
+    has_partial_page: bool,
 }
 
 impl InodeState {
@@ -364,6 +366,7 @@ impl OpenInode {
                 opened_epoch: 0,
                 sized_epoch: None,
                 kernel_size: SizeBounds::exactly(0),
+                has_partial_page: false,
             }),
             commits: Arc::default(),
             invalidating: tokio::sync::Mutex::default(),
@@ -976,6 +979,7 @@ impl OpenInode {
             // The kernel has followed the size through its own writes.
             self.table.pages.replace_attr(&outcome.attr);
         }
+        self.expire_partial_page();
         kernel.invalidate_attr(self.ino);
         let dentry = self.table.remove_uncommitted_name(self.ino);
         // The file went to the trash, but the kernel still has its name.
@@ -1018,6 +1022,7 @@ impl OpenInode {
 
     /// Refreshes the file in the background, because it has changed in the cluster or is about to.
     pub(crate) fn mark_outdated(self: &Arc<Self>) {
+        self.expire_partial_page();
         self.refresh_in_background(RECALL_ATTEMPTS);
     }
 
@@ -1368,6 +1373,27 @@ impl OpenInode {
         }
     }
 
+    /// Records a write that has ended in the page with the bytes `page`.
+    ///
+    /// After a write to a part of a page, the kernel keeps that page without knowing the rest of it. It then
+    /// reads the page without read-ahead, and so does not repeat a READ that [`Self::permit_short_read`]
+    /// rejects: the program would get EINTR or SIGBUS. The write dates such a READ until the next
+    /// invalidation, for which [`Self::expire_partial_page`] prepares.
+    pub(crate) fn record_written_page(&self, page: Range<u64>) {
+        let is_last = (self.file.get()).is_some_and(|file| file.size() < page.end);
+        if is_last && self.may_be_larger_in_kernel() {
+            (self.mount.kernel().size_corrections()).record_write(self.ino, page);
+            self.inner.lock().has_partial_page = true;
+        }
+    }
+
+    /// Marks the pages as stale if [`Self::record_written_page`] has recorded one. Call it before the
+    /// attributes are invalidated, so that the next read finds no such page.
+    fn expire_partial_page(&self) {
+        let mut inner = self.inner.lock();
+        inner.page_epoch_offset += u64::from(std::mem::take(&mut inner.has_partial_page));
+    }
+
     /// Drops the pages from byte `end` on, which a correcting reply pads with zeros. If the kernel
     /// processes that reply late and ignores its size, the zeros would otherwise stay in the file. The
     /// invalidation waits for the lock on those pages, so it follows the reply however late that is.
@@ -1479,6 +1505,7 @@ impl OpenInode {
             cached.generation == attr.generation && (cached.size == attr.size || file.is_dirty())
         });
         if !is_current {
+            self.expire_partial_page();
             self.mount.kernel().invalidate_attr_and_wait(self.ino).await;
         }
     }

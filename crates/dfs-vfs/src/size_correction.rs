@@ -7,9 +7,9 @@
 //!
 //! So while the kernel's size may be too large, a short READ is answered only if it is known to be
 //! younger than the last invalidation, and invalidations wait until the kernel has had time to
-//! process the reply. A request is known to be younger if its handle was opened later, or if it
-//! repeats a request that was rejected later. Any other short READ is rejected. Applications do not
-//! notice that, because the kernel repeats a failed read-ahead page by page.
+//! process the reply. A request is known to be younger if its handle was opened later, if it repeats a
+//! request that was rejected later, or if its page was written later. Any other short READ is rejected.
+//! Applications do not notice that, because the kernel repeats a failed read-ahead page by page.
 //!
 //! FUSE does not tell when a reply has been processed, so a reader that stalls for longer can still see
 //! the zeros. Later readers do not, because the padded pages are dropped after every correction.
@@ -46,7 +46,8 @@ pub(crate) enum ShortReadVerdict {
 #[derive(Default)]
 struct SizeCorrection {
     opened_handles: Vec<u64>,
-    rejected_ranges: Vec<Range<u64>>,
+    /// The ranges of which no older READ can be in progress, because they were rejected or written.
+    dated_ranges: Vec<Range<u64>>,
     held_until: Option<Instant>,
 }
 
@@ -77,6 +78,15 @@ impl SizeCorrections {
         files.entry(ino).or_default().opened_handles.push(handle);
     }
 
+    /// Records a WRITE to the bytes `page`. The kernel has locked that page for it, as it does for a READ.
+    pub(crate) fn record_write(&self, ino: InodeId, page: Range<u64>) {
+        let mut files = self.0.lock();
+        let dated = &mut files.entry(ino).or_default().dated_ranges;
+        // Only the last page matters, and a growing file would otherwise add a range for each of its pages.
+        dated.retain(|range| *range != page && range.end > page.start);
+        dated.push(page);
+    }
+
     /// Forgets a handle that was released.
     pub(crate) fn record_release(&self, ino: InodeId, handle: u64) {
         if let Some(file) = self.0.lock().get_mut(&ino) {
@@ -105,14 +115,13 @@ impl SizeCorrections {
             return ShortReadVerdict::Reply;
         }
         let file = files.entry(ino).or_default();
-        let mut rejected = file.rejected_ranges.iter();
-        if file.opened_handles.contains(&handle)
-            || rejected.any(|rejected| rejected.contains(&range.start))
+        let mut dated = file.dated_ranges.iter();
+        if file.opened_handles.contains(&handle) || dated.any(|dated| dated.contains(&range.start))
         {
             file.held_until = Some(now + SETTLE_TIME);
             ShortReadVerdict::Correct
         } else {
-            file.rejected_ranges.push(range);
+            file.dated_ranges.push(range);
             file.held_until = Some(now + REPEAT_TIME);
             ShortReadVerdict::Reject
         }

@@ -121,6 +121,27 @@ fn fsync_brings_every_way_of_reading_up_to_date() -> Result<()> {
 }
 
 #[test]
+fn last_page_is_readable_after_a_remote_truncation_and_a_write() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let here = cluster.mount()?;
+    let there = cluster.mount()?;
+    for (index, method) in (0..6).zip(ReadMethod::ALL.into_iter().cycle()) {
+        let name = index.to_string();
+        files::write(&here.join(&name), &[1; 10_000])?;
+        let file = open(&here.join(&name))?;
+        open(&there.join(&name))?.set_len(100)?;
+        file.sync_all()?;
+        file.write_all_at(&[1; 10], 100)?;
+        if index >= ReadMethod::ALL.len() {
+            file.sync_all()?;
+        }
+        let seen = readers::read(&file, method, 0, 110)?;
+        ensure!(seen == [1; 110], "file {index}, {method:?}");
+    }
+    cluster.finish([here, there])
+}
+
+#[test]
 fn live_reader_sees_each_commit_without_a_sync_of_its_own() -> Result<()> {
     const LENGTH: usize = 8192;
     let mut cluster = Cluster::builder().start()?;

@@ -407,8 +407,17 @@ impl Sequence {
             length = length.min(self.model.mounts[host].size_min().saturating_sub(offset));
         }
         self.record(host, format!("{method:?} {length} bytes at {offset}"));
-        let bytes = readers::read(self.hosts[host].reader(), method, offset as u64, length)?;
-        self.model.mounts[host].check_read(offset, length, &bytes)
+        let mount = &self.model.mounts[host];
+        match readers::read(self.hosts[host].reader(), method, offset as u64, length) {
+            // A limitation that the documentation states. A mapping reports SIGBUS as EFAULT here.
+            Err(error)
+                if mount.truncated_to.is_some()
+                    && matches!(error.raw_os_error(), Some(libc::EINTR | libc::EFAULT)) =>
+            {
+                Ok(())
+            }
+            bytes => mount.check_read(offset, length, &bytes?),
+        }
     }
 }
 

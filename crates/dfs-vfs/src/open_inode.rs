@@ -1381,8 +1381,10 @@ impl OpenInode {
     /// invalidation, for which [`Self::expire_partial_page`] prepares.
     pub(crate) fn record_written_page(&self, page: Range<u64>) {
         let is_last = (self.file.get()).is_some_and(|file| file.size() < page.end);
-        if is_last && self.may_be_larger_in_kernel() {
-            (self.mount.kernel().size_corrections()).record_write(self.ino, page);
+        let corrections = self.mount.kernel().size_corrections();
+        let now = std::time::Instant::now();
+        if is_last && corrections.record_write(self.ino, page, self.may_be_larger_in_kernel(), now)
+        {
             self.inner.lock().has_partial_page = true;
         }
     }

@@ -78,13 +78,25 @@ impl SizeCorrections {
         files.entry(ino).or_default().opened_handles.push(handle);
     }
 
-    /// Records a WRITE to the bytes `page`. The kernel has locked that page for it, as it does for a READ.
-    pub(crate) fn record_write(&self, ino: InodeId, page: Range<u64>) {
+    /// Records a WRITE to the bytes `page`, if a READ of it could be rejected, and returns whether it has.
+    /// The kernel has locked that page for the WRITE, as it does for a READ. `is_too_large` is as in
+    /// [`Self::judge`].
+    pub(crate) fn record_write(
+        &self,
+        ino: InodeId,
+        page: Range<u64>,
+        is_too_large: bool,
+        now: Instant,
+    ) -> bool {
         let mut files = self.0.lock();
+        if !is_too_large && !files.get(&ino).is_some_and(|file| file.is_held(now)) {
+            return false;
+        }
         let dated = &mut files.entry(ino).or_default().dated_ranges;
         // Only the last page matters, and a growing file would otherwise add a range for each of its pages.
         dated.retain(|range| *range != page && range.end > page.start);
         dated.push(page);
+        true
     }
 
     /// Forgets a handle that was released.
@@ -145,6 +157,17 @@ mod tests {
         assert_eq!(corrections.judge(FILE, 1, 4096..8192, true, now), Correct);
         assert!(!corrections.permit_invalidation(FILE, now));
         assert!(corrections.permit_invalidation(FILE, now + SETTLE_TIME));
+    }
+
+    #[test]
+    fn write_dates_a_request_for_its_page_also_during_a_hold() {
+        let corrections = SizeCorrections::default();
+        let now = Instant::now();
+        assert!(!corrections.record_write(FILE, 0..4096, false, now));
+        assert!(corrections.record_write(FILE, 0..4096, true, now));
+        assert_eq!(corrections.judge(FILE, 1, 0..4096, true, now), Correct);
+        assert!(corrections.record_write(FILE, 8192..12288, false, now));
+        assert_eq!(corrections.judge(FILE, 1, 8192..12288, false, now), Correct);
     }
 
     #[test]

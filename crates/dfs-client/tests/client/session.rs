@@ -117,7 +117,9 @@ async fn concurrent_mutations_apply_once_across_failover() {
         tasks.spawn(async move { mkdir(&dfs, &format!("d{number}")).await });
     }
     eventually("some are applied", || {
-        cluster.state(|state| state.namespace().lookup(ROOT, b"d0").is_ok())
+        // Not through the current leader, because an overloaded machine may have none for a moment.
+        (cluster.nodes.raft(leader))
+            .read_local(|state| state.namespace().lookup(ROOT, b"d0").is_ok())
     })
     .await;
     cluster.nodes.stop_meta(leader).await;

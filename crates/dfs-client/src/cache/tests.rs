@@ -236,7 +236,8 @@ async fn second_process_reads_and_takes_over_when_first_exits() {
 
 #[tokio::test]
 async fn removed_directory_is_recreated_with_private_modes() {
-    let parent = tempfile::tempdir().unwrap();
+    // In a container, /tmp may be on fuse-overlayfs, which treats a removed directory differently.
+    let parent = tempfile::tempdir_in("/dev/shm").unwrap();
     let dir = parent.path().join("cache");
     let cache = start(&dir, 1 << 20);
     let chunk = TestChunk::new(1, BLOCK);

@@ -400,7 +400,8 @@ async fn download_does_not_widen_permissions() {
 async fn holes_are_neither_sent_nor_written() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
-    let dir = tempfile::tempdir().expect("tmp");
+    // In a container, /tmp may be on fuse-overlayfs, which does not report holes.
+    let dir = tempfile::tempdir_in("/dev/shm").expect("tmp");
     let source = dir.path().join("in");
     let out = dir.path().join("out");
     let chunk = CHUNK as u64;

@@ -105,7 +105,8 @@ fn set_mode(path: PathBuf, mode: u32) {
 async fn tree_round_trip_preserves_everything_and_rerun_skips_it() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;
-    let dir = tempfile::tempdir().expect("tmp");
+    // In a container, /tmp may be on fuse-overlayfs, which does not report holes.
+    let dir = tempfile::tempdir_in("/dev/shm").expect("tmp");
     let source = dir.path().join("in");
     let out = dir.path().join("out");
     write(source.join("d/e/large"), pattern(20 * CHUNK + 1, 1));

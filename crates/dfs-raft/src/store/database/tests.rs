@@ -470,7 +470,8 @@ fn open_after_crash_does_not_scan_the_file() {
 
 #[test]
 fn runs_in_the_middle_of_a_table_fill_their_leaves() {
-    let directory = tempfile::tempdir().unwrap();
+    // In a container, /tmp may be on fuse-overlayfs, which does not count the blocks of a file.
+    let directory = tempfile::tempdir_in("/dev/shm").unwrap();
     let database = MetaDatabase::create(&directory.path().join("store"), 8 << 20).unwrap();
     commit(&database, &ascending_inserts(u32::MAX..=u32::MAX), 0).unwrap();
     commit(&database, &ascending_inserts(0..50_000), 0).unwrap();

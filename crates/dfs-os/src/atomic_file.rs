@@ -283,6 +283,7 @@ mod tests {
 
     #[test]
     fn second_lock_is_rejected() {
+        let _no_child = crate::CHILD_PROCESS.lock();
         let dir = tempfile::tempdir().expect("tmp");
         let first = lock_dir(dir.path()).expect("lock").expect("free");
         assert!(lock_dir(dir.path()).expect("lock").is_none());

@@ -476,6 +476,7 @@ mod tests {
         if env::var_os(VARIABLE).is_some() {
             return dies_at_third_hit();
         }
+        let _child = crate::CHILD_PROCESS.lock();
         let me = env::current_exe().expect("known");
         let mut child = Command::new(me);
         child.args([

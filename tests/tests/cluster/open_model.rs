@@ -6,7 +6,8 @@
 //! mount, every content that it may still show, and reduces these to one at an `open`, a lock or an
 //! `fsync`. Between those, each page of the kernel may be of another content.
 //!
-//! Sequences are numbered, and the number determines their calls. `DFS_TEST_CASES=5000` runs more.
+//! Sequences are numbered, and the number determines their calls. `DFS_TEST_FULL_SIZE=1` runs 5,000 of
+//! them without a time limit, and `DFS_TEST_CASES` sets any other number.
 
 use std::{
     fs::{self, File},
@@ -26,7 +27,6 @@ use dfs_tests::{
 };
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
 
-const SEQUENCES: u64 = 40;
 const CALLS_PER_SEQUENCE: u8 = 50;
 /// Number of sequences that run at the same time, each on a file of its own.
 const WORKERS: usize = 4;
@@ -447,7 +447,7 @@ fn run_sequence(number: u64, paths: &[PathBuf]) -> Result<()> {
 fn open_descriptors_on_three_mounts_follow_the_commits() -> Result<()> {
     let sequences = match std::env::var("DFS_TEST_CASES") {
         Ok(text) => text.parse()?,
-        Err(_) => SEQUENCES,
+        Err(_) => dfs_tests::size::scaled(40, 5000),
     };
     let mut cluster = Cluster::builder().start()?;
     let mounts = (HOSTS.iter())

@@ -98,7 +98,8 @@ for version in "${versions[@]}"; do
     kernel=$TARGET/kernels/$version
     [ -d "$kernel" ] || download_kernel "$version" "$kernel"
     make_initramfs "$kernel" >"$dir/initramfs.cpio"
-    timeout -k 10 3h qemu-system-x86_64 -accel kvm -accel tcg -cpu Nehalem -smp 2 -m 4G \
+    # KVM would be faster, but in some virtual machines it is offered and then hangs the guest.
+    timeout -k 10 3h qemu-system-x86_64 -accel tcg -cpu Nehalem -smp 2 -m 4G \
         -nodefaults -display none -serial stdio -no-reboot \
         -kernel "$kernel"/boot/vmlinuz-* -initrd "$dir/initramfs.cpio" -append 'console=ttyS0 loglevel=0 panic=-1 mitigations=off' \
         -virtfs local,path=/,mount_tag=root,readonly=on,security_model=none,multidevs=remap </dev/null |

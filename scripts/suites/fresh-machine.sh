@@ -14,7 +14,9 @@ find_base
 
 # The network and the trusted certificates are this machine's, so that the same package mirrors answer.
 certificates=/etc/ssl/certs/ca-certificates.crt
+# The tree is in a volume of its own, because the compiler is slow on some storage drivers of Docker.
+tree="/root/my projects/dfs"
 git archive HEAD | docker run --rm --init --interactive --network host \
     --volume "$(rustc --print sysroot):/opt/rust:ro" --volume "$certificates:$certificates:ro" \
-    --env PATH=/opt/rust/bin:/usr/sbin:/usr/bin:/sbin:/bin --workdir "/root/my projects/dfs" "$base" \
+    --env PATH=/opt/rust/bin:/usr/sbin:/usr/bin:/sbin:/bin --volume "$tree" --workdir "$tree" "$base" \
     bash -ec 'tar --extract --no-same-owner; scripts/quickstart.sh; scripts/quickstart.sh --down; scripts/test.sh'

@@ -98,6 +98,12 @@ pub enum LeaderError {
          delete files or add storage nodes"
     )]
     StorageExhausted,
+    /// The sessions of a restricted credential have been granted its share of the free space.
+    #[error(
+        "the files that are being written with this credential need more than half of the free space \
+         of the storage nodes; close some of them, delete files or add storage nodes"
+    )]
+    StorageShareExhausted,
     /// The sessions of a credential have been granted all the storage that its quota allows them.
     #[error(
         "the files that are being written with this credential exceed what its quota allows; close \
@@ -253,7 +259,9 @@ impl LeaderError {
             | Self::LocksNotRecovered
             | Self::RemovalUnchecked { .. } => ErrorCode::Overloaded,
             Self::NotEnoughNodes { .. } => ErrorCode::NotEnoughNodes,
-            Self::NoSpace { .. } | Self::StorageExhausted => ErrorCode::NoSpace,
+            Self::NoSpace { .. } | Self::StorageExhausted | Self::StorageShareExhausted => {
+                ErrorCode::NoSpace
+            }
             Self::NoSpaceYet { .. } => ErrorCode::NoSpaceYet,
             // Makes the node try the other metadata nodes.
             Self::NodeFromOtherTimeline { .. } => ErrorCode::Unavailable,

@@ -14,7 +14,7 @@ mod ledger;
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use dfs_fsm::{MetaState, Subvolume};
+use dfs_fsm::{MetaState, Subvolume, TRANSIENT_BYTES_MIN};
 use dfs_proto::{
     space::SpacePool,
     status::RpcError,
@@ -104,6 +104,7 @@ impl SpaceManager {
             // The client no longer waits for this response.
             return Vec::new();
         }
+        let restricted = metadata.cluster().sessions().restricted_credential(session);
         let decisions = request.accounts.iter().map(|account| {
             let pool = account.pool();
             if !undecided.remove(&pool) {
@@ -121,6 +122,13 @@ impl SpaceManager {
                 };
             }
             let mut free = self.free_space(&metadata, &nodes, pool);
+            let storage = free.iter().find(|free| free.limit == SpaceLimit::Storage);
+            if let Some((storage, credential)) = storage.copied().zip(restricted) {
+                free.push(FreeSpace {
+                    limit: SpaceLimit::StorageShare(credential.id),
+                    amount: storage_share(storage.amount),
+                });
+            }
             if let (SpaceKind::Storage, Some((id, amount))) = (pool.kind, request.upload_limit) {
                 let limit = SpaceLimit::Uploads(id);
                 free.push(FreeSpace { limit, amount });
@@ -299,12 +307,21 @@ fn recordable_pools(
     let others = (sessions.of_credential(credential.id)).filter(|other| *other != session);
     let mut entries: usize = others.map(|other| ledger.entry_count(other)).sum();
     let fitting = pools.iter().copied().take_while(|pool| {
-        // At most two limits of each enclosing subvolume apply, or the two on stored data.
+        // At most two limits of each enclosing subvolume apply, or the three on stored data.
         let depth = (metadata.namespace().subvolumes().lineage(pool.subvolume)).count();
-        entries += 2 * depth.max(1);
+        entries += (2 * depth).max(3);
         entries <= LEDGER_ENTRIES_MAX
     });
     fitting.collect()
+}
+
+/// Returns how much of the cluster's `free_bytes` one restricted credential may have set aside. The
+/// minimum lets it fill the last part of the cluster without waiting for ever smaller halves.
+fn storage_share(free_bytes: u64) -> u64 {
+    match free_bytes {
+        u64::MAX => u64::MAX,
+        bytes => (bytes / 2).max(TRANSIENT_BYTES_MIN),
+    }
 }
 
 fn free_quota(metadata: &MetaState, limit: SpaceLimit) -> FreeSpace {
@@ -313,7 +330,7 @@ fn free_quota(metadata: &MetaState, limit: SpaceLimit) -> FreeSpace {
         SpaceLimit::Bytes(id) => namespace.subvolume(id).and_then(free_bytes),
         SpaceLimit::Inodes(id) => namespace.subvolume(id).and_then(free_inodes),
         SpaceLimit::Metadata(id) => namespace.subvolume(id).and_then(free_metadata),
-        SpaceLimit::Storage | SpaceLimit::Uploads(_) => None,
+        SpaceLimit::Storage | SpaceLimit::Uploads(_) | SpaceLimit::StorageShare(_) => None,
     };
     FreeSpace {
         limit,
@@ -363,6 +380,7 @@ fn limit_error(metadata: &MetaState, limit: SpaceLimit) -> RpcError {
     let exceeded = match limit {
         SpaceLimit::Storage => return LeaderError::StorageExhausted.into(),
         SpaceLimit::Uploads(_) => return LeaderError::TooManyUploads.into(),
+        SpaceLimit::StorageShare(_) => return LeaderError::StorageShareExhausted.into(),
         SpaceLimit::Bytes(id) => exceed(id, u64::MAX, 0),
         SpaceLimit::Inodes(id) => exceed(id, 0, u64::MAX),
         SpaceLimit::Metadata(id) => metadata

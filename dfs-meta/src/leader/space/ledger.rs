@@ -40,6 +40,10 @@ pub(crate) enum SpaceLimit {
     /// The uploads of a credential whose subtree has a quota. Asking for space costs nothing, so a
     /// tenant could otherwise claim all of the cluster's.
     Uploads(CredentialId),
+    /// The part of the free space of the storage nodes that a restricted credential may have set aside.
+    /// It may have no quota, or one that exceeds the free space. Uploads free the share again, so it
+    /// does not bound what the credential can store.
+    StorageShare(CredentialId),
     /// The byte quota of a subvolume, which includes the nested ones.
     Bytes(SubvolumeId),
     /// The inode quota of a subvolume.
@@ -47,6 +51,12 @@ pub(crate) enum SpaceLimit {
     /// The metadata limit of a subvolume, in units of the most that one logged change adds. A grant
     /// of inodes includes one such unit for each.
     Metadata(SubvolumeId),
+}
+
+impl SpaceLimit {
+    fn is_share(self) -> bool {
+        matches!(self, Self::StorageShare(_))
+    }
 }
 
 /// What is free under a limit, regardless of grants.
@@ -238,20 +248,25 @@ impl SpaceLedger {
     ) -> GrantDecision {
         let pool = account.pool();
         let recorded = self.end_grant(session, account, now);
-        let mut available = self.unpromised_min(free, now);
+        let mut spare = self.unpromised_min(free, now);
+        let share = free.iter().copied().find(|free| free.limit.is_share());
+        let rest_of_share = share.map_or(u64::MAX, |share| self.unpromised(share, now));
         // The client goes on using what it holds until the response arrives, which may be never. Its
         // word counts only as far as the space is free: that restores the grants of a previous leader,
         // and gives a lying client nothing that it could not have asked for.
-        let kept = account.held.min(recorded.max(available));
-        let is_roomy = self.slack(free, available, now) >= pool.slack_max();
+        let kept = account.held.min(recorded.max(spare.min(rest_of_share)));
+        let is_roomy = self.slack(free, spare, now) >= pool.slack_max();
         let is_uncertain = state == LedgerState::Recovering && !is_roomy;
         if is_uncertain {
-            available = available.min(kept);
+            spare = spare.min(kept);
         }
+        let available = spare.min(rest_of_share);
 
         let asked = account.used.saturating_add(account.wanted);
         let (needed, slack, shortage) = if asked <= available {
-            let slack = self.slack(free, available - asked, now);
+            // The share only caps the slack. If the slack were a fraction of it, space would become scarce
+            // earlier for a restricted credential, and its clients would report more often.
+            let slack = self.slack(free, spare - asked, now).min(available - asked);
             (asked, slack.min(pool.slack_max()), None)
         } else if account.wanted == 0 {
             (account.used, 0, None)
@@ -267,7 +282,12 @@ impl SpaceLedger {
             (account.used, 0, shortage)
         };
         let limit = needed.min(available) + slack;
-        let held = limit.max(kept);
+        let mut held = limit.max(kept);
+        if share.is_some_and(|share| share.amount == u64::MAX) {
+            // Too few storage nodes are left to measure the free space, so any request is granted. If that
+            // were recorded, the session could keep more than the whole cluster when the nodes return.
+            held = held.min(recorded);
+        }
         let grant = Grant {
             limits: free.iter().map(|free| free.limit).collect(),
             held,
@@ -345,8 +365,10 @@ impl SpaceLedger {
             .saturating_sub(stored)
     }
 
+    /// Returns the least that is unpromised under any of `free`, apart from the share of a credential.
     fn unpromised_min(&mut self, free: &[FreeSpace], now: Instant) -> u64 {
-        let amounts = free.iter().map(|free| self.unpromised(*free, now));
+        let limits = free.iter().filter(|free| !free.limit.is_share());
+        let amounts = limits.map(|free| self.unpromised(*free, now));
         amounts.min().unwrap_or(u64::MAX)
     }
 
@@ -452,7 +474,8 @@ impl SpaceLedger {
         }
         Shortage {
             limit: free.limit,
-            may_retry: total <= free.amount,
+            // A full share does not mean that the cluster is full, and uploads in progress will free it.
+            may_retry: total <= free.amount || free.limit.is_share(),
             holder: largest.map(|(_, session)| session),
         }
     }
@@ -550,6 +573,21 @@ mod tests {
             let listed = BTreeSet::from([account.pool()]);
             assert!(self.ledger.begin_report(session, 1, &listed, self.now));
             (self.ledger).grant(session, &account, &[self.free], self.state, self.now)
+        }
+
+        /// Like [`Self::report`], for a session of a credential with a share of `amount`.
+        fn report_in_share(
+            &mut self,
+            session: u64,
+            amount: u64,
+            account: SpaceAccount,
+        ) -> GrantDecision {
+            let session = SessionId(session);
+            let limit = SpaceLimit::StorageShare(CredentialId([1; 16]));
+            let limits = [self.free, FreeSpace { limit, amount }];
+            let listed = BTreeSet::from([account.pool()]);
+            assert!(self.ledger.begin_report(session, 1, &listed, self.now));
+            (self.ledger).grant(session, &account, &limits, self.state, self.now)
         }
 
         fn grow(&mut self, source: GrowthSource, amount: u64) -> bool {
@@ -677,6 +715,39 @@ mod tests {
             (fixture.ledger).grant(SessionId(1), &account, &limits, fixture.state, fixture.now);
         }
         assert_eq!(fixture.report(2, stored_account(0, 900)).limit, 900);
+    }
+
+    #[test]
+    fn share_bounds_all_sessions_of_a_credential_but_not_their_uploads() {
+        let mut fixture = Fixture::new(SpaceLimit::Storage, 1000);
+        let idle = fixture.report_in_share(1, 500, stored_account(0, 0));
+        assert_eq!(idle.limit, 250);
+        let busy = fixture.report_in_share(1, 500, stored_account(250, 500));
+        assert_eq!(busy.limit, 500);
+        let waiting = fixture.report_in_share(2, 500, stored_account(u64::MAX, 1));
+        assert_eq!((waiting.limit, may_retry(waiting)), (0, Some(true)));
+        assert_eq!(fixture.report(3, stored_account(0, 500)).limit, 500);
+        fixture.ledger.end_session(SessionId(3));
+
+        let uploaded = SpaceAccount {
+            consumed: 500,
+            ..stored_account(0, 0)
+        };
+        fixture.report_in_share(1, 500, uploaded);
+        fixture.now += 8 * SECOND;
+        fixture.free.amount = 500;
+        let granted = fixture.report_in_share(2, 250, stored_account(0, 250));
+        assert_eq!(granted.limit, 250);
+    }
+
+    #[test]
+    fn grant_from_an_outage_of_the_storage_nodes_does_not_outlast_it() {
+        let mut fixture = Fixture::new(SpaceLimit::Storage, u64::MAX);
+        let granted = fixture.report_in_share(1, u64::MAX, stored_account(0, 5000));
+        assert!(granted.limit >= 5000);
+        fixture.free.amount = 1000;
+        fixture.report_in_share(1, 500, stored_account(5000, 0));
+        assert_eq!(fixture.report(2, stored_account(0, 500)).limit, 500);
     }
 
     #[test]

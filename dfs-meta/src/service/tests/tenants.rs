@@ -198,6 +198,43 @@ async fn ask_for_quota(client: &mut TestClient, subvolume: u32) {
     client.meta.renew_session(request).await.expect("renews");
 }
 
+/// Asks for `wanted` bytes of the cluster's space in addition to `used`. Returns whether they are granted.
+async fn ask_for_storage(client: &mut TestClient, used: u64, wanted: u64) -> bool {
+    let account = v1::SpaceAccount {
+        kind: v1::SpaceKind::Storage.into(),
+        held: used,
+        used,
+        wanted,
+        ..Default::default()
+    };
+    let request = v1::RenewSessionRequest {
+        session_id: client.session,
+        space: Some(v1::SpaceReport {
+            serial: 1,
+            accounts: vec![account],
+        }),
+        ..Default::default()
+    };
+    let response = client.meta.renew_session(request).await.expect("renews");
+    response.into_inner().space_grants[0].shortage.is_none()
+}
+
+#[tokio::test]
+async fn credential_without_a_quota_cannot_set_aside_all_free_space() {
+    let mut fixture = Fixture::start().await;
+    fixture.mkdir(InodeId::ROOT, "a", 0, 0o755).await;
+    let mut tenant = fixture.open_in("/a").await;
+    let mut held = 0;
+    for wanted in (20..32).rev().map(|bit| 1_u64 << bit) {
+        if ask_for_storage(&mut tenant, held, wanted).await {
+            held += wanted;
+        }
+    }
+    assert!(held >= 256 << 20, "the tenant has only {held} bytes");
+    assert!(ask_for_storage(&mut fixture.admin, 0, 64 << 20).await);
+    fixture.cluster.stop().await;
+}
+
 async fn create(
     client: &mut TestClient,
     parent: InodeId,

@@ -36,6 +36,8 @@ struct Account {
     wanted: Option<(u64, Instant)>,
     refusal: Option<Refusal>,
     is_scarce: bool,
+    /// Whether `granted` is a guess that was made during an outage, and not the leader's promise.
+    is_assumed: bool,
     /// Whether the leader may have a grant on record, which only a report can end.
     is_reported: bool,
     active_at: Instant,
@@ -51,6 +53,7 @@ impl Account {
             wanted: None,
             refusal: None,
             is_scarce: false,
+            is_assumed: false,
             is_reported: false,
             active_at: now,
         }
@@ -58,6 +61,11 @@ impl Account {
 
     fn fits(&self, amount: u64) -> bool {
         amount <= self.granted.saturating_sub(self.used)
+    }
+
+    /// Returns whether the leader has set aside the space for all charges.
+    fn is_covered(&self) -> bool {
+        !self.is_assumed && self.used <= self.granted
     }
 
     fn is_idle_for(&self, time: Duration, now: Instant) -> bool {
@@ -78,6 +86,7 @@ impl Account {
             .saturating_sub(reported.used.saturating_add(reported.wanted))
             / 2;
         self.is_scarce = grant.is_scarce;
+        self.is_assumed = false;
         // If a charge has ended since the report, the leader may have counted it twice.
         self.refusal = grant
             .shortage
@@ -256,12 +265,24 @@ impl SpaceGrants {
         }
     }
 
-    /// Returns whether the grants cover all charges in `subvolume`.
+    /// Like [`Self::try_charge`], for a change that is going to be logged. An assumed grant is not enough:
+    /// if the quota turned out to be full, the log would wait, with all later changes of the client.
+    pub(crate) fn try_charge_for_log(
+        self: &Arc<Self>,
+        pool: SpacePool,
+        amount: u64,
+    ) -> Option<SpaceCharge> {
+        let charge = self.try_charge(pool, amount)?;
+        let is_covered = (self.state.lock().accounts.get(&pool)).is_none_or(Account::is_covered);
+        is_covered.then_some(charge)
+    }
+
+    /// Returns whether the leader has granted the space for all charges in `subvolume`.
     pub(crate) fn covers(&self, subvolume: SubvolumeId) -> bool {
         let state = self.state.lock();
         SpacePool::all_of(subvolume)
             .filter_map(|pool| state.accounts.get(&pool))
-            .all(|account| account.used <= account.granted)
+            .all(Account::is_covered)
     }
 
     /// Returns whether a write of `bytes` in `subvolume` would have to ask for scarce space.
@@ -329,6 +350,7 @@ impl SpaceGrants {
                 };
                 let assumed = account.used + wanted + pool.slack_max();
                 account.granted = account.granted.max(assumed);
+                account.is_assumed = true;
                 is_assumed |= pool == request.pool;
             }
         }
@@ -512,5 +534,27 @@ mod tests {
 
         grants.overdraw(pool, 500).consume_all();
         assert!(!grants.covers(subvolume));
+    }
+
+    #[test]
+    fn assumed_grant_allows_a_write_but_no_logged_change() {
+        let subvolume = SubvolumeId(1);
+        let [bytes, inodes] =
+            [v1::SpaceKind::Bytes, v1::SpaceKind::Inodes].map(|kind| SpacePool { kind, subvolume });
+        let grants = Arc::new(SpaceGrants::default());
+        let request = grants.request(bytes, 800, Instant::now());
+        assert!(grants.assume_grant(&request));
+        let _file = grants.try_charge(bytes, 800).unwrap();
+        assert!(!grants.covers(subvolume));
+        assert!(grants.try_charge_for_log(inodes, 1).is_none());
+
+        let report = grants.report();
+        let grant = v1::SpaceGrant {
+            limit: 1000,
+            ..v1::SpaceGrant::default()
+        };
+        grants.apply(&report, vec![grant; report.wire.accounts.len()]);
+        assert!(grants.covers(subvolume));
+        assert!(grants.try_charge_for_log(inodes, 1).is_some());
     }
 }

@@ -178,7 +178,7 @@ impl<'a> Decision<'a> {
             kind: SpaceKind::Inodes,
             subvolume: dir.subvolume,
         };
-        let Some(charge) = self.space.try_charge(pool, 1) else {
+        let Some(charge) = self.space.try_charge_for_log(pool, 1) else {
             self.space.prefetch(dir.subvolume);
             return None;
         };

@@ -251,10 +251,8 @@ async fn quota_is_charged_only_through_a_writable_file_or_directory() {
     let mut fixture = Fixture::start().await;
     let home = fixture.mkdir(InodeId::ROOT, "bob", BOB, 0o755).await;
     let subvolume = fixture.set_quota(home, QUOTA_BYTES).await;
-    let (readable, writable) = (
-        fixture.admin.allocate_inode().await,
-        fixture.admin.allocate_inode().await,
-    );
+    let readable = fixture.admin.allocate_inode().await;
+    let writable = fixture.admin.allocate_inode().await;
     fixture.create(readable, home, 0o644).await;
     fixture.create(writable, home, 0o666).await;
 

@@ -54,6 +54,9 @@ const QUEUED_PER_CREDENTIAL_MAX: usize = 1 << 18;
 const READER_LEASES_MAX: usize = 1024;
 
 /// Maximum numbers of leases. One takes about 120 bytes.
+///
+/// From seven eighths of `total` or `per_credential` on, the largest users lose leases, so that a client
+/// that comes later finds room.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct LeaseLimits {
     /// Of all holders together.
@@ -160,8 +163,8 @@ pub struct LeaseTable {
     by_session: BTreeMap<SessionId, HolderId>,
     by_key: BTreeSet<(LeaseKey, HolderId)>,
     accounts: BTreeMap<CredentialId, CredentialAccount>,
-    /// The last client that was refused a lease for lack of room.
-    crowded_out: Option<HolderOwner>,
+    /// The number of leases that a restricted credential may have at present.
+    credential_limit: usize,
     /// The sessions that may have a term from an earlier leader, and when it ends at the latest.
     inherited: BTreeMap<SessionId, Duration>,
     changes: ChangeTracker,
@@ -198,7 +201,7 @@ impl LeaseTable {
             by_session: BTreeMap::new(),
             by_key: BTreeSet::new(),
             accounts: BTreeMap::new(),
-            crowded_out: None,
+            credential_limit: limits.per_credential,
             inherited: sessions
                 .into_iter()
                 .map(|id| (id, now + LEASE_TERM))
@@ -411,7 +414,6 @@ impl LeaseTable {
 
     /// Frees what has ended, and retires the holders whose session no longer exists.
     pub fn tick(&mut self, has_session: impl Fn(SessionId) -> bool, now: Duration) {
-        self.make_room(now);
         let mut queued: BTreeMap<CredentialId, usize> = BTreeMap::new();
         for id in self.holders.keys().copied().collect::<Vec<_>>() {
             let Some(holder) = self.holders.get_mut(&id) else {
@@ -433,6 +435,7 @@ impl LeaseTable {
                 self.unindex(id, owner.credential, ended);
             }
         }
+        self.assign_shares();
         let holders = &self.holders;
         self.by_session.retain(|_, id| holders.contains_key(id));
         self.accounts.retain(|_, account| !account.is_unused(now));
@@ -449,20 +452,41 @@ impl LeaseTable {
         }
     }
 
-    /// Retires the largest idle holder among those that have crowded out another.
-    fn make_room(&mut self, now: Duration) {
-        let Some(refused) = self.crowded_out.take() else {
-            return;
-        };
-        let is_full = self.by_key.len() >= self.limits.total;
-        let largest = self
-            .holders
-            .values_mut()
-            .filter(|holder| holder.term_end() <= now)
-            .filter(|holder| is_full || holder.owner().credential == refused.credential)
-            .max_by_key(|holder| holder.lease_count());
-        if let Some(holder) = largest {
-            holder.retire();
+    /// Divides the table among the restricted credentials and the other holders, and the share of each
+    /// restricted credential among its holders. Revokes leases beyond these shares.
+    ///
+    /// A restricted credential counts once, because it could otherwise get more by opening more sessions.
+    fn assign_shares(&mut self) {
+        let mut usages = Vec::new();
+        let mut restricted: BTreeMap<CredentialId, Vec<usize>> = BTreeMap::new();
+        for holder in self.holders.values() {
+            let owner = holder.owner();
+            if owner.is_restricted {
+                let counts = restricted.entry(owner.credential).or_default();
+                counts.push(holder.lease_count());
+            } else {
+                usages.push(holder.lease_count());
+            }
+        }
+        for counts in restricted.values() {
+            usages.push(counts.iter().sum());
+        }
+        let share = fair_share(usages, without_reserve(self.limits.total));
+        // The margin is for a new holder of a credential whose other holders use all of its share. It is
+        // smaller than the reserve of the table, so all credentials together cannot use that up.
+        self.credential_limit = self.limits.per_credential.min(share + share / 16);
+        let budget = share.min(without_reserve(self.limits.per_credential));
+        let holder_shares: BTreeMap<CredentialId, usize> = restricted
+            .into_iter()
+            .map(|(credential, counts)| (credential, fair_share(counts, budget)))
+            .collect();
+        for (id, holder) in &mut self.holders {
+            let own = holder_shares.get(&holder.owner().credential);
+            let own = own.copied().unwrap_or(share);
+            holder.set_share((own < self.limits.per_holder).then_some(own));
+            if holder.revoke_excess() {
+                self.notified.insert(*id);
+            }
         }
     }
 
@@ -604,21 +628,25 @@ impl LeaseTable {
         if holder.is_retired() || self.contention.record_use(key, owner.session, now) {
             return None;
         }
+        let account = self.accounts.get(&owner.credential);
+        let has_used_share = holder.has_used_share()
+            || owner.is_restricted
+                && account.is_some_and(|account| account.leases() >= self.credential_limit);
         if holder.has(key) {
+            // A holder must not keep more than its share by asking again for each lease that is ending.
+            if has_used_share && !holder.is_active(key) {
+                return None;
+            }
             return self.holders.get_mut(&id);
         }
-        let account = self.accounts.get(&owner.credential);
-        let is_crowded = self.by_key.len() >= self.limits.total
-            || owner.is_restricted
-                && account.is_some_and(|account| account.leases() >= self.limits.per_credential);
-        if is_crowded {
-            self.crowded_out = Some(owner);
-        }
-        if is_crowded || holder.lease_count() >= self.limits.per_holder / 4 * 3 {
+        if has_used_share || holder.lease_count() >= self.limits.per_holder / 4 * 3 {
             holder.revoke_next();
             self.notified.insert(id);
         }
-        if is_crowded || holder.lease_count() >= self.limits.per_holder {
+        if has_used_share
+            || holder.lease_count() >= self.limits.per_holder
+            || self.by_key.len() >= self.limits.total
+        {
             return None;
         }
         self.index(id, owner.credential, key);
@@ -1237,6 +1265,28 @@ impl LeaseTable {
             delay: self.delay,
         }
     }
+}
+
+/// Returns the part of `limit` that is divided into shares. The rest is for leases that are granted before
+/// those which make room for them have ended.
+fn without_reserve(limit: usize) -> usize {
+    limit - limit / 8
+}
+
+/// Returns the max-min fair share of `budget`: the usages fit into it if none exceeds the share. If they fit
+/// already, that is the size to which the largest one may grow.
+fn fair_share(mut usages: Vec<usize>, budget: usize) -> usize {
+    usages.sort_unstable();
+    let mut remaining = budget;
+    let mut share = budget;
+    for (index, usage) in usages.iter().enumerate() {
+        share = remaining / (usages.len() - index);
+        if *usage > share {
+            break;
+        }
+        remaining -= *usage;
+    }
+    share
 }
 
 /// Returns the leases that can cover `target`. `parent` is the sole directory of an inode.

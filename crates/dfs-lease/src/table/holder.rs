@@ -17,6 +17,9 @@ const UNUSED_RECALLS_MAX: u32 = 64;
 const QUEUE_MAX: usize = 1 << 14;
 /// Maximum number of recalls per batch, which keeps a response below 1 MiB.
 const BATCH_MAX: usize = 2048;
+/// Number of leases that one [`Holder::revoke_excess`] revokes. The recalls fit into one batch, so they do
+/// not keep the holder from beginning a term.
+const EXCESS_STEP: usize = BATCH_MAX / 2;
 
 /// The client that a holder belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -75,6 +78,10 @@ pub(super) struct Holder {
     owner: HolderOwner,
     term_end: Duration,
     leases: BTreeMap<LeaseKey, LeaseState>,
+    /// The number of `leases` that are active.
+    active: usize,
+    /// The number of leases to which a crowded table limits this holder.
+    share: Option<usize>,
     /// The leases that were made to end, in the order of their ends.
     ending: VecDeque<(Duration, LeaseKey)>,
     /// The lease that was last ended to make room.
@@ -95,6 +102,8 @@ impl Holder {
             owner,
             term_end: Duration::ZERO,
             leases: BTreeMap::new(),
+            active: 0,
+            share: None,
             ending: VecDeque::new(),
             evicted: None,
             queue: Some(VecDeque::new()),
@@ -155,7 +164,10 @@ impl Holder {
     }
 
     pub(super) fn grant(&mut self, key: LeaseKey) {
-        self.leases.insert(key, LeaseState::Active { recalls: 0 });
+        let previous = self.leases.insert(key, LeaseState::Active { recalls: 0 });
+        if !matches!(previous, Some(LeaseState::Active { .. })) {
+            self.active += 1;
+        }
     }
 
     /// Makes changes under `key` wait for this holder at least until its current term ends.
@@ -170,6 +182,9 @@ impl Holder {
         let previous = self
             .leases
             .insert(key, LeaseState::Ending { until, last_recall });
+        if matches!(previous, Some(LeaseState::Active { .. })) {
+            self.active -= 1;
+        }
         if !matches!(previous, Some(LeaseState::Ending { until: known, .. }) if known == until) {
             self.ending.push_back((until, key));
         }
@@ -205,6 +220,27 @@ impl Holder {
         if let Some(key) = self.evicted {
             self.revoke(key);
         }
+    }
+
+    pub(super) fn set_share(&mut self, share: Option<usize>) {
+        self.share = share;
+    }
+
+    pub(super) fn has_used_share(&self) -> bool {
+        self.share.is_some_and(|share| self.leases.len() >= share)
+    }
+
+    /// Revokes some of the leases beyond its share, and returns whether there were any. They end with the
+    /// current term even if the holder ignores the recalls.
+    pub(super) fn revoke_excess(&mut self) -> bool {
+        let Some(share) = self.share.filter(|share| self.active > *share) else {
+            return false;
+        };
+        let remaining = share.max(self.active.saturating_sub(EXCESS_STEP));
+        while self.active > remaining {
+            self.revoke_next();
+        }
+        true
     }
 
     /// Queues a recall, and returns the position that acknowledges it.

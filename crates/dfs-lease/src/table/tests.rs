@@ -178,25 +178,85 @@ fn credential_that_keeps_its_logs_from_readers_is_suspended() {
     assert!(!table.begin_term(id, now));
 }
 
+const SMALL_LIMITS: LeaseLimits = LeaseLimits {
+    total: 256,
+    per_credential: 64,
+    per_holder: 32,
+};
+
+/// Asks for leases on `count` directories, and returns how many were granted.
+fn lease_many(table: &mut LeaseTable, id: HolderId, count: u64, now: Duration) -> usize {
+    let dirs = (1..=count).map(InodeId);
+    dirs.filter(|dir| lease(table, id, *dir, now)).count()
+}
+
 #[test]
-fn leases_are_bounded_and_idle_holders_make_room() {
-    let limits = LeaseLimits {
-        total: 100,
-        per_credential: 10,
-        per_holder: 8,
+fn leases_are_bounded_per_holder_and_credential() {
+    let mut table = LeaseTable::new(SMALL_LIMITS, 0, None, START);
+    let holders = [1, 2, 3].map(|session| active_holder(&mut table, session, START));
+    let granted = holders.map(|id| lease_many(&mut table, id, 50, START));
+    assert_eq!(granted, [32, 32, 0]);
+}
+
+/// Lets `early` take all the leases that they can get. They stay active, acknowledge nothing, and keep
+/// asking. Returns how many of the 8 leases that `late` asks for one term later are granted.
+fn leases_of_late_holder(early: impl Iterator<Item = HolderOwner>, late: HolderOwner) -> usize {
+    // Below three quarters of `per_holder`, so that no holder ends its own leases.
+    const WANTED: u64 = 16;
+    let mut table = LeaseTable::new(SMALL_LIMITS, 0, None, START);
+    let early: Vec<_> = early
+        .map(|owner| table.register(owner, None, START))
+        .collect();
+    for id in &early {
+        assert!(table.begin_term(*id, START));
+        assert_eq!(lease_many(&mut table, *id, WANTED, START), 16);
+    }
+    let late = table.register(late, None, START);
+    assert_eq!(lease_many(&mut table, late, 8, START), 0);
+
+    let mut now = START;
+    for _ in 0..4 {
+        now += LEASE_TERM / 4;
+        table.tick(|_| true, now);
+        for id in &early {
+            assert!(table.begin_term(*id, now));
+            lease_many(&mut table, *id, WANTED, now);
+        }
+    }
+    assert!(table.begin_term(late, now));
+    lease_many(&mut table, late, 8, now)
+}
+
+#[test]
+fn credentials_that_fill_the_table_make_room_for_another() {
+    let of_credential = |session: u64, credential: u64| HolderOwner {
+        credential: CredentialId([credential as u8; 16]),
+        ..owner(session)
     };
-    let mut table = LeaseTable::new(limits, 0, None, START);
-    let holders = [1, 2].map(|session| active_holder(&mut table, session, START));
-    let granted = holders.map(|id| {
-        let dirs = (1..50).map(InodeId);
-        dirs.filter(|dir| lease(&mut table, id, *dir, START))
-            .count()
-    });
-    assert_eq!(granted, [8, 2]);
-    table.begin_term(holders[1], LEASE_TERM);
-    table.tick(|_| true, LEASE_TERM);
-    assert_eq!(table.batch(holders[0]), None);
-    assert!(lease(&mut table, holders[1], InodeId(99), LEASE_TERM));
+    let early = (0..16).map(|session| of_credential(session, session / 4));
+    assert_eq!(leases_of_late_holder(early, of_credential(99, 99)), 8);
+}
+
+#[test]
+fn unrestricted_holders_that_fill_the_table_make_room_for_another() {
+    let unrestricted = |session: u64| HolderOwner {
+        is_restricted: false,
+        ..owner(session)
+    };
+    let early = (0..16).map(unrestricted);
+    assert_eq!(leases_of_late_holder(early, unrestricted(99)), 8);
+}
+
+#[test]
+fn holders_that_fill_the_share_of_their_credential_make_room_for_another() {
+    assert_eq!(leases_of_late_holder((0..4).map(owner), owner(99)), 8);
+}
+
+#[test]
+fn fair_share_limits_only_the_largest_users() {
+    assert_eq!(fair_share(vec![], 100), 100);
+    assert_eq!(fair_share(vec![30, 10], 100), 90);
+    assert_eq!(fair_share(vec![90, 10, 0, 60], 100), 45);
 }
 
 #[test]

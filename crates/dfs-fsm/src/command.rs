@@ -76,6 +76,9 @@ pub const SESSION_MARKS_VERSION: u32 = 4;
 /// tree do not stop the mirror of the rest.
 pub(crate) const MIRROR_ISOLATION_VERSION: u32 = 4;
 
+/// The feature version from which the record of a chunk says whether a storage node has confirmed it.
+pub(crate) const UNCONFIRMED_CHUNKS_VERSION: u32 = 4;
+
 /// Like [`feature_version_of`], for a change of a mirror or backup. A node of an earlier release would
 /// ignore the new fields, and so derive another state.
 #[must_use]

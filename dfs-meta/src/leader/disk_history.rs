@@ -9,6 +9,10 @@
 //! long as other nodes have them, repair replaces them and the image is as good as the original. Otherwise
 //! the administrator will want the original disks back, so the nodes that lack chunks are *fenced*: they
 //! serve reads, but get no new chunks, which would be lost in that exchange.
+//!
+//! An [unconfirmed](dfs_fsm::ChunkRecord::is_unconfirmed) chunk neither causes a fence nor keeps one. A tenant
+//! can commit a chunk with replicas that never existed. Every node that it names would otherwise be fenced at
+//! its next start, and a rolling restart would leave no node for the writes of the other tenants.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -144,7 +148,9 @@ pub(super) async fn drop_missing(
             metadata.cluster().header().feature_version >= RESCUE_VERSION
                 && records.any(|record| {
                     let others = chunks.redundancy_among(&record, |other| other.id != node);
-                    record.is_retained() && others.level() == RedundancyLevel::Lost
+                    record.is_retained()
+                        && !record.is_unconfirmed
+                        && others.level() == RedundancyLevel::Lost
                 })
         });
         if loses_data {
@@ -171,7 +177,7 @@ async fn fence_suspects(leader: &Leader) -> Result<(), RpcError> {
     Ok(())
 }
 
-/// Ends the fencing once no chunk is missing: the original disks are back, or the files were deleted.
+/// Ends the fencing once no confirmed chunk is missing: the original disks are back, or the files were deleted.
 pub(super) async fn lift_fences(leader: &Leader) -> Result<(), RpcError> {
     let metadata = leader.term.snapshot();
     // A node is fenced before the loss that it reports is recorded, perhaps by the next leader.
@@ -181,13 +187,13 @@ pub(super) async fn lift_fences(leader: &Leader) -> Result<(), RpcError> {
     };
     if fenced(&metadata).next().is_none()
         || !fenced(&metadata).all(|node| is_listed(node) || !node.is_responsive())
-        || leader.redundancy.latest().stats().missing > 0
+        || leader.redundancy.latest().confirmed_missing() > 0
     {
         return Ok(());
     }
     let metadata = leader.term.snapshot();
     let report = leader.redundancy.report(&metadata).await?;
-    if report.is_current(&metadata) && report.stats().missing == 0 {
+    if report.is_current(&metadata) && report.confirmed_missing() == 0 {
         for node in fenced(&metadata).filter(|node| is_listed(node)) {
             tracing::info!(node = %node.id, "no chunk is missing any more; ending the fencing");
             let accept = v1::LogAdminister::new(node.id, Action::AcceptDisks);

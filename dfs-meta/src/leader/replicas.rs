@@ -99,7 +99,7 @@ struct OrphanState {
 struct LookupResult {
     /// No longer orphans.
     resolved: Vec<(ChunkId, NodeId)>,
-    /// Committed, but this replica is not recorded.
+    /// Committed, but this replica is not recorded, or its chunk is unconfirmed.
     unrecorded: Vec<(ChunkId, NodeId)>,
     /// Their upload is pinned, or a job may commit them.
     pinned: Vec<(ChunkId, NodeId)>,
@@ -350,6 +350,7 @@ impl ReplicaTracker {
             return Ok(());
         }
         let mut unrecorded = Vec::new();
+        let mut confirmed = Vec::new();
         let mut orphans = Vec::new();
         self.term.read_records(|metadata| {
             for replica in replicas {
@@ -358,7 +359,11 @@ impl ReplicaTracker {
                     Some(record) if record.length != length => {
                         tracing::warn!(%node, %chunk, length, "a replica has the wrong length");
                     }
-                    Some(record) if record.replicas.contains(&node) => {}
+                    Some(record) if record.replicas.contains(&node) => {
+                        if record.is_unconfirmed {
+                            confirmed.push((chunk, node));
+                        }
+                    }
                     Some(record) => {
                         if !metadata
                             .chunks()
@@ -386,7 +391,9 @@ impl ReplicaTracker {
             is_believed
         });
         let added = unrecorded.iter().map(|replica| (replica.chunk, node));
-        let overwritten = self.add_to_metadata(added.collect()).await?;
+        let overwritten = self
+            .add_to_metadata(added.chain(confirmed).collect())
+            .await?;
         unrecorded.retain(|replica| overwritten.contains(&replica.chunk));
         self.insert_orphans(node, &unrecorded);
         if origin == ReplicaOrigin::Checked {
@@ -813,7 +820,7 @@ impl ReplicaTracker {
                 _ if !is_member || metadata.chunks().is_pending_delete(node, chunk) => {
                     result.resolved.push((chunk, node));
                 }
-                Some(record) if record.replicas.contains(&node) => {
+                Some(record) if record.replicas.contains(&node) && !record.is_unconfirmed => {
                     result.resolved.push((chunk, node));
                 }
                 Some(_) => result.unrecorded.push((chunk, node)),
@@ -857,8 +864,8 @@ impl ReplicaTracker {
         Ok(orphans)
     }
 
-    /// Records replicas, except those that a trim is deleting. Returns the chunks that were
-    /// overwritten since the caller looked them up.
+    /// Records replicas, except those that a trim is deleting, and so confirms their chunks. Returns the
+    /// chunks that were overwritten since the caller looked them up.
     async fn add_to_metadata(
         &self,
         mut replicas: Vec<(ChunkId, NodeId)>,

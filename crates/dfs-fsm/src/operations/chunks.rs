@@ -51,6 +51,7 @@ pub(crate) fn replicas_added(state: &mut CoreState, list: &v1::LogReplicas) -> A
         let exists = chunk_store::update(state, id, |state, chunk| {
             if replicas::may_hold(state, node, id) {
                 chunk.replicas.add(node);
+                chunk.is_unconfirmed = false;
             }
         });
         if !exists && !replicas::is_pending_delete(state, node, id) {

@@ -49,6 +49,7 @@ struct CommitContext {
     now_ns: i64,
     session: SessionId,
     credential: CredentialId,
+    is_restricted: bool,
 }
 
 /// How a commit relates to its inode.
@@ -76,6 +77,7 @@ pub(crate) fn commit_files(
         now_ns,
         session,
         credential: record.credential.id,
+        is_restricted: !record.credential.scope.is_unrestricted(),
     };
     let restricted = state
         .cluster()
@@ -224,7 +226,11 @@ fn commit_file(
         }
     }
     for chunk in &commit.chunks {
-        changes.upload(chunk, context.now_ns);
+        if context.is_restricted {
+            changes.claim_upload(chunk, context.now_ns);
+        } else {
+            changes.upload(chunk, context.now_ns);
+        }
     }
     refcount::apply(state, changes, subvolume);
     if let Some(mut staged) = staged {

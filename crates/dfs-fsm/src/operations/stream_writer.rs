@@ -417,7 +417,7 @@ impl<'a> StreamWriter<'a> {
         change(&mut editor).map_err(|source| ApplyError::stream(&source.to_string()))?;
         let (mut content, mut changes) = editor.finish();
         if let Some(chunk) = chunk {
-            changes.upload(chunk, self.now_ns);
+            changes.claim_upload(chunk, self.now_ns);
         }
         self.count_lost_extents(ino, changes.added_extents(ChunkId::LOST))?;
         refcount::apply(self.state, changes, self.subvolume);

@@ -156,6 +156,9 @@ pub struct ChunkRecord {
     pub stripe: Option<StripeMembership>,
     /// `None` unless a backup needs more of it than the present state does.
     pub earlier_layout: Option<EarlierLayout>,
+    /// Whether only the word of a restricted credential or a mirror says that the chunk was ever stored. The
+    /// first replica that a storage node reports ends that.
+    pub is_unconfirmed: bool,
     /// Number of extents that reference it, indexed by [`LinkState`].
     pub(crate) refs: [u32; 4],
     /// The sum of the lengths of these extents.
@@ -177,6 +180,7 @@ impl ChunkRecord {
             written_s: None,
             stripe: None,
             earlier_layout: None,
+            is_unconfirmed: false,
             refs: [0; 4],
             referenced_bytes: 0,
             generation,
@@ -340,6 +344,8 @@ struct StoredChunkRecord {
     replicated_until_s: Option<i64>,
     #[prost(bool, tag = "15")]
     is_former_member: bool,
+    #[prost(bool, tag = "16")]
+    is_unconfirmed: bool,
 }
 
 impl TableValue for ChunkRecord {
@@ -361,6 +367,7 @@ impl TableValue for ChunkRecord {
             stripe: self.stripe.map(Into::into),
             replicated_until_s: self.replicated_until_s(),
             is_former_member: self.earlier_layout == Some(EarlierLayout::FormerMember),
+            is_unconfirmed: self.is_unconfirmed,
         };
         stored.encode_to_vec()
     }
@@ -381,6 +388,7 @@ impl TableValue for ChunkRecord {
                 Some(until_s) => Some(EarlierLayout::Replicated { until_s }),
                 None => (stored.is_former_member).then_some(EarlierLayout::FormerMember),
             },
+            is_unconfirmed: stored.is_unconfirmed,
             refs: [
                 stored.linked_refs,
                 stored.trashed_refs,
@@ -413,6 +421,7 @@ mod tests {
             written_s: None,
             stripe: None,
             earlier_layout: None,
+            is_unconfirmed: false,
             refs,
             referenced_bytes: 4 << 20,
             generation: 0,
@@ -431,6 +440,7 @@ mod tests {
             generation: 2,
             held_until_s: Some(0),
             written_s: Some(0),
+            is_unconfirmed: true,
             stripe: Some(StripeMembership {
                 id: StripeId::generate(ChunkId::MIN),
                 scheme: ErasureScheme::new(10, 4).unwrap(),

@@ -15,6 +15,7 @@ use dfs_types::{ChunkId, ChunkRef, SubvolumeId};
 use super::chunk_store::{self, store};
 use super::stripe_release::ShrunkStripes;
 use crate::{
+    command::UNCONFIRMED_CHUNKS_VERSION,
     core_state::CoreState,
     error::RefcountUnderflow,
     query::{extent, replicas::may_hold, replication},
@@ -36,6 +37,8 @@ struct RefcountChange {
     bytes: i64,
     /// The chunk as it was uploaded, and the cluster time of its commit in nanoseconds.
     upload: Option<(ChunkRef, i64)>,
+    /// Whether `upload` comes from a client that may have made it up.
+    is_claim: bool,
 }
 
 impl RefcountChanges {
@@ -65,6 +68,13 @@ impl RefcountChanges {
             unlisted => *unlisted = Some((chunk.clone(), now_ns)),
         }
     }
+
+    /// Like [`Self::upload`], for a client that is not trusted. A new chunk is
+    /// [unconfirmed](ChunkRecord::is_unconfirmed).
+    pub(crate) fn claim_upload(&mut self, chunk: &ChunkRef, now_ns: i64) {
+        self.upload(chunk, now_ns);
+        self.0.entry(chunk.id).or_default().is_claim = true;
+    }
 }
 
 impl RefcountChange {
@@ -90,7 +100,11 @@ pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: 
         let before = state.chunk(id);
         let mut chunk = match (&before, &change.upload) {
             (Some(before), _) => before.clone(),
-            (None, Some((upload, now_ns))) => new_record(state, upload, subvolume, *now_ns),
+            (None, Some((upload, now_ns))) => ChunkRecord {
+                is_unconfirmed: change.is_claim
+                    && state.cluster().header().feature_version >= UNCONFIRMED_CHUNKS_VERSION,
+                ..new_record(state, upload, subvolume, *now_ns)
+            },
             (None, None) => {
                 state.chunks_mut().halt_gc(RefcountUnderflow::Chunk(id));
                 continue;

@@ -180,6 +180,8 @@ struct RedundancyTally {
     candidates: BTreeMap<ChunkNeed, CandidateList>,
     /// The under-replicated chunks on each draining node.
     to_drain: BTreeMap<NodeId, ChunkTotals>,
+    /// Those of [`RedundancyStats::missing`] that no storage node has ever reported.
+    unconfirmed_missing: u64,
 }
 
 impl RedundancyTally {
@@ -192,6 +194,12 @@ impl RedundancyTally {
         change.apply(bucket, totals);
         if bucket.chunks == 0 {
             self.visited.0.remove(&key);
+        }
+        if chunk.is_unconfirmed
+            && chunk.is_retained()
+            && redundancy.level() == RedundancyLevel::Lost
+        {
+            change.apply(&mut self.unconfirmed_missing, 1);
         }
         for need in needs {
             let list = self.candidates.entry(need);
@@ -214,6 +222,7 @@ struct RedundancyTotals {
     histogram: RedundancyHistogram,
     /// Derived from `histogram`.
     stats: RedundancyStats,
+    unconfirmed_missing: u64,
     /// Has an entry for each node with [`ReplicaClass::Draining`].
     drain_remaining: BTreeMap<NodeId, ChunkTotals>,
 }
@@ -230,6 +239,7 @@ impl RedundancyTotals {
         Self {
             basis: ScanBasis::of(state),
             stats: histogram.stats(),
+            unconfirmed_missing: tally.unconfirmed_missing,
             histogram,
             drain_remaining: drain_remaining.collect(),
         }
@@ -350,6 +360,12 @@ impl RedundancyReport {
     /// Returns the numbers of chunks by redundancy.
     pub(crate) fn stats(&self) -> &RedundancyStats {
         &self.totals.stats
+    }
+
+    /// Returns the number of missing chunks, without those that may never have been stored.
+    pub(crate) fn confirmed_missing(&self) -> u64 {
+        let missing = self.totals.stats.missing;
+        missing.saturating_sub(self.totals.unconfirmed_missing)
     }
 
     /// Returns the bytes to copy until every chunk has as many live replicas as `wanted` returns for

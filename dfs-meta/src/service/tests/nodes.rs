@@ -17,6 +17,7 @@ use super::cluster::{
 use crate::leader::{LeaderSettings, RepairSettings};
 
 mod false_replicas;
+mod fences;
 mod losses;
 mod orphans;
 mod removal;
@@ -65,7 +66,7 @@ struct FakeStorageNode {
     /// Whether it accepts repair jobs but never reports a result.
     ignores_repair_jobs: bool,
     jobs: Vec<v1::RepairJob>,
-    /// The position that its heartbeats report.
+    /// The position that its registrations and heartbeats report.
     seen: Option<v1::TimelinePosition>,
 }
 
@@ -114,6 +115,7 @@ impl FakeStorageNode {
             used_bytes: self.used_bytes,
             incarnation: self.incarnation,
             wire_version: WIRE_VERSION,
+            seen: self.seen,
             ..Default::default()
         };
         self.id = self

@@ -3,7 +3,7 @@
 //! [`walk_tree`] decides which directory is next, and a [`TreeVisitor`] lists the directory and does
 //! the work. The walk is depth first: it starts the subdirectories of one page before it reads the
 //! next page, so memory grows with the depth of the tree and not with its size. It does not recurse,
-//! because the depth of a tree is not limited but the thread's stack is.
+//! because a tree can be too deep for the thread's stack.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -302,6 +302,12 @@ pub enum ApplyError {
     Mirror { path: String, source: MirrorError },
     #[error("cannot use the snapshot stream: {reason}")]
     InvalidStream { reason: String },
+
+    #[error(
+        "cannot put a directory into directory {parent}: the tree would be more than {limit} levels \
+         deep; choose a place closer to the root, or remove the deepest directories"
+    )]
+    DirectoriesTooDeep { parent: InodeId, limit: u64 },
 }
 
 /// Why a change was rejected because of a mirror.
@@ -440,6 +446,7 @@ impl ApplyError {
             Self::Mirror { source, .. } => source.code(),
             Self::InvalidStream { .. } => ErrorCode::InvalidArgument,
             Self::InodeNumbersExhausted => ErrorCode::NoSpace,
+            Self::DirectoriesTooDeep { .. } => ErrorCode::NameTooLong,
             Self::QuotaExceeded { .. } | Self::MetadataLimitExceeded { .. } => {
                 ErrorCode::QuotaExceeded
             }

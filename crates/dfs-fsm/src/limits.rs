@@ -17,6 +17,8 @@ pub(crate) const RECORDS_PER_EXTENT: u64 = 16;
 /// Maximum number of records that one step of a background operation processes, such as the entries
 /// of removed trees that one command turns into garbage: a few tens of milliseconds of work.
 pub const RELEASE_STEP: usize = 1000;
+/// Maximum number of ancestors of a directory. No path that Linux accepts has half as many components.
+pub(crate) const DIRECTORY_DEPTH_MAX: usize = 5000;
 /// The metadata that every subvolume with a byte quota may have, in bytes.
 pub(crate) const METADATA_BYTES_MIN: u64 = 16 << 20;
 /// It may have one more byte of metadata for this many bytes of its quota. Files without extended
@@ -51,6 +53,8 @@ pub(crate) struct WorkLimits {
     pub(crate) step_records: u64,
     /// See [`COMMAND_RECORDS_MAX`].
     pub(crate) command_records: u64,
+    /// See [`DIRECTORY_DEPTH_MAX`].
+    pub(crate) directory_depth: usize,
 }
 
 impl Default for WorkLimits {
@@ -59,6 +63,7 @@ impl Default for WorkLimits {
             step: RELEASE_STEP,
             step_records: STEP_RECORDS,
             command_records: COMMAND_RECORDS_MAX,
+            directory_depth: DIRECTORY_DEPTH_MAX,
         }
     }
 }

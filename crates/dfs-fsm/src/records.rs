@@ -31,7 +31,7 @@ pub(crate) use self::{
     chunk::CHUNKS,
     chunk_index::{CHUNKS_BY_GROUP, CHUNKS_BY_NODE, HELD_CHUNKS, PENDING_DELETES},
     claim::{ClaimKey, Claimant, DirectoryWriter},
-    dentry::{DENTRIES, DentryKey, LINKS},
+    dentry::{DENTRIES, DIRECTORY_HEIGHTS, DentryKey, LINKS},
     extent::{EXTENTS, ExtentMapId, resolve_chunks},
     garbage::{GARBAGE, GARBAGE_BY_AGE, GarbageEntry, GarbageOrigin},
     inode::{FileContent, HistoryScope, INODES, Inode, InodeKind, S_ISGID},

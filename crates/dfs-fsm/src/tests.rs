@@ -14,6 +14,7 @@ mod commits;
 mod compaction;
 mod content_model;
 mod deletion;
+mod depth;
 mod events;
 mod expiry;
 pub(crate) mod fixture;

@@ -1058,13 +1058,23 @@ impl<L> CacheTable<L> {
     /// Stores an empty directory that a logged change creates in `parent`.
     pub fn log_directory(&mut self, dir: InodeId, parent: InodeId, lease: ExclusiveLease) {
         self.uncreated.insert(dir, self.created_ancestor(parent));
+        let levels = self.logged_levels(parent) + 1;
         self.record(dir, |inode, now| {
             let mut directory = CachedDirectory::new(now, Validity::Term, CacheStamp::default());
             directory.insert_page(b"", &[], true, now);
             directory.set_parent(Some(parent));
+            directory.set_logged_levels(levels);
             directory.set_exclusive(Some(lease), now);
             inode.directory = Some(Box::new(directory));
         });
+    }
+
+    /// Returns the number of nested directories, ending with `dir`, that logged changes have created. It is
+    /// 0 once `dir` has left the cache, and only the leader can then lease it for write-behind again.
+    #[must_use]
+    pub fn logged_levels(&self, dir: InodeId) -> usize {
+        let directory = (self.inodes.get(&dir)).and_then(|inode| inode.directory.as_deref());
+        directory.map_or(0, CachedDirectory::logged_levels)
     }
 
     /// Records that the change that creates `dir` has been applied, or never will be.

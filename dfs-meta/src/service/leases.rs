@@ -9,7 +9,8 @@ use std::{
 use bytes::Bytes;
 use dfs_fsm::{AccessChecker, EXCLUSIVE_NAMES_VERSION, MetaState};
 use dfs_lease::{
-    DentryName, ExclusiveLease, HolderId, HolderOwner, LEASE_TERM, LeaseKey, Recall, Target,
+    DentryName, ExclusiveLease, ExclusiveMode, HolderId, HolderOwner, LEASE_TERM, LeaseKey, Recall,
+    Target,
 };
 use dfs_proto::{
     HOLDER_HEADER,
@@ -431,6 +432,10 @@ pub(super) fn add_leases(
     }
 }
 
+/// Maximum depth of a directory that is leased for write-behind. A logged `mkdir` that exceeded the limit on
+/// the depth would end the log of its mount. This is far below that limit, so that the check is cheap.
+const WRITE_BEHIND_DEPTH_MAX: usize = 128;
+
 /// Leases those of `dirs` exclusively in which `session` is the only writer.
 fn grant_exclusive(
     service: &MetaService,
@@ -449,7 +454,16 @@ fn grant_exclusive(
         let grantable = modes
             .entry(subvolume)
             .or_insert_with(|| exclusive_mode::grantable(leader, session, subvolume));
-        let mode = granter.grant_exclusive(dir, subvolume, (*grantable)?)?;
+        let wanted = (*grantable)?;
+        let is_deep = |state: &MetaState| {
+            state
+                .namespace()
+                .is_deeper_than(dir, WRITE_BEHIND_DEPTH_MAX)
+        };
+        if wanted == ExclusiveMode::WriteBehind && service.raft.read_local(is_deep) {
+            return None;
+        }
+        let mode = granter.grant_exclusive(dir, subvolume, wanted)?;
         // Checked after the grant: another client has either changed the claim by now, or recalls the
         // lease.
         let claim = service

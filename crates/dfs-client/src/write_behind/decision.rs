@@ -20,7 +20,7 @@ use dfs_proto::{
 };
 use dfs_types::{
     Attr, FileKind, InodeId, SetAttr, Timestamp, XattrPresence, commit::DirectoryClaim,
-    subvolume::SNAPSHOT_DIRECTORY,
+    name::LOGGED_LEVELS_MAX, subvolume::SNAPSHOT_DIRECTORY,
 };
 
 use crate::{
@@ -332,6 +332,9 @@ impl<'a> Decision<'a> {
 
     pub(crate) fn mkdir(&mut self, op: &v1::Mkdir, ino: InodeId) -> Option<NamespaceChange> {
         self.begin(Op::Mkdir(op.clone()))?;
+        if self.table.logged_levels(InodeId(op.parent)) >= LOGGED_LEVELS_MAX {
+            return None;
+        }
         let mut dir = self
             .attr(InodeId(op.parent))
             .filter(|dir| !dir.xattrs.has_default_acl)?;

@@ -24,6 +24,7 @@ pub enum TableId {
     Dentries = 12,
     Links = 13,
     InodePools = 14,
+    DirectoryHeights = 15,
 
     Extents = 20,
     TrashHeader = 21,

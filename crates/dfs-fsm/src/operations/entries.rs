@@ -5,8 +5,9 @@
 
 use dfs_proto::{convert, v1};
 use dfs_types::{
-    ErrorCode, FileKind, InodeId, SessionId, Timestamp,
+    Attr, ErrorCode, FileKind, InodeId, SessionId, Timestamp,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR, InitialPermissions},
+    name::LOGGED_LEVELS_MAX,
     subvolume::Usage,
 };
 
@@ -15,9 +16,9 @@ use crate::{
     core_state::CoreState,
     error::ApplyError,
     limits::LINK_METADATA_BYTES,
-    query::{dentry, inode, namespace, path, subvolume},
+    query::{dentry, depth, inode, namespace, path, subvolume},
     records::{DentryKey, DirectoryWriter, Inode, InodeKind, S_ISGID, TrashReason},
-    update::{adoption, claim, inode_update::InodeUpdate, link, retirement},
+    update::{adoption, claim, height, inode_update::InodeUpdate, link, retirement},
 };
 
 /// Maximum number of names of one inode, as on ext4.
@@ -88,11 +89,30 @@ fn create(
     writer: DirectoryWriter,
 ) -> ApplyResult {
     let parent = namespace::check_free(state, new.parent, new.name)?;
+    if matches!(kind, InodeKind::Directory { .. }) {
+        // Only a logged change has a leased number. Its client has reported success already, and a refusal
+        // would drop the changes that all users of that mount have logged since.
+        let excess = new.ino.map_or(0, |_| LOGGED_LEVELS_MAX);
+        depth::check_new(state, new.parent, excess)?;
+    }
     let mut inode = new_inode(state, now_ns, new, &parent, kind)?;
     inode.writer = writer;
     link::add_name(state, &mut inode, DentryKey::new(new.parent, new.name));
     link::entries_changed(state, now_ns, new.parent);
-    inode.reply(state)
+    Ok(CommandReply::Mutated {
+        attr: store_linked(state, inode),
+        replaced: None,
+    })
+}
+
+/// Stores an inode that has got a new name, and returns its attributes.
+pub(super) fn store_linked(state: &mut CoreState, inode: InodeUpdate) -> Attr {
+    let dir = inode.is_directory().then_some(inode.ino());
+    let attr = inode.store(state);
+    if let Some(dir) = dir {
+        height::propagate(state, dir);
+    }
+    attr
 }
 
 /// Returns an inode without a name for the directory `parent`. If it has no number yet, this allocates

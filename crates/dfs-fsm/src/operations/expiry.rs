@@ -27,7 +27,7 @@ pub(crate) fn expire(state: &mut CoreState, now_ns: i64, command: &v1::LogExpiry
         let mut files = 0;
         let mut bytes = 0_u64;
         let mut shrunk = BTreeSet::new();
-        // Each name costs walks to the root, and a tenant can make its tree as deep as it likes. The next
+        // Each name costs walks to the root, and a tenant can make its tree thousands of levels deep. The next
         // pass finds what is left.
         let is_spent = |state: &CoreState| state.tables().work() >= COMMAND_RECORDS_MAX / 4;
         for entry in &command.files {

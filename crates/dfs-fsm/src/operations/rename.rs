@@ -9,7 +9,7 @@ use crate::{
     command::{ApplyResult, CommandReply},
     core_state::CoreState,
     error::ApplyError,
-    query::{dentry, namespace::check_entry, path, subvolume},
+    query::{dentry, depth, namespace::check_entry, path, subvolume},
     records::{DentryKey, TrashReason},
     update::{adoption, inode_update::InodeUpdate, link, retirement},
 };
@@ -118,8 +118,8 @@ pub(crate) fn rename(state: &mut CoreState, now_ns: i64, op: &v1::Rename) -> App
     Ok(CommandReply::Mutated { attr, replaced })
 }
 
-/// Rejects moving a directory into itself or one of its descendants, and moving a file within a
-/// subvolume that is being converted while the file has a hard link outside.
+/// Rejects moving a directory into itself, into one of its descendants or too deep, and moving a file
+/// within a subvolume that is being converted while the file has a hard link outside.
 fn check_move(
     state: &CoreState,
     inode: &InodeUpdate,
@@ -127,8 +127,11 @@ fn check_move(
     subvolume: SubvolumeId,
 ) -> Result<(), ApplyError> {
     let ino = inode.ino();
-    if inode.is_directory() && path::is_within(state, to.parent, ino) {
-        return Err(to.error(ErrorCode::InvalidArgument));
+    if inode.is_directory() {
+        if path::is_within(state, to.parent, ino) {
+            return Err(to.error(ErrorCode::InvalidArgument));
+        }
+        depth::check_move(state, ino, inode.parent(), to.parent)?;
     }
     if subvolume::link_outside(state, ino, inode, subvolume).is_some() {
         let parent = to.parent;
@@ -149,5 +152,5 @@ fn attach(
     link::add_name(state, &mut inode, to.key());
     inode.ctime = Timestamp::from_ns(now_ns);
     inode.touch(state);
-    inode.store(state)
+    entries::store_linked(state, inode)
 }

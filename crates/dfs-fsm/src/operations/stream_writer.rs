@@ -27,6 +27,7 @@ use crate::{
     records::{DentryKey, GarbageOrigin, Inode, InodeKind, LinkState, Subvolume},
     update::{
         editor::{ContentEditor, CopySource},
+        height,
         inode_update::InodeUpdate,
         link, refcount,
         retirement::{self, Retirement},
@@ -63,6 +64,8 @@ pub(super) struct StreamWriter<'a> {
     locators: &'a [v1::InodeLocator],
     /// The inode for each index of the page, once it has been used.
     located: Vec<Option<InodeId>>,
+    /// The directories that the page has created or moved, in that order.
+    added_directories: Vec<InodeId>,
 }
 
 impl<'a> StreamWriter<'a> {
@@ -86,6 +89,7 @@ impl<'a> StreamWriter<'a> {
             excess_loss: ExcessLoss::Refuse,
             locators: &[],
             located: Vec::new(),
+            added_directories: Vec::new(),
         }
     }
 
@@ -108,6 +112,12 @@ impl<'a> StreamWriter<'a> {
                 Kind::Range(range) => self.write_range(range, chunks)?,
                 Kind::Size(size) => self.edit(size.inode, None, |file| file.truncate(size.size))?,
             }
+        }
+        // The depth is not checked, because the target may be deeper in its cluster than the source. The
+        // heights are needed after a promotion. Parents precede their entries, so in the reverse order a
+        // chain of new directories raises each ancestor once, and not once for each of its levels.
+        for dir in self.added_directories.iter().rev() {
+            height::propagate(self.state, *dir);
         }
         // A copy, because the page refers to the buffer of a whole request.
         self.transfer.cursor = page.cursor.to_vec().into();
@@ -296,6 +306,9 @@ impl<'a> StreamWriter<'a> {
             link::remove_name(self.state, &mut inode, &parked);
         }
         self.add_name(&mut inode, entry)?;
+        if inode.is_directory() {
+            self.added_directories.push(inode.ino());
+        }
         self.store(inode);
         Ok(())
     }

@@ -3,11 +3,12 @@
 use dfs_proto::v1;
 use dfs_types::{InodeId, Timestamp, subvolume::Usage};
 
+use super::entries;
 use crate::{
     command::{ApplyResult, CommandReply},
     core_state::CoreState,
     error::ApplyError,
-    query::{inode, namespace, path, subvolume},
+    query::{depth, inode, namespace, path, subvolume},
     records::{
         DentryKey, EventKind, GarbageEntry, Inode, InodeKind, LinkState, TRASH, TRASH_BY_AGE,
         TRASH_BY_PATH, TrashCursor, TrashEntry, time::seconds, trash,
@@ -55,6 +56,9 @@ pub(crate) fn restore(state: &mut CoreState, now_ns: i64, op: &v1::Restore) -> A
     if origin != subvolume && !can_join {
         return Err(ApplyError::CrossSubvolume { ino: id, parent });
     }
+    if inode.is_directory() {
+        depth::check_move(state, id, None, parent)?;
+    }
     let bytes = inode.content().map_or(0, |file| file.allocated_bytes);
     subvolume::check_quota(state, subvolume, Usage { bytes, inodes: 1 })?;
 
@@ -72,5 +76,8 @@ pub(crate) fn restore(state: &mut CoreState, now_ns: i64, op: &v1::Restore) -> A
     let name = String::from_utf8_lossy(&path::of_entry(state, parent, name)).into_owned();
     let event = EventKind::TrashRestored { name, bytes };
     state.cluster_mut().record_event(now_ns, event);
-    inode.reply(state)
+    Ok(CommandReply::Mutated {
+        attr: entries::store_linked(state, inode),
+        replaced: None,
+    })
 }

@@ -14,9 +14,10 @@
 //! Pages depend only on the two snapshots and the cursor, so any metadata node can continue a stream.
 //! The cursor has passed through the receiver, and is validated.
 //!
-//! Every page lists the ancestors of its records again, and the depth of a tree has no limit. The
+//! Every page lists the ancestors of its records again, and a tree can be thousands of levels deep. The
 //! longest path of a page therefore does not count towards its size. If it did, each page in a deep
-//! tree would be full before its first record, and the stream would take quadratic time.
+//! tree would be full before its first record, and the stream would take quadratic time. The limit of
+//! `query::depth` keeps such a page within one message.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +31,10 @@ use dfs_proto::{
         stream_record::Kind,
     },
 };
-use dfs_types::{ChunkId, ChunkRef, FileKind, InodeId, SnapshotId, SubvolumeId};
+use dfs_types::{
+    ChunkId, ChunkRef, FileKind, InodeId, SnapshotId, SubvolumeId,
+    name::{LOGGED_LEVELS_MAX, NAME_MAX},
+};
 use prost::{Message as _, bytes::Bytes};
 
 use super::{dentry, extent, history, inode};
@@ -39,6 +43,7 @@ use crate::{
     core_state::CoreState,
     error::ApplyError,
     kv::{Key as _, TableId, encode_key},
+    limits::DIRECTORY_DEPTH_MAX,
     records::{
         ChangeEvent, ChangeKey, DENTRIES, DentryKey, FileExtent, Inode, InodeKind, NestedTarget,
         Subvolume, change_index,
@@ -50,6 +55,12 @@ const RECORD_BYTES_MAX: usize = 1 << 20;
 /// A page ends once its inodes take this many bytes, apart from its longest path. The limit is high
 /// because the changes of several deep trees can alternate in the change index.
 const LOCATOR_BYTES_MAX: usize = 6 << 20;
+/// The encoded locators of a file in the deepest directory. Each has up to 12 bytes besides its name.
+const PATH_BYTES_MAX: usize = (DIRECTORY_DEPTH_MAX + LOGGED_LEVELS_MAX + 1) * (NAME_MAX + 12);
+// A response has at most 16 MiB, of which the records and chunks need less than 3. A new inode is located
+// through new directories below one of the base, so its path can have twice the maximum. That applies to
+// the longest path of a page and to that of the last record, which can also name an inode of the base.
+const _: () = assert!(LOCATOR_BYTES_MAX + 5 * PATH_BYTES_MAX <= 13 << 20);
 /// Decoding this many bytes of extended attributes counts as one visit.
 const XATTR_BYTES_PER_VISIT: usize = 1024;
 /// A page ends once it has examined this many changes and extents for each record that it may have.

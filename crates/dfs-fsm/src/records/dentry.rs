@@ -77,3 +77,8 @@ impl Key for DentryKey {
 
 /// (inode number, directory, name). Versioned.
 pub(crate) const LINKS: TableSchema<(InodeId, DentryKey), ()> = TableSchema::new(TableId::Links);
+
+/// Directory -> an upper bound on the number of levels of directories below it, which is 0 without a
+/// record. See `query::depth`.
+pub(crate) const DIRECTORY_HEIGHTS: TableSchema<InodeId, u64> =
+    TableSchema::new(TableId::DirectoryHeights);

@@ -145,8 +145,16 @@ impl MirrorFixture {
 
     /// Creates [`DEPTH`] directories inside each other, and returns the innermost one.
     fn create_deep_tree(&mut self) -> InodeId {
+        // A new level at the bottom raises the heights of all others, so the tree grows at the top.
         let name = "d".repeat(255);
-        (0..DEPTH).fold(self.source, |dir, _| self.create(mkdir(dir, &name)))
+        let source = self.source;
+        let innermost = self.create(mkdir(source, &name));
+        for _ in 1..DEPTH {
+            let top = self.create(mkdir(source, "new"));
+            self.run(rename((source, &name), (top, &name))).unwrap();
+            self.run(rename((source, "new"), (source, &name))).unwrap();
+        }
+        innermost
     }
 
     /// Creates a directory with [`DAMAGED_FILES`] files, whose names are their numbers in four digits.
@@ -251,6 +259,26 @@ fn nested_directories_take_as_many_pages_as_adjacent_ones() {
         mirror.create_file(innermost, &number.to_string(), 1);
     }
     assert_eq!(mirror.sync().unwrap(), 1);
+}
+
+#[test]
+fn deepest_tree_is_mirrored_and_keeps_its_limit_after_a_promotion() {
+    const LIMIT: usize = 8;
+    let mut mirror = MirrorFixture::new();
+    mirror.state.core_mut().limits_mut().directory_depth = LIMIT;
+    let innermost = (1..LIMIT).fold(mirror.source, |dir, _| mirror.create(mkdir(dir, "d")));
+    let error = mirror.run(mkdir(innermost, "d")).unwrap_err();
+    assert_eq!(error.code(), ErrorCode::NameTooLong);
+    mirror.sync().unwrap();
+
+    let target = mirror.target;
+    mirror.change_target(Change::Promote(Empty {}));
+    while (mirror.state.namespace().describe_mirror_target(target)).is_some() {
+        mirror.change_target(Change::Advance(Empty {}));
+    }
+    let outer = mirror.create(mkdir(target, "outer"));
+    let error = mirror.run(rename((target, "d"), (outer, "d"))).unwrap_err();
+    assert_eq!(error.code(), ErrorCode::NameTooLong);
 }
 
 #[test]

@@ -568,6 +568,8 @@ fn script() -> Vec<CommandBatch> {
     script_session_marks(&mut fixture, v1::SessionMark::Overdue, [session, rescuer]);
     let lock_free = fixture.session(77);
     script_session_marks(&mut fixture, v1::SessionMark::Locking, [lock_free, session]);
+    let outer = fixture.mkdir(lock_free, ROOT, "with-height");
+    fixture.mkdir(lock_free, outer, "inner");
     fixture.batches
 }
 

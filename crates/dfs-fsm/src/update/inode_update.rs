@@ -4,7 +4,7 @@ use std::ops::{Deref, DerefMut};
 
 use dfs_types::{Attr, InodeId, SnapshotId, subvolume::Usage};
 
-use super::versioned;
+use super::{height, versioned};
 use crate::{
     command::{ApplyResult, CommandReply},
     core_state::CoreState,
@@ -103,6 +103,9 @@ impl InodeUpdate {
     pub(crate) fn delete(self, state: &mut CoreState) {
         let scope = self.release_stored(state);
         versioned::delete(state, INODES, scope, &self.ino);
+        if self.inode.is_directory() {
+            height::forget(state, self.ino);
+        }
     }
 
     /// Subtracts the stored version from the totals, and returns its scope.

@@ -23,7 +23,7 @@ use crate::{
     limits::INODE_METADATA_BYTES,
     operations::{mirror, mirror_target, reclaim},
     query::{
-        dentry,
+        dentry, depth,
         diff::{self, SnapshotChange},
         extent, inode,
         layout::{self, LayoutWithAttr},
@@ -167,6 +167,12 @@ impl<'a> NamespaceView<'a> {
         } else {
             inode.parent()
         }
+    }
+
+    /// Whether a directory has more than `levels` ancestors. The cost is O(`levels`).
+    #[must_use]
+    pub fn is_deeper_than(self, dir: InodeId, levels: usize) -> bool {
+        depth::is_at_least(self.core, dir, levels + 1)
     }
 
     /// The claim on a directory, if there is one.

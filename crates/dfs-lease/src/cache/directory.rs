@@ -63,6 +63,8 @@ pub(super) struct CachedDirectory {
     dentries: BTreeMap<Arc<[u8]>, CachedDentry>,
     listed: ListedRange,
     parent: Option<InodeId>,
+    /// The number of nested directories, ending with this one, that logged changes have created.
+    logged_levels: usize,
     /// The latest `changed_at` of the dentries that were dropped.
     pruned_at: CacheStamp,
     absent_count: usize,
@@ -92,6 +94,7 @@ impl CachedDirectory {
             dentries: BTreeMap::new(),
             listed: ListedRange::Through(Arc::default()),
             parent: None,
+            logged_levels: 0,
             pruned_at: changed_at,
             absent_count: 0,
             bytes: size_of::<Self>(),
@@ -105,6 +108,14 @@ impl CachedDirectory {
 
     pub(super) fn validity(&self) -> Validity {
         self.validity
+    }
+
+    pub(super) fn logged_levels(&self) -> usize {
+        self.logged_levels
+    }
+
+    pub(super) fn set_logged_levels(&mut self, levels: usize) {
+        self.logged_levels = levels;
     }
 
     /// Returns the exclusive lease, unless it was requested before `floor`.

@@ -119,6 +119,23 @@ async fn changes_are_batched() {
     assert_eq!(b.stat("f99").await.unwrap().mode, 0o600);
 }
 
+/// Only the leader knows whether such a directory is too deep.
+#[tokio::test]
+async fn deep_directories_are_not_logged() {
+    let cluster = LocalCluster::start().await;
+    let a = write_behind(&cluster).await;
+    let mut dir = ROOT;
+    for _ in 0..200 {
+        dir = mkdir(&a, dir, "d").await;
+    }
+    let before = raft_entries(&cluster);
+    for _ in 0..50 {
+        dir = mkdir(&a, dir, "d").await;
+    }
+    let entries = raft_entries(&cluster) - before;
+    assert!(entries > 40, "{entries} entries for 50 directories");
+}
+
 #[tokio::test]
 async fn every_access_of_another_mount_sees_the_logged_changes() {
     let cluster = LocalCluster::start().await;

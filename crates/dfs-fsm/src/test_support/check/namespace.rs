@@ -10,13 +10,30 @@ use super::{
 };
 use crate::{
     core_state::CoreState,
-    records::{DENTRIES, DentryKey, Inode, InodeKind, LINKS},
+    query::depth,
+    records::{DENTRIES, DIRECTORY_HEIGHTS, DentryKey, Inode, InodeKind, LINKS},
 };
 
 pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
     check_allocation(state, tree, violations);
     check_names(state, tree, violations);
     check_directories(tree, violations);
+    check_heights(state, tree, violations);
+}
+
+/// Only directories have a height, and it is less than that of the parent.
+fn check_heights(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
+    for (ino, height) in state.tables().all(DIRECTORY_HEIGHTS) {
+        let dir = tree.inodes.get(&ino).filter(|inode| inode.is_directory());
+        violations.require(dir.is_some(), || {
+            format!("inode {ino} has a height, but is not a directory")
+        });
+        let parent = dir.and_then(Inode::parent);
+        violations.require(
+            parent.is_none_or(|parent| depth::height_of(state, parent) > height),
+            || format!("directory {ino} is as high as its parent"),
+        );
+    }
 }
 
 fn check_allocation(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {

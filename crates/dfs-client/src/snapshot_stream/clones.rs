@@ -12,6 +12,9 @@ use lru::LruCache;
 const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 18).expect("not zero");
 /// Files in deeper directories are not remembered, which bounds the memory.
 const DEPTH_MAX: usize = 64;
+/// Once the paths of the sources have added this many bytes of names to a page, its further data is sent
+/// again. Each range can have another source, and their paths together could exceed the size of a request.
+const SOURCE_NAME_BYTES_MAX: usize = 4 << 20;
 
 /// The names from the top directory to a file, each with [`v1::InodeLocator::in_base`].
 type StreamPath = Arc<[(Box<[u8]>, bool)]>;
@@ -40,6 +43,7 @@ impl CloneDetector {
     pub(super) fn replace_repeated_data(&mut self, page: &mut v1::StreamPage) {
         let mut paths: HashMap<u32, Option<StreamPath>> = HashMap::new();
         let mut indexes: HashMap<StreamPath, u32> = HashMap::new();
+        let mut source_name_bytes = 0;
         for record in &mut page.records {
             let Some(Kind::Range(range)) = &mut record.kind else {
                 continue;
@@ -51,13 +55,18 @@ impl CloneDetector {
             let Some(id) = chunk.map(|chunk| &chunk.chunk_id[..]) else {
                 continue;
             };
-            if let Some(sent) = self.sent.get(id)
+            if source_name_bytes < SOURCE_NAME_BYTES_MAX
+                && let Some(sent) = self.sent.get(id)
                 && let Some(skipped) = slice.offset.checked_sub(sent.slice.offset)
                 && u64::from(skipped) + u64::from(slice.length) <= u64::from(sent.slice.length)
             {
-                let inode = indexes.entry(Arc::clone(&sent.file));
+                let inode = indexes.entry(Arc::clone(&sent.file)).or_insert_with(|| {
+                    source_name_bytes +=
+                        sent.file.iter().map(|(name, _)| name.len()).sum::<usize>();
+                    list(&mut page.inodes, &sent.file)
+                });
                 range.content = Some(Content::Clone(v1::StreamClone {
-                    inode: *inode.or_insert_with(|| list(&mut page.inodes, &sent.file)),
+                    inode: *inode,
                     in_base: false,
                     offset: sent.offset + u64::from(skipped),
                     length: slice.length,
@@ -101,4 +110,55 @@ fn list(inodes: &mut Vec<v1::InodeLocator>, path: &StreamPath) -> u32 {
         });
         inodes.len() as u32
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+
+    const FILES: u32 = 1000;
+
+    /// A page with one shared chunk for each of [`FILES`] files, which are in a directory with a long path.
+    fn page_of_shared_files() -> v1::StreamPage {
+        let mut page = v1::StreamPage::default();
+        let path: StreamPath = vec![(vec![b'd'; 255].into(), false); DEPTH_MAX - 1].into();
+        let directory = list(&mut page.inodes, &path);
+        for number in 0..FILES {
+            page.inodes.push(v1::InodeLocator {
+                directory,
+                name: number.to_string().into(),
+                in_base: false,
+            });
+            page.chunks.push(v1::ChunkRef {
+                chunk_id: number.to_string().into(),
+                ..v1::ChunkRef::default()
+            });
+            let range = v1::StreamRange {
+                inode: page.inodes.len() as u32,
+                content: Some(Content::Data(v1::ChunkSlice {
+                    chunk: number,
+                    offset: 0,
+                    length: 1,
+                })),
+                is_shared: true,
+                ..v1::StreamRange::default()
+            };
+            let kind = Some(Kind::Range(range));
+            page.records.push(v1::StreamRecord { kind });
+        }
+        page
+    }
+
+    #[test]
+    fn paths_of_many_sources_do_not_make_a_page_too_large() {
+        let mut detector = CloneDetector::new();
+        detector.replace_repeated_data(&mut page_of_shared_files());
+        let mut page = page_of_shared_files();
+        detector.replace_repeated_data(&mut page);
+        let bytes = page.encoded_len();
+        let expected = SOURCE_NAME_BYTES_MAX..2 * SOURCE_NAME_BYTES_MAX;
+        assert!(expected.contains(&bytes), "{bytes}");
+    }
 }

@@ -958,7 +958,7 @@ impl ReplicaTracker {
         let mut table = self.orphans();
         let now = Instant::now();
         for replica in replicas {
-            table.insert(node, replica.chunk, replica.file, now);
+            table.insert(node, replica.chunk, replica.file, replica.charged_to, now);
         }
     }
 

@@ -27,8 +27,8 @@ pub struct LeaderSettings {
     /// Age at which an orphan chunk of unknown origin is deleted. Longer than the session lease, so
     /// that its writer's session has expired by then.
     pub orphan_grace: Duration,
-    /// Maximum number of tracked orphan replicas; about 50 MB by default. Full chunk reports find
-    /// the others again.
+    /// Maximum number of tracked orphan replicas; about 50 MB by default. One subvolume gets at most
+    /// half of them. Full chunk reports find the others again.
     pub orphans_max: usize,
     /// Interval between regular full chunk reports of a node.
     pub full_report_interval: Duration,

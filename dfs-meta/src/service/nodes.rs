@@ -15,7 +15,7 @@ use dfs_proto::{
 use dfs_rpc::security::Caller;
 use dfs_rpc::transport::check_address;
 use dfs_types::{
-    ChunkId, ChunkRef, CredentialId, ErrorCode, NodeId, Uuid, checksum::sha256,
+    ChunkId, ChunkRef, CredentialId, ErrorCode, NodeId, SubvolumeId, Uuid, checksum::sha256,
     disk_report::DiskReport,
 };
 use prost::Message as _;
@@ -472,6 +472,7 @@ fn chunk_entry(wire: &v1::ChunkEntry) -> Result<ReportedReplica, RpcError> {
         chunk: convert::chunk_id(&wire.chunk_id)?,
         file: convert::upload_id(&wire.upload_id)?,
         length: wire.length,
+        charged_to: wire.charged_subvolume.map(SubvolumeId),
     })
 }
 

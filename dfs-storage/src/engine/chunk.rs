@@ -124,6 +124,7 @@ impl From<ChunkEntry> for v1::ChunkEntry {
             chunk_id: id_bytes(entry.id.as_bytes()),
             upload_id: id_bytes(entry.upload_id.as_bytes()),
             length: entry.length,
+            charged_subvolume: None,
         }
     }
 }

@@ -116,6 +116,7 @@ pub(crate) struct Registration {
 /// The task that registers the node and sends its heartbeats.
 pub(crate) struct HeartbeatTask {
     node: Arc<StorageNode>,
+    writes: Arc<WritePath>,
     meta: Arc<LeaderClient>,
     identity: NodeIdentity,
     registration: Registration,
@@ -168,7 +169,8 @@ impl HeartbeatTask {
             .max()
             .unwrap_or(0);
         Self {
-            derivations: DerivationRunner::new(writes, meta.clone()),
+            derivations: DerivationRunner::new(writes.clone(), meta.clone()),
+            writes,
             deletes: DeleteQueue::start(&node),
             repairs: RepairRunner::start(node.clone(), meta.clone()),
             node,
@@ -364,6 +366,7 @@ impl HeartbeatTask {
         let full_report_due = self.node.changes().take_full_report_due();
         let mut request =
             message::heartbeat(&self.node, self.usage, &unreachable, self.page.as_ref())?;
+        self.writes.label_charges(&mut request);
         request.class = self.registration.class.to_string();
         request.verified = confirmed;
         request.disks = self.disks.iter().map(Into::into).collect();

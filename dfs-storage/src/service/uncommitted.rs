@@ -4,15 +4,22 @@
 //! is received, and credited once the leader lists it or it has left the disks. The node checks that
 //! in the background, when half of the limit is in use, so no upload waits for the leader.
 //!
+//! Chunk reports name the charged subvolume, so that the leader can give each one a share of its table
+//! of orphans.
+//!
 //! The charges are in memory. After a restart, a subvolume can use its limit once more.
 
 use std::{
-    collections::{HashMap, HashSet, VecDeque},
+    collections::{HashMap, HashSet, VecDeque, hash_map::Entry},
     sync::Arc,
     time::Duration,
 };
 
-use dfs_proto::{convert::id_bytes, status::RpcError, v1};
+use dfs_proto::{
+    convert::{self, id_bytes},
+    status::RpcError,
+    v1,
+};
 use dfs_rpc::leader::LeaderClient;
 use dfs_types::{ChunkId, ErrorCode};
 use parking_lot::Mutex;
@@ -48,10 +55,33 @@ pub(super) struct UncommittedUploads {
 struct ChargeTable {
     /// The sum of the charges of each subvolume.
     bytes: HashMap<u32, u64>,
+    chunks: HashMap<ChunkId, ChargedChunk>,
     /// The charges whose requests have ended.
     ended: VecDeque<Charge>,
     /// The length of `ended` after the last round.
     retained: usize,
+}
+
+impl ChargeTable {
+    fn credit(&mut self, charge: Charge) {
+        if let Some(used) = self.bytes.get_mut(&charge.subvolume) {
+            *used -= charge.bytes;
+        }
+        if let Entry::Occupied(mut chunk) = self.chunks.entry(charge.chunk) {
+            chunk.get_mut().charges -= 1;
+            if chunk.get().charges == 0 {
+                chunk.remove();
+            }
+        }
+    }
+}
+
+/// A chunk that has charges, one for each request that has sent it.
+#[derive(Debug)]
+struct ChargedChunk {
+    /// The subvolume of the first charge.
+    subvolume: u32,
+    charges: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -108,10 +138,25 @@ impl UncommittedUploads {
             return Err(RpcError::new(ErrorCode::QuotaExceeded, message));
         }
         *used = total;
+        let charged = state.chunks.entry(chunk.id).or_insert(ChargedChunk {
+            subvolume: limit.subvolume,
+            charges: 0,
+        });
+        charged.charges += 1;
         Ok(Some(ChargeGuard {
             uploads: Arc::clone(self),
             charge,
         }))
+    }
+
+    /// Sets the charged subvolume in the `entries` of a chunk report.
+    pub(super) fn label(&self, entries: &mut [v1::ChunkEntry]) {
+        let state = self.state.lock();
+        for entry in entries {
+            let id = convert::chunk_id(&entry.chunk_id).ok();
+            let charged = id.and_then(|id| state.chunks.get(&id));
+            entry.charged_subvolume = charged.map(|chunk| chunk.subvolume);
+        }
     }
 
     /// Examines every charge whose request has ended, and credits those that no longer apply.
@@ -127,8 +172,8 @@ impl UncommittedUploads {
             for charge in batch {
                 if uncommitted.contains(&charge.chunk) {
                     state.ended.push_back(charge);
-                } else if let Some(used) = state.bytes.get_mut(&charge.subvolume) {
-                    *used -= charge.bytes;
+                } else {
+                    state.credit(charge);
                 }
             }
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dfs_proto::{
     status::RpcError,
-    v1::{IoClass, UploadLimit},
+    v1::{HeartbeatRequest, IoClass, UploadLimit},
 };
 
 use super::{
@@ -58,6 +58,14 @@ impl WritePath {
     ) -> Result<Vec<ChargeGuard>, RpcError> {
         let charge = |chunk| self.uncommitted.charge(limit, chunk).transpose();
         chunks.iter().filter_map(charge).collect()
+    }
+
+    /// Sets the charged subvolume of every replica that `request` reports.
+    pub(crate) fn label_charges(&self, request: &mut HeartbeatRequest) {
+        self.uncommitted.label(&mut request.added);
+        if let Some(page) = &mut request.full_report {
+            self.uncommitted.label(&mut page.chunks);
+        }
     }
 
     /// Registers a write of each of `chunks`; see [`InflightWrites::begin`].

@@ -22,9 +22,13 @@ use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::harness::{
-    ADMIN, TIMEOUT, TestNode, authority, call_framed, chunk_capability, chunk_id, content,
-    eventually, issue, node_credentials, put_batch, put_stream, stuck_peer, target,
+use crate::{
+    fake_meta::FakeMeta,
+    harness::{
+        ADMIN, TIMEOUT, TestNode, authority, call_framed, chunk_capability, chunk_id, content,
+        eventually, issue, node_credentials, put_batch, put_stream, stuck_peer, target,
+    },
+    meta::start_registered_node,
 };
 
 const LENGTH: usize = 4096;
@@ -192,6 +196,32 @@ async fn replicated_uploads_fail_separately_and_share_a_sync() {
     assert_eq!(codes, expected);
     let stored: Vec<_> = (0..8).filter(|n| node.stores(chunk_id(*n))).collect();
     assert_eq!((stored, node.data_syncs()), (vec![0, 1, 6, 7], 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn chunk_report_names_the_charged_subvolume() {
+    let (meta, address) = FakeMeta::start().await;
+    let node = start_registered_node(&meta, address).await;
+    let (mut uploads, data): (Vec<_>, Vec<_>) = (0..2).map(|n| batch(&node, n..n + 1, &[])).unzip();
+    uploads[1].upload_limit = Some(UploadLimit {
+        subvolume: 7,
+        bytes: 1 << 30,
+    });
+    let mut connection = node.framed(&Dialer::to_storage(&node_credentials())).await;
+    let method = Method::ReplicateBatch(ReplicateBatchRequest { uploads });
+    call_framed(&mut connection, method, data.concat().into()).await;
+    let reported = |n: u64| {
+        meta.with(|state| {
+            let mut added = state.heartbeats.iter().flat_map(|request| &request.added);
+            let entry = added.find(|entry| entry.chunk_id == chunk_id(n).0[..]);
+            entry.map(|entry| entry.charged_subvolume)
+        })
+    };
+    eventually("both replicas are reported", || {
+        reported(0).is_some() && reported(1).is_some()
+    })
+    .await;
+    assert_eq!([reported(0), reported(1)], [Some(None), Some(Some(7))]);
 }
 
 /// Acknowledges every `ReplicateBatch` after `thaw`, and records its number of uploads.

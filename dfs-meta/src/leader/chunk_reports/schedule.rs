@@ -23,7 +23,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_types::{ChunkId, NodeId, UploadId, chunk_digest::ChunkRangeDigest};
+use dfs_types::{ChunkId, NodeId, SubvolumeId, UploadId, chunk_digest::ChunkRangeDigest};
 
 use crate::leader::LeaderError;
 
@@ -72,6 +72,8 @@ pub(crate) struct ReportedReplica {
     pub(crate) file: UploadId,
     /// Its length in bytes.
     pub(crate) length: u32,
+    /// The subvolume to whose upload limit the node has charged the replica.
+    pub(crate) charged_to: Option<SubvolumeId>,
 }
 
 /// One page of a full chunk report.
@@ -516,6 +518,7 @@ mod tests {
             chunk,
             file: UploadId([9; 16]),
             length: 1,
+            charged_to: None,
         }
     }
 

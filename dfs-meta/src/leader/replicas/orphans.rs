@@ -1,12 +1,19 @@
 //! The table of orphan chunks, with the time of each one's next lookup. Pure.
+//!
+//! An orphan that is not in the table is not deleted, and stays charged to the upload limit of its
+//! subvolume. One tenant must therefore not fill the table: an owner may add an entry only while it
+//! holds fewer entries than are free. Its share is thus half of what the other owners leave. This is
+//! the dynamic threshold of Choudhury and Hahne for the shared buffer of a packet switch.
+//!
+//! No entry is evicted to make room, because its grace period would start again at the next report.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     num::NonZeroUsize,
     time::{Duration, Instant},
 };
 
-use dfs_types::{ChunkId, CredentialId, NodeId, UploadId};
+use dfs_types::{ChunkId, CredentialId, NodeId, SubvolumeId, UploadId};
 use lru::LruCache;
 
 /// Number of abandoned uploads, and of committed chunks, that are remembered. Replicas that are
@@ -18,8 +25,13 @@ const ABANDONED_PER_PERIOD_MAX: usize = HISTORY_MAX.get() / 4;
 const ABANDON_PERIOD: Duration = Duration::from_secs(60);
 
 /// Maximum number of (upload, node) pairs with their own overflow counter. Further uploads share
-/// one counter per node.
+/// one counter per owner and node. A faulty node can name any owner, so above twice this number they
+/// share one counter per node.
 const OVERFLOW_KEYS_MAX: usize = 1 << 14;
+
+/// No full chunk report is repeated while less than 1/N of the table is free. The node would list all
+/// its chunks for a few entries.
+const REPEAT_FREE_DIVISOR: usize = 64;
 
 /// Key of the shared overflow counter. No upload has this id.
 const OTHER_UPLOADS: UploadId = UploadId([0; UploadId::LEN]);
@@ -31,8 +43,14 @@ const RECHECK_DELAY_FIRST: Duration = Duration::from_secs(1);
 /// Maximum delay between two lookups.
 const RECHECK_DELAY_MAX: Duration = Duration::from_secs(60);
 
+/// The subvolume to whose upload limit the reporting node has charged a replica. All replicas without
+/// a charge count as one owner. The owner decides only whether a replica is tracked, and never whether
+/// it may be deleted.
+type OrphanOwner = Option<SubvolumeId>;
+
 #[derive(Clone, Debug)]
 struct Orphan {
+    owner: OrphanOwner,
     upload: UploadId,
     first_seen: Instant,
     /// When its upload was last seen pinned. The grace period starts here.
@@ -150,10 +168,12 @@ pub(crate) struct OrphanTable {
     /// Maximum number of tracked replicas.
     capacity: usize,
     replicas: BTreeMap<(ChunkId, NodeId), Orphan>,
+    /// Number of `replicas` of each owner that has any.
+    held: BTreeMap<OrphanOwner, usize>,
     due: BTreeSet<(Instant, ChunkId, NodeId)>,
     /// Replicas that overflowed the table since their node's last full chunk report began. The next
     /// report finds them again.
-    overflow: BTreeMap<(UploadId, NodeId), OverflowCount>,
+    overflow: BTreeMap<(OrphanOwner, UploadId, NodeId), OverflowCount>,
     abandoned: LruCache<UploadId, UploadOwnership>,
     /// Whether uploads were abandoned since the last [`Self::take_due`].
     has_newly_abandoned: bool,
@@ -167,6 +187,7 @@ impl OrphanTable {
         Self {
             capacity,
             replicas: BTreeMap::new(),
+            held: BTreeMap::new(),
             due: BTreeSet::new(),
             overflow: BTreeMap::new(),
             abandoned: LruCache::new(HISTORY_MAX),
@@ -175,25 +196,21 @@ impl OrphanTable {
         }
     }
 
-    /// Adds a replica that `node` reported and that no file references.
-    pub(crate) fn insert(&mut self, node: NodeId, chunk: ChunkId, upload: UploadId, now: Instant) {
+    /// Adds a replica that `node` reported and that no file references. If `owner` has used up its
+    /// share of the table, the replica is only counted.
+    pub(crate) fn insert(
+        &mut self,
+        node: NodeId,
+        chunk: ChunkId,
+        upload: UploadId,
+        owner: OrphanOwner,
+        now: Instant,
+    ) {
         if self.contains(node, chunk) {
             return;
         }
-        if self.replicas.len() >= self.capacity {
-            let has_own_counter = self.overflow.len() < OVERFLOW_KEYS_MAX
-                || self.overflow.contains_key(&(upload, node));
-            let key = if has_own_counter {
-                (upload, node)
-            } else {
-                (OTHER_UPLOADS, node)
-            };
-            let replicas = self.overflow.get(&key).map_or(0, |count| count.replicas);
-            let count = OverflowCount {
-                replicas: replicas + 1,
-                last_seen: now,
-            };
-            self.overflow.insert(key, count);
+        if self.held_by(owner) >= self.free() {
+            self.count_overflow(node, upload, owner, now);
             return;
         }
         let next_lookup = if self.committed.contains(&chunk) {
@@ -202,6 +219,7 @@ impl OrphanTable {
             now + RECHECK_DELAY_FIRST
         };
         let orphan = Orphan {
+            owner,
             upload,
             first_seen: now,
             grace_start: now,
@@ -210,7 +228,33 @@ impl OrphanTable {
             delay: RECHECK_DELAY_FIRST,
         };
         self.replicas.insert((chunk, node), orphan);
+        *self.held.entry(owner).or_default() += 1;
         self.due.insert((next_lookup, chunk, node));
+    }
+
+    fn held_by(&self, owner: OrphanOwner) -> usize {
+        self.held.get(&owner).copied().unwrap_or(0)
+    }
+
+    fn free(&self) -> usize {
+        self.capacity - self.replicas.len()
+    }
+
+    fn count_overflow(&mut self, node: NodeId, upload: UploadId, owner: OrphanOwner, now: Instant) {
+        let candidates = [
+            ((owner, upload, node), OVERFLOW_KEYS_MAX),
+            ((owner, OTHER_UPLOADS, node), 2 * OVERFLOW_KEYS_MAX),
+        ];
+        let key = candidates
+            .into_iter()
+            .find(|(key, max)| self.overflow.len() < *max || self.overflow.contains_key(key))
+            .map_or((None, OTHER_UPLOADS, node), |(key, _)| key);
+        let replicas = self.overflow.get(&key).map_or(0, |count| count.replicas);
+        let count = OverflowCount {
+            replicas: replicas + 1,
+            last_seen: now,
+        };
+        self.overflow.insert(key, count);
     }
 
     /// Returns whether the replica of `chunk` on `node` is tracked.
@@ -238,7 +282,7 @@ impl OrphanTable {
         let untracked = self
             .overflow
             .iter()
-            .filter(|((upload, holder), count)| {
+            .filter(|((_, upload, holder), count)| {
                 *holder == node && may_commit(*upload, count.last_seen)
             })
             .map(|(_, count)| count.replicas)
@@ -268,35 +312,47 @@ impl OrphanTable {
     pub(crate) fn remove(&mut self, node: NodeId, chunk: ChunkId) {
         if let Some(orphan) = self.replicas.remove(&(chunk, node)) {
             self.due.remove(&(orphan.next_lookup, chunk, node));
+            if let Entry::Occupied(mut held) = self.held.entry(orphan.owner) {
+                *held.get_mut() -= 1;
+                if *held.get() == 0 {
+                    held.remove();
+                }
+            }
         }
     }
 
     /// Clears the overflow counters of `node`, whose full chunk report is starting and will list
     /// those replicas again.
     pub(crate) fn clear_overflow(&mut self, node: NodeId) {
-        self.overflow.retain(|(_, holder), _| *holder != node);
+        self.overflow.retain(|(_, _, holder), _| *holder != node);
     }
 
     /// Returns the node whose full chunk report should be repeated because its orphans overflowed
     /// the table: among the eligible nodes, the one with the largest overflow. Uploads that are
     /// still in progress are ignored, because their commit records their chunks.
     ///
-    /// Returns `None` while the table is more than half full. Overflow requires a full table, so
-    /// many orphans must be resolved between two repetitions, and long-lived orphans cause none.
+    /// Only the overflow of owners that are down to half of their share counts. Overflow requires a
+    /// full share, so many orphans must be resolved between two repetitions, and long-lived orphans
+    /// cause none.
     pub(crate) fn take_overflowed_node(
         &mut self,
         is_eligible: impl Fn(NodeId) -> bool,
         is_in_progress: impl Fn(UploadId) -> bool,
     ) -> Option<NodeId> {
-        if self.replicas.len() > self.capacity / 2 {
+        let free = self.free();
+        if free < self.capacity / REPEAT_FREE_DIVISOR {
             return None;
         }
+        let has_space = |owner: OrphanOwner| {
+            let held = self.held_by(owner);
+            let share = usize::midpoint(held, free);
+            held <= share / 2
+        };
         let mut by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
-        let counts = self
-            .overflow
-            .iter()
-            .filter(|((upload, node), _)| is_eligible(*node) && !is_in_progress(*upload));
-        for ((_, node), count) in counts {
+        let counts = self.overflow.iter().filter(|((owner, upload, node), _)| {
+            has_space(*owner) && is_eligible(*node) && !is_in_progress(*upload)
+        });
+        for ((_, _, node), count) in counts {
             *by_node.entry(*node).or_default() += count.replicas;
         }
         let node = by_node
@@ -310,8 +366,11 @@ impl OrphanTable {
     /// Removes all orphans of `node`.
     pub(crate) fn remove_node(&mut self, node: NodeId) {
         self.clear_overflow(node);
-        self.replicas.retain(|(_, holder), _| *holder != node);
-        self.due.retain(|(_, _, holder)| *holder != node);
+        let keys = self.replicas.keys().filter(|(_, holder)| *holder == node);
+        let chunks: Vec<ChunkId> = keys.map(|(chunk, _)| *chunk).collect();
+        for chunk in chunks {
+            self.remove(node, chunk);
+        }
     }
 
     /// Restarts the grace period of an orphan whose upload is still pinned, so that an interrupted
@@ -439,7 +498,7 @@ mod tests {
         let half = GRACE.as_secs() / 2;
         let with_orphan = || {
             let mut orphans = OrphanTable::new(10);
-            orphans.insert(NODE, CHUNK, file(1), start);
+            orphans.insert(NODE, CHUNK, file(1), None, start);
             orphans
         };
         let mut unexplained = with_orphan();
@@ -463,8 +522,8 @@ mod tests {
     fn lookups_back_off_until_the_grace_period_expires() {
         let start = Instant::now();
         let mut orphans = OrphanTable::new(10);
-        orphans.insert(NODE, CHUNK, file(1), start);
-        orphans.insert(NODE, CHUNK, file(1), start + Duration::from_secs(500));
+        orphans.insert(NODE, CHUNK, file(1), None, start);
+        orphans.insert(NODE, CHUNK, file(1), None, start + Duration::from_secs(500));
         let lookups: Vec<_> = (0..600)
             .flat_map(|second| due_at(&mut orphans, start, second))
             .collect();
@@ -483,10 +542,10 @@ mod tests {
     fn commit_makes_earlier_and_later_replicas_due() {
         let start = Instant::now();
         let mut orphans = OrphanTable::new(10);
-        orphans.insert(NODE, CHUNK, file(1), start);
-        orphans.insert(NODE, ChunkId([2; ChunkId::LEN]), file(1), start);
+        orphans.insert(NODE, CHUNK, file(1), None, start);
+        orphans.insert(NODE, ChunkId([2; ChunkId::LEN]), file(1), None, start);
         orphans.committed(CHUNK, start);
-        orphans.insert(NodeId(2), CHUNK, file(1), start);
+        orphans.insert(NodeId(2), CHUNK, file(1), None, start);
         assert_eq!(due_at(&mut orphans, start, 0), [OrphanStatus::Committed; 2]);
         assert_eq!(
             orphans.uncommitted_on(NODE, |_, _| true).chunks,
@@ -500,8 +559,8 @@ mod tests {
     fn abandoned_upload_is_due_and_keeps_its_verified_owner() {
         let start = Instant::now();
         let mut orphans = OrphanTable::new(10);
-        orphans.insert(NODE, CHUNK, file(1), start);
-        orphans.insert(NODE, ChunkId([2; ChunkId::LEN]), file(2), start);
+        orphans.insert(NODE, CHUNK, file(1), None, start);
+        orphans.insert(NODE, ChunkId([2; ChunkId::LEN]), file(2), None, start);
         orphans.abandoned(file(1), UploadOwnership::Verified);
         orphans.abandoned(file(1), UploadOwnership::Unverified);
         assert_eq!(
@@ -513,16 +572,16 @@ mod tests {
     #[test]
     fn full_report_is_repeated_after_overflow_once_table_has_space() {
         let now = Instant::now();
-        let mut orphans = OrphanTable::new(4);
+        let mut orphans = OrphanTable::new(8);
         let chunk = |n| ChunkId([n; ChunkId::LEN]);
-        (0..5).for_each(|n| orphans.insert(NodeId(1), chunk(n), file(1), now));
-        (0..3).for_each(|n| orphans.insert(NodeId(2), chunk(n), file(1), now));
+        (0..5).for_each(|n| orphans.insert(NodeId(1), chunk(n), file(1), None, now));
+        (0..3).for_each(|n| orphans.insert(NodeId(2), chunk(n), file(1), None, now));
         assert_eq!((orphans.len(), orphans.overflow()), (4, 4));
         orphans.remove(NodeId(1), chunk(0));
         assert_eq!(
             orphans.take_overflowed_node(|_| true, |_| false),
             None,
-            "the table is more than half full"
+            "the owner holds more than half of its share"
         );
         orphans.remove(NodeId(1), chunk(1));
         assert_eq!(
@@ -538,7 +597,7 @@ mod tests {
             None,
             "each node is returned once"
         );
-        (0..3).for_each(|n| orphans.insert(NodeId(2), chunk(n), file(1), now));
+        (0..3).for_each(|n| orphans.insert(NodeId(2), chunk(n), file(1), None, now));
         assert_eq!((orphans.len(), orphans.overflow()), (4, 1));
         orphans.clear_overflow(NodeId(2));
         assert_eq!(
@@ -548,11 +607,58 @@ mod tests {
         );
     }
 
+    /// Reports `count` replicas of an upload of subvolume `owner`, and returns their chunks.
+    fn report(orphans: &mut OrphanTable, owner: u8, count: u64, now: Instant) -> Vec<ChunkId> {
+        let subvolume = Some(SubvolumeId(owner.into()));
+        let chunks: Vec<_> = (0..count)
+            .map(|index| ChunkId::derive(file(owner), index, 0))
+            .collect();
+        for chunk in &chunks {
+            orphans.insert(NODE, *chunk, file(owner), subvolume, now);
+        }
+        chunks
+    }
+
+    #[test]
+    fn flood_of_one_owner_does_not_keep_the_abandoned_upload_of_another() {
+        let now = Instant::now();
+        let mut orphans = OrphanTable::new(16);
+        report(&mut orphans, 1, 100, now);
+        // The flood also uses up the overflow counters.
+        for n in 1..=OVERFLOW_KEYS_MAX as u128 {
+            let upload = UploadId(n.to_be_bytes());
+            orphans.insert(NODE, CHUNK, upload, Some(SubvolumeId(1)), now);
+        }
+        let chunks = report(&mut orphans, 2, 6, now);
+        orphans.abandoned(file(2), UploadOwnership::Unverified);
+        let abandoned = OrphanStatus::Abandoned(UploadOwnership::Unverified);
+        assert_eq!(due_at(&mut orphans, now, 0), [abandoned; 4]);
+        assert_eq!(orphans.take_overflowed_node(|_| true, |_| false), None);
+
+        for chunk in &chunks[..4] {
+            orphans.remove(NODE, *chunk);
+        }
+        assert_eq!(
+            orphans.take_overflowed_node(|_| true, |_| false),
+            Some(NODE),
+            "another report finds the replicas that exceeded the share"
+        );
+        report(&mut orphans, 1, 100, now);
+        assert_eq!(orphans.len(), 8);
+        assert_eq!(
+            orphans.take_overflowed_node(|_| true, |_| false),
+            None,
+            "the flood alone repeats no report"
+        );
+        orphans.remove_node(NODE);
+        assert!(orphans.held.is_empty());
+    }
+
     #[test]
     fn overflow_of_open_upload_delays_drain_and_triggers_no_report() {
         let now = Instant::now();
         let mut orphans = OrphanTable::new(0);
-        orphans.insert(NODE, CHUNK, file(1), now);
+        orphans.insert(NODE, CHUNK, file(1), None, now);
         assert_eq!(orphans.take_overflowed_node(|_| true, |_| true), None);
         assert_eq!(orphans.uncommitted_on(NODE, |_, _| true).untracked, 1);
         assert_eq!(orphans.uncommitted_on(NODE, |_, _| false).untracked, 0);
@@ -578,9 +684,13 @@ mod tests {
         let now = Instant::now();
         let mut orphans = OrphanTable::new(0);
         for n in 1..=OVERFLOW_KEYS_MAX as u128 + 5 {
-            orphans.insert(NODE, CHUNK, UploadId(n.to_be_bytes()), now);
+            orphans.insert(NODE, CHUNK, UploadId(n.to_be_bytes()), None, now);
         }
         assert_eq!(orphans.overflow.len(), OVERFLOW_KEYS_MAX + 1);
         assert_eq!(orphans.overflow(), OVERFLOW_KEYS_MAX as u64 + 5);
+        for n in 0..2 * OVERFLOW_KEYS_MAX as u32 {
+            orphans.insert(NODE, CHUNK, file(1), Some(SubvolumeId(n)), now);
+        }
+        assert_eq!(orphans.overflow.len(), 2 * OVERFLOW_KEYS_MAX);
     }
 }

@@ -141,6 +141,7 @@ mod tests {
             chunk: ChunkId::derive(file, index as u64, 0),
             file,
             length: 1,
+            charged_to: None,
         }
     }
 

@@ -113,6 +113,7 @@ impl Scenario {
                     chunk_id: id_bytes(chunk.id.as_bytes()),
                     upload_id: job.upload_id.clone(),
                     length: chunk.length,
+                    charged_subvolume: None,
                 }],
                 deriving: vec![job.job_id],
                 ..Default::default()

@@ -132,6 +132,7 @@ impl FakeStorageNode {
             chunk_id: id_bytes(chunk.as_bytes()),
             upload_id: vec![7; 16].into(),
             length: 100,
+            charged_subvolume: None,
         }
     }
 
@@ -1068,7 +1069,7 @@ async fn scrub_commands_and_results_use_heartbeats() {
 #[tokio::test]
 async fn full_report_reconciles_replicas_and_deletes_orphans() {
     let cluster = TestCluster::start(LeaderSettings {
-        orphans_max: 10,
+        orphans_max: 20,
         ..fast_settings()
     })
     .await;

@@ -116,6 +116,7 @@ impl SimulatedStorageNode {
                 chunk_id: job.chunk_id.clone(),
                 upload_id: id_bytes(&[0; UploadId::LEN]),
                 length: job.length,
+                charged_subvolume: None,
             };
             by_target
                 .entry(job.target)

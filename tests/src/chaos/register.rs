@@ -295,9 +295,15 @@ impl Register {
         let path = root.join(&name);
         let value = self.next_value();
         let written = self.worker.timed("write own", || -> io::Result<File> {
+            let is_new = !path.try_exists()?;
             let mut file = File::create(&path)?;
-            file.write_all(&content(value))?;
-            Ok(file)
+            let written = file.write_all(&content(value));
+            if written.is_err() && is_new {
+                // As on ext4, a new file keeps what it accepted before a refused write, which is no
+                // value. An existing file needs no such care: a fragment must never replace it.
+                fs::remove_file(&path)?;
+            }
+            written.map(|()| file)
         })?;
         // A file whose close failed may still be committed when it is released.
         self.record_call(object, Call::Write { value })?;

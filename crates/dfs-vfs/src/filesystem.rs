@@ -1676,9 +1676,9 @@ impl FileSystem {
         };
         change.finish(outcome)?;
         if let WriteOffset::At(start) | WriteOffset::End { expected: start } = offset {
-            let last = start.saturating_add(data.len() as u64).saturating_sub(1);
-            let page = last - last % PAGE_BYTES;
-            inode.record_written_page(page..page.saturating_add(PAGE_BYTES));
+            let end = start.saturating_add(data.len() as u64);
+            let pages_end = end.div_ceil(PAGE_BYTES).saturating_mul(PAGE_BYTES);
+            inode.record_written_pages(start - start % PAGE_BYTES..pages_end);
         }
         Ok(())
     }

@@ -1373,23 +1373,24 @@ impl OpenInode {
         }
     }
 
-    /// Records a write that has ended in the page with the bytes `page`.
+    /// Records a write to the pages with the bytes `pages`.
     ///
     /// After a write to a part of a page, the kernel keeps that page without knowing the rest of it. It then
     /// reads the page without read-ahead, and so does not repeat a READ that [`Self::permit_short_read`]
     /// rejects: the program would get EINTR or SIGBUS. The write dates such a READ until the next
     /// invalidation, for which [`Self::expire_partial_page`] prepares.
-    pub(crate) fn record_written_page(&self, page: Range<u64>) {
-        let is_last = (self.file.get()).is_some_and(|file| file.size() < page.end);
+    pub(crate) fn record_written_pages(&self, pages: Range<u64>) {
+        let size = self.file.get().map_or(u64::MAX, ClusterFile::size);
         let corrections = self.mount.kernel().size_corrections();
         let now = std::time::Instant::now();
-        if is_last && corrections.record_write(self.ino, page, self.may_be_larger_in_kernel(), now)
+        if size < pages.end
+            && corrections.record_write(self.ino, pages, size, self.may_be_larger_in_kernel(), now)
         {
             self.inner.lock().has_partial_page = true;
         }
     }
 
-    /// Marks the pages as stale if [`Self::record_written_page`] has recorded one. Call it before the
+    /// Marks the pages as stale if [`Self::record_written_pages`] has recorded one. Call it before the
     /// attributes are invalidated, so that the next read finds no such page.
     fn expire_partial_page(&self) {
         let mut inner = self.inner.lock();

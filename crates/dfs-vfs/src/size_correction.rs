@@ -78,13 +78,14 @@ impl SizeCorrections {
         files.entry(ino).or_default().opened_handles.push(handle);
     }
 
-    /// Records a WRITE to the bytes `page`, if a READ of it could be rejected, and returns whether it has.
-    /// The kernel has locked that page for the WRITE, as it does for a READ. `is_too_large` is as in
-    /// [`Self::judge`].
+    /// Records a WRITE to the bytes `pages`, if a READ of them could be rejected, and returns whether it has.
+    /// The kernel has locked those pages for the WRITE, as it does for a READ. The file now has `size` bytes,
+    /// and `is_too_large` is as in [`Self::judge`].
     pub(crate) fn record_write(
         &self,
         ino: InodeId,
-        page: Range<u64>,
+        mut pages: Range<u64>,
+        size: u64,
         is_too_large: bool,
         now: Instant,
     ) -> bool {
@@ -93,9 +94,16 @@ impl SizeCorrections {
             return false;
         }
         let dated = &mut files.entry(ino).or_default().dated_ranges;
-        // Only the last page matters, and a growing file would otherwise add a range for each of its pages.
-        dated.retain(|range| *range != page && range.end > page.start);
-        dated.push(page);
+        // A growing file must not add a range for each write. No READ before its end comes out short. Ranges
+        // beyond the end are merged instead: the kernel puts appends at the size that it has, so there can be many.
+        dated.retain(|range| {
+            let touches = range.start <= pages.end && pages.start <= range.end;
+            if touches {
+                pages = range.start.min(pages.start)..range.end.max(pages.end);
+            }
+            !touches && range.end > size
+        });
+        dated.push(pages);
         true
     }
 
@@ -163,10 +171,10 @@ mod tests {
     fn write_dates_a_request_for_its_page_also_during_a_hold() {
         let corrections = SizeCorrections::default();
         let now = Instant::now();
-        assert!(!corrections.record_write(FILE, 0..4096, false, now));
-        assert!(corrections.record_write(FILE, 0..4096, true, now));
+        assert!(!corrections.record_write(FILE, 0..4096, 10, false, now));
+        assert!(corrections.record_write(FILE, 0..4096, 10, true, now));
         assert_eq!(corrections.judge(FILE, 1, 0..4096, true, now), Correct);
-        assert!(corrections.record_write(FILE, 8192..12288, false, now));
+        assert!(corrections.record_write(FILE, 8192..12288, 9000, false, now));
         assert_eq!(corrections.judge(FILE, 1, 8192..12288, false, now), Correct);
     }
 

@@ -142,6 +142,25 @@ fn last_page_is_readable_after_a_remote_truncation_and_a_write() -> Result<()> {
 }
 
 #[test]
+fn pages_beyond_the_end_are_readable_after_a_remote_truncation_and_an_append() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let here = cluster.mount()?;
+    let there = cluster.mount()?;
+    files::write(&here.join("log"), &[1; 19_000])?;
+    let mut file = File::options()
+        .read(true)
+        .append(true)
+        .open(here.join("log"))?;
+    open(&there.join("log"))?.set_len(0)?;
+    file.sync_all()?;
+    // The kernel still has the old size, and so fills parts of two pages beyond the real end.
+    file.write_all(&[2; 3000])?;
+    ensure!(readers::read(&file, ReadMethod::Sendfile, 18_000, 10)?.is_empty());
+    ensure!(readers::read(&file, ReadMethod::Sendfile, 0, 1 << 16)? == [2; 3000]);
+    cluster.finish([here, there])
+}
+
+#[test]
 fn live_reader_sees_each_commit_without_a_sync_of_its_own() -> Result<()> {
     const LENGTH: usize = 8192;
     let mut cluster = Cluster::builder().start()?;

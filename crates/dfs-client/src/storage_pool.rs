@@ -236,6 +236,20 @@ impl StoragePool {
             .store(time >= SLOW_AFTER, Ordering::Relaxed);
     }
 
+    /// Returns the most that one attempt of an upload may take, if its caller waits for `deadline`.
+    ///
+    /// While uploads are fast, an attempt that has taken half of the deadline has met a silent node, and the
+    /// other half is needed for the next one. The connection does not always reveal such a node, because
+    /// other requests that are sent to it count as traffic. After a failure an attempt gets the whole
+    /// deadline, or a cluster that has become slow could never finish one.
+    pub(crate) fn upload_attempt_limit(&self, deadline: Duration) -> Duration {
+        if self.uploads_are_slow.load(Ordering::Relaxed) || !self.recently_failed().is_empty() {
+            deadline
+        } else {
+            deadline / 2
+        }
+    }
+
     /// Waits for the permit to upload a chunk of `bytes`. Returns `None` while uploads are fast and
     /// need no permit.
     pub(crate) async fn upload_permit(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
@@ -550,6 +564,19 @@ mod tests {
         assert_eq!(nodes.recently_failed(), [NodeId(4)]);
         nodes.clear_failures();
         assert!(nodes.recently_failed().is_empty());
+    }
+
+    #[test]
+    fn first_attempt_of_an_upload_leaves_time_for_a_second() {
+        const DEADLINE: Duration = Duration::from_secs(8);
+        let nodes = pool(None);
+        nodes.update_nodes(vec![address(1, "there", NodeState::Alive)]);
+        nodes.record_upload_time(SLOW_AFTER);
+        assert_eq!(nodes.upload_attempt_limit(DEADLINE), DEADLINE);
+        nodes.record_upload_time(Duration::from_millis(10));
+        assert_eq!(nodes.upload_attempt_limit(DEADLINE), DEADLINE / 2);
+        nodes.record_failure(NodeId(1));
+        assert_eq!(nodes.upload_attempt_limit(DEADLINE), DEADLINE);
     }
 
     #[test]

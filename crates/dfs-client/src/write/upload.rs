@@ -258,7 +258,7 @@ impl PutSender {
     fn attempt_timeout(&self, bytes: usize) -> Duration {
         let options = self.meta.options();
         chunk::transfer_timeout(options.rpc_timeout + RESPONSE_MARGIN, bytes as u64)
-            .min(options.deadline)
+            .min(self.storage.upload_attempt_limit(options.deadline))
     }
 
     /// Takes a placement and chooses its primary.

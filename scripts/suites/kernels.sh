@@ -103,6 +103,6 @@ for version in "${versions[@]}"; do
         -nodefaults -display none -serial stdio -no-reboot \
         -kernel "$kernel"/boot/vmlinuz-* -initrd "$dir/initramfs.cpio" -append 'console=ttyS0 loglevel=0 panic=-1 mitigations=off' \
         -virtfs local,path=/,mount_tag=root,readonly=on,security_model=none,multidevs=remap </dev/null |
-        tr -d '\r' | tee "$dir/console"
+        sed --unbuffered 's/\r//g' | tee "$dir/console"
     grep -qx 'the tests have passed' "$dir/console" || die "the tests have not passed on Linux $version"
 done

@@ -87,6 +87,8 @@ struct MountModel {
     views: Vec<Vec<u8>>,
     /// The smallest size to which another mount has truncated the file since then.
     truncated_to: Option<usize>,
+    /// Whether another mount has ever shortened the file, so that the kernel may have an older size.
+    was_shortened: bool,
 }
 
 impl MountModel {
@@ -102,6 +104,11 @@ impl MountModel {
 
     fn has_uncommitted_append(&self) -> bool {
         (self.uncommitted.iter()).any(|edit| matches!(edit, Edit::Append(_)))
+    }
+
+    /// Whether a read may be interrupted once, as a limitation in the documentation states.
+    fn may_interrupt_read(&self) -> bool {
+        self.truncated_to.is_some() || self.was_shortened && !self.uncommitted.is_empty()
     }
 
     /// Checks the bytes that a read of `length` bytes at `offset` has returned.
@@ -159,6 +166,7 @@ impl FileModel {
             let size = self.committed.len();
             if index != host && size < size_before {
                 mount.truncated_to = Some(size.min(mount.truncated_to.unwrap_or(size)));
+                mount.was_shortened = true;
             }
         }
     }
@@ -408,16 +416,18 @@ impl Sequence {
         }
         self.record(host, format!("{method:?} {length} bytes at {offset}"));
         let mount = &self.model.mounts[host];
-        match readers::read(self.hosts[host].reader(), method, offset as u64, length) {
-            // A limitation that the documentation states. A mapping reports SIGBUS as EFAULT here.
+        let read = || readers::read(self.hosts[host].reader(), method, offset as u64, length);
+        let bytes = match read() {
+            // A mapping reports SIGBUS as EFAULT here.
             Err(error)
-                if mount.truncated_to.is_some()
+                if mount.may_interrupt_read()
                     && matches!(error.raw_os_error(), Some(libc::EINTR | libc::EFAULT)) =>
             {
-                Ok(())
+                read().context("read again after an interruption")?
             }
-            bytes => mount.check_read(offset, length, &bytes?),
-        }
+            bytes => bytes?,
+        };
+        mount.check_read(offset, length, &bytes)
     }
 }
 

@@ -9,7 +9,10 @@
 declare -A release_of=([5.10]=bullseye [6.1]=bookworm)
 versions=(5.10 6.1)
 # Filters for the tests whose outcome depends on how the kernel caches names, attributes and pages, or ends a mount.
-tests=(open_files:: open_model:: mapped:: coherence:: rename:: hangs:: linearizability:: main_job::)
+tests=(open_files:: open_model:: mapped:: coherence:: rename:: linearizability:: main_job::files_on_a_mount
+    hangs::blocked_processes hangs::df_ls hangs::hung_or_dead_mount hangs::killed_mount hangs::status_socket)
+# This one has nothing to do with the kernel, and a step of it takes longer than its timeout in an emulator.
+excluded=open_files::commit_that_advances
 [ $# -lt 1 ] || versions=("$1")
 [ $# -lt 2 ] || tests=("${@:2}")
 
@@ -33,12 +36,12 @@ download_kernel() {
 # Prints the program that the guest runs once it has its root.
 guest_program() {
     printf 'export PATH=%q DFS_TEST_PROGRAMS=%q TMPDIR=/run/tmp\n' "$PATH" "$BIN"
-    # The model tests would run for hours in an emulator.
+    # The model test and the followers of a growing file would run for hours in an emulator.
     echo 'export DFS_TEST_CASES=4'
     printf 'cd %q; outcome=passed\n' "$ROOT/tests"
     local filter
     for filter in "${tests[@]}"; do
-        printf '%q --test-threads 1 %q || outcome=failed\n' "$test_program" "$filter"
+        printf '%q --test-threads 1 --skip %q %q || outcome=failed\n' "$test_program" $excluded "$filter"
     done
     # shellcheck disable=SC2016 # for the guest
     echo 'echo "the tests have $outcome"'
@@ -99,7 +102,7 @@ for version in "${versions[@]}"; do
     [ -d "$kernel" ] || download_kernel "$version" "$kernel"
     make_initramfs "$kernel" >"$dir/initramfs.cpio"
     # KVM would be faster, but in some virtual machines it is offered and then hangs the guest.
-    timeout -k 10 3h qemu-system-x86_64 -accel tcg -cpu Nehalem -smp 2 -m 4G \
+    timeout -k 10 3h qemu-system-x86_64 -accel tcg -cpu Westmere -smp 1 -m 4G \
         -nodefaults -display none -serial stdio -no-reboot \
         -kernel "$kernel"/boot/vmlinuz-* -initrd "$dir/initramfs.cpio" -append 'console=ttyS0 loglevel=0 panic=-1 mitigations=off' \
         -virtfs local,path=/,mount_tag=root,readonly=on,security_model=none,multidevs=remap </dev/null |

@@ -10,3 +10,14 @@ pub fn is_full() -> bool {
 pub fn scaled<T>(reduced: T, full: T) -> T {
     if is_full() { full } else { reduced }
 }
+
+/// Returns the number of cases that `DFS_TEST_CASES` asks for, or `default`.
+///
+/// # Errors
+/// The variable is not a number.
+pub fn cases(default: u64) -> anyhow::Result<u64> {
+    match std::env::var("DFS_TEST_CASES") {
+        Ok(text) => Ok(text.parse()?),
+        Err(_) => Ok(default),
+    }
+}

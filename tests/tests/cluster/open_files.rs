@@ -185,7 +185,8 @@ fn live_reader_sees_each_commit_without_a_sync_of_its_own() -> Result<()> {
 
 #[test]
 fn followers_of_a_growing_file_see_no_zeros() -> Result<()> {
-    let records = size::scaled(1000, 20_000);
+    const RECORDS_PER_CASE: u64 = 25;
+    let records = RECORDS_PER_CASE * size::cases(size::scaled(40, 800))?;
     let record = [b'x'; 100];
     let mut cluster = Cluster::builder().start()?;
     let writing = cluster.mount()?;

@@ -24,6 +24,7 @@ use dfs_test_model::rng::Rng;
 use dfs_tests::{
     Cluster, files,
     readers::{self, ReadMethod},
+    size,
 };
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
 
@@ -455,10 +456,7 @@ fn run_sequence(number: u64, paths: &[PathBuf]) -> Result<()> {
 
 #[test]
 fn open_descriptors_on_three_mounts_follow_the_commits() -> Result<()> {
-    let sequences = match std::env::var("DFS_TEST_CASES") {
-        Ok(text) => text.parse()?,
-        Err(_) => dfs_tests::size::scaled(40, 5000),
-    };
+    let sequences = size::cases(size::scaled(40, 5000))?;
     let mut cluster = Cluster::builder().start()?;
     let mounts = (HOSTS.iter())
         .map(|(_, options)| cluster.mount_with(options))

@@ -16,7 +16,7 @@ use std::{
     path::PathBuf,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -33,6 +33,8 @@ const CALLS_PER_SEQUENCE: u8 = 50;
 const WORKERS: usize = 4;
 /// Offsets and sizes stay below this, so that calls often meet in one page.
 const OFFSET_MAX: u64 = 20_000;
+/// A read may be interrupted if the kernel takes this long to repeat a rejected request.
+const STALL_MIN: Duration = Duration::from_millis(200);
 const STAT_PAUSE: Duration = Duration::from_millis(1);
 
 /// How a mount is configured and used.
@@ -107,9 +109,10 @@ impl MountModel {
         (self.uncommitted.iter()).any(|edit| matches!(edit, Edit::Append(_)))
     }
 
-    /// Whether a read may be interrupted once, as a limitation in the documentation states.
-    fn may_interrupt_read(&self) -> bool {
-        self.truncated_to.is_some() || self.was_shortened && !self.uncommitted.is_empty()
+    /// Whether a read that took `duration` may be interrupted, as a limitation in the documentation states.
+    fn may_interrupt_read(&self, duration: Duration) -> bool {
+        let is_at_risk = !self.uncommitted.is_empty() || duration >= STALL_MIN;
+        self.truncated_to.is_some() || self.was_shortened && is_at_risk
     }
 
     /// Checks the bytes that a read of `length` bytes at `offset` has returned.
@@ -418,10 +421,11 @@ impl Sequence {
         self.record(host, format!("{method:?} {length} bytes at {offset}"));
         let mount = &self.model.mounts[host];
         let read = || readers::read(self.hosts[host].reader(), method, offset as u64, length);
+        let started = Instant::now();
         let bytes = match read() {
             // A mapping reports SIGBUS as EFAULT here.
             Err(error)
-                if mount.may_interrupt_read()
+                if mount.may_interrupt_read(started.elapsed())
                     && matches!(error.raw_os_error(), Some(libc::EINTR | libc::EFAULT)) =>
             {
                 read().context("read again after an interruption")?

@@ -40,8 +40,8 @@ pub trait KernelCache: Send + Sync {
     fn invalidate_attr(&self, ino: InodeId);
     /// Invalidates cached data from `offset` on. Waits for reads and write-back of that range.
     fn invalidate_data(&self, ino: InodeId, offset: u64);
-    /// Extends the cached size of a file to `size` bytes; `last` is its last byte.
-    fn extend_size(&self, ino: InodeId, size: u64, last: u8);
+    /// Extends the cached size of a file to `size` bytes, without changing its data.
+    fn extend_size(&self, ino: InodeId, size: u64);
     /// Makes the kernel look a name up again before its next use, without detaching what is mounted
     /// on it. Waits for operations in the directory. Returns false without doing anything if the kernel
     /// cannot do that.
@@ -344,11 +344,11 @@ impl KernelState {
             .await;
     }
 
-    /// Extends the cached size of a file to `size` bytes; `last` is its last byte.
-    pub(crate) async fn extend_size(&self, ino: InodeId, size: u64, last: u8) {
+    /// Extends the cached size of a file to `size` bytes, without changing its data.
+    pub(crate) async fn extend_size(&self, ino: InodeId, size: u64) {
         self.notify_blocking(ino, move |kernel| {
-            kernel.extend_size(ino, size, last);
-            // A concurrent write may have changed that byte.
+            kernel.extend_size(ino, size);
+            // That has left an empty page, which the kernel would read without read-ahead.
             kernel.invalidate_data(ino, size - 1);
         })
         .await;

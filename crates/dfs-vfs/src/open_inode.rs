@@ -59,8 +59,6 @@ const RECALL_ATTEMPTS: u32 = 8;
 /// How long getattr and open(2) wait for the kernel to drop stale pages and to accept a larger size.
 /// That waits for reads in progress, and one may be stuck on an unresponsive storage node.
 const KERNEL_WAIT: Duration = Duration::from_secs(1);
-/// How long the last byte of a file is waited for, without which the kernel cannot be notified of a size.
-const LAST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of commits for one reader of a file to which more is appended during each of them.
 const SETTLE_ATTEMPTS: u32 = 3;
 /// Maximum number of open files that are refreshed concurrently in the background.
@@ -1534,23 +1532,16 @@ impl OpenInode {
     async fn catch_up_kernel(self: &Arc<Self>, file: &ClusterFile) -> Attr {
         let epoch = Some(self.cache_mode().1);
         let attr = file.attr();
-        let mut last_byte = None;
-        if attr.size > 0 && self.may_be_smaller_in_kernel() {
-            last_byte = self.read_byte(file, attr.size - 1).await;
-        }
+        let must_extend = attr.size > 0 && self.may_be_smaller_in_kernel();
         let invalidating = self.invalidating.lock().await;
         self.invalidate_pages_under(&invalidating).await;
-        // Another task may have got here first, and with a later byte.
+        // Another task may have got here first, and with a later size.
         if self.inner.lock().sized_epoch >= epoch {
             return attr;
         }
-        if let Some(last_byte) = last_byte.filter(|_| file.size() >= attr.size) {
+        if must_extend && file.size() >= attr.size {
             self.record_kernel_size(attr.size);
-            (self
-                .mount
-                .kernel()
-                .extend_size(self.ino, attr.size, last_byte))
-            .await;
+            self.mount.kernel().extend_size(self.ino, attr.size).await;
             // A truncation may have come between the reading of the size and the notification.
             self.record_kernel_size(attr.size);
             let size = file.size();
@@ -1560,23 +1551,9 @@ impl OpenInode {
                 self.invalidate_stale_pages();
             }
         }
-        // Also if the byte is unreadable. Replies then carry the size, so that a reader gets the bytes
-        // before the damage and an error, instead of an early end of the file.
         let mut inner = self.inner.lock();
         inner.sized_epoch = inner.sized_epoch.max(epoch);
         attr
-    }
-
-    /// Returns the byte at `offset`, unless the file has become shorter or cannot be read promptly.
-    async fn read_byte(&self, file: &ClusterFile, offset: u64) -> Option<u8> {
-        let reader = file.reader();
-        let error = match timeout(LAST_BYTE_TIMEOUT, reader.read_at(offset, 1).boxed()).await {
-            Ok(Ok(pieces)) => return pieces.iter().find_map(|piece| piece.first().copied()),
-            Ok(Err(error)) => Error::from(error),
-            Err(_) => Error::TimedOut(LAST_BYTE_TIMEOUT),
-        };
-        tracing::debug!(ino = self.ino.0, %error, "cannot extend the size in the kernel");
-        None
     }
 }
 

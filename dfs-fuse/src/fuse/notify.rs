@@ -4,7 +4,10 @@ use std::{
     ffi::OsStr,
     fs::File,
     io,
-    os::{fd::AsRawFd as _, unix::ffi::OsStrExt as _},
+    os::{
+        fd::{AsRawFd as _, OwnedFd},
+        unix::ffi::OsStrExt as _,
+    },
     path::{Path, PathBuf},
     sync::{
         Arc, Weak,
@@ -23,6 +26,8 @@ use parking_lot::Mutex;
 pub(crate) struct KernelNotifier {
     numbering: InodeNumbering,
     notifier: Notifier,
+    /// The connection of `notifier`, for a notification that it cannot send.
+    device: OwnedFd,
     submounts: SubmountProbe,
 }
 
@@ -125,10 +130,16 @@ fn has_changed(table: &File) -> bool {
 }
 
 impl KernelNotifier {
-    pub(crate) fn new(numbering: InodeNumbering, notifier: Notifier, mountpoint: PathBuf) -> Self {
+    pub(crate) fn new(
+        numbering: InodeNumbering,
+        notifier: Notifier,
+        device: OwnedFd,
+        mountpoint: PathBuf,
+    ) -> Self {
         Self {
             numbering,
             notifier,
+            device,
             submounts: SubmountProbe::new(mountpoint),
         }
     }
@@ -139,6 +150,53 @@ impl KernelNotifier {
         } else {
             INodeNo(self.numbering.number(ino))
         }
+    }
+}
+
+/// Makes the kernel extend the file `ino` so that it includes `offset`, without changing any page.
+///
+/// The only notification that extends a file is `FUSE_NOTIFY_STORE` with at least one byte. But no byte is safe
+/// to store: write(2) copies its data into the page cache, and the WRITE request refers to those pages. A byte
+/// that is stored before this process has read that request replaces one of the program's, and gets committed.
+///
+/// The kernel sets the size before it fetches the byte. This therefore passes a null pointer for the byte, and
+/// takes `EFAULT` as success. A kernel that did it the other way round would keep the old size until the next
+/// stat(2) or read(2), but no data would be wrong.
+fn announce_byte(device: &OwnedFd, ino: INodeNo, offset: u64) -> io::Result<()> {
+    const FUSE_NOTIFY_STORE: i32 = 4;
+    /// The sizes of `fuse_out_header` and `fuse_notify_store_out`.
+    const HEADER_BYTES: u32 = 16 + 24;
+    const DATA_BYTES: u32 = 1;
+    let header = [
+        &(HEADER_BYTES + DATA_BYTES).to_ne_bytes()[..],
+        &FUSE_NOTIFY_STORE.to_ne_bytes(),
+        // A notification answers no request.
+        &0_u64.to_ne_bytes(),
+        &ino.0.to_ne_bytes(),
+        &offset.to_ne_bytes(),
+        &DATA_BYTES.to_ne_bytes(),
+        // Padding.
+        &0_u32.to_ne_bytes(),
+    ]
+    .concat();
+    let parts = [
+        libc::iovec {
+            iov_base: header.as_ptr().cast_mut().cast(),
+            iov_len: header.len(),
+        },
+        libc::iovec {
+            iov_base: std::ptr::null_mut(),
+            iov_len: DATA_BYTES as usize,
+        },
+    ];
+    // SAFETY: `parts` has two entries and outlives the call. Only the kernel follows their pointers, and it
+    // checks them.
+    if unsafe { libc::writev(device.as_raw_fd(), parts.as_ptr(), 2) } >= 0 {
+        return Ok(());
+    }
+    match io::Error::last_os_error() {
+        error if error.raw_os_error() == Some(libc::EFAULT) => Ok(()),
+        error => Err(error),
     }
 }
 
@@ -166,13 +224,9 @@ impl KernelCache for KernelNotifier {
         );
     }
 
-    fn extend_size(&self, ino: InodeId, size: u64, last: u8) {
-        // The kernel derives the size from the byte that it has to store.
-        log_failure(
-            "the file size",
-            ino,
-            self.notifier.store(self.kernel_ino(ino), size - 1, &[last]),
-        );
+    fn extend_size(&self, ino: InodeId, size: u64) {
+        let outcome = announce_byte(&self.device, self.kernel_ino(ino), size - 1);
+        log_failure("the file size", ino, outcome);
     }
 
     fn expire_entry(&self, parent: InodeId, name: &[u8]) -> bool {

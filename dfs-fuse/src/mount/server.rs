@@ -373,9 +373,11 @@ impl<'a> MountStarter<'a> {
         fs: &Arc<FileSystem>,
         session: fuser::Session<FuseAdapter>,
     ) -> anyhow::Result<SessionResult> {
+        let device = session.as_fd().try_clone_to_owned();
         let notifier = KernelNotifier::new(
             fs.numbering(),
             session.notifier(),
+            device.context("cannot duplicate the FUSE connection")?,
             self.mountpoint.to_owned(),
         );
         fs.connect(Box::new(notifier));

@@ -183,6 +183,39 @@ fn live_reader_sees_each_commit_without_a_sync_of_its_own() -> Result<()> {
     cluster.finish([here, there])
 }
 
+/// The kernel is told of the other mount's appends while writes are on their way to the mount.
+#[test]
+fn growth_on_another_mount_changes_no_byte_of_an_append() -> Result<()> {
+    const RECORD_BYTES: usize = 256 << 10;
+    let records = 5 * size::cases(40)? as usize;
+    let mut cluster = Cluster::builder().start()?;
+    let here = cluster.mount()?;
+    let there = cluster.mount()?;
+    let path = here.join("log");
+    files::write(&path, b"")?;
+    let append = |path: &Path| File::options().append(true).open(path);
+    let mut large = append(&path)?;
+    let mut small = append(&there.join("log"))?;
+    let record = vec![2; RECORD_BYTES];
+    for round in 0..records {
+        small.write_all(&[1; 5000])?;
+        small.sync_all()?;
+        thread::scope(|scope| {
+            let stat_caller = scope.spawn(|| fs::metadata(&path));
+            // The notification that stat(2) causes must meet the write in some round.
+            thread::sleep(Duration::from_micros(round as u64 % 100 * 30));
+            large.write_all(&record)?;
+            stat_caller.join().expect("does not panic")
+        })?;
+        large.sync_all()?;
+    }
+    drop((large, small));
+    let content = fs::read(there.join("log"))?;
+    let intact_bytes: usize = content.iter().map(|byte| usize::from(*byte == 2)).sum();
+    ensure!(intact_bytes == records * RECORD_BYTES);
+    cluster.finish([here, there])
+}
+
 #[test]
 fn followers_of_a_growing_file_see_no_zeros() -> Result<()> {
     const RECORDS_PER_CASE: u64 = 25;

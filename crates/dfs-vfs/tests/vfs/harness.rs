@@ -43,7 +43,7 @@ pub(crate) const LONG_DEADLINE: Duration = Duration::from_secs(300);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum PageNotification {
     Invalidate(InodeId),
-    Extend(InodeId, u64, u8),
+    Extend(InodeId, u64),
 }
 
 /// Stands in for the kernel, and records its notifications.
@@ -61,10 +61,8 @@ impl KernelCache for RecordingKernel {
     fn invalidate_data(&self, ino: InodeId, _: u64) {
         self.0.lock().push(PageNotification::Invalidate(ino));
     }
-    fn extend_size(&self, ino: InodeId, size: u64, last: u8) {
-        self.0
-            .lock()
-            .push(PageNotification::Extend(ino, size, last));
+    fn extend_size(&self, ino: InodeId, size: u64) {
+        self.0.lock().push(PageNotification::Extend(ino, size));
     }
     fn has_submounts(&self) -> bool {
         false

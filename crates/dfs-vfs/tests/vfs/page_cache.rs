@@ -84,7 +84,7 @@ async fn open_extends_a_cached_size_that_is_too_small() {
     assert!(
         b.kernel
             .notifications()
-            .contains(&PageNotification::Extend(ino, 6, b'r'))
+            .contains(&PageNotification::Extend(ino, 6))
     );
 }
 
@@ -103,7 +103,7 @@ async fn padded_page_is_dropped_before_the_size_is_extended() {
     assert_eq!(follower.attr().await.size, 6);
     let expected = [
         PageNotification::Invalidate(ino),
-        PageNotification::Extend(ino, 6, b'o'),
+        PageNotification::Extend(ino, 6),
     ];
     assert_eq!(b.kernel.notifications()[..2], expected);
 }

@@ -106,13 +106,21 @@ pub fn loop_devices() -> Result<()> {
 /// # Errors
 /// The kernel is older.
 pub fn linux(major: u32, minor: u32) -> Result<()> {
+    available(
+        &format!("Linux {major}.{minor} or later"),
+        is_linux_at_least(major, minor)?,
+    )
+}
+
+/// Returns whether the kernel is Linux `major`.`minor` or later, without requiring that.
+///
+/// # Errors
+/// The version cannot be read.
+pub fn is_linux_at_least(major: u32, minor: u32) -> Result<bool> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let numbers = release.split(|character: char| !character.is_ascii_digit());
     let version: Vec<u32> = numbers.take(2).map(str::parse).collect::<Result<_, _>>()?;
-    available(
-        &format!("Linux {major}.{minor} or later"),
-        version[..] >= [major, minor][..],
-    )
+    Ok(version[..] >= [major, minor][..])
 }
 
 /// Requires a kernel on which a new process can take over a FUSE mount.

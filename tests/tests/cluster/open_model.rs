@@ -24,7 +24,7 @@ use dfs_test_model::rng::Rng;
 use dfs_tests::{
     Cluster, files,
     readers::{self, ReadMethod},
-    size,
+    require, size,
 };
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
 
@@ -35,6 +35,8 @@ const WORKERS: usize = 4;
 const OFFSET_MAX: u64 = 20_000;
 /// A read may be interrupted if the kernel takes this long to repeat a rejected request.
 const STALL_MIN: Duration = Duration::from_millis(200);
+/// Even on a slow machine, one of this many attempts of a read must succeed.
+const INTERRUPTIONS_MAX: u32 = 10;
 const STAT_PAUSE: Duration = Duration::from_millis(1);
 
 /// How a mount is configured and used.
@@ -109,10 +111,16 @@ impl MountModel {
         (self.uncommitted.iter()).any(|edit| matches!(edit, Edit::Append(_)))
     }
 
-    /// Whether a read that took `duration` may be interrupted, as a limitation in the documentation states.
-    fn may_interrupt_read(&self, duration: Duration) -> bool {
-        let is_at_risk = !self.uncommitted.is_empty() || duration >= STALL_MIN;
-        self.truncated_to.is_some() || self.was_shortened && is_at_risk
+    /// Whether a read may be interrupted, as a limitation in the documentation states. It has been interrupted
+    /// `interruptions` times before, and all its attempts have taken `duration`.
+    fn may_interrupt_read(&self, interruptions: u32, duration: Duration) -> bool {
+        let has_stalled = duration >= STALL_MIN * interruptions.max(1);
+        let is_at_risk = self.truncated_to.is_some()
+            || !self.uncommitted.is_empty()
+            || matches!(require::is_linux_at_least(6, 1), Ok(false));
+        self.was_shortened
+            && interruptions < INTERRUPTIONS_MAX
+            && (has_stalled || is_at_risk && interruptions == 0)
     }
 
     /// Checks the bytes that a read of `length` bytes at `offset` has returned.
@@ -420,17 +428,21 @@ impl Sequence {
         }
         self.record(host, format!("{method:?} {length} bytes at {offset}"));
         let mount = &self.model.mounts[host];
-        let read = || readers::read(self.hosts[host].reader(), method, offset as u64, length);
         let started = Instant::now();
-        let bytes = match read() {
-            // A mapping reports SIGBUS as EFAULT here.
-            Err(error)
-                if mount.may_interrupt_read(started.elapsed())
-                    && matches!(error.raw_os_error(), Some(libc::EINTR | libc::EFAULT)) =>
-            {
-                read().context("read again after an interruption")?
+        let mut interruptions = 0;
+        let bytes = loop {
+            match readers::read(self.hosts[host].reader(), method, offset as u64, length) {
+                // A mapping reports SIGBUS as EFAULT here.
+                Err(error)
+                    if matches!(error.raw_os_error(), Some(libc::EINTR | libc::EFAULT))
+                        && mount.may_interrupt_read(interruptions, started.elapsed()) =>
+                {
+                    interruptions += 1;
+                }
+                bytes => {
+                    break bytes.with_context(|| format!("after {interruptions} interruptions"))?;
+                }
             }
-            bytes => bytes?,
         };
         mount.check_read(offset, length, &bytes)
     }

@@ -49,7 +49,7 @@ guest_program() {
 
 # make_initramfs KERNEL_DIRECTORY: prints an archive that mounts this machine's root, and runs the guest program in it.
 make_initramfs() {
-    local tree=$dir/initramfs-${1##*/} modules=(virtio_pci 9pnet_virtio 9p fuse) release
+    local tree=$dir/initramfs-${1##*/} modules=(virtio_pci 9pnet_virtio 9p fuse bridge veth) release
     release=$(ls "$1/lib/modules")
     mkdir -p "$tree/bin" "$tree/root"
     cp /usr/bin/busybox "$tree/bin"

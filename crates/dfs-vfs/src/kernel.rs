@@ -344,12 +344,14 @@ impl KernelState {
             .await;
     }
 
-    /// Extends the cached size of a file to `size` bytes, without changing its data.
-    pub(crate) async fn extend_size(&self, ino: InodeId, size: u64) {
+    /// Extends the cached size of a file, which is at least `old_size` bytes, to `size` bytes.
+    pub(crate) async fn extend_size(&self, ino: InodeId, old_size: u64, size: u64) {
         self.notify_blocking(ino, move |kernel| {
             kernel.extend_size(ino, size);
-            // That has left an empty page, which the kernel would read without read-ahead.
-            kernel.invalidate_data(ino, size - 1);
+            // A write beyond the old size may have come first. The kernel then took the rest of the old last
+            // page for a hole and filled it with zeros, although another mount has written those bytes.
+            // The notification has also left an empty page, which would be read without read-ahead.
+            kernel.invalidate_data(ino, old_size.min(size - 1));
         })
         .await;
     }

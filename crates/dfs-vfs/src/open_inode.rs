@@ -1540,8 +1540,10 @@ impl OpenInode {
             return attr;
         }
         if must_extend && file.size() >= attr.size {
+            let old_size = self.inner.lock().kernel_size.min();
             self.record_kernel_size(attr.size);
-            self.mount.kernel().extend_size(self.ino, attr.size).await;
+            let kernel = self.mount.kernel();
+            kernel.extend_size(self.ino, old_size, attr.size).await;
             // A truncation may have come between the reading of the size and the notification.
             self.record_kernel_size(attr.size);
             let size = file.size();

@@ -183,6 +183,29 @@ fn live_reader_sees_each_commit_without_a_sync_of_its_own() -> Result<()> {
     cluster.finish([here, there])
 }
 
+#[test]
+fn write_beyond_an_outdated_size_does_not_hide_what_another_mount_has_added() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let here = cluster.mount()?;
+    let there = cluster.mount()?;
+    for round in 0..size::cases(40)? {
+        let name = round.to_string();
+        files::write(&here.join(&name), &[1; 1000])?;
+        let file = open(&here.join(&name))?;
+        let other = open(&there.join(&name))?;
+        other.write_all_at(&[1; 4000], 1000)?;
+        other.sync_all()?;
+        // In some round, the page is read again before the kernel has been told the new size.
+        thread::sleep(Duration::from_micros(round * 500));
+        file.read_exact_at(&mut [0; 10], 0)?;
+        file.write_all_at(&[2], 10_000)?;
+        rustix::fs::flock(&file, rustix::fs::FlockOperation::LockExclusive)?;
+        let seen = readers::read(&file, ReadMethod::Map, 0, 5000)?;
+        ensure!(seen == [1; 5000], "round {round}");
+    }
+    cluster.finish([here, there])
+}
+
 /// The kernel is told of the other mount's appends while writes are on their way to the mount.
 #[test]
 fn growth_on_another_mount_changes_no_byte_of_an_append() -> Result<()> {

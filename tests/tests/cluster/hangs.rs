@@ -34,20 +34,21 @@ const LONG_TIMEOUT: &str = "300s";
 /// `|` runs in advance, the rest when triggered.
 ///
 /// Each program is a single process, because the child of a killed shell would survive and continue
-/// to write.
+/// to write. No two of them change or search the same subdirectory: Linux locks a directory for a
+/// change, and a process that waits for that lock never reaches the mount and cannot be killed.
 const PROGRAMS: [(&str, &str); 10] = [
     ("read", "exec 3<$D/big | exec cat <&3 >/dev/null"),
     (
         "write and close",
         "exec 3>$D/half | exec head -c 9000000 /dev/zero >&3",
     ),
-    ("append", ": | echo more >>$D/small"),
-    ("list", ": | exec ls $D/dir"),
-    ("stat", ": | exec stat $D/dir/inner/f"),
-    ("create", ": | echo x >$D/new"),
-    ("make a directory", ": | exec mkdir $D/newdir"),
-    ("rename", ": | exec mv $D/from $D/to"),
-    ("remove", ": | exec rm -f $D/gone"),
+    ("append", ": | echo more >>$D/append/small"),
+    ("list", ": | exec ls $D/list"),
+    ("stat", ": | exec stat $D/stat/f"),
+    ("create", ": | echo x >$D/create/new"),
+    ("make a directory", ": | exec mkdir $D/mkdir/new"),
+    ("rename", ": | exec mv $D/rename/from $D/rename/to"),
+    ("remove", ": | exec rm -f $D/remove/gone"),
     ("df", ": | exec df $D"),
 ];
 
@@ -101,8 +102,12 @@ impl Drop for GatedProcess {
 }
 
 fn prepare(mount: &Mount) -> Result<()> {
-    fs::create_dir_all(mount.join("dir/inner"))?;
-    for name in ["small", "from", "gone", "dir/inner/f"] {
+    for dir in [
+        "append", "list", "stat", "create", "mkdir", "rename", "remove",
+    ] {
+        fs::create_dir_all(mount.join(dir))?;
+    }
+    for name in ["append/small", "stat/f", "rename/from", "remove/gone"] {
         files::write(&mount.join(name), b"x")?;
     }
     files::write(&mount.join("big"), &files::noise(1, 2 * CHUNK + 5))?;
@@ -133,7 +138,7 @@ fn ensure_mount_works(mount: &Mount) -> Result<()> {
     ensure!(fs::read(mount.join("big"))? == files::noise(1, 2 * CHUNK + 5));
     fs::write(mount.join("half"), b"whole")?;
     ensure!(fs::read(mount.join("half"))? == b"whole");
-    let _ = fs::remove_dir(mount.join("newdir"));
+    let _ = fs::remove_dir(mount.join("mkdir/new"));
     prepare(mount)
 }
 
@@ -384,7 +389,7 @@ fn status_socket_responds_and_abort_fails_pending_requests() -> Result<()> {
         "{mount_status}"
     );
     signal(&mut cluster, "", libc::SIGSTOP)?;
-    let mut list = GatedProcess::start("list", ": | exec ls $D/dir", mount.path())?;
+    let mut list = GatedProcess::start("list", ": | exec ls $D/list", mount.path())?;
     list.trigger()?;
     wait::until("the pending operation is reported", || {
         status(&mount).is_ok_and(|mount_status| {

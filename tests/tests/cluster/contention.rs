@@ -7,9 +7,11 @@ use std::{
     path::{Path, PathBuf},
     sync::Barrier,
     thread,
+    time::Instant,
 };
 
 use anyhow::{Result, ensure};
+use dfs_lease::LEASE_TERM;
 use dfs_tests::{Cluster, Mount, cluster::Builder, files, require};
 use rustix::fs::{XattrFlags, getxattr, listxattr, setxattr};
 
@@ -39,6 +41,19 @@ struct BusyDirectory {
 impl BusyDirectory {
     fn start() -> Result<Self> {
         Self::start_with(Cluster::builder())
+    }
+
+    /// Like [`Self::start`], for tests that count requests.
+    ///
+    /// The leases from before the contention end only with their term. Until then every change recalls the
+    /// directory's attributes from the other mounts, which costs one more request for each operation.
+    fn start_in_steady_state() -> Result<Self> {
+        let busy = Self::start()?;
+        let contended_at = Instant::now();
+        while contended_at.elapsed() < LEASE_TERM {
+            contend(&busy.dirs)?;
+        }
+        Ok(busy)
     }
 
     fn start_with(builder: Builder) -> Result<Self> {
@@ -90,7 +105,7 @@ impl BusyDirectory {
 #[test]
 fn operations_in_a_busy_directory_take_at_most_two_requests() -> Result<()> {
     require::root()?;
-    let busy = BusyDirectory::start()?;
+    let busy = BusyDirectory::start_in_steady_state()?;
     let create = busy.requests_per_call(|dir, call| {
         Ok(files::write(&dir.join(call.to_string()), b"content")?)
     })?;
@@ -112,7 +127,7 @@ fn operations_in_a_busy_directory_take_at_most_two_requests() -> Result<()> {
 
 #[test]
 fn files_that_are_visited_in_order_are_leased_in_advance_and_stay_coherent() -> Result<()> {
-    let busy = BusyDirectory::start()?;
+    let busy = BusyDirectory::start_in_steady_state()?;
     let counted = |call: usize| format!("{}-{}", call % 3, call / 3);
     let sorted = |call: usize| format!("{}-{:03}", call % 3, call / 3 * 7);
     for name in [counted, sorted] {

@@ -64,7 +64,7 @@ pub(super) struct StreamWriter<'a> {
     locators: &'a [v1::InodeLocator],
     /// The inode for each index of the page, once it has been used.
     located: Vec<Option<InodeId>>,
-    /// The directories that the page has created or moved, in that order.
+    /// The directories that the page has created or moved.
     added_directories: Vec<InodeId>,
 }
 
@@ -114,11 +114,8 @@ impl<'a> StreamWriter<'a> {
             }
         }
         // The depth is not checked, because the target may be deeper in its cluster than the source. The
-        // heights are needed after a promotion. Parents precede their entries, so in the reverse order a
-        // chain of new directories raises each ancestor once, and not once for each of its levels.
-        for dir in self.added_directories.iter().rev() {
-            height::propagate(self.state, *dir);
-        }
+        // heights are needed after a promotion.
+        height::propagate_all(self.state, &self.added_directories);
         // A copy, because the page refers to the buffer of a whole request.
         self.transfer.cursor = page.cursor.to_vec().into();
         self.transfer.is_complete = page.is_last;

@@ -262,6 +262,20 @@ fn nested_directories_take_as_many_pages_as_adjacent_ones() {
 }
 
 #[test]
+fn path_with_a_side_branch_at_every_level_stays_within_the_work_budget() {
+    let mut mirror = MirrorFixture::new();
+    let source = mirror.source;
+    mirror.create(mkdir(source, "a"));
+    for _ in 0..1300 {
+        let top = mirror.create(mkdir(source, "new"));
+        mirror.create(mkdir(top, "b"));
+        mirror.run(rename((source, "a"), (top, "a"))).unwrap();
+        mirror.run(rename((source, "new"), (source, "a"))).unwrap();
+    }
+    mirror.sync().unwrap();
+}
+
+#[test]
 fn deepest_tree_is_mirrored_and_keeps_its_limit_after_a_promotion() {
     const LIMIT: usize = 8;
     let mut mirror = MirrorFixture::new();

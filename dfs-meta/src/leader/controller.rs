@@ -158,7 +158,7 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
         infallible(|| {
             leader.trimmer.tick(|chunk| {
                 let moved_from = leader.rebalance.moved_from(chunk);
-                moved_from.or_else(|| leader.replicas.surplus_reporter(chunk))
+                leader.replicas.preferred_victim(chunk, moved_from)
             })
         })
     });

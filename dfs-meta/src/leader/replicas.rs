@@ -68,6 +68,7 @@ use super::{
     jobs::JobDispatcher,
     sessions::{SessionManager, table::PinSnapshot},
     term::LeaderTerm,
+    trim::PreferredVictim,
 };
 use crate::blocking::allow_blocking;
 
@@ -145,8 +146,8 @@ pub(crate) struct ReplicaTracker {
     abandon_limiter: Mutex<AbandonLimiter>,
     verify_queue: VerifyQueue,
     unchecked: Mutex<UncheckedReplicas>,
-    /// The node that has reported a replica of a chunk that had enough of them.
-    surplus: Mutex<LruCache<ChunkId, NodeId>>,
+    /// The replica that was reported for a chunk that had enough of them, or that was found to be false.
+    surplus: Mutex<LruCache<ChunkId, PreferredVictim>>,
 }
 
 impl ReplicaTracker {
@@ -365,12 +366,16 @@ impl ReplicaTracker {
                         }
                     }
                     Some(record) => {
-                        if !metadata
+                        if metadata
                             .chunks()
                             .redundancy_of(&record)
                             .is_under_replicated()
                         {
-                            self.surplus.lock().put(chunk, node);
+                            // An earlier replica on this node may have been false.
+                            self.expect_copy(chunk, node);
+                        } else {
+                            let victim = PreferredVictim::Unsolicited(node);
+                            self.surplus.lock().put(chunk, victim);
                         }
                         unrecorded.push(*replica);
                     }
@@ -439,10 +444,19 @@ impl ReplicaTracker {
         Ok(refused)
     }
 
-    /// Returns the node whose report has made `chunk` over-replicated. Only its own word supports
-    /// that replica, so it must not displace another.
-    pub(super) fn surplus_reporter(&self, chunk: ChunkId) -> Option<NodeId> {
-        self.surplus.lock().peek(&chunk).copied()
+    /// Returns the replica of `chunk` that a trim should delete. `moved_from` is the node that the chunk is
+    /// being moved away from, if any.
+    pub(super) fn preferred_victim(
+        &self,
+        chunk: ChunkId,
+        moved_from: Option<NodeId>,
+    ) -> Option<PreferredVictim> {
+        let surplus = self.surplus.lock().peek(&chunk).copied();
+        match surplus {
+            Some(PreferredVictim::False(_)) => surplus,
+            // The new replica of a move looks unsolicited until its job ends.
+            _ => moved_from.map(PreferredVictim::MoveSource).or(surplus),
+        }
     }
 
     /// Adds to the metadata the replicas that a job has created on its own node, or that a second node has
@@ -460,10 +474,13 @@ impl ReplicaTracker {
         Ok(())
     }
 
-    /// Records that a job has created the replica of `chunk` on `node`, which has looked like a surplus.
+    /// Records that the replica of `chunk` on `node` is wanted, although it may have looked like a surplus.
     pub(super) fn expect_copy(&self, chunk: ChunkId, node: NodeId) {
         let mut surplus = self.surplus.lock();
-        if surplus.peek(&chunk) == Some(&node) {
+        if surplus
+            .peek(&chunk)
+            .is_some_and(|victim| victim.node() == node)
+        {
             surplus.pop(&chunk);
         }
     }
@@ -490,7 +507,8 @@ impl ReplicaTracker {
             }
         });
         for chunk in forged {
-            if self.surplus.lock().put(chunk, node) != Some(node) {
+            let victim = PreferredVictim::False(node);
+            if self.surplus.lock().put(chunk, victim) != Some(victim) {
                 tracing::warn!(%node, %chunk, "a replica has another SHA-256 than its chunk");
             }
             self.jobs.table().cancel_trim(chunk);

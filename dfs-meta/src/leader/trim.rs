@@ -35,6 +35,7 @@ use dfs_proto::{status::RpcError, v1};
 use dfs_types::{ChunkId, NodeId, layout::Replicas, node::NodeState};
 use parking_lot::Mutex;
 
+pub(super) use self::planner::PreferredVictim;
 use self::planner::TrimPreference;
 use super::{
     chunk_reports::ChunkReportScheduler,
@@ -89,9 +90,9 @@ impl ReplicaTrimmer {
         }
     }
 
-    /// Abandons stalled deletions and plans a round. `preferred` returns the node whose replica of
-    /// a chunk is trimmed in preference to the others.
-    pub(super) fn tick(&self, preferred: impl Fn(ChunkId) -> Option<NodeId>) {
+    /// Abandons stalled deletions and plans a round. `preferred` returns the replica of a chunk
+    /// that is trimmed in preference to the others.
+    pub(super) fn tick(&self, preferred: impl Fn(ChunkId) -> Option<PreferredVictim>) {
         allow_blocking(|| {
             self.abandon_stalled_deletions();
             self.plan(preferred);
@@ -122,7 +123,7 @@ impl ReplicaTrimmer {
     }
 
     /// Plans trims for the next over-replicated chunks whose replicas are all on stable nodes.
-    fn plan(&self, preferred: impl Fn(ChunkId) -> Option<NodeId>) {
+    fn plan(&self, preferred: impl Fn(ChunkId) -> Option<PreferredVictim>) {
         let metadata = self.term.snapshot();
         let report = self.redundancy.latest();
         let grace = self.term.settings().trim_grace;

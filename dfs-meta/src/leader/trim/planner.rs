@@ -15,11 +15,32 @@ use crate::leader::{
     stripes::domains::DomainLimits,
 };
 
+/// A replica that a trim should delete rather than another, and why.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::leader) enum PreferredVictim {
+    /// The node has read the replica and found another SHA-256 than the metadata records. The replica
+    /// protects against no failure, so it is deleted wherever it is.
+    False(NodeId),
+    /// The chunk is being moved away from the node.
+    MoveSource(NodeId),
+    /// The node has reported a replica that nobody asked for. Only the node's word supports it, so it
+    /// displaces another replica only if that improves the spread, as after the return of a disk.
+    Unsolicited(NodeId),
+}
+
+impl PreferredVictim {
+    pub(in crate::leader) fn node(self) -> NodeId {
+        match self {
+            Self::False(node) | Self::MoveSource(node) | Self::Unsolicited(node) => node,
+        }
+    }
+}
+
 /// What decides between the replicas of a chunk, apart from the nodes.
 #[derive(Clone, Copy, Default)]
 pub(super) struct TrimPreference {
-    /// The node whose replica is deleted if possible.
-    pub(super) victim: Option<NodeId>,
+    /// The replica that is deleted unless the chunk is safer with it than with another.
+    pub(super) victim: Option<PreferredVictim>,
     /// The storage class on which the chunk belongs.
     pub(super) class: Option<StorageClass>,
 }
@@ -27,11 +48,14 @@ pub(super) struct TrimPreference {
 /// Rank of a replica for deletion; the highest score is deleted. The field order is the policy.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct TrimScore {
-    /// Whether the chunk is being moved away from the node, or the node has reported a
-    /// replica that nobody asked for.
-    is_preferred: bool,
+    /// Whether the replica is [`PreferredVictim::False`].
+    is_false: bool,
     /// Failure domains shared with the other replicas, see [`Candidate::shared_domains`].
     shared_domains: usize,
+    /// Other replicas in the same rack. The loss of a rack takes more replicas than that of a host.
+    in_rack: usize,
+    /// Whether the replica is the [`PreferredVictim`].
+    is_preferred: bool,
     /// Whether the node has another storage class than the chunk should be on.
     off_class: bool,
     /// Whether its node recently failed or is flapping.
@@ -42,7 +66,7 @@ struct TrimScore {
     id: NodeId,
 }
 
-/// Returns the trim of the preferred victim if possible, otherwise of the worst-placed one.
+/// Returns the trim of the replica with the highest [`TrimScore`].
 /// Returns `None` unless `wanted` other replicas remain on nodes in service.
 ///
 /// Replicas on other nodes are neither counted nor chosen. A suspect or dead node cannot execute a
@@ -61,6 +85,14 @@ pub(super) fn plan(
     }
     let victim = worst_placed(&verifiers, &verifiers, candidates, preference)?;
     verifiers.retain(|id| *id != victim);
+    // The replicas that stay in the end must be the ones that are verified. If any `wanted` would do,
+    // two in one rack could justify deleting the last intact replica in another.
+    if preference.victim != Some(PreferredVictim::False(victim)) {
+        while verifiers.len() > wanted as usize {
+            let next = worst_placed(&verifiers, &verifiers, candidates, preference)?;
+            verifiers.retain(|id| *id != next);
+        }
+    }
     Some(TrimSpec {
         victim,
         verifiers,
@@ -93,11 +125,16 @@ pub(super) fn plan_member(
     let mut spare = Replicas::from_slice(in_service.of(index));
     spare.retain(|victim| {
         let keeps_spread = |holders| spread(&without(holders, *victim)) == spread(holders);
+        let is_false = preference.victim == Some(PreferredVictim::False(*victim));
         without(&in_service, *victim).is_complete()
-            && keeps_spread(&in_service)
-            && keeps_spread(&staying)
+            && (is_false || (keeps_spread(&in_service) && keeps_spread(&staying)))
     });
-    let victim = worst_placed(&spare, &in_service.nodes(), candidates, preference)?;
+    let victim = match preference.victim {
+        // A move to another class may bring members closer together, within the limits that decide which
+        // failures the stripe survives. Trimming the new replica instead would repeat that move for ever.
+        Some(PreferredVictim::MoveSource(source)) if spare.contains(&source) => source,
+        _ => worst_placed(&spare, &in_service.nodes(), candidates, preference)?,
+    };
     let verifiers = Replicas::from_slice(without(&in_service, victim).of(index));
     Some(TrimSpec {
         victim,
@@ -127,8 +164,10 @@ fn worst_placed(
         .iter()
         .filter_map(find)
         .max_by_key(|node| TrimScore {
-            is_preferred: preference.victim == Some(node.id),
+            is_false: preference.victim == Some(PreferredVictim::False(node.id)),
             shared_domains: others(node.id).map(|o| node.shared_domains(o)).sum(),
+            in_rack: others(node.id).filter(|o| o.rack == node.rack).count(),
+            is_preferred: preference.victim.map(PreferredVictim::node) == Some(node.id),
             off_class: !node.is_in(preference.class),
             recently_failed: node.recently_failed,
             utilization: node.used_bytes.saturating_mul(1000) / node.capacity_bytes.max(1),
@@ -173,9 +212,77 @@ mod tests {
 
     fn prefer(victim: Option<NodeId>) -> TrimPreference {
         TrimPreference {
-            victim,
+            victim: victim.map(PreferredVictim::MoveSource),
             class: None,
         }
+    }
+
+    fn with_victim(victim: PreferredVictim) -> TrimPreference {
+        TrimPreference {
+            victim: Some(victim),
+            class: None,
+        }
+    }
+
+    /// Nodes 1, 2 and so on, each with its rack and its host.
+    fn located(places: &[(&str, &str)]) -> Vec<Candidate> {
+        let locate = |(id, (rack, host)): (u32, &(&str, &str))| Candidate {
+            host: (*host).into(),
+            ..node(id, Alive, rack, 0)
+        };
+        (1..).zip(places).map(locate).collect()
+    }
+
+    /// Trims a chunk that is on all `nodes`, and has one replica too many.
+    fn victim_among(nodes: &[Candidate], preferred: PreferredVictim) -> Option<u32> {
+        let all: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
+        let wanted = all.len() as u32 - 1;
+        plan(&all, wanted, nodes, with_victim(preferred)).map(|trim| trim.victim.0)
+    }
+
+    #[test]
+    fn only_a_false_replica_is_trimmed_at_the_cost_of_a_rack_or_host() {
+        let layouts: [&[(&str, &str)]; 3] = [
+            &[("b", "h"), ("a", "i"), ("a", "j"), ("a", "k")],
+            &[("b", "h"), ("a", "i"), ("a", "j")],
+            &[("", "h"), ("", "i"), ("", "i")],
+        ];
+        let first = NodeId(1);
+        for places in layouts {
+            let nodes = located(places);
+            let last = Some(places.len() as u32);
+            assert_eq!(
+                victim_among(&nodes, PreferredVictim::Unsolicited(first)),
+                last
+            );
+            assert_eq!(
+                victim_among(&nodes, PreferredVictim::MoveSource(first)),
+                last
+            );
+            assert_eq!(victim_among(&nodes, PreferredVictim::False(first)), Some(1));
+        }
+    }
+
+    #[test]
+    fn unsolicited_replica_is_victim_if_it_adds_no_spread() {
+        let nodes = located(&[("a", "h"), ("a", "i"), ("b", "j"), ("b", "k")]);
+        let preferred = PreferredVictim::Unsolicited(NodeId(1));
+        assert_eq!(victim_among(&nodes, preferred), Some(1));
+    }
+
+    #[test]
+    fn crowded_rack_loses_a_replica_before_a_crowded_host() {
+        let nodes = located(&[("a", "h"), ("a", "i"), ("a", "j"), ("b", "k"), ("b", "k")]);
+        let preferred = PreferredVictim::Unsolicited(NodeId(5));
+        assert_eq!(victim_among(&nodes, preferred), Some(3));
+    }
+
+    #[test]
+    fn trim_needs_a_verified_replica_in_each_rack() {
+        let nodes = located(&[("a", "h"), ("a", "i"), ("b", "j"), ("b", "k")]);
+        let trim = plan(&ids(&[1, 2, 3, 4]), 2, &nodes, prefer(None)).expect("over-replicated");
+        assert_eq!((trim.victim, trim.required), (NodeId(4), 2));
+        assert_eq!(trim.verifiers[..], ids(&[1, 3]));
     }
 
     #[test]
@@ -241,7 +348,7 @@ mod tests {
         let all = ids(&[1, 2, 3, 4]);
         let trim = plan(&all, 2, &nodes, prefer(Some(NodeId(1)))).expect("over-replicated");
         assert_eq!(trim.victim, NodeId(1));
-        assert_eq!(trim.verifiers[..], ids(&[2, 3, 4]));
+        assert_eq!(trim.verifiers[..], ids(&[2, 3]));
         nodes[0].state = Suspect;
         let trim = plan(&all, 2, &nodes, prefer(Some(NodeId(1)))).expect("over-replicated");
         assert_eq!(trim.victim, NodeId(4));
@@ -280,6 +387,23 @@ mod tests {
         // Until it has, nothing is trimmed.
         nodes[4].state = Dead;
         assert!(plan_member(&stripe, 4, &nodes, prefer(None)).is_none());
+    }
+
+    #[test]
+    fn returning_member_stays_if_it_spreads_the_stripe() {
+        // Node 8 is alone in its rack, and node 5 shares one with another member.
+        let (stripe, mut nodes) = across_racks([&[4], &[5, 8]]);
+        nodes.push(node(8, Alive, "d", 0));
+        let victim = |preferred| {
+            plan_member(&stripe, 5, &nodes, with_victim(preferred)).map(|trim| trim.victim.0)
+        };
+        assert_eq!(victim(PreferredVictim::Unsolicited(NodeId(8))), Some(5));
+        assert_eq!(victim(PreferredVictim::False(NodeId(8))), Some(8));
+        assert_eq!(
+            victim(PreferredVictim::MoveSource(NodeId(8))),
+            Some(8),
+            "the stripe survives the loss of any rack either way"
+        );
     }
 
     proptest! {

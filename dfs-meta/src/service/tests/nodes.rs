@@ -16,6 +16,7 @@ use super::cluster::{
 };
 use crate::leader::{LeaderSettings, RepairSettings};
 
+mod failure_domains;
 mod false_replicas;
 mod fences;
 mod losses;
@@ -33,6 +34,7 @@ const CAPACITY: u64 = 1 << 30;
 struct FakeStorageNode {
     meta: MetadataServiceClient<Channel>,
     number: u8,
+    rack: String,
     id: u32,
     incarnation: u64,
     used_bytes: u64,
@@ -75,6 +77,7 @@ impl FakeStorageNode {
         Self {
             meta: cluster.storage(number),
             number,
+            rack: String::new(),
             id: 0,
             incarnation: 1,
             used_bytes: 0,
@@ -111,6 +114,7 @@ impl FakeStorageNode {
             node_uuid: vec![self.number; 16].into(),
             name: format!("storage-{}", self.number),
             address: format!("127.0.0.1:{}", 5000 + u16::from(self.number)),
+            rack: self.rack.clone(),
             capacity_bytes: CAPACITY,
             used_bytes: self.used_bytes,
             incarnation: self.incarnation,

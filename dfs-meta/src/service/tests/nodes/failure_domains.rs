@@ -1,0 +1,60 @@
+//! The spread of replicas over racks.
+
+use super::*;
+
+/// Starts three nodes in one rack, and a fourth in another.
+async fn start_two_racks(cluster: &TestCluster) -> FakeStorageNodes {
+    let mut nodes = FakeStorageNodes(Vec::new());
+    for (number, rack) in (1..).zip(["a", "a", "a", "b"]) {
+        let mut node = FakeStorageNode::new(cluster, number);
+        node.rack = rack.into();
+        node.register().await;
+        nodes.0.push(node);
+    }
+    for _ in 0..3 {
+        nodes.heartbeat_round(&[]).await;
+    }
+    nodes
+}
+
+/// Lets the node in the second rack report a replica, and waits until any replica is deleted.
+async fn return_replica(nodes: &mut FakeStorageNodes, chunk: ChunkId) {
+    nodes.0[3].stored.insert(chunk);
+    nodes.0[3].added.push(FakeStorageNode::chunk_entry(&chunk));
+    while nodes.0.iter().all(|node| node.stored.contains(&chunk)) {
+        nodes.heartbeat_round(&[]).await;
+    }
+}
+
+#[tokio::test]
+async fn returning_replica_stays_if_it_is_alone_in_its_rack() {
+    let cluster = TestCluster::start(fast_settings()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = start_two_racks(&cluster).await;
+    let (_, chunk) = nodes.store(&mut client, "f", 3).await;
+    return_replica(&mut nodes, chunk).await;
+    assert!(nodes.0[3].stored.contains(&chunk));
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn false_replica_displaces_no_other_although_it_is_alone_in_its_rack() {
+    let cluster = TestCluster::start(fast_settings()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = start_two_racks(&cluster).await;
+    let file = client.create("f").await;
+    let chunk = ChunkId::derive(file, 0, 0);
+    nodes.0[3].forged.insert(chunk);
+    let mut all = Vec::new();
+    for node in &mut nodes.0 {
+        node.stored.insert(chunk);
+        all.push(node.id);
+    }
+    // The commit records the false replica without a check.
+    nodes.commit(&mut client, (file, chunk), &all, &[]).await;
+    while nodes.0.iter().all(|node| node.stored.contains(&chunk)) {
+        nodes.heartbeat_round(&[]).await;
+    }
+    assert!(nodes.0[..3].iter().all(|node| node.stored.contains(&chunk)));
+    cluster.stop().await;
+}

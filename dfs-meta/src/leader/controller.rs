@@ -162,6 +162,9 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
             })
         })
     });
+    tasks.periodic("placement audit", |leader| {
+        Box::pin(leader.rebalance.finish_audit_scan())
+    });
     tasks.periodic("compaction", |leader| {
         infallible(|| leader.compactor.tick())
     });

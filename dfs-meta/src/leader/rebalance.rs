@@ -7,7 +7,11 @@ mod class_move;
 pub(crate) mod placement_audit;
 pub(crate) mod planner;
 
-use std::{collections::HashSet, sync::Arc, time::Instant};
+use std::{
+    collections::{BTreeSet, HashSet},
+    sync::Arc,
+    time::Instant,
+};
 
 use dfs_fsm::{ChunkRecord, Command, EventKind, MetaState, RebalanceState};
 use dfs_os::clock::unix_now_ns;
@@ -16,7 +20,7 @@ use dfs_types::{ChunkId, NodeId, node::NodeState, redundancy::RedundancyLevel};
 
 use self::{
     class_move::MisclassedChunk,
-    placement_audit::{MisplacedCount, PlacementAudit, Topology},
+    placement_audit::{AuditBasis, MisplacedCount, PlacementAudit, PlacementVerdict, Topology},
     planner::{
         ClusterUsage, NodeUsage, RebalancePlanner, ReplicaMove, destination, replica_states_known,
     },
@@ -28,7 +32,7 @@ use super::{
         ChunkAllocator,
         policy::{self as placement, Candidate},
     },
-    redundancy::{RedundancyMonitor, RedundancyReport},
+    redundancy::{RedundancyMonitor, RedundancyReport, replication_factors},
     repair::RepairScheduler,
     stripes::{StripeManager, domains::DomainLimits},
     tasks::Trigger,
@@ -42,8 +46,7 @@ const WINDOW_CHUNKS: usize = 2048;
 /// Maximum number of chunks outside their class that one round examines.
 const CLASS_WINDOW_CHUNKS: usize = 256;
 
-/// Maximum number of chunks audited per round. At two rounds per second, 100 million chunks take
-/// two hours.
+/// Number of chunks that one round of the audit scans. The planner waits for that long.
 const AUDIT_CHUNKS: usize = 8192;
 
 /// Space usage of the nodes, and the progress of the rebalance.
@@ -162,6 +165,48 @@ impl ClusterView {
         record.replicas.contains(&from).then_some((from, to))
     }
 
+    /// Judges `ids` and the other members of their stripes.
+    ///
+    /// A chunk or stripe with an excess replica gets no verdict, because the trim decides where it is. A
+    /// misplaced chunk thus stays misplaced until its move is complete.
+    fn judge(
+        &self,
+        topology: &Topology<'_>,
+        ids: BTreeSet<ChunkId>,
+    ) -> Vec<(ChunkId, PlacementVerdict)> {
+        let chunks = self.metadata.chunks();
+        let mut verdicts = Vec::new();
+        let mut stripes = BTreeSet::new();
+        for id in ids {
+            let Some(record) = chunks.get(id) else {
+                verdicts.push((id, PlacementVerdict::Spread));
+                continue;
+            };
+            let members = match record.stripe {
+                Some(stripe) if stripes.insert(stripe.id) => chunks.stripe_members(stripe.id),
+                Some(_) => continue,
+                None => vec![(id, record)],
+            };
+            // Only long-lived chunks are certain to be trimmed.
+            let awaits_trim = members.iter().any(|(_, member)| {
+                member.is_long_lived() && chunks.redundancy_of(member).is_over_replicated()
+            });
+            if awaits_trim {
+                continue;
+            }
+            for (id, member) in &members {
+                let can_improve = self.can_spare_replica(member)
+                    && self.improving_move(topology, member).is_some();
+                let verdict = match can_improve {
+                    true => PlacementVerdict::Misplaced,
+                    false => PlacementVerdict::Spread,
+                };
+                verdicts.push((*id, verdict));
+            }
+        }
+        verdicts
+    }
+
     /// Returns whether a chunk that `planner` is not moving may be waiting for a trim.
     fn may_have_other_excess(&self, planner: &RebalancePlanner) -> bool {
         if self.report.is_outdated(&self.metadata) || self.report.is_unfinished() {
@@ -256,9 +301,25 @@ impl Rebalancer {
         })
     }
 
-    /// Returns the result of the last complete placement audit.
+    /// Runs a round of the placement audit and returns its result, which therefore covers every change of
+    /// a chunk that has been applied.
     pub(crate) fn misplaced(&self) -> Option<MisplacedCount> {
+        allow_blocking(|| self.audit_placement());
         self.state.lock().audit.count()
+    }
+
+    /// Completes the scan of the placement audit, if there is one, as fast as half of one core can.
+    pub(super) async fn finish_audit_scan(&self) -> Result<(), RpcError> {
+        while self.is_audit_scanning() {
+            let started = tokio::time::Instant::now();
+            allow_blocking(|| self.audit_placement());
+            tokio::time::sleep(started.elapsed()).await;
+        }
+        Ok(())
+    }
+
+    fn is_audit_scanning(&self) -> bool {
+        self.state.lock().audit.is_scanning()
     }
 
     /// Returns the node that `chunk` is being moved away from, if any.
@@ -298,45 +359,42 @@ impl Rebalancer {
         }
     }
 
-    /// Scans the next batch of chunks for misplaced ones.
+    /// Judges the chunks that have changed since the last round, and the next batch of the scan.
     fn audit_placement(&self) {
         let RebalancerState { planner, audit, .. } = &mut *self.state.lock();
         let view = self.view();
-        let now = Instant::now();
-        let RebalanceState {
-            running,
-            started_ns,
-            ..
-        } = view.metadata.cluster().header().rebalance;
-        if !audit.resume(&view.candidates, running.then_some(started_ns), now) {
+        let chunks = view.metadata.chunks();
+        let has_space = |node: &Candidate| self.has_space(&view, node);
+        let factors = replication_factors(&view.metadata).collect();
+        let basis = AuditBasis::new(&view.candidates, has_space, factors);
+        let summary = chunks.summary();
+        let changed = audit.begin_round(basis, summary.chunks_version(), |version| {
+            summary.changed_since(version)
+        });
+        if changed.is_empty() && !audit.is_scanning() {
             return;
         }
         let usage = view.projected_usage(planner);
-        let topology = Topology::new(&view.candidates, &usage, |node| self.has_space(&view, node));
-        let mut last_chunk = None;
-        let mut scanned = 0;
-        for (chunk, record) in view
-            .metadata
-            .chunks()
-            .records_after(audit.cursor())
-            .take(AUDIT_CHUNKS)
-        {
-            if view.can_spare_replica(&record) && view.improving_move(&topology, &record).is_some()
-            {
-                audit.record_misplaced(chunk);
-            } else if record.stripe.is_some()
-                && (view.metadata.chunks().redundancy_of(&record)).is_over_replicated()
-            {
-                audit.record_unsettled();
+        let topology = Topology::new(&view.candidates, &usage, has_space);
+        audit.update(&view.judge(&topology, changed), self.term.now_ns());
+        if !audit.is_scanning() {
+            return;
+        }
+        let mut to_judge = BTreeSet::new();
+        let mut last = None;
+        let records = chunks.records_after(audit.cursor()).take(AUDIT_CHUNKS);
+        for (index, (chunk, record)) in records.enumerate() {
+            // The first member of a stripe stands for all.
+            let may_be_misplaced = record.stripe.is_none_or(|stripe| stripe.index == 0)
+                && topology
+                    .improving_move(&chunks.supporting_nodes(&record))
+                    .is_some();
+            if may_be_misplaced || audit.is_listed(chunk) {
+                to_judge.insert(chunk);
             }
-            last_chunk = Some(chunk);
-            scanned += 1;
+            last = (index + 1 == AUDIT_CHUNKS).then_some(chunk);
         }
-        if scanned < AUDIT_CHUNKS {
-            audit.end(self.term.now_ns(), now);
-        } else {
-            audit.pause(last_chunk);
-        }
+        audit.advance_scan(&view.judge(&topology, to_judge), last);
     }
 
     /// Returns whether a replica fits on `node` without causing trash to be evicted.

@@ -38,13 +38,16 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-pub(super) use self::impact::{RemovalEffect, nodes_relied_on};
 use self::scan::ScanLimits;
 pub(crate) use self::{
     classes::ClassReport,
     impact::NodeImpact,
     report::{RedundancyReport, RedundancyStats},
     risk::{NodeRisk, RiskReport},
+};
+pub(super) use self::{
+    impact::{RemovalEffect, nodes_relied_on},
+    scan::replication_factors,
 };
 use super::{events::EventRecorder, run_scan, term::LeaderTerm};
 

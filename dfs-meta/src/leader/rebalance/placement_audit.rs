@@ -1,32 +1,29 @@
 //! Finds misplaced chunks, whose replicas share more failure domains than necessary, and the moves
 //! that fix them. Pure.
 //!
-//! New replicas are spread as well as the nodes at that time allow, but racks may be labelled,
-//! added or replaced later. [`PlacementAudit`] therefore scans all chunks repeatedly and
-//! incrementally. `dfsctl` shows the count, and a running rebalance moves the misplaced chunks.
+//! New replicas are spread as well as the nodes at that time allow, but a node may be down or full,
+//! and racks may be labelled, added or replaced later. [`PlacementAudit`] therefore judges each chunk
+//! whose record changes, and scans all chunks when the nodes or the policies change. `dfsctl` shows the
+//! count, and a running rebalance moves the misplaced chunks.
 //!
 //! Each such move lowers the sum of [`Candidate::shared_domains`] over all pairs of replicas, and
 //! moves that balance utilization never raise it. Neither kind undoes the other, so both terminate.
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, VecDeque},
-    time::{Duration, Instant},
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Bound,
 };
 
-use dfs_types::{ChunkId, NodeId, node::NodeState};
+use dfs_types::{ChunkId, NodeId, SubvolumeId, class::StorageClass, node::NodeState};
 
 use super::planner::ClusterUsage;
 use crate::leader::placement::policy::Candidate;
 
-/// Interval between scans if the nodes do not change. The result can still change, for example if a
-/// chunk was repaired while a rack was down.
-const AUDIT_INTERVAL: Duration = Duration::from_secs(600);
-/// First interval between scans while members of stripes wait for a trim, which decides where they are. It
-/// doubles with each scan, because a trim can be impossible for a long time.
-const UNSETTLED_INTERVAL: Duration = Duration::from_secs(2);
-/// The scan pauses while this many misplaced chunks are waiting to be moved.
-const MISPLACED_QUEUE_MAX: usize = 1024;
+/// Maximum number of misplaced chunks whose ids are kept. Only a scan counts the others.
+const LISTED_MAX: usize = 1 << 16;
+/// Maximum number of misplaced chunks that one round offers to the rebalance.
+const OFFERED_MAX: usize = 4096;
 
 /// The nodes in service, indexed by rack.
 #[derive(Debug)]
@@ -149,96 +146,183 @@ impl<'a> Topology<'a> {
     }
 }
 
-/// Result of a complete scan.
+/// The result of the audit so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MisplacedCount {
-    /// Number of misplaced chunks.
+    /// Number of misplaced chunks. Above [`LISTED_MAX`] it is an estimate.
     pub(crate) chunks: u64,
-    /// When the scan ended, in nanoseconds since the Unix epoch.
+    /// When a chunk was last judged, in nanoseconds since the Unix epoch.
     pub(crate) at_ns: i64,
 }
 
-/// The properties of a node that affect spread: id, state, rack and host.
-type NodeLocation = (NodeId, NodeState, String, String);
+/// Whether a move would improve the spread of a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PlacementVerdict {
+    Spread,
+    Misplaced,
+}
+
+/// The properties of a node on which verdicts depend.
+#[derive(Debug, PartialEq, Eq)]
+struct AuditedNode {
+    id: NodeId,
+    state: NodeState,
+    draining: bool,
+    rack: String,
+    host: String,
+    class: Option<StorageClass>,
+    has_space: bool,
+}
+
+/// What verdicts depend on, apart from the chunk records and the policies whose change discards
+/// [`dfs_fsm::ChunkSummary::changed_since`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct AuditBasis {
+    nodes: Vec<AuditedNode>,
+    replication_factors: Vec<(SubvolumeId, u32)>,
+}
+
+impl AuditBasis {
+    /// `has_space` returns whether a replica can be moved to a node.
+    pub(crate) fn new(
+        candidates: &[Candidate],
+        has_space: impl Fn(&Candidate) -> bool,
+        replication_factors: Vec<(SubvolumeId, u32)>,
+    ) -> Self {
+        let nodes = candidates.iter().map(|node| AuditedNode {
+            id: node.id,
+            state: node.state,
+            draining: node.draining,
+            rack: node.rack.clone(),
+            host: node.host.clone(),
+            class: node.class,
+            has_space: has_space(node),
+        });
+        Self {
+            nodes: nodes.collect(),
+            replication_factors,
+        }
+    }
+}
 
 /// A scan in progress.
 #[derive(Clone, Copy, Debug, Default)]
 struct AuditScan {
     /// The last chunk scanned.
     cursor: Option<ChunkId>,
-    /// Misplaced chunks found so far.
-    chunks: u64,
+    /// Misplaced chunks that it has found and could not list.
+    unlisted: u64,
 }
 
-/// The recurring scan of all chunks.
+/// The misplaced chunks. Each round judges the chunks that have changed, and continues the scan if there
+/// is one.
 #[derive(Debug, Default)]
 pub(crate) struct PlacementAudit {
+    /// That of the last round.
+    basis: AuditBasis,
+    /// The version of the chunk records in the last round.
+    chunks_version: Option<u64>,
     scan: Option<AuditScan>,
-    /// The result of the last complete scan, and when it ended.
-    result: Option<(MisplacedCount, Instant)>,
-    /// The nodes when the last scan began.
-    nodes: Vec<NodeLocation>,
-    /// Whether the nodes have changed since then.
-    is_outdated: bool,
-    /// Whether that scan has found a stripe that it cannot judge yet.
-    is_unsettled: bool,
-    /// The number of scans in a row before it, with the same nodes, that have found one.
-    unsettled_scans: u32,
-    /// Start time of the running rebalance.
-    rebalance_started_ns: Option<i64>,
-    /// Whether a complete scan during that rebalance found no misplaced chunk.
-    is_done: bool,
-    /// Misplaced chunks that the rebalance has yet to process.
-    misplaced_queue: VecDeque<ChunkId>,
+    /// Whether verdicts may have changed unnoticed since the last scan began. A scan in progress is
+    /// completed first, or a large cluster, in which some node always changes, would never complete one.
+    needs_scan: bool,
+    /// Up to [`LISTED_MAX`] misplaced chunks.
+    listed: BTreeSet<ChunkId>,
+    /// Number of further misplaced chunks; `None` until the first scan is complete.
+    unlisted: Option<u64>,
+    /// See [`MisplacedCount::at_ns`].
+    judged_ns: i64,
+    /// Listed chunks that the rebalance has yet to process.
+    offered: VecDeque<ChunkId>,
+    /// The next offer starts after this chunk.
+    offer_cursor: Option<ChunkId>,
 }
 
 impl PlacementAudit {
-    /// Starts a scan if one is due. Returns whether the caller should scan more chunks now.
-    /// `rebalance_started_ns` is the start time of the running rebalance, if any.
-    pub(crate) fn resume(
+    /// Begins a round on `chunks_version` of the records, and starts a scan if one is due. Returns the
+    /// chunks to judge for [`Self::update`].
+    ///
+    /// `changed_since` returns the chunks that have changed since a version; `None` if they are unknown.
+    pub(crate) fn begin_round<I: Iterator<Item = ChunkId>>(
         &mut self,
-        candidates: &[Candidate],
-        rebalance_started_ns: Option<i64>,
-        now: Instant,
-    ) -> bool {
-        let nodes: Vec<NodeLocation> = candidates
-            .iter()
-            .map(|c| (c.id, c.state, c.rack.clone(), c.host.clone()))
-            .collect();
-        self.is_outdated = nodes != self.nodes;
-        if self.rebalance_started_ns != rebalance_started_ns {
-            self.rebalance_started_ns = rebalance_started_ns;
-            self.misplaced_queue.clear();
-            // A rebalance does not rely on results from before it began.
-            self.scan = self.scan.filter(|_| rebalance_started_ns.is_none());
-            self.is_done = false;
-        }
-        self.is_done &= !self.is_outdated;
-        if self.scan.is_none() {
-            let interval = match self.is_unsettled {
-                true => {
-                    AUDIT_INTERVAL.min(UNSETTLED_INTERVAL * (1 << self.unsettled_scans.min(16)))
-                }
-                false => AUDIT_INTERVAL,
-            };
-            let is_due = self.is_outdated
-                || (rebalance_started_ns.is_some() && !self.is_done)
-                || self
-                    .result
-                    .is_none_or(|(_, ended)| now.saturating_duration_since(ended) >= interval);
-            if !is_due || !self.misplaced_queue.is_empty() {
-                return false;
+        basis: AuditBasis,
+        chunks_version: u64,
+        changed_since: impl FnOnce(u64) -> Option<I>,
+    ) -> BTreeSet<ChunkId> {
+        let previous_version = self.chunks_version.replace(chunks_version);
+        let mut to_judge: BTreeSet<ChunkId> = match previous_version.and_then(changed_since) {
+            Some(changed) => changed.collect(),
+            None => {
+                self.needs_scan = true;
+                // A scan does not come across those that have been deleted.
+                self.listed.clone()
             }
-            self.unsettled_scans = match self.is_unsettled && !self.is_outdated {
-                true => self.unsettled_scans + 1,
-                false => 0,
-            };
-            self.nodes = nodes;
-            self.is_outdated = false;
-            self.is_unsettled = false;
+        };
+        self.needs_scan |= basis != self.basis;
+        self.basis = basis;
+        let can_list_more =
+            self.unlisted.is_some_and(|count| count > 0) && self.listed.len() < LISTED_MAX / 2;
+        if self.scan.is_none() && (self.needs_scan || can_list_more) {
+            self.needs_scan = false;
             self.scan = Some(AuditScan::default());
         }
-        self.misplaced_queue.len() < MISPLACED_QUEUE_MAX
+        if self.offered.is_empty() {
+            let start = self.offer_cursor.map_or(Bound::Unbounded, Bound::Excluded);
+            let next = self.listed.range((start, Bound::Unbounded));
+            self.offered.extend(next.take(OFFERED_MAX));
+            self.offer_cursor = self.offered.get(OFFERED_MAX - 1).copied();
+            // Which member of a stripe should move depends on how full the nodes are by now.
+            to_judge.extend(&self.offered);
+        }
+        to_judge
+    }
+
+    /// Records the verdicts on the chunks that [`Self::begin_round`] has returned.
+    pub(crate) fn update(&mut self, verdicts: &[(ChunkId, PlacementVerdict)], now_ns: i64) {
+        self.judged_ns = now_ns;
+        if self.list(verdicts) > 0 {
+            // A scan may have counted these chunks already. It is enough to know that the list is
+            // incomplete, so that another scan follows when there is room.
+            self.unlisted = self.unlisted.map(|count| count.max(1));
+            if let Some(scan) = &mut self.scan {
+                scan.unlisted = scan.unlisted.max(1);
+            }
+        }
+    }
+
+    /// Records the verdicts of a step of the scan, which continues after `last`, or ends without one.
+    pub(crate) fn advance_scan(
+        &mut self,
+        verdicts: &[(ChunkId, PlacementVerdict)],
+        last: Option<ChunkId>,
+    ) {
+        let unlisted = self.scan.map_or(0, |scan| scan.unlisted) + self.list(verdicts);
+        self.scan = last.is_some().then_some(AuditScan {
+            cursor: last,
+            unlisted,
+        });
+        if last.is_none() {
+            self.unlisted = Some(unlisted);
+        }
+    }
+
+    /// Returns the number of misplaced chunks for which the list has no room.
+    fn list(&mut self, verdicts: &[(ChunkId, PlacementVerdict)]) -> u64 {
+        let mut unlisted = 0;
+        for (chunk, verdict) in verdicts {
+            if *verdict == PlacementVerdict::Spread {
+                self.listed.remove(chunk);
+            } else if self.listed.len() < LISTED_MAX {
+                self.listed.insert(*chunk);
+            } else if !self.listed.contains(chunk) {
+                unlisted += 1;
+            }
+        }
+        unlisted
+    }
+
+    pub(crate) fn is_scanning(&self) -> bool {
+        self.scan.is_some()
     }
 
     /// Returns the chunk after which the scan resumes; `None` for the beginning.
@@ -246,58 +330,32 @@ impl PlacementAudit {
         self.scan.and_then(|scan| scan.cursor)
     }
 
-    /// Records a misplaced chunk.
-    pub(crate) fn record_misplaced(&mut self, chunk: ChunkId) {
-        let Some(scan) = &mut self.scan else {
-            return;
-        };
-        scan.chunks += 1;
-        self.is_done = false;
-        if self.rebalance_started_ns.is_some() {
-            self.misplaced_queue.push_back(chunk);
-        }
+    pub(crate) fn is_listed(&self, chunk: ChunkId) -> bool {
+        self.listed.contains(&chunk)
     }
 
-    /// Records a member of a stripe with an excess replica, so that the scan is repeated soon.
-    pub(crate) fn record_unsettled(&mut self) {
-        self.is_unsettled = true;
-    }
-
-    /// Suspends the scan after `last`.
-    pub(crate) fn pause(&mut self, last: Option<ChunkId>) {
-        if let Some(scan) = &mut self.scan {
-            scan.cursor = last;
-        }
-    }
-
-    /// Completes the scan.
-    pub(crate) fn end(&mut self, now_ns: i64, now: Instant) {
-        let Some(AuditScan { chunks, .. }) = self.scan.take() else {
-            return;
-        };
-        self.result = Some((
-            MisplacedCount {
-                chunks,
-                at_ns: now_ns,
-            },
-            now,
-        ));
-        self.is_done = self.rebalance_started_ns.is_some() && chunks == 0 && !self.is_outdated;
-    }
-
-    /// Takes the next misplaced chunk for the rebalance.
+    /// Takes the next misplaced chunk for the rebalance. A later round offers it again if it is still
+    /// misplaced.
     pub(crate) fn take_misplaced(&mut self) -> Option<ChunkId> {
-        self.misplaced_queue.pop_front()
+        self.offered.pop_front()
     }
 
-    /// Returns whether the running rebalance has no misplaced chunks left.
+    /// Returns whether no chunk was misplaced in the last round.
     pub(crate) fn is_done(&self) -> bool {
-        self.is_done
+        !self.needs_scan
+            && !self.is_scanning()
+            && self.listed.is_empty()
+            && self.unlisted == Some(0)
     }
 
-    /// Returns the result of the last complete scan.
+    /// Returns `None` while the first scan is incomplete and has found nothing.
     pub(crate) fn count(&self) -> Option<MisplacedCount> {
-        self.result.map(|(count, _)| count)
+        let scanned = self.scan.map_or(0, |scan| scan.unlisted);
+        let chunks = self.listed.len() as u64 + self.unlisted.unwrap_or(0).max(scanned);
+        (chunks > 0 || self.unlisted.is_some()).then_some(MisplacedCount {
+            chunks,
+            at_ns: self.judged_ns,
+        })
     }
 }
 

@@ -500,7 +500,9 @@ fn uncounted_nodes(state: &MetaState) -> impl Iterator<Item = (NodeId, ReplicaCl
 }
 
 /// The factor of the cluster, and those of the subvolumes that have their own.
-fn replication_factors(state: &MetaState) -> impl Iterator<Item = (SubvolumeId, u32)> {
+pub(in crate::leader) fn replication_factors(
+    state: &MetaState,
+) -> impl Iterator<Item = (SubvolumeId, u32)> {
     let policies = state
         .namespace()
         .subvolumes()

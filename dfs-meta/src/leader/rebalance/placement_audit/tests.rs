@@ -1,9 +1,11 @@
 //! Tests of the placement audit on simulated nodes.
 
+use dfs_types::UploadId;
 use proptest::prelude::*;
 
 use super::{
     super::planner::{NodeUsage, ReplicaMove, destination},
+    PlacementVerdict::{Misplaced, Spread},
     *,
 };
 
@@ -104,25 +106,42 @@ fn move_to_new_rack_or_host_improves_spread() {
     assert_eq!(best_move(&nodes, &[9, 1, 1, 1], &[1, 3, 4]), None);
 }
 
-fn chunk(n: u8) -> ChunkId {
-    ChunkId([n; ChunkId::LEN])
+fn chunk(n: usize) -> ChunkId {
+    ChunkId::derive(UploadId([1; UploadId::LEN]), n as u64, 0)
+}
+
+/// Begins a round on nodes that have space unless they hold data.
+fn round(
+    audit: &mut PlacementAudit,
+    nodes: &[Candidate],
+    changed: Option<Vec<ChunkId>>,
+) -> Vec<ChunkId> {
+    let basis = AuditBasis::new(nodes, |node| node.used_bytes == 0, Vec::new());
+    let to_judge = audit.begin_round(basis, 0, |_| changed.map(Vec::into_iter));
+    to_judge.into_iter().collect()
+}
+
+fn counted(audit: &PlacementAudit) -> Option<u64> {
+    audit.count().map(|count| count.chunks)
+}
+
+/// An audit whose first scan has found nothing.
+fn clean_audit(nodes: &[Candidate]) -> PlacementAudit {
+    let mut audit = PlacementAudit::default();
+    round(&mut audit, nodes, None);
+    assert!(audit.is_scanning() && !audit.is_done());
+    assert_eq!(counted(&audit), None);
+    audit.advance_scan(&[], None);
+    assert!(audit.is_done());
+    audit
 }
 
 #[test]
-fn audit_repeats_after_node_change_or_interval() {
-    let mut nodes = nodes(&["a", "a", "b"]);
-    let mut now = Instant::now();
-    let mut audit = PlacementAudit::default();
-    assert!(audit.resume(&nodes, None, now) && audit.count().is_none());
-    audit.record_misplaced(chunk(1));
-    audit.pause(Some(chunk(2)));
-    nodes[1].rack = "c".into();
-    assert!(
-        audit.resume(&nodes, None, now),
-        "a scan in progress is completed"
-    );
-    assert_eq!(audit.cursor(), Some(chunk(2)));
-    audit.end(7, now);
+fn changed_chunks_are_judged_without_a_scan() {
+    let nodes = nodes(&["a", "a", "b"]);
+    let mut audit = clean_audit(&nodes);
+    assert_eq!(round(&mut audit, &nodes, Some(vec![chunk(1)])), [chunk(1)]);
+    audit.update(&[(chunk(1), Misplaced)], 7);
     assert_eq!(
         audit.count(),
         Some(MisplacedCount {
@@ -130,54 +149,67 @@ fn audit_repeats_after_node_change_or_interval() {
             at_ns: 7
         })
     );
-    assert!(
-        audit.resume(&nodes, None, now),
-        "a node has changed meanwhile"
-    );
-    assert_eq!(audit.cursor(), None);
-    audit.end(8, now);
-    assert_eq!(
-        audit.count(),
-        Some(MisplacedCount {
-            chunks: 0,
-            at_ns: 8
-        })
-    );
-    assert!(!audit.resume(&nodes, None, now));
-    assert!(audit.take_misplaced().is_none(), "no rebalance runs");
-    now += AUDIT_INTERVAL;
-    assert!(audit.resume(&nodes, None, now));
+    assert!(!audit.is_done());
+    for _ in 0..2 {
+        round(&mut audit, &nodes, Some(Vec::new()));
+        assert_eq!(
+            (audit.take_misplaced(), audit.take_misplaced()),
+            (Some(chunk(1)), None)
+        );
+    }
+    assert!(!audit.is_scanning());
+    audit.update(&[(chunk(1), Spread)], 8);
+    assert!(audit.is_done());
 }
 
 #[test]
-fn rebalance_is_done_after_clean_audit() {
+fn scan_repeats_after_node_change_or_unknown_changes() {
     let mut nodes = nodes(&["a", "a", "b"]);
-    let now = Instant::now();
-    let mut audit = PlacementAudit::default();
-    assert!(audit.resume(&nodes, None, now));
-    audit.end(1, now);
-    assert!(!audit.is_done(), "that scan preceded the rebalance");
-    assert!(audit.resume(&nodes, Some(2), now));
-    audit.record_misplaced(chunk(1));
-    audit.end(3, now);
-    assert!(
-        !audit.resume(&nodes, Some(2), now),
-        "misplaced chunks are processed first"
-    );
-    assert_eq!(
-        (audit.take_misplaced(), audit.take_misplaced()),
-        (Some(chunk(1)), None)
-    );
-    assert!(!audit.is_done() && audit.resume(&nodes, Some(2), now));
-    audit.end(4, now);
-    assert!(!audit.resume(&nodes, Some(2), now) && audit.is_done());
+    let mut audit = clean_audit(&nodes);
+    nodes[2].used_bytes = 1;
+    round(&mut audit, &nodes, Some(Vec::new()));
+    assert!(audit.is_scanning(), "a node is full");
+    audit.advance_scan(&[], Some(chunk(2)));
     nodes[1].rack = "c".into();
-    assert!(
-        audit.resume(&nodes, Some(2), now) && !audit.is_done(),
-        "there is a new rack"
+    round(&mut audit, &nodes, Some(Vec::new()));
+    assert_eq!(
+        audit.cursor(),
+        Some(chunk(2)),
+        "a scan in progress is completed"
     );
-    (0..MISPLACED_QUEUE_MAX).for_each(|_| audit.record_misplaced(chunk(1)));
-    assert!(!audit.resume(&nodes, Some(2), now), "the queue is full");
+    audit.advance_scan(&[], None);
+    assert!(!audit.is_done(), "a node has changed meanwhile");
+    round(&mut audit, &nodes, Some(Vec::new()));
+    assert!(audit.is_scanning() && audit.cursor().is_none());
+    audit.advance_scan(&[(chunk(1), Misplaced)], Some(chunk(1)));
+    assert_eq!(counted(&audit), Some(1), "findings count at once");
+    audit.advance_scan(&[], None);
+    round(&mut audit, &nodes, Some(Vec::new()));
+    assert!(!audit.is_scanning());
+    assert_eq!(round(&mut audit, &nodes, None), [chunk(1)]);
+    assert!(audit.is_scanning());
+}
+
+#[test]
+fn unlisted_chunks_are_counted_and_scanned_for_again() {
+    let nodes = nodes(&["a", "a", "b"]);
+    let mut audit = clean_audit(&nodes);
+    let mut verdicts: Vec<_> = (0..LISTED_MAX + 2).map(|n| (chunk(n), Misplaced)).collect();
+    round(&mut audit, &nodes, None);
+    audit.advance_scan(&verdicts, None);
+    assert_eq!(counted(&audit), Some(verdicts.len() as u64));
+    assert_eq!(
+        round(&mut audit, &nodes, Some(Vec::new())).len(),
+        OFFERED_MAX
+    );
+    assert!(!audit.is_scanning());
+    for (_, verdict) in &mut verdicts {
+        *verdict = Spread;
+    }
+    audit.update(&verdicts[..LISTED_MAX], 1);
+    assert!(counted(&audit) == Some(2) && !audit.is_done());
+    round(&mut audit, &nodes, Some(Vec::new()));
+    assert!(audit.is_scanning());
 }
 
 /// Failure domains shared between all pairs of a chunk's replicas.

@@ -58,3 +58,21 @@ async fn false_replica_displaces_no_other_although_it_is_alone_in_its_rack() {
     assert!(nodes.0[..3].iter().all(|node| node.stored.contains(&chunk)));
     cluster.stop().await;
 }
+
+async fn misplaced(cluster: &TestCluster) -> Option<u64> {
+    let status = cluster.status().await;
+    status.misplaced.map(|misplaced| misplaced.chunks)
+}
+
+#[tokio::test]
+async fn status_counts_a_misplaced_chunk_at_once() {
+    let cluster = TestCluster::start(fast_settings()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let mut nodes = start_two_racks(&cluster).await;
+    assert_eq!(misplaced(&cluster).await, Some(0));
+    let (_, chunk) = nodes.store(&mut client, "f", 3).await;
+    assert_eq!(misplaced(&cluster).await, Some(1));
+    return_replica(&mut nodes, chunk).await;
+    assert_eq!(misplaced(&cluster).await, Some(0));
+    cluster.stop().await;
+}

@@ -24,6 +24,7 @@ use crate::leader::{
     },
     placement::policy::{self as placement, Availability, Candidate, TargetRules},
     settings::LeaderSettings,
+    stripes::domains::DomainLimits,
 };
 
 /// Fraction (1/N) of the job timeout without a completed job after which a busy target is
@@ -403,10 +404,27 @@ impl RepairPlanner<'_> {
             );
             best.map(|(node, availability)| (node.id, availability))
         };
-        let best = find(&|node| match excluded.contains(&node) {
+        let availability = |node: NodeId| match excluded.contains(&node) {
             true => Availability::No,
             false => self.availability(request, node),
+        };
+        // Placement weighs shared racks against shared hosts. It could put one member too many into a
+        // rack to avoid a host that has room for another, and the stripe would not survive that rack.
+        let within_limits = request.member.as_ref().and_then(|member| {
+            let limits = DomainLimits::new(self.candidates, member.stripe.scheme);
+            let mut holders: Vec<&Candidate> = occupied
+                .iter()
+                .filter_map(|id| placement::find(self.candidates, *id))
+                .filter(|node| !node.is_gone() && !node.draining)
+                .collect();
+            holders.sort_unstable_by_key(|node| node.id);
+            holders.dedup_by_key(|node| node.id);
+            find(&|id| match placement::find(self.candidates, id) {
+                Some(node) if limits.allow(node, &holders) => availability(id),
+                _ => Availability::No,
+            })
         });
+        let best = within_limits.or_else(|| find(&availability));
         let has_job_slot = |node| self.table.loads().can_receive(node, request.urgent);
         let slot_availability = |node| match has_job_slot(node) {
             true => Availability::Now,

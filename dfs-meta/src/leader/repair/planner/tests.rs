@@ -7,7 +7,11 @@ use rand::{Rng as _, SeedableRng, rngs::StdRng};
 
 use dfs_fsm::RepairLimits;
 use dfs_proto::status::RpcError;
-use dfs_types::{ErrorCode, node::NodeState};
+use dfs_types::{
+    ErrorCode, StripeId,
+    erasure::{ErasureCodec, ErasureScheme},
+    node::NodeState,
+};
 
 use super::*;
 use crate::leader::{
@@ -419,6 +423,42 @@ fn host_takes_a_replica_in_place_of_one_that_is_leaving() {
     // Two hosts are left for good, so the third replica must share one.
     fixture.nodes[5].state = NodeState::Decommissioned;
     assert_eq!(fixture.plan(&request(2, &[1, 2, 3])), Ok(()));
+}
+
+#[test]
+fn member_shares_a_host_rather_than_crowd_a_rack() {
+    // A stripe of 4+2 is on the nodes 1 to 5. Node 6 shares a host with node 5, and node 7 is emptier.
+    let mut fixture = fixture_with_classes("ssd:a ssd:b ssd:c ssd:d ssd:e ssd:e ssd:f");
+    for (node, rack) in fixture
+        .nodes
+        .iter_mut()
+        .zip(["a", "a", "b", "b", "c", "c", "a"])
+    {
+        node.rack = rack.into();
+    }
+    fixture.nodes[5].used_bytes = fixture.nodes[5].capacity_bytes / 2;
+    let occupied = [1, 2, 3, 4, 5].map(NodeId);
+    let members = occupied.iter().map(|node| Replicas::from_slice(&[*node]));
+    let holders = StripeHolders::new(4, members.chain([Replicas::new()]));
+    let member = MemberRequest {
+        stripe: Stripe {
+            id: StripeId([1; StripeId::LEN]),
+            codec: ErasureCodec::Cauchy,
+            scheme: ErasureScheme::new(4, 2).expect("valid"),
+            members: Vec::new(),
+        },
+        index: 5,
+        live: holders.clone(),
+        counted: holders.clone(),
+        recorded: holders,
+        keeps_replicas: false,
+    };
+    let lost = RepairRequest {
+        member: Some(member),
+        ..fixture.describe(&request(1, &[]))
+    };
+    let target = fixture.with_planner(|planner, rng| planner.find_target(&lost, &occupied, rng));
+    assert_eq!(target, Ok(NodeId(6)));
 }
 
 /// Two nodes in each of three racks. Node 5 is dead, and each chunk was on it and in both other

@@ -173,6 +173,11 @@ impl EngineError {
         matches!(self, Self::Io { source, .. } if is_file_error(source))
     }
 
+    /// Returns whether the node may not access a file, such as one restored with the wrong owner.
+    pub(crate) fn is_permission_denied(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::PermissionDenied)
+    }
+
     /// Returns whether a change was rejected because the disk is read-only.
     pub(crate) fn is_read_only(&self) -> bool {
         match self {

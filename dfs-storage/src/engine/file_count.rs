@@ -291,8 +291,7 @@ fn count_leaf(dir: &Path, top: u8, leaf: u8) -> io::Result<FileTotals> {
         let bytes = match entry.metadata() {
             Ok(metadata) => metadata.len(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            // One bad inode must not fail the volume. The full chunk report lists the chunk as
-            // damaged.
+            // One bad inode must not fail the volume. Scrub finds the damaged replica.
             Err(error) if is_file_error(&error) => 0,
             Err(error) => return Err(error),
         };

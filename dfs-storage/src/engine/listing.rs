@@ -103,6 +103,7 @@ pub(super) fn ids(
 ) -> Result<Vec<ChunkId>, EngineError> {
     let mut chunk_ids = Vec::new();
     let lister = DirLister::default();
+    let slot = IoSlot::current();
     let first_dir = after.map_or([0, 0], |id| [id.0[0], shard::leaf_of(id)]);
     for top in shard::subdirs(root).map_err(|e| EngineError::io("list", root, e))? {
         let dir = shard::top_dir(root, top);
@@ -115,6 +116,9 @@ pub(super) fn ids(
             }
             let dir = shard::leaf_dir(root, top, leaf);
             chunk_ids.extend(lister.list(&dir, |dir| ids_after(dir, top, leaf, after))?);
+            if let Some(slot) = &slot {
+                slot.record_progress();
+            }
             if chunk_ids.len() >= limit {
                 chunk_ids.truncate(limit);
                 return Ok(chunk_ids);
@@ -220,8 +224,8 @@ fn open(
         Err(EngineError::Io { source, .. }) if is_file_error(&source) => {
             Ok(OpenOutcome::Damaged(id))
         }
-        // The file may have been restored with the wrong owner. The replica is reported again once
-        // verification can read it.
+        // The file may have been restored with the wrong owner. The replica is reported again by a
+        // report that can read it.
         Err(EngineError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
             if permission_errors.fetch_add(1, Ordering::Relaxed) >= PERMISSION_ERRORS_MAX {
                 let cause = io::Error::other("permission denied for many chunk files");

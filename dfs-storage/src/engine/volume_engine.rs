@@ -5,10 +5,12 @@
 
 use std::{io, ops::Range, path::Path, sync::Arc};
 
-use dfs_types::ChunkId;
+use dfs_types::{ChunkId, UploadId};
 
 use super::{
-    chunk::{ChunkInfo, ChunkPage, OnUnreadable, VerifyOutcome, WholeChunk, WriteOutcome},
+    chunk::{
+        ChunkEntry, ChunkInfo, ChunkPage, OnUnreadable, VerifyOutcome, WholeChunk, WriteOutcome,
+    },
     counters::IoCounters,
     error::EngineError,
     file_store::FileStore,
@@ -428,6 +430,31 @@ impl VolumeEngine {
             self.files.list(after, limit)?,
             self.segments.list(after, limit)?,
         ];
+        Ok(ChunkPage::merge(pages, limit))
+    }
+
+    /// Like [`Self::list`], but opens no chunk file. Only the ids in the page are valid, and they
+    /// include files with an invalid footer.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn list_ids_only(
+        &self,
+        after: Option<ChunkId>,
+        limit: usize,
+    ) -> Result<ChunkPage, EngineError> {
+        let ids = self.files.ids(after, limit)?;
+        let entries = ids.iter().map(|id| ChunkEntry {
+            id: *id,
+            upload_id: UploadId([0; 16]),
+            length: 0,
+        });
+        let files = ChunkPage {
+            chunks: entries.collect(),
+            damaged: vec![],
+            last: ids.len() < limit,
+        };
+        let pages = vec![files, self.segments.list(after, limit)?];
         Ok(ChunkPage::merge(pages, limit))
     }
 

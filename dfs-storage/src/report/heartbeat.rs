@@ -46,7 +46,7 @@ use super::{
     timeline::TimelineWitness,
 };
 use crate::{
-    engine::{ChunkPage, SpaceUsage},
+    engine::SpaceUsage,
     node::StorageNode,
     service::write_path::WritePath,
     tasks::{
@@ -68,8 +68,6 @@ const HEARTBEAT_GAP_MIN: Duration = Duration::from_millis(20);
 const INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(60));
 /// How long a heartbeat waits for current volume stats before it sends the previous ones.
 const USAGE_WAIT: Duration = Duration::from_millis(500);
-/// Maximum number of chunks per full-report page, regardless of the leader's request.
-const PAGE_MAX: u32 = 8192;
 /// Deadline of one registration, including leader discovery.
 const REGISTER_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -579,30 +577,21 @@ impl HeartbeatTask {
             }
         };
         let report_id = request.report_id;
-        let limit = request.limit.clamp(1, PAGE_MAX) as usize;
         if self.requested_page == Some((report_id, after)) {
             return;
         }
         self.page = None;
         self.requested_page = Some((report_id, after));
         self.node.changes().start_page();
-        let ids_only = request.ids_only;
         // Without a valid digest, the page is sent in full.
         let recorded = request.recorded.as_ref();
         let recorded = recorded.and_then(|digest| digest.try_into().ok());
         let node = self.node.clone();
+        let request = request.clone();
         let pages = self.pages.0.clone();
         let span = tracing::error_span!(parent: None, "chunk_report", report_id);
         self.node.tasks().spawn_job(span, async move {
-            let volumes = node.volumes();
-            // A page of several volumes may end before the range of the digest does.
-            let page = ChunkPage::fill(after, limit, |after, limit| async move {
-                if ids_only {
-                    volumes.list_ids_only(after, limit).await
-                } else {
-                    volumes.list(after, limit).await
-                }
-            });
+            let page = message::list_page(&node, &request, after, recorded);
             let page = page.await.map_err(|error| node.to_rpc_error(error));
             // The receiver lives as long as the node.
             let _ = pages
@@ -621,13 +610,7 @@ impl HeartbeatTask {
             return;
         }
         match &listed.page {
-            Ok(page) => {
-                for id in &page.damaged {
-                    tracing::warn!(chunk = %id, "replica is damaged; queued for verification");
-                    self.node.verify_queue().suspect(*id);
-                }
-                self.page = Some(listed);
-            }
+            Ok(_) => self.page = Some(listed),
             Err(error) => {
                 tracing::warn!(%error, "cannot list a chunk report page; the leader will request it again");
                 self.requested_page = None;

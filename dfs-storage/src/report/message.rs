@@ -7,7 +7,7 @@ use dfs_os::{atomic_file, clock::unix_now_ns};
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
-    v1::{self, ChunkReportPage, HeartbeatRequest, QuarantinedReplica},
+    v1::{self, ChunkReportPage, ChunkReportRequest, HeartbeatRequest, QuarantinedReplica},
 };
 use dfs_types::{ChunkId, NodeId, chunk_digest::ChunkRangeDigest, disk_report::DiskReport};
 use tokio::time::Instant;
@@ -23,6 +23,9 @@ use crate::{
 /// syncs would let a hung disk look healthy.
 const REPORTED_STALL_MIN: Duration = Duration::from_secs(10);
 
+/// Maximum number of chunks per full-report page, regardless of the leader's request.
+const PAGE_MAX: u32 = 8192;
+
 /// A full-report page requested by the leader.
 #[derive(Debug)]
 pub(super) struct ListedPage {
@@ -30,7 +33,47 @@ pub(super) struct ListedPage {
     pub(super) after: Option<ChunkId>,
     /// The digest of the chunks that the leader expects.
     pub(super) recorded: Option<ChunkRangeDigest>,
-    pub(super) page: Result<ChunkPage, RpcError>,
+    pub(super) page: Result<PageListing, RpcError>,
+}
+
+/// What the volumes have in the range of a page.
+#[derive(Debug)]
+pub(super) enum PageListing {
+    /// Exactly the chunks that the leader expects.
+    Matches,
+    Differs(ChunkPage),
+}
+
+/// Lists a page for `request`, and queues the damaged replicas that it finds for verification.
+/// Chunk files are opened only if the ids differ from those in `recorded`: the leader then needs
+/// the upload ids and lengths in their footers, which cost a hard disk a seek each.
+///
+/// # Errors
+/// A volume failed.
+pub(super) async fn list_page(
+    node: &StorageNode,
+    request: &ChunkReportRequest,
+    after: Option<ChunkId>,
+    recorded: Option<ChunkRangeDigest>,
+) -> Result<PageListing, EngineError> {
+    let volumes = node.volumes();
+    let limit = request.limit.clamp(1, PAGE_MAX) as usize;
+    // A page of several volumes may end before the range of the digest does.
+    let list_ids = |after, limit| volumes.list_ids_only(after, limit);
+    let mut page = ChunkPage::fill(after, limit, list_ids).await?;
+    let matches = recorded.is_some_and(|recorded| page.has_digest(recorded));
+    if !matches && !request.ids_only {
+        page = ChunkPage::fill(after, limit, |after, limit| volumes.list(after, limit)).await?;
+    }
+    for id in &page.damaged {
+        tracing::warn!(chunk = %id, "replica is damaged; queued for verification");
+        node.verify_queue().suspect(*id);
+    }
+    Ok(if matches {
+        PageListing::Matches
+    } else {
+        PageListing::Differs(page)
+    })
 }
 
 impl ListedPage {
@@ -40,22 +83,28 @@ impl ListedPage {
     /// Returns `None` if a page other than the last has become empty: the leader could not tell
     /// where it ended, so it must be listed again.
     fn to_wire(&self, node: &StorageNode) -> Option<ChunkReportPage> {
-        let mut page = self.page.as_ref().ok()?.clone();
-        node.changes().update_page(&mut page, self.after);
-        if page.chunks.is_empty() && !page.last {
-            return None;
-        }
         let mut wire = ChunkReportPage {
             after: self
                 .after
                 .map(|id| id_bytes(id.as_bytes()))
                 .unwrap_or_default(),
             report_id: self.report_id,
-            matches: self
-                .recorded
-                .is_some_and(|recorded| page.has_digest(recorded)),
+            matches: true,
             ..ChunkReportPage::default()
         };
+        // The leader changes no replica for a page that matches, so such a page cannot undo the
+        // incremental report of a later change.
+        let PageListing::Differs(page) = self.page.as_ref().ok()? else {
+            return Some(wire);
+        };
+        let mut page = page.clone();
+        node.changes().update_page(&mut page, self.after);
+        if page.chunks.is_empty() && !page.last {
+            return None;
+        }
+        wire.matches = self
+            .recorded
+            .is_some_and(|recorded| page.has_digest(recorded));
         if !wire.matches {
             wire.chunks = wire_entries(&page.chunks);
             wire.last = page.last;

@@ -109,7 +109,10 @@ async fn verify(node: &StorageNode, id: ChunkId, task: VerifyTask) -> Option<[u8
             // gone.
             queue.retry_lost(id);
         }
-        Err(error) if task.is_last_attempt() && error.is_file_error() => {
+        Err(error)
+            if error.is_permission_denied()
+                || (task.is_last_attempt() && error.is_file_error()) =>
+        {
             tracing::error!(chunk = %id, %error, "cannot read or quarantine a replica; reporting it as lost");
             // The replica is reported again if a full chunk report can read it.
             report_lost(node, id);

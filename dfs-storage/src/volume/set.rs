@@ -14,14 +14,14 @@ use std::{
 };
 
 use dfs_proto::v1::IoClass;
-use dfs_types::{ChunkId, UploadId};
+use dfs_types::ChunkId;
 use futures::future::{join_all, try_join_all};
 
 use super::{ChunkReader, ChunkWriter, Volume};
 use crate::{
     engine::{
-        ChunkEntry, ChunkInfo, ChunkPage, EngineError, PackOutcome, SpaceClass, SpaceUsage,
-        VolumeEngine, WholeChunk,
+        ChunkInfo, ChunkPage, EngineError, PackOutcome, SpaceClass, SpaceUsage, VolumeEngine,
+        WholeChunk,
     },
     io_queue::IO_CLASSES,
 };
@@ -234,21 +234,9 @@ impl VolumeSet {
         after: Option<ChunkId>,
         limit: usize,
     ) -> Result<ChunkPage, EngineError> {
-        let (mut ids, last) = self.ids(after, limit).await?;
-        ids.dedup();
-
-        Ok(ChunkPage {
-            chunks: ids
-                .into_iter()
-                .map(|id| ChunkEntry {
-                    id,
-                    upload_id: UploadId([0; 16]),
-                    length: 0,
-                })
-                .collect(),
-            last,
-            damaged: vec![],
-        })
+        let limit_per_volume = self.page_share(limit);
+        let pages = self.run_on_all(move |engine| engine.list_ids_only(after, limit_per_volume));
+        Ok(ChunkPage::merge(pages.await?, limit))
     }
 
     /// Returns the volume that should get the next chunks.
@@ -463,11 +451,12 @@ fn free_ppm(usage: SpaceUsage) -> u64 {
 mod tests {
     use std::{collections::BTreeSet, time::Duration};
 
+    use dfs_types::UploadId;
     use parking_lot::{Condvar, Mutex};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::engine::VolumeLimits;
+    use crate::engine::{ChunkEntry, VolumeLimits};
     use crate::volume::node_dirs::NodeDirs;
 
     fn page(ids: &BTreeSet<u8>, after: Option<u8>, limit: usize) -> ChunkPage {

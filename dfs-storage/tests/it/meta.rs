@@ -471,6 +471,37 @@ async fn ids_are_listed_without_opening_files() {
     assert_eq!((page.chunks.len(), page.last), (3, true));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_report_opens_files_only_for_a_page_that_differs() {
+    let (meta, address) = FakeMeta::start().await;
+    let node = start_registered_node(&meta, address).await;
+    let mut ids = [1, 2].map(chunk_id);
+    ids.sort_unstable();
+    for n in [1, 2] {
+        node.put_local(n, &content(300_000, n)).await;
+    }
+    // A report that opened this file would omit the chunk.
+    std::fs::write(node.file(ids[0]), b"no footer").expect("write");
+    let request = ChunkReportRequest {
+        limit: 10,
+        report_id: 1,
+        recorded: Some(ChunkRangeDigest::new(ids, None).into()),
+        ..Default::default()
+    };
+    assert!(page_sent(&meta, request).await.matches);
+
+    let request = ChunkReportRequest {
+        after: id_bytes(ids[0].as_bytes()),
+        limit: 10,
+        report_id: 2,
+        recorded: Some(ChunkRangeDigest::new([], None).into()),
+        ..Default::default()
+    };
+    let page = page_sent(&meta, request).await;
+    let lengths: Vec<_> = page.chunks.iter().map(|entry| entry.length).collect();
+    assert_eq!(lengths, [300_000]);
+}
+
 /// The node cannot list such a replica. If the metadata does not record it either, the leader never
 /// orders its deletion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

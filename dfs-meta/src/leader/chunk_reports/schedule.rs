@@ -9,7 +9,8 @@
 //! instead of sending the page.
 //!
 //! A node that has lost a volume is first *rescanned* for chunk ids only. This finds the lost
-//! replicas within minutes, whereas a full report reads every chunk's footer and may take hours.
+//! replicas within minutes, whereas a full report reads the footers of each page that differs,
+//! and may take hours.
 //! The first report of each node under a leader also starts with a rescan, in case the previous
 //! leader did not finish one.
 //!

@@ -13,6 +13,7 @@ mod direct;
 mod error;
 mod file_count;
 mod file_store;
+mod filter;
 pub mod footer;
 #[cfg(feature = "test-support")]
 pub mod inspect;

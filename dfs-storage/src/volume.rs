@@ -542,6 +542,13 @@ impl Volume {
         ))))
     }
 
+    /// Returns whether the volume is online and [may have](VolumeEngine::may_contain) a chunk. Never
+    /// blocks.
+    pub(super) fn may_contain(&self, id: ChunkId) -> bool {
+        let may_contain = |online: &Arc<OnlineVolume>| online.engine.may_contain(id);
+        self.state.read().online.as_ref().is_ok_and(may_contain)
+    }
+
     /// See [`VolumeEngine::read_cached`].
     pub(super) fn read_cached(
         &self,

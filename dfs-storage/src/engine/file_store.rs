@@ -37,6 +37,7 @@ use super::{
     direct::AlignedBufferPool,
     error::{EngineError, is_file_error},
     file_count::{CountedChange, FileCounter},
+    filter::ChunkFilter,
     footer, listing,
     quarantine::{Quarantine, QuarantinedFile},
     shard::{self, ShardTree},
@@ -62,6 +63,7 @@ pub(super) struct FileStore {
     /// Device and inode number of the chunk directory.
     root_inode: (u64, u64),
     totals: FileCounter,
+    filter: Arc<ChunkFilter>,
     quarantine: Arc<Quarantine>,
     counters: Arc<IoCounters>,
     direct_buffers: AlignedBufferPool,
@@ -79,6 +81,7 @@ impl FileStore {
     pub(super) fn open(
         dir: &Path,
         space: Arc<SpaceTracker>,
+        filter: Arc<ChunkFilter>,
         quarantine: Arc<Quarantine>,
         counters: Arc<IoCounters>,
     ) -> Result<Self, EngineError> {
@@ -103,6 +106,7 @@ impl FileStore {
             shards,
             root_inode: (root.dev(), root.ino()),
             totals,
+            filter,
             quarantine,
             counters,
             direct_buffers: AlignedBufferPool::default(),
@@ -358,7 +362,9 @@ impl FileStore {
             .map(|file| {
                 let (tmp, info) = file?;
                 let change = &changes[&shard::index_of(info.id)];
-                Ok((info, self.rename(change, tmp, info)?))
+                let outcome = self.rename(change, tmp, info)?;
+                self.filter.insert(info.id);
+                Ok((info, outcome))
             })
             .collect();
         let mut syncs = BTreeMap::new();

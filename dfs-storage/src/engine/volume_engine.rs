@@ -14,6 +14,7 @@ use super::{
     counters::IoCounters,
     error::EngineError,
     file_store::FileStore,
+    filter::ChunkFilter,
     quarantine::{QUARANTINE_DIR, Quarantine, QuarantinedFile},
     segment::{SEGMENTS_DIR, SegmentStore, SegmentTask, format},
     space::{SpaceClass, SpaceTracker, SpaceUsage},
@@ -49,6 +50,7 @@ pub enum PackOutcome {
 pub struct VolumeEngine {
     files: Arc<FileStore>,
     segments: SegmentStore,
+    filter: Arc<ChunkFilter>,
     space: Arc<SpaceTracker>,
     quarantine: Arc<Quarantine>,
 }
@@ -72,12 +74,20 @@ impl VolumeEngine {
             limits.share,
         ));
         let quarantine = Arc::new(Quarantine::open(dir.join(QUARANTINE_DIR))?);
+        let filter = Arc::new(ChunkFilter::default());
         // This also syncs the file system, which the segment store requires.
-        let files = FileStore::open(dir, space.clone(), quarantine.clone(), counters.clone())?;
+        let files = FileStore::open(
+            dir,
+            space.clone(),
+            filter.clone(),
+            quarantine.clone(),
+            counters.clone(),
+        )?;
         let segments = SegmentStore::open(&dir.join(SEGMENTS_DIR), &space, &quarantine, &counters)?;
         Ok(Self {
             files: Arc::new(files),
             segments,
+            filter,
             space,
             quarantine,
         })
@@ -121,7 +131,12 @@ impl VolumeEngine {
                 }
             }
             let batch: Vec<&WholeChunk> = new.iter().map(|position| chunks[*position]).collect();
-            for (position, is_appended) in new.into_iter().zip(self.segments.append_new(&batch)?) {
+            let appended = self.segments.append_new(&batch);
+            // Some of the chunks may be stored despite an error.
+            for chunk in &batch {
+                self.filter.insert(chunk.info().id);
+            }
+            for (position, is_appended) in new.into_iter().zip(appended?) {
                 if is_appended {
                     outcomes[position] = PackOutcome::Packed(WriteOutcome::Created);
                 } else {
@@ -225,6 +240,27 @@ impl VolumeEngine {
         self.files.count()
     }
 
+    /// Returns `false` if the volume is known not to have the chunk, without I/O. The answer is wrong
+    /// for a file that was added externally and has not been listed since.
+    #[must_use]
+    pub fn may_contain(&self, id: ChunkId) -> bool {
+        self.filter.may_contain(id)
+    }
+
+    /// Returns whether [`Self::load_filter`] has covered all chunks, without I/O.
+    #[must_use]
+    pub fn is_filter_loaded(&self) -> bool {
+        self.filter.is_loaded()
+    }
+
+    /// Lists some more chunks for [`Self::may_contain`]. Calls must not overlap.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn load_filter(&self) -> Result<(), EngineError> {
+        self.filter.load_step(|after, limit| self.ids(after, limit))
+    }
+
     /// Returns the number of chunks and the bytes that they occupy, without I/O.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
@@ -247,6 +283,10 @@ impl VolumeEngine {
         ids.sort_unstable();
         ids.dedup();
         ids.truncate(limit);
+        // Chunks may have been added externally.
+        for id in &ids {
+            self.filter.insert(*id);
+        }
         Ok(ids)
     }
 
@@ -297,10 +337,14 @@ impl VolumeEngine {
         if self.contains(replica.id)? {
             return Ok(None);
         }
-        match replica.record() {
+        let restored = match replica.record() {
             Some(address) => self.segments.restore(replica, address),
             None => self.files.restore(replica),
+        };
+        if !matches!(restored, Ok(None)) {
+            self.filter.insert(replica.id);
         }
+        restored
     }
 
     /// Reads from a chunk file that is open, if that needs no disk I/O. Never blocks. The caller
@@ -412,7 +456,11 @@ impl VolumeEngine {
     /// # Errors
     /// An I/O error.
     pub fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
-        Ok(self.segments.delete(id)? | self.files.delete(id)?)
+        self.filter.remove(id);
+        let packed = self.segments.delete(id);
+        let deleted = packed.and_then(|was_packed| Ok(was_packed | self.files.delete(id)?));
+        // The next attempt must find the chunk again.
+        deleted.inspect_err(|_| self.filter.insert(id))
     }
 
     /// Makes the deletions so far survive a crash of the process, unless the disk is full or fails.
@@ -454,8 +502,13 @@ impl VolumeEngine {
             damaged: vec![],
             last: ids.len() < limit,
         };
-        let pages = vec![files, self.segments.list(after, limit)?];
-        Ok(ChunkPage::merge(pages, limit))
+        let page = ChunkPage::merge(vec![files, self.segments.list(after, limit)?], limit);
+        // Chunks may have been added externally. Every page of a report is listed here first, so
+        // the filter has each chunk that the leader may want deleted.
+        for entry in &page.chunks {
+            self.filter.insert(entry.id);
+        }
+        Ok(page)
     }
 
     /// Returns the current space usage.

@@ -1,8 +1,11 @@
 //! All volumes of a node as one chunk store.
 //!
 //! A new chunk is written to the volume with the shortest queue, and among equals to that with the
-//! highest fraction of free space. There is no index from chunks to volumes: a lookup costs at most
-//! one system call per volume.
+//! highest fraction of free space.
+//!
+//! Each volume knows in memory which chunks it [may have](VolumeEngine::may_contain). Writes and
+//! deletions ask only those volumes: if that is wrong, the result is a duplicate or an orphan, which
+//! only costs space. A read asks them first, and all others before it reports a chunk as missing.
 //!
 //! All operations, including listings, cover only the volumes that are online. Read-only volumes
 //! receive no chunks.
@@ -95,19 +98,20 @@ impl VolumeSet {
     /// # Errors
     /// A volume that may store the chunk failed, or all volumes are offline.
     pub fn locate(&self, id: ChunkId) -> Result<Option<&Arc<Volume>>, EngineError> {
-        self.find_map(|volume| {
+        self.find_map(id, |volume| {
             Ok(volume
                 .with_engine(|engine| engine.contains(id))?
                 .then_some(volume))
         })
     }
 
-    /// Like [`Self::locate`], but does not ask the stalled volumes. A write may then create a
-    /// duplicate, which only costs space.
+    /// Like [`Self::locate`], but asks only the volumes that may have the chunk and are not stalled.
+    /// A write may then create a duplicate, which only costs space.
     fn locate_promptly(&self, id: ChunkId) -> Result<Option<&Arc<Volume>>, EngineError> {
-        self.find_map(|volume| {
-            let is_found =
-                !volume.is_stalled() && volume.with_engine(|engine| engine.contains(id))?;
+        self.find_map(id, |volume| {
+            let is_found = volume.may_contain(id)
+                && !volume.is_stalled()
+                && volume.with_engine(|engine| engine.contains(id))?;
             Ok(is_found.then_some(volume))
         })
     }
@@ -115,7 +119,11 @@ impl VolumeSet {
     /// Returns the volume that stores a chunk, or else a stalled one that may store it.
     pub(crate) fn probable_holder(&self, id: ChunkId) -> Option<&Arc<Volume>> {
         let found = self.locate_promptly(id).ok().flatten();
-        found.or_else(|| self.online().find(|volume| volume.is_stalled()))
+        found.or_else(|| {
+            self.search_order(id)
+                .into_iter()
+                .find(|volume| volume.is_stalled())
+        })
     }
 
     /// See [`VolumeEngine::read_cached`].
@@ -129,15 +137,24 @@ impl VolumeSet {
             .find_map(|volume| volume.read_cached(id, buffer, offset))
     }
 
-    /// Returns the first `Some` result of any online volume. Fails only if no volume returns `Some`
-    /// and at least one volume failed.
+    /// Returns the online volumes, beginning with those that may have the chunk.
+    fn search_order(&self, id: ChunkId) -> Vec<&Arc<Volume>> {
+        let (mut volumes, others): (Vec<_>, Vec<_>) =
+            self.online().partition(|volume| volume.may_contain(id));
+        volumes.extend(others);
+        volumes
+    }
+
+    /// Returns the first `Some` result of any online volume, in the search order of chunk `id`. Fails
+    /// only if no volume returns `Some` and at least one volume failed.
     fn find_map<'a, T>(
         &'a self,
+        id: ChunkId,
         operation: impl Fn(&'a Arc<Volume>) -> Result<Option<T>, EngineError>,
     ) -> Result<Option<T>, EngineError> {
         let mut failure = None;
         let mut any_online = false;
-        for volume in self.online() {
+        for volume in self.search_order(id) {
             any_online = true;
             match operation(volume) {
                 Ok(Some(found)) => return Ok(Some(found)),
@@ -174,7 +191,7 @@ impl VolumeSet {
         id: ChunkId,
         operation: impl Fn(&'a Arc<Volume>) -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        let found = self.find_map(|volume| match operation(volume) {
+        let found = self.find_map(id, |volume| match operation(volume) {
             Err(EngineError::Missing(_)) => Ok(None),
             result => result.map(Some),
         });
@@ -371,9 +388,9 @@ impl VolumeSet {
     pub(crate) fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
         let mut existed = false;
         let mut failure = None;
-        // The chunk may be on two volumes if one of them failed during concurrent writes, so try
-        // all of them. An unreadable directory on one volume must not block deletion on another.
-        for volume in self.online() {
+        // The chunk may be on two volumes if one of them failed during concurrent writes, so do not
+        // stop at the first. An unreadable directory on one volume must not block deletion on another.
+        for volume in self.iter().filter(|volume| volume.may_contain(id)) {
             match volume.delete(id) {
                 Ok(found) => existed |= found,
                 Err(error) => failure = Some(error),
@@ -565,6 +582,63 @@ mod tests {
             bytes::Bytes::from_static(b"x"),
         )
         .expect("valid")
+    }
+
+    fn load_filters(volumes: &VolumeSet) {
+        for volume in volumes.iter() {
+            volume
+                .with_engine(VolumeEngine::load_filter)
+                .expect("loads");
+        }
+    }
+
+    #[test]
+    fn reads_writes_and_deletions_touch_only_the_volume_of_the_chunk() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let volumes = two_volumes(dir.path());
+        let [other, holder] = [0, 1].map(|at| volumes.volumes[at].clone());
+        let only_holder = VolumeSet::new(vec![holder.clone()]);
+        let ids = [1, 2, 3, 4].map(|n| ChunkId([n; ChunkId::LEN]));
+        // Two chunks precede the load, and two follow it.
+        for pair in ids.chunks(2) {
+            write_file_chunk(&only_holder, pair[0]).expect("written");
+            holder.pack(&[&small_chunk(pair[1])]).expect("packed");
+            load_filters(&volumes);
+        }
+        for id in ids {
+            // A search of the other volume would find this file, and take it for the chunk.
+            let leaf = format!("chunks/{:02x}/00", id.0[0]);
+            let decoy = other.path().join(&leaf).join(format!("{id}.chunk"));
+            std::fs::create_dir_all(other.path().join(&leaf)).expect("mkdir");
+            std::fs::write(&decoy, "decoy").expect("writes");
+
+            let reader = volumes.probable_holder(id).expect("found");
+            assert!(Arc::ptr_eq(reader, &holder));
+            let located = volumes.locate(id).expect("looks up").expect("found");
+            assert!(Arc::ptr_eq(located, &holder));
+            let info = crate::test_support::chunk_info(id, b"x");
+            let writer = volumes.begin(&SharedPlacement::default(), info, SpaceClass::Regular);
+            assert!(Arc::ptr_eq(writer.expect("begins").volume(), &holder));
+            assert!(volumes.delete(id).expect("deleted"));
+            assert!(!holder.may_contain(id) && decoy.exists());
+        }
+    }
+
+    #[tokio::test]
+    async fn file_that_was_moved_externally_is_read_at_once_and_deleted_after_a_report() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let volumes = two_volumes(dir.path());
+        load_filters(&volumes);
+        let [from, to] = [0, 1].map(|at| volumes.volumes[at].clone());
+        let id = ChunkId([1; ChunkId::LEN]);
+        write_file_chunk(&VolumeSet::new(vec![from.clone()]), id).expect("written");
+        std::fs::rename(from.path().join("chunks/01"), to.path().join("chunks/01")).expect("moves");
+
+        volumes.verify(id).expect("found");
+        let page = volumes.list_ids_only(None, 10).await.expect("lists");
+        assert_eq!(page.chunks.len(), 1);
+        assert!(volumes.delete(id).expect("deleted"));
+        assert!(volumes.locate(id).expect("looks up").is_none());
     }
 
     fn fail_with_erofs(volume: &Volume) {

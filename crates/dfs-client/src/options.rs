@@ -39,11 +39,10 @@ pub struct Options {
     /// Concurrent chunk uploads per file. A hard disk commits eight chunks together, and needs some
     /// more to write meanwhile.
     pub parallel_uploads: usize,
-    /// Concurrent chunk downloads per file.
-    pub parallel_downloads: usize,
     /// Size of each read from a local file, in bytes.
     pub frame_bytes: usize,
-    /// Maximum read-ahead window per open file, in bytes.
+    /// Maximum read-ahead window per open file, in bytes. It also sets the number of concurrent
+    /// requests for a file: one for each 4 MiB, and at least eight.
     pub read_ahead_max_bytes: u64,
     /// This host's name in storage node addresses. Replicas on local nodes are preferred.
     pub local_host: Option<String>,
@@ -73,7 +72,6 @@ impl Options {
             retry_attempts_max: None,
             memory_bytes: 256 << 20,
             parallel_uploads: 12,
-            parallel_downloads: 8,
             frame_bytes: 1 << 20,
             read_ahead_max_bytes: 32 << 20,
             local_host: None,

@@ -35,6 +35,8 @@ use crate::{
 /// Largest batch, in bytes. Larger chunks are fetched in several parts, which are verified by block
 /// CRCs.
 const BATCH_BYTES_MAX: u64 = 4 << 20;
+/// Number of concurrent read-ahead batches that a reader may have however small its window is.
+const CONCURRENT_BATCHES_MIN: u64 = 8;
 /// Minimum size of a reader's first fetch: enough for `head` and `file`, and small enough to be
 /// fast.
 const FIRST_FETCH_BYTES: u64 = 256 << 10;
@@ -183,12 +185,17 @@ impl ReadAhead {
     pub(crate) fn new(pool: &Arc<ReadAheadPool>) -> Arc<Self> {
         let options = pool.meta.options();
         let batch_bytes = BATCH_BYTES_MAX.min(pool.meta.settings().chunk_size.into());
+        // A whole window of full batches may be in flight, or a larger window would not make up for a
+        // longer round trip. Small chunks get no more requests than that: a request costs a storage
+        // node a seek and a place in its queue, whatever its size.
+        let concurrent_batches =
+            (options.read_ahead_max_bytes / BATCH_BYTES_MAX).max(CONCURRENT_BATCHES_MIN);
         let state = ReadAheadState {
             pool: pool.clone(),
             tracker: AccessTracker::new(2 * batch_bytes, options.read_ahead_max_bytes),
             batches: BTreeMap::new(),
             batch_bytes,
-            queue: Arc::new(Semaphore::new(options.parallel_downloads.max(1))),
+            queue: Arc::new(Semaphore::new(concurrent_batches as usize)),
             last_read_at: Instant::now(),
         };
         let read_ahead = Arc::new(Self {

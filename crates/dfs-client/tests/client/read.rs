@@ -77,6 +77,31 @@ async fn reordered_and_interleaved_reads_keep_their_read_ahead() {
 }
 
 #[tokio::test]
+async fn requests_in_flight_follow_the_read_ahead_option() {
+    // One replica, so that no request is hedged.
+    let cluster = Cluster::with_flags(1, 1, &[("--replication", "1")]).await;
+    let data = pattern(40 * CHUNK, 15);
+    let ino = put(&cluster.connect().await, "f", &data).await.ino();
+    let dfs = Client::connect(Options {
+        read_ahead_max_bytes: 1 << 30,
+        ..cluster.options()
+    })
+    .await
+    .expect("connects");
+    let reader = dfs.open_file(ino).await.expect("opens").reader();
+    cluster.inject_storage("GetChunk", Fault::HoldRequest);
+    // Each of these reads has to wait, which doubles the window.
+    let reads = (0..8).map(|index| check(&reader, &data, index * CHUNK, CHUNK));
+    tokio::join!(futures::future::join_all(reads), async {
+        eventually("24 chunks are requested at once", || {
+            cluster.fetched_ranges().len() >= 24
+        })
+        .await;
+        cluster.heal();
+    });
+}
+
+#[tokio::test]
 async fn strided_small_reads_are_coalesced_with_bounded_overfetch() {
     // One replica, so that no request is hedged.
     let flags = [("--chunk-size", "1M"), ("--replication", "1")];

@@ -20,7 +20,6 @@ use dfs_types::{
     chunk_digest::ChunkRangeDigest,
     class::StorageClass,
     disk_report::{DiskEvent, DiskEventKind, DiskReport, ScrubCommand},
-    node::NodeLiveness,
 };
 use tracing::Instrument as _;
 
@@ -342,21 +341,14 @@ async fn apply_report_page(
     Ok(())
 }
 
-/// Returns whether `node` has repair jobs, or may get some at any moment because another node is
-/// suspect. If that node is declared dead, repair must not wait for the next heartbeat. Neither must
-/// the two nodes of a compaction or stripe job, which take turns.
+/// Returns whether `node` has jobs. Its next ones then must not wait for a regular heartbeat: a source
+/// would be idle between its repairs, and the two nodes of a compaction or stripe job take turns.
+///
+/// The first job does wait, for at most one interval. If nodes polled whenever repair might begin, one
+/// suspect node would multiply the heartbeats of the whole cluster.
 fn may_get_jobs(leader: &Leader, node: NodeId) -> bool {
-    let now_ns = leader.term.now_ns();
-    let expects_repair = leader.term.read_local(|metadata| {
-        metadata.chunks().summary().replicas_on(node).chunks > 0
-            && metadata.cluster().nodes().iter().any(|other| {
-                other.health == NodeLiveness::Suspect
-                    && metadata.chunks().summary().replicas_on(other.id).chunks > 0
-                    && !other.is_in_maintenance(now_ns)
-            })
-    });
     let table = leader.jobs.table();
-    expects_repair || table.loads().sending(node).chunks > 0 || table.derivations(node) > 0
+    table.loads().sending(node).chunks > 0 || table.derivations(node) > 0
 }
 
 fn empty_response(leader: &Leader) -> NodeCommands {

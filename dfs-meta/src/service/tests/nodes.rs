@@ -484,6 +484,18 @@ async fn space_low_event_is_recorded_once() {
 }
 
 #[tokio::test]
+async fn suspect_node_does_not_make_the_others_poll() {
+    let cluster = TestCluster::start(fast_settings()).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    nodes.store(&mut client, "f", 3).await;
+    nodes.node(1).deregister().await;
+    cluster.wait_for_node_state(1, v1::NodeState::Suspect).await;
+    assert!(!nodes.node(2).heartbeat().await.more);
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn flapping_node_is_recorded() {
     let cluster = TestCluster::start(fast_settings()).await;
     let mut node = FakeStorageNode::start(&cluster, 1).await;

@@ -99,8 +99,9 @@ pub(crate) async fn measure_repair(smaller: u64, larger: u64) -> Result<()> {
         large.reads_per_chunk <= small.reads_per_chunk * 1.2,
         "the leader reads more records per chunk of the larger node"
     );
+    // One second of tolerance, and one for the heartbeat that fetches the first job.
     ensure!(
-        large.first_job <= small.first_job + Duration::from_secs(1),
+        large.first_job <= small.first_job + Duration::from_secs(2),
         "the repair of the larger node starts later"
     );
     Ok(())

@@ -188,7 +188,7 @@ Mount options (-o):
   write_behind          Make changes durable within 1 s, as a local disk does
   hard                  Wait for an unreachable cluster instead of failing
   timeout=TIME          Deadline of an operation, including retries [default: 30s]
-  mem=SIZE              Memory for write buffers and read-ahead [default: 256M]
+  mem=SIZE              Memory for write buffers and read-ahead (256M to 4G, by machine)
   cache_dir=DIR         Keep data that was read on a local disk, up to cache_size=SIZE
   log_file=FILE         Log to this file; a background mount has no log otherwise
 
@@ -644,9 +644,9 @@ mod tests {
         let args =
             parse("a:1 /m --attr-timeout 9 -o mem=64M,timeout=7s,read_ahead=8M,allow_other,attr_timeout=none -f")
                 .expect("valid arguments");
-        assert_eq!(args.client.memory.0, 64 << 20);
+        assert_eq!(args.client.memory.map(|size| size.0), Some(64 << 20));
         assert_eq!(args.client.deadline.0, Duration::from_secs(7));
-        assert_eq!(args.client.read_ahead.0, 8 << 20);
+        assert_eq!(args.client.read_ahead.map(|size| size.0), Some(8 << 20));
         assert!(args.allow_other && args.foreground);
         assert_eq!(args.attr_timeout.0, Duration::ZERO, "mount options win");
     }
@@ -855,7 +855,7 @@ mod tests {
                 Some(format!("{name}={value}"))
             })
             .collect();
-        assert_eq!(options.len(), 4, "{options:?}");
+        assert_eq!(options.len(), 3, "{options:?}");
         let explicit = parse(&format!("a:1 /m -o {}", options.join(","))).expect("valid arguments");
         assert_eq!(format!("{explicit:?}"), format!("{defaults:?}"));
     }

@@ -53,8 +53,10 @@ pub(crate) use notify::KernelNotifier;
 
 /// Maximum bytes copied per copy_file_range(2) request, whose reply has a 32-bit count.
 const COPY_BYTES_MAX: u64 = 2 << 30;
-/// Maximum number of concurrent background requests (read-ahead, release).
-const BACKGROUND_MAX: u16 = 128;
+/// Maximum number of concurrent background requests (read-ahead, release) in the reply to
+/// `FUSE_INIT`. A takeover must repeat that reply, so it cannot depend on the machine. A mount with
+/// more memory raises the limit afterwards.
+pub(crate) const BACKGROUND_MAX: u16 = 128;
 
 /// Last byte of a lock that covers the whole file.
 const LOCK_RANGE_END: u64 = i64::MAX as u64;

@@ -57,7 +57,9 @@ impl Context {
             global.client.meta = cluster.addresses;
         }
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
+            .worker_threads(usize::from(
+                dfs_process::runtime::data_path_threads().max(2),
+            ))
             .enable_all()
             .build();
         let runtime = runtime.map_err(|error| CliError::io("cannot start the runtime", &error))?;

@@ -303,6 +303,8 @@ pub fn command(program: &Path) -> Command {
     command.env("NO_COLOR", "1").env("RUST_BACKTRACE", "1");
     // Tests treat storage nodes as remote. `-o short_circuit=on` overrides this.
     command.env("DFS_SHORT_CIRCUIT", "off");
+    // The default follows the machine, and the bounds of tests must not. `-o mem=` overrides this.
+    command.env("DFS_MEMORY", "256M");
     // On a small machine each daemon would choose one worker thread, which hides the races that a
     // real server has.
     for prefix in ["DFS", "DFS_META", "DFS_STORAGE", "DFS_S3"] {

@@ -4,11 +4,19 @@ use std::{env, path::PathBuf};
 
 use clap::Args;
 use dfs_client::{Credentials, CredentialsError, Options};
+use dfs_process::memory;
 use dfs_types::units::{ByteSize, HumanDuration};
 
 /// The machine's credentials files, which `dfsctl init` and `dfsctl join` write.
 const ADMIN_CREDENTIALS: &str = "/etc/dfs/admin.pem";
 const CLIENT_CREDENTIALS: &str = "/etc/dfs/client.pem";
+
+/// The smallest memory budget. Pipelining needs room for four chunks of the default size.
+const MEMORY_BYTES_MIN: u64 = 16 << 20;
+/// The default memory budget of a machine with 1 to 32 GiB.
+const MEMORY_BYTES_USUAL: u64 = 256 << 20;
+/// The largest default memory budget. It is enough for 400 Gbit/s at a latency of 50 ms.
+const MEMORY_BYTES_DEFAULT_MAX: u64 = 4 << 30;
 
 /// Flags shared by all client programs, for use with `#[command(flatten)]`.
 #[derive(Args, Clone, Debug)]
@@ -46,19 +54,13 @@ pub struct ClientArgs {
     #[arg(long, env = "DFS_PARALLEL_UPLOADS", value_name = "COUNT", default_value_t = 12, global = true,
           hide = true, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub parallel_uploads: u16,
-    /// Memory for write buffers and read-ahead, shared by all open files (at least 16M)
-    #[arg(long, env = "DFS_MEMORY", value_name = "SIZE", default_value = "256M", global = true,
-          value_parser = parse_memory)]
-    pub memory: ByteSize,
-    /// Maximum read-ahead per open file
-    #[arg(
-        long,
-        env = "DFS_READ_AHEAD",
-        value_name = "SIZE",
-        default_value = "32M",
-        global = true
-    )]
-    pub read_ahead: ByteSize,
+    /// Memory for write buffers and read-ahead, shared by all open files (at least 16M) [default:
+    /// 1/128 of the memory of the machine or cgroup, from 256M to 4G, but at most a quarter of it]
+    #[arg(long, env = "DFS_MEMORY", value_name = "SIZE", global = true, value_parser = parse_memory)]
+    pub memory: Option<ByteSize>,
+    /// Maximum read-ahead per open file [default: an eighth of --memory, at least 32M]
+    #[arg(long, env = "DFS_READ_AHEAD", value_name = "SIZE", global = true)]
+    pub read_ahead: Option<ByteSize>,
     /// This host's name in storage node addresses; local storage nodes are preferred
     #[arg(long, env = "DFS_LOCAL_HOST", value_name = "HOST", global = true)]
     pub local_host: Option<String>,
@@ -95,18 +97,31 @@ impl ClientArgs {
         } else {
             self.meta.clone()
         };
+        let defaults = Options::new(meta, credentials);
+        let memory_bytes = match self.memory {
+            Some(size) => size.0,
+            None => memory::usable_bytes().map_or(MEMORY_BYTES_USUAL, default_memory_bytes),
+        };
+        let default_read_ahead = defaults.read_ahead_max_bytes.max(memory_bytes / 8);
         Ok(Options {
             description: description.into(),
             deadline: self.deadline.0,
             rpc_timeout: self.rpc_timeout.0,
-            memory_bytes: self.memory.0,
+            memory_bytes,
             parallel_uploads: self.parallel_uploads.into(),
-            read_ahead_max_bytes: self.read_ahead.0,
+            read_ahead_max_bytes: self.read_ahead.map_or(default_read_ahead, |size| size.0),
             local_host: self.local_host.clone(),
             short_circuit: self.short_circuit,
-            ..Options::new(meta, credentials)
+            ..defaults
         })
     }
+}
+
+/// Returns the default memory budget of a process that may use `usable_bytes`. The share is small,
+/// because the memory is there for the applications, and a machine may have many mounts.
+fn default_memory_bytes(usable_bytes: u64) -> u64 {
+    let share = (usable_bytes / 128).clamp(MEMORY_BYTES_USUAL, MEMORY_BYTES_DEFAULT_MAX);
+    share.min(usable_bytes / 4).max(MEMORY_BYTES_MIN)
 }
 
 /// Returns `$XDG_CONFIG_HOME/dfs/credentials.pem`, by default under `~/.config`, or `None` if the
@@ -138,8 +153,7 @@ fn parse_memory(text: &str) -> Result<ByteSize, String> {
     let size: ByteSize = text
         .parse()
         .map_err(|error: dfs_types::units::ParseUnitError| error.to_string())?;
-    // Pipelining needs room for at least four chunks of the default size.
-    if size.0 >= 16 << 20 {
+    if size.0 >= MEMORY_BYTES_MIN {
         Ok(size)
     } else {
         Err(format!("{size} is less than 16M"))
@@ -185,13 +199,39 @@ mod tests {
         issued.expect("issued").save(&path).expect("saved");
         assert_eq!(without_meta.options("test").expect("loads").meta, ["c:3"]);
 
-        let args = parse(&["--credentials", file, "--meta", "a:1,b:2"]).expect("parses");
-        let parsed = args.options("test").expect("loads");
+        let large = parse(&["--credentials", file, "--memory", "4G"]).expect("parses");
+        let large = large.options("test").expect("loads");
+        assert_eq!(large.read_ahead_max_bytes, 512 << 20);
+
+        // Only the default of the memory budget depends on the machine.
+        let args = parse(&[
+            "--credentials",
+            file,
+            "--meta",
+            "a:1,b:2",
+            "--memory",
+            "256M",
+        ]);
+        let parsed = args.expect("parses").options("test").expect("loads");
         let expected = Options {
             description: "test".into(),
             ..Options::new(vec!["a:1".into(), "b:2".into()], parsed.credentials.clone())
         };
         assert_eq!(format!("{parsed:?}"), format!("{expected:?}"));
+    }
+
+    #[test]
+    fn default_memory_follows_the_machine() {
+        for (usable_mib, expected_mib) in [
+            (32, 16),
+            (512, 128),
+            (2 << 10, 256),
+            (32 << 10, 256),
+            (256 << 10, 2048),
+            (2 << 20, 4096),
+        ] {
+            assert_eq!(default_memory_bytes(usable_mib << 20), expected_mib << 20);
+        }
     }
 
     #[test]

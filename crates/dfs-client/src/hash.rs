@@ -33,7 +33,7 @@ impl HashPool {
     pub(crate) fn new() -> Self {
         let cores = std::thread::available_parallelism().map_or(2, usize::from);
         Self {
-            slots: Arc::new(Semaphore::new(cores.clamp(2, 8))),
+            slots: Arc::new(Semaphore::new(cores.max(2))),
         }
     }
 

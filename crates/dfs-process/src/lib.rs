@@ -7,6 +7,7 @@ pub mod daemon;
 pub mod data_dir;
 pub mod logging;
 pub mod manual;
+pub mod memory;
 pub mod metrics;
 pub mod mount_table;
 pub mod runtime;

@@ -23,6 +23,7 @@ use super::{
     fusermount,
     request::{MountRequest, is_root},
 };
+use crate::fuse::BACKGROUND_MAX;
 
 const DEVICE: &str = "/dev/fuse";
 /// Kernel read-ahead, KiB. The default of 128 costs a sequential reader a third of its throughput.
@@ -126,6 +127,27 @@ pub(super) fn set_read_ahead(device: u64) {
     );
     if let Err(error) = std::fs::write(&path, READ_AHEAD_KIB.to_string()) {
         tracing::debug!(path, %error, "cannot set the kernel's read-ahead");
+    }
+}
+
+/// Lets the kernel's read-ahead requests fill half of a memory budget of `memory_bytes`, if that takes
+/// more than [`BACKGROUND_MAX`] of them. This needs the `fusectl` file system, and the kernel grants an
+/// unprivileged user at most `max_user_bgreq`.
+pub(super) fn raise_background_limit(device: u64, memory_bytes: u64) {
+    let request_bytes = u64::from(READ_AHEAD_KIB) << 10;
+    let requests = (memory_bytes / 2 / request_bytes).min(u16::MAX.into());
+    if requests <= u64::from(BACKGROUND_MAX) {
+        return;
+    }
+    // The kernel skips read-ahead from the threshold on.
+    for (name, value) in [
+        ("max_background", requests),
+        ("congestion_threshold", requests / 4 * 3),
+    ] {
+        let path = format!("/sys/fs/fuse/connections/{}/{name}", libc::minor(device));
+        if let Err(error) = std::fs::write(&path, value.to_string()) {
+            tracing::debug!(path, %error, "cannot raise the limit of background requests");
+        }
     }
 }
 

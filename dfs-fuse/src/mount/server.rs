@@ -16,7 +16,7 @@ use dfs_vfs::{CheckpointLog, FileSystem, MountOptions};
 use tokio::{sync::oneshot, task::spawn_blocking, time::timeout};
 
 use super::{
-    device::{self, ServerState, detach, device_of, set_read_ahead},
+    device::{self, ServerState, detach, device_of, raise_background_limit, set_read_ahead},
     request::{MountRequest, is_root},
     sessions,
     shutdown::ShutdownSignals,
@@ -179,6 +179,7 @@ impl<'a> MountStarter<'a> {
         }
         let device = outcome?;
         set_read_ahead(device);
+        raise_background_limit(device, self.dfs.options().memory_bytes);
         let mut info = ServerInfo {
             log_error: self.args.log_error.clone(),
             ..ServerInfo::default()

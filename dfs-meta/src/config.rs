@@ -172,6 +172,10 @@ pub struct Config {
     /// behavior of an earlier release.
     #[arg(skip = dfs_fsm::FEATURE_VERSION_MAX)]
     pub feature_version_max: u32,
+    /// The memory that the process may use in bytes, or 0 if it is unknown. Not an option: the program
+    /// sets it, so that a node in a test does not depend on the machine.
+    #[arg(skip)]
+    pub usable_memory_bytes: u64,
 }
 
 /// Name, default port and process settings of `dfs-meta`.
@@ -278,7 +282,9 @@ impl Config {
             certificate_lifetime: self.certificate_lifetime.map(|lifetime| lifetime.0),
             ..leader::LeaderSettings::default()
         };
-        settings.with_session_lease(self.session_lease.0)
+        settings
+            .with_session_lease(self.session_lease.0)
+            .with_memory(self.usable_memory_bytes)
     }
 
     fn check(&self) -> Result<(), String> {

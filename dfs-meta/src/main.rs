@@ -30,7 +30,8 @@ fn main() -> ExitCode {
     if offline::is_offline_command(&args) {
         return DAEMON.run_offline(|| offline::run(&args));
     }
-    let config = Config::load(args).unwrap_or_else(|error| error.exit());
+    let mut config = Config::load(args).unwrap_or_else(|error| error.exit());
+    config.usable_memory_bytes = dfs_process::memory::usable_bytes().unwrap_or(0);
     SplitAllocator::configure();
     DAEMON.run(&config.daemon, |shutdown| serve(&config, shutdown))
 }

@@ -38,6 +38,14 @@ pub(crate) fn register(registry: &mut Registry, raft: RaftHandle, controller: le
             "1 if the chunk metrics do not reflect the last change of a node or setting yet",
             u64::from(is_outdated),
         );
+        // A copy, so that counting does not hold up the state machine.
+        let sessions = raft.read_local(|state| state.cluster().sessions().clone());
+        let sessions_max = controller.settings().sessions_max;
+        collector.gauge(
+            "dfs_credentials_at_session_limit",
+            "Credentials that cannot open another session",
+            sessions.credentials_at_limit(sessions_max).len() as u64,
+        );
         collect_writers(collector, &leader);
         collect_leases(collector, &leader);
         collect_storage_nodes(collector, &leader, &nodes);

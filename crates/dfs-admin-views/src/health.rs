@@ -161,6 +161,8 @@ pub enum CheckCode {
     WriteBehindStalled,
     /// A mount with `write_behind` has dropped changes that it had accepted.
     WriteBehindFailed,
+    /// A credential has as many sessions as it may have.
+    SessionLimitReached,
     /// A metadata restore has not been finished.
     RestoreUnfinished,
     /// The certificate of a node or of a client with a session is not being renewed.
@@ -222,6 +224,7 @@ impl CheckCode {
             | Self::RepositoryUnverified
             | Self::WriteBehindStalled
             | Self::WriteBehindFailed
+            | Self::SessionLimitReached
             | Self::RestoreUnfinished
             | Self::CertificateExpiring
             | Self::AuthorityExpiring => HealthLevel::Warn,
@@ -303,6 +306,7 @@ pub fn evaluate(
             check_mirrors(&mut checks, status);
             check_repositories(&mut checks, status);
             check_clients(&mut checks, status);
+            check_session_limits(&mut checks, status);
             check_first_heartbeats(&mut checks, status);
             for node in &status.nodes {
                 check_storage_node(&mut checks, status, node);
@@ -884,6 +888,22 @@ fn check_clients(checks: &mut CheckList, status: &ClusterStatusResponse) {
         };
         let message = format!("{object} of {owner} ({:?}) {problem}", client.description);
         checks.add(code, &object, message, next_step);
+    }
+}
+
+fn check_session_limits(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    for credential in &status.credentials_at_session_limit {
+        let Ok(credential) = Credential::try_from(credential.clone()) else {
+            continue;
+        };
+        checks.add(
+            CheckCode::SessionLimitReached,
+            &credential.name,
+            format!(
+                "{credential} has reached its limit of sessions, so it can start no further client"
+            ),
+            "see `dfsctl clients`; stop some of them, or give each machine its own credential",
+        );
     }
 }
 

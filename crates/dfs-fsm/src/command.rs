@@ -72,6 +72,10 @@ pub const LIFECYCLE_VERSION: u32 = 3;
 /// The feature version from which the log marks sessions for the next leader.
 pub const SESSION_MARKS_VERSION: u32 = 4;
 
+/// The feature version from which the leader limits the sessions of an unrestricted credential, by its
+/// memory, and the state machine does not.
+pub(crate) const LEADER_SESSION_LIMIT_VERSION: u32 = 4;
+
 /// The feature version from which the depth, the extended attributes and the damage of one part of a
 /// tree do not stop the mirror of the rest.
 pub(crate) const MIRROR_ISOLATION_VERSION: u32 = 4;

@@ -16,6 +16,9 @@ pub struct LeaderSettings {
     pub dead: Duration,
     /// Time without a renewal after which a session expires.
     pub session_lease: Duration,
+    /// Maximum number of sessions of an unrestricted credential. Concurrent requests can exceed it
+    /// by their number.
+    pub sessions_max: usize,
     /// Session renewal interval. After a failover, garbage collection waits for two intervals.
     pub renewal: Duration,
     /// Maximum time for which a new leader waits for sessions to report their name reservations.
@@ -126,6 +129,7 @@ impl Default for LeaderSettings {
             suspect: Duration::from_secs(10),
             dead: Duration::from_secs(30),
             session_lease: Duration::from_secs(60),
+            sessions_max: 16_384,
             renewal: Duration::from_secs(10),
             reservation_recovery: Duration::from_secs(5),
             reservation_grace: Duration::from_secs(5),
@@ -151,6 +155,15 @@ impl Default for LeaderSettings {
 }
 
 impl LeaderSettings {
+    /// Raises the limit of sessions to what takes a quarter of `memory_bytes`. A session takes about
+    /// 64 KiB with its connection.
+    #[must_use]
+    pub fn with_memory(mut self, memory_bytes: u64) -> Self {
+        let sessions = usize::try_from(memory_bytes / 4 / (64 << 10)).unwrap_or(usize::MAX);
+        self.sessions_max = self.sessions_max.max(sessions);
+        self
+    }
+
     /// Sets the session lease, and the renewal interval to a sixth of it, so that five renewals may
     /// be lost.
     #[must_use]

@@ -189,6 +189,13 @@ pub(super) async fn handle_cluster_status(
         refused_nodes: leader.admission().refusals(),
         expiring_credentials,
         authority_expires_ns,
+        credentials_at_session_limit: state
+            .cluster()
+            .sessions()
+            .credentials_at_limit(leader_settings.sessions_max)
+            .into_iter()
+            .map(Into::into)
+            .collect(),
     })
 }
 

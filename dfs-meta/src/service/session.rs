@@ -52,6 +52,12 @@ async fn open(
     let cluster_id = cluster_id(service).await?;
     // The components of the term must exist first, or they would wait for the new session.
     service.controller.leader().await?;
+    let sessions_max = service.controller.settings().sessions_max;
+    let admitted = service.raft.read_local(|state| {
+        let sessions = state.cluster().sessions();
+        sessions.check_limit(caller.credential(), client_id, sessions_max)
+    });
+    admitted.map_err(|error| RpcError::new(error.code(), error.to_string()))?;
     let command = Command::OpenSession(v1::LogOpenSession {
         client_id: id_bytes(client_id.as_bytes()),
         description: request.description,

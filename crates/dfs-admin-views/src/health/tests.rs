@@ -311,6 +311,15 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
         (Code::RepositoryUnverified, "/data", |r| {
             r.status.overdue_mirrors = with_backup(|backup| backup.condition = None);
         }),
+        (Code::SessionLimitReached, "web-1", |r| {
+            let credential = Credential {
+                id: dfs_types::CredentialId([1; 16]),
+                name: "web-1".into(),
+                role: dfs_types::credential::Role::Client,
+                scope: Default::default(),
+            };
+            r.status.credentials_at_session_limit = vec![(&credential).into()];
+        }),
         (Code::RestoreUnfinished, CLUSTER, |r| {
             r.status.restored = Some(v1::RestoreInfo::default())
         }),

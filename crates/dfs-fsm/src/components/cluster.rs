@@ -12,10 +12,10 @@ use super::{
     event_log::EventLog,
     node_table::NodeTable,
     security::SecurityState,
-    session::{SessionRecord, SessionRegistry},
+    session::{SESSIONS_MAX, SessionRecord, SessionRegistry},
 };
 use crate::{
-    command::{ApplyResult, CommandReply, SESSION_MARKS_VERSION},
+    command::{ApplyResult, CommandReply, LEADER_SESSION_LIMIT_VERSION, SESSION_MARKS_VERSION},
     error::{ApplyError, SecurityError},
     kv::Tables,
     records::{
@@ -300,9 +300,16 @@ impl ClusterState {
         if let Some(session) = self.sessions.of_client(credential.id, client_id) {
             return Ok(CommandReply::Session { session });
         }
+        let unrestricted_max = if self.header.feature_version >= LEADER_SESSION_LIMIT_VERSION {
+            usize::MAX
+        } else {
+            SESSIONS_MAX
+        };
+        self.sessions
+            .check_limit(credential, client_id, unrestricted_max)?;
         let session = SessionId(self.header.next_session);
         self.sessions
-            .open(now_ns, session, client_id, description, credential)?;
+            .open(now_ns, session, client_id, description, credential);
         // From this version on, the leader marks a session before it grants its first lock.
         if self.header.feature_version >= SESSION_MARKS_VERSION {
             self.sessions.note_lock_free(session);

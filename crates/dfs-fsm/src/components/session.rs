@@ -6,7 +6,7 @@
 //! The outcomes of all sessions of a credential share a budget. Each session also has a small
 //! allowance of its own, so idle or hostile sessions cannot stop the others.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_proto::v1;
 use dfs_types::{CredentialId, SessionId, Uuid, credential::Credential};
@@ -20,8 +20,9 @@ use crate::{
     limits::OUTCOMES_MAX,
 };
 
-/// Maximum number of sessions of an unrestricted credential, which many machines may share.
-const SESSIONS_MAX: usize = 16_384;
+/// Maximum number of sessions of an unrestricted credential, which many machines may share, before the
+/// feature version from which the leader sets that limit.
+pub(super) const SESSIONS_MAX: usize = 16_384;
 /// Maximum number of sessions of a restricted credential.
 const RESTRICTED_SESSIONS_MAX: usize = 1024;
 /// Bytes of outcomes of an unrestricted credential.
@@ -112,6 +113,14 @@ fn outcome_bytes(outcome: &ApplyResult) -> u64 {
         }
 }
 
+fn session_limit(credential: &Credential, unrestricted_max: usize) -> usize {
+    if credential.scope.is_unrestricted() {
+        unrestricted_max
+    } else {
+        RESTRICTED_SESSIONS_MAX
+    }
+}
+
 /// The sessions, without their outcomes.
 const SESSIONS: TableSchema<SessionId, SessionRecord> = TableSchema::new(TableId::Sessions);
 
@@ -199,6 +208,44 @@ impl SessionRegistry {
         self.by_client.get(&(credential, client_id)).copied()
     }
 
+    /// Checks that the client `client_id` has a session or may open one, if an unrestricted credential
+    /// may have `unrestricted_max`.
+    ///
+    /// # Errors
+    /// [`ApplyError::TooManySessions`].
+    pub fn check_limit(
+        &self,
+        credential: &Credential,
+        client_id: Uuid,
+        unrestricted_max: usize,
+    ) -> Result<(), ApplyError> {
+        let limit = session_limit(credential, unrestricted_max);
+        if self.sessions.len() >= limit
+            && self.of_client(credential.id, client_id).is_none()
+            && self.of_credential(credential.id).count() >= limit
+        {
+            let limit = limit as u64;
+            return Err(ApplyError::TooManySessions { limit });
+        }
+        Ok(())
+    }
+
+    /// Returns the credentials for which [`Self::check_limit`] refuses further clients. Visits all
+    /// sessions.
+    #[must_use]
+    pub fn credentials_at_limit(&self, unrestricted_max: usize) -> Vec<&Credential> {
+        let mut counts: BTreeMap<CredentialId, usize> = BTreeMap::new();
+        let mut at_limit = Vec::new();
+        for session in self.iter() {
+            let count = counts.entry(session.credential.id).or_default();
+            *count += 1;
+            if *count == session_limit(&session.credential, unrestricted_max) {
+                at_limit.push(&session.credential);
+            }
+        }
+        at_limit
+    }
+
     /// Adds the session `id` for a client that has none.
     pub(super) fn open(
         &mut self,
@@ -207,16 +254,7 @@ impl SessionRegistry {
         client_id: Uuid,
         description: &str,
         credential: &Credential,
-    ) -> Result<(), ApplyError> {
-        let limit = if credential.scope.is_unrestricted() {
-            SESSIONS_MAX
-        } else {
-            RESTRICTED_SESSIONS_MAX
-        };
-        if self.sessions.len() >= limit && self.of_credential(credential.id).count() >= limit {
-            let limit = limit as u64;
-            return Err(ApplyError::TooManySessions { limit });
-        }
+    ) {
         let end = (0..=DESCRIPTION_MAX.min(description.len()))
             .rev()
             .find(|at| description.is_char_boundary(*at))
@@ -237,7 +275,6 @@ impl SessionRegistry {
             outcomes: OrdMap::new(),
             outcome_bytes: 0,
         });
-        Ok(())
     }
 
     /// Ends a session if it exists.

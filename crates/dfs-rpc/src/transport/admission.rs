@@ -26,7 +26,10 @@ pub(super) struct ConnectionLimits {
     pub(super) authenticated: usize,
     /// The part of `authenticated` that clients may use. The rest is for nodes and administrators.
     pub(super) clients: usize,
+    /// Of an unrestricted credential, which all machines of a cluster may share.
     pub(super) per_credential: usize,
+    /// Of a tenant or a storage node, which must not be able to fill the server's memory with connections.
+    pub(super) per_restricted_credential: usize,
 }
 
 impl ConnectionLimits {
@@ -36,6 +39,7 @@ impl ConnectionLimits {
             authenticated: self.authenticated / 2,
             clients: self.clients / 2,
             per_credential: self.per_credential / 2,
+            per_restricted_credential: self.per_restricted_credential / 2,
         }
     }
 
@@ -54,7 +58,8 @@ impl ConnectionLimits {
             unauthenticated: (descriptors / 8).clamp(1, 1024),
             authenticated,
             clients,
-            per_credential: (clients / 2).clamp(1, 4096),
+            per_credential: (clients / 2).max(1),
+            per_restricted_credential: (clients / 2).clamp(1, 4096),
         }
     }
 }
@@ -144,14 +149,18 @@ impl ConnectionSlot {
             Protocol::Framed if credential.role != Role::Storage => self.table.limits.halved(),
             Protocol::Framed | Protocol::Grpc => self.table.limits,
         };
+        let limit = if credential.role != Role::Storage && credential.scope.is_unrestricted() {
+            limits.per_credential
+        } else {
+            limits.per_restricted_credential
+        };
         let mut state = self.table.state.lock();
         let is_client = credential.role.is_tenant();
         let usage = state.credentials.get(&credential.id);
-        if usage.is_some_and(|usage| usage.connections >= limits.per_credential) {
+        if usage.is_some_and(|usage| usage.connections >= limit) {
             let message = format!(
-                "{credential} already has {} connections to this server; give each machine its own \
-                 credential",
-                limits.per_credential
+                "{credential} already has {limit} connections to this server; give each machine its \
+                 own credential"
             );
             return Err(RpcError::new(ErrorCode::Overloaded, message));
         }
@@ -209,6 +218,7 @@ mod tests {
             authenticated: 4,
             clients: 3,
             per_credential: 2,
+            per_restricted_credential: 1,
         })
     }
 
@@ -240,6 +250,24 @@ mod tests {
             .map(|cutoff| cutoff.poll_cut(&context).is_ready())
             .collect();
         assert_eq!(closed, [false, true, true, false, false]);
+    }
+
+    #[test]
+    fn restricted_credential_has_a_lower_limit() {
+        let table = table();
+        let credential = Credential {
+            id: CredentialId([1; 16]),
+            name: "tenant".to_owned(),
+            role: Role::Client,
+            scope: AccessScope {
+                read_only: true,
+                ..AccessScope::default()
+            },
+        };
+        let mut first = table.admit(None, Arc::default());
+        assert!(first.authenticate(&credential, Protocol::Grpc).is_ok());
+        let mut second = table.admit(None, Arc::default());
+        assert!(second.authenticate(&credential, Protocol::Grpc).is_err());
     }
 
     #[test]

@@ -9,6 +9,45 @@ use dfs_types::{ChunkId, ErrorCode, InodeId, commit::NewLink, id::Pin};
 use super::cluster::{TestClient, TestCluster, code, commit, fast_settings, mkdir, unlink};
 use crate::{leader::LeaderSettings, test_support::new_file};
 
+#[test]
+fn session_limit_follows_the_memory() {
+    for (gib, expected) in [(0_u64, 16_384), (4, 16_384), (64, 262_144)] {
+        let settings = LeaderSettings::default().with_memory(gib << 30);
+        assert_eq!(settings.sessions_max, expected);
+    }
+}
+
+#[tokio::test]
+async fn credential_at_its_session_limit_is_refused_and_reported() {
+    let settings = LeaderSettings {
+        sessions_max: 2,
+        ..LeaderSettings::default()
+    };
+    let cluster = TestCluster::start(settings).await;
+    TestClient::open(&cluster, 1).await;
+    assert!(
+        cluster
+            .status()
+            .await
+            .credentials_at_session_limit
+            .is_empty()
+    );
+    TestClient::open(&cluster, 2).await;
+    assert_eq!(cluster.status().await.credentials_at_session_limit.len(), 1);
+
+    let third = v1::OpenSessionRequest {
+        client_id: vec![3; 16].into(),
+        ..Default::default()
+    };
+    let mut meta = cluster.meta_as(cluster.admin_credentials());
+    assert_eq!(code(meta.open_session(third).await), ErrorCode::Overloaded);
+    // A retry finds its session, and another credential has a limit of its own.
+    TestClient::open(&cluster, 2).await;
+    let other = cluster.client_credentials(Default::default());
+    TestClient::open_as(&cluster, &other, 3).await;
+    cluster.stop().await;
+}
+
 #[tokio::test]
 async fn retried_mutation_is_applied_once() {
     let cluster = TestCluster::start(LeaderSettings::default()).await;

@@ -350,6 +350,11 @@ fn collect_leases(collector: &mut MetricWriter<'_>, leader: &leader::Leader) {
         stats.active_holders,
     );
     collector.gauge(
+        "dfs_lease_limited_holders",
+        "Clients that have used up their share of a crowded lease table",
+        stats.limited_holders,
+    );
+    collector.gauge(
         "dfs_lease_contended_inodes",
         "Directories, files and names whose leases are withheld because several clients use them while they change",
         stats.contended,

@@ -86,6 +86,8 @@ pub struct LeaseStats {
     pub exclusive: u64,
     /// Number of holders whose term has not ended.
     pub active_holders: u64,
+    /// Number of holders that have used up their share of a crowded table.
+    pub limited_holders: u64,
     /// Number of directories, files and names that are contended.
     pub contended: u64,
     /// Number of recalls so far.
@@ -1256,7 +1258,9 @@ impl LeaseTable {
     #[must_use]
     pub fn stats(&self, now: Duration) -> LeaseStats {
         let holders = self.holders.values();
+        let limited = holders.clone().filter(|holder| holder.has_used_share());
         LeaseStats {
+            limited_holders: limited.count() as u64,
             leases: self.by_key.len() as u64,
             exclusive: self.exclusive.lease_count() as u64,
             active_holders: holders.filter(|holder| now < holder.term_end()).count() as u64,

@@ -8,7 +8,7 @@ use dfs_process::{
     daemon::{Daemon, DaemonOptions},
     runtime::SingleWorkerScheduler,
 };
-use dfs_raft::{LOG_BYTES_MAX, Member, RaftSettings, SNAPSHOT_CATCH_UP_TIME, StoreSettings};
+use dfs_raft::{LOG_BYTES_MAX, LogRetention, Member, RaftSettings, StoreSettings};
 use dfs_rpc::transport::check_address;
 use dfs_types::{
     checksum::sha256,
@@ -120,8 +120,8 @@ pub struct Config {
     #[arg(long, default_value_t = 8192, value_name = "N",
           value_parser = clap::value_parser!(u64).range(100..))]
     pub snapshot_threshold: u64,
-    /// Log entries retained after a snapshot, so that a lagging follower can catch up without a
-    /// snapshot transfer
+    /// Log entries that every node retains after a snapshot; the leader keeps more for a lagging
+    /// follower
     #[arg(long, default_value_t = 100_000, value_name = "N",
           value_parser = clap::value_parser!(u64).range(10..))]
     pub log_retain_entries: u64,
@@ -176,6 +176,10 @@ pub struct Config {
     /// sets it, so that a node in a test does not depend on the machine.
     #[arg(skip)]
     pub usable_memory_bytes: u64,
+    /// Limits of the log that the leader keeps for its followers. Not an option: the program derives
+    /// them from the memory of its machine, and the simulation lowers them.
+    #[arg(skip)]
+    pub log_retention: LogRetention,
 }
 
 /// Name, default port and process settings of `dfs-meta`.
@@ -244,7 +248,7 @@ impl Config {
             log_retain_entries: self.log_retain_entries,
             log_segment_bytes: self.log_file_size.0,
             log_bytes_max: LOG_BYTES_MAX,
-            snapshot_catch_up_time: SNAPSHOT_CATCH_UP_TIME,
+            log_retention: self.log_retention,
             feature_version_max: self.feature_version_max,
             trash_retention: self.trash_retention.0,
             cluster: dfs_fsm::ClusterSettings {

@@ -14,6 +14,7 @@ use dfs_process::{
     daemon::ShutdownSignal,
     manual::{self, ManSection},
 };
+use dfs_raft::LogRetention;
 use dfs_rpc::security::Credentials;
 use dfs_types::credential::Role;
 
@@ -31,7 +32,10 @@ fn main() -> ExitCode {
         return DAEMON.run_offline(|| offline::run(&args));
     }
     let mut config = Config::load(args).unwrap_or_else(|error| error.exit());
-    config.usable_memory_bytes = dfs_process::memory::usable_bytes().unwrap_or(0);
+    if let Some(memory_bytes) = dfs_process::memory::usable_bytes() {
+        config.usable_memory_bytes = memory_bytes;
+        config.log_retention = LogRetention::with_memory(memory_bytes);
+    }
     SplitAllocator::configure();
     DAEMON.run(&config.daemon, |shutdown| serve(&config, shutdown))
 }

@@ -261,6 +261,11 @@ fn collect_members(collector: &mut MetricWriter<'_>, raft: &RaftHandle) {
         "Log entries by which the member lags behind the leader",
         members.iter().map(|member| (label(member), member.lag)),
     );
+    collector.gauges(
+        "dfs_meta_member_log_overruns",
+        "Times that the log kept for the member has exceeded its limit since the member last caught up",
+        members.iter().map(|member| (label(member), member.log_overruns)),
+    );
 }
 
 fn collect_redundancy(collector: &mut MetricWriter<'_>, redundancy: &RedundancyStats) {

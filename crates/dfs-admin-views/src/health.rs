@@ -33,6 +33,9 @@ pub const AMPLE_FREE_INODES: u64 = 100_000;
 pub const METADATA_FULL_BYTES: u64 = 1 << 20;
 /// Log entries by which a follower may lag. Far more than are in flight under load.
 const LAG_MAX_ENTRIES: u64 = 10_000;
+/// One overrun of the leader's log costs a follower a snapshot. After a second one, snapshots do not
+/// help either.
+const LOG_OVERRUNS_MAX: u64 = 1;
 /// Tolerated clock offset. Smaller offsets are indistinguishable from message latency.
 pub const CLOCK_SKEW_MAX_MS: u64 = 10_000;
 /// Median sync latency from which a disk is slow even if the other disks are no faster.
@@ -453,7 +456,21 @@ fn check_raft_group(checks: &mut CheckList, status: &ClusterStatusResponse) {
             );
             continue;
         }
-        if member.lag > LAG_MAX_ENTRIES {
+        if member.log_overruns > LOG_OVERRUNS_MAX {
+            checks.add(
+                CheckCode::MetadataNodeLagging,
+                name,
+                format!(
+                    "{name} cannot catch up: the log that it needs has exceeded the leader's share \
+                     of memory or free disk space {} times",
+                    member.log_overruns
+                ),
+                format!(
+                    "give the leader more memory or disk space, reduce the load, or check the disk \
+                     and network of {name}"
+                ),
+            );
+        } else if member.lag > LAG_MAX_ENTRIES {
             checks.add(
                 CheckCode::MetadataNodeLagging,
                 name,

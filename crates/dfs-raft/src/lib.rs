@@ -38,10 +38,10 @@ mod wal;
 
 pub use clock::CLOCK_TOLERANCE_NS;
 pub use raft::{
-    DataDirError, HistoryTrust, HistoryWitness, LOG_BYTES_MAX, Leadership, Member, MemberAdmin,
-    MemberStatus, ProgressSender, RaftHandle, RaftNode, RaftNodeError, RaftSettings, RaftStatus,
-    RecoveryError, RescueReport, SNAPSHOT_CATCH_UP_TIME, SettingsError, StorageContacts,
-    has_witnesses, inspect, is_disputed, report_step, rescue, restore,
+    DataDirError, HistoryTrust, HistoryWitness, LOG_BYTES_MAX, Leadership, LogRetention, Member,
+    MemberAdmin, MemberStatus, ProgressSender, RaftHandle, RaftNode, RaftNodeError, RaftSettings,
+    RaftStatus, RecoveryError, RescueReport, SettingsError, StorageContacts, has_witnesses,
+    inspect, is_disputed, report_step, rescue, restore,
 };
 pub use store::{
     ChangeObserver, RecordStreamError, StoreError, StoreSettings, StoreStats, write_records,

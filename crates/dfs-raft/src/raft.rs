@@ -68,5 +68,5 @@ pub use history::{HistoryTrust, HistoryWitness, has_witnesses, is_disputed};
 pub use members::{MemberAdmin, MemberStatus, ProgressSender, report_step};
 pub use node::RaftNode;
 pub use recovery::{RecoveryError, RescueReport, inspect, rescue, restore};
-pub use settings::{LOG_BYTES_MAX, Member, RaftSettings, SNAPSHOT_CATCH_UP_TIME, SettingsError};
+pub use settings::{LOG_BYTES_MAX, LogRetention, Member, RaftSettings, SettingsError};
 pub use storage_contacts::StorageContacts;

@@ -17,7 +17,7 @@ use dfs_types::{
 use tokio::net::TcpListener;
 
 use crate::{
-    raft::{LOG_BYTES_MAX, Member, RaftSettings},
+    raft::{LOG_BYTES_MAX, LogRetention, Member, RaftSettings},
     store::{StoreSettings, decode_block, read_block},
     wal::SEGMENT_BYTES,
 };
@@ -129,7 +129,7 @@ pub fn raft_settings(me: Member, data_dir: PathBuf) -> RaftSettings {
         store: StoreSettings::default(),
         snapshot_threshold: 8192,
         log_retain_entries: 1000,
-        snapshot_catch_up_time: Duration::from_secs(2),
+        log_retention: LogRetention::default(),
         log_segment_bytes: SEGMENT_BYTES,
         log_bytes_max: LOG_BYTES_MAX,
         feature_version_max: 1,

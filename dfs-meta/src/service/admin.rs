@@ -339,6 +339,7 @@ fn member_to_wire(status: MemberStatus) -> v1::MetaMember {
         reachable,
         round_trip,
         round_trip_limit,
+        log_overruns,
     } = status;
     v1::MetaMember {
         raft_id: member.raft_id,
@@ -351,6 +352,7 @@ fn member_to_wire(status: MemberStatus) -> v1::MetaMember {
         reachable,
         round_trip_ms: round_trip.map_or(0, millis),
         round_trip_limit_ms: millis(round_trip_limit),
+        log_overruns,
     }
 }
 

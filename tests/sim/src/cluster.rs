@@ -778,6 +778,14 @@ async fn meta_process(
     let mut config = dfs_meta::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
     config.log_file_size = LOG_FILE_SIZE;
     config.cache_size = cache_size(seed);
+    // With the default limits, the leader would keep its log for every node that is down, and only a
+    // wiped node would need a snapshot.
+    if seed % 41 < 21 {
+        config.log_retention.silence_max = Duration::from_secs(1);
+    } else {
+        // About a hundred entries.
+        config.log_retention.memory_bytes = 16 << 10;
+    }
     if defect == Some(Defect::ConflictsByDirectory) {
         // The last version in which a directory does not remember which names have changed.
         config.feature_version_max = 2;

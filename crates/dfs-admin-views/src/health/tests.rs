@@ -190,6 +190,9 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
         (Code::MetadataNodeLagging, "meta-2", |r| {
             r.status.members[1].lag = 10_001
         }),
+        (Code::MetadataNodeLagging, "meta-2", |r| {
+            r.status.members[1].log_overruns = 2
+        }),
         (Code::MetadataDiskSpaceLow, "meta-2", |r| {
             r.members[1].disk_free_bytes = GIB
         }),
@@ -365,6 +368,7 @@ fn load_and_reclaimable_space_fail_no_check() {
     let changes: &[Change] = &[
         |_| {},
         |r| r.status.members[1].lag = 10_000,
+        |r| r.status.members[1].log_overruns = 1,
         |r| {
             r.status.last_backup = Some(v1::LastBackup {
                 at_ns: -20_000_000_000,

@@ -14,11 +14,11 @@ use super::{
     consensus::{Consensus, Leadership, Raft},
     error::RaftNodeError,
     local_node::LocalNode,
-    log_compaction::LogCompaction,
+    log_compaction::{LogCompaction, LogCompactor, LogProgress},
     peers::Peers,
 };
 use crate::{
-    raft_types::{LeaderId, RaftId, RaftMetrics, StoredMembership, index_or_zero},
+    raft_types::{LeaderId, RaftId, RaftMetrics, StoredMembership},
     store::StateMachine,
     wal::LogStore,
 };
@@ -48,9 +48,7 @@ pub(super) async fn run(
     let mut metrics = raft.metrics();
     let mut unreadable = log.watch_unreadable();
     let mut last = ServingState::default();
-    // The last request, with the snapshot index and log length at that time. It is repeated when
-    // these change, because openraft ignores requests while it writes a snapshot.
-    let mut last_request = None;
+    let mut compactor = LogCompactor::new(local.clone(), peers.clone(), log);
     let mut recorded_membership = None;
     loop {
         record_cluster_id(&local, &state_machine).await?;
@@ -59,7 +57,7 @@ pub(super) async fn run(
             recorded_membership = *membership.log_id();
             record_members(&local, &membership).await;
         }
-        let (current, applied, snapshot) = {
+        let (current, progress) = {
             let metrics = metrics.borrow_and_update();
             metrics.running_state.clone().map_err(RaftNodeError::raft)?;
             let current = ServingState {
@@ -67,8 +65,7 @@ pub(super) async fn run(
                 leader: metrics.current_leader,
                 serves: *confirmed.borrow_and_update() && is_ready_leader(&local, &metrics),
             };
-            let applied = index_or_zero(metrics.last_applied);
-            (current, applied, index_or_zero(metrics.snapshot))
+            (current, LogProgress::from(&*metrics))
         };
         if current != last {
             let leadership = Leadership {
@@ -84,19 +81,11 @@ pub(super) async fn run(
             consensus.publish(leadership);
             last = current;
         }
-        if let Some(compaction) = LogCompaction::due(settings, &log, &peers, applied, snapshot)
-            && let request = (
-                compaction,
-                snapshot,
-                applied / settings.snapshot_threshold.max(1),
-            )
-            && last_request != Some(request)
-        {
-            last_request = Some(request);
+        for compaction in compactor.due(&progress) {
             // These fail only when the node is stopping.
             match compaction {
                 LogCompaction::Snapshot => drop(raft.trigger().snapshot().await),
-                LogCompaction::Purge => drop(raft.trigger().purge_log(snapshot).await),
+                LogCompaction::Purge(index) => drop(raft.trigger().purge_log(index).await),
             }
         }
         let is_running = tokio::select! {

@@ -1,65 +1,233 @@
-//! Decides when to write a Raft snapshot and when to purge the log.
+//! Decides when to write a Raft snapshot and how far to purge the log. openraft does neither on its
+//! own.
+//!
+//! Every node keeps the last [`RaftSettings::log_retain_entries`] entries before its snapshot. The
+//! leader also keeps the entries that a follower still needs, within the limits of
+//! [`LogRetention`] and a share of the free disk space. This matters most during a snapshot transfer:
+//! if the entries after that snapshot were purged meanwhile, the follower would need another one as
+//! soon as it has installed the first, and under constant load it would never catch up.
+//!
+//! [`RaftSettings::log_retain_entries`]: super::settings::RaftSettings::log_retain_entries
+//! [`LogRetention`]: super::settings::LogRetention
 
-use super::{peers::Peers, settings::RaftSettings};
-use crate::wal::LogStore;
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-/// Factor by which the log may exceed its size limit while a member installs a snapshot (4 GiB by
-/// default). Loading a snapshot of a hundred million files takes minutes.
-const CATCH_UP_LOG_FACTOR: u64 = 16;
-/// Maximum number of log entries during that time. Each takes about 160 bytes in the WAL's indexes.
-const CATCH_UP_ENTRIES_MAX: usize = 1_000_000;
+use dfs_os::atomic_file;
 
-/// How to compact a log that has grown too long or has an unreadable entry. A few entries can be
-/// too large, because the commit of a large file takes megabytes.
+use super::{local_node::LocalNode, peer::Peer, peers::Peers};
+use crate::{
+    raft_types::{LogId, RaftId, RaftMetrics, index_or_zero},
+    wal::LogStore,
+};
+
+/// Number of entries purged at once, because each purge writes a WAL record.
+const PURGE_BATCH: u64 = 256;
+/// Memory that each entry takes in the indexes of the WAL, in bytes.
+pub(super) const ENTRY_MEMORY_BYTES: u64 = 160;
+/// The entries for followers may take 1/N of the disk space that would be free without the log. The
+/// store needs the rest, because it cannot reuse pages during a snapshot transfer.
+const DISK_SHARE_DIVISOR: u64 = 4;
+/// How long a measurement of the free disk space is used.
+const DISK_MEASUREMENT_TTL: Duration = Duration::from_secs(1);
+
+/// What to ask of openraft.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LogCompaction {
     /// Write a snapshot, because the last one does not cover the entries to be purged.
     Snapshot,
-    /// Purge the entries that the snapshot covers but that were retained for lagging followers.
-    Purge,
+    /// Purge the entries up to and including this index.
+    Purge(u64),
 }
 
-impl LogCompaction {
-    /// Returns the compaction that is due. `snapshot` is the last index covered by the newest
-    /// snapshot.
-    pub(super) fn due(
-        settings: &RaftSettings,
-        log: &LogStore,
-        peers: &Peers,
-        applied: u64,
-        snapshot: u64,
-    ) -> Option<Self> {
-        if let Some(unreadable) = log.unreadable_index()
-            && log.purged_index() < Some(unreadable)
-            && applied >= unreadable
+/// The part of openraft's metrics on which compaction depends. Index 0 also stands for none.
+pub(super) struct LogProgress {
+    applied: u64,
+    /// The last index that the newest snapshot covers.
+    snapshot: u64,
+    /// The last entry that each member is known to have. `None` unless this node is the leader.
+    matched: Option<BTreeMap<RaftId, Option<LogId>>>,
+}
+
+impl From<&RaftMetrics> for LogProgress {
+    fn from(metrics: &RaftMetrics) -> Self {
+        Self {
+            applied: index_or_zero(metrics.last_applied),
+            snapshot: index_or_zero(metrics.snapshot),
+            matched: metrics.replication.clone(),
+        }
+    }
+}
+
+/// A follower for which the leader should keep its log.
+struct WaitingFollower {
+    peer: Arc<Peer>,
+    /// The follower needs the entries after this index.
+    position: u64,
+}
+
+/// Plans the compaction of this node's log.
+pub(super) struct LogCompactor {
+    local: Arc<LocalNode>,
+    peers: Arc<Peers>,
+    log: LogStore,
+    leading_since: Option<Instant>,
+    /// The last measurement of the free disk space in bytes, with its time.
+    free_bytes: Option<(Instant, u64)>,
+    /// The snapshot index and the length of the log, in units of the snapshot threshold, at the last
+    /// request for a snapshot. The request is repeated when they change, because openraft ignores
+    /// requests while it writes a snapshot.
+    last_snapshot_request: Option<(u64, u64)>,
+}
+
+impl LogCompactor {
+    pub(super) fn new(local: Arc<LocalNode>, peers: Arc<Peers>, log: LogStore) -> Self {
+        Self {
+            local,
+            peers,
+            log,
+            leading_since: None,
+            free_bytes: None,
+            last_snapshot_request: None,
+        }
+    }
+
+    /// Returns the compactions that are due. The caller must request all of them, because they are
+    /// not returned again.
+    pub(super) fn due(&mut self, progress: &LogProgress) -> Vec<LogCompaction> {
+        let mut due = Vec::new();
+        if let Some(index) = self.plan_purge(progress) {
+            self.log.release(index);
+            due.push(LogCompaction::Purge(index));
+        }
+        let threshold = self.local.settings().snapshot_threshold.max(1);
+        let request = Some((progress.snapshot, progress.applied / threshold));
+        if self.last_snapshot_request != request && self.needs_snapshot(progress) {
+            self.last_snapshot_request = request;
+            due.push(LogCompaction::Snapshot);
+        }
+        due
+    }
+
+    fn needs_snapshot(&self, progress: &LogProgress) -> bool {
+        let settings = self.local.settings();
+        let LogProgress {
+            applied, snapshot, ..
+        } = *progress;
+        let uncovered_unreadable = (self.log.unreadable_index())
+            .filter(|index| *index <= applied && snapshot < (*index).max(1));
+        // A few entries can be too large, because the commit of a large file takes megabytes.
+        let is_too_large = self.log.live_bytes() > settings.log_bytes_max
+            && self.log.bytes_after(snapshot) > settings.log_bytes_max / 2;
+        applied.saturating_sub(snapshot) >= settings.snapshot_threshold
+            || uncovered_unreadable.is_some()
+            || is_too_large
+    }
+
+    /// Returns the index up to which the log is to be purged now.
+    fn plan_purge(&mut self, progress: &LogProgress) -> Option<u64> {
+        let snapshot = progress.snapshot;
+        // openraft may not have carried out the last purge yet.
+        let released = self.log.purged_index().max(self.log.released_index());
+        let purged = released.unwrap_or(0);
+        let followers = self.waiting_followers(progress, purged);
+        if let Some(unreadable) = self.log.unreadable_index()
+            && released < Some(unreadable)
+            && snapshot >= unreadable.max(1)
         {
-            // Index 0 also stands for the absence of a snapshot.
-            return Some(if snapshot >= unreadable.max(1) {
-                Self::Purge
-            } else {
-                Self::Snapshot
-            });
+            return Some(snapshot);
         }
-        let bytes_max = settings.log_bytes_max;
-        // A member that installs a snapshot needs the entries after it next. Without them it would
-        // need another snapshot, and under load might never catch up.
-        if peers.need_log()
-            && log.live_bytes() <= bytes_max.saturating_mul(CATCH_UP_LOG_FACTOR)
-            && log.live_entries() <= CATCH_UP_ENTRIES_MAX
-        {
-            return None;
-        }
-        if applied.saturating_sub(snapshot) >= settings.snapshot_threshold {
-            return Some(Self::Snapshot);
-        }
-        if log.live_bytes() <= bytes_max {
-            return None;
-        }
-        let is_recent = log.bytes_after(snapshot) <= bytes_max / 2;
-        Some(if is_recent {
-            Self::Purge
+
+        let settings = self.local.settings();
+        let batch = PURGE_BATCH.min(settings.log_retain_entries);
+        let mut index = if self.log.live_bytes() > settings.log_bytes_max {
+            snapshot
         } else {
-            Self::Snapshot
-        })
+            snapshot.saturating_sub(settings.log_retain_entries)
+        };
+        for follower in &followers {
+            if follower.position < index && self.can_keep_after(follower.position) {
+                index = follower.position;
+            }
+        }
+        if index <= purged || (index < purged + batch && index < snapshot) {
+            return None;
+        }
+        for follower in &followers {
+            if follower.position < index {
+                follower.peer.record_log_overrun();
+            }
+        }
+        Some(index)
+    }
+
+    /// Returns the followers that can still catch up from the log, which starts after `purged`, and
+    /// have not been silent for too long. Forgets the log overruns of those that have caught up.
+    fn waiting_followers(&mut self, progress: &LogProgress, purged: u64) -> Vec<WaitingFollower> {
+        let mut followers = Vec::new();
+        let Some(members) = &progress.matched else {
+            self.leading_since = None;
+            return followers;
+        };
+        let leading_for = self
+            .leading_since
+            .get_or_insert_with(Instant::now)
+            .elapsed();
+        let silence_max = self.local.settings().log_retention.silence_max;
+        for (&id, matched) in members {
+            if id == self.local.id() {
+                continue;
+            }
+            let Some(peer) = self.peers.find(id) else {
+                continue;
+            };
+            let matched = index_or_zero(*matched);
+            if matched >= progress.snapshot {
+                peer.clear_log_overruns();
+            }
+            // Followers do not call each other, so a new leader cannot know how long one was silent.
+            let silence = peer.last_seen().unwrap_or(leading_for).min(leading_for);
+            // A peer that is down or rejects snapshots is offered the newest one ten times per second.
+            // Its position therefore advances, and it holds back no purge.
+            let snapshots = peer.snapshots();
+            let position = matched.max(snapshots.index.unwrap_or(0));
+            let is_waiting = if snapshots.active > 0 {
+                position >= purged
+            } else {
+                silence < silence_max
+            };
+            if is_waiting {
+                // A lower position is unknown, or is about to become that of a new snapshot.
+                let position = position.max(purged);
+                followers.push(WaitingFollower { peer, position });
+            }
+        }
+        followers
+    }
+
+    /// Whether the entries after `position` fit into the shares of memory and disk space.
+    fn can_keep_after(&mut self, position: u64) -> bool {
+        let entries = self.log.last_index().unwrap_or(0).saturating_sub(position);
+        let memory_bytes = self.local.settings().log_retention.memory_bytes;
+        let space_bytes = self.free_bytes().saturating_add(self.log.live_bytes());
+        entries <= memory_bytes / ENTRY_MEMORY_BYTES
+            && self.log.bytes_after(position) <= space_bytes / DISK_SHARE_DIVISOR
+    }
+
+    fn free_bytes(&mut self) -> u64 {
+        if let Some((at, bytes)) = self.free_bytes
+            && at.elapsed() < DISK_MEASUREMENT_TTL
+        {
+            return bytes;
+        }
+        // A file system that cannot report its usage may still accept writes, and the share of memory
+        // limits the log. `MetaStatus` logs the error.
+        let usage = atomic_file::file_system_usage(&self.local.settings().data_dir);
+        let bytes = usage.map_or(u64::MAX, |usage| usage.free_bytes);
+        self.free_bytes = Some((Instant::now(), bytes));
+        bytes
     }
 }

@@ -94,6 +94,9 @@ pub struct MemberStatus {
     pub round_trip: Option<Duration>,
     /// Round-trip time above which requests start to fail.
     pub round_trip_limit: Duration,
+    /// How often the leader has purged entries that the member needed, for lack of memory or disk
+    /// space, since the member last caught up.
+    pub log_overruns: u64,
 }
 
 /// Describes and changes the membership of the Raft group.
@@ -160,6 +163,7 @@ impl MemberAdmin {
                 reachable: is_me || self.peers.has_responded(id, settings.election_timeout_max),
                 round_trip: self.peers.contacted(id).and_then(|peer| peer.round_trip()),
                 round_trip_limit: settings.round_trip_limit(),
+                log_overruns: (self.peers.contacted(id)).map_or(0, |peer| peer.log_overruns()),
             }
         };
         membership.nodes().map(describe).collect()

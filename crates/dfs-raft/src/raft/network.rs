@@ -165,14 +165,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 // openraft neither purges entries that a stream still needs nor switches to a
                 // snapshot until the stream fails. An open stream is ended, and fails when reopened.
                 let log = self.network.log.clone();
-                if needs_unreadable_entry(&log, &first) {
-                    let message = "the peer needs a log entry that cannot be read";
-                    return Err(unreachable(RpcError::new(ErrorCode::Corrupt, message)));
+                if needs_snapshot(&log, &first) {
+                    let message =
+                        "the peer needs a log entry that is unreadable or is being purged";
+                    return Err(unreachable(RpcError::new(ErrorCode::Unavailable, message)));
                 }
                 let input = input
-                    .take_while(move |request| {
-                        std::future::ready(!needs_unreadable_entry(&log, request))
-                    })
+                    .take_while(move |request| std::future::ready(!needs_snapshot(&log, request)))
                     .boxed();
                 let timeout = self.network.append_timeout;
                 let stream = AppendStream::open(self.peer(), &first, input, timeout)
@@ -239,9 +238,16 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     }
 }
 
-/// Whether `request` is empty because the log cannot provide the entries that follow it.
-fn needs_unreadable_entry(log: &LogStore, request: &AppendEntriesRequest<TypeConfig>) -> bool {
-    request.entries.is_empty() && log.unreadable_index() >= Some(request.prev_log_id.next_index())
+/// Whether the peer needs a snapshot instead of `request`. Either the request is empty because the
+/// log cannot provide the next entry, or its entries are to be purged: a follower that is slower than
+/// the load would otherwise make the log grow without limit.
+fn needs_snapshot(log: &LogStore, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+    let last_unavailable = if request.entries.is_empty() {
+        log.unreadable_index()
+    } else {
+        log.released_index()
+    };
+    last_unavailable >= Some(request.prev_log_id.next_index())
 }
 
 fn unreachable(error: impl std::error::Error + 'static) -> RPCError<TypeConfig> {

@@ -79,6 +79,7 @@ struct PeerState {
     leader_lease: Option<Duration>,
     low_disk_free_bytes: Option<u64>,
     snapshots: SnapshotTransfers,
+    log_overruns: u64,
 }
 
 /// The snapshots that this node has sent to a peer.
@@ -90,16 +91,18 @@ pub(super) struct SnapshotTransfers {
     pub(super) failed: usize,
     /// Whether the peer rejected the last snapshot. It may still respond to other calls.
     pub(super) is_rejected: bool,
-    /// When the last transfer ended after which the peer needs the log.
-    pub(super) ended: Option<Instant>,
+    /// The last log index in the snapshot that was sent last, whatever the outcome.
+    pub(super) index: Option<u64>,
 }
 
 /// Counts a snapshot transfer as active for its lifetime.
 struct ActiveTransfer<'a>(&'a Mutex<PeerState>);
 
 impl<'a> ActiveTransfer<'a> {
-    fn begin(state: &'a Mutex<PeerState>) -> Self {
-        state.lock().snapshots.active += 1;
+    fn begin(state: &'a Mutex<PeerState>, index: Option<u64>) -> Self {
+        let snapshots = &mut state.lock().snapshots;
+        snapshots.active += 1;
+        snapshots.index = index;
         Self(state)
     }
 }
@@ -171,6 +174,25 @@ impl Peer {
 
     pub(super) fn snapshots(&self) -> SnapshotTransfers {
         self.state.lock().snapshots
+    }
+
+    /// How often the leader has purged entries that the peer needed, for lack of memory or disk space,
+    /// since the peer last caught up.
+    pub(super) fn log_overruns(&self) -> u64 {
+        self.state.lock().log_overruns
+    }
+
+    pub(super) fn record_log_overrun(&self) {
+        self.state.lock().log_overruns += 1;
+        tracing::warn!(
+            peer = self.member.name,
+            "the log for a lagging metadata node exceeds its share of this node's memory or free \
+             disk space; that node needs a new snapshot"
+        );
+    }
+
+    pub(super) fn clear_log_overruns(&self) {
+        self.state.lock().log_overruns = 0;
     }
 
     /// The envelope of a message to this peer.
@@ -252,32 +274,24 @@ impl Peer {
         within(timeout, self.client()?.fetch_snapshot(request)).await
     }
 
-    /// Sends the parts of a snapshot; the first must carry [`Peer::request`].
+    /// Sends the parts of a snapshot whose last entry is `index`; the first part must carry
+    /// [`Peer::request`]. It has no timeout, because a large state may take hours. The caller detects
+    /// stalls.
     pub(super) async fn install(
         &self,
         parts: impl Stream<Item = SnapshotPart> + Send + 'static,
-        timeout: Duration,
+        index: Option<u64>,
     ) -> Result<RaftResponse, RpcError> {
-        let _active = ActiveTransfer::begin(&self.state);
-        let was_down = self.is_down();
-        let installed = within(timeout, self.client()?.install_snapshot(parts)).await;
+        let _active = ActiveTransfer::begin(&self.state, index);
+        let response = self.client()?.install_snapshot(parts).await;
+        let installed = response.map(Response::into_inner).map_err(RpcError::from);
         match &installed {
             Ok(response) => {
                 self.record_leader_lease(response);
-                let snapshots = &mut self.state.lock().snapshots;
-                snapshots.is_rejected = false;
-                snapshots.ended = Some(Instant::now());
+                self.state.lock().snapshots.is_rejected = false;
             }
             Err(error) if error.code == KEEPS_ENTRIES => {}
-            // Snapshots to a peer that is down or rejects them are retried indefinitely, and must
-            // not block log purging.
-            Err(error) if error.code.is_retryable() => {
-                let snapshots = &mut self.state.lock().snapshots;
-                snapshots.failed += 1;
-                if !was_down {
-                    snapshots.ended = Some(Instant::now());
-                }
-            }
+            Err(error) if error.code.is_retryable() => self.state.lock().snapshots.failed += 1,
             // Do not mark the peer as down: its next response to another call would be logged as a
             // recovery.
             Err(error) => {

@@ -221,17 +221,6 @@ impl Peers {
         age.is_some_and(|age| age < period)
     }
 
-    /// Whether any member is receiving a snapshot, or just did, and therefore needs the entries
-    /// after it.
-    pub(super) fn need_log(&self) -> bool {
-        let catch_up_time = self.local.settings().snapshot_catch_up_time;
-        self.table.lock().members.values().any(|peer| {
-            let snapshots = peer.snapshots();
-            let age = snapshots.ended.map(|at| at.elapsed());
-            snapshots.active > 0 || age.is_some_and(|age| age < catch_up_time)
-        })
-    }
-
     // Handshakes
 
     /// Builds this node's handshake request.

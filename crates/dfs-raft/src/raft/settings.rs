@@ -14,10 +14,8 @@ use crate::{raft_types::MetaNode, store::StoreSettings};
 
 /// Default of [`RaftSettings::log_bytes_max`]; far more than a healthy log holds.
 pub const LOG_BYTES_MAX: u64 = 256 << 20;
-/// Default of [`RaftSettings::snapshot_catch_up_time`].
-pub const SNAPSHOT_CATCH_UP_TIME: Duration = Duration::from_secs(60);
-/// Number of entries purged at once, because each purge writes a WAL record.
-const PURGE_BATCH: u64 = 256;
+/// The entries for followers may take 1/N of the memory.
+const MEMORY_SHARE_DIVISOR: u64 = 8;
 /// Maximum number of entries in one append request. The log store limits their size.
 const MESSAGE_ENTRIES_MAX: u64 = 256;
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -43,6 +41,33 @@ impl Member {
     }
 }
 
+/// Limits of the log that the leader keeps for followers that are behind.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LogRetention {
+    /// How long entries are kept for a follower that does not respond.
+    pub silence_max: Duration,
+    /// Memory for the index of the entries, in bytes. The entries themselves are on disk.
+    pub memory_bytes: u64,
+}
+
+impl LogRetention {
+    /// Returns the limits of a process that may use `total_bytes` of memory.
+    #[must_use]
+    pub fn with_memory(total_bytes: u64) -> Self {
+        Self {
+            // Long enough for the reboot of a server.
+            silence_max: Duration::from_secs(600),
+            memory_bytes: total_bytes / MEMORY_SHARE_DIVISOR,
+        }
+    }
+}
+
+impl Default for LogRetention {
+    fn default() -> Self {
+        Self::with_memory(2 << 30)
+    }
+}
+
 /// Settings of a Raft node.
 #[derive(Clone, Debug)]
 pub struct RaftSettings {
@@ -65,16 +90,15 @@ pub struct RaftSettings {
     pub store: StoreSettings,
     /// Number of entries after which a checkpoint is written and the log is purged.
     pub snapshot_threshold: u64,
-    /// Number of entries retained although a snapshot covers them, so that a follower that was
-    /// briefly down needs no snapshot.
+    /// Number of entries retained although a snapshot covers them, so that this node can bring a
+    /// follower up to date after it has become the leader.
     pub log_retain_entries: u64,
     /// Size of a WAL segment in bytes.
     pub log_segment_bytes: u64,
     /// Encoded size in bytes at which the log is compacted, however few entries it has.
     pub log_bytes_max: u64,
-    /// How long log compaction is deferred after a snapshot was sent, so that its receiver can
-    /// catch up from the log.
-    pub snapshot_catch_up_time: Duration,
+    /// Limits of the further entries that the leader keeps for its followers.
+    pub log_retention: LogRetention,
     /// The highest feature version that this node supports; lowered only by tests.
     pub feature_version_max: u32,
     /// Trash retention of a cluster that this node forms.
@@ -181,10 +205,9 @@ impl RaftSettings {
             // A wiped follower rejoins with an empty log; the module `bootstrap` makes that safe.
             allow_log_reversion: Some(true),
             max_payload_entries: MESSAGE_ENTRIES_MAX,
-            // The module `log_compaction` triggers snapshots.
+            // The module `log_compaction` triggers snapshots and purges.
             snapshot_policy: openraft::SnapshotPolicy::Never,
-            max_in_snapshot_log_to_keep: self.log_retain_entries,
-            purge_batch_size: PURGE_BATCH.min(self.log_retain_entries),
+            max_in_snapshot_log_to_keep: u64::MAX,
             ..openraft::Config::default()
         }
     }

@@ -27,7 +27,7 @@ use tonic::Streaming;
 
 use super::{
     consensus::unavailable,
-    peer::{Peer, decode, encode},
+    peer::{Peer, decode, encode, no_response},
 };
 use crate::{
     raft_types::{TypeConfig, Vote},
@@ -41,9 +41,9 @@ use crate::{
 const QUEUE_PARTS: usize = 2;
 /// Timeout for sending or receiving one part. The receiver syncs its file between some parts.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout of the whole transfer, including installation. A backstop for hangs that
-/// [`STALL_TIMEOUT`] does not detect.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+/// Timeout for the response after the last part. The receiver must still load the parts that are in
+/// flight and finish a checkpoint, none of which depends on the size of the state.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long snapshots are rejected without being received after one could not be stored or read.
 /// The time starts short, because the cause may be transient and the group lacks a member meanwhile,
@@ -58,7 +58,8 @@ pub(super) struct TransferHeader {
     pub(super) checkpoint: CheckpointHeader,
 }
 
-/// Sends `checkpoint` and waits until the peer has installed it.
+/// Sends `checkpoint` and waits until the peer has installed it. Times out only if the transfer
+/// stalls, however long it takes.
 pub(super) async fn send(
     peer: &Peer,
     vote: Vote,
@@ -74,19 +75,19 @@ pub(super) async fn send(
     }
     let (parts, stream) = mpsc::channel(QUEUE_PARTS);
     let feed = feed(peer.request(encode(&header)?), checkpoint, parts);
-    let install = peer.install(ReceiverStream::new(stream), TRANSFER_TIMEOUT);
-    tokio::pin!(feed, install);
+    let failure = async {
+        if let Err(error) = feed.await {
+            return error;
+        }
+        tokio::time::sleep(INSTALL_TIMEOUT).await;
+        no_response(INSTALL_TIMEOUT)
+    };
+    let install = peer.install(ReceiverStream::new(stream), header.checkpoint.index());
     // A response before the last part is a rejection. A read error ends the stream early and takes
     // precedence over the response.
-    let mut fed = false;
-    let response = loop {
-        tokio::select! {
-            read = &mut feed, if !fed => {
-                read?;
-                fed = true;
-            }
-            response = &mut install => break response?,
-        }
+    let response = tokio::select! {
+        error = failure => return Err(error),
+        response = install => response?,
     };
     tracing::info!(
         peer = peer.member().name,

@@ -6,6 +6,7 @@ mod feature_version;
 mod frozen_schema;
 mod group;
 mod history;
+mod log_retention;
 mod validation;
 
 use std::{
@@ -31,7 +32,7 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
 use super::{
-    RaftHandle, RaftNode, RaftSettings, identity, inspect, log_compaction::LogCompaction, rescue,
+    RaftHandle, RaftNode, RaftSettings, identity, inspect, rescue,
     snapshot_transfer::TransferHeader, wire::WireVoteRequest,
 };
 use crate::{
@@ -39,17 +40,6 @@ use crate::{
     store::CheckpointHeader,
     test_support::issue,
 };
-
-/// Returns the compaction that would be due on a node with a very long log.
-fn compaction_of_long_log(node: &RaftNode) -> Option<LogCompaction> {
-    LogCompaction::due(
-        node.local().settings(),
-        node.log(),
-        node.peers(),
-        1 << 40,
-        0,
-    )
-}
 
 /// Purges the log soon after each snapshot.
 fn short_log(settings: &mut RaftSettings, snapshot_threshold: u64) {
@@ -169,7 +159,11 @@ async fn whole_group_restarts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_follower_receives_snapshot() {
-    let mut group = Group::start_with(3, |settings| short_log(settings, 50)).await;
+    let mut group = Group::start_with(3, |settings| {
+        short_log(settings, 50);
+        settings.log_retention.silence_max = Duration::from_millis(200);
+    })
+    .await;
     let lagging = (group.leader().await + 1) % 3;
     group.stop(lagging).await;
     for _ in 0..150 {
@@ -196,41 +190,7 @@ async fn lagging_follower_receives_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn log_is_retained_during_snapshot_transfer() {
-    let group = Group::start(1).await;
-    let node = group.node(group.leader().await);
-    let compaction = || compaction_of_long_log(node);
-    assert_eq!(compaction(), Some(LogCompaction::Snapshot));
-    // A peer that accepts connections and never responds.
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("bound").to_string();
-    let peer = node.peers().get(
-        9,
-        &MetaNode {
-            name: "meta-9".into(),
-            address,
-        },
-    );
-    {
-        let mut transfer = std::pin::pin!(peer.install(tokio_stream::pending(), TIMEOUT));
-        assert!(futures::poll!(transfer.as_mut()).is_pending());
-        assert_eq!(
-            compaction(),
-            None,
-            "the peer needs the entries after its snapshot"
-        );
-    }
-    assert_eq!(compaction(), Some(LogCompaction::Snapshot));
-    drop(listener);
-    peer.install(tokio_stream::empty(), TIMEOUT)
-        .await
-        .expect_err("nobody listens there");
-    assert_eq!(compaction(), None, "a retry follows shortly");
-    group.end().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn log_is_not_retained_for_member_that_rejects_snapshots() {
+async fn member_that_rejects_snapshots_is_not_down() {
     let group = Group::start(1).await;
     let node = group.node(group.leader().await);
     let peer = node.peers().get(
@@ -245,15 +205,10 @@ async fn log_is_not_retained_for_member_that_rejects_snapshots() {
             .await
             .expect("the peer responds to other calls");
         let rejected = peer
-            .install(tokio_stream::empty(), TIMEOUT)
+            .install(tokio_stream::empty(), None)
             .await
             .expect_err("the stream is empty");
         assert_eq!(rejected.code, ErrorCode::InvalidArgument, "{rejected}");
-        assert_eq!(
-            compaction_of_long_log(node),
-            Some(LogCompaction::Snapshot),
-            "the peer will reject the next snapshot too"
-        );
         assert!(
             peer.snapshots().is_rejected && !peer.is_down(),
             "the peer is up"
@@ -288,7 +243,7 @@ async fn unusable_snapshot_is_rejected_by_header_for_a_few_seconds() {
             data: block.into(),
         };
         let parts = tokio_stream::iter([header.clone(), part]);
-        peer.install(parts, TIMEOUT).await.expect_err("unusable")
+        peer.install(parts, None).await.expect_err("unusable")
     };
     // Damage in transit says nothing about the next attempt.
     let damaged = send(b"too short".to_vec()).await;
@@ -299,7 +254,8 @@ async fn unusable_snapshot_is_rejected_by_header_for_a_few_seconds() {
     assert_eq!(first.code, ErrorCode::Incompatible, "{first}");
     // The stream never ends, so the receiver must reject it by its header.
     let endless = tokio_stream::once(header.clone()).chain(tokio_stream::pending());
-    let again = peer.install(endless, TIMEOUT).await.expect_err("known");
+    let again = timeout(TIMEOUT, peer.install(endless, None)).await;
+    let again = again.expect("a response").expect_err("known");
     assert_eq!((again.code, again.message), (first.code, first.message));
     tokio::time::sleep(super::snapshot_transfer::REJECTION_TTL_FIRST).await;
     let later = send(b"too short".to_vec()).await;
@@ -319,14 +275,17 @@ async fn log_of_few_large_entries_is_compacted() {
             let leader = group.leader().await;
             let bytes = group.node(leader).log().live_bytes();
             if bytes <= limit {
-                return (bytes, group.handle(leader).status());
+                return group.handle(leader).status();
             }
             // Any new entry makes the leader check again.
             group.open_session().await;
         }
     });
-    let (bytes, status) = compaction.await.expect("the log is compacted");
-    assert!(bytes > 0, "what is newer than the snapshot stays");
+    let status = compaction.await.expect("the log is compacted");
+    assert!(
+        status.purged_index <= status.snapshot_index,
+        "what is newer than the snapshot stays"
+    );
     assert!(
         status.snapshot_index > 0 && status.applied_index < 8192,
         "{status:?}"

@@ -467,6 +467,12 @@ impl StateMachine {
         }
     }
 
+    /// Delays checkpoints and the installation of snapshots until the result is dropped.
+    #[cfg(test)]
+    pub(crate) async fn lock_file(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.shared.file_lock.lock().await
+    }
+
     /// Replaces the store and the state with a snapshot.
     pub(crate) async fn install(&self, snapshot: SnapshotData) -> Result<(), StoreError> {
         let shared = &self.shared;

@@ -2,8 +2,7 @@
 //!
 //! Entries are read back to be applied and replicated; for cached entries that costs only a
 //! refcount. The cache holds all unflushed entries, and flushed ones up to [`TAIL_BYTES_MAX`]. The
-//! ids and sizes of all entries are also in memory, which is affordable because the log is purged
-//! regularly.
+//! ids and sizes of all entries are also in memory, and log compaction limits their number.
 //!
 //! openraft stops the node after any storage error. A committed entry that cannot be read for
 //! replication is therefore not reported as an error: the read returns nothing, the network layer
@@ -71,6 +70,8 @@ struct LogView {
     /// Whether `committed` changed since it was last handed to the writer.
     committed_dirty: bool,
     purged: Option<LogId>,
+    /// See [`LogStore::released_index`].
+    released: Option<u64>,
     /// Last entry, or `purged` if there is none.
     last: Option<LogId>,
     /// Every entry, without its payload.
@@ -187,6 +188,18 @@ impl LogStore {
         self.view().purged.map(|id| id.index)
     }
 
+    /// Index up to which a purge was requested. openraft postpones the purge while it replicates these
+    /// entries, so they are no longer sent.
+    pub(crate) fn released_index(&self) -> Option<u64> {
+        self.view().released
+    }
+
+    /// Raises [`LogStore::released_index`]. A snapshot must cover `index`.
+    pub(crate) fn release(&self, index: u64) {
+        let mut view = self.view();
+        view.released = view.released.max(Some(index));
+    }
+
     /// The highest index of a committed entry that could not be read from disk. Entries up to it
     /// are no longer replicated, so they must be purged.
     pub(crate) fn unreadable_index(&self) -> Option<u64> {
@@ -201,11 +214,6 @@ impl LogStore {
     /// Encoded bytes of all entries.
     pub(crate) fn live_bytes(&self) -> u64 {
         self.view().bytes_from(0)
-    }
-
-    /// Number of entries.
-    pub(crate) fn live_entries(&self) -> usize {
-        self.view().entries.len()
     }
 
     /// Encoded bytes of the entries after `index`.

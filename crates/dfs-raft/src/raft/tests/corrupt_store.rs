@@ -8,7 +8,7 @@ use super::{
 };
 
 /// Purges the log of a node up to the last entry that the node has applied.
-async fn purge_log(group: &Group, at: usize) {
+pub(super) async fn purge_log(group: &Group, at: usize) {
     let handle = group.handle(at);
     let index = handle.clone_state().1;
     write_snapshot(handle).await;

@@ -7,6 +7,7 @@
 //! An online volume becomes read-only when its file system does. It then serves reads, and rejects
 //! writes and deletions until it is opened again.
 
+mod choice;
 pub(crate) mod commit_group;
 pub mod dir;
 mod health;

@@ -1,7 +1,7 @@
 //! All volumes of a node as one chunk store.
 //!
-//! A new chunk is written to the volume with the shortest queue, and among equals to that with the
-//! highest fraction of free space.
+//! A new chunk is written to a volume that is drawn by free space and queue length; see the module
+//! `choice`.
 //!
 //! Each volume knows in memory which chunks it [may have](VolumeEngine::may_contain). Writes and
 //! deletions ask only those volumes: if that is wrong, the result is a duplicate or an orphan, which
@@ -11,7 +11,6 @@
 //! receive no chunks.
 
 use std::{
-    cmp::Reverse,
     ops::Range,
     sync::{Arc, OnceLock},
 };
@@ -20,7 +19,10 @@ use dfs_proto::v1::IoClass;
 use dfs_types::ChunkId;
 use futures::future::{join_all, try_join_all};
 
-use super::{ChunkReader, ChunkWriter, Volume};
+use super::{
+    ChunkReader, ChunkWriter, Volume,
+    choice::{self, DiskCandidate, DiskSampler},
+};
 use crate::{
     engine::{
         ChunkInfo, ChunkPage, EngineError, PackOutcome, SpaceClass, SpaceUsage, VolumeEngine,
@@ -39,6 +41,7 @@ pub struct VolumeSet {
     /// Held while deleting duplicate replicas. Otherwise two cleanup tasks could each delete the
     /// replica that the other keeps.
     dedup_lock: Arc<tokio::sync::Mutex<()>>,
+    sampler: Arc<DiskSampler>,
 }
 
 impl VolumeSet {
@@ -49,6 +52,7 @@ impl VolumeSet {
         Self {
             volumes,
             dedup_lock: Arc::default(),
+            sampler: Arc::default(),
         }
     }
 
@@ -62,6 +66,7 @@ impl VolumeSet {
         Arc::new(Self {
             volumes,
             dedup_lock: self.dedup_lock.clone(),
+            sampler: self.sampler.clone(),
         })
     }
 
@@ -318,56 +323,61 @@ impl VolumeSet {
         }
     }
 
-    /// Runs `write` on the shared volume, selecting the best one if none is selected yet.
-    /// Falls back to the other volumes on failure.
+    /// Returns the writable volumes with their weights for a new chunk. A volume has the weight 0 if
+    /// it is full, stalled or failing.
+    fn weighted(&self) -> Vec<(&Arc<Volume>, f64)> {
+        let writable: Vec<_> = self.iter().filter(|volume| volume.is_writable()).collect();
+        let candidates: Vec<_> = writable.iter().map(|volume| candidate(volume)).collect();
+        let weights = choice::weights(&candidates);
+        writable.into_iter().zip(weights).collect()
+    }
+
+    /// Draws one of the `weighted` volumes. If all have the weight 0, returns one nevertheless, because
+    /// some writes may use the reserve, and the others need its error.
+    fn draw<'a>(&self, weighted: &[(&'a Arc<Volume>, f64)]) -> Option<&'a Arc<Volume>> {
+        let weights: Vec<f64> = weighted.iter().map(|(_, weight)| *weight).collect();
+        let drawn = match self.sampler.draw(&weights) {
+            Some(at) => weighted.get(at),
+            None => weighted
+                .iter()
+                .min_by_key(|(volume, _)| volume.is_stalled()),
+        };
+        drawn.map(|(volume, _)| *volume)
+    }
+
+    /// Returns the reason that no volume is writable.
+    fn unwritable_error(&self) -> EngineError {
+        let mut online = self.online();
+        let read_only = online.find_map(|volume| volume.check_not_read_only().err());
+        read_only.unwrap_or(EngineError::AllVolumesOffline)
+    }
+
+    /// Runs `write` on the shared volume, drawing one if none is selected yet. Falls back to the
+    /// other volumes on failure.
     fn on_best<T>(
         &self,
         placement: &SharedPlacement,
         write: impl Fn(&Arc<Volume>) -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        let mut ranked: Vec<(u64, &Arc<Volume>)> = Vec::with_capacity(self.volumes.len());
-        let mut failure = None;
-        for volume in self.volumes.iter().filter(|volume| volume.is_writable()) {
-            match volume.with_engine(VolumeEngine::usage) {
-                Ok(usage) => ranked.push((free_ppm(usage), volume)),
-                Err(error) => failure = Some(error),
-            }
-        }
-        // If free space alone decided, a new disk would get all writes while the others are idle.
-        // A disk with much less space than the emptiest is still spared.
-        let most_free = ranked.iter().map(|(free_ppm, _)| *free_ppm).max();
-        ranked.sort_by_cached_key(|(free_ppm, volume)| {
-            let classes = IO_CLASSES.into_iter();
-            let foreground = classes.filter(|class| *class != IoClass::Background);
-            let jobs: usize = foreground.map(|class| volume.queue().len(class)).sum();
-            // A write enters the queue only when its data has arrived. If just the queue counted, all
-            // uploads that begin until then would choose the same disk.
-            let load = jobs + volume.open_writers();
-            (
-                volume.is_stalled(),
-                Some(free_ppm * 2) < most_free,
-                load,
-                Reverse(*free_ppm),
-            )
+        let mut ranked = self.weighted();
+        let selected = placement.get().or_else(|| {
+            let drawn = self.draw(&ranked)?;
+            Some(placement.get_or_init(|| Arc::clone(drawn)))
         });
-        if let Some((_, best)) = ranked.first() {
-            let placement = placement.get_or_init(|| Arc::clone(best));
-            ranked.sort_by_key(|(_, volume)| !Arc::ptr_eq(volume, placement));
-        }
-        ranked.sort_by_cached_key(|(_, volume)| volume.is_stalled());
-        for (_, volume) in ranked {
+        ranked.sort_by(|(_, a), (_, b)| b.total_cmp(a));
+        ranked.sort_by_cached_key(|(volume, _)| {
+            let is_selected = selected.is_some_and(|selected| Arc::ptr_eq(selected, volume));
+            (volume.is_stalled(), !is_selected)
+        });
+        let mut failure = None;
+        for (volume, _) in ranked {
             match write(volume) {
                 Ok(written) => return Ok(written),
                 // Report the error of the preferred volume.
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
-        if let Some(error) = failure {
-            return Err(error);
-        }
-        self.online()
-            .try_for_each(|volume| volume.check_not_read_only())?;
-        Err(EngineError::AllVolumesOffline)
+        Err(failure.unwrap_or_else(|| self.unwritable_error()))
     }
 
     /// Opens a chunk on the volume that stores it, to read `range`.
@@ -457,11 +467,21 @@ impl VolumeSet {
     }
 }
 
-/// Returns the available space in parts per million of the capacity.
-fn free_ppm(usage: SpaceUsage) -> u64 {
-    let millionths =
-        u128::from(usage.available_bytes) * 1_000_000 / u128::from(usage.capacity_bytes.max(1));
-    u64::try_from(millionths).unwrap_or(u64::MAX)
+/// Returns the state of a volume for the choice among them. Blocks.
+fn candidate(volume: &Volume) -> DiskCandidate {
+    // The volume counts an error against its health.
+    let usage = (!volume.is_stalled()).then(|| volume.with_engine(VolumeEngine::usage));
+    let classes = IO_CLASSES.into_iter();
+    let foreground = classes.filter(|class| *class != IoClass::Background);
+    let queued: usize = foreground.map(|class| volume.queue().len(class)).sum();
+    DiskCandidate {
+        available_bytes: usage
+            .and_then(Result::ok)
+            .map_or(0, |usage| usage.available_bytes),
+        // A write enters the queue only when its data has arrived. If just the queue counted, the
+        // uploads that begin until then would not avoid each other.
+        jobs: queued + volume.open_writers(),
+    }
 }
 
 #[cfg(test)]

@@ -126,10 +126,9 @@ async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
     let first = stored_chunks(&one);
     let second = stored_chunks(&two);
     assert!(first.is_disjoint(&second) && first.len() + second.len() == CHUNKS as usize);
-    assert_eq!(
-        (first.len(), second.len()),
-        (6, 6),
-        "each chunk goes to the volume with the most free space"
+    assert!(
+        (4..=8).contains(&second.len()),
+        "equal volumes get about the same number of chunks: {second:?}"
     );
     move_contents(&two, &away);
     eventually("the volume is offline", || {
@@ -138,7 +137,7 @@ async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
     .await;
     let failure = meta.with(|state| failures(state)[0].clone());
     assert!(
-        failure.replicas == 6 && failure.reason.contains("no longer exists"),
+        failure.replicas == second.len() as u64 && failure.reason.contains("no longer exists"),
         "{failure:?}"
     );
     eventually("a full chunk report is requested", || {
@@ -157,7 +156,7 @@ async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
         .list(None, 100)
         .await
         .expect("lists");
-    assert_eq!(page.chunks.len(), 6);
+    assert_eq!(page.chunks.len(), first.len());
     for n in 0..CHUNKS {
         match node.get(chunk_id(n), 0, 0).await {
             Ok((_, read)) => assert!(first.contains(&n) && read == content(1_000_000, n)),
@@ -168,7 +167,7 @@ async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
         }
     }
     // One of the lost chunks is repaired onto the remaining volume.
-    let copied = *second.first().expect("the volume has six chunks");
+    let copied = *second.first().expect("the volume has chunks");
     node.put_local(copied, &content(1_000_000, copied)).await;
     assert!(stored_chunks(&one).contains(&copied));
     move_contents(&away, &two);
@@ -209,10 +208,16 @@ async fn packed_chunks_go_offline_and_return_with_their_volume() {
         packed.clone().filter(is_stored).collect()
     };
     let lost = stored_on(&two);
-    assert_eq!((stored_on(&one).len(), lost.len()), (5, 5));
+    assert_eq!(stored_on(&one).len() + lost.len(), 10);
+    assert!((3..=7).contains(&lost.len()), "{lost:?}");
+    let replicas = (lost.len() + stored_chunks(&two).len()) as u64;
     move_contents(&two, &away);
     eventually("the volume is offline", || {
-        meta.with(|state| failures(state).iter().any(|failure| failure.replicas == 11))
+        meta.with(|state| {
+            failures(state)
+                .iter()
+                .any(|failure| failure.replicas == replicas)
+        })
     })
     .await;
     let error = node.get(chunk_id(lost[0]), 0, 0).await.expect_err("lost");
@@ -246,7 +251,7 @@ async fn concurrent_writes_of_a_chunk_leave_one_replica() {
         written(&one) + written(&two) == 1
     })
     .await;
-    // The other volume now has more free space.
+    // The other volume now has the shorter queue.
     node.put(id, &data, &[], 1).await.expect("stored");
     sender
         .send::<v1::PutChunkHeader>(None, data.slice(3 << 20..))

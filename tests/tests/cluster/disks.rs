@@ -536,14 +536,15 @@ fn disks_can_be_added_and_foreign_disks_are_rejected() -> Result<()> {
         .filter_map(|disk| Some(disk["disk_id"].as_str()?.to_owned()))
         .collect();
     ensure!(ids.len() == 3, "{ids:?}");
-    // New chunks go to the emptiest disk first.
+    // The new disk gets its share of the new chunks, but not all of them.
     let mut more = Vec::new();
     for name in ["g", "h", "i", "j"] {
         more.extend(write_files(mount.path(), name, 1)?);
         // The last replica may follow after the file is closed.
         cluster.wait_healthy()?;
     }
-    ensure!(count_chunks(&third)? >= 3, "{}", count_chunks(&third)?);
+    let on_third = count_chunks(&third)?;
+    ensure!((1..=3).contains(&on_third), "{on_third}");
     verify_checksums(&written)?;
     verify_checksums(&more)?;
     cluster.finish([mount])

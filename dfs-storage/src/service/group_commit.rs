@@ -1,9 +1,10 @@
 //! Group commit of small chunks.
 //!
-//! Writers add their chunks to the queue of their I/O class. A single task takes everything that is queued, stores it
-//! with one I/O job, and repeats until the queue is empty. A lone writer therefore never waits for
-//! others, and the writers that arrive during a sync share the next one. No I/O thread waits for
-//! another job.
+//! Writers add their chunks to the queue of their I/O class. A single task waits for a disk that is not
+//! committing chunks of that class, hands it everything that is queued as one I/O job, and repeats until
+//! the queue is empty. The disks therefore commit independently, and a slow one takes fewer batches. A
+//! lone writer never waits for others, and the writers that arrive while all disks are syncing share the
+//! next sync. No I/O thread waits for another job.
 //!
 //! The memory permits of the queued chunks bound the queue.
 
@@ -12,15 +13,19 @@ use std::{collections::VecDeque, sync::Arc};
 use dfs_proto::{status::RpcError, v1::IoClass};
 use dfs_rpc::memory_budget::MemoryPermit;
 use dfs_types::ErrorCode;
+use futures::future::join_all;
 use parking_lot::Mutex;
-use tokio::{sync::oneshot, time::timeout};
+use tokio::{
+    sync::{Notify, oneshot},
+    time::timeout,
+};
 
 use super::inflight_writes::WriteGuard;
 use crate::{
     engine::{EngineError, PackOutcome, SpaceClass, WholeChunk, WriteOutcome},
     io_queue::IoSize,
     node::StorageNode,
-    volume::STALL_TIME,
+    volume::{STALL_TIME, Volume},
 };
 
 /// Bytes of chunks after which a batch is complete.
@@ -51,6 +56,9 @@ pub(crate) struct CommitQueue {
     class: IoClass,
     /// `None` while no commit task is running.
     writes: Mutex<Option<VecDeque<QueuedWrite>>>,
+    /// The volumes that have a [`CommitTurn`].
+    committing: Mutex<Vec<Arc<Volume>>>,
+    turn_ended: Notify,
 }
 
 impl CommitQueue {
@@ -59,6 +67,8 @@ impl CommitQueue {
             node,
             class,
             writes: Mutex::default(),
+            committing: Mutex::default(),
+            turn_ended: Notify::new(),
         }
     }
 
@@ -105,20 +115,66 @@ impl CommitQueue {
         }
     }
 
-    /// Takes the next batch. If there is none, the calling commit task must end.
-    fn next_batch(&self) -> Option<Vec<QueuedWrite>> {
+    /// Returns whether writes are queued. If not, the calling commit task must end.
+    fn keep_running(&self) -> bool {
         let mut writes = self.writes.lock();
         writes.take_if(|writes| writes.is_empty());
-        let writes = writes.as_mut()?;
+        writes.is_some()
+    }
+
+    fn take_batch(&self) -> Vec<QueuedWrite> {
+        let mut writes = self.writes.lock();
         let mut batch = Vec::new();
         let mut bytes = 0;
         while bytes < BATCH_BYTES
-            && let Some(write) = writes.pop_front()
+            && let Some(write) = writes.as_mut().and_then(VecDeque::pop_front)
         {
             bytes += u64::from(write.chunk.info().length);
             batch.push(write);
         }
-        Some(batch)
+        batch
+    }
+
+    /// Waits for a volume that can take a batch. Only the commit task may call this.
+    ///
+    /// # Errors
+    /// No volume is writable.
+    async fn next_turn(self: &Arc<Self>) -> Result<CommitTurn, EngineError> {
+        loop {
+            let busy = self.committing.lock().clone();
+            let idle = match self.node.volumes().sole_online() {
+                Some(volume) if busy.iter().any(|other| Arc::ptr_eq(other, volume)) => None,
+                Some(volume) => Some(volume.clone()),
+                None => {
+                    let draw = self.node.search(move |volumes| volumes.draw_except(&busy));
+                    draw.await??
+                }
+            };
+            if let Some(volume) = idle {
+                self.committing.lock().push(volume.clone());
+                return Ok(CommitTurn {
+                    queue: self.clone(),
+                    volume,
+                });
+            }
+            // The busy disk may hang, and another one may become usable without ending a turn.
+            let _ = timeout(STALL_TIME, self.turn_ended.notified()).await;
+        }
+    }
+}
+
+/// Marks a volume as committing a batch, until dropped.
+struct CommitTurn {
+    queue: Arc<CommitQueue>,
+    volume: Arc<Volume>,
+}
+
+impl Drop for CommitTurn {
+    fn drop(&mut self) {
+        let mut committing = self.queue.committing.lock();
+        committing.retain(|volume| !Arc::ptr_eq(volume, &self.volume));
+        drop(committing);
+        self.queue.turn_ended.notify_one();
     }
 }
 
@@ -146,27 +202,56 @@ impl Drop for CommitTask {
     }
 }
 
-async fn commit_until_idle(queue: &CommitQueue) {
-    while let Some(batch) = queue.next_batch() {
-        let mut commit = Box::pin(commit_batch(queue.node.clone(), queue.class, batch));
-        // If the disk has hung, the next batch goes to another one and must not wait for this one.
-        if timeout(STALL_TIME, &mut commit).await.is_err() {
-            queue.node.tasks().spawn(commit);
+async fn commit_until_idle(queue: &Arc<CommitQueue>) {
+    while queue.keep_running() {
+        let turn = queue.next_turn().await;
+        let batch = queue.take_batch();
+        match turn {
+            Ok(turn) => queue.node.tasks().spawn(commit_batch(turn, batch)),
+            Err(error) => fail_batch(&queue.node, batch, error),
         }
     }
 }
 
-async fn commit_batch(node: Arc<StorageNode>, class: IoClass, batch: Vec<QueuedWrite>) {
-    let chunks: Vec<WholeChunk> = batch.iter().map(|write| write.chunk.clone()).collect();
-    let outcomes = match pack(&node, class, chunks).await {
-        Ok(outcomes) => outcomes,
-        Err(error) => {
-            let error = node.to_rpc_error(error);
-            for write in batch {
-                write.complete(Err(error.clone()));
-            }
-            return;
+fn fail_batch(node: &StorageNode, batch: Vec<QueuedWrite>, error: EngineError) {
+    let error = node.to_rpc_error(error);
+    for write in batch {
+        write.complete(Err(error.clone()));
+    }
+}
+
+async fn commit_batch(turn: CommitTurn, batch: Vec<QueuedWrite>) {
+    // Another disk may be committing one of the chunks right now. This write follows it there, or
+    // the node would get two replicas, which could even differ.
+    let mut groups: Vec<(Arc<Volume>, Vec<QueuedWrite>)> = Vec::new();
+    for write in batch {
+        let shared = write.guard.placement().get_or_init(|| turn.volume.clone());
+        let volume = if shared.is_writable() && !shared.is_stalled() {
+            shared.clone()
+        } else {
+            turn.volume.clone()
+        };
+        match groups
+            .iter_mut()
+            .find(|(other, _)| Arc::ptr_eq(other, &volume))
+        {
+            Some((_, group)) => group.push(write),
+            None => groups.push((volume, vec![write])),
         }
+    }
+    let mut commits = Vec::new();
+    for (volume, writes) in groups {
+        commits.push(commit_on(&turn.queue, volume, writes));
+    }
+    join_all(commits).await;
+}
+
+async fn commit_on(queue: &CommitQueue, volume: Arc<Volume>, batch: Vec<QueuedWrite>) {
+    let node = &queue.node;
+    let chunks: Vec<WholeChunk> = batch.iter().map(|write| write.chunk.clone()).collect();
+    let outcomes = match pack(node, volume, queue.class, chunks).await {
+        Ok(outcomes) => outcomes,
+        Err(error) => return fail_batch(node, batch, error),
     };
     for (write, outcome) in batch.into_iter().zip(outcomes) {
         match outcome {
@@ -183,14 +268,11 @@ async fn commit_batch(node: Arc<StorageNode>, class: IoClass, batch: Vec<QueuedW
 
 async fn pack(
     node: &StorageNode,
+    volume: Arc<Volume>,
     class: IoClass,
     chunks: Vec<WholeChunk>,
 ) -> Result<Vec<PackOutcome>, EngineError> {
     let volumes = node.volumes().clone();
-    let volume = match volumes.sole_online() {
-        Some(volume) => volume.clone(),
-        None => node.run_io(|volumes| volumes.best()).await?,
-    };
     let queue = volume.queue().clone();
     let job = move || volumes.pack(&chunks, volume);
     queue.run(class, IoSize::Small, job).await?
@@ -217,8 +299,57 @@ mod tests {
     use super::*;
     use crate::{
         service::write_path::WritePath,
-        test_support::{chunk_info, node_with_one_volume},
+        test_support::{chunk_info, node_with_one_volume, node_with_volumes},
     };
+
+    fn store(
+        writes: &WritePath,
+        guard: &Arc<WriteGuard>,
+        id: ChunkId,
+    ) -> impl Future<Output = Result<(), RpcError>> + use<> {
+        let chunk = WholeChunk::new(chunk_info(id, b"x"), Bytes::from_static(b"x"));
+        let memory = Arc::new(MemoryBudget::new(1 << 20).force(1));
+        let chunks = vec![chunk.expect("intact")];
+        let commits = writes.commits(IoClass::Client);
+        commits.store(chunks, std::slice::from_ref(guard), &memory)
+    }
+
+    fn holders(node: &StorageNode, id: ChunkId) -> Vec<&std::path::Path> {
+        let mut volumes: Vec<_> = node.volumes().iter().collect();
+        volumes.retain(|volume| volume.with_engine(|e| e.contains(id)).expect("online"));
+        volumes.into_iter().map(|volume| volume.path()).collect()
+    }
+
+    #[tokio::test]
+    async fn each_disk_commits_while_the_others_do() {
+        let dirs = [(); 3].map(|()| tempfile::tempdir().expect("tmp"));
+        let node = node_with_volumes(&dirs.each_ref().map(|dir| dir.path()));
+        let writes = WritePath::new(node.clone());
+        let queue = writes.commits(IoClass::Client);
+        let first = queue.next_turn().await.expect("writable");
+        let second = queue.next_turn().await.expect("writable");
+        let id = ChunkId([1; ChunkId::LEN]);
+        let guard = Arc::new(writes.inflight().begin(id).expect("begins"));
+        store(&writes, &guard, id).await.expect("stored");
+        let mut idle: Vec<_> = node.volumes().iter().map(|volume| volume.path()).collect();
+        idle.retain(|path| *path != first.volume.path() && *path != second.volume.path());
+        assert_eq!(idle.len(), 1);
+        assert_eq!(holders(&node, id), idle);
+    }
+
+    #[tokio::test]
+    async fn write_follows_a_concurrent_one_of_the_same_chunk() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().expect("tmp"));
+        let node = node_with_volumes(&[dirs[0].path(), dirs[1].path()]);
+        let writes = WritePath::new(node.clone());
+        let queue = writes.commits(IoClass::Client);
+        let turn = queue.next_turn().await.expect("writable");
+        let id = ChunkId([1; ChunkId::LEN]);
+        let [earlier, later] = [(); 2].map(|()| writes.inflight().begin(id).expect("begins"));
+        earlier.placement().get_or_init(|| turn.volume.clone());
+        store(&writes, &Arc::new(later), id).await.expect("stored");
+        assert_eq!(holders(&node, id), [turn.volume.path()]);
+    }
 
     #[test]
     fn queued_write_does_not_keep_a_stopped_node_alive() {
@@ -228,15 +359,9 @@ mod tests {
         // Nothing here yields, so the commit task is dropped before it has run.
         let node = runtime.block_on(async {
             let writes = WritePath::new(node_with_one_volume(dir.path()));
-            let info = chunk_info(ChunkId([1; ChunkId::LEN]), b"x");
-            let guard = Arc::new(writes.inflight().begin(info.id).expect("begins"));
-            let chunk = WholeChunk::new(info, Bytes::from_static(b"x")).expect("intact");
-            let memory = Arc::new(MemoryBudget::new(1 << 20).force(1));
-            drop(
-                writes
-                    .commits(IoClass::Client)
-                    .store(vec![chunk], &[guard], &memory),
-            );
+            let id = ChunkId([1; ChunkId::LEN]);
+            let guard = Arc::new(writes.inflight().begin(id).expect("begins"));
+            drop(store(&writes, &guard, id));
             Arc::downgrade(writes.node())
         });
         drop(runtime);

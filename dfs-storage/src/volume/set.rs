@@ -261,12 +261,25 @@ impl VolumeSet {
         Ok(ChunkPage::merge(pages.await?, limit))
     }
 
-    /// Returns the volume that should get the next chunks.
+    /// Draws the volume that should get the next chunks. Returns `None` if all that come into question
+    /// are `busy`. Blocks.
     ///
     /// # Errors
     /// No volume is writable.
-    pub(crate) fn best(&self) -> Result<Arc<Volume>, EngineError> {
-        self.on_best(&SharedPlacement::default(), |volume| Ok(volume.clone()))
+    pub(crate) fn draw_except(
+        &self,
+        busy: &[Arc<Volume>],
+    ) -> Result<Option<Arc<Volume>>, EngineError> {
+        let mut weighted = self.weighted();
+        if weighted.is_empty() {
+            return Err(self.unwritable_error());
+        }
+        // Waiting for a busy volume is better than using a full or stalled one.
+        if weighted.iter().any(|(_, weight)| *weight > 0.0) {
+            weighted.retain(|(_, weight)| *weight > 0.0);
+        }
+        weighted.retain(|(volume, _)| !busy.iter().any(|other| Arc::ptr_eq(other, volume)));
+        Ok(self.draw(&weighted).cloned())
     }
 
     /// Stores small chunks with one group commit on `preferred`, and returns an outcome for each.

@@ -410,20 +410,19 @@ impl StorageNode {
     /// # Errors
     /// An I/O error.
     pub fn stat_chunk(&self, id: ChunkId) -> Result<Option<i64>, EngineError> {
-        let Some(volume) = self.volumes.locate(id)? else {
-            return Ok(None);
-        };
-        let scrubber = self.scrubber_of(volume);
-        let verified_ns = scrubber.map_or(0, |scrubber| scrubber.verified_ns(id));
-        // A pass that started before the chunk was stored may not have verified it.
-        let stored_ns = volume.with_engine(|engine| engine.stored_ns(id))?;
-        Ok(stored_ns.map(|stored_ns| {
-            if verified_ns > stored_ns {
-                verified_ns
-            } else {
-                0
-            }
-        }))
+        self.volumes.with_holder(id, |volume| {
+            let scrubber = self.scrubber_of(volume);
+            let verified_ns = scrubber.map_or(0, |scrubber| scrubber.verified_ns(id));
+            // A pass that started before the chunk was stored may not have verified it.
+            let stored_ns = volume.with_engine(|engine| engine.stored_ns(id))?;
+            Ok(stored_ns.map(|stored_ns| {
+                if verified_ns > stored_ns {
+                    verified_ns
+                } else {
+                    0
+                }
+            }))
+        })
     }
 
     /// Handles a failed read of a local replica: reports a missing one, and queues a possibly

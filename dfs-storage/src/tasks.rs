@@ -5,6 +5,7 @@
 mod compact;
 pub(crate) mod delete;
 pub(crate) mod derivation;
+pub(crate) mod disk_balance;
 pub(crate) mod file_count;
 pub(crate) mod quarantine;
 pub(crate) mod repair;

@@ -12,6 +12,7 @@ pub(crate) mod commit_group;
 pub mod dir;
 mod health;
 pub(crate) mod identity;
+pub(crate) mod move_guard;
 pub mod node_dirs;
 mod probe;
 mod recent_syncs;

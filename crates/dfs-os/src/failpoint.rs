@@ -95,6 +95,8 @@ pub enum Failpoint {
     /// Storage: a replica that became readable again was restored from quarantine, but not reported
     /// to the leader.
     ReplicaReinstated,
+    /// Storage: chunks are durable on another disk of the node, but not deleted from their old one.
+    ChunksCopiedToDisk,
     /// Storage: a scrub has verified chunks, but its progress is not saved.
     ScrubVerified,
     /// Storage: the node id is saved in only some of the volumes' identity files.

@@ -4,6 +4,7 @@
 //! between classes always run.
 
 mod class_move;
+pub(crate) mod disk_progress;
 pub(crate) mod placement_audit;
 pub(crate) mod planner;
 
@@ -21,6 +22,7 @@ use dfs_types::{ChunkId, NodeId, node::NodeState, redundancy::RedundancyLevel};
 use self::{
     class_move::MisclassedChunk,
     placement_audit::{AuditBasis, MisplacedCount, PlacementAudit, PlacementVerdict, Topology},
+    disk_progress::DiskBalanceProgress,
     planner::{
         ClusterUsage, NodeUsage, RebalancePlanner, ReplicaMove, destination, replica_states_known,
     },
@@ -238,6 +240,7 @@ pub(crate) struct Rebalancer {
     redundancy: Arc<RedundancyMonitor>,
     stripes: Arc<StripeManager>,
     state: PlannerMutex<RebalancerState>,
+    disks: DiskBalanceProgress,
 }
 
 impl Rebalancer {
@@ -259,7 +262,23 @@ impl Rebalancer {
             redundancy: Arc::clone(redundancy),
             stripes: Arc::clone(stripes),
             state: PlannerMutex::default(),
+            disks: DiskBalanceProgress::default(),
         }
+    }
+
+    /// Returns the progress of the moves within the nodes.
+    pub(crate) fn disks(&self) -> &DiskBalanceProgress {
+        &self.disks
+    }
+
+    /// Returns whether a node in service may still be evening out its disks.
+    fn awaits_disks(&self) -> bool {
+        let metadata = self.term.snapshot();
+        let started_ns = metadata.cluster().header().rebalance.started_ns;
+        let nodes = metadata.cluster().nodes();
+        nodes.iter().any(|node| {
+            node.state() == NodeState::Alive && !self.disks.is_finished(node.id, started_ns)
+        })
     }
 
     pub(crate) async fn start(&self) -> Result<(), RpcError> {
@@ -346,6 +365,9 @@ impl Rebalancer {
                  with another replica"
             }
         };
+        if self.awaits_disks() {
+            return Ok(());
+        }
         tracing::info!(reason, "the rebalance has ended");
         self.end(reason).await
     }

@@ -119,6 +119,7 @@ pub(super) async fn handle_heartbeat(
         uptime: Duration::from_millis(request.uptime_ms),
         counters: convert::load::counters(request.load.take())?,
     };
+    let disks_balanced_for_ns = request.disks_balanced_for_ns;
     let request = heartbeat(caller, request)?;
     let node = request.node;
     let leader = service.controller.leader().await?;
@@ -130,6 +131,10 @@ pub(super) async fn handle_heartbeat(
         .await?;
     if !commands.register_again {
         leader.load().record_node(node, load, Instant::now());
+        leader
+            .rebalance()
+            .disks()
+            .record(node, disks_balanced_for_ns);
     }
     Ok(commands_to_wire(service, commands))
 }
@@ -199,7 +204,10 @@ fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::Heartb
         .filter_map(|job| Some(stripe_job_to_wire(&state, job, job.spec().as_stripe()?)));
     let compact =
         jobs.filter_map(|job| Some(compaction_to_wire(&state, job, job.spec().as_compaction()?)));
+    let rebalance = &state.cluster().header().rebalance;
+    let may_move = rebalance.running && state.cluster().may_trim() && !commands.timeline_conflict;
     v1::HeartbeatResponse {
+        rebalance_started_ns: if may_move { rebalance.started_ns } else { 0 },
         register_again: commands.register_again,
         acked_seq: commands.acked_seq,
         delete: commands

@@ -86,6 +86,9 @@ pub enum EngineError {
         /// Bytes received.
         found: u64,
     },
+    /// The chunk cannot be written or deleted for a moment.
+    #[error("chunk {0} is being moved to another disk of this node; try again")]
+    Moving(ChunkId),
     /// Different content is stored under this id.
     #[error("chunk {0} already exists with different content")]
     Conflict(ChunkId),
@@ -212,9 +215,10 @@ impl EngineError {
             Self::Length { .. } => ErrorCode::InvalidArgument,
             Self::Conflict(_) => ErrorCode::AlreadyExists,
             Self::NoSpace { .. } => ErrorCode::NoSpace,
-            Self::VolumeOffline { .. } | Self::IndexFailed { .. } | Self::AllVolumesOffline => {
-                ErrorCode::Unavailable
-            }
+            Self::Moving(_)
+            | Self::VolumeOffline { .. }
+            | Self::IndexFailed { .. }
+            | Self::AllVolumesOffline => ErrorCode::Unavailable,
             Self::Queue(error) => error.code(),
             Self::VolumeReadOnly { .. } | Self::Io { .. } => ErrorCode::Io,
         }

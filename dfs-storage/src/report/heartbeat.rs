@@ -50,8 +50,8 @@ use crate::{
     node::StorageNode,
     service::write_path::WritePath,
     tasks::{
-        delete::DeleteQueue, derivation::DerivationRunner, repair::RepairRunner,
-        volume_monitor::report_missing,
+        delete::DeleteQueue, derivation::DerivationRunner, disk_balance::DiskBalancer,
+        repair::RepairRunner, volume_monitor::report_missing,
     },
     volume::{
         dir::{NodeMembership, VolumeDirError},
@@ -123,6 +123,8 @@ pub(crate) struct HeartbeatTask {
     deletes: DeleteQueue,
     repairs: RepairRunner,
     derivations: DerivationRunner,
+    /// `None` if the node has one disk.
+    disk_balancer: Option<DiskBalancer>,
     interval: Duration,
     /// Highest (cluster epoch, leader term) seen in a response.
     term: (u64, u64),
@@ -170,6 +172,7 @@ impl HeartbeatTask {
             derivations: DerivationRunner::new(writes.clone(), meta.clone()),
             writes,
             deletes: DeleteQueue::start(&node),
+            disk_balancer: DiskBalancer::start(&node),
             repairs: RepairRunner::start(node.clone(), meta.clone()),
             node,
             meta,
@@ -383,6 +386,7 @@ impl HeartbeatTask {
         request.seen = self.timeline.position();
         request.saved = self.timeline.oldest_saved();
         self.derivations.report(&mut request);
+        request.disks_balanced_for_ns = self.disk_balancer.as_ref().map(DiskBalancer::finished);
         let has_page = request.full_report.is_some();
         if let Some(page) = &request.full_report {
             self.node.stats().record_report(page);
@@ -535,6 +539,9 @@ impl HeartbeatTask {
             self.derivations.submit_stripe_job(job);
         }
         self.node.verify_queue().submit(chunk_ids(&response.verify));
+        if let Some(balancer) = &self.disk_balancer {
+            balancer.set_running(response.rebalance_started_ns);
+        }
         if let Some(command) = response.scrub {
             self.apply_scrub_command(command);
         }

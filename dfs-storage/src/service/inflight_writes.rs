@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use crate::{
     engine::{ChunkEntry, WriteOutcome},
     node::StorageNode,
-    volume::set::SharedPlacement,
+    volume::{move_guard::ChunkLock, set::SharedPlacement},
 };
 
 #[derive(Debug, Default)]
@@ -29,6 +29,8 @@ struct InflightChunk {
     created: bool,
     acknowledged: bool,
     removing: bool,
+    /// Keeps the chunk on its volume until the writes and their cleanup have ended.
+    lock: Option<ChunkLock>,
     placement: SharedPlacement,
 }
 
@@ -63,10 +65,14 @@ impl InflightWrites {
     /// Registers a write of `id`.
     ///
     /// # Errors
-    /// [`ErrorCode::Unavailable`] while the replica of a failed write is being deleted.
+    /// [`ErrorCode::Unavailable`] while the replica of a failed write is being deleted, or an
+    /// existing replica is being moved to another disk.
     pub(crate) fn begin(self: &Arc<Self>, id: ChunkId) -> Result<WriteGuard, RpcError> {
+        let lock = self.node.volumes().moves().lock_for_change(id);
+        let lock = lock.map_err(|error| self.node.to_rpc_error(error))?;
         let mut entries = self.entries.lock();
         let entry = entries.entry(id).or_default();
+        entry.lock.get_or_insert(lock);
         if entry.removing {
             let message = format!("a failed write of chunk {id} is being cleaned up");
             return Err(RpcError::new(ErrorCode::Unavailable, message));

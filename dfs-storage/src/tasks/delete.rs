@@ -20,6 +20,7 @@ use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    engine::EngineError,
     io_queue::{IoQueueError, IoSize},
     node::StorageNode,
     volume::set::VolumeSet,
@@ -181,6 +182,8 @@ fn delete_all(
     {
         match volumes.delete(id) {
             Ok(_) => deleted.push(id),
+            // The leader repeats the command, and the move will have ended by then.
+            Err(EngineError::Moving(_)) => {}
             // Shutdown takes the volumes offline. The leader repeats the command after the restart.
             Err(error) if stop.is_cancelled() => {
                 tracing::debug!(chunk = %id, %error, "chunk deletion was interrupted by shutdown");

@@ -141,12 +141,12 @@ fn verify_replica(
     id: ChunkId,
     on_unreadable: OnUnreadable,
 ) -> Result<(Option<Arc<Volume>>, VerifyOutcome), EngineError> {
-    match volumes.locate(id)?.cloned() {
-        Some(volume) => volume
-            .with_engine(|engine| engine.verify_or_quarantine(id, on_unreadable))
-            .map(|outcome| (Some(volume), outcome)),
-        None => Ok((None, VerifyOutcome::Missing)),
-    }
+    let verified = volumes.with_holder(id, |volume| {
+        let outcome =
+            volume.with_engine(|engine| engine.verify_or_quarantine(id, on_unreadable))?;
+        Ok((outcome != VerifyOutcome::Missing).then(|| (Some(volume.clone()), outcome)))
+    })?;
+    Ok(verified.unwrap_or((None, VerifyOutcome::Missing)))
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ use futures::future::{join_all, try_join_all};
 use super::{
     ChunkReader, ChunkWriter, Volume,
     choice::{self, DiskCandidate, DiskSampler},
+    move_guard::MoveGuard,
 };
 use crate::{
     engine::{
@@ -42,6 +43,7 @@ pub struct VolumeSet {
     /// replica that the other keeps.
     dedup_lock: Arc<tokio::sync::Mutex<()>>,
     sampler: Arc<DiskSampler>,
+    moves: Arc<MoveGuard>,
 }
 
 impl VolumeSet {
@@ -53,6 +55,7 @@ impl VolumeSet {
             volumes,
             dedup_lock: Arc::default(),
             sampler: Arc::default(),
+            moves: Arc::default(),
         }
     }
 
@@ -67,12 +70,37 @@ impl VolumeSet {
             volumes,
             dedup_lock: self.dedup_lock.clone(),
             sampler: self.sampler.clone(),
+            moves: self.moves.clone(),
         })
     }
 
     /// Acquires the lock that serializes the deletion of duplicate replicas.
     pub(crate) async fn lock_dedup(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.dedup_lock.lock().await
+    }
+
+    /// Returns the coordination of moves between these volumes.
+    pub(crate) fn moves(&self) -> &Arc<MoveGuard> {
+        &self.moves
+    }
+
+    /// Runs `work` on the volume that stores a chunk. If `work` does not find the chunk there and
+    /// returns `None`, follows the chunk to the volume that it has been moved to.
+    pub(crate) fn with_holder<T>(
+        &self,
+        id: ChunkId,
+        work: impl Fn(&Arc<Volume>) -> Result<Option<T>, EngineError>,
+    ) -> Result<Option<T>, EngineError> {
+        let mut previous: Option<&Arc<Volume>> = None;
+        while let Some(volume) = self.locate(id)?
+            && previous.is_none_or(|previous| !Arc::ptr_eq(previous, volume))
+        {
+            if let Some(result) = work(volume)? {
+                return Ok(Some(result));
+            }
+            previous = Some(volume);
+        }
+        Ok(None)
     }
 
     /// Iterates over all volumes, including offline ones.
@@ -103,10 +131,12 @@ impl VolumeSet {
     /// # Errors
     /// A volume that may store the chunk failed, or all volumes are offline.
     pub fn locate(&self, id: ChunkId) -> Result<Option<&Arc<Volume>>, EngineError> {
-        self.find_map(id, |volume| {
-            Ok(volume
-                .with_engine(|engine| engine.contains(id))?
-                .then_some(volume))
+        self.moves.look_up(|| {
+            self.find_map(id, |volume| {
+                Ok(volume
+                    .with_engine(|engine| engine.contains(id))?
+                    .then_some(volume))
+            })
         })
     }
 
@@ -196,9 +226,11 @@ impl VolumeSet {
         id: ChunkId,
         operation: impl Fn(&'a Arc<Volume>) -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        let found = self.find_map(id, |volume| match operation(volume) {
-            Err(EngineError::Missing(_)) => Ok(None),
-            result => result.map(Some),
+        let found = self.moves.look_up(|| {
+            self.find_map(id, |volume| match operation(volume) {
+                Err(EngineError::Missing(_)) => Ok(None),
+                result => result.map(Some),
+            })
         });
         found?.ok_or(EngineError::Missing(id))
     }
@@ -209,6 +241,7 @@ impl VolumeSet {
         &self,
         operation: impl FnOnce(&VolumeEngine) -> Result<T, EngineError> + Clone + Send + 'static,
     ) -> Result<Vec<T>, EngineError> {
+        let _listing = self.moves.begin_listing().await;
         let mut jobs = Vec::new();
         for volume in self.online() {
             jobs.push(volume.run_in_background(operation.clone()));
@@ -409,6 +442,7 @@ impl VolumeSet {
 
     /// Deletes a chunk and returns whether it existed.
     pub(crate) fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
+        let _lock = self.moves.lock_for_change(id)?;
         let mut existed = false;
         let mut failure = None;
         // The chunk may be on two volumes if one of them failed during concurrent writes, so do not

@@ -144,6 +144,42 @@ fn crash_while_writing_identity_files_keeps_one_identity() -> Result<()> {
 }
 
 #[test]
+fn rebalance_fills_an_added_disk_despite_crash() -> Result<()> {
+    let mut cluster = builder().build()?;
+    let disks = ["d1", "d2"].map(|disk| cluster.data_dir("storage-1").join(disk));
+    let flags = disks.each_ref().map(|disk| disk.display().to_string());
+    cluster.node("storage-1").set_flag("--data-dir", &flags[0]);
+    cluster.start_all()?;
+    cluster.wait_alive(3)?;
+    let mount = cluster.mount()?;
+    for n in 0..10 {
+        dfs_tests::files::write_noise(&mount.join(format!("f{n}")), n, 300_000)?;
+    }
+    cluster.wait_healthy()?;
+    cluster.stop("storage-1")?;
+    cluster
+        .node("storage-1")
+        .set_flag("--data-dir", &flags.join(","));
+    cluster.arm("storage-1", "chunks-copied-to-disk")?;
+    cluster.wait_alive(3)?;
+    cluster.dfsctl_ok(&["rebalance", "start"])?;
+    cluster.await_crash("storage-1", "chunks-copied-to-disk")?;
+    wait::until("the rebalance has ended", || {
+        let status = cluster.dfsctl_ok(&["rebalance", "status", "--json"]);
+        let status = status
+            .ok()
+            .and_then(|text| serde_json::from_str(&text).ok());
+        status.is_some_and(|status: serde_json::Value| status["running"] == false)
+    })?;
+    let old = dfs_tests::replicas::list(&disks[0])?.len();
+    let new = dfs_tests::replicas::list(&disks[1])?.len();
+    ensure!(old + new == 10 && (4..=6).contains(&new), "{old} and {new}");
+    cluster.wait_healthy()?;
+    cluster.dfsctl_ok(&["fsck", "--verify"])?;
+    cluster.finish([mount])
+}
+
+#[test]
 fn crash_during_registration_keeps_one_node_id() -> Result<()> {
     let mut cluster = builder().build()?;
     for node in ["meta-1", "storage-1", "storage-2"] {

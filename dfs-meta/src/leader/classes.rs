@@ -332,7 +332,8 @@ pub(super) mod tests {
                 capacity_bytes: 1000,
                 used_bytes: 0,
                 outstanding_bytes: 0,
-                active_streams: 0,
+                disks: 1,
+                queue_length: 0,
                 recently_failed: false,
             }
         };

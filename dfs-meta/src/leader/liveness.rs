@@ -40,7 +40,10 @@ pub(crate) struct NodeLoad {
     pub(crate) used_bytes: u64,
     /// Number of stored replicas.
     pub(crate) chunk_count: u64,
-    pub(crate) active_streams: u32,
+    /// Number of disks that take writes; at least 1.
+    pub(crate) disks: u32,
+    /// Waiting and running I/O jobs of these disks.
+    pub(crate) queue_length: u32,
 }
 
 /// What the leader currently knows about a storage node.
@@ -87,6 +90,8 @@ struct LivenessState {
     pauses: PauseDetector,
     reports: HashMap<NodeId, NodeReport>,
     nearly_full: BTreeSet<NodeId>,
+    /// See [`LivenessMonitor::update_count`].
+    update_count: u64,
 }
 
 impl LivenessState {
@@ -101,6 +106,7 @@ impl LivenessState {
             pauses: PauseDetector::new(settings, now),
             reports: HashMap::new(),
             nearly_full: BTreeSet::new(),
+            update_count: 0,
         }
     }
 
@@ -197,6 +203,7 @@ impl LivenessMonitor {
     ) {
         state.detector.record_heartbeat(node, now);
         state.reports.insert(node, report);
+        state.update_count += 1;
 
         let NodeLoad {
             capacity_bytes,
@@ -237,6 +244,7 @@ impl LivenessMonitor {
     pub(super) fn report_failure(&self, node: NodeId, reporter: FailureReporter) {
         let (mut state, now) = self.lock();
         state.detector.report_failure(node, reporter, now);
+        state.update_count += 1;
     }
 
     pub(super) fn record_shutdown(&self, node: NodeId) {
@@ -253,6 +261,7 @@ impl LivenessMonitor {
     /// flapping.
     pub(super) fn record_return(&self, node: NodeId) {
         let (mut state, now) = self.lock();
+        state.update_count += 1;
         if let Some(times) = state.detector.record_return(node, now) {
             tracing::warn!(
                 %node,
@@ -272,6 +281,11 @@ impl LivenessMonitor {
         state.detector.is_responsive(node, now)
     }
 
+    /// Returns the number of heartbeats and other reports that have changed an observation.
+    pub(super) fn update_count(&self) -> u64 {
+        self.state.lock().update_count
+    }
+
     /// Returns one observation for each of `nodes`, in the same order.
     pub(super) fn observe<'a>(
         &self,
@@ -288,7 +302,8 @@ impl LivenessMonitor {
                         capacity_bytes: node.capacity_bytes,
                         used_bytes: metadata.chunks().summary().replicas_on(node.id).bytes,
                         chunk_count: metadata.chunks().summary().replicas_on(node.id).chunks,
-                        active_streams: 0,
+                        disks: 1,
+                        queue_length: 0,
                     },
                     |report| report.load,
                 ),

@@ -1,10 +1,12 @@
 //! Allocates storage nodes for new chunks.
 
+mod choice;
+mod index;
 pub(crate) mod policy;
 
 use std::{sync::Arc, time::Instant};
 
-use dfs_fsm::{MetaState, StorageNode};
+use dfs_fsm::{MetaState, NodeTable, StorageNode};
 use dfs_proto::status::RpcError;
 use dfs_types::{
     NodeId, SessionId, SubvolumeId, layout::Replicas, node::NodeState, subvolume::Usage,
@@ -13,7 +15,10 @@ use parking_lot::Mutex;
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 
-use self::policy::{Candidate, OutstandingBytes, PlacementRules};
+use self::{
+    index::PlacementIndex,
+    policy::{Candidate, OutstandingBytes, PlacementRules},
+};
 use super::{
     LeaderError,
     gc::status::GcStatus,
@@ -21,8 +26,30 @@ use super::{
     term::LeaderTerm,
 };
 
+/// The candidates are indexed again after one heartbeat or failure report for this many nodes. Indexing
+/// then costs the same for each heartbeat in a cluster of any size, and a small one is never out of date.
+const NODES_PER_UPDATE: usize = 16;
+
+/// The candidates for new chunks, which are kept between allocations.
+struct IndexedCandidates {
+    candidates: Vec<Candidate>,
+    index: PlacementIndex,
+    /// The node records from which they were derived.
+    nodes: NodeTable,
+    /// [`LivenessMonitor::update_count`] before they were derived.
+    update_count: u64,
+}
+
+impl IndexedCandidates {
+    fn is_current(&self, nodes: &NodeTable, update_count: u64) -> bool {
+        let updates_tolerated = (self.candidates.len() / NODES_PER_UPDATE) as u64;
+        self.nodes.is_same_version(nodes) && update_count - self.update_count <= updates_tolerated
+    }
+}
+
 struct AllocatorState {
     outstanding: OutstandingBytes<NodeId>,
+    indexed: Option<IndexedCandidates>,
     rng: StdRng,
 }
 
@@ -65,6 +92,7 @@ impl ChunkAllocator {
     ) -> Self {
         let state = AllocatorState {
             outstanding: OutstandingBytes::default(),
+            indexed: None,
             rng: StdRng::from_os_rng(),
         };
         Self {
@@ -125,12 +153,29 @@ impl ChunkAllocator {
 
         // Held until the new bytes are counted, so that concurrent allocations see each other.
         let mut state = self.state.lock();
+        let AllocatorState {
+            outstanding,
+            indexed,
+            rng,
+        } = &mut *state;
         let now = Instant::now();
-        let mut candidates = self.candidates_with(&mut state.outstanding, &metadata, now);
-        let placements = policy::place(&mut candidates, rules, count, &mut state.rng)
+        let nodes = metadata.cluster().nodes();
+        let update_count = self.liveness.update_count();
+        indexed.take_if(|indexed| !indexed.is_current(nodes, update_count));
+        let indexed = indexed.get_or_insert_with(|| {
+            let candidates = self.candidates_with(outstanding, &metadata, now);
+            IndexedCandidates {
+                index: PlacementIndex::new(&candidates, rules),
+                candidates,
+                nodes: nodes.clone(),
+                update_count,
+            }
+        });
+        let placements = (indexed.index)
+            .place(&mut indexed.candidates, rules, count, rng)
             .map_err(|error| self.account_for_gc(error, &metadata))?;
         for node in placements.iter().flatten() {
-            state.outstanding.add(*node, rules.chunk_bytes, now);
+            outstanding.add(*node, rules.chunk_bytes, now);
         }
         Ok(Allocation {
             placements,
@@ -201,7 +246,8 @@ impl ChunkAllocator {
                 capacity_bytes: observed.load.capacity_bytes,
                 used_bytes: observed.load.used_bytes,
                 outstanding_bytes: outstanding.bytes(node.id, window, now),
-                active_streams: observed.load.active_streams,
+                disks: observed.load.disks,
+                queue_length: observed.load.queue_length,
                 recently_failed: observed.recently_failed,
             })
             .collect()

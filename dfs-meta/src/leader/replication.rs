@@ -186,7 +186,8 @@ mod tests {
             capacity_bytes: 2000,
             used_bytes: 950,
             outstanding_bytes: 0,
-            active_streams: 0,
+            disks: 1,
+            queue_length: 0,
             recently_failed: false,
         };
         (1..=count).map(node).collect()

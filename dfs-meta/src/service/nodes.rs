@@ -381,7 +381,8 @@ fn registration(
             capacity_bytes: request.capacity_bytes,
             used_bytes: request.used_bytes,
             chunk_count: request.chunk_count,
-            active_streams: 0,
+            disks: 1,
+            queue_length: 0,
         },
         incarnation: bound_incarnation(caller.credential().id, request.incarnation),
         seen: request.seen,
@@ -402,16 +403,23 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
             }))
         })
         .transpose()?;
+    let writable: Vec<&v1::DiskReport> = (request.disks.iter())
+        .filter(|disk| !disk.failed && !disk.read_only)
+        .collect();
+    let loads = writable.iter().filter_map(|disk| disk.load);
+    let queue_lengths = loads.map(|load| load.queue_length);
+    let load = NodeLoad {
+        capacity_bytes: request.capacity_bytes,
+        used_bytes: request.used_bytes,
+        chunk_count: request.chunk_count,
+        disks: writable.len().max(1) as u32,
+        queue_length: queue_lengths.fold(0, u32::saturating_add),
+    };
     Ok(Heartbeat {
         node: NodeId(request.node_id),
         incarnation: bound_incarnation(caller.credential().id, request.incarnation),
         class: convert::subvolume::storage_class(&request.class)?,
-        load: NodeLoad {
-            capacity_bytes: request.capacity_bytes,
-            used_bytes: request.used_bytes,
-            chunk_count: request.chunk_count,
-            active_streams: request.active_streams,
-        },
+        load,
         added: chunk_entries(&request.added)?,
         removed: chunk_ids(&request.removed)?,
         deleted: chunk_ids(&request.deleted)?,

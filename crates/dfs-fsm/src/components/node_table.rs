@@ -42,6 +42,12 @@ impl NodeTable {
         self.nodes.values().map(Arc::as_ref)
     }
 
+    /// Returns whether `other` is a clone of this table and neither has changed since. Takes constant time.
+    #[must_use]
+    pub fn is_same_version(&self, other: &Self) -> bool {
+        self.nodes.ptr_eq(&other.nodes)
+    }
+
     /// Whether a node exists and is not decommissioned.
     pub(crate) fn is_member(&self, id: NodeId) -> bool {
         self.get(id).is_some_and(StorageNode::is_member)

@@ -260,7 +260,8 @@ mod tests {
             capacity_bytes,
             used_bytes,
             outstanding_bytes: 0,
-            active_streams: 0,
+            disks: 1,
+            queue_length: 0,
             recently_failed: false,
         }
     }

@@ -1,11 +1,10 @@
 //! The placement policy: chooses the nodes for new replicas. Pure: the caller passes candidates and
 //! randomness.
 //!
-//! The policy is the derived order of [`PlacementScore`]; the lowest score wins. Failure domains rank
-//! above the storage class, so a chunk goes to another class rather than being less safe.
-//! [`OutstandingBytes`] counts bytes that were placed on a node but are not in its heartbeat yet,
-//! so that a burst of small files is spread over all nodes instead of hitting the one that was
-//! emptiest at its last heartbeat.
+//! The derived order of [`PlacementScore`] ranks the nodes, and [`WeightedChoice`] draws one of those with
+//! the lowest score. Failure domains rank above the storage class, so a chunk goes to another class
+//! rather than being less safe. [`OutstandingBytes`] counts bytes that were placed on a node but are not
+//! in its heartbeat yet.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,10 +14,12 @@ use std::{
 use dfs_types::{NodeId, class::StorageClass, layout::Replicas, node::NodeState};
 use rand::Rng;
 
+use super::{
+    choice::{WeightedChoice, WeightedDisks},
+    index::PlacementIndex,
+};
 use crate::leader::{LeaderError, LeaderSettings};
 
-/// Resolution of the utilization score. Nodes within a thousandth of each other take turns.
-const UTILIZATION_STEPS: u128 = 1000;
 /// The step of [`PlacementScore::backlog`]: enough for a group commit on a hard disk.
 const BACKLOG_STEP_BYTES: u64 = 32 << 20;
 
@@ -44,8 +45,10 @@ pub(crate) struct Candidate {
     pub(crate) used_bytes: u64,
     /// Bytes recently placed on it.
     pub(crate) outstanding_bytes: u64,
-    /// Active streams according to its last heartbeat.
-    pub(crate) active_streams: u32,
+    /// Number of disks that take writes.
+    pub(crate) disks: u32,
+    /// Waiting and running I/O jobs of these disks according to its last heartbeat.
+    pub(crate) queue_length: u32,
     /// Whether it could not be reached recently, or is flapping.
     pub(crate) recently_failed: bool,
 }
@@ -121,15 +124,9 @@ pub(crate) struct PlacementScore {
     pub(crate) busy: bool,
     /// Whether it could not be reached recently, or is flapping.
     pub(crate) recently_failed: bool,
-    /// The copies that are queued for it, in coarse steps. If utilization alone decided, the emptier
-    /// nodes would receive all repairs while the disks of the others are idle.
+    /// The copies that are queued for each of its disks, in coarse steps. If free space alone decided,
+    /// the emptier nodes would finish their repairs long after the disks of the others have become idle.
     pub(crate) backlog: u64,
-    /// Utilization in thousandths, including outstanding bytes.
-    pub(crate) utilization: u64,
-    /// Outstanding bytes and streams, so that equally full nodes take turns.
-    pub(crate) load: u64,
-    /// Random tie-breaker.
-    pub(crate) tie_breaker: u32,
 }
 
 /// When a node can accept another replica.
@@ -202,46 +199,7 @@ pub(crate) fn place<R: Rng>(
     count: usize,
     rng: &mut R,
 ) -> Result<Vec<Replicas>, LeaderError> {
-    let eligible = eligible(candidates, rules)?;
-    let has_hosts = has_hosts_for(candidates, rules.replication);
-    let mut placements = Vec::with_capacity(count);
-    for _ in 0..count {
-        let mut chosen: Vec<usize> = Vec::with_capacity(rules.replication);
-        while chosen.len() < rules.replication {
-            let local_host = if chosen.is_empty() {
-                rules.local_host
-            } else {
-                ""
-            };
-            let best = eligible
-                .iter()
-                .copied()
-                .filter(|i| !chosen.contains(i))
-                .filter(|i| {
-                    // A host is shared only if the write would fail otherwise.
-                    let shares_host = |c: &usize| candidates[*c].host == candidates[*i].host;
-                    !has_hosts
-                        || chosen.len() < rules.write_quorum
-                        || !chosen.iter().any(shares_host)
-                })
-                .min_by_key(|i| {
-                    score(
-                        &candidates[*i],
-                        chosen.iter().map(|c| &candidates[*c]),
-                        rules.class,
-                        local_host,
-                        rng.random(),
-                    )
-                });
-            let Some(best) = best else { break };
-            chosen.push(best);
-        }
-        for i in &chosen {
-            candidates[*i].outstanding_bytes += rules.chunk_bytes;
-        }
-        placements.push(chosen.into_iter().map(|i| candidates[i].id).collect());
-    }
-    Ok(placements)
+    PlacementIndex::new(candidates, rules).place(candidates, rules, count, rng)
 }
 
 /// Checks that a new chunk could be placed.
@@ -252,7 +210,7 @@ pub(crate) fn has_space(
     candidates: &[Candidate],
     rules: PlacementRules<'_>,
 ) -> Result<(), LeaderError> {
-    eligible(candidates, rules).map(drop)
+    PlacementIndex::new(candidates, rules).check_quorum(candidates, rules)
 }
 
 /// Returns how many bytes of chunks certainly fit, whichever nodes are chosen for them. A node that is
@@ -290,17 +248,34 @@ pub(crate) fn choose_target<'a, R: Rng>(
         .iter()
         .copied()
         .filter(|h| h.state != NodeState::Dead && !h.draining);
-    others
+    let ranked = others
         .into_iter()
         .filter(|c| c.state == NodeState::Alive && c.has_space(rules.bytes, rules.reserve_bytes))
         .filter(|c| !rules.needs_own_host || counted_replicas.clone().all(|h| h.host != c.host))
         .map(|c| (c, availability(c.id)))
         .filter(|(_, availability)| *availability != Availability::No)
-        .min_by_key(|(c, availability)| PlacementScore {
-            busy: *availability == Availability::Soon,
-            backlog: queued_bytes(c.id) / BACKLOG_STEP_BYTES,
-            ..score(c, counted_replicas.clone(), rules.class, "", rng.random())
-        })
+        .map(|(c, availability)| {
+            let rank = PlacementScore {
+                busy: availability == Availability::Soon,
+                backlog: queued_bytes(c.id) / u64::from(c.disks.max(1)) / BACKLOG_STEP_BYTES,
+                ..score(c, counted_replicas.clone(), rules.class, "")
+            };
+            (rank, c)
+        });
+    let target = choose_best(ranked, rng)?;
+    Some((target, availability(target.id)))
+}
+
+/// Draws one of the nodes with the lowest rank, with the same weights as for a new chunk.
+pub(crate) fn choose_best<'a, K: Ord + Copy>(
+    ranked: impl Iterator<Item = (K, &'a Candidate)>,
+    rng: &mut impl Rng,
+) -> Option<&'a Candidate> {
+    let mut choice = WeightedChoice::new(BACKLOG_STEP_BYTES);
+    for (rank, node) in ranked {
+        choice.offer(rank, node, node, WeightedDisks::of(node));
+    }
+    choice.draw(rng)
 }
 
 /// Scores `candidate`, given the other nodes that have or will have a replica.
@@ -309,10 +284,7 @@ pub(crate) fn score<'a>(
     others: impl Iterator<Item = &'a Candidate>,
     class: Option<StorageClass>,
     local_host: &str,
-    tie_breaker: u32,
 ) -> PlacementScore {
-    let bytes = u128::from(candidate.used_bytes) + u128::from(candidate.outstanding_bytes);
-    let fill = bytes * UTILIZATION_STEPS / u128::from(candidate.capacity_bytes.max(1));
     PlacementScore {
         remote: !local_host.is_empty() && candidate.host != local_host,
         shared_domains: others.map(|other| candidate.shared_domains(other)).sum(),
@@ -320,52 +292,7 @@ pub(crate) fn score<'a>(
         busy: false,
         recently_failed: candidate.recently_failed,
         backlog: 0,
-        utilization: u64::try_from(fill).unwrap_or(u64::MAX),
-        // A stream counts as 1 MiB of outstanding bytes.
-        load: candidate
-            .outstanding_bytes
-            .saturating_add(u64::from(candidate.active_streams) << 20),
-        tie_breaker,
     }
-}
-
-fn eligible(
-    candidates: &[Candidate],
-    rules: PlacementRules<'_>,
-) -> Result<Vec<usize>, LeaderError> {
-    let is_alive = |c: &Candidate| c.state == NodeState::Alive;
-    let alive = candidates.iter().filter(|c| is_alive(c)).count();
-    if alive < rules.write_quorum {
-        return Err(LeaderError::NotEnoughNodes {
-            alive,
-            total: candidates.len(),
-            write_quorum: rules.write_quorum,
-        });
-    }
-    let usable: Vec<usize> = (0..candidates.len())
-        .filter(|i| {
-            is_alive(&candidates[*i])
-                && candidates[*i].has_space(rules.chunk_bytes, rules.reserve_bytes)
-        })
-        .collect();
-    if usable.len() < rules.write_quorum {
-        return Err(LeaderError::NoSpace {
-            usable: usable.len(),
-            alive,
-            chunk_bytes: rules.chunk_bytes,
-            write_quorum: rules.write_quorum,
-        });
-    }
-    let preferred: Vec<usize> = usable
-        .iter()
-        .copied()
-        .filter(|i| !rules.avoid.contains(&candidates[*i].id))
-        .collect();
-    Ok(if preferred.len() < rules.write_quorum {
-        usable
-    } else {
-        preferred
-    })
 }
 
 /// The resolution of [`OutstandingBytes`], which can forget bytes this much before their window ends.
@@ -418,11 +345,11 @@ impl<K: Ord> OutstandingBytes<K> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeSet, HashMap};
+    use std::collections::BTreeSet;
 
     use dfs_types::ErrorCode;
     use proptest::prelude::*;
-    use rand::{SeedableRng, rngs::StdRng};
+    use rand::{Rng, SeedableRng, rngs::StdRng};
 
     use super::*;
 
@@ -439,7 +366,8 @@ mod tests {
             capacity_bytes: 100 << 30,
             used_bytes: 0,
             outstanding_bytes: 0,
-            active_streams: 0,
+            disks: 1,
+            queue_length: 0,
             recently_failed: false,
         }
     }
@@ -460,32 +388,171 @@ mod tests {
         StdRng::seed_from_u64(7)
     }
 
-    #[test]
-    fn small_files_spread_evenly_over_equal_nodes() {
-        let mut nodes: Vec<_> = (1..=4).map(|i| node(i, "r")).collect();
-        let mut counts: HashMap<NodeId, usize> = HashMap::new();
-        for placement in place(&mut nodes, rules(), 256, &mut rng()).expect("room") {
-            placement
-                .iter()
-                .for_each(|n| *counts.entry(*n).or_default() += 1);
+    /// `count` nodes in one rack, each with one disk and `free_gib` of 100 GiB free.
+    fn cluster(count: u32, free_gib: u64) -> Vec<Candidate> {
+        let nodes = (1..=count).map(|id| Candidate {
+            used_bytes: (100 - free_gib) << 30,
+            ..node(id, "r")
+        });
+        nodes.collect()
+    }
+
+    /// Returns how many of `placements` contain each of `nodes`.
+    fn replica_counts(nodes: &[Candidate], placements: &[Replicas]) -> Vec<usize> {
+        let mut counts = vec![0; nodes.len()];
+        for id in placements.iter().flatten() {
+            counts[id.0 as usize - 1] += 1;
         }
-        assert!(
-            counts.values().all(|c| (190..=194).contains(c)),
-            "{counts:?}"
-        );
+        counts
+    }
+
+    /// Places `count` chunks so slowly that no bytes are outstanding, and counts the replicas by node.
+    fn place_slowly(nodes: &mut [Candidate], replication: usize, count: usize) -> Vec<usize> {
+        let rules = PlacementRules {
+            replication,
+            write_quorum: 1,
+            ..rules()
+        };
+        let index = PlacementIndex::new(nodes, rules);
+        let mut rng = rng();
+        let mut placements = Vec::new();
+        for _ in 0..count {
+            let placed = index.place(nodes, rules, 1, &mut rng).expect("room");
+            for id in &placed[0] {
+                nodes[id.0 as usize - 1].outstanding_bytes = 0;
+            }
+            placements.extend(placed);
+        }
+        replica_counts(nodes, &placements)
     }
 
     #[test]
-    fn emptiest_node_is_in_every_placement() {
-        let mut nodes: Vec<_> = (1..=5)
-            .map(|i| Candidate {
-                used_bytes: 10 << 30,
-                ..node(i, "r")
-            })
-            .collect();
-        nodes[3].used_bytes = 0;
-        let placements = place(&mut nodes, rules(), 20, &mut rng()).expect("room");
-        assert!(placements.iter().all(|p| p.contains(&NodeId(4))));
+    fn chunks_spread_evenly_over_equal_nodes() {
+        let mut nodes = cluster(40, 100);
+        let placements = place(&mut nodes, rules(), 1600, &mut rng()).expect("room");
+        let counts = replica_counts(&nodes, &placements);
+        assert!(counts.iter().all(|c| (95..=145).contains(c)), "{counts:?}");
+    }
+
+    #[test]
+    fn new_node_does_not_limit_a_burst() {
+        let mut nodes = cluster(13, 50);
+        nodes[12].used_bytes = 0;
+        let placements = place(&mut nodes, rules(), 520, &mut rng()).expect("room");
+        let counts = replica_counts(&nodes, &placements);
+        // The average is 120.
+        assert!((125..=170).contains(&counts[12]), "{counts:?}");
+    }
+
+    #[test]
+    fn light_writes_follow_free_space() {
+        let mut nodes = cluster(3, 10);
+        nodes[1].used_bytes = 60 << 30;
+        nodes[2].used_bytes = 50 << 30;
+        let counts = place_slowly(&mut nodes, 1, 4000);
+        for (count, expected) in counts.iter().zip([400, 1600, 2000]) {
+            assert!(count.abs_diff(expected) < 130, "{counts:?}");
+        }
+    }
+
+    #[test]
+    fn no_disk_gets_more_than_twice_the_average() {
+        // The larger cluster is sampled.
+        for count in [12, 100] {
+            let mut nodes = cluster(count, 1);
+            nodes[0].used_bytes = 0;
+            let counts = place_slowly(&mut nodes, 1, 200 * count as usize);
+            assert!((300..=480).contains(&counts[0]), "{counts:?}");
+        }
+    }
+
+    #[test]
+    fn cap_holds_within_a_rack_that_is_fuller_than_the_others() {
+        let mut nodes = cluster(30, 100);
+        for (position, node) in nodes.iter_mut().enumerate() {
+            node.rack = (position / 10).to_string();
+        }
+        for node in &mut nodes[1..10] {
+            node.used_bytes = 99 << 30;
+        }
+        let counts = place_slowly(&mut nodes, 3, 2000);
+        assert_eq!(counts[..10].iter().sum::<usize>(), 2000);
+        // Its rack gets a replica of every chunk, which is 200 for each node.
+        assert!((300..=480).contains(&counts[0]), "{counts:?}");
+    }
+
+    #[test]
+    fn share_of_a_node_follows_its_disks_and_their_queues() {
+        for count in [10, 100] {
+            let mut nodes = cluster(count, 100);
+            nodes[0].disks = 6;
+            nodes[0].capacity_bytes *= 6;
+            nodes[1].queue_length = 144;
+            let counts = place_slowly(&mut nodes, 1, 100 * (count as usize + 4));
+            assert!((500..=700).contains(&counts[0]), "{counts:?}");
+            assert!(counts[1] < 30, "{counts:?}");
+        }
+    }
+
+    #[test]
+    fn repair_targets_are_weighted_and_capped() {
+        let mut nodes = cluster(12, 1);
+        nodes[0].used_bytes = 0;
+        let rules = TargetRules {
+            bytes: CHUNK,
+            reserve_bytes: 0,
+            class: None,
+            needs_own_host: false,
+        };
+        let mut rng = rng();
+        let mut on_empty_node = 0;
+        for _ in 0..2400 {
+            let target =
+                choose_target(&nodes, &[], rules, &|_| Availability::Now, &|_| 0, &mut rng);
+            on_empty_node += usize::from(target.expect("room").0.id == NodeId(1));
+        }
+        assert!((320..=480).contains(&on_empty_node), "{on_empty_node}");
+    }
+
+    #[test]
+    fn index_finds_the_score_that_a_scan_finds() {
+        let mut rng = rng();
+        for racks in [1, 2, 3, 40] {
+            let mut nodes = cluster(400, 50);
+            for node in &mut nodes {
+                let host: u32 = rng.random_range(0..100);
+                node.host = format!("h{host}");
+                // The first rack has a single host.
+                node.rack = host.min(1 + host % racks).min(racks - 1).to_string();
+                node.class = rng.random_bool(0.3).then_some(StorageClass::SSD);
+                node.recently_failed = rng.random_bool(0.1);
+                node.disks = rng.random_range(1..12);
+            }
+            for (class, local_host) in [(None, ""), (Some(StorageClass::SSD), "h7")] {
+                let rules = PlacementRules {
+                    class,
+                    local_host,
+                    ..rules()
+                };
+                for placement in place(&mut nodes, rules, 20, &mut rng).expect("room") {
+                    assert_eq!(placement.len(), 3);
+                    let mut chosen: Vec<&Candidate> = Vec::new();
+                    for id in placement {
+                        let host = if chosen.is_empty() { local_host } else { "" };
+                        let rank =
+                            |node: &Candidate| score(node, chosen.iter().copied(), class, host);
+                        let others = nodes.iter().filter(|node| {
+                            let is_third = chosen.len() == 2;
+                            (chosen.iter())
+                                .all(|c| c.id != node.id && (!is_third || c.host != node.host))
+                        });
+                        let node = find(&nodes, id).expect("a candidate");
+                        assert_eq!(Some(rank(node)), others.map(rank).min());
+                        chosen.push(node);
+                    }
+                }
+            }
+        }
     }
 
     #[test]

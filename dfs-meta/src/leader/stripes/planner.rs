@@ -283,16 +283,16 @@ impl<'a> StripePlanner<'a> {
                     continue;
                 }
                 let is_holder = |node: &Candidate| member.replicas.contains(&node.id);
-                let best = (self.candidates.iter())
+                let ranked = (self.candidates.iter())
                     .filter(|node| node.state == NodeState::Alive && limits.allow(node, &chosen))
                     .filter(|node| node.is_in(class))
                     .filter(|node| is_holder(node) || has_space(node))
                     .filter(|node| !self.table.is_deleting(member.id, &[node.id]))
-                    .min_by_key(|node| {
-                        let others = chosen.iter().copied();
-                        let score = placement::score(node, others, class, "", rng.random());
-                        (score.shared_domains, !is_holder(node), score)
+                    .map(|node| {
+                        let score = placement::score(node, chosen.iter().copied(), class, "");
+                        ((score.shared_domains, !is_holder(node), score), node)
                     });
+                let best = placement::choose_best(ranked, rng);
                 if let Some(node) = best.filter(|node| is_holder(node) || !must_stay) {
                     chosen.push(node);
                     *home = Some(node.id);

@@ -54,7 +54,8 @@ fn candidates(racks: &[usize]) -> Vec<Candidate> {
         capacity_bytes: 1 << 40,
         used_bytes: 0,
         outstanding_bytes: 0,
-        active_streams: 0,
+        disks: 1,
+        queue_length: 0,
         recently_failed: false,
     });
     nodes.collect()

@@ -195,7 +195,8 @@ mod tests {
             capacity_bytes: 1000,
             used_bytes: used,
             outstanding_bytes: 0,
-            active_streams: 0,
+            disks: 1,
+            queue_length: 0,
             recently_failed: false,
         }
     }

@@ -17,7 +17,8 @@ fn candidate(id: u32, rack: &str) -> Candidate {
         capacity_bytes: 1 << 40,
         used_bytes: 0,
         outstanding_bytes: 0,
-        active_streams: 0,
+        disks: 1,
+        queue_length: 0,
         recently_failed: false,
     }
 }

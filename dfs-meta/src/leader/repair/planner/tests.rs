@@ -36,7 +36,8 @@ fn node(id: u32, state: NodeState) -> Candidate {
         capacity_bytes: 1 << 40,
         used_bytes: 0,
         outstanding_bytes: 0,
-        active_streams: 0,
+        disks: 1,
+        queue_length: 0,
         recently_failed: false,
     }
 }

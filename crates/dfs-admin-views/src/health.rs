@@ -84,7 +84,7 @@ pub enum CheckCode {
     ChunksEndangered,
     /// Fewer storage nodes than the write quorum accept new chunks.
     NoWriteQuorum,
-    /// New chunks fit on too few storage nodes.
+    /// Too few storage nodes or hosts have room for the replicas of a new chunk.
     OutOfSpace,
     /// Garbage collection stopped after a reference count underflow.
     GcHalted,

@@ -246,7 +246,7 @@ impl DirPage {
 /// Space usage and inode count of the cluster, and the settings of one subvolume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StatFs {
-    /// Raw capacity of all live nodes, bytes.
+    /// Raw capacity of all live nodes that chunks can fill, bytes.
     pub capacity_bytes: u64,
     /// Raw space in use, bytes.
     pub used_bytes: u64,

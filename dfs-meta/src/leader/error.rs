@@ -94,8 +94,8 @@ pub enum LeaderError {
     },
     /// The free space of the storage nodes is used up or granted.
     #[error(
-        "the storage nodes have no free space, apart from what files that are being written need; \
-         delete files or add storage nodes"
+        "the storage nodes have no free space for all replicas of a chunk, apart from what files \
+         that are being written need; delete files or add storage nodes"
     )]
     StorageExhausted,
     /// The sessions of a restricted credential have been granted its share of the free space.

@@ -3,6 +3,7 @@
 mod choice;
 mod index;
 pub(crate) mod policy;
+pub(crate) mod usable_space;
 
 use std::{sync::Arc, time::Instant};
 
@@ -211,8 +212,11 @@ impl ChunkAllocator {
         let metadata = self.term.snapshot();
         let rules = self.grant_rules(&metadata, SubvolumeId::NONE);
         let error = policy::has_space(&self.candidates(&metadata), rules).err()?;
-        let error = self.account_for_gc(error, &metadata);
-        matches!(error, LeaderError::NoSpace { .. }).then(|| error.to_string())
+        let is_full = matches!(
+            error,
+            LeaderError::NoSpace { .. } | LeaderError::StorageExhausted
+        );
+        (is_full && !self.expects_free_space(&metadata)).then(|| error.to_string())
     }
 
     /// Returns all nodes of `metadata` as placement candidates, sorted by id.
@@ -288,6 +292,7 @@ impl ChunkAllocator {
     }
 }
 
-fn host(node: &StorageNode) -> &str {
+/// Returns the host part of the address of `node`.
+pub(crate) fn host(node: &StorageNode) -> &str {
     node.address.rsplit_once(':').map_or("", |(host, _)| host)
 }

@@ -16,6 +16,7 @@ use dfs_types::{
 };
 
 use super::{MetaService, access, files, invalid, leases, read_budget};
+use crate::leader::placement::{host, usable_space::UsableSpace};
 
 /// Maximum number of names in a response to `GetNames`.
 const NAMES_MAX: usize = 4096;
@@ -339,9 +340,9 @@ pub(super) async fn handle_list_xattr(
     })
 }
 
-/// Reports the raw space of all nodes that are neither dead nor draining. Space used only by
-/// the trash counts as available, unless a policy protects it from eviction. Adds the quota of the
-/// subvolume that contains the requested inode, if the caller can reach that.
+/// Reports the raw space that chunks can fill on the nodes that are neither dead nor draining. Space
+/// used only by the trash counts as available, unless a policy protects it from eviction. Adds the quota of
+/// the subvolume that contains the requested inode, if the caller can reach that.
 pub(super) async fn handle_stat_fs(
     service: &MetaService,
     caller: &Caller,
@@ -384,14 +385,33 @@ pub(super) async fn handle_stat_fs(
         .await?;
     let space = node_space(service, &nodes)?;
     let sum = |field: fn(&NodeSpace) -> u64| space.iter().map(field).fold(0, u64::saturating_add);
-    let capacity = sum(|f| f.capacity_bytes);
-    let free = sum(|f| f.capacity_bytes.saturating_sub(f.used_bytes));
-    let available = free
-        .saturating_add(counters.trash_replica_bytes.saturating_sub(protected_bytes))
-        .min(capacity);
-    let used = sum(|f| f.used_bytes).saturating_sub(available - free);
+    let usable = |field: fn(&NodeSpace) -> u64| {
+        let sizes: Vec<(&str, u64)> = (nodes.iter().zip(&space))
+            .filter(|(_, space)| space.capacity_bytes > 0)
+            .map(|(node, space)| (host(node), field(space)))
+            .collect();
+        match erasure {
+            Some(scheme) => UsableSpace::on_distinct_nodes(&sizes, scheme.width() as usize),
+            None => UsableSpace::of_replicas(&sizes, replication as usize),
+        }
+    };
+    let raw_capacity = sum(|f| f.capacity_bytes);
+    let raw_free = sum(NodeSpace::free_bytes);
+    let evictable = (counters.trash_replica_bytes)
+        .saturating_sub(protected_bytes)
+        .min(raw_capacity - raw_free);
+    let available = usable(NodeSpace::free_bytes)
+        .raw_bytes()
+        .saturating_add(evictable);
+    let used = sum(|f| f.used_bytes).saturating_sub(evictable);
+    // Chunks with fewer replicas can lie in space that is not usable for these. Clients take the
+    // difference of capacity and usage for free space, so the capacity must include such chunks.
+    let capacity = usable(|f| f.capacity_bytes)
+        .raw_bytes()
+        .max(used.saturating_add(available))
+        .min(raw_capacity);
     Ok(v1::StatFsResponse {
-        capacity_bytes: sum(|f| f.capacity_bytes),
+        capacity_bytes: capacity,
         used_bytes: used,
         backup_bytes: counters.backup_replica_bytes,
         available_bytes: available,
@@ -407,6 +427,12 @@ pub(super) async fn handle_stat_fs(
 struct NodeSpace {
     capacity_bytes: u64,
     used_bytes: u64,
+}
+
+impl NodeSpace {
+    fn free_bytes(&self) -> u64 {
+        self.capacity_bytes.saturating_sub(self.used_bytes)
+    }
 }
 
 /// Only the leader receives heartbeats, so a follower read counts the recorded replicas instead.

@@ -555,8 +555,10 @@ fn full_storage_node_rejoins_after_restore() -> Result<()> {
     wait::until("the node records the restore", || {
         has_recorded_restore(&cluster)
     })?;
-    cluster.wait_healthy()?;
     ensure!(fs::read(mount.join("f"))? == files::noise(1, LENGTH));
+    // With one of three nodes full, health reports that there is no room for three replicas.
+    cluster.disk(FULL_NODE)?.free()?;
+    cluster.wait_healthy()?;
     cluster.finish([mount])
 }
 

@@ -17,6 +17,7 @@ use rand::Rng;
 use super::{
     choice::{WeightedChoice, WeightedDisks},
     index::PlacementIndex,
+    usable_space::UsableSpace,
 };
 use crate::leader::{LeaderError, LeaderSettings};
 
@@ -202,26 +203,31 @@ pub(crate) fn place<R: Rng>(
     PlacementIndex::new(candidates, rules).place(candidates, rules, count, rng)
 }
 
-/// Checks that a new chunk could be placed.
+/// Checks that a new chunk could be granted and placed.
 ///
 /// # Errors
-/// As [`place`].
+/// As [`place`], or there is no room for all replicas.
 pub(crate) fn has_space(
     candidates: &[Candidate],
     rules: PlacementRules<'_>,
 ) -> Result<(), LeaderError> {
-    PlacementIndex::new(candidates, rules).check_quorum(candidates, rules)
+    PlacementIndex::new(candidates, rules).check_quorum(candidates, rules)?;
+    match storable_bytes(candidates, rules) {
+        0 => Err(LeaderError::StorageExhausted),
+        _ => Ok(()),
+    }
 }
 
-/// Returns how many bytes of chunks certainly fit, whichever nodes are chosen for them. A node that is
-/// down for a while counts, and with too few nodes there is no limit, because writes wait out an outage.
+/// Returns how many bytes of chunks have room for all their replicas, and certainly reach a write quorum
+/// whichever nodes are chosen for them. A node that is down for a while counts, and with too few nodes
+/// there is no limit, because writes wait out an outage.
 pub(crate) fn storable_bytes(candidates: &[Candidate], rules: PlacementRules<'_>) -> u64 {
-    let mut free: Vec<u64> = candidates
-        .iter()
-        .filter(|c| !c.is_gone() && !c.draining)
-        .map(|c| c.capacity_bytes.saturating_sub(c.used_bytes))
-        .map(|bytes| bytes.saturating_sub(rules.reserve_bytes))
-        .collect();
+    let free_bytes = |c: &Candidate| {
+        let bytes = c.capacity_bytes.saturating_sub(c.used_bytes);
+        bytes.saturating_sub(rules.reserve_bytes)
+    };
+    let live = candidates.iter().filter(|c| !c.is_gone() && !c.draining);
+    let mut free: Vec<u64> = live.map(free_bytes).collect();
     free.sort_unstable_by(|a, b| b.cmp(a));
     // Writes fail once all nodes but `write_quorum - 1` are full. Each byte takes at most one byte of a
     // node, and at most `replication` bytes in total.
@@ -229,7 +235,15 @@ pub(crate) fn storable_bytes(candidates: &[Candidate], rules: PlacementRules<'_>
         return u64::MAX;
     };
     let total = filling.iter().copied().fold(0, u64::saturating_add);
-    (total / rules.replication.max(1) as u64).max(*largest)
+    let with_quorum = (total / rules.replication.max(1) as u64).max(*largest);
+    // A dead node counts here, because repair adds its replicas when it returns. Otherwise its death
+    // would stop all writes if one of the remaining hosts is full. A node without a working disk has no
+    // such prospect, and the chunks do without it.
+    let nodes: Vec<(&str, u64)> = (candidates.iter())
+        .filter(|c| c.is_staying() && c.capacity_bytes > 0)
+        .map(|c| (c.host.as_str(), free_bytes(c)))
+        .collect();
+    with_quorum.min(UsableSpace::of_replicas(&nodes, rules.replication).data_bytes())
 }
 
 /// Returns the best target for an additional replica of a chunk, with its availability. The first
@@ -553,6 +567,35 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn grants_need_room_for_all_replicas() {
+        let mut nodes = cluster(3, 40);
+        nodes[0].used_bytes = 96 << 30;
+        assert_eq!(storable_bytes(&nodes, rules()), 4 << 30);
+        assert!(has_space(&nodes, rules()).is_ok());
+        nodes[0].used_bytes = 100 << 30;
+        assert_eq!(storable_bytes(&nodes, rules()), 0);
+        let error = has_space(&nodes, rules()).expect_err("one of three nodes is full");
+        assert_eq!(error.code(), ErrorCode::NoSpace);
+    }
+
+    #[test]
+    fn host_that_is_down_does_not_end_grants() {
+        let mut nodes = cluster(4, 40);
+        nodes[0].used_bytes = 100 << 30;
+        assert_eq!(storable_bytes(&nodes, rules()), 40 << 30);
+        nodes[1].state = NodeState::Dead;
+        assert_eq!(storable_bytes(&nodes, rules()), 40 << 30);
+
+        let mut nodes = cluster(3, 40);
+        nodes[0].capacity_bytes = 0;
+        assert_eq!(
+            storable_bytes(&nodes, rules()),
+            40 << 30,
+            "its disks have failed"
+        );
     }
 
     #[test]

@@ -496,6 +496,18 @@ async fn suspect_node_does_not_make_the_others_poll() {
 }
 
 #[tokio::test]
+async fn statfs_counts_only_space_with_room_for_all_replicas() {
+    let cluster = TestCluster::start(fast_settings()).await;
+    let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
+    nodes.0[0].used_bytes = CAPACITY / 4 * 3;
+    nodes.0[0].heartbeat().await;
+    let space = cluster.meta().stat_fs(v1::StatFsRequest::default()).await;
+    let space = space.expect("responds").into_inner();
+    assert_eq!(space.available_bytes, 3 * (CAPACITY / 4));
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn flapping_node_is_recorded() {
     let cluster = TestCluster::start(fast_settings()).await;
     let mut node = FakeStorageNode::start(&cluster, 1).await;

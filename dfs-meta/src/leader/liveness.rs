@@ -52,8 +52,8 @@ pub(super) struct NodeObservation {
     /// From the node's last report, or from the metadata if it has not reported to this leader.
     pub(super) load: NodeLoad,
     pub(super) last_seen: Duration,
-    /// Whether the node was recently reported unreachable, or is flapping.
-    pub(super) recently_failed: bool,
+    /// For how much longer placement avoids the node, because it was reported unreachable or is flapping.
+    pub(super) avoided_for: Option<Duration>,
     /// The node's clock in nanoseconds since the Unix epoch, extrapolated from its last heartbeat.
     pub(super) clock_ns: Option<i64>,
 }
@@ -308,8 +308,7 @@ impl LivenessMonitor {
                     |report| report.load,
                 ),
                 last_seen: detector.last_seen(node.id, now),
-                recently_failed: detector.has_recent_failure_report(node.id, now)
-                    || detector.is_held_down(node.id, now),
+                avoided_for: detector.avoided_for(node.id, now),
                 clock_ns: state
                     .reports
                     .get(&node.id)

@@ -252,7 +252,7 @@ impl ChunkAllocator {
                 outstanding_bytes: outstanding.bytes(node.id, window, now),
                 disks: observed.load.disks,
                 queue_length: observed.load.queue_length,
-                recently_failed: observed.recently_failed,
+                recently_failed: observed.avoided_for.is_some(),
             })
             .collect()
     }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use dfs_fsm::StorageNode;
 use dfs_os::clock::unix_now_ns;
-use dfs_types::SessionId;
+use dfs_types::{SessionId, node::NodeState};
 
-use super::{Leader, gc::policy::PinnedGarbage};
+use super::{Leader, gc::policy::PinnedGarbage, nanos};
 
 /// Space that no file uses but that is not free yet, beyond what the metadata shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,6 +36,8 @@ pub(crate) struct NodeStats {
     pub(crate) rescan_pending: bool,
     /// Milliseconds by which the node's clock is ahead of the leader's wall clock; 0 if unknown.
     pub(crate) clock_offset_ms: i64,
+    /// Cluster time until which placement avoids the node although it is alive; 0 if it does not.
+    pub(crate) avoided_until_ns: i64,
 }
 
 /// Returns the statistics of `nodes`, in the same order.
@@ -52,6 +54,9 @@ pub(crate) fn node_stats(leader: &Leader, nodes: &[StorageNode]) -> Vec<NodeStat
             clock_offset_ms: observed.clock_ns.map_or(0, |clock_ns| {
                 clock_ns.saturating_sub(unix_now_ns()) / 1_000_000
             }),
+            avoided_until_ns: (observed.avoided_for)
+                .filter(|_| node.state() == NodeState::Alive)
+                .map_or(0, |left| leader.now_ns().saturating_add(nanos(left))),
         })
         .collect()
 }

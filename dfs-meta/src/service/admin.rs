@@ -396,6 +396,7 @@ pub(super) fn node_to_wire(
         rescan_pending: stats.rescan_pending,
         clock_offset_ms: stats.clock_offset_ms,
         saved_index: node.saved_position.index,
+        avoided_until_ns: stats.avoided_until_ns,
     }
 }
 

@@ -97,6 +97,7 @@ fn node_lines(status: &ClusterStatus) -> Vec<String> {
         .left("RACK", |node| escape(&node.rack))
         .optional("CLASS", |node| node.class.filter(|_| is_mixed))
         .left("STATE", StorageNodeStatus::state_label)
+        .optional("PLACEMENT", StorageNodeStatus::describe_avoidance)
         .right("USED", |node| bytes(node.used_bytes))
         .right("CAPACITY", |node| bytes(node.capacity_bytes))
         .right("%", |node| percent(node.used_bytes, node.capacity_bytes))

@@ -8,7 +8,7 @@ use dfs_types::{
 use serde::{Serialize, Serializer};
 
 use crate::{
-    format::{bytes, hex, pluralize},
+    format::{bytes, format_utc, hex, pluralize},
     health,
 };
 
@@ -34,6 +34,9 @@ pub struct StorageNodeStatus {
     /// When the maintenance ends, in nanoseconds since the Unix epoch; 0 if the node is not in
     /// maintenance.
     pub maintenance_until_ns: i64,
+    /// Until when placement avoids this live node because it was unreachable or is flapping, in
+    /// nanoseconds since the Unix epoch; 0 if placement does not avoid it.
+    pub avoided_until_ns: i64,
     /// While the node is draining: chunks that still have too few replicas elsewhere.
     pub drain_remaining_chunks: u64,
     /// Bytes of these chunks.
@@ -157,6 +160,7 @@ impl StorageNodeStatus {
             state,
             admin,
             maintenance_until_ns: wire.maintenance_until_ns,
+            avoided_until_ns: wire.avoided_until_ns,
             drain_remaining_chunks: wire.drain_remaining.unwrap_or_default().chunks,
             drain_remaining_bytes: wire.drain_remaining.unwrap_or_default().bytes,
             capacity_bytes: wire.capacity_bytes,
@@ -184,6 +188,13 @@ impl StorageNodeStatus {
         } else {
             String::new()
         }
+    }
+
+    /// Says until when placement avoids this node; `None` if it does not.
+    #[must_use]
+    pub fn describe_avoidance(&self) -> Option<String> {
+        let until_ns = self.avoided_until_ns;
+        (until_ns != 0).then(|| format!("avoided until {} UTC", format_utc(until_ns)))
     }
 
     /// Whether the replicas on this node count as live.

@@ -318,6 +318,22 @@ fn summary_mentions_replicating_chunks() {
 }
 
 #[test]
+fn avoided_node_says_until_when() {
+    let describe = |avoided_until_ns| {
+        let wire = v1::NodeStatus {
+            avoided_until_ns,
+            ..node(1, v1::NodeState::Alive)
+        };
+        StorageNodeStatus::new(wire).describe_avoidance()
+    };
+    assert_eq!(describe(0), None);
+    assert_eq!(
+        describe(90_000_000_000).as_deref(),
+        Some("avoided until 1970-01-01 00:01:30 UTC")
+    );
+}
+
+#[test]
 fn state_label_shows_admin_state_if_it_differs() {
     for (state, admin, label) in [
         (

@@ -216,6 +216,15 @@ impl FailureDetector {
             .is_some_and(|until| now < until)
     }
 
+    /// Returns for how much longer placement prefers other nodes, because `node` was reported unreachable
+    /// or is flapping; `None` if it does not.
+    pub(crate) fn avoided_for(&self, node: NodeId, now: Instant) -> Option<Duration> {
+        let history = self.nodes.get(&node)?;
+        let after_report = (history.last_failure_report).map(|at| at + self.timeouts.suspect);
+        let until = after_report.max(history.held_until)?;
+        (now < until).then(|| until - now)
+    }
+
     /// Returns the time since the last heartbeat of `node`, or since the timeouts were last started
     /// if that is shorter.
     pub(crate) fn last_seen(&self, node: NodeId, now: Instant) -> Duration {
@@ -623,6 +632,20 @@ mod tests {
             detector.evaluate(N, NodeLiveness::Suspect, true, t0 + secs(501)),
             Some(NodeLiveness::Alive)
         );
+    }
+
+    #[test]
+    fn node_is_avoided_until_both_report_and_hold_down_have_expired() {
+        let t0 = Instant::now();
+        let mut detector = FailureDetector::new(TIMING, t0);
+        assert_eq!(detector.avoided_for(N, t0), None);
+        detector.report_failure(N, FailureReporter::Client, t0);
+        assert_eq!(detector.avoided_for(N, t0), Some(TIMING.suspect));
+        detector.record_return(N, t0);
+        detector.record_return(N, t0);
+        let hold_down = TIMING.suspect * HOLD_DOWN_FACTOR_FIRST;
+        assert_eq!(detector.avoided_for(N, t0), Some(hold_down));
+        assert_eq!(detector.avoided_for(N, t0 + hold_down), None);
     }
 
     #[test]

@@ -522,6 +522,13 @@ async fn flapping_node_is_recorded() {
     }
     let texts = events(&cluster, "node-flapping").await;
     assert!(texts[0].starts_with("storage-1 is flapping"), "{texts:?}");
+    node.heartbeat().await;
+    cluster
+        .wait_for_node_state(node.id, v1::NodeState::Alive)
+        .await;
+    let status = cluster.status().await;
+    let shown = &status.nodes[0];
+    assert!(shown.avoided_until_ns > shown.since_ns, "{shown:?}");
     cluster.stop().await;
 }
 

@@ -15,7 +15,7 @@ use tokio::{
 
 use crate::engine::EngineError;
 
-/// Maximum queue length. The leader requests 64 replicas at a time.
+/// Maximum queue length. The leader requests 64 replicas per disk at a time, and at most 1,024.
 const QUEUE_MAX: usize = 4096;
 /// Initial retry delay after an I/O error; doubles each time.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -55,6 +55,9 @@ struct VerifyState {
     tasks: HashMap<ChunkId, VerifyTask>,
     ready: VecDeque<ChunkId>,
     delayed: Vec<(Instant, ChunkId)>,
+    /// The replicas that were found intact, until a heartbeat carries their confirmation. The
+    /// responses to earlier heartbeats still request them, and would have them read a second time.
+    unreported: HashSet<ChunkId>,
 }
 
 impl VerifyState {
@@ -93,7 +96,9 @@ impl VerifyState {
             is_wanted
         });
         for id in ids {
-            self.push(id, false);
+            if !self.unreported.contains(&id) {
+                self.push(id, false);
+            }
         }
     }
 
@@ -158,7 +163,11 @@ impl VerifyQueue {
         loop {
             let next = self.queue.lock().next(Instant::now());
             match next {
-                Ok(next) => return next,
+                Ok(next) => {
+                    // A batch of requests wakes one worker, which wakes the next.
+                    self.pushed.notify_one();
+                    return next;
+                }
                 Err(None) => self.pushed.notified().await,
                 Err(Some(retry_at)) => tokio::select! {
                     () = sleep_until(retry_at) => {}
@@ -172,6 +181,21 @@ impl VerifyQueue {
     pub(crate) fn finish(&self, id: ChunkId) -> bool {
         let task = self.queue.lock().tasks.remove(&id);
         task.is_some_and(|task| task.suspect)
+    }
+
+    /// Like [`Self::finish`], for an intact replica. Requests for the replica are ignored until
+    /// [`Self::mark_reported`].
+    pub(crate) fn finish_intact(&self, id: ChunkId) -> bool {
+        self.queue.lock().unreported.insert(id);
+        self.finish(id)
+    }
+
+    /// Records that the next heartbeat confirms `ids`, so that a request in its response is new.
+    pub(crate) fn mark_reported(&self, ids: impl IntoIterator<Item = ChunkId>) {
+        let mut queue = self.queue.lock();
+        for id in ids {
+            queue.unreported.remove(&id);
+        }
     }
 
     /// Schedules another attempt after `error`.
@@ -193,6 +217,23 @@ impl VerifyQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn request_that_crosses_its_confirmation_reads_nothing() {
+        let queue = VerifyQueue::default();
+        let id = ChunkId([1; ChunkId::LEN]);
+        queue.submit([id]);
+        assert!(queue.try_next().is_some());
+        queue.finish_intact(id);
+        queue.submit([id]);
+        assert_eq!(queue.try_next(), None);
+        queue.mark_reported([id]);
+        queue.submit([id]);
+        assert!(
+            queue.try_next().is_some(),
+            "a later request needs a new read"
+        );
+    }
 
     #[test]
     fn unreadable_replica_is_retried_for_half_a_minute() {

@@ -364,6 +364,10 @@ impl HeartbeatTask {
         self.refresh_usage().await;
         let unreachable = self.node.changes().take_unreachable();
         let confirmed = self.node.changes().take_confirmed();
+        let ids = confirmed
+            .iter()
+            .filter_map(|replica| convert::chunk_id(&replica.chunk_id).ok());
+        self.node.verify_queue().mark_reported(ids);
         let full_report_due = self.node.changes().take_full_report_due();
         let mut request =
             message::heartbeat(&self.node, self.usage, &unreachable, self.page.as_ref())?;

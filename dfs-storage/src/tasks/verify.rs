@@ -12,8 +12,8 @@
 //! is quarantined only after a full read confirms the problem, and I/O errors are retried because
 //! they may be transient.
 //!
-//! Replicas are verified one at a time, because nothing urgent depends on the result and clients
-//! read from the same disk.
+//! A node verifies as many replicas at a time as it has disks. Moves wait for the results, and the
+//! queues of the disks protect client I/O.
 
 use std::{sync::Arc, time::Duration};
 
@@ -36,10 +36,12 @@ use crate::{
 const CONFIRM_BATCH_MAX: usize = 16;
 const BATCH_TIME: Duration = Duration::from_secs(1);
 
-/// Spawns the verification task, which runs until the node stops.
+/// Spawns a worker for each volume. The workers share the queue, and run until the node stops.
 pub(crate) fn start(node: &Arc<StorageNode>) {
-    node.tasks()
-        .spawn_job(tracing::error_span!("verify"), run(node.clone()));
+    for _ in node.volumes().iter() {
+        node.tasks()
+            .spawn_job(tracing::error_span!("verify"), run(node.clone()));
+    }
 }
 
 async fn run(node: Arc<StorageNode>) {
@@ -89,7 +91,7 @@ async fn verify(node: &StorageNode, id: ChunkId, task: VerifyTask) -> Option<[u8
     match outcome.await {
         Ok((_, VerifyOutcome::Intact(info))) => {
             // After a failed read, the leader may consider the replica lost.
-            if queue.finish(id) {
+            if queue.finish_intact(id) {
                 node.changes().record_added(info.entry());
             }
             return Some(info.sha256);

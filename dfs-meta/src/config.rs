@@ -154,9 +154,9 @@ pub struct Config {
     #[arg(long, default_value = "10s", value_name = "TIME")]
     pub compaction_idle: HumanDuration,
     /// Bytes per second that compaction may rewrite in the whole cluster, not counting replicas; 0
-    /// disables compaction
-    #[arg(long, default_value = "64M", value_name = "SIZE")]
-    pub compaction_rate: ByteSize,
+    /// disables compaction [default: 16M for each disk, and at least 64M]
+    #[arg(long, value_name = "SIZE")]
+    pub compaction_rate: Option<ByteSize>,
     /// Bytes of data per second that erasure coding may convert, for each storage node of the
     /// cluster; 0 stops the conversion
     #[arg(long, default_value = "10M", value_name = "SIZE")]
@@ -272,7 +272,7 @@ impl Config {
         };
         let settings = leader::LeaderSettings {
             compaction: leader::CompactionSettings {
-                bytes_per_s: self.compaction_rate.0,
+                bytes_per_s: self.compaction_rate.map(|rate| rate.0),
                 ..compaction
             },
             erasure_bytes_per_s: self.erasure_rate.0,

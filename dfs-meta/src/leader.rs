@@ -240,6 +240,7 @@ impl Leader {
             &repair,
             &jobs,
             &stripes,
+            &volumes,
         );
         let leases = LeaseManager::new(&term);
         let trimmer = ReplicaTrimmer::new(

@@ -77,7 +77,7 @@ impl Compactor {
     }
 
     fn is_enabled(&self) -> bool {
-        self.term.settings().compaction.bytes_per_s > 0
+        self.term.settings().compaction.bytes_per_s != Some(0)
     }
 
     /// Reports that a commit has changed the content of files. Never waits for the planner.

@@ -156,10 +156,13 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
     });
     tasks.periodic("trim", |leader| {
         infallible(|| {
-            leader.trimmer.tick(|chunk| {
-                let moved_from = leader.rebalance.moved_from(chunk);
-                leader.replicas.preferred_victim(chunk, moved_from)
-            })
+            leader.trimmer.tick(
+                |chunk| {
+                    let moved_from = leader.rebalance.moved_from(chunk);
+                    leader.replicas.preferred_victim(chunk, moved_from)
+                },
+                |chunk| leader.rebalance.awaits_copies(chunk),
+            )
         })
     });
     tasks.periodic("placement audit", |leader| {

@@ -348,7 +348,9 @@ async fn apply_report_page(
 /// suspect node would multiply the heartbeats of the whole cluster.
 fn may_get_jobs(leader: &Leader, node: NodeId) -> bool {
     let table = leader.jobs.table();
-    table.loads().sending(node).chunks > 0 || table.derivations(node) > 0
+    table.loads().sending(node).chunks > 0
+        || table.loads().expects_moves(node, Instant::now())
+        || table.derivations(node) > 0
 }
 
 fn empty_response(leader: &Leader) -> NodeCommands {
@@ -415,11 +417,12 @@ async fn collect_commands(leader: &Leader, node: NodeId) -> Result<NodeCommands,
     // A deposed leader must neither acknowledge the report nor issue commands.
     leader.term.ensure_active()?;
 
+    let disks = leader.volumes.disk_counts(node);
+    leader.jobs.table().set_disks(node, disks);
     let mut verify = leader.jobs.table().verifications(node);
     verify.extend(leader.replicas.verifications(node));
     let jobs = leader.jobs.issue(node);
-    let hard_disks = leader.volumes.hard_disks(node);
-    let streams = leader.jobs.table().streams_per_source(hard_disks);
+    let streams = leader.jobs.table().streams_per_source(disks.rotating);
     Ok(NodeCommands {
         jobs,
         streams,

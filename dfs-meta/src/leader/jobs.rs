@@ -23,7 +23,7 @@
 
 pub(crate) mod backoff;
 pub(crate) mod derivation;
-mod load;
+pub(crate) mod load;
 pub(crate) mod spec;
 pub(crate) mod table;
 mod throttle;
@@ -91,9 +91,10 @@ impl JobDispatcher {
             return Vec::new();
         }
         let metadata = self.term.snapshot();
+        let now_s = self.term.now_s();
         allow_blocking(|| {
             table.issue(node, Instant::now(), |chunk, spec| {
-                is_needed(&metadata, chunk, spec)
+                is_needed(&metadata, chunk, spec, now_s)
             })
         })
     }
@@ -109,14 +110,23 @@ impl JobDispatcher {
 }
 
 /// Returns whether a queued job is still worth running. For example, the replica that a copy would
-/// create may have been reported in the meantime.
-fn is_needed(metadata: &MetaState, chunk: ChunkId, spec: &JobSpec) -> bool {
+/// create may have been reported in the meantime, or the rebalance may have been stopped.
+fn is_needed(metadata: &MetaState, chunk: ChunkId, spec: &JobSpec, now_s: u32) -> bool {
     let Some(copy) = spec.as_copy() else {
         return true;
     };
     metadata.chunks().get(chunk).is_some_and(|record| {
+        let is_outside_class = || {
+            let class = metadata.chunks().wanted_class(&record, now_s);
+            class.is_some_and(|class| {
+                !metadata
+                    .chunks()
+                    .replicas_outside(&record, class)
+                    .is_empty()
+            })
+        };
         let is_being_moved = spec.kind() == JobKind::Move
-            && (metadata.cluster().header().rebalance.running || metadata.chunks().uses_classes())
+            && (metadata.cluster().header().rebalance.running || is_outside_class())
             && record.is_long_lived();
         let is_missing = metadata
             .chunks()

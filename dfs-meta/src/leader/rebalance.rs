@@ -2,6 +2,10 @@
 //!
 //! The rebalance runs while the metadata says that one is in progress. The placement audit and the moves
 //! between classes always run.
+//!
+//! A move is a copy of low priority, followed by a trim. The job table limits the copies per disk, and
+//! the planner limits the moves that wait for their trim. A chunk that changes its class gets all its
+//! new replicas first, so that they are verified once and not after each copy.
 
 mod class_move;
 pub(crate) mod disk_progress;
@@ -39,6 +43,7 @@ use super::{
     stripes::{StripeManager, domains::DomainLimits},
     tasks::Trigger,
     term::LeaderTerm,
+    volumes::VolumeMonitor,
 };
 use crate::blocking::{PlannerMutex, allow_blocking};
 
@@ -47,6 +52,10 @@ const WINDOW_CHUNKS: usize = 2048;
 
 /// Maximum number of chunks outside their class that one round examines.
 const CLASS_WINDOW_CHUNKS: usize = 256;
+
+/// Number of consecutive such chunks waiting for busy nodes after which a round stops. The following
+/// chunks probably wait for the same nodes.
+const CONSECUTIVE_BUSY_MAX: usize = 32;
 
 /// Number of chunks that one round of the audit scans. The planner waits for that long.
 const AUDIT_CHUNKS: usize = 8192;
@@ -72,9 +81,24 @@ enum RoundOutcome {
     Stuck,
 }
 
+/// The result of an attempt to move a replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MoveAttempt {
+    Started,
+    /// A node is at its limit, which the jobs in progress will free.
+    Busy,
+    /// The move is not needed or not possible now.
+    Refused,
+}
+
 #[derive(Default)]
 struct RebalancerState {
     planner: RebalancePlanner,
+    /// The usage after all moves in progress. It is computed once per tick, because that reads the
+    /// record of every move, and the rounds in between add their moves.
+    usage: ClusterUsage,
+    /// A misplaced chunk that was taken from the audit while its nodes were busy.
+    deferred: Option<ChunkId>,
     audit: PlacementAudit,
     /// Where the last round stopped among the chunks outside their class.
     class_cursor: Option<ChunkId>,
@@ -86,9 +110,40 @@ struct ClusterView {
     candidates: Vec<Candidate>,
     /// May be older than `metadata`.
     report: Arc<RedundancyReport>,
+    /// The nodes with a read-only volume.
+    read_only: BTreeSet<NodeId>,
 }
 
 impl ClusterView {
+    /// Returns whether a read-only volume keeps the chunk from being trimmed, so that a move of the
+    /// chunk could not end.
+    fn is_blocked(&self, record: &ChunkRecord) -> bool {
+        record
+            .replicas
+            .iter()
+            .any(|node| self.read_only.contains(node))
+    }
+
+    /// Returns whether `node` may be the target of a move, if it has space.
+    fn is_usable_target(&self, node: &Candidate) -> bool {
+        !node.recently_failed && !self.read_only.contains(&node.id)
+    }
+
+    /// Returns whether a replicated chunk has the new replica of each of its `moves`, and has
+    /// otherwise not changed since the first one began.
+    fn can_continue(&self, record: &ChunkRecord, moves: &[ReplicaMove]) -> bool {
+        let redundancy = self.metadata.chunks().redundancy_of(record);
+        record.is_long_lived()
+            && record.stripe.is_none()
+            && redundancy.live == redundancy.counted
+            && redundancy.counted as usize == redundancy.wanted as usize + moves.len()
+            && moves
+                .iter()
+                .all(|copied| record.replicas.contains(&copied.to))
+            && !self.is_blocked(record)
+            && replica_states_known(&record.replicas, &self.candidates)
+    }
+
     fn has_replica(&self, node: NodeId, chunk: ChunkId) -> bool {
         self.metadata
             .chunks()
@@ -133,6 +188,7 @@ impl ClusterView {
     /// Returns whether one of the chunk's replicas can be moved now.
     fn is_movable(&self, record: &ChunkRecord) -> bool {
         self.can_spare_replica(record)
+            && !self.is_blocked(record)
             && replica_states_known(
                 &self.metadata.chunks().supporting_nodes(record),
                 &self.candidates,
@@ -221,6 +277,7 @@ impl ClusterView {
             .filter_map(|chunk| self.metadata.chunks().get(chunk))
             .any(|record| {
                 record.is_long_lived()
+                    && !self.is_blocked(&record)
                     && self
                         .metadata
                         .chunks()
@@ -239,11 +296,16 @@ pub(crate) struct Rebalancer {
     jobs: Arc<JobDispatcher>,
     redundancy: Arc<RedundancyMonitor>,
     stripes: Arc<StripeManager>,
+    volumes: Arc<VolumeMonitor>,
     state: PlannerMutex<RebalancerState>,
     disks: DiskBalanceProgress,
 }
 
 impl Rebalancer {
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "one for each component that it uses"
+    )]
     pub(super) fn new(
         term: &Arc<LeaderTerm>,
         events: &Arc<EventRecorder>,
@@ -252,6 +314,7 @@ impl Rebalancer {
         repair: &Arc<RepairScheduler>,
         jobs: &Arc<JobDispatcher>,
         stripes: &Arc<StripeManager>,
+        volumes: &Arc<VolumeMonitor>,
     ) -> Self {
         Self {
             term: Arc::clone(term),
@@ -261,6 +324,7 @@ impl Rebalancer {
             jobs: Arc::clone(jobs),
             redundancy: Arc::clone(redundancy),
             stripes: Arc::clone(stripes),
+            volumes: Arc::clone(volumes),
             state: PlannerMutex::default(),
             disks: DiskBalanceProgress::default(),
         }
@@ -346,16 +410,21 @@ impl Rebalancer {
         self.state.lock().planner.moved_from(chunk)
     }
 
+    /// Returns whether more replicas of `chunk` are to be copied before its trim.
+    pub(super) fn awaits_copies(&self, chunk: ChunkId) -> bool {
+        self.state.lock().planner.incomplete().contains(&chunk)
+    }
+
     /// Plans moves with the capacity that repair has left. A tick also continues the audit, and ends
     /// the rebalance if nothing is left to move.
     pub(super) async fn run(&self, trigger: Trigger) -> Result<(), RpcError> {
         if trigger == Trigger::Wakeup {
-            allow_blocking(|| self.plan());
+            allow_blocking(|| self.plan(trigger));
             return Ok(());
         }
         let outcome = allow_blocking(|| {
             self.audit_placement();
-            self.plan()
+            self.plan(trigger)
         });
         let reason = match outcome {
             RoundOutcome::Continue => return Ok(()),
@@ -377,6 +446,7 @@ impl Rebalancer {
         ClusterView {
             candidates: self.placement.candidates(&metadata),
             report: self.redundancy.latest(),
+            read_only: self.volumes.read_only_nodes(),
             metadata,
         }
     }
@@ -425,32 +495,51 @@ impl Rebalancer {
         node.has_headroom(chunk_size.into(), self.term.settings())
     }
 
-    /// Removes finished moves and plans new ones, unless repair needs the capacity.
-    fn plan(&self) -> RoundOutcome {
+    /// Plans new moves. A tick first removes the finished ones.
+    fn plan(&self, trigger: Trigger) -> RoundOutcome {
         let mut state = self.state.lock();
         // Read the jobs before taking the snapshot. A job ends only after its replica is recorded,
         // so every move is seen either as a job or as a new replica.
         let table = self.jobs.table();
         let copying: HashSet<ChunkId> = table.jobs(JobKind::Move).map(Job::chunk).collect();
         let view = self.view();
-        let is_repair_busy = table.count(JobKind::Repair) > 0
-            || (view.report.stats().missing_replicas > 0 && table.is_throttled(JobKind::Repair));
+        let is_repairing = table.count(JobKind::Repair) > 0;
+        // The administrator's rate is for repair first.
+        let is_repair_throttled =
+            view.report.stats().missing_replicas > 0 && table.is_throttled(JobKind::Repair);
         drop(table);
-        self.remove_finished_moves(&mut state.planner, &view, |chunk| copying.contains(&chunk));
+        let mut usage = match trigger {
+            Trigger::Tick => {
+                self.remove_finished_moves(&mut state.planner, &view, |chunk| {
+                    copying.contains(&chunk)
+                });
+                view.projected_usage(&state.planner)
+            }
+            Trigger::Wakeup => std::mem::take(&mut state.usage),
+        };
 
         let metadata = &view.metadata;
         // A move ends with a trim.
-        let may_move = !is_repair_busy && metadata.cluster().may_trim();
+        let may_move = !is_repair_throttled && metadata.cluster().may_trim();
         if may_move {
-            self.move_between_classes(&mut state, &view);
+            self.continue_class_moves(&mut state.planner, &view, &mut usage, &copying);
+            self.move_between_classes(&mut state, &view, &mut usage);
         }
-        if may_move && metadata.cluster().header().rebalance.running {
-            self.plan_moves(&mut state, &view)
-        } else {
+        let is_rebalancing = may_move && metadata.cluster().header().rebalance.running;
+        let mut outcome = RoundOutcome::Continue;
+        if is_rebalancing {
+            outcome = self.plan_moves(&mut state, &view, &mut usage);
+        }
+        if !is_rebalancing || is_repairing {
             // A chunk that could not be moved may be movable in the next rebalance, or after repair.
             state.planner.invalidate_scans();
-            RoundOutcome::Continue
+            outcome = RoundOutcome::Continue;
         }
+        state.usage = usage;
+        if state.planner.active() > 0 {
+            self.jobs.notify_planned();
+        }
+        outcome
     }
 
     /// Removes moves that have completed or can no longer complete, and records an event for each
@@ -480,6 +569,11 @@ impl Rebalancer {
                     && !view.has_replica(replica_move.from, chunk)
             },
         );
+        planner.recount(|chunk| {
+            !view.read_only.is_empty()
+                && (view.metadata.chunks().get(chunk))
+                    .is_some_and(|record| view.is_blocked(&record))
+        });
         let now_ns = unix_now_ns();
         let class_of = |node| placement::find(&view.candidates, node).map(|node| node.class);
         for replica_move in completed {
@@ -497,38 +591,96 @@ impl Rebalancer {
         }
     }
 
-    /// Plans moves for the next chunks that have replicas outside their storage class.
-    fn move_between_classes(&self, state: &mut RebalancerState, view: &ClusterView) {
-        let report = self.redundancy.latest_classes();
-        let mut chunks = report.to_move(state.class_cursor).peekable();
-        if chunks.peek().is_none() {
-            state.class_cursor = None;
-            return;
+    /// Plans the next copy of each chunk that is changing its class and is not among `copying`.
+    fn continue_class_moves(
+        &self,
+        planner: &mut RebalancePlanner,
+        view: &ClusterView,
+        usage: &mut ClusterUsage,
+        copying: &HashSet<ChunkId>,
+    ) {
+        let incomplete = planner.incomplete().iter().copied();
+        let waiting: Vec<ChunkId> = incomplete
+            .filter(|chunk| !copying.contains(chunk))
+            .collect();
+        for chunk in waiting {
+            if !self.jobs.table().can_move() {
+                return;
+            }
+            if self.start_class_move(planner, view, usage, chunk) == MoveAttempt::Refused {
+                planner.end_copies(chunk);
+            }
         }
+    }
+
+    /// Plans moves for the next chunks that have replicas outside their storage class.
+    fn move_between_classes(
+        &self,
+        state: &mut RebalancerState,
+        view: &ClusterView,
+        usage: &mut ClusterUsage,
+    ) {
+        let report = self.redundancy.latest_classes();
         let planner = &mut state.planner;
-        let mut usage = view.projected_usage(planner);
-        for (index, chunk) in chunks.enumerate() {
-            if index == CLASS_WINDOW_CHUNKS || !self.has_capacity(planner, &usage) {
+        let mut examined = 0;
+        let mut consecutive_busy = 0;
+        for chunk in report.to_move(state.class_cursor) {
+            if examined == CLASS_WINDOW_CHUNKS
+                || consecutive_busy == CONSECUTIVE_BUSY_MAX
+                || !self.has_capacity(planner)
+            {
                 return;
             }
             state.class_cursor = Some(chunk);
-            if planner.moved_from(chunk).is_none()
-                && let Some(replica_move) = self.class_move(view, &usage, chunk)
-            {
-                self.start_move(planner, &mut usage, chunk, replica_move);
+            if planner.moved_from(chunk).is_some() {
+                continue;
+            }
+            examined += 1;
+            match self.start_class_move(planner, view, usage, chunk) {
+                MoveAttempt::Started => consecutive_busy = 0,
+                MoveAttempt::Busy => consecutive_busy += 1,
+                MoveAttempt::Refused => {}
             }
         }
         state.class_cursor = None;
     }
 
+    /// Starts the first or the next move that brings `chunk` onto its class.
+    fn start_class_move(
+        &self,
+        planner: &mut RebalancePlanner,
+        view: &ClusterView,
+        usage: &mut ClusterUsage,
+        chunk: ChunkId,
+    ) -> MoveAttempt {
+        let Some((replica_move, moves_left)) =
+            self.class_move(view, usage, chunk, planner.moves_of(chunk))
+        else {
+            return MoveAttempt::Refused;
+        };
+        let attempt = self.start_move(planner, usage, chunk, replica_move);
+        match attempt {
+            MoveAttempt::Started if moves_left > 0 => planner.expect_copies(chunk),
+            MoveAttempt::Started => planner.end_copies(chunk),
+            MoveAttempt::Busy | MoveAttempt::Refused => {}
+        }
+        attempt
+    }
+
+    /// Returns the move of `chunk` that follows the `earlier` ones, and how many more may follow
+    /// before the trim.
     fn class_move(
         &self,
         view: &ClusterView,
         usage: &ClusterUsage,
         chunk: ChunkId,
-    ) -> Option<ReplicaMove> {
+        earlier: &[ReplicaMove],
+    ) -> Option<(ReplicaMove, usize)> {
         let chunks = view.metadata.chunks();
-        let record = chunks.get(chunk).filter(|record| view.is_movable(record))?;
+        let record = chunks.get(chunk).filter(|record| match earlier {
+            [] => view.is_movable(record),
+            _ => view.can_continue(record, earlier),
+        })?;
         let policy = chunks.classes_of(record.subvolume);
         let now_s = self.term.now_s();
         // A chunk that is encoded as soon as it is cold reaches the cold class that way, with less I/O.
@@ -540,32 +692,58 @@ impl Rebalancer {
         let class = record
             .wanted_class(policy, now_s)
             .filter(|_| !awaits_encoding)?;
+        // The spread is judged as it will be after the trim.
+        let mut outside = chunks.replicas_outside(&record, class);
+        let mut supporting = chunks.supporting_nodes(&record);
+        for replica_move in earlier {
+            outside.retain(|node| *node != replica_move.from);
+            supporting.retain(|node| *node != replica_move.from);
+        }
         // The class may fill up before all replicas have moved. If the same nodes always gave theirs up first,
         // the free space would end up on too few nodes to take all replicas of a new chunk.
-        let mut outside = chunks.replicas_outside(&record, class);
         usage.sort_fullest_first(&mut outside);
         let misclassed = MisclassedChunk {
             length: record.length,
             class,
             outside: &outside,
-            supporting: &chunks.supporting_nodes(&record),
+            supporting: &supporting,
             scheme: record.stripe.map(|stripe| stripe.scheme),
         };
         let table = self.jobs.table();
-        let (from, to) = misclassed.next_move(
-            &view.candidates,
-            |node| !node.recently_failed && self.has_space(view, node),
-            &|node| table.loads().receiving(node).bytes,
-            &mut rand::rng(),
-        )?;
-        Some(ReplicaMove {
+        let next_move = |has_room: &dyn Fn(NodeId) -> bool| {
+            misclassed.next_move(
+                &view.candidates,
+                |node| {
+                    view.is_usable_target(node)
+                        && self.has_space(view, node)
+                        && !record.replicas.contains(&node.id)
+                        && has_room(node.id)
+                },
+                &|node| table.loads().receiving(node).bytes,
+                &mut rand::rng(),
+            )
+        };
+        // A busy target is better than none: the chunk then waits for it.
+        let (from, to) =
+            next_move(&|node| table.loads().can_move(node)).or_else(|| next_move(&|_| true))?;
+        let replica_move = ReplicaMove {
             length: record.length,
             from,
             to,
-        })
+        };
+        let moves_left = match record.stripe {
+            Some(_) => 0,
+            None => outside.len() - 1,
+        };
+        Some((replica_move, moves_left))
     }
 
-    fn plan_moves(&self, state: &mut RebalancerState, view: &ClusterView) -> RoundOutcome {
+    fn plan_moves(
+        &self,
+        state: &mut RebalancerState,
+        view: &ClusterView,
+        usage: &mut ClusterUsage,
+    ) -> RoundOutcome {
         // Nodes that are suspect or in maintenance are not counted. The others may be balanced or
         // stuck without them, so the rebalance continues until they are back.
         let has_unavailable_node = view
@@ -573,7 +751,6 @@ impl Rebalancer {
             .iter()
             .any(|node| matches!(node.state, NodeState::Suspect | NodeState::Maintenance));
         let is_audit_clean = state.audit.is_done();
-        let mut usage = view.projected_usage(&state.planner);
         if usage.all_balanced() && is_audit_clean && state.planner.active() == 0 {
             return if has_unavailable_node {
                 RoundOutcome::Continue
@@ -587,17 +764,17 @@ impl Rebalancer {
             return RoundOutcome::Continue;
         }
 
-        self.move_misplaced_chunks(state, view, &mut usage);
+        self.move_misplaced_chunks(state, view, usage);
         let planner = &mut state.planner;
         if !usage.all_balanced() {
-            self.move_from_full_nodes(planner, view, &mut usage);
+            self.move_from_full_nodes(planner, view, usage);
         }
         // These nodes are not used as targets, but only temporarily.
-        let has_recently_failed_node = view
+        let has_unusable_target = view
             .candidates
             .iter()
-            .any(|node| node.state == NodeState::Alive && node.recently_failed);
-        if has_unavailable_node || has_recently_failed_node {
+            .any(|node| node.state == NodeState::Alive && !view.is_usable_target(node));
+        if has_unavailable_node || has_unusable_target {
             planner.invalidate_scans();
             return RoundOutcome::Continue;
         }
@@ -622,13 +799,12 @@ impl Rebalancer {
         view: &ClusterView,
         usage: &mut ClusterUsage,
     ) {
-        let reserve_bytes = self.term.settings().reserve_bytes;
         let mut sources = usage.sources();
         sources.retain(|source| !planner.is_exhausted(*source));
         // Split the scan window among the sources, so that a node with unmovable chunks does not
         // starve the others.
         let window = (WINDOW_CHUNKS / sources.len().max(1)).max(1);
-        for source in sources {
+        'sources: for source in sources {
             let mut last_chunk = planner.resume_scan(source);
             let mut scanned = 0;
             for (chunk, record) in view
@@ -637,23 +813,16 @@ impl Rebalancer {
                 .records_on(source, last_chunk)
                 .take(window)
             {
-                if !self.has_capacity(planner, usage) {
+                if !self.has_capacity(planner) || !self.can_give_up(planner, source) {
                     planner.suspend_scan(source, last_chunk);
-                    return;
+                    continue 'sources;
                 }
                 last_chunk = Some(chunk);
                 scanned += 1;
-                if !view.is_movable(&record) {
+                if planner.moved_from(chunk).is_some() || !view.is_movable(&record) {
                     continue;
                 }
-                let Some(to) = destination(
-                    &view.metadata.chunks().supporting_nodes(&record),
-                    record.length,
-                    source,
-                    usage,
-                    &view.candidates,
-                    reserve_bytes,
-                ) else {
+                let Some(to) = self.emptier_target(view, usage, &record, source) else {
                     continue;
                 };
                 let replica_move = ReplicaMove {
@@ -661,10 +830,15 @@ impl Rebalancer {
                     from: source,
                     to,
                 };
-                if !self.start_move(planner, usage, chunk, replica_move) {
+                let attempt = self.start_move(planner, usage, chunk, replica_move);
+                if attempt != MoveAttempt::Started {
                     // The move may become possible later, for example after a pending delete on the
                     // target.
                     planner.invalidate_scans();
+                }
+                if attempt == MoveAttempt::Busy {
+                    planner.suspend_scan(source, last_chunk);
+                    continue 'sources;
                 }
             }
             if scanned < window {
@@ -675,18 +849,54 @@ impl Rebalancer {
         }
     }
 
+    /// Returns the target for the replica on `source`; a busy one only if all are busy.
+    fn emptier_target(
+        &self,
+        view: &ClusterView,
+        usage: &ClusterUsage,
+        record: &ChunkRecord,
+        source: NodeId,
+    ) -> Option<NodeId> {
+        let reserve_bytes = self.term.settings().reserve_bytes;
+        let supporting = view.metadata.chunks().supporting_nodes(record);
+        let choose = |has_room: &dyn Fn(NodeId) -> bool| {
+            destination(
+                &supporting,
+                record.length,
+                source,
+                usage,
+                &view.candidates,
+                |node| {
+                    view.is_usable_target(node)
+                        && node.has_space(record.length.into(), reserve_bytes)
+                        && has_room(node.id)
+                },
+            )
+        };
+        let table = self.jobs.table();
+        choose(&|node| table.loads().can_move(node)).or_else(|| choose(&|_| true))
+    }
+
     fn move_misplaced_chunks(
         &self,
         state: &mut RebalancerState,
         view: &ClusterView,
         usage: &mut ClusterUsage,
     ) {
-        let can_accept = |node: &Candidate| !node.recently_failed && self.has_space(view, node);
+        let can_accept =
+            |node: &Candidate| view.is_usable_target(node) && self.has_space(view, node);
         let mut topology = Topology::new(&view.candidates, usage, can_accept);
-        while self.has_capacity(&state.planner, usage) {
-            let Some(chunk) = state.audit.take_misplaced() else {
+        while self.has_capacity(&state.planner) {
+            let Some(chunk) = state
+                .deferred
+                .take()
+                .or_else(|| state.audit.take_misplaced())
+            else {
                 return;
             };
+            if state.planner.moved_from(chunk).is_some() {
+                continue;
+            }
             let record = view.metadata.chunks().get(chunk);
             let Some(record) = record.filter(|record| view.is_movable(record)) else {
                 continue;
@@ -699,30 +909,54 @@ impl Rebalancer {
                 from,
                 to,
             };
-            if self.start_move(&mut state.planner, usage, chunk, replica_move) {
-                topology = Topology::new(&view.candidates, usage, can_accept);
+            match self.start_move(&mut state.planner, usage, chunk, replica_move) {
+                MoveAttempt::Started => {
+                    topology = Topology::new(&view.candidates, usage, can_accept);
+                }
+                // A chunk that is dropped here is found again only by the next audit.
+                MoveAttempt::Busy => {
+                    state.deferred = Some(chunk);
+                    return;
+                }
+                MoveAttempt::Refused => {}
             }
         }
     }
 
-    fn has_capacity(&self, planner: &RebalancePlanner, usage: &ClusterUsage) -> bool {
-        planner.has_capacity() && self.jobs.table().can_move(usage.nodes().len())
+    /// Returns whether the limits of the whole cluster allow moving another chunk.
+    fn has_capacity(&self, planner: &RebalancePlanner) -> bool {
+        planner.has_capacity() && self.jobs.table().can_move()
     }
 
-    /// Returns `false` if the chunk cannot be copied now.
+    /// Returns whether the limits of `node` allow moving another chunk away from it.
+    fn can_give_up(&self, planner: &RebalancePlanner, node: NodeId) -> bool {
+        let table = self.jobs.table();
+        table.loads().can_move(node) && planner.can_give_up(node, table.loads().disks(node))
+    }
+
     fn start_move(
         &self,
         planner: &mut RebalancePlanner,
         usage: &mut ClusterUsage,
         chunk: ChunkId,
         replica_move: ReplicaMove,
-    ) -> bool {
-        let is_planned = self.repair.plan_move(chunk, replica_move.to);
-        if is_planned {
-            planner.begin(chunk, replica_move);
-            usage.apply_move(replica_move);
+    ) -> MoveAttempt {
+        let ReplicaMove { from, to, .. } = replica_move;
+        // A further move of a chunk ignores the limit on moves that wait for a trim. The chunks that
+        // fill the limit could all be waiting for their further moves, and none would be trimmed.
+        let is_source_ready = match planner.moved_from(chunk) {
+            Some(_) => self.jobs.table().loads().can_move(from),
+            None => self.can_give_up(planner, from),
+        };
+        if !is_source_ready || !self.jobs.table().loads().can_move(to) {
+            return MoveAttempt::Busy;
         }
-        is_planned
+        if !self.repair.plan_move(chunk, to) {
+            return MoveAttempt::Refused;
+        }
+        planner.begin(chunk, replica_move);
+        usage.apply_move(replica_move);
+        MoveAttempt::Started
     }
 
     #[cfg(test)]

@@ -217,7 +217,7 @@ impl RepairScheduler {
     }
 
     /// Plans an additional replica of `chunk` on `target` for a move. Returns `false` if the
-    /// chunk cannot be copied there now.
+    /// chunk cannot be copied there now. The caller wakes the heartbeats after its round.
     pub(super) fn plan_move(&self, chunk: ChunkId, target: NodeId) -> bool {
         let mut table = self.jobs.table();
         let metadata = self.term.snapshot();
@@ -227,12 +227,7 @@ impl RepairScheduler {
                 planner.plan_move(&request, target, &mut rand::rng())
             })
         });
-        let is_planned =
-            copy.is_some_and(|copy| table.insert(chunk, JobSpec::Move(copy), Instant::now()));
-        if is_planned {
-            self.jobs.notify_planned();
-        }
-        is_planned
+        copy.is_some_and(|copy| table.insert(chunk, JobSpec::Move(copy), Instant::now()))
     }
 
     /// Applies the results of the repairs and moves of `source`. After an error, the jobs time out

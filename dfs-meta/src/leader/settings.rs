@@ -75,7 +75,7 @@ pub struct RepairSettings {
     /// source with small chunks does not run dry between two heartbeats. The stream limits bound
     /// how many run concurrently.
     pub queue_jobs: usize,
-    /// Maximum total size of these jobs in bytes.
+    /// Maximum total size of these jobs in bytes, for each disk of the source.
     pub queue_bytes: u64,
     /// Maximum number of jobs in total, which bounds the leader's memory.
     pub jobs_max: usize,
@@ -192,8 +192,8 @@ pub struct CompactionThresholds {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompactionSettings {
     /// Bytes per second of new chunks in the whole cluster, not counting replicas; 0 disables
-    /// compaction.
-    pub bytes_per_s: u64,
+    /// compaction. With `None`, the rate follows the number of disks.
+    pub bytes_per_s: Option<u64>,
     /// Time without a commit after which a file is idle.
     pub idle_time: Duration,
     /// Thresholds for files that are being written. They must be at least as strict as `idle`.
@@ -238,7 +238,7 @@ impl CompactionSettings {
 impl Default for CompactionSettings {
     fn default() -> Self {
         Self {
-            bytes_per_s: 64 << 20,
+            bytes_per_s: None,
             idle_time: Duration::from_secs(10),
             // Random 4 KiB overwrites reach this after about 355 writes to a 4 MiB window, so
             // compaction writes about three times as much as the client.
@@ -256,7 +256,7 @@ impl Default for CompactionSettings {
                 dead_bytes_min: 4 << 10,
             },
             jobs_per_node: 2,
-            jobs_max: 128,
+            jobs_max: 1024,
             job_timeout: Duration::from_secs(60),
             backoff: Duration::from_secs(10),
             scan_interval: Duration::from_secs(3600),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   over-replicated chunk whose nodes have been stable for the grace period
-//!     │ choose the worst-placed replica
+//!     │ choose the worst-placed replicas
 //!     ▼
 //!   the other nodes read their replicas and check every block
 //!     │ the target number is verified in time
@@ -42,18 +42,22 @@ use super::{
     events::EventRecorder,
     jobs::{
         JobDispatcher,
-        spec::{JobKind, JobSpec},
+        spec::{JobKind, JobSpec, TrimSpec},
     },
     nanos,
-    placement::ChunkAllocator,
+    placement::{ChunkAllocator, policy::Candidate},
     redundancy::RedundancyMonitor,
     term::LeaderTerm,
     volumes::VolumeMonitor,
 };
 use crate::blocking::allow_blocking;
 
-/// Maximum number of over-replicated chunks scanned in one round.
-const SCAN_WINDOW: usize = 512;
+/// Number of over-replicated chunks scanned in one round, for each disk of the cluster.
+const SCAN_WINDOW_PER_DISK: u64 = 256;
+/// Lowest number of them in total.
+const SCAN_WINDOW_MIN: u64 = 512;
+/// Highest number of them in total: about as many records as the leader reads in a tick.
+const SCAN_WINDOW_MAX: u64 = 16_384;
 
 /// Plans trims, and deletes the excess replicas once the others are verified.
 pub(super) struct ReplicaTrimmer {
@@ -91,11 +95,16 @@ impl ReplicaTrimmer {
     }
 
     /// Abandons stalled deletions and plans a round. `preferred` returns the replica of a chunk
-    /// that is trimmed in preference to the others.
-    pub(super) fn tick(&self, preferred: impl Fn(ChunkId) -> Option<PreferredVictim>) {
+    /// that is trimmed in preference to the others. Chunks for which `awaits_copies` holds are
+    /// left alone, so that one verification serves all their moves.
+    pub(super) fn tick(
+        &self,
+        preferred: impl Fn(ChunkId) -> Option<PreferredVictim>,
+        awaits_copies: impl Fn(ChunkId) -> bool,
+    ) {
         allow_blocking(|| {
             self.abandon_stalled_deletions();
-            self.plan(preferred);
+            self.plan(preferred, awaits_copies);
         });
     }
 
@@ -123,7 +132,11 @@ impl ReplicaTrimmer {
     }
 
     /// Plans trims for the next over-replicated chunks whose replicas are all on stable nodes.
-    fn plan(&self, preferred: impl Fn(ChunkId) -> Option<PreferredVictim>) {
+    fn plan(
+        &self,
+        preferred: impl Fn(ChunkId) -> Option<PreferredVictim>,
+        awaits_copies: impl Fn(ChunkId) -> bool,
+    ) {
         let metadata = self.term.snapshot();
         let report = self.redundancy.latest();
         let grace = self.term.settings().trim_grace;
@@ -145,12 +158,19 @@ impl ReplicaTrimmer {
             })
             .map(|node| node.id)
             .collect();
+        let disks = self.jobs.table().loads().total_disks();
+        let window =
+            (SCAN_WINDOW_PER_DISK * disks).clamp(SCAN_WINDOW_MIN, SCAN_WINDOW_MAX) as usize;
         let mut cursor = self.cursor.lock();
-        let chunks: Vec<ChunkId> = report.over_replicated(*cursor).take(SCAN_WINDOW).collect();
-        *cursor = chunks.get(SCAN_WINDOW - 1).copied();
+        let chunks: Vec<ChunkId> = report.over_replicated(*cursor).take(window).collect();
+        *cursor = chunks.get(window - 1).copied();
         drop(cursor);
 
         for chunk in chunks {
+            let has_job = self.jobs.table().job(chunk).is_some();
+            if has_job || awaits_copies(chunk) {
+                continue;
+            }
             let preferred = preferred(chunk);
             let mut table = self.jobs.table();
             // Taken under the lock, so that it lacks every replica whose deletion has completed.
@@ -172,7 +192,7 @@ impl ReplicaTrimmer {
                 class: metadata.chunks().wanted_class(&record, self.term.now_s()),
             };
             let trim = match record.stripe.zip(metadata.chunks().stripe_of(&record)) {
-                None => planner::plan(replicas, redundancy.wanted, &candidates, preference),
+                None => plan_all_excess(replicas, redundancy.wanted, &candidates, preference),
                 // Two trims could each leave a member on the same node.
                 Some((_, stripe))
                     if stripe.members.iter().any(|member| {
@@ -186,7 +206,12 @@ impl ReplicaTrimmer {
                     planner::plan_member(&stripe, membership.index, &candidates, preference)
                 }
             };
-            if let Some(trim) = trim {
+            if let Some(trim) = trim
+                && trim
+                    .verifiers
+                    .iter()
+                    .all(|node| table.loads().can_verify(*node))
+            {
                 table.insert(chunk, JobSpec::Trim(trim), Instant::now());
             }
         }
@@ -206,12 +231,15 @@ impl ReplicaTrimmer {
             let now = Instant::now();
             for &chunk in chunks {
                 let mut peers = Replicas::default();
-                let victim = table.record_verified(node, chunk, now, |victim, verified| {
+                let victims = table.record_verified(node, chunk, now, |victim, verified| {
                     peers = verified.into();
                     is_safe_to_trim(&metadata, chunk, victim, verified)
                 });
-                if let Some(victim) = victim {
-                    by_victim.entry(victim).or_default().push((chunk, peers));
+                for victim in victims {
+                    by_victim
+                        .entry(victim)
+                        .or_default()
+                        .push((chunk, peers.clone()));
                 }
             }
         });
@@ -283,6 +311,25 @@ impl ReplicaTrimmer {
     }
 }
 
+/// Returns the trim of all excess replicas of a replicated chunk. Only the replicas that remain are
+/// read, and only once.
+fn plan_all_excess(
+    replicas: &[NodeId],
+    wanted: u32,
+    candidates: &[Candidate],
+    preference: TrimPreference,
+) -> Option<TrimSpec> {
+    let mut trim = planner::plan(replicas, wanted, candidates, preference)?;
+    let mut remaining = Replicas::from_slice(replicas);
+    remaining.retain(|node| *node != trim.victim);
+    while let Some(next) = planner::plan(&remaining, wanted, candidates, preference) {
+        remaining.retain(|node| *node != next.victim);
+        trim.further_victims.push(next.victim);
+        trim.verifiers = next.verifiers;
+    }
+    Some(trim)
+}
+
 /// Returns whether the victim is recorded, and the verified replicas that are recorded on nodes in
 /// service suffice without it. For a member of a stripe, the other members must be in service too.
 fn is_safe_to_trim(
@@ -328,4 +375,32 @@ fn may_delete(metadata: &MetaState, node: NodeId, chunk: ChunkId) -> bool {
             .redundancy_among(&record, StorageNode::is_responsive);
         !record.replicas.contains(&node) && readable.has_enough_live()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_types::class::StorageClass;
+
+    use super::*;
+    use crate::leader::classes::tests::nodes;
+
+    #[test]
+    fn move_of_all_replicas_to_another_class_is_verified_once() {
+        let preference = TrimPreference {
+            class: Some(StorageClass::HDD),
+            ..TrimPreference::default()
+        };
+        for layout in [
+            "ssd:a ssd:b ssd:c hdd:d hdd:e hdd:f",
+            "ssd:a ssd:b ssd:c hdd:a hdd:b hdd:c",
+        ] {
+            let replicas = [1, 2, 3, 4, 5, 6].map(NodeId);
+            let trim = plan_all_excess(&replicas, 3, &nodes(layout), preference).expect("excess");
+            let mut victims: Vec<NodeId> = trim.victims().collect();
+            victims.sort_unstable();
+            assert_eq!(victims, replicas[..3]);
+            assert_eq!(trim.verifiers[..], replicas[3..]);
+            assert_eq!(trim.required, 3);
+        }
+    }
 }

@@ -5,7 +5,7 @@
 //! failover; `dfsctl` waits for [`NodeScrubStatus::executed_command`] and retries.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{BTreeSet, HashMap, VecDeque},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -17,7 +17,7 @@ use dfs_types::{
 };
 use parking_lot::Mutex;
 
-use super::{LeaderError, term::LeaderTerm};
+use super::{LeaderError, jobs::load::DiskCounts, term::LeaderTerm};
 
 /// Maximum number of events kept per node for deduplication.
 const EVENTS_MAX: usize = 64;
@@ -218,15 +218,23 @@ impl VolumeMonitor {
         self.table.lock().is_stable(node, grace, Instant::now())
     }
 
-    /// Returns the number of hard disks in the last heartbeat of `node`.
-    pub(super) fn hard_disks(&self, node: NodeId) -> u32 {
+    /// Returns the nodes that had a read-only volume in their last heartbeat.
+    pub(super) fn read_only_nodes(&self) -> BTreeSet<NodeId> {
+        let table = self.table.lock();
+        let nodes = table.nodes.keys().copied();
+        nodes
+            .filter(|node| table.read_only(*node).next().is_some())
+            .collect()
+    }
+
+    /// Counts the disks in the last heartbeat of `node`.
+    pub(super) fn disk_counts(&self, node: NodeId) -> DiskCounts {
         let table = self.table.lock();
         let reports = table
             .nodes
             .get(&node)
             .map_or(&[][..], |entry| &entry.reports);
-        let loads = reports.iter().filter_map(|disk| disk.load);
-        loads.map(|load| u32::from(load.rotating)).sum()
+        DiskCounts::of(reports)
     }
 
     pub(super) fn pending_scrub_command(&self, node: NodeId) -> Option<ScrubCommand> {

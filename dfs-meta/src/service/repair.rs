@@ -157,7 +157,9 @@ pub(super) async fn handle_set_repair_limits(
     if streams_per_node.is_some() || streams_total.is_some() || bytes_per_s.is_some() {
         let action = format!(
             "set the repair limits to {} streams per node, {} in total and {} bytes/s",
-            limits.streams_per_node, limits.streams_total, limits.bytes_per_s
+            limits.streams_per_node,
+            limits.cluster_streams(),
+            limits.bytes_per_s
         );
         audit_trail::record(service, caller, action).await;
     }
@@ -195,15 +197,10 @@ fn named_limits(limits: RepairLimits) -> [(&'static str, u64); 3] {
 }
 
 fn limits_to_wire(limits: RepairLimits) -> v1::RepairLimits {
-    let RepairLimits {
-        streams_per_node,
-        streams_total,
-        bytes_per_s,
-    } = limits;
     v1::RepairLimits {
-        streams_per_node,
-        streams_total,
-        bytes_per_s,
+        streams_per_node: limits.streams_per_node,
+        streams_total: limits.cluster_streams(),
+        bytes_per_s: limits.bytes_per_s,
     }
 }
 

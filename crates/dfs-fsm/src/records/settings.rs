@@ -57,7 +57,7 @@ pub struct RepairLimits {
     /// Concurrent 4 MiB transfers per source node, or per hard disk of it; smaller chunks share a
     /// stream. Endangered chunks have a separate allowance of the same size.
     pub streams_per_node: u32,
-    /// Concurrent transfers in the whole cluster.
+    /// Concurrent transfers in the whole cluster; see [`Self::cluster_streams`].
     pub streams_total: u32,
     /// Bytes per second for all nodes together; 0 for no limit. It does not apply to endangered
     /// chunks.
@@ -69,6 +69,19 @@ impl RepairLimits {
     pub const STREAMS_PER_NODE_MAX: u32 = 64;
     /// Highest `streams_total`.
     pub const STREAMS_TOTAL_MAX: u32 = 65_536;
+
+    /// Returns the limit on concurrent transfers in the whole cluster that is in effect.
+    ///
+    /// Every cluster stores the default of `streams_total`, and all releases must compute the same
+    /// state, so that value cannot change. It means that no administrator has set a limit.
+    #[must_use]
+    pub fn cluster_streams(self) -> u32 {
+        if self.streams_total == Self::default().streams_total {
+            Self::STREAMS_TOTAL_MAX
+        } else {
+            self.streams_total
+        }
+    }
 }
 
 impl Default for RepairLimits {

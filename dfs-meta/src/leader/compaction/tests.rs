@@ -416,7 +416,7 @@ fn new_leader_compacts_files_that_nobody_writes() {
 #[test]
 fn rate_and_concurrency_are_limited() {
     let settings = CompactionSettings {
-        bytes_per_s: 100 * u64::from(PAGE),
+        bytes_per_s: Some(100 * u64::from(PAGE)),
         ..CompactionSettings::eager()
     };
     let mut slow = Cluster::new(settings);

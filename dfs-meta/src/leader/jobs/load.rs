@@ -3,6 +3,10 @@
 //!
 //! A source is given more copies than it runs concurrently, bounded in bytes and count, so that it
 //! never idles until the next heartbeat. Failures lower a node's limits, and successes raise them.
+//!
+//! The limits grow with the disks of a node. A move is admitted only while the copies of both its
+//! nodes, repairs included, fill a small part of their queues. Moves therefore use the nodes that
+//! repair leaves idle, and a repair never waits behind many moves.
 
 use std::{
     collections::BTreeMap,
@@ -10,19 +14,59 @@ use std::{
 };
 
 use dfs_fsm::ChunkTotals;
-use dfs_types::{ErrorCode, NodeId};
+use dfs_types::{ErrorCode, NodeId, disk_report::DiskReport};
 
 use super::spec::{CopySpec, JobKind, JobSpec};
 use crate::leader::settings::LeaderSettings;
 
 /// Time after a target's last failure at which its reduced job limit expires.
 const TARGET_LIMIT_TTL: Duration = Duration::from_secs(60);
+/// Moves get 1/N of the queues, and of the limits that an administrator has set for repair.
+pub(super) const MOVE_SHARE_DIVISOR: u32 = 4;
+/// Number of waiting and running I/O jobs from which a hard disk is congested.
+const CONGESTED_QUEUE_LENGTH: u32 = 16;
+/// Time after a move for which its source keeps polling for jobs. A source that has finished its
+/// moves before the next round would otherwise be idle until its regular heartbeat.
+const MOVE_POLL_TIME: Duration = Duration::from_secs(2);
+/// Maximum number of trims for which a node verifies replicas, for each of its disks. More would
+/// only delay all of them.
+const TRIMS_PER_DISK_MAX: usize = 512;
+
+/// The working disks of a node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DiskCounts {
+    pub(crate) total: u32,
+    /// The hard disks among them.
+    pub(crate) rotating: u32,
+    /// The hard disks with a long queue. Moves get so little of such a disk that a full share of
+    /// them would time out.
+    pub(crate) congested: u32,
+}
+
+impl DiskCounts {
+    pub(crate) fn of(reports: &[DiskReport]) -> Self {
+        let mut counts = Self::default();
+        for disk in reports.iter().filter(|disk| disk.failure.is_none()) {
+            counts.total += 1;
+            if let Some(load) = disk.load.filter(|load| load.rotating) {
+                counts.rotating += 1;
+                counts.congested += u32::from(load.queue_length >= CONGESTED_QUEUE_LENGTH);
+            }
+        }
+        counts
+    }
+}
 
 /// The jobs of one node. The arrays are indexed by priority: normal, then urgent.
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeJobs {
+    disks: DiskCounts,
     sends: [ChunkTotals; 2],
     receives: [ChunkTotals; 2],
+    /// When the last move with the node as its source was planned.
+    last_move: Option<Instant>,
+    /// The trims for which it verifies a replica.
+    trims: usize,
     compactions: usize,
     /// The members that rebuilds will store on it.
     rebuilt: ChunkTotals,
@@ -43,16 +87,19 @@ struct NodeJobs {
     last_no_space: Option<Instant>,
 }
 
-/// The loads of all nodes that have had a job in this term.
+/// The loads of all nodes that have sent a heartbeat or had a job in this term.
 #[derive(Debug)]
 pub(crate) struct LoadTable {
-    /// What a source may have queued per priority. A target may have twice as much.
+    /// What a source may have queued per priority; the bytes are per disk. A target may have twice as
+    /// much.
     queue_max: ChunkTotals,
     compactions_max: usize,
     nodes: BTreeMap<NodeId, NodeJobs>,
     /// Number of nodes with copies to send.
     sources: usize,
     rebuilds: usize,
+    /// Number of disks of all nodes.
+    disks: u64,
 }
 
 impl LoadTable {
@@ -66,7 +113,28 @@ impl LoadTable {
             nodes: BTreeMap::new(),
             sources: 0,
             rebuilds: 0,
+            disks: 0,
         }
+    }
+
+    pub(super) fn set_disks(&mut self, node: NodeId, disks: DiskCounts) {
+        let before = std::mem::replace(&mut self.node_mut(node).disks, disks);
+        self.disks = self.disks - u64::from(before.total) + u64::from(disks.total);
+    }
+
+    /// Returns the number of disks of `node`; at least 1.
+    pub(crate) fn disks(&self, node: NodeId) -> u32 {
+        self.node(node).disks.total.max(1)
+    }
+
+    /// Returns the number of disks of all nodes that have reported to this leader.
+    pub(crate) fn total_disks(&self) -> u64 {
+        self.disks
+    }
+
+    /// Returns the bytes that `source` may have queued per priority, unless its jobs time out.
+    fn queue_bytes(&self, source: NodeId) -> u64 {
+        self.queue_max.times(self.disks(source)).bytes
     }
 
     /// Returns the number of nodes with copies to send.
@@ -104,7 +172,7 @@ impl LoadTable {
         let load = self.node(source);
         let queued = load.sends[usize::from(urgent)];
         queued.chunks < self.queue_max.chunks
-            && queued.bytes < load.byte_limit.unwrap_or(self.queue_max.bytes)
+            && queued.bytes < load.byte_limit.unwrap_or(self.queue_bytes(source))
     }
 
     pub(crate) fn can_receive(&self, target: NodeId, urgent: bool) -> bool {
@@ -112,7 +180,32 @@ impl LoadTable {
         let queued = load.receives[usize::from(urgent)];
         let max = self.queue_max.times(2);
         queued.chunks < load.target_limit.map_or(max.chunks, |(jobs, _)| jobs)
-            && queued.bytes < max.bytes
+            && queued.bytes < max.times(self.disks(target)).bytes
+    }
+
+    /// Returns whether `node` may be the source or the target of another move. Every disk may have
+    /// one, and a disk that is not congested has its share of the queue.
+    pub(crate) fn can_move(&self, node: NodeId) -> bool {
+        let disks = self.disks(node);
+        let queued = sum([self.sending(node), self.receiving(node)]);
+        let uncongested = disks.saturating_sub(self.node(node).disks.congested);
+        let queues = self.queue_max.times(uncongested);
+        let divisor = u64::from(MOVE_SHARE_DIVISOR);
+        // The number of jobs is limited per node, and half of them are left to repair.
+        let chunks_max = (queues.chunks / divisor).min(self.queue_max.chunks / 2);
+        queued.chunks < u64::from(disks)
+            || (queued.chunks < chunks_max && queued.bytes < queues.bytes / divisor)
+    }
+
+    /// Returns whether `node` has just been the source of a move, so that more are likely.
+    pub(crate) fn expects_moves(&self, node: NodeId, now: Instant) -> bool {
+        let last_move = self.node(node).last_move;
+        last_move.is_some_and(|at| now.saturating_duration_since(at) < MOVE_POLL_TIME)
+    }
+
+    /// Returns whether `node` may verify a replica for another trim.
+    pub(crate) fn can_verify(&self, node: NodeId) -> bool {
+        self.node(node).trims < TRIMS_PER_DISK_MAX * self.disks(node) as usize
     }
 
     pub(crate) fn can_compact(&self, node: NodeId) -> bool {
@@ -133,6 +226,9 @@ impl LoadTable {
                 let priority = usize::from(copy.urgent);
                 self.sources += usize::from(self.sending(copy.source).chunks == 0);
                 self.node_mut(copy.source).sends[priority] += ChunkTotals::one(copy.length);
+                if spec.kind() == JobKind::Move {
+                    self.node_mut(copy.source).last_move = Some(now);
+                }
                 let target = self.node_mut(copy.target);
                 // Failures from long ago are irrelevant to this job.
                 let is_limit_expired = target
@@ -156,7 +252,11 @@ impl LoadTable {
                 }
             }
             JobSpec::Stripe(job) => self.node_mut(job.writer).encodings += 1,
-            JobSpec::Trim(_) => {}
+            JobSpec::Trim(trim) => {
+                for node in &trim.verifiers {
+                    self.node_mut(*node).trims += 1;
+                }
+            }
         }
     }
 
@@ -183,18 +283,23 @@ impl LoadTable {
                 }
             }
             JobSpec::Stripe(job) => self.node_mut(job.writer).encodings -= 1,
-            JobSpec::Trim(_) => {}
+            JobSpec::Trim(trim) => {
+                for node in &trim.verifiers {
+                    self.node_mut(*node).trims -= 1;
+                }
+            }
         }
     }
 
     /// Raises the reduced limits of both nodes of a successful copy.
     pub(super) fn record_success(&mut self, copy: &CopySpec, now: Instant) {
         let queue_max = self.queue_max;
+        let bytes_max = self.queue_bytes(copy.source);
         let source = self.node_mut(copy.source);
         source.byte_limit = source
             .byte_limit
             .map(|bytes| bytes + u64::from(copy.length))
-            .filter(|bytes| *bytes < queue_max.bytes);
+            .filter(|bytes| *bytes < bytes_max);
         let target = self.node_mut(copy.target);
         target.last_progress = target.last_progress.map(|_| now);
         target.target_limit = target
@@ -223,7 +328,7 @@ impl LoadTable {
 
     /// Halves the byte limit of the source of a copy that has timed out.
     pub(super) fn record_timeout(&mut self, copy: &CopySpec) {
-        let bytes_max = self.queue_max.bytes;
+        let bytes_max = self.queue_bytes(copy.source);
         let source = self.node_mut(copy.source);
         let halved = source.byte_limit.unwrap_or(bytes_max) / 2;
         source.byte_limit = Some(halved.max(copy.length.into()));

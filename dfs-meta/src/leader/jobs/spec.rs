@@ -56,10 +56,19 @@ pub(crate) struct CopySpec {
 pub(crate) struct TrimSpec {
     /// The node whose replica is deleted.
     pub(crate) victim: NodeId,
+    /// The nodes of further excess replicas, which are deleted after the same verification.
+    pub(crate) further_victims: Replicas,
     /// The nodes that are asked to read their replicas.
     pub(crate) verifiers: Replicas,
     /// How many of them must succeed: the replication factor when the job was planned.
     pub(crate) required: usize,
+}
+
+impl TrimSpec {
+    /// Returns all nodes whose replicas are deleted.
+    pub(crate) fn victims(&self) -> impl Iterator<Item = NodeId> {
+        std::iter::once(self.victim).chain(self.further_victims.iter().copied())
+    }
 }
 
 /// A copy of extents of a file into a new chunk.

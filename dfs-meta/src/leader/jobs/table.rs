@@ -13,28 +13,26 @@ use tracing::{Span, info_span};
 
 use super::{
     backoff::BackoffTable,
-    load::LoadTable,
+    load::{DiskCounts, LoadTable, MOVE_SHARE_DIVISOR},
     spec::{JobKind, JobSpec, StripePurpose},
     throttle::Throttle,
     throughput::{RunSummary, ThroughputMeter},
 };
 use crate::leader::settings::LeaderSettings;
 
-/// Moves get 1/N of the streams and bandwidth allowed for repair.
-const MOVE_SHARE_DIVISOR: u32 = 4;
-/// Bandwidth for moves if repair is unthrottled. Moves are not urgent, so most of the network is
-/// left to applications.
-pub(crate) const MOVE_BYTES_PER_S: u64 = 100 << 20;
+/// Bandwidth of compaction for each disk of the cluster, unless an administrator has set a rate.
+const COMPACTION_BYTES_PER_DISK_S: u64 = 16 << 20;
+/// Lowest value of that bandwidth in total.
+const COMPACTION_BYTES_PER_S_MIN: u64 = 64 << 20;
 /// Maximum number of times that the timeout of a copy is doubled. The longest timeout allows a
 /// 4 MiB chunk to be copied over a 35 KB/s link.
 const TIMEOUT_DOUBLINGS_MAX: u32 = 2;
-/// Maximum number of trims. Each costs a read on the other nodes, so more would only delay all of
-/// them.
-const TRIMS_MAX: usize = 1024;
 /// Time for the verifiers of a trim. After that the trim starts over, possibly with another victim.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum number of verification requests in one heartbeat response.
-const VERIFICATIONS_PER_RESPONSE_MAX: usize = 64;
+/// Maximum number of verification requests in one heartbeat response, for each disk of the node.
+const VERIFICATIONS_PER_DISK_MAX: usize = 64;
+/// The same for all its disks. A storage node queues 4,096 requests.
+const VERIFICATIONS_PER_RESPONSE_MAX: usize = 1024;
 /// Maximum number of deletions on one node, which may be unable to execute them. Chunk reports and
 /// later rounds find its other excess replicas again.
 const DELETIONS_PER_NODE_MAX: usize = 4096;
@@ -197,6 +195,11 @@ impl JobTable {
         &self.loads
     }
 
+    /// Adapts the limits of `node` to its disks.
+    pub(crate) fn set_disks(&mut self, node: NodeId, disks: DiskCounts) {
+        self.loads.set_disks(node, disks);
+    }
+
     pub(crate) fn backoffs(&self) -> &BackoffTable {
         &self.backoffs
     }
@@ -208,7 +211,7 @@ impl JobTable {
                 self.count(JobKind::Repair) + self.count(JobKind::Move)
                     < self.settings.repair.jobs_max
             }
-            JobKind::Trim => self.count(kind) < TRIMS_MAX,
+            JobKind::Trim => self.count(kind) < self.settings.repair.jobs_max,
             JobKind::Compaction => self.count(kind) < self.settings.compaction.jobs_max,
             JobKind::Encoding => self.count(kind) < ENCODINGS_MAX,
         }
@@ -219,12 +222,11 @@ impl JobTable {
         self.kind(kind).throttle.is_empty()
     }
 
-    /// Returns whether another move fits within the limits, in a cluster of `nodes` nodes.
-    pub(crate) fn can_move(&self, nodes: usize) -> bool {
-        let streams = (self.limits.streams_per_node as usize)
-            .saturating_mul(nodes)
-            .min(self.limits.streams_total as usize);
-        self.count(JobKind::Move) < (streams / MOVE_SHARE_DIVISOR as usize).max(1)
+    /// Returns whether the limits of the whole cluster allow another move. For those of a node, see
+    /// [`LoadTable::can_move`].
+    pub(crate) fn can_move(&self) -> bool {
+        let jobs_max = (self.limits.cluster_streams() as usize).min(self.settings.repair.jobs_max);
+        self.count(JobKind::Move) < (jobs_max / MOVE_SHARE_DIVISOR as usize).max(1)
             && !self.is_throttled(JobKind::Move)
             && self.has_capacity(JobKind::Move)
     }
@@ -232,7 +234,7 @@ impl JobTable {
     /// Returns whether `source` may be given another copy. When all streams are in use, only urgent
     /// jobs may use a source that has no jobs yet.
     pub(crate) fn can_send(&self, source: NodeId, urgent: bool) -> bool {
-        let has_stream = self.loads.sources() < self.limits.streams_total as usize
+        let has_stream = self.loads.sources() < self.limits.cluster_streams() as usize
             || self.loads.sending(source).chunks > 0;
         self.loads.can_send(source, urgent) && (urgent || has_stream)
     }
@@ -241,7 +243,7 @@ impl JobTable {
     pub(crate) fn can_rebuild(&self, writer: NodeId) -> bool {
         let (own, total) = self.loads.rebuilds(writer);
         let own_max = self.limits.streams_per_node as usize * REBUILDS_PER_STREAM;
-        own < own_max.min(REBUILDS_PER_NODE_MAX) && total < self.limits.streams_total as usize
+        own < own_max.min(REBUILDS_PER_NODE_MAX) && total < self.limits.cluster_streams() as usize
     }
 
     /// Returns whether `chunk` has a job other than a trim, or a stripe job has claimed it.
@@ -256,7 +258,7 @@ impl JobTable {
     pub(crate) fn streams_per_source(&self, hard_disks: u32) -> u32 {
         let streams_max = self.limits.streams_per_node * hard_disks.max(1);
         let sources = u32::try_from(self.loads.sources().max(1)).unwrap_or(u32::MAX);
-        (self.limits.streams_total / sources).clamp(1, streams_max)
+        (self.limits.cluster_streams() / sources).clamp(1, streams_max)
     }
 
     /// Estimates the time to repair `bytes` more at the recent rate; `None` if repair makes no
@@ -277,14 +279,15 @@ impl JobTable {
     pub(crate) fn refill(&mut self, limits: RepairLimits, now: Instant) {
         self.limits = limits;
         // A small limit must not be rounded down to 0, which would mean no limit.
-        let move_bytes_per_s = match limits.bytes_per_s {
-            0 => MOVE_BYTES_PER_S,
-            rate => rate.div_ceil(MOVE_SHARE_DIVISOR.into()),
-        };
+        let move_bytes_per_s = limits.bytes_per_s.div_ceil(MOVE_SHARE_DIVISOR.into());
+        let compaction_bytes_per_s = self.settings.compaction.bytes_per_s.unwrap_or(
+            (COMPACTION_BYTES_PER_DISK_S * self.loads.total_disks())
+                .max(COMPACTION_BYTES_PER_S_MIN),
+        );
         for (kind, bytes_per_s) in [
             (JobKind::Repair, limits.bytes_per_s),
             (JobKind::Move, move_bytes_per_s),
-            (JobKind::Compaction, self.settings.compaction.bytes_per_s),
+            (JobKind::Compaction, compaction_bytes_per_s),
         ] {
             self.kind_mut(kind).throttle.refill(bytes_per_s, now);
         }
@@ -529,43 +532,52 @@ impl JobTable {
 
     /// Returns the replicas that `node` should verify for trims.
     pub(crate) fn verifications(&self, node: NodeId) -> Vec<ChunkId> {
+        let limit = VERIFICATIONS_PER_DISK_MAX * self.loads.disks(node) as usize;
         self.unverified
             .range(replicas_of(node))
-            .take(VERIFICATIONS_PER_RESPONSE_MAX)
+            .take(limit.min(VERIFICATIONS_PER_RESPONSE_MAX))
             .map(|(_, chunk)| *chunk)
             .collect()
     }
 
     /// Records that `node` has verified its replica of `chunk`. If that completes a trim, the job
-    /// ends. Its victim is then returned and [being deleted](Self::is_deleting), provided that
-    /// `is_safe` accepts the victim and the verified nodes.
+    /// ends. Its victims are then returned and [being deleted](Self::is_deleting), provided that
+    /// `is_safe` accepts each victim and the verified nodes.
     pub(crate) fn record_verified(
         &mut self,
         node: NodeId,
         chunk: ChunkId,
         now: Instant,
-        is_safe: impl FnOnce(NodeId, &[NodeId]) -> bool,
-    ) -> Option<NodeId> {
+        mut is_safe: impl FnMut(NodeId, &[NodeId]) -> bool,
+    ) -> Replicas {
         if !self.unverified.remove(&(node, chunk)) {
-            return None;
+            return Replicas::new();
         }
-        let job = self.job(chunk)?;
-        let JobSpec::Trim(trim) = &job.spec else {
-            return None;
+        let Some(Job {
+            id,
+            spec: JobSpec::Trim(trim),
+            ..
+        }) = self.job(chunk)
+        else {
+            return Replicas::new();
         };
+        let id = *id;
         let mut verified: Replicas = trim.verifiers.clone();
         verified.retain(|node| !self.unverified.contains(&(*node, chunk)));
         if verified.len() < trim.required {
-            return None;
+            return Replicas::new();
         }
-        let victim = trim.victim;
-        if !self.has_room_for_deletion(victim) || !is_safe(victim, &verified) {
+        let mut victims: Replicas = trim.victims().collect();
+        victims.retain(|victim| self.has_room_for_deletion(*victim) && is_safe(*victim, &verified));
+        if victims.is_empty() {
             self.cancel(chunk);
-            return None;
+            return victims;
         }
-        self.finish(chunk, job.id, JobOutcome::Succeeded, now);
-        self.deletions.insert((victim, chunk), now);
-        Some(victim)
+        self.finish(chunk, id, JobOutcome::Succeeded, now);
+        for victim in &victims {
+            self.deletions.insert((*victim, chunk), now);
+        }
+        victims
     }
 
     /// Starts the deletion of replicas that are about to leave the metadata.

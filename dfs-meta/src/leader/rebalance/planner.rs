@@ -21,9 +21,12 @@ use crate::leader::placement::policy::{self as placement, Candidate};
 
 /// Tolerated deviation from the mean utilization, in thousandths of the mean.
 const TOLERANCE_PER_MILLE: u128 = 100;
-/// Maximum number of moves between planning and trimming. Bounds memory and temporarily duplicated
-/// data.
-const MOVES_MAX: usize = 256;
+/// Maximum number of chunks between the planning of their move and its trim. Bounds the leader's
+/// memory.
+const MOVES_MAX: usize = 65_536;
+/// Maximum number of replicas that a node is giving up, for each of its disks. Bounds the data that
+/// is duplicated while trims lag, and covers the seconds that a trim takes.
+const MOVES_PER_DISK_MAX: usize = 512;
 
 /// A replica move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -179,19 +182,34 @@ impl ClusterUsage {
                     && !(self.is_balanced(source) && self.is_balanced(node))
             })
             .collect();
-        targets.sort_by_key(|node| (self.relative_excess(node), node.node));
+        targets.sort_by_cached_key(|node| (self.relative_excess(node), node.node));
         targets.into_iter().map(|node| node.node).collect()
     }
 
     /// Accounts for a planned move as if it were complete.
     pub(crate) fn apply_move(&mut self, replica_move: ReplicaMove) {
         for node in &mut self.nodes {
+            let before = node.bytes;
             if node.node == replica_move.from {
                 node.bytes = node.bytes.saturating_sub(replica_move.length.into());
             } else if node.node == replica_move.to {
                 node.bytes = node.bytes.saturating_add(replica_move.length.into());
+            } else {
+                continue;
             }
+            // A move between classes changes the mean of both.
+            let (bytes, _) = self.sums.entry(node.class).or_default();
+            *bytes = *bytes - u128::from(before) + u128::from(node.bytes);
         }
+    }
+
+    /// Returns the bytes above the mean on all nodes, or 0 if all are within the tolerance.
+    pub(crate) fn surplus_bytes(&self) -> u64 {
+        if self.all_balanced() {
+            return 0;
+        }
+        let surplus: i128 = self.nodes.iter().map(|node| self.excess(node).max(0)).sum();
+        u64::try_from(surplus).unwrap_or(u64::MAX)
     }
 
     fn find(&self, node: NodeId) -> Option<&NodeUsage> {
@@ -202,7 +220,12 @@ impl ClusterUsage {
 /// Moves in progress, and the state of the scans for more.
 #[derive(Debug, Default)]
 pub(crate) struct RebalancePlanner {
-    moves: BTreeMap<ChunkId, ReplicaMove>,
+    /// The moves of each chunk, oldest first. Only a chunk that changes its class has several.
+    moves: BTreeMap<ChunkId, Vec<ReplicaMove>>,
+    /// The chunks that have more replicas to copy before their trim.
+    incomplete: BTreeSet<ChunkId>,
+    /// The number of replicas that each node is giving up.
+    leaving: BTreeMap<NodeId, usize>,
     /// Unfinished scans of source nodes.
     scans: BTreeMap<NodeId, SourceScan>,
     /// Source nodes that have had no movable chunk since the last change.
@@ -221,7 +244,7 @@ struct SourceScan {
 }
 
 impl RebalancePlanner {
-    /// Returns the number of moves in progress.
+    /// Returns the number of chunks that are being moved.
     pub(crate) fn active(&self) -> usize {
         self.moves.len()
     }
@@ -231,15 +254,62 @@ impl RebalancePlanner {
         self.moves.len() < MOVES_MAX
     }
 
-    /// Returns the node that `chunk` is being moved away from, if any.
+    /// Whether `node`, which has this many `disks`, may give up another replica.
+    pub(crate) fn can_give_up(&self, node: NodeId, disks: u32) -> bool {
+        self.leaving.get(&node).copied().unwrap_or(0) < MOVES_PER_DISK_MAX * disks as usize
+    }
+
+    /// Returns the moves of `chunk`, oldest first.
+    pub(crate) fn moves_of(&self, chunk: ChunkId) -> &[ReplicaMove] {
+        self.moves.get(&chunk).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the first node that `chunk` is being moved away from, if any.
     pub(crate) fn moved_from(&self, chunk: ChunkId) -> Option<NodeId> {
-        self.moves.get(&chunk).map(|replica_move| replica_move.from)
+        self.moves_of(chunk)
+            .first()
+            .map(|replica_move| replica_move.from)
+    }
+
+    /// Returns the bytes of all moves in progress.
+    pub(crate) fn active_bytes(&self) -> u64 {
+        let moves = self.moves.values().flatten();
+        moves
+            .map(|replica_move| u64::from(replica_move.length))
+            .sum()
     }
 
     /// Adds a move.
     pub(crate) fn begin(&mut self, chunk: ChunkId, replica_move: ReplicaMove) {
-        self.moves.insert(chunk, replica_move);
+        self.moves.entry(chunk).or_default().push(replica_move);
+        *self.leaving.entry(replica_move.from).or_default() += 1;
         self.invalidate_scans();
+    }
+
+    /// Returns the chunks that have more replicas to copy before their trim.
+    pub(crate) fn incomplete(&self) -> &BTreeSet<ChunkId> {
+        &self.incomplete
+    }
+
+    /// Records that more moves of `chunk` follow. Its moves stay until [`Self::end_copies`].
+    pub(crate) fn expect_copies(&mut self, chunk: ChunkId) {
+        self.incomplete.insert(chunk);
+    }
+
+    /// Records that no more moves of `chunk` follow.
+    pub(crate) fn end_copies(&mut self, chunk: ChunkId) {
+        self.incomplete.remove(&chunk);
+    }
+
+    /// Counts again the replicas that each node is giving up, without the chunks that `is_blocked`
+    /// accepts. Those cannot be trimmed for now, and would otherwise keep all other chunks of their
+    /// nodes from moving.
+    pub(crate) fn recount(&mut self, is_blocked: impl Fn(ChunkId) -> bool) {
+        self.leaving.clear();
+        let counted = self.moves.iter().filter(|(chunk, _)| !is_blocked(**chunk));
+        for replica_move in counted.flat_map(|(_, moves)| moves) {
+            *self.leaving.entry(replica_move.from).or_default() += 1;
+        }
     }
 
     /// Invalidates all scan results, because chunks that could not move before may be movable now.
@@ -283,21 +353,23 @@ impl RebalancePlanner {
     }
 
     /// Removes the moves for which `is_active` returns false. Returns the removed moves for which
-    /// `is_done` returns true.
+    /// `is_done` returns true. Call [`Self::recount`] afterwards.
     pub(crate) fn remove_finished(
         &mut self,
         is_active: impl Fn(ChunkId, ReplicaMove) -> bool,
         is_done: impl Fn(ChunkId, ReplicaMove) -> bool,
     ) -> Vec<ReplicaMove> {
-        let finished: Vec<(ChunkId, ReplicaMove)> = self
-            .moves
-            .iter()
-            .map(|(chunk, replica_move)| (*chunk, *replica_move))
-            .filter(|(c, m)| !is_active(*c, *m))
-            .collect();
-        for (chunk, _) in &finished {
-            self.moves.remove(chunk);
-        }
+        let mut finished: Vec<(ChunkId, ReplicaMove)> = Vec::new();
+        self.moves.retain(|chunk, moves| {
+            moves.retain(|replica_move| {
+                let stays = self.incomplete.contains(chunk) || is_active(*chunk, *replica_move);
+                if !stays {
+                    finished.push((*chunk, *replica_move));
+                }
+                stays
+            });
+            !moves.is_empty()
+        });
         if !finished.is_empty() {
             self.invalidate_scans();
         }
@@ -316,19 +388,22 @@ impl RebalancePlanner {
         chunk_size: u32,
         has_replica: impl Fn(NodeId, ChunkId) -> bool,
     ) -> ClusterUsage {
-        let mut usage: Vec<NodeUsage> = nodes.collect();
-        for (chunk, replica_move) in &self.moves {
-            for node_usage in &mut usage {
-                let length = u64::from(replica_move.length);
-                if node_usage.node == replica_move.from && has_replica(replica_move.from, *chunk) {
-                    node_usage.bytes = node_usage.bytes.saturating_sub(length);
+        let mut usage: BTreeMap<NodeId, NodeUsage> = nodes.map(|node| (node.node, node)).collect();
+        for (chunk, moves) in &self.moves {
+            for &ReplicaMove { length, from, to } in moves {
+                if let Some(source) = usage.get_mut(&from)
+                    && has_replica(from, *chunk)
+                {
+                    source.bytes = source.bytes.saturating_sub(length.into());
                 }
-                if node_usage.node == replica_move.to && !has_replica(replica_move.to, *chunk) {
-                    node_usage.bytes = node_usage.bytes.saturating_add(length);
+                if let Some(target) = usage.get_mut(&to)
+                    && !has_replica(to, *chunk)
+                {
+                    target.bytes = target.bytes.saturating_add(length.into());
                 }
             }
         }
-        ClusterUsage::new(usage, chunk_size)
+        ClusterUsage::new(usage.into_values().collect(), chunk_size)
     }
 }
 
@@ -340,9 +415,9 @@ pub(crate) fn replica_states_known(replicas: &[NodeId], candidates: &[Candidate]
     replicas.all(|node| node.state == NodeState::Alive || node.is_gone())
 }
 
-/// Chooses the target for the replica on `from`: the emptiest node that has free space and no
-/// replica. The target must not share more failure domains with the other replicas than `from`
-/// does.
+/// Chooses the target for the replica on `from`: the emptiest node that `can_accept` admits and
+/// that has no replica. The target must not share more failure domains with the other replicas than
+/// `from` does.
 ///
 /// Returns `None` if no node qualifies, or if [`replica_states_known`] is false.
 pub(crate) fn destination(
@@ -351,7 +426,7 @@ pub(crate) fn destination(
     from: NodeId,
     usage: &ClusterUsage,
     candidates: &[Candidate],
-    reserve_bytes: u64,
+    can_accept: impl Fn(&Candidate) -> bool,
 ) -> Option<NodeId> {
     if !replica_states_known(replicas, candidates) {
         return None;
@@ -371,7 +446,7 @@ pub(crate) fn destination(
         .find(|target| {
             !replicas.contains(&target.id)
                 && !target.recently_failed
-                && target.has_space(length.into(), reserve_bytes)
+                && can_accept(target)
                 && target.spreads_as_well_as(source, &others)
         })
         .map(|target| target.id)

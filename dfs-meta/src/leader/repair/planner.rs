@@ -347,7 +347,11 @@ impl RepairPlanner<'_> {
         {
             return None;
         }
-        Some(request.copy(self.choose_source(request, rng)?, target))
+        let mut request = request.clone();
+        request
+            .sources
+            .retain(|node| self.table.loads().can_move(*node));
+        Some(request.copy(self.choose_source(&request, rng)?, target))
     }
 
     /// Returns whether `target` is about to delete an earlier replica, which would remove a new one

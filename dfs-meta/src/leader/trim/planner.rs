@@ -95,6 +95,7 @@ pub(super) fn plan(
     }
     Some(TrimSpec {
         victim,
+        further_victims: Replicas::new(),
         verifiers,
         required: wanted as usize,
     })
@@ -138,6 +139,7 @@ pub(super) fn plan_member(
     let verifiers = Replicas::from_slice(without(&in_service, victim).of(index));
     Some(TrimSpec {
         victim,
+        further_victims: Replicas::new(),
         required: verifiers.len(),
         verifiers,
     })

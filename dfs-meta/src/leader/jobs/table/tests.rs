@@ -10,6 +10,7 @@ const VICTIM: NodeId = NodeId(4);
 fn trim() -> JobSpec {
     JobSpec::Trim(TrimSpec {
         victim: VICTIM,
+        further_victims: Replicas::new(),
         verifiers: [1, 2, 3].map(NodeId).into(),
         required: 3,
     })
@@ -35,7 +36,7 @@ fn table_with_trim(now: Instant) -> JobTable {
 fn verify(table: &mut JobTable, nodes: &[u32], now: Instant) -> Vec<NodeId> {
     nodes
         .iter()
-        .filter_map(|node| table.record_verified(NodeId(*node), CHUNK, now, |_, _| true))
+        .flat_map(|node| table.record_verified(NodeId(*node), CHUNK, now, |_, _| true))
         .collect()
 }
 
@@ -54,7 +55,7 @@ fn trim_waits_for_verification_of_other_replicas() {
     let victim = table.record_verified(NodeId(3), CHUNK, now, |victim, verified| {
         victim == VICTIM && verified == [1, 2, 3].map(NodeId)
     });
-    assert_eq!(victim, Some(VICTIM));
+    assert_eq!(victim[..], [VICTIM]);
     assert!(table.is_deleting(CHUNK, &[VICTIM]));
     assert!(table.jobs.is_empty() && table.unverified.is_empty());
 }
@@ -65,7 +66,7 @@ fn trim_that_has_become_unsafe_deletes_nothing() {
     let mut table = table_with_trim(now);
     verify(&mut table, &[1, 2], now);
     let victim = table.record_verified(NodeId(3), CHUNK, now, |_, _| false);
-    assert_eq!(victim, None);
+    assert!(victim.is_empty());
     assert!(table.jobs.is_empty() && table.deletions.is_empty());
 }
 
@@ -123,4 +124,118 @@ fn deletion_is_abandoned_only_long_after_its_last_command() {
     assert_eq!(table.abandon_deletions(late, |_, _| true), []);
     assert_eq!(table.abandon_deletions(late, |_, _| false), [VICTIM]);
     assert!(!table.is_deleting(CHUNK, &[VICTIM]));
+}
+
+#[test]
+fn one_verification_deletes_every_victim_that_is_safe() {
+    let now = Instant::now();
+    let mut table = JobTable::new(&LeaderSettings::default(), 0, now);
+    let trim = TrimSpec {
+        victim: VICTIM,
+        further_victims: [5, 6].map(NodeId).into_iter().collect(),
+        verifiers: [NodeId(1)].into_iter().collect(),
+        required: 1,
+    };
+    assert!(table.insert(CHUNK, JobSpec::Trim(trim), now));
+    let victims = table.record_verified(NodeId(1), CHUNK, now, |victim, _| victim != NodeId(5));
+    assert_eq!(victims[..], [VICTIM, NodeId(6)]);
+    assert_eq!(table.deletion_count(|_| true), 2);
+}
+
+fn numbered(n: u32) -> ChunkId {
+    ChunkId(std::array::from_fn(|at| n.to_be_bytes()[at % 4]))
+}
+
+/// Returns a table in which each of the nodes 1 to 5 has these disks.
+fn table_with_disks(total: u32, congested: u32) -> JobTable {
+    let mut table = JobTable::new(&LeaderSettings::default(), 0, Instant::now());
+    let disks = DiskCounts {
+        total,
+        rotating: total,
+        congested,
+    };
+    for node in 1..=5 {
+        table.set_disks(NodeId(node), disks);
+    }
+    table.refill(RepairLimits::default(), Instant::now());
+    table
+}
+
+/// Adds jobs while `has_room` holds, and returns their number.
+fn fill(table: &mut JobTable, spec: &JobSpec, has_room: impl Fn(&JobTable) -> bool) -> u32 {
+    let mut count = 0;
+    while has_room(table) {
+        assert!(table.insert(numbered(count), spec.clone(), Instant::now()));
+        count += 1;
+    }
+    count
+}
+
+fn large_copy() -> CopySpec {
+    CopySpec {
+        length: 4 << 20,
+        ..copy()
+    }
+}
+
+#[test]
+fn repairs_and_trims_are_limited_per_disk() {
+    for disks in [1, 12] {
+        let repairs = fill(
+            &mut table_with_disks(disks, 0),
+            &JobSpec::Repair(large_copy()),
+            |table| table.can_send(NodeId(1), false) && table.loads().can_receive(NodeId(5), false),
+        );
+        assert_eq!(repairs, 32 * disks);
+
+        let mut table = table_with_disks(disks, 0);
+        let trims = fill(&mut table, &trim(), |table| {
+            table.has_capacity(JobKind::Trim) && table.loads().can_verify(NodeId(1))
+        });
+        assert_eq!(trims, 512 * disks);
+        assert_eq!(table.verifications(NodeId(1)).len(), 64 * disks as usize);
+    }
+}
+
+#[test]
+fn moves_are_limited_by_the_queues_of_the_disks_alone() {
+    for (disks, congested, expected) in
+        [(1, 0, 8), (1, 1, 1), (12, 0, 96), (12, 6, 48), (12, 12, 12)]
+    {
+        let mut table = table_with_disks(disks, congested);
+        let moves = fill(&mut table, &JobSpec::Move(large_copy()), |table| {
+            table.can_move() && table.loads().can_move(NodeId(1))
+        });
+        assert_eq!(
+            moves, expected,
+            "{congested} of {disks} disks are congested"
+        );
+    }
+}
+
+#[test]
+fn moves_use_the_nodes_that_repair_leaves_idle() {
+    let mut table = table_with_disks(1, 0);
+    fill(&mut table, &JobSpec::Repair(large_copy()), |table| {
+        table.can_send(NodeId(1), false)
+    });
+    assert!(table.can_move());
+    let has_room = [1, 2, 5].map(|node| table.loads().can_move(NodeId(node)));
+    assert_eq!(has_room, [false, true, false]);
+}
+
+#[test]
+fn streams_of_a_large_cluster_are_not_limited_by_default() {
+    let now = Instant::now();
+    let mut table = table_with_disks(1, 0);
+    for n in 0..1100 {
+        let source = NodeId(10 + n);
+        assert!(table.can_send(source, false));
+        assert!(table.insert(
+            numbered(n),
+            JobSpec::Repair(CopySpec { source, ..copy() }),
+            now
+        ));
+    }
+    assert_eq!(table.streams_per_source(12), 48);
 }

@@ -262,16 +262,16 @@ proptest! {
                     prop_assert!(!chunks[at].contains(&to) && closeness(&nodes, &after) < closeness(&nodes, &chunks[at]));
                     fills.apply_move(ReplicaMove { length: LENGTH, from, to });
                     chunks[at] = after;
-has_moved = true;
+                    has_moved = true;
                 }
                 let evened = fills.sources().into_iter().filter(|from| chunks[at].contains(from)).find_map(|from| {
-                    Some((from, destination(&chunks[at], LENGTH, from, &fills, &nodes, 0)?))
+                    Some((from, destination(&chunks[at], LENGTH, from, &fills, &nodes, |_| true)?))
                 });
                 if let Some((from, to)) = evened {
                     let after = replaced(&chunks[at], from, to);
                     prop_assert!(closeness(&nodes, &after) <= closeness(&nodes, &chunks[at]));
                     chunks[at] = after;
-has_moved = true;
+                    has_moved = true;
                 }
             }
             moves += 1;

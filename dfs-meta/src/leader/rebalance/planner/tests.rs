@@ -173,8 +173,9 @@ fn move_preserves_failure_domain_spread() {
         candidate(4, "c"),
     ];
     let replicas = ids(&[1, 2]);
-    let to =
-        |nodes: &[Candidate], from| destination(&replicas, LENGTH, NodeId(from), &usage, nodes, 0);
+    let to = |nodes: &[Candidate], from| {
+        destination(&replicas, LENGTH, NodeId(from), &usage, nodes, |_| true)
+    };
     assert_eq!(
         to(&nodes, 1),
         Some(NodeId(4)),
@@ -240,6 +241,67 @@ fn moves_in_progress_count_as_complete() {
     assert!(planner.remove_finished(|_, _| true, |_, _| true).is_empty());
     assert_eq!(planner.remove_finished(|_, _| false, |_, _| true), [moved]);
     assert_eq!(planner.active(), 0);
+}
+
+const MOVE: ReplicaMove = ReplicaMove {
+    length: LENGTH,
+    from: NodeId(1),
+    to: NodeId(2),
+};
+
+#[test]
+fn moves_that_cannot_be_trimmed_hold_up_no_others() {
+    let mut planner = RebalancePlanner::default();
+    for n in 0..MOVES_PER_DISK_MAX as u32 {
+        planner.begin(
+            ChunkId(std::array::from_fn(|at| n.to_be_bytes()[at % 4])),
+            MOVE,
+        );
+    }
+    planner.recount(|_| false);
+    assert!(!planner.can_give_up(NodeId(1), 1));
+    assert!(planner.can_give_up(NodeId(1), 2), "the limit is per disk");
+    assert!(planner.has_capacity() && planner.can_give_up(NodeId(3), 1));
+    planner.recount(|_| true);
+    assert!(planner.can_give_up(NodeId(1), 1));
+}
+
+#[test]
+fn moves_of_a_chunk_stay_until_its_last_copy() {
+    let mut planner = RebalancePlanner::default();
+    let chunk = ChunkId([1; ChunkId::LEN]);
+    let second = ReplicaMove {
+        from: NodeId(3),
+        to: NodeId(4),
+        ..MOVE
+    };
+    planner.begin(chunk, MOVE);
+    planner.expect_copies(chunk);
+    assert!(
+        planner
+            .remove_finished(|_, _| false, |_, _| true)
+            .is_empty()
+    );
+    planner.begin(chunk, second);
+    planner.end_copies(chunk);
+    assert_eq!(
+        planner.remove_finished(|_, _| false, |_, _| true),
+        [MOVE, second]
+    );
+    assert_eq!(planner.active(), 0);
+}
+
+#[test]
+fn move_between_classes_unbalances_neither() {
+    let nodes = [(1, StorageClass::SSD), (2, StorageClass::HDD)].map(|(id, class)| NodeUsage {
+        class: Some(class),
+        ..fill(id, 10, 1000)
+    });
+    let mut usage = ClusterUsage::new(nodes.to_vec(), LENGTH);
+    for _ in 0..5 {
+        usage.apply_move(MOVE);
+    }
+    assert_eq!(usage.surplus_bytes(), 0);
 }
 
 proptest! {

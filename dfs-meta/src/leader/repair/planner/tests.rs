@@ -18,7 +18,7 @@ use crate::leader::{
     classes,
     jobs::{
         spec::{JobSpec, TrimSpec},
-        table::{Job, JobOutcome, MOVE_BYTES_PER_S},
+        table::{Job, JobOutcome},
     },
     settings::RepairSettings,
 };
@@ -321,6 +321,7 @@ fn node_that_is_deleting_a_replica_is_not_its_target() {
     let mut fixture = Fixture::new(&[Alive; 5]);
     let trim = TrimSpec {
         victim: NodeId(4),
+        further_victims: Replicas::new(),
         verifiers: [NodeId(1)].as_slice().into(),
         required: 1,
     };
@@ -725,12 +726,7 @@ fn limits_apply_from_next_round() {
 
 #[test]
 fn moves_get_quarter_of_rate_with_one_second_burst() {
-    for (bytes_per_s, share) in [
-        (40 << 20, 10 << 20),
-        (1 << 20, 256 << 10),
-        (1, 1),
-        (0, MOVE_BYTES_PER_S),
-    ] {
+    for (bytes_per_s, share) in [(40 << 20, 10 << 20), (1 << 20, 256 << 10), (1, 1)] {
         let mut fixture = Fixture::new(&[Alive; 4]);
         let limits = RepairLimits {
             bytes_per_s,
@@ -746,7 +742,7 @@ fn moves_get_quarter_of_rate_with_one_second_burst() {
             let bytes_min = share * ms / 1000;
             let bytes_max = share * (ms + 1000) / 1000 + u64::from(LENGTH);
             // Each move completes immediately, so that only the rate limits the next.
-            while fixture.table.can_move(4) {
+            while fixture.table.can_move() {
                 assert!(fixture.plan_move(&request, 4));
                 fixture.succeed(1);
                 planned += u64::from(LENGTH);

@@ -112,6 +112,8 @@ pub enum CheckCode {
     ErasurePolicyUnmet,
     /// The nodes of a storage class cannot take the chunks that a policy assigns to them.
     StorageClassUnmet,
+    /// The data that waits for a move to its class or to an emptier node does not shrink.
+    MovesStalled,
     /// Fewer storage nodes than the replication factor accept new chunks.
     TooFewStorageNodes,
     /// A storage node is suspect outside of maintenance.
@@ -201,6 +203,7 @@ impl CheckCode {
             | Self::ChunksMisplaced
             | Self::ErasurePolicyUnmet
             | Self::StorageClassUnmet
+            | Self::MovesStalled
             | Self::TooFewStorageNodes
             | Self::StorageNodeSuspect
             | Self::StorageNodeDead
@@ -302,6 +305,7 @@ pub fn evaluate(
             check_clocks(&mut checks, &status.leader, members, &status.nodes);
             check_chunks(&mut checks, status);
             check_classes(&mut checks, status);
+            check_moves(&mut checks, status);
             check_writes(&mut checks, status);
             check_garbage_collection(&mut checks, status);
             check_certificates(&mut checks, status);
@@ -654,6 +658,21 @@ fn check_chunks(checks: &mut CheckList, status: &ClusterStatusResponse) {
             CLUSTER,
             message,
             "run `dfsctl rebalance start` to move them apart",
+        );
+    }
+}
+
+fn check_moves(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    if status.stalled_move_bytes > 0 {
+        checks.add(
+            CheckCode::MovesStalled,
+            CLUSTER,
+            format!(
+                "the backlog of moves ({}) has not shrunk for ten minutes",
+                bytes(status.stalled_move_bytes)
+            ),
+            "look for read-only, full or busy disks in `dfsctl node list`, and for a low rate in \
+             `dfsctl repair limits`; `dfsctl class` and `dfsctl rebalance status` show what is waiting",
         );
     }
 }

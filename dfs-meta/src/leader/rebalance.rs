@@ -7,6 +7,7 @@
 //! the planner limits the moves that wait for their trim. A chunk that changes its class gets all its
 //! new replicas first, so that they are verified once and not after each copy.
 
+mod backlog;
 mod class_move;
 pub(crate) mod disk_progress;
 pub(crate) mod placement_audit;
@@ -24,9 +25,10 @@ use dfs_proto::{status::RpcError, v1};
 use dfs_types::{ChunkId, NodeId, node::NodeState, redundancy::RedundancyLevel};
 
 use self::{
+    backlog::MoveBacklog,
     class_move::MisclassedChunk,
-    placement_audit::{AuditBasis, MisplacedCount, PlacementAudit, PlacementVerdict, Topology},
     disk_progress::DiskBalanceProgress,
+    placement_audit::{AuditBasis, MisplacedCount, PlacementAudit, PlacementVerdict, Topology},
     planner::{
         ClusterUsage, NodeUsage, RebalancePlanner, ReplicaMove, destination, replica_states_known,
     },
@@ -99,6 +101,7 @@ struct RebalancerState {
     usage: ClusterUsage,
     /// A misplaced chunk that was taken from the audit while its nodes were busy.
     deferred: Option<ChunkId>,
+    backlog: MoveBacklog,
     audit: PlacementAudit,
     /// Where the last round stopped among the chunks outside their class.
     class_cursor: Option<ChunkId>,
@@ -405,6 +408,11 @@ impl Rebalancer {
         self.state.lock().audit.is_scanning()
     }
 
+    /// Returns the bytes that wait to be moved if they have not shrunk for ten minutes, else 0.
+    pub(crate) fn stalled_bytes(&self) -> u64 {
+        self.state.lock().backlog.stalled_bytes()
+    }
+
     /// Returns the node that `chunk` is being moved away from, if any.
     pub(super) fn moved_from(&self, chunk: ChunkId) -> Option<NodeId> {
         self.state.lock().planner.moved_from(chunk)
@@ -510,10 +518,13 @@ impl Rebalancer {
         drop(table);
         let mut usage = match trigger {
             Trigger::Tick => {
-                self.remove_finished_moves(&mut state.planner, &view, |chunk| {
+                let moved_bytes = self.remove_finished_moves(&mut state.planner, &view, |chunk| {
                     copying.contains(&chunk)
                 });
-                view.projected_usage(&state.planner)
+                let usage = view.projected_usage(&state.planner);
+                let bytes = self.backlog_bytes(&state.planner, &view, &usage);
+                state.backlog.record(bytes, moved_bytes, Instant::now());
+                usage
             }
             Trigger::Wakeup => std::mem::take(&mut state.usage),
         };
@@ -542,14 +553,40 @@ impl Rebalancer {
         outcome
     }
 
+    /// Estimates the bytes that are being moved, or wait for a move to their class or to an emptier
+    /// node.
+    fn backlog_bytes(
+        &self,
+        planner: &RebalancePlanner,
+        view: &ClusterView,
+        usage: &ClusterUsage,
+    ) -> u64 {
+        let report = self.redundancy.latest_classes();
+        let classes: BTreeSet<_> = view
+            .candidates
+            .iter()
+            .filter_map(|node| node.class)
+            .collect();
+        let incoming = classes
+            .into_iter()
+            .map(|class| report.incoming(class).bytes);
+        // The report includes the chunks that are on their way to their class.
+        let bytes = planner.active_bytes().max(incoming.sum());
+        if view.metadata.cluster().header().rebalance.running {
+            bytes.saturating_add(usage.surplus_bytes())
+        } else {
+            bytes
+        }
+    }
+
     /// Removes moves that have completed or can no longer complete, and records an event for each
-    /// move that the rebalance has completed.
+    /// move that the rebalance has completed. Returns the bytes of all completed moves.
     fn remove_finished_moves(
         &self,
         planner: &mut RebalancePlanner,
         view: &ClusterView,
         is_copying: impl Fn(ChunkId) -> bool,
-    ) {
+    ) -> u64 {
         let completed = planner.remove_finished(
             |chunk, replica_move| {
                 let awaits_trim = view.metadata.chunks().get(chunk).is_some_and(|record| {
@@ -576,7 +613,7 @@ impl Rebalancer {
         });
         let now_ns = unix_now_ns();
         let class_of = |node| placement::find(&view.candidates, node).map(|node| node.class);
-        for replica_move in completed {
+        for replica_move in &completed {
             if class_of(replica_move.from) != class_of(replica_move.to)
                 && view.metadata.chunks().uses_classes()
             {
@@ -589,6 +626,7 @@ impl Rebalancer {
                 to_ns: now_ns,
             });
         }
+        completed.iter().map(|done| u64::from(done.length)).sum()
     }
 
     /// Plans the next copy of each chunk that is changing its class and is not among `copying`.

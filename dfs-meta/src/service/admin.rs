@@ -135,6 +135,7 @@ pub(super) async fn handle_cluster_status(
             .disk_shortage()
             .unwrap_or_default(),
         misplaced: leader.rebalance().misplaced().map(misplaced_to_wire),
+        stalled_move_bytes: leader.rebalance().stalled_bytes(),
         restored: restored(service),
         reclaimable: Some(reclaimable_space),
         last_backup: state

@@ -222,6 +222,9 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
                 ..Default::default()
             });
         }),
+        (Code::MovesStalled, CLUSTER, |r| {
+            r.status.stalled_move_bytes = 1
+        }),
         (Code::ChunksMisplaced, CLUSTER, |r| {
             r.status.misplaced.get_or_insert_default().chunks = 1
         }),

@@ -17,7 +17,7 @@ use crate::io_queue::DiskKind;
 
 /// Maximum number of data directories per node.
 const DATA_DIRS_MAX: usize = 128;
-/// The default of `--memory`. A hard disk is fast only with a group of chunks in flight, so a node
+/// The default of `--memory`. A disk of any kind is fast only with several chunks in flight, so a node
 /// that had this much in total could keep only one of its disks busy.
 const MEMORY_BYTES_PER_DISK: u64 = 128 << 20;
 /// Minimum scrub interval. Without it, the scrub of an empty volume would run in a tight loop.
@@ -60,7 +60,7 @@ pub struct Config {
     #[arg(long, value_name = "ssd|hdd", hide_possible_values = true)]
     pub disk_kind: Option<DiskKind>,
     /// Memory for chunk data in flight, at least 16M. Repair, background jobs and degraded reads
-    /// may together take another 125 % of it [default: 128M, or that for each hard disk]
+    /// may together take another 125 % of it [default: 128M for each data directory]
     #[arg(long, value_name = "SIZE")]
     pub memory: Option<ByteSize>,
     /// Abort a transfer with a peer or client that makes no progress for this long
@@ -131,9 +131,9 @@ impl Config {
         DAEMON.load_config(args, Self::check)
     }
 
-    /// Returns the memory for chunk data in flight on a node with `hard_disks`, in bytes.
-    pub(crate) fn memory_bytes(&self, hard_disks: usize) -> u64 {
-        let default = MEMORY_BYTES_PER_DISK * hard_disks.max(1) as u64;
+    /// Returns the memory for chunk data in flight, in bytes.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let default = MEMORY_BYTES_PER_DISK * self.data_dir.len() as u64;
         self.memory.map_or(default, |memory| memory.0)
     }
 
@@ -211,10 +211,18 @@ mod tests {
             .data_dir;
         assert_eq!(several, ["/d", "/e", "/f"].map(PathBuf::from));
         assert_eq!(config.daemon.advertised(), "127.0.0.1:4000");
-        assert_eq!(config.memory_bytes(0), 128 << 20);
-        assert_eq!(config.memory_bytes(8), 1 << 30);
-        let limited = load(&["--memory", "64M"]).expect("the input is valid");
-        assert_eq!(limited.memory_bytes(8), 64 << 20);
+    }
+
+    #[test]
+    fn memory_grows_with_the_disks_unless_it_is_given() {
+        for (args, bytes) in [
+            (&[][..], 128 << 20),
+            (&["--data-dir", "/e,/f"], 384 << 20),
+            (&["--data-dir", "/e,/f", "--memory", "64M"], 64 << 20),
+        ] {
+            let config = load(args).expect("the input is valid");
+            assert_eq!(config.memory_bytes(), bytes);
+        }
     }
 
     #[test]

@@ -211,10 +211,6 @@ impl StorageServer {
                 ReadVerification::Skip
             },
         };
-        let kinds = scrubbers
-            .iter()
-            .map(|scrubber| scrubber.volume().queue().kind());
-        let hard_disks = kinds.filter(|kind| *kind == DiskKind::Hdd).count();
         // The kind of an offline disk is unknown, and must not change the class of the node.
         let online_kinds: Vec<DiskKind> = scrubbers
             .iter()
@@ -227,7 +223,7 @@ impl StorageServer {
             config.name.clone(),
             credentials.clone(),
             scrubbers,
-            config.memory_bytes(hard_disks),
+            config.memory_bytes(),
             transfers,
         ));
         let identity = NodeIdentity::new(uuid, membership, node.volumes().clone());

@@ -21,6 +21,21 @@ pub(crate) const WAIT_LIMIT: WaitLimit = WaitLimit {
     waiters: 64,
 };
 
+/// Maximum number of streamed replicas that wait for one budget, however small they are.
+const WAITING_REPLICAS_MAX: u64 = 4096;
+
+/// Returns when a streamed replica of `bytes` that is waiting for `budget` is rejected.
+///
+/// Each upload has several replicas, so in a busy cluster a few times the budget wait on every node.
+/// Only a node that is slower than the others has more, and its replicas are better stored elsewhere.
+pub(crate) fn replica_wait_limit(budget: &MemoryBudget, bytes: u64) -> WaitLimit {
+    let waiters = (4 * budget.capacity() / bytes.max(1)).min(WAITING_REPLICAS_MAX);
+    WaitLimit {
+        waiters: WAIT_LIMIT.waiters.max(waiters as usize),
+        ..WAIT_LIMIT
+    }
+}
+
 /// The memory budgets of a storage node.
 #[derive(Debug)]
 pub(crate) struct NodeBudgets {

@@ -33,6 +33,7 @@ struct Accounting {
     unit_bytes: u64,
     used: AtomicU64,
     peak: AtomicU64,
+    grants: AtomicU64,
     waiters: AtomicUsize,
 }
 
@@ -78,6 +79,7 @@ impl MemoryBudget {
             unit_bytes: bytes.div_ceil(u32::MAX.into()).max(1),
             used: AtomicU64::new(0),
             peak: AtomicU64::new(0),
+            grants: AtomicU64::new(0),
             waiters: AtomicUsize::new(0),
         });
         let units = u32::try_from(bytes / shared.unit_bytes)
@@ -106,6 +108,13 @@ impl MemoryBudget {
     #[must_use]
     pub fn peak(&self) -> u64 {
         self.shared.peak.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of permits granted so far, without forced ones. It tells a waiter whether
+    /// its queue advances.
+    #[must_use]
+    pub fn grants(&self) -> u64 {
+        self.shared.grants.load(Ordering::Relaxed)
     }
 
     /// Returns whether any request is waiting for memory.
@@ -186,6 +195,9 @@ impl MemoryBudget {
     fn grant(&self, permit: Option<OwnedSemaphorePermit>, bytes: u64) -> MemoryPermit {
         let used = self.shared.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.shared.peak.fetch_max(used, Ordering::Relaxed);
+        if permit.is_some() {
+            self.shared.grants.fetch_add(1, Ordering::Relaxed);
+        }
         MemoryPermit(Arc::new(Mutex::new(Charge {
             shared: self.shared.clone(),
             permit,
@@ -341,7 +353,7 @@ mod tests {
         let mut permit = budget.force(20);
         permit.merge(budget.try_acquire(2).expect("free"));
         permit.merge(budget.try_acquire(4).expect("free"));
-        assert_eq!(budget.used(), 26);
+        assert_eq!((budget.used(), budget.grants()), (26, 2));
         assert!(budget.try_acquire(5).is_none());
         permit.downgrade().shrink_to(3);
         assert!(budget.try_acquire(8).is_none() && budget.try_acquire(7).is_some());

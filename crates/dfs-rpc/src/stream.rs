@@ -111,6 +111,11 @@ impl BodySender {
         self.send_raw(encode_message(message)).await
     }
 
+    /// Completes when the receiver has been dropped.
+    pub async fn closed(&self) {
+        self.frames.closed().await;
+    }
+
     async fn send_raw(&mut self, piece: Bytes) -> Result<(), StreamClosed> {
         self.frames
             .send(Ok(Frame::data(piece)))
@@ -317,6 +322,17 @@ pub fn request(path: &'static str, body: Body) -> Request<Body> {
 /// # Errors
 /// Returns the server's error or a transport error.
 pub async fn call(channel: &mut Channel, request: Request<Body>) -> Result<Body, RpcError> {
+    Ok(call_with_headers(channel, request).await?.1)
+}
+
+/// Like [`call`], and also returns the headers of the response.
+///
+/// # Errors
+/// Returns the server's error or a transport error.
+pub async fn call_with_headers(
+    channel: &mut Channel,
+    request: Request<Body>,
+) -> Result<(HeaderMap, Body), RpcError> {
     use tower_service::Service as _;
     poll_fn(|cx| channel.poll_ready(cx))
         .await
@@ -337,7 +353,7 @@ pub async fn call(channel: &mut Channel, request: Request<Body>) -> Result<Body,
             format!("HTTP status {}", head.status),
         ));
     }
-    Ok(body)
+    Ok((head.headers, body))
 }
 
 /// An item of a chunk stream.

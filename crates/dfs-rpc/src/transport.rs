@@ -28,6 +28,7 @@ use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::{
     net::{TcpListener, TcpSocket},
+    sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
     time::{Instant, timeout},
 };
@@ -69,6 +70,8 @@ pub const FRAME_BYTES_MAX: u32 = 256 << 10;
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// Flow-control window of a connection in bytes.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// The part of that window which streams may fill before the server has agreed to read them.
+const UNREAD_BYTES_MAX: u32 = CONNECTION_WINDOW_BYTES - STREAM_WINDOW_BYTES;
 /// A peer that does not acknowledge a ping within this time is considered dead, even if the
 /// connection was never reset.
 const KEEPALIVE_TIMEOUT: Duration = IDLE_TIMEOUT.saturating_sub(KEEPALIVE_INTERVAL);
@@ -122,9 +125,25 @@ pub enum AddressError {
 pub struct Channel {
     inner: tonic::transport::Channel,
     multiplexer: Arc<Multiplexer>,
+    unread_bytes: Arc<Semaphore>,
 }
 
 impl Channel {
+    /// Waits until a stream may send `bytes` that the server may leave unread for a while. Drop the
+    /// permit once the server reads the stream.
+    ///
+    /// Unread data occupies the flow-control window of the connection. If streams that wait for the
+    /// server's memory filled that window, those that have the memory could not receive the rest of
+    /// their data, and would never release it.
+    ///
+    /// # Cancel safety
+    /// Cancel safe, but cancelling loses the position in the queue.
+    pub async fn reserve_unread(&self, bytes: u32) -> OwnedSemaphorePermit {
+        let semaphore = self.unread_bytes.clone();
+        let permit = semaphore.acquire_many_owned(bytes.min(STREAM_WINDOW_BYTES));
+        permit.await.expect("the semaphore is never closed")
+    }
+
     pub(crate) fn multiplexer(&self) -> &Multiplexer {
         &self.multiplexer
     }
@@ -219,6 +238,7 @@ impl Connector {
         let connector = Arc::new(self);
         Channel {
             multiplexer: Arc::default(),
+            unread_bytes: Arc::new(Semaphore::new(UNREAD_BYTES_MAX as usize)),
             inner: endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| {
                 let connector = connector.clone();
                 async move {

@@ -163,7 +163,10 @@ impl FramedServer {
             }
             Method::ReplicateBatch(request) => {
                 let budget = node.budgets().replicas(batch_class(&request.uploads));
-                let replicas = IncomingReplicas::admit(&writes, request, data_bytes).await?;
+                // The sender reads a progress frame only after it has written all data, and then
+                // frees that data. Without one, it would give up after a short wait for memory.
+                let admission = IncomingReplicas::admit(&writes, request, data_bytes);
+                let replicas = self.report_progress(admission).await??;
                 let data = ingest::receive_frame_data(node, budget, &mut self.connection).await?;
                 let meta = self.meta.clone();
                 Reply::ReplicateBatch(self.report_progress(replicas.store(&meta, data)).await?)

@@ -25,7 +25,7 @@ use dfs_proto::{
 use dfs_rpc::memory_budget::{MemoryBudget, MemoryPermit, WeakPermit};
 use dfs_rpc::{
     stall_timeout::{StallTimeout, TrafficCounter},
-    stream::{ChunkStreamReader, StreamItem},
+    stream::{BodySender, ChunkStreamReader, StreamItem},
     transport::FramedConnection,
 };
 use dfs_types::ErrorCode;
@@ -58,6 +58,10 @@ pub(crate) const WRITE_BYTES_MAX: usize = 4 << 20;
 
 /// How long a write waits for more data, and how often a transfer checks for memory contention.
 const BATCH_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// How often a waiting sender is told that its queue has advanced: several times within the shortest
+/// stall timeout of a sender.
+const QUEUE_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time after which a sender that has not completed its chunk is considered slow.
 const SLOW_SENDER_TIME: Duration = Duration::from_secs(2);
@@ -201,6 +205,33 @@ impl<'a> ChunkReceiver<'a> {
                 }
             }
         }
+    }
+}
+
+/// Awaits `admission`, and sends `report` now and then if the counter that `advances` returns has
+/// changed. A queue that is stuck stays silent, so that the sender times out.
+///
+/// # Errors
+/// The sender has disconnected.
+pub(super) async fn wait_in_queue<T>(
+    admission: impl Future<Output = T>,
+    advances: impl Fn() -> u64,
+    responses: &mut BodySender,
+    report: &impl prost::Message,
+) -> Result<T, RpcError> {
+    let send_reports = async {
+        let mut reported = advances();
+        while (timeout(QUEUE_REPORT_INTERVAL, responses.closed()).await).is_err() {
+            let previous = mem::replace(&mut reported, advances());
+            if previous != reported && responses.send_message(report).await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = send_reports => Err(RpcError::new(ErrorCode::Unavailable, "the sender disconnected")),
+        admitted = admission => Ok(admitted),
     }
 }
 

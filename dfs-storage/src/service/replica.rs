@@ -23,7 +23,7 @@ use dfs_proto::{
 };
 use dfs_rpc::{
     leader::LeaderClient,
-    memory_budget::MemoryPermit,
+    memory_budget::{MemoryBudget, MemoryPermit},
     request_id,
     security::{ContentHash, ContentHasher},
     stall_timeout::TrafficCounter,
@@ -33,7 +33,7 @@ use dfs_types::{
     ChunkId, ErrorCode,
     checksum::{self, Sha256},
 };
-use http::Response;
+use http::{HeaderValue, Response};
 use tokio::{
     sync::{Notify, mpsc},
     time::{Instant, timeout},
@@ -43,11 +43,12 @@ use tonic::body::Body;
 use super::{
     access::PendingAcknowledgement,
     ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, batch_bytes},
+    replicate::QUEUED_HEADER,
     validate,
     write_path::WritePath,
 };
 use crate::{
-    budget::WAIT_LIMIT,
+    budget::replica_wait_limit,
     engine::{ChunkInfo, SpaceClass},
     node::StorageNode,
     stats::StreamGuard,
@@ -167,21 +168,49 @@ async fn handle(
         class,
         acknowledgement: PendingAcknowledgement::of(node, &upload),
     };
-    let permit = node
-        .budgets()
-        .replicas(class)
-        .acquire_within(REPLICA_BYTES_MAX.min(length as usize) as u64, WAIT_LIMIT)
-        .await?;
+    let bytes = REPLICA_BYTES_MAX.min(length as usize) as u64;
+    let permit = node.budgets().replicas(class).try_acquire(bytes);
     // Return the response headers immediately, so that the sender receives acks while it sends.
     let (mut responses, response_body) = stream::body(RESPONSE_QUEUE);
+    let mut response = stream::response(response_body);
+    if permit.is_none() {
+        let headers = response.headers_mut();
+        headers.insert(QUEUED_HEADER, HeaderValue::from_static("1"));
+    }
     let writes = writes.clone();
     node.tasks().spawn(request_id::propagate(async move {
-        let result =
-            receive_stream(&writes, reader, &traffic, replica, permit, &mut responses).await;
+        let budget = writes.node().budgets().replicas(class);
+        let permit = match permit {
+            Some(permit) => Ok(permit),
+            None => wait_for_memory(budget, bytes, &mut responses).await,
+        };
+        let result = match permit {
+            Ok(permit) => {
+                receive_stream(&writes, reader, &traffic, replica, permit, &mut responses).await
+            }
+            Err(error) => Err(error),
+        };
         send_result(responses, length, result).await;
         drop((stream_guard, charge));
     }));
-    Ok(stream::response(response_body))
+    Ok(response)
+}
+
+/// Acquires the memory of a queued replica, and keeps its sender informed.
+async fn wait_for_memory(
+    budget: &MemoryBudget,
+    bytes: u64,
+    responses: &mut BodySender,
+) -> Result<MemoryPermit, RpcError> {
+    let admission = budget.acquire_within(bytes, replica_wait_limit(budget, bytes));
+    let report = ReplicateChunkResponse {
+        queued: true,
+        ..progress(0)
+    };
+    let permit = ingest::wait_in_queue(admission, || budget.grants(), responses, &report).await??;
+    // If the sender has disconnected, reading its data fails.
+    let _ = responses.send_message(&progress(0)).await;
+    Ok(permit)
 }
 
 /// Stores a large chunk that this node has produced in a file of its own.
@@ -224,8 +253,7 @@ async fn send_result(mut responses: BodySender, length: u32, result: Result<Byte
 fn progress(received: u32) -> ReplicateChunkResponse {
     ReplicateChunkResponse {
         received,
-        done: false,
-        acknowledgement: Bytes::new(),
+        ..ReplicateChunkResponse::default()
     }
 }
 
@@ -234,6 +262,7 @@ fn done(length: u32, acknowledgement: Bytes) -> ReplicateChunkResponse {
         received: length,
         done: true,
         acknowledgement,
+        queued: false,
     }
 }
 

@@ -11,11 +11,16 @@
 //!
 //! The stall timeout runs only while the sender waits for the receiver: when the connection applies
 //! backpressure, and after all data was sent. Time spent waiting for the data source does not
-//! count.
+//! count. A receiver without free memory queues the replica, and each report that its queue has
+//! advanced is progress.
+//!
+//! The sender does not wait to be admitted while the connection has room for data that the receiver
+//! may leave unread; see [`Channel::reserve_unread`]. Otherwise it sends only the header first.
 
 use std::{
     convert::Infallible,
     future::pending,
+    pin::pin,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -32,11 +37,13 @@ use dfs_rpc::{
     transport::Channel,
 };
 use dfs_types::{ErrorCode, NodeId};
+use futures::future::poll_immediate;
 use parking_lot::Mutex;
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::{OwnedSemaphorePermit, mpsc, oneshot},
     time::{Instant, sleep},
 };
+use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
 use super::ingest::batch_bytes;
@@ -44,6 +51,8 @@ use crate::engine::ChunkInfo;
 
 /// gRPC path of the call.
 const PATH: &str = "/dfs.v1.ReplicationService/ReplicateChunk";
+/// The response header with which a receiver says that the replica has no memory yet.
+pub(super) const QUEUED_HEADER: &str = "dfs-queued";
 /// Maximum number of body frames queued for the connection. The HTTP/2 stream window bounds the
 /// rest.
 const FRAMES: usize = 8;
@@ -122,26 +131,33 @@ impl ReplicaProgress {
 /// [`ErrorCode::TimedOut`] if the receiver stalled; [`ErrorCode::Unavailable`] if `queue` closed
 /// early.
 pub async fn send(
-    mut channel: Channel,
+    channel: Channel,
     header: PutChunkHeader,
     queue: mpsc::Receiver<Vec<Bytes>>,
     policy: ReceiverTimeouts<'_>,
     on_progress: impl Fn(u32),
 ) -> Result<Bytes, RpcError> {
     let progress = ReplicaProgress::new();
+    let admission = ReplicaAdmission::default();
     let length = header.length;
     let (sender, body) = stream::body(FRAMES);
     let exchange = async {
         let receive = async {
-            let responses = stream::call(&mut channel, stream::request(PATH, body)).await?;
-            receive(responses, length, &progress, on_progress).await
+            let mut channel = channel.clone();
+            let request = stream::request(PATH, body);
+            let (headers, responses) = stream::call_with_headers(&mut channel, request).await?;
+            if !headers.contains_key(QUEUED_HEADER) {
+                progress.touch();
+                admission.admit();
+            }
+            receive(responses, length, &progress, &admission, on_progress).await
         };
         tokio::pin!(receive);
         tokio::select! {
             biased;
             // A result before all data was sent is a rejection.
             outcome = &mut receive => return outcome,
-            sent = send_data(sender, header, queue, &progress) => match sent {
+            sent = send_data(sender, &channel, header, queue, &progress, &admission) => match sent {
                 Ok(()) => {}
                 Err(SendDataError::Aborted) => {
                     return Err(RpcError::new(ErrorCode::Unavailable, "the sender aborted"));
@@ -206,6 +222,31 @@ pub(super) async fn await_receiver(
     }
 }
 
+/// Whether the receiver has memory for a streamed replica, and therefore reads its data.
+#[derive(Default)]
+struct ReplicaAdmission {
+    admitted: CancellationToken,
+    /// Covers the data that is sent before the admission.
+    unread: Mutex<Option<OwnedSemaphorePermit>>,
+}
+
+impl ReplicaAdmission {
+    fn admit(&self) {
+        self.admitted.cancel();
+        drop(self.unread.lock().take());
+    }
+
+    /// Waits until `length` bytes may be sent on `channel`. Must run in the same task as
+    /// [`Self::admit`].
+    async fn wait_to_send(&self, channel: &Channel, length: u32) {
+        tokio::select! {
+            biased;
+            () = self.admitted.cancelled() => {}
+            permit = channel.reserve_unread(length) => *self.unread.lock() = Some(permit),
+        }
+    }
+}
+
 enum SendDataError {
     Aborted,
     Closed,
@@ -213,15 +254,28 @@ enum SendDataError {
 
 async fn send_data(
     mut sender: BodySender,
+    channel: &Channel,
     header: PutChunkHeader,
     mut queue: mpsc::Receiver<Vec<Bytes>>,
     progress: &ReplicaProgress,
+    admission: &ReplicaAdmission,
 ) -> Result<(), SendDataError> {
-    let length = u64::from(header.length);
+    let length = header.length;
     let mut header = Some(header);
     let mut sent = 0;
-    while sent < length {
+    while sent < u64::from(length) {
         let batch = queue.recv().await.ok_or(SendDataError::Aborted)?;
+        if header.is_some() {
+            let mut may_send = pin!(admission.wait_to_send(channel, length));
+            if poll_immediate(&mut may_send).await.is_none() {
+                progress.set_awaiting_receiver(true);
+                sender
+                    .send::<PutChunkHeader>(header.take().as_ref(), Bytes::new())
+                    .await
+                    .map_err(|_| SendDataError::Closed)?;
+                may_send.await;
+            }
+        }
         sent += batch_bytes(&batch) as u64;
         for piece in batch {
             progress.set_awaiting_receiver(true);
@@ -241,6 +295,7 @@ async fn receive(
     responses: Body,
     length: u32,
     progress: &ReplicaProgress,
+    admission: &ReplicaAdmission,
     on_progress: impl Fn(u32),
 ) -> Result<Bytes, RpcError> {
     let mut responses = MessageReader::new(responses);
@@ -248,6 +303,10 @@ async fn receive(
         stream::read_message::<ReplicateChunkResponse>(&mut responses).await?
     {
         progress.touch();
+        if response.queued {
+            continue;
+        }
+        admission.admit();
         if response.done {
             return Ok(response.acknowledgement);
         }

@@ -419,6 +419,21 @@ async fn hung_replica_times_out_sooner_under_memory_contention() {
     }
 }
 
+/// The secondary has memory for one replica at a time, and the others would fill the window of the
+/// connection, so that the rest of the admitted one could not arrive.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queued_replicas_do_not_block_the_admitted_one() {
+    let a = TestNode::start(1, &["--stall-timeout", "10m"]).await;
+    let b = TestNode::start(2, &["--memory", "16M"]).await;
+    let data = content(4 << 20, 1);
+    let forward = [b.forward()];
+    let uploads = (0..8).map(|n| a.put(chunk_id(n), &data, &forward, 2));
+    for response in futures::future::join_all(uploads).await {
+        let response = response.expect("a response");
+        assert_eq!(response.stored.len(), 2, "{response:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn primary_with_full_disk_still_forwards() {
     let a = TestNode::start(1, &["--capacity", "1M", "--reserve", "0"]).await;

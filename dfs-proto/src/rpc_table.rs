@@ -153,6 +153,7 @@ pub static RPC_TABLE: &[RpcMethod] = rpc_table! {
     // Twice the size of the largest `StatChunks`.
     StorageService(512 << 10, []) {
         PutChunk: CHUNK_USERS, "store the chunk", Unmetered;
+        QueueUpload: CHUNK_USERS, "wait for a turn to store chunks", Unmetered;
         GetChunk: CHUNK_READERS, "read the chunk";
         DecodeChunk: CHUNK_USERS, "decode the chunk from its stripe";
         SalvageBlocks: STORAGE_NODES, "read the intact blocks of the chunk";

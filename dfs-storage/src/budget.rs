@@ -9,10 +9,12 @@
 //! whose budget they would fill. For the same reason, repair shares no budget with background jobs.
 //! These budgets come on top of the configured total, which most nodes never exceed.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use dfs_proto::v1::IoClass;
 use dfs_rpc::memory_budget::{MemoryBudget, WaitLimit};
+
+use crate::upload_queue::UploadQueue;
 
 /// When a request that is waiting for memory is rejected. The number of waiters also bounds the
 /// data that the transport has buffered for them.
@@ -39,7 +41,7 @@ pub(crate) fn replica_wait_limit(budget: &MemoryBudget, bytes: u64) -> WaitLimit
 /// The memory budgets of a storage node.
 #[derive(Debug)]
 pub(crate) struct NodeBudgets {
-    uploads: MemoryBudget,
+    uploads: Arc<UploadQueue>,
     replicas: MemoryBudget,
     repair_replicas: MemoryBudget,
     background_replicas: MemoryBudget,
@@ -51,11 +53,12 @@ pub(crate) struct NodeBudgets {
 
 impl NodeBudgets {
     /// Splits `total` bytes: 3/8 each for uploads and incoming replicas, the rest for reads. Each
-    /// of the other budgets is a further quarter.
+    /// of the other budgets is a further quarter. Uploads have a further eighth, which only a second
+    /// credential can use.
     pub(crate) fn new(total: u64) -> Self {
         let write_budget_bytes = total / 8 * 3;
         Self {
-            uploads: MemoryBudget::new(write_budget_bytes),
+            uploads: Arc::new(UploadQueue::new(total / 2, write_budget_bytes, WAIT_LIMIT)),
             replicas: MemoryBudget::new(write_budget_bytes),
             repair_replicas: MemoryBudget::new(total / 4),
             background_replicas: MemoryBudget::new(total / 4),
@@ -66,8 +69,8 @@ impl NodeBudgets {
         }
     }
 
-    /// Returns the budget for chunks that clients upload.
-    pub(crate) fn uploads(&self) -> &MemoryBudget {
+    /// Returns the queue that grants the memory for chunks that clients upload.
+    pub(crate) fn uploads(&self) -> &Arc<UploadQueue> {
         &self.uploads
     }
 

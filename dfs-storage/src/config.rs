@@ -59,8 +59,9 @@ pub struct Config {
     /// virtual disks, ZFS and Btrfs count as ssd]
     #[arg(long, value_name = "ssd|hdd", hide_possible_values = true)]
     pub disk_kind: Option<DiskKind>,
-    /// Memory for chunk data in flight, at least 16M. Repair, background jobs and degraded reads
-    /// may together take another 125 % of it [default: 128M for each data directory]
+    /// Memory for chunk data in flight, at least 16M. Repair, background jobs, degraded reads and
+    /// competing clients may together take another 138 % of it
+    /// [default: 128M for each data directory]
     #[arg(long, value_name = "SIZE")]
     pub memory: Option<ByteSize>,
     /// Abort a transfer with a peer or client that makes no progress for this long

@@ -10,6 +10,7 @@
 //! | [`engine`] | segments and chunk files on one volume |
 //! | [`volume`] | data directories, their identity and health |
 //! | [`scrub`], [`chunk_report`], `verify_queue` | progress of the scrub, and pending work |
+//! | `upload_queue`, `budget` | memory for chunk data, and the uploads that wait for it |
 //! | [`node`] | the components that services and tasks share |
 //! | [`service`] | gRPC services and the upload pipeline |
 //! | `tasks` | deletion, repair, compaction, stripe jobs, verification, scrub and the maintenance of volumes |
@@ -36,6 +37,7 @@ mod task_group;
 mod tasks;
 #[cfg(test)]
 mod test_support;
+mod upload_queue;
 mod verify_queue;
 pub mod volume;
 mod zombie_probe;

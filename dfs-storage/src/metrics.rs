@@ -41,6 +41,11 @@ pub(crate) fn register(registry: &mut Registry, node: &Arc<StorageNode>) {
         write_sync_metrics(collector, &node);
         write_io_metrics(collector, &node);
         write_queue_metrics(collector, &node);
+        let uploads = node.budgets().uploads();
+        let help = "Uploads that wait for their turn";
+        collector.gauge("dfs_storage_waiting_uploads", help, uploads.waiting());
+        let help = "Uploads that were refused because the node was busy";
+        collector.counter("dfs_storage_refused_uploads", help, uploads.refused());
         let stats = node.stats();
         collector.counter(
             "dfs_storage_written_bytes",

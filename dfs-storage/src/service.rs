@@ -97,6 +97,10 @@ impl RpcService for StorageServices {
                 let response = put::put_chunk(&self.writes, request).await;
                 response.unwrap_or_else(stream::error_response)
             }),
+            ("StorageService", "QueueUpload") => Box::pin(async move {
+                let response = put::queue_upload(self.writes.node(), request).await;
+                response.unwrap_or_else(stream::error_response)
+            }),
             ("StorageService", "GetChunk") => Box::pin(async move {
                 let response = get::get_chunk(self.writes.node(), request).await;
                 response.unwrap_or_else(stream::error_response)

@@ -1,5 +1,5 @@
-//! The `PutChunk`, `PutBatch`, `GetChunk`, `ReadBlocks`, `DecodeChunk` and `StatChunks` RPCs. Retries
-//! are up to the callers.
+//! The `QueueUpload`, `PutChunk`, `PutBatch`, `GetChunk`, `ReadBlocks`, `DecodeChunk` and `StatChunks`
+//! RPCs. Retries are up to the callers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,10 +20,13 @@ use dfs_types::{
     ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId, UploadId, credential::Capability,
 };
 use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::time::Instant;
 
 use crate::{
     hash::ChunkChecksums,
-    storage_pool::{InflightGuard, StorageNode, StoragePool},
+    meta_client::MetaClient,
+    storage_pool::{InflightGuard, SLOW_AFTER, StorageNode, StoragePool},
+    upload_window::WindowSlot,
 };
 
 /// Minimum transfer rate, in bytes per second. The transfer time at this rate is added to the RPC
@@ -153,11 +156,90 @@ pub(crate) fn transfer_timeout(rpc_timeout: Duration, bytes: u64) -> Duration {
     rpc_timeout + Duration::from_millis(bytes * 1000 / MIN_BYTES_PER_S)
 }
 
+/// An upload that may send its data.
+struct AdmittedUpload<'a> {
+    meta: &'a MetaClient,
+    slot: WindowSlot<'a>,
+    /// Starts after the wait in the queue, which says nothing about the node as a source of reads.
+    in_flight: InflightGuard,
+    queue_time: Duration,
+}
+
+/// Waits for the turn of the upload that `describe` returns, unless the window of `primary` has room.
+///
+/// # Errors
+/// The primary or the connection to it failed, or its queue did not advance for `timeout`.
+async fn admit<'a>(
+    meta: &'a MetaClient,
+    nodes: &StoragePool,
+    primary: &'a Arc<StorageNode>,
+    timeout: Duration,
+    describe: impl FnOnce() -> v1::PutBatchRequest,
+) -> Result<AdmittedUpload<'a>, RpcError> {
+    let slot = primary.upload_window().begin();
+    let started = Instant::now();
+    if slot.must_queue() {
+        // Boxed, so that the future of a small upload stays small.
+        match Box::pin(wait_in_queue(meta, nodes, primary, timeout, describe())).await {
+            Err(error) if error.code == ErrorCode::Incompatible => {
+                primary.upload_window().open_fully();
+            }
+            outcome => outcome?,
+        }
+    }
+    Ok(AdmittedUpload {
+        meta,
+        slot,
+        in_flight: primary.start_request(),
+        queue_time: started.elapsed(),
+    })
+}
+
+async fn wait_in_queue(
+    meta: &MetaClient,
+    nodes: &StoragePool,
+    primary: &StorageNode,
+    timeout: Duration,
+    upload: v1::PutBatchRequest,
+) -> Result<(), RpcError> {
+    let started = Instant::now();
+    let connection = nodes.connection(primary)?;
+    let body = stream::message_body(&v1::QueueUploadRequest {
+        upload: Some(upload),
+    });
+    let request = stream::request("/dfs.v1.StorageService/QueueUpload", body);
+    let mut channel = connection.channel.clone();
+    let call = stream::call(&mut channel, request);
+    let responses = nodes
+        .call_with_timeout(timeout, primary, &connection, call)
+        .await?;
+    let mut reader = stream::MessageReader::new(responses);
+    loop {
+        let next = stream::read_message::<v1::QueueUploadResponse>(&mut reader);
+        let response = nodes
+            .call_with_timeout(timeout, primary, &connection, next)
+            .await?;
+        if response.ok_or_else(no_response)?.admitted {
+            return Ok(());
+        }
+        meta.record_upload_queue_step();
+        if started.elapsed() >= SLOW_AFTER {
+            nodes.record_overload();
+        }
+    }
+}
+
+fn no_response() -> RpcError {
+    let message = "the node closed the stream without a response";
+    RpcError::new(ErrorCode::Indeterminate, message)
+}
+
 /// Streams a chunk to `primary`, which forwards it to the other nodes of `placement`.
 ///
 /// # Errors
 /// The primary or the connection to it failed.
 pub(crate) async fn put(
+    meta: &MetaClient,
     nodes: &StoragePool,
     primary: &Arc<StorageNode>,
     placement: &Placement,
@@ -165,7 +247,6 @@ pub(crate) async fn put(
     timeout: Duration,
     put: PutRequest,
 ) -> Result<PutOutcome, RpcError> {
-    let connection = nodes.connection(primary)?;
     let length = u32::try_from(put.data.len()).expect("chunks are shorter than 4 GiB");
     let (target, forward) = placement.split(primary.id);
     let header = v1::PutChunkHeader {
@@ -186,23 +267,21 @@ pub(crate) async fn put(
         may_use_reserve: false,
         io_class: v1::IoClass::Client.into(),
     };
-    let in_flight = primary.start_request();
+    let admitted = admit(meta, nodes, primary, timeout, || header.clone().into()).await?;
+    let connection = nodes.connection(primary)?;
     let body = stream::buffered_body(&header, put.data.clone(), &connection.traffic);
     let request = stream::request("/dfs.v1.StorageService/PutChunk", body);
     let mut channel = connection.channel.clone();
     let call = async {
         let mut reader = stream::MessageReader::new(stream::call(&mut channel, request).await?);
-        stream::read_message(&mut reader).await?.ok_or_else(|| {
-            RpcError::new(
-                ErrorCode::Indeterminate,
-                "the node closed the stream without a response",
-            )
-        })
+        stream::read_message(&mut reader)
+            .await?
+            .ok_or_else(no_response)
     };
     let response: v1::PutChunkResponse = nodes
         .call_with_timeout(timeout, primary, &connection, call)
         .await?;
-    Ok(put_outcomes(nodes, in_flight, placement, primary, &[&put], response)?.remove(0))
+    Ok(put_outcomes(nodes, admitted, placement, primary, &[&put], response)?.remove(0))
 }
 
 /// Sends small chunks that fit into one frame to `primary`, which forwards them to the other nodes
@@ -212,6 +291,7 @@ pub(crate) async fn put(
 /// # Errors
 /// The primary or the connection to it failed.
 pub(crate) async fn put_batch(
+    meta: &MetaClient,
     nodes: &StoragePool,
     primary: &Arc<StorageNode>,
     placement: &Placement,
@@ -220,7 +300,7 @@ pub(crate) async fn put_batch(
     puts: &[&PutRequest],
 ) -> Result<Option<Vec<PutOutcome>>, RpcError> {
     let (target, forward) = placement.split(primary.id);
-    let method = Method::PutBatch(v1::PutBatchRequest {
+    let request = v1::PutBatchRequest {
         cluster_id: convert::id_bytes(cluster_id.as_bytes()),
         node_id: target.node_id,
         address: target.address,
@@ -230,9 +310,10 @@ pub(crate) async fn put_batch(
         upload_limit: placement.upload_limit,
         chunks: puts.iter().map(|put| put.to_wire()).collect(),
         io_class: v1::IoClass::Client.into(),
-    });
+    };
+    let admitted = admit(meta, nodes, primary, timeout, || request.clone()).await?;
+    let method = Method::PutBatch(request);
     let data = puts.iter().map(|put| put.data.clone()).collect();
-    let in_flight = primary.start_request();
     let reply = match nodes.call_framed(timeout, primary, method, data).await {
         Ok(frame) => frame.message,
         Err(error) if error.code == ErrorCode::Overloaded => return Ok(None),
@@ -240,22 +321,26 @@ pub(crate) async fn put_batch(
     };
     match reply {
         Reply::PutBatch(response) => {
-            put_outcomes(nodes, in_flight, placement, primary, puts, response).map(Some)
+            put_outcomes(nodes, admitted, placement, primary, puts, response).map(Some)
         }
         Reply::Error(error) => Err(error.into()),
         _ => Err(mismatch()),
     }
 }
 
-/// Returns the outcome of each chunk of an upload, and records its duration.
+/// Returns the outcome of each chunk of an upload, and records its duration and whether the primary is
+/// busy.
 fn put_outcomes(
     nodes: &StoragePool,
-    in_flight: InflightGuard,
+    admitted: AdmittedUpload<'_>,
     placement: &Placement,
     primary: &StorageNode,
     puts: &[&PutRequest],
     response: v1::PutChunkResponse,
 ) -> Result<Vec<PutOutcome>, RpcError> {
+    if response.busy {
+        primary.upload_window().close();
+    }
     let chunks = puts.len();
     let quorum = placement.write_quorum as usize;
     let stored = placement.acknowledged_nodes(primary.id, puts, &response);
@@ -286,7 +371,12 @@ fn put_outcomes(
     if response.capabilities.len() != chunks {
         return Err(mismatch());
     }
-    nodes.record_upload_time(in_flight.record_success());
+    nodes.record_upload_time(admitted.queue_time + admitted.in_flight.record_success());
+    if response.busy {
+        admitted.meta.record_upload_queue_step();
+    } else {
+        admitted.slot.grow_window();
+    }
     let outcomes = response.capabilities.iter().map(|receipt| PutOutcome {
         receipt: Capability::from_wire(receipt),
         ..outcome.clone()

@@ -314,7 +314,8 @@ impl Client {
     }
 
     /// Returns whether a large commit of any file has taken a step within the last
-    /// [`Options::deadline`]. Saving the data of a failed file counts as one.
+    /// [`Options::deadline`]. Saving the data of a failed file counts as one, and so does an upload that
+    /// advances in the queue of a busy storage node.
     #[must_use]
     pub fn is_any_commit_advancing(&self) -> bool {
         self.meta().is_any_commit_advancing()

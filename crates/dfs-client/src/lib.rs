@@ -44,6 +44,7 @@ mod range_map;
 mod session;
 mod tasks;
 mod types;
+mod upload_window;
 
 // 2. Connections to the metadata nodes (`MetaClient`) and to the storage nodes (`StoragePool`).
 mod chunk;

@@ -156,6 +156,8 @@ pub(crate) struct MetaClient {
     last_retried: Mutex<Option<(Instant, RpcError)>>,
     /// When any commit that takes several requests has last got a response.
     last_commit_step: Mutex<Option<Instant>>,
+    /// When the queue of a busy storage node has last advanced for an upload of this client.
+    last_upload_queue_step: Mutex<Option<Instant>>,
 }
 
 impl MetaClient {
@@ -197,6 +199,7 @@ impl MetaClient {
             mutation_permits: Semaphore::new(MUTATIONS_MAX),
             last_retried: Mutex::default(),
             last_commit_step: Mutex::default(),
+            last_upload_queue_step: Mutex::default(),
         }))
     }
 
@@ -233,10 +236,16 @@ impl MetaClient {
         if position == 0 || self.log.processed() >= position {
             return Ok(());
         }
-        let drained = self.wait_within_deadline(Retry::UntilDeadline, self.log.wait_for(position));
-        Box::pin(drained)
-            .await
-            .ok_or_else(|| self.stalled("apply the logged changes".to_owned()))
+        loop {
+            let drained =
+                self.wait_within_deadline(Retry::UntilDeadline, self.log.wait_for(position));
+            match Box::pin(drained).await {
+                Some(()) => return Ok(()),
+                // The log includes the data of small files.
+                None if self.is_upload_queue_advancing() => {}
+                None => return Err(self.stalled("apply the logged changes".to_owned())),
+            }
+        }
     }
 
     /// Drains the log if the leader may lack a change for which `is_logged` holds.
@@ -455,9 +464,22 @@ impl MetaClient {
         *self.last_commit_step.lock() = Some(Instant::now());
     }
 
-    /// Returns whether that has happened within the last deadline.
+    /// Returns whether that has happened within the last deadline, or uploads are advancing in a queue.
     pub(crate) fn is_any_commit_advancing(&self) -> bool {
         let last_step = *self.last_commit_step.lock();
+        last_step.is_some_and(|at| at.elapsed() < self.options.deadline)
+            || self.is_upload_queue_advancing()
+    }
+
+    /// Records that a busy storage node has stored an upload of this client, or one that was ahead of it.
+    pub(crate) fn record_upload_queue_step(&self) {
+        *self.last_upload_queue_step.lock() = Some(Instant::now());
+    }
+
+    /// Returns whether that has happened within the last deadline. It is progress for every file, because
+    /// the uploads of all files wait for the same memory and permits.
+    pub(crate) fn is_upload_queue_advancing(&self) -> bool {
+        let last_step = *self.last_upload_queue_step.lock();
         last_step.is_some_and(|at| at.elapsed() < self.options.deadline)
     }
 

@@ -27,7 +27,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::framed_pool::FramedPools;
+use crate::{framed_pool::FramedPools, upload_window::UploadWindow};
 
 /// How long a node is avoided after a failure: about as long as the cluster takes to mark it
 /// suspect.
@@ -39,7 +39,7 @@ pub(crate) const HUNG_AFTER: Duration = Duration::from_millis(500);
 const CONNECTIONS_PER_NODE: usize = 2;
 /// Duration above which a chunk upload is slow, which indicates a slow link or overloaded storage
 /// nodes.
-const SLOW_AFTER: Duration = Duration::from_secs(2);
+pub(crate) const SLOW_AFTER: Duration = Duration::from_secs(2);
 /// Maximum concurrent uploads of large chunks or full batches while uploads are slow. Each incomplete
 /// upload holds memory on the storage nodes.
 const SLOW_UPLOADS_MAX: usize = 4;
@@ -71,6 +71,7 @@ pub(crate) struct StorageNode {
     pub(crate) traffic: TrafficCounter,
     inner: Mutex<StorageNodeState>,
     framed: FramedPools,
+    upload_window: UploadWindow,
     in_flight: AtomicUsize,
     next_connection: AtomicUsize,
 }
@@ -236,6 +237,12 @@ impl StoragePool {
             .store(time >= SLOW_AFTER, Ordering::Relaxed);
     }
 
+    /// Records that a node has refused an upload or keeps it waiting for long. Uploads then count as
+    /// slow, without waiting for one of them to finish.
+    pub(crate) fn record_overload(&self) {
+        self.uploads_are_slow.store(true, Ordering::Relaxed);
+    }
+
     /// Returns the most that one attempt of an upload may take, if its caller waits for `deadline`.
     ///
     /// While uploads are fast, an attempt that has taken half of the deadline has met a silent node, and the
@@ -384,6 +391,7 @@ impl StorageNode {
                 connections: None,
             }),
             framed: FramedPools::new(),
+            upload_window: UploadWindow::new(),
             in_flight: AtomicUsize::new(0),
             next_connection: AtomicUsize::new(0),
         }
@@ -404,6 +412,10 @@ impl StorageNode {
             inner.failed_at = None;
             inner.quorum_failed_at = None;
         }
+    }
+
+    pub(crate) fn upload_window(&self) -> &UploadWindow {
+        &self.upload_window
     }
 
     pub(crate) fn address(&self) -> Arc<str> {

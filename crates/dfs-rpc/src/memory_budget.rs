@@ -34,7 +34,8 @@ struct Accounting {
     used: AtomicU64,
     peak: AtomicU64,
     grants: AtomicU64,
-    waiters: AtomicUsize,
+    /// Common to a budget and its shares.
+    waiters: Arc<AtomicUsize>,
 }
 
 /// Bounds on waiting for memory; see [`MemoryBudget::acquire_within`].
@@ -75,12 +76,24 @@ impl MemoryBudget {
     /// Creates a budget of `bytes`, at least 1.
     #[must_use]
     pub fn new(bytes: u64) -> Self {
+        Self::with_waiters(bytes, Arc::default())
+    }
+
+    /// Creates a budget of `bytes` that limits one user of this budget. That user acquires from both,
+    /// and joins the permits with [`MemoryPermit::with_share`]. A request that waits for the share also
+    /// makes this budget [contended](Self::is_contended).
+    #[must_use]
+    pub fn share(&self, bytes: u64) -> Self {
+        Self::with_waiters(bytes, self.shared.waiters.clone())
+    }
+
+    fn with_waiters(bytes: u64, waiters: Arc<AtomicUsize>) -> Self {
         let shared = Arc::new(Accounting {
             unit_bytes: bytes.div_ceil(u32::MAX.into()).max(1),
             used: AtomicU64::new(0),
             peak: AtomicU64::new(0),
             grants: AtomicU64::new(0),
-            waiters: AtomicUsize::new(0),
+            waiters,
         });
         let units = u32::try_from(bytes / shared.unit_bytes)
             .unwrap_or(u32::MAX)
@@ -202,6 +215,7 @@ impl MemoryBudget {
             shared: self.shared.clone(),
             permit,
             bytes,
+            share: None,
         })))
     }
 }
@@ -241,9 +255,18 @@ struct Charge {
     /// `None` if the bytes were forced.
     permit: Option<OwnedSemaphorePermit>,
     bytes: u64,
+    share: Option<MemoryPermit>,
 }
 
 impl MemoryPermit {
+    /// Makes `share`, a permit for the same bytes from a [share](MemoryBudget::share), shrink and end
+    /// with this permit. The result must not be [merged](Self::merge).
+    #[must_use]
+    pub fn with_share(self, share: Self) -> Self {
+        self.0.lock().share = Some(share);
+        self
+    }
+
     /// Adds the bytes of `other`, which must come from the same budget.
     pub fn merge(&mut self, other: Self) {
         let mut ours = self.0.lock();
@@ -287,6 +310,9 @@ impl Charge {
             usize::try_from(bytes.div_ceil(self.shared.unit_bytes)).unwrap_or(usize::MAX);
         if let Some(permit) = &mut self.permit {
             drop(permit.split(permit.num_permits().saturating_sub(kept_units)));
+        }
+        if let Some(share) = &self.share {
+            share.0.lock().shrink_to(bytes);
         }
     }
 }
@@ -359,6 +385,18 @@ mod tests {
         assert!(budget.try_acquire(8).is_none() && budget.try_acquire(7).is_some());
         drop(permit);
         assert_eq!((budget.used(), budget.peak()), (0, 26));
+    }
+
+    #[test]
+    fn share_shrinks_and_ends_with_its_permit() {
+        let budget = MemoryBudget::new(10);
+        let share = budget.share(6);
+        let permit = budget.try_acquire(6).expect("free");
+        let permit = permit.with_share(share.try_acquire(6).expect("free"));
+        permit.downgrade().shrink_to(2);
+        assert_eq!((budget.used(), share.used()), (2, 2));
+        drop(permit);
+        assert!(share.try_acquire(6).is_some());
     }
 
     #[test]

@@ -184,6 +184,12 @@ impl<'a> StallTimeout<'a> {
         self.limit.saturating_sub(self.used + self.idle)
     }
 
+    /// Starts the limit anew, after progress that the traffic does not show.
+    pub fn restart(&mut self) {
+        self.used = Duration::ZERO;
+        self.idle = Duration::ZERO;
+    }
+
     /// Waits for `work`.
     ///
     /// # Errors

@@ -20,7 +20,9 @@ use dfs_types::{
 };
 
 use super::inflight_writes::WriteGuard;
-use crate::{engine::ChunkInfo, node::StorageNode, request_limit::RequestSlot};
+use crate::{
+    engine::ChunkInfo, node::StorageNode, request_limit::RequestSlot, upload_queue::UploaderId,
+};
 
 /// The sender of a chunk request.
 #[derive(Debug)]
@@ -52,6 +54,14 @@ impl Requester {
         match self {
             Self::StorageNode => requested,
             _ => IoClass::Client,
+        }
+    }
+
+    /// Returns whose share of the upload queue the sender uses.
+    pub(super) fn uploader_id(&self) -> UploaderId {
+        match self {
+            Self::StorageNode => None,
+            Self::User(caller) => Some(caller.credential().id),
         }
     }
 

@@ -157,7 +157,7 @@ impl FramedServer {
             }
             Method::PutBatch(request) => {
                 let upload = BatchUpload::admit(&writes, requester, request, data_bytes).await?;
-                let budget = node.budgets().uploads();
+                let budget = node.budgets().uploads().budget();
                 let data = ingest::receive_frame_data(node, budget, &mut self.connection).await?;
                 Reply::PutBatch(self.report_progress(upload.store(data)).await??)
             }

@@ -73,7 +73,7 @@ const CONTENDED_BATCH_FACTOR: u32 = 6;
 const TOO_SLOW: &str = "the sender is too slow, and other uploads need its memory";
 
 /// Memory that a small chunk needs in addition to its data, until it is stored.
-const CHUNK_OVERHEAD_BYTES: usize = 1 << 10;
+pub(super) const CHUNK_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// Maximum bytes of other chunks that may arrive on the connection between two pieces of a chunk.
 const INTERLEAVED_BYTES_MAX: u64 = 64 << 20;

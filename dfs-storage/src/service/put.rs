@@ -1,4 +1,6 @@
-//! `PutChunk` and `PutBatch`: receive an upload as its primary.
+//! `QueueUpload`, `PutChunk` and `PutBatch`: receive an upload as its primary.
+//!
+//! An upload first gets its memory from the [`UploadQueue`](crate::upload_queue::UploadQueue). Then:
 //!
 //! 1. Receive: data streams to the local volume and to all other replicas as it arrives. If the
 //!    client disconnects or the data is corrupt, every consumer discards it.
@@ -26,22 +28,25 @@ use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{
     convert::capability_to_wire,
     status::RpcError,
-    v1::{ForwardTo, IoClass, PutBatchRequest, PutChunkHeader, PutChunkResponse, ReplicaFailure},
+    v1::{
+        ForwardTo, IoClass, PutBatchRequest, PutChunkHeader, PutChunkResponse, QueueUploadRequest,
+        QueueUploadResponse, ReplicaFailure,
+    },
 };
 use dfs_rpc::{
     memory_budget::MemoryPermit,
     request_id,
     stall_timeout::TrafficCounter,
-    stream::{self, ChunkStreamReader},
+    stream::{self, BodySender, ChunkStreamReader, MessageReader},
     transport::Channel,
 };
-use dfs_types::{ErrorCode, NodeId, layout::PACKED_BYTES_LIMIT};
+use dfs_types::{ChunkId, ErrorCode, NodeId, layout::PACKED_BYTES_LIMIT};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use http::{Request, Response};
 use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot},
-    time::{Instant, timeout_at},
+    time::{Instant, timeout, timeout_at},
 };
 use tonic::body::Body;
 
@@ -57,11 +62,11 @@ use super::{
     write_path::WritePath,
 };
 use crate::{
-    budget::WAIT_LIMIT,
     engine::{ChunkInfo, SpaceClass, WholeChunk},
     node::StorageNode,
     request_limit::RequestSlot,
     stats::StreamGuard,
+    upload_queue::QueuedUpload,
 };
 
 /// Bounds for how long the response waits for replicas beyond the quorum. Within them, it waits for
@@ -73,6 +78,75 @@ const STRAGGLER_MAX: Duration = Duration::from_millis(20);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// While other uploads wait for memory, the stall timeout of a replica is divided by this.
 const CONTENDED_STALL_DIVISOR: u32 = 5;
+/// Reserved memory waits for its upload for the stall timeout divided by this. An upload that comes later
+/// is treated like one that has not queued.
+const RESERVATION_STALL_DIVISOR: u32 = 2;
+
+/// Queues an upload. The response reports the progress of the queue, and ends with the upload's turn.
+pub(super) async fn queue_upload(
+    node: &StorageNode,
+    request: Request<Body>,
+) -> Result<Response<Body>, RpcError> {
+    let requester = Requester::of(request.extensions())?;
+    // Not one of the credential's request slots: its reads must not be refused during a burst.
+    let place = node.budgets().uploads().enter(requester.uploader_id())?;
+    let traffic = super::traffic(&request);
+    let stall = node.transfers().stall;
+    let mut reader = MessageReader::new(request.into_body());
+    let message = stream::read_message::<QueueUploadRequest>(&mut reader);
+    let message = ingest::with_stall_timeout(&traffic, stall, message).await?;
+    let upload = message.and_then(|message| message.upload);
+    let upload = upload
+        .ok_or_else(|| RpcError::new(ErrorCode::InvalidArgument, "the request has no upload"))?;
+    let chunks = validate::chunks(node, &upload)?;
+    requester.check_write(node, "QueueUpload", &upload, &chunks)?;
+    let (responses, body) = stream::body(2);
+    let hold_time = stall / RESERVATION_STALL_DIVISOR;
+    let task = serve_queued(
+        place,
+        chunks[0].id,
+        memory_bytes(&chunks),
+        hold_time,
+        responses,
+    );
+    node.tasks().spawn_job(tracing::Span::current(), task);
+    Ok(stream::response(body))
+}
+
+/// Waits for the turn of an upload, and then keeps its memory for at most `hold_time`.
+async fn serve_queued(
+    place: QueuedUpload,
+    first_chunk: ChunkId,
+    bytes: u64,
+    hold_time: Duration,
+    mut responses: BodySender,
+) {
+    let admission = place.reserve(first_chunk, bytes);
+    let advances = || place.queue().stored();
+    let report = QueueUploadResponse { admitted: false };
+    let outcome = ingest::wait_in_queue(admission, advances, &mut responses, &report).await;
+    let Ok(reservation) = outcome else {
+        return tracing::debug!("a queued upload was cancelled");
+    };
+    let hand_over = async move {
+        let admitted = QueueUploadResponse { admitted: true };
+        if responses.send_message(&admitted).await.is_ok() {
+            // The client need not wait for the end of the stream.
+            let _ = responses.finish().await;
+            reservation.wait_until_claimed().await;
+        }
+    };
+    if timeout(hold_time, hand_over).await.is_err() {
+        tracing::debug!("a queued upload did not use its turn");
+    }
+}
+
+/// Returns the memory that an upload of `chunks` needs, in bytes.
+fn memory_bytes(chunks: &[ChunkInfo]) -> u64 {
+    let data_bytes: u64 = chunks.iter().map(|chunk| u64::from(chunk.length)).sum();
+    let small = chunks.iter().filter(|c| c.length < PACKED_BYTES_LIMIT);
+    data_bytes + (small.count() * ingest::CHUNK_OVERHEAD_BYTES) as u64
+}
 
 pub(super) async fn put_chunk(
     writes: &WritePath,
@@ -104,9 +178,9 @@ async fn handle(
         .iter()
         .map(|to| node.peers(checked.class).get(&to.address))
         .collect::<Result<Vec<_>, _>>()?;
-    let budget = node.budgets().uploads();
+    let budget = node.budgets().uploads().budget();
     let permit = match checked.class {
-        IoClass::Client => budget.acquire_within(length.into(), WAIT_LIMIT).await?,
+        IoClass::Client => checked.acquire_memory(node, requester).await?,
         // A job has reserved the memory of its chunk. It may wait long for the disk, and would keep
         // that of clients meanwhile.
         _ => budget.force(0),
@@ -163,6 +237,18 @@ impl CheckedUpload {
             quorum,
         })
     }
+
+    async fn acquire_memory(
+        &self,
+        node: &StorageNode,
+        requester: &Requester,
+    ) -> Result<MemoryPermit, RpcError> {
+        let queue = node.budgets().uploads();
+        let bytes = memory_bytes(&self.chunks);
+        queue
+            .admit(requester.uploader_id(), self.chunks[0].id, bytes)
+            .await
+    }
 }
 
 /// A `PutBatch` request whose data may be received.
@@ -186,8 +272,7 @@ impl<'a> BatchUpload<'a> {
         let slot = requester.admit(writes.node())?;
         validate::batch_size(slice::from_ref(&request), data_bytes)?;
         let checked = CheckedUpload::new(writes, requester, "PutBatch", &request)?;
-        let budget = writes.node().budgets().uploads();
-        let memory = ingest::acquire_batch_memory(budget, checked.chunks.len(), data_bytes).await?;
+        let memory = Arc::new(checked.acquire_memory(writes.node(), requester).await?);
         Ok(Self {
             writes,
             requester,
@@ -375,6 +460,7 @@ impl PrimaryUpload {
             return self.quorum_failure_response();
         }
         failpoint::hit(Failpoint::QuorumStored);
+        self.node.budgets().uploads().record_stored();
         let mut response = self.response();
         for (chunk, guard) in self.chunks.iter().zip(&self.guards) {
             guard.mark_acknowledged();
@@ -498,6 +584,7 @@ impl PrimaryUpload {
                 .collect(),
             pending: self.pending.iter().map(|node| node.0).collect(),
             capabilities: Vec::new(),
+            busy: self.node.budgets().uploads().budget().is_contended(),
         }
     }
 
@@ -564,7 +651,10 @@ async fn forward_stream(
 
 fn receiver_timeouts(node: &StorageNode, class: IoClass) -> ReceiverTimeouts<'_> {
     let timeout = node.transfers().stall;
-    let contended = (node.budgets().uploads(), timeout / CONTENDED_STALL_DIVISOR);
+    let contended = (
+        node.budgets().uploads().budget(),
+        timeout / CONTENDED_STALL_DIVISOR,
+    );
     ReceiverTimeouts {
         timeout,
         contended: (class == IoClass::Client).then_some(contended),

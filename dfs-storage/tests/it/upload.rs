@@ -6,7 +6,10 @@ use bytes::Bytes;
 use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
-    v1::{DeleteChunkRequest, PutChunkHeader, PutChunkResponse, VerifyChunkRequest},
+    v1::{
+        DeleteChunkRequest, PutChunkHeader, PutChunkResponse, QueueUploadRequest,
+        VerifyChunkRequest, storage_service_client::StorageServiceClient,
+    },
 };
 use dfs_rpc::memory_budget::MemoryBudget;
 use dfs_rpc::{
@@ -21,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::harness::{
     ADMIN, CLUSTER, NOWHERE, TestNode, chunk_file, chunk_id, content, eventually, hung_peer,
-    node_credentials, put_batch, stat_request, stuck_peer, target,
+    node_credentials, put_batch, put_stream, stat_request, stuck_peer, target,
 };
 
 async fn start_three_nodes() -> [TestNode; 3] {
@@ -419,6 +422,52 @@ async fn hung_replica_times_out_sooner_under_memory_contention() {
     }
 }
 
+/// Waits for the turn of the upload with `header`.
+async fn queue_upload(channel: Channel, header: &PutChunkHeader) -> Result<(), RpcError> {
+    let request = QueueUploadRequest {
+        upload: Some(header.clone().into()),
+    };
+    let mut control = StorageServiceClient::new(channel);
+    let mut responses = control.queue_upload(request).await?.into_inner();
+    while !responses.message().await?.expect("a response").admitted {}
+    Ok(())
+}
+
+/// The memory fits 24 of the uploads, and only 64 more could wait without queueing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queued_uploads_are_not_refused() {
+    let a = &TestNode::start(1, &["--memory", "16M", "--stall-timeout", "10m"]).await;
+    let data = &content(256 << 10, 1);
+    let channel = &a.channel();
+    let uploads = (0..100).map(|n| async move {
+        let header = a.header(chunk_id(n), data, &[], 1);
+        queue_upload(channel.clone(), &header).await?;
+        put_stream(channel.clone(), &header, data.clone()).await
+    });
+    for response in futures::future::join_all(uploads).await {
+        assert_eq!(response.expect("stored").stored, [1]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reservation_needs_a_capability_and_expires() {
+    let a = TestNode::start(1, &["--memory", "16M", "--stall-timeout", "200ms"]).await;
+    // Each reservation takes the whole share of the credential.
+    let data = content(6 << 20, 1);
+    let mut header = a.header(chunk_id(1), &data, &[], 1);
+    queue_upload(a.channel(), &header)
+        .await
+        .expect("the node is idle");
+    queue_upload(a.channel(), &header)
+        .await
+        .expect("the first expires");
+    header.capability = Bytes::new();
+    let error = queue_upload(a.channel(), &header)
+        .await
+        .expect_err("denied");
+    assert_eq!(error.code, ErrorCode::PermissionDenied);
+}
+
 /// The secondary has memory for one replica at a time, and the others would fill the window of the
 /// connection, so that the rest of the admitted one could not arrive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -694,6 +743,7 @@ async fn malformed_requests_are_rejected() {
     let a = TestNode::start(1, &[]).await;
     for path in [
         "/dfs.v1.StorageService/PutChunk",
+        "/dfs.v1.StorageService/QueueUpload",
         "/dfs.v1.StorageService/GetChunk",
         "/dfs.v1.ReplicationService/ReplicateChunk",
         "/dfs.v1.ReplicationService/Nothing",

@@ -1,5 +1,8 @@
 //! Uploads one chunk to a write quorum of nodes, retrying with new placements until the deadline.
 //!
+//! The deadline measures a lack of progress: it begins anew while uploads advance in the queue of a busy
+//! node.
+//!
 //! A large chunk is streamed. The concurrent attempts of small chunks of one subvolume form a batch,
 //! which takes one placement and one request, and costs each replica one sync.
 
@@ -18,7 +21,7 @@ use dfs_rpc::AttemptLog;
 use dfs_rpc::{
     backoff::Backoff,
     batcher::{BatchSize, BatchWrites, WriteBatcher},
-    stall_timeout::StallTimeout,
+    stall_timeout::{StallTimeout, TimeoutError},
 };
 use dfs_types::{
     ChunkRef, ClusterId, ErrorCode, NodeId, SubvolumeId, UploadId, layout::PACKED_BYTES_LIMIT,
@@ -106,6 +109,26 @@ impl ChunkWriter {
         }
     }
 
+    /// Awaits `work` within `timeout`, which begins anew while uploads advance in a queue.
+    async fn wait_while_queued<T>(
+        &self,
+        timeout: &mut StallTimeout<'_>,
+        work: impl Future<Output = T>,
+    ) -> Result<T, TimeoutError> {
+        let mut work = std::pin::pin!(work);
+        loop {
+            let outcome = timeout.wait(&mut work).await;
+            if !self.meta.is_upload_queue_advancing() {
+                return outcome;
+            }
+            // Also after `work` has ended: an attempt that fails after a long wait needs time for another.
+            timeout.restart();
+            if outcome.is_ok() {
+                return outcome;
+            }
+        }
+    }
+
     /// Sets aside the space for storing `data` as one chunk.
     ///
     /// # Errors
@@ -179,9 +202,9 @@ impl ChunkWriter {
     ) -> Result<ChunkRef, Error> {
         let options = self.meta.options();
         let attempt_timeout = self.sender.attempt_timeout(data.len());
+        let mut backlog_timeout = self.stall_timeout(options.deadline);
         let _turn = self
-            .stall_timeout(options.deadline)
-            .wait(self.storage.upload_permit(data.len()))
+            .wait_while_queued(&mut backlog_timeout, self.storage.upload_permit(data.len()))
             .await
             .map_err(|source| Error::UploadBacklog { index, source })?;
         // Leaves time for a second attempt if the first one meets a node that does not answer.
@@ -202,7 +225,8 @@ impl ChunkWriter {
                 index,
                 attempt: rand::random(),
             };
-            let attempt = stall_timeout.wait(state.attempt(id, data, sums)).await;
+            let attempt = state.attempt(id, data, sums);
+            let attempt = self.wait_while_queued(&mut stall_timeout, attempt).await;
             let error = match attempt.unwrap_or_else(|late| Ok(Err(late.into())))? {
                 Ok(stored) => {
                     let length = u32::try_from(data.len()).expect("chunks are shorter than 4 GiB");
@@ -294,6 +318,7 @@ impl PutSender {
         let (placement, primary) = self.place(subvolume).await?;
         let timeout = self.attempt_timeout(put.data.len());
         let outcome = chunk::put(
+            &self.meta,
             &self.storage,
             &primary,
             &placement,
@@ -323,7 +348,9 @@ impl PutSender {
         let puts: Vec<&PutRequest> = batch.iter().collect();
         let timeout = self.attempt_timeout(puts.iter().map(|put| put.data.len()).sum());
         let nodes = &self.storage;
-        let sent = chunk::put_batch(nodes, &primary, &placement, cluster_id, timeout, &puts);
+        let sent = chunk::put_batch(
+            &self.meta, nodes, &primary, &placement, cluster_id, timeout, &puts,
+        );
         let outcomes = match sent.await {
             Ok(Some(outcomes)) => outcomes.into_iter().map(Ok).collect(),
             Ok(None) => return vec![BatchReply::NoConnection; batch.len()],
@@ -452,7 +479,18 @@ impl ChunkUpload<'_> {
             }
             // The node is healthy, and accepts a retry once it has credited earlier uploads.
             Err(error) if error.code == ErrorCode::QuotaExceeded => Err(error),
+            // The node is healthy too. Avoiding it would only move the burst, and reads, to the others.
+            Err(error) if error.code == ErrorCode::Overloaded => {
+                primary.upload_window().close();
+                nodes.record_overload();
+                self.tried.record(&primary.address(), &error);
+                Err(error)
+            }
             Err(error) => {
+                // The node may have been too busy. In its queue, the next upload can tell.
+                if error.code == ErrorCode::TimedOut {
+                    primary.upload_window().close();
+                }
                 nodes.record_failure(primary.id);
                 self.no_space |= error.code == ErrorCode::NoSpace;
                 self.tried.record(&primary.address(), &error);

@@ -66,6 +66,8 @@ pub(crate) enum Fault {
     HoldRequest,
     /// Forwards the request, and delays the response until [`Proxy::heal`].
     HoldResponse,
+    /// Answers `QueueUpload` like a node whose queue advances for this long.
+    Queue(Duration),
     /// Flips the last bit of the response.
     CorruptResponse,
     /// Replaces the capabilities in a layout with genuine ones that have expired.
@@ -74,6 +76,21 @@ pub(crate) enum Fault {
     InventReplicas,
     /// Changes the data of a `ReplicateBatch` without changing its CRCs.
     AlterReplicas,
+}
+
+fn advancing_queue(time: Duration) -> http::Response<Body> {
+    const REPORTS: u32 = 50;
+    let (mut responses, body) = stream::body(2);
+    tokio::spawn(async move {
+        for report in 1..=REPORTS {
+            tokio::time::sleep(time / REPORTS).await;
+            let admitted = report == REPORTS;
+            let response = v1::QueueUploadResponse { admitted };
+            responses.send_message(&response).await?;
+        }
+        responses.finish().await
+    });
+    stream::response(body)
 }
 
 struct Rule {
@@ -211,6 +228,7 @@ impl Proxy {
         match fault {
             Some(Fault::Reject(code)) => return Err(RpcError::from(code).into()),
             Some(Fault::HoldRequest) => healed.changed().await.expect("the proxy exists"),
+            Some(Fault::Queue(time)) => return Ok(advancing_queue(time)),
             _ => {}
         }
         let response = self

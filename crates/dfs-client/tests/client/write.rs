@@ -451,6 +451,54 @@ async fn small_upload_is_streamed_if_framed_connections_are_refused() {
     assert_eq!(content(&dfs, file.ino()).await, b"data");
 }
 
+/// Makes each node refuse its first upload, and answer `QueueUpload` with `fault`.
+fn overload(cluster: &Cluster, fault: Fault) {
+    for node in &cluster.storage {
+        node.inject("PutChunk", Fault::Reject(ErrorCode::Overloaded), 1);
+    }
+    cluster.inject_storage("QueueUpload", fault);
+}
+
+fn queued_uploads(cluster: &Cluster) -> usize {
+    let calls = cluster.storage.iter().map(|node| node.calls("QueueUpload"));
+    calls.sum()
+}
+
+#[tokio::test]
+async fn commit_waits_beyond_its_deadline_in_a_queue_that_advances() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect_impatient().await;
+    let file = put(&dfs, "f", b"old").await;
+    assert_eq!(queued_uploads(&cluster), 0, "the nodes are idle");
+    overload(&cluster, Fault::Queue(SHORT_DEADLINE * 5 / 2));
+    file.write_at(0, b"new").await.expect("written");
+    commit(&file).await;
+    assert_eq!((queued_uploads(&cluster), dfs.avoided_nodes()), (1, 0));
+    assert_eq!(content(&dfs, file.ino()).await, b"new");
+}
+
+#[tokio::test]
+async fn commit_times_out_in_a_queue_that_is_stuck() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect_impatient().await;
+    let file = put(&dfs, "f", b"old").await;
+    overload(&cluster, Fault::HoldRequest);
+    file.write_at(0, b"new").await.expect("written");
+    let error = file.commit(CommitMode::Foreground).await;
+    let error = error.expect_err("stuck");
+    assert!(matches!(error, Error::Stalled { .. }), "{error}");
+}
+
+#[tokio::test]
+async fn refused_upload_is_retried_on_a_node_without_a_queue() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    overload(&cluster, Fault::Reject(ErrorCode::Incompatible));
+    let file = put(&dfs, "f", b"data").await;
+    assert_eq!(queued_uploads(&cluster), 1);
+    assert_eq!(content(&dfs, file.ino()).await, b"data");
+}
+
 #[tokio::test]
 async fn failed_primary_is_retried_with_a_new_chunk_id() {
     for fault in [Fault::LoseResponse, Fault::Reject(ErrorCode::Io)] {

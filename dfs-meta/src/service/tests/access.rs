@@ -906,6 +906,7 @@ impl Attacker {
             // A storage node knows neither files nor scopes. It requires a capability, which the leader
             // issues only in response to the RPCs above.
             "StorageService/PutChunk"
+            | "StorageService/QueueUpload"
             | "StorageService/GetChunk"
             | "StorageService/DecodeChunk"
             | "StorageService/OpenChunk"

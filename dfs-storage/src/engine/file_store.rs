@@ -153,6 +153,11 @@ impl FileStore {
         self.totals.has_work()
     }
 
+    /// See [`FileCounter::take_suspects`].
+    pub(super) fn take_suspects(&self) -> Vec<ChunkId> {
+        self.totals.take_suspects()
+    }
+
     /// See [`FileCounter::step`].
     pub(super) fn count(&self) -> Result<(), EngineError> {
         self.record_unreadable(self.totals.step())

@@ -240,6 +240,12 @@ impl VolumeEngine {
         self.files.count()
     }
 
+    /// Returns the chunks whose files the count has found since the last call to look truncated or
+    /// inaccessible, without I/O. They may be intact.
+    pub(crate) fn take_suspects(&self) -> Vec<ChunkId> {
+        self.files.take_suspects()
+    }
+
     /// Returns `false` if the volume is known not to have the chunk, without I/O. The answer is wrong
     /// for a file that was added externally and has not been listed since.
     #[must_use]

@@ -239,9 +239,18 @@ pub(crate) fn storable_bytes(candidates: &[Candidate], rules: PlacementRules<'_>
     // A dead node counts here, because repair adds its replicas when it returns. Otherwise its death
     // would stop all writes if one of the remaining hosts is full. A node without a working disk has no
     // such prospect, and the chunks do without it.
+    //
+    // A node that is down deletes nothing and keeps the usage that it last reported. If that usage
+    // counted, a node that was full would stop all writes until its return, whatever is deleted meanwhile.
+    let future_bytes = |c: &Candidate| match c.state {
+        NodeState::Dead | NodeState::Maintenance => {
+            c.capacity_bytes.saturating_sub(rules.reserve_bytes)
+        }
+        _ => free_bytes(c),
+    };
     let nodes: Vec<(&str, u64)> = (candidates.iter())
         .filter(|c| c.is_staying() && c.capacity_bytes > 0)
-        .map(|c| (c.host.as_str(), free_bytes(c)))
+        .map(|c| (c.host.as_str(), future_bytes(c)))
         .collect();
     with_quorum.min(UsableSpace::of_replicas(&nodes, rules.replication).data_bytes())
 }
@@ -596,6 +605,16 @@ mod tests {
             40 << 30,
             "its disks have failed"
         );
+    }
+
+    #[test]
+    fn host_that_was_full_when_it_went_down_does_not_end_grants() {
+        for state in [NodeState::Dead, NodeState::Maintenance] {
+            let mut nodes = cluster(3, 40);
+            nodes[0].used_bytes = nodes[0].capacity_bytes;
+            nodes[0].state = state;
+            assert_eq!(storable_bytes(&nodes, rules()), 40 << 30, "{state:?}");
+        }
     }
 
     #[test]

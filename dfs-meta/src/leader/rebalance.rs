@@ -461,7 +461,12 @@ impl Rebalancer {
 
     /// Judges the chunks that have changed since the last round, and the next batch of the scan.
     fn audit_placement(&self) {
-        let RebalancerState { planner, audit, .. } = &mut *self.state.lock();
+        let RebalancerState {
+            planner,
+            usage,
+            audit,
+            ..
+        } = &mut *self.state.lock();
         let view = self.view();
         let chunks = view.metadata.chunks();
         let has_space = |node: &Candidate| self.has_space(&view, node);
@@ -474,8 +479,18 @@ impl Rebalancer {
         if changed.is_empty() && !audit.is_scanning() {
             return;
         }
-        let usage = view.projected_usage(planner);
-        let topology = Topology::new(&view.candidates, &usage, has_space);
+        // Computing the usage reads the record of every move, which is too slow for each status request
+        // and each step of a scan. That of the last tick will do, unless it has other nodes: a target
+        // that it lacks would make a misplaced chunk look spread, and nothing would judge it again.
+        let in_service = view
+            .candidates
+            .iter()
+            .filter(|node| node.state == NodeState::Alive && node.capacity_bytes > 0);
+        let known = usage.nodes().iter().map(|node| node.node);
+        if !known.eq(in_service.map(|node| node.id)) {
+            *usage = view.projected_usage(planner);
+        }
+        let topology = Topology::new(&view.candidates, usage, has_space);
         audit.update(&view.judge(&topology, changed), self.term.now_ns());
         if !audit.is_scanning() {
             return;

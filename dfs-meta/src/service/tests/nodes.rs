@@ -35,6 +35,7 @@ struct FakeStorageNode {
     meta: MetadataServiceClient<Channel>,
     number: u8,
     rack: String,
+    class: String,
     id: u32,
     incarnation: u64,
     used_bytes: u64,
@@ -78,6 +79,7 @@ impl FakeStorageNode {
             meta: cluster.storage(number),
             number,
             rack: String::new(),
+            class: String::new(),
             id: 0,
             incarnation: 1,
             used_bytes: 0,
@@ -115,6 +117,7 @@ impl FakeStorageNode {
             name: format!("storage-{}", self.number),
             address: format!("127.0.0.1:{}", 5000 + u16::from(self.number)),
             rack: self.rack.clone(),
+            class: self.class.clone(),
             capacity_bytes: CAPACITY,
             used_bytes: self.used_bytes,
             incarnation: self.incarnation,
@@ -230,6 +233,7 @@ impl FakeStorageNode {
             disk_events: std::mem::take(&mut self.disk_events),
             applied_scrub_command: self.scrub_seq,
             disks: vec![self.disk()],
+            class: self.class.clone(),
             seen: self.seen,
             ..Default::default()
         };

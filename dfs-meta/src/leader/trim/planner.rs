@@ -409,6 +409,15 @@ mod tests {
         );
     }
 
+    #[test]
+    fn one_node_displaces_no_second_member_of_a_stripe() {
+        // Node 8 has displaced the member 4 by claiming a rack of its own, and now claims the member 5.
+        let (stripe, mut nodes) = across_racks([&[8], &[3, 8]]);
+        nodes.push(node(8, Alive, "d", 0));
+        let trim = plan_member(&stripe, 5, &nodes, TrimPreference::default());
+        assert_eq!(trim.map(|trim| trim.victim), Some(NodeId(8)));
+    }
+
     proptest! {
         #[test]
         fn trim_leaves_target_number_of_live_replicas(

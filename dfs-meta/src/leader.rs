@@ -79,6 +79,8 @@ mod locks;
 pub(crate) mod node_admin;
 mod pause;
 pub(crate) mod placement;
+#[cfg(test)]
+mod planner_tests;
 pub(crate) mod rebalance;
 pub(crate) mod redundancy;
 pub(crate) mod registration;

@@ -35,8 +35,7 @@ use dfs_proto::{status::RpcError, v1};
 use dfs_types::{ChunkId, NodeId, layout::Replicas, node::NodeState};
 use parking_lot::Mutex;
 
-pub(super) use self::planner::PreferredVictim;
-use self::planner::TrimPreference;
+pub(super) use self::planner::{PreferredVictim, TrimPreference};
 use super::{
     chunk_reports::ChunkReportScheduler,
     events::EventRecorder,
@@ -313,7 +312,7 @@ impl ReplicaTrimmer {
 
 /// Returns the trim of all excess replicas of a replicated chunk. Only the replicas that remain are
 /// read, and only once.
-fn plan_all_excess(
+pub(super) fn plan_all_excess(
     replicas: &[NodeId],
     wanted: u32,
     candidates: &[Candidate],

@@ -184,13 +184,13 @@ pub(crate) enum RepairWait {
 }
 
 /// The inputs of planning, other than the chunk.
-pub(super) struct RepairPlanner<'a> {
-    pub(super) settings: &'a LeaderSettings,
-    pub(super) table: &'a JobTable,
-    pub(super) candidates: &'a [Candidate],
+pub(in crate::leader) struct RepairPlanner<'a> {
+    pub(in crate::leader) settings: &'a LeaderSettings,
+    pub(in crate::leader) table: &'a JobTable,
+    pub(in crate::leader) candidates: &'a [Candidate],
     /// Returns whether the metadata has a pending delete of a chunk on a node. It may read the disk.
-    pub(super) is_pending_delete: &'a dyn Fn(NodeId, ChunkId) -> bool,
-    pub(super) now: Instant,
+    pub(in crate::leader) is_pending_delete: &'a dyn Fn(NodeId, ChunkId) -> bool,
+    pub(in crate::leader) now: Instant,
 }
 
 impl RepairPlanner<'_> {
@@ -210,7 +210,7 @@ impl RepairPlanner<'_> {
     }
 
     /// Returns the copy that a chunk needs, or why the chunk must wait.
-    pub(super) fn plan_repair(
+    pub(in crate::leader) fn plan_repair(
         &self,
         request: &RepairRequest,
         rng: &mut impl Rng,

@@ -38,11 +38,11 @@ impl PreferredVictim {
 
 /// What decides between the replicas of a chunk, apart from the nodes.
 #[derive(Clone, Copy, Default)]
-pub(super) struct TrimPreference {
+pub(in crate::leader) struct TrimPreference {
     /// The replica that is deleted unless the chunk is safer with it than with another.
-    pub(super) victim: Option<PreferredVictim>,
+    pub(in crate::leader) victim: Option<PreferredVictim>,
     /// The storage class on which the chunk belongs.
-    pub(super) class: Option<StorageClass>,
+    pub(in crate::leader) class: Option<StorageClass>,
 }
 
 /// Rank of a replica for deletion; the highest score is deleted. The field order is the policy.

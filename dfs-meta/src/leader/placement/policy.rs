@@ -270,7 +270,7 @@ pub(crate) fn choose_target<'a, R: Rng>(
     let counted_replicas = replica_nodes
         .iter()
         .copied()
-        .filter(|h| h.state != NodeState::Dead && !h.draining);
+        .filter(|h| !h.is_gone() && !h.draining);
     let ranked = others
         .into_iter()
         .filter(|c| c.state == NodeState::Alive && c.has_space(rules.bytes, rules.reserve_bytes))
@@ -764,6 +764,40 @@ mod tests {
             best(&fourth(Availability::No)),
             (NodeId(3), Availability::Now)
         );
+    }
+
+    #[test]
+    fn replica_on_removed_node_does_not_occupy_its_rack_and_host() {
+        let on_host = |id: u32, rack: &str, host: &str| Candidate {
+            host: host.into(),
+            ..node(id, rack)
+        };
+        let nodes = [
+            Candidate {
+                state: NodeState::Decommissioned,
+                ..on_host(1, "a", "a1")
+            },
+            on_host(2, "b", "b1"),
+            on_host(3, "c", "c1"),
+            on_host(4, "a", "a1"),
+            on_host(5, "b", "b2"),
+        ];
+        let rules = TargetRules {
+            bytes: CHUNK,
+            reserve_bytes: 0,
+            class: None,
+            needs_own_host: true,
+        };
+        let replicas = [1, 2, 3].map(NodeId);
+        let best = choose_target(
+            &nodes,
+            &replicas,
+            rules,
+            &|_| Availability::Now,
+            &|_| 0,
+            &mut rng(),
+        );
+        assert_eq!(best.map(|(node, _)| node.id), Some(NodeId(4)));
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! acknowledged must be readable (`audit`). The histories of the register workload must be
 //! linearizable (`checker`). In [`run`], two S3 gateways suffer the same faults, and that workload
 //! uses them as well as the mounts. In every run, chunks move between storage classes and files
-//! expire (`lifecycle`).
+//! expire (`lifecycle`), and the storage nodes are uneven and partly full (`growth`).
 //!
 //! During faults, operations may fail, but only within their deadline. The following always fail
 //! the test: corrupt data, loss of acknowledged data, operations that exceed their deadline,
@@ -23,6 +23,7 @@ mod checker;
 pub mod copies;
 mod damage;
 pub mod gray;
+mod growth;
 pub mod journal;
 mod lifecycle;
 mod nemesis;
@@ -45,7 +46,7 @@ use crate::Cluster;
 /// Settings of a run.
 #[derive(Clone, Debug)]
 pub struct ChaosSettings {
-    /// Seed of the first round. Each further round adds 1.
+    /// Seed of the first round. Each further round adds 1. It also selects the disks of the cluster.
     pub seed: u64,
     /// Number of rounds on the same cluster.
     pub rounds: u64,
@@ -154,8 +155,6 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `timeout` option of the mounts under gray faults. It is longer than the pause that a failover
 /// or a sick mount may cause, but shorter than many faults, so waiting for a fault to end is an error.
 const GRAY_MOUNT_TIMEOUT: Duration = Duration::from_secs(8);
-/// Capacity of each storage node under gray faults, small enough to be filled within seconds.
-const GRAY_STORAGE_CAPACITY: &str = "256M";
 /// Number of mounts.
 const MOUNT_COUNT: usize = 3;
 /// Number of S3 gateways in [`FaultMode::Mixed`].
@@ -215,15 +214,14 @@ fn run_in_mode(settings: &ChaosSettings, mode: FaultMode) -> Result<ChaosReport>
     let (builder, timeout) = match mode {
         FaultMode::Mixed => (builder.gateways(GATEWAY_COUNT), MOUNT_TIMEOUT),
         FaultMode::Copies => (builder, MOUNT_TIMEOUT),
-        FaultMode::Gray => (
-            builder.storage_flag("--capacity", GRAY_STORAGE_CAPACITY),
-            GRAY_MOUNT_TIMEOUT,
-        ),
+        FaultMode::Gray => (builder, GRAY_MOUNT_TIMEOUT),
     };
     let mut cluster = builder.build()?;
     for (name, bytes) in SMALL_DISKS {
         cluster.small_disk(name, bytes)?;
     }
+    let hardware = growth::StorageHardware::new(&cluster, settings.seed, mode);
+    hardware.install_first_disks(&mut cluster)?;
     cluster.start_all().context("start")?;
     let options = format!("timeout={}s", timeout.as_secs());
     let mounts = vec![
@@ -231,7 +229,11 @@ fn run_in_mode(settings: &ChaosSettings, mode: FaultMode) -> Result<ChaosReport>
         cluster.mount_supervised(&options)?,
         cluster.mount_supervised(&format!("{options},write_behind"))?,
     ];
-    let mut nemesis = nemesis::Nemesis::new(cluster, mounts, mode, settings.verbose)?;
+    growth::write_old_files(mounts[1].path()).context("write the old files")?;
+    hardware
+        .add_other_disks(&mut cluster)
+        .context("add disks")?;
+    let mut nemesis = nemesis::Nemesis::new(cluster, hardware, mounts, mode, settings.verbose)?;
     for round in 0..settings.rounds {
         nemesis.round(
             settings.seed + round,

@@ -16,6 +16,7 @@ use super::{
     copies::CopySites,
     damage,
     gray::{GrayFault, GrayFaultHistory},
+    growth::StorageHardware,
     journal,
     schedule::{self, ClusterShape, Fault, ScheduledFault},
     shared_dirs,
@@ -68,6 +69,7 @@ pub(super) struct Nemesis {
     pub(super) gray_faults: GrayFaultHistory,
     /// Present during a round of [`FaultMode::Copies`].
     pub(super) copies: Option<CopySites>,
+    hardware: StorageHardware,
     mode: FaultMode,
     shape: ClusterShape,
     recoveries: Vec<(Instant, Recovery)>,
@@ -86,6 +88,7 @@ pub(super) struct Nemesis {
 impl Nemesis {
     pub(super) fn new(
         cluster: Cluster,
+        hardware: StorageHardware,
         mounts: Vec<Mount>,
         mode: FaultMode,
         verbose: bool,
@@ -112,6 +115,7 @@ impl Nemesis {
             workers,
             gray_faults: GrayFaultHistory::default(),
             copies: None,
+            hardware,
             mode,
             shape,
             recoveries: Vec::new(),
@@ -260,13 +264,13 @@ impl Nemesis {
             } => self.cut(host, *direction, others, scheduled)?,
             Fault::Fill(name) => self.fill(name, scheduled.duration)?,
             Fault::FlipChunks(name) => {
-                damage::flip_chunks(&self.cluster.data_dir(name), scheduled.salt)? > 0
+                self.damage_disks(name, scheduled.salt, damage::flip_chunks)?
             }
             Fault::CutChunks(name) => {
-                damage::truncate_chunks(&self.cluster.data_dir(name), scheduled.salt)? > 0
+                self.damage_disks(name, scheduled.salt, damage::truncate_chunks)?
             }
             Fault::RemoveChunks(name) => {
-                damage::remove_chunks(&self.cluster.data_dir(name), scheduled.salt)? > 0
+                self.damage_disks(name, scheduled.salt, damage::remove_chunks)?
             }
             Fault::Copy(fault) => {
                 let copies = self.copies.as_mut().context("this mode has no copies")?;
@@ -277,8 +281,13 @@ impl Nemesis {
                 }
                 injected
             }
-            Fault::WipeStorage(name) | Fault::WipeMeta(name) => {
-                self.wipe(name, scheduled.duration)?
+            Fault::WipeStorage(name) => {
+                let dirs = self.hardware.data_dirs(name)?.to_vec();
+                self.wipe(name, &dirs, scheduled.duration)?
+            }
+            Fault::WipeMeta(name) => {
+                let dirs = [self.cluster.data_dir(name)];
+                self.wipe(name, &dirs, scheduled.duration)?
             }
             Fault::FlipLog(name) => self.damage_log(name, scheduled, damage::flip_log)?,
             Fault::CutLog(name) => self.damage_log(name, scheduled, damage::truncate_log)?,
@@ -443,12 +452,28 @@ impl Nemesis {
         Ok(())
     }
 
-    fn wipe(&mut self, name: &str, downtime: Duration) -> Result<bool> {
+    /// Applies `corrupt` to every disk of a storage node. Returns whether it has damaged anything.
+    fn damage_disks(
+        &self,
+        name: &str,
+        salt: u64,
+        corrupt: impl Fn(&Path, u64) -> Result<usize>,
+    ) -> Result<bool> {
+        let mut count = 0;
+        for dir in self.hardware.data_dirs(name)? {
+            count += corrupt(dir, salt)?;
+        }
+        Ok(count > 0)
+    }
+
+    fn wipe(&mut self, name: &str, data_dirs: &[PathBuf], downtime: Duration) -> Result<bool> {
         if self.is_up(name) {
             self.kill_and_wait(name)?;
             self.schedule_recovery(downtime, Recovery::Start(name.to_owned()));
         }
-        damage::empty(&self.cluster.data_dir(name))?;
+        for dir in data_dirs {
+            damage::empty(dir)?;
+        }
         Ok(true)
     }
 

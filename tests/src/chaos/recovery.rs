@@ -6,7 +6,8 @@ use anyhow::Result;
 use serde_json::Value;
 
 use super::{
-    checker, copies, lifecycle, nemesis::Nemesis, quota, snapshots, worker::WorkerKind, workers,
+    checker, copies, growth, lifecycle, nemesis::Nemesis, quota, snapshots, worker::WorkerKind,
+    workers,
 };
 use crate::{cluster::alive, files, wait};
 
@@ -121,6 +122,9 @@ impl Nemesis {
             self.record_finding(finding);
         }
         self.report.add(verdict);
+        if let Err(error) = growth::check_old_files(&self.mount_path()) {
+            self.record_finding(format!("an old file is lost: {error:#}"));
+        }
         self.check_copies();
         self.remove_workload_files()
     }
@@ -208,7 +212,7 @@ impl Nemesis {
         Ok(output.code == 0)
     }
 
-    /// Removes the files of the workers, so that the next round starts with an empty tree.
+    /// Removes the files of the workers, so that the next round starts with only the old files.
     fn remove_workload_files(&mut self) -> Result<()> {
         if !self.report.findings.is_empty() {
             return Ok(());
@@ -232,8 +236,8 @@ impl Nemesis {
                 "the files of the round cannot be removed: {error:#}"
             ));
         }
-        let is_empty = || files::names(&path).is_ok_and(|names| names.is_empty());
-        if wait::within("an empty tree", Duration::from_secs(5), is_empty).is_err() {
+        let is_clean = || files::names(&path).is_ok_and(|names| names == [growth::ROOT]);
+        if wait::within("only the old files", Duration::from_secs(5), is_clean).is_err() {
             self.record_finding(format!(
                 "what was removed is still listed: {:?}",
                 files::names(&path)

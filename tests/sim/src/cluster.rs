@@ -33,6 +33,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::{
     admin::{self, Administrator, ClusterLayout},
     false_reports::FalseReports,
+    hardware::StorageHardware,
     net,
     oracle::ranges::CELL_BYTES,
     run::Defect,
@@ -92,6 +93,7 @@ pub(crate) enum Role {
     MirrorAdmin,
     Worker,
     LifecycleAdmin,
+    RebalanceAdmin,
 }
 
 /// What some runs do besides the workload. No run does both, because a rotation would wait for the
@@ -110,6 +112,15 @@ pub(crate) enum DataLifecycle {
     Unused,
     /// The storage nodes have two classes, and an administrator changes the policies.
     Managed,
+}
+
+/// What a cluster has besides its servers and clients.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClusterFeatures {
+    pub(crate) extra: Option<ExtraActivity>,
+    pub(crate) lifecycle: DataLifecycle,
+    /// A cluster that is going to grow also has an administrator who rebalances it.
+    pub(crate) hardware: StorageHardware,
 }
 
 /// State of a process that the run can inspect.
@@ -151,8 +162,7 @@ pub(crate) struct SimCluster {
     defect: Option<Defect>,
     metas: u32,
     pub(crate) lifecycle: DataLifecycle,
-    /// The `--capacity` of the storage nodes that start from now on.
-    pub(crate) disk_capacity: &'static str,
+    pub(crate) hardware: StorageHardware,
     pub(crate) false_reports: FalseReports,
     pub(crate) admin: Option<Arc<Administrator>>,
     pub(crate) subvolume_admin: Option<Arc<SubvolumeAdministrator>>,
@@ -175,6 +185,7 @@ fn address(role: Role, number: u32) -> SocketAddr {
         Role::MirrorAdmin => (6, 1),
         Role::Worker => (7, 1),
         Role::LifecycleAdmin => (8, 1),
+        Role::RebalanceAdmin => (9, 1),
     };
     SocketAddr::from(([10, 0, net, number as u8], port))
 }
@@ -186,9 +197,13 @@ impl SimCluster {
         root: &Path,
         counts: [u32; 3],
         defect: Option<Defect>,
-        extra: Option<ExtraActivity>,
-        lifecycle: DataLifecycle,
+        features: ClusterFeatures,
     ) -> Self {
+        let ClusterFeatures {
+            extra,
+            lifecycle,
+            hardware,
+        } = features;
         let mut rng = Rng::new(seed, 10);
         let mut processes = Vec::new();
         let [metas, storages, clients] = counts;
@@ -227,6 +242,11 @@ impl SimCluster {
                 credential::Role::Admin,
                 (lifecycle == DataLifecycle::Managed).into(),
             ),
+            (
+                Role::RebalanceAdmin,
+                credential::Role::Admin,
+                (hardware == StorageHardware::BeforeGrowth).into(),
+            ),
         ] {
             for number in 1..=count {
                 let name = match role {
@@ -234,6 +254,7 @@ impl SimCluster {
                     Role::MirrorAdmin => format!("mirror-admin-{number}"),
                     Role::Worker => format!("worker-{number}"),
                     Role::LifecycleAdmin => format!("lifecycle-admin-{number}"),
+                    Role::RebalanceAdmin => format!("rebalance-admin-{number}"),
                     _ => format!("{credential_role}-{number}"),
                 };
                 let scope = AccessScope::default();
@@ -302,7 +323,7 @@ impl SimCluster {
             defect,
             metas,
             lifecycle,
-            disk_capacity: "64M",
+            hardware,
             false_reports: FalseReports::new(seed, defect),
             admin: has_admin.then(|| Arc::new(Administrator::new(layout))),
             subvolume_admin,
@@ -391,7 +412,9 @@ impl SimCluster {
 
     /// The data directories of a storage node.
     pub(crate) fn data_dirs(&self, index: usize) -> Vec<PathBuf> {
-        data_dirs(&self.disk(index), self.seed)
+        let number = self.processes[index].number;
+        self.hardware
+            .data_dirs(self.seed, number, &self.disk(index))
     }
 
     /// The replicas on the disk of a storage node.
@@ -473,7 +496,7 @@ impl SimCluster {
                 );
             }
             Role::Storage => {
-                let mut args = storage_args(process, &meta, &disk, self.disk_capacity, seed);
+                let mut args = storage_args(process, &meta, &disk, self.hardware, seed);
                 if self.lifecycle == DataLifecycle::Managed {
                     let class = if process.number <= SSD_NODES {
                         "ssd"
@@ -483,9 +506,10 @@ impl SimCluster {
                     args.extend(["--class", class].map(OsString::from));
                 }
                 let interceptor = self.false_reports.interceptor(index);
+                let memory = self.hardware.scarce_memory(seed);
                 world.boot(
                     process.node,
-                    storage_process(args, credentials, interceptor, probe),
+                    storage_process(args, memory, credentials, interceptor, probe),
                 );
             }
             Role::Client => {
@@ -522,6 +546,11 @@ impl SimCluster {
             Role::LifecycleAdmin => {
                 let seed = seed ^ (process.starts << 40);
                 let admin = workload::lifecycle::run(credentials, seed, self.shared.clone());
+                world.boot(process.node, admin);
+            }
+            Role::RebalanceAdmin => {
+                let seed = seed ^ (process.starts << 40);
+                let admin = workload::growth::rebalance(credentials, seed, self.shared.clone());
                 world.boot(process.node, admin);
             }
         }
@@ -668,27 +697,18 @@ fn meta_args(
     args
 }
 
-/// The data directories of a storage node. The disks of a machine lose power together, so all are
-/// on the same simulated disk.
-fn data_dirs(disk: &Path, seed: u64) -> Vec<PathBuf> {
-    if seed.is_multiple_of(3) {
-        vec![disk.join("a"), disk.join("b")]
-    } else {
-        vec![disk.to_owned()]
-    }
-}
-
 fn storage_args(
     process: &Process,
     meta: &[String],
     disk: &Path,
-    capacity: &str,
+    hardware: StorageHardware,
     seed: u64,
 ) -> Vec<OsString> {
     let name = &process.credentials.credential().name;
     let listen = process.address.to_string();
     let meta = meta.join(",");
     let rack = format!("rack-{}", process.number);
+    let capacity = hardware.disk_capacity(seed, process.number);
     let mut args: Vec<OsString> = [
         "dfs-storage",
         "--name",
@@ -700,7 +720,7 @@ fn storage_args(
         "--rack",
         &rack,
         "--capacity",
-        capacity,
+        &capacity,
         "--reserve",
         "64K",
         "--memory",
@@ -719,7 +739,8 @@ fn storage_args(
         args.extend(["--scrub-interval", "15s", "--scrub-tranquility", "1"].map(OsString::from));
     }
     args.extend(
-        data_dirs(disk, seed)
+        hardware
+            .data_dirs(seed, process.number, disk)
             .into_iter()
             .flat_map(|disk| ["--data-dir".into(), disk.into()]),
     );
@@ -888,11 +909,14 @@ fn unchecked_compaction(state: &MetaState, cell: CellCopy) -> Option<Command> {
 
 async fn storage_process(
     args: Vec<OsString>,
+    scarce_memory: Option<ByteSize>,
     credentials: Credentials,
     interceptor: Box<dyn HeartbeatInterceptor>,
     probe: Arc<Mutex<ProcessProbe>>,
 ) {
-    let config = dfs_storage::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
+    let mut config =
+        dfs_storage::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
+    config.memory = scarce_memory.or(config.memory);
     match dfs_storage::server::StorageServer::start_with(&config, credentials, Some(interceptor))
         .await
     {

@@ -9,6 +9,7 @@ mod cluster;
 mod disk;
 mod false_reports;
 mod faults;
+mod hardware;
 mod mount;
 mod net;
 mod operator;

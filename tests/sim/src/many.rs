@@ -49,6 +49,7 @@ struct SeedTotals {
     reads: u64,
     compactions: u64,
     stripes: u64,
+    moves: u64,
     subvolumes: SubvolumeCounts,
     faults: u64,
 }
@@ -104,6 +105,7 @@ impl SeedRunner<'_> {
         totals.reads += count(" reads");
         totals.compactions += count(" compactions");
         totals.stripes += count(" stripes");
+        totals.moves += count(" moves");
         totals.subvolumes.snapshots += count(" snapshots");
         totals.subvolumes.snapshot_checks += count(" snapshot checks");
         totals.subvolumes.removed_trees += count(" removed trees");
@@ -145,7 +147,7 @@ impl SeedRunner<'_> {
         let mut totals = self.totals.into_inner();
         totals.failed_seeds.sort_unstable();
         println!(
-            "{} seeds from {} on, {} with violations: {} operations, {} reads, {} compactions, {} stripes, {}, {} faults, {:.1} s",
+            "{} seeds from {} on, {} with violations: {} operations, {} reads, {} compactions, {} stripes, {} moves, {}, {} faults, {:.1} s",
             totals.seeds,
             self.args.from,
             totals.failed_seeds.len(),
@@ -153,6 +155,7 @@ impl SeedRunner<'_> {
             totals.reads,
             totals.compactions,
             totals.stripes,
+            totals.moves,
             totals.subvolumes,
             totals.faults,
             self.started.elapsed().as_secs_f64()

@@ -25,10 +25,11 @@ use parking_lot::Mutex;
 use crate::{
     admin::leader_client,
     cluster::{
-        DataLifecycle, ExtraActivity, Role, SSD_NODES, SimCluster, SimulatedMachine,
-        has_default_elections, is_mirror_seed,
+        ClusterFeatures, DataLifecycle, ExtraActivity, Role, SSD_NODES, SimCluster,
+        SimulatedMachine, has_default_elections, is_mirror_seed,
     },
     faults::{FaultInjector, FaultMix},
+    hardware::StorageHardware,
     oracle::{
         claims::Reservations, lifecycle::find_misclassed_chunk, mirror::MirrorOracle,
         parity::parity_chunk,
@@ -159,6 +160,8 @@ pub struct RunReport {
     pub compactions: u64,
     /// Number of stripes that were observed; a lower bound.
     pub stripes: usize,
+    /// Number of replicas that rebalances have moved between nodes; a lower bound.
+    pub moves: u64,
     /// Snapshots, tree removals, quota rejections and checks of the mirror.
     pub subvolumes: SubvolumeCounts,
     /// Virtual seconds from the last fault until the cluster had recovered, and of the whole run.
@@ -174,12 +177,13 @@ impl fmt::Display for RunReport {
         let (operations, unknown) = self.operations;
         write!(
             f,
-            "seed {}: {operations} operations ({unknown} unknown), {} reads, {} compactions, {} stripes, {}, {} faults, healed in {:.1} s, {:.1} s in all, \
+            "seed {}: {operations} operations ({unknown} unknown), {} reads, {} compactions, {} stripes, {} moves, {}, {} faults, healed in {:.1} s, {:.1} s in all, \
              trace {:016x}",
             self.seed,
             self.reads,
             self.compactions,
             self.stripes,
+            self.moves,
             self.subvolumes,
             self.faults.len(),
             self.seconds.0,
@@ -304,6 +308,8 @@ struct Run {
     layouts: BTreeMap<InodeId, (u64, Vec<FileExtent>)>,
     compactions: u64,
     stripes: BTreeSet<StripeId>,
+    /// The number of replicas that each rebalance has moved, by its start time.
+    moves: BTreeMap<i64, u64>,
     mirror: MirrorOracle,
 }
 
@@ -355,7 +361,18 @@ impl Run {
         } else {
             None
         };
-        let cluster = SimCluster::new(world, seed, root, counts, settings.defect, extra, lifecycle);
+        // The other runs depend on where replicas are, or on exact amounts of space and time.
+        let hardware = if has_only_random_faults {
+            StorageHardware::BeforeGrowth
+        } else {
+            StorageHardware::Equal("64M")
+        };
+        let features = ClusterFeatures {
+            extra,
+            lifecycle,
+            hardware,
+        };
+        let cluster = SimCluster::new(world, seed, root, counts, settings.defect, features);
         let erasure = match settings.scenario {
             Some(Scenario::WrongParity) => Some("2+2"),
             _ if !is_random || seed % 23 >= 15 => None,
@@ -393,6 +410,7 @@ impl Run {
             layouts: BTreeMap::new(),
             compactions: 0,
             stripes: BTreeSet::new(),
+            moves: BTreeMap::new(),
             mirror: MirrorOracle::default(),
         };
         run.inject_defect(world);
@@ -445,6 +463,7 @@ impl Run {
             world.run();
             let observed = catch_fault(|| {
                 self.count_compactions();
+                self.count_moves();
                 self.check_stripes();
                 self.check_quotas();
                 self.check_mirror();
@@ -541,6 +560,17 @@ impl Run {
         });
     }
 
+    /// Records the progress of the current rebalance.
+    fn count_moves(&mut self) {
+        let Some(leader) = self.cluster.leader() else {
+            return;
+        };
+        let rebalance = leader.read_local(|state| state.cluster().header().rebalance);
+        let moves = self.moves.entry(rebalance.started_ns).or_default();
+        // A deposed leader may be behind.
+        *moves = rebalance.chunks.max(*moves);
+    }
+
     /// Checks the parity of each new stripe, unless a fault has already destroyed some of its data.
     fn check_stripes(&mut self) {
         let Some(leader) = self.cluster.leader() else {
@@ -592,18 +622,34 @@ impl Run {
 
     /// Starts the metadata and storage nodes. The error describes a violation.
     fn start_servers(&mut self, world: &World) -> Result<(), String> {
-        for at in [
-            self.cluster.with_role(Role::Meta),
-            self.cluster.with_role(Role::Storage),
-        ]
-        .concat()
-        {
+        for at in self.cluster.with_role(Role::Meta) {
             self.cluster.start(world, at);
         }
-        let storages = self.cluster.with_role(Role::Storage).len();
+        let storages = self.cluster.with_role(Role::Storage);
+        if self.cluster.hardware == StorageHardware::BeforeGrowth {
+            // The last node and all disks but the first of each node are added to a cluster with data.
+            let old_nodes = &storages[..storages.len() - 1];
+            self.start_storage_nodes(world, old_nodes)?;
+            let credentials = self.cluster.first_client_credentials();
+            let write = workload::growth::write_old_files(credentials);
+            self.on_client(world, STARTUP_TIMEOUT, write)
+                .map_err(|error| format!("cannot write the old files: {error}"))?;
+            for &at in old_nodes {
+                world.kill(self.cluster.processes[at].node, false);
+            }
+            self.cluster.hardware = StorageHardware::Uneven;
+        }
+        self.start_storage_nodes(world, &storages)
+    }
+
+    /// Starts storage nodes, and waits until the leader knows as many. The error describes a violation.
+    fn start_storage_nodes(&mut self, world: &World, storages: &[usize]) -> Result<(), String> {
+        for &at in storages {
+            self.cluster.start(world, at);
+        }
         let up = self.wait_for(world, STARTUP_TIMEOUT, |run| {
             run.cluster.leader().is_some_and(|leader| {
-                leader.read_local(|state| state.cluster().nodes().iter().count()) == storages
+                leader.read_local(|state| state.cluster().nodes().iter().count()) == storages.len()
             })
         });
         if !up {
@@ -651,6 +697,7 @@ impl Run {
             Role::MirrorAdmin,
             Role::Worker,
             Role::LifecycleAdmin,
+            Role::RebalanceAdmin,
         ]
         .map(|role| self.cluster.with_role(role));
         for at in [clients, admins.concat()].concat() {
@@ -660,11 +707,11 @@ impl Run {
     }
 
     /// Kills a client and runs a task on its machine.
-    fn on_client(
+    fn on_client<E: ToString>(
         &mut self,
         world: &World,
         max: Ns,
-        task: impl Future<Output = Result<(), dfs_vfs::Error>> + Send + 'static,
+        task: impl Future<Output = Result<(), E>> + Send + 'static,
     ) -> Result<(), String> {
         let node = self.cluster.processes[self.cluster.with_role(Role::Client)[0]].node;
         self.on_machine(world, node, max, task)
@@ -767,6 +814,15 @@ impl Run {
         for at in self.cluster.with_role(Role::Client) {
             world.kill(self.cluster.processes[at].node, false);
         }
+        // Nothing else reads the old files, so they may still have corrupt members. Such a stripe does
+        // not tolerate the absence of a further node.
+        if self.cluster.hardware == StorageHardware::Uneven {
+            let read = workload::growth::read_old_files(self.cluster.first_client_credentials());
+            if let Err(error) = self.on_client(world, AUDIT_TIMEOUT, read) {
+                self.violations
+                    .push(format!("an old file is lost: {error}"));
+            }
+        }
         // Parity is only read while a member is unavailable.
         let storages = self.cluster.with_role(Role::Storage);
         let absent = (self.cluster.shared.erasure.get())
@@ -827,6 +883,9 @@ impl Run {
             });
             if let Some((chunk, record)) = under_replicated {
                 return Some(format!("chunk {chunk} is under-replicated: {record:?}"));
+            }
+            if state.cluster().header().rebalance.running {
+                return Some("the rebalance has not ended".into());
             }
             if let Some((_, ino)) = state.namespace().garbage().next() {
                 return Some(format!("inode {ino} is not released"));
@@ -1014,6 +1073,7 @@ impl Run {
             reads,
             compactions: self.compactions,
             stripes: self.stripes.len(),
+            moves: self.moves.values().sum(),
             subvolumes,
             seconds: (seconds(self.recovery_ns), total),
             failures,

@@ -1,6 +1,7 @@
 //! The client workload, which uses the public API of dfs-vfs, and the checks that run during it.
 
 pub(crate) mod attackers;
+pub(crate) mod growth;
 pub(crate) mod hosts;
 mod journals;
 pub(crate) mod lifecycle;

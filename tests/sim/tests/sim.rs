@@ -17,7 +17,7 @@ fn text(output: &Output) -> String {
 #[test]
 #[ignore = "slow"]
 fn same_seed_produces_same_trace() {
-    // This seed has both administrators, renews certificates, and has two volumes per node.
+    // This seed has both administrators, renews certificates, and has uneven nodes with scarce memory.
     assert_repeatable("3");
     let with_mirror = assert_repeatable("4");
     assert!(!with_mirror.contains(" 0 mirror checks"), "{with_mirror}");
@@ -55,6 +55,7 @@ fn workload_exercises_every_feature() {
     let mut unused = vec![
         "compactions",
         "stripes",
+        "moves",
         "snapshots",
         "removed trees",
         "quota rejections",

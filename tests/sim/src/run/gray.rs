@@ -17,6 +17,7 @@ use crate::{
     admin::{CALL_TIMEOUT, leader_client},
     cluster::{Role, SESSION_LEASE},
     faults::GrayFault,
+    hardware::StorageHardware,
     operator::Operator,
     workload::{
         hosts::{self, Host, HostRules, NameConflicts, SpaceLimit},
@@ -155,7 +156,7 @@ fn start(
     rules: HostRules,
 ) -> Result<(), String> {
     if rules.limit == Some(SpaceLimit::Cluster) {
-        run.cluster.disk_capacity = DISK_CAPACITY;
+        run.cluster.hardware = StorageHardware::Equal(DISK_CAPACITY);
     }
     run.start_servers(world)?;
     let clients = run.cluster.with_role(Role::Client);

@@ -13,6 +13,7 @@ use super::{Defect, Run, STARTUP_TIMEOUT};
 use crate::{
     cluster::{Role, SESSION_LEASE},
     faults::{FaultMix, GrayFault},
+    hardware::StorageHardware,
     oracle::{lifecycle::EXPIRY_AGE_S, tenants::HONEST_NAME},
     workload::{
         attackers::{self, AttackPlan, AttackerKind, TenantHome},
@@ -75,7 +76,7 @@ pub(super) fn play(run: &mut Run, world: &World, faults: TenantFaults) -> Result
 
 /// Starts the servers. The tenants and their administrator get the machines of the three clients.
 fn start(run: &mut Run, world: &World, report_age_ms: u32) -> Result<(), String> {
-    run.cluster.disk_capacity = DISK_CAPACITY;
+    run.cluster.hardware = StorageHardware::Equal(DISK_CAPACITY);
     run.start_servers(world)?;
     let clients = run.cluster.with_role(Role::Client);
     let [admin_node, honest_node, hostile_node] =

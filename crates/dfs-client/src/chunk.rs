@@ -156,6 +156,10 @@ pub(crate) fn transfer_timeout(rpc_timeout: Duration, bytes: u64) -> Duration {
     rpc_timeout + Duration::from_millis(bytes * 1000 / MIN_BYTES_PER_S)
 }
 
+/// An upload leaves a queue after this many deadlines, and tries another node. A node that is nearly
+/// stuck, or that invents its progress, could otherwise hold the upload forever.
+const QUEUE_DEADLINES_MAX: u32 = 8;
+
 /// An upload that may send its data.
 struct AdmittedUpload<'a> {
     meta: &'a MetaClient,
@@ -168,7 +172,8 @@ struct AdmittedUpload<'a> {
 /// Waits for the turn of the upload that `describe` returns, unless the window of `primary` has room.
 ///
 /// # Errors
-/// The primary or the connection to it failed, or its queue did not advance for `timeout`.
+/// The primary or the connection to it failed, its queue did not advance for `timeout`, or the turn
+/// did not come within [`QUEUE_DEADLINES_MAX`] deadlines.
 async fn admit<'a>(
     meta: &'a MetaClient,
     nodes: &StoragePool,
@@ -222,8 +227,13 @@ async fn wait_in_queue(
         if response.ok_or_else(no_response)?.admitted {
             return Ok(());
         }
+        let waited = started.elapsed();
+        if waited / QUEUE_DEADLINES_MAX >= meta.options().deadline {
+            let message = format!("no turn in the upload queue within {waited:.0?}");
+            return Err(RpcError::new(ErrorCode::TimedOut, message));
+        }
         meta.record_upload_queue_step();
-        if started.elapsed() >= SLOW_AFTER {
+        if waited >= SLOW_AFTER {
             nodes.record_overload();
         }
     }

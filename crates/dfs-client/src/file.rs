@@ -373,7 +373,8 @@ impl ClusterFile {
 
     /// Returns whether a commit of the file has made progress within the last [`crate::Options::deadline`].
     /// Whoever waits for such a commit should go on waiting: a large one takes any number of steps. An
-    /// upload of the client that advances in the queue of a busy storage node is progress too.
+    /// upload of the client that advances in the queue of a busy storage node is progress too, unless
+    /// an upload of this file has missed its deadline.
     #[must_use]
     pub fn is_commit_advancing(&self) -> bool {
         self.state().is_commit_advancing()

@@ -100,7 +100,7 @@ impl OpenFileState {
     pub(super) fn is_commit_advancing(&self) -> bool {
         let progress = self.lock().last_commit_progress();
         progress.is_some_and(|at| at.elapsed() < self.meta().options().deadline)
-            || self.meta().is_upload_queue_advancing()
+            || self.context().writer().is_queue_advancing_for(self.ino())
     }
 
     /// Runs `work`, which waits for background activity, until the caller's deadline.

@@ -1,7 +1,8 @@
 //! Uploads one chunk to a write quorum of nodes, retrying with new placements until the deadline.
 //!
 //! The deadline measures a lack of progress: it begins anew while uploads advance in the queue of a busy
-//! node.
+//! node. That does not apply to an upload that keeps failing, whose writer would otherwise get no error
+//! for as long as any node is busy.
 //!
 //! A large chunk is streamed. The concurrent attempts of small chunks of one subvolume form a batch,
 //! which takes one placement and one request, and costs each replica one sync.
@@ -24,8 +25,10 @@ use dfs_rpc::{
     stall_timeout::{StallTimeout, TimeoutError},
 };
 use dfs_types::{
-    ChunkRef, ClusterId, ErrorCode, NodeId, SubvolumeId, UploadId, layout::PACKED_BYTES_LIMIT,
+    ChunkRef, ClusterId, ErrorCode, InodeId, NodeId, SubvolumeId, UploadId,
+    layout::PACKED_BYTES_LIMIT,
 };
+use parking_lot::Mutex;
 
 use super::{charge_space, placement::PlacementCache};
 use crate::{
@@ -46,6 +49,10 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
 /// Delay between two rounds of attempts, each of which lasts until the deadline.
 const ROUND_DELAY: Duration = Duration::from_millis(250);
 
+/// Number of failed attempts, other than refusals by a busy node, after which a queue that advances no
+/// longer extends the deadline of an upload.
+const EXTENDED_FAILURES_MAX: u32 = 8;
+
 /// What a chunk is charged beyond its length, for its header, checksums and index entry.
 pub(crate) const CHUNK_OVERHEAD_BYTES: u64 = 512;
 
@@ -57,6 +64,30 @@ pub(crate) struct ChunkWriter {
     batcher: WriteBatcher<SubvolumeId, PutRequest, BatchReply>,
     memory: Arc<ClientMemory>,
     hash_pool: HashPool,
+    /// The inode of each [`StalledUpload`].
+    stalled: Mutex<Vec<InodeId>>,
+}
+
+/// Marks an upload that has missed its deadline and is still retried, until dropped.
+struct StalledUpload<'a> {
+    stalled: &'a Mutex<Vec<InodeId>>,
+    ino: InodeId,
+}
+
+impl<'a> StalledUpload<'a> {
+    fn new(stalled: &'a Mutex<Vec<InodeId>>, ino: InodeId) -> Self {
+        stalled.lock().push(ino);
+        Self { stalled, ino }
+    }
+}
+
+impl Drop for StalledUpload<'_> {
+    fn drop(&mut self) {
+        let mut stalled = self.stalled.lock();
+        if let Some(at) = stalled.iter().position(|ino| *ino == self.ino) {
+            stalled.swap_remove(at);
+        }
+    }
 }
 
 impl ChunkWriter {
@@ -78,7 +109,13 @@ impl ChunkWriter {
             storage,
             memory,
             hash_pool,
+            stalled: Mutex::default(),
         }
+    }
+
+    /// Returns whether uploads advance in the queue of a busy node, and none of inode `ino` is stalled.
+    pub(crate) fn is_queue_advancing_for(&self, ino: InodeId) -> bool {
+        self.meta.is_upload_queue_advancing() && !self.stalled.lock().contains(&ino)
     }
 
     /// See [`Client::stall_timeout`](crate::Client::stall_timeout).
@@ -178,6 +215,7 @@ impl ChunkWriter {
         data: &Bytes,
     ) -> Result<ChunkRef, Error> {
         let sums = self.hash_pool.checksums(data).await;
+        let mut stalled = None;
         loop {
             match self
                 .store_until_deadline(subvolume, upload_id, index, data, &sums)
@@ -185,6 +223,8 @@ impl ChunkWriter {
             {
                 Err(error) if error.is_upload_outage() && self.meta.keeps_retrying(retry) => {
                     tracing::warn!(%error, ino = %upload_id.ino(), "upload is stalled; retrying");
+                    stalled
+                        .get_or_insert_with(|| StalledUpload::new(&self.stalled, upload_id.ino()));
                     tokio::time::sleep(ROUND_DELAY).await;
                 }
                 result => return result,
@@ -219,6 +259,7 @@ impl ChunkWriter {
             tried: AttemptLog::default(),
             no_space: false,
         };
+        let mut failures = 0;
         loop {
             let id = ChunkIdParts {
                 upload_id,
@@ -226,7 +267,11 @@ impl ChunkWriter {
                 attempt: rand::random(),
             };
             let attempt = state.attempt(id, data, sums);
-            let attempt = self.wait_while_queued(&mut stall_timeout, attempt).await;
+            let attempt = if failures < EXTENDED_FAILURES_MAX {
+                self.wait_while_queued(&mut stall_timeout, attempt).await
+            } else {
+                stall_timeout.wait(attempt).await
+            };
             let error = match attempt.unwrap_or_else(|late| Ok(Err(late.into())))? {
                 Ok(stored) => {
                     let length = u32::try_from(data.len()).expect("chunks are shorter than 4 GiB");
@@ -240,6 +285,7 @@ impl ChunkWriter {
                 }
                 Err(error) => error,
             };
+            failures += u32::from(error.code != ErrorCode::Overloaded);
             state.pause(index, error, &mut stall_timeout).await?;
         }
     }

@@ -490,6 +490,19 @@ async fn commit_times_out_in_a_queue_that_is_stuck() {
 }
 
 #[tokio::test]
+async fn commit_times_out_if_its_upload_fails_after_every_turn() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect_impatient().await;
+    let file = put(&dfs, "f", b"old").await;
+    overload(&cluster, Fault::Queue(Duration::ZERO));
+    cluster.inject_storage("PutChunk", Fault::Reject(ErrorCode::Io));
+    file.write_at(0, b"new").await.expect("written");
+    let error = file.commit(CommitMode::Foreground).await;
+    let error = error.expect_err("never stored");
+    assert!(matches!(error, Error::Stalled { .. }), "{error}");
+}
+
+#[tokio::test]
 async fn refused_upload_is_retried_on_a_node_without_a_queue() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;

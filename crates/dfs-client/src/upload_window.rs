@@ -53,6 +53,11 @@ impl UploadWindow {
     pub(crate) fn open_fully(&self) {
         self.state.lock().size = usize::MAX;
     }
+
+    /// Returns whether the node was found to have no queue since the window was last closed.
+    pub(crate) fn is_fully_open(&self) -> bool {
+        self.state.lock().size == usize::MAX
+    }
 }
 
 /// Counts an upload as in flight until dropped.
@@ -112,7 +117,9 @@ mod tests {
         let window = UploadWindow::new();
         window.close();
         assert_eq!([upload(&window, 1), upload(&window, 1)], [0, 1]);
+        assert!(!window.is_fully_open());
         window.open_fully();
         assert_eq!(upload(&window, 1000), 1000);
+        assert!(window.is_fully_open());
     }
 }

@@ -527,6 +527,10 @@ impl ChunkUpload<'_> {
             Err(error) if error.code == ErrorCode::QuotaExceeded => Err(error),
             // The node is healthy too. Avoiding it would only move the burst, and reads, to the others.
             Err(error) if error.code == ErrorCode::Overloaded => {
+                // A node of 0.3.0 also refuses uploads when it is stuck, and has no queue that would tell.
+                if primary.upload_window().is_fully_open() {
+                    nodes.record_failure(primary.id);
+                }
                 primary.upload_window().close();
                 nodes.record_overload();
                 self.tried.record(&primary.address(), &error);

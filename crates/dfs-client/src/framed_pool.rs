@@ -1,14 +1,14 @@
 //! The framed connections of a client to one storage node, and their limits.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use dfs_proto::v1::framed_request::Method;
 use dfs_rpc::transport::FramedPool;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Semaphore;
 
-/// Maximum number of connections of each pool, and so of concurrent requests: enough to keep the
-/// disks of a node busy.
+/// Maximum number of connections of each pool, and so of concurrent requests. Further small chunks
+/// form larger batches, so that a node with more disks than this is kept busy too.
 const CONNECTIONS_MAX: usize = 32;
 
 /// Limits the framed connections of the process to a quarter of its descriptors, and to about 64 MiB
@@ -23,6 +23,7 @@ static DESCRIPTORS: LazyLock<Semaphore> = LazyLock::new(|| {
 pub(crate) struct FramedPools {
     reads: FramedPool,
     writes: FramedPool,
+    batch_permits: Arc<Semaphore>,
 }
 
 impl FramedPools {
@@ -30,7 +31,16 @@ impl FramedPools {
         Self {
             reads: FramedPool::new(CONNECTIONS_MAX, Some(&DESCRIPTORS)),
             writes: FramedPool::new(CONNECTIONS_MAX, Some(&DESCRIPTORS)),
+            batch_permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
         }
+    }
+
+    /// Returns the permits of batches, one for each connection for writes.
+    ///
+    /// A batch takes its permit before it asks the node for a turn. Otherwise it could hold the node's
+    /// memory without a connection, while the batches on all connections wait for that memory.
+    pub(crate) fn batch_permits(&self) -> Arc<Semaphore> {
+        self.batch_permits.clone()
     }
 
     pub(crate) fn pool_for(&self, method: &Method) -> &FramedPool {

@@ -414,6 +414,11 @@ impl StorageNode {
         }
     }
 
+    /// See [`FramedPools::batch_permits`].
+    pub(crate) fn batch_permits(&self) -> Arc<Semaphore> {
+        self.framed.batch_permits()
+    }
+
     pub(crate) fn upload_window(&self) -> &UploadWindow {
         &self.upload_window
     }

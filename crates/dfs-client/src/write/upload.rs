@@ -29,6 +29,7 @@ use dfs_types::{
     layout::PACKED_BYTES_LIMIT,
 };
 use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::{charge_space, placement::PlacementCache};
 use crate::{
@@ -355,6 +356,24 @@ impl PutSender {
         Ok((placement, primary))
     }
 
+    /// Like [`Self::place`], and waits until the primary has a connection for another batch.
+    async fn place_batch(
+        &self,
+        subvolume: SubvolumeId,
+    ) -> Result<(Placement, Arc<StorageNode>, OwnedSemaphorePermit), UnsentPut> {
+        loop {
+            let (placement, primary) = self.place(subvolume).await?;
+            if let Ok(permit) = primary.batch_permits().try_acquire_owned() {
+                return Ok((placement, primary, permit));
+            }
+            let permit = primary.batch_permits().acquire_owned().await;
+            // If the batches before this one have timed out, it need not wait for another timeout.
+            if !primary.failed_recently() {
+                return Ok((placement, primary, permit.expect("never closed")));
+            }
+        }
+    }
+
     async fn stream(
         &self,
         cluster_id: ClusterId,
@@ -386,8 +405,10 @@ impl PutSender {
         subvolume: SubvolumeId,
         batch: BatchWrites<PutRequest>,
     ) -> Vec<BatchReply> {
+        let placed = self.place_batch(subvolume).await;
+        // Chunks join the batch while it waits, so a busy node gets larger requests, not a longer queue.
         let batch = batch.close();
-        let (placement, primary) = match self.place(subvolume).await {
+        let (placement, primary, _permit) = match placed {
             Ok(placed) => placed,
             Err(error) => return vec![BatchReply::Attempted(Err(error)); batch.len()],
         };
@@ -400,7 +421,13 @@ impl PutSender {
         let outcomes = match sent.await {
             Ok(Some(outcomes)) => outcomes.into_iter().map(Ok).collect(),
             Ok(None) => return vec![BatchReply::NoConnection; batch.len()],
-            Err(error) => vec![Err(error); puts.len()],
+            Err(error) => {
+                // Before the permit passes to the next batch, which checks for a failure.
+                if error.code == ErrorCode::TimedOut {
+                    nodes.record_failure(primary.id);
+                }
+                vec![Err(error); puts.len()]
+            }
         };
         self.is_sequential
             .store(batch.len() == 1, Ordering::Relaxed);
@@ -472,7 +499,7 @@ impl ChunkUpload<'_> {
             let sender = writer.sender.clone();
             Box::pin(sender.send_batch(cluster_id, subvolume, batch))
         });
-        // Polling the reply closes the batch, so the other uploads that can run go first. Yielding
+        // Polling the reply usually closes the batch, so the other uploads that can run go first. Yielding
         // moves a FUSE request to another thread, which a sequential writer is spared.
         let is_sequential = &writer.sender.is_sequential;
         if !is_sequential.swap(false, Ordering::Relaxed) {

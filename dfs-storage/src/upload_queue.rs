@@ -260,7 +260,11 @@ impl UploadReservation<'_> {
 
 impl Drop for UploadReservation<'_> {
     fn drop(&mut self) {
-        self.queue.reserved.lock().remove(&self.key);
+        let mut reserved = self.queue.reserved.lock();
+        // If the channel is closed, an entry under the key belongs to a later request for the same chunk.
+        if self.claimed.try_recv() == Err(oneshot::error::TryRecvError::Empty) {
+            reserved.remove(&self.key);
+        }
     }
 }
 
@@ -347,6 +351,18 @@ mod tests {
             let error = queue.admit(id, chunk(index), bytes).await;
             assert_eq!(error.expect_err("no memory").code, ErrorCode::TimedOut);
         }
+    }
+
+    #[tokio::test]
+    async fn replaced_reservation_does_not_cancel_its_successor() {
+        let queue = queue(2, 2, Duration::ZERO);
+        let place = queue.enter(host(1)).expect("has room");
+        let first = place.reserve(chunk(0), 1).await;
+        let second = place.reserve(chunk(0), 1).await;
+        first.wait_until_claimed().await;
+        assert_eq!(queue.budget().used(), 1);
+        drop(second);
+        assert_eq!(queue.budget().used(), 0);
     }
 
     #[tokio::test]

@@ -20,6 +20,10 @@ const DATA_DIRS_MAX: usize = 128;
 /// The default of `--memory`. A disk of any kind is fast only with several chunks in flight, so a node
 /// that had this much in total could keep only one of its disks busy.
 const MEMORY_BYTES_PER_DISK: u64 = 128 << 20;
+/// The default of `--memory` is at most the usable memory divided by this. With the budgets that come on
+/// top of it, chunk data then takes less than a third, and leaves the rest to indexes and the page cache.
+const USABLE_MEMORY_DIVISOR: u64 = 8;
+const MEMORY_BYTES_MIN: u64 = 16 << 20;
 /// Minimum scrub interval. Without it, the scrub of an empty volume would run in a tight loop.
 const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
@@ -61,7 +65,7 @@ pub struct Config {
     pub disk_kind: Option<DiskKind>,
     /// Memory for chunk data in flight, at least 16M. Repair, background jobs, degraded reads and
     /// competing clients may together take another 138 % of it
-    /// [default: 128M for each data directory]
+    /// [default: 128M for each data directory, but at most 1/8 of the machine's or cgroup's memory]
     #[arg(long, value_name = "SIZE")]
     pub memory: Option<ByteSize>,
     /// Abort a transfer with a peer or client that makes no progress for this long
@@ -96,6 +100,10 @@ pub struct Config {
     /// intact replica
     #[arg(long, default_value = "4G", value_name = "SIZE")]
     pub quarantine_size: ByteSize,
+    /// The memory that the process may use in bytes, if it is known. Not an option: the program sets
+    /// it, so that a node in a test does not depend on the machine.
+    #[arg(skip)]
+    pub usable_memory_bytes: Option<u64>,
     /// Options that every server has
     #[command(flatten)]
     pub daemon: DaemonOptions,
@@ -134,7 +142,9 @@ impl Config {
 
     /// Returns the memory for chunk data in flight, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        let default = MEMORY_BYTES_PER_DISK * self.data_dir.len() as u64;
+        let wanted = MEMORY_BYTES_PER_DISK * self.data_dir.len() as u64;
+        let share = self.usable_memory_bytes.unwrap_or(u64::MAX) / USABLE_MEMORY_DIVISOR;
+        let default = wanted.min(share).max(MEMORY_BYTES_MIN);
         self.memory.map_or(default, |memory| memory.0)
     }
 
@@ -170,7 +180,7 @@ impl Config {
             return Err("--name must be 1 to 255 bytes long".into());
         }
         if let Some(memory) = self.memory
-            && !(16 << 20..=64 << 30).contains(&memory.0)
+            && !(MEMORY_BYTES_MIN..=64 << 30).contains(&memory.0)
         {
             return Err(format!(
                 "--memory must be between 16M and 64G, not {memory}"
@@ -224,6 +234,18 @@ mod tests {
             let config = load(args).expect("the input is valid");
             assert_eq!(config.memory_bytes(), bytes);
         }
+    }
+
+    #[test]
+    fn default_memory_is_at_most_a_share_of_the_usable_memory() {
+        let mut config = load(&["--data-dir", "/e,/f"]).expect("the input is valid");
+        for (usable_mib, expected_mib) in [(64, 16), (1024, 128), (65_536, 384)] {
+            config.usable_memory_bytes = Some(usable_mib << 20);
+            assert_eq!(config.memory_bytes(), expected_mib << 20);
+        }
+        config.usable_memory_bytes = Some(64 << 20);
+        config.memory = Some(ByteSize(1 << 30));
+        assert_eq!(config.memory_bytes(), 1 << 30);
     }
 
     #[test]

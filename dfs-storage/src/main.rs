@@ -18,7 +18,8 @@ fn main() -> ExitCode {
     if let Some(exit) = manual::generate_if_requested(&args, ManSection::Administration, command) {
         return exit;
     }
-    let config = Config::load(args).unwrap_or_else(|error| error.exit());
+    let mut config = Config::load(args).unwrap_or_else(|error| error.exit());
+    config.usable_memory_bytes = dfs_process::memory::usable_bytes();
     dfs_os::allocator::keep_large_buffers();
     DAEMON.run(&config.daemon, |shutdown| serve(&config, shutdown))
 }

@@ -19,6 +19,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use dfs_proto::status::RpcError;
@@ -27,7 +28,7 @@ use dfs_types::{ChunkId, CredentialId, ErrorCode};
 use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 /// Maximum number of queued uploads per credential. Each holds a task and an HTTP/2 stream.
@@ -35,6 +36,9 @@ const QUEUED_PER_CREDENTIAL: usize = 1024;
 /// Number of queued uploads that wait for the budget itself. If those of a thousand hosts did, every
 /// direct upload would time out behind them, and a client that cannot queue would never be served.
 const FRONT_UPLOADS_MAX: usize = 8;
+
+/// An overload has ended when no upload has been seen waiting for this long.
+const OVERLOAD_GAP: Duration = Duration::from_secs(10);
 
 /// The credential of a client, or `None` for the jobs of this node.
 pub(crate) type UploaderId = Option<CredentialId>;
@@ -57,6 +61,13 @@ struct ReservedMemory {
     _claimed: oneshot::Sender<()>,
 }
 
+/// When uploads were first and last seen waiting.
+#[derive(Debug)]
+struct OverloadPeriod {
+    first: Instant,
+    last: Instant,
+}
+
 /// The memory for uploads, and the uploads that wait for it.
 #[derive(Debug)]
 pub(crate) struct UploadQueue {
@@ -69,6 +80,7 @@ pub(crate) struct UploadQueue {
     reserved: Mutex<BTreeMap<(UploaderId, ChunkId), ReservedMemory>>,
     stored: AtomicU64,
     refused: AtomicU64,
+    overload: Mutex<Option<OverloadPeriod>>,
 }
 
 impl UploadQueue {
@@ -84,6 +96,7 @@ impl UploadQueue {
             reserved: Mutex::default(),
             stored: AtomicU64::new(0),
             refused: AtomicU64::new(0),
+            overload: Mutex::default(),
         }
     }
 
@@ -178,6 +191,19 @@ impl UploadQueue {
         (direct + queued) as u64
     }
 
+    /// Records whether uploads are waiting for memory at `now`, and returns for how long the samples have
+    /// found that, apart from short gaps.
+    pub(crate) fn sample_overload(&self, now: Instant) -> Duration {
+        let mut overload = self.overload.lock();
+        if self.budget.is_contended() {
+            let first = overload.as_ref().map_or(now, |period| period.first);
+            *overload = Some(OverloadPeriod { first, last: now });
+        }
+        overload.take_if(|period| now - period.last >= OVERLOAD_GAP);
+        let period = overload.as_ref();
+        period.map_or(Duration::ZERO, |period| period.last - period.first)
+    }
+
     fn refuse(&self, code: ErrorCode, cause: &str) -> RpcError {
         self.refused.fetch_add(1, Ordering::Relaxed);
         RpcError::new(code, format!("cannot accept the upload: {cause}"))
@@ -270,7 +296,7 @@ impl Drop for UploadReservation<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::{pin::pin, time::Duration};
+    use std::pin::pin;
 
     use dfs_types::UploadId;
     use futures::{FutureExt as _, future::join_all};
@@ -363,6 +389,30 @@ mod tests {
         assert_eq!(queue.budget().used(), 1);
         drop(second);
         assert_eq!(queue.budget().used(), 0);
+    }
+
+    #[tokio::test]
+    async fn overload_lasts_until_no_upload_has_waited_for_a_while() {
+        let queue = queue(1, 1, Duration::ZERO);
+        let _held = queue.admit(None, chunk(0), 1).await.expect("is idle");
+        let place = queue.enter(host(1)).expect("has room");
+        let start = Instant::now();
+        for (at_s, waits, expected_s) in [
+            (0, false, 0),
+            (1, true, 0),
+            (61, true, 60),
+            (70, false, 60),
+            (72, true, 71),
+            (82, false, 0),
+            (83, true, 0),
+        ] {
+            let mut upload = pin!(place.reserve(chunk(1), 1));
+            if waits {
+                assert!((&mut upload).now_or_never().is_none());
+            }
+            let overload = queue.sample_overload(start + Duration::from_secs(at_s));
+            assert_eq!(overload.as_secs(), expected_s, "at {at_s} s");
+        }
     }
 
     #[tokio::test]

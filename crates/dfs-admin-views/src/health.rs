@@ -44,6 +44,8 @@ const SLOW_SYNC_MS: u64 = 2_000;
 const OUTLIER_SYNC_MS: u64 = 250;
 /// Ratio to the sync latency of the other disks from which a disk is an outlier.
 const OUTLIER_FACTOR: u64 = 10;
+/// Duration from which an overload is not just a burst: ten minutes.
+const LASTING_OVERLOAD_MS: u64 = 600_000;
 /// Time before the expiry of the certificate authority from which it should be rotated: 30 days.
 const AUTHORITY_NOTICE_NS: i64 = 30 * 24 * 60 * 60 * 1_000_000_000;
 
@@ -120,6 +122,8 @@ pub enum CheckCode {
     StorageNodeSuspect,
     /// A storage node is dead.
     StorageNodeDead,
+    /// Uploads have been waiting for a storage node for a long time.
+    StorageNodeOverloaded,
     /// The leader refuses to register a storage node.
     StorageNodeRefused,
     /// Storage nodes have not sent a heartbeat to this leader yet.
@@ -207,6 +211,7 @@ impl CheckCode {
             | Self::TooFewStorageNodes
             | Self::StorageNodeSuspect
             | Self::StorageNodeDead
+            | Self::StorageNodeOverloaded
             | Self::StorageNodeRefused
             | Self::StorageNodesUnreported
             | Self::HistoryUnconfirmed
@@ -1033,6 +1038,20 @@ fn check_storage_node(checks: &mut CheckList, status: &ClusterStatusResponse, no
             name,
             format!("{name} is suspect{}: {cause}", format_since(node)),
             format!("check that dfs-storage runs on {name} and is reachable"),
+        );
+    }
+    // The last report of a suspect node is out of date.
+    if node.state() != NodeState::Suspect && node.overloaded_ms >= LASTING_OVERLOAD_MS {
+        checks.add(
+            CheckCode::StorageNodeOverloaded,
+            name,
+            format!(
+                "{name} is overloaded: uploads have had to wait for their turn for the last {}",
+                format_duration_ms(node.overloaded_ms)
+            ),
+            format!(
+                "if the disks of {name} are busy, add disks or nodes; if not, raise its --memory"
+            ),
         );
     }
     if node.rescan_pending {

@@ -44,6 +44,8 @@ pub(crate) struct NodeLoad {
     pub(crate) disks: u32,
     /// Waiting and running I/O jobs of these disks.
     pub(crate) queue_length: u32,
+    /// For how long uploads have had to wait for the node's memory.
+    pub(crate) overloaded_ms: u64,
 }
 
 /// What the leader currently knows about a storage node.
@@ -304,6 +306,7 @@ impl LivenessMonitor {
                         chunk_count: metadata.chunks().summary().replicas_on(node.id).chunks,
                         disks: 1,
                         queue_length: 0,
+                        overloaded_ms: 0,
                     },
                     |report| report.load,
                 ),

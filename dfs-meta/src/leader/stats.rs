@@ -38,6 +38,8 @@ pub(crate) struct NodeStats {
     pub(crate) clock_offset_ms: i64,
     /// Cluster time until which placement avoids the node although it is alive; 0 if it does not.
     pub(crate) avoided_until_ns: i64,
+    /// For how long uploads have had to wait for the node's memory.
+    pub(crate) overloaded_ms: u64,
 }
 
 /// Returns the statistics of `nodes`, in the same order.
@@ -57,6 +59,7 @@ pub(crate) fn node_stats(leader: &Leader, nodes: &[StorageNode]) -> Vec<NodeStat
             avoided_until_ns: (observed.avoided_for)
                 .filter(|_| node.state() == NodeState::Alive)
                 .map_or(0, |left| leader.now_ns().saturating_add(nanos(left))),
+            overloaded_ms: observed.load.overloaded_ms,
         })
         .collect()
 }

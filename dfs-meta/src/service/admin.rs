@@ -398,6 +398,7 @@ pub(super) fn node_to_wire(
         clock_offset_ms: stats.clock_offset_ms,
         saved_index: node.saved_position.index,
         avoided_until_ns: stats.avoided_until_ns,
+        overloaded_ms: stats.overloaded_ms,
     }
 }
 

@@ -383,6 +383,7 @@ fn registration(
             chunk_count: request.chunk_count,
             disks: 1,
             queue_length: 0,
+            overloaded_ms: 0,
         },
         incarnation: bound_incarnation(caller.credential().id, request.incarnation),
         seen: request.seen,
@@ -414,6 +415,7 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
         chunk_count: request.chunk_count,
         disks: writable.len().max(1) as u32,
         queue_length: queue_lengths.fold(0, u32::saturating_add),
+        overloaded_ms: request.overloaded_ms,
     };
     Ok(Heartbeat {
         node: NodeId(request.node_id),

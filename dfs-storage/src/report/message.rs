@@ -123,6 +123,7 @@ pub(super) fn heartbeat(
     let report = node.changes().next_report();
     let listed = listed.and_then(|listed| listed.to_wire(node));
     let (load, uptime) = node.stats().load();
+    let overloaded = node.budgets().uploads().sample_overload(Instant::now());
     Ok(HeartbeatRequest {
         node_id: member.node.0,
         incarnation: node.incarnation(),
@@ -145,6 +146,7 @@ pub(super) fn heartbeat(
         now_ns: unix_now_ns(),
         load: Some((&load).into()),
         uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
+        overloaded_ms: u64::try_from(overloaded.as_millis()).unwrap_or(u64::MAX),
         ..HeartbeatRequest::default()
     })
 }

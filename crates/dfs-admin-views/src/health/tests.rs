@@ -248,6 +248,9 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
             r.node().set_state(NodeState::Suspect);
             r.node().maintenance_until_ns = 1;
         }),
+        (Code::StorageNodeOverloaded, "storage-2", |r| {
+            r.node().overloaded_ms = 600_000
+        }),
         (Code::RescanPending, "storage-2", |r| {
             r.node().rescan_pending = true
         }),
@@ -380,6 +383,7 @@ fn load_and_reclaimable_space_fail_no_check() {
         },
         |r| r.status.members[1].round_trip_ms = 124,
         |r| r.node().clock_offset_ms = -10_000,
+        |r| r.node().overloaded_ms = 599_999,
         |r| r.disk().sync_latency_ms = 249,
         |r| r.set_sync_latency(1999),
         |r| r.disk().file_system = None,

@@ -177,12 +177,16 @@ impl TestNode {
 
     /// Starts a node that can receive the replicas of jobs, for which it must reach a leader.
     pub(crate) async fn start_receiver(id: u32) -> (Self, FakeMeta) {
+        Self::start_receiver_with(id, &[]).await
+    }
+
+    pub(crate) async fn start_receiver_with(id: u32, extra_args: &[&str]) -> (Self, FakeMeta) {
         let (meta, address) = FakeMeta::start().await;
         meta.with(|state| {
             state.node_id = Some(id);
             state.heartbeat_ms = 50;
         });
-        let node = Self::start_with_meta(id, &address.to_string(), &[]).await;
+        let node = Self::start_with_meta(id, &address.to_string(), extra_args).await;
         (node, meta)
     }
 

@@ -7,24 +7,24 @@ use dfs_proto::{
     convert::id_bytes,
     status::RpcError,
     v1::{
-        DeleteChunkRequest, PutChunkHeader, PutChunkResponse, QueueUploadRequest,
+        DeleteChunkRequest, IoClass, PutChunkHeader, PutChunkResponse, QueueUploadRequest,
         VerifyChunkRequest, storage_service_client::StorageServiceClient,
     },
 };
 use dfs_rpc::memory_budget::MemoryBudget;
 use dfs_rpc::{
-    security::Dialer,
+    security::{Dialer, Grant},
     stream::{self, MessageReader},
     transport::Channel,
 };
 use dfs_storage::service::replicate::{self, ReceiverTimeouts};
-use dfs_types::{ErrorCode, checksum::sha256};
+use dfs_types::{ErrorCode, NodeId, checksum::sha256, credential::Role};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::harness::{
-    ADMIN, CLUSTER, NOWHERE, TestNode, chunk_file, chunk_id, content, eventually, hung_peer,
-    node_credentials, put_batch, put_stream, stat_request, stuck_peer, target,
+    ADMIN, CLUSTER, NOWHERE, TestNode, capability_of, chunk_file, chunk_id, content, eventually,
+    hung_peer, issue, node_credentials, put_batch, put_stream, stat_request, stuck_peer, target,
 };
 
 async fn start_three_nodes() -> [TestNode; 3] {
@@ -102,7 +102,7 @@ async fn quorum_tolerates_a_dead_replica() {
         .expect("two of three replicas form a quorum");
     assert_eq!(response.stored.len(), 2);
     eventually("reported as unreachable", || {
-        a.server.node().changes().take_unreachable() == [dfs_types::NodeId(3)]
+        a.server.node().changes().take_unreachable() == [NodeId(3)]
     })
     .await;
     // With a quorum of three, the upload fails and the local replica is deleted.
@@ -401,7 +401,7 @@ async fn hung_replica_times_out_sooner_under_memory_contention() {
         let channel = a
             .server
             .node()
-            .peers(dfs_proto::v1::IoClass::Client)
+            .peers(IoClass::Client)
             .get(&hung.address)
             .expect("an address");
         let policy = ReceiverTimeouts {
@@ -447,6 +447,57 @@ async fn queued_uploads_are_not_refused() {
     for response in futures::future::join_all(uploads).await {
         assert_eq!(response.expect("stored").stored, [1]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_and_repair_are_served_while_uploads_wait() {
+    let args = ["--memory", "16M", "--stall-timeout", "10m"];
+    let (a, _meta) = TestNode::start_receiver_with(1, &args).await;
+    let data = content(2 << 20, 1);
+
+    // Two credentials reserve all 8 MiB for uploads, and a further upload waits.
+    let mut header = a.header(chunk_id(1), &data, &[], 1);
+    let own = header.clone();
+    for n in 2..5 {
+        header.chunk_id = id_bytes(chunk_id(n).as_bytes());
+        header.index = n;
+        queue_upload(a.channel(), &header).await.expect("has room");
+    }
+    let other = issue(Role::Admin);
+    let grant = Grant::Write {
+        node: NodeId(1),
+        address: &own.address,
+        limit: None,
+    };
+    header.capability = capability_of(&other, grant, i64::MAX);
+    let reserved = queue_upload(a.channel_as(&other), &header).await;
+    reserved.expect("has room");
+    let request = QueueUploadRequest {
+        upload: Some(own.into()),
+    };
+    let waiting = a.control().queue_upload(request).await;
+    let mut waiting = waiting.expect("has a place").into_inner();
+
+    let repair = PutChunkHeader {
+        capability: Bytes::new(),
+        io_class: IoClass::Repair.into(),
+        ..a.header(chunk_id(9), &data, &[], 1)
+    };
+    let (queue, batches) = mpsc::channel(1);
+    queue.try_send(vec![data.clone()]).expect("empty");
+    let channel = a.server.node().peers(IoClass::Repair).get(&repair.address);
+    let channel = channel.expect("an address");
+    let policy = ReceiverTimeouts {
+        timeout: Duration::from_secs(60),
+        contended: None,
+    };
+    let sent = replicate::send(channel, repair, batches, policy, |_| ());
+    sent.await.expect("stored");
+    let (_, read) = a.get(chunk_id(9), 0, 2 << 20).await.expect("served");
+    assert_eq!(sha256(&read), sha256(&data));
+
+    let turn = futures::future::poll_immediate(waiting.message()).await;
+    assert!(turn.is_none(), "the upload still waits: {turn:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -17,6 +17,8 @@ const MEMORY_BYTES_MIN: u64 = 16 << 20;
 const MEMORY_BYTES_USUAL: u64 = 256 << 20;
 /// The largest default memory budget. It is enough for 400 Gbit/s at a latency of 50 ms.
 const MEMORY_BYTES_DEFAULT_MAX: u64 = 4 << 30;
+/// The largest number of concurrent chunk uploads of a file.
+const PARALLEL_UPLOADS_MAX: u16 = 64;
 
 /// Flags shared by all client programs, for use with `#[command(flatten)]`.
 #[derive(Args, Clone, Debug)]
@@ -50,10 +52,10 @@ pub struct ClientArgs {
         hide = true
     )]
     pub rpc_timeout: HumanDuration,
-    /// Concurrent chunk uploads per file
-    #[arg(long, env = "DFS_PARALLEL_UPLOADS", value_name = "COUNT", default_value_t = 12, global = true,
-          hide = true, value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub parallel_uploads: u16,
+    /// Concurrent chunk uploads per file [default: 12 for each 256M of --memory, from 12 to 64]
+    #[arg(long, env = "DFS_PARALLEL_UPLOADS", value_name = "COUNT", global = true, hide = true,
+          value_parser = clap::value_parser!(u16).range(1..=i64::from(PARALLEL_UPLOADS_MAX)))]
+    pub parallel_uploads: Option<u16>,
     /// Memory for write buffers and read-ahead, shared by all open files (at least 16M) [default:
     /// 1/128 of the memory of the machine or cgroup, from 256M to 4G, but at most a quarter of it]
     #[arg(long, env = "DFS_MEMORY", value_name = "SIZE", global = true, value_parser = parse_memory)]
@@ -103,12 +105,15 @@ impl ClientArgs {
             None => memory::usable_bytes().map_or(MEMORY_BYTES_USUAL, default_memory_bytes),
         };
         let default_read_ahead = defaults.read_ahead_max_bytes.max(memory_bytes / 8);
+        let default_uploads = (defaults.parallel_uploads
+            * (memory_bytes / MEMORY_BYTES_USUAL).max(1) as usize)
+            .min(PARALLEL_UPLOADS_MAX.into());
         Ok(Options {
             description: description.into(),
             deadline: self.deadline.0,
             rpc_timeout: self.rpc_timeout.0,
             memory_bytes,
-            parallel_uploads: self.parallel_uploads.into(),
+            parallel_uploads: self.parallel_uploads.map_or(default_uploads, usize::from),
             read_ahead_max_bytes: self.read_ahead.map_or(default_read_ahead, |size| size.0),
             local_host: self.local_host.clone(),
             short_circuit: self.short_circuit,
@@ -202,6 +207,7 @@ mod tests {
         let large = parse(&["--credentials", file, "--memory", "4G"]).expect("parses");
         let large = large.options("test").expect("loads");
         assert_eq!(large.read_ahead_max_bytes, 512 << 20);
+        assert_eq!(large.parallel_uploads, 64);
 
         // Only the default of the memory budget depends on the machine.
         let args = parse(&[

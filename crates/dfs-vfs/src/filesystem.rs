@@ -1559,7 +1559,20 @@ impl FileSystem {
     /// Reads up to `len` bytes; fewer only at the end of the file.
     pub async fn read(&self, handle: u64, offset: u64, len: usize) -> Result<Vec<Bytes>, Error> {
         let open = self.handle(handle)?;
-        let file = self.readable(handle, &open).await?;
+        let outcome = self.read_content(handle, &open, offset, len).await;
+        // Fetching a layout may have revealed a commit of another mount.
+        open.inode.invalidate_stale_pages();
+        outcome
+    }
+
+    async fn read_content(
+        &self,
+        handle: u64,
+        open: &FileHandle,
+        offset: u64,
+        len: usize,
+    ) -> Result<Vec<Bytes>, Error> {
+        let file = self.readable(handle, open).await?;
         if file.size() <= FileLayout::PREFETCH_BYTES_MAX {
             let prefetcher = &self.file_prefetcher;
             if open.reader.get().is_none() {
@@ -1568,10 +1581,7 @@ impl FileSystem {
             prefetcher.wait_for(file.ino()).await;
         }
         let reader = open.reader.get_or_init(|| file.reader());
-        let outcome = reader.read_at(offset, len).await;
-        // Fetching a layout may have revealed a commit of another mount.
-        open.inode.invalidate_stale_pages();
-        Ok(outcome?)
+        Ok(reader.read_at(offset, len).await?)
     }
 
     /// Like [`Self::read`], for the kernel's page cache.
@@ -1586,16 +1596,21 @@ impl FileSystem {
         len: usize,
         caller: Caller,
     ) -> Result<Vec<Bytes>, Error> {
-        let pieces = self.read(handle, offset, len).await?;
-        let read: usize = pieces.iter().map(Bytes::len).sum();
-        if read < len {
-            let open = self.files.get(handle)?;
-            let range = offset..offset.saturating_add(len as u64);
-            open.inode
-                .permit_short_read(handle, range, offset + read as u64, caller)
-                .await?;
+        let open = self.handle(handle)?;
+        let mut outcome = self.read_content(handle, &open, offset, len).await;
+        if let Ok(pieces) = &outcome {
+            let read: usize = pieces.iter().map(Bytes::len).sum();
+            if read < len {
+                let range = offset..offset.saturating_add(len as u64);
+                let end = offset + read as u64;
+                let verdict = open.inode.permit_short_read(handle, range, end, caller);
+                outcome = verdict.await.and(outcome);
+            }
         }
-        Ok(pieces)
+        // Only after the verdict: an invalidation that overtook it would make this request look older than
+        // the last invalidation. It would be rejected, and the kernel does not repeat a partly written page.
+        open.inode.invalidate_stale_pages();
+        outcome
     }
 
     /// Finds the next data or hole at or after `offset`, in whole blocks.

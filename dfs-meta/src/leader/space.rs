@@ -21,7 +21,8 @@ use dfs_proto::{
     v1::{self, SpaceKind},
 };
 use dfs_types::{
-    CredentialId, SessionId, SubvolumeId, commit::LOGGED_METADATA_BYTES_MAX, subvolume::Usage,
+    CredentialId, SessionId, SubvolumeId, commit::LOGGED_METADATA_BYTES_MAX, node::NodeState,
+    subvolume::Usage,
 };
 use parking_lot::Mutex;
 
@@ -138,12 +139,19 @@ impl SpaceManager {
         let decisions: Vec<_> = decisions.collect();
         drop(ledger);
 
+        // A suspect node with free space may be back in a moment.
+        let may_get_space = || {
+            let reserve_bytes = self.term.settings().reserve_bytes;
+            let chunk_bytes = u64::from(metadata.cluster().settings().chunk_size);
+            let may_return = |node: &Candidate| {
+                node.state == NodeState::Suspect && node.has_space(chunk_bytes, reserve_bytes)
+            };
+            nodes.iter().any(may_return) || self.placement.expects_free_space(&metadata)
+        };
         let grants = decisions.into_iter().map(|decision| {
             let shortage = decision.shortage;
             let may_retry = shortage.is_some_and(|shortage| {
-                shortage.may_retry
-                    || (shortage.limit == SpaceLimit::Storage
-                        && self.placement.expects_free_space(&metadata))
+                shortage.may_retry || (shortage.limit == SpaceLimit::Storage && may_get_space())
             });
             shortage.inspect(|shortage| {
                 tracing::debug!(%session, limit = ?shortage.limit, may_retry, "cannot grant space");

@@ -219,15 +219,22 @@ pub(crate) fn has_space(
 }
 
 /// Returns how many bytes of chunks have room for all their replicas, and certainly reach a write quorum
-/// whichever nodes are chosen for them. A node that is down for a while counts, and with too few nodes
-/// there is no limit, because writes wait out an outage.
+/// whichever nodes are chosen for them. Without a quorum of working nodes, those that are down for a while
+/// count too, and with too few of them there is no limit, because writes wait out an outage.
 pub(crate) fn storable_bytes(candidates: &[Candidate], rules: PlacementRules<'_>) -> u64 {
     let free_bytes = |c: &Candidate| {
         let bytes = c.capacity_bytes.saturating_sub(c.used_bytes);
         bytes.saturating_sub(rules.reserve_bytes)
     };
-    let live = candidates.iter().filter(|c| !c.is_gone() && !c.draining);
-    let mut free: Vec<u64> = live.map(free_bytes).collect();
+    let working = (candidates.iter())
+        .filter(|c| c.state == NodeState::Alive && !c.draining && c.capacity_bytes > 0);
+    let mut free: Vec<u64> = working.map(free_bytes).collect();
+    // If the space of a silent node counted beside a working quorum, a write that only fits there would be
+    // accepted, and its upload would fail for lack of space when the file is closed.
+    if free.len() < rules.write_quorum {
+        let live = candidates.iter().filter(|c| !c.is_gone() && !c.draining);
+        free = live.map(free_bytes).collect();
+    }
     free.sort_unstable_by(|a, b| b.cmp(a));
     // Writes fail once all nodes but `write_quorum - 1` are full. Each byte takes at most one byte of a
     // node, and at most `replication` bytes in total.
@@ -605,6 +612,21 @@ mod tests {
             40 << 30,
             "its disks have failed"
         );
+    }
+
+    #[test]
+    fn space_of_a_silent_node_is_granted_only_in_an_outage() {
+        for state in [NodeState::Suspect, NodeState::Maintenance] {
+            let mut nodes = cluster(4, 40);
+            nodes[0].used_bytes = 99 << 30;
+            nodes[1].used_bytes = 99 << 30;
+            nodes[2].state = state;
+            assert_eq!(storable_bytes(&nodes, rules()), 1 << 30, "{state:?}");
+        }
+        let mut nodes = cluster(3, 40);
+        nodes[0].state = NodeState::Suspect;
+        nodes[1].state = NodeState::Suspect;
+        assert_eq!(storable_bytes(&nodes, rules()), 40 << 30);
     }
 
     #[test]

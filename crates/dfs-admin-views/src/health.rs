@@ -762,7 +762,8 @@ fn check_writes(checks: &mut CheckList, status: &ClusterStatusResponse) {
             node.state() == NodeState::Alive && node.used_bytes < node.capacity_bytes / 5 * 4
         });
         let space = status.reclaimable.as_ref();
-        let next_step = if has_emptier_node {
+        // With no more nodes than replicas, every node holds every chunk, and nothing can move.
+        let next_step = if has_emptier_node && writable > settings.replication {
             "run `dfsctl rebalance start` to move chunks off the full storage nodes"
         } else if space
             .and_then(|space| space.backups)

@@ -195,7 +195,8 @@ impl ChunkAllocator {
         let storable = |id| policy::storable_bytes(nodes, self.grant_rules(metadata, id));
         // Grants do not count replicas, so a subvolume with fewer of them would otherwise be given the
         // space that the grants of the others need.
-        storable(subvolume).min(storable(SubvolumeId::NONE))
+        let disk_bytes = storable(subvolume).min(storable(SubvolumeId::NONE));
+        policy::data_bytes_in(disk_bytes, metadata.cluster().settings().chunk_size.into())
     }
 
     /// Like [`Self::rules`], with a larger reserve. A node gets no placement unless it has room for a

@@ -262,6 +262,19 @@ pub(crate) fn storable_bytes(candidates: &[Candidate], rules: PlacementRules<'_>
     with_quorum.min(UsableSpace::of_replicas(&nodes, rules.replication).data_bytes())
 }
 
+/// Returns the bytes of data in the chunks of `chunk_bytes` that fill `disk_bytes`. `u64::MAX` stands for
+/// no limit.
+///
+/// The file of a chunk also has checksums, and ends with a partly used block. Heartbeats report that space
+/// only afterwards, so a client that fills a node between two of them would otherwise be granted too much.
+pub(super) fn data_bytes_in(disk_bytes: u64, chunk_bytes: u64) -> u64 {
+    if disk_bytes == u64::MAX {
+        return disk_bytes;
+    }
+    let overhead_bytes = chunk_bytes / 512 + 4096;
+    disk_bytes - disk_bytes / (chunk_bytes + overhead_bytes) * overhead_bytes
+}
+
 /// Returns the best target for an additional replica of a chunk, with its availability. The first
 /// callback can exclude candidates, and the second returns the bytes that are queued for one.
 pub(crate) fn choose_target<'a, R: Rng>(
@@ -612,6 +625,16 @@ mod tests {
             40 << 30,
             "its disks have failed"
         );
+    }
+
+    #[test]
+    fn granted_chunks_fit_with_their_checksums_and_padding() {
+        let disk_bytes = 52 << 20;
+        let chunk_bytes = 256 << 10;
+        let file_bytes = 260 << 10;
+        let chunks = data_bytes_in(disk_bytes, chunk_bytes) / chunk_bytes;
+        assert_eq!(chunks, disk_bytes / file_bytes);
+        assert_eq!(data_bytes_in(u64::MAX, chunk_bytes), u64::MAX);
     }
 
     #[test]

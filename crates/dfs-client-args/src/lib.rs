@@ -60,7 +60,7 @@ pub struct ClientArgs {
     /// 1/128 of the memory of the machine or cgroup, from 256M to 4G, but at most a quarter of it]
     #[arg(long, env = "DFS_MEMORY", value_name = "SIZE", global = true, value_parser = parse_memory)]
     pub memory: Option<ByteSize>,
-    /// Maximum read-ahead per open file [default: an eighth of --memory, at least 32M]
+    /// Maximum read-ahead per open file [default: 1/32 of --memory, at least 32M]
     #[arg(long, env = "DFS_READ_AHEAD", value_name = "SIZE", global = true)]
     pub read_ahead: Option<ByteSize>,
     /// This host's name in storage node addresses; local storage nodes are preferred
@@ -104,7 +104,7 @@ impl ClientArgs {
             Some(size) => size.0,
             None => memory::usable_bytes().map_or(MEMORY_BYTES_USUAL, default_memory_bytes),
         };
-        let default_read_ahead = defaults.read_ahead_max_bytes.max(memory_bytes / 8);
+        let default_read_ahead = defaults.read_ahead_max_bytes.max(memory_bytes / 32);
         let default_uploads = (defaults.parallel_uploads
             * (memory_bytes / MEMORY_BYTES_USUAL).max(1) as usize)
             .min(PARALLEL_UPLOADS_MAX.into());
@@ -206,7 +206,7 @@ mod tests {
 
         let large = parse(&["--credentials", file, "--memory", "4G"]).expect("parses");
         let large = large.options("test").expect("loads");
-        assert_eq!(large.read_ahead_max_bytes, 512 << 20);
+        assert_eq!(large.read_ahead_max_bytes, 128 << 20);
         assert_eq!(large.parallel_uploads, 64);
 
         // Only the default of the memory budget depends on the machine.

@@ -12,6 +12,10 @@
 //!
 //! Within these bounds, the window doubles when a read has to wait and halves when memory is
 //! denied. Unlike deriving it from the application's read rate, this needs no clock.
+//!
+//! Each step of this ramp costs a round trip. A large maximum is configured where round trips are
+//! long, so the steps grow with the maximum and their number does not. Otherwise a file of a
+//! gigabyte would end before its window has opened.
 
 use std::ops::Range;
 
@@ -32,6 +36,10 @@ const FROM_START_MULTIPLIER: u64 = 4;
 /// Length at which such a run gets a read-ahead of at least [`WHOLE_CHUNK_BYTES`].
 const WHOLE_CHUNK_AFTER_BYTES: u64 = 256 << 10;
 const WHOLE_CHUNK_BYTES: u64 = 4 << 20;
+/// Length at which such a run may have the largest window, however large that is.
+const MAX_WINDOW_AFTER_BYTES: u64 = 8 << 20;
+/// Ratio of the largest window to the limit with which a run starts.
+const INITIAL_WINDOW_DIVISOR: u64 = 4;
 /// Bytes read per byte of read-ahead, for any other run.
 const ELSEWHERE_DIVISOR: u64 = 4;
 
@@ -82,13 +90,15 @@ impl ReadRun {
         self.window_limit = self.window_limit.max(other.window_limit);
     }
 
-    /// Returns the read-ahead in bytes that the length of the run justifies.
-    fn allowance(&self) -> u64 {
+    /// Returns the read-ahead in bytes that the length of the run justifies, for a reader whose
+    /// largest window is `max_window` bytes.
+    fn allowance(&self, max_window: u64) -> u64 {
         if self.range.start == 0 {
-            let bytes = self.read_bytes.saturating_mul(FROM_START_MULTIPLIER);
             if self.read_bytes < WHOLE_CHUNK_AFTER_BYTES {
-                return bytes;
+                return self.read_bytes * FROM_START_MULTIPLIER;
             }
+            let multiplier = FROM_START_MULTIPLIER.max(max_window / MAX_WINDOW_AFTER_BYTES);
+            let bytes = self.read_bytes.saturating_mul(multiplier);
             return bytes.max(WHOLE_CHUNK_BYTES);
         }
         let bytes = self.read_bytes / ELSEWHERE_DIVISOR;
@@ -135,8 +145,13 @@ impl AccessTracker {
             }
             self.read_count - other.last_read_seq <= EXPIRE_AFTER_READS
         });
+        if run.read_count == 1 {
+            run.window_limit = self
+                .min_window
+                .max(self.max_window / INITIAL_WINDOW_DIVISOR);
+        }
         // A window is fetched in halves, which save no requests unless they hold a whole read.
-        let pattern = if run.read_count > 1 && run.allowance() / 2 >= length {
+        let pattern = if run.read_count > 1 && run.allowance(self.max_window) / 2 >= length {
             AccessPattern::Sequential
         } else if self.read_count == 1 && read.start == 0 {
             AccessPattern::First
@@ -165,7 +180,7 @@ impl AccessTracker {
     /// Returns the range to prefetch for the current run.
     pub(super) fn window(&self) -> Range<u64> {
         self.runs.last().map_or(0..0, |run| {
-            let length = run.allowance().min(run.window_limit);
+            let length = run.allowance(self.max_window).min(run.window_limit);
             run.range.end..run.range.end.saturating_add(length)
         })
     }
@@ -187,7 +202,7 @@ impl AccessTracker {
     /// Returns whether a run is about to reach bytes of `range`.
     pub(super) fn is_ahead(&self, range: &Range<u64>) -> bool {
         self.runs.iter().any(|run| {
-            let reach = run.allowance().min(self.max_window);
+            let reach = run.allowance(self.max_window).min(self.max_window);
             range.end > run.range.end && range.start <= run.range.end.saturating_add(reach)
         })
     }
@@ -249,6 +264,20 @@ mod tests {
             assert_eq!(tracker.observe(0..len), AccessPattern::First);
             assert_eq!(read(&mut tracker, offsets(len..4 * len, len), len), 3);
             assert_eq!(tracker.window(), 4 * len..4 * len + window);
+        }
+    }
+
+    #[test]
+    fn large_window_opens_in_as_few_steps_as_a_small_one() {
+        for max_window in [32 * MIB, 1024 * MIB] {
+            let mut tracker = AccessTracker::new(8 * MIB, max_window);
+            read(&mut tracker, [0, 64 * KIB], 64 * KIB);
+            let window = tracker.window();
+            assert_eq!(window.end - window.start, 512 * KIB, "it may be a header");
+
+            let mut tracker = AccessTracker::new(8 * MIB, max_window);
+            read(&mut tracker, offsets(0..9 * MIB, 3 * MIB), 3 * MIB);
+            assert_eq!(tracker.window(), 9 * MIB..9 * MIB + max_window);
         }
     }
 

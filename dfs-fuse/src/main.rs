@@ -205,11 +205,9 @@ fn serve(
     let runtime = dfs_process::runtime::builder(threads, scheduler)
         .thread_name("mount.dfs")
         .build()
+        .map(dfs_process::runtime::keep_until_exit)
         .context("cannot start the runtime")?;
-    let outcome = runtime.block_on(mount::run(args, mountpoint, supervisor));
-    // Tasks that still wait for an unreachable cluster must not keep the process alive.
-    runtime.shutdown_background();
-    outcome
+    runtime.block_on(mount::run(args, mountpoint, supervisor))
 }
 
 fn start_log(args: &Args, to_terminal: bool) -> anyhow::Result<()> {

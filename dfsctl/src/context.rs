@@ -33,8 +33,7 @@ pub(crate) struct Context {
     pub(crate) out: Output,
     /// The mounts that contain path arguments.
     mounts: Vec<MountedCluster>,
-    /// `None` only while the context is dropped.
-    runtime: Option<Runtime>,
+    runtime: &'static Runtime,
 }
 
 impl Context {
@@ -61,7 +60,8 @@ impl Context {
                 dfs_process::runtime::data_path_threads().max(2),
             ))
             .enable_all()
-            .build();
+            .build()
+            .map(dfs_process::runtime::keep_until_exit);
         let runtime = runtime.map_err(|error| CliError::io("cannot start the runtime", &error))?;
         let out = Output {
             json: global.json,
@@ -71,19 +71,13 @@ impl Context {
             global,
             out,
             mounts,
-            runtime: Some(runtime),
+            runtime,
         })
-    }
-
-    fn runtime(&self) -> &Runtime {
-        self.runtime
-            .as_ref()
-            .expect("the runtime is taken only on drop")
     }
 
     /// Runs `work` to completion.
     pub(crate) fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
-        self.runtime().block_on(work)
+        self.runtime.block_on(work)
     }
 
     /// Runs `work` with a connection to the cluster. SIGINT, SIGTERM and SIGHUP cancel `work` and
@@ -116,7 +110,7 @@ impl Context {
             drop(tokio::time::timeout(CLOSE_TIMEOUT, dfs.close()).await);
             result
         });
-        self.runtime().block_on(session)
+        self.runtime.block_on(session)
     }
 
     /// Connects to the cluster for a single request.
@@ -192,15 +186,6 @@ impl Context {
             }
         }
         Ok(())
-    }
-}
-
-impl Drop for Context {
-    /// Does not wait for tasks that are blocked by an unreachable cluster or a slow disk.
-    fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
-        }
     }
 }
 

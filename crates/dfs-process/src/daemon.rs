@@ -9,7 +9,6 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
     process::ExitCode,
-    time::Duration,
 };
 
 use clap::{Args, Command, CommandFactory, FromArgMatches, error::ErrorKind};
@@ -23,8 +22,6 @@ use crate::{
 };
 use dfs_os::{failpoint, rlimit};
 
-/// How long the exit waits for blocking threads. A hung disk must not keep the process alive.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 const EXIT_USAGE: u8 = 2;
 
 /// The options that every server has.
@@ -169,6 +166,9 @@ impl Daemon {
 
     /// Sets up failpoints, logging, resource limits and the runtime, and then runs `serve`, which
     /// must return when its [`ShutdownSignal`] fires. Errors are printed to standard error.
+    ///
+    /// The caller must exit afterwards: tasks that `serve` leaves behind are neither awaited nor
+    /// dropped (see [`runtime::keep_until_exit`]).
     pub fn run<E: Into<Box<dyn Error>>>(
         &self,
         options: &DaemonOptions,
@@ -208,12 +208,10 @@ impl Daemon {
                 builder.max_blocking_threads(threads);
             }
             let runtime = builder.build().map_err(StartError::Runtime)?;
-            let result = runtime.block_on(async {
+            runtime::keep_until_exit(runtime).block_on(async {
                 let shutdown = ShutdownSignal::install().map_err(StartError::Signals)?;
                 serve(shutdown).await.map_err(Into::into)
-            });
-            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-            result
+            })
         })
     }
 
@@ -292,7 +290,10 @@ impl ShutdownSignal {
 
 #[cfg(test)]
 mod tests {
+    use std::{sync::mpsc, time::Duration};
+
     use clap::Parser;
+    use tokio::sync::oneshot;
 
     use super::*;
 
@@ -356,6 +357,30 @@ mod tests {
             assert!(error.contains(expected), "{args:?}: {error}");
         }
         assert!(load(&["--listen", "0.0.0.0:1", "--advertise", "host:1"]).is_ok());
+    }
+
+    #[test]
+    fn task_that_blocks_past_the_end_of_serve_can_still_use_timers() {
+        let (blocked_sender, blocked) = oneshot::channel();
+        let (resume, resumed) = mpsc::channel();
+        let (finished_sender, finished) = mpsc::channel();
+        let task = async move {
+            tokio::task::block_in_place(move || {
+                blocked_sender.send(()).expect("serve is waiting");
+                resumed.recv().expect("the test resumes the task");
+            });
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            finished_sender.send(()).expect("the test is waiting");
+        };
+        let status = DAEMON.run_with("off", LogFormat::Text, Some(2), async move |_shutdown| {
+            tokio::spawn(task);
+            blocked.await
+        });
+        assert_eq!(status, ExitCode::SUCCESS);
+
+        resume.send(()).expect("the task is blocked");
+        // A panic of the task drops the sender.
+        assert_eq!(finished.recv(), Ok(()));
     }
 
     #[test]

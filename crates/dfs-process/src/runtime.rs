@@ -1,6 +1,6 @@
-//! The Tokio runtime of a daemon.
+//! The Tokio runtime of a program.
 
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Runtime};
 
 /// The scheduler of a runtime that has one worker thread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,6 +25,20 @@ pub fn builder(threads: u16, scheduler: SingleWorkerScheduler) -> Builder {
         .worker_threads(usize::from(threads.max(1)))
         .enable_all();
     builder
+}
+
+/// Leaks `runtime`, so that it ends with the process and is never shut down.
+///
+/// Tokio's shutdown stops the timers without waiting for futures that are polled outside a worker:
+/// a task inside `block_in_place`, or another thread inside `Handle::block_on`. Such a future
+/// panics at its next timer. Waiting for it is no remedy, because it may be blocked on a hung disk
+/// or an unreachable cluster.
+///
+/// Tasks that remain at the exit are not dropped. The main future must therefore own or await
+/// everything that needs cleaning up, such as a socket file or a log that has to be closed.
+#[must_use]
+pub fn keep_until_exit(runtime: Runtime) -> &'static Runtime {
+    Box::leak(Box::new(runtime))
 }
 
 /// Returns the default number of worker threads of a process that transfers file data: half of the

@@ -156,7 +156,8 @@ pub(crate) fn run(
     let arguments = daemon::arguments(args).context("cannot build the FUSE server's arguments")?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build();
+        .build()
+        .map(dfs_process::runtime::keep_until_exit);
     let runtime = runtime.context("cannot start the runtime")?;
     let mut supervisor = Supervisor {
         mountpoint: mountpoint.to_owned(),
@@ -187,7 +188,6 @@ pub(crate) fn run(
             .failed(&format!("{error:#}"))
             .context("cannot detach from the terminal")?;
     }
-    runtime.shutdown_background();
     outcome
 }
 

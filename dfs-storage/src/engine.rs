@@ -11,6 +11,7 @@ mod chunk;
 mod counters;
 mod direct;
 mod error;
+mod file_check;
 mod file_count;
 mod file_store;
 mod filter;

@@ -3,13 +3,9 @@
 //! Counting millions of files takes minutes, so a large volume starts with the totals that it has
 //! saved in `chunks/USAGE`, and is counted in the background, one directory at a time. A change
 //! always updates that estimate. It updates the count only if its directory has been counted.
-//!
-//! The count reads every inode, so it also finds the *suspect* files, which look truncated or
-//! inaccessible. A chunk report that matches the metadata sees only their names.
 
 use std::{
     fs, io,
-    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -21,7 +17,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     error::{EngineError, is_file_error},
-    footer::TRAILER_BYTES,
     listing::{self, DirLister},
     shard::{self, LEAVES_PER_TOP, ShardTree},
     space::SpaceTracker,
@@ -36,8 +31,6 @@ const FILES_AT_START: u64 = 2048;
 const FILES_PER_STEP: u64 = 4096;
 /// The totals are saved when they have changed by 1/N.
 const SAVE_DIVISOR: u64 = 100;
-/// Every file system's block size is a multiple of this.
-const SECTOR_BYTES: u64 = 512;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 struct FileTotals {
@@ -80,8 +73,6 @@ struct CountState {
     progress: CountProgress,
     /// The totals that were last written, or were to be.
     saved: FileTotals,
-    /// The suspect files that were found since [`FileCounter::take_suspects`].
-    suspects: Vec<ChunkId>,
 }
 
 impl CountState {
@@ -147,7 +138,6 @@ impl FileCounter {
                     estimate: saved,
                 },
                 saved,
-                suspects: Vec::new(),
             }),
         };
         counter.update(|_| {});
@@ -176,11 +166,6 @@ impl FileCounter {
     pub(super) fn has_work(&self) -> bool {
         let state = self.state.lock();
         matches!(state.progress, CountProgress::Counting { .. }) || state.is_save_due()
-    }
-
-    /// Returns the suspect files that the count has found since the last call.
-    pub(super) fn take_suspects(&self) -> Vec<ChunkId> {
-        std::mem::take(&mut self.state.lock().suspects)
     }
 
     /// Counts more files, and saves the totals if they are due. Calls must not overlap.
@@ -243,7 +228,7 @@ impl FileCounter {
         let mut files = 0;
         for leaf in uncounted {
             let dir = shard::leaf_dir(&self.root, top, leaf);
-            let mut first_pass = LeafCount::default();
+            let mut first_pass = FileTotals::default();
             // The first pass waits for the disk and retries errors without blocking writers. The
             // second finds everything in the cache.
             if listed.contains(&leaf) {
@@ -251,11 +236,8 @@ impl FileCounter {
                 on_found(top, leaf);
             }
             let mut state = state_of(leaf).write();
-            let LeafCount { totals, suspects } = count_leaf(&dir, top, leaf).unwrap_or(first_pass);
-            self.update(|state| {
-                state.counted.add(totals);
-                state.suspects.extend(suspects);
-            });
+            let totals = count_leaf(&dir, top, leaf).unwrap_or(first_pass);
+            self.update(|state| state.counted.add(totals));
             *state = LeafState::Counted;
             files += totals.chunks;
             listing::record_scan_progress();
@@ -297,57 +279,28 @@ impl CountedChange<'_> {
     }
 }
 
-/// The chunk files of one directory.
-#[derive(Debug, Default)]
-struct LeafCount {
-    totals: FileTotals,
-    /// In id order.
-    suspects: Vec<ChunkId>,
-}
-
 /// Counts the chunks in one directory by name and size; footers are not read.
-fn count_leaf(dir: &Path, top: u8, leaf: u8) -> io::Result<LeafCount> {
+fn count_leaf(dir: &Path, top: u8, leaf: u8) -> io::Result<FileTotals> {
     let slot = IoSlot::current();
-    // SAFETY: `geteuid` has no arguments and cannot fail.
-    let user = unsafe { libc::geteuid() };
-    let mut count = LeafCount::default();
+    let mut totals = FileTotals::default();
     for entry in shard::read_dir(dir)?.into_iter().flatten() {
         let entry = entry?;
-        let Some(id) = shard::parse_chunk_name(&entry.file_name(), top, leaf) else {
+        if shard::parse_chunk_name(&entry.file_name(), top, leaf).is_none() {
             continue;
-        };
-        let (bytes, is_suspect) = match entry.metadata() {
-            Ok(metadata) => (
-                metadata.len(),
-                may_be_truncated(metadata.len()) || may_be_inaccessible(&metadata, user),
-            ),
+        }
+        let bytes = match entry.metadata() {
+            Ok(metadata) => metadata.len(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             // One bad inode must not fail the volume.
-            Err(error) if is_file_error(&error) => (0, true),
+            Err(error) if is_file_error(&error) => 0,
             Err(error) => return Err(error),
         };
-        count.totals.add(FileTotals { chunks: 1, bytes });
-        if is_suspect {
-            count.suspects.push(id);
-        }
+        totals.add(FileTotals { chunks: 1, bytes });
         if let Some(slot) = &slot {
             slot.record_progress();
         }
     }
-    count.suspects.sort_unstable();
-    Ok(count)
-}
-
-/// A power failure, `fsck` or an interrupted copy leaves a file empty or cuts it at a block boundary.
-/// Because of the footer, that is never the size of a full chunk's file, and of only one in 512 others.
-fn may_be_truncated(file_bytes: u64) -> bool {
-    file_bytes < TRAILER_BYTES as u64 || file_bytes.is_multiple_of(SECTOR_BYTES)
-}
-
-/// Returns whether `user` may lack the permission to read a file. Ignores groups and capabilities.
-fn may_be_inaccessible(metadata: &fs::Metadata, user: u32) -> bool {
-    let read_bit = if metadata.uid() == user { 0o400 } else { 0o004 };
-    metadata.mode() & read_bit == 0
+    Ok(totals)
 }
 
 /// Reads the saved totals. They are only an estimate, so they are zero if they cannot be read.
@@ -361,30 +314,5 @@ fn load_totals(path: &Path) -> FileTotals {
             }
             FileTotals::default()
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
-    use super::*;
-    use crate::engine::footer;
-
-    #[test]
-    fn file_of_a_full_chunk_is_not_suspect() {
-        for shift in 16..=26 {
-            assert!(!may_be_truncated(footer::file_bytes(1 << shift)));
-        }
-    }
-
-    #[test]
-    fn private_file_of_another_user_is_suspect() {
-        let file = tempfile::tempfile().expect("tmp");
-        let private = fs::Permissions::from_mode(0o600);
-        file.set_permissions(private).expect("chmod");
-        let metadata = file.metadata().expect("stat");
-        assert!(!may_be_inaccessible(&metadata, metadata.uid()));
-        assert!(may_be_inaccessible(&metadata, metadata.uid() + 1));
     }
 }

@@ -21,6 +21,7 @@ use std::{
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
+    time::Instant,
 };
 
 use dfs_os::{
@@ -36,6 +37,7 @@ use super::{
     counters::IoCounters,
     direct::AlignedBufferPool,
     error::{EngineError, is_file_error},
+    file_check::{self, FileChecker},
     file_count::{CountedChange, FileCounter},
     filter::ChunkFilter,
     footer, listing,
@@ -63,6 +65,7 @@ pub(super) struct FileStore {
     /// Device and inode number of the chunk directory.
     root_inode: (u64, u64),
     totals: FileCounter,
+    checker: FileChecker,
     filter: Arc<ChunkFilter>,
     quarantine: Arc<Quarantine>,
     counters: Arc<IoCounters>,
@@ -106,6 +109,7 @@ impl FileStore {
             shards,
             root_inode: (root.dev(), root.ino()),
             totals,
+            checker: FileChecker::new(),
             filter,
             quarantine,
             counters,
@@ -153,14 +157,28 @@ impl FileStore {
         self.totals.has_work()
     }
 
-    /// See [`FileCounter::take_suspects`].
-    pub(super) fn take_suspects(&self) -> Vec<ChunkId> {
-        self.totals.take_suspects()
-    }
-
     /// See [`FileCounter::step`].
     pub(super) fn count(&self) -> Result<(), EngineError> {
         self.record_unreadable(self.totals.step())
+    }
+
+    /// See [`FileChecker::is_due`].
+    pub(super) fn needs_check(&self) -> bool {
+        self.checker.is_due(Instant::now())
+    }
+
+    /// See [`FileChecker::step`].
+    pub(super) fn find_suspects(&self) -> Result<Vec<ChunkId>, EngineError> {
+        self.checker
+            .step(self.shards.root(), |after, limit| self.ids(after, limit))
+    }
+
+    /// Verifies the footer of a chunk file, and stamps the file. Bypasses the open-chunk cache,
+    /// which may have the footer from before the damage.
+    pub(super) fn check_footer(&self, id: ChunkId) -> Result<(), EngineError> {
+        let (file, info) = StoredChunk::open_file(&self.shards.file(id), id)?.into_parts();
+        file_check::stamp(&file, &info);
+        Ok(())
     }
 
     /// Returns at most `limit` chunk ids above `after`, in order. Opens no chunk file.
@@ -229,7 +247,7 @@ impl FileStore {
     pub(super) fn stored_ns(&self, id: ChunkId) -> Result<Option<i64>, EngineError> {
         let path = self.shards.file(id);
         match fs::metadata(&path) {
-            // Chunk files are immutable, so the mtime is the time of the write.
+            // Chunk files are immutable, so the mtime is the time of the write, to a millisecond.
             Ok(metadata) => Ok(Some(
                 metadata
                     .mtime()

@@ -240,10 +240,26 @@ impl VolumeEngine {
         self.files.count()
     }
 
-    /// Returns the chunks whose files the count has found since the last call to look truncated or
-    /// inaccessible, without I/O. They may be intact.
-    pub(crate) fn take_suspects(&self) -> Vec<ChunkId> {
-        self.files.take_suspects()
+    /// Returns whether a call of [`Self::find_suspect_files`] is due, without I/O.
+    pub(crate) fn needs_file_check(&self) -> bool {
+        self.files.needs_check()
+    }
+
+    /// Continues or starts a pass over the inodes of the chunk files, and returns the chunks whose
+    /// files look resized or inaccessible. They may be intact. Calls must not overlap.
+    ///
+    /// # Errors
+    /// An I/O error. The next call repeats the step.
+    pub(crate) fn find_suspect_files(&self) -> Result<Vec<ChunkId>, EngineError> {
+        self.files.find_suspects()
+    }
+
+    /// Verifies the footer of a chunk file. If it is valid, later passes trust the size of the file.
+    ///
+    /// # Errors
+    /// The file is missing, its footer is invalid, or an I/O error occurred.
+    pub(crate) fn check_footer(&self, id: ChunkId) -> Result<(), EngineError> {
+        self.files.check_footer(id)
     }
 
     /// Returns `false` if the volume is known not to have the chunk, without I/O. The answer is wrong

@@ -22,6 +22,7 @@ use super::{
     chunk::{ChunkInfo, WriteOutcome},
     direct::{self, DIRECT_BYTES_MIN, DirectWriter},
     error::EngineError,
+    file_check,
     file_store::FileStore,
     footer,
     space::{Reservation, SpaceClass, SpaceTracker},
@@ -176,6 +177,7 @@ impl ChunkFileWriter {
             None => self.file.write_all(&footer),
         }
         .map_err(|error| EngineError::io("write the footer of", &self.tmp.path, error))?;
+        file_check::stamp(&self.file, &self.info);
         failpoint::hit(Failpoint::ChunkWritten);
         let counters = self.store.counters();
         counters.record_write(0, footer::file_bytes(self.info.length));

@@ -1,6 +1,6 @@
 //! Counts the chunk files of each volume after it was opened, and saves the totals for the next
-//! start. Reports the truncated and inaccessible files among them. On a node with several volumes,
-//! also loads the filters that direct lookups to one of them.
+//! start. On a node with several volumes, also loads the filters that direct lookups to one of them.
+//! Then, and periodically, checks the files and reports those that are resized or inaccessible.
 
 use std::{sync::Arc, time::Duration};
 
@@ -37,27 +37,29 @@ async fn run(node: Arc<StorageNode>, volume: Arc<Volume>) {
         engine.count_files()
     };
     loop {
-        check_suspects(&node, &volume).await;
-        let Ok(true) = volume.with_engine(|engine| Ok(has_work(engine))) else {
-            sleep(IDLE_INTERVAL).await;
-            continue;
+        let due = volume.with_engine(|engine| Ok((has_work(engine), engine.needs_file_check())));
+        // The count goes first, because the usage of the volume is an estimate until it ends.
+        let result = match due {
+            Ok((true, _)) => volume.run_in_background(step).await,
+            Ok((false, true)) => check_files(&node, &volume).await,
+            Ok((false, false)) | Err(_) => {
+                sleep(IDLE_INTERVAL).await;
+                continue;
+            }
         };
-        if let Err(error) = volume.run_in_background(step).await {
-            tracing::warn!(%error, "cannot count the chunks of a disk; retrying in {RETRY_DELAY:?}");
+        if let Err(error) = result {
+            tracing::warn!(%error, "cannot scan the chunks of a disk; retrying in {RETRY_DELAY:?}");
             sleep(RETRY_DELAY).await;
         }
     }
 }
 
-/// Reads the footers of the files that look damaged to the count. Otherwise the leader would rely on
-/// such a replica until the scrub reaches it.
-async fn check_suspects(node: &StorageNode, volume: &Arc<Volume>) {
-    // An offline volume is counted again when it returns.
-    let Ok(suspects) = volume.with_engine(|engine| Ok(engine.take_suspects())) else {
-        return;
-    };
-    for id in suspects {
-        let open = volume.run_in_background(move |engine| engine.open_chunk(id).map(drop));
+/// Checks the next files, and reads the footers of those that look damaged. Otherwise the leader
+/// would rely on such a replica until the scrub reaches it.
+async fn check_files(node: &StorageNode, volume: &Arc<Volume>) -> Result<(), EngineError> {
+    let suspects = volume.run_in_background(VolumeEngine::find_suspect_files);
+    for id in suspects.await? {
+        let open = volume.run_in_background(move |engine| engine.check_footer(id));
         let error = match open.await {
             Ok(()) | Err(EngineError::Missing(_)) => continue,
             Err(error) => error,
@@ -70,6 +72,7 @@ async fn check_suspects(node: &StorageNode, volume: &Arc<Volume>) {
         }
         node.verify_queue().suspect(id);
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -80,7 +83,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        engine::footer,
+        engine::{SpaceClass, footer},
         test_support::{chunk_info, node_with_one_volume},
     };
 
@@ -91,8 +94,8 @@ mod tests {
         drop(node_with_one_volume(dir.path()));
         let data = vec![7; 8192 - footer::footer_bytes(8192)];
         let ids = [1, 2, 3, 4].map(|n| ChunkId([n; ChunkId::LEN]));
-        // The last file is intact, although it ends at a block boundary.
-        for (id, file_bytes) in ids.into_iter().zip([0, 9, 4096, 8192]) {
+        // The last file is intact, but has no size stamp, like those of earlier releases.
+        for (id, file_bytes) in ids.into_iter().zip([0, 5001, 4096, 8192]) {
             let mut content = data.clone();
             content.extend_from_slice(&footer::encode(&chunk_info(id, &data)));
             assert_eq!(content.len(), 8192);
@@ -102,9 +105,55 @@ mod tests {
         }
 
         let node = node_with_one_volume(dir.path());
-        check_suspects(&node, node.volumes().iter().next().expect("one")).await;
+        let volume = node.volumes().iter().next().expect("one");
+        check_files(&node, volume).await.expect("checks");
         assert_eq!(node.changes().next_report().removed, ids[..3]);
         let queued = std::iter::from_fn(|| node.verify_queue().try_next());
         assert_eq!(queued.map(|(id, _)| id).collect::<Vec<_>>(), ids[..3]);
+        let suspects = volume.with_engine(VolumeEngine::find_suspect_files);
+        assert_eq!(
+            suspects.expect("lists"),
+            ids[..3],
+            "an intact file is read only once"
+        );
+    }
+
+    #[tokio::test]
+    async fn files_resized_while_the_node_runs_are_reported() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let node = node_with_one_volume(dir.path());
+        let volume = node.volumes().iter().next().expect("one");
+        let data = bytes::Bytes::from(vec![7; 300_000]);
+        let ids = [1, 2, 3, 4].map(|n| ChunkId([n; ChunkId::LEN]));
+        for id in ids {
+            let stored = volume.with_engine(|engine| {
+                let mut writer = engine.begin(chunk_info(id, &data), SpaceClass::Regular)?;
+                writer.append(std::slice::from_ref(&data))?;
+                writer.finish()?;
+                // A cached footer must not hide the damage.
+                engine.open_chunk(id).map(drop)
+            });
+            stored.expect("stores");
+        }
+        let suspects = volume.with_engine(VolumeEngine::find_suspect_files);
+        assert!(suspects.expect("lists").is_empty(), "no footer is read");
+
+        let open = |id: ChunkId| {
+            let path = dir
+                .path()
+                .join(format!("chunks/{:02x}/00/{id}.chunk", id.0[0]));
+            fs::File::options().write(true).open(path).expect("opens")
+        };
+        let size = footer::file_bytes(300_000);
+        open(ids[0]).set_len(size - 1).expect("truncates");
+        open(ids[1]).set_len(size + 1).expect("extends");
+        // `fsck` changes the size without the mtime.
+        let file = open(ids[2]);
+        let modified = file.metadata().expect("stat").modified().expect("mtime");
+        file.set_len(12_345).expect("truncates");
+        file.set_modified(modified).expect("sets the mtime");
+
+        check_files(&node, volume).await.expect("checks");
+        assert_eq!(node.changes().next_report().removed, ids[..3]);
     }
 }

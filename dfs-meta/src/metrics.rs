@@ -157,6 +157,11 @@ fn collect_local(collector: &mut MetricWriter<'_>, raft: &RaftHandle) {
         "1 if this node knows the current leader",
         u64::from(has_leader),
     );
+    collector.counter(
+        "dfs_refused_connections",
+        "Authenticated connections that were refused at a limit",
+        raft.credentials().connection_refusals().count(),
+    );
     collector.gauge("dfs_meta_term", "Current Raft term", status.term);
     collector.gauge(
         "dfs_meta_log_index",

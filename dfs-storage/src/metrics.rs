@@ -46,6 +46,11 @@ pub(crate) fn register(registry: &mut Registry, node: &Arc<StorageNode>) {
         collector.gauge("dfs_storage_waiting_uploads", help, uploads.waiting());
         let help = "Uploads that were refused because the node was busy";
         collector.counter("dfs_storage_refused_uploads", help, uploads.refused());
+        collector.counter(
+            "dfs_refused_connections",
+            "Authenticated connections that were refused at a limit",
+            node.credentials().connection_refusals().count(),
+        );
         let stats = node.stats();
         collector.counter(
             "dfs_storage_written_bytes",

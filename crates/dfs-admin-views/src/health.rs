@@ -172,6 +172,10 @@ pub enum CheckCode {
     WriteBehindFailed,
     /// A credential has as many sessions as it may have.
     SessionLimitReached,
+    /// The leader's lease table has been too small for many clients for a long time.
+    LeaseLimitReached,
+    /// A metadata or storage node has been refusing connections for a long time.
+    ConnectionLimitReached,
     /// A metadata restore has not been finished.
     RestoreUnfinished,
     /// The certificate of a node or of a client with a session is not being renewed.
@@ -236,6 +240,8 @@ impl CheckCode {
             | Self::WriteBehindStalled
             | Self::WriteBehindFailed
             | Self::SessionLimitReached
+            | Self::LeaseLimitReached
+            | Self::ConnectionLimitReached
             | Self::RestoreUnfinished
             | Self::CertificateExpiring
             | Self::AuthorityExpiring => HealthLevel::Warn,
@@ -319,6 +325,7 @@ pub fn evaluate(
             check_repositories(&mut checks, status);
             check_clients(&mut checks, status);
             check_session_limits(&mut checks, status);
+            check_lease_limit(&mut checks, status);
             check_first_heartbeats(&mut checks, status);
             for node in &status.nodes {
                 check_storage_node(&mut checks, status, node);
@@ -338,6 +345,7 @@ pub fn evaluate(
     }
     for member in members {
         check_metadata_disk(&mut checks, member);
+        check_connection_limit(&mut checks, &member.name, member.connection_shortage_ms);
     }
 
     let CheckList(mut checks) = checks;
@@ -949,6 +957,40 @@ fn check_session_limits(checks: &mut CheckList, status: &ClusterStatusResponse) 
     }
 }
 
+fn check_lease_limit(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    if status.lease_shortage_ms >= LASTING_OVERLOAD_MS {
+        checks.add(
+            CheckCode::LeaseLimitReached,
+            CLUSTER,
+            format!(
+                "the lease table of the metadata leader has been too small for the last {}, so \
+                 many clients ask the leader for metadata that they could cache",
+                format_duration_ms(status.lease_shortage_ms)
+            ),
+            "see `dfsctl clients`; stop scans of large trees, use fewer mounts, or move mounts \
+             that only read to follower reads",
+        );
+    }
+}
+
+fn check_connection_limit(checks: &mut CheckList, name: &str, shortage_ms: u64) {
+    if shortage_ms >= LASTING_OVERLOAD_MS {
+        checks.add(
+            CheckCode::ConnectionLimitReached,
+            name,
+            format!(
+                "{name} has refused connections for the last {}, because it has too many in total \
+                 or of one credential",
+                format_duration_ms(shortage_ms)
+            ),
+            format!(
+                "raise the open file limit of {name} (LimitNOFILE= in systemd), or give each \
+                 machine its own credential"
+            ),
+        );
+    }
+}
+
 fn check_certificates(checks: &mut CheckList, status: &ClusterStatusResponse) {
     for expiring in &status.expiring_credentials {
         let Some(Ok(credential)) = expiring.credential.clone().map(Credential::try_from) else {
@@ -1054,6 +1096,9 @@ fn check_storage_node(checks: &mut CheckList, status: &ClusterStatusResponse, no
                 "if the disks of {name} are busy, add disks or nodes; if not, raise its --memory"
             ),
         );
+    }
+    if node.state() != NodeState::Suspect {
+        check_connection_limit(checks, name, node.connection_shortage_ms);
     }
     if node.rescan_pending {
         checks.add(

@@ -19,6 +19,7 @@ mod contention;
 mod exclusive;
 mod holder;
 mod names;
+mod shortage;
 #[cfg(test)]
 mod tests;
 
@@ -35,6 +36,7 @@ use self::{
     contention::{ContentionTracker, Withdrawal},
     exclusive::ExclusiveTracker,
     holder::Holder,
+    shortage::ShortageTracker,
 };
 pub use self::{
     changes::{ChangeId, ChangeOrigin, ReadStamp},
@@ -88,6 +90,8 @@ pub struct LeaseStats {
     pub active_holders: u64,
     /// Number of holders that have used up their share of a crowded table.
     pub limited_holders: u64,
+    /// For how long many clients have been refused leases for that reason, in every minute.
+    pub shortage: Duration,
     /// Number of directories, files and names that are contended.
     pub contended: u64,
     /// Number of recalls so far.
@@ -171,6 +175,7 @@ pub struct LeaseTable {
     inherited: BTreeMap<SessionId, Duration>,
     changes: ChangeTracker,
     contention: ContentionTracker,
+    shortage: ShortageTracker,
     exclusive: ExclusiveTracker,
     /// The number of administrative commands in progress, during which no exclusive lease is granted.
     exclusive_pauses: u32,
@@ -210,6 +215,7 @@ impl LeaseTable {
                 .collect(),
             changes: ChangeTracker::default(),
             contention: ContentionTracker::default(),
+            shortage: ShortageTracker::default(),
             exclusive: ExclusiveTracker::default(),
             exclusive_pauses: 0,
             parents: BTreeMap::new(),
@@ -640,6 +646,9 @@ impl LeaseTable {
                 return None;
             }
             return self.holders.get_mut(&id);
+        }
+        if has_used_share {
+            self.shortage.record_refusal(owner, now);
         }
         if has_used_share || holder.lease_count() >= self.limits.per_holder / 4 * 3 {
             holder.revoke_next();
@@ -1261,6 +1270,7 @@ impl LeaseTable {
         let limited = holders.clone().filter(|holder| holder.has_used_share());
         LeaseStats {
             limited_holders: limited.count() as u64,
+            shortage: self.shortage.duration(now),
             leases: self.by_key.len() as u64,
             exclusive: self.exclusive.lease_count() as u64,
             active_holders: holders.filter(|holder| now < holder.term_end()).count() as u64,

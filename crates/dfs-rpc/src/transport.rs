@@ -6,6 +6,7 @@ mod authorization;
 mod connection;
 mod framed;
 mod framed_pool;
+mod refusals;
 #[cfg(test)]
 mod tests;
 
@@ -61,6 +62,7 @@ pub use connection::Connection;
 use connection::Probation;
 pub use framed::{FRAMED_DATA_BYTES_MAX, Frame, FrameHead, FramedConnection};
 pub use framed_pool::{FramedCall, FramedPool, FramedPoolSlot};
+pub use refusals::ConnectionRefusals;
 
 /// Maximum HTTP/2 frame size in bytes. The protocol's default of 16 KiB costs a third of the
 /// throughput. However, pings queue behind a whole frame, so on a slow link larger frames would
@@ -590,10 +592,12 @@ impl AcceptedSocket {
             .inspect_err(|error| tracing::debug!(%error, "the TLS handshake failed"))
             .ok()?;
         let peer = match accepted.client {
-            Ok(client) => match self
-                .slot
-                .authenticate(&client.credential, accepted.protocol)
-            {
+            Ok(client) => match self.slot.authenticate(
+                &client.credential,
+                accepted.protocol,
+                credentials.connection_refusals(),
+                Instant::now(),
+            ) {
                 Ok(request_bytes) => ConnectionPeer::Authenticated {
                     request_bytes,
                     caller: Caller::new(client, self.address),

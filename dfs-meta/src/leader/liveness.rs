@@ -46,6 +46,8 @@ pub(crate) struct NodeLoad {
     pub(crate) queue_length: u32,
     /// For how long uploads have had to wait for the node's memory.
     pub(crate) overloaded_ms: u64,
+    /// For how long the node has refused connections at a limit.
+    pub(crate) connection_shortage_ms: u64,
 }
 
 /// What the leader currently knows about a storage node.
@@ -307,6 +309,7 @@ impl LivenessMonitor {
                         disks: 1,
                         queue_length: 0,
                         overloaded_ms: 0,
+                        connection_shortage_ms: 0,
                     },
                     |report| report.load,
                 ),

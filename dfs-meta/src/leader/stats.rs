@@ -40,6 +40,8 @@ pub(crate) struct NodeStats {
     pub(crate) avoided_until_ns: i64,
     /// For how long uploads have had to wait for the node's memory.
     pub(crate) overloaded_ms: u64,
+    /// For how long the node has refused connections at a limit.
+    pub(crate) connection_shortage_ms: u64,
 }
 
 /// Returns the statistics of `nodes`, in the same order.
@@ -60,6 +62,7 @@ pub(crate) fn node_stats(leader: &Leader, nodes: &[StorageNode]) -> Vec<NodeStat
                 .filter(|_| node.state() == NodeState::Alive)
                 .map_or(0, |left| leader.now_ns().saturating_add(nanos(left))),
             overloaded_ms: observed.load.overloaded_ms,
+            connection_shortage_ms: observed.load.connection_shortage_ms,
         })
         .collect()
 }

@@ -16,6 +16,7 @@ use dfs_types::{
     disk_report::{DiskReport, FileSystemUsage},
     node::NodeLiveness,
 };
+use tokio::time::Instant;
 
 use super::{
     MetaService, audit_trail, backup,
@@ -136,6 +137,7 @@ pub(super) async fn handle_cluster_status(
             .unwrap_or_default(),
         misplaced: leader.rebalance().misplaced().map(misplaced_to_wire),
         stalled_move_bytes: leader.rebalance().stalled_bytes(),
+        lease_shortage_ms: millis(leader.leases().stats().shortage),
         restored: restored(service),
         reclaimable: Some(reclaimable_space),
         last_backup: state
@@ -210,12 +212,14 @@ pub(super) async fn handle_meta_status(
         tracing::warn!(%error, "cannot determine the free space of the data directory");
         FileSystemUsage::default()
     });
+    let refusals = service.raft.credentials().connection_refusals();
     Ok(v1::MetaStatusResponse {
         disk_free_bytes: disk.free_bytes,
         disk_bytes: disk.total_bytes,
         disk_free_inodes: disk.free_inodes,
         disk_inodes: disk.total_inodes,
         clock_ns: unix_now_ns(),
+        connection_shortage_ms: millis(refusals.shortage(Instant::now())),
         raft_id: status.me.raft_id,
         name: status.me.name,
         role: status.role.to_owned(),
@@ -399,6 +403,7 @@ pub(super) fn node_to_wire(
         saved_index: node.saved_position.index,
         avoided_until_ns: stats.avoided_until_ns,
         overloaded_ms: stats.overloaded_ms,
+        connection_shortage_ms: stats.connection_shortage_ms,
     }
 }
 

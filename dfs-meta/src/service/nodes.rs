@@ -384,6 +384,7 @@ fn registration(
             disks: 1,
             queue_length: 0,
             overloaded_ms: 0,
+            connection_shortage_ms: 0,
         },
         incarnation: bound_incarnation(caller.credential().id, request.incarnation),
         seen: request.seen,
@@ -416,6 +417,7 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
         disks: writable.len().max(1) as u32,
         queue_length: queue_lengths.fold(0, u32::saturating_add),
         overloaded_ms: request.overloaded_ms,
+        connection_shortage_ms: request.connection_shortage_ms,
     };
     Ok(Heartbeat {
         node: NodeId(request.node_id),

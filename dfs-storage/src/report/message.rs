@@ -124,6 +124,10 @@ pub(super) fn heartbeat(
     let listed = listed.and_then(|listed| listed.to_wire(node));
     let (load, uptime) = node.stats().load();
     let overloaded = node.budgets().uploads().sample_overload(Instant::now());
+    let shortage = node
+        .credentials()
+        .connection_refusals()
+        .shortage(Instant::now());
     Ok(HeartbeatRequest {
         node_id: member.node.0,
         incarnation: node.incarnation(),
@@ -147,6 +151,7 @@ pub(super) fn heartbeat(
         load: Some((&load).into()),
         uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
         overloaded_ms: u64::try_from(overloaded.as_millis()).unwrap_or(u64::MAX),
+        connection_shortage_ms: u64::try_from(shortage.as_millis()).unwrap_or(u64::MAX),
         ..HeartbeatRequest::default()
     })
 }

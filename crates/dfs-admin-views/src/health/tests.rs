@@ -329,6 +329,15 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
             };
             r.status.credentials_at_session_limit = vec![(&credential).into()];
         }),
+        (Code::LeaseLimitReached, CLUSTER, |r| {
+            r.status.lease_shortage_ms = 600_000
+        }),
+        (Code::ConnectionLimitReached, "meta-2", |r| {
+            r.members[1].connection_shortage_ms = 600_000
+        }),
+        (Code::ConnectionLimitReached, "storage-2", |r| {
+            r.node().connection_shortage_ms = 600_000
+        }),
         (Code::RestoreUnfinished, CLUSTER, |r| {
             r.status.restored = Some(v1::RestoreInfo::default())
         }),
@@ -384,6 +393,9 @@ fn load_and_reclaimable_space_fail_no_check() {
         |r| r.status.members[1].round_trip_ms = 124,
         |r| r.node().clock_offset_ms = -10_000,
         |r| r.node().overloaded_ms = 599_999,
+        |r| r.node().connection_shortage_ms = 599_999,
+        |r| r.members[1].connection_shortage_ms = 599_999,
+        |r| r.status.lease_shortage_ms = 599_999,
         |r| r.disk().sync_latency_ms = 249,
         |r| r.set_sync_latency(1999),
         |r| r.disk().file_system = None,

@@ -252,6 +252,48 @@ fn holders_that_fill_the_share_of_their_credential_make_room_for_another() {
     assert_eq!(leases_of_late_holder((0..4).map(owner), owner(99)), 8);
 }
 
+/// Lets `owners` take all the leases that they can get. The first `asking` of them are then refused
+/// another one twice a minute. Returns the shortage after ten minutes, and checks that it ends.
+fn shortage_after_refusals(owners: impl Iterator<Item = HolderOwner>, asking: usize) -> Duration {
+    let mut table = LeaseTable::new(SMALL_LIMITS, 0, None, START);
+    let holders: Vec<_> = owners
+        .map(|owner| table.register(owner, None, START))
+        .collect();
+    for id in &holders {
+        assert!(table.begin_term(*id, START));
+        lease_many(&mut table, *id, 16, START);
+    }
+    table.tick(|_| true, START);
+    let mut now = START;
+    for _ in 0..20 {
+        now += Duration::from_secs(30);
+        for id in &holders[..asking] {
+            assert!(table.begin_term(*id, now));
+            assert!(!lease(&mut table, *id, InodeId(9999), now));
+        }
+    }
+    let later = now + Duration::from_secs(60);
+    assert_eq!(table.stats(later).shortage, Duration::ZERO);
+    table.stats(now).shortage
+}
+
+#[test]
+fn shortage_lasts_while_many_clients_are_refused() {
+    let unrestricted = |session: u64| HolderOwner {
+        is_restricted: false,
+        ..owner(session)
+    };
+    let shortage = |asking| shortage_after_refusals((0..16).map(unrestricted), asking);
+    assert_eq!(shortage(16), Duration::from_secs(600));
+    assert_eq!(shortage(15), Duration::ZERO);
+}
+
+#[test]
+fn sessions_of_one_tenant_cause_no_shortage() {
+    let shortage = shortage_after_refusals((0..16).map(owner), 16);
+    assert_eq!(shortage, Duration::ZERO);
+}
+
 #[test]
 fn fair_share_limits_only_the_largest_users() {
     assert_eq!(fair_share(vec![], 100), 100);

@@ -29,6 +29,7 @@ use super::{
     trust::{AuthenticationError, TrustStore},
     wall_clock_ns,
 };
+use crate::transport::ConnectionRefusals;
 
 /// A private key, its certificates and the trust bundle. Clones share the state, so a renewal
 /// applies to all connections that are made afterwards.
@@ -45,6 +46,7 @@ struct SharedCredentials {
     clock_offset_ns: RwLock<Option<i64>>,
     /// Established connections, which are closed when their peer is no longer trusted.
     connections: Mutex<Vec<(Arc<PeerIdentity>, Weak<ConnectionCutoff>)>>,
+    connection_refusals: ConnectionRefusals,
     /// See [`Credentials::add_dependent`].
     dependents: Mutex<Vec<Weak<Self>>>,
     /// Whether the leader has rejected the last poll.
@@ -149,10 +151,17 @@ impl Credentials {
                 current: RwLock::new(Arc::new(verified)),
                 clock_offset_ns: RwLock::default(),
                 connections: Mutex::default(),
+                connection_refusals: ConnectionRefusals::default(),
                 dependents: Mutex::default(),
                 is_rejected: AtomicBool::new(false),
             }),
         }
+    }
+
+    /// Returns the connections that the listeners with these credentials have refused at a limit.
+    #[must_use]
+    pub fn connection_refusals(&self) -> &ConnectionRefusals {
+        &self.shared.connection_refusals
     }
 
     /// Writes the credentials to `path` atomically and durably. A new file gets mode 0600, and an

@@ -16,7 +16,9 @@ use dfs_types::{
     credential::{Credential, Role},
 };
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
+use super::ConnectionRefusals;
 use crate::security::{ConnectionCutoff, tls::Protocol};
 
 /// Connection limits of one listener.
@@ -138,11 +140,13 @@ enum SlotKind {
 
 impl ConnectionSlot {
     /// Charges the connection to `credential`. Returns the counter of request bytes that all its
-    /// connections share.
+    /// connections share. A refusal is recorded in `refusals`, unless the peer can fall back to gRPC.
     pub(super) fn authenticate(
         &mut self,
         credential: &Credential,
         protocol: Protocol,
+        refusals: &ConnectionRefusals,
+        now: Instant,
     ) -> Result<Arc<AtomicUsize>, RpcError> {
         let limits = match protocol {
             // Clients can fall back to gRPC, so they must not use up its connections.
@@ -158,6 +162,13 @@ impl ConnectionSlot {
         let is_client = credential.role.is_tenant();
         let usage = state.credentials.get(&credential.id);
         if usage.is_some_and(|usage| usage.connections >= limit) {
+            match protocol {
+                Protocol::Framed => {}
+                Protocol::Grpc if is_client && !credential.scope.is_unrestricted() => {
+                    refusals.record_tenant_limit();
+                }
+                Protocol::Grpc => refusals.record_shortage(now),
+            }
             let message = format!(
                 "{credential} already has {limit} connections to this server; give each machine its \
                  own credential"
@@ -167,6 +178,9 @@ impl ConnectionSlot {
         if state.authenticated >= limits.authenticated
             || (is_client && state.clients >= limits.clients)
         {
+            if matches!(protocol, Protocol::Grpc) {
+                refusals.record_shortage(now);
+            }
             let message = "the server has too many connections; raise its open file limit \
                            (LimitNOFILE= in systemd)";
             return Err(RpcError::new(ErrorCode::Overloaded, message));
@@ -206,7 +220,10 @@ impl Drop for ConnectionSlot {
 
 #[cfg(test)]
 mod tests {
-    use std::task::{Context, Waker};
+    use std::{
+        task::{Context, Waker},
+        time::Duration,
+    };
 
     use dfs_types::credential::AccessScope;
 
@@ -230,9 +247,14 @@ mod tests {
             scope: AccessScope::default(),
         };
         let mut slot = table.admit(None, Arc::default());
-        slot.authenticate(&credential, Protocol::Grpc)
-            .ok()
-            .map(|_| slot)
+        slot.authenticate(
+            &credential,
+            Protocol::Grpc,
+            &ConnectionRefusals::default(),
+            Instant::now(),
+        )
+        .ok()
+        .map(|_| slot)
     }
 
     #[test]
@@ -265,9 +287,87 @@ mod tests {
             },
         };
         let mut first = table.admit(None, Arc::default());
-        assert!(first.authenticate(&credential, Protocol::Grpc).is_ok());
+        assert!(
+            first
+                .authenticate(
+                    &credential,
+                    Protocol::Grpc,
+                    &ConnectionRefusals::default(),
+                    Instant::now()
+                )
+                .is_ok()
+        );
         let mut second = table.admit(None, Arc::default());
-        assert!(second.authenticate(&credential, Protocol::Grpc).is_err());
+        assert!(
+            second
+                .authenticate(
+                    &credential,
+                    Protocol::Grpc,
+                    &ConnectionRefusals::default(),
+                    Instant::now()
+                )
+                .is_err()
+        );
+    }
+
+    /// Lets a client credential with `scope` open connections to `table` twice a minute, and keep those
+    /// that it gets. Returns the refusals and the time after ten minutes.
+    fn keep_connecting(
+        table: &Arc<ConnectionTable>,
+        scope: AccessScope,
+        protocol: Protocol,
+    ) -> (ConnectionRefusals, Instant) {
+        let credential = Credential {
+            id: CredentialId([9; 16]),
+            name: "client".to_owned(),
+            role: Role::Client,
+            scope,
+        };
+        let refusals = ConnectionRefusals::default();
+        let mut slots = Vec::new();
+        let mut now = Instant::now();
+        for _ in 0..=20 {
+            now += Duration::from_secs(30);
+            let mut slot = table.admit(None, Arc::default());
+            if slot
+                .authenticate(&credential, protocol, &refusals, now)
+                .is_ok()
+            {
+                slots.push(slot);
+            }
+        }
+        (refusals, now)
+    }
+
+    #[test]
+    fn shortage_lasts_while_connections_are_refused() {
+        let full = table();
+        let _slots = [1, 2, 3].map(|id| connect(&full, id, Role::Client).expect("has room"));
+        let (refusals, now) = keep_connecting(&full, AccessScope::default(), Protocol::Grpc);
+        assert_eq!(refusals.count(), 21);
+        assert_eq!(refusals.shortage(now), Duration::from_secs(600));
+        let later = now + Duration::from_secs(60);
+        assert_eq!(refusals.shortage(later), Duration::ZERO);
+        refusals.record_shortage(later);
+        assert_eq!(refusals.shortage(later), Duration::ZERO);
+
+        // All machines may share an unrestricted credential, so its own limit counts too.
+        let (refusals, now) = keep_connecting(&table(), AccessScope::default(), Protocol::Grpc);
+        assert_eq!(refusals.shortage(now), Duration::from_secs(540));
+    }
+
+    #[test]
+    fn greedy_tenant_and_framed_connections_cause_no_shortage() {
+        let read_only = AccessScope {
+            read_only: true,
+            ..AccessScope::default()
+        };
+        let (refusals, now) = keep_connecting(&table(), read_only, Protocol::Grpc);
+        assert_eq!(refusals.count(), 20);
+        assert_eq!(refusals.shortage(now), Duration::ZERO);
+
+        let (refusals, _) = keep_connecting(&table(), AccessScope::default(), Protocol::Framed);
+        assert_eq!(refusals.count(), 0);
     }
 
     #[test]

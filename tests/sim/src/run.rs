@@ -637,7 +637,21 @@ impl Run {
             for &at in old_nodes {
                 world.kill(self.cluster.processes[at].node, false);
             }
-            self.cluster.hardware = StorageHardware::Uneven;
+            // A stripe of four members or a storage class may need every node, so repair could not
+            // finish while one is full. The subvolume administrator may choose such stripes too.
+            let has_wide_stripes = self
+                .cluster
+                .shared
+                .erasure
+                .get()
+                .is_some_and(|mode| *mode != "2+1" || self.cluster.subvolume_admin.is_some());
+            let can_spare_node =
+                self.cluster.lifecycle == DataLifecycle::Unused && !has_wide_stripes;
+            self.cluster.hardware = if can_spare_node {
+                StorageHardware::WithSmallNode
+            } else {
+                StorageHardware::Uneven
+            };
         }
         self.start_storage_nodes(world, &storages)
     }
@@ -816,7 +830,7 @@ impl Run {
         }
         // Nothing else reads the old files, so they may still have corrupt members. Such a stripe does
         // not tolerate the absence of a further node.
-        if self.cluster.hardware == StorageHardware::Uneven {
+        if self.cluster.hardware.has_grown() {
             let read = workload::growth::read_old_files(self.cluster.first_client_credentials());
             if let Err(error) = self.on_client(world, AUDIT_TIMEOUT, read) {
                 self.violations

@@ -8,7 +8,8 @@
 //! acknowledged must be readable (`audit`). The histories of the register workload must be
 //! linearizable (`checker`). In [`run`], two S3 gateways suffer the same faults, and that workload
 //! uses them as well as the mounts. In every run, chunks move between storage classes and files
-//! expire (`lifecycle`), and the storage nodes are uneven and partly full (`growth`).
+//! expire (`lifecycle`), and the storage nodes are uneven and partly full (`growth`). Except under gray
+//! faults, the schedule also starts and stops rebalances, and one that is left running must end.
 //!
 //! During faults, operations may fail, but only within their deadline. The following always fail
 //! the test: corrupt data, loss of acknowledged data, operations that exceed their deadline,
@@ -200,10 +201,14 @@ pub fn run_with_copies(settings: &ChaosSettings) -> Result<ChaosReport> {
 }
 
 fn run_in_mode(settings: &ChaosSettings, mode: FaultMode) -> Result<ChaosReport> {
+    let storages = match mode {
+        FaultMode::Mixed | FaultMode::Copies => growth::LARGE_NODES + 1,
+        FaultMode::Gray => growth::LARGE_NODES,
+    };
     let builder = Cluster::builder()
         .metas(3)
-        .storages(4)
-        .storage_classes(&lifecycle::CLASSES)
+        .storages(storages)
+        .storage_classes(&lifecycle::CLASSES[..storages])
         .network_namespaces_for_mounts(MOUNT_COUNT)
         .faults()
         .meta_flag("--session-lease", "12s")
@@ -229,10 +234,10 @@ fn run_in_mode(settings: &ChaosSettings, mode: FaultMode) -> Result<ChaosReport>
         cluster.mount_supervised(&options)?,
         cluster.mount_supervised(&format!("{options},write_behind"))?,
     ];
-    growth::write_old_files(mounts[1].path()).context("write the old files")?;
+    growth::write_old_files(&cluster, mounts[1].path()).context("write the old files")?;
     hardware
-        .add_other_disks(&mut cluster)
-        .context("add disks")?;
+        .install_final_disks(&mut cluster)
+        .context("install the final disks")?;
     let mut nemesis = nemesis::Nemesis::new(cluster, hardware, mounts, mode, settings.verbose)?;
     for round in 0..settings.rounds {
         nemesis.round(

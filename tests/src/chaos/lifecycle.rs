@@ -23,8 +23,9 @@ use super::worker::Worker;
 use crate::{Cluster, bins, files, program, wait};
 
 /// The classes of the storage nodes. A policy may name only a class with a node for each replica, so
-/// new chunks are placed on any nodes, and leave the `ssd` node when they are cold.
-pub(super) const CLASSES: [&str; 4] = ["ssd", "hdd", "hdd", "hdd"];
+/// new chunks are placed on any nodes, and leave the `ssd` nodes when they are cold. The last node is the
+/// small one, if there is one. It is not `hdd`, so that cold chunks never wait for its space.
+pub(super) const CLASSES: [&str; 5] = ["ssd", "hdd", "hdd", "hdd", "ssd"];
 const MOVED: &str = "moved";
 const ENCODED: &str = "encoded";
 const SCRATCH: &str = "scratch";

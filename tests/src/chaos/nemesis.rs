@@ -100,7 +100,7 @@ impl Nemesis {
             .collect();
         let shape = ClusterShape {
             metas: names("meta", 3),
-            storages: names("storage", 4),
+            storages: names("storage", cluster.storage_addresses().len()),
             mounts: names("mnt", mounts.len()),
             gateways: names("s3", cluster.gateway_addresses().len()),
             supervised: SUPERVISED_MOUNTS.map(str::to_owned).into(),
@@ -291,6 +291,8 @@ impl Nemesis {
             }
             Fault::FlipLog(name) => self.damage_log(name, scheduled, damage::flip_log)?,
             Fault::CutLog(name) => self.damage_log(name, scheduled, damage::truncate_log)?,
+            Fault::StartRebalance => self.request_rebalance("start")?,
+            Fault::StopRebalance => self.request_rebalance("stop")?,
             Fault::Gray(fault) => self.inject_gray(fault, scheduled)?,
         };
         let duration = scheduled.duration.as_secs_f64();
@@ -489,6 +491,12 @@ impl Nemesis {
         }
         self.damaged.insert(name.to_owned());
         corrupt(&self.cluster.data_dir(name), scheduled.salt)
+    }
+
+    /// Starts or stops a rebalance. Returns whether the leader has confirmed that within a second.
+    fn request_rebalance(&self, action: &str) -> Result<bool> {
+        let args = ["--deadline", "1s", "rebalance", action];
+        Ok(self.cluster.dfsctl(&args)?.code == 0)
     }
 
     /// Name of the metadata leader, if one responds within a second.

@@ -21,6 +21,8 @@ const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(150);
 /// Timeout for every cold chunk to be on its storage class.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(150);
+/// Timeout for a rebalance that is still running to end by itself.
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(150);
 /// Timeout for `fsck --verify` to pass. Includes detecting and repairing latent corruption.
 const FSCK_TIMEOUT: Duration = Duration::from_secs(150);
 /// Timeout of the audit, which reads all files.
@@ -82,6 +84,13 @@ impl Nemesis {
                 Ok(nemesis.dfsctl_succeeds(&args, detail)?
                     && lifecycle::has_witness_moved(&nemesis.cluster, detail))
             },
+        )?;
+        // Before fsck and the audit, so that they see the result of every move.
+        self.require(
+            "no rebalance is running",
+            REBALANCE_TIMEOUT,
+            &mut detail,
+            Self::has_rebalance_ended,
         )?;
         self.require(
             "fsck finds nothing",
@@ -203,7 +212,15 @@ impl Nemesis {
                 .iter()
                 .all(|member| member["reachable"] == true && member["lag"] == 0);
         *detail = format!("{} {}", status["meta"], status["nodes"]);
-        Ok(caught_up && alive(&status) == 4)
+        Ok(caught_up && alive(&status) == self.cluster.storage_addresses().len())
+    }
+
+    fn has_rebalance_ended(&mut self, detail: &mut String) -> Result<bool> {
+        let args = ["--deadline", "3s", "rebalance", "status", "--json"];
+        let output = self.cluster.dfsctl(&args)?;
+        *detail = format!("{}{}", output.stdout, output.stderr);
+        let status = serde_json::from_str::<Value>(&output.stdout);
+        Ok(status.is_ok_and(|status| status["running"] == false))
     }
 
     fn dfsctl_succeeds(&mut self, args: &[&str], detail: &mut String) -> Result<bool> {

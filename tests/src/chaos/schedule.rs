@@ -70,6 +70,10 @@ pub enum Fault {
     CutLog(String),
     /// A metadata node gets an empty disk.
     WipeMeta(String),
+    /// An administrator starts a rebalance, so that the other faults hit its moves.
+    StartRebalance,
+    /// An administrator stops the rebalance, if one is running.
+    StopRebalance,
     /// A gray fault.
     Gray(GrayFault),
     /// The repository or the target of the mirror is damaged.
@@ -100,6 +104,8 @@ impl Fault {
             Self::CutLog(_) => "truncate log",
             Self::WipeMeta(_) => "wipe metadata",
             Self::RemoveChunks(_) => "remove chunks",
+            Self::StartRebalance => "start rebalance",
+            Self::StopRebalance => "stop rebalance",
             Self::Gray(fault) => fault.kind(),
             Self::Copy(fault) => fault.kind(),
         }
@@ -109,7 +115,12 @@ impl Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::KillAll | Self::KillLeader | Self::StopLeader | Self::Copy(_) => {
+            Self::KillAll
+            | Self::KillLeader
+            | Self::StopLeader
+            | Self::StartRebalance
+            | Self::StopRebalance
+            | Self::Copy(_) => {
                 write!(f, "{}", self.kind())
             }
             Self::Cut {
@@ -164,7 +175,32 @@ pub fn plan(seed: u64, shape: &ClusterShape, length: Duration) -> Vec<ScheduledF
         faults.push(planner.next_fault(at));
         at += planner.random_duration(1200, 4500);
     }
+    faults.extend(plan_rebalances(seed, length));
+    faults.sort_by_key(|scheduled| scheduled.at);
     faults
+}
+
+/// The starts and stops of rebalances. They come in addition to the faults, which stay as frequent.
+fn plan_rebalances(seed: u64, length: Duration) -> Vec<ScheduledFault> {
+    let mut rng = Rng::new(seed, 4);
+    let mut actions = Vec::new();
+    let mut at = Duration::from_millis(rng.range(2000, 20_000));
+    while at < length {
+        // Stops are rarer, because a move needs several seconds until its trim.
+        let fault = if !actions.is_empty() && rng.once_in(3) {
+            Fault::StopRebalance
+        } else {
+            Fault::StartRebalance
+        };
+        actions.push(ScheduledFault {
+            at,
+            fault,
+            duration: Duration::ZERO,
+            salt: rng.next(),
+        });
+        at += Duration::from_millis(rng.range(4000, 16_000));
+    }
+    actions
 }
 
 /// The faults of [`plan`], and between them more damage to chunks and to the copies.
@@ -398,6 +434,6 @@ mod tests {
                 "seed {seed}: {storages:?} {metas:?}"
             );
         }
-        assert_eq!(kinds.len(), 15, "{kinds:?}");
+        assert_eq!(kinds.len(), 17, "{kinds:?}");
     }
 }

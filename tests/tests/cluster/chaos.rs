@@ -40,6 +40,7 @@ fn acknowledged_data_survives_a_minute_of_chaos() -> Result<()> {
         (1, Fault::Stop("mnt-3".into()), 7),
         (2, Fault::Kill("s3-1".into()), 2),
         (3, Fault::Fill("storage-4".into()), 9),
+        (4, Fault::StartRebalance, 0),
         (6, Fault::StopLeader, 6),
         (13, Fault::KillAll, 1),
         (16, Fault::KillServing("mnt-3".into()), 0),
@@ -48,8 +49,10 @@ fn acknowledged_data_survives_a_minute_of_chaos() -> Result<()> {
         (21, Fault::Stop("s3-2".into()), 4),
         (23, Fault::FlipChunks("storage-1".into()), 0),
         (24, Fault::WipeMeta("meta-2".into()), 5),
+        (27, Fault::StopRebalance, 0),
         (28, Fault::Kill("mnt-1".into()), 3),
         (29, cut("s3-1", Direction::Inward, &metas), 4),
+        (30, Fault::StartRebalance, 0),
         (31, Fault::Stop("meta-3".into()), 7),
         (33, cut("storage-1", Direction::Inward, &metas), 5),
         (36, Fault::WipeStorage("storage-1".into()), 3),
@@ -65,6 +68,7 @@ fn histories_stay_linearizable_while_metadata_nodes_are_killed_damaged_paused_an
         .map(String::from)
         .into();
     let script = [
+        (1, Fault::StartRebalance, 0),
         (2, Fault::KillAll, 1),
         (7, Fault::FlipLog("meta-2".into()), 1),
         (9, Fault::CutChunks("storage-1".into()), 0),

@@ -64,6 +64,8 @@ pub(crate) enum Fault {
     LoseResponse,
     /// Delays the request until [`Proxy::heal`].
     HoldRequest,
+    /// Delays a read until this many ranges have been requested, and then releases all held requests.
+    HoldUntilRanges(usize),
     /// Forwards the request, and delays the response until [`Proxy::heal`].
     HoldResponse,
     /// Answers `QueueUpload` like a node whose queue advances for this long.
@@ -199,6 +201,16 @@ impl Proxy {
             .collect()
     }
 
+    /// Applies [`Fault::HoldUntilRanges`]. `healed` must have subscribed before the request was recorded,
+    /// or it could miss the release.
+    async fn hold_until_ranges(&self, count: usize, healed: &mut watch::Receiver<()>) {
+        if self.calls("GetChunk") < count {
+            healed.changed().await.expect("the proxy exists");
+        } else {
+            self.healed.send_replace(());
+        }
+    }
+
     fn take_fault(&self, method: &str) -> Option<Fault> {
         let mut rules = self.rules.lock();
         let rule = rules.iter_mut().find(|rule| {
@@ -226,6 +238,7 @@ impl Proxy {
         let message = Bytes::copy_from_slice(&data[5..5 + length as usize]);
         self.requests.lock().push((method, message));
         match fault {
+            Some(Fault::HoldUntilRanges(count)) => self.hold_until_ranges(count, &mut healed).await,
             Some(Fault::Reject(code)) => return Err(RpcError::from(code).into()),
             Some(Fault::HoldRequest) => healed.changed().await.expect("the proxy exists"),
             Some(Fault::Queue(time)) => return Ok(advancing_queue(time)),
@@ -298,6 +311,9 @@ impl Proxy {
             }
             if let Some(Fault::HoldRequest) = fault {
                 healed.changed().await.expect("the proxy exists");
+            }
+            if let Some(Fault::HoldUntilRanges(count)) = fault {
+                self.hold_until_ranges(count, &mut healed).await;
             }
             let mut invented = Vec::new();
             match (fault, &mut request.message.method) {

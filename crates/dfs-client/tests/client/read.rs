@@ -1,5 +1,7 @@
 //! The read path: access patterns, replica failures, corruption and memory use.
 
+use std::collections::BTreeSet;
+
 use dfs_client::{Client, CommitMode, FileReader, Options};
 use dfs_proto::v1;
 use dfs_types::ErrorCode;
@@ -89,16 +91,18 @@ async fn requests_in_flight_follow_the_read_ahead_option() {
     .await
     .expect("connects");
     let reader = dfs.open_file(ino).await.expect("opens").reader();
-    cluster.inject_storage("GetChunk", Fault::HoldRequest);
+    let in_flight = 24;
+    cluster.inject_storage("GetChunk", Fault::HoldUntilRanges(in_flight));
     // Each of these reads has to wait, which doubles the window.
     let reads = (0..8).map(|index| check(&reader, &data, index * CHUNK, CHUNK));
-    tokio::join!(futures::future::join_all(reads), async {
-        eventually("24 chunks are requested at once", || {
-            cluster.fetched_ranges().len() >= 24
-        })
-        .await;
-        cluster.heal();
-    });
+    timeout(TEST_TIMEOUT, futures::future::join_all(reads))
+        .await
+        .expect("the client requests enough ranges at once");
+    // A client with fewer requests in flight could reach the count only by repeating them.
+    let requests: Vec<v1::GetChunkRequest> = cluster.storage[0].requests("GetChunk");
+    let held = requests.iter().take(in_flight);
+    let ranges: BTreeSet<_> = held.map(|get| (&get.chunk_id, get.offset)).collect();
+    assert_eq!(ranges.len(), in_flight);
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{
     corrupt_store::purge_log,
-    group::{Group, wait_until},
+    group::{Group, TIMEOUT, wait_until},
     sessions, short_log,
 };
 use crate::raft::{log_compaction::ENTRY_MEMORY_BYTES, peer::Peer};
@@ -58,6 +58,15 @@ impl Fixture {
         self.group.handle(self.leader).status().purged_index
     }
 
+    /// Blocks until the leader's Raft reports that it has purged entries after `kept`.
+    async fn await_purge_after(&self, kept: u64) {
+        let raft = self.group.raft(self.leader);
+        raft.wait(Some(TIMEOUT))
+            .metrics(|now| now.purged.is_some_and(|id| id.index > kept), "purge")
+            .await
+            .unwrap();
+    }
+
     /// Cuts the follower off, and purges an entry that it lacks.
     async fn fall_behind_the_log(&mut self) {
         self.group.close_listener(self.follower).await;
@@ -81,7 +90,7 @@ impl Fixture {
             sessions(&self.group, self.follower),
             sessions(&self.group, self.leader)
         );
-        wait_until("the log is purged", || self.purged_index() > kept).await;
+        self.await_purge_after(kept).await;
     }
 
     fn log_overruns(&self) -> u64 {
@@ -138,10 +147,7 @@ async fn transfer_repeats_and_is_reported_while_the_load_exceeds_the_limit() {
         let previous = std::mem::replace(&mut sent, fixture.received_snapshot().await);
         assert!(sent > previous);
         fixture.apply_load().await;
-        wait_until("the log stays within its limit", || {
-            fixture.purged_index() > sent
-        })
-        .await;
+        fixture.await_purge_after(sent).await;
         assert!(fixture.log_overruns() >= round);
         // The lock is fair, so the snapshot that has been waiting is installed in between.
         drop(installation);
@@ -160,7 +166,7 @@ async fn log_is_not_kept_for_a_follower_that_is_down_and_needs_a_snapshot() {
     fixture.fall_behind_the_log().await;
     let purged = fixture.purged_index();
     fixture.apply_load().await;
-    wait_until("the log is purged", || fixture.purged_index() > purged).await;
+    fixture.await_purge_after(purged).await;
     assert_eq!(fixture.log_overruns(), 0);
     fixture.group.reopen_listener(fixture.follower).await;
     fixture.catch_up(purged).await;

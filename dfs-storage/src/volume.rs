@@ -99,7 +99,7 @@ pub struct Volume {
     queue: IoQueue,
     /// By I/O class.
     commit_groups: [watch::Sender<CommitGroup>; 4],
-    /// Each [`ChunkWriter`] has a clone.
+    /// Each [`PendingWrite`] has a clone.
     writers: Arc<()>,
     state: RwLock<VolumeState>,
     health: Mutex<VolumeHealth>,
@@ -394,6 +394,13 @@ impl Volume {
         Arc::strong_count(&self.writers) - 1
     }
 
+    /// Counts a write against this volume, so that the next draws take it into account.
+    fn announce_write(&self) -> PendingWrite {
+        PendingWrite {
+            _counted: self.writers.clone(),
+        }
+    }
+
     fn is_rotating(&self) -> bool {
         self.queue.kind() == DiskKind::Hdd
     }
@@ -467,9 +474,18 @@ impl Volume {
         info: ChunkInfo,
         class: SpaceClass,
     ) -> Result<ChunkWriter, EngineError> {
+        self.begin_announced(self.announce_write(), info, class)
+    }
+
+    /// Like [`Self::begin`], for a write that was announced to this volume.
+    fn begin_announced(
+        self: &Arc<Self>,
+        pending: PendingWrite,
+        info: ChunkInfo,
+        class: SpaceClass,
+    ) -> Result<ChunkWriter, EngineError> {
         self.check_not_read_only()?;
         let online = self.online()?;
-        let counted = self.writers.clone();
         let inner = self.call(&online, || {
             let writer = online.engine.begin(info, class)?;
             if self.is_rotating() {
@@ -479,7 +495,7 @@ impl Volume {
         })?;
         Ok(ChunkWriter {
             handle: MonitoredHandle::new(inner, self, online),
-            _counted: counted,
+            _pending: pending,
         })
     }
 
@@ -820,10 +836,15 @@ impl<T: Send + 'static> Drop for MonitoredHandle<T> {
 
 const PRESENT: &str = "present until dropped or taken";
 
+/// Counts a write as load of its volume until dropped.
+struct PendingWrite {
+    _counted: Arc<()>,
+}
+
 /// A chunk file being written on a volume. Dropping the writer discards the data.
 pub(crate) struct ChunkWriter {
     handle: MonitoredHandle<ChunkFileWriter>,
-    _counted: Arc<()>,
+    _pending: PendingWrite,
 }
 
 impl ChunkWriter {

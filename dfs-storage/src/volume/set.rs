@@ -20,7 +20,7 @@ use dfs_types::ChunkId;
 use futures::future::{join_all, try_join_all};
 
 use super::{
-    ChunkReader, ChunkWriter, Volume,
+    ChunkReader, ChunkWriter, PendingWrite, Volume,
     choice::{self, DiskCandidate, DiskSampler},
     move_guard::MoveGuard,
 };
@@ -43,6 +43,10 @@ pub struct VolumeSet {
     /// replica that the other keeps.
     dedup_lock: Arc<tokio::sync::Mutex<()>>,
     sampler: Arc<DiskSampler>,
+    /// Held from reading the loads of the volumes until the new write counts in one of them.
+    /// Otherwise concurrent writes would all see the same shortest queue, and all join it. Never held
+    /// during I/O.
+    draw_lock: Arc<parking_lot::Mutex<()>>,
     moves: Arc<MoveGuard>,
 }
 
@@ -55,6 +59,7 @@ impl VolumeSet {
             volumes,
             dedup_lock: Arc::default(),
             sampler: Arc::default(),
+            draw_lock: Arc::default(),
             moves: Arc::default(),
         }
     }
@@ -70,6 +75,7 @@ impl VolumeSet {
             volumes,
             dedup_lock: self.dedup_lock.clone(),
             sampler: self.sampler.clone(),
+            draw_lock: self.draw_lock.clone(),
             moves: self.moves.clone(),
         })
     }
@@ -303,7 +309,7 @@ impl VolumeSet {
         &self,
         busy: &[Arc<Volume>],
     ) -> Result<Option<Arc<Volume>>, EngineError> {
-        let mut weighted = self.weighted();
+        let mut weighted = weigh(self.available_space());
         if weighted.is_empty() {
             return Err(self.unwritable_error());
         }
@@ -344,7 +350,11 @@ impl VolumeSet {
             }
         }
         let batch: Vec<&WholeChunk> = new.iter().map(|position| &chunks[*position]).collect();
-        let packed = self.on_best(&Arc::new(preferred.into()), |volume| volume.pack(&batch))?;
+        let packed = self.on_best(&Arc::new(preferred.into()), |volume, pending| {
+            // The job that runs this commit already counts in the queue.
+            drop(pending);
+            volume.pack(&batch)
+        })?;
         for (position, outcome) in new.into_iter().zip(packed) {
             outcomes[position] = outcome;
         }
@@ -360,22 +370,24 @@ impl VolumeSet {
     ) -> Result<ChunkWriter, EngineError> {
         // Reuse the volume that already has the chunk, to avoid a duplicate replica.
         match self.locate_promptly(info.id) {
-            Ok(Some(volume)) => volume.begin(info, class),
-            Ok(None) => self.on_best(placement, |volume| volume.begin(info.clone(), class)),
+            Ok(Some(volume)) => return volume.begin(info, class),
+            Ok(None) => {}
             Err(error) => {
                 tracing::debug!(chunk = %info.id, %error, "cannot check whether a disk has the chunk");
-                self.on_best(placement, |volume| volume.begin(info.clone(), class))
             }
         }
+        self.on_best(placement, |volume, pending| {
+            volume.begin_announced(pending, info.clone(), class)
+        })
     }
 
-    /// Returns the writable volumes with their weights for a new chunk. A volume has the weight 0 if
-    /// it is full, stalled or failing.
-    fn weighted(&self) -> Vec<(&Arc<Volume>, f64)> {
-        let writable: Vec<_> = self.iter().filter(|volume| volume.is_writable()).collect();
-        let candidates: Vec<_> = writable.iter().map(|volume| candidate(volume)).collect();
-        let weights = choice::weights(&candidates);
-        writable.into_iter().zip(weights).collect()
+    /// Returns the writable volumes with their available bytes, which are 0 if a volume is stalled or
+    /// failing. Blocks.
+    fn available_space(&self) -> Vec<(&Arc<Volume>, u64)> {
+        let writable = self.iter().filter(|volume| volume.is_writable());
+        writable
+            .map(|volume| (volume, available_bytes(volume)))
+            .collect()
     }
 
     /// Draws one of the `weighted` volumes. If all have the weight 0, returns one nevertheless, because
@@ -403,13 +415,17 @@ impl VolumeSet {
     fn on_best<T>(
         &self,
         placement: &SharedPlacement,
-        write: impl Fn(&Arc<Volume>) -> Result<T, EngineError>,
+        write: impl Fn(&Arc<Volume>, PendingWrite) -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        let mut ranked = self.weighted();
+        let space = self.available_space();
+        let drawing = self.draw_lock.lock();
+        let mut ranked = weigh(space);
         let selected = placement.get().or_else(|| {
             let drawn = self.draw(&ranked)?;
             Some(placement.get_or_init(|| Arc::clone(drawn)))
         });
+        let mut announced = selected.map(|volume| (volume, volume.announce_write()));
+        drop(drawing);
         ranked.sort_by(|(_, a), (_, b)| b.total_cmp(a));
         ranked.sort_by_cached_key(|(volume, _)| {
             let is_selected = selected.is_some_and(|selected| Arc::ptr_eq(selected, volume));
@@ -417,7 +433,11 @@ impl VolumeSet {
         });
         let mut failure = None;
         for (volume, _) in ranked {
-            match write(volume) {
+            let pending = match announced.take() {
+                Some((selected, pending)) if Arc::ptr_eq(selected, volume) => pending,
+                _ => volume.announce_write(),
+            };
+            match write(volume, pending) {
                 Ok(written) => return Ok(written),
                 // Report the error of the preferred volume.
                 Err(error) => failure = failure.or(Some(error)),
@@ -514,17 +534,31 @@ impl VolumeSet {
     }
 }
 
-/// Returns the state of a volume for the choice among them. Blocks.
-fn candidate(volume: &Volume) -> DiskCandidate {
+/// Returns the bytes that a volume has for new chunks, or 0 if it is stalled or failing. Blocks.
+fn available_bytes(volume: &Volume) -> u64 {
     // The volume counts an error against its health.
     let usage = (!volume.is_stalled()).then(|| volume.with_engine(VolumeEngine::usage));
+    usage
+        .and_then(Result::ok)
+        .map_or(0, |usage| usage.available_bytes)
+}
+
+/// Replaces the available bytes of each volume by its weight for a new chunk. Never blocks.
+fn weigh(space: Vec<(&Arc<Volume>, u64)>) -> Vec<(&Arc<Volume>, f64)> {
+    let candidates: Vec<_> = space
+        .iter()
+        .map(|(volume, bytes)| candidate(volume, *bytes))
+        .collect();
+    let volumes = space.into_iter().map(|(volume, _)| volume);
+    volumes.zip(choice::weights(&candidates)).collect()
+}
+
+fn candidate(volume: &Volume, available_bytes: u64) -> DiskCandidate {
     let classes = IO_CLASSES.into_iter();
     let foreground = classes.filter(|class| *class != IoClass::Background);
     let queued: usize = foreground.map(|class| volume.queue().len(class)).sum();
     DiskCandidate {
-        available_bytes: usage
-            .and_then(Result::ok)
-            .map_or(0, |usage| usage.available_bytes),
+        available_bytes,
         // A write enters the queue only when its data has arrived. If just the queue counted, the
         // uploads that begin until then would not avoid each other.
         jobs: queued + volume.open_writers(),
@@ -706,6 +740,17 @@ mod tests {
         assert_eq!(page.chunks.len(), 1);
         assert!(volumes.delete(id).expect("deleted"));
         assert!(volumes.locate(id).expect("looks up").is_none());
+    }
+
+    #[test]
+    fn write_counts_against_its_volume_before_its_file_exists() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let volumes = two_volumes(dir.path());
+        let jobs = volumes.on_best(&SharedPlacement::default(), |volume, _pending| {
+            Ok(candidate(volume, 1).jobs)
+        });
+        assert_eq!(jobs.expect("a volume is writable"), 1);
+        assert!(volumes.iter().all(|volume| candidate(volume, 1).jobs == 0));
     }
 
     fn fail_with_erofs(volume: &Volume) {

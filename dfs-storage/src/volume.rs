@@ -389,7 +389,7 @@ impl Volume {
         &self.queue
     }
 
-    /// Returns the number of chunk files that are being received.
+    /// Returns the number of chunk files whose first job has not entered the queue yet.
     fn open_writers(&self) -> usize {
         Arc::strong_count(&self.writers) - 1
     }
@@ -495,7 +495,7 @@ impl Volume {
         })?;
         Ok(ChunkWriter {
             handle: MonitoredHandle::new(inner, self, online),
-            _pending: pending,
+            pending: Some(pending),
         })
     }
 
@@ -844,10 +844,16 @@ struct PendingWrite {
 /// A chunk file being written on a volume. Dropping the writer discards the data.
 pub(crate) struct ChunkWriter {
     handle: MonitoredHandle<ChunkFileWriter>,
-    _pending: PendingWrite,
+    /// `None` once the write counts as a job in the queue.
+    pending: Option<PendingWrite>,
 }
 
 impl ChunkWriter {
+    /// Records that a job for this file enters the queue, so that the write is not counted twice.
+    pub(crate) fn mark_queued(&mut self) {
+        drop(self.pending.take());
+    }
+
     /// See [`ChunkFileWriter::append`].
     pub(crate) fn append(&mut self, pieces: &[Bytes]) -> Result<(), EngineError> {
         let handle = &mut self.handle;

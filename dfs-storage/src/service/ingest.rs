@@ -469,6 +469,9 @@ pub(crate) async fn write_local(
         // Flash syncs many files concurrently, so a group would only add latency.
         let is_grouped = is_last && kind == DiskKind::Hdd;
         let group = is_grouped.then(|| GroupCommit::announce(&volume, class));
+        if let WriteState::Started(writer) = &mut state {
+            writer.mark_queued();
+        }
         let job_memory = memory.clone();
         let job_volume = volume.clone();
         let job = move || -> Result<WriteProgress, EngineError> {

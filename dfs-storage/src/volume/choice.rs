@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const BIAS_MAX: f64 = 2.0;
 /// Divides the weight of a disk for each job by which its queue exceeds the shortest one. It is large
 /// because a write that waits for one disk while another is idle wastes the time of a whole transfer.
-const QUEUE_PENALTY: f64 = 16.0;
+const QUEUE_PENALTY: f64 = 256.0;
 /// Limits the exponent of [`QUEUE_PENALTY`], so that no weight is rounded to 0.
-const EXCESS_JOBS_MAX: usize = 128;
+const EXCESS_JOBS_MAX: usize = 64;
 /// 2^64 divided by the golden ratio.
 const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -116,7 +116,7 @@ mod tests {
         for (disk, jobs) in disks.iter_mut().zip([1000, 1001, 5000]) {
             disk.jobs = jobs;
         }
-        assert_counts(&disks, &[1129, 71, 0]);
+        assert_counts(&disks, &[1195, 5, 0]);
     }
 
     #[test]

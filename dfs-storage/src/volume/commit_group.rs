@@ -2,8 +2,8 @@
 //!
 //! A commit of the file system's journal costs more than the transfer of a chunk, and each chunk file
 //! needs two. A writer therefore adds its file to a group, and waits while other writes are queued for
-//! the disk. Then it queues a job. The first such job that runs commits the whole group. A lone writer
-//! never waits.
+//! the disk. Then one of the writers queues a job, which commits the whole group. A lone writer never
+//! waits.
 
 use std::{
     sync::{Arc, Weak},
@@ -44,6 +44,9 @@ pub(super) struct CommitGroup {
     members: Vec<Weak<GroupMember>>,
     /// Number of [`GroupCommit`]s whose file is not complete yet.
     expected: usize,
+    /// Held by the writer whose job is queued. With a job for each file, a disk that has only a commit
+    /// left would look heavily loaded, get no new chunks, and be idle afterwards.
+    job_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Announces a file whose last write is about to be queued, so that the group waits for it.
@@ -74,6 +77,8 @@ impl GroupCommit {
             let is_ready =
                 |group: &CommitGroup| group.expected == 0 || group.members.len() >= FILES_MAX;
             let _ = timeout(WAIT_MAX, group.subscribe().wait_for(is_ready)).await;
+            let job_lock = group.borrow().job_lock.clone();
+            let _only_job = job_lock.lock().await;
             let job_volume = volume.clone();
             let job = move || commit_members(&job_volume, class);
             volume.queue().run(class, IoSize::Commit, job).await

@@ -753,6 +753,18 @@ mod tests {
         assert!(volumes.iter().all(|volume| candidate(volume, 1).jobs == 0));
     }
 
+    #[test]
+    fn queued_write_counts_only_as_its_job() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let volumes = two_volumes(dir.path());
+        let info = crate::test_support::chunk_info(ChunkId([1; ChunkId::LEN]), b"x");
+        let writer = volumes.begin(&SharedPlacement::default(), info, SpaceClass::Regular);
+        let mut writer = writer.expect("begins");
+        assert_eq!(writer.volume().open_writers(), 1);
+        writer.mark_queued();
+        assert_eq!(writer.volume().open_writers(), 0);
+    }
+
     fn fail_with_erofs(volume: &Volume) {
         let source = std::io::Error::from_raw_os_error(libc::EROFS);
         volume

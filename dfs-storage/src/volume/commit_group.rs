@@ -23,8 +23,10 @@ use crate::{
     io_queue::{IoQueueError, IoSize},
 };
 
-/// Number of files at which a group stops waiting for more.
-const FILES_MAX: usize = 8;
+/// Number of files below which a group waits for every write that is queued.
+const FILES_MIN: usize = 8;
+/// Number of files at which a group stops waiting, however many writes are queued.
+const FILES_MAX: usize = 32;
 /// Maximum time that a file waits for others, whose writes may be queued behind many reads.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -47,6 +49,17 @@ pub(super) struct CommitGroup {
     /// Held by the writer whose job is queued. With a job for each file, a disk that has only a commit
     /// left would look heavily loaded, get no new chunks, and be idle afterwards.
     job_lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl CommitGroup {
+    /// Returns whether the group should stop waiting for more files.
+    ///
+    /// A commit costs the same for any number of files, so a long queue gets large groups. But writers
+    /// send more only after a commit, so the last third of the files is left to keep the disk busy
+    /// until their next chunks arrive.
+    fn is_ready(&self) -> bool {
+        self.expected == 0 || self.members.len() >= (2 * self.expected).clamp(FILES_MIN, FILES_MAX)
+    }
 }
 
 /// Announces a file whose last write is about to be queued, so that the group waits for it.
@@ -74,9 +87,7 @@ impl GroupCommit {
         group.send_modify(|group| group.members.push(Arc::downgrade(&member)));
         drop(self);
         let commit_group = async {
-            let is_ready =
-                |group: &CommitGroup| group.expected == 0 || group.members.len() >= FILES_MAX;
-            let _ = timeout(WAIT_MAX, group.subscribe().wait_for(is_ready)).await;
+            let _ = timeout(WAIT_MAX, group.subscribe().wait_for(CommitGroup::is_ready)).await;
             let job_lock = group.borrow().job_lock.clone();
             let _only_job = job_lock.lock().await;
             let job_volume = volume.clone();
@@ -119,5 +130,28 @@ fn commit_members(volume: &Volume, class: IoClass) {
     for (sender, outcome) in senders.into_iter().zip(outcomes) {
         // If the writer was cancelled meanwhile, a full chunk report finds the replica.
         let _ = sender.send(outcome);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the size at which the first group of `writes` queued writes stops waiting.
+    fn group_size(writes: usize) -> usize {
+        let mut group = CommitGroup {
+            expected: writes,
+            ..CommitGroup::default()
+        };
+        while !group.is_ready() {
+            group.members.push(Weak::new());
+            group.expected -= 1;
+        }
+        group.members.len()
+    }
+
+    #[test]
+    fn group_grows_with_the_queue() {
+        assert_eq!([1, 5, 12, 24, 500].map(group_size), [1, 5, 8, 16, 32]);
     }
 }

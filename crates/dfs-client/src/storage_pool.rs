@@ -57,9 +57,12 @@ const LOCAL_ADVANTAGE: u64 = 4;
 /// Minimum latency assumed for remote nodes, including unsampled ones, when a local host is
 /// configured.
 const REMOTE_LATENCY_MIN: Duration = Duration::from_millis(5);
-/// Factor for the latency of a node of the class `hdd`, about the ratio of a seek to a read from flash.
-/// Samples alone do not suffice: they decay, so every reader would keep probing the hard disks.
-const HDD_PENALTY: u64 = 32;
+/// Minimum time per request assumed for a node of the class `hdd`, including an unsampled one. A healthy
+/// disk stays below it, and its samples only show what was cached or committed at that moment. Healthy
+/// disks are therefore ranked by their requests in flight.
+const HDD_REQUEST_TIME_MIN: Duration = Duration::from_millis(125);
+/// Factor for the score of such a node, which keeps reads on flash even if that is busy.
+const HDD_PENALTY: u64 = 8;
 /// Interval at which unused connections are closed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -108,6 +111,8 @@ pub(crate) struct Connection {
 pub(crate) struct InflightGuard {
     node: Arc<StorageNode>,
     started: Instant,
+    /// The RPCs to the node that were in flight at the start, including this one.
+    queue_position: u64,
 }
 
 /// Rank of a node as a read source. The lowest score is tried first.
@@ -327,24 +332,28 @@ impl StoragePool {
             NodeState::Alive | NodeState::Draining | NodeState::Maintenance
         );
         let in_flight = node.in_flight.load(Ordering::Relaxed) as u64;
-        let mut latency_us = inner.latency.map_or(0, Latency::decayed_us);
-        if inner.is_hdd {
-            // Without samples, a local hard disk would score 0, which no penalty raises.
-            latency_us = latency_us.max(REMOTE_LATENCY_MIN.as_micros() as u64);
-        }
-        let load_us = match self.local_host.as_deref() {
+        let latency_us = inner.latency.map_or(0, Latency::decayed_us);
+        let is_local = self.local_host.as_deref() == Some(host);
+        let load_us = if inner.is_hdd {
+            let request_us = latency_us
+                .max(HDD_REQUEST_TIME_MIN.as_micros() as u64)
+                .saturating_mul(HDD_PENALTY);
+            let advantage = if is_local { LOCAL_ADVANTAGE } else { 1 };
+            (in_flight + 1).saturating_mul(request_us / advantage)
+        } else if is_local {
             // The latency already reflects the node's queue depth.
-            Some(local) if local == host => latency_us / LOCAL_ADVANTAGE,
-            Some(_) => (in_flight + 1)
-                .saturating_mul(latency_us.max(REMOTE_LATENCY_MIN.as_micros() as u64)),
-            None => (in_flight + 1).saturating_mul(latency_us.max(100)),
+            latency_us / LOCAL_ADVANTAGE
+        } else if self.local_host.is_some() {
+            (in_flight + 1).saturating_mul(latency_us.max(REMOTE_LATENCY_MIN.as_micros() as u64))
+        } else {
+            (in_flight + 1).saturating_mul(latency_us.max(100))
         };
         ReadScore {
             unhealthy: !healthy
                 || inner
                     .failed_at
                     .is_some_and(|when| when.elapsed() < AVOID_TIME),
-            load_us: load_us.saturating_mul(if inner.is_hdd { HDD_PENALTY } else { 1 }),
+            load_us,
         }
     }
 
@@ -489,8 +498,9 @@ impl StorageNode {
     }
 
     pub(crate) fn start_request(self: &Arc<Self>) -> InflightGuard {
-        self.in_flight.fetch_add(1, Ordering::Relaxed);
+        let earlier = self.in_flight.fetch_add(1, Ordering::Relaxed);
         InflightGuard {
+            queue_position: earlier as u64 + 1,
             node: self.clone(),
             started: Instant::now(),
         }
@@ -522,6 +532,11 @@ impl InflightGuard {
         let elapsed = self.started.elapsed();
         let mut latency = Latency::now(elapsed);
         let mut inner = self.node.lock();
+        if inner.is_hdd {
+            // A hard disk serves requests in turn, and the score already counts those in flight. If the
+            // wait counted too, a disk would still be avoided after its queue has emptied.
+            latency.us /= self.queue_position;
+        }
         // Replace a decayed average rather than blending the new sample into it.
         if let Some(Latency { us, .. }) = inner.latency.filter(|estimate| estimate.halvings() == 0)
         {
@@ -636,6 +651,32 @@ mod tests {
             nodes.record_failure(NodeId(2));
             assert!(nodes.score(&ssd) > nodes.score(&hdd));
         }
+    }
+
+    fn two_hard_disks() -> (StoragePool, [Arc<StorageNode>; 2]) {
+        let nodes = pool(None);
+        let hdd = |id| NodeAddress {
+            is_hdd: true,
+            ..address(id, "there", NodeState::Alive)
+        };
+        nodes.update_nodes(vec![hdd(1), hdd(2)]);
+        let disks = [1, 2].map(|id| nodes.get(NodeId(id)).expect("node is known"));
+        (nodes, disks)
+    }
+
+    #[test]
+    fn hard_disk_whose_queue_has_emptied_ranks_before_a_busy_one() {
+        let (nodes, [drained, unsampled]) = two_hard_disks();
+        let mut queue: Vec<_> = (0..30).map(|_| drained.start_request()).collect();
+        let mut last = queue.pop().expect("is not empty");
+        drop(queue);
+        last.started -= Duration::from_secs(1);
+        last.record_success();
+        let _busy = unsampled.start_request();
+        assert!(nodes.score(&drained) < nodes.score(&unsampled));
+
+        drained.record_hedge_loss(Duration::from_millis(400));
+        assert!(nodes.score(&drained) > nodes.score(&unsampled));
     }
 
     #[test]

@@ -120,6 +120,8 @@ pub(crate) struct InflightGuard {
 pub(crate) struct ReadScore {
     unhealthy: bool,
     load_us: u64,
+    /// `load_us` if the node has the preferred replica.
+    preferred_load_us: u64,
 }
 
 impl ReadScore {
@@ -130,9 +132,11 @@ impl ReadScore {
 
     /// Returns the score of the replica that all clients prefer for a chunk. The chunk is then open
     /// and cached on one node rather than on each, until that node is twice as loaded as another.
+    /// A hard disk is ahead by one request at most, because each further one adds a whole transfer to
+    /// the wait while another disk may run out of work.
     pub(crate) fn preferred(self) -> Self {
         Self {
-            load_us: self.load_us / 2,
+            load_us: self.preferred_load_us,
             ..self
         }
     }
@@ -348,7 +352,13 @@ impl StoragePool {
         } else {
             (in_flight + 1).saturating_mul(latency_us.max(100))
         };
+        let preference_us = if inner.is_hdd {
+            load_us / (in_flight + 1).max(2)
+        } else {
+            load_us / 2
+        };
         ReadScore {
+            preferred_load_us: load_us - preference_us,
             unhealthy: !healthy
                 || inner
                     .failed_at
@@ -677,6 +687,17 @@ mod tests {
 
         drained.record_hedge_loss(Duration::from_millis(400));
         assert!(nodes.score(&drained) > nodes.score(&unsampled));
+    }
+
+    #[test]
+    fn preferred_hard_disk_is_ahead_by_one_request_at_most() {
+        let (nodes, [preferred, other]) = two_hard_disks();
+        for (own, others, is_first) in [(0, 0, true), (10, 10, true), (12, 10, false)] {
+            preferred.in_flight.store(own, Ordering::Relaxed);
+            other.in_flight.store(others, Ordering::Relaxed);
+            let score = nodes.score(&preferred).preferred();
+            assert_eq!(score < nodes.score(&other), is_first, "{own} and {others}");
+        }
     }
 
     #[test]

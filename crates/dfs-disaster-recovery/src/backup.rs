@@ -4,6 +4,9 @@
 //! records the files that cannot be restored. The verification comes first, so that the backup stores again
 //! what it finds damaged. A step that fails does not prevent the others, and the repetition of the run
 //! takes no backup that is not due.
+//!
+//! The verification covers every backup in the repository, because the directory that took one may no
+//! longer exist. The prune covers only those of the directory, and those that it has inherited.
 
 use std::num::{NonZeroU64, NonZeroUsize};
 
@@ -23,6 +26,7 @@ use crate::{
         self, BLOB_BYTES_MAX, BackupWriter, Damage, PackSample, Repository, RepositoryAccess,
         RepositoryError, Retention,
     },
+    snapshot_name,
     snapshot_tree::SnapshotTree,
     source::{ClaimedSource, Destination, NAMED_FILES_MAX, summarize},
 };
@@ -32,12 +36,12 @@ const DAY_NS: i64 = 24 * 3600 * SECOND_NS;
 /// The time in which a schedule reads its whole repository, unless it sets another.
 const VERIFICATION_PERIOD_NS: i64 = 30 * DAY_NS;
 
-/// The files of a directory's backups that cannot be restored.
+/// The files of a repository's backups that cannot be restored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DamageSummary {
     /// Names the first few, starting with the newest backup.
     pub text: String,
-    /// Whether the newest backup has any of them.
+    /// Whether the newest backup of the directory has any of them.
     pub affects_newest: bool,
 }
 
@@ -130,7 +134,7 @@ pub async fn record_failure(
     Ok(())
 }
 
-/// Records the damage that a [check](repository::check) has found in the backups of the subvolume `root`, so
+/// Records the damage that a [check](repository::check) has found in a repository of the subvolume `root`, so
 /// that health shows it before the next backup. A process that is running the backup does that when it ends.
 ///
 /// # Errors
@@ -230,6 +234,21 @@ async fn prune_expired(
     source: &ClaimedSource<'_>,
     repository: &Repository,
 ) -> Result<(), TransferError> {
+    let id = source_id(source);
+    let inherited = inherited_backups(
+        &repository.backups().await?,
+        &id,
+        &source.subvolume().path,
+        &source.snapshots().await?,
+    );
+    if !inherited.is_empty() {
+        tracing::info!(
+            url = repository.url(),
+            count = inherited.len(),
+            "taking over the backups from before the restore"
+        );
+        repository.reassign(&inherited, &id).await?;
+    }
     let record = source.record().await?;
     let Some(latest) = NonZeroUsize::new(record.keep as usize) else {
         return Ok(());
@@ -240,11 +259,60 @@ async fn prune_expired(
     }
     let periodic = record.periodic_or_default();
     let mut backups = repository.backups().await?;
-    backups.retain(|backup| backup.source == source_id(source));
+    backups.retain(|backup| backup.source == id);
     let expired =
         repository::expired_backups(repository, &backups, Retention { latest, periodic }).await?;
     repository::prune(repository, &expired).await?;
     Ok(())
+}
+
+/// Returns the tokens of the backups that the directory `id`, with its `path` and `snapshots`, takes over
+/// from the directory that it was restored from. `backups` are in the order of their completion.
+///
+/// The path alone proves nothing: another cluster may have a directory of the same name, and a new, empty
+/// one would push out the last copies of the lost data. The evidence is the snapshot that a complete
+/// restore leaves. Backups after the restored one have data that this directory never had, so they stay.
+///
+/// A restore may also be a rehearsal, while the original lives on and relies on its own retention. The
+/// original therefore counts as lost only once this directory has been backed up after the original has
+/// been silent for twice the longest time between its backups.
+fn inherited_backups(
+    backups: &[v1::StoredBackup],
+    id: &[u8],
+    path: &[u8],
+    snapshots: &[v1::SnapshotInfo],
+) -> Vec<u64> {
+    let is_restored = |backup: &&v1::StoredBackup| {
+        // The two sides of a mirror share tokens too, but under other names.
+        snapshots.iter().any(|snapshot| {
+            snapshot.token == backup.token
+                && snapshot.name == snapshot_name("backup", backup.taken_ns, backup.token)
+        })
+    };
+    let foreign = backups.iter().filter(|backup| backup.source != id);
+    let restored = foreign
+        .filter(|backup| backup.path == path)
+        .rfind(is_restored);
+    let newest = backups.iter().rfind(|backup| backup.source == id);
+    let Some((restored, newest)) = restored.zip(newest) else {
+        return Vec::new();
+    };
+    let history: Vec<_> = (backups.iter())
+        .filter(|backup| backup.source == restored.source)
+        .collect();
+    let gaps_ns = history
+        .windows(2)
+        .map(|pair| pair[1].taken_ns.saturating_sub(pair[0].taken_ns));
+    let patience_ns = gaps_ns.max().unwrap_or(DAY_NS).saturating_mul(2);
+    let is_recent =
+        |backup: &&v1::StoredBackup| newest.taken_ns.saturating_sub(backup.taken_ns) <= patience_ns;
+    if history.iter().any(is_recent) {
+        return Vec::new();
+    }
+    let tokens = history.iter().rev().map(|backup| backup.token);
+    tokens
+        .skip_while(|token| *token != restored.token)
+        .collect()
 }
 
 /// Notices that the last backup has vanished, as it does if the repository is replaced by an older copy. That
@@ -273,8 +341,8 @@ async fn find_reversion(
     }))
 }
 
-/// Examines the backups of `source`. Files that an earlier backup has skipped do not count: nothing can be
-/// done about them, and they were reported while that backup was the newest.
+/// Examines all backups in the repository. Skipped files count only in the newest backup of `source`: nothing
+/// can be done about the others, and they were reported while their backup was the newest.
 async fn find_damage(
     source: &ClaimedSource<'_>,
     repository: &Repository,
@@ -306,7 +374,7 @@ async fn find_damage(
     Box::pin(repository::check(
         repository,
         run,
-        is_own,
+        |_| true,
         sample,
         on_progress,
     ))
@@ -447,6 +515,57 @@ mod tests {
         assert!(!is_backup_due(&record, retry_ns));
         let tomorrow_ns = BACKUP_NS + i64::from(DAY_S) * SECOND_NS;
         assert!(is_backup_due(&record, tomorrow_ns));
+    }
+
+    /// A backup of `/data`, whose token is its day.
+    fn backup_on(day: u8, source: &'static str) -> v1::StoredBackup {
+        v1::StoredBackup {
+            token: day.into(),
+            source: source.into(),
+            path: "/data".into(),
+            taken_ns: BACKUP_NS + i64::from(day) * DAY_NS,
+            ..v1::StoredBackup::default()
+        }
+    }
+
+    /// The snapshot that a restore of `backup` leaves.
+    fn restored_from(backup: &v1::StoredBackup) -> [v1::SnapshotInfo; 1] {
+        [v1::SnapshotInfo {
+            token: backup.token,
+            name: snapshot_name("backup", backup.taken_ns, backup.token),
+            ..v1::SnapshotInfo::default()
+        }]
+    }
+
+    #[test]
+    fn directory_inherits_only_the_history_that_it_was_restored_from() {
+        let backups = [
+            backup_on(1, "unrelated"),
+            backup_on(2, "lost"),
+            backup_on(3, "lost"),
+            backup_on(4, "lost"),
+            backup_on(7, "new"),
+        ];
+        let mut snapshots = restored_from(&backups[2]);
+        assert_eq!(
+            inherited_backups(&backups, b"new", b"/data", &snapshots),
+            [3, 2]
+        );
+        assert!(inherited_backups(&backups, b"new", b"/copy", &snapshots).is_empty());
+        assert!(inherited_backups(&backups, b"new", b"/data", &[]).is_empty());
+        snapshots[0].name = snapshot_name("mirror", backups[2].taken_ns, backups[2].token);
+        assert!(inherited_backups(&backups, b"new", b"/data", &snapshots).is_empty());
+    }
+
+    #[test]
+    fn directory_inherits_nothing_from_an_original_that_may_be_alive() {
+        let mut backups = vec![backup_on(1, "original"), backup_on(2, "original")];
+        let snapshots = restored_from(&backups[1]);
+        for (day, source) in [(3, "new"), (4, "new"), (5, "original"), (9, "new")] {
+            backups.push(backup_on(day, source));
+            let inherited = inherited_backups(&backups, b"new", b"/data", &snapshots);
+            assert!(inherited.is_empty(), "day {day}");
+        }
     }
 
     #[test]

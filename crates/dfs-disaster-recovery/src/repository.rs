@@ -274,6 +274,23 @@ impl Repository {
             .map(|path| self.damaged_index(&path)))
     }
 
+    /// Makes the backups with `tokens` part of the history of the directory `source`.
+    pub(crate) async fn reassign(
+        &self,
+        tokens: &[u64],
+        source: &Bytes,
+    ) -> Result<(), RepositoryError> {
+        self.update(|index| {
+            for backup in &mut index.backups {
+                if tokens.contains(&backup.token) {
+                    backup.source.clone_from(source);
+                }
+            }
+            Ok(())
+        })
+        .await
+    }
+
     /// The bytes of all objects that this process has begun to write.
     pub(crate) fn uploaded_bytes(&self) -> u64 {
         self.uploaded_bytes.load(Ordering::Relaxed)

@@ -191,7 +191,7 @@ impl<'a> ClaimedSource<'a> {
         }
     }
 
-    async fn snapshots(&self) -> Result<Vec<v1::SnapshotInfo>, Error> {
+    pub(crate) async fn snapshots(&self) -> Result<Vec<v1::SnapshotInfo>, Error> {
         let request = v1::ListSnapshotsRequest {
             subvolume: self.subvolume.id,
             ..v1::ListSnapshotsRequest::default()

@@ -664,6 +664,61 @@ fn schedule_finds_damage_stores_it_again_and_reports_it() -> Result<()> {
 }
 
 #[test]
+fn schedule_prunes_the_backups_from_before_a_restore() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(Cluster::builder())?;
+    for day in 0..3 {
+        run(&site.data(), &format!("echo {day} > f"))?;
+        repository.create(&site)?;
+    }
+    let earlier = repository.ids()?;
+    site.finish()?;
+
+    let site = Site::start(Cluster::builder())?;
+    dfsctl(site.cluster(), 0, &repository.restore_line("--to /data"))?;
+    let schedule = format!(
+        "backup schedule /data --to {} --every 1s --keep 2 {COUNT_ONLY}",
+        repository.arguments()
+    );
+    dfsctl(site.cluster(), 0, &schedule)?;
+    let mut worker = site.process("worker", "worker")?;
+    worker.start()?;
+    wait::until("the earlier backups were pruned", || {
+        (repository.ids()).is_ok_and(|ids| ids.iter().all(|id| !earlier.contains(id)))
+    })?;
+    worker.stop()?;
+    ensure_local_copy(&repository.restore_locally("")?, &site.data())?;
+    site.finish()
+}
+
+#[test]
+fn schedule_verifies_but_keeps_the_backups_of_another_directory_with_its_path() -> Result<()> {
+    let repository = TestRepository::new()?;
+    let site = start_with_data(Cluster::builder())?;
+    files::write_noise(&site.data().join("f"), 1, MIB / 2)?;
+    repository.create(&site)?;
+    overwrite(&repository.objects("packs")?[0], 100, b"damage")?;
+    let earlier = repository.ids()?.remove(0);
+    site.finish()?;
+
+    let site = start_with_data(Cluster::builder())?;
+    let schedule = format!(
+        "backup schedule /data --to {} --keep 1 {COUNT_ONLY} --verify-within 1s",
+        repository.arguments()
+    );
+    dfsctl(site.cluster(), 0, &schedule)?;
+    run_schedule(&site)?;
+    let message = health_messages(&site, "REPOSITORY_DAMAGED")?;
+    ensure!(
+        message.contains(&format!("{earlier}: /data/f")),
+        "{message}"
+    );
+    let ids = repository.ids()?;
+    ensure!(ids.len() == 2 && ids[0] == earlier, "{ids:?}");
+    site.finish()
+}
+
+#[test]
 fn health_shows_what_manual_commands_find() -> Result<()> {
     let repository = TestRepository::new()?;
     let site = start_with_data(Cluster::builder())?;

@@ -180,6 +180,10 @@ impl MirrorView {
     #[must_use]
     pub fn describe_verification(&self) -> Option<String> {
         let age = self.verified_ns.map(|at_ns| format_age(self.now_ns, at_ns));
+        let age = age.map(|age| match self.damage {
+            Some(_) => format!("no, damaged (last read {age})"),
+            None => age,
+        });
         (self.side == MirrorSide::Backup && self.interval_s > 0)
             .then(|| age.unwrap_or_else(|| "never".to_owned()))
     }

@@ -50,7 +50,7 @@ use self::pack::PackId;
 pub use self::{
     access::{RepositoryAccess, RepositoryKey},
     maintenance::{PruneStats, Retention, expired_backups, prune},
-    verification::{CheckStats, Damage, PackSample, check},
+    verification::{CheckStats, Damage, PackSample, check, damaged_backups},
 };
 pub(crate) use self::{
     maintenance::discard_partial_backup,

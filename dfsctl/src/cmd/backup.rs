@@ -1,13 +1,13 @@
 //! Backups of directories to a repository, and their restores.
 //!
 //! JSON: `create` prints `{id, names, bytes}`, `list` an array of `{id, path, taken_ns, inodes, bytes,
-//! added_bytes}`, `status` and `schedule` an array of [`MirrorView`]s, `verify` prints `{backups, bytes,
+//! added_bytes, damaged}`, `status` and `schedule` an array of [`MirrorView`]s, `verify` prints `{backups, bytes,
 //! problems}`, `prune` prints `{deleted, freed_bytes, stored_bytes}`, and `restore` prints `{id, names,
 //! bytes}`.
 
 mod restore;
 
-use std::{ffi::OsString, io, num::NonZeroUsize, path::PathBuf};
+use std::{collections::HashSet, ffi::OsString, io, num::NonZeroUsize, path::PathBuf};
 
 use clap::{Args, Subcommand};
 use dfs_admin_views::{
@@ -86,6 +86,8 @@ pub enum BackupCommand {
     #[command(after_help = examples!["dfsctl backup export-key /data --to s3://backups/data --key data.key"])]
     ExportKey(ExportKeyArgs),
     /// List the backups in a repository
+    ///
+    /// Marks those with known damage. Only `dfsctl backup verify` reads all file data.
     #[command(after_help = examples!["dfsctl backup list s3://backups/data --key data.key"])]
     List(RepositoryArgs),
     /// Read and authenticate the backups in a repository
@@ -247,10 +249,11 @@ struct BackupView {
     inodes: u64,
     bytes: u64,
     added_bytes: u64,
+    damaged: bool,
 }
 
-impl From<&v1::StoredBackup> for BackupView {
-    fn from(backup: &v1::StoredBackup) -> Self {
+impl BackupView {
+    fn new(backup: &v1::StoredBackup, damaged_tokens: &HashSet<u64>) -> Self {
         let catalog = backup.catalog.unwrap_or_default();
         Self {
             id: id_of(backup),
@@ -259,6 +262,7 @@ impl From<&v1::StoredBackup> for BackupView {
             inodes: catalog.inodes,
             bytes: catalog.bytes,
             added_bytes: backup.added_bytes,
+            damaged: damaged_tokens.contains(&backup.token),
         }
     }
 }
@@ -565,14 +569,19 @@ async fn remove(out: Output, dfs: &Connection, args: &RouteArgs) -> Result<(), C
 }
 
 async fn list(out: Output, args: &RepositoryArgs) -> Result<(), CliError> {
-    let backups = open(out, args).await?.backups().await?;
-    let views: Vec<_> = backups.iter().map(BackupView::from).collect();
+    let repository = open(out, args).await?;
+    let backups = repository.backups().await?;
+    let damaged_tokens = Box::pin(repository::damaged_backups(&repository)).await?;
+    let views: Vec<_> = (backups.iter())
+        .map(|backup| BackupView::new(backup, &damaged_tokens))
+        .collect();
     let table = Table::new(&views)
         .left("ID", |view| &view.id)
         .left("TAKEN (UTC)", |view| format_utc(view.taken_ns))
         .right("SIZE", |view| bytes(view.bytes))
         .right("INODES", |view| view.inodes)
         .right("UPLOADED", |view| bytes(view.added_bytes))
+        .optional("STATE", |view| view.damaged.then_some("damaged"))
         .left("PATH", |view| &view.path);
     out.print(&views, &table.lines())
 }
@@ -637,8 +646,13 @@ async fn check(
     )
     .await?;
     spinner.finish_and_clear();
+    let verb = if stats.problems == 0 {
+        "verified"
+    } else {
+        "read"
+    };
     let line = format!(
-        "verified {}: {}, {}",
+        "{verb} {}: {}, {}",
         pluralize(stats.backups, "backup"),
         bytes(stats.bytes),
         pluralize(stats.problems, "problem")

@@ -715,6 +715,16 @@ fn schedule_verifies_but_keeps_the_backups_of_another_directory_with_its_path() 
     );
     let ids = repository.ids()?;
     ensure!(ids.len() == 2 && ids[0] == earlier, "{ids:?}");
+
+    let listed: Value = serde_json::from_str(&repository.offline(0, "list", "--json")?.stdout)?;
+    ensure!(
+        listed[0]["damaged"] == true && listed[1]["damaged"] == false,
+        "{listed}"
+    );
+    let table = repository.offline(0, "list", "")?.stdout;
+    ensure!(table.matches("damaged").count() == 1, "{table}");
+    let status = dfsctl(site.cluster(), 0, "backup status")?.stdout;
+    ensure!(status.contains("no, damaged"), "{status}");
     site.finish()
 }
 

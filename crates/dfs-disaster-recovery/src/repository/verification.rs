@@ -264,6 +264,39 @@ pub(crate) async fn read_selection(
     Ok(damaged)
 }
 
+/// Returns the tokens of the backups with files that are known not to be restorable. It reads the catalogs,
+/// but of the file data only the packs that are truncated or have failed before.
+///
+/// # Errors
+/// The store fails. Damage is not an error.
+pub async fn damaged_backups(repository: &Repository) -> Result<HashSet<u64>, RepositoryError> {
+    let mut tokens = HashSet::new();
+    let backups = repository.backups().await?;
+    let roots = backups.iter().filter_map(tree_of);
+    // This pass does not change the index, but may take what a concurrent prune deletes for damage. The
+    // check holds the backups, and so can tell.
+    if DamagedBlobs::find(repository, roots, PackSample::Suspects)
+        .await?
+        .is_empty()
+    {
+        return Ok(tokens);
+    }
+    let on_progress = |_: CheckStats, damage: Option<Damage>| {
+        if let Some(Damage::File { backup, .. }) = damage {
+            tokens.insert(backup);
+        }
+    };
+    Box::pin(check(
+        repository,
+        rand::random(),
+        |_| true,
+        PackSample::Suspects,
+        on_progress,
+    ))
+    .await?;
+    Ok(tokens)
+}
+
 /// Examines the backups which are `wanted`, and reads each blob in `sample` once. `on_progress` receives the
 /// statistics, each damaged object, and then each affected file, starting with the newest backup.
 ///

@@ -2,11 +2,13 @@
 
 mod verification;
 
-use std::num::NonZeroU64;
+use std::{num::NonZeroU64, time::Duration};
 
+use dfs_admin_client::AdminClient;
 use dfs_client::{Client, Credentials, Options};
 use dfs_proto::v1;
 use dfs_types::{ErrorCode, InodeId, SubvolumeId, units::format_utc};
+use tokio::time::timeout;
 
 pub use self::verification::{Mismatch, VerifyStats, verify};
 use crate::{
@@ -17,6 +19,9 @@ use crate::{
     source::{ClaimedSource, Destination, NAMED_FILES_MAX, summarize},
     target::TargetSite,
 };
+
+/// The time for which [`has_active_target`] waits for the other cluster, which may be gone for good.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to the target of a mirror, with the timeouts of `source`. Renews the credentials if that is
 /// due.
@@ -40,6 +45,48 @@ pub async fn connect(source: &Client, credentials: Credentials) -> Result<Client
         Ok(target)
     };
     connected.await.map_err(TransferError::Target)
+}
+
+/// Returns whether the other side of the mirror from `subvolume` confirms that it is still a target. One that
+/// was promoted rejects the credentials, and one that does not respond within 10 s confirms nothing.
+///
+/// # Errors
+/// This cluster fails, or `subvolume` is not the source of a mirror.
+pub async fn has_active_target(
+    client: &Client,
+    subvolume: SubvolumeId,
+) -> Result<bool, TransferError> {
+    let request = v1::GetMirrorCredentialsRequest {
+        subvolume: subvolume.0,
+        repository: String::new(),
+    };
+    let response = AdminClient::new(client).send(request).await?;
+    let text = response.credentials.unwrap_or_default().text;
+    let import = || {
+        Credentials::import(&text).map_err(|error| failure(ErrorCode::Internal, error.to_string()))
+    };
+    let credentials = import()?;
+    // A renewal is not stored, so the target must go on accepting the stored credentials.
+    let stored = import()?;
+    credentials.add_dependent(&stored);
+    let probe = async {
+        let target = connect(client, credentials).await?;
+        let request = v1::GetMirrorTargetRequest::default();
+        let state = AdminClient::new(&target).send(request).await;
+        target.close().await;
+        state.map_err(TransferError::Target)
+    };
+    match timeout(PROBE_TIMEOUT, Box::pin(probe)).await {
+        Ok(Ok(state)) => Ok(state.target.is_some_and(|target| !target.is_promoting)),
+        Ok(Err(error)) => {
+            tracing::debug!(%error, "the other side does not confirm that it is a target");
+            Ok(false)
+        }
+        Err(_) => {
+            tracing::debug!("the other side of the mirror does not respond");
+            Ok(false)
+        }
+    }
 }
 
 /// Brings the target of the mirror from the subvolume `root` up to date, and records the outcome.

@@ -103,7 +103,7 @@ pub enum MirrorCommand {
     /// On the former source: make it a target, and print a token for the new source
     ///
     /// The present content is kept as the snapshot diverged-TIME. The first transfer replaces it,
-    /// and sends only what the new source has changed.
+    /// and sends only what the new source has changed. Promote the other side first.
     #[command(after_help = examples!["dfsctl mirror reverse /data"])]
     Reverse(ReverseArgs),
     /// On the source: end the mirror, and leave the target as it is
@@ -365,6 +365,7 @@ async fn set_target(
     settings: SetTarget,
 ) -> Result<(), CliError> {
     if info.mirror_target().is_none() {
+        ensure_other_side_is_not_target(dfs, info).await?;
         revoke_senders(dfs, info).await?;
     }
     let current = info.mirror_target().and_then(|target| target.keep);
@@ -377,6 +378,63 @@ async fn set_target(
         .change_mirror(SubvolumeId(info.id), "", Change::SetTarget(settings))
         .await?;
     Ok(())
+}
+
+/// Refuses to make the source of a mirror read-only while its target is, which would leave no writable copy.
+async fn ensure_other_side_is_not_target(
+    dfs: &Connection,
+    info: &SubvolumeView,
+) -> Result<(), CliError> {
+    let source = info
+        .mirrors
+        .iter()
+        .find(|view| view.side == MirrorSide::Source);
+    let Some(destination) = source.and_then(|view| view.destination.as_deref()) else {
+        return Ok(());
+    };
+    if !mirror::has_active_target(dfs.client(), SubvolumeId(info.id)).await? {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot make {} a target: its mirror {} is still one, so neither site would be writable",
+        info.path,
+        escape(destination)
+    );
+    Err(CliError::from_code(ErrorCode::NotPermitted, message).hint(
+        "run `dfsctl mirror promote` on the other cluster first; if a third cluster is to be the source, run \
+         `dfsctl mirror remove` here",
+    ))
+}
+
+/// Refuses to mirror the target `info` onward to `remote` if no writable directory may be feeding it.
+/// The check of `reverse` does not suffice, because the other site may have been unreachable then.
+async fn ensure_mirror_is_not_circular(
+    dfs: &Connection,
+    info: &SubvolumeView,
+    remote: &v1::GetMirrorTargetResponse,
+) -> Result<(), CliError> {
+    let Some(target) = info.mirror_target() else {
+        return Ok(());
+    };
+    let reason = if target.complete_ns.is_none() {
+        "it is a target that has received nothing yet"
+    } else {
+        let request = v1::GetMirrorTargetRequest { subvolume: info.id };
+        let local = dfs.admin().send(request).await?;
+        let progress = remote.target.as_ref().and_then(|target| target.progress);
+        // A target that has the snapshot without having received any is the directory that has sent it.
+        let is_former_source = progress.unwrap_or_default().complete_ns == 0
+            && remote.tokens.contains(&local.published_token);
+        if !is_former_source {
+            return Ok(());
+        }
+        "it is still the target of the other directory, so neither site would be writable"
+    };
+    let message = format!("cannot mirror {}: {reason}", info.path);
+    Err(CliError::from_code(ErrorCode::NotPermitted, message).hint(
+        "run `dfsctl mirror promote` on the site that is to be writable, and create the mirror there; to mirror \
+         a target onward to a third cluster, first run `dfsctl mirror sync` on its source",
+    ))
 }
 
 /// Revokes the tokens and credentials of mirrors to the directory. They are bound to its path, so a former
@@ -447,7 +505,7 @@ async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), 
             CliError::usage(message).hint("run `dfsctl mirror token PATH` on the other cluster")
         );
     }
-    subvolume::look_up(dfs, &path).await?;
+    let (_, existing) = subvolume::look_up(dfs, &path).await?;
 
     let joined = token.join(CREDENTIAL_NAME, dfs.options().deadline).await;
     let credentials = joined.map_err(|error| {
@@ -457,7 +515,10 @@ async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), 
     let state = AdminClient::new(&target)
         .send(v1::GetMirrorTargetRequest::default())
         .await;
-    state.map_err(TransferError::Target)?;
+    let state = state.map_err(TransferError::Target)?;
+    if let Some(info) = &existing {
+        ensure_mirror_is_not_circular(dfs, info, &state).await?;
+    }
     let target_path = credentials.credential().scope.path;
     let own_authorities = dfs.options().credentials.trust_bundle().authorities;
     let is_same_cluster = credentials

@@ -712,6 +712,35 @@ fn user_cannot_shed_a_quota_in_a_failback() -> Result<()> {
 }
 
 #[test]
+fn sites_do_not_become_targets_of_each_other() -> Result<()> {
+    const REVERSE: &str = "mirror reverse /data --yes";
+    let [primary, secondary] = mirrored(Cluster::builder)?;
+    ensure_rejected(&primary.cluster, 1, "mirror token /data", "neither site")?;
+    run(&primary.data(), "echo first > f")?;
+    primary.sync()?;
+    ensure_rejected(&primary.cluster, 1, REVERSE, "neither site")?;
+    run(&primary.data(), "echo still writable > f")?;
+    primary.sync_and_compare(&secondary)?;
+
+    // Without its mirror, the former source cannot ask the other site.
+    dfsctl(&primary.cluster, 0, "mirror remove /data")?;
+    let token = dfsctl(&primary.cluster, 0, REVERSE)?.stdout;
+    let create = format!("mirror create /data --to {}", token.trim());
+    ensure_rejected(&secondary.cluster, 1, &create, "neither site")?;
+
+    dfsctl(&secondary.cluster, 0, "mirror promote /data")?;
+    dfsctl(&secondary.cluster, 0, REVERSE)?;
+    ensure_rejected(&secondary.cluster, 1, &create, "received nothing")?;
+
+    dfsctl(&secondary.cluster, 0, "mirror promote /data")?;
+    secondary.mirror_to(&primary, REVERSE, "")?;
+    run(&secondary.data(), "echo reversed > f")?;
+    secondary.sync_and_compare(&primary)?;
+    primary.finish()?;
+    secondary.finish()
+}
+
+#[test]
 fn token_is_confined_to_its_target() -> Result<()> {
     let [source, target] = mirrored(with_faults)?;
     run(

@@ -26,7 +26,7 @@ pub struct TrashEntryView {
     /// The absolute path that the entry had.
     #[serde(flatten)]
     pub path: NameField,
-    /// `removed` or `replaced`.
+    /// `removed`, `replaced`, `expired` or `salvaged`; `unknown` for a reason of a later release.
     pub reason: &'static str,
     /// Modification time, in nanoseconds since the Unix epoch.
     pub mtime_ns: i128,
@@ -64,6 +64,8 @@ impl TryFrom<TrashEntry> for TrashEntryView {
             reason: match entry.reason() {
                 TrashReason::Removed => "removed",
                 TrashReason::Replaced => "replaced",
+                TrashReason::Expired => "expired",
+                TrashReason::Salvaged => "salvaged",
                 TrashReason::Unspecified => "unknown",
             },
             mtime_ns: file_time_ns(convert::timestamp(entry.mtime)?),
@@ -171,6 +173,15 @@ impl DirOwnership {
     }
 }
 
+/// The error of a restore to the cluster path `path`, which is in use.
+pub fn destination_exists(path: &[u8]) -> CliError {
+    CliError::from_code(
+        ErrorCode::AlreadyExists,
+        format!("cannot restore /{}: it already exists", escape(path)),
+    )
+    .hint("use --to PATH to restore under another name, or rename the existing file")
+}
+
 /// Restores a file. If `parents` is given, also creates its missing parent directories.
 ///
 /// # Errors
@@ -203,11 +214,7 @@ pub async fn restore_one(
         found => found.map(drop).context("cannot find", &parent)?,
     }
     match dfs.restore_from_trash(entry.id, to_path(&path)).await {
-        Err(error) if error.code() == ErrorCode::AlreadyExists => Err(CliError::from_code(
-            ErrorCode::AlreadyExists,
-            format!("cannot restore /{}: it already exists", escape(&path)),
-        )
-        .hint("use --to PATH to restore under another name, or rename the existing file")),
+        Err(error) if error.code() == ErrorCode::AlreadyExists => Err(destination_exists(&path)),
         Err(error) if error.code() == ErrorCode::NotFound => Err(CliError::not_found(format!(
             "cannot restore /{}: it is no longer in the trash, or its parent directory was \
              removed",

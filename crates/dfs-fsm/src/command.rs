@@ -69,6 +69,9 @@ pub const EXCLUSIVE_NAMES_VERSION: u32 = 3;
 /// The feature version from which storage nodes have classes, and policies can name them and expire files.
 pub const LIFECYCLE_VERSION: u32 = 3;
 
+/// The feature version from which the trash tells expired and salvaged files from removed ones.
+pub(crate) const TRASH_REASONS_VERSION: u32 = 4;
+
 /// The feature version from which the log marks sessions for the next leader.
 pub const SESSION_MARKS_VERSION: u32 = 4;
 

@@ -355,6 +355,8 @@ fn entry_to_wire(entry: &TrashEntry, attr: &Attr, effective_retention_ns: i64) -
     let reason = match entry.reason {
         TrashReason::Removed => v1::TrashReason::Removed,
         TrashReason::Replaced => v1::TrashReason::Replaced,
+        TrashReason::Expired => v1::TrashReason::Expired,
+        TrashReason::Salvaged => v1::TrashReason::Salvaged,
     };
     let ancestors = entry.ancestors.iter().map(|dir| v1::DirectoryPermissions {
         mode: dir.mode,

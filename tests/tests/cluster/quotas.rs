@@ -146,6 +146,7 @@ fn saved_fragment(cluster: &Cluster, mount: &Mount) -> Result<Vec<u8>> {
     let entries: serde_json::Value = serde_json::from_str(&listed)?;
     let path = entries[0]["path"].as_str().unwrap_or_default();
     ensure!(path.starts_with("/v/f.uncommitted-"), "{entries}");
+    ensure!(entries[0]["reason"] == "salvaged", "{entries}");
     ensure!(entries[0]["incomplete"] == true, "{entries}");
     limit_bytes(cluster, CHUNK)?;
     cluster.dfsctl_ok(&["trash", "restore", path, "--to", "/v/saved"])?;

@@ -396,7 +396,7 @@ fn prepare_new_file<'a>(
             let retirement = Retirement::garbage(now_ns, origin);
             return Ok((inode, CommitTarget::Unnamed(retirement)));
         }
-        NewLink::Trash => TrashReason::Removed,
+        NewLink::Trash => TrashReason::Salvaged,
         NewLink::Shared if dentry::get(state, new.parent, &new.name).is_some() => {
             TrashReason::Replaced
         }

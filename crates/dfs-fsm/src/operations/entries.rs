@@ -322,8 +322,28 @@ pub(super) fn remove(
     inode: InodeUpdate,
     entry: &DentryKey,
 ) -> ApplyResult {
+    remove_with_reason(state, now_ns, inode, entry, TrashReason::Removed)
+}
+
+/// Like [`remove`], for a file that has reached the age of its expiry policy.
+pub(super) fn remove_expired(
+    state: &mut CoreState,
+    now_ns: i64,
+    inode: InodeUpdate,
+    entry: &DentryKey,
+) -> ApplyResult {
+    remove_with_reason(state, now_ns, inode, entry, TrashReason::Expired)
+}
+
+fn remove_with_reason(
+    state: &mut CoreState,
+    now_ns: i64,
+    inode: InodeUpdate,
+    entry: &DentryKey,
+    reason: TrashReason,
+) -> ApplyResult {
     let attr = retirement::drop_link(state, now_ns, inode, entry, |state, inode| {
-        retirement::retire(state, now_ns, inode, entry, TrashReason::Removed);
+        retirement::retire(state, now_ns, inode, entry, reason);
     });
     link::entries_changed(state, now_ns, entry.parent);
     Ok(CommandReply::Mutated {

@@ -66,7 +66,7 @@ fn expire_file(state: &mut CoreState, now_ns: i64, entry: &v1::LogDentry) -> Opt
     }
     let bytes = file.content()?.allocated_bytes;
     let kept_ctime = (file.nlink > 1).then_some(file.ctime);
-    entries::remove(state, now_ns, file, &name).ok()?;
+    entries::remove_expired(state, now_ns, file, &name).ok()?;
     // Unlinking counts as a change. A file with many names would then lose only one in each period.
     if let Some(ctime) = kept_ctime
         && let Ok(mut file) = InodeUpdate::load(state, ino)

@@ -13,10 +13,15 @@ pub(crate) const TRASH: TableSchema<InodeId, TrashEntry> = TableSchema::new(Tabl
 /// Why content is in the trash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TrashReason {
-    /// Its last name was removed.
+    /// Its last name was removed. Before feature version 4, expired and salvaged files got this
+    /// reason too.
     Removed,
     /// Its name was given to another file, or it was overwritten.
     Replaced,
+    /// An expiry policy removed its last name.
+    Expired,
+    /// It never had its name: a client saved data that it could not commit to a file.
+    Salvaged,
 }
 
 /// A directory above a removed name, with its permissions at the time of the removal. They continue
@@ -69,6 +74,11 @@ struct StoredTrashEntry {
     at_ns: i64,
     #[prost(message, repeated, tag = "6")]
     ancestors: Vec<FormerAncestor>,
+    /// At most one of the three flags is set. An entry without any was removed.
+    #[prost(bool, tag = "7")]
+    is_expired: bool,
+    #[prost(bool, tag = "8")]
+    is_salvaged: bool,
 }
 
 impl TableValue for TrashEntry {
@@ -80,6 +90,8 @@ impl TableValue for TrashEntry {
             is_replaced: self.reason == TrashReason::Replaced,
             at_ns: self.at_ns,
             ancestors: self.ancestors.clone(),
+            is_expired: self.reason == TrashReason::Expired,
+            is_salvaged: self.reason == TrashReason::Salvaged,
         };
         stored.encode_to_vec()
     }
@@ -93,6 +105,10 @@ impl TableValue for TrashEntry {
             ancestors: stored.ancestors,
             reason: if stored.is_replaced {
                 TrashReason::Replaced
+            } else if stored.is_expired {
+                TrashReason::Expired
+            } else if stored.is_salvaged {
+                TrashReason::Salvaged
             } else {
                 TrashReason::Removed
             },

@@ -199,6 +199,23 @@ fn link_mode_decides_what_happens_to_the_name() {
 }
 
 #[test]
+fn file_that_is_committed_to_the_trash_counts_as_salvaged() {
+    let mut fixture = Fixture::new();
+    fixture.must(Command::SetFeatureVersion(
+        crate::command::TRASH_REASONS_VERSION,
+    ));
+    fixture.must(Command::SetTrashRetentionNs(1));
+    let s = fixture.session(1);
+    let file = linked_as(fixture.new_file(s, ROOT, "f"), NewLink::Trash);
+    let attr = fixture.attr(s, commit(file));
+    let entry = fixture.state.namespace().trashed(attr.ino);
+    assert_eq!(
+        entry.map(|(entry, _)| entry.reason),
+        Some(TrashReason::Salvaged)
+    );
+}
+
+#[test]
 fn create_requires_leased_number_and_existing_parent() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);

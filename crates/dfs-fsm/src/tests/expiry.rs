@@ -13,7 +13,10 @@ use dfs_types::{
 };
 
 use super::{checkpoints::reopened, fixture::*};
-use crate::{ApplyError, Command, CommandReply, LIFECYCLE_VERSION, LinkState};
+use crate::{
+    ApplyError, Command, CommandReply, LIFECYCLE_VERSION, LinkState, TrashReason,
+    command::TRASH_REASONS_VERSION,
+};
 
 const SECOND_NS: i64 = 1_000_000_000;
 /// The age at which files expire, in seconds.
@@ -167,6 +170,36 @@ fn exactly_the_old_regular_files_go_to_the_trash() {
         scratch.expire(&nominated, &[]),
         0,
         "a repetition is harmless"
+    );
+}
+
+#[test]
+fn trash_tells_expired_files_from_removed_ones() {
+    let mut scratch = ScratchFixture::new();
+    let root = scratch.root;
+    let files = ["early", "late", "removed"].map(|name| scratch.publish(root, name, &[1]));
+    scratch.wait(AGE_S);
+    assert_eq!(scratch.expire(&files[..1], &[]), 1);
+    scratch
+        .fixture
+        .must(Command::SetFeatureVersion(TRASH_REASONS_VERSION));
+    assert_eq!(scratch.expire(&files[1..2], &[]), 1);
+    scratch.ok(unlink(root, "removed"));
+    let namespace = scratch.fixture.state.namespace();
+    let reasons = files.map(|file| {
+        namespace
+            .trashed(InodeId(file.ino))
+            .expect("is in the trash")
+            .0
+            .reason
+    });
+    assert_eq!(
+        reasons,
+        [
+            TrashReason::Removed,
+            TrashReason::Expired,
+            TrashReason::Removed
+        ]
     );
 }
 

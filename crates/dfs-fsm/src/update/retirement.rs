@@ -27,6 +27,7 @@ use super::{
     versioned,
 };
 use crate::{
+    command::TRASH_REASONS_VERSION,
     core_state::CoreState,
     error::ApplyError,
     query::{dentry, extent, path, subvolume},
@@ -57,6 +58,14 @@ impl Retirement {
         name: &DentryKey,
         reason: TrashReason,
     ) -> Self {
+        // A metadata node of an earlier release applies the same log, and must store the same record.
+        let has_all_reasons = state.cluster().header().feature_version >= TRASH_REASONS_VERSION;
+        let reason = match reason {
+            TrashReason::Expired | TrashReason::Salvaged if !has_all_reasons => {
+                TrashReason::Removed
+            }
+            reason => reason,
+        };
         let entry = TrashEntry {
             ino: inode.ino(),
             parent: name.parent,

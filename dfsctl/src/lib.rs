@@ -177,6 +177,7 @@ mod tests {
             "trash list --prefix /a --since 2h",
             "trash restore /a --to /b --parents",
             "trash restore -r /a",
+            "trash restore -r /a --reason expired,removed --since 2026-01-31T12:34 --until 1h -y",
             "trash empty --older-than 12h --yes /a",
             "trash retention",
             "trash retention 0",

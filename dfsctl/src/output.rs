@@ -167,7 +167,7 @@ impl Output {
             .trim()
         {
             "y" | "Y" | "yes" => Ok(()),
-            _ => Err(CliError::local("nothing was deleted")),
+            _ => Err(CliError::local("nothing was changed")),
         }
     }
 

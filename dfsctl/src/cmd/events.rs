@@ -32,7 +32,7 @@ pub struct EventsArgs {
     pub follow: bool,
     /// Only events since TIME: a duration (10m) or a UTC time (2026-01-31T12:34)
     #[arg(long, value_name = "TIME")]
-    pub since: Option<StartTime>,
+    pub since: Option<PointInTime>,
     /// Only these kinds, for example node-state,repair-progress
     #[arg(long, value_name = "KIND", value_delimiter = ',')]
     pub kind: Vec<String>,
@@ -43,26 +43,26 @@ pub struct EventsArgs {
 
 /// A point in time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum StartTime {
+pub enum PointInTime {
     /// A duration before now.
     Ago(Duration),
     /// Nanoseconds since the Unix epoch.
     At(i64),
 }
 
-/// The value of `--since` is neither a duration nor a valid time.
+/// The value of `--since` or `--until` is neither a duration nor a valid time.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("expected a duration such as 10m, or a valid UTC time such as 2026-01-31T12:34")]
-pub struct ParseStartTimeError;
+pub struct ParsePointInTimeError;
 
-impl FromStr for StartTime {
-    type Err = ParseStartTimeError;
+impl FromStr for PointInTime {
+    type Err = ParsePointInTimeError;
 
-    fn from_str(text: &str) -> Result<Self, ParseStartTimeError> {
+    fn from_str(text: &str) -> Result<Self, ParsePointInTimeError> {
         if let Some(at) = parse_utc(text) {
             return Ok(Self::At(at));
         }
-        let duration: HumanDuration = text.parse().map_err(|_| ParseStartTimeError)?;
+        let duration: HumanDuration = text.parse().map_err(|_| ParsePointInTimeError)?;
         Ok(Self::Ago(duration.0))
     }
 }
@@ -74,8 +74,8 @@ pub(super) fn run(context: &Context, args: &EventsArgs) -> Result<(), CliError> 
     context.with_client(async |dfs| {
         let since_ns = match args.since {
             None => 0,
-            Some(StartTime::At(at_ns)) => at_ns,
-            Some(StartTime::Ago(duration)) => dfs.before_now(duration).await?,
+            Some(PointInTime::At(at_ns)) => at_ns,
+            Some(PointInTime::Ago(duration)) => dfs.before_now(duration).await?,
         };
         let request = |after, newest, limit| ListEventsRequest {
             after,
@@ -182,12 +182,15 @@ mod tests {
 
     #[test]
     fn since_accepts_duration_or_timestamp() {
-        assert_eq!("10m".parse(), Ok(StartTime::Ago(Duration::from_secs(600))));
+        assert_eq!(
+            "10m".parse(),
+            Ok(PointInTime::Ago(Duration::from_secs(600)))
+        );
         assert_eq!(
             "1970-01-01T00:01".parse(),
-            Ok(StartTime::At(60_000_000_000))
+            Ok(PointInTime::At(60_000_000_000))
         );
-        assert!("yesterday".parse::<StartTime>().is_err());
-        assert!("2026-02-31".parse::<StartTime>().is_err());
+        assert!("yesterday".parse::<PointInTime>().is_err());
+        assert!("2026-02-31".parse::<PointInTime>().is_err());
     }
 }

@@ -233,9 +233,14 @@ impl FileDiagnosis {
         // Former content of a hard-linked file may be in the trash under another path, so also
         // search by inode.
         let hard_linked_ino = Some(diagnosis.attr.ino).filter(|_| diagnosis.attr.nlink > 1);
-        diagnosis.trash =
-            trash::former_content(dfs, &from_root(path), hard_linked_ino, TRASH_ENTRIES_MAX)
-                .await?;
+        diagnosis.trash = trash::former_content(
+            dfs,
+            &trash::TrashSelection::ALL,
+            &from_root(path),
+            hard_linked_ino,
+            TRASH_ENTRIES_MAX,
+        )
+        .await?;
         let request = v1::FileUsersRequest {
             ino: diagnosis.attr.ino.0,
         };

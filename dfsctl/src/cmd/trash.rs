@@ -11,12 +11,13 @@ use std::{
     collections::BTreeMap,
     ffi::{OsStr, OsString},
     fmt,
+    ops::Range,
     os::unix::ffi::{OsStrExt, OsStringExt},
     pin::pin,
     time::Duration,
 };
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use dfs_admin_views::{
     connection::{Connection, time_before},
     error::CliError,
@@ -25,7 +26,7 @@ use dfs_admin_views::{
     format::{bytes, escape, pluralize, pluralize_with_verb},
     json::NameField,
     path::cluster_path,
-    trash::{DirOwnership, TrashEntryView, find_by_id, list_page, restore_one},
+    trash::{DirOwnership, TrashEntryView, destination_exists, find_by_id, list_page, restore_one},
 };
 use dfs_proto::v1::{EmptyTrashResponse, TrashCursor, TrashFilter, TrashRetentionRequest};
 use dfs_types::{
@@ -37,6 +38,7 @@ use indicatif::{ProgressBar, ProgressFinish};
 use serde::Serialize;
 use serde_json::json;
 
+use super::events::PointInTime;
 use crate::{
     context::Context,
     help::examples,
@@ -48,6 +50,8 @@ const PAGE: u32 = 1024;
 /// Maximum number of concurrent restores. If a large tree were restored serially, its entries could
 /// expire before their turn.
 const RESTORES_IN_FLIGHT_MAX: usize = 64;
+/// Number of entries of each reason that a recursive restore shows before it asks.
+const SAMPLES_PER_REASON: usize = 5;
 
 /// `dfsctl trash`.
 #[derive(Args, Debug)]
@@ -67,7 +71,8 @@ pub enum TrashCommand {
     #[command(after_help = examples![
         "dfsctl trash restore /reports/q3.pdf",
         "dfsctl trash restore 1027 --to /reports/q3-old.pdf",
-        "dfsctl trash restore -r /reports",
+        "dfsctl trash restore -r /reports --reason removed --since 10m",
+        "dfsctl trash restore -r /scratch --reason expired",
     ])]
     Restore(RestoreArgs),
     /// Permanently delete entries before they expire
@@ -84,9 +89,121 @@ pub struct ListArgs {
     /// List only entries whose path starts with PREFIX
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
-    /// List only entries from the last TIME
+    /// The entries to list.
+    #[command(flatten)]
+    pub selection: TrashSelectionArgs,
+}
+
+/// The options that select trash entries by reason and by time.
+#[derive(Args, Debug)]
+pub struct TrashSelectionArgs {
+    /// Only entries with one of these reasons: removed, replaced, expired, salvaged
+    #[arg(
+        long,
+        value_name = "REASON",
+        value_delimiter = ',',
+        hide_possible_values = true
+    )]
+    pub reason: Vec<TrashReasonArg>,
+    /// Only entries added since TIME: a duration (10m) or a UTC time (2026-01-31T12:34)
     #[arg(long, value_name = "TIME")]
-    pub since: Option<HumanDuration>,
+    pub since: Option<PointInTime>,
+    /// Only entries added before TIME: a duration (10m) or a UTC time (2026-01-31T12:34)
+    #[arg(long, value_name = "TIME")]
+    pub until: Option<PointInTime>,
+}
+
+/// A value of `--reason`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub enum TrashReasonArg {
+    /// A user or a program deleted it
+    #[value(alias = "deleted")]
+    Removed,
+    /// It was renamed over or rewritten
+    Replaced,
+    /// An expiry policy removed it
+    Expired,
+    /// A client could not commit it to its file
+    Salvaged,
+}
+
+impl TrashReasonArg {
+    /// The value of [`TrashEntryView::reason`].
+    fn name(self) -> &'static str {
+        match self {
+            Self::Removed => "removed",
+            Self::Replaced => "replaced",
+            Self::Expired => "expired",
+            Self::Salvaged => "salvaged",
+        }
+    }
+}
+
+/// Selects trash entries by reason and by time.
+///
+/// The leader applies the limits that are durations, because only the leader knows the clock jumps
+/// that do not count towards an age. Reasons and UTC times are compared here, with the values that
+/// `trash list` prints, so a leader of an earlier release cannot widen the selection.
+#[derive(PartialEq, Eq)]
+pub(super) struct TrashSelection {
+    /// Empty for all reasons.
+    reasons: Vec<TrashReasonArg>,
+    /// The limits that are UTC times.
+    added_ns: Range<i64>,
+    /// The limits that are durations, as in [`TrashFilter`].
+    since_ns: i64,
+    until_ns: i64,
+}
+
+impl TrashSelection {
+    pub(super) const ALL: Self = Self {
+        reasons: Vec::new(),
+        added_ns: i64::MIN..i64::MAX,
+        since_ns: 0,
+        until_ns: 0,
+    };
+
+    async fn new(dfs: &Connection, args: &TrashSelectionArgs) -> Result<Self, CliError> {
+        let mut selection = Self::ALL;
+        selection.reasons.clone_from(&args.reason);
+        match args.since {
+            Some(PointInTime::Ago(ago)) => selection.since_ns = dfs.before_now(ago).await?,
+            Some(PointInTime::At(at_ns)) => selection.added_ns.start = at_ns,
+            None => {}
+        }
+        match args.until {
+            Some(PointInTime::Ago(ago)) => selection.until_ns = dfs.before_now(ago).await?,
+            Some(PointInTime::At(at_ns)) => selection.added_ns.end = at_ns,
+            None => {}
+        }
+        Ok(selection)
+    }
+
+    fn is_all(&self) -> bool {
+        *self == Self::ALL
+    }
+
+    fn matches(&self, entry: &TrashEntryView) -> bool {
+        let has_reason = self.reasons.is_empty()
+            || self
+                .reasons
+                .iter()
+                .any(|reason| reason.name() == entry.reason);
+        has_reason && self.added_ns.contains(&entry.at_ns)
+    }
+
+    /// The error for the case that no entry of `subject` is selected.
+    fn no_match_error(&self, subject: &str) -> CliError {
+        let error = CliError::not_found(format!("no trash entry {subject} matches the selection"));
+        let has_later_reason = self.reasons.contains(&TrashReasonArg::Expired)
+            || self.reasons.contains(&TrashReasonArg::Salvaged);
+        error.hint(if has_later_reason {
+            "see `dfsctl trash list`; release 0.3.0 recorded expired and salvaged files as \
+             removed, so select those with --since and --until"
+        } else {
+            "see `dfsctl trash list`"
+        })
+    }
 }
 
 /// `dfsctl trash restore`.
@@ -101,9 +218,15 @@ pub struct RestoreArgs {
     /// Create missing parents
     #[arg(short, long)]
     pub parents: bool,
-    /// Restore the newest entry of every missing file below the path
+    /// Restore the newest selected entry of every missing file below the path; shows them and asks
     #[arg(short, long)]
     pub recursive: bool,
+    /// The entries to consider.
+    #[command(flatten)]
+    pub selection: TrashSelectionArgs,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    pub yes: bool,
 }
 
 /// `dfsctl trash empty`.
@@ -143,22 +266,19 @@ pub(super) fn run(context: &Context, args: &TrashArgs) -> Result<(), CliError> {
 
 async fn list(out: Output, dfs: &Connection, args: &ListArgs) -> Result<(), CliError> {
     let prefix = args.prefix.clone().unwrap_or_default();
+    let selection = TrashSelection::new(dfs, &args.selection).await?;
     let filter = TrashFilter {
         path: prefix.into_vec().into(),
-        since_ns: match args.since {
-            Some(HumanDuration(ago)) => dfs.before_now(ago).await?,
-            None => 0,
-        },
         ..TrashFilter::default()
     };
     if out.json {
         let mut array = ArrayWriter::new(out);
-        for_each_page(dfs, filter, |entries| array.extend(entries)).await?;
+        for_each_page(dfs, &selection, filter, |entries| array.extend(entries)).await?;
         return array.finish();
     }
     // Printed only after the first response, so that an error leaves no partial output.
     let mut heading = Some(HEADING.to_owned());
-    for_each_page(dfs, filter, |entries| {
+    for_each_page(dfs, &selection, filter, |entries| {
         let mut lines = Vec::from_iter(heading.take());
         lines.extend(entries.iter().map(entry_line));
         out.lines(&lines)
@@ -166,11 +286,12 @@ async fn list(out: Output, dfs: &Connection, args: &ListArgs) -> Result<(), CliE
     .await
 }
 
-/// Returns the newest `limit` trash entries, newest first, for `path` (with a leading slash) and
+/// Returns the newest `limit` selected entries, newest first, for `path` (with a leading slash) and
 /// for the inode `ino`. The inode is needed because replaced content of a file with several hard
 /// links is listed under only one of its paths.
 pub(super) async fn former_content(
     dfs: &Connection,
+    selection: &TrashSelection,
     path: &[u8],
     ino: Option<InodeId>,
     limit: usize,
@@ -182,7 +303,7 @@ pub(super) async fn former_content(
     });
     let mut found = BTreeMap::new();
     for filter in [Some(at_path), of_file].into_iter().flatten() {
-        for_each_page(dfs, filter, |entries| {
+        for_each_page(dfs, selection, filter, |entries| {
             for entry in entries
                 .into_iter()
                 .filter(|entry| entry.path.as_bytes() == path || ino == Some(InodeId(entry.ino)))
@@ -231,15 +352,22 @@ fn subtree_filter(path: &[u8]) -> TrashFilter {
     }
 }
 
-/// Fetches all pages and calls `on_page` with the entries of each page.
+/// Fetches all pages and calls `on_page` with the selected entries of each page.
 async fn for_each_page(
     dfs: &Connection,
+    selection: &TrashSelection,
     filter: TrashFilter,
     mut on_page: impl FnMut(Vec<TrashEntryView>) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
+    let filter = TrashFilter {
+        since_ns: selection.since_ns,
+        until_ns: selection.until_ns,
+        ..filter
+    };
     let mut after: Option<TrashCursor> = None;
     loop {
-        let (entries, next) = list_page(dfs, filter.clone(), after, PAGE).await?;
+        let (mut entries, next) = list_page(dfs, filter.clone(), after, PAGE).await?;
+        entries.retain(|entry| selection.matches(entry));
         on_page(entries)?;
         match next {
             Some(next) => after = Some(next),
@@ -266,6 +394,14 @@ struct SkippedEntryView {
 }
 
 impl TrashRestoreView {
+    fn skip(&mut self, entry: TrashEntryView, error: CliError) {
+        self.skipped.push(SkippedEntryView {
+            path: entry.path,
+            code: error.code,
+            message: error.message,
+        });
+    }
+
     /// Number of entries that were skipped for another reason than an existing file.
     fn failures(&self) -> u64 {
         let exists = code_name(ErrorCode::AlreadyExists);
@@ -280,24 +416,27 @@ impl TrashRestoreView {
             out.warn(&entry.message);
         }
     }
+}
 
-    fn describe_counts(&self) -> String {
-        let trees = self.restored.iter().filter(|entry| entry.tree).count() as u64;
-        let files = pluralize(self.restored.len() as u64 - trees, "file");
-        match trees {
-            0 => files,
-            _ => format!("{} and {files}", pluralize(trees, "tree")),
-        }
+/// Such as `2 trees and 5 files`.
+fn describe_counts<'a>(entries: impl ExactSizeIterator<Item = &'a TrashEntryView>) -> String {
+    let total = entries.len() as u64;
+    let trees = entries.filter(|entry| entry.tree).count() as u64;
+    let files = pluralize(total - trees, "file");
+    match trees {
+        0 => files,
+        _ => format!("{} and {files}", pluralize(trees, "tree")),
     }
 }
 
 async fn restore(out: Output, dfs: &Connection, args: &RestoreArgs) -> Result<(), CliError> {
     let mut result = TrashRestoreView::default();
+    let selection = TrashSelection::new(dfs, &args.selection).await?;
     let description = if args.recursive {
-        result = restore_below(out, dfs, args).await?;
-        result.describe_counts()
+        result = restore_below(out, dfs, &selection, args).await?;
+        describe_counts(result.restored.iter())
     } else {
-        let mut entry = find(dfs, &args.what).await?;
+        let mut entry = find(dfs, &selection, &args.what).await?;
         let original = OsStr::from_bytes(entry.path.as_bytes());
         let to = args.to.as_deref().unwrap_or(original);
         let ownership = DirOwnership::new(std::slice::from_ref(&entry));
@@ -324,8 +463,12 @@ async fn restore(out: Output, dfs: &Connection, args: &RestoreArgs) -> Result<()
     }
 }
 
-/// Finds an entry by id, or the newest one of the file at a path.
-async fn find(dfs: &Connection, path_or_id: &OsStr) -> Result<TrashEntryView, CliError> {
+/// Finds an entry by id, or the newest selected one of the file at a path.
+async fn find(
+    dfs: &Connection,
+    selection: &TrashSelection,
+    path_or_id: &OsStr,
+) -> Result<TrashEntryView, CliError> {
     let not_found_error = || {
         CliError::not_found(format!(
             "{} is not in the trash",
@@ -336,6 +479,12 @@ async fn find(dfs: &Connection, path_or_id: &OsStr) -> Result<TrashEntryView, Cl
         .to_str()
         .and_then(|text| text.parse::<u64>().ok())
     {
+        if !selection.is_all() {
+            let error = CliError::usage(format!(
+                "cannot select by reason or time: {id} is the id of one entry"
+            ));
+            return Err(error.hint(format!("for a file named {id}, write ./{id}")));
+        }
         return find_by_id(dfs, id).await?.ok_or_else(|| {
             not_found_error().hint(format!(
                 "`dfsctl trash list` shows the ids; for a file named {id}, write ./{id}"
@@ -350,10 +499,22 @@ async fn find(dfs: &Connection, path_or_id: &OsStr) -> Result<TrashEntryView, Cl
         // A path that does not exist is the usual case.
         Err(_) => None,
     };
-    if let Some(entry) = former_content(dfs, &absolute, file, 1).await?.pop() {
+    if let Some(entry) = former_content(dfs, selection, &absolute, file, 1)
+        .await?
+        .pop()
+    {
         return Ok(TrashEntryView {
             path: NameField::path(&path),
             ..entry
+        });
+    }
+    if !selection.is_all() {
+        let error = selection.no_match_error(&format!("of {}", escape(&absolute)));
+        return Err(match stat_path(dfs, &path, "cannot find").await {
+            Ok(attr) if attr.kind == FileKind::Directory => {
+                error.hint("add --recursive to restore the files below a directory")
+            }
+            _ => error,
         });
     }
     if let Some(tree) = enclosing_tree(dfs, &absolute).await? {
@@ -364,7 +525,7 @@ async fn find(dfs: &Connection, path_or_id: &OsStr) -> Result<TrashEntryView, Cl
     }
     let mut descendant_count = 0;
     let filter = subtree_filter(&path);
-    for_each_page(dfs, filter, |entries| {
+    for_each_page(dfs, selection, filter, |entries| {
         descendant_count += entries.len() as u64;
         Ok(())
     })
@@ -384,7 +545,7 @@ async fn enclosing_tree(dfs: &Connection, path: &[u8]) -> Result<Option<TrashEnt
     let top_directory = path.split(|byte| *byte == b'/').nth(1).unwrap_or_default();
     let filter = subtree_filter(top_directory);
     let mut newest: Option<TrashEntryView> = None;
-    for_each_page(dfs, filter, |entries| {
+    for_each_page(dfs, &TrashSelection::ALL, filter, |entries| {
         let enclosing = entries.into_iter().filter(|entry| {
             let below = path.strip_prefix(entry.path.as_bytes());
             entry.tree && below.is_some_and(|below| below.starts_with(b"/"))
@@ -406,19 +567,95 @@ fn has_descendants(entry: &TrashEntryView, sorted_entries: &[TrashEntryView]) ->
         .is_some_and(|other| other.path.as_bytes().starts_with(&below))
 }
 
-/// Restores the newest entry of every path below a directory. A file is skipped and reported if
-/// its path is in use, or if it cannot be restored, for example because one of its parent
+/// Returns the entries whose paths are free, and adds the others to `result` as skipped. This keeps
+/// the preview exact. It is the leader that refuses to overwrite a file which appears later.
+async fn skip_existing(
+    dfs: &Connection,
+    entries: Vec<TrashEntryView>,
+    result: &mut TrashRestoreView,
+) -> Result<Vec<TrashEntryView>, CliError> {
+    let lookups = stream::iter(entries).map(async |entry| {
+        let path = entry.path.as_bytes();
+        let path = path.strip_prefix(b"/").unwrap_or(path).to_vec();
+        let found = stat_path(dfs, &path, "cannot find").await;
+        (entry, path, found)
+    });
+    let mut lookups = pin!(lookups.buffered(RESTORES_IN_FLIGHT_MAX));
+    let mut missing = Vec::new();
+    while let Some((entry, path, found)) = lookups.next().await {
+        match found {
+            Ok(_) => result.skip(entry, destination_exists(&path)),
+            Err(error) if error.exit == ExitStatus::Unreachable => return Err(error),
+            // The restore reports any other obstacle.
+            Err(_) => missing.push(entry),
+        }
+    }
+    Ok(missing)
+}
+
+/// Shows the number, the times and some samples of `entries` for each reason, and asks whether to
+/// restore them below the cluster path `path`.
+async fn confirm_restore(
+    out: Output,
+    path: &[u8],
+    entries: &[TrashEntryView],
+) -> Result<(), CliError> {
+    let mut by_reason: BTreeMap<&str, Vec<&TrashEntryView>> = BTreeMap::new();
+    for entry in entries {
+        by_reason.entry(entry.reason).or_default().push(entry);
+    }
+    let mut counts = Vec::new();
+    for (reason, group) in &by_reason {
+        let times = group.iter().map(|entry| entry.at_ns);
+        out.note(format!(
+            "{} {reason} from {} to {} UTC, including:",
+            describe_counts(group.iter().copied()),
+            format_utc(times.clone().min().unwrap_or_default()),
+            format_utc(times.max().unwrap_or_default())
+        ));
+        // Neighbors in the order of paths are alike, so spread the samples over the whole group.
+        for entry in group
+            .iter()
+            .step_by(group.len().div_ceil(SAMPLES_PER_REASON))
+        {
+            out.note(format!("  {}", entry_line(entry)));
+        }
+        counts.push(format!("{} {reason}", group.len()));
+    }
+    if by_reason.contains_key(TrashReasonArg::Removed.name()) {
+        out.note(
+            "note: programs remove journals and lock files on purpose, and an old journal corrupts \
+             a live database; --reason, --since and --until select one event",
+        );
+    }
+    let what = format!(
+        "{} ({}) below /{}",
+        describe_counts(entries.iter()),
+        counts.join(", "),
+        escape(path)
+    );
+    out.ask(
+        &format!("restore {what}?"),
+        &format!("{what} would be restored"),
+    )
+    .await
+}
+
+/// Restores the newest selected entry of every path below a directory. Only entries that the preview
+/// has counted are restored, not those that arrive during the prompt. A file is skipped and reported
+/// if its path is in use, or if it cannot be restored, for example because one of its parent
 /// directories is now a file.
 async fn restore_below(
     out: Output,
     dfs: &Connection,
+    selection: &TrashSelection,
     args: &RestoreArgs,
 ) -> Result<TrashRestoreView, CliError> {
     let path = cluster_path(&args.what)?;
     let filter = subtree_filter(&path);
     // The newest entry of a path comes last, possibly on the next page.
     let mut newest: Vec<TrashEntryView> = Vec::new();
-    for_each_page(dfs, filter, |entries| {
+    for_each_page(dfs, selection, filter, |entries| {
         for entry in entries {
             match newest.last_mut() {
                 Some(last) if last.path.as_bytes() == entry.path.as_bytes() => *last = entry,
@@ -428,6 +665,9 @@ async fn restore_below(
         Ok(())
     })
     .await?;
+    if newest.is_empty() && !selection.is_all() {
+        return Err(selection.no_match_error(&format!("below /{}", escape(&path))));
+    }
     if newest.is_empty() {
         let missing = CliError::not_found(format!(
             "nothing below {} is in the trash",
@@ -436,6 +676,10 @@ async fn restore_below(
         return Err(missing.hint("see `dfsctl trash list`"));
     }
     let mut result = TrashRestoreView::default();
+    let newest = skip_existing(dfs, newest, &mut result).await?;
+    if !args.yes && !newest.is_empty() {
+        confirm_restore(out, &path, &newest).await?;
+    }
     let bar = match out.shows_progress() {
         true => ProgressBar::new(newest.len() as u64).with_finish(ProgressFinish::AndClear),
         false => ProgressBar::hidden(),
@@ -466,11 +710,7 @@ async fn restore_below(
                     result.warn_skipped(out);
                     return Err(error);
                 }
-                Err(error) => result.skipped.push(SkippedEntryView {
-                    path: entry.path,
-                    code: error.code,
-                    message: error.message,
-                }),
+                Err(error) => result.skip(entry, error),
             }
         }
     }

@@ -63,7 +63,9 @@ fn old_files_go_to_the_trash_unless_they_are_open() -> Result<()> {
     log.write_all(b"!")?;
     files::close(log)?;
     ensure!(fs::read(reader.join("scratch/logs/current"))? == b"scratch/logs/current!");
-    cluster.dfsctl_ok(&["trash", "restore", "-r", "/scratch"])?;
+    cluster.dfsctl_ok(&[
+        "trash", "restore", "-r", "/scratch", "--reason", "expired", "--yes",
+    ])?;
     ensure!(fs::read(reader.join("scratch/job/output/result"))? == b"scratch/job/output/result");
     cluster.finish([writer, reader])
 }

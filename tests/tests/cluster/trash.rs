@@ -12,6 +12,7 @@ use dfs_tests::{
     files::{self, CHUNK},
     require, wait,
 };
+use dfs_types::units::format_utc;
 use serde_json::{Value, json};
 
 fn trash(cluster: &Cluster, code: i32, args: &[&str]) -> Result<Output> {
@@ -129,7 +130,7 @@ fn removed_tree_is_restored_with_directories() -> Result<()> {
         rejected.stderr.contains("/a is not in the trash"),
         "{rejected:?}"
     );
-    trash(&cluster, 0, &["restore", "--recursive", path])?;
+    trash(&cluster, 0, &["restore", "--recursive", "--yes", path])?;
     for name in ["a/1", "a/b/2", "a/b/c/3"] {
         ensure!(fs::read(mount.join(name))? == name.as_bytes(), "{name}");
     }
@@ -155,10 +156,99 @@ fn removed_tree_is_restored_with_directories() -> Result<()> {
             .with_context(|| format!("{status}"))
     };
     let before = last_log_index()?;
-    trash(&cluster, 0, &["restore", "--recursive", "/many"])?;
+    trash(&cluster, 0, &["restore", "--recursive", "--yes", "/many"])?;
     let entries = last_log_index()? - before;
     ensure!(entries < 300, "{entries} log entries for 300 files");
     ensure!(files::names(&mount.join("many"))?.len() == 300);
+    cluster.finish([mount])
+}
+
+#[test]
+fn undoing_an_expiry_restores_nothing_else() -> Result<()> {
+    let mut cluster = Cluster::builder()
+        .meta_flag("--session-lease", "6s")
+        .start()?;
+    let mount = cluster.mount()?;
+    fs::create_dir_all(mount.join("scratch/old/run"))?;
+    for name in ["old/run/input", "reused", "live"] {
+        files::write(&mount.join("scratch").join(name), b"expired")?;
+    }
+    let run = mount.join("scratch/old/run");
+    let mode = fs::metadata(&run)?.mode();
+    cluster.dfsctl_ok(&["policy", "set", "/scratch", "--expire-after", "1s", "--yes"])?;
+    wait::until("the files have expired", || {
+        listed(&cluster, &["--reason", "expired"]).is_ok_and(|list| list.len() == 3)
+    })?;
+    cluster.dfsctl_ok(&["policy", "clear", "/scratch", "--expire-after"])?;
+    fs::create_dir(mount.join("scratch/job"))?;
+    for name in ["job/db", "job/db-journal", "reused", "live"] {
+        files::write(&mount.join("scratch").join(name), b"new")?;
+    }
+    for name in ["job/db-journal", "reused"] {
+        fs::remove_file(mount.join("scratch").join(name))?;
+    }
+
+    // Without a terminal, the command only shows what it would restore.
+    let asked = trash(&cluster, 2, &["restore", "-r", "/scratch"])?;
+    for text in [
+        "3 files (1 expired, 2 removed)",
+        "/scratch/job/db-journal",
+        "--yes",
+    ] {
+        ensure!(asked.stderr.contains(text), "{text}: {asked:?}");
+    }
+    ensure!(listed(&cluster, &[])?.len() == 5);
+
+    trash(
+        &cluster,
+        0,
+        &["restore", "-r", "/scratch", "--reason", "expired", "--yes"],
+    )?;
+    ensure!(fs::read(run.join("input"))? == b"expired" && fs::metadata(&run)?.mode() == mode);
+    ensure!(fs::read(mount.join("scratch/reused"))? == b"expired");
+    ensure!(fs::read(mount.join("scratch/live"))? == b"new");
+    ensure!(files::names(&mount.join("scratch/job"))? == ["db"]);
+    cluster.finish([mount])
+}
+
+#[test]
+fn entries_are_selected_by_reason_and_time() -> Result<()> {
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount()?;
+    files::write(&mount.join("f"), b"first")?;
+    files::write(&mount.join("f"), b"second")?;
+    fs::remove_file(mount.join("f"))?;
+    let output = trash(&cluster, 0, &["list", "--json"])?;
+    let entries: Value = serde_json::from_str(&output.stdout)?;
+    let removed_ns = entries[1]["at_ns"].as_i64().context("a second entry")?;
+    let removal = format!(
+        "{}.{:09}",
+        format_utc(removed_ns),
+        removed_ns % 1_000_000_000
+    );
+    let selections: [(&[&str], &[&str]); 6] = [
+        (&["--reason", "removed"], &["removed"]),
+        (&["--reason", "replaced,salvaged"], &["replaced"]),
+        (&["--since", &removal], &["removed"]),
+        (&["--until", &removal], &["replaced"]),
+        (&["--until", "1h"], &[]),
+        (&["--since", &removal, "--reason", "replaced"], &[]),
+    ];
+    for (args, expected) in selections {
+        let found = listed(&cluster, args)?;
+        let reasons: Vec<&str> = found.iter().map(|(_, reason)| reason.as_str()).collect();
+        ensure!(reasons == expected, "{args:?}: {found:?}");
+    }
+    trash(&cluster, 3, &["restore", "/f", "--reason", "expired"])?;
+    trash(
+        &cluster,
+        3,
+        &["restore", "-r", "/", "--until", "1h", "--yes"],
+    )?;
+    let id = entries[1]["id"].to_string();
+    trash(&cluster, 2, &["restore", &id, "--reason", "expired"])?;
+    trash(&cluster, 0, &["restore", "/f", "--until", &removal])?;
+    ensure!(fs::read(mount.join("f"))? == b"first");
     cluster.finish([mount])
 }
 
@@ -174,7 +264,7 @@ fn failed_entry_does_not_block_restore_of_others() -> Result<()> {
     files::write(&mount.join("d/a/b"), b"b")?;
     files::write(&mount.join("d/c"), b"c")?;
     fs::remove_dir_all(mount.join("d"))?;
-    let restored = trash(&cluster, 1, &["restore", "-r", "-p", "/d"])?;
+    let restored = trash(&cluster, 1, &["restore", "-r", "-p", "-y", "/d"])?;
     ensure!(
         restored.stdout.contains("2 files") && restored.stderr.contains("/d/a/b"),
         "{restored:?}"

@@ -60,6 +60,7 @@ mod observe;
 mod open_files;
 mod open_model;
 mod operations;
+mod policy_model;
 mod quotas;
 mod read_only;
 mod read_patterns;

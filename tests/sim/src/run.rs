@@ -837,6 +837,16 @@ impl Run {
                     .push(format!("an old file is lost: {error}"));
             }
         }
+        // The same holds for the clones across policies.
+        if self.cluster.lifecycle == DataLifecycle::Managed {
+            let credentials = self.cluster.first_client_credentials();
+            let shared = self.cluster.shared.clone();
+            let read = async move { workload::clones::audit(&credentials, &shared).await };
+            if let Err(error) = self.on_client(world, AUDIT_TIMEOUT, read) {
+                self.violations
+                    .push(format!("a clone across policies is lost: {error}"));
+            }
+        }
         // Parity is only read while a member is unavailable.
         let storages = self.cluster.with_role(Role::Storage);
         let absent = (self.cluster.shared.erasure.get())

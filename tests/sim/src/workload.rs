@@ -1,6 +1,7 @@
 //! The client workload, which uses the public API of dfs-vfs, and the checks that run during it.
 
 pub(crate) mod attackers;
+pub(crate) mod clones;
 pub(crate) mod growth;
 pub(crate) mod hosts;
 mod journals;
@@ -139,6 +140,8 @@ pub(crate) struct WorkloadRecords {
     quota_dir: Option<InodeId>,
     quota_history: QuotaHistory,
     pub(crate) expiry: ExpiryOracle,
+    /// The clones across policies and their sources, with their checksums. They no longer change.
+    cloned_across: Vec<(InodeId, u64)>,
     snapshots: Vec<ObservedSnapshot>,
     snapshot_reads: u64,
     removed_trees: u64,

@@ -1,6 +1,6 @@
 //! The administrator of the data lifecycle. During the faults, it changes the storage classes of the cluster
 //! and of random subvolumes. Its mount also writes files in a subvolume with an expiry policy: it leaves
-//! most of them, rewrites some, and keeps some open.
+//! most of them, rewrites some, and keeps some open. Beside that, it runs the [`CloneWriter`].
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,9 @@ use dfs_vfs::Error;
 use tokio::time::sleep;
 
 use super::{
-    WorkloadState, make_dir,
+    WorkloadState,
+    clones::{self, CloneWriter},
+    make_dir,
     subvolume_admin::{call, create_subvolume, set_to},
     trace,
 };
@@ -31,6 +33,11 @@ const TIERED: ClassPolicy = ClassPolicy {
     class: Some(StorageClass::SSD),
     cold_class: Some(StorageClass::HDD),
     cold_after_s: Some(3),
+};
+/// The first policy of one of the subvolumes with clones. The other one inherits [`TIERED`].
+const ARCHIVED: ClassPolicy = ClassPolicy {
+    class: Some(StorageClass::HDD),
+    ..TIERED
 };
 /// Name of the subvolume whose files expire.
 const SCRATCH_DIR_NAME: &str = "scratch";
@@ -51,6 +58,10 @@ pub(crate) async fn prepare(
     let mount = Mount::connect(credentials, "lifecycle").await?;
     let dir = make_dir(&mount, InodeId::ROOT, SCRATCH_DIR_NAME.into()).await?;
     shared.lock().top_dirs.insert(SCRATCH_DIR_NAME, dir);
+    for name in clones::DIR_NAMES {
+        let ino = make_dir(&mount, InodeId::ROOT, name.into()).await?;
+        shared.lock().top_dirs.insert(name, ino);
+    }
     mount.unmount().await?;
     let leader = leader_client(&credentials.meta_addresses(), credentials);
     // A new cluster records the classes of its nodes only after it has raised its feature version.
@@ -58,6 +69,10 @@ pub(crate) async fn prepare(
         trace(&format!("the storage classes are refused: {error}"));
         sleep(RETRY_DELAY).await;
     }
+    let [tiered, archive] = clones::DIR_NAMES.map(|name| shared.lock().top_dirs[name]);
+    create_subvolume(&leader, tiered).await?;
+    let archive = create_subvolume(&leader, archive).await?;
+    set_classes(&leader, archive, ARCHIVED).await?;
     create_with_expiry(&leader, dir).await
 }
 
@@ -91,7 +106,8 @@ pub(crate) async fn run(credentials: Credentials, seed: u64, shared: Arc<Workloa
     };
     tokio::join!(
         change_classes(&leader, &shared, Rng::new(seed, 70)),
-        writer.work()
+        writer.work(),
+        CloneWriter::new(&mount, &leader, &shared, Rng::new(seed, 72)).work()
     );
     if let Err(error) = mount.unmount().await {
         shared.record_failure("unmount scratch", &error);
@@ -203,17 +219,22 @@ impl ScratchWriter<'_> {
         written.and(self.close(ino, handle).await)
     }
 
-    /// Returns the root of the subvolume, or one of a few directories that expiry keeps removing.
+    /// Returns the root of the subvolume, or one of a few directories that expiry keeps removing. These
+    /// are on the second level, because expiry keeps the directories directly below the root.
     async fn choose_directory(&mut self) -> Result<InodeId, Error> {
         let root = self.shared.lock().top_dirs[SCRATCH_DIR_NAME];
         if self.rng.once_in(2) {
             return Ok(root);
         }
-        let name = format!("dir{}", self.rng.below(3));
-        match self.mount.fs.lookup(root, name.as_bytes(), CALLER).await {
-            Ok(found) => Ok(found.attr.ino),
-            Err(_) => make_dir(self.mount, root, name).await,
+        let mut dir = root;
+        for name in ["user".to_owned(), format!("dir{}", self.rng.below(3))] {
+            let found = self.mount.fs.lookup(dir, name.as_bytes(), CALLER).await;
+            dir = match found {
+                Ok(found) => found.attr.ino,
+                Err(_) => make_dir(self.mount, dir, name).await?,
+            };
         }
+        Ok(dir)
     }
 
     /// The leader may not learn in time that the file is open again, so only the change protects it.

@@ -647,7 +647,7 @@ pub(crate) async fn set_erasure(
     Ok(())
 }
 
-async fn request_deletion(leader: &LeaderClient, snapshot: u32) -> anyhow::Result<()> {
+pub(super) async fn request_deletion(leader: &LeaderClient, snapshot: u32) -> anyhow::Result<()> {
     trace(&format!(
         "the deletion of snapshot id {snapshot} is requested"
     ));

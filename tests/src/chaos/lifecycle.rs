@@ -1,5 +1,7 @@
 //! The lifecycle workload. The worker writes files of known content into three subvolumes in turn. In
 //! two of them, cold chunks go to the class `hdd`, as replicas or as stripes. In the third, files expire.
+//! Half of the files in the first two are cloned from the other one, so that the cluster copies them in
+//! the background, and are then overwritten in part.
 //!
 //! - A file outside [`SCRATCH`] never disappears, and neither does one that has just been changed.
 //! - A file that is open does not expire, as long as the session of its mount lasts.
@@ -8,9 +10,9 @@
 
 use std::{
     collections::BTreeSet,
-    fs::{self, File, Permissions},
+    fs::{self, File, OpenOptions, Permissions},
     io,
-    os::unix::fs::PermissionsExt as _,
+    os::unix::fs::{FileExt as _, PermissionsExt as _},
     path::Path,
     process::Command,
     time::{Duration, Instant},
@@ -26,7 +28,7 @@ use crate::{Cluster, bins, files, program, wait};
 /// new chunks are placed on any nodes, and leave the `ssd` nodes when they are cold. The last node is the
 /// small one, if there is one. It is not `hdd`, so that cold chunks never wait for its space.
 pub(super) const CLASSES: [&str; 5] = ["ssd", "hdd", "hdd", "hdd", "ssd"];
-const MOVED: &str = "moved";
+pub(super) const MOVED: &str = "moved";
 const ENCODED: &str = "encoded";
 const SCRATCH: &str = "scratch";
 /// The subvolumes, in the root directory.
@@ -36,6 +38,8 @@ const WITNESS: &str = "moved/witness";
 /// Size of the files that move, in bytes. Chunks below 256 KiB never become cold.
 const COLD_FILE_BYTES: usize = 300_000;
 const SCRATCH_FILE_BYTES: usize = 20_000;
+/// Number of bytes that are overwritten at the start of a clone.
+const OVERWRITTEN_BYTES: usize = 1000;
 /// Number of files after which the worker stops writing, so that a long round does not fill the cluster.
 const FILES_MAX: usize = 150;
 const EXPIRE_AFTER: Duration = Duration::from_secs(6);
@@ -91,6 +95,15 @@ fn explain_witness(cluster: &Cluster) -> Result<String> {
 
 fn names_class(explanation: &str, class: &str) -> bool {
     explanation.contains(&format!(r#""class":"{class}""#))
+}
+
+/// Writes `content` to `source`, and clones that file to `target`.
+pub(super) fn write_and_clone(source: &Path, target: &Path, content: &[u8]) -> io::Result<()> {
+    files::write(source, content)?;
+    let mut clone = File::create(target)?;
+    // Between two files, this calls copy_file_range(2), which shares the chunks.
+    io::copy(&mut File::open(source)?, &mut clone)?;
+    files::close(clone)
 }
 
 pub(super) fn work(worker: Worker) -> Result<()> {
@@ -195,11 +208,11 @@ impl LifecycleWorkload {
             changed_at: Instant::now(),
         };
         self.next_number += 1;
-        let step = "write under policy";
-        let written = self.worker.in_dir(step, 0, file.root(), |dir| {
-            files::write(&dir.join(&file.name()), &file.content())
-        })?;
-        self.worker.record_step(step, &written)?;
+        let written = match file.root() {
+            MOVED if self.worker.rng.once_in(2) => self.write_as_clone(file, ENCODED)?,
+            ENCODED if self.worker.rng.once_in(2) => self.write_as_clone(file, MOVED)?,
+            _ => self.write(file)?,
+        };
         if written.is_err() {
             return Ok(());
         }
@@ -212,6 +225,48 @@ impl LifecycleWorkload {
             }
         }
         Ok(())
+    }
+
+    fn write(&mut self, file: KnownFile) -> Result<io::Result<()>> {
+        let step = "write under policy";
+        let written = self.worker.in_dir(step, 0, file.root(), |dir| {
+            files::write(&dir.join(&file.name()), &file.content())
+        })?;
+        self.worker.record_step(step, &written)?;
+        Ok(written)
+    }
+
+    /// Creates `file` as a clone of a file in `source_root`. The clone gets its first bytes only at about
+    /// the time of its background copy, so a copy that undoes a write leaves wrong content.
+    fn write_as_clone(&mut self, file: KnownFile, source_root: &str) -> Result<io::Result<()>> {
+        let step = "clone across policies";
+        let mut content = file.content();
+        content[..OVERWRITTEN_BYTES].fill(0);
+        let is_move = self.worker.rng.once_in(2);
+        let cloned = self.worker.in_dir(step, 0, file.root(), |dir| {
+            let source = dir.join(&format!("../{source_root}/source-{}", file.number));
+            write_and_clone(&source, &dir.join(&file.name()), &content)?;
+            if is_move {
+                fs::remove_file(source)?;
+            }
+            Ok(())
+        })?;
+        self.worker.record_step(step, &cloned)?;
+        if cloned.is_err() {
+            return Ok(cloned);
+        }
+
+        self.worker.pause(0, 1500);
+        let step = "overwrite clone";
+        let overwritten = self.worker.in_dir(step, 0, file.root(), |dir| {
+            let clone = OpenOptions::new()
+                .write(true)
+                .open(dir.join(&file.name()))?;
+            clone.write_all_at(&file.content()[..OVERWRITTEN_BYTES], 0)?;
+            files::close(clone)
+        })?;
+        self.worker.record_step(step, &overwritten)?;
+        Ok(overwritten)
     }
 
     /// Renews the ctime of the changing file. It may expire if faults prevent that for long enough.

@@ -1,6 +1,7 @@
 //! The snapshot workload. The worker writes a *generation* of files with known content, takes a
 //! snapshot with `dfsctl`, and then overwrites one live file and removes another. It verifies the
-//! snapshots on both mounts until it deletes them.
+//! snapshots on both mounts until it deletes them. Every other generation is moved in from a subvolume with
+//! another policy, so that its background copy races with the snapshot and with those changes.
 //!
 //! Every generation has its own directory and snapshot name, so an operation with an unknown outcome
 //! cannot affect a later one.
@@ -16,7 +17,10 @@ use std::{
 use anyhow::Result;
 use serde_json::Value;
 
-use super::worker::{MountDir, Worker};
+use super::{
+    lifecycle,
+    worker::{MountDir, Worker},
+};
 use crate::{Cluster, Output, bins, files, program};
 
 /// The subvolume, in the root directory.
@@ -93,7 +97,13 @@ impl SnapshotWorkload {
         for file in 0..FILE_SIZES.len() {
             let written = self.on_mount("write generation", 0, |root| {
                 let dir = root.dir(&name)?;
-                files::write(&dir.join(&file.to_string()), &content(generation, file))
+                let path = dir.join(&file.to_string());
+                if generation.is_multiple_of(2) {
+                    return files::write(&path, &content(generation, file));
+                }
+                let source = root.join(&format!("../{}/{name}-{file}", lifecycle::MOVED));
+                lifecycle::write_and_clone(&source, &path, &content(generation, file))?;
+                fs::remove_file(source)
             })?;
             if written.is_err() {
                 return Ok(());

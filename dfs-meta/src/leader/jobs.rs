@@ -128,12 +128,15 @@ fn is_needed(metadata: &MetaState, chunk: ChunkId, spec: &JobSpec, now_s: u32) -
         let is_being_moved = spec.kind() == JobKind::Move
             && (metadata.cluster().header().rebalance.running || is_outside_class())
             && record.is_long_lived();
+        let is_making_room = spec.kind() == JobKind::Move
+            && record.is_replicated_trash()
+            && metadata.chunks().uses_classes();
         let is_missing = metadata
             .chunks()
             .redundancy_of(&record)
             .is_under_replicated()
             || copy.urgent;
-        (is_missing || is_being_moved)
+        (is_missing || is_being_moved || is_making_room)
             && record.replicas.contains(&copy.source)
             && !record.replicas.contains(&copy.target)
     })

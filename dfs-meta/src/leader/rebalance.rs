@@ -1,7 +1,7 @@
 //! Moves replicas to their storage class, to even out utilization, and to spread them over failure domains.
 //!
 //! The rebalance runs while the metadata says that one is in progress. The placement audit and the moves
-//! between classes always run.
+//! between classes always run. The latter also take the trash off a class that is filling up.
 //!
 //! A move is a copy of low priority, followed by a trim. The job table limits the copies per disk, and
 //! the planner limits the moves that wait for their trim. A chunk that changes its class gets all its
@@ -12,9 +12,10 @@ mod class_move;
 pub(crate) mod disk_progress;
 pub(crate) mod placement_audit;
 pub(crate) mod planner;
+mod trash_move;
 
 use std::{
-    collections::{BTreeSet, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     sync::Arc,
     time::Instant,
 };
@@ -22,7 +23,9 @@ use std::{
 use dfs_fsm::{ChunkRecord, Command, EventKind, MetaState, RebalanceState};
 use dfs_os::clock::unix_now_ns;
 use dfs_proto::{status::RpcError, v1};
-use dfs_types::{ChunkId, NodeId, node::NodeState, redundancy::RedundancyLevel};
+use dfs_types::{
+    ChunkId, NodeId, class::StorageClass, node::NodeState, redundancy::RedundancyLevel,
+};
 
 use self::{
     backlog::MoveBacklog,
@@ -32,6 +35,7 @@ use self::{
     planner::{
         ClusterUsage, NodeUsage, RebalancePlanner, ReplicaMove, destination, replica_states_known,
     },
+    trash_move::SpaceForecast,
 };
 use super::{
     events::EventRecorder,
@@ -105,6 +109,8 @@ struct RebalancerState {
     audit: PlacementAudit,
     /// Where the last round stopped among the chunks outside their class.
     class_cursor: Option<ChunkId>,
+    /// Where the last round stopped among the trash on each class.
+    trash_cursors: BTreeMap<StorageClass, Option<ChunkId>>,
 }
 
 /// The cluster as seen by one round.
@@ -178,7 +184,7 @@ impl ClusterView {
     }
 
     /// Returns whether a replica of the chunk can be moved. The chunk must belong to a linked file,
-    /// a snapshot or a stripe, because no others are trimmed. It must also be fully replicated, with
+    /// a snapshot or a stripe, because others are soon deleted. It must also be fully replicated, with
     /// no replica on a draining node.
     fn can_spare_replica(&self, record: &ChunkRecord) -> bool {
         let redundancy = self.metadata.chunks().redundancy_of(record);
@@ -196,6 +202,16 @@ impl ClusterView {
                 &self.metadata.chunks().supporting_nodes(record),
                 &self.candidates,
             )
+    }
+
+    /// Returns whether only the trash needs the chunk, and one of its replicas can be moved now.
+    fn is_movable_trash(&self, record: &ChunkRecord) -> bool {
+        let redundancy = self.metadata.chunks().redundancy_of(record);
+        record.is_replicated_trash()
+            && redundancy.counted == redundancy.wanted
+            && redundancy.live == redundancy.counted
+            && !self.is_blocked(record)
+            && replica_states_known(&record.replicas, &self.candidates)
     }
 
     /// Returns the move of a replica of this chunk that improves its spread, or that of its stripe.
@@ -607,7 +623,7 @@ impl Rebalancer {
                 let awaits_trim = view.metadata.chunks().get(chunk).is_some_and(|record| {
                     record.replicas.contains(&replica_move.to)
                         && record.replicas.contains(&replica_move.from)
-                        && record.is_long_lived()
+                        && (record.is_long_lived() || record.is_replicated_trash())
                         && view
                             .metadata
                             .chunks()
@@ -666,7 +682,8 @@ impl Rebalancer {
         }
     }
 
-    /// Plans moves for the next chunks that have replicas outside their storage class.
+    /// Plans moves for the next trash on the classes that are filling up, and then for the next chunks
+    /// that have replicas outside their storage class, which may be waiting for that room.
     fn move_between_classes(
         &self,
         state: &mut RebalancerState,
@@ -675,16 +692,35 @@ impl Rebalancer {
     ) {
         let report = self.redundancy.latest_classes();
         let planner = &mut state.planner;
+        for class in self.forecast(view, usage).filling_classes() {
+            let cursor = state.trash_cursors.entry(class).or_default();
+            let trash = report.trash_on(class, *cursor);
+            self.start_class_moves(planner, view, usage, trash, cursor);
+        }
+        let misclassed = report.to_move(state.class_cursor);
+        self.start_class_moves(planner, view, usage, misclassed, &mut state.class_cursor);
+    }
+
+    /// Plans moves for the first of `chunks`. Sets `cursor` to the last one that it has examined, or
+    /// to `None` at their end.
+    fn start_class_moves(
+        &self,
+        planner: &mut RebalancePlanner,
+        view: &ClusterView,
+        usage: &mut ClusterUsage,
+        chunks: impl Iterator<Item = ChunkId>,
+        cursor: &mut Option<ChunkId>,
+    ) {
         let mut examined = 0;
         let mut consecutive_busy = 0;
-        for chunk in report.to_move(state.class_cursor) {
+        for chunk in chunks {
             if examined == CLASS_WINDOW_CHUNKS
                 || consecutive_busy == CONSECUTIVE_BUSY_MAX
                 || !self.has_capacity(planner)
             {
                 return;
             }
-            state.class_cursor = Some(chunk);
+            *cursor = Some(chunk);
             if planner.moved_from(chunk).is_some() {
                 continue;
             }
@@ -695,10 +731,10 @@ impl Rebalancer {
                 MoveAttempt::Refused => {}
             }
         }
-        state.class_cursor = None;
+        *cursor = None;
     }
 
-    /// Starts the first or the next move that brings `chunk` onto its class.
+    /// Starts the first or the next move that brings `chunk` onto its class, or trash off a full one.
     fn start_class_move(
         &self,
         planner: &mut RebalancePlanner,
@@ -730,7 +766,13 @@ impl Rebalancer {
         earlier: &[ReplicaMove],
     ) -> Option<(ReplicaMove, usize)> {
         let chunks = view.metadata.chunks();
-        let record = chunks.get(chunk).filter(|record| match earlier {
+        let record = chunks.get(chunk)?;
+        if earlier.is_empty() && view.is_movable_trash(&record) {
+            // Each move gets a trim of its own. The trimmer knows the source of only one move, and
+            // would delete the other new replicas because they are outside the class of the policy.
+            return Some((self.trash_move(view, usage, &record)?, 0));
+        }
+        let record = Some(record).filter(|record| match earlier {
             [] => view.is_movable(record),
             _ => view.can_continue(record, earlier),
         })?;
@@ -757,11 +799,63 @@ impl Rebalancer {
         usage.sort_fullest_first(&mut outside);
         let misclassed = MisclassedChunk {
             length: record.length,
-            class,
+            class: Some(class),
             outside: &outside,
             supporting: &supporting,
             scheme: record.stripe.map(|stripe| stripe.scheme),
         };
+        let replica_move = self.choose_move(view, &record, &misclassed, |_| true)?;
+        let moves_left = match record.stripe {
+            Some(_) => 0,
+            None => outside.len() - 1,
+        };
+        Some((replica_move, moves_left))
+    }
+
+    /// Returns the move that takes a replica of a chunk in the trash off a node that is filling up.
+    fn trash_move(
+        &self,
+        view: &ClusterView,
+        usage: &ClusterUsage,
+        record: &ChunkRecord,
+    ) -> Option<ReplicaMove> {
+        let forecast = self.forecast(view, usage);
+        let mut sources = forecast.sources(&record.replicas).into_iter();
+        sources.find_map(|from| {
+            let leaving = MisclassedChunk {
+                length: record.length,
+                class: None,
+                outside: &[from],
+                supporting: &record.replicas,
+                scheme: None,
+            };
+            self.choose_move(view, record, &leaving, |to| {
+                forecast.is_relief(from, to, record.length)
+            })
+        })
+    }
+
+    /// Returns the room on the nodes once they have the `usage`. Heartbeats show the effect of a move
+    /// only after its trim, and by then far too much trash would be on its way.
+    fn forecast(&self, view: &ClusterView, usage: &ClusterUsage) -> SpaceForecast {
+        let nodes = usage.nodes().iter().filter_map(|projected| {
+            let node = placement::find(&view.candidates, projected.node)?;
+            let recorded = view.metadata.chunks().summary().replicas_on(node.id).bytes;
+            let used_bytes = node.used_bytes.saturating_add(projected.bytes);
+            Some((node, used_bytes.saturating_sub(recorded)))
+        });
+        let chunk_size = view.metadata.cluster().settings().chunk_size;
+        SpaceForecast::new(nodes, chunk_size, self.term.settings())
+    }
+
+    /// Returns the next move of `misclassed` to a node that `is_eligible` accepts.
+    fn choose_move(
+        &self,
+        view: &ClusterView,
+        record: &ChunkRecord,
+        misclassed: &MisclassedChunk<'_>,
+        is_eligible: impl Fn(NodeId) -> bool,
+    ) -> Option<ReplicaMove> {
         let table = self.jobs.table();
         let next_move = |has_room: &dyn Fn(NodeId) -> bool| {
             misclassed.next_move(
@@ -770,6 +864,7 @@ impl Rebalancer {
                     view.is_usable_target(node)
                         && self.has_space(view, node)
                         && !record.replicas.contains(&node.id)
+                        && is_eligible(node.id)
                         && has_room(node.id)
                 },
                 &|node| table.loads().receiving(node).bytes,
@@ -779,16 +874,11 @@ impl Rebalancer {
         // A busy target is better than none: the chunk then waits for it.
         let (from, to) =
             next_move(&|node| table.loads().can_move(node)).or_else(|| next_move(&|_| true))?;
-        let replica_move = ReplicaMove {
+        Some(ReplicaMove {
             length: record.length,
             from,
             to,
-        };
-        let moves_left = match record.stripe {
-            Some(_) => 0,
-            None => outside.len() - 1,
-        };
-        Some((replica_move, moves_left))
+        })
     }
 
     fn plan_moves(

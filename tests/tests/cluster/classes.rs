@@ -165,6 +165,34 @@ fn full_class_stops_no_write() -> Result<()> {
     cluster.finish([mount])
 }
 
+#[test]
+fn trash_leaves_a_full_class_and_returns_when_restored() -> Result<()> {
+    let builder = mixed()
+        .storage_flag("--capacity", "64MiB")
+        .storage_flag("--reserve", "0")
+        .faults()
+        .expect_log("space");
+    let (cluster, mount) = start(builder)?;
+    cluster.dfsctl_ok(&["trash", "retention", "1d"])?;
+    cluster.dfsctl_ok(&["class", "set", "ssd"])?;
+    let content = files::noise(1, 11 * CHUNK);
+    files::write(&mount.join("first"), &content)?;
+    fs::remove_file(mount.join("first"))?;
+    // The class cannot hold both files.
+    files::write(&mount.join("second"), &files::noise(2, 6 * CHUNK))?;
+    wait_placed(&cluster)?;
+    ensure!(classes_of(&cluster, "/second")? == ["ssd"]);
+    cluster.wait_healthy()?;
+
+    fs::remove_file(mount.join("second"))?;
+    cluster.dfsctl_ok(&["trash", "restore", "/first"])?;
+    wait_placed(&cluster)?;
+    ensure!(classes_of(&cluster, "/first")? == ["ssd"]);
+    ensure!(fs::read(mount.join("first"))? == content);
+    cluster.wait_healthy()?;
+    cluster.finish([mount])
+}
+
 /// Runs the commands of the guide, and compares their output except for the numbers.
 #[test]
 fn commands_of_the_guide_work() -> Result<()> {

@@ -241,6 +241,12 @@ impl ChunkRecord {
         self.is_retained() || self.usage() == ChunkUsage::Stripe
     }
 
+    /// Whether only the trash needs it and it is in no stripe, so that it may leave a full storage class.
+    #[must_use]
+    pub fn is_replicated_trash(&self) -> bool {
+        self.usage() == ChunkUsage::Trash && self.stripe.is_none()
+    }
+
     /// Whether anything but its stripe needs it.
     #[must_use]
     pub fn need(&self) -> MemberNeed {

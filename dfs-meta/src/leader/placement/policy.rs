@@ -83,8 +83,13 @@ impl Candidate {
 
     /// Returns whether a replica of `bytes` fits without causing trash to be evicted.
     pub(crate) fn has_headroom(&self, bytes: u64, settings: &LeaderSettings) -> bool {
+        self.has_space(bytes, self.headroom_bytes(settings))
+    }
+
+    /// Returns the bytes that moves leave free on the node.
+    pub(crate) fn headroom_bytes(&self, settings: &LeaderSettings) -> u64 {
         let headroom_bytes = self.capacity_bytes / 1000 * settings.trash_headroom_per_mille;
-        self.has_space(bytes, settings.reserve_bytes.max(headroom_bytes))
+        settings.reserve_bytes.max(headroom_bytes)
     }
 
     /// Returns whether the node is dead or decommissioned, so that its replicas count as lost.

@@ -14,7 +14,8 @@ use crate::leader::{
 /// A chunk with replicas outside its class.
 pub(super) struct MisclassedChunk<'a> {
     pub(super) length: u32,
-    pub(super) class: StorageClass,
+    /// `None` for the trash, which may go to any class.
+    pub(super) class: Option<StorageClass>,
     /// The nodes of those replicas, in the order in which they should give them up.
     pub(super) outside: &'a [NodeId],
     /// All nodes that hold the chunk or another member of its stripe.
@@ -38,7 +39,7 @@ impl MisclassedChunk<'_> {
         let rules = TargetRules {
             bytes: self.length.into(),
             reserve_bytes: 0,
-            class: Some(self.class),
+            class: self.class,
             needs_own_host: false,
         };
         self.outside.iter().find_map(|&from| {
@@ -84,7 +85,7 @@ mod tests {
             outside.retain(|id| nodes[id.0 as usize - 1].class != Some(StorageClass::HDD));
             let chunk = MisclassedChunk {
                 length: 1,
-                class: StorageClass::HDD,
+                class: Some(StorageClass::HDD),
                 outside: &outside,
                 supporting: &holders,
                 scheme,

@@ -1,10 +1,14 @@
-//! The scan for the chunks that are not on their storage class, and for the cost of losing each class.
+//! The scan for the chunks that are not on their storage class, for the trash on each class, and for the
+//! cost of losing each class.
 //!
 //! It runs only while a policy names a class. Chunks become cold without a change of their records, and no
 //! index orders them by age. A scan therefore judges all chunks as of the time at which it began, and
 //! starts over some time after the first one has become cold.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use dfs_fsm::{ChunkGroup, ChunkRole, ChunkTotals, MetaState, ReplicaClass};
 use dfs_types::{
@@ -34,6 +38,8 @@ struct ClassTally {
     totals: ClassTotals,
     /// Some of the incoming chunks; `None` until there is one.
     to_move: Option<CandidateList>,
+    /// Some of the replicated chunks on each class that only the trash needs.
+    trash: BTreeMap<StorageClass, CandidateList>,
     /// The earliest cluster time, in seconds, at which one of the warm chunks becomes cold.
     next_cold_s: Option<u32>,
 }
@@ -51,6 +57,12 @@ impl ClassTally {
             change.apply(self.totals.incoming.entry(class).or_default(), totals);
             self.to_move
                 .get_or_insert_with(|| CandidateList::new(limits.candidates))
+                .count(visit);
+        }
+        for class in classes_of_trash(visit) {
+            self.trash
+                .entry(class)
+                .or_insert_with(|| CandidateList::new(limits.candidates))
                 .count(visit);
         }
         let cold_s = chunk.cold_at_s(state.chunks().classes_of(chunk.subvolume));
@@ -83,6 +95,17 @@ fn missed_class(visit: &ChunkVisit<'_>, as_of_s: u32) -> Option<StorageClass> {
     let chunk = Some(visit.chunk).filter(|c| c.is_long_lived() && !c.keeps_replicas())?;
     let class = chunks.wanted_class(chunk, as_of_s)?;
     (!chunks.replicas_outside(chunk, class).is_empty()).then_some(class)
+}
+
+/// Returns the classes that have a replica of a chunk, if it is replicated and only the trash needs it.
+fn classes_of_trash(visit: &ChunkVisit<'_>) -> BTreeSet<StorageClass> {
+    if !visit.chunk.is_replicated_trash() {
+        return BTreeSet::new();
+    }
+    let holders = visit.chunk.replicas.iter();
+    holders
+        .filter_map(|node| visit.state.cluster().node(*node)?.class)
+        .collect()
 }
 
 /// What the tally depends on, apart from the records and the time.
@@ -148,6 +171,10 @@ impl ClassReport {
             let is_listed = |visit: &ChunkVisit<'_>| missed_class(visit, as_of_s).is_some();
             list.refill(&mut scan, Instant::now(), &|_| true, is_listed);
         }
+        for (class, list) in &mut tally.trash {
+            let is_listed = |visit: &ChunkVisit<'_>| classes_of_trash(visit).contains(class);
+            list.refill(&mut scan, Instant::now(), &|_| true, is_listed);
+        }
         scan.step(|visit| count(&mut tally, visit));
         if !scan.is_complete() {
             return Self {
@@ -202,7 +229,8 @@ impl ClassReport {
 
     /// Whether the next step may list more chunks even if no record changes.
     pub(super) fn is_unfinished(&self) -> bool {
-        self.is_counting() || self.tally.to_move.iter().any(CandidateList::needs_refill)
+        let mut lists = self.tally.to_move.iter().chain(self.tally.trash.values());
+        self.is_counting() || lists.any(CandidateList::needs_refill)
     }
 
     /// Whether the numbers may be far off in `state` at the cluster time `now_s`.
@@ -213,6 +241,16 @@ impl ClassReport {
     /// Some of the chunks that have a replica outside their class, sorted, after `after`.
     pub(crate) fn to_move(&self, after: Option<ChunkId>) -> impl Iterator<Item = ChunkId> + '_ {
         let lists = self.tally.to_move.iter();
+        lists.flat_map(move |list| list.after(after))
+    }
+
+    /// Some of the replicated chunks on `class` that only the trash needs, sorted, after `after`.
+    pub(crate) fn trash_on(
+        &self,
+        class: StorageClass,
+        after: Option<ChunkId>,
+    ) -> impl Iterator<Item = ChunkId> + '_ {
+        let lists = self.tally.trash.get(&class).into_iter();
         lists.flat_map(move |list| list.after(after))
     }
 

@@ -121,6 +121,10 @@ impl FollowingReports {
         assert!(!found.is_outdated(state, CLASS_TIME_S));
         for class in [SSD, HDD] {
             assert_eq!(found.incoming(class), expected.incoming(class));
+            let listed = BTreeSet::from_iter(found.trash_on(class, None));
+            let all = BTreeSet::from_iter(expected.trash_on(class, None));
+            assert!(listed.is_subset(&all), "{listed:?} is not in {all:?}");
+            assert!(listed.len() >= all.len().min(TINY.candidates));
             assert_eq!(
                 Vec::from_iter(found.dependent(class)),
                 Vec::from_iter(expected.dependent(class))
@@ -639,12 +643,14 @@ fn files_depend_on_a_class_that_has_all_their_live_replicas() {
     cluster.write(1, &[1, 2, 3]);
     cluster.write(2, &[1, 2, 4]);
     cluster.write(3, &[4, 5]);
-    // A chunk in the trash is neither counted nor moved.
+    // A chunk in the trash is not counted, and belongs on no class.
     cluster.write(4, &[4, 5]);
     cluster.unlink(4).expect("exists");
     let report = scan_classes(&cluster.state, cluster.now_s());
     assert_eq!([SSD, HDD].map(|c| dependent_chunks(&report, c)), [1, 1]);
     assert!(report.to_move(None).eq([chunk(2), chunk(3)]));
+    assert!(report.trash_on(HDD, None).eq([chunk(4)]));
+    assert_eq!(report.trash_on(SSD, None).count(), 0);
     let (group, _) = report.dependent(HDD).next().expect("is counted");
     let subvolume = cluster.state.chunks().subvolume_of_group(group);
     assert_eq!(subvolume.map(|found| found.id), Some(cluster.subvolume));

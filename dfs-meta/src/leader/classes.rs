@@ -246,6 +246,11 @@ fn least_shared_domains(mut nodes: Vec<&Candidate>, count: usize) -> usize {
     total
 }
 
+/// Returns whether a policy keeps chunks on `class`.
+pub(super) fn is_in_demand(state: &MetaState, class: StorageClass) -> bool {
+    current_demands(state).iter().any(|(of, _)| *of == class)
+}
+
 /// Warns if the class of `node` can satisfy the policies only with that node.
 pub(super) fn removal_warning(leader: &Leader, state: &MetaState, node: NodeId) -> Option<String> {
     let class = state.cluster().node(node)?.class?;

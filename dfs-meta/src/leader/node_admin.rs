@@ -15,6 +15,7 @@ use dfs_proto::{
 };
 use dfs_types::{
     ChunkId, ErrorCode, NodeId,
+    class::StorageClass,
     node::{NodeLiveness, NodeState},
     text::{pluralize, pluralize_with_verb},
 };
@@ -536,26 +537,9 @@ fn preview(
         peers_unresponsive,
         accuracy,
     } = scan;
-    let targets = || {
-        candidates
-            .iter()
-            .filter(|c| c.state == NodeState::Alive && c.id != node.id)
-    };
-    // If every other host has a replica of each chunk already, only the nodes of this host can take them.
     let replication = state.cluster().settings().replication as usize;
-    let host = placement::find(candidates, node.id).map(|own| &own.host);
-    let is_confined = placement::has_hosts_for(candidates, replication)
-        && !placement::has_hosts_for(candidates, replication + 1)
-        && targets().any(|c| Some(&c.host) == host);
-    let free_bytes = targets()
-        .filter(|c| !is_confined || Some(&c.host) == host)
-        .map(|c| {
-            c.capacity_bytes
-                .saturating_sub(c.used_bytes)
-                .saturating_sub(reserve_bytes)
-        })
-        .fold(0, u64::saturating_add);
-    let targets = targets().count();
+    let free_bytes = free_bytes_for(node.id, candidates, replication, reserve_bytes);
+    let targets = targets_for(node.id, candidates).count();
     let blockers = match change {
         NodeChange::Drain => drain_blockers(state, &impact, free_bytes, targets),
         NodeChange::Remove { .. } => Vec::from_iter(removal_blocker(&node, &impact, accuracy)),
@@ -580,6 +564,18 @@ fn preview(
                         .then(|| unresponsive_warning(state, peers_unresponsive)),
                 )
                 .chain(domain_warning(state, node.id, change, candidates))
+                .chain(
+                    node.class
+                        .filter(|_| change == NodeChange::Drain && blockers.is_empty())
+                        .filter(|class| classes::is_in_demand(state, *class))
+                        .and_then(|class| {
+                            let mut in_class = candidates.to_vec();
+                            in_class.retain(|other| other.class == Some(class));
+                            let free_bytes =
+                                free_bytes_for(node.id, &in_class, replication, reserve_bytes);
+                            class_space_warning(class, impact.to_copy.bytes, free_bytes)
+                        }),
+                )
                 .collect()
         }
     };
@@ -606,6 +602,46 @@ fn preview(
         warnings,
         done,
     }
+}
+
+/// Returns the `candidates` that could accept the replicas of `node`.
+fn targets_for(node: NodeId, candidates: &[Candidate]) -> impl Iterator<Item = &Candidate> {
+    (candidates.iter()).filter(move |c| c.state == NodeState::Alive && c.id != node)
+}
+
+/// Returns the bytes that `candidates` have free for the replicas of `node`, which is one of them.
+fn free_bytes_for(
+    node: NodeId,
+    candidates: &[Candidate],
+    replication: usize,
+    reserve_bytes: u64,
+) -> u64 {
+    // If every other host has a replica of each chunk already, only the nodes of this host can take them.
+    let host = placement::find(candidates, node).map(|own| &own.host);
+    let is_confined = placement::has_hosts_for(candidates, replication)
+        && !placement::has_hosts_for(candidates, replication + 1)
+        && targets_for(node, candidates).any(|c| Some(&c.host) == host);
+    targets_for(node, candidates)
+        .filter(|c| !is_confined || Some(&c.host) == host)
+        .map(|c| {
+            c.capacity_bytes
+                .saturating_sub(c.used_bytes)
+                .saturating_sub(reserve_bytes)
+        })
+        .fold(0, u64::saturating_add)
+}
+
+/// Warns if the `bytes` of a draining node do not fit on its class. That does not block the drain, because
+/// a class is only a preference.
+fn class_space_warning(class: StorageClass, bytes: u64, free_bytes: u64) -> Option<String> {
+    (bytes > free_bytes).then(|| {
+        format!(
+            "the other nodes of the class {class} have {free_bytes} bytes free, {} less than its \
+             replicas need; the rest will go to other classes, unless you add a node to {class} \
+             first",
+            bytes - free_bytes
+        )
+    })
 }
 
 /// Warns if the members of stripes that leave `node` can only go to racks or hosts that have enough.
@@ -905,6 +941,39 @@ mod tests {
         let scan = scan_chunks(state, node.id, background, time_limit);
         let change = NodeChange::Remove { force: false };
         preview(state, node, change, scan, &[], 0)
+    }
+
+    #[test]
+    fn drain_warns_if_its_class_lacks_space() {
+        let mut state = state();
+        let policy = v1::ClassPolicy {
+            class: "ssd".to_owned(),
+            ..Default::default()
+        };
+        let warnings = |state: &MetaState, used_bytes: u64| {
+            let mut nodes = classes::tests::nodes("ssd:a ssd:b ssd:c ssd:d hdd:e");
+            nodes[..4]
+                .iter_mut()
+                .for_each(|n| n.used_bytes = used_bytes);
+            nodes[4].capacity_bytes = 1 << 40;
+            let mut node = find(state, "storage-1").expect("registered").clone();
+            node.class = Some(StorageClass::SSD);
+            let background = RiskReport::default().impact(state, node.id);
+            let scan = scan_chunks(state, node.id, background, UNLIMITED);
+            let preview = preview(state, node, NodeChange::Drain, scan, &nodes, 0);
+            assert!(preview.blockers.is_empty(), "{:?}", preview.blockers);
+            preview.warnings.concat()
+        };
+        assert_eq!(warnings(&state, 1000), "", "no policy names the class");
+        apply(
+            &mut state,
+            vec![
+                Command::SetFeatureVersion(dfs_fsm::LIFECYCLE_VERSION),
+                Command::SetClassPolicy(policy),
+            ],
+        );
+        assert_eq!(warnings(&state, 0), "");
+        assert!(warnings(&state, 1000).contains("the class ssd have 0 bytes free"));
     }
 
     #[test]

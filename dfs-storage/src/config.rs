@@ -148,21 +148,22 @@ impl Config {
         self.memory.map_or(default, |memory| memory.0)
     }
 
-    /// Returns the class of a node whose online volumes are on disks of these `kinds`.
-    pub(crate) fn storage_class(&self, kinds: &[DiskKind]) -> StorageClass {
-        if let Some(class) = self.class {
-            return class;
+    /// Returns the class of a node whose volumes are on disks of these `kinds`, where `None` is a disk
+    /// of unknown kind. Returns `None` if the class depends on such a disk.
+    pub(crate) fn storage_class(&self, kinds: &[Option<DiskKind>]) -> Option<StorageClass> {
+        if self.class.is_some() {
+            return self.class;
         }
-        if !kinds.contains(&DiskKind::Hdd) {
-            return StorageClass::SSD;
+        if !kinds.contains(&Some(DiskKind::Hdd)) {
+            return (!kinds.contains(&None)).then_some(StorageClass::SSD);
         }
-        if kinds.contains(&DiskKind::Ssd) {
+        if kinds.contains(&Some(DiskKind::Ssd)) {
             tracing::warn!(
                 "the data directories are on both flash and hard disks, so this node has the class \
                  hdd; run one node for each kind of disk, or set --class"
             );
         }
-        StorageClass::HDD
+        Some(StorageClass::HDD)
     }
 
     fn check(&self) -> Result<(), String> {
@@ -250,12 +251,24 @@ mod tests {
 
     #[test]
     fn class_is_given_or_that_of_the_slowest_disk() {
-        let mixed = [DiskKind::Ssd, DiskKind::Hdd];
+        let mixed = [Some(DiskKind::Ssd), Some(DiskKind::Hdd)];
         let detecting = load(&[]).expect("the input is valid");
-        assert_eq!(detecting.storage_class(&mixed[..1]), StorageClass::SSD);
-        assert_eq!(detecting.storage_class(&mixed), StorageClass::HDD);
+        assert_eq!(
+            detecting.storage_class(&mixed[..1]),
+            Some(StorageClass::SSD)
+        );
+        assert_eq!(detecting.storage_class(&mixed), Some(StorageClass::HDD));
         let given = load(&["--class", "archive"]).expect("the input is valid");
-        assert_eq!(given.storage_class(&mixed).as_str(), "archive");
+        assert_eq!(given.storage_class(&mixed), "archive".parse().ok());
+    }
+
+    #[test]
+    fn class_is_unknown_if_an_offline_disk_could_change_it() {
+        let detecting = load(&[]).expect("the input is valid");
+        assert_eq!(detecting.storage_class(&[None]), None);
+        assert_eq!(detecting.storage_class(&[Some(DiskKind::Ssd), None]), None);
+        let slow = [Some(DiskKind::Hdd), None];
+        assert_eq!(detecting.storage_class(&slow), Some(StorageClass::HDD));
     }
 
     #[test]

@@ -211,14 +211,18 @@ impl StorageServer {
                 ReadVerification::Skip
             },
         };
-        // The kind of an offline disk is unknown, and must not change the class of the node.
-        let online_kinds: Vec<DiskKind> = scrubbers
+        // The kind of an offline disk is unknown, and must not change the class of the node. A new node
+        // has no class to keep, and goes by its other disks.
+        let kinds: Vec<Option<DiskKind>> = scrubbers
             .iter()
             .map(|scrubber| scrubber.volume())
-            .filter(|volume| volume.offline_reason().is_none())
-            .map(|volume| volume.queue().kind())
+            .map(|volume| match volume.offline_reason() {
+                None => Some(volume.queue().kind()),
+                Some(_) => config.disk_kind,
+            })
+            .filter(|kind| kind.is_some() || membership.is_some())
             .collect();
-        let class = config.storage_class(&online_kinds);
+        let class = config.storage_class(&kinds);
         let node = Arc::new(StorageNode::new(
             config.name.clone(),
             credentials.clone(),
@@ -276,7 +280,7 @@ impl StorageServer {
             timeline,
             interceptor,
         );
-        tracing::info!(name = %config.name, %address, %class, disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node is serving");
+        tracing::info!(name = %config.name, %address, class = class.map(tracing::field::display), disks = config.data_dir.len(), first = %config.data_dir[0].display(), "storage node is serving");
         Ok(Self {
             serve_task: serve(&writes, &meta, listener, config, rpc_metrics),
             heartbeat: spawn_heartbeat(&node, heartbeat),

@@ -137,7 +137,8 @@ pub(crate) async fn handle(
             let record = metadata.cluster().node(node)?;
             let is_registered = record.incarnation == heartbeat.incarnation
                 && record.is_member()
-                && record.class == recordable_class(metadata, heartbeat.class);
+                && recordable_class(metadata, heartbeat.class)
+                    .is_none_or(|class| record.class == Some(class));
             is_registered.then(|| record.name.clone())
         })
         .await?;

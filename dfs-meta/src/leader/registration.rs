@@ -27,7 +27,7 @@ pub(crate) struct NodeRegistration {
     pub(crate) address: String,
     /// Failure domain; may be empty.
     pub(crate) rack: String,
-    /// Storage class; `None` from release 0.2.0.
+    /// Storage class; `None` from release 0.2.0, and if it depends on a disk that is offline.
     pub(crate) class: Option<StorageClass>,
     /// Its space; it has no streams yet.
     pub(crate) load: NodeLoad,
@@ -77,6 +77,7 @@ async fn try_register(leader: &Leader, request: NodeRegistration) -> Result<Node
         .read_linearizable(|metadata| recordable_class(metadata, class))
         .await?;
     let previous = find_by_uuid(leader, uuid);
+    let class = class.or(previous.as_ref().and_then(|node| node.class));
     // A known node may serve reads despite a conflict. Any other would get a second id.
     let verdict = leader.admission.check(&name, seen).await?;
     if verdict == TimelineVerdict::Conflict && previous.is_none() {

@@ -108,7 +108,8 @@ pub(crate) struct Registration {
     /// Failure domain; may be empty.
     pub(crate) rack: String,
     /// Storage class. Heartbeats repeat it, so that a leader that could not record it asks again.
-    pub(crate) class: StorageClass,
+    /// `None` if it is unknown, so that the node keeps the class that the metadata has.
+    pub(crate) class: Option<StorageClass>,
 }
 
 /// The task that registers the node and sends its heartbeats.
@@ -285,7 +286,7 @@ impl HeartbeatTask {
             name: self.node.name().to_owned(),
             address: self.registration.address.clone(),
             rack: self.registration.rack.clone(),
-            class: self.registration.class.to_string(),
+            class: convert::subvolume::storage_class_to_wire(self.registration.class),
             capacity_bytes: self.usage.capacity_bytes,
             used_bytes: self.usage.used_bytes,
             chunk_count: self.usage.chunks,
@@ -372,7 +373,7 @@ impl HeartbeatTask {
         let mut request =
             message::heartbeat(&self.node, self.usage, &unreachable, self.page.as_ref())?;
         self.writes.label_charges(&mut request);
-        request.class = self.registration.class.to_string();
+        request.class = convert::subvolume::storage_class_to_wire(self.registration.class);
         request.verified = confirmed;
         request.disks = self.disks.iter().map(Into::into).collect();
         let (applied, saved) = &mut self.scrub_seq;

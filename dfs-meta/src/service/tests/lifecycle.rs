@@ -308,6 +308,26 @@ async fn preview_counts_what_would_expire_and_move() {
 }
 
 #[tokio::test]
+async fn node_that_reports_no_class_keeps_its_class() {
+    let fixture = Fixture::start().await;
+    let request = v1::RegisterNodeRequest {
+        node_uuid: vec![4; 16].into(),
+        name: "storage-4".to_owned(),
+        address: "127.0.0.4:4000".to_owned(),
+        capacity_bytes: 1 << 40,
+        incarnation: 2,
+        wire_version: WIRE_VERSION,
+        ..Default::default()
+    };
+    let registered = fixture.cluster.storage(4).register_node(request).await;
+    registered.expect("registers");
+    let nodes = fixture.cluster.status().await.nodes;
+    let node = nodes.iter().find(|node| node.name == "storage-4");
+    assert_eq!(node.expect("is listed").class, "hdd");
+    fixture.cluster.stop().await;
+}
+
+#[tokio::test]
 async fn class_policy_that_the_nodes_cannot_satisfy_is_refused() {
     let mut fixture = Fixture::start().await;
     let (root, subvolume) = fixture.create_subvolume("v").await;

@@ -158,13 +158,13 @@ impl Footprint {
         footprint
     }
 
-    /// Returns the footprint of `files` without their names. Recalling it keeps clients from opening them
+    /// Returns the footprint of `entries` without their names. Recalling it keeps clients from opening them
     /// unnoticed while they wait for their expiry.
     #[must_use]
-    pub fn of_nominees(files: &[v1::LogDentry]) -> Self {
+    pub fn of_nominees<'a>(entries: impl IntoIterator<Item = &'a v1::LogDentry>) -> Self {
         let mut footprint = Self::default();
-        for file in files {
-            footprint.add_inode(file.ino, InodeUse::Affected);
+        for entry in entries {
+            footprint.add_inode(entry.ino, InodeUse::Affected);
         }
         footprint
     }

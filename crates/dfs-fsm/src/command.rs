@@ -72,6 +72,10 @@ pub const LIFECYCLE_VERSION: u32 = 3;
 /// The feature version from which the trash tells expired and salvaged files from removed ones.
 pub(crate) const TRASH_REASONS_VERSION: u32 = 4;
 
+/// The feature version from which directories expire by their own age and permissions, and an exemption from
+/// expiry overrides the S3 lifecycle rules below it.
+pub(crate) const CONSERVATIVE_EXPIRY_VERSION: u32 = 4;
+
 /// The feature version from which the log marks sessions for the next leader.
 pub const SESSION_MARKS_VERSION: u32 = 4;
 

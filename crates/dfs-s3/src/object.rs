@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// The start of the names of all attributes. A content header is stored under its name after this.
-pub(crate) const XATTR_PREFIX: &str = "user.s3.";
+pub(crate) const XATTR_PREFIX: &str = dfs_types::subvolume::S3_XATTR_PREFIX;
 /// On a file: `INODE.VERSION ETAG`. On a directory: its [`DirectoryMark`].
 pub(crate) const OBJECT_XATTR: &str = "user.s3.object";
 /// `ALGORITHM VALUE`, as in `crc32 y/Q5Jg==`.

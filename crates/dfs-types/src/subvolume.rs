@@ -11,6 +11,9 @@ pub const SNAPSHOT_DIRECTORY: &[u8] = b".snapshot";
 /// remove abandoned uploads themselves, so expiry leaves these directories alone.
 pub const S3_UPLOADS_PREFIX: &str = ".s3-uploads";
 
+/// The start of the names of the extended attributes that S3 gateways maintain.
+pub const S3_XATTR_PREFIX: &str = "user.s3.";
+
 /// The space and inodes that a subvolume uses, including the subvolumes nested in it. Snapshots and
 /// unlinked files do not count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

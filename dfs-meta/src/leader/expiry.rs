@@ -1,5 +1,5 @@
 //! Expiry: moves the files that have not changed for the time of their policy to the trash, and removes the
-//! directories that this leaves empty.
+//! empty directories that have not changed for as long.
 //!
 //! Each subvolume with a policy is traversed by a pass of its own, and the passes take turns. They hold only a
 //! position, so a new leader starts them over. A removal goes through the same name locks and recalls as an
@@ -13,9 +13,11 @@
 //!    which withdraws the nomination.
 //! 2. Every client reports its open files once more. That reveals those opened before the recall.
 //! 3. The removal is proposed. Requests for the layout wait until it is applied.
+//!
+//! Directories take the same steps, which reveal those that have just become the root of a mount.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -49,7 +51,7 @@ use crate::tree_walker::TreeCursor;
 
 /// Number of entries and directories after which a step ends: about 40 ms.
 const STEP_ENTRIES: usize = 4096;
-/// Number of expired files after which a step ends. All other mutations wait while they are removed.
+/// Number of expired files and directories after which a step ends. All other mutations wait while they are removed.
 const STEP_FILES: usize = 256;
 /// Number of steps whose files may wait for the reports of the clients. They hold up to 10 MB of names.
 const NOMINATIONS_MAX: usize = 128;
@@ -86,18 +88,23 @@ enum NomineeState {
 
 type Nominees = Mutex<BTreeMap<InodeId, NomineeState>>;
 
-/// The expired files that one step has found. They are among the nominees until it is dropped.
+/// Returns the files and the directories of `expired`.
+fn entries_of(expired: &v1::LogExpiry) -> impl Iterator<Item = &v1::LogDentry> {
+    expired.files.iter().chain(&expired.directories)
+}
+
+/// The expired files and directories that one step has found. They are among the nominees until it is dropped.
 struct Nomination<'a> {
     subvolume: SubvolumeId,
-    files: Vec<v1::LogDentry>,
+    expired: v1::LogExpiry,
     nominees: &'a Nominees,
 }
 
 impl Drop for Nomination<'_> {
     fn drop(&mut self) {
         let mut nominees = self.nominees.lock();
-        for file in &self.files {
-            nominees.remove(&InodeId(file.ino));
+        for entry in entries_of(&self.expired) {
+            nominees.remove(&InodeId(entry.ino));
         }
     }
 }
@@ -181,10 +188,10 @@ impl FileExpirer {
                     continue;
                 }
                 // A pass whose step fails is dropped, and starts over.
-                let (pass, files) = self.step(id, expiry, passes.remove(&id)).await?;
+                let (pass, expired) = self.step(id, expiry, passes.remove(&id)).await?;
                 is_traversing |= matches!(pass.state, PassState::Traversing(_));
                 passes.insert(id, pass);
-                waiting.extend(self.nominate(id, files).await?);
+                waiting.extend(self.nominate(id, expired).await?);
                 sleep(started.elapsed()).await;
                 self.remove_reported(&mut waiting).await?;
             }
@@ -217,22 +224,22 @@ impl FileExpirer {
         }
     }
 
-    /// Continues the pass of a subvolume or begins one. Returns the expired files that the step has found.
+    /// Continues the pass of a subvolume or begins one. Returns the expired entries that the step has found.
     async fn step(
         &self,
         subvolume: SubvolumeId,
         expiry: Expiry,
         pass: Option<ExpiryPass>,
-    ) -> Result<(ExpiryPass, Vec<v1::LogDentry>), RpcError> {
+    ) -> Result<(ExpiryPass, v1::LogExpiry), RpcError> {
         let scanner = self.scanner(subvolume);
         let cursor = match pass.map(|pass| pass.state) {
             Some(PassState::Traversing(cursor)) => Some(cursor),
             Some(PassState::Resting { .. }) | None => scanner.first_position(),
         };
         let now_ns = self.term.now_ns();
-        let (files, cursor) = match cursor {
+        let (expired, cursor) = match cursor {
             Some(cursor) => run_scan(move || scanner.find_expired(cursor, expiry, now_ns)).await?,
-            None => (Vec::new(), None),
+            None => (v1::LogExpiry::default(), None),
         };
         let state = match cursor {
             Some(cursor) => PassState::Traversing(cursor),
@@ -240,7 +247,7 @@ impl FileExpirer {
                 until: Instant::now() + aging_interval(expiry.after_s().unwrap_or(0)),
             },
         };
-        Ok((ExpiryPass { expiry, state }, files))
+        Ok((ExpiryPass { expiry, state }, expired))
     }
 
     fn scanner(&self, subvolume: SubvolumeId) -> ExpiryScanner {
@@ -252,26 +259,30 @@ impl FileExpirer {
         }
     }
 
-    /// Makes `files` nominees, and recalls them. Returns `None` if there are none.
+    /// Makes the entries of `expired` nominees, and recalls them. Returns `None` if there are none.
     async fn nominate(
         &self,
         subvolume: SubvolumeId,
-        mut files: Vec<v1::LogDentry>,
+        mut expired: v1::LogExpiry,
     ) -> Result<Option<RecalledNomination<'_>>, RpcError> {
         {
             // A file may be waiting already, under another name or from the previous pass. Nominating it again
             // would forget that it has been opened.
             let mut nominees = self.nominees.lock();
-            files.retain(|file| !nominees.contains_key(&InodeId(file.ino)));
-            nominees.extend((files.iter()).map(|file| (InodeId(file.ino), NomineeState::Unused)));
+            for entries in [&mut expired.files, &mut expired.directories] {
+                entries.retain(|entry| !nominees.contains_key(&InodeId(entry.ino)));
+            }
+            nominees.extend(
+                entries_of(&expired).map(|entry| (InodeId(entry.ino), NomineeState::Unused)),
+            );
         }
-        if files.is_empty() {
+        if entries_of(&expired).next().is_none() {
             return Ok(None);
         }
-        let footprint = Footprint::of_nominees(&files);
+        let footprint = Footprint::of_nominees(entries_of(&expired));
         let nomination = Nomination {
             subvolume,
-            files,
+            expired,
             nominees: &self.nominees,
         };
         let recall = self.leases.recall(ORIGIN, &footprint).await?;
@@ -289,7 +300,7 @@ impl FileExpirer {
         pins.is_complete() && pins.oldest_report_age() + TRANSIT_MAX < waited
     }
 
-    /// Removes the nominated files that are unused, and the directories that this leaves empty.
+    /// Removes the nominated files and directories that are unused.
     async fn remove(&self, nomination: &Nomination<'_>) -> Result<(), RpcError> {
         let id = nomination.subvolume;
         let scanner = self.scanner(id);
@@ -297,11 +308,11 @@ impl FileExpirer {
         if active_policy(&scanner.metadata, id).is_none() {
             return Ok(());
         }
-        let files = nomination.files.clone();
-        // The state machine keeps a directory if one of the files in it stays after all.
-        let mut removals = run_scan(move || v1::LogExpiry {
-            directories: scanner.emptied_directories(&files),
-            files,
+        let mut removals = nomination.expired.clone();
+        // A directory may have become the top of a credential since the nomination.
+        let mut removals = run_scan(move || {
+            (removals.directories).retain(|dir| !scanner.must_stay(InodeId(dir.ino)));
+            removals
         })
         .await?;
         let footprint = Footprint::of_expiry(&removals);
@@ -372,72 +383,56 @@ impl ExpiryScanner {
         Some(TreeCursor::new(subvolume.root))
     }
 
-    /// Returns the files that one step finds, and the position of the next step unless the pass has ended.
+    /// Returns the entries that one step finds, and the position of the next step unless the pass has ended.
     fn find_expired(
         &self,
         mut cursor: TreeCursor,
         expiry: Expiry,
         now_ns: i64,
-    ) -> (Vec<v1::LogDentry>, Option<TreeCursor>) {
+    ) -> (v1::LogExpiry, Option<TreeCursor>) {
         let namespace = self.metadata.namespace();
         // A nested subvolume has a pass of its own.
         let should_enter =
             |dir: &DirEntry| is_subject_to_expiry(dir) && dir.attr.subvolume == self.subvolume;
-        let mut files = Vec::new();
+        let mut expired = v1::LogExpiry::default();
         let mut visited = 0;
         let mut has_ended = false;
-        while visited < STEP_ENTRIES && files.len() < STEP_FILES {
+        while visited < STEP_ENTRIES && expired.files.len() + expired.directories.len() < STEP_FILES
+        {
             let Some((dir, entries)) = cursor.next_page(&self.metadata, should_enter) else {
                 has_ended = true;
                 break;
             };
             visited += 1 + entries.len();
-            let expired = entries.into_iter().filter(|entry| {
-                entry.attr.kind == FileKind::File
-                    && !self.pins.is_pinned(Pin::Inode(entry.attr.ino))
-                    && namespace.has_expired(entry.attr.ino, expiry, now_ns)
-            });
-            files.extend(expired.map(|entry| v1::LogDentry {
-                parent: dir.0,
-                name: entry.name.into(),
-                ino: entry.attr.ino.0,
-            }));
-        }
-        (files, (!has_ended).then_some(cursor))
-    }
-
-    /// Returns the directories that are empty without `files`, innermost first.
-    fn emptied_directories(&self, files: &[v1::LogDentry]) -> Vec<v1::LogDentry> {
-        let namespace = self.metadata.namespace();
-        let mut removed: BTreeMap<u64, usize> = BTreeMap::new();
-        for file in files {
-            *removed.entry(file.parent).or_default() += 1;
-        }
-        let mut shrunk: BTreeSet<u64> = removed.keys().copied().collect();
-        let mut directories = Vec::new();
-        // A tenant could make a chain of directories so deep that one command would stall the cluster.
-        while directories.len() < 2 * STEP_FILES
-            && let Some(ino) = shrunk.pop_first()
-        {
-            let count = removed[&ino];
-            let page = namespace.read_names(InodeId(ino), b"", count + 1);
-            if page.is_ok_and(|page| page.end && page.entries.len() == count)
-                && !self.must_stay(InodeId(ino))
-                && let Some((parent, name)) = namespace.name_of(InodeId(ino))
-            {
-                *removed.entry(parent.0).or_default() += 1;
-                shrunk.insert(parent.0);
-                directories.push(v1::LogDentry {
-                    parent: parent.0,
-                    name: name.into(),
-                    ino,
+            for entry in entries {
+                let ino = entry.attr.ino;
+                let list = match entry.attr.kind {
+                    FileKind::File
+                        if !self.pins.is_pinned(Pin::Inode(ino))
+                            && namespace.has_expired(ino, expiry, now_ns) =>
+                    {
+                        &mut expired.files
+                    }
+                    FileKind::Directory
+                        if should_enter(&entry)
+                            && namespace.has_directory_expired(ino, now_ns)
+                            && !self.must_stay(ino) =>
+                    {
+                        &mut expired.directories
+                    }
+                    _ => continue,
+                };
+                list.push(v1::LogDentry {
+                    parent: dir.0,
+                    name: entry.name.into(),
+                    ino: ino.0,
                 });
             }
         }
-        directories
+        (expired, (!has_ended).then_some(cursor))
     }
 
-    /// Whether `dir` is the root of a subvolume, of a mount, or of the subtree of a credential. Its users
+    /// Whether `dir` is the root of a mount, or of the subtree of a credential. Its users
     /// could not create it again.
     fn must_stay(&self, dir: InodeId) -> bool {
         let namespace = self.metadata.namespace();
@@ -445,10 +440,7 @@ impl ExpiryScanner {
         let path = namespace.path_of(dir).unwrap_or_default();
         let credentials = security.credentials().map(|record| &record.credential);
         let mut credentials = credentials.chain(security.access_keys().map(|key| &key.credential));
-        namespace
-            .subvolume_of(dir)
-            .is_none_or(|subvolume| subvolume.root == dir)
-            || self.pins.is_pinned(Pin::Inode(dir))
+        self.pins.is_pinned(Pin::Inode(dir))
             || credentials.any(|credential| credential.scope.path.as_str().as_bytes() == &path[..])
     }
 }

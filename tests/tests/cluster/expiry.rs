@@ -54,7 +54,9 @@ fn old_files_go_to_the_trash_unless_they_are_open() -> Result<()> {
         .open(writer.join("scratch/logs/current"))?;
     cluster.dfsctl_ok(&["policy", "set", "/scratch", "--expire-after", "1s", "--yes"])?;
     wait::until("the closed files have expired", || {
-        files::names(&writer.join("scratch")).is_ok_and(|names| names == ["empty", "keep", "logs"])
+        files::names(&writer.join("scratch"))
+            .is_ok_and(|names| names == ["empty", "job", "keep", "logs"])
+            && files::names(&writer.join("scratch/job")).is_ok_and(|names| names.is_empty())
     })?;
     ensure!(!reader.join("scratch/job/output/result").exists());
     ensure!(reader.join("scratch/keep/file").exists());

@@ -1,7 +1,7 @@
 //! Applies [`Command::ExpireFiles`](crate::Command::ExpireFiles).
 //!
-//! The leader only nominates files. Their age is judged here, because a file may have been changed or the
-//! policy cleared since the leader looked, and because the leader's clock may have just jumped. Such a jump
+//! The leader only nominates files and directories. They are judged here, because one may have been changed or
+//! the policy cleared since the leader looked, and because the leader's clock may have just jumped. Such a jump
 //! is recorded before the batch is applied, and so does not count.
 
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use crate::{
     command::CommandReply,
     core_state::CoreState,
     limits::COMMAND_RECORDS_MAX,
-    query::{inode, subvolume},
+    query::{expiry, inode, subvolume},
     records::DentryKey,
     update::{
         claim::{self, LEADER_SESSION},
@@ -40,10 +40,14 @@ pub(crate) fn expire(state: &mut CoreState, now_ns: i64, command: &v1::LogExpiry
                 shrunk.insert(entry.parent);
             }
         }
+        // Earlier feature versions remove every directory that the command has emptied.
+        let is_conservative = expiry::is_conservative(state);
         for entry in &command.directories {
-            if shrunk.contains(&entry.ino)
+            if (is_conservative || shrunk.contains(&entry.ino))
                 && !is_spent(state)
                 && let Some((name, dir)) = resolve(state, entry)
+                && (!is_conservative
+                    || expiry::has_directory_expired(state, dir.ino(), &dir, now_ns))
                 && entries::check_empty_directory(state, &dir, name.parent, &name.name).is_ok()
                 && entries::remove(state, now_ns, dir, &name).is_ok()
             {

@@ -18,6 +18,8 @@ use crate::{
     records::{DentryKey, INODES, Inode, InodeKind, NestedTarget, SnapshotRecord, Subvolume},
 };
 
+const SECOND_NS: i64 = 1_000_000_000;
+
 /// The tree that an inode number refers to.
 pub(crate) enum InodeOrigin<'a> {
     /// An inode of the current tree.
@@ -214,15 +216,25 @@ pub(crate) fn rooted_at(state: &CoreState, dir: InodeId) -> Option<&Subvolume> {
 }
 
 /// Whether `inode` is a regular file that has not changed for the time of `expiry`, not counting clock
-/// jumps. Other kinds of inodes never expire, because the trash could not keep them.
+/// jumps. Symbolic links and special files never expire, because the trash could not keep them.
 pub(crate) fn has_expired(state: &CoreState, inode: &Inode, expiry: Expiry, now_ns: i64) -> bool {
-    const SECOND_NS: i64 = 1_000_000_000;
-    let Some((content, after_s)) = inode.content().zip(expiry.after_s()) else {
+    let Some(content) = inode.content() else {
         return false;
     };
     // A file from a backup or a mirror has the ctime of its original, but may have just arrived.
     let arrived_ns = i64::from(content.created_s) * SECOND_NS;
     let changed_ns = inode.ctime.saturating_ns().max(arrived_ns);
+    is_older_than(state, changed_ns, expiry, now_ns)
+}
+
+/// Whether the time of `expiry` has passed between `changed_ns` and `now_ns`, not counting clock jumps.
+pub(super) fn is_older_than(
+    state: &CoreState,
+    changed_ns: i64,
+    expiry: Expiry,
+    now_ns: i64,
+) -> bool {
     let jumps_ns = state.trash().clock_jumps_since_ns(changed_ns);
-    now_ns.saturating_sub(changed_ns).saturating_sub(jumps_ns) >= i64::from(after_s) * SECOND_NS
+    let age_ns = now_ns.saturating_sub(changed_ns).saturating_sub(jumps_ns);
+    (expiry.after_s()).is_some_and(|after_s| age_ns >= i64::from(after_s) * SECOND_NS)
 }

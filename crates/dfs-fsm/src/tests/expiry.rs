@@ -8,6 +8,7 @@ use dfs_proto::{
 };
 use dfs_types::{
     InodeId, SessionId, SetAttr, SetTime, SubvolumeId, Timestamp,
+    acl::{DEFAULT_ACL_XATTR, PosixAcl},
     commit::FileCommit,
     subvolume::{Expiry, SubvolumePolicy},
 };
@@ -15,7 +16,7 @@ use dfs_types::{
 use super::{checkpoints::reopened, fixture::*};
 use crate::{
     ApplyError, Command, CommandReply, LIFECYCLE_VERSION, LinkState, TrashReason,
-    command::TRASH_REASONS_VERSION,
+    command::{CONSERVATIVE_EXPIRY_VERSION, TRASH_REASONS_VERSION},
 };
 
 const SECOND_NS: i64 = 1_000_000_000;
@@ -44,8 +45,12 @@ struct ScratchFixture {
 
 impl ScratchFixture {
     fn new() -> Self {
+        Self::at_version(CONSERVATIVE_EXPIRY_VERSION)
+    }
+
+    fn at_version(feature_version: u32) -> Self {
         let mut fixture = Fixture::new();
-        fixture.must(Command::SetFeatureVersion(LIFECYCLE_VERSION));
+        fixture.must(Command::SetFeatureVersion(feature_version));
         fixture.must(Command::SetTrashRetentionNs(3600 * SECOND_NS));
         let mut scratch = Self {
             session: fixture.session(1),
@@ -86,6 +91,30 @@ impl ScratchFixture {
 
     fn mkdir(&mut self, parent: InodeId, name: &str) -> InodeId {
         self.fixture.mkdir(self.session, parent, name)
+    }
+
+    fn set_attr(&mut self, ino: InodeId, edit: impl FnOnce(&mut SetAttr)) {
+        let mut attrs = SetAttr::default();
+        edit(&mut attrs);
+        self.ok(Op::SetAttr(set_attr_to_wire(ino, &attrs)));
+    }
+
+    fn set_xattr(&mut self, ino: InodeId, name: &[u8], value: &[u8]) {
+        self.ok(Op::SetXattr(v1::SetXattr {
+            ino: ino.0,
+            name: name.to_vec().into(),
+            value: value.to_vec().into(),
+            create: false,
+            replace: false,
+        }));
+    }
+
+    /// Nominates all entries of `parent` as directories, and returns the names that remain.
+    fn expire_directories_in(&mut self, parent: InodeId) -> Vec<String> {
+        let names = self.fixture.names(parent);
+        let entries = Vec::from_iter(names.iter().map(|name| self.entry(parent, name)));
+        self.expire(&[], &entries);
+        self.fixture.names(parent)
     }
 
     fn publish(&mut self, parent: InodeId, name: &str, chunks: &[u8]) -> v1::LogDentry {
@@ -352,8 +381,84 @@ fn all_names_of_a_file_expire_in_one_period() {
 }
 
 #[test]
-fn only_directories_that_the_command_has_emptied_are_removed() {
+fn directory_expires_when_it_has_been_empty_and_unchanged_for_the_period() {
     let mut scratch = ScratchFixture::new();
+    let user = scratch.mkdir(scratch.root, "user");
+    let [emptied, full, refilled, used, _] =
+        ["emptied", "full", "refilled", "used", "idle"].map(|name| scratch.mkdir(user, name));
+    let files = [scratch.publish(emptied, "f", &[1])];
+    scratch.publish(full, "f", &[2]);
+    scratch.wait(AGE_S - 1);
+    assert_eq!(scratch.expire_directories_in(user).len(), 5);
+    scratch.wait(1);
+    scratch.publish(refilled, "f", &[3]);
+    scratch.publish(used, "f", &[4]);
+    scratch.ok(unlink(used, "f"));
+    let directories = [scratch.entry(user, "emptied")];
+    assert_eq!(scratch.expire(&files, &directories), 1);
+    let remaining = ["emptied", "full", "refilled", "used"];
+    assert_eq!(scratch.expire_directories_in(user), remaining);
+    scratch.jump(YEAR_S);
+    assert_eq!(scratch.expire_directories_in(user), remaining);
+    scratch.wait(AGE_S);
+    assert_eq!(scratch.expire_directories_in(user), ["full", "refilled"]);
+}
+
+#[test]
+fn directories_directly_below_a_policy_stay() {
+    let mut scratch = ScratchFixture::new();
+    scratch.mkdir(scratch.root, "user");
+    let (inheriting, _) = scratch.nest("inheriting");
+    let (own, own_id) = scratch.nest("own");
+    scratch.set_expiry(own_id, after_age());
+    scratch.mkdir(inheriting, "dir");
+    scratch.mkdir(own, "dir");
+    scratch.wait(AGE_S);
+    assert_eq!(scratch.expire_directories_in(inheriting), [""; 0]);
+    assert_eq!(scratch.expire_directories_in(own), ["dir"]);
+    scratch.wait(AGE_S);
+    assert_eq!(
+        scratch.expire_directories_in(scratch.root),
+        ["inheriting", "own", "user"]
+    );
+}
+
+#[test]
+fn directories_with_their_own_permissions_or_attributes_stay() {
+    let mut scratch = ScratchFixture::new();
+    let parent = scratch.mkdir(scratch.root, "parent");
+    let kept = [
+        "acl", "group", "owner", "private", "setgid", "sticky", "xattr",
+    ];
+    let [acl, group, owner, private, setgid, sticky, xattr] =
+        kept.map(|name| scratch.mkdir(parent, name));
+    scratch.set_xattr(acl, DEFAULT_ACL_XATTR, &PosixAcl::from_mode(0o700).encode());
+    scratch.set_attr(group, |attrs| attrs.gid = Some(1001));
+    scratch.set_attr(owner, |attrs| attrs.uid = Some(1001));
+    for (dir, mode) in [(private, 0o700), (setgid, 0o2755), (sticky, 0o1755)] {
+        scratch.set_attr(dir, |attrs| attrs.mode = Some(mode));
+    }
+    scratch.set_xattr(xattr, b"user.project", b"x");
+    let from_s3 = scratch.mkdir(parent, "from-s3");
+    scratch.set_xattr(from_s3, b"user.s3.object", b"marker");
+    let unlisted = scratch.mkdir(scratch.root, "unlisted");
+    for dir in [unlisted, scratch.mkdir(unlisted, "dir")] {
+        scratch.set_attr(dir, |attrs| attrs.mode = Some(0o711));
+    }
+    let opened = scratch.mkdir(scratch.root, "opened");
+    scratch.mkdir(opened, "dir");
+    scratch.wait(AGE_S);
+    assert_eq!(scratch.expire_directories_in(parent), kept);
+    assert_eq!(scratch.expire_directories_in(unlisted), ["dir"]);
+
+    // A change of the parent after the nomination counts, although the directory itself is unchanged.
+    scratch.set_attr(opened, |attrs| attrs.mode = Some(0o777));
+    assert_eq!(scratch.expire_directories_in(opened), ["dir"]);
+}
+
+#[test]
+fn version_3_removes_the_directories_that_the_command_has_emptied() {
+    let mut scratch = ScratchFixture::at_version(LIFECYCLE_VERSION);
     let root = scratch.root;
     let outer = scratch.mkdir(root, "outer");
     let inner = scratch.mkdir(outer, "inner");
@@ -392,10 +497,11 @@ fn root_of_a_subvolume_stays() {
 }
 
 #[test]
-fn snapshots_keep_expired_files() {
+fn snapshots_keep_expired_files_and_directories() {
     let mut scratch = ScratchFixture::new();
     let root = scratch.root;
-    let dir = scratch.mkdir(root, "dir");
+    let user = scratch.mkdir(root, "user");
+    let dir = scratch.mkdir(user, "dir");
     let file = scratch.publish(dir, "f", &[1, 2]);
     let snapshot = v1::LogSnapshot {
         name: "before".into(),
@@ -404,14 +510,14 @@ fn snapshots_keep_expired_files() {
     };
     scratch.change(scratch.id, Change::CreateSnapshot(snapshot));
     scratch.wait(AGE_S);
-    let frozen_dir = [".snapshot", "before", "dir"]
+    let frozen_dir = [".snapshot", "before", "user", "dir"]
         .into_iter()
         .fold(root, |dir, name| InodeId(scratch.entry(dir, name).ino));
     let ino = InodeId(file.ino);
     let files = [scratch.entry(frozen_dir, "f"), file];
-    let directories = [scratch.entry(root, "dir")];
-    assert_eq!(scratch.expire(&files, &directories), 1);
-    assert_eq!(scratch.names(), [""; 0]);
+    assert_eq!(scratch.expire(&files, &[]), 1);
+    scratch.wait(AGE_S);
+    assert_eq!(scratch.expire_directories_in(user), [""; 0]);
 
     let fixture = &mut scratch.fixture;
     fixture.must(Command::DropTrash([ino].as_slice().into()));

@@ -25,7 +25,7 @@ use crate::{
     query::{
         dentry, depth,
         diff::{self, SnapshotChange},
-        extent, inode,
+        expiry, extent, inode,
         layout::{self, LayoutWithAttr},
         metadata_growth,
         namespace::{self, DirEntry, DirPage},
@@ -434,6 +434,13 @@ impl<'a> NamespaceView<'a> {
     pub fn has_expired(self, ino: InodeId, expiry: Expiry, now_ns: i64) -> bool {
         inode::get(self.core, ino)
             .is_some_and(|file| inode::has_expired(self.core, &file, expiry, now_ns))
+    }
+
+    /// Whether `ino` is an empty directory that the expiry policy of its subvolume removes at `now_ns`.
+    #[must_use]
+    pub fn has_directory_expired(self, ino: InodeId, now_ns: i64) -> bool {
+        inode::get(self.core, ino)
+            .is_some_and(|dir| expiry::has_directory_expired(self.core, ino, &dir, now_ns))
     }
 
     // Subvolumes and snapshots

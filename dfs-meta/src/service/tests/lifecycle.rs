@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dfs_fsm::{LIFECYCLE_VERSION, MetaState};
+use dfs_fsm::{FEATURE_VERSION_MAX, MetaState};
 use dfs_proto::{
     HOLDER_HEADER, WIRE_VERSION,
     status::RpcError,
@@ -52,7 +52,7 @@ impl Fixture {
             files: 0,
         };
         let is_upgraded =
-            |state: &MetaState| state.cluster().header().feature_version >= LIFECYCLE_VERSION;
+            |state: &MetaState| state.cluster().header().feature_version >= FEATURE_VERSION_MAX;
         fixture.wait_until("the upgrade", is_upgraded).await;
         for (number, class) in (1..).zip(["ssd", "ssd", "ssd", "hdd", "hdd"]) {
             let request = v1::RegisterNodeRequest {
@@ -193,11 +193,14 @@ async fn expiry_spares_open_files_and_directories_in_use() {
     let mut fixture = Fixture::start().await;
     let (root, subvolume) = fixture.create_subvolume("scratch").await;
     let outer = fixture.mkdir(root, "outer").await;
-    let inner = fixture.mkdir(outer, "inner").await;
-    let busy = fixture.mkdir(root, "busy").await;
-    let mounted = fixture.mkdir(root, "mounted").await;
+    let emptied = fixture.mkdir(outer, "emptied").await;
+    fixture.mkdir(outer, "idle").await;
+    let busy = fixture.mkdir(outer, "busy").await;
+    let mounted = fixture.mkdir(outer, "mounted").await;
+    fixture.mkdir(outer, ".s3-uploads.7").await;
+    fixture.mkdir(root, "user").await;
     let uploads = fixture.mkdir(root, ".s3-uploads").await;
-    for dir in [inner, busy, mounted, uploads] {
+    for dir in [emptied, uploads] {
         fixture.write(dir, "f").await;
     }
     let old = fixture.write(root, "old").await;
@@ -215,21 +218,22 @@ async fn expiry_spares_open_files_and_directories_in_use() {
     };
     fixture.set_policy(request).await.expect("sets the policy");
 
-    // So few files are removed by one command.
+    // So few entries are removed by one command.
     fixture.wait_until_trashed(old).await;
     assert_eq!(
         fixture.names(root),
-        [".s3-uploads", "busy", "mounted", "open", "young"]
+        [".s3-uploads", "open", "outer", "user", "young"]
     );
-    assert!(fixture.names(busy).is_empty() && fixture.names(mounted).is_empty());
+    assert_eq!(
+        fixture.names(outer),
+        [".s3-uploads.7", "busy", "emptied", "mounted"]
+    );
+    assert!(fixture.names(emptied).is_empty());
     assert_eq!(fixture.names(uploads), ["f"]);
 
     fixture.pins.clear();
     fixture.wait_until_trashed(open).await;
-    assert_eq!(
-        fixture.names(root),
-        [".s3-uploads", "busy", "mounted", "young"]
-    );
+    assert_eq!(fixture.names(outer), [".s3-uploads.7", "busy", "emptied"]);
     fixture.cluster.stop().await;
 }
 

@@ -226,10 +226,10 @@ impl ScratchWriter<'_> {
         if self.rng.once_in(2) {
             return Ok(root);
         }
+        // The first level below the policy never expires.
         let mut dir = root;
         for name in ["user".to_owned(), format!("dir{}", self.rng.below(3))] {
-            let found = self.mount.fs.lookup(dir, name.as_bytes(), CALLER).await;
-            dir = match found {
+            dir = match self.mount.fs.lookup(dir, name.as_bytes(), CALLER).await {
                 Ok(found) => found.attr.ino,
                 Err(_) => make_dir(self.mount, dir, name).await?,
             };

@@ -82,7 +82,7 @@ impl SubvolumePolicy {
 /// The time after its last change at which a file goes to the trash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Expiry {
-    /// Files stay, whatever the enclosing subvolumes say.
+    /// Files stay, whatever the enclosing subvolumes or the lifecycle rules of nested ones say.
     Never,
     /// An administrator has set this number of seconds.
     After(NonZeroU32),
@@ -102,12 +102,12 @@ impl Expiry {
 
     /// An administrator's setting overrides those of the enclosing subvolumes. A lifecycle rule can only
     /// shorten the time: that is how Amazon S3 combines rules, and a tenant could otherwise exempt its
-    /// files from the administrator's setting.
+    /// files from the administrator's setting. It has no effect in what an administrator has exempted.
     fn within(self, enclosing: Self) -> Self {
         match (self, enclosing) {
             (Self::Rule(own), Self::Rule(outer)) => Self::Rule(own.min(outer)),
             (Self::Rule(own), Self::After(outer)) => Self::After(own.min(outer)),
-            (Self::Rule(own), Self::Never) => Self::After(own),
+            (Self::Rule(_), Self::Never) => Self::Never,
             (Self::Never | Self::After(_), _) => self,
         }
     }
@@ -161,6 +161,8 @@ mod tests {
         assert_eq!(expiry_s(&[never, rule(5)]), None);
         assert_eq!(expiry_s(&[rule(9), None, after(5)]), Some(5));
         assert_eq!(expiry_s(&[rule(9), rule(7), after(8), after(1)]), Some(7));
-        assert_eq!(expiry_s(&[rule(9), never, after(1)]), Some(9));
+        assert_eq!(expiry_s(&[rule(9), never, after(1)]), None);
+        assert_eq!(expiry_s(&[None, rule(9), rule(7), never]), None);
+        assert_eq!(expiry_s(&[after(9), rule(7), never]), Some(9));
     }
 }

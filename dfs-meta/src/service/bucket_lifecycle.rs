@@ -95,7 +95,10 @@ pub(super) async fn handle_bucket_lifecycle(
     check_scope(caller, name)?;
     let read_rules = |state: &MetaState| BucketView::find(state, name).map(|bucket| bucket.rules());
     let Some(v1::BucketRules { after_s: wanted }) = request.replacement else {
-        let after_s = read_budget::read(service, caller, read_rules).await??;
+        let read = |state: &MetaState| {
+            BucketView::find(state, name).map(|bucket| bucket.rules_in_effect())
+        };
+        let after_s = read_budget::read(service, caller, read).await??;
         return Ok(v1::BucketLifecycleResponse {
             rules: Some(v1::BucketRules { after_s }),
             is_pending: false,
@@ -138,7 +141,7 @@ fn is_directory_name(name: &str) -> bool {
     name::check(name.as_bytes()).is_ok() && name.as_bytes() != SNAPSHOT_DIRECTORY
 }
 
-/// Checks what does not depend on the directories of the rules, and returns the inode of the bucket.
+/// Checks that the rules `wanted` are valid and would have an effect, and returns the inode of the bucket.
 fn check_replacement(state: &MetaState, name: &str, wanted: &RuleMap) -> Result<InodeId, RpcError> {
     if wanted.len() > RULES_MAX {
         let message = format!("a bucket can have enabled rules for at most {RULES_MAX} prefixes");
@@ -163,7 +166,17 @@ fn check_replacement(state: &MetaState, name: &str, wanted: &RuleMap) -> Result<
     if state.cluster().header().safe_mode.is_some() {
         return Err(LeaderError::Rejected(ApplyError::SafeMode).into());
     }
-    Ok(BucketView::find(state, name)?.ino)
+    let bucket = BucketView::find(state, name)?;
+    for prefix in wanted.keys() {
+        // `replace` reports a prefix that does not resolve.
+        if let Ok(Some(dir)) = bucket.resolve(prefix)
+            && let Some(subvolume) = bucket.namespace.subvolume_of(dir)
+            && bucket.is_exempt(subvolume)
+        {
+            return Err(bucket.overridden_error(prefix));
+        }
+    }
+    Ok(bucket.ino)
 }
 
 /// Applies changes until the bucket has the rules `wanted`, or a conversion must finish first.
@@ -270,8 +283,26 @@ impl<'a> BucketView<'a> {
         RpcError::new(code, format!("/{}/{prefix} {cause}", self.name))
     }
 
+    fn overridden_error(&self, prefix: &str) -> RpcError {
+        let cause = "has an expiry policy that an administrator has set; see `dfsctl policy`";
+        self.error(ErrorCode::PermissionDenied, prefix, cause)
+    }
+
+    /// Whether an administrator has turned expiry off for `subvolume` or for one that encloses it.
+    fn is_exempt(&self, subvolume: &Subvolume) -> bool {
+        self.namespace.subvolumes().policy_of(subvolume.id).expiry == Some(Expiry::Never)
+    }
+
+    /// Returns all rules, including those that an exemption suspends.
     fn rules(&self) -> RuleMap {
         self.managed_subvolumes()
+            .filter_map(|(prefix, subvolume)| Some((prefix, rule_of(subvolume)?)))
+            .collect()
+    }
+
+    fn rules_in_effect(&self) -> RuleMap {
+        self.managed_subvolumes()
+            .filter(|(_, subvolume)| !self.is_exempt(subvolume))
             .filter_map(|(prefix, subvolume)| Some((prefix, rule_of(subvolume)?)))
             .collect()
     }
@@ -323,13 +354,8 @@ impl<'a> BucketView<'a> {
             return Err(self.error(ErrorCode::ReadOnly, prefix, "is in the target of a mirror"));
         }
         let expiry = self.subvolume_at(dir).and_then(|own| own.policy.expiry);
-        // An administrator who exempts a directory also means the directories in it.
-        let is_exempt = subvolume.is_some_and(|subvolume| {
-            self.namespace.subvolumes().policy_of(subvolume.id).expiry == Some(Expiry::Never)
-        });
-        if is_exempt || matches!(expiry, Some(Expiry::After(_))) {
-            let cause = "has an expiry policy that an administrator has set; see `dfsctl policy`";
-            return Err(self.error(ErrorCode::PermissionDenied, prefix, cause));
+        if matches!(expiry, Some(Expiry::Never | Expiry::After(_))) {
+            return Err(self.overridden_error(prefix));
         }
         Ok(Some(dir))
     }

@@ -353,7 +353,7 @@ fn table_lines(subvolumes: &[SubvolumeView]) -> Vec<String> {
 fn expiry_cell(info: &SubvolumeView) -> Option<String> {
     let effective = info.effective_expiry?;
     let after_s = effective.after_s();
-    // A lifecycle rule yields to a shorter time of an enclosing subvolume.
+    // A lifecycle rule yields to an exemption or a shorter time of an enclosing subvolume.
     let own = info.policy.expiry.filter(|own| own.after_s() == after_s);
     let origin = match (own, effective) {
         (Some(Expiry::Rule(_)), _) => " (S3 rule)",
@@ -435,6 +435,7 @@ mod tests {
             (None, after(5), "5s (inherited)"),
             (rule(3), after(5), "3s (S3 rule)"),
             (rule(9), after(5), "5s (inherited)"),
+            (rule(9), Some(Expiry::Never), "off (inherited)"),
             (None, rule(5), "5s (inherited S3 rule)"),
         ] {
             let shown = expiry_cell(&subvolume_with(own, enclosing));

@@ -62,10 +62,8 @@ pub(crate) fn expire(state: &mut CoreState, now_ns: i64, command: &v1::LogExpiry
 fn expire_file(state: &mut CoreState, now_ns: i64, entry: &v1::LogDentry) -> Option<u64> {
     let (name, file) = resolve(state, entry)?;
     let ino = file.ino();
-    let policy = state
-        .subvolumes()
-        .policy_of(subvolume::containing(state, &file));
-    if !inode::has_expired(state, &file, policy.expiry?, now_ns) {
+    let expiry = expiry::of_files_in(state, subvolume::containing(state, &file))?;
+    if !inode::has_expired(state, &file, expiry, now_ns) {
         return None;
     }
     let bytes = file.content()?.allocated_bytes;

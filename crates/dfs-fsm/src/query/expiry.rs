@@ -1,12 +1,12 @@
-//! Decides which directories expire.
+//! Decides which expiry applies, and which directories expire.
 //!
 //! The trash does not keep directories, and a program that misses one creates it again with the default
 //! permissions, if it may at all. A directory therefore stays if anything suggests that it was set up on purpose.
 
 use dfs_types::{
-    InodeId,
+    InodeId, SubvolumeId,
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
-    subvolume::S3_XATTR_PREFIX,
+    subvolume::{Expiry, S3_XATTR_PREFIX},
 };
 
 use super::{dentry, inode, subvolume};
@@ -22,6 +22,20 @@ const S_ISVTX: u32 = 0o1000;
 /// Whether [`CONSERVATIVE_EXPIRY_VERSION`] is active.
 pub(crate) fn is_conservative(state: &CoreState) -> bool {
     state.cluster().header().feature_version >= CONSERVATIVE_EXPIRY_VERSION
+}
+
+/// The expiry by which the state machine judges the files of the subvolume `id`.
+pub(crate) fn of_files_in(state: &CoreState, id: SubvolumeId) -> Option<Expiry> {
+    let expiry = state.subvolumes().policy_of(id).expiry?;
+    if expiry != Expiry::Never || is_conservative(state) {
+        return Some(expiry);
+    }
+    // The logs of earlier feature versions expire files by the shortest rule below an exemption.
+    let lineage = state.subvolumes().lineage(id);
+    lineage
+        .filter_map(|subvolume| subvolume.policy.expiry)
+        .take_while(|expiry| *expiry != Expiry::Never)
+        .min_by_key(|rule| rule.after_s())
 }
 
 /// Whether `dir`, which has the number `ino`, is an empty directory that its policy removes at `now_ns`.

@@ -366,6 +366,22 @@ fn policy_in_effect_at_the_removal_decides() {
 }
 
 #[test]
+fn exemption_overrides_an_earlier_rule_below_it_from_version_4() {
+    for (version, expired) in [(LIFECYCLE_VERSION, 1), (CONSERVATIVE_EXPIRY_VERSION, 0)] {
+        let mut scratch = ScratchFixture::at_version(version);
+        let (ruled, ruled_id) = scratch.nest("ruled");
+        let (own, own_id) = scratch.nest("own");
+        scratch.change(ruled_id, Change::SetRule(AGE_S as u32));
+        scratch.set_expiry(own_id, after_age());
+        scratch.set_expiry(scratch.id, Some(Expiry::Never));
+        let files = [ruled, own].map(|dir| scratch.publish(dir, "f", &[]));
+        scratch.wait(AGE_S);
+        assert_eq!(scratch.expire(&files[..1], &[]), expired);
+        assert_eq!(scratch.expire(&files[1..], &[]), 1);
+    }
+}
+
+#[test]
 fn all_names_of_a_file_expire_in_one_period() {
     let mut scratch = ScratchFixture::new();
     let root = scratch.root;

@@ -211,6 +211,32 @@ async fn refused_lifecycle_rules_change_nothing_and_reveal_nothing() {
 }
 
 #[tokio::test]
+async fn exemption_suspends_the_rules_below_it() {
+    let fixture = BucketFixture::start().await;
+    let mut key = fixture.key(scope("/data"));
+    let wanted = [("logs/", 5)];
+    key.put(&wanted).await.expect("allowed");
+    let set_expiry = |value| v1::SetPolicyRequest {
+        subvolume: fixture.subvolume_ids()[0],
+        expire_after_s: Some(v1::SettingUpdate { value }),
+        ..Default::default()
+    };
+    let exempted = fixture
+        .cluster
+        .admin()
+        .set_policy(set_expiry(Some(0)))
+        .await;
+    exempted.expect("exempts the bucket");
+    assert_eq!(key.get().await, Ok(rules(&[])));
+    assert_eq!(key.refusal(&wanted).await, ErrorCode::PermissionDenied);
+
+    let cleared = fixture.cluster.admin().set_policy(set_expiry(None)).await;
+    cleared.expect("ends the exemption");
+    assert_eq!(key.get().await, Ok(rules(&wanted)));
+    fixture.cluster.stop().await;
+}
+
+#[tokio::test]
 async fn rules_of_a_bucket_that_was_moved_into_another_can_be_removed() {
     let mut fixture = BucketFixture::start().await;
     let mut key = fixture.key(scope("/"));

@@ -126,8 +126,11 @@ impl PolicyEdit {
     fn preview_request(&self) -> Option<PreviewPolicyRequest> {
         let expiry = self.after.expiry.or(self.inherited.expiry);
         let count_moves = self.effective_classes().final_class().is_some();
-        let count_expired = expiry.and_then(Expiry::after_s).is_some();
-        (count_moves || expiry.is_some()).then(|| PreviewPolicyRequest {
+        // The end of an exemption puts the lifecycle rules of nested subvolumes into effect again.
+        let ends_exemption =
+            self.before.expiry == Some(Expiry::Never) && expiry != Some(Expiry::Never);
+        let count_expired = ends_exemption || expiry.and_then(Expiry::after_s).is_some();
+        (count_moves || count_expired || expiry.is_some()).then(|| PreviewPolicyRequest {
             ino: self.dir.0,
             policy: Some(self.after.into()),
             count_moves,

@@ -1,5 +1,7 @@
 //! Buckets: the top-level directories whose names S3 allows.
 
+use std::collections::BTreeMap;
+
 use dfs_client::{Attr, Client, ErrorCode, FileKind, ListDepth, ListQuery};
 use dfs_types::InodeId;
 use s3s::{
@@ -213,20 +215,44 @@ pub(crate) async fn delete_bucket(
             ancestors.push(entry.attr.ino);
         }
     }
-    // Any other key cannot remove the bucket itself, and would leave it without its rules.
-    let may_remove_rules = client
-        .options()
-        .credentials
-        .credential()
-        .scope
-        .is_unrestricted();
+    let mut policies = BTreeMap::new();
+    if may_remove_rules(client) {
+        let response = lifecycle::read_policies(client, bucket).await?;
+        if response.has_lasting_subvolume {
+            let message = "cannot delete the bucket: it is or contains a subvolume that an \
+                           administrator uses; see `dfsctl subvolume list`";
+            return Err(reject(S3ErrorCode::AccessDenied, message));
+        }
+        policies = response.rules.unwrap_or_default().after_s;
+    }
+    let removed = remove_directories(client, bucket, removals).await;
+    // The rules must go before their directories can, and another client may have written an object since the
+    // listing. The attribute that describes the rules is still on the bucket.
+    if removed.is_err() && !policies.is_empty() {
+        lifecycle::replace_policies(client, bucket, policies).await?;
+    }
+    removed.map(|()| S3Response::new(DeleteBucketOutput::default()))
+}
+
+/// Whether DeleteBucket may remove lifecycle rules. A restricted key could then fail to remove the bucket itself.
+fn may_remove_rules(client: &Client) -> bool {
+    let scope = client.options().credentials.credential().scope;
+    scope.is_unrestricted()
+}
+
+/// Removes the directories of `bucket`, which `removals` lists by parent and name, outermost first.
+async fn remove_directories(
+    client: &Client,
+    bucket: &str,
+    removals: Vec<(InodeId, Vec<u8>)>,
+) -> Result<()> {
     for (parent, name) in removals.into_iter().rev() {
         let mut removed = client.rmdir(parent, &name).await;
         // The root of a subvolume cannot be removed, but the subvolume of a lifecycle rule ends with the rule.
-        if may_remove_rules
+        if may_remove_rules(client)
             && matches!(&removed, Err(error) if error.code() == ErrorCode::NotPermitted)
         {
-            lifecycle::remove_rules(client, bucket).await?;
+            lifecycle::replace_policies(client, bucket, BTreeMap::new()).await?;
             removed = client.rmdir(parent, &name).await;
         }
         match removed {
@@ -237,7 +263,7 @@ pub(crate) async fn delete_bucket(
             result => ignore(result, ErrorCode::NotFound)?,
         }
     }
-    Ok(S3Response::new(DeleteBucketOutput::default()))
+    Ok(())
 }
 
 fn not_empty(entry: &[u8]) -> GatewayError {

@@ -245,11 +245,7 @@ pub(crate) async fn get_bucket_lifecycle_configuration(
 ) -> Result<S3Response<GetBucketLifecycleConfigurationOutput>> {
     let bucket = request.input.bucket;
     let (_, stored) = look_up(client, &bucket).await?;
-    let query = v1::BucketLifecycleRequest {
-        bucket,
-        replacement: None,
-    };
-    let response = AdminClient::new(client).send(query).await?;
+    let response = read_policies(client, &bucket).await?;
     let policies = response.rules.unwrap_or_default().after_s;
     // A mount can write anything to the attribute.
     let mut rules: Vec<ExpirationRule> =
@@ -310,23 +306,30 @@ pub(crate) async fn delete_bucket_lifecycle(
     client: &Client,
     request: S3Request<DeleteBucketLifecycleInput>,
 ) -> Result<S3Response<DeleteBucketLifecycleOutput>> {
-    remove_rules(client, &request.input.bucket).await?;
-    Ok(S3Response::new(DeleteBucketLifecycleOutput::default()))
-}
-
-/// Removes all rules of a bucket, and the subvolumes that exist only for them.
-pub(crate) async fn remove_rules(client: &Client, bucket: &str) -> Result<()> {
+    let bucket = &request.input.bucket;
     let (ino, stored) = look_up(client, bucket).await?;
     replace_policies(client, bucket, BTreeMap::new()).await?;
     if stored.is_some() {
         let removed = client.removexattr(ino, LIFECYCLE_XATTR).await;
         ignore(removed, ErrorCode::NoAttribute)?;
     }
-    Ok(())
+    Ok(S3Response::new(DeleteBucketLifecycleOutput::default()))
+}
+
+/// Asks the leader for the policies that the rules of a bucket have set.
+pub(crate) async fn read_policies(
+    client: &Client,
+    bucket: &str,
+) -> Result<v1::BucketLifecycleResponse> {
+    let query = v1::BucketLifecycleRequest {
+        bucket: bucket.to_owned(),
+        replacement: None,
+    };
+    Ok(AdminClient::new(client).send(query).await?)
 }
 
 /// Repeats the request to the leader until the bucket has exactly the policies `after_s`.
-async fn replace_policies(
+pub(crate) async fn replace_policies(
     client: &Client,
     bucket: &str,
     after_s: BTreeMap<String, u32>,

@@ -103,6 +103,25 @@ def test_lifecycle_rules_follow_administrators_and_renames(bucket):
     assert [is_subvolume(bucket, name) for name in ["cleared", "overridden", "moved"]] == [False, True, False]
 
 
+def test_exemption_suspends_earlier_rules_below_it(bucket):
+    put_rules(bucket, rule("logs", "logs/", 1))
+    dfsctl("policy", "set", bucket.path, "--expire-after", "off")
+    assert "Expiration" not in bucket.put_object(Key="logs/f", Body=b"x")
+    with fails_with("NoSuchLifecycleConfiguration"):
+        rules_of(bucket)
+    dfsctl("policy", "clear", bucket.path, "--expire-after")
+    assert rules_of(bucket) == [rule("logs", "logs/", 1)]
+
+
+def test_failed_delete_bucket_keeps_the_rules(bucket):
+    rules = [rule("all", "", 30), rule("logs", "logs/", 1)]
+    put_rules(bucket, *rules)
+    dfsctl("policy", "set", bucket.path / "logs", "--trash-retention", "7d", "--yes")
+    with fails_with("AccessDenied"):
+        bucket.delete_bucket()
+    assert rules_of(bucket) == rules
+
+
 def test_aws_cli_and_mc_manage_lifecycle_rules_and_delete_their_bucket(bucket):
     configuration = json.dumps({"Rules": [rule("all", "", 30)]})
     script = f"""

@@ -6,10 +6,7 @@
 use std::num::NonZeroU32;
 
 use dfs_proto::v1;
-use dfs_types::{
-    ErrorCode, InodeId, SubvolumeId,
-    subvolume::{Expiry, Quota, SnapshotSchedule, SubvolumePolicy},
-};
+use dfs_types::{ErrorCode, InodeId, SubvolumeId, subvolume::Expiry};
 
 use super::subvolume_change;
 use crate::{
@@ -62,12 +59,7 @@ fn clear(state: &mut CoreState, id: SubvolumeId) {
     if matches!(policy.expiry, Some(Expiry::Rule(_))) {
         policy.expiry = None;
     }
-    let is_unused = current.rule_bucket.is_some()
-        && policy == SubvolumePolicy::default()
-        && current.quota == Quota::default()
-        && current.schedule == SnapshotSchedule::default()
-        && !state.subvolumes().has_snapshots(id)
-        && !state.mirrors().contains(current.root);
+    let is_unused = subvolume::exists_only_for_rule(state, current);
     if current.rule_bucket == Some(current.root) && state.subvolumes().has_rule_child(id) {
         // The subvolume of a bucket keeps those of its rules apart from the subvolumes of other tenants.
         subvolume_change::set_policy(state, id, policy);

@@ -9,7 +9,10 @@
 
 use std::collections::BTreeSet;
 
-use dfs_types::{InodeId, SubvolumeId, subvolume::Usage};
+use dfs_types::{
+    InodeId, SubvolumeId,
+    subvolume::{Expiry, Quota, SnapshotSchedule, SubvolumePolicy, Usage},
+};
 
 use super::{dentry, inode, path};
 use crate::{
@@ -151,6 +154,20 @@ pub(crate) fn check_tree_removal(
         }),
         None => Ok(()),
     }
+}
+
+/// Whether an S3 lifecycle rule has created `subvolume`, and no administrator has used it for anything else.
+pub(crate) fn exists_only_for_rule(state: &CoreState, subvolume: &Subvolume) -> bool {
+    let other_settings = SubvolumePolicy {
+        expiry: (subvolume.policy.expiry).filter(|expiry| !matches!(expiry, Expiry::Rule(_))),
+        ..subvolume.policy
+    };
+    subvolume.rule_bucket.is_some()
+        && other_settings == SubvolumePolicy::default()
+        && subvolume.quota == Quota::default()
+        && subvolume.schedule == SnapshotSchedule::default()
+        && !state.subvolumes().has_snapshots(subvolume.id)
+        && !state.mirrors().contains(subvolume.root)
 }
 
 pub(crate) fn check_converted(state: &CoreState, subvolume: &Subvolume) -> Result<(), ApplyError> {

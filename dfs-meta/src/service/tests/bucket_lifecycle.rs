@@ -216,6 +216,7 @@ async fn exemption_suspends_the_rules_below_it() {
     let mut key = fixture.key(scope("/data"));
     let wanted = [("logs/", 5)];
     key.put(&wanted).await.expect("allowed");
+    assert!(!key.send(None).await.expect("reads").has_lasting_subvolume);
     let set_expiry = |value| v1::SetPolicyRequest {
         subvolume: fixture.subvolume_ids()[0],
         expire_after_s: Some(v1::SettingUpdate { value }),
@@ -227,6 +228,7 @@ async fn exemption_suspends_the_rules_below_it() {
         .set_policy(set_expiry(Some(0)))
         .await;
     exempted.expect("exempts the bucket");
+    assert!(key.send(None).await.expect("reads").has_lasting_subvolume);
     assert_eq!(key.get().await, Ok(rules(&[])));
     assert_eq!(key.refusal(&wanted).await, ErrorCode::PermissionDenied);
 

@@ -21,6 +21,7 @@ use crate::format::{
     bytes, describe_restored_state, format_duration_ms, format_utc, pluralize, pluralize_with_verb,
 };
 use crate::mirror::{MirrorSide, MirrorState, MirrorView};
+use crate::subvolume::SubvolumeView;
 
 /// Percentage of free space or inodes below which a disk is low. The rest is needed for repairs
 /// after the loss of another node.
@@ -178,6 +179,8 @@ pub enum CheckCode {
     ConnectionLimitReached,
     /// A metadata restore has not been finished.
     RestoreUnfinished,
+    /// Expiry waits for a confirmation, after a promotion or a metadata restore.
+    ExpirySuspended,
     /// The certificate of a node or of a client with a session is not being renewed.
     CertificateExpiring,
     /// The certificate authority is about to expire.
@@ -243,6 +246,7 @@ impl CheckCode {
             | Self::LeaseLimitReached
             | Self::ConnectionLimitReached
             | Self::RestoreUnfinished
+            | Self::ExpirySuspended
             | Self::CertificateExpiring
             | Self::AuthorityExpiring => HealthLevel::Warn,
         }
@@ -323,6 +327,7 @@ pub fn evaluate(
             check_backups(&mut checks, status);
             check_mirrors(&mut checks, status);
             check_repositories(&mut checks, status);
+            check_expiry(&mut checks, status);
             check_clients(&mut checks, status);
             check_session_limits(&mut checks, status);
             check_lease_limit(&mut checks, status);
@@ -837,6 +842,18 @@ fn check_backups(checks: &mut CheckList, status: &ClusterStatusResponse) {
             "check `systemctl status dfs-meta-backup`, or run `dfsctl meta backup FILE`; to do \
              without backups, run `dfsctl meta release-backups`",
         );
+    }
+}
+
+fn check_expiry(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    for info in &status.suspended_expiry {
+        let subvolume = SubvolumeView::from(info.clone());
+        if let Some(next_step) = subvolume.expiry_confirmation() {
+            let path = subvolume.path.to_string();
+            let message =
+                format!("expiry in {path} is suspended after a promotion or a metadata restore");
+            checks.add(CheckCode::ExpirySuspended, &path, message, next_step);
+        }
     }
 }
 

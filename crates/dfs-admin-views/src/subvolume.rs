@@ -7,6 +7,7 @@ use dfs_types::{
     ErrorCode, FileKind, InodeId,
     class::ClassPolicy,
     subvolume::{Expiry, SubvolumePolicy},
+    units::HumanDuration,
 };
 use serde::{Serialize, Serializer};
 use serde_json::json;
@@ -93,6 +94,8 @@ pub struct SubvolumeView {
     /// The expiry in effect; `None` if neither it nor an enclosing subvolume sets one.
     #[serde(skip)]
     pub effective_expiry: Option<Expiry>,
+    /// Whether expiry waits for a confirmation, after a promotion or a restore of the metadata.
+    pub expiry_suspended: bool,
 }
 
 fn serialize_policy<S: Serializer>(policy: &SubvolumePolicy, out: S) -> Result<S::Ok, S::Error> {
@@ -148,6 +151,7 @@ impl From<v1::SubvolumeInfo> for SubvolumeView {
             effective_erasure: info.effective_erasure.into(),
             effective_classes: class::policy_of(info.effective_classes),
             effective_expiry: combined.expiry,
+            expiry_suspended: info.expiry_suspended,
             effective_trash_retention: Duration::from_nanos(retention_ns),
         }
     }
@@ -160,6 +164,19 @@ impl SubvolumeView {
         self.mirrors
             .iter()
             .find(|mirror| mirror.destination.is_none())
+    }
+
+    /// Tells how to end the suspension of expiry; `None` if it is not suspended.
+    #[must_use]
+    pub fn expiry_confirmation(&self) -> Option<String> {
+        let after_s = self.effective_expiry?.after_s()?;
+        self.expiry_suspended.then(|| {
+            format!(
+                "run `dfsctl policy set {} --expire-after {}`, which shows the files that are due and asks",
+                self.path,
+                HumanDuration(Duration::from_secs(after_s.into()))
+            )
+        })
     }
 
     /// Whether `usage` is above one of the limits of the quota.

@@ -153,7 +153,8 @@ impl StreamSource for SnapshotReader<'_> {
                 .call(Route::Leader, Retry::UntilDeadline, operation, request)
                 .await?;
             self.client.storage().update_from_wire(response.nodes)?;
-            let page = response.page.ok_or(Error::MissingField { field: "page" })?;
+            let mut page = response.page.ok_or(Error::MissingField { field: "page" })?;
+            page.exemptions = response.exemptions;
             let next = (!page.is_last).then(|| page.cursor.clone());
             Ok(Some((page, next)))
         })
@@ -341,6 +342,8 @@ pub struct StreamPlan {
     pub rate_limit: Option<NonZeroU64>,
     /// Whether data that the source has lost is sent as such. Otherwise it fails the transfer.
     pub skips_lost_data: bool,
+    /// Whether the exemptions from expiry are sent. A target of an earlier release would refuse them.
+    pub sends_exemptions: bool,
 }
 
 /// What the target has applied.
@@ -516,6 +519,9 @@ impl<'a> StreamSender<'a> {
                 count += 1;
                 // Not only for the page that has met the outage: later ones may clone its lost ranges.
                 page.allows_unlisted_files &= !source.has_met_outage();
+                if !self.plan.sends_exemptions {
+                    page.page.exemptions = None;
+                }
                 on_page(
                     self.apply_page(page, cursor)
                         .await

@@ -97,6 +97,7 @@ impl<'a> TargetSite<'a> {
                 },
                 rate_limit,
                 skips_lost_data: state.accepts_lost_data,
+                sends_exemptions: state.accepts_exemptions,
             };
             let transfer = state.target.clone().and_then(|target| target.transfer);
             let transfer = transfer.filter(|transfer| {

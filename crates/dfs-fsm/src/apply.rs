@@ -26,8 +26,8 @@ use crate::{
     kv::catch_overrun,
     operations::{
         admin, attr, backup, batch, chunks, cluster, commit, compact, entries, erasure, expiry,
-        garbage, mirror, mirror_target, node, references, rename, safe_mode, subvolume_change,
-        trash,
+        garbage, mirror, mirror_target, node, references, rename, restore, safe_mode,
+        subvolume_change, trash,
     },
     query::{
         access::{AccessChecker, ReachCache},
@@ -288,7 +288,7 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
         Command::FinishBackupHoldS(hold_s) => state.backups_mut().finish(now_ns, *hold_s),
         Command::ReleaseBackups(_) => state.backups_mut().release(now_ns),
         Command::ExpireBackups(_) => backup::expire(state, now_ns)?,
-        Command::FinishRestore(_) => return state.cluster_mut().finish_restore(),
+        Command::FinishRestore(_) => return restore::finish(state),
         Command::EnterSafeMode(reason) => safe_mode::enter(state, now_ns, reason),
         Command::ReportTimelineConflict(evidence) => {
             safe_mode::report_conflict(state, now_ns, evidence)
@@ -474,6 +474,7 @@ fn cost(state: &CoreState, command: &Command) -> u64 {
                     | SubvolumeChange::Remove(_)
                     | SubvolumeChange::CreateForRule(_)
                     | SubvolumeChange::SetRule(0)
+                    | SubvolumeChange::SetPolicyAndResumeExpiry(_)
                     | SubvolumeChange::Reclaim(_),
                 ),
             ..

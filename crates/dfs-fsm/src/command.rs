@@ -90,6 +90,10 @@ pub(crate) const MIRROR_ISOLATION_VERSION: u32 = 4;
 /// The feature version from which the record of a chunk says whether a storage node has confirmed it.
 pub(crate) const UNCONFIRMED_CHUNKS_VERSION: u32 = 4;
 
+/// The feature version from which the target of a mirror records exemptions from expiry, and a promotion or a
+/// restore of the metadata suspends expiry.
+pub(crate) const EXPIRY_FAILOVER_VERSION: u32 = 4;
+
 /// Like [`feature_version_of`], for a change of a mirror or backup. A node of an earlier release would
 /// ignore the new fields, and so derive another state.
 #[must_use]
@@ -124,6 +128,9 @@ pub fn feature_version_of(op: &Op) -> u32 {
         Op::Unlink(op) if op.expected_ino != 0 => 3,
         Op::ClaimDirectories(_) => 3,
         Op::Receive(request) if request.allows_unlisted_files => MIRROR_ISOLATION_VERSION,
+        Op::Receive(v1::Receive {
+            page: Some(page), ..
+        }) if page.exemptions.is_some() => EXPIRY_FAILOVER_VERSION,
         Op::Receive(v1::Receive {
             page: Some(page), ..
         }) if page.records.iter().any(is_lost_range) => RESCUE_VERSION,

@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub(crate) mod dentry;
 pub(crate) mod depth;
 pub(crate) mod diff;
+pub(crate) mod exemptions;
 pub(crate) mod expiry;
 pub(crate) mod extent;
 pub(crate) mod history;

@@ -365,6 +365,7 @@ fn active_policy(metadata: &MetaState, id: SubvolumeId) -> Option<Expiry> {
     let is_active = expiry.after_s().is_some()
         && metadata.chunks().may_collect_garbage()
         && !subvolume.is_converting()
+        && !namespace.subvolumes().is_expiry_suspended(id)
         && namespace.mirror_target(subvolume).is_none();
     is_active.then_some(expiry)
 }

@@ -38,6 +38,8 @@ const USERS_MAX: usize = 1000;
 
 /// Maximum number of overdue mirrors in the status.
 const OVERDUE_MIRRORS_MAX: usize = 100;
+/// Maximum number of subvolumes with suspended expiry in the status.
+const SUSPENDED_EXPIRY_MAX: usize = 100;
 /// Maximum number of clients with an unhealthy log that the status lists.
 const UNHEALTHY_CLIENTS_MAX: usize = 100;
 
@@ -120,6 +122,16 @@ pub(super) async fn handle_cluster_status(
         .take(OVERDUE_MIRRORS_MAX)
         .map(|subvolume| super::subvolumes::subvolume_to_wire(&leader, &state, subvolume))
         .collect();
+    let subvolumes = state.namespace().subvolumes();
+    let suspended_expiry = subvolumes
+        .iter()
+        .filter(|subvolume| {
+            subvolumes.is_expiry_suspended(subvolume.id)
+                && !subvolumes.is_expiry_suspended(subvolume.parent)
+        })
+        .take(SUSPENDED_EXPIRY_MAX)
+        .map(|subvolume| super::subvolumes::subvolume_to_wire(&leader, &state, subvolume))
+        .collect();
     let unhealthy_sessions = state
         .cluster()
         .sessions()
@@ -130,6 +142,7 @@ pub(super) async fn handle_cluster_status(
         unhealthy_clients: super::security::clients_to_wire(&leader, unhealthy_sessions),
         out_of_space,
         overdue_mirrors,
+        suspended_expiry,
         metadata_out_of_space: service
             .raft
             .member_admin()

@@ -54,7 +54,14 @@ pub(super) async fn handle_read_stream(
             .chunks
             .iter()
             .flat_map(|chunk| chunk.replicas.iter().copied());
+        let mut exemptions = None;
+        if page.message.is_last {
+            exemptions = state
+                .namespace()
+                .expiry_exemptions(SnapshotId(request.snapshot));
+        }
         Ok(v1::ReadStreamResponse {
+            exemptions,
             nodes: addresses(state, holders).iter().map(Into::into).collect(),
             page: Some(v1::StreamPage {
                 chunks: page.chunks.iter().map(Into::into).collect(),

@@ -191,6 +191,9 @@ pub(super) async fn handle_set_policy(
         find_subvolume(&state, id)?;
     }
     PolicyChange::of_subvolume(&state, id, |own| *own = edited(*own)).check(&leader, &state)?;
+    // A suspension also shows that the feature version has the command that ends it.
+    let resumes_expiry =
+        request.resumes_expiry && state.namespace().subvolumes().is_expiry_suspended(id);
     drop(state);
     let response = match classes {
         Some(classes) if id == SubvolumeId::NONE => {
@@ -198,7 +201,14 @@ pub(super) async fn handle_set_policy(
             v1::UpdateSubvolumeResponse::default()
         }
         _ => {
-            let derive = |current: &Subvolume| Change::SetPolicy(edited(current.policy).into());
+            let derive = |current: &Subvolume| {
+                let policy = edited(current.policy).into();
+                if resumes_expiry {
+                    Change::SetPolicyAndResumeExpiry(policy)
+                } else {
+                    Change::SetPolicy(policy)
+                }
+            };
             update(service, caller, id, derive, describe_policy).await?
         }
     };
@@ -383,6 +393,7 @@ pub(super) fn subvolume_to_wire(
         schedule: Some(subvolume.schedule.into()),
         snapshots: state.namespace().snapshots(id).count() as u64,
         mirror: state.namespace().mirror_status(subvolume, leader.now_ns()),
+        expiry_suspended: state.namespace().subvolumes().is_expiry_suspended(id),
         converting: subvolume.is_converting(),
         conversion_blocked: blocker
             .filter(|_| subvolume.is_converting())

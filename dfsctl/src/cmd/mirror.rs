@@ -700,6 +700,7 @@ async fn promote(out: Output, dfs: &Connection, args: &PromoteArgs) -> Result<()
     revoke_senders(dfs, &info).await?;
     finish_promotion(dfs, SubvolumeId(info.id)).await?;
     spinner.finish_and_clear();
+    warn_of_suspended_expiry(out, dfs).await?;
     if let Some(name) = &args.snapshot {
         let restore = super::snapshot::RestoreArgs {
             path: args.directory.path.clone(),
@@ -729,6 +730,20 @@ async fn promote(out: Output, dfs: &Connection, args: &PromoteArgs) -> Result<()
                 info.path,
                 escape(&complete.name)
             ));
+        }
+    }
+    Ok(())
+}
+
+/// Names the directories in which expiry waits for a confirmation.
+pub(super) async fn warn_of_suspended_expiry(
+    out: Output,
+    dfs: &Connection,
+) -> Result<(), CliError> {
+    for info in dfs.admin().cluster_status().await?.suspended_expiry {
+        let info = SubvolumeView::from(info);
+        if let Some(next_step) = info.expiry_confirmation() {
+            out.warn(format!("expiry in {} is suspended; {next_step}", info.path));
         }
     }
     Ok(())

@@ -217,6 +217,7 @@ async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliErr
     let path = cluster_path(&args.path)?;
     let given = args.settings()?;
     let edit = PolicyEdit::new(dfs, &path, |current| given.inheriting(current)).await?;
+    let edit = edit.confirming_expiry(given.expiry);
     check_cold_after(given.classes, edit.effective_classes(), &edit.to_string())?;
     // The leader checks the policy first, so that a refusal does not leave a new subvolume behind.
     let mut erasure = None;
@@ -264,6 +265,8 @@ pub(super) async fn confirm_removal(
     info: &SubvolumeView,
 ) -> Result<(), CliError> {
     let edit = PolicyEdit::new(dfs, path, |_| SubvolumePolicy::default()).await?;
+    // A suspension of expiry ends with its subvolume.
+    let edit = edit.confirming_expiry(Some(Expiry::Never));
     let erasure = edit.preview_erasure_change(dfs).await?;
     let lifecycle = edit.check_lifecycle(out, dfs).await?;
     edit.confirm_previews(out, erasure.as_ref(), lifecycle.as_ref())

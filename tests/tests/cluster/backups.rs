@@ -18,7 +18,7 @@ use crate::{
     dev::{http_status, split_url},
     mirrors::{
         KIB, MIB, Site, change_sample_tree, create_sample_tree, ensure_transfers_are_incremental,
-        overwrite, with_faults,
+        expiry_of, overwrite, with_faults,
     },
     snapshots::{column, describe_tree, dfsctl, dfsctl_json, ensure_rejected, ensure_tree, run},
 };
@@ -1285,4 +1285,28 @@ fn commands_of_the_disaster_recovery_page_work() -> Result<()> {
     ensure!(fs::read(second.data().join("../tmp/2026/december"))? == b"balance\n");
     first.finish()?;
     second.finish()
+}
+
+#[test]
+fn restore_keeps_exemptions_from_expiry() -> Result<()> {
+    let site = Site::start(Cluster::builder())?;
+    let cluster = site.cluster();
+    let repository = TestRepository::new()?;
+    fs::create_dir_all(site.data().join("team/keep"))?;
+    dfsctl(cluster, 0, "policy set /data/team/keep --expire-after off")?;
+    repository.create(&site)?;
+
+    dfsctl(cluster, 0, "mkdir /scratch")?;
+    dfsctl(cluster, 0, "policy set /scratch --expire-after 1d")?;
+    for options in ["--to /scratch/whole", "--only team --to /scratch/part"] {
+        dfsctl(cluster, 0, &repository.restore_line(options))?;
+    }
+    for path in ["/scratch/whole/team/keep", "/scratch/part/keep"] {
+        ensure!(expiry_of(&site, path)? == (Some(0), false));
+    }
+    // The confirmation leaves the time inherited.
+    ensure!(expiry_of(&site, "/scratch/whole")? == (None, true));
+    dfsctl(cluster, 0, "policy set /scratch/whole --expire-after 1d")?;
+    ensure!(expiry_of(&site, "/scratch/whole")? == (None, false));
+    site.finish()
 }

@@ -655,6 +655,66 @@ fn failback_keeps_nested_subvolumes_and_their_quotas() -> Result<()> {
     secondary.finish()
 }
 
+/// Returns the expiry in seconds that `path` sets itself, and whether expiry is suspended there.
+pub(crate) fn expiry_of(site: &Site, path: &str) -> Result<(Option<u64>, bool)> {
+    let list = dfsctl_json(&site.cluster, "subvolume list")?;
+    let mut subvolumes = list.as_array().context("an array")?.iter();
+    let found = subvolumes.find(|subvolume| subvolume["path"] == path);
+    let found = found.with_context(|| format!("{path} is not a subvolume"))?;
+    Ok((
+        found["policy"]["expire_after_s"].as_u64(),
+        found["expiry_suspended"] == true,
+    ))
+}
+
+#[test]
+fn failover_keeps_exemptions_and_suspends_expiry() -> Result<()> {
+    let [primary, secondary] = mirrored(Cluster::builder)?;
+    run(
+        &primary.data(),
+        "mkdir keep; echo f > keep/f; echo old > old",
+    )?;
+    primary.sync()?;
+    // No file changes between the two transfers.
+    dfsctl(
+        &primary.cluster,
+        0,
+        "policy set /data/keep --expire-after off",
+    )?;
+    dfsctl(&primary.cluster, 0, "policy set /data --expire-after 1d")?;
+    primary.sync()?;
+    let confirmation = "policy set /data --expire-after 1s";
+    dfsctl(&secondary.cluster, 0, confirmation)?;
+
+    let promotion = dfsctl(&secondary.cluster, 0, "mirror promote /data")?;
+    ensure!(promotion.stderr.contains(confirmation), "{promotion:?}");
+    ensure!(expiry_of(&secondary, "/data")? == (Some(1), true));
+    ensure!(expiry_of(&secondary, "/data/keep")? == (Some(0), false));
+    dfsctl(&secondary.cluster, 0, &format!("{confirmation} --yes"))?;
+    wait::until("the old file has expired", || {
+        files::names(&secondary.data()).is_ok_and(|names| names == ["keep"])
+    })?;
+
+    run(&secondary.data(), "mkdir new")?;
+    dfsctl(
+        &secondary.cluster,
+        0,
+        "policy set /data/new --expire-after off",
+    )?;
+    secondary.mirror_to(&primary, "mirror reverse /data --yes", "")?;
+    secondary.sync()?;
+    dfsctl(&primary.cluster, 0, "mirror promote /data")?;
+    for path in ["/data/keep", "/data/new"] {
+        ensure!(expiry_of(&primary, path)? == (Some(0), false));
+    }
+    ensure!(fs::read(primary.data().join("keep/f"))? == b"f\n");
+    ensure!(expiry_of(&primary, "/data")? == (Some(86_400), true));
+    dfsctl(&primary.cluster, 0, "policy set /data --expire-after 1d")?;
+    ensure!(expiry_of(&primary, "/data")? == (Some(86_400), false));
+    primary.finish()?;
+    secondary.finish()
+}
+
 #[test]
 fn user_cannot_shed_a_quota_in_a_failback() -> Result<()> {
     let [primary, secondary] = mirrored(Cluster::builder)?;

@@ -302,6 +302,20 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
                 ..v1::SubvolumeInfo::default()
             }];
         }),
+        (Code::ExpirySuspended, "/data", |r| {
+            r.status.suspended_expiry = vec![v1::SubvolumeInfo {
+                path: "/data".into(),
+                combined_policy: Some(v1::SubvolumePolicy {
+                    expiry: Some(v1::Expiry {
+                        after_s: 60,
+                        is_rule: false,
+                    }),
+                    ..v1::SubvolumePolicy::default()
+                }),
+                expiry_suspended: true,
+                ..v1::SubvolumeInfo::default()
+            }];
+        }),
         (Code::MirrorIncomplete, "/data", |r| {
             r.status.overdue_mirrors = with_backup(|mirror| {
                 mirror.condition.get_or_insert_default().damage = "/data/f".into();

@@ -204,6 +204,10 @@ impl<'a> BackupWriter<'a> {
         }
         self.checkpoint.cursor = packed.page.cursor.clone();
         self.checkpoint.is_complete = packed.page.is_last;
+        if let Some(exemptions) = &packed.page.exemptions {
+            let backup = self.checkpoint.backup.get_or_insert_default();
+            backup.exempt_paths.clone_from(&exemptions.paths);
+        }
         self.save_if_due().await
     }
 

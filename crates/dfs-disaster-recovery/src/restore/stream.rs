@@ -56,6 +56,21 @@ impl<'a> BackupReader<'a> {
             no_damage: DamagedBlobs::default(),
         }
     }
+
+    /// Returns the exemptions within the selected tree, with the paths that they have in the stream.
+    fn exemptions(&self) -> v1::ExpiryExemptions {
+        let paths = self.backup.exempt_paths.iter().filter_map(|path| {
+            if self.path.is_empty() {
+                return Some(path.clone());
+            }
+            let below = path.strip_prefix(self.path)?;
+            (below.is_empty() || below.starts_with(b"/"))
+                .then(|| Bytes::from([PART_NAME.as_bytes(), below].concat()))
+        });
+        v1::ExpiryExemptions {
+            paths: paths.collect(),
+        }
+    }
 }
 
 impl StreamSource for BackupReader<'_> {
@@ -100,7 +115,8 @@ impl StreamSource for BackupReader<'_> {
                     while !builder.is_full(records_max) {
                         builder.step().await?;
                     }
-                    let page = builder.take_page();
+                    let mut page = builder.take_page();
+                    page.exemptions = page.is_last.then(|| self.exemptions());
                     let next = (!page.is_last).then_some(builder);
                     Ok(Some((page, next)))
                 },

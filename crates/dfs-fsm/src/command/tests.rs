@@ -286,6 +286,10 @@ fn subvolume_changes() -> Vec<v1::LogSubvolume> {
             }),
         ),
         v1::LogSubvolume::new(id, Change::SetRule(0)),
+        v1::LogSubvolume::new(
+            id,
+            Change::SetPolicyAndResumeExpiry(v1::SubvolumePolicy::default()),
+        ),
     ];
     let periods = [
         None,

@@ -71,7 +71,9 @@ pub fn validate(command: &Command) -> Result<(), RpcError> {
             }
         }
         Command::Subvolume(change) => match known(change.change.as_ref(), "subvolume change")? {
-            Change::SetPolicy(policy) => _ = SubvolumePolicy::try_from(policy.clone())?,
+            Change::SetPolicy(policy) | Change::SetPolicyAndResumeExpiry(policy) => {
+                _ = SubvolumePolicy::try_from(policy.clone())?
+            }
             Change::CreateSnapshot(snapshot) => _ = snapshot_period(snapshot.period)?,
             _ => {}
         },

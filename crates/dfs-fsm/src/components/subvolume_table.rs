@@ -4,7 +4,7 @@ use std::{iter, ops::Range, sync::Arc};
 
 use dfs_types::{
     InodeId, SnapshotId, SubvolumeId,
-    subvolume::{Quota, SnapshotSchedule, SubvolumePolicy, Usage},
+    subvolume::{Expiry, Quota, SnapshotSchedule, SubvolumePolicy, Usage},
 };
 use imbl::{OrdMap, OrdSet};
 use prost::Message;
@@ -139,6 +139,41 @@ impl SubvolumeTable {
             .fold(SubvolumePolicy::default(), SubvolumePolicy::inheriting)
     }
 
+    /// Whether files would expire in a subvolume, but wait until an administrator has confirmed that. After a
+    /// promotion or a restore of the metadata, an exemption that protected them may be missing.
+    #[must_use]
+    pub fn is_expiry_suspended(&self, id: SubvolumeId) -> bool {
+        self.get(id).is_some_and(|found| found.is_expiry_suspended) && self.has_expiry(id)
+    }
+
+    fn has_expiry(&self, id: SubvolumeId) -> bool {
+        self.policy_of(id)
+            .expiry
+            .and_then(Expiry::after_s)
+            .is_some()
+    }
+
+    /// Suspends expiry wherever it applies [within](Self::is_within) `outer`. It costs O(subvolumes).
+    pub(crate) fn suspend_expiry(&mut self, outer: SubvolumeId) {
+        for id in self.ids_within(outer) {
+            if self.has_expiry(id) {
+                self.update(id, |subvolume| subvolume.is_expiry_suspended = true);
+            }
+        }
+    }
+
+    /// Undoes [`Self::suspend_expiry`].
+    pub(crate) fn resume_expiry(&mut self, outer: SubvolumeId) {
+        for id in self.ids_within(outer) {
+            self.update(id, |subvolume| subvolume.is_expiry_suspended = false);
+        }
+    }
+
+    fn ids_within(&self, outer: SubvolumeId) -> Vec<SubvolumeId> {
+        let ids = self.iter().map(|subvolume| subvolume.id);
+        ids.filter(|id| self.is_within(*id, outer)).collect()
+    }
+
     /// The former id and the present one of every subvolume that was removed from another.
     pub(crate) fn removed(&self) -> impl Iterator<Item = (SubvolumeId, SubvolumeId)> {
         let removed = self.removed.iter();
@@ -188,6 +223,10 @@ impl SubvolumeTable {
             schedule: SnapshotSchedule::default(),
             rule_bucket: None,
             is_converting: true,
+            // Otherwise a tenant's lifecycle rule would end the suspension for its directory.
+            is_expiry_suspended: self
+                .get(parent)
+                .is_some_and(|outer| outer.is_expiry_suspended),
             snapshots_generation: 0,
             snapshots_changed_ns: 0,
         };

@@ -80,9 +80,12 @@ fn expire_file(state: &mut CoreState, now_ns: i64, entry: &v1::LogDentry) -> Opt
 }
 
 /// Returns `None` if the name has been given to another inode, or cannot be changed: it may be in the
-/// target of a mirror, or in a removed tree.
+/// target of a mirror, in a removed tree, or in a subvolume whose expiry is suspended.
 fn resolve(state: &CoreState, entry: &v1::LogDentry) -> Option<(DentryKey, InodeUpdate)> {
     let parent = InodeId(entry.parent);
     let inode = entries::resolve(state, parent, &entry.name).ok()?;
+    if (state.subvolumes()).is_expiry_suspended(subvolume::containing(state, &inode)) {
+        return None;
+    }
     (inode.ino().0 == entry.ino).then(|| (DentryKey::new(parent, &entry.name), inode))
 }

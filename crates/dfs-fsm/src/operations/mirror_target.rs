@@ -29,7 +29,10 @@ use super::{
     subvolume_change, suspension,
 };
 use crate::{
-    command::{ApplyResult, CommandReply, MIRROR_ISOLATION_VERSION, RESCUE_VERSION},
+    command::{
+        ApplyResult, CommandReply, EXPIRY_FAILOVER_VERSION, MIRROR_ISOLATION_VERSION,
+        RESCUE_VERSION,
+    },
     components::optional_snapshot,
     core_state::CoreState,
     error::{ApplyError, MirrorError},
@@ -184,9 +187,20 @@ pub(super) fn advance(state: &mut CoreState, now_ns: i64, root: InodeId) -> Resu
             Ok(())
         });
     }
+    if is_restored && !target.exempt_paths.is_empty() {
+        return TargetUpdate::run(state, now_ns, root, |update| {
+            suspension::exempt_step(update.state, root, &mut update.target);
+            Ok(())
+        });
+    }
     if is_restored {
         let base = target.base;
         state.mirrors_mut().take_target(root);
+        if state.cluster().header().feature_version >= EXPIRY_FAILOVER_VERSION
+            && let Some(id) = inode::rooted_at(state, root).map(|promoted| promoted.id)
+        {
+            state.subvolumes_mut().suspend_expiry(id);
+        }
         drop_unlisted(state, now_ns, base)?;
         return invalidate_view(state, root);
     }
@@ -400,7 +414,12 @@ impl TargetUpdate<'_> {
             return Ok(());
         }
         match transfer.goal {
-            Some(Goal::Receive(snapshot)) => self.publish(snapshot),
+            Some(Goal::Receive(snapshot)) => {
+                if let Some(exemptions) = transfer.exemptions {
+                    self.target.exempt_paths = exemptions.paths;
+                }
+                self.publish(snapshot)
+            }
             // The working tree may have other inodes than the snapshot, so it needs its own copy.
             Some(Goal::RewindTo(snapshot @ 1..)) => self.replace_base(self.token_of(snapshot)),
             Some(Goal::RewindTo(0)) | None => {

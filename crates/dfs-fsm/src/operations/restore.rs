@@ -8,8 +8,13 @@
 //! - The counters for inode, session and node ids jump far ahead, because kernels, clients and data
 //!   directories may still use ids that were assigned later.
 //! - All sessions end, because their clients have made changes that this state lacks.
+//! - Expiry stays suspended until an administrator confirms it, because this state may lack an exemption, or
+//!   have a policy that was cleared since.
+
+use dfs_types::SubvolumeId;
 
 use crate::{
+    command::{ApplyResult, EXPIRY_FAILOVER_VERSION},
     core_state::CoreState,
     records::{EventKind, RestoreInfo},
     update::refcount,
@@ -57,6 +62,18 @@ pub(super) fn begin_timeline(state: &mut CoreState, restored: RestoreInfo, gener
     state
         .cluster_mut()
         .begin_restore(restored, generation * NUMBERS_SKIPPED, NODES_SKIPPED);
+}
+
+/// Applies [`Command::FinishRestore`](crate::Command::FinishRestore).
+///
+/// Nothing expires during a restore, so the suspension can begin at its end. By then, the state from the backup
+/// of an earlier release has the current feature version too.
+pub(crate) fn finish(state: &mut CoreState) -> ApplyResult {
+    let reply = state.cluster_mut().finish_restore()?;
+    if state.cluster().header().feature_version >= EXPIRY_FAILOVER_VERSION {
+        state.subvolumes_mut().suspend_expiry(SubvolumeId::NONE);
+    }
+    Ok(reply)
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use crate::{
     command::{MIRROR_ISOLATION_VERSION, RESCUE_VERSION},
     core_state::CoreState,
     error::{ApplyError, InvalidEdit},
-    query::{dentry, inode, path, replicas, replication},
+    query::{dentry, exemptions, inode, path, replicas, replication},
     records::{DentryKey, GarbageOrigin, Inode, InodeKind, LinkState, Subvolume},
     update::{
         editor::{ContentEditor, CopySource},
@@ -119,6 +119,8 @@ impl<'a> StreamWriter<'a> {
         // A copy, because the page refers to the buffer of a whole request.
         self.transfer.cursor = page.cursor.to_vec().into();
         self.transfer.is_complete = page.is_last;
+        self.transfer.exemptions =
+            (page.exemptions.as_ref()).map(|sent| exemptions::within_limits(&sent.paths));
         Ok(())
     }
 

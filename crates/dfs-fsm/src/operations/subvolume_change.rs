@@ -63,11 +63,10 @@ pub(crate) fn apply(state: &mut CoreState, now_ns: i64, command: &v1::LogSubvolu
             converted(state, id)?;
             state.subvolumes_mut().set_quota(id, quota.into());
         }
-        Change::SetPolicy(ref policy) => {
-            let policy = policy.clone().try_into()?;
-            converted(state, id)?;
-            check_policy(&policy)?;
-            set_policy(state, id, policy);
+        Change::SetPolicy(ref policy) => replace_policy(state, id, policy)?,
+        Change::SetPolicyAndResumeExpiry(ref policy) => {
+            replace_policy(state, id, policy)?;
+            state.subvolumes_mut().resume_expiry(id);
         }
         Change::SetSchedule(schedule) => {
             converted(state, id)?;
@@ -187,6 +186,18 @@ pub(super) fn remove(state: &mut CoreState, id: SubvolumeId) {
     conversion::cancel(state, id);
     state.subvolumes_mut().remove(id);
     state.invalidate_entry(root, SNAPSHOT_DIRECTORY);
+}
+
+fn replace_policy(
+    state: &mut CoreState,
+    id: SubvolumeId,
+    policy: &v1::SubvolumePolicy,
+) -> Result<(), ApplyError> {
+    let policy = policy.clone().try_into()?;
+    converted(state, id)?;
+    check_policy(&policy)?;
+    set_policy(state, id, policy);
+    Ok(())
 }
 
 fn check_policy(policy: &SubvolumePolicy) -> Result<(), ApplyError> {

@@ -2,14 +2,18 @@
 //!
 //! The stream moves and links files without regard to subvolumes, so a target cannot contain any. They are
 //! removed when the directory becomes a target, and the record of the target keeps their settings. A
-//! promotion creates them again before anybody can write, so that no quota lapses.
+//! promotion creates them again before anybody can write, so that no quota lapses. In the same way, it creates
+//! a subvolume for each directory that the source has exempted from expiry.
 //!
 //! The other site has no such boundaries, so its users can make what a subvolume must not have: a hard link
 //! across its boundary, or an entry `.snapshot` in its top directory. If that prevented the creation, any user
 //! could get rid of a quota. The names outside therefore get a clone of the file, and the entry is renamed.
 
 use dfs_proto::v1;
-use dfs_types::{FileKind, InodeId, SubvolumeId, subvolume::SNAPSHOT_DIRECTORY};
+use dfs_types::{
+    FileKind, InodeId, SubvolumeId,
+    subvolume::{Expiry, SNAPSHOT_DIRECTORY, SubvolumePolicy},
+};
 use prost::bytes::Bytes;
 
 use super::{
@@ -119,6 +123,30 @@ pub(super) fn resume_step(
         }
     }
     target.suspended.remove(0);
+}
+
+/// Turns expiry off for one of the exempt paths of `target`, and drops that path. A directory that is not a
+/// subvolume is left to [`resume_step`]. `target` is the record of `root`, and must have been taken out of `state`.
+pub(super) fn exempt_step(state: &mut CoreState, root: InodeId, target: &mut v1::MirrorTarget) {
+    let path = target.exempt_paths.remove(0);
+    let names = path.split(|byte| *byte == b'/');
+    let names = names.filter(|name| !name.is_empty());
+    let Some(dir) = directory_at(state, root, names) else {
+        return;
+    };
+    let existing = inode::rooted_at(state, dir).map(|found| (found.id, found.policy));
+    let policy = SubvolumePolicy {
+        expiry: Some(Expiry::Never),
+        ..existing.map(|(_, policy)| policy).unwrap_or_default()
+    };
+    match existing {
+        Some((id, _)) => subvolume_change::set_policy(state, id, policy),
+        None => target.suspended.push(v1::SuspendedSubvolume {
+            root: dir.0,
+            policy: Some(policy.into()),
+            ..v1::SuspendedSubvolume::default()
+        }),
+    }
 }
 
 enum Conversion {
@@ -249,7 +277,14 @@ fn directory_of(
     if inode::get(state, original).is_some() && path::is_within(state, original, root) {
         return Some(original);
     }
-    let mut names = nested.path.iter();
+    directory_at(state, root, nested.path.iter().map(|name| &name[..]))
+}
+
+fn directory_at<'a>(
+    state: &CoreState,
+    root: InodeId,
+    mut names: impl Iterator<Item = &'a [u8]>,
+) -> Option<InodeId> {
     let found = names.try_fold(root, |dir, name| dentry::get(state, dir, name));
     found.filter(|dir| !dir.is_snapshot() && inode::directory(state, *dir).is_ok())
 }

@@ -47,6 +47,8 @@ pub struct Subvolume {
     /// The bucket whose S3 lifecycle rule has created it; `None` if it belongs to the administrators.
     pub rule_bucket: Option<InodeId>,
     pub(crate) is_converting: bool,
+    /// See [`SubvolumeTable::is_expiry_suspended`](crate::SubvolumeTable::is_expiry_suspended).
+    pub(crate) is_expiry_suspended: bool,
     /// The generation of its `.snapshot` directory.
     pub(crate) snapshots_generation: u64,
     /// The modification time of that directory, in nanoseconds.
@@ -103,6 +105,8 @@ struct StoredSubvolume {
     metadata_bytes: u64,
     #[prost(uint64, optional, tag = "13")]
     rule_bucket: Option<u64>,
+    #[prost(bool, tag = "14")]
+    is_expiry_suspended: bool,
 }
 
 impl TableValue for Subvolume {
@@ -118,6 +122,7 @@ impl TableValue for Subvolume {
             schedule: Some(self.schedule.into()),
             rule_bucket: self.rule_bucket.map(|bucket| bucket.0),
             is_converting: self.is_converting,
+            is_expiry_suspended: self.is_expiry_suspended,
             snapshots_generation: self.snapshots_generation,
             snapshots_changed_ns: self.snapshots_changed_ns,
         };
@@ -137,6 +142,7 @@ impl TableValue for Subvolume {
             schedule: stored.schedule?.into(),
             rule_bucket: stored.rule_bucket.map(InodeId),
             is_converting: stored.is_converting,
+            is_expiry_suspended: stored.is_expiry_suspended,
             snapshots_generation: stored.snapshots_generation,
             snapshots_changed_ns: stored.snapshots_changed_ns,
         })

@@ -15,8 +15,8 @@ use dfs_types::{
 
 use super::{checkpoints::reopened, fixture::*};
 use crate::{
-    ApplyError, Command, CommandReply, LIFECYCLE_VERSION, LinkState, TrashReason,
-    command::{CONSERVATIVE_EXPIRY_VERSION, TRASH_REASONS_VERSION},
+    ApplyError, Command, CommandReply, LIFECYCLE_VERSION, LinkState, RestoreInfo, TrashReason,
+    command::{CONSERVATIVE_EXPIRY_VERSION, EXPIRY_FAILOVER_VERSION, TRASH_REASONS_VERSION},
 };
 
 const SECOND_NS: i64 = 1_000_000_000;
@@ -541,4 +541,42 @@ fn snapshots_keep_expired_files_and_directories() {
     let frozen = fixture.look(frozen_dir, "f").expect("is in the snapshot");
     assert_eq!(fixture.content(frozen.ino), [1, 2]);
     assert_eq!(fixture.to_delete(1), [0_u8; 0]);
+}
+
+#[test]
+fn nothing_expires_after_a_restore_until_it_is_confirmed() {
+    let mut scratch = ScratchFixture::new();
+    let files = [scratch.publish(scratch.root, "old", &[1])];
+    let later = scratch.mkdir(scratch.root, "later");
+    scratch.wait(AGE_S);
+    let fixture = &mut scratch.fixture;
+    let restored = RestoreInfo {
+        as_of_ns: fixture.now_ns,
+        done_ns: fixture.now_ns,
+        rescued: false,
+    };
+    fixture.state.resume_from(1, restored, 1);
+    fixture.must(Command::SetFeatureVersion(EXPIRY_FAILOVER_VERSION));
+    fixture.must(Command::FinishRestore(v1::LogEmpty {}));
+    assert_eq!(scratch.expire(&files, &[]), 0);
+
+    let created = scratch.change(SubvolumeId::NONE, Change::Create(later.0));
+    let CommandReply::Subvolume { id: nested } = created else {
+        panic!("{created:?}");
+    };
+    let is_nested_suspended = |scratch: &ScratchFixture| {
+        let subvolumes = scratch.fixture.state.namespace().subvolumes();
+        subvolumes.is_expiry_suspended(nested)
+    };
+    assert!(is_nested_suspended(&scratch));
+    scratch.set_expiry(scratch.id, after_age());
+    assert_eq!(scratch.expire(&files, &[]), 0);
+
+    let policy = SubvolumePolicy {
+        expiry: after_age(),
+        ..SubvolumePolicy::default()
+    };
+    scratch.change(scratch.id, Change::SetPolicyAndResumeExpiry(policy.into()));
+    assert!(!is_nested_suspended(&scratch));
+    assert_eq!(scratch.expire(&files, &[]), 1);
 }

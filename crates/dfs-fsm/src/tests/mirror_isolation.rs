@@ -13,6 +13,7 @@ use dfs_types::{
     acl::{ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR},
     commit::{FileCommit, NewLink},
     credential::{Credential, Role},
+    subvolume::{Expiry, SubvolumePolicy},
     xattr::VALUE_BYTES_MAX,
 };
 
@@ -397,4 +398,28 @@ fn deep_incomplete_file_does_not_hide_the_path_of_another() {
         mirror.sync().unwrap();
         assert_eq!(mirror.describe_target().incomplete_paths, ["other"]);
     }
+}
+
+#[test]
+fn rename_during_a_transfer_does_not_move_an_exemption() {
+    let mut mirror = MirrorFixture::new();
+    let source = mirror.source;
+    let exempt = mirror.create(mkdir(source, "exempt"));
+    mirror.create(mkdir(source, "other"));
+    let create = v1::LogSubvolume::new(SubvolumeId::NONE, log_subvolume::Change::Create(exempt.0));
+    mirror.apply(Command::Subvolume(create)).unwrap();
+    let policy = SubvolumePolicy {
+        expiry: Some(Expiry::Never),
+        ..SubvolumePolicy::default()
+    };
+    let change = log_subvolume::Change::SetPolicy(policy.into());
+    let change = v1::LogSubvolume::new(mirror.subvolume(exempt), change);
+    mirror.apply(Command::Subvolume(change)).unwrap();
+
+    let snapshot = mirror.take_snapshot();
+    mirror
+        .run(rename((source, "exempt"), (source, "other")))
+        .unwrap();
+    let exemptions = mirror.state.namespace().expiry_exemptions(snapshot);
+    assert_eq!(exemptions.unwrap().paths, ["exempt"]);
 }

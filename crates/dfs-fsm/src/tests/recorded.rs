@@ -570,6 +570,7 @@ fn script() -> Vec<CommandBatch> {
     script_session_marks(&mut fixture, v1::SessionMark::Locking, [lock_free, session]);
     let outer = fixture.mkdir(lock_free, ROOT, "with-height");
     fixture.mkdir(lock_free, outer, "inner");
+    script_resumed_expiry(&mut fixture);
     fixture.batches
 }
 
@@ -619,6 +620,15 @@ fn script_lifecycle_rule(fixture: &mut Fixture, session: SessionId) {
         fixture.must(Command::Subvolume(v1::LogSubvolume::new(id, change)));
     }
     assert!(fixture.state.namespace().subvolume(outer).is_none());
+}
+
+/// An administrator confirms the expiry of a subvolume.
+fn script_resumed_expiry(fixture: &mut Fixture) {
+    let subvolumes = fixture.state.namespace().subvolumes();
+    let subvolume = subvolumes.iter().next().expect("the script has left one");
+    let change = log_subvolume::Change::SetPolicyAndResumeExpiry(subvolume.policy.into());
+    let change = v1::LogSubvolume::new(subvolume.id, change);
+    fixture.must(Command::Subvolume(change));
 }
 
 /// A rename that leaves a whiteout behind.

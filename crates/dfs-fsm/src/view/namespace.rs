@@ -15,7 +15,7 @@ use dfs_types::{
 
 use crate::{
     apply,
-    command::{MIRROR_ISOLATION_VERSION, RESCUE_VERSION},
+    command::{EXPIRY_FAILOVER_VERSION, MIRROR_ISOLATION_VERSION, RESCUE_VERSION},
     components::SubvolumeTable,
     core_state::CoreState,
     error::ApplyError,
@@ -25,7 +25,7 @@ use crate::{
     query::{
         dentry, depth,
         diff::{self, SnapshotChange},
-        expiry, extent, inode,
+        exemptions, expiry, extent, inode,
         layout::{self, LayoutWithAttr},
         metadata_growth,
         namespace::{self, DirEntry, DirPage},
@@ -584,6 +584,15 @@ impl<'a> NamespaceView<'a> {
         StreamReader::new(self.core, subvolume, base, Some(snapshot), limits).read(cursor)
     }
 
+    /// The directories of a snapshot for which expiry is turned off; `None` if the snapshot does not exist.
+    /// It costs O(subvolumes).
+    #[must_use]
+    pub fn expiry_exemptions(self, snapshot: SnapshotId) -> Option<v1::ExpiryExemptions> {
+        let subvolumes = self.subvolumes();
+        let top = subvolumes.get(subvolumes.snapshot(snapshot)?.subvolume)?;
+        Some(exemptions::of_snapshot(self.core, top, snapshot))
+    }
+
     /// The subvolumes that are the source of a mirror or a backup, or a target, sorted by id.
     pub fn mirrored_subvolumes(self) -> impl Iterator<Item = &'a Subvolume> {
         let mirrors = self.core.mirrors();
@@ -686,6 +695,7 @@ impl<'a> NamespaceView<'a> {
             tokens: start_points.map(|snapshot| snapshot.token).collect(),
             accepts_lost_data: feature_version >= RESCUE_VERSION,
             accepts_unlisted_files: feature_version >= MIRROR_ISOLATION_VERSION,
+            accepts_exemptions: feature_version >= EXPIRY_FAILOVER_VERSION,
             incomplete_paths: incomplete.into_iter().filter_map(path_in_base).collect(),
             // Only the leader knows them.
             lost_chunk_ids: Vec::new(),

@@ -35,7 +35,7 @@ use serde_json::json;
 
 use super::{RepositoryArgs, find_backup, id_of, open};
 use crate::{
-    cmd::mirror::{finish_promotion, revoke_senders},
+    cmd::mirror::{finish_promotion, revoke_senders, warn_of_suspended_expiry},
     context::Context,
     output::{Output, print_stderr},
 };
@@ -179,7 +179,9 @@ async fn restore_whole(
         .await
         .context("cannot create", &path)?;
     let (root, _) = subvolume::look_up(dfs, &path).await?;
-    receive(out, dfs, selection, root, &path, losses).await
+    let stats = receive(out, dfs, selection, root, &path, losses).await?;
+    warn_of_suspended_expiry(out, dfs).await?;
+    Ok(stats)
 }
 
 /// Receives the part in a temporary subvolume beside `to`, and then moves it.

@@ -41,6 +41,8 @@ pub(super) struct PolicyEdit {
     inherited: InheritedSettings,
     before: SubvolumePolicy,
     after: SubvolumePolicy,
+    /// Whether the change ends a suspension of expiry.
+    resumes_expiry: bool,
 }
 
 /// The document of `policy set --dry-run`. A preview is absent if its settings are not involved.
@@ -70,7 +72,24 @@ impl PolicyEdit {
             inherited: InheritedSettings::fetch(dfs, dir).await?,
             before,
             after: edit(before),
+            resumes_expiry: false,
         })
+    }
+
+    /// Makes the change end a suspension of expiry, if there is one and an expiry is `given`.
+    ///
+    /// Repeating the time in effect only confirms it. If that time became the directory's own setting, the
+    /// directory would stop following the enclosing one, and a tenant could no longer change its lifecycle rule.
+    pub(super) fn confirming_expiry(mut self, given: Option<Expiry>) -> Self {
+        if let Some((given, info)) = given.zip(self.subvolume.as_ref())
+            && info.expiry_suspended
+        {
+            self.resumes_expiry = true;
+            if given.after_s() == info.effective_expiry.and_then(Expiry::after_s) {
+                self.after.expiry = self.before.expiry;
+            }
+        }
+        self
     }
 
     /// Returns the storage classes that are in effect after the change.
@@ -129,7 +148,9 @@ impl PolicyEdit {
         // The end of an exemption puts the lifecycle rules of nested subvolumes into effect again.
         let ends_exemption =
             self.before.expiry == Some(Expiry::Never) && expiry != Some(Expiry::Never);
-        let count_expired = ends_exemption || expiry.and_then(Expiry::after_s).is_some();
+        // Nested subvolumes resume too, even if expiry is turned off for this one.
+        let count_expired =
+            ends_exemption || self.resumes_expiry || expiry.and_then(Expiry::after_s).is_some();
         (count_moves || count_expired || expiry.is_some()).then(|| PreviewPolicyRequest {
             ino: self.dir.0,
             policy: Some(self.after.into()),
@@ -149,7 +170,7 @@ impl PolicyEdit {
             return Ok(None);
         };
         request.count_moves = false;
-        request.count_expired &= self.after.expiry != self.before.expiry;
+        request.count_expired &= self.resumes_expiry || self.after.expiry != self.before.expiry;
         let preview = LifecyclePreview::fetch(out, dfs, request).await?;
         preview.note_expiring(out);
         Ok(Some(preview))
@@ -247,7 +268,10 @@ impl PolicyEdit {
         if policy != self.before.erasure {
             ErasureRequest { subvolume, policy }.apply(dfs).await?;
         }
-        let request = update_request(subvolume, self.before, self.after);
+        let request = SetPolicyRequest {
+            resumes_expiry: self.resumes_expiry,
+            ..update_request(subvolume, self.before, self.after)
+        };
         Ok(dfs.admin().set_policy(request).await?.into())
     }
 }
@@ -276,6 +300,7 @@ fn update_request(
             .then(|| update(retention_ns)),
         classes: (after.classes != before.classes).then(|| after.classes.into()),
         expire_after_s: (after.expiry != before.expiry).then(|| update(expiry_s)),
+        resumes_expiry: false,
     }
 }
 

@@ -94,6 +94,10 @@ pub(crate) const UNCONFIRMED_CHUNKS_VERSION: u32 = 4;
 /// restore of the metadata suspends expiry.
 pub(crate) const EXPIRY_FAILOVER_VERSION: u32 = 4;
 
+/// The feature version from which the subvolume of an S3 lifecycle rule invalidates only its own inodes
+/// when it is created or removed, and is removed together with a tree that contains it.
+pub(crate) const RULE_SUBVOLUMES_VERSION: u32 = 4;
+
 /// Like [`feature_version_of`], for a change of a mirror or backup. A node of an earlier release would
 /// ignore the new fields, and so derive another state.
 #[must_use]

@@ -225,6 +225,11 @@ impl CoreState {
         self.invalidations.push(Invalidation::Directory { dir });
     }
 
+    /// Reports that the inodes of the subvolume `id` belong to the enclosing one now.
+    pub(crate) fn invalidate_subvolume(&mut self, id: dfs_types::SubvolumeId) {
+        self.invalidations.push(Invalidation::Subvolume { id });
+    }
+
     /// Reports that the attributes or the content of an inode have changed. `parent` was its sole
     /// directory.
     pub(crate) fn invalidate_inode(&mut self, ino: InodeId, parent: Option<InodeId>) {

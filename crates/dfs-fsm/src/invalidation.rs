@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dfs_types::InodeId;
+use dfs_types::{InodeId, SubvolumeId};
 
 /// A change that invalidates a client's cached dentry or inode.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -27,5 +27,10 @@ pub enum Invalidation {
         ino: InodeId,
         /// Its [sole directory](crate::NamespaceView::sole_parent) before the change.
         parent: Option<InodeId>,
+    },
+    /// A subvolume was removed, so the attributes of its inodes name the enclosing one now.
+    Subvolume {
+        /// Its former id.
+        id: SubvolumeId,
     },
 }

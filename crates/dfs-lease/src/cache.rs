@@ -26,7 +26,7 @@ use std::{
 };
 
 use dfs_types::{
-    Attr, FileKind, InodeId,
+    Attr, FileKind, InodeId, SubvolumeId,
     commit::{CLAIMED_DIRECTORIES_MAX, DirectoryClaim},
 };
 
@@ -718,12 +718,27 @@ impl<L> CacheTable<L> {
                     self.invalidate_attr(dir);
                 }
             }
+            Recall::Subvolume(id) => self.forget_subvolume(*id),
             Recall::All => {
                 self.inodes.clear();
                 self.bytes = 0;
                 self.floor = self.tick();
             }
         }
+    }
+
+    /// Drops the inodes of the subvolume `id`. The new floor rejects the responses that are on their way,
+    /// which may still have that id.
+    fn forget_subvolume(&mut self, id: SubvolumeId) {
+        let affected = self.inodes.iter().filter(|(_, inode)| {
+            let mut versions = inode.version.iter().chain(&inode.permissions);
+            versions.any(|version| version.attr.subvolume == id)
+        });
+        let affected: Vec<_> = affected.map(|(ino, _)| *ino).collect();
+        for ino in affected {
+            self.remove(ino);
+        }
+        self.floor = self.tick();
     }
 
     /// Drops the content of all snapshots, because one of them may have been deleted.

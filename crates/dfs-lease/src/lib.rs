@@ -51,7 +51,7 @@ use std::{
     time::Duration,
 };
 
-use dfs_types::{InodeId, commit::DirectoryClaim};
+use dfs_types::{InodeId, SubvolumeId, commit::DirectoryClaim};
 
 pub use crate::{
     cache::{CacheStamp, CacheTable, CachedPage, EntryTarget, Leased, Validity},
@@ -168,6 +168,9 @@ pub enum Recall {
     /// All exclusive leases have ended. The holder acknowledges when the leader has everything that it
     /// has decided under them.
     Exclusive,
+    /// The subvolume was removed, so the attributes that name it are outdated. The kernel does not cache
+    /// that attribute.
+    Subvolume(SubvolumeId),
     /// Everything that the kernel does not cache may have changed.
     All,
 }

@@ -1210,17 +1210,32 @@ impl LeaseTable {
 
     /// Records that an administrative command has changed inodes that it cannot enumerate.
     pub fn applied_to_all(&mut self, now: Duration) {
+        self.recall_from_all(None, &Recall::All, now);
+    }
+
+    /// Records that a command of `session` has removed a subvolume. Only the holders know which of its
+    /// inodes they cache.
+    pub fn applied_to_subvolume(
+        &mut self,
+        session: Option<SessionId>,
+        id: SubvolumeId,
+        now: Duration,
+    ) {
+        self.recall_from_all(session, &Recall::Subvolume(id), now);
+    }
+
+    fn recall_from_all(&mut self, session: Option<SessionId>, recall: &Recall, now: Duration) {
         self.changes.record_change_of_all();
         let mut wait = RecallWait::new(None, now);
         for (id, holder) in &mut self.holders {
-            let position = holder.push(Recall::All);
+            let position = holder.push(recall.clone());
             let deadline = holder.term_end();
             self.notified.insert(*id);
             if now < deadline {
                 wait.add(*id, AwaitedRecall { position, deadline });
             }
         }
-        self.add_unannounced(None, wait);
+        self.add_unannounced(session, wait);
     }
 
     fn add_unannounced(&mut self, session: Option<SessionId>, wait: RecallWait) {

@@ -44,7 +44,7 @@ async fn apply(
             Recall::Unlisted(_) => has_unlisted_change = true,
             // Open files get new leases at their next periodic refresh.
             Recall::Directory(dir) => revoked_dirs.push(dir),
-            Recall::All => {}
+            Recall::Subvolume(_) | Recall::All => {}
             // The client has sent its log, and the kernel has followed it.
             Recall::Exclusive => {}
         }

@@ -539,6 +539,10 @@ impl ChangeObserver for LeaseManager {
                         (Target::Name(DentryName { dir, name }), None)
                     }
                     Invalidation::Inode { ino, parent } => (Target::Inode(ino), parent),
+                    Invalidation::Subvolume { id } => {
+                        table.applied_to_subvolume(session, id, now);
+                        continue;
+                    }
                     Invalidation::Directory { dir } => {
                         table.applied_to_directory(dir, now);
                         continue;

@@ -43,8 +43,8 @@ const RULE_SUBVOLUMES_MAX: usize = 2048;
 const PREFIX_DEPTH_MAX: usize = 32;
 /// The unit of rules in S3. With a shorter time, the leader would traverse the directory all the time.
 const AFTER_MIN_S: u32 = 24 * 3600;
-/// Creating or removing a subvolume recalls all exclusive leases and empties the caches of all clients. A
-/// bucket therefore gets one change per interval, and can save up enough to replace all of its rules.
+/// Creating or removing a subvolume recalls all exclusive leases. A bucket
+/// therefore gets one change per interval, and can save up enough to replace all of its rules.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(30);
 const CHANGE_BURST: u32 = 256;
 
@@ -224,6 +224,8 @@ async fn apply(
         RuleChange::Set(id, after_s) => {
             let derive = move |_: &Subvolume| Change::SetRule(after_s);
             leader.subvolumes().update(id, derive).await?;
+            // The conversion has run in the background, and nobody has waited for its recalls yet.
+            leader.leases().recall_unannounced(None).await;
             Ok(format!("files expire after {after_s} s"))
         }
         RuleChange::Clear(id) => {

@@ -281,6 +281,7 @@ async fn unlisted_directories(
             | Recall::Directory(_)
             | Recall::Unlisted(_)
             | Recall::Exclusive
+            | Recall::Subvolume(_)
             | Recall::All => None,
         })
         .collect();

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use dfs_lease::{DentryName, ExclusiveLease, ExclusiveMode, LeaseKey, Recall};
-use dfs_types::InodeId;
+use dfs_types::{InodeId, SubvolumeId};
 
 use crate::v1::{self, recall::Kind};
 
@@ -51,6 +51,7 @@ impl From<&Recall> for v1::Recall {
             Recall::Directory(dir) => (Kind::Directory, *dir, Bytes::new()),
             Recall::Unlisted(dir) => (Kind::Unlisted, *dir, Bytes::new()),
             Recall::Exclusive => (Kind::Exclusive, InodeId(0), Bytes::new()),
+            Recall::Subvolume(id) => (Kind::Subvolume, InodeId(id.0.into()), Bytes::new()),
             Recall::All => (Kind::All, InodeId(0), Bytes::new()),
         };
         Self {
@@ -71,6 +72,9 @@ impl From<&v1::Recall> for Recall {
             Kind::Directory => Self::Directory(ino),
             Kind::Unlisted => Self::Unlisted(ino),
             Kind::Exclusive => Self::Exclusive,
+            Kind::Subvolume => {
+                u32::try_from(wire.ino).map_or(Self::All, |id| Self::Subvolume(SubvolumeId(id)))
+            }
             Kind::All => Self::All,
         }
     }

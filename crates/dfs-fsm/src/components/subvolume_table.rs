@@ -195,8 +195,8 @@ impl SubvolumeTable {
         next.is_some_and(|(other, _)| *other == parent)
     }
 
-    /// Increases whenever `Attr::subvolume` or `Attr::write_once` of a whole tree changes. No
-    /// `Invalidation` reports that, so clients must then discard all cached attributes.
+    /// Increases whenever `Attr::subvolume` or `Attr::write_once` of a whole tree changes and no
+    /// `Invalidation` reports that, so that clients must discard all cached attributes.
     #[must_use]
     pub fn policy_generation(&self) -> u64 {
         self.header.policy_generation
@@ -247,6 +247,10 @@ impl SubvolumeTable {
             subvolume.is_converting = false;
             self.converting.remove(&(subvolume.parent, id));
         }
+    }
+
+    /// Makes all clients discard all cached attributes; see [`Self::policy_generation`].
+    pub(crate) fn advance_policy_generation(&mut self) {
         self.header.policy_generation += 1;
     }
 
@@ -268,7 +272,6 @@ impl SubvolumeTable {
                 _ => self.removed.insert(former, parent.0),
             };
         }
-        self.header.policy_generation += 1;
     }
 
     fn set_parent(&mut self, id: SubvolumeId, parent: SubvolumeId) {

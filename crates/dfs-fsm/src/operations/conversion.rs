@@ -67,6 +67,9 @@ pub(super) fn advance(state: &mut CoreState, id: SubvolumeId) -> ConversionStep 
         budget -= 1;
     }
     state.subvolumes_mut().finish_conversion(id);
+    if !subvolume::invalidates_own_inodes(state, id) {
+        state.subvolumes_mut().advance_policy_generation();
+    }
     ConversionStep::Advanced
 }
 

@@ -27,8 +27,7 @@ pub(super) fn create(
         return Err(ApplyError::inode(ErrorCode::NotFound, root));
     }
     if inode::rooted_at(state, root).is_none() {
-        let id = subvolume_change::create(state, now_ns, root)?;
-        state.subvolumes_mut().set_rule_bucket(id, Some(bucket));
+        subvolume_change::create_for(state, now_ns, root, Some(bucket))?;
     }
     Ok(())
 }

@@ -17,7 +17,9 @@ use crate::{
     error::{ApplyError, MirrorError},
     query::{
         dentry, inode, path, replication,
-        subvolume::{check_converted, check_writable, containing, nested_below},
+        subvolume::{
+            check_converted, check_writable, containing, invalidates_own_inodes, nested_below,
+        },
     },
     records::{ClusterSettings, EventKind, NestedTarget, NewSnapshot, SnapshotOrigin, Subvolume},
     update::{adoption, inode_update::InodeUpdate},
@@ -109,6 +111,16 @@ pub(super) fn create(
     now_ns: i64,
     root: InodeId,
 ) -> Result<SubvolumeId, ApplyError> {
+    create_for(state, now_ns, root, None)
+}
+
+/// `rule_bucket` is the bucket whose lifecycle rule needs the subvolume; `None` for an administrator.
+pub(super) fn create_for(
+    state: &mut CoreState,
+    now_ns: i64,
+    root: InodeId,
+    rule_bucket: Option<InodeId>,
+) -> Result<SubvolumeId, ApplyError> {
     let mut dir = InodeUpdate::load(state, root)?;
     if !dir.is_directory() {
         return Err(ApplyError::inode(ErrorCode::NotDirectory, root));
@@ -140,6 +152,7 @@ pub(super) fn create(
     let id = state
         .subvolumes_mut()
         .create(now_ns, root, parent, &children);
+    state.subvolumes_mut().set_rule_bucket(id, rule_bucket);
     adoption::adopt(state, &mut dir, id);
     dir.touch(state);
     dir.store(state);
@@ -184,6 +197,11 @@ pub(super) fn remove(state: &mut CoreState, id: SubvolumeId) {
     };
     set_policy(state, id, SubvolumePolicy::default());
     conversion::cancel(state, id);
+    if invalidates_own_inodes(state, id) {
+        state.invalidate_subvolume(id);
+    } else {
+        state.subvolumes_mut().advance_policy_generation();
+    }
     state.subvolumes_mut().remove(id);
     state.invalidate_entry(root, SNAPSHOT_DIRECTORY);
 }

@@ -16,6 +16,7 @@ use dfs_types::{
 
 use super::{dentry, inode, path};
 use crate::{
+    command::RULE_SUBVOLUMES_VERSION,
     core_state::CoreState,
     error::ApplyError,
     records::{DentryKey, Inode, Subvolume},
@@ -37,6 +38,15 @@ pub(crate) fn containing(state: &CoreState, inode: &Inode) -> SubvolumeId {
             .unwrap_or(id),
         Some(_) | None => id,
     }
+}
+
+/// Whether the creation and the removal of the subvolume `id` invalidate exactly its inodes, instead of
+/// emptying the caches of all clients. Tenants create and remove the subvolumes of lifecycle rules, and
+/// must not be able to slow down other clients that way.
+pub(crate) fn invalidates_own_inodes(state: &CoreState, id: SubvolumeId) -> bool {
+    let subvolume = state.subvolumes().get(id);
+    state.cluster().header().feature_version >= RULE_SUBVOLUMES_VERSION
+        && subvolume.is_some_and(|subvolume| subvolume.rule_bucket.is_some())
 }
 
 /// The outermost subvolumes below `dir`, which is in `subvolume`. It costs a walk for each child of

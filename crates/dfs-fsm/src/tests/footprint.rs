@@ -174,7 +174,7 @@ impl Bounds {
                     self.names.contains(&(*parent, name.to_vec()))
                 }
                 Invalidation::Inode { ino, .. } => self.has_inode(*ino) || *ino >= first_allocated,
-                Invalidation::Directory { .. } => false,
+                Invalidation::Directory { .. } | Invalidation::Subvolume { .. } => false,
             };
             if !is_covered {
                 return Err(format!("{invalidation:?} was not announced"));

@@ -9,7 +9,9 @@ use dfs_types::{
 };
 
 use super::fixture::*;
-use crate::{AccessChecker, ApplyError, ApplyResult, Command, CommandBatch, CommandReply};
+use crate::{
+    AccessChecker, ApplyError, ApplyResult, Command, CommandBatch, CommandReply, Invalidation,
+};
 
 /// A cluster with the subvolume `/data`.
 struct SubvolumeFixture {
@@ -49,6 +51,16 @@ fn remove_tree(parent: InodeId, name: &str) -> Op {
         parent: parent.0,
         name: name.to_owned().into(),
     })
+}
+
+/// Makes `root` the subvolume of a lifecycle rule of `bucket`.
+fn create_for_rule(fixture: &mut Fixture, bucket: InodeId, root: InodeId) -> SubvolumeId {
+    let create = Change::CreateForRule(v1::LogRuleDirectory {
+        bucket: bucket.0,
+        root: root.0,
+    });
+    change(fixture, v1::LogSubvolume::new(SubvolumeId::NONE, create)).unwrap();
+    fixture.state.namespace().subvolume_of(root).unwrap().id
 }
 
 impl SubvolumeFixture {
@@ -488,6 +500,33 @@ fn lifecycle_rule_removes_only_an_unused_subvolume_that_it_has_created() {
     assert_eq!(policy_of(existing), Some(SubvolumePolicy::default()));
     assert_eq!(policy_of(limited), Some(SubvolumePolicy::default()));
     assert_eq!(policy_of(overridden), Some(never));
+}
+
+#[test]
+fn subvolume_of_a_rule_invalidates_only_its_own_inodes() {
+    let mut fixture = Fixture::new();
+    fixture.must(Command::SetFeatureVersion(
+        crate::command::RULE_SUBVOLUMES_VERSION,
+    ));
+    let session = fixture.session(1);
+    let bucket = fixture.mkdir(session, ROOT, "bucket");
+    let file = fixture.publish(session, bucket, "file", &[1]).ino;
+    fixture.publish(session, ROOT, "other", &[2]);
+    let generation = fixture.state.namespace().subvolumes().policy_generation();
+
+    let id = create_for_rule(&mut fixture, bucket, bucket);
+    let inodes = fixture.changes.iter().filter_map(|change| match change {
+        Invalidation::Inode { ino, .. } => Some(*ino),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(inodes), [bucket, file]);
+
+    change(&mut fixture, v1::LogSubvolume::new(id, Change::SetRule(0))).unwrap();
+    assert!(fixture.changes.contains(&Invalidation::Subvolume { id }));
+    assert_eq!(
+        fixture.state.namespace().subvolumes().policy_generation(),
+        generation
+    );
 }
 
 #[test]

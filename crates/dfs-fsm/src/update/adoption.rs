@@ -7,7 +7,7 @@ use dfs_types::{ChunkId, SubvolumeId};
 use super::{chunk_store, inode_update::InodeUpdate};
 use crate::{
     core_state::CoreState,
-    query::{extent, replication},
+    query::{extent, replication, subvolume::invalidates_own_inodes},
     records::{ADOPTIONS, Adoption, CONVERSION_QUEUE, ExtentMapId},
 };
 
@@ -29,6 +29,9 @@ pub(crate) fn adopt(state: &mut CoreState, inode: &mut InodeUpdate, subvolume: S
         return;
     }
     inode.subvolume = subvolume;
+    if invalidates_own_inodes(state, subvolume) {
+        inode.invalidate(state);
+    }
     if inode.is_directory() {
         let key = (subvolume, inode.ino());
         state.tables_mut().put(CONVERSION_QUEUE, &key, &Vec::new());

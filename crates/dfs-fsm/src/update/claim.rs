@@ -74,6 +74,8 @@ pub(crate) fn track<R>(
             Invalidation::Entry { parent, name } => (*parent, ClaimKey::Name(name.clone())),
             Invalidation::Directory { dir } => (*dir, ClaimKey::All),
             Invalidation::Inode { ino, parent } => (parent.unwrap_or(*ino), ClaimKey::Inode(*ino)),
+            // No logged change conflicts with the end of a boundary.
+            Invalidation::Subvolume { .. } => continue,
         };
         if !matches!(key, ClaimKey::Inode(_)) {
             claimed.insert(dir);

@@ -65,6 +65,11 @@ impl InodeUpdate {
     /// Increments the generation, and invalidates the caches of clients.
     pub(crate) fn touch(&mut self, state: &mut CoreState) {
         self.inode.generation += 1;
+        self.invalidate(state);
+    }
+
+    /// Invalidates the caches of clients, for a change that leaves the generation as it is.
+    pub(crate) fn invalidate(&self, state: &mut CoreState) {
         let parent = self.stored.and_then(|stored| stored.sole_parent);
         state.invalidate_inode(self.ino, parent);
     }

@@ -1242,7 +1242,7 @@ impl Client {
     /// one trash entry, whose id is the inode number of the directory.
     ///
     /// # Errors
-    /// `NotFound`, `NotDirectory`, `NotPermitted` if the tree contains a subvolume,
+    /// `NotFound`, `NotDirectory`, `NotPermitted` if the tree contains an administrator's subvolume,
     /// `PermissionDenied` for a credential that is mapped to an identity, or the deadline expired.
     pub async fn remove_tree(
         &self,

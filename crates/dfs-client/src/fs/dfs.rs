@@ -422,7 +422,7 @@ impl Dfs {
     /// the permissions of every directory must be checked.
     ///
     /// # Errors
-    /// `NotFound`, `NotDirectory`, `NotPermitted` if the tree contains a subvolume, or `NotEmpty` if
+    /// `NotFound`, `NotDirectory`, `NotPermitted` if the tree contains an administrator's subvolume, or `NotEmpty` if
     /// another client is adding entries.
     pub async fn remove_dir_all(&self, path: impl AsRef<Path>) -> Result<(), Error> {
         let path = path.as_ref();

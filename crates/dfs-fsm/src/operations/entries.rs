@@ -11,6 +11,7 @@ use dfs_types::{
     subvolume::Usage,
 };
 
+use super::subvolume_change;
 use crate::{
     command::{ApplyResult, CommandReply},
     core_state::CoreState,
@@ -304,7 +305,8 @@ pub(super) fn check_empty_directory(
     Ok(())
 }
 
-/// Detaches a directory, which becomes a trash entry or garbage with everything in it.
+/// Detaches a directory, which becomes a trash entry or garbage with everything in it. Its lifecycle
+/// rules end, so a restored tree does not expire again.
 pub(crate) fn remove_tree(state: &mut CoreState, now_ns: i64, op: &v1::RemoveTree) -> ApplyResult {
     let parent = InodeId(op.parent);
     let name = &op.name;
@@ -312,7 +314,9 @@ pub(crate) fn remove_tree(state: &mut CoreState, now_ns: i64, op: &v1::RemoveTre
     if !inode.is_directory() {
         return Err(ApplyError::entry(ErrorCode::NotDirectory, parent, name));
     }
-    subvolume::check_tree_removal(state, inode.ino(), &inode)?;
+    for id in subvolume::check_tree_removal(state, inode.ino(), &inode)? {
+        subvolume_change::remove(state, id);
+    }
     remove(state, now_ns, inode, &DentryKey::new(parent, name))
 }
 

@@ -143,41 +143,62 @@ pub(crate) fn check_writable(state: &CoreState, inode: &Inode) -> Result<(), App
     Ok(())
 }
 
-/// Checks that detaching the directory `ino` leaves all subvolumes intact.
-pub(crate) fn check_tree_removal(
-    state: &CoreState,
-    ino: InodeId,
-    dir: &Inode,
-) -> Result<(), ApplyError> {
-    let id = containing(state, dir);
-    let contained = match state.subvolumes().get(id) {
-        Some(subvolume) if subvolume.root == ino => Some(subvolume),
-        Some(subvolume) => {
-            check_converted(state, subvolume)?;
-            nested_below(state, ino, id).next()
-        }
-        None => nested_below(state, ino, id).next(),
-    };
-    match contained {
-        Some(subvolume) => Err(ApplyError::TreeContainsSubvolume {
-            path: path::display(state, subvolume.root),
-        }),
-        None => Ok(()),
-    }
-}
-
-/// Whether an S3 lifecycle rule has created `subvolume`, and no administrator has used it for anything else.
+/// Whether a subvolume exists only for S3 lifecycle rules: a rule has created it, and no administrator has
+/// used it for anything since.
 pub(crate) fn exists_only_for_rule(state: &CoreState, subvolume: &Subvolume) -> bool {
-    let other_settings = SubvolumePolicy {
-        expiry: (subvolume.policy.expiry).filter(|expiry| !matches!(expiry, Expiry::Rule(_))),
-        ..subvolume.policy
-    };
+    let mut policy = subvolume.policy;
+    policy.expiry = policy
+        .expiry
+        .filter(|expiry| !matches!(expiry, Expiry::Rule(_)));
     subvolume.rule_bucket.is_some()
-        && other_settings == SubvolumePolicy::default()
+        && policy == SubvolumePolicy::default()
         && subvolume.quota == Quota::default()
         && subvolume.schedule == SnapshotSchedule::default()
         && !state.subvolumes().has_snapshots(subvolume.id)
         && !state.mirrors().contains(subvolume.root)
+}
+
+/// Checks that detaching the directory `ino` leaves the subvolumes of administrators intact. Returns those of
+/// lifecycle rules in the tree, which end with it.
+pub(crate) fn check_tree_removal(
+    state: &CoreState,
+    ino: InodeId,
+    dir: &Inode,
+) -> Result<Vec<SubvolumeId>, ApplyError> {
+    let subvolumes = state.subvolumes();
+    let removes_rules = state.cluster().header().feature_version >= RULE_SUBVOLUMES_VERSION;
+    let check_removable = |subvolume: &Subvolume| {
+        if removes_rules && exists_only_for_rule(state, subvolume) {
+            return Ok(subvolume.id);
+        }
+        let path = path::display(state, subvolume.root);
+        Err(ApplyError::TreeContainsSubvolume { path })
+    };
+    let id = containing(state, dir);
+    let outermost: BTreeSet<SubvolumeId> = match subvolumes.get(id) {
+        Some(subvolume) if subvolume.root == ino => {
+            check_removable(subvolume)?;
+            if let Some(parent) = subvolumes.get(subvolume.parent) {
+                check_converted(state, parent)?;
+            }
+            BTreeSet::from([id])
+        }
+        enclosing => {
+            if let Some(subvolume) = enclosing {
+                check_converted(state, subvolume)?;
+            }
+            let nested = nested_below(state, ino, id);
+            nested.map(check_removable).collect::<Result<_, _>>()?
+        }
+    };
+    if outermost.is_empty() {
+        return Ok(Vec::new());
+    }
+    let contained = subvolumes.iter().filter(|subvolume| {
+        let mut lineage = subvolumes.lineage(subvolume.id);
+        lineage.any(|outer| outermost.contains(&outer.id))
+    });
+    contained.map(check_removable).collect()
 }
 
 pub(crate) fn check_converted(state: &CoreState, subvolume: &Subvolume) -> Result<(), ApplyError> {

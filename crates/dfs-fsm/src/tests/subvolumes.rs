@@ -530,6 +530,43 @@ fn subvolume_of_a_rule_invalidates_only_its_own_inodes() {
 }
 
 #[test]
+fn removed_tree_takes_the_subvolumes_of_its_rules_along() {
+    let mut fixture = Fixture::new();
+    fixture.must(Command::SetFeatureVersion(
+        crate::command::RULE_SUBVOLUMES_VERSION,
+    ));
+    let session = fixture.session(1);
+    let bucket = fixture.mkdir(session, ROOT, "bucket");
+    create_for_rule(&mut fixture, bucket, bucket);
+    let app = fixture.mkdir(session, bucket, "app");
+    let [_, limited] = [app, bucket].map(|parent| {
+        let root = fixture.mkdir(session, parent, "logs");
+        let id = create_for_rule(&mut fixture, bucket, root);
+        change(&mut fixture, v1::LogSubvolume::new(id, Change::SetRule(5))).unwrap();
+        id
+    });
+    let set_quota = |bytes| {
+        let quota = Quota {
+            bytes,
+            inodes: None,
+        };
+        v1::LogSubvolume::new(limited, Change::SetQuota(quota.into()))
+    };
+    let count = |fixture: &Fixture| fixture.state.namespace().subvolumes().iter().count();
+
+    // Only an administrator may end a quota.
+    change(&mut fixture, set_quota(Some(1))).unwrap();
+    let code = fixture.code(session, remove_tree(ROOT, "bucket"));
+    assert_eq!((code, count(&fixture)), (ErrorCode::NotPermitted, 3));
+
+    fixture.ok(session, remove_tree(bucket, "app"));
+    assert_eq!(count(&fixture), 2);
+    change(&mut fixture, set_quota(None)).unwrap();
+    fixture.ok(session, remove_tree(ROOT, "bucket"));
+    assert_eq!(count(&fixture), 0);
+}
+
+#[test]
 fn conversion_waits_for_a_link_outside() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);

@@ -90,7 +90,7 @@ pub struct Config {
     /// renewed after a third of it [default: unchanged, initially 30d]
     #[arg(long, value_name = "TIME")]
     pub certificate_lifetime: Option<HumanDuration>,
-    /// Initial replication factor; change it later with `dfsctl replication set`
+    /// Initial replication factor; change it later with `dfsctl policy set --cluster`
     #[arg(long, default_value_t = 3, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1..=16))]
     pub replication: u32,
@@ -135,8 +135,8 @@ pub struct Config {
     /// has it open
     #[arg(long, default_value = "60s", value_name = "TIME")]
     pub gc_grace: HumanDuration,
-    /// Initial trash retention, 0 to disable the trash; change it later with `dfsctl trash
-    /// retention`
+    /// Initial trash retention, 0 to disable the trash; change it later with `dfsctl policy set
+    /// --cluster`
     #[arg(long, default_value = "24h", value_name = "TIME")]
     pub trash_retention: HumanDuration,
     /// How long storage nodes must be stable before an excess replica is deleted

@@ -138,9 +138,10 @@ pub enum Command {
         "dfsctl quota list",
     ])]
     Quota(quota::QuotaArgs),
-    /// Set how the files of a directory are stored, and for how long
+    /// Set how the files of a directory or of the cluster are stored, and for how long
     #[command(after_help = examples![
         "dfsctl policy set /scratch --replicas 2",
+        "dfsctl policy set --cluster --trash-retention 7d",
         "dfsctl policy list",
     ])]
     Policy(policy::PolicyArgs),
@@ -302,17 +303,18 @@ pub enum Command {
     /// enters it by itself if the metadata has gone back to an older state.
     #[command(after_help = examples!["dfsctl safe-mode status", "dfsctl safe-mode enter"])]
     SafeMode(safe_mode::SafeModeArgs),
-    /// Show or change the replication factor
+    /// Alias of `policy list --cluster` and `policy set --cluster --replicas`
+    #[command(hide = true)]
     #[command(after_help = examples!["dfsctl replication", "dfsctl replication set 3"])]
     Replication(replication::ReplicationArgs),
-    /// Show or change the erasure coding of cold data
-    #[command(after_help = examples!["dfsctl erasure", "dfsctl erasure set 4+2"])]
+    /// Show the space and the progress of erasure coding
+    #[command(after_help = examples!["dfsctl erasure"])]
     Erasure(erasure::ErasureArgs),
-    /// Show the storage classes, or change where the cluster keeps new and cold data
+    /// Show the storage classes
     ///
     /// The class of a storage node is ssd, hdd, or the name that it was given. INCOMING is the data that
     /// has yet to move to a class. IF IT FAILS names the data that cannot be read without the class.
-    #[command(after_help = examples!["dfsctl class", "dfsctl class set ssd --cold-class hdd"])]
+    #[command(after_help = examples!["dfsctl class"])]
     Class(class::ClassArgs),
     /// Create a cluster, with this machine as its first metadata node
     ///
@@ -443,9 +445,9 @@ impl Command {
                 QuotaCommand::List => vec![],
             },
             Self::Policy(args) => match &mut args.command {
-                PolicyCommand::Set(args) => vec![&mut args.path],
-                PolicyCommand::Clear(args) => vec![&mut args.path],
-                PolicyCommand::List => vec![],
+                PolicyCommand::Set(args) => args.path.iter_mut().collect(),
+                PolicyCommand::Clear(args) => args.path.iter_mut().collect(),
+                PolicyCommand::List { .. } => vec![],
             },
             Self::Subvolume(args) => match &mut args.command {
                 SubvolumeCommand::Create { path } => vec![path],

@@ -53,7 +53,6 @@ const GROUPS: [(&str, &[&str]); 7] = [
         &[
             "node, rebalance",
             "meta, safe-mode",
-            "replication",
             "erasure, class",
             "repair, scrub",
         ],
@@ -99,11 +98,11 @@ const SHARED_SUMMARIES: &[(&str, &str)] = &[
     ),
     (
         "quota, policy",
-        "Limit a directory, set its replicas, class or expiry",
+        "Limit a directory, set how it or the cluster stores files",
     ),
     (
         "erasure, class",
-        "Set the erasure coding and storage classes of the cluster",
+        "Show the erasure coding and the storage classes",
     ),
     (
         "meta, safe-mode",
@@ -200,7 +199,8 @@ fn configure_subcommand(command: Command) -> Command {
         .cloned()
         .unwrap_or_default();
     let examples = command.get_after_help().cloned().unwrap_or_default();
-    let has_sections = command.has_subcommands() || command.get_arguments().next().is_some();
+    let has_sections = command.get_subcommands().any(|verb| !verb.is_hide_set())
+        || command.get_arguments().next().is_some();
     let template = if has_sections {
         "{before-help}{usage-heading} {usage}\n\n{all-args}{after-help}"
     } else {
@@ -369,7 +369,11 @@ mod tests {
         grouped.push("help");
         grouped.sort_unstable();
         let root = crate::command();
-        let commands: BTreeSet<&str> = root.get_subcommands().map(Command::get_name).collect();
+        let commands: BTreeSet<&str> = root
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set())
+            .map(Command::get_name)
+            .collect();
         assert_eq!(grouped, Vec::from_iter(commands));
     }
 

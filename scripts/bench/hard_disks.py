@@ -124,7 +124,7 @@ def measure_background():
         dfsctl("scrub", "pause", f"storage-{node}")
 
     drop_caches()
-    dfsctl("replication", "set", "4")
+    dfsctl("policy", "set", "--cluster", "--replicas", "4")
     report("The same during a repair", read(files), alone)
     if missing_bytes() == 0:
         sys.exit("the repair has ended before the readers")

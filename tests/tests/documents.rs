@@ -224,7 +224,7 @@ fn rows(command: &Command, path: &str, table: &mut Vec<String>, inherited: &[Str
         .collect();
     for verb in command
         .get_subcommands()
-        .filter(|verb| verb.get_name() != "help")
+        .filter(|verb| verb.get_name() != "help" && !verb.is_hide_set())
     {
         let path = format!("{path}{} ", verb.get_name());
         rows(verb, &path, table, &known);

@@ -666,8 +666,7 @@ fn check_chunks(checks: &mut CheckList, status: &ClusterStatusResponse) {
             CheckCode::ErasurePolicyUnmet,
             CLUSTER,
             status.erasure_problem.clone(),
-            "start or add storage nodes, or choose another scheme with `dfsctl erasure set` or \
-             `dfsctl policy set`",
+            "start or add storage nodes, or choose another scheme with `dfsctl policy set`",
         );
     }
     if let Some(message) = describe_misplaced(status.misplaced) {
@@ -714,7 +713,7 @@ fn check_classes(checks: &mut CheckList, status: &ClusterStatusResponse) {
             ),
             format!(
                 "start or add storage nodes of the class {name}, free space on it, or choose another \
-                 class with `dfsctl class set` or `dfsctl policy set`"
+                 class with `dfsctl policy set`"
             ),
         );
     }

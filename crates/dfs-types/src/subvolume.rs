@@ -1,8 +1,11 @@
 //! The settings of subvolumes: directory trees with their own snapshots, quota and policy.
 
-use std::num::NonZeroU32;
+use std::{num::NonZeroU32, time::Duration};
 
 use crate::{class::ClassPolicy, erasure::ErasurePolicy};
+
+/// The longest time for which the trash can keep entries: ten years.
+pub const TRASH_RETENTION_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
 
 /// The hidden directory in the root of a subvolume that contains its snapshots.
 pub const SNAPSHOT_DIRECTORY: &[u8] = b".snapshot";

@@ -21,7 +21,7 @@ external:
   #   node:  dfsctl token create --ttl 3650d --role client --path /csi/records --ro
   tokenSecret: ""
 
-# Initial number of replicas of each chunk. Change it later with `dfsctl replication set`.
+# Initial number of replicas of each chunk. Change it later with `dfsctl policy set --cluster`.
 replication: 3
 
 meta:

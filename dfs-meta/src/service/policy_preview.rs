@@ -29,7 +29,12 @@ pub(super) async fn handle_preview_policy(
     check_supported(&state, policy)?;
     let (root, change) = match InodeId(request.ino) {
         InodeId(0) => {
-            let edit = |own: &mut SubvolumePolicy| own.classes = policy.classes;
+            let edit = |own: &mut SubvolumePolicy| {
+                own.classes = policy.classes;
+                own.replicas = policy.replicas.or(own.replicas);
+                own.erasure.mode = policy.erasure.mode.or(own.erasure.mode);
+                own.erasure.after_s = policy.erasure.after_s.or(own.erasure.after_s);
+            };
             let change = PolicyChange::of_subvolume(&state, SubvolumeId::NONE, edit);
             (InodeId::ROOT, change)
         }

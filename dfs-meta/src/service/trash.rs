@@ -12,7 +12,7 @@ use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 use dfs_types::{
     Attr, FileKind, InodeId, attr::INCOMPLETE_COPY_XATTR, credential::SubtreePath, name::PATH_MAX,
-    text::pluralize, units::HumanDuration,
+    subvolume::TRASH_RETENTION_MAX, text::pluralize, units::HumanDuration,
 };
 
 use super::{
@@ -24,8 +24,6 @@ use super::{
 const PAGE_MAX: usize = 1024;
 /// Maximum number of entries visited per read of the state.
 const ENTRIES_PER_READ: usize = 8192;
-/// Maximum retention: ten years.
-const RETENTION_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
 /// Maximum path length in a cursor. Renames can create trash paths longer than `PATH_MAX`.
 const CURSOR_PATH_MAX: usize = 8 * PATH_MAX;
 
@@ -199,7 +197,7 @@ pub(super) async fn handle_trash_retention(
 
 /// Validates a trash retention and converts it to nanoseconds.
 pub(super) fn checked_retention_ns(retention: Duration) -> Result<i64, RpcError> {
-    if retention > RETENTION_MAX {
+    if retention > TRASH_RETENTION_MAX {
         return Err(invalid("the trash retention must not exceed ten years"));
     }
     Ok(retention.as_nanos() as i64)

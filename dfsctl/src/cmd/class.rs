@@ -1,4 +1,5 @@
-//! Storage classes and the default of the cluster: `class`, `class set` and `class clear`.
+//! Storage classes: `class`. `class set` and `class clear` are hidden aliases of `policy set` and `policy
+//! clear` with `--cluster`.
 //!
 //! JSON: all print a [`ClassOverview`], except that `set --dry-run` prints a `LifecyclePreview`.
 
@@ -10,16 +11,14 @@ use dfs_admin_views::{
     format::{bytes, escape, percent},
     status::ClusterStatus,
 };
-use dfs_proto::v1;
 use dfs_types::{
     class::{ClassPolicy, StorageClass},
-    subvolume::SubvolumePolicy,
     units::HumanDuration,
 };
 
 use super::{
     erasure::seconds,
-    lifecycle::{LifecyclePreview, WAIT_PLACED_NOTE, check_cold_after},
+    policy::cluster::{ChangeMode, ClassChange, ClusterChange, PolicySpelling, change_defaults},
 };
 use crate::{
     context::Context,
@@ -43,12 +42,14 @@ pub enum ClassCommand {
     ///
     /// Applies to all files, including existing ones, except where a policy sets other classes.
     /// Chunks are moved in the background. An option that is not given stays unchanged.
+    #[command(hide = true)]
     #[command(after_help = examples![
         "dfsctl class set ssd --cold-class hdd --cold-after 7d --dry-run",
         "dfsctl class set hdd --cold-class hdd",
     ])]
     Set(SetArgs),
     /// Use all storage nodes alike, except where a policy names a class
+    #[command(hide = true)]
     #[command(after_help = examples!["dfsctl class clear"])]
     Clear,
 }
@@ -74,7 +75,7 @@ pub(super) fn run(context: &Context, args: &ClassArgs) -> Result<(), CliError> {
     let out = context.out;
     context.with_client(async |dfs| match &args.command {
         Some(ClassCommand::Set(args)) => set(out, dfs, args).await,
-        Some(ClassCommand::Clear) => apply(out, dfs, ClassPolicy::default()).await,
+        Some(ClassCommand::Clear) => apply(out, dfs, ClassChange::Clear, ChangeMode::Ask).await,
         None => {
             let overview = ClusterStatus::fetch(dfs).await?.storage_classes;
             out.print(&overview, &lines(&overview))
@@ -88,34 +89,21 @@ async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliErr
         cold_class: args.cold_class,
         cold_after_s: args.cold_after.map(seconds).transpose()?,
     };
-    let classes = given.inheriting(ClusterStatus::fetch(dfs).await?.storage_classes.policy);
-    check_cold_after(given, classes, "the cluster")?;
-    if !args.dry_run {
-        apply(out, dfs, classes).await?;
-        out.note(WAIT_PLACED_NOTE);
-        return Ok(());
-    }
-    let policy = SubvolumePolicy {
-        classes,
-        ..SubvolumePolicy::default()
-    };
-    let request = v1::PreviewPolicyRequest {
-        policy: Some(policy.into()),
-        count_moves: true,
-        ..v1::PreviewPolicyRequest::default()
-    };
-    let preview = LifecyclePreview::fetch(out, dfs, request).await?;
-    out.print_dry_run(&preview, &preview.details())
+    let mode = ChangeMode::from_flags(args.dry_run, false);
+    apply(out, dfs, ClassChange::Set(given), mode).await
 }
 
-async fn apply(out: Output, dfs: &Connection, classes: ClassPolicy) -> Result<(), CliError> {
-    let request = v1::SetPolicyRequest {
-        classes: Some(classes.into()),
-        ..v1::SetPolicyRequest::default()
+async fn apply(
+    out: Output,
+    dfs: &Connection,
+    classes: ClassChange,
+    mode: ChangeMode,
+) -> Result<(), CliError> {
+    let change = ClusterChange {
+        classes: Some(classes),
+        ..ClusterChange::default()
     };
-    dfs.admin().send(request).await?;
-    let overview = ClusterStatus::fetch(dfs).await?.storage_classes;
-    out.print_change(&overview, &lines(&overview))
+    change_defaults(out, dfs, change, mode, PolicySpelling::Class).await
 }
 
 /// The columns that `dfsctl df` shows too.
@@ -150,6 +138,7 @@ fn lines(overview: &ClassOverview) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use dfs_admin_views::json::NameField;
+    use dfs_proto::v1;
 
     use super::*;
 

@@ -1,5 +1,5 @@
-//! Erasure coding for the whole cluster: `erasure` and `erasure set`. `policy` shares the preview of a
-//! change.
+//! Erasure coding for the whole cluster: `erasure`, and the preview of a change for `policy`. `erasure set` is
+//! a hidden alias of `policy set --cluster`.
 //!
 //! JSON: `{erasure, erasure_after_s, pending, bytes_per_s, stripes, data_bytes, parity_bytes,
 //! dead_bytes, replicated_bytes}`. `pending` is `null` once the conversion is complete. `set` prints an
@@ -21,6 +21,7 @@ use dfs_types::{
 };
 use serde::Serialize;
 
+use super::policy::cluster::{ChangeMode, ClusterChange, PolicySpelling, change_defaults};
 use crate::{context::Context, help::examples, output::Output, table::detail_lines};
 
 /// Number of files per request when a directory is measured.
@@ -41,6 +42,7 @@ pub enum ErasureCommand {
     ///
     /// Applies to all files, including existing ones, except in directories whose policy sets
     /// `--erasure`. Files are written as replicas, and converted in the background.
+    #[command(hide = true)]
     #[command(after_help = examples![
         "dfsctl erasure set 4+2 --dry-run",
         "dfsctl erasure set 6+3 --after 1d",
@@ -78,42 +80,15 @@ pub(super) fn run(context: &Context, args: &ErasureArgs) -> Result<(), CliError>
 }
 
 async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliError> {
-    let before = ErasureStatus::fetch(dfs, 0).await?.settings;
-    let replicas = ClusterStatus::fetch(dfs).await?.settings.replication;
-    let policy = ErasurePolicy {
-        mode: Some(args.mode),
-        after_s: Some(seconds(args.after.unwrap_or(HumanDuration(before.after)))?),
+    let change = ClusterChange {
+        erasure: ErasurePolicy {
+            mode: Some(args.mode),
+            after_s: args.after.map(seconds).transpose()?,
+        },
+        ..ClusterChange::default()
     };
-    let change = ErasureRequest {
-        subvolume: 0,
-        policy,
-    };
-    let after = before.overridden_by(policy);
-    let preview = change.preview(dfs, (before, replicas), (after, replicas));
-    let mut preview = preview.await?;
-    let mut subject = "the cluster".to_owned();
-    // A subvolume with its own number of replicas may lose more than the cluster.
-    for subvolume in dfs.admin().list_subvolumes().await? {
-        let own = policy_of(subvolume.combined_policy.unwrap_or_default().erasure);
-        let [now, then] = [before, after].map(|settings| {
-            let settings = settings.overridden_by(own);
-            settings.tolerated_failures(subvolume.effective_replicas)
-        });
-        if now.saturating_sub(then) > preview.lost_tolerance() {
-            (preview.tolerated_failures, preview.tolerated_failures_after) = (now, then);
-            subject = escape(&subvolume.path);
-        }
-    }
-    if args.dry_run {
-        return out.print_dry_run(&preview, &preview.details());
-    }
-    if !args.yes {
-        preview.confirm(out, &subject).await?;
-    }
-    change.apply(dfs).await?;
-    out.print_change(&preview, &preview.lines())?;
-    preview.note_conversion(out);
-    Ok(())
+    let mode = ChangeMode::from_flags(args.dry_run, args.yes);
+    change_defaults(out, dfs, change, mode, PolicySpelling::Erasure).await
 }
 
 /// Converts the age at which data is encoded, moved or expired to whole seconds, rounding up.
@@ -179,6 +154,52 @@ pub(super) struct ErasureRequest {
 }
 
 impl ErasureRequest {
+    /// Returns the request that changes the `given` settings of the cluster, and keeps the `current` others.
+    pub(super) fn for_cluster(
+        current: ErasureSettings,
+        given: ErasurePolicy,
+    ) -> Result<Self, CliError> {
+        let after = current.overridden_by(given);
+        let policy = ErasurePolicy {
+            mode: Some(after.mode),
+            after_s: Some(seconds(HumanDuration(after.after))?),
+        };
+        Ok(Self {
+            subvolume: 0,
+            policy,
+        })
+    }
+
+    /// Like [`Self::preview`], for the cluster, whose replication factor becomes `replicas`. Also names the
+    /// place whose data loses the most redundancy.
+    pub(super) async fn preview_cluster(
+        self,
+        dfs: &Connection,
+        before: (ErasureSettings, u32),
+        replicas: u32,
+    ) -> Result<(ErasurePreview, String), CliError> {
+        let after = before.0.overridden_by(self.policy);
+        let mut preview = self.preview(dfs, before, (after, replicas)).await?;
+        let mut subject = "the cluster".to_owned();
+        // A subvolume with its own number of replicas may lose more than the cluster.
+        for subvolume in dfs.admin().list_subvolumes().await? {
+            let combined = subvolume.combined_policy.unwrap_or_default();
+            let own = policy_of(combined.erasure);
+            let now = before
+                .0
+                .overridden_by(own)
+                .tolerated_failures(subvolume.effective_replicas);
+            let then = after
+                .overridden_by(own)
+                .tolerated_failures(combined.replicas.unwrap_or(replicas));
+            if now.saturating_sub(then) > preview.lost_tolerance() {
+                (preview.tolerated_failures, preview.tolerated_failures_after) = (now, then);
+                subject = escape(&subvolume.path);
+            }
+        }
+        Ok((preview, subject))
+    }
+
     /// Has the leader check the change. `before` and `after` are the settings and the replication
     /// factor in effect.
     pub(super) async fn preview(
@@ -311,10 +332,6 @@ impl ErasurePreview {
         if self.stored_bytes != self.stored_bytes_after {
             out.note("run `dfsctl wait encoded` to wait for the conversion");
         }
-    }
-
-    fn lines(&self) -> Vec<String> {
-        detail_lines(&self.details())
     }
 
     pub(super) fn details(&self) -> Vec<(&'static str, String)> {

@@ -1,4 +1,4 @@
-//! The effect of storage classes and expiry on existing files, which `policy` and `class` show.
+//! The effect of storage classes and expiry on existing files, which `policy` shows.
 
 use std::time::Duration;
 

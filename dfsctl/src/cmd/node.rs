@@ -270,7 +270,7 @@ fn lines(change: &NodeChangeView) -> Vec<String> {
     if change.action == NodeAction::Drain && !change.blockers.is_empty() {
         lines.push(
             "add a storage node so that the drain can finish, or lower the redundancy with \
-             `dfsctl replication set` or `dfsctl erasure set`"
+             `dfsctl policy set`"
                 .to_owned(),
         );
     }

@@ -1,8 +1,10 @@
-//! Per-directory settings: `policy set`, `policy list` and `policy clear`.
+//! The settings of directories and of the cluster: `policy set`, `policy list` and `policy clear`.
 //!
 //! JSON: `set` and `clear` print the [`SubvolumeView`], and `list` an array of those
-//! that have a policy. `set --dry-run` prints a `DryRunView`.
+//! that have a policy. `set --dry-run` prints a `DryRunView`. For `--cluster`, see the module
+//! `cluster`.
 
+pub(super) mod cluster;
 mod edit;
 
 use std::{ffi::OsString, num::NonZeroU32, slice, time::Duration};
@@ -23,7 +25,12 @@ use dfs_types::{
     units::HumanDuration,
 };
 
-use self::edit::PolicyEdit;
+use self::{
+    cluster::{
+        ChangeMode, ClassChange, ClusterChange, ClusterDefaults, PolicySpelling, change_defaults,
+    },
+    edit::PolicyEdit,
+};
 use super::{
     conversion::find_or_create,
     erasure::{ErasurePreview, seconds},
@@ -42,24 +49,27 @@ pub struct PolicyArgs {
 /// Subcommands of `dfsctl policy`.
 #[derive(Subcommand, Debug)]
 pub enum PolicyCommand {
-    /// Change settings for everything in a directory
+    /// Change settings for everything in a directory, or the defaults of the cluster
     ///
-    /// Makes the directory a subvolume. The settings apply to existing files too, in the
-    /// background. A setting that is not given stays unchanged.
-    #[command(override_usage = "dfsctl policy set [OPTIONS] <PATH>")]
+    /// Makes PATH a subvolume. Existing files follow in the background. Other settings stay unchanged.
+    #[command(override_usage = "dfsctl policy set [OPTIONS] <PATH|--cluster>")]
     #[command(after_help = examples![
         "dfsctl policy set /scratch --replicas 2 --expire-after 30d",
-        "dfsctl policy set /data --class ssd --cold-class hdd --cold-after 7d",
-        "dfsctl policy set /archive --write-once --erasure 4+2 --erasure-after 1d --dry-run",
+        "dfsctl policy set --cluster --class ssd --cold-class hdd --erasure 4+2 --dry-run",
     ])]
     Set(SetArgs),
-    /// List all policies
-    #[command(after_help = examples!["dfsctl policy list"])]
-    List,
+    /// List the defaults of the cluster and all policies
+    #[command(after_help = examples!["dfsctl policy list", "dfsctl policy list --cluster --json"])]
+    List {
+        /// Show only the defaults of the cluster; --json omits them otherwise
+        #[arg(long)]
+        cluster: bool,
+    },
     /// Return to the settings of the enclosing subvolume or of the cluster
     #[command(after_help = examples![
         "dfsctl policy clear /scratch",
         "dfsctl policy clear /archive --write-once",
+        "dfsctl policy clear --cluster --class",
     ])]
     Clear(ClearArgs),
 }
@@ -69,8 +79,11 @@ pub enum PolicyCommand {
 #[command(group = ArgGroup::new("settings").required(true).multiple(true))]
 pub struct SetArgs {
     /// Directory
-    #[arg(value_name = "PATH")]
-    pub path: OsString,
+    #[arg(value_name = "PATH", required_unless_present = "cluster")]
+    pub path: Option<OsString>,
+    /// Change the defaults of the cluster instead
+    #[arg(long, conflicts_with_all = ["path", "write_once", "expire_after"])]
+    pub cluster: bool,
     /// Number of replicas of each chunk
     #[arg(
         long,
@@ -79,6 +92,15 @@ pub struct SetArgs {
         value_parser = clap::value_parser!(u32).range(1..=16)
     )]
     pub replicas: Option<u32>,
+    /// With --cluster: replicas that a write waits for [default: majority]
+    #[arg(
+        long,
+        value_name = "N",
+        requires = "replicas",
+        conflicts_with = "path",
+        value_parser = clap::value_parser!(u32).range(1..=16)
+    )]
+    pub write_quorum: Option<u32>,
     /// Reject changes to a file's content once its creator closes it
     #[arg(long, group = "settings")]
     pub write_once: bool,
@@ -133,6 +155,18 @@ impl SetArgs {
             expiry: self.expire_after,
         })
     }
+
+    fn cluster_change(&self) -> Result<ClusterChange, CliError> {
+        let given = self.settings()?;
+        let has_classes = given.classes != ClassPolicy::default();
+        Ok(ClusterChange {
+            replicas: given.replicas,
+            write_quorum: self.write_quorum,
+            erasure: given.erasure,
+            classes: has_classes.then_some(ClassChange::Set(given.classes)),
+            trash_retention: self.trash_retention.map(|time| time.0),
+        })
+    }
 }
 
 fn parse_expiry(text: &str) -> Result<Expiry, CliError> {
@@ -150,8 +184,15 @@ fn parse_expiry(text: &str) -> Result<Expiry, CliError> {
 #[derive(Args, Debug)]
 pub struct ClearArgs {
     /// Directory
-    #[arg(value_name = "PATH")]
-    pub path: OsString,
+    #[arg(value_name = "PATH", required_unless_present = "cluster")]
+    pub path: Option<OsString>,
+    /// With --class: use all storage nodes alike by default
+    #[arg(
+        long,
+        requires = "class",
+        conflicts_with_all = ["path", "replicas", "write_once", "trash_retention", "erasure", "expire_after"]
+    )]
+    pub cluster: bool,
     /// Clear only the number of replicas
     #[arg(long)]
     pub replicas: bool,
@@ -204,17 +245,34 @@ pub(super) fn run(context: &Context, args: &PolicyArgs) -> Result<(), CliError> 
     let out = context.out;
     context.with_client(async |dfs| match &args.command {
         PolicyCommand::Set(args) => set(out, dfs, args).await,
-        PolicyCommand::List => {
+        PolicyCommand::List { cluster: true } => {
+            let defaults = ClusterDefaults::fetch(dfs).await?;
+            out.print(&defaults, &row_lines(&[defaults.row()]))
+        }
+        PolicyCommand::List { cluster: false } => {
             let mut subvolumes = subvolume::list(dfs).await?;
             subvolumes.retain(|info| info.policy != SubvolumePolicy::default());
-            out.print(&subvolumes, &table_lines(&subvolumes))
+            let mut rows = vec![ClusterDefaults::fetch(dfs).await?.row()];
+            rows.extend(subvolumes.iter().map(subvolume_row));
+            out.print(&subvolumes, &row_lines(&rows))
         }
         PolicyCommand::Clear(args) => clear(out, dfs, args).await,
     })
 }
 
 async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliError> {
-    let path = cluster_path(&args.path)?;
+    let Some(path) = &args.path else {
+        let mode = ChangeMode::from_flags(args.dry_run, args.yes);
+        return change_defaults(
+            out,
+            dfs,
+            args.cluster_change()?,
+            mode,
+            PolicySpelling::Policy,
+        )
+        .await;
+    };
+    let path = cluster_path(path)?;
     let given = args.settings()?;
     let edit = PolicyEdit::new(dfs, &path, |current| given.inheriting(current)).await?;
     let edit = edit.confirming_expiry(given.expiry);
@@ -240,7 +298,14 @@ async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliErr
 }
 
 async fn clear(out: Output, dfs: &Connection, args: &ClearArgs) -> Result<(), CliError> {
-    let path = cluster_path(&args.path)?;
+    let Some(path) = &args.path else {
+        let change = ClusterChange {
+            classes: Some(ClassChange::Clear),
+            ..ClusterChange::default()
+        };
+        return change_defaults(out, dfs, change, ChangeMode::Ask, PolicySpelling::Policy).await;
+    };
+    let path = cluster_path(path)?;
     let info = subvolume::find(dfs, &path).await?;
     let edit = PolicyEdit::new(dfs, &path, |current| args.remainder(current)).await?;
     let erasure = edit.preview_erasure_change(dfs).await?;
@@ -317,40 +382,57 @@ async fn apply(
     Ok(())
 }
 
+/// The cells of one line of `policy list`.
+struct PolicyRow {
+    path: String,
+    replicas: String,
+    erasure: String,
+    write_once: &'static str,
+    trash_retention: String,
+    class: Option<String>,
+    expiry: Option<String>,
+}
+
 fn table_lines(subvolumes: &[SubvolumeView]) -> Vec<String> {
-    Table::new(subvolumes)
-        .left("PATH", |info| &info.path)
-        .left("REPLICAS", |info| {
-            format!(
-                "{}{}",
-                info.effective_replicas,
-                origin(info.policy.replicas)
-            )
-        })
-        .left("ERASURE", |info| {
-            let origin = origin(info.policy.erasure.mode);
-            format!("{}{origin}", info.effective_erasure.describe())
-        })
-        .left("WRITE-ONCE", |info| {
-            match (info.policy.write_once, info.effective_write_once) {
-                (true, _) => "yes",
-                (false, true) => "yes (inherited)",
-                (false, false) => "no",
-            }
-        })
-        .left("TRASH RETENTION", |info| {
-            let origin = origin(info.policy.trash_retention_ns);
-            match info.effective_trash_retention {
-                Duration::ZERO => format!("0{origin}"),
-                retention => format!("{}{origin}", HumanDuration(retention)),
-            }
-        })
-        .optional("CLASS", |info| {
-            let own = Some(info.policy.classes).filter(|own| *own != ClassPolicy::default());
-            describe_policy(info.effective_classes).map(|text| text + origin(own))
-        })
-        .optional("EXPIRY", expiry_cell)
+    row_lines(&Vec::from_iter(subvolumes.iter().map(subvolume_row)))
+}
+
+fn row_lines(rows: &[PolicyRow]) -> Vec<String> {
+    Table::new(rows)
+        .left("PATH", |row| &row.path)
+        .left("REPLICAS", |row| &row.replicas)
+        .left("ERASURE", |row| &row.erasure)
+        .left("WRITE-ONCE", |row| row.write_once)
+        .left("TRASH RETENTION", |row| &row.trash_retention)
+        .optional("CLASS", |row| row.class.as_ref())
+        .optional("EXPIRY", |row| row.expiry.as_ref())
         .lines()
+}
+
+fn subvolume_row(info: &SubvolumeView) -> PolicyRow {
+    let policy = info.policy;
+    let own_classes = Some(policy.classes).filter(|own| *own != ClassPolicy::default());
+    PolicyRow {
+        path: info.path.to_string(),
+        replicas: info.effective_replicas.to_string() + origin(policy.replicas),
+        erasure: info.effective_erasure.describe() + origin(policy.erasure.mode),
+        write_once: match (policy.write_once, info.effective_write_once) {
+            (true, _) => "yes",
+            (false, true) => "yes (inherited)",
+            (false, false) => "no",
+        },
+        trash_retention: describe_retention(info.effective_trash_retention)
+            + origin(policy.trash_retention_ns),
+        class: describe_policy(info.effective_classes).map(|text| text + origin(own_classes)),
+        expiry: expiry_cell(info),
+    }
+}
+
+fn describe_retention(retention: Duration) -> String {
+    match retention {
+        Duration::ZERO => "0".to_owned(),
+        retention => HumanDuration(retention).to_string(),
+    }
 }
 
 fn expiry_cell(info: &SubvolumeView) -> Option<String> {

@@ -1,18 +1,15 @@
-//! The replication factor: `replication` and `replication set`.
+//! `replication` and `replication set`, hidden aliases of `policy list` and `policy set` with `--cluster`.
 //!
 //! JSON: the current `{replication, write_quorum}`. `set` adds `{copy_bytes, free_bytes,
 //! warnings}`: how much has to be copied after the change, and the free space on the storage nodes.
 
 use clap::{Args, Subcommand};
 use dfs_admin_views::{
-    connection::Connection,
-    error::CliError,
-    format::{bytes, pluralize},
-    status::ClusterStatus,
+    connection::Connection, error::CliError, format::pluralize, status::ClusterStatus,
 };
-use dfs_proto::v1;
 use serde_json::json;
 
+use super::policy::cluster::{ChangeMode, ClusterChange, PolicySpelling, change_defaults};
 use crate::{context::Context, help::examples, output::Output};
 
 /// `dfsctl replication`.
@@ -71,43 +68,16 @@ async fn show(out: Output, dfs: &Connection) -> Result<(), CliError> {
 }
 
 async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliError> {
-    let replicas = args.replicas;
-    let mut request = v1::SetReplicationRequest {
-        replication: replicas,
+    let change = ClusterChange {
+        replicas: Some(args.replicas),
         write_quorum: args.write_quorum,
-        dry_run: true,
+        ..ClusterChange::default()
     };
-    let mut response = dfs.admin().send(request).await?;
-    let old_replication = response.replication;
-    if !args.dry_run {
-        if replicas < old_replication && !args.yes {
-            let excess = pluralize((old_replication - replicas).into(), "replica");
-            out.confirm(&format!("{excess} of each chunk")).await?;
-        }
-        request.dry_run = false;
-        response = dfs.admin().send(request).await?;
-    }
-    let mut lines = vec![describe(response.replication, response.write_quorum)];
-    if replicas > old_replication {
-        lines.push(format!(
-            "{} must be copied, and {} is free",
-            bytes(response.copy_bytes),
-            bytes(response.free_bytes)
-        ));
-    }
-    for warning in &response.warnings {
-        lines.push(format!("  ! {warning}"));
-    }
-    if args.dry_run {
-        lines.push("nothing was changed".to_owned());
-    } else if replicas > old_replication {
-        lines
-            .push("run `dfsctl wait replicated` to wait until all replicas are created".to_owned());
-    }
-    out.print(&response, &lines)
+    let mode = ChangeMode::from_flags(args.dry_run, args.yes);
+    change_defaults(out, dfs, change, mode, PolicySpelling::Replication).await
 }
 
-fn describe(replication: u32, write_quorum: u32) -> String {
+pub(super) fn describe(replication: u32, write_quorum: u32) -> String {
     let replicas = pluralize(replication.into(), "replica");
     format!(
         "each chunk has {replicas}; a write is acknowledged when {} durable",

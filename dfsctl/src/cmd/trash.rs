@@ -39,6 +39,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::events::PointInTime;
+use super::policy::cluster::{ChangeMode, ClusterChange, PolicySpelling, change_defaults};
 use crate::{
     context::Context,
     help::examples,
@@ -78,7 +79,8 @@ pub enum TrashCommand {
     /// Permanently delete entries before they expire
     #[command(after_help = examples!["dfsctl trash empty --older-than 12h /scratch"])]
     Empty(EmptyArgs),
-    /// Show or change how long entries are kept
+    /// Alias of `policy list --cluster` and `policy set --cluster --trash-retention`
+    #[command(hide = true)]
     #[command(after_help = examples!["dfsctl trash retention", "dfsctl trash retention 7d"])]
     Retention(RetentionArgs),
 }
@@ -812,33 +814,27 @@ pub(super) async fn count_expiring(
 }
 
 async fn retention(out: Output, dfs: &Connection, args: &RetentionArgs) -> Result<(), CliError> {
-    let mut expiring = TrashTotals::default();
-    let mut request = TrashRetentionRequest::default();
     if let Some(HumanDuration(time)) = args.time {
-        expiring = count_expiring(dfs, b"", time).await?;
-        if !expiring.is_empty() && !args.yes {
-            out.confirm(&expiring.to_string()).await?;
-        }
-        request.set = true;
-        request.retention_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let change = ClusterChange {
+            trash_retention: Some(time),
+            ..ClusterChange::default()
+        };
+        let mode = ChangeMode::from_flags(false, args.yes);
+        return change_defaults(out, dfs, change, mode, PolicySpelling::TrashRetention).await;
     }
-    let trash = dfs.admin().send(request).await?;
-    let mut lines = Vec::new();
-    if !expiring.is_empty() {
-        lines.push(format!("deleting {expiring}"));
-    }
-    // The leader's count still includes the entries that it is about to drop.
-    let kept = pluralize(trash.files.saturating_sub(expiring.files), "file");
-    lines.push(match trash.retention_ms {
+    let trash = dfs.admin().send(TrashRetentionRequest::default()).await?;
+    let kept = pluralize(trash.files, "file");
+    let line = match trash.retention_ms {
         0 => format!("the trash is disabled and contains {kept}"),
         ms => format!(
             "the trash keeps entries for {} and contains {kept}",
             HumanDuration(Duration::from_millis(ms))
         ),
-    });
+    };
+    let evicted = TrashTotals::default();
     let view =
-        json!({ "retention_ms": trash.retention_ms, "files": trash.files, "evicted": expiring });
-    out.print(&view, &lines)
+        json!({ "retention_ms": trash.retention_ms, "files": trash.files, "evicted": evicted });
+    out.print(&view, &[line])
 }
 
 #[cfg(test)]

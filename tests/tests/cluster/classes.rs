@@ -60,6 +60,56 @@ fn classes_of(cluster: &Cluster, path: &str) -> Result<Vec<String>> {
 }
 
 #[test]
+fn defaults_of_the_cluster_change_together_or_not_at_all() -> Result<()> {
+    let (cluster, mount) = start(mixed())?;
+    let list = ["policy", "list", "--cluster"];
+    let before = json(&cluster, &list)?;
+    let set = ["policy", "set", "--cluster", "--replicas", "2", "--yes"];
+    for (refused, cause) in [
+        (
+            ["--class", "ssd", "--erasure", "4+2"],
+            "the class ssd has 3",
+        ),
+        (
+            ["--class", "ssd", "--trash-retention", "9999d"],
+            "ten years",
+        ),
+    ] {
+        let output = cluster.dfsctl(&[&set[..], &refused[..]].concat())?;
+        ensure!(output.stderr.contains(cause), "{output:?}");
+    }
+    let others = [
+        "--class",
+        "ssd",
+        "--erasure",
+        "2+1",
+        "--trash-retention",
+        "2s",
+    ];
+    let set = [&set[..], &others[..]].concat();
+    let preview = json(&cluster, &[&set[..], &["--dry-run"]].concat())?;
+    ensure!(
+        preview["erasure"] == "2+1" && preview["class"] == "ssd",
+        "{preview}"
+    );
+    ensure!(json(&cluster, &list)? == before);
+
+    cluster.dfsctl_ok(&set)?;
+    let after = json(&cluster, &list)?;
+    ensure!(
+        after["replicas"] == 2 && after["trash_retention_ms"] == 2000,
+        "{after}"
+    );
+    ensure!(
+        after["erasure"] == "2+1" && after["class"] == "ssd",
+        "{after}"
+    );
+    cluster.dfsctl_ok(&["policy", "clear", "--cluster", "--class"])?;
+    ensure!(json(&cluster, &list)?["class"].is_null());
+    cluster.finish([mount])
+}
+
+#[test]
 fn large_chunks_move_to_the_cold_class_and_small_ones_stay() -> Result<()> {
     let (cluster, mut mount) = start(mixed())?;
     let refused = cluster.dfsctl(&["class", "set", "nvme"])?;

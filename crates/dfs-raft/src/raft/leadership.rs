@@ -134,8 +134,8 @@ fn log_ignored_options(agreed: ClusterSettings, configured: ClusterSettings) {
         tracing::info!(
             ?agreed,
             ?configured,
-            "these options only apply when a cluster is formed; use `dfsctl replication set` to \
-             change the settings"
+            "these options only apply when a cluster is formed; use `dfsctl policy set --cluster` \
+             to change the settings"
         );
     }
 }

@@ -50,7 +50,7 @@ pub enum TargetState {
     Healthy,
     /// Every chunk is fully replicated and the health level is not ERR
     Replicated,
-    /// All data that was written so far is stored as its erasure coding policy says
+    /// All data written so far follows its erasure coding policy, without excess replicas
     Encoded,
     /// Every chunk is on the storage class that its policy names
     Placed,

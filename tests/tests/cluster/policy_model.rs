@@ -308,13 +308,10 @@ impl PolicyModel {
     }
 
     fn check(&mut self) -> Result<()> {
+        // `wait encoded` also waits for the deletion of all excess replicas, with or without erasure coding.
         for state in ["placed", "encoded", "replicated"] {
             self.dfsctl(&format!("wait {state} --timeout 90s"))?;
         }
-        // Excess replicas put nothing at risk, so `dfsctl wait` does not wait for their deletion.
-        wait::until("the excess replicas are deleted", || {
-            (self.query("repair status")).is_ok_and(|status| status["over_replicated"] == 0)
-        })?;
 
         let status = self.cluster.status()?;
         let checks = status["checks"].as_array().context("no health checks")?;

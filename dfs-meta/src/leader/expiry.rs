@@ -366,7 +366,8 @@ fn active_policy(metadata: &MetaState, id: SubvolumeId) -> Option<Expiry> {
         && metadata.chunks().may_collect_garbage()
         && !subvolume.is_converting()
         && !namespace.subvolumes().is_expiry_suspended(id)
-        && namespace.mirror_target(subvolume).is_none();
+        && (namespace.subvolumes().lineage(id))
+            .all(|outer| namespace.mirror_target(outer).is_none());
     is_active.then_some(expiry)
 }
 

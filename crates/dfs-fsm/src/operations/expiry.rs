@@ -84,7 +84,7 @@ fn expire_file(state: &mut CoreState, now_ns: i64, entry: &v1::LogDentry) -> Opt
 fn resolve(state: &CoreState, entry: &v1::LogDentry) -> Option<(DentryKey, InodeUpdate)> {
     let parent = InodeId(entry.parent);
     let inode = entries::resolve(state, parent, &entry.name).ok()?;
-    if (state.subvolumes()).is_expiry_suspended(subvolume::containing(state, &inode)) {
+    if expiry::is_withheld(state, subvolume::containing(state, &inode)) {
         return None;
     }
     (inode.ino().0 == entry.ino).then(|| (DentryKey::new(parent, &entry.name), inode))

@@ -11,7 +11,7 @@ use dfs_types::{
 
 use super::{dentry, inode, subvolume};
 use crate::{
-    command::CONSERVATIVE_EXPIRY_VERSION,
+    command::{CONSERVATIVE_EXPIRY_VERSION, EXPIRY_FAILOVER_VERSION},
     core_state::CoreState,
     records::{Inode, S_ISGID},
 };
@@ -22,6 +22,19 @@ const S_ISVTX: u32 = 0o1000;
 /// Whether [`CONSERVATIVE_EXPIRY_VERSION`] is active.
 pub(crate) fn is_conservative(state: &CoreState) -> bool {
     state.cluster().header().feature_version >= CONSERVATIVE_EXPIRY_VERSION
+}
+
+/// Whether the subvolume `id` must keep its files for now, because an exemption may be missing.
+///
+/// A promotion creates nested subvolumes and exemptions in many steps, and suspends expiry only in the last one.
+/// A nested subvolume is writable as soon as it exists, and would meanwhile lose the files that are about to be
+/// exempted.
+pub(crate) fn is_withheld(state: &CoreState, id: SubvolumeId) -> bool {
+    let subvolumes = state.subvolumes();
+    let mut lineage = subvolumes.lineage(id);
+    state.cluster().header().feature_version >= EXPIRY_FAILOVER_VERSION
+        && (subvolumes.is_expiry_suspended(id)
+            || lineage.any(|outer| state.mirrors().target(outer.root).is_some()))
 }
 
 /// The expiry by which the state machine judges the files of the subvolume `id`.

@@ -4,7 +4,12 @@ use std::num::NonZeroU32;
 
 use dfs_proto::{
     convert::set_attr_to_wire,
-    v1::{self, log_subvolume::Change, mutate_request::Op},
+    v1::{
+        self,
+        change_mirror_request::{self, Empty, SetTarget},
+        log_subvolume::Change,
+        mutate_request::Op,
+    },
 };
 use dfs_types::{
     InodeId, SessionId, SetAttr, SetTime, SubvolumeId, Timestamp,
@@ -578,5 +583,45 @@ fn nothing_expires_after_a_restore_until_it_is_confirmed() {
     };
     scratch.change(scratch.id, Change::SetPolicyAndResumeExpiry(policy.into()));
     assert!(!is_nested_suspended(&scratch));
+    assert_eq!(scratch.expire(&files, &[]), 1);
+}
+
+#[test]
+fn nothing_expires_between_the_steps_of_a_promotion() {
+    use change_mirror_request::Change::{Advance, Promote, SetTarget as MakeTarget};
+
+    let mut scratch = ScratchFixture::new();
+    let (nested, _) = scratch.nest("nested");
+    let files = [scratch.publish(nested, "old", &[1])];
+    scratch.wait(AGE_S);
+    let subvolume = scratch.id.0;
+    let mirror = |change| {
+        Command::Mirror(v1::ChangeMirrorRequest {
+            subvolume,
+            repository: String::new(),
+            change: Some(change),
+        })
+    };
+    scratch.fixture.must(mirror(MakeTarget(SetTarget {
+        keep: 1,
+        divergent_name: "divergent".to_owned(),
+        divergent_token: 1,
+        periodic: None,
+    })));
+    scratch.fixture.must(mirror(Promote(Empty {})));
+    let is_target = |scratch: &ScratchFixture| {
+        let namespace = scratch.fixture.state.namespace();
+        namespace.describe_mirror_target(scratch.root).is_some()
+    };
+    while is_target(&scratch) {
+        scratch.fixture.must(mirror(Advance(Empty {})));
+        assert_eq!(scratch.expire(&files, &[]), 0);
+    }
+
+    let policy = SubvolumePolicy {
+        expiry: after_age(),
+        ..SubvolumePolicy::default()
+    };
+    scratch.change(scratch.id, Change::SetPolicyAndResumeExpiry(policy.into()));
     assert_eq!(scratch.expire(&files, &[]), 1);
 }

@@ -625,3 +625,31 @@ fn nothing_expires_between_the_steps_of_a_promotion() {
     scratch.change(scratch.id, Change::SetPolicyAndResumeExpiry(policy.into()));
     assert_eq!(scratch.expire(&files, &[]), 1);
 }
+
+#[test]
+fn only_an_administrator_can_confirm_a_suspended_rule() {
+    let mut scratch = ScratchFixture::new();
+    scratch.set_expiry(scratch.id, None);
+    scratch.change(scratch.id, Change::SetRule(2 * AGE_S as u32));
+    let files = [scratch.publish(scratch.root, "old", &[1])];
+    scratch.wait(AGE_S);
+    let fixture = &mut scratch.fixture;
+    let restored = RestoreInfo {
+        as_of_ns: fixture.now_ns,
+        done_ns: fixture.now_ns,
+        rescued: false,
+    };
+    fixture.state.resume_from(1, restored, 1);
+    fixture.must(Command::FinishRestore(v1::LogEmpty {}));
+    scratch.change(scratch.id, Change::SetRule(AGE_S as u32));
+    assert_eq!(scratch.expire(&files, &[]), 0);
+
+    let policy = SubvolumePolicy {
+        expiry: NonZeroU32::new(AGE_S as u32).map(Expiry::Rule),
+        ..SubvolumePolicy::default()
+    };
+    scratch.change(scratch.id, Change::SetPolicyAndResumeExpiry(policy.into()));
+    assert_eq!(scratch.expire(&files, &[]), 1);
+    // The rule is still the tenant's.
+    scratch.change(scratch.id, Change::SetRule(2 * AGE_S as u32));
+}

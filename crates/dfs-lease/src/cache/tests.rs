@@ -1,3 +1,5 @@
+use dfs_types::{Timestamp, XattrPresence};
+
 use super::*;
 use crate::LEASE_TERM;
 
@@ -112,4 +114,55 @@ fn absent_names_do_not_accumulate() {
     }
     assert!(table.bytes < 1 << 20, "{} bytes", table.bytes);
     assert_eq!(list(&mut table).as_deref(), Some("a"));
+}
+
+/// Stores the attributes of an inode in `subvolume`, and returns whether the table has accepted them.
+fn insert_in_subvolume(
+    table: &mut CacheTable<()>,
+    ino: InodeId,
+    subvolume: SubvolumeId,
+    stamp: CacheStamp,
+) -> bool {
+    let time = Timestamp::default();
+    let attr = Attr {
+        ino,
+        kind: FileKind::File,
+        mode: 0,
+        uid: 0,
+        gid: 0,
+        size: 0,
+        nlink: 1,
+        atime: time,
+        mtime: time,
+        ctime: time,
+        btime: time,
+        rdev: 0,
+        generation: 1,
+        data_version: 0,
+        allocated_bytes: 0,
+        allocated_blocks: 0,
+        xattrs: XattrPresence::default(),
+        subvolume,
+        write_once: false,
+    };
+    table.insert_attr(attr, LeaseKey::Inode(ino), Validity::Term, stamp, NOW)
+}
+
+#[test]
+fn recall_of_a_subvolume_drops_only_its_inodes_and_the_responses_in_flight() {
+    let [inside, outside, in_flight] = [2, 3, 4].map(InodeId);
+    let [removed, other] = [7, 8].map(SubvolumeId);
+    let mut table = table(usize::MAX);
+    let early = table.stamp();
+    assert!(insert_in_subvolume(&mut table, inside, removed, early));
+    assert!(insert_in_subvolume(&mut table, outside, other, early));
+    insert(&mut table, "", "a", true, early);
+
+    table.apply(&Recall::Subvolume(removed));
+    assert!(table.attr(inside, NOW).is_none());
+    assert!(table.attr(outside, NOW).is_some());
+    assert_eq!(list(&mut table).as_deref(), Some("a"));
+    assert!(!insert_in_subvolume(&mut table, in_flight, removed, early));
+    let late = table.stamp();
+    assert!(insert_in_subvolume(&mut table, inside, other, late));
 }

@@ -338,7 +338,48 @@ impl InheritedSettings {
 
 #[cfg(test)]
 mod tests {
+    use std::num::NonZeroU32;
+
+    use dfs_proto::v1::SubvolumeInfo;
+
     use super::*;
+
+    #[test]
+    fn confirming_the_time_of_a_rule_leaves_it_a_rule() {
+        let before = SubvolumePolicy {
+            expiry: NonZeroU32::new(60).map(Expiry::Rule),
+            ..SubvolumePolicy::default()
+        };
+        let confirm = |after_s| {
+            let info = SubvolumeView::from(SubvolumeInfo {
+                combined_policy: Some(before.into()),
+                expiry_suspended: true,
+                ..SubvolumeInfo::default()
+            });
+            let expiry = NonZeroU32::new(after_s).map(Expiry::After);
+            let edit = PolicyEdit {
+                path: b"bucket".to_vec(),
+                dir: InodeId(2),
+                inherited: InheritedSettings {
+                    replicas: 3,
+                    erasure: info.effective_erasure,
+                    trash_retention: Duration::ZERO,
+                    classes: ClassPolicy::default(),
+                    expiry: None,
+                },
+                subvolume: Some(info),
+                before,
+                after: SubvolumePolicy { expiry, ..before },
+                resumes_expiry: false,
+            };
+            let edit = edit.confirming_expiry(expiry);
+            assert!(edit.resumes_expiry);
+            assert!(edit.preview_request().unwrap().count_expired);
+            update_request(7, edit.before, edit.after).expire_after_s
+        };
+        assert_eq!(confirm(60), None);
+        assert_eq!(confirm(90), Some(SettingUpdate { value: Some(90) }));
+    }
 
     #[test]
     fn request_has_only_the_settings_that_change() {

@@ -4,7 +4,8 @@
 //! During the faults, the administrator syncs, gives up transfers, and replaces the settings. That ends
 //! the worker's claim while the worker is still sending, so that two senders compete. Afterwards the
 //! worker alone must bring the target up to date. The administrator then verifies the mirror, and ends it
-//! so that its snapshots can be deleted.
+//! so that its snapshots can be deleted. The promoted target must either have the source's exemption from
+//! expiry, or wait for a confirmation of its own expiry.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +23,7 @@ use dfs_vfs::Error;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::{WorkloadState, make_dir, trace};
+use super::{WorkloadState, make_dir, subvolume_admin::set_to, trace};
 use crate::{
     mount::{CALLER, Mount, client_options},
     run::Defect,
@@ -36,6 +37,8 @@ const RATE_LIMITS: [u64; 3] = [0, 200 << 10, 1 << 20];
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Interval between the checks for sides of the mirror that remain.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
+/// The expiry of the target, in seconds. It outlasts the run.
+const TARGET_EXPIRY_S: u32 = 24 * 3600;
 
 /// Runs the worker's process.
 pub(crate) async fn run_worker(credentials: Credentials) {
@@ -48,6 +51,15 @@ pub(crate) async fn run_worker(credentials: Credentials) {
 enum MirrorProgress {
     Unverified { last_error: String },
     Verified,
+    Promoted,
+    ExpiryConfirmed,
+}
+
+/// The setting for expiry that the source of the mirror gets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SourceExpiry {
+    Unset,
+    Off,
 }
 
 /// The two subvolumes.
@@ -88,7 +100,11 @@ impl MirrorAdministrator {
             MirrorProgress::Unverified { last_error } => {
                 Some(format!("the mirror has not converged: {last_error}"))
             }
-            MirrorProgress::Verified => None,
+            MirrorProgress::Verified => Some("the target is not promoted".to_owned()),
+            MirrorProgress::Promoted => {
+                Some("the expiry of the target is not confirmed".to_owned())
+            }
+            MirrorProgress::ExpiryConfirmed => None,
         }
     }
 
@@ -97,7 +113,8 @@ impl MirrorAdministrator {
         let connect = async || Ok(Mount::connect(&credentials, "mirror administrator").await?);
         let mount = self.repeat(connect).await;
         let admin = AdminClient::new(&mount.client);
-        if self.unfinished_reason().is_some() {
+        let source_expiry = *Rng::new(seed, 61).pick(&[SourceExpiry::Unset, SourceExpiry::Off]);
+        if matches!(*self.progress.lock(), MirrorProgress::Unverified { .. }) {
             let mut rng = Rng::new(seed, 60);
             let sides = self.repeat(async || self.create_sides(&mount).await).await;
             self.repeat(async || self.configure(&admin, sides, &mut rng).await)
@@ -108,12 +125,25 @@ impl MirrorAdministrator {
                     trace(&format!("the sync of the mirror fails: {error:#}"));
                 }
             }
+            // Only now, because a restore of the metadata could lose these settings.
+            self.repeat(async || self.set_expiry(&mount, sides, source_expiry).await)
+                .await;
             let marker = self.repeat(async || self.add_marker(&mount).await).await;
             self.repeat(async || self.check_arrival(&mount, sides, &marker).await)
                 .await;
             self.repeat(async || self.verify(&mount).await).await;
             trace("the mirror is verified");
             *self.progress.lock() = MirrorProgress::Verified;
+        }
+        if matches!(*self.progress.lock(), MirrorProgress::Verified) {
+            self.repeat(async || self.promote(&mount, source_expiry).await)
+                .await;
+            *self.progress.lock() = MirrorProgress::Promoted;
+        }
+        if matches!(*self.progress.lock(), MirrorProgress::Promoted) {
+            self.repeat(async || self.confirm_expiry(&mount).await)
+                .await;
+            *self.progress.lock() = MirrorProgress::ExpiryConfirmed;
         }
         loop {
             self.repeat(async || end_mirror(&admin).await).await;
@@ -177,6 +207,63 @@ impl MirrorAdministrator {
         admin
             .change_mirror(sides.source, "", Change::SetSource(settings))
             .await?;
+        Ok(())
+    }
+
+    async fn set_expiry(
+        &self,
+        mount: &Mount,
+        sides: MirrorSides,
+        source_expiry: SourceExpiry,
+    ) -> anyhow::Result<()> {
+        let admin = AdminClient::new(&mount.client);
+        let request = |subvolume, after_s: u32| v1::SetPolicyRequest {
+            subvolume,
+            expire_after_s: Some(set_to(after_s.into())),
+            ..v1::SetPolicyRequest::default()
+        };
+        let target = describe_target(mount).await?;
+        admin
+            .set_policy(request(target.id, TARGET_EXPIRY_S))
+            .await?;
+        if source_expiry == SourceExpiry::Off {
+            admin.set_policy(request(sides.source.0, 0)).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the mirror, and fails until the promotion has finished. Then checks that no file can expire.
+    async fn promote(&self, mount: &Mount, source_expiry: SourceExpiry) -> anyhow::Result<()> {
+        end_mirror(&AdminClient::new(&mount.client)).await?;
+        let info = describe_target(mount).await?;
+        if info.mirror.is_some_and(|status| status.target.is_some()) {
+            bail!("the promotion has not finished");
+        }
+        let expiry = info.policy.and_then(|policy| policy.expiry);
+        let found = (expiry.map(|expiry| expiry.after_s), info.expiry_suspended);
+        let expected = match source_expiry {
+            SourceExpiry::Unset => (Some(TARGET_EXPIRY_S), true),
+            SourceExpiry::Off => (Some(0), false),
+        };
+        if found != expected {
+            self.shared.record_violation(format!(
+                "the promoted target has the expiry and suspension {found:?}, not {expected:?}"
+            ));
+        }
+        Ok(())
+    }
+
+    async fn confirm_expiry(&self, mount: &Mount) -> anyhow::Result<()> {
+        let request = v1::SetPolicyRequest {
+            subvolume: describe_target(mount).await?.id,
+            resumes_expiry: true,
+            ..v1::SetPolicyRequest::default()
+        };
+        let admin = AdminClient::new(&mount.client);
+        if admin.set_policy(request).await?.expiry_suspended {
+            self.shared
+                .record_violation("expiry is still suspended after its confirmation".to_owned());
+        }
         Ok(())
     }
 
@@ -267,6 +354,13 @@ async fn look_up(mount: &Mount, dir: InodeId, name: &str) -> Result<Option<Inode
         Err(error) if error.errno() == libc::ENOENT => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+async fn describe_target(mount: &Mount) -> anyhow::Result<v1::SubvolumeInfo> {
+    let root = look_up(mount, InodeId::ROOT, TARGET_NAME).await?;
+    let root = root.context("the target does not exist")?;
+    let info = AdminClient::new(&mount.client).subvolume_of(root).await?;
+    info.context("the target is not a subvolume")
 }
 
 /// Removes the source, and begins the promotion of the target, which the leader must finish.

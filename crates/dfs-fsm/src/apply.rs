@@ -31,10 +31,10 @@ use crate::{
     },
     query::{
         access::{AccessChecker, ReachCache},
-        dentry, extent, inode,
+        dentry, extent, inode, replication,
     },
     records::{EventKind, SavedPosition},
-    update::claim,
+    update::{claim, cloned_files},
 };
 
 /// The number of records that a batch can change in a few milliseconds.
@@ -174,6 +174,7 @@ fn work_budget(state: &CoreState, command: &Command) -> u64 {
         | Command::DropTrash(_)
         | Command::ExpireFiles(_)
         | Command::UpdateReferences(_)
+        | Command::UpdateClonedFiles(_)
         | Command::ExpireBackups(_)
         | Command::ReplicasLost(_)
         | Command::ForgetReplicas(_)
@@ -203,6 +204,7 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
         Command::Compact(command) => return compact::compact(state, now_ns, command),
         Command::ReleaseInodes(list) => return garbage::release(state, now_ns, &list.inodes()),
         Command::UpdateReferences(_) => references::step(state),
+        Command::UpdateClonedFiles(command) => cloned_files::apply(state, command),
         Command::SetTrashRetentionNs(retention) => state.trash_mut().set_retention(*retention)?,
         Command::DropTrash(list) => return Ok(trash::drop_entries(state, &list.inodes())),
         Command::ExpireFiles(command) => return Ok(expiry::expire(state, now_ns, command)),
@@ -257,20 +259,30 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
                 .cluster_mut()
                 .set_erasure_policy((*policy).try_into()?);
             state.chunks_mut().note_policy_change();
+            cloned_files::note_policy_change(state);
         }
         Command::SetClassPolicy(policy) => {
             let policy = policy.clone().try_into()?;
             state.cluster_mut().set_class_policy(policy);
             state.chunks_mut().note_policy_change();
+            cloned_files::note_policy_change(state);
         }
         Command::CreateStripe(command) => erasure::create_stripe(state, command)?,
         Command::RemoveStripes(list) => erasure::remove_stripes(state, &list.stripes()?)?,
 
         // The cluster
         Command::InitCluster(command) => return cluster::init_cluster(state, now_ns, command),
-        Command::SetFeatureVersion(version) => state.cluster_mut().raise_feature_version(*version),
+        Command::SetFeatureVersion(version) => {
+            let had_list = replication::lists_cloned_files(state);
+            state.cluster_mut().raise_feature_version(*version);
+            if !had_list {
+                cloned_files::begin_listing(state);
+            }
+        }
         Command::SetReplication(new) => {
-            return cluster::set_replication(state, now_ns, new.replication, new.write_quorum);
+            let reply = cluster::set_replication(state, now_ns, new.replication, new.write_quorum)?;
+            cloned_files::note_policy_change(state);
+            return Ok(reply);
         }
         Command::SetRepairLimits(limits) => {
             return state.cluster_mut().set_repair_limits((*limits).into());
@@ -491,6 +503,7 @@ fn cost(state: &CoreState, command: &Command) -> u64 {
         | Command::ConfirmDeleted(list)
         | Command::DeleteOrphans(list) => list.chunk_ids.len() as u64,
         Command::Compact(command) => command.sources.len() as u64,
+        Command::UpdateClonedFiles(command) => (command.added.len() + command.removed.len()) as u64,
         Command::RemoveStripes(list) => list.ids.len() as u64 * u64::from(ErasureScheme::DATA_MAX),
         Command::Mutate(v1::MutateRequest { op: Some(op), .. }) => operation_cost(state, op),
         _ => 1,

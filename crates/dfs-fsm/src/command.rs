@@ -98,6 +98,10 @@ pub(crate) const EXPIRY_FAILOVER_VERSION: u32 = 4;
 /// when it is created or removed, and is removed together with a tree that contains it.
 pub(crate) const RULE_SUBVOLUMES_VERSION: u32 = 4;
 
+/// The feature version from which the files that share chunks with another subvolume are listed, so that
+/// their data can be copied to the policy of their own.
+pub(crate) const CLONED_FILES_VERSION: u32 = 4;
+
 /// Like [`feature_version_of`], for a change of a mirror or backup. A node of an earlier release would
 /// ignore the new fields, and so derive another state.
 #[must_use]

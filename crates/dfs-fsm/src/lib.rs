@@ -99,16 +99,17 @@ pub use query::{
     diff::{ChangeKind, SnapshotChange},
     layout::{LAYOUT_EXTENTS_MAX, LayoutWithAttr},
     namespace::{DirEntry, DirPage, READDIR_MAX},
+    replication::PolicyFit,
     stream::{StreamLimits, StreamPage},
 };
 pub use records::{
-    AccessKeyRecord, AdminState, ChunkGroup, ChunkRecord, ChunkRole, ChunkUsage, ClusterHeader,
-    ClusterKeys, ClusterSettings, CredentialRecord, Dentry, EVENT_BYTES_MAX, EVENTS_MAX,
-    EarlierLayout, Event, EventKind, FileExtent, FormerAncestor, LinkState, RebalanceState,
-    RepairLimits, ReplicaClass, ReplicaSet, RestoreInfo, SavedPosition, Sha256Digest,
-    SnapshotRecord, StorageNode, StripeMember, StripeMembership, StripeRecord, Subvolume,
-    TokenRecord, TrashCursor, TrashEntry, TrashReason, index_chunks,
+    AccessKeyRecord, AdminState, ChunkGroup, ChunkRecord, ChunkRole, ChunkUsage, ClonedFile,
+    ClonedFileHeader, ClusterHeader, ClusterKeys, ClusterSettings, CredentialRecord, Dentry,
+    EVENT_BYTES_MAX, EVENTS_MAX, EarlierLayout, Event, EventKind, FileExtent, FormerAncestor,
+    LinkState, RebalanceState, RepairLimits, ReplicaClass, ReplicaSet, RestoreInfo, SavedPosition,
+    Sha256Digest, SnapshotRecord, StorageNode, StripeMember, StripeMembership, StripeRecord,
+    Subvolume, TokenRecord, TrashCursor, TrashEntry, TrashReason, index_chunks,
 };
 pub use state::MetaState;
 pub use update::claim::LEADER_SESSION;
-pub use view::{ChunkView, NamespaceView};
+pub use view::{ChunkView, ClonedFileView, NamespaceView};

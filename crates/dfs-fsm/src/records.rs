@@ -6,6 +6,7 @@ pub(crate) mod change_index;
 pub(crate) mod chunk;
 pub(crate) mod chunk_index;
 mod claim;
+pub(crate) mod cloned_file;
 mod dentry;
 mod event;
 mod event_field;
@@ -51,6 +52,7 @@ pub(crate) use self::{
 pub use self::{
     chunk::{ChunkRecord, ChunkUsage, EarlierLayout, LinkState, ReplicaSet},
     chunk_index::{ChunkGroup, ChunkRole},
+    cloned_file::{ClonedFile, ClonedFileHeader},
     dentry::Dentry,
     event::{EVENT_BYTES_MAX, EVENTS_MAX, Event, EventKind},
     extent::{FileExtent, index_chunks},

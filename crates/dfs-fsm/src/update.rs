@@ -6,6 +6,7 @@
 pub(crate) mod adoption;
 pub(crate) mod chunk_store;
 pub(crate) mod claim;
+pub(crate) mod cloned_files;
 pub(crate) mod editor;
 pub(crate) mod height;
 pub(crate) mod inode_update;

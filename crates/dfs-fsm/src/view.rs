@@ -2,6 +2,7 @@
 //! type, because one component holds all of it.
 
 mod chunks;
+mod cloned_files;
 mod namespace;
 
-pub use self::{chunks::ChunkView, namespace::NamespaceView};
+pub use self::{chunks::ChunkView, cloned_files::ClonedFileView, namespace::NamespaceView};

@@ -418,6 +418,14 @@ fn commands() -> Vec<Command> {
         Command::ReleaseBackups(v1::LogEmpty {}),
         Command::ExpireBackups(v1::LogEmpty {}),
         Command::UpdateReferences(v1::LogEmpty {}),
+        Command::UpdateClonedFiles(v1::LogClonedFiles {
+            added: vec![INO.0],
+            removed: vec![v1::LogClonedFile {
+                ino: INO.0,
+                sequence: 2,
+            }],
+            swept: 3,
+        }),
         Command::SetFeatureVersion(2),
         Command::SetClassPolicy(class_policy().into()),
         Command::ExpireFiles(v1::LogExpiry {

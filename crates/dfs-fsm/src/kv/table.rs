@@ -62,6 +62,10 @@ pub enum TableId {
     BackupHolds = 55,
     HeldChunks = 56,
 
+    ClonedFileHeader = 57,
+    ClonedFiles = 58,
+    ClonedFileQueues = 59,
+
     ClusterHeader = 60,
     Nodes = 61,
     Sessions = 62,

@@ -35,7 +35,7 @@ use crate::{
         time::{observed_ctime, seconds},
     },
     update::{
-        claim,
+        claim, cloned_files,
         editor::{ContentEditor, CopySource},
         inode_update::InodeUpdate,
         link,
@@ -235,6 +235,8 @@ fn commit_file(
     refcount::apply(state, changes, subvolume);
     if let Some(mut staged) = staged {
         refcount::move_references(state, &staged, LinkState::Garbage, link_state);
+        // The staged content may be cloned, and only files with a name are kept on the list.
+        cloned_files::list(state, ino, subvolume);
         if let InodeKind::File(moved) = &mut staged.kind {
             *moved = moved.without_extents();
             moved.data_version += 1;

@@ -39,6 +39,7 @@ pub(crate) fn compact(state: &mut CoreState, now_ns: i64, command: &v1::LogCompa
     let write_quorum = replication::write_quorum_in(state, subvolume);
     replicas::validate_chunks(state, std::slice::from_ref(chunk), write_quorum)?;
 
+    let written_ns = inherited_commit_time_ns(state, sources, subvolume).unwrap_or(now_ns);
     let mut changes = RefcountChanges::default();
     let mut bytes = 0;
     if let Some(mut inode) = inode
@@ -57,9 +58,30 @@ pub(crate) fn compact(state: &mut CoreState, now_ns: i64, command: &v1::LogCompa
         inode.store(state);
     }
     // This deletes the chunk unless something references it.
-    changes.upload(chunk, now_ns);
+    changes.upload(chunk, written_ns);
     refcount::apply(state, changes, subvolume);
     Ok(CommandReply::Compacted { bytes })
+}
+
+/// The commit time of the youngest source, if the copy serves to change the policy of the data. Cold data
+/// would otherwise return to the hot class, and wait for its stripe again.
+fn inherited_commit_time_ns(
+    state: &CoreState,
+    sources: &[FileExtent],
+    subvolume: SubvolumeId,
+) -> Option<i64> {
+    if !replication::lists_cloned_files(state) {
+        return None;
+    }
+    let mut youngest_s = 0;
+    for source in sources {
+        let chunk = state.chunk(source.chunk)?;
+        if !replication::fit(state, source.chunk, &chunk, subvolume).needs_copy() {
+            return None;
+        }
+        youngest_s = youngest_s.max(chunk.written_s?);
+    }
+    Some(i64::from(youngest_s) * 1_000_000_000)
 }
 
 /// The slices of `chunk` whose sources the file still maps to the same place.

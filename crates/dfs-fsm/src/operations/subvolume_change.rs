@@ -22,7 +22,7 @@ use crate::{
         },
     },
     records::{ClusterSettings, EventKind, NestedTarget, NewSnapshot, SnapshotOrigin, Subvolume},
-    update::{adoption, inode_update::InodeUpdate},
+    update::{adoption, cloned_files, inode_update::InodeUpdate},
 };
 
 /// Maximum number of subvolumes. Creating or removing one, and removing a tree, visit all of them.
@@ -239,6 +239,7 @@ pub(super) fn set_policy(state: &mut CoreState, id: SubvolumeId, policy: Subvolu
     }) {
         state.chunks_mut().note_policy_change();
     }
+    cloned_files::note_new_policy(state, id, policy);
     state.subvolumes_mut().set_policy(id, policy);
     if replication::factor_of(state, id) != replication {
         state.chunks_mut().invalidate_scans();

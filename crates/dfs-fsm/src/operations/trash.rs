@@ -13,7 +13,10 @@ use crate::{
         DentryKey, EventKind, GarbageEntry, Inode, InodeKind, LinkState, TRASH, TRASH_BY_AGE,
         TRASH_BY_PATH, TrashCursor, TrashEntry, time::seconds, trash,
     },
-    update::{adoption, inode_update::InodeUpdate, link, refcount::move_references, retirement},
+    update::{
+        adoption, cloned_files, inode_update::InodeUpdate, link, refcount::move_references,
+        retirement,
+    },
 };
 
 fn remove(state: &mut CoreState, id: InodeId, inode: &Inode, entry: &TrashEntry) {
@@ -65,6 +68,10 @@ pub(crate) fn restore(state: &mut CoreState, now_ns: i64, op: &v1::Restore) -> A
     remove(state, id, &inode, &entry);
     move_references(state, &inode, LinkState::Trashed, LinkState::Linked);
     adoption::adopt(state, &mut inode, subvolume);
+    // Only files with a name are kept on the list, and a chunk may have been shared meanwhile.
+    if bytes > 0 {
+        cloned_files::list(state, id, subvolume);
+    }
     inode.unlinked_in = None;
     inode.ctime = Timestamp::from_ns(now_ns);
     if let InodeKind::File(content) = &mut inode.kind {

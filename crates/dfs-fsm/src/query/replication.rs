@@ -1,14 +1,15 @@
 //! The replication factor, the erasure coding scheme and the redundancy of a chunk.
 
 use dfs_types::{
-    NodeId, SubvolumeId,
-    class::ClassPolicy,
+    ChunkId, NodeId, SubvolumeId,
+    class::{ClassPolicy, StorageClass},
     erasure::{ERASURE_AFTER_DEFAULT_S, ErasureMode, ErasureScheme},
     layout::Replicas,
     redundancy::ChunkRedundancy,
 };
 
 use crate::{
+    command::CLONED_FILES_VERSION,
     core_state::CoreState,
     records::{ChunkRecord, EarlierLayout, ReplicaClass, StorageNode, Subvolume},
 };
@@ -142,17 +143,121 @@ fn assured_replicas(factor: u32, scheme: Option<ErasureScheme>) -> u32 {
     scheme.map_or(factor, |scheme| factor.min(scheme.equivalent_replicas()))
 }
 
+/// Everything that a policy determines about the storage of a chunk. Settings without an effect are left
+/// out, so that they cause no copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct StoragePolicy {
+    factor: u32,
+    scheme: Option<ErasureScheme>,
+    erasure_after_s: Option<u32>,
+    class: Option<StorageClass>,
+    final_class: Option<StorageClass>,
+    moves_after_s: Option<u32>,
+}
+
+impl StoragePolicy {
+    /// The policy for the same ids as [`factor_of`].
+    pub(crate) fn of(state: &CoreState, id: SubvolumeId) -> Self {
+        let scheme = scheme_of(state, id);
+        let classes = classes_of(state, id);
+        Self {
+            factor: factor_of(state, id),
+            scheme,
+            erasure_after_s: scheme.map(|_| erasure_after_s(state, id)),
+            class: classes.class,
+            final_class: classes.final_class(),
+            moves_after_s: classes.moves_after_s(),
+        }
+    }
+
+    fn strength(self) -> (u32, u32) {
+        (assured_replicas(self.factor, self.scheme), self.factor)
+    }
+}
+
+/// How the policy of a chunk relates to that of a file which references it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PolicyFit {
+    /// The chunk belongs to the file's subvolume, and follows every change of its policy.
+    Own,
+    /// The chunk is shared or belongs to another subvolume, but the policies are equal for now.
+    Equal,
+    /// The policies differ, and that of the chunk tolerates at least as many failures.
+    Different,
+    /// The policy of the chunk tolerates fewer failures.
+    Weaker,
+}
+
+impl PolicyFit {
+    /// Whether the file needs its own copy of the data.
+    #[must_use]
+    pub fn needs_copy(self) -> bool {
+        matches!(self, Self::Different | Self::Weaker)
+    }
+}
+
+/// Compares the policy of the chunk `id` with that of a file in `subvolume`.
+pub(crate) fn fit(
+    state: &CoreState,
+    id: ChunkId,
+    chunk: &ChunkRecord,
+    subvolume: SubvolumeId,
+) -> PolicyFit {
+    // The placeholder for the data that a mirror lacks has no bytes to copy.
+    if id == ChunkId::LOST || is_own(state, chunk.subvolume, subvolume) {
+        return PolicyFit::Own;
+    }
+    let followed = StoragePolicy::of(state, chunk.subvolume);
+    let wanted = StoragePolicy::of(state, subvolume);
+    if followed == wanted {
+        PolicyFit::Equal
+    } else if followed.strength() < wanted.strength() {
+        PolicyFit::Weaker
+    } else {
+        PolicyFit::Different
+    }
+}
+
+/// Whether the id in a chunk record has the flag for chunks that several subvolumes may reference.
+pub(crate) fn is_shared(id: SubvolumeId) -> bool {
+    id.0 & SHARED_FLAG != 0
+}
+
+fn is_own(state: &CoreState, chunk: SubvolumeId, file: SubvolumeId) -> bool {
+    let subvolumes = state.subvolumes();
+    !is_shared(chunk) && subvolumes.resolve(chunk) == subvolumes.resolve(file)
+}
+
+/// Whether the state machine maintains the list of cloned files.
+pub(crate) fn lists_cloned_files(state: &CoreState) -> bool {
+    state.cluster().header().feature_version >= CLONED_FILES_VERSION
+}
+
+/// Whether the files in `current` and in `joining` have the same policy, but the flag would give their
+/// chunk a stronger one. Both files would then have to be copied.
+fn is_equal_only_without_flag(
+    state: &CoreState,
+    current: SubvolumeId,
+    joining: SubvolumeId,
+) -> bool {
+    let policy = StoragePolicy::of(state, current);
+    policy == StoragePolicy::of(state, joining)
+        && policy != StoragePolicy::of(state, SubvolumeId(current.0 | SHARED_FLAG))
+}
+
 /// The id for a chunk of `current` that a file in `joining` also references. The chunk follows the
 /// policy that tolerates more failures, which is that of a nested subvolume if it is shared.
 pub(crate) fn share(state: &CoreState, current: SubvolumeId, joining: SubvolumeId) -> SubvolumeId {
+    if lists_cloned_files(state)
+        && (is_own(state, current, joining) || is_equal_only_without_flag(state, current, joining))
+    {
+        return current;
+    }
     let subvolumes = state.subvolumes();
     let is_nested = subvolumes.is_within(joining, subvolumes.resolve(without_flag(current)));
     let current = SubvolumeId(current.0 | SHARED_FLAG);
     let joining = SubvolumeId(joining.0 | SHARED_FLAG);
-    let strength = |id| {
-        let factor = factor_of(state, id);
-        (assured_replicas(factor, scheme_of(state, id)), factor)
-    };
+    let strength = |id| StoragePolicy::of(state, id).strength();
     if !is_nested && strength(current) >= strength(joining) {
         current
     } else {

@@ -3,6 +3,7 @@
 //! The checker reads the whole state into memory.
 
 mod chunks;
+mod cloned_files;
 mod content;
 mod history;
 mod namespace;
@@ -26,6 +27,7 @@ pub fn check(state: &MetaState) -> Result<(), Vec<String>> {
     let tree = CurrentTree::read(state);
     namespace::check(state, &tree, &mut violations);
     content::check(state, &tree, &mut violations);
+    cloned_files::check(state, &tree, &mut violations);
     subvolumes::check(state, &tree, &mut violations);
     history::check(state, &tree, &mut violations);
     violations.into_result()

@@ -571,7 +571,40 @@ fn script() -> Vec<CommandBatch> {
     let outer = fixture.mkdir(lock_free, ROOT, "with-height");
     fixture.mkdir(lock_free, outer, "inner");
     script_resumed_expiry(&mut fixture);
+    script_cloned_files(&mut fixture, lock_free);
     fixture.batches
+}
+
+/// Clones a file into a subvolume, and completes the sweep that the new feature version has requested.
+fn script_cloned_files(fixture: &mut Fixture, session: SessionId) {
+    let create = |root: InodeId| log_subvolume::Change::Create(root.0);
+    let (root, _) = new_subvolume(fixture, session, (ROOT, "with-clone"), create);
+    let source = fixture.lease(session, 1);
+    let mut file = creating(source, ROOT, "clone-source");
+    let namespace = fixture.state.namespace();
+    let original = (namespace.files(None))
+        .find(|ino| namespace.extent_count(*ino) > 0)
+        .expect("the script has written files");
+    file.edits.push(copy(original, 0, 0, u64::MAX));
+    fixture.ok(session, commit(file));
+    let mut clone = fixture.new_file(session, root, "clone");
+    clone.edits.push(copy(source, 0, 0, u64::MAX));
+    fixture.ok(session, commit(clone));
+    let header = fixture.state.chunks().cloned_files().header();
+    let added = fixture
+        .state
+        .namespace()
+        .files(None)
+        .map(|ino| ino.0)
+        .collect();
+    fixture.must(Command::UpdateClonedFiles(v1::LogClonedFiles {
+        added,
+        removed: vec![v1::LogClonedFile {
+            ino: source.0,
+            sequence: header.last_sequence,
+        }],
+        swept: header.sweeps_requested,
+    }));
 }
 
 /// Marks two sessions and one that does not exist, and clears the mark of the second.

@@ -4,22 +4,49 @@ use std::collections::BTreeMap;
 
 use dfs_types::{ChunkId, SubvolumeId};
 
-use super::{chunk_store, inode_update::InodeUpdate};
+use super::{chunk_store, cloned_files, inode_update::InodeUpdate};
 use crate::{
     core_state::CoreState,
     query::{extent, replication, subvolume::invalidates_own_inodes},
-    records::{ADOPTIONS, Adoption, CONVERSION_QUEUE, ExtentMapId},
+    records::{ADOPTIONS, Adoption, CONVERSION_QUEUE, ExtentMapId, LinkState},
 };
 
+/// What the adoption of chunks means for the list of cloned files, from least to most.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum AdoptionOutcome {
+    /// The chunks belong to the file's subvolume alone.
+    Owned,
+    /// Some chunks are shared, or have not been visited yet.
+    Foreign,
+    /// Other files, which are not known, now have a chunk that follows another subvolume.
+    OthersAffected,
+}
+
 /// Assigns a chunk to `subvolume`, because a file with `references` to it has joined that.
-fn adopt_chunk(state: &mut CoreState, id: ChunkId, references: u64, subvolume: SubvolumeId) {
+fn adopt_chunk(
+    state: &mut CoreState,
+    id: ChunkId,
+    references: u64,
+    subvolume: SubvolumeId,
+) -> AdoptionOutcome {
+    let mut outcome = AdoptionOutcome::Owned;
     chunk_store::update(state, id, |state, chunk| {
-        chunk.subvolume = if chunk.refs() == references {
-            subvolume
+        if chunk.refs() == references {
+            chunk.subvolume = subvolume;
+            return;
+        }
+        let before = chunk.subvolume;
+        chunk.subvolume = replication::share(state, before, subvolume);
+        let in_files = chunk.refs() - u64::from(chunk.refs_from(LinkState::Snapshot));
+        let affects_others = in_files > references
+            && cloned_files::affects_other_files(state, before, chunk.subvolume);
+        outcome = if affects_others {
+            AdoptionOutcome::OthersAffected
         } else {
-            replication::share(state, chunk.subvolume, subvolume)
+            AdoptionOutcome::Foreign
         };
     });
+    outcome
 }
 
 /// Assigns an inode and its chunks to `subvolume`, unless it already belongs to that or to one nested
@@ -36,14 +63,21 @@ pub(crate) fn adopt(state: &mut CoreState, inode: &mut InodeUpdate, subvolume: S
         let key = (subvolume, inode.ino());
         state.tables_mut().put(CONVERSION_QUEUE, &key, &Vec::new());
     }
-    if let Some(content) = inode.content() {
-        adopt_chunks(state, content.map(), Adoption::new(subvolume, 0));
+    if let Some(content) = inode.content()
+        && adopt_chunks(state, content.map(), Adoption::new(subvolume, 0)) != AdoptionOutcome::Owned
+    {
+        cloned_files::list(state, inode.ino(), subvolume);
     }
 }
 
 /// Assigns the chunks of one step of extents, and adds the file to [`ADOPTIONS`] if it has more. A
 /// chunk whose extents fall into different steps counts as shared.
-pub(crate) fn adopt_chunks(state: &mut CoreState, map: ExtentMapId, adoption: Adoption) {
+pub(crate) fn adopt_chunks(
+    state: &mut CoreState,
+    map: ExtentMapId,
+    adoption: Adoption,
+) -> AdoptionOutcome {
+    let mut outcome = AdoptionOutcome::Owned;
     let subvolume = adoption.subvolume();
     let count = state.step_extents();
     let mut extents = extent::starting_from(state.tables(), map, adoption.offset());
@@ -54,10 +88,15 @@ pub(crate) fn adopt_chunks(state: &mut CoreState, map: ExtentMapId, adoption: Ad
     if let Some(next) = extents.next() {
         let rest = Adoption::new(subvolume, next.offset);
         state.tables_mut().put(ADOPTIONS, &map, &rest);
+        outcome = AdoptionOutcome::Foreign;
     } else if state.tables().contains(ADOPTIONS, &map) {
         state.tables_mut().delete(ADOPTIONS, &map);
     }
     for (chunk, references) in references {
-        adopt_chunk(state, chunk, references, subvolume);
+        outcome = outcome.max(adopt_chunk(state, chunk, references, subvolume));
     }
+    if outcome == AdoptionOutcome::OthersAffected {
+        cloned_files::request_sweep(state);
+    }
+    outcome
 }

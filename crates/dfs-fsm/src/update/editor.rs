@@ -49,7 +49,7 @@ impl<'a> ContentEditor<'a> {
             scope: inode.history_scope(),
             states,
             content,
-            changes: RefcountChanges::default(),
+            changes: RefcountChanges::of_file(inode.ino()),
         }
     }
 
@@ -138,7 +138,11 @@ impl<'a> ContentEditor<'a> {
         self.content.clone_source = source.origin;
         self.punch_hole(offset, target_end);
         let extents = extent::overlapping(source.state, source.ino, &source.content, start, end);
-        for extent in extents.filter_map(|extent| extent.clip(start, end)) {
+        for whole in extents {
+            let Some(extent) = whole.clip(start, end) else {
+                continue;
+            };
+            self.changes.note_clone(source.ino, whole);
             self.fill_hole(FileExtent {
                 offset: offset + (extent.offset - start),
                 ..extent

@@ -4,7 +4,7 @@ use std::ops::{Deref, DerefMut};
 
 use dfs_types::{Attr, InodeId, SnapshotId, subvolume::Usage};
 
-use super::{height, versioned};
+use super::{cloned_files, height, versioned};
 use crate::{
     command::{ApplyResult, CommandReply},
     core_state::CoreState,
@@ -110,6 +110,8 @@ impl InodeUpdate {
         versioned::delete(state, INODES, scope, &self.ino);
         if self.inode.is_directory() {
             height::forget(state, self.ino);
+        } else {
+            cloned_files::unlist(state, self.ino);
         }
     }
 

@@ -8,11 +8,12 @@
 //! writes and repair continue. The halt is part of the replicated state, and only a restore or
 //! rescue, which recomputes the counts, lifts it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_types::{ChunkId, ChunkRef, SubvolumeId};
+use dfs_types::{ChunkId, ChunkRef, InodeId, SubvolumeId};
 
 use super::chunk_store::{self, store};
+use super::cloned_files::{SharingEffects, SourceExtent};
 use super::stripe_release::ShrunkStripes;
 use crate::{
     command::UNCONFIRMED_CHUNKS_VERSION,
@@ -28,7 +29,11 @@ use crate::{
 /// The net changes to chunks that result from one operation. Applying only the net change writes
 /// each record once, and a chunk that is still used never passes through a count of zero.
 #[derive(Default)]
-pub(crate) struct RefcountChanges(BTreeMap<ChunkId, RefcountChange>);
+pub(crate) struct RefcountChanges {
+    chunks: BTreeMap<ChunkId, RefcountChange>,
+    /// The file whose content is being edited, if there is one.
+    file: Option<InodeId>,
+}
 
 #[derive(Default)]
 struct RefcountChange {
@@ -39,31 +44,52 @@ struct RefcountChange {
     upload: Option<(ChunkRef, i64)>,
     /// Whether `upload` comes from a client that may have made it up.
     is_claim: bool,
+    /// Whether an extent of the chunk was cloned, if only within the file.
+    is_cloned: bool,
+    /// The cloned extents that belong to other files.
+    sources: BTreeSet<SourceExtent>,
 }
 
 impl RefcountChanges {
+    /// Begins the changes that result from editing the file `ino`.
+    pub(crate) fn of_file(ino: InodeId) -> Self {
+        Self {
+            chunks: BTreeMap::new(),
+            file: Some(ino),
+        }
+    }
+
+    /// Records that all or part of `extent`, which belongs to `source`, is being cloned.
+    pub(crate) fn note_clone(&mut self, source: InodeId, extent: FileExtent) {
+        let change = self.chunks.entry(extent.chunk).or_default();
+        change.is_cloned = true;
+        if self.file != Some(source) {
+            change.sources.insert((source, extent.offset));
+        }
+    }
+
     pub(crate) fn add(&mut self, extent: FileExtent, state: LinkState) {
-        let change = self.0.entry(extent.chunk).or_default();
+        let change = self.chunks.entry(extent.chunk).or_default();
         change.extents[state as usize] += 1;
         change.bytes += i64::from(extent.length);
     }
 
     pub(crate) fn remove(&mut self, extent: FileExtent, state: LinkState) {
-        let change = self.0.entry(extent.chunk).or_default();
+        let change = self.chunks.entry(extent.chunk).or_default();
         change.extents[state as usize] -= 1;
         change.bytes -= i64::from(extent.length);
     }
 
     /// The net number of extents of `chunk` that files with a name gain.
     pub(crate) fn added_extents(&self, chunk: ChunkId) -> i64 {
-        let change = self.0.get(&chunk);
+        let change = self.chunks.get(&chunk);
         change.map_or(0, |change| change.extents[LinkState::Linked as usize])
     }
 
     /// Records the replicas of a chunk that has passed
     /// `validate_chunks`. They are deleted if it is unused.
     pub(crate) fn upload(&mut self, chunk: &ChunkRef, now_ns: i64) {
-        match &mut self.0.entry(chunk.id).or_default().upload {
+        match &mut self.chunks.entry(chunk.id).or_default().upload {
             Some((listed, _)) => listed.replicas.extend_from_slice(&chunk.replicas),
             unlisted => *unlisted = Some((chunk.clone(), now_ns)),
         }
@@ -73,7 +99,7 @@ impl RefcountChanges {
     /// [unconfirmed](ChunkRecord::is_unconfirmed).
     pub(crate) fn claim_upload(&mut self, chunk: &ChunkRef, now_ns: i64) {
         self.upload(chunk, now_ns);
-        self.0.entry(chunk.id).or_default().is_claim = true;
+        self.chunks.entry(chunk.id).or_default().is_claim = true;
     }
 }
 
@@ -93,10 +119,12 @@ impl RefcountChange {
 
 /// Applies the changes of files in `subvolume`, and schedules the deletion of chunks without a
 /// reference, unless a backup or a stripe needs them. A chunk of another subvolume that gains a
-/// reference becomes shared.
+/// reference becomes shared, and the files that this concerns are listed as cloned.
 pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: SubvolumeId) {
     let mut shrunk = ShrunkStripes::default();
-    for (id, change) in changes.0 {
+    let mut sharing = SharingEffects::default();
+    let lists_cloned_files = replication::lists_cloned_files(state);
+    for (id, change) in changes.chunks {
         let before = state.chunk(id);
         let mut chunk = match (&before, &change.upload) {
             (Some(before), _) => before.clone(),
@@ -122,8 +150,14 @@ pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: 
         if change.apply_to(&mut chunk).is_none() {
             state.chunks_mut().halt_gc(RefcountUnderflow::Chunk(id));
         }
-        if chunk.subvolume != subvolume && change.extents.iter().sum::<i64>() > 0 {
+        // Splitting an extent adds a reference too, but no file. If that changed the policy of the
+        // chunk, every write to a clone, and the copy itself, could cause a sweep.
+        let may_add_file = change.is_cloned || change.upload.is_some() || !lists_cloned_files;
+        if chunk.subvolume != subvolume && change.extents.iter().sum::<i64>() > 0 && may_add_file {
             chunk.subvolume = replication::share(state, chunk.subvolume, subvolume);
+            if lists_cloned_files && let Some(before) = &before {
+                sharing.observe(state, id, (before, &chunk), subvolume, &change.sources);
+            }
         }
         if chunk.refs() > 0 {
             chunk.held_until_s = None;
@@ -135,6 +169,9 @@ pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: 
         shrunk.observe(&chunk);
     }
     shrunk.remove_unused(state);
+    if let Some(ino) = changes.file {
+        sharing.record(state, ino, subvolume);
+    }
 }
 
 fn new_record(

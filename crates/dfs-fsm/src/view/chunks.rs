@@ -10,6 +10,7 @@ use dfs_types::{
     redundancy::ChunkRedundancy,
 };
 
+use super::ClonedFileView;
 use crate::{
     components::{BackupHolds, ChunkSummary},
     core_state::CoreState,
@@ -42,6 +43,12 @@ impl<'a> ChunkView<'a> {
     #[must_use]
     pub fn backup_holds(self) -> &'a BackupHolds {
         self.core.backups()
+    }
+
+    /// The files that share chunks with another subvolume.
+    #[must_use]
+    pub fn cloned_files(self) -> ClonedFileView<'a> {
+        ClonedFileView::new(self.core)
     }
 
     // Records

@@ -50,6 +50,7 @@ impl Priority {
             | Command::Mutate(_)
             | Command::ReleaseInodes(_)
             | Command::UpdateReferences(_)
+            | Command::UpdateClonedFiles(_)
             | Command::Compact(_)
             | Command::SetErasurePolicy(_)
             | Command::CreateStripe(_)

@@ -1,0 +1,213 @@
+//! Maintains the list of cloned files, from which the leader finds the data to copy to another policy.
+//!
+//! **Invariant.** Unless a sweep is pending, every file with a name that references a chunk which is not
+//! its [own](crate::PolicyFit::Own) is listed. A file gets a new entry whenever it gains such a chunk.
+//!
+//! A clone can also change the policy of the chunk, and with it that of the other files which reference it.
+//! The source of the clone is known, and is listed too. Chunks have no index of their files, so if the
+//! reference counts show further files, the leader has to find them in a *sweep* over all files.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_proto::v1;
+use dfs_types::{ChunkId, InodeId, SubvolumeId, subvolume::SubvolumePolicy};
+
+use crate::{
+    core_state::CoreState,
+    query::{
+        inode,
+        replication::{self, PolicyFit, StoragePolicy, lists_cloned_files},
+    },
+    records::{
+        ChunkRecord, ClonedFile, ClonedFileHeader, LinkState, RECOUNTS,
+        cloned_file::{self, CLONED_FILE_HEADER, CLONED_FILE_QUEUES, CLONED_FILES, QueuePosition},
+    },
+};
+
+fn update_header(
+    state: &mut CoreState,
+    change: impl FnOnce(&mut ClonedFileHeader),
+) -> ClonedFileHeader {
+    let mut header = cloned_file::header(state.tables());
+    change(&mut header);
+    state.tables_mut().put(CLONED_FILE_HEADER, &(), &header);
+    header
+}
+
+/// Puts a file at the end of the queue of `subvolume`.
+pub(crate) fn list(state: &mut CoreState, ino: InodeId, subvolume: SubvolumeId) {
+    if !lists_cloned_files(state) {
+        return;
+    }
+    unlist(state, ino);
+    let header = update_header(state, |header| header.last_sequence += 1);
+    let position = QueuePosition::new(subvolume, header.last_sequence);
+    let tables = state.tables_mut();
+    tables.put(CLONED_FILES, &ino, &position);
+    tables.put(CLONED_FILE_QUEUES, &position.key(), &ino.0);
+}
+
+/// Removes the entry of a file, if it has one.
+pub(crate) fn unlist(state: &mut CoreState, ino: InodeId) {
+    if lists_cloned_files(state)
+        && let Some(position) = state.tables().get(CLONED_FILES, &ino)
+    {
+        let tables = state.tables_mut();
+        tables.delete(CLONED_FILES, &ino);
+        tables.delete(CLONED_FILE_QUEUES, &position.key());
+    }
+}
+
+pub(crate) fn request_sweep(state: &mut CoreState) {
+    if lists_cloned_files(state) {
+        update_header(state, |header| header.sweeps_requested += 1);
+    }
+}
+
+/// Requests a sweep for the files that were cloned before the list existed, if there can be any.
+pub(crate) fn begin_listing(state: &mut CoreState) {
+    let has_shared_chunks =
+        (state.chunks().groups()).any(|(group, ..)| replication::is_shared(group.subvolume));
+    if has_shared_chunks {
+        request_sweep(state);
+    }
+}
+
+/// Whether the other files of a chunk need attention if its id changes from `before` to `after`. Those of a
+/// shared chunk are listed already, so only another policy matters to them.
+pub(crate) fn affects_other_files(
+    state: &CoreState,
+    before: SubvolumeId,
+    after: SubvolumeId,
+) -> bool {
+    before != after
+        && (!replication::is_shared(before)
+            || StoragePolicy::of(state, before) != StoragePolicy::of(state, after))
+}
+
+/// Makes the leader examine all listed files again.
+pub(crate) fn note_policy_change(state: &mut CoreState) {
+    if lists_cloned_files(state) && cloned_file::header(state.tables()).last_sequence > 0 {
+        update_header(state, |header| header.policy_changes += 1);
+    }
+}
+
+/// Like [`note_policy_change`], before `new` replaces the policy of a subvolume. Changes that cannot concern
+/// a file are ignored: a tenant's lifecycle rules, or a stream of new volumes, would otherwise keep the leader
+/// from ever reaching the end of the list.
+pub(crate) fn note_new_policy(state: &mut CoreState, id: SubvolumeId, new: SubvolumePolicy) {
+    let subvolumes = state.subvolumes();
+    let Some(subvolume) = subvolumes.get(id) else {
+        return;
+    };
+    let old = subvolume.policy;
+    if (old.replicas, old.erasure, old.classes) == (new.replicas, new.erasure, new.classes) {
+        return;
+    }
+    let has_data = subvolume.usage.bytes > 0
+        || state.chunks().groups().any(|(group, ..)| {
+            replication::governing(state, group.subvolume)
+                .is_some_and(|governing| subvolumes.is_within(governing.id, id))
+        });
+    if has_data {
+        note_policy_change(state);
+    }
+}
+
+/// Applies [`Command::UpdateClonedFiles`](crate::Command::UpdateClonedFiles).
+pub(crate) fn apply(state: &mut CoreState, command: &v1::LogClonedFiles) {
+    for entry in &command.removed {
+        let file = ClonedFile {
+            ino: InodeId(entry.ino),
+            sequence: entry.sequence,
+        };
+        if cloned_file::is_current(state.tables(), file) {
+            unlist(state, file.ino);
+        }
+    }
+    for ino in command.added.iter().copied().map(InodeId) {
+        if let Some(subvolume) = subvolume_of_linked(state, ino) {
+            list(state, ino, subvolume);
+        }
+    }
+    if command.swept > 0 {
+        update_header(state, |header| {
+            header.sweeps_done = header.sweeps_done.max(command.swept);
+        });
+    }
+}
+
+/// The subvolume of a current file with a name; `None` for any other inode.
+fn subvolume_of_linked(state: &CoreState, ino: InodeId) -> Option<SubvolumeId> {
+    let inode = inode::get(state, ino)?;
+    let is_linked = !ino.is_snapshot() && inode.nlink > 0 && inode.content().is_some();
+    is_linked.then_some(inode.subvolume)
+}
+
+/// An extent that has been cloned: its file, and its offset there.
+pub(crate) type SourceExtent = (InodeId, u64);
+
+/// Collects the effects on the list while one file gains references to chunks.
+#[derive(Default)]
+pub(crate) struct SharingEffects {
+    has_foreign_chunk: bool,
+    /// The sources of the chunks whose id has changed, with the result of [`subvolume_of_linked`].
+    sources: BTreeMap<InodeId, Option<SubvolumeId>>,
+    has_unknown_files: bool,
+    /// Whether some references are counted under an outdated state; `None` until it matters.
+    is_recounting: Option<bool>,
+}
+
+impl SharingEffects {
+    /// Notes that a file in `subvolume` has gained references to a chunk, by cloning `sources` from other
+    /// files. The chunk's record changes from `before` to `after`.
+    pub(crate) fn observe(
+        &mut self,
+        state: &CoreState,
+        id: ChunkId,
+        (before, after): (&ChunkRecord, &ChunkRecord),
+        subvolume: SubvolumeId,
+        sources: &BTreeSet<SourceExtent>,
+    ) {
+        if replication::fit(state, id, after, subvolume) == PolicyFit::Own {
+            return;
+        }
+        self.has_foreign_chunk = true;
+        if !affects_other_files(state, before.subvolume, after.subvolume) {
+            return;
+        }
+        let mut known = 0_u64;
+        for (ino, _) in sources {
+            let source = self
+                .sources
+                .entry(*ino)
+                .or_insert_with(|| subvolume_of_linked(state, *ino));
+            known += u64::from(source.is_some());
+        }
+        // The references of a large file that has just been restored may still count as trash.
+        let is_recounting = *self
+            .is_recounting
+            .get_or_insert_with(|| state.tables().all(RECOUNTS).next().is_some());
+        let linked = if is_recounting {
+            before.refs()
+        } else {
+            u64::from(before.refs_from(LinkState::Linked))
+        };
+        self.has_unknown_files |= linked > known;
+    }
+
+    /// Lists the file `ino` in `subvolume`, which has gained the references, and its sources as necessary.
+    pub(crate) fn record(self, state: &mut CoreState, ino: InodeId, subvolume: SubvolumeId) {
+        if self.has_foreign_chunk {
+            list(state, ino, subvolume);
+        }
+        for (source, subvolume) in self.sources {
+            if let Some(subvolume) = subvolume {
+                list(state, source, subvolume);
+            }
+        }
+        if self.has_unknown_files {
+            request_sweep(state);
+        }
+    }
+}

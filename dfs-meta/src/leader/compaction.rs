@@ -1,4 +1,5 @@
-//! Background compaction: rewrites fragmented windows of files, and evacuates mostly dead chunks.
+//! Background compaction: rewrites fragmented windows of files, evacuates mostly dead chunks, and copies
+//! cloned data that follows another policy than its file.
 //!
 //! ```text
 //!   commit or scan ──► planner ── job ──► writer ── hash ──► verifier ── hash ──► Command::Compact
@@ -13,18 +14,22 @@
 
 mod planner;
 mod policy;
+mod survey;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, sync::Arc, time::Instant};
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Instant};
 
-use dfs_fsm::compaction_command;
+use dfs_fsm::{Command, MetaState, compaction_command};
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_proto::status::RpcError;
-use dfs_types::{ChunkId, ChunkRef, ErrorCode, InodeId};
+use dfs_proto::{status::RpcError, v1};
+use dfs_types::{ChunkId, ChunkRef, ErrorCode, InodeId, class::StorageClass, text::pluralize};
 use parking_lot::Mutex;
 
-use self::planner::{CompactionPlanner, FILES_MAX};
+use self::{
+    planner::{CompactionPlanner, CopyPurpose, FILES_MAX, NewChunk},
+    survey::{PolicySurvey, WaitingFiles},
+};
 use super::{
     disk_history::may_have_old_images,
     jobs::{
@@ -35,13 +40,18 @@ use super::{
     },
     placement::{
         ChunkAllocator,
-        policy::{PlacementRules, place},
+        policy::{Candidate, PlacementRules, place},
     },
     redundancy::RedundancyMonitor,
     replicas::ReplicaTracker,
     term::LeaderTerm,
 };
 use crate::blocking::{PlannerMutex, allow_blocking};
+
+/// Maximum number of subvolumes for which the status describes the pending copies.
+const REPORTED_SUBVOLUMES_MAX: usize = 100;
+/// The pause between two steps of a sweep, as a multiple of the time of a step.
+const SWEEP_PAUSE_FACTOR: u32 = 4;
 
 /// Plans compaction jobs and commits their results.
 pub(crate) struct Compactor {
@@ -54,6 +64,8 @@ pub(crate) struct Compactor {
     written: Mutex<BTreeSet<InodeId>>,
     /// Locked before the job table.
     planner: PlannerMutex<CompactionPlanner>,
+    /// Never held together with another lock, so that the status does not wait for the planner.
+    survey: PlannerMutex<PolicySurvey>,
 }
 
 impl Compactor {
@@ -73,6 +85,7 @@ impl Compactor {
             replicas: Arc::clone(replicas),
             written: Mutex::default(),
             planner: PlannerMutex::new(planner),
+            survey: PlannerMutex::default(),
         }
     }
 
@@ -108,9 +121,123 @@ impl Compactor {
             for ino in written {
                 self.planner.lock().file_written(ino, &metadata, now);
             }
+            let waiting = self.survey.lock().waiting_inodes();
+            let mut unplaceable = BTreeSet::new();
+            for ino in waiting {
+                if self.planner.lock().file_off_policy(ino, now) {
+                    unplaceable.insert(ino);
+                }
+            }
+            self.survey.lock().set_unplaceable(unplaceable);
             self.planner.lock().scan(&metadata, now);
             self.plan();
         });
+    }
+
+    /// Examines cloned files and updates their list: for one step, or until a sweep has ended.
+    pub(super) async fn survey_cloned_files(&self) -> Result<(), RpcError> {
+        loop {
+            let started = tokio::time::Instant::now();
+            let (update, is_sweeping) = allow_blocking(|| {
+                let mut survey = self.survey.lock();
+                let metadata = self.term.snapshot();
+                survey.advance(&metadata, Instant::now());
+                if metadata.cluster().header().safe_mode.is_some() {
+                    return (None, false);
+                }
+                (survey.take_update(&metadata), survey.is_sweeping())
+            });
+            if let Some(update) = update
+                && let Err(error) = self.term.apply(Command::UpdateClonedFiles(update)).await
+            {
+                self.survey.lock().restart_sweep();
+                return Err(error);
+            }
+            if !is_sweeping {
+                return Ok(());
+            }
+            tokio::time::sleep(started.elapsed() * SWEEP_PAUSE_FACTOR).await;
+        }
+    }
+
+    /// Describes the data that has yet to be copied to the policy of its file. It reflects every clone and
+    /// every change of a policy in `state`.
+    pub(crate) fn policy_copies(&self, state: &MetaState) -> v1::PolicyCopies {
+        allow_blocking(|| {
+            let now = Instant::now();
+            let mut survey = self.survey.lock();
+            // Without a step of its own, the answer would always be "examining" while clones are frequent.
+            let metadata = self.term.snapshot();
+            survey.advance(&metadata, now);
+            let examining = survey.is_examining(state.chunks().summary().chunks_version());
+            let mut waiting = survey.waiting(now);
+            drop(survey);
+            let files = waiting.iter().map(|files| files.count).sum();
+            waiting.sort_by_key(|files| {
+                Reverse(files.lacks_placement || files.is_stalled || files.is_under_protected)
+            });
+            let directories = waiting
+                .iter()
+                .take(REPORTED_SUBVOLUMES_MAX)
+                .map(|files| self.waiting_to_wire(&metadata, files))
+                .collect();
+            v1::PolicyCopies {
+                examining,
+                files,
+                directories,
+            }
+        })
+    }
+
+    /// Describes what [`Self::policy_copies`] reports; `None` if nothing is pending.
+    pub(crate) fn describe_policy_copies(&self, state: &MetaState) -> Option<String> {
+        let copies = self.policy_copies(state);
+        if copies.files > 0 {
+            let files = pluralize(copies.files, "moved or cloned file");
+            return Some(format!("{files} must be copied to another policy"));
+        }
+        (copies.examining).then(|| "moved and cloned files are being examined".to_owned())
+    }
+
+    fn waiting_to_wire(&self, metadata: &MetaState, files: &WaitingFiles) -> v1::DirectoryCopies {
+        let obstacle = if !self.is_enabled() {
+            v1::CopyObstacle::CompactionDisabled
+        } else if !metadata.chunks().may_collect_garbage() {
+            v1::CopyObstacle::GcSuspended
+        } else if files.lacks_placement {
+            v1::CopyObstacle::NoSpace
+        } else if files.is_stalled {
+            v1::CopyObstacle::Stalled
+        } else {
+            v1::CopyObstacle::Unspecified
+        };
+        let namespace = metadata.namespace();
+        let subvolume = namespace.subvolumes().lineage(files.subvolume).next();
+        let path = subvolume.and_then(|subvolume| namespace.path_of(subvolume.root));
+        let example = namespace.path_of(files.example).unwrap_or_default();
+        v1::DirectoryCopies {
+            path: path.as_deref().unwrap_or(b"/").to_vec().into(),
+            files: files.count,
+            example_path: example.to_vec().into(),
+            under_protected: files.is_under_protected,
+            obstacle: obstacle.into(),
+        }
+    }
+
+    /// Returns the class on which a new chunk of `length` bytes belongs. Cold data does not pass through
+    /// the hot class.
+    fn class_of(&self, metadata: &MetaState, length: u32, new: NewChunk) -> Option<StorageClass> {
+        let policy = metadata.chunks().classes_of(new.subvolume);
+        if let CopyPurpose::Policy {
+            written_s: Some(written_s),
+        } = new.purpose
+            && length >= metadata.cluster().settings().encoded_bytes_min()
+            && let Some(after_s) = policy.moves_after_s()
+            && written_s.saturating_add(after_s) <= self.term.now_s()
+        {
+            return policy.final_class();
+        }
+        policy.class
     }
 
     fn plan(&self) {
@@ -129,15 +256,26 @@ impl Compactor {
             return;
         }
         let mut candidates = self.placement.candidates(&metadata);
-        let mut place_chunk = |length: u32, subvolume| {
+        let mut with_headroom: Option<Vec<Candidate>> = None;
+        let mut place_chunk = |length: u32, new: NewChunk| {
             let rules = PlacementRules {
                 chunk_bytes: length.into(),
-                ..self.placement.rules(&metadata, subvolume)
+                class: self.class_of(&metadata, length, new),
+                ..self.placement.rules(&metadata, new.subvolume)
+            };
+            let nodes = match new.purpose {
+                CopyPurpose::Compaction => &mut candidates,
+                // Unlike compaction, such a copy may free nothing. It must neither evict trash nor take the
+                // last space from writers.
+                CopyPurpose::Policy { .. } => with_headroom.get_or_insert_with(|| {
+                    let chunk_bytes = u64::from(metadata.cluster().settings().chunk_size);
+                    let mut nodes = candidates.clone();
+                    nodes.retain(|node| node.has_headroom(chunk_bytes, self.term.settings()));
+                    nodes
+                }),
             };
             // The health checks report a lack of nodes or space.
-            place(&mut candidates, rules, 1, &mut rand::rng())
-                .ok()?
-                .pop()
+            place(nodes, rules, 1, &mut rand::rng()).ok()?.pop()
         };
         let now = Instant::now();
         table.refill(metadata.cluster().header().repair_limits, now);

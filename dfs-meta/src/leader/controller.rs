@@ -171,6 +171,9 @@ fn spawn_tasks(leader: &Arc<Leader>) -> TaskSet<Leader> {
     tasks.periodic("compaction", |leader| {
         infallible(|| leader.compactor.tick())
     });
+    tasks.periodic("cloned files", |leader| {
+        Box::pin(leader.compactor.survey_cloned_files())
+    });
     tasks.periodic("stripes", |leader| Box::pin(leader.stripes.tick()));
     tasks.periodic("gc", |leader| Box::pin(leader.gc.tick()));
     tasks.periodic("expiry", |leader| Box::pin(leader.expiry.tick()));

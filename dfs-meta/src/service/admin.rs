@@ -29,6 +29,7 @@ use crate::leader::{
     classes, node_admin,
     rebalance::placement_audit::MisplacedCount,
     redundancy::{NodeRisk, RedundancyStats},
+    scan_budget::{FILE_SCAN_BUDGET, ScanBudget},
     stats::{self, NodeStats, ReclaimableSpace},
     stripes,
 };
@@ -197,6 +198,7 @@ pub(super) async fn handle_cluster_status(
         derivation_mismatches: leader.jobs().mismatches().recent(&state),
         erasure: Some(stripes::totals(&state)),
         storage_classes: Some(classes::overview(&leader, &state, &by_class)),
+        policy_copies: Some(leader.compactor().policy_copies(&state)),
         erasure_problem: leader
             .stripes()
             .topology_problem(&state)
@@ -286,7 +288,25 @@ pub(super) async fn handle_file_users(
                 .collect()
         })
         .await?;
-    Ok(v1::FileUsersResponse { users })
+    let ino = InodeId(request.ino);
+    let count = move |state: &MetaState| count_off_policy_bytes(state, ino);
+    Ok(v1::FileUsersResponse {
+        users,
+        off_policy_bytes: service.raft.read_blocking(count).await?,
+    })
+}
+
+fn count_off_policy_bytes(state: &MetaState, ino: InodeId) -> u64 {
+    let view = state.chunks().cloned_files();
+    let Some(subvolume) = view.target_of(ino).filter(|_| view.policies_differ()) else {
+        return 0;
+    };
+    let mut budget = ScanBudget::new(FILE_SCAN_BUDGET);
+    view.fits(ino, subvolume, 0)
+        .take_while(|_| budget.try_step())
+        .filter(|(_, fit)| fit.needs_copy())
+        .map(|(extent, _)| u64::from(extent.length))
+        .sum()
 }
 
 fn restored(service: &MetaService) -> Option<v1::RestoreInfo> {

@@ -56,6 +56,7 @@ pub(super) async fn handle_erasure_status(
         before_ns => before_ns,
     };
     let pending = leader.stripes().pending(&state, before_ns).await?;
+    let pending = pending.or_else(|| leader.compactor().describe_policy_copies(&state));
     let rate = (leader.jobs().table().meter(JobKind::Encoding)).rate(Instant::now());
     Ok(v1::ErasureStatusResponse {
         policy: Some(effective_policy(&state, SubvolumeId::NONE)),

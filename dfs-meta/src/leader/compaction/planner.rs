@@ -6,6 +6,9 @@
 //! To keep that cheap, the delay before a pass is proportional to the file's number of extents, and
 //! a round examines a bounded number of extents.
 //!
+//! Extents whose chunk follows another policy than the file are copied whatever the thresholds say. The new
+//! chunk belongs to the file's own subvolume, so it is never selected for that reason again.
+//!
 //! A file stays queued until a pass finds nothing to do. A pass never starts while the file has
 //! jobs, so no two jobs copy the same extent.
 
@@ -58,6 +61,8 @@ struct QueuedFile {
     /// File offset at which the pass continues; 0 before it has started.
     cursor: u64,
     next_pass: NextPass,
+    /// Whether the last attempt to copy its data to its policy has found no nodes.
+    lacks_placement: bool,
 }
 
 impl QueuedFile {
@@ -67,6 +72,7 @@ impl QueuedFile {
             due_at,
             cursor: 0,
             next_pass: NextPass::Never,
+            lacks_placement: false,
         }
     }
 }
@@ -86,11 +92,45 @@ enum PassStep {
     Complete,
 }
 
+/// Why extents are copied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CopyPurpose {
+    /// To remove fragments or dead bytes.
+    Compaction,
+    /// To give the data the policy of its file. The copy inherits `written_s` of its sources.
+    Policy { written_s: Option<u32> },
+}
+
+/// What the placement of a new chunk depends on, apart from its length.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NewChunk {
+    pub(super) subvolume: SubvolumeId,
+    pub(super) purpose: CopyPurpose,
+}
+
+/// Why a job cannot be planned now.
+enum Obstacle {
+    /// A limit on jobs is reached, or no node can verify the job.
+    Busy,
+    /// Too few nodes can take the new chunk.
+    NoPlacement,
+}
+
+/// The extents of a file in one window.
+struct Window {
+    /// The readable ones, clipped to the window.
+    extents: Vec<WindowExtent>,
+    /// Those of `extents` whose chunks follow another policy than the file.
+    off_policy: Vec<FileExtent>,
+    /// The offset at which the next window starts.
+    end: u64,
+}
+
 /// The inputs and the remaining work of one round.
 pub(super) struct CompactionRound<'a> {
     metadata: &'a MetaState,
     now: Instant,
-    place: &'a mut dyn FnMut(u32, SubvolumeId) -> Option<Replicas>,
+    place: &'a mut dyn FnMut(u32, NewChunk) -> Option<Replicas>,
     due: VecDeque<InodeId>,
     extents_left: usize,
 }
@@ -139,6 +179,17 @@ impl CompactionPlanner {
         }
     }
 
+    /// Queues a file with data that follows another policy. Returns whether the last attempt to copy that
+    /// data has found no nodes for it.
+    pub(super) fn file_off_policy(&mut self, ino: InodeId, now: Instant) -> bool {
+        // Written files must not be able to keep these out.
+        if self.files.len() >= 2 * FILES_MAX && !self.files.contains_key(&ino) {
+            return false;
+        }
+        let file = self.files.entry(ino).or_insert(QueuedFile::new(now, now));
+        file.lacks_placement
+    }
+
     /// Queues the next files of the scan.
     pub(super) fn scan(&mut self, metadata: &MetaState, now: Instant) {
         let after = match self.scan {
@@ -163,13 +214,13 @@ impl CompactionPlanner {
     }
 
     /// Starts a round with the files that are due. `place` chooses the nodes for a new chunk of the
-    /// given length in bytes in the given subvolume, and returns `None` if there are none.
+    /// given length in bytes, and returns `None` if there are none.
     pub(super) fn begin_round<'a>(
         &self,
         metadata: &'a MetaState,
         table: &JobTable,
         now: Instant,
-        place: &'a mut dyn FnMut(u32, SubvolumeId) -> Option<Replicas>,
+        place: &'a mut dyn FnMut(u32, NewChunk) -> Option<Replicas>,
     ) -> CompactionRound<'a> {
         let with_jobs: BTreeSet<InodeId> = table
             .jobs(JobKind::Compaction)
@@ -227,24 +278,45 @@ impl CompactionPlanner {
             return PassStep::Complete;
         };
         let is_idle = file.idle_at <= round.now;
+        let target = round.metadata.chunks().cloned_files().target_of(ino);
         while round.extents_left > 0 {
-            let Some((window, end)) = read_window(round.metadata, ino, file.cursor) else {
+            let Some(window) = read_window(round.metadata, ino, target, file.cursor) else {
                 return PassStep::Complete;
             };
-            round.extents_left = round.extents_left.saturating_sub(window.len().max(1));
-            // The thresholds for busy files are stricter, so they matter only if these are met.
-            let mut sources = policy::select(&window, &self.settings.idle);
-            if !is_idle && !sources.is_empty() {
-                file.next_pass = file.next_pass.max(NextPass::WhenIdle);
-                sources = policy::select(&window, &self.settings.busy);
-            }
+            let Window {
+                extents,
+                off_policy,
+                end,
+            } = window;
+            round.extents_left = round.extents_left.saturating_sub(extents.len().max(1));
+            let (sources, purpose) = if off_policy.is_empty() {
+                // The thresholds for busy files are stricter, so they matter only if these are met.
+                let mut sources = policy::select(&extents, &self.settings.idle);
+                if !is_idle && !sources.is_empty() {
+                    file.next_pass = file.next_pass.max(NextPass::WhenIdle);
+                    sources = policy::select(&extents, &self.settings.busy);
+                }
+                (sources, CopyPurpose::Compaction)
+            } else {
+                let written_s = youngest_written_s(round.metadata, &off_policy);
+                (off_policy, CopyPurpose::Policy { written_s })
+            };
             if sources.is_empty() {
                 file.cursor = end;
                 continue;
             }
-            let Some(job) = plan_job(ino, sources, round, table) else {
-                return PassStep::Paused;
+            let job = match plan_job(ino, sources, purpose, round, table) {
+                Ok(job) => job,
+                // This can last for days, and concerns only some policies. Ending the round would leave
+                // all other files with one turn for each round that reaches them.
+                Err(Obstacle::NoPlacement) if purpose != CopyPurpose::Compaction => {
+                    file.lacks_placement = true;
+                    file.next_pass = NextPass::Soon;
+                    return PassStep::Complete;
+                }
+                Err(Obstacle::Busy | Obstacle::NoPlacement) => return PassStep::Paused,
             };
+            file.lacks_placement = false;
             // The job may fail, or leave a chunk of another window mostly dead.
             file.next_pass = NextPass::Soon;
             file.cursor = end;
@@ -269,16 +341,23 @@ impl CompactionPlanner {
     }
 }
 
-/// Returns the job that copies `sources`; `None` if a limit, or the lack of a placement or of a
-/// verifier, prevents it.
+/// Returns the latest commit time of the chunks of `sources`; `None` unless all have one.
+fn youngest_written_s(metadata: &MetaState, sources: &[FileExtent]) -> Option<u32> {
+    sources.iter().try_fold(0, |youngest_s: u32, source| {
+        Some(youngest_s.max(metadata.chunks().get(source.chunk)?.written_s?))
+    })
+}
+
+/// Returns the job that copies `sources`.
 fn plan_job(
     ino: InodeId,
     sources: Vec<FileExtent>,
+    purpose: CopyPurpose,
     round: &mut CompactionRound<'_>,
     table: &JobTable,
-) -> Option<CompactionSpec> {
+) -> Result<CompactionSpec, Obstacle> {
     if !table.has_capacity(JobKind::Compaction) || table.is_throttled(JobKind::Compaction) {
-        return None;
+        return Err(Obstacle::Busy);
     }
     let length = sources.iter().map(|extent| extent.length).sum();
     let metadata = round.metadata;
@@ -286,7 +365,8 @@ fn plan_job(
         .namespace()
         .subvolume_of(ino)
         .map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
-    let mut targets = (round.place)(length, subvolume)?;
+    let mut targets =
+        (round.place)(length, NewChunk { subvolume, purpose }).ok_or(Obstacle::NoPlacement)?;
     // While a node is briefly away or full, a copy could have fewer replicas than its sources.
     let chunks = sources.iter().map(|extent| extent.chunk);
     let live = chunks
@@ -304,10 +384,10 @@ fn plan_job(
             .unwrap_or(0)
             .min(metadata.chunks().replication_of(subvolume))
     {
-        return None;
+        return Err(Obstacle::NoPlacement);
     }
     targets.sort_by_key(|node| table.loads().compactions(*node));
-    let writer = *targets.first()?;
+    let writer = *targets.first().ok_or(Obstacle::NoPlacement)?;
     let others = metadata
         .cluster()
         .nodes()
@@ -319,10 +399,18 @@ fn plan_job(
         None if others.peek().is_none() => None,
         None => {
             let responsive = others.filter(|node| node.is_responsive());
-            Some(responsive.choose(&mut rand::rng())?.id)
+            Some(
+                responsive
+                    .choose(&mut rand::rng())
+                    .ok_or(Obstacle::Busy)?
+                    .id,
+            )
         }
     };
-    table.loads().can_compact(writer).then(|| CompactionSpec {
+    if !table.loads().can_compact(writer) {
+        return Err(Obstacle::Busy);
+    }
+    Ok(CompactionSpec {
         ino,
         upload_id: UploadId::generate(ino),
         chunks: source_chunks(metadata, &sources),
@@ -355,21 +443,27 @@ fn pass_delay(metadata: &MetaState, ino: InodeId) -> Duration {
     DELAY_PER_EXTENT * u32::try_from(metadata.namespace().extent_count(ino)).unwrap_or(u32::MAX)
 }
 
-/// Returns the readable extents of the first window with data at or after `offset`, and the offset
-/// at which the next window starts. Returns `None` at the end of the file.
+/// Returns the first window with data at or after `offset`; `None` at the end of the file. `target` is
+/// the subvolume whose policy the data should follow.
 fn read_window(
     metadata: &MetaState,
     ino: InodeId,
+    target: Option<SubvolumeId>,
     offset: u64,
-) -> Option<(Vec<WindowExtent>, u64)> {
+) -> Option<Window> {
     let window_bytes = u64::from(metadata.cluster().settings().chunk_size);
     let mut extents = metadata.namespace().extents(ino, offset).peekable();
     let start = extents.peek()?.offset.max(offset);
     let end = (start / window_bytes + 1) * window_bytes;
-    let mut window = Vec::new();
+    let mut window = Window {
+        extents: Vec::new(),
+        off_policy: Vec::new(),
+        end,
+    };
     for (index, extent) in extents.take_while(|extent| extent.offset < end).enumerate() {
         if index == JOB_EXTENTS_MAX {
-            return Some((window, extent.offset));
+            window.end = extent.offset;
+            break;
         }
         // A lost member of a stripe has to be rebuilt first.
         let is_live =
@@ -382,16 +476,21 @@ fn read_window(
             continue;
         };
         let offset = extent.offset.max(start);
-        window.push(WindowExtent {
-            extent: FileExtent {
-                offset,
-                length: (extent.end().min(end) - offset) as u32,
-                chunk: extent.chunk,
-                chunk_offset: extent.chunk_offset + (offset - extent.offset) as u32,
-            },
+        let clipped = FileExtent {
+            offset,
+            length: (extent.end().min(end) - offset) as u32,
+            chunk: extent.chunk,
+            chunk_offset: extent.chunk_offset + (offset - extent.offset) as u32,
+        };
+        let cloned_files = metadata.chunks().cloned_files();
+        if target.is_some_and(|id| cloned_files.fit(extent.chunk, &chunk, id).needs_copy()) {
+            window.off_policy.push(clipped);
+        }
+        window.extents.push(WindowExtent {
+            extent: clipped,
             chunk_length: chunk.length,
             referenced_bytes: chunk.referenced_bytes(),
         });
     }
-    Some((window, end))
+    Some(window)
 }

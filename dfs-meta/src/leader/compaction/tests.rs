@@ -2,20 +2,21 @@
 
 use std::time::{Duration, Instant};
 
-use dfs_fsm::{ClusterSettings, Command, CommandBatch, CommandReply, MetaState};
+use dfs_fsm::{ChunkRecord, ClusterSettings, Command, CommandBatch, CommandReply, MetaState};
 use dfs_proto::{
     convert::id_bytes,
-    v1::{self, mutate_request::Op},
+    v1::{self, log_subvolume::Change, mutate_request::Op},
 };
 use dfs_types::{
-    ChunkId, ChunkRef, ChunkSlice, Extent, InodeId, NodeId, SessionId, UploadId,
+    ChunkId, ChunkRef, ChunkSlice, Extent, InodeId, NodeId, SessionId, SubvolumeId, UploadId,
     commit::{Edit, FileCommit},
     credential::Capability,
     layout::Replicas,
+    subvolume::SubvolumePolicy,
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use super::planner::CompactionPlanner;
+use super::{planner::CompactionPlanner, survey::PolicySurvey};
 use crate::leader::{
     jobs::{
         spec::{JobKind, JobSpec},
@@ -37,6 +38,8 @@ struct Cluster {
     now: Instant,
     session: SessionId,
     seq: u64,
+    /// The cluster time of the next command.
+    now_ns: i64,
     /// Every chunk that was ever stored.
     chunks: Vec<ChunkId>,
 }
@@ -62,6 +65,7 @@ impl Cluster {
             now,
             session: SessionId(0),
             seq: 0,
+            now_ns: 1,
             chunks: Vec::new(),
         };
         cluster.apply(Command::InitCluster(v1::LogInitCluster {
@@ -101,7 +105,7 @@ impl Cluster {
 
     fn apply(&mut self, command: Command) -> CommandReply {
         let mut results = self.state.apply(&CommandBatch {
-            now_ns: 1,
+            now_ns: self.now_ns,
             commands: vec![command],
         });
         results.remove(0).expect("the command is valid")
@@ -117,10 +121,9 @@ impl Cluster {
         }))
     }
 
-    /// Creates a file, and writes `size` bytes in full chunks from `offset` on.
-    fn create(&mut self, name: &str, offset: u64, size: u64) -> InodeId {
+    fn create_in(&mut self, dir: InodeId, name: &str) -> InodeId {
         let CommandReply::Mutated { attr, .. } = self.mutate(Op::Mknod(v1::Mknod {
-            parent: InodeId::ROOT.0,
+            parent: dir.0,
             name: name.to_owned().into(),
             kind: v1::FileKind::File.into(),
             mode: 0o644,
@@ -131,10 +134,16 @@ impl Cluster {
         })) else {
             panic!("no inode");
         };
-        for start in (offset..offset + size).step_by(4 << 20) {
-            self.write(attr.ino, &[start], 4 << 20);
-        }
         attr.ino
+    }
+
+    /// Creates a file, and writes `size` bytes in full chunks from `offset` on.
+    fn create(&mut self, name: &str, offset: u64, size: u64) -> InodeId {
+        let ino = self.create_in(InodeId::ROOT, name);
+        for start in (offset..offset + size).step_by(4 << 20) {
+            self.write(ino, &[start], 4 << 20);
+        }
+        ino
     }
 
     fn store(&mut self, length: u32) -> ChunkRef {
@@ -265,6 +274,102 @@ impl Cluster {
             "compaction does not settle: {} files",
             self.planner.backlog()
         );
+    }
+
+    /// Creates a subvolume below the root, and returns its directory and its id.
+    fn subvolume(&mut self, name: &str, replicas: u32) -> (InodeId, SubvolumeId) {
+        let dir = self.mkdir(name);
+        (dir, self.convert(dir, replicas))
+    }
+
+    fn mkdir(&mut self, name: &str) -> InodeId {
+        let CommandReply::Mutated { attr, .. } = self.mutate(Op::Mkdir(v1::Mkdir {
+            parent: InodeId::ROOT.0,
+            name: name.to_owned().into(),
+            mode: 0o755,
+            ..v1::Mkdir::default()
+        })) else {
+            panic!("no directory");
+        };
+        attr.ino
+    }
+
+    fn convert(&mut self, dir: InodeId, replicas: u32) -> SubvolumeId {
+        let create = v1::LogSubvolume::new(SubvolumeId::NONE, Change::Create(dir.0));
+        let CommandReply::Subvolume { id } = self.apply(Command::Subvolume(create)) else {
+            panic!("no subvolume");
+        };
+        self.set_replicas(id, replicas);
+        id
+    }
+
+    fn set_replicas(&mut self, id: SubvolumeId, replicas: u32) {
+        let policy = SubvolumePolicy {
+            replicas: Some(replicas),
+            ..SubvolumePolicy::default()
+        };
+        let change = v1::LogSubvolume::new(id, Change::SetPolicy(policy.into()));
+        self.apply(Command::Subvolume(change));
+    }
+
+    /// Clones a file without telling the planner, which thus depends on the survey.
+    fn clone_into(&mut self, source: InodeId, dir: InodeId, name: &str) -> InodeId {
+        let ino = self.create_in(dir, name);
+        let edits = vec![Edit::Copy {
+            source,
+            source_offset: 0,
+            offset: 0,
+            length: u64::MAX,
+        }];
+        let file = FileCommit {
+            edits,
+            ..FileCommit::new(ino)
+        };
+        let reply = self.mutate(commit_all(&[file]));
+        assert!(matches!(&reply, CommandReply::Committed { files } if files[0].is_ok()));
+        ino
+    }
+
+    fn is_following_policies(&self, survey: &mut PolicySurvey) -> bool {
+        survey.advance(&self.state, self.now);
+        let version = self.state.chunks().summary().chunks_version();
+        !survey.is_examining(version) && survey.waiting(self.now).is_empty()
+    }
+
+    /// Runs the survey and the planner until the survey reports that nothing is left. The planner's
+    /// scan over all files does not start in that time.
+    fn follow_policies(&mut self, survey: &mut PolicySurvey) {
+        let settings = CompactionSettings {
+            idle_time: Duration::from_secs(3600),
+            ..CompactionSettings::default()
+        };
+        self.planner = CompactionPlanner::new(settings, self.now);
+        for _ in 0..100 {
+            let is_done = self.is_following_policies(survey);
+            if let Some(update) = survey.take_update(&self.state) {
+                self.apply(Command::UpdateClonedFiles(update));
+            }
+            if is_done {
+                return;
+            }
+            for ino in survey.waiting_inodes() {
+                self.planner.file_off_policy(ino, self.now);
+            }
+            self.tick();
+        }
+        panic!("files still follow other policies");
+    }
+
+    /// Returns the replication factor of the first chunk of a file.
+    fn factor_of(&self, ino: InodeId) -> u32 {
+        let chunk = self.first_chunk(ino);
+        self.state.chunks().replication_of(chunk.subvolume)
+    }
+
+    fn first_chunk(&self, ino: InodeId) -> ChunkRecord {
+        let extent = self.state.namespace().extents(ino, 0).next();
+        let chunk = self.state.chunks().get(extent.expect("has data").chunk);
+        chunk.expect("is recorded")
     }
 
     fn compacted_bytes(&self) -> u64 {
@@ -524,4 +629,123 @@ fn job_that_is_never_collected_delays_its_file() {
     assert_eq!(cluster.table.failures(JobKind::Compaction), 1);
     cluster.wait_for_jobs();
     assert!(cluster.now >= expired_at + settings.backoff);
+}
+
+/// Returns a cluster that lists cloned files, and a file of one chunk outside of any subvolume.
+fn cluster_with_file() -> (Cluster, InodeId) {
+    let mut cluster = cluster();
+    cluster.apply(Command::SetFeatureVersion(dfs_fsm::FEATURE_VERSION_MAX));
+    let file = cluster.create("file", 0, 4 * MIB);
+    (cluster, file)
+}
+
+#[test]
+fn clone_is_copied_to_its_policy_and_keeps_its_age() {
+    let (mut cluster, source) = cluster_with_file();
+    let (scratch, _) = cluster.subvolume("scratch", 1);
+    let clone = cluster.clone_into(source, scratch, "clone");
+    let survey = &mut PolicySurvey::default();
+    assert!(!cluster.is_following_policies(survey));
+    assert_eq!(cluster.factor_of(clone), 3);
+
+    cluster.now_ns += 100_000_000_000;
+    cluster.follow_policies(survey);
+    assert_eq!([source, clone].map(|ino| cluster.factor_of(ino)), [3, 1]);
+    assert_eq!(cluster.compacted_bytes(), 4 * MIB);
+    assert_eq!(cluster.first_chunk(clone).written_s, Some(0));
+    let view = cluster.state.chunks().cloned_files();
+    assert_eq!(view.queues(), [SubvolumeId::NONE]);
+    assert_eq!(view.header().sweeps_requested, 0);
+}
+
+#[test]
+fn source_and_its_earlier_clones_do_not_keep_a_stronger_policy() {
+    let (mut cluster, source) = cluster_with_file();
+    let sibling = cluster.clone_into(source, InodeId::ROOT, "sibling");
+    let (vault, _) = cluster.subvolume("vault", 4);
+    let clone = cluster.clone_into(source, vault, "clone");
+    let files = [source, sibling, clone];
+    assert_eq!(files.map(|ino| cluster.factor_of(ino)), [4, 4, 4]);
+    cluster.follow_policies(&mut PolicySurvey::default());
+    assert_eq!(files.map(|ino| cluster.factor_of(ino)), [3, 3, 4]);
+}
+
+#[test]
+fn equal_policies_cause_no_copy_until_one_changes() {
+    for replicas in [1, 3] {
+        let (mut cluster, _) = cluster_with_file();
+        let (first, _) = cluster.subvolume("first", replicas);
+        let (second, second_id) = cluster.subvolume("second", replicas);
+        cluster.subvolume("other", 2);
+        let source = cluster.create_in(first, "source");
+        cluster.write(source, &[0], 4 << 20);
+        let clone = cluster.clone_into(source, second, "clone");
+        let survey = &mut PolicySurvey::default();
+        cluster.follow_policies(survey);
+        assert_eq!(cluster.compacted_bytes(), 0);
+        assert_eq!(cluster.factor_of(clone), replicas);
+
+        cluster.set_replicas(second_id, 4);
+        assert!(!cluster.is_following_policies(survey));
+        assert!(survey.waiting(cluster.now)[0].is_under_protected);
+        // A new leader knows nothing but the list.
+        cluster.follow_policies(&mut PolicySurvey::default());
+        let factors = [source, clone].map(|ino| cluster.factor_of(ino));
+        assert_eq!(factors, [replicas, 4]);
+    }
+}
+
+#[test]
+fn clones_follow_the_creation_and_removal_of_a_subvolume_above_one() {
+    let (mut cluster, outside) = cluster_with_file();
+    let dir = cluster.mkdir("dir");
+    let inside = cluster.clone_into(outside, dir, "clone");
+    let id = cluster.convert(dir, 4);
+    let survey = &mut PolicySurvey::default();
+    cluster.follow_policies(survey);
+    assert_eq!([outside, inside].map(|ino| cluster.factor_of(ino)), [3, 4]);
+
+    let remove = v1::LogSubvolume::new(id, Change::Remove(v1::LogEmpty {}));
+    cluster.apply(Command::Subvolume(remove));
+    cluster.follow_policies(survey);
+    assert_eq!([outside, inside].map(|ino| cluster.factor_of(ino)), [3, 3]);
+    assert_eq!(cluster.compacted_bytes(), 4 * MIB);
+}
+
+#[test]
+fn files_cloned_before_the_upgrade_are_found() {
+    let mut cluster = cluster();
+    let source = cluster.create("file", 0, 4 * MIB);
+    let (scratch, _) = cluster.subvolume("scratch", 1);
+    let clone = cluster.clone_into(source, scratch, "clone");
+    cluster.apply(Command::SetFeatureVersion(dfs_fsm::FEATURE_VERSION_MAX));
+    cluster.follow_policies(&mut PolicySurvey::default());
+    assert_eq!([source, clone].map(|ino| cluster.factor_of(ino)), [3, 1]);
+}
+
+#[test]
+fn copy_that_would_lose_replicas_is_reported_and_not_made() {
+    let (mut cluster, source) = cluster_with_file();
+    let (scratch, _) = cluster.subvolume("scratch", 2);
+    let clone = cluster.clone_into(source, scratch, "clone");
+    assert!(!cluster.planner.file_off_policy(clone, cluster.now));
+    cluster.now += TICK;
+    cluster.plan_on(&NODES[..1]);
+    assert_eq!(cluster.table.count(JobKind::Compaction), 0);
+    assert!(cluster.planner.file_off_policy(clone, cluster.now));
+}
+
+#[test]
+fn backlog_of_one_subvolume_does_not_hide_another() {
+    let (mut cluster, source) = cluster_with_file();
+    let (busy, _) = cluster.subvolume("busy", 1);
+    let (quiet, _) = cluster.subvolume("quiet", 2);
+    for number in 0..1000 {
+        cluster.clone_into(source, busy, &number.to_string());
+    }
+    let last = cluster.clone_into(source, quiet, "clone");
+    let mut survey = PolicySurvey::default();
+    survey.advance(&cluster.state, cluster.now);
+    let waiting = survey.waiting_inodes();
+    assert!(waiting.contains(&last) && waiting.len() < 1000);
 }

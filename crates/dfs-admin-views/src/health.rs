@@ -22,6 +22,7 @@ use crate::format::{
 };
 use crate::mirror::{MirrorSide, MirrorState, MirrorView};
 use crate::subvolume::SubvolumeView;
+use crate::policy_copies::PolicyCopies;
 
 /// Percentage of free space or inodes below which a disk is low. The rest is needed for repairs
 /// after the loss of another node.
@@ -117,6 +118,8 @@ pub enum CheckCode {
     StorageClassUnmet,
     /// The data that waits for a move to its class or to an emptier node does not shrink.
     MovesStalled,
+    /// Moved or cloned files have less redundancy than their directory's policy, or cannot be copied to it.
+    FilesOffPolicy,
     /// Fewer storage nodes than the replication factor accept new chunks.
     TooFewStorageNodes,
     /// A storage node is suspect outside of maintenance.
@@ -215,6 +218,7 @@ impl CheckCode {
             | Self::ErasurePolicyUnmet
             | Self::StorageClassUnmet
             | Self::MovesStalled
+            | Self::FilesOffPolicy
             | Self::TooFewStorageNodes
             | Self::StorageNodeSuspect
             | Self::StorageNodeDead
@@ -321,6 +325,7 @@ pub fn evaluate(
             check_chunks(&mut checks, status);
             check_classes(&mut checks, status);
             check_moves(&mut checks, status);
+            check_policy_copies(&mut checks, status);
             check_writes(&mut checks, status);
             check_garbage_collection(&mut checks, status);
             check_certificates(&mut checks, status);
@@ -691,6 +696,19 @@ fn check_moves(checks: &mut CheckList, status: &ClusterStatusResponse) {
             "look for read-only, full or busy disks in `dfsctl node list`, and for a low rate in \
              `dfsctl repair limits`; `dfsctl class` and `dfsctl rebalance status` show what is waiting",
         );
+    }
+}
+
+fn check_policy_copies(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    for directory in PolicyCopies::new(status).directories {
+        if directory.under_protected || directory.problem.is_some() {
+            checks.add(
+                CheckCode::FilesOffPolicy,
+                &directory.path.to_string(),
+                directory.describe(),
+                directory.next_step,
+            );
+        }
     }
 }
 

@@ -22,6 +22,7 @@ pub mod json;
 pub mod mirror;
 pub mod node_change;
 pub mod path;
+pub mod policy_copies;
 pub mod snapshot;
 pub mod snapshot_restore;
 pub mod status;

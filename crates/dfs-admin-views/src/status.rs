@@ -20,6 +20,7 @@ use crate::{
         bytes, escape, format_duration_ms, format_utc, hex, percent, pluralize, pluralize_with_verb,
     },
     health::{self, ClusterHealth, HealthLevel},
+    policy_copies::PolicyCopies,
 };
 
 pub use meta::{MetaGroupStatus, MetaNodeStatus, describe_releases};
@@ -46,6 +47,8 @@ pub struct ClusterStatus {
     pub nodes: Vec<StorageNodeStatus>,
     /// Their storage classes.
     pub storage_classes: ClassOverview,
+    /// The files whose data has yet to be copied to the policy of their directory.
+    pub policy_copies: PolicyCopies,
     /// Chunks that files reference, by replication state; `null` if no leader responded.
     pub chunks: Option<ChunkCounts>,
     /// Histogram of the same chunks by number of live replicas. The last bucket, `live == 4`,
@@ -188,6 +191,7 @@ impl ClusterStatus {
         let writable_nodes = health::writable_node_count(&wire);
         let repair = RepairProgress::new(&wire);
         let storage_classes = ClassOverview::new(&wire);
+        let policy_copies = PolicyCopies::new(&wire);
         let chunks = wire.chunks.unwrap_or_default();
         let meta = MetaGroupStatus::new(&wire, responses);
         let mut nodes: Vec<_> = wire.nodes.into_iter().map(StorageNodeStatus::new).collect();
@@ -199,6 +203,7 @@ impl ClusterStatus {
             meta,
             nodes,
             storage_classes,
+            policy_copies,
             chunks: Some(ChunkCounts {
                 total: chunks.total,
                 full: chunks.full,

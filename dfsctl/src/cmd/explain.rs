@@ -7,6 +7,7 @@
 //! [{offset, length, chunk, chunk_offset, nodes}]}`. `layout` is present only with `--chunks`. For
 //! a chunk id, the output is the same object as in `repair queue`. A trash entry is a
 //! [`TrashEntryView`]. `class_policy` is `{class, cold_class, cold_after_s}`, as in effect for the file.
+//! `off_policy_bytes` counts the moved or cloned data that has yet to be copied to the file's policy.
 //!
 //! `verdict` is `good`, `slow`, `at-risk`, `unknown`, `unavailable` or `not-a-file`. `verified_ns`
 //! is the oldest last-scrub time of the file's replicas on the node, or `null` if the
@@ -98,6 +99,7 @@ struct FileDiagnosis {
     chunks: u64,
     extents: u64,
     class_policy: ClassPolicy,
+    off_policy_bytes: u64,
     /// The sessions that have the file open.
     users: Vec<FileUser>,
     /// Trash entries that match the path or the inode, newest first.
@@ -210,6 +212,7 @@ impl FileDiagnosis {
             chunks: 0,
             extents: 0,
             class_policy: status.storage_classes.policy,
+            off_policy_bytes: 0,
             is_mixed: status.storage_classes.is_mixed(),
             unreachable: vec![],
             findings: vec![],
@@ -244,7 +247,9 @@ impl FileDiagnosis {
         let request = v1::FileUsersRequest {
             ino: diagnosis.attr.ino.0,
         };
-        diagnosis.users = dfs.admin().send(request).await?.users;
+        let response = dfs.admin().send(request).await?;
+        diagnosis.users = response.users;
+        diagnosis.off_policy_bytes = response.off_policy_bytes;
         if status.storage_classes.in_use
             && let Some(subvolume) = subvolume::containing(dfs, diagnosis.attr.ino).await?
         {
@@ -370,7 +375,12 @@ impl FileDiagnosis {
                 "the metadata leader cannot reach a majority of the metadata nodes".to_owned(),
             );
         }
-        if self.verdict() == Verdict::Good {
+        if self.off_policy_bytes > 0 {
+            reasons.push(format!(
+                "{} of moved or cloned data must still be copied to the policy of this directory",
+                bytes(self.off_policy_bytes)
+            ));
+        } else if self.verdict() == Verdict::Good {
             reasons.push(match self.fsck_summary.stats.chunks {
                 0 => "the file has no chunks".to_owned(),
                 n if self.fsck_summary.stats.encoded_chunks > 0 => format!(
@@ -463,6 +473,9 @@ impl FileDiagnosis {
             advice.push(format!(
                 "{subject} were reported and are being replaced; see `dfsctl repair status`"
             ));
+        }
+        if self.off_policy_bytes > 0 {
+            advice.push("`dfsctl wait placed` waits for the copy, and says what delays it".into());
         }
         let alternative = if totals.lost > 0 {
             ""

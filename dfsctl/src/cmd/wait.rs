@@ -60,6 +60,7 @@ impl TargetState {
     fn is_reached(self, status: &ClusterStatus) -> bool {
         match self {
             Self::Healthy => status.health.level == HealthLevel::Ok,
+            _ if status.policy_copies.describe_pending().is_some() => false,
             Self::Replicated | Self::Encoded => status.health.replicated,
             Self::Placed => status.storage_classes.describe_pending().is_none(),
         }
@@ -67,6 +68,11 @@ impl TargetState {
 
     /// Explains why the state is not reached.
     fn describe_pending(self, status: &ClusterStatus) -> String {
+        if self != Self::Healthy
+            && let Some(copies) = status.policy_copies.describe_pending()
+        {
+            return copies;
+        }
         match self {
             Self::Healthy | Self::Replicated | Self::Encoded => status.describe_health(),
             Self::Placed => (status.storage_classes.describe_pending()).unwrap_or_default(),

@@ -281,3 +281,43 @@ fn commands_of_the_guide_work() -> Result<()> {
     }
     cluster.finish([mount])
 }
+
+#[test]
+fn moved_files_follow_the_policy_of_their_new_directory() -> Result<()> {
+    let (cluster, mut mount) = start(mixed())?;
+    for (dir, class) in [("hot", "ssd"), ("archive", "hdd"), ("vault", "hdd")] {
+        fs::create_dir(mount.join(dir))?;
+        cluster.dfsctl_ok(&["policy", "set", &format!("/{dir}"), "--class", class])?;
+    }
+    let content = files::noise(1, 2 * CHUNK);
+    let moves = [
+        ("hot/result", "archive/result", "hdd"),
+        ("archive/dataset", "hot/dataset", "ssd"),
+        ("archive/contract", "vault/contract", "hdd"),
+    ];
+    for (from, to, _) in moves {
+        files::write(&mount.join(from), &content)?;
+        let mut mv = std::process::Command::new("mv");
+        ensure!(
+            mv.arg(mount.join(from))
+                .arg(mount.join(to))
+                .status()?
+                .success()
+        );
+    }
+    wait_placed(&cluster)?;
+    for (_, to, class) in moves {
+        ensure!(classes_of(&cluster, &format!("/{to}"))? == [class], "{to}");
+    }
+
+    // This file has shared its chunks with `/archive` so far, because the policies were equal.
+    cluster.dfsctl_ok(&["policy", "set", "/vault", "--class", "ssd", "--yes"])?;
+    wait_placed(&cluster)?;
+    ensure!(classes_of(&cluster, "/vault/contract")? == ["ssd"]);
+    ensure!(json(&cluster, &["explain", "/vault/contract"])?["off_policy_bytes"] == 0);
+    mount.remount()?;
+    for (_, to, _) in moves {
+        ensure!(fs::read(mount.join(to))? == content, "{to}");
+    }
+    cluster.finish([mount])
+}

@@ -222,6 +222,16 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
                 ..Default::default()
             });
         }),
+        (Code::FilesOffPolicy, "/vault", |r| {
+            let copies = r.status.policy_copies.get_or_insert_default();
+            copies.directories.push(v1::DirectoryCopies {
+                path: "/vault".into(),
+                files: 1,
+                example_path: "/vault/contract".into(),
+                under_protected: false,
+                obstacle: v1::CopyObstacle::NoSpace.into(),
+            });
+        }),
         (Code::MovesStalled, CLUSTER, |r| {
             r.status.stalled_move_bytes = 1
         }),

@@ -21,8 +21,8 @@ use crate::format::{
     bytes, describe_restored_state, format_duration_ms, format_utc, pluralize, pluralize_with_verb,
 };
 use crate::mirror::{MirrorSide, MirrorState, MirrorView};
-use crate::subvolume::SubvolumeView;
 use crate::policy_copies::PolicyCopies;
+use crate::subvolume::SubvolumeView;
 
 /// Percentage of free space or inodes below which a disk is low. The rest is needed for repairs
 /// after the loss of another node.

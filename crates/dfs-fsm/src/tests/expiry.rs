@@ -209,7 +209,7 @@ fn exactly_the_old_regular_files_go_to_the_trash() {
 
 #[test]
 fn trash_tells_expired_files_from_removed_ones() {
-    let mut scratch = ScratchFixture::new();
+    let mut scratch = ScratchFixture::at_version(LIFECYCLE_VERSION);
     let root = scratch.root;
     let files = ["early", "late", "removed"].map(|name| scratch.publish(root, name, &[1]));
     scratch.wait(AGE_S);

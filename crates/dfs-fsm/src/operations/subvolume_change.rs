@@ -196,6 +196,7 @@ pub(super) fn remove(state: &mut CoreState, id: SubvolumeId) {
         return;
     };
     set_policy(state, id, SubvolumePolicy::default());
+    cloned_files::bequeath_lent_chunks(state, id);
     conversion::cancel(state, id);
     if invalidates_own_inodes(state, id) {
         state.invalidate_subvolume(id);

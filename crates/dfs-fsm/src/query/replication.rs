@@ -70,13 +70,36 @@ pub(crate) fn supporting_nodes(state: &CoreState, chunk: &ChunkRecord) -> Replic
 /// cannot endanger the files outside.
 const SHARED_FLAG: u32 = 1 << 31;
 
+/// Set together with [`SHARED_FLAG`] if the chunk was shared only between equal policies, and these are
+/// weaker than that flag demands. Such a *lent* chunk follows its subvolume, but never falls below the
+/// redundancy at which that has lent chunks: the files and snapshots of the others still rely on it.
+const LENT_FLAG: u32 = 1 << 30;
+
+/// The id of the chunks that the subvolume `id` has lent.
+pub(crate) fn lent_id(id: SubvolumeId) -> SubvolumeId {
+    SubvolumeId(id.0 | SHARED_FLAG | LENT_FLAG)
+}
+
+/// The id of the chunks of the subvolume `id` that are shared, and not lent.
+fn shared_id(id: SubvolumeId) -> SubvolumeId {
+    SubvolumeId(without_flag(id).0 | SHARED_FLAG)
+}
+
+/// The subvolume that has lent the chunks with this id; `None` if they are not lent.
+pub(crate) fn lender(state: &CoreState, id: SubvolumeId) -> Option<&Subvolume> {
+    if id.0 & LENT_FLAG == 0 {
+        return None;
+    }
+    governing(state, id)
+}
+
 /// The subvolume whose policy the chunks with this id follow.
 pub(crate) fn governing(state: &CoreState, id: SubvolumeId) -> Option<&Subvolume> {
     state.subvolumes().lineage(without_flag(id)).next()
 }
 
 fn without_flag(id: SubvolumeId) -> SubvolumeId {
-    SubvolumeId(id.0 & !SHARED_FLAG)
+    SubvolumeId(id.0 & !(SHARED_FLAG | LENT_FLAG))
 }
 
 /// The id that a chunk with `id` in `subvolume` would have in the enclosing subvolume.
@@ -92,6 +115,9 @@ pub(crate) fn factor_of(state: &CoreState, id: SubvolumeId) -> u32 {
 
 /// Like [`factor_of`], if the factor of the cluster were `cluster`.
 pub(crate) fn factor_with(state: &CoreState, id: SubvolumeId, cluster: u32) -> u32 {
+    if let Some(lender) = lender(state, id) {
+        return factor_with(state, lender.id, cluster).max(lender.lent_factor);
+    }
     let lineage = state.subvolumes().lineage(without_flag(id));
     let mut factors = lineage.filter_map(|subvolume| subvolume.policy.replicas);
     if id.0 & SHARED_FLAG == 0 {
@@ -103,6 +129,10 @@ pub(crate) fn factor_with(state: &CoreState, id: SubvolumeId, cluster: u32) -> u
 
 /// The scheme of cold chunks, for the same ids as [`factor_of`]; `None` if they stay replicated.
 pub(crate) fn scheme_of(state: &CoreState, id: SubvolumeId) -> Option<ErasureScheme> {
+    if let Some(lender) = lender(state, id) {
+        return scheme_of(state, lender.id)
+            .filter(|scheme| scheme.equivalent_replicas() >= lender.lent_assured_replicas);
+    }
     let Some(subvolume) = governing(state, id) else {
         let cluster = state.cluster().header().erasure;
         return cluster.mode.and_then(ErasureMode::scheme);
@@ -170,7 +200,8 @@ impl StoragePolicy {
         }
     }
 
-    fn strength(self) -> (u32, u32) {
+    /// The assured number of replicas, and the replication factor.
+    pub(crate) fn strength(self) -> (u32, u32) {
         (assured_replicas(self.factor, self.scheme), self.factor)
     }
 }
@@ -242,21 +273,25 @@ fn is_equal_only_without_flag(
 ) -> bool {
     let policy = StoragePolicy::of(state, current);
     policy == StoragePolicy::of(state, joining)
-        && policy != StoragePolicy::of(state, SubvolumeId(current.0 | SHARED_FLAG))
+        && policy != StoragePolicy::of(state, shared_id(current))
 }
 
 /// The id for a chunk of `current` that a file in `joining` also references. The chunk follows the
-/// policy that tolerates more failures, which is that of a nested subvolume if it is shared.
+/// policy that tolerates more failures, which is that of a nested subvolume if it is shared. The caller
+/// must pass the result to `cloned_files::note_shared`.
 pub(crate) fn share(state: &CoreState, current: SubvolumeId, joining: SubvolumeId) -> SubvolumeId {
-    if lists_cloned_files(state)
-        && (is_own(state, current, joining) || is_equal_only_without_flag(state, current, joining))
-    {
-        return current;
+    if lists_cloned_files(state) {
+        if is_own(state, current, joining) {
+            return current;
+        }
+        if is_equal_only_without_flag(state, current, joining) {
+            return lent_id(current);
+        }
     }
     let subvolumes = state.subvolumes();
     let is_nested = subvolumes.is_within(joining, subvolumes.resolve(without_flag(current)));
-    let current = SubvolumeId(current.0 | SHARED_FLAG);
-    let joining = SubvolumeId(joining.0 | SHARED_FLAG);
+    let current = shared_id(current);
+    let joining = shared_id(joining);
     let strength = |id| StoragePolicy::of(state, id).strength();
     if !is_nested && strength(current) >= strength(joining) {
         current

@@ -11,6 +11,7 @@ use dfs_types::{
 use super::fixture::*;
 use crate::{
     AccessChecker, ApplyError, ApplyResult, Command, CommandBatch, CommandReply, Invalidation,
+    PolicyFit,
 };
 
 /// A cluster with the subvolume `/data`.
@@ -414,6 +415,128 @@ fn trashed_file_is_restored_into_a_nested_subvolume_but_not_out_of_it() {
     data.ok(restore(home));
     data.ok(unlink(home, "f"));
     assert_eq!(data.code(restore(data.root)), ErrorCode::CrossDevice);
+}
+
+/// Helpers for the tests of the list of cloned files.
+impl SubvolumeFixture {
+    fn with_cloned_files() -> Self {
+        let mut data = Self::new();
+        let version = crate::command::CLONED_FILES_VERSION;
+        data.fixture.must(Command::SetFeatureVersion(version));
+        data
+    }
+
+    fn set_replicas(&mut self, id: SubvolumeId, replicas: u32) {
+        let policy = SubvolumePolicy {
+            replicas: Some(replicas),
+            ..SubvolumePolicy::default()
+        };
+        let command = v1::LogSubvolume::new(id, Change::SetPolicy(policy.into()));
+        change(&mut self.fixture, command).unwrap();
+    }
+
+    fn clone_into(&mut self, source: InodeId, parent: InodeId, name: &str) -> InodeId {
+        let ino = self.fixture.lease(self.session, 1);
+        let mut file = creating(ino, parent, name);
+        file.edits.push(copy(source, 0, 0, u64::MAX));
+        self.ok(commit(file));
+        ino
+    }
+
+    fn factor_of_chunk(&self, n: u8) -> u32 {
+        let chunks = self.fixture.state.chunks();
+        chunks.replication_of(chunks.get(chunk_id(n)).unwrap().subvolume)
+    }
+
+    /// The fit of the first chunk of a file; `None` if the file is not listed.
+    fn listed_fit(&self, ino: InodeId) -> Option<PolicyFit> {
+        let view = self.fixture.state.chunks().cloned_files();
+        let id = view.target_of(ino)?;
+        let next = |after| view.next_in(id, after);
+        std::iter::successors(next(0), |file| next(file.sequence)).find(|file| file.ino == ino)?;
+        view.fits(ino, id, 0).next().map(|(_, fit)| fit)
+    }
+}
+
+#[test]
+fn lowering_the_policy_of_the_source_does_not_weaken_a_clone() {
+    let mut data = SubvolumeFixture::with_cloned_files();
+    let (first, first_id) = data.nest("first");
+    let (second, second_id) = data.nest("second");
+    data.set_replicas(first_id, 2);
+    data.set_replicas(second_id, 2);
+    let source = data.fixture.publish(data.session, first, "f", &[1]).ino;
+    data.fixture.publish(data.session, first, "unshared", &[2]);
+    let clone = data.clone_into(source, second, "f");
+    assert_eq!(data.factor_of_chunk(1), 2);
+    assert_eq!(data.listed_fit(source), Some(PolicyFit::Equal));
+    assert_eq!(data.listed_fit(clone), Some(PolicyFit::Equal));
+
+    data.set_replicas(first_id, 1);
+    assert_eq!([1, 2].map(|n| data.factor_of_chunk(n)), [2, 1]);
+    assert_eq!(data.listed_fit(source), Some(PolicyFit::Different));
+    assert_eq!(data.listed_fit(clone), Some(PolicyFit::Equal));
+
+    data.set_replicas(data.id, 1);
+    let remove = v1::LogSubvolume::new(first_id, Change::Remove(v1::LogEmpty {}));
+    change(&mut data.fixture, remove).unwrap();
+    assert_eq!([1, 2].map(|n| data.factor_of_chunk(n)), [2, 1]);
+}
+
+#[test]
+fn file_restored_from_a_snapshot_is_listed_if_its_chunk_is_shared() {
+    let mut data = SubvolumeFixture::with_cloned_files();
+    data.set_replicas(data.id, 2);
+    let file = data.publish("f", &[1]);
+    let old = file.in_snapshot(data.snapshot("s"));
+    data.ok(unlink(data.root, "f"));
+    let inside = data.clone_into(old, data.root, "inside");
+    assert_eq!(
+        (data.listed_fit(inside), data.factor_of_chunk(1)),
+        (None, 2)
+    );
+
+    data.ok(unlink(data.root, "inside"));
+    data.clone_into(old, ROOT, "outside");
+    let inside = data.clone_into(old, data.root, "again");
+    assert_eq!(data.factor_of_chunk(1), 3);
+    assert_eq!(data.listed_fit(inside), Some(PolicyFit::Different));
+}
+
+#[test]
+fn file_restored_from_the_trash_is_listed_again() {
+    let mut data = SubvolumeFixture::with_cloned_files();
+    data.fixture.must(Command::SetTrashRetentionNs(1));
+    data.set_replicas(data.id, 2);
+    let file = data.publish("f", &[1]);
+    data.clone_into(file, ROOT, "moved");
+    data.ok(unlink(data.root, "f"));
+    // The leader removes the entry of a file without a name.
+    let view = data.fixture.state.chunks().cloned_files();
+    let entry = view.next_in(data.id, 0).unwrap();
+    data.fixture
+        .must(Command::UpdateClonedFiles(v1::LogClonedFiles {
+            removed: vec![v1::LogClonedFile {
+                ino: file.0,
+                sequence: entry.sequence,
+            }],
+            ..v1::LogClonedFiles::default()
+        }));
+    assert_eq!(
+        data.fixture
+            .state
+            .chunks()
+            .cloned_files()
+            .next_in(data.id, 0),
+        None
+    );
+
+    data.ok(Op::Restore(v1::Restore {
+        id: file.0,
+        parent: data.root.0,
+        name: "f".into(),
+    }));
+    assert_eq!(data.listed_fit(file), Some(PolicyFit::Different));
 }
 
 #[test]

@@ -30,6 +30,7 @@ fn adopt_chunk(
     subvolume: SubvolumeId,
 ) -> AdoptionOutcome {
     let mut outcome = AdoptionOutcome::Owned;
+    let mut shared = SubvolumeId::NONE;
     chunk_store::update(state, id, |state, chunk| {
         if chunk.refs() == references {
             chunk.subvolume = subvolume;
@@ -37,6 +38,7 @@ fn adopt_chunk(
         }
         let before = chunk.subvolume;
         chunk.subvolume = replication::share(state, before, subvolume);
+        shared = chunk.subvolume;
         let in_files = chunk.refs() - u64::from(chunk.refs_from(LinkState::Snapshot));
         let affects_others = in_files > references
             && cloned_files::affects_other_files(state, before, chunk.subvolume);
@@ -46,6 +48,7 @@ fn adopt_chunk(
             AdoptionOutcome::Foreign
         };
     });
+    cloned_files::note_shared(state, shared);
     outcome
 }
 

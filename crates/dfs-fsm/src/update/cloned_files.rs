@@ -85,6 +85,43 @@ pub(crate) fn affects_other_files(
             || StoragePolicy::of(state, before) != StoragePolicy::of(state, after))
 }
 
+/// Notes that a chunk has got the id `id` from [`replication::share`]. If it is lent, it keeps its present
+/// redundancy from now on. This changes the present policy of no chunk.
+pub(crate) fn note_shared(state: &mut CoreState, id: SubvolumeId) {
+    if let Some(lender) = replication::lender(state, id).map(|lender| lender.id) {
+        let (assured_replicas, factor) = StoragePolicy::of(state, id).strength();
+        state
+            .subvolumes_mut()
+            .raise_lent_redundancy(lender, assured_replicas, factor);
+    }
+}
+
+/// Passes the redundancy of the chunks that a subvolume has lent on to its parent, before it is removed.
+pub(crate) fn bequeath_lent_chunks(state: &mut CoreState, id: SubvolumeId) {
+    let Some(lender) = state
+        .subvolumes()
+        .get(id)
+        .filter(|found| found.lent_factor > 0)
+        .cloned()
+    else {
+        return;
+    };
+    let policy_of_lent = |state: &CoreState, id| StoragePolicy::of(state, replication::lent_id(id));
+    let before = [id, lender.parent].map(|id| policy_of_lent(state, id));
+    if lender.parent != SubvolumeId::NONE {
+        state.subvolumes_mut().raise_lent_redundancy(
+            lender.parent,
+            lender.lent_assured_replicas,
+            lender.lent_factor,
+        );
+    }
+    if before != [policy_of_lent(state, lender.parent); 2] {
+        state.chunks_mut().invalidate_scans();
+        state.chunks_mut().note_policy_change();
+        note_policy_change(state);
+    }
+}
+
 /// Makes the leader examine all listed files again.
 pub(crate) fn note_policy_change(state: &mut CoreState) {
     if lists_cloned_files(state) && cloned_file::header(state.tables()).last_sequence > 0 {

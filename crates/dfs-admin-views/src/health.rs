@@ -182,7 +182,7 @@ pub enum CheckCode {
     ConnectionLimitReached,
     /// A metadata restore has not been finished.
     RestoreUnfinished,
-    /// Expiry waits for a confirmation, after a promotion or a metadata restore.
+    /// Expiry waits for a confirmation, after a promotion or a restore.
     ExpirySuspended,
     /// The certificate of a node or of a client with a session is not being renewed.
     CertificateExpiring,
@@ -867,8 +867,7 @@ fn check_expiry(checks: &mut CheckList, status: &ClusterStatusResponse) {
         let subvolume = SubvolumeView::from(info.clone());
         if let Some(next_step) = subvolume.expiry_confirmation() {
             let path = subvolume.path.to_string();
-            let message =
-                format!("expiry in {path} is suspended after a promotion or a metadata restore");
+            let message = format!("expiry in {path} is suspended after a promotion or a restore");
             checks.add(CheckCode::ExpirySuspended, &path, message, next_step);
         }
     }

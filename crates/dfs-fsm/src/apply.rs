@@ -448,7 +448,7 @@ fn run_authorized(state: &mut CoreState, now_ns: i64, actor: Actor, op: &Op) -> 
         Op::SetAttr(op) => attr::set_attr(state, now_ns, op),
         Op::SetXattr(op) => attr::set_xattr(state, now_ns, op),
         Op::RemoveXattr(op) => attr::remove_xattr(state, now_ns, op),
-        Op::Restore(op) => trash::restore(state, now_ns, op),
+        Op::Restore(op) => trash::restore(state, now_ns, session, op),
     }
 }
 

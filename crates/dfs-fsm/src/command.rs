@@ -91,7 +91,7 @@ pub(crate) const MIRROR_ISOLATION_VERSION: u32 = 4;
 pub(crate) const UNCONFIRMED_CHUNKS_VERSION: u32 = 4;
 
 /// The feature version from which the target of a mirror records exemptions from expiry, and a promotion or a
-/// restore of the metadata suspends expiry.
+/// restore of the metadata or of a removed tree suspends expiry.
 pub(crate) const EXPIRY_FAILOVER_VERSION: u32 = 4;
 
 /// The feature version from which the subvolume of an S3 lifecycle rule invalidates only its own inodes

@@ -1308,5 +1308,9 @@ fn restore_keeps_exemptions_from_expiry() -> Result<()> {
     ensure!(expiry_of(&site, "/scratch/whole")? == (None, true));
     dfsctl(cluster, 0, "policy set /scratch/whole --expire-after 1d")?;
     ensure!(expiry_of(&site, "/scratch/whole")? == (None, false));
+    // The files of the part belong to `/scratch`, and have their old ages too.
+    ensure!(expiry_of(&site, "/scratch")? == (Some(86_400), true));
+    dfsctl(cluster, 0, "policy set /scratch --expire-after 1d")?;
+    ensure!(expiry_of(&site, "/scratch")? == (Some(86_400), false));
     site.finish()
 }

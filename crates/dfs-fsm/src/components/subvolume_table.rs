@@ -140,7 +140,7 @@ impl SubvolumeTable {
     }
 
     /// Whether files would expire in a subvolume, but wait until an administrator has confirmed that. After a
-    /// promotion or a restore of the metadata, an exemption that protected them may be missing.
+    /// promotion or a restore, they have their old ages, and an exemption that protected them may be missing.
     #[must_use]
     pub fn is_expiry_suspended(&self, id: SubvolumeId) -> bool {
         self.get(id).is_some_and(|found| found.is_expiry_suspended) && self.has_expiry(id)
@@ -156,9 +156,14 @@ impl SubvolumeTable {
     /// Suspends expiry wherever it applies [within](Self::is_within) `outer`. It costs O(subvolumes).
     pub(crate) fn suspend_expiry(&mut self, outer: SubvolumeId) {
         for id in self.ids_within(outer) {
-            if self.has_expiry(id) {
-                self.update(id, |subvolume| subvolume.is_expiry_suspended = true);
-            }
+            self.suspend_own_expiry(id);
+        }
+    }
+
+    /// Suspends the expiry of the files in `id`, if there is one, but not of those in nested subvolumes.
+    pub(crate) fn suspend_own_expiry(&mut self, id: SubvolumeId) {
+        if self.has_expiry(id) {
+            self.update(id, |subvolume| subvolume.is_expiry_suspended = true);
         }
     }
 

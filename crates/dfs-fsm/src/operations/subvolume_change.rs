@@ -59,6 +59,12 @@ pub(crate) fn apply(state: &mut CoreState, now_ns: i64, command: &v1::LogSubvolu
                 let source = MirrorError::InUse;
                 return Err(ApplyError::Mirror { path, source });
             }
+            // The parent takes over the files, which would expire without the confirmation. This is how a
+            // part of a backup arrives. Earlier feature versions suspend nothing.
+            if state.subvolumes().is_expiry_suspended(id) {
+                let parent = existing(state, id)?.parent;
+                state.subvolumes_mut().suspend_own_expiry(parent);
+            }
             remove(state, id);
         }
         Change::SetQuota(quota) => {

@@ -1,11 +1,11 @@
 //! Restores and drops trash entries. `update::retirement` describes their life cycle.
 
 use dfs_proto::v1;
-use dfs_types::{InodeId, Timestamp, subvolume::Usage};
+use dfs_types::{InodeId, SessionId, Timestamp, subvolume::Usage};
 
 use super::entries;
 use crate::{
-    command::{ApplyResult, CommandReply},
+    command::{ApplyResult, CommandReply, EXPIRY_FAILOVER_VERSION},
     core_state::CoreState,
     error::ApplyError,
     query::{depth, inode, namespace, path, subvolume},
@@ -45,7 +45,12 @@ pub(crate) fn drop_entries(state: &mut CoreState, ids: &[InodeId]) -> CommandRep
 }
 
 /// Links a trash entry under a name, which must be free.
-pub(crate) fn restore(state: &mut CoreState, now_ns: i64, op: &v1::Restore) -> ApplyResult {
+pub(crate) fn restore(
+    state: &mut CoreState,
+    now_ns: i64,
+    session: SessionId,
+    op: &v1::Restore,
+) -> ApplyResult {
     let id = InodeId(op.id);
     let parent = InodeId(op.parent);
     let name = &op.name;
@@ -71,6 +76,18 @@ pub(crate) fn restore(state: &mut CoreState, now_ns: i64, op: &v1::Restore) -> A
     // Only files with a name are kept on the list, and a chunk may have been shared meanwhile.
     if bytes > 0 {
         cloned_files::list(state, id, subvolume);
+    }
+    // Only the root of a tree gets a new age, so its files could return to the trash at once. A tenant must
+    // not be able to stop the expiry of other users' files.
+    if inode.is_directory()
+        && state.cluster().header().feature_version >= EXPIRY_FAILOVER_VERSION
+        && state
+            .cluster()
+            .sessions()
+            .restricted_credential(session)
+            .is_none()
+    {
+        state.subvolumes_mut().suspend_own_expiry(subvolume);
     }
     inode.unlinked_in = None;
     inode.ctime = Timestamp::from_ns(now_ns);

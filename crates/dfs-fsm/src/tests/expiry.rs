@@ -587,6 +587,32 @@ fn nothing_expires_after_a_restore_until_it_is_confirmed() {
 }
 
 #[test]
+fn restored_tree_does_not_expire_until_it_is_confirmed() {
+    let mut scratch = ScratchFixture::new();
+    let root = scratch.root;
+    let tree = scratch.mkdir(root, "tree");
+    let files = [scratch.publish(tree, "old", &[1])];
+    scratch.ok(Op::RemoveTree(v1::RemoveTree {
+        parent: root.0,
+        name: "tree".into(),
+    }));
+    scratch.wait(AGE_S);
+    scratch.ok(Op::Restore(v1::Restore {
+        id: tree.0,
+        parent: root.0,
+        name: "tree".into(),
+    }));
+    assert_eq!(scratch.expire(&files, &[]), 0);
+
+    let policy = SubvolumePolicy {
+        expiry: after_age(),
+        ..SubvolumePolicy::default()
+    };
+    scratch.change(scratch.id, Change::SetPolicyAndResumeExpiry(policy.into()));
+    assert_eq!(scratch.expire(&files, &[]), 1);
+}
+
+#[test]
 fn nothing_expires_between_the_steps_of_a_promotion() {
     use change_mirror_request::Change::{Advance, Promote, SetTarget as MakeTarget};
 

@@ -261,6 +261,7 @@ async fn restore_part(
         .rename(staging, PART_NAME.as_bytes(), parent, &name, flags)
         .await?;
     client.rmdir(parent, &staging_name).await?;
+    warn_of_suspended_expiry(out, dfs).await?;
     Ok(stats)
 }
 

@@ -132,6 +132,37 @@ def test_parts_follow_the_policy_and_the_quota_of_their_directory(cluster, bucke
     assert "00001" not in dfsctl("trash", "list", "--prefix", f"/{bucket.name}/")
 
 
+def test_copies_and_uploads_follow_the_policy_of_their_destination(bucket):
+    for name, replicas in [("single", 1), ("double", 2)]:
+        (bucket.path / name).mkdir()
+        dfsctl("policy", "set", bucket.path / name, "--replicas", replicas, "--yes")
+    body = os.urandom(PART)
+    for source, destination in [("single", "double"), ("double", "single")]:
+        bucket.put(f"{source}/source", body)
+        copy_source = f"{bucket.name}/{source}/source"
+        bucket.copy_object(Key=f"{destination}/copy", CopySource=copy_source)
+        completion = bucket.upload_parts(f"{destination}/joined", [body])
+        upload = {name: completion[name] for name in ["Key", "UploadId"]}
+        copied = bucket.upload_part_copy(**upload, PartNumber=2, CopySource=copy_source)
+        completion["MultipartUpload"]["Parts"].append({"PartNumber": 2, "ETag": copied["CopyPartResult"]["ETag"]})
+        bucket.complete_multipart_upload(**completion)
+    # The parts of this upload are written before its directory gets a policy.
+    (bucket.path / "late").mkdir()
+    completion = bucket.upload_parts("late/joined", [body, body])
+    dfsctl("policy", "set", bucket.path / "late", "--replicas", 1, "--yes")
+    bucket.complete_multipart_upload(**completion)
+
+    # It also waits for the deletion of excess replicas.
+    dfsctl("wait", "encoded", "--timeout", "90s")
+    for name, replicas in [("single", 1), ("double", 2), ("late", 1)]:
+        for key in bucket.keys(Prefix=f"{name}/"):
+            explanation = json.loads(dfsctl("explain", bucket.path / key, "--chunks", "--json"))
+            assert {len(extent["nodes"]) for extent in explanation["layout"]} == {replicas}, key
+            assert explanation["off_policy_bytes"] == 0, key
+            assert bucket.get(key) == (2 * body if key.endswith("joined") else body), key
+    assert len(bucket.keys()) == 7
+
+
 def test_uploads_are_listed_by_key_and_age(bucket):
     started = [(key, bucket.create_multipart_upload(Key=key)["UploadId"]) for key in ["b", "a/1", "b", "a/2", "c"]]
     paginator = bucket.client.get_paginator("list_multipart_uploads")

@@ -729,8 +729,11 @@ fn copy_that_would_lose_replicas_is_reported_and_not_made() {
     let (scratch, _) = cluster.subvolume("scratch", 2);
     let clone = cluster.clone_into(source, scratch, "clone");
     assert!(!cluster.planner.file_off_policy(clone, cluster.now));
-    cluster.now += TICK;
-    cluster.plan_on(&NODES[..1]);
+    // The rate limit allows nothing in the first round.
+    for _ in 0..2 {
+        cluster.now += TICK;
+        cluster.plan_on(&NODES[..1]);
+    }
     assert_eq!(cluster.table.count(JobKind::Compaction), 0);
     assert!(cluster.planner.file_off_policy(clone, cluster.now));
 }

@@ -47,6 +47,13 @@ impl PolicyCopies {
         }
     }
 
+    /// Returns whether some of these files may have less redundancy than their policy asks for.
+    #[must_use]
+    pub fn may_lack_redundancy(&self) -> bool {
+        let protected = self.directories.iter().filter(|dir| !dir.under_protected);
+        self.examining || protected.map(|dir| dir.files).sum::<u64>() < self.files
+    }
+
     /// Describes what remains to be copied; `None` if nothing does.
     #[must_use]
     pub fn describe_pending(&self) -> Option<String> {

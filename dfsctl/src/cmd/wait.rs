@@ -57,10 +57,22 @@ pub enum TargetState {
 }
 
 impl TargetState {
+    /// Describes the copies of moved files that this state waits for; `None` if there are none.
+    fn pending_copies(self, status: &ClusterStatus) -> Option<String> {
+        let copies = &status.policy_copies;
+        match self {
+            Self::Healthy => None,
+            // A rolling restart waits for this state after each node. A copy that only changes the
+            // class must not hold it up.
+            Self::Replicated if !copies.may_lack_redundancy() => None,
+            Self::Replicated | Self::Encoded | Self::Placed => copies.describe_pending(),
+        }
+    }
+
     fn is_reached(self, status: &ClusterStatus) -> bool {
         match self {
             Self::Healthy => status.health.level == HealthLevel::Ok,
-            _ if status.policy_copies.describe_pending().is_some() => false,
+            _ if self.pending_copies(status).is_some() => false,
             Self::Replicated | Self::Encoded => status.health.replicated,
             Self::Placed => status.storage_classes.describe_pending().is_none(),
         }
@@ -68,9 +80,7 @@ impl TargetState {
 
     /// Explains why the state is not reached.
     fn describe_pending(self, status: &ClusterStatus) -> String {
-        if self != Self::Healthy
-            && let Some(copies) = status.policy_copies.describe_pending()
-        {
+        if let Some(copies) = self.pending_copies(status) {
             return copies;
         }
         match self {

@@ -35,7 +35,7 @@ const DIRECTORIES: [&str; 6] = ["/a", "/b", "/c", "/a/x", "/a/x/y", "/b/z"];
 type FileContents = BTreeMap<String, Vec<u8>>;
 
 /// The settings of one directory. `None` is inherited.
-#[derive(Clone, Copy, Default, Debug)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct ModelPolicy {
     replicas: Option<usize>,
     class: Option<&'static str>,
@@ -300,7 +300,12 @@ impl PolicyModel {
     fn effective_policy(&self, path: &str) -> ModelPolicy {
         // The map lists a directory before those inside it.
         let enclosing = self.policies.iter().filter(|(dir, _)| is_within(path, dir));
-        enclosing.fold(ModelPolicy::default(), |outer, (_, inner)| ModelPolicy {
+        let cluster = ModelPolicy {
+            replicas: Some(DEFAULT_REPLICAS),
+            class: None,
+            parity: Some(0),
+        };
+        enclosing.fold(cluster, |outer, (_, inner)| ModelPolicy {
             replicas: inner.replicas.or(outer.replicas),
             class: inner.class.or(outer.class),
             parity: inner.parity.or(outer.parity),
@@ -315,21 +320,48 @@ impl PolicyModel {
 
         let status = self.cluster.status()?;
         let checks = status["checks"].as_array().context("no health checks")?;
+        let mut unencoded: BTreeMap<ModelPolicy, BTreeSet<String>> = BTreeMap::new();
         for path in self.files.keys() {
             let is_named = checks.iter().any(|check| {
                 (check["object"].as_str()).is_some_and(|object| is_within(path, object))
             });
             if !is_named {
-                self.check_storage(path)
+                let chunks = self
+                    .check_storage(path)
                     .with_context(|| format!("{path}, with the health checks {checks:?}"))?;
+                unencoded
+                    .entry(self.effective_policy(path))
+                    .or_default()
+                    .extend(chunks);
             }
+        }
+        // A stripe takes at least two chunks of one subvolume, so each subvolume may have one left over.
+        for (policy, chunks) in unencoded {
+            ensure!(
+                chunks.len() <= self.count_subvolumes_with(policy),
+                "{chunks:?} are not encoded, against {policy:?}"
+            );
         }
         self.check_contents()
     }
 
-    /// Checks every chunk of a file against the policy of its path.
-    fn check_storage(&self, path: &str) -> Result<()> {
+    fn count_subvolumes_with(&self, policy: ModelPolicy) -> usize {
+        let with_snapshots = self.snapshots.iter().map(|snapshot| snapshot.dir);
+        let mut dirs: BTreeSet<&str> = self
+            .policies
+            .keys()
+            .copied()
+            .chain(with_snapshots)
+            .collect();
+        dirs.retain(|dir| self.effective_policy(dir) == policy);
+        dirs.len()
+    }
+
+    /// Checks every chunk of a file against the policy of its path. Returns the ids of those that the
+    /// policy would encode, but that have its number of replicas instead.
+    fn check_storage(&self, path: &str) -> Result<Vec<String>> {
         let policy = self.effective_policy(path);
+        let mut unencoded = Vec::new();
         let explanation = self.query(&format!("explain {path} --chunks"))?;
         let extents = explanation["layout"].as_array().context("no layout")?;
         ensure!(!extents.is_empty(), "no extents: {explanation}");
@@ -342,6 +374,10 @@ impl PolicyModel {
             // stripe has parity chunks.
             let replicas = policy.replicas.unwrap_or(DEFAULT_REPLICAS);
             let (node_count, redundancy) = match policy.parity {
+                Some(1..) if length >= SMALL as u64 && nodes.len() > 1 => {
+                    unencoded.push(id.to_owned());
+                    (replicas, replicas)
+                }
                 Some(parity @ 1..) if length >= SMALL as u64 => (1, parity + 1),
                 Some(_) | None => (replicas, replicas),
             };
@@ -356,7 +392,7 @@ impl PolicyModel {
                 }
             }
         }
-        Ok(())
+        Ok(unencoded)
     }
 
     /// Lists the directories, and reads the files and the snapshots with empty caches.

@@ -8,7 +8,7 @@ use dfs_proto::{
         DirectoryPermissions, ListTrashRequest, TrashCursor, TrashEntry, TrashFilter, TrashReason,
     },
 };
-use dfs_types::ErrorCode;
+use dfs_types::{ErrorCode, FileKind, InodeId};
 use serde::Serialize;
 
 use crate::{
@@ -143,6 +143,7 @@ impl DirOwnership {
     pub fn new(entries: &[TrashEntryView]) -> Self {
         let (uid, gid) = owner();
         let private = DirectoryPermissions {
+            ino: 0,
             mode: 0o700,
             uid,
             gid,
@@ -182,18 +183,78 @@ pub fn destination_exists(path: &[u8]) -> CliError {
     .hint("use --to PATH to restore under another name, or rename the existing file")
 }
 
+/// Looks up the directory `parent`, which is the cluster path that contained `entry`. Returns `None` if it
+/// does not exist.
+///
+/// # Errors
+/// A former directory of the entry has been replaced by one of another owner, or by something that is not a
+/// directory. Anyone can take a free name in a directory such as `/tmp`, and would receive the file.
+async fn find_original_parent(
+    dfs: &Connection,
+    entry: &TrashEntryView,
+    parent: &[u8],
+) -> Result<Option<InodeId>, CliError> {
+    let refusal = |code: ErrorCode, reason: String| {
+        let message = format!(
+            "cannot restore {}: {reason}; restore it elsewhere with `dfsctl trash restore {} --to PATH`",
+            entry.path, entry.id
+        );
+        CliError::from_code(code, message)
+    };
+    let names: Vec<&[u8]> = parent
+        .split(|byte| *byte == b'/')
+        .filter(|name| !name.is_empty())
+        .collect();
+    let mut directory = InodeId::ROOT;
+    for (depth, name) in names.iter().enumerate() {
+        let attr = match dfs.client().lookup(directory, name).await {
+            Err(error) if error.code() == ErrorCode::NotFound => return Ok(None),
+            found => found.context("cannot find", parent)?,
+        };
+        let path = names[..=depth].join(&b'/');
+        if attr.kind != FileKind::Directory {
+            let reason = format!("/{} is not a directory", escape(&path));
+            return Err(refusal(ErrorCode::NotDirectory, reason));
+        }
+        // `DirOwnership` creates such a directory if the entries disagree about its owner.
+        let is_private_to_caller = attr.uid == owner().0 && attr.mode & 0o077 == 0;
+        if let Some(former) = entry.ancestors.get(names.len() - 1 - depth)
+            && former.ino != attr.ino.0
+            && former.uid != attr.uid
+            && !is_private_to_caller
+        {
+            let reason = format!(
+                "/{} belonged to user {}, and has been replaced by a directory of user {}",
+                escape(&path),
+                former.uid,
+                attr.uid
+            );
+            return Err(refusal(ErrorCode::PermissionDenied, reason));
+        }
+        directory = attr.ino;
+    }
+    Ok(Some(directory))
+}
+
 /// Restores a file. If `parents` is given, also creates its missing parent directories.
 ///
 /// # Errors
-/// The destination exists, has no parent or is in another subvolume, or the entry has expired.
+/// The destination exists, has no parent or is in another subvolume, or the entry has expired. It is
+/// the original path, and a directory of another owner has replaced one of the former directories.
 pub async fn restore_one(
     dfs: &Connection,
     entry: &TrashEntryView,
     to: &OsStr,
     parents: Option<&DirOwnership>,
 ) -> Result<(), CliError> {
-    let (parent, _) = parent_and_name(to)?;
+    let (parent, name) = parent_and_name(to)?;
     let path = cluster_path(to)?;
+    let is_original_path = entry.path.as_bytes().strip_prefix(b"/") == Some(&path[..]);
+    // The check comes first, so that no directories are created in one of another owner.
+    let mut original_parent = None;
+    if is_original_path {
+        original_parent = find_original_parent(dfs, entry, &parent).await?;
+    }
     match dfs.symlink_metadata(to_path(&parent)).await {
         Err(error)
             if error.code() == ErrorCode::NotFound
@@ -213,7 +274,24 @@ pub async fn restore_one(
         }
         found => found.map(drop).context("cannot find", &parent)?,
     }
-    match dfs.restore_from_trash(entry.id, to_path(&path)).await {
+    let restored = if is_original_path {
+        // Another user may have been the first to create a missing directory.
+        if original_parent.is_none() {
+            original_parent = find_original_parent(dfs, entry, &parent).await?;
+        }
+        let directory = original_parent.ok_or_else(|| {
+            CliError::not_found(format!(
+                "cannot restore /{}: its parent directory was removed",
+                escape(&path)
+            ))
+        })?;
+        // By inode number, because the path could lead to another directory by now.
+        let id = InodeId(entry.id);
+        dfs.client().restore_from_trash(id, directory, &name).await.map(drop)
+    } else {
+        dfs.restore_from_trash(entry.id, to_path(&path)).await
+    };
+    match restored {
         Err(error) if error.code() == ErrorCode::AlreadyExists => Err(destination_exists(&path)),
         Err(error) if error.code() == ErrorCode::NotFound => Err(CliError::not_found(format!(
             "cannot restore /{}: it is no longer in the trash, or its parent directory was \
@@ -242,6 +320,7 @@ mod tests {
     /// `ancestors` are (mode, owner), from the parent upwards.
     fn entry(path: &'static str, ancestors: &[(u32, u32)]) -> TrashEntryView {
         let ancestors = ancestors.iter().map(|&(mode, uid)| DirectoryPermissions {
+            ino: 0,
             mode,
             uid,
             gid: uid,

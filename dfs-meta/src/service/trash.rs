@@ -357,6 +357,7 @@ fn entry_to_wire(entry: &TrashEntry, attr: &Attr, effective_retention_ns: i64) -
         TrashReason::Salvaged => v1::TrashReason::Salvaged,
     };
     let ancestors = entry.ancestors.iter().map(|dir| v1::DirectoryPermissions {
+        ino: dir.ino,
         mode: dir.mode,
         uid: dir.uid,
         gid: dir.gid,

@@ -416,3 +416,40 @@ fn full_cluster_keeps_trash_under_a_policy() -> Result<()> {
     ensure!(fs::read(mount.join("archive/f"))? == content);
     cluster.finish([mount])
 }
+
+#[test]
+fn file_is_not_restored_below_a_directory_that_another_user_has_replaced() -> Result<()> {
+    require::root()?;
+    let mut cluster = Cluster::builder().start()?;
+    let mount = cluster.mount()?;
+    for dir in ["taken", "linked", "given"] {
+        fs::create_dir_all(mount.join(dir).join("sub"))?;
+        chown(mount.join(dir), Some(1001), Some(1001))?;
+        files::write(&mount.join(dir).join("sub/f"), b"secret")?;
+        fs::remove_dir_all(mount.join(dir).join("sub"))?;
+    }
+    fs::remove_dir(mount.join("taken"))?;
+    fs::create_dir(mount.join("taken"))?;
+    chown(mount.join("taken"), Some(1002), Some(1002))?;
+    fs::remove_dir(mount.join("linked"))?;
+    std::os::unix::fs::symlink("taken", mount.join("linked"))?;
+    // It has a new owner, but is the same directory.
+    chown(mount.join("given"), Some(1002), Some(1002))?;
+
+    for args in [
+        &["trash", "restore", "--parents", "/taken/sub/f"][..],
+        &["trash", "restore", "--parents", "/linked/sub/f"],
+        &["trash", "restore", "-r", "/", "--yes"],
+    ] {
+        let refused = cluster.dfsctl(args)?;
+        ensure!(
+            refused.code != 0 && refused.stderr.contains("restore it elsewhere"),
+            "{refused:?}"
+        );
+    }
+    ensure!(fs::read_dir(mount.join("taken"))?.count() == 0);
+    ensure!(fs::read(mount.join("given/sub/f"))? == b"secret");
+    trash(&cluster, 0, &["restore", "/taken/sub/f", "--to", "/saved"])?;
+    ensure!(fs::read(mount.join("saved"))? == b"secret");
+    cluster.finish([mount])
+}

@@ -192,8 +192,12 @@ pub(super) async fn handle_set_policy(
     }
     PolicyChange::of_subvolume(&state, id, |own| *own = edited(*own)).check(&leader, &state)?;
     // A suspension also shows that the feature version has the command that ends it.
-    let resumes_expiry =
-        request.resumes_expiry && state.namespace().subvolumes().is_expiry_suspended(id);
+    let resumes_expiry = request.resumes_expiry && {
+        let subvolumes = state.namespace().subvolumes();
+        subvolumes.iter().any(|nested| {
+            subvolumes.is_expiry_suspended(nested.id) && subvolumes.is_within(nested.id, id)
+        })
+    };
     drop(state);
     let response = match classes {
         Some(classes) if id == SubvolumeId::NONE => {

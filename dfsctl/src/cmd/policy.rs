@@ -275,7 +275,11 @@ async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliErr
     let path = cluster_path(path)?;
     let given = args.settings()?;
     let edit = PolicyEdit::new(dfs, &path, |current| given.inheriting(current)).await?;
-    let edit = edit.confirming_expiry(given.expiry);
+    let subvolumes = match given.expiry {
+        Some(_) => subvolume::list(dfs).await?,
+        None => Vec::new(),
+    };
+    let edit = edit.confirming_expiry(given.expiry, &subvolumes);
     check_cold_after(given.classes, edit.effective_classes(), &edit.to_string())?;
     // The leader checks the policy first, so that a refusal does not leave a new subvolume behind.
     let mut erasure = None;
@@ -331,7 +335,7 @@ pub(super) async fn confirm_removal(
 ) -> Result<(), CliError> {
     let edit = PolicyEdit::new(dfs, path, |_| SubvolumePolicy::default()).await?;
     // A suspension of expiry ends with its subvolume.
-    let edit = edit.confirming_expiry(Some(Expiry::Never));
+    let edit = edit.confirming_expiry(Some(Expiry::Never), &[]);
     let erasure = edit.preview_erasure_change(dfs).await?;
     let lifecycle = edit.check_lifecycle(out, dfs).await?;
     edit.confirm_previews(out, erasure.as_ref(), lifecycle.as_ref())

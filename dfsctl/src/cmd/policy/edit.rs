@@ -76,16 +76,28 @@ impl PolicyEdit {
         })
     }
 
-    /// Makes the change end a suspension of expiry, if there is one and an expiry is `given`.
+    /// Makes the change end a suspension of expiry, if an expiry is `given` and there is one in the directory
+    /// or in one of `subvolumes` below it.
     ///
     /// Repeating the time in effect only confirms it. If that time became the directory's own setting, the
     /// directory would stop following the enclosing one, and a tenant could no longer change its lifecycle rule.
-    pub(super) fn confirming_expiry(mut self, given: Option<Expiry>) -> Self {
-        if let Some((given, info)) = given.zip(self.subvolume.as_ref())
-            && info.expiry_suspended
+    pub(super) fn confirming_expiry(mut self, given: Option<Expiry>, subvolumes: &[SubvolumeView]) -> Self {
+        let mut prefix = [b"/", &self.path[..]].concat();
+        if !self.path.is_empty() {
+            prefix.push(b'/');
+        }
+        let own = self.subvolume.as_ref();
+        let is_suspended = subvolumes
+            .iter()
+            .filter(|info| info.path.as_bytes().starts_with(&prefix))
+            .chain(own)
+            .any(|info| info.expiry_suspended);
+        if let Some(given) = given
+            && is_suspended
         {
             self.resumes_expiry = true;
-            if given.after_s() == info.effective_expiry.and_then(Expiry::after_s) {
+            let in_effect = own.and_then(|info| info.effective_expiry?.after_s());
+            if in_effect.is_some() && given.after_s() == in_effect {
                 self.after.expiry = self.before.expiry;
             }
         }
@@ -372,13 +384,42 @@ mod tests {
                 after: SubvolumePolicy { expiry, ..before },
                 resumes_expiry: false,
             };
-            let edit = edit.confirming_expiry(expiry);
+            let edit = edit.confirming_expiry(expiry, &[]);
             assert!(edit.resumes_expiry);
             assert!(edit.preview_request().unwrap().count_expired);
             update_request(7, edit.before, edit.after).expire_after_s
         };
         assert_eq!(confirm(60), None);
         assert_eq!(confirm(90), Some(SettingUpdate { value: Some(90) }));
+    }
+
+    #[test]
+    fn suspension_below_the_directory_is_resumed() {
+        let suspended = [SubvolumeView::from(SubvolumeInfo {
+            path: b"/site/data".to_vec().into(),
+            expiry_suspended: true,
+            ..SubvolumeInfo::default()
+        })];
+        let resumes = |path: &str| {
+            let edit = PolicyEdit {
+                path: path.as_bytes().to_vec(),
+                dir: InodeId(2),
+                inherited: InheritedSettings {
+                    replicas: 3,
+                    erasure: suspended[0].effective_erasure,
+                    trash_retention: Duration::ZERO,
+                    classes: ClassPolicy::default(),
+                    expiry: None,
+                },
+                subvolume: None,
+                before: SubvolumePolicy::default(),
+                after: SubvolumePolicy::default(),
+                resumes_expiry: false,
+            };
+            let given = NonZeroU32::new(60).map(Expiry::After);
+            edit.confirming_expiry(given, &suspended).resumes_expiry
+        };
+        assert_eq!(["", "site", "sit"].map(resumes), [true, true, false]);
     }
 
     #[test]

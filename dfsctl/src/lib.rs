@@ -207,6 +207,7 @@ mod tests {
             "repair limits --rate 0",
             "replication",
             "replication set 3",
+            "policy set --cluster --write-quorum 2",
             "replication set 2 --write-quorum 2 --dry-run --yes",
             "scrub status --json",
             "scrub start storage-1 storage-2",

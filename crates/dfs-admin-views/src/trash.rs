@@ -287,7 +287,10 @@ pub async fn restore_one(
         })?;
         // By inode number, because the path could lead to another directory by now.
         let id = InodeId(entry.id);
-        dfs.client().restore_from_trash(id, directory, &name).await.map(drop)
+        dfs.client()
+            .restore_from_trash(id, directory, &name)
+            .await
+            .map(drop)
     } else {
         dfs.restore_from_trash(entry.id, to_path(&path)).await
     };

@@ -96,7 +96,7 @@ pub struct SetArgs {
     #[arg(
         long,
         value_name = "N",
-        requires = "replicas",
+        group = "settings",
         conflicts_with = "path",
         value_parser = clap::value_parser!(u32).range(1..=16)
     )]

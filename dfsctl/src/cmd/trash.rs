@@ -178,6 +178,18 @@ impl TrashSelection {
             Some(PointInTime::At(at_ns)) => selection.added_ns.end = at_ns,
             None => {}
         }
+        let is_inverted = match (args.since, args.until) {
+            (Some(PointInTime::Ago(since)), Some(PointInTime::Ago(until))) => since < until,
+            (Some(PointInTime::At(since)), Some(PointInTime::At(until))) => since > until,
+            (Some(PointInTime::Ago(_)), Some(PointInTime::At(until))) => selection.since_ns > until,
+            (Some(PointInTime::At(since)), Some(PointInTime::Ago(_))) => since > selection.until_ns,
+            (None, _) | (_, None) => false,
+        };
+        if is_inverted {
+            let error =
+                CliError::usage("cannot select trash entries: --since is later than --until");
+            return Err(error.hint("a duration counts back from now, as in --since 2h --until 1h"));
+        }
         Ok(selection)
     }
 

@@ -73,6 +73,7 @@ fn removed_and_replaced_files_are_restored() -> Result<()> {
             && listed(&cluster, &["--prefix", "/x"])?.is_empty()
     );
     ensure!(listed(&cluster, &["--since", "1h"])?.len() == 2);
+    trash(&cluster, 2, &["list", "--since", "1h", "--until", "2h"])?;
     ensure!(reclaimable_bytes(&cluster, "trash")? == (4 * CHUNK + 7) as u64);
 
     // The trash is part of the replicated metadata, so it survives a restart.

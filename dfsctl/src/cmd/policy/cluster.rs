@@ -128,7 +128,7 @@ pub(crate) enum ClassChange {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ClusterChange {
     pub(crate) replicas: Option<u32>,
-    /// Only with `replicas`; `None` is a majority of them.
+    /// If `replicas` is given, `None` is a majority of them.
     pub(crate) write_quorum: Option<u32>,
     pub(crate) erasure: ErasurePolicy,
     pub(crate) classes: Option<ClassChange>,
@@ -189,13 +189,13 @@ impl ClusterEdit {
         let mut preview = ClusterPreview::default();
 
         let replicas = change.replicas.unwrap_or(before.replicas);
-        let replication = change
-            .replicas
-            .map(|replication| v1::SetReplicationRequest {
-                replication,
+        let replication = (change.replicas.is_some() || change.write_quorum.is_some()).then_some(
+            v1::SetReplicationRequest {
+                replication: replicas,
                 write_quorum: change.write_quorum,
                 dry_run: true,
-            });
+            },
+        );
         if let Some(request) = replication {
             preview.replication = Some(dfs.admin().send(request).await?);
         }

@@ -81,7 +81,11 @@ impl PolicyEdit {
     ///
     /// Repeating the time in effect only confirms it. If that time became the directory's own setting, the
     /// directory would stop following the enclosing one, and a tenant could no longer change its lifecycle rule.
-    pub(super) fn confirming_expiry(mut self, given: Option<Expiry>, subvolumes: &[SubvolumeView]) -> Self {
+    pub(super) fn confirming_expiry(
+        mut self,
+        given: Option<Expiry>,
+        subvolumes: &[SubvolumeView],
+    ) -> Self {
         let mut prefix = [b"/", &self.path[..]].concat();
         if !self.path.is_empty() {
             prefix.push(b'/');

@@ -32,6 +32,10 @@ use crate::{framed_pool::FramedPools, upload_window::UploadWindow};
 /// How long a node is avoided after a failure: about as long as the cluster takes to mark it
 /// suspect.
 const AVOID_TIME: Duration = Duration::from_secs(10);
+/// How long a node gets no uploads after it has refused one for lack of space. It is short,
+/// because the leader skips the node anyway once a heartbeat shows that it is full. Until then, trying too
+/// early costs another refusal, whereas trying too late sends chunks to another storage class.
+const FULL_TIME: Duration = Duration::from_secs(1);
 /// Wait time after which a node that loses a hedged read counts as failed rather than slow.
 pub(crate) const HUNG_AFTER: Duration = Duration::from_millis(500);
 /// HTTP/2 connections per node. Each connection is served by one thread, so a second one lets large
@@ -92,6 +96,8 @@ struct StorageNodeState {
     state: NodeState,
     is_hdd: bool,
     failed_at: Option<Instant>,
+    /// When the node last refused an upload for lack of space.
+    full_at: Option<Instant>,
     /// When the node, as primary, last failed to reach a write quorum.
     quorum_failed_at: Option<Instant>,
     /// `None` before the first call.
@@ -316,6 +322,25 @@ impl StoragePool {
             .collect()
     }
 
+    /// Returns the nodes that are full at `now`, although the leader may not know it yet.
+    pub(crate) fn recently_full(&self, now: Instant) -> Vec<NodeId> {
+        let map = self.map.read();
+        map.values()
+            .filter(|node| node.lock().full_at.is_some_and(|at| now < at + FULL_TIME))
+            .map(|node| node.id)
+            .collect()
+    }
+
+    /// Records that a node has not stored a replica. A full node is healthy. If it counted as failed, new
+    /// chunks would go to other storage classes long after it has room again.
+    pub(crate) fn record_upload_error(&self, id: NodeId, error: &RpcError) {
+        if error.code != ErrorCode::NoSpace {
+            self.record_failure(id);
+        } else if let Some(node) = self.get(id) {
+            node.lock().full_at = Some(Instant::now());
+        }
+    }
+
     /// Clears all recorded failures. Used when no placement is possible without the failed nodes.
     pub(crate) fn clear_failures(&self) {
         let map = self.map.read();
@@ -405,6 +430,7 @@ impl StorageNode {
                 state: address.state,
                 is_hdd: address.is_hdd,
                 failed_at: None,
+                full_at: None,
                 quorum_failed_at: None,
                 latency: None,
                 connections: None,
@@ -606,6 +632,21 @@ mod tests {
         assert_eq!(nodes.recently_failed(), [NodeId(4)]);
         nodes.clear_failures();
         assert!(nodes.recently_failed().is_empty());
+    }
+
+    #[test]
+    fn full_node_is_skipped_briefly_and_does_not_count_as_failed() {
+        let nodes = pool(None);
+        nodes.update_nodes(vec![
+            address(1, "here", NodeState::Alive),
+            address(2, "there", NodeState::Alive),
+        ]);
+        let before = Instant::now();
+        nodes.record_upload_error(NodeId(1), &RpcError::new(ErrorCode::NoSpace, "full"));
+        nodes.record_upload_error(NodeId(2), &RpcError::new(ErrorCode::TimedOut, "silent"));
+        assert_eq!(nodes.recently_failed(), [NodeId(2)]);
+        assert_eq!(nodes.recently_full(before), [NodeId(1)]);
+        assert!(nodes.recently_full(Instant::now() + FULL_TIME).is_empty());
     }
 
     #[test]

@@ -65,6 +65,8 @@ pub(crate) struct AllocationRequest<'a> {
     pub(crate) additional_bytes: u64,
     /// Nodes that the client could not reach.
     pub(crate) avoid: &'a [NodeId],
+    /// Nodes that have just refused an upload for lack of space. Only this request skips them.
+    pub(crate) full: &'a [NodeId],
     /// The host to prefer for the first replica.
     pub(crate) local_host: &'a str,
 }
@@ -116,6 +118,7 @@ impl ChunkAllocator {
             subvolume,
             additional_bytes,
             avoid,
+            full,
             local_host,
         } = request;
         let metadata = self.term.read_linearizable(MetaState::clone).await?;
@@ -146,8 +149,9 @@ impl ChunkAllocator {
         {
             self.liveness.report_failure(*node, FailureReporter::Client);
         }
+        let skipped = [avoid, full].concat();
         let rules = PlacementRules {
-            avoid,
+            avoid: &skipped,
             local_host,
             ..self.rules(&metadata, subvolume)
         };

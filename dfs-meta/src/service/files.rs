@@ -34,7 +34,7 @@ use crate::leader::placement::{Allocation, AllocationRequest};
 const BATCH_FILE_EXTENTS_MAX: usize = 8;
 /// Maximum number of placements per request.
 const PLACEMENTS_MAX: u32 = 256;
-/// Maximum length of the `avoid` list.
+/// Maximum length of the lists `avoid` and `full`.
 const AVOID_MAX: usize = 256;
 /// Maximum number of chunks, and of nodes, per `GetChunkLocations` request.
 const LOCATIONS_MAX: usize = 4096;
@@ -232,13 +232,14 @@ pub(super) async fn handle_allocate_chunks(
     caller: &Caller,
     request: v1::AllocateChunksRequest,
 ) -> Result<v1::AllocateChunksResponse, RpcError> {
-    if request.count > PLACEMENTS_MAX || request.avoid.len() > AVOID_MAX {
+    if request.count > PLACEMENTS_MAX || request.avoid.len().max(request.full.len()) > AVOID_MAX {
         return Err(invalid(format!(
             "cannot allocate more than {PLACEMENTS_MAX} placements or avoid more than \
              {AVOID_MAX} nodes per request"
         )));
     }
     let avoid = convert::replicas(&request.avoid);
+    let full = convert::replicas(&request.full);
     check_not_read_only(caller)?;
     let session = SessionId(request.session_id);
     verify_session(service, caller, session).await?;
@@ -257,6 +258,7 @@ pub(super) async fn handle_allocate_chunks(
         subvolume,
         additional_bytes: request.additional_bytes,
         avoid: &avoid,
+        full: &full,
         local_host: &request.local_host,
     });
     let Allocation {

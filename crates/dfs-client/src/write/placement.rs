@@ -133,7 +133,8 @@ impl SubvolumePlacements {
     }
 
     async fn take(self: &Arc<Self>) -> Result<Placement, Error> {
-        let avoid = self.nodes.recently_failed();
+        let mut avoid = self.nodes.recently_failed();
+        avoid.extend(self.nodes.recently_full(Instant::now()));
         if let Some(placement) = self.pop(&avoid) {
             self.prefetch();
             return Ok(placement);
@@ -144,7 +145,7 @@ impl SubvolumePlacements {
             return Ok(placement);
         }
         self.pool().ready.clear();
-        self.fetch(&avoid).await?;
+        self.fetch().await?;
         let placement_found = self.pop(&avoid).or_else(|| self.pop(&[]));
         placement_found.ok_or_else(|| {
             Error::rejected(
@@ -167,15 +168,14 @@ impl SubvolumePlacements {
         let this = self.clone();
         self.meta.tasks().spawn(async move {
             let _guard = this.fetch_lock.lock().await;
-            let avoid = this.nodes.recently_failed();
-            if let Err(error) = this.fetch(&avoid).await {
+            if let Err(error) = this.fetch().await {
                 // The next writer that needs a placement retries and reports the error.
                 tracing::debug!(%error, "cannot prefetch placements");
             }
         });
     }
 
-    async fn fetch(&self, avoid: &[NodeId]) -> Result<(), Error> {
+    async fn fetch(&self) -> Result<(), Error> {
         let session = self.meta.session().await?;
         let count = {
             let mut pool = self.pool();
@@ -183,15 +183,17 @@ impl SubvolumePlacements {
             pool.batch_size = (count * 2).min(BATCH_MAX);
             count
         };
+        let failed = self.nodes.recently_failed();
         let attempts = AtomicU32::new(0);
         let request = || v1::AllocateChunksRequest {
             session_id: session.id().0,
             count,
             avoid: match attempts.fetch_add(1, Ordering::Relaxed) {
-                0 => convert::replicas_to_wire(avoid),
+                0 => convert::replicas_to_wire(&failed),
                 // A node that failed recently is better than none.
                 _ => Vec::new(),
             },
+            full: convert::replicas_to_wire(&self.nodes.recently_full(Instant::now())),
             local_host: self.meta.options().local_host.clone().unwrap_or_default(),
             subvolume: self.subvolume.0,
             additional_bytes: 0,

@@ -527,7 +527,7 @@ impl ChunkUpload<'_> {
                         over_quota = Some(error.clone());
                         continue;
                     }
-                    nodes.record_failure(*node);
+                    nodes.record_upload_error(*node, error);
                     tracing::debug!(%node, %error, "cannot write a replica");
                     let _ = write!(
                         message,
@@ -568,7 +568,7 @@ impl ChunkUpload<'_> {
                 if error.code == ErrorCode::TimedOut {
                     primary.upload_window().close();
                 }
-                nodes.record_failure(primary.id);
+                nodes.record_upload_error(primary.id, &error);
                 self.no_space |= error.code == ErrorCode::NoSpace;
                 self.tried.record(&primary.address(), &error);
                 Err(error)

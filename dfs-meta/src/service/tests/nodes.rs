@@ -537,6 +537,26 @@ async fn flapping_node_is_recorded() {
 }
 
 #[tokio::test]
+async fn full_node_is_skipped_only_by_the_request_that_names_it() {
+    let cluster = TestCluster::start(fast_settings()).await;
+    let mut client = TestClient::open(&cluster, 1).await;
+    let _nodes = FakeStorageNodes::start(&cluster, 4).await;
+    let request = v1::AllocateChunksRequest {
+        session_id: client.session,
+        count: 64,
+        full: vec![1],
+        ..Default::default()
+    };
+    let response = client.meta.allocate_chunks(request).await;
+    let placements = response.expect("allocates").into_inner().placements;
+    assert_eq!(placements.len(), 64);
+    assert!(placements.iter().all(|p| !p.nodes.contains(&1)));
+    let status = cluster.status().await;
+    assert!(status.nodes.iter().all(|node| node.avoided_until_ns == 0));
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn placements_use_only_live_nodes() {
     let cluster = TestCluster::start(fast_settings()).await;
     let mut client = TestClient::open(&cluster, 1).await;

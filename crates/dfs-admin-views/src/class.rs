@@ -31,7 +31,7 @@ pub struct ClassStatus {
     pub name: String,
     /// Number of its nodes that are alive and in service.
     pub nodes: u64,
-    /// Bytes used on its nodes that are not dead, counting every replica.
+    /// Bytes used on its nodes that are neither dead, draining nor drained, counting every replica.
     pub used_bytes: u64,
     /// Capacity of these nodes in bytes.
     pub capacity_bytes: u64,
@@ -55,7 +55,7 @@ impl ClassOverview {
         let convert = |class: v1::ClassStatus| {
             let serving = || {
                 let nodes = status.nodes.iter();
-                nodes.filter(|node| node.class == class.name && is_serving(node.state()))
+                nodes.filter(|node| node.class == class.name && offers_space(node))
             };
             let sum =
                 |size: fn(&v1::NodeStatus) -> u64| serving().map(size).fold(0, u64::saturating_add);
@@ -133,6 +133,16 @@ impl ClassStatus {
     }
 }
 
+/// Returns whether the space of `node` counts for its class. A draining node takes no new replicas.
+fn offers_space(node: &v1::NodeStatus) -> bool {
+    let is_leaving = node.state() == v1::NodeState::Draining
+        || matches!(
+            node.admin(),
+            v1::AdminState::Draining | v1::AdminState::Drained
+        );
+    is_serving(node.state()) && !is_leaving
+}
+
 /// Converts the settings in a response of the leader, which has validated them.
 #[must_use]
 pub fn policy_of(wire: Option<v1::ClassPolicy>) -> ClassPolicy {
@@ -184,6 +194,10 @@ mod tests {
             nodes: vec![
                 node("hdd", v1::NodeState::Alive),
                 node("hdd", v1::NodeState::Draining),
+                v1::NodeStatus {
+                    admin: v1::AdminState::Drained.into(),
+                    ..node("hdd", v1::NodeState::Suspect)
+                },
                 node("hdd", v1::NodeState::Dead),
                 node("ssd", v1::NodeState::Alive),
             ],
@@ -202,7 +216,7 @@ mod tests {
         let hdd = &overview.classes[0];
         assert_eq!(
             (hdd.nodes, hdd.used_bytes, hdd.capacity_bytes),
-            (1, 20, 200)
+            (1, 10, 100)
         );
         assert_eq!(
             hdd.describe_failure_impact(),

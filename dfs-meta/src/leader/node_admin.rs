@@ -17,7 +17,7 @@ use dfs_types::{
     ChunkId, ErrorCode, NodeId,
     class::StorageClass,
     node::{NodeLiveness, NodeState},
-    text::{pluralize, pluralize_with_verb},
+    text::{self, pluralize, pluralize_with_verb},
 };
 
 use super::{
@@ -92,7 +92,8 @@ pub(crate) struct NodeChangePreview {
     /// Whether both file counts are lower bounds, because there are too many chunks or files to
     /// scan.
     pub(crate) more_files: bool,
-    /// Free bytes on the nodes that could accept replicas.
+    /// Free bytes on the nodes that could accept replicas. For a drain that can finish, these are the
+    /// other nodes of the same class, if it has any and a policy names it.
     pub(crate) free_bytes: u64,
     /// Number of nodes that could accept replicas.
     pub(crate) targets: usize,
@@ -548,6 +549,16 @@ fn preview(
         | NodeChange::EndMaintenance
         | NodeChange::Accept => Vec::new(),
     };
+    let class_space = node
+        .class
+        .filter(|_| change == NodeChange::Drain && blockers.is_empty())
+        .filter(|class| classes::is_in_demand(state, *class))
+        .map(|class| {
+            let mut in_class = candidates.to_vec();
+            in_class.retain(|other| other.class == Some(class));
+            let free_bytes = free_bytes_for(node.id, &in_class, replication, reserve_bytes);
+            (class, free_bytes, targets_for(node.id, &in_class).count())
+        });
     let warnings = match change {
         NodeChange::Undrain | NodeChange::EndMaintenance | NodeChange::Accept => Vec::new(),
         NodeChange::Drain | NodeChange::Maintenance(_) | NodeChange::Remove { .. } => {
@@ -564,20 +575,16 @@ fn preview(
                         .then(|| unresponsive_warning(state, peers_unresponsive)),
                 )
                 .chain(domain_warning(state, node.id, change, candidates))
-                .chain(
-                    node.class
-                        .filter(|_| change == NodeChange::Drain && blockers.is_empty())
-                        .filter(|class| classes::is_in_demand(state, *class))
-                        .and_then(|class| {
-                            let mut in_class = candidates.to_vec();
-                            in_class.retain(|other| other.class == Some(class));
-                            let free_bytes =
-                                free_bytes_for(node.id, &in_class, replication, reserve_bytes);
-                            class_space_warning(class, impact.to_copy.bytes, free_bytes)
-                        }),
-                )
+                .chain(class_space.and_then(|(class, free_bytes, _)| {
+                    class_space_warning(class, impact.to_copy.bytes, free_bytes)
+                }))
                 .collect()
         }
+    };
+    // The replicas stay on their class if they can, so the space of other classes would mislead.
+    let (free_bytes, targets) = match class_space {
+        Some((_, free_bytes, targets)) if targets > 0 => (free_bytes, targets),
+        _ => (free_bytes, targets),
     };
     let mut budget = ScanBudget::new(FILE_SCAN_BUDGET);
     let (lost_files, lost_paths) = paths_of(state, &lost, LOST_PATHS_MAX, &mut budget);
@@ -636,10 +643,11 @@ fn free_bytes_for(
 fn class_space_warning(class: StorageClass, bytes: u64, free_bytes: u64) -> Option<String> {
     (bytes > free_bytes).then(|| {
         format!(
-            "the other nodes of the class {class} have {free_bytes} bytes free, {} less than its \
+            "the other nodes of the class {class} have {} free, {} less than its \
              replicas need; the rest will go to other classes, unless you add a node to {class} \
              first",
-            bytes - free_bytes
+            text::bytes(free_bytes),
+            text::bytes(bytes - free_bytes)
         )
     })
 }
@@ -812,8 +820,9 @@ fn drain_blockers(
     if impact.to_copy.bytes > free_bytes {
         let deficit = impact.to_copy.bytes - free_bytes;
         blockers.push(format!(
-            "the other nodes have {free_bytes} bytes free, {deficit} less than its replicas \
-             need"
+            "the other nodes have {} free, {} less than its replicas need",
+            text::bytes(free_bytes),
+            text::bytes(deficit)
         ));
     }
     blockers
@@ -950,7 +959,7 @@ mod tests {
             class: "ssd".to_owned(),
             ..Default::default()
         };
-        let warnings = |state: &MetaState, used_bytes: u64| {
+        let drain = |state: &MetaState, used_bytes: u64| {
             let mut nodes = classes::tests::nodes("ssd:a ssd:b ssd:c ssd:d hdd:e");
             nodes[..4]
                 .iter_mut()
@@ -962,8 +971,10 @@ mod tests {
             let scan = scan_chunks(state, node.id, background, UNLIMITED);
             let preview = preview(state, node, NodeChange::Drain, scan, &nodes, 0);
             assert!(preview.blockers.is_empty(), "{:?}", preview.blockers);
-            preview.warnings.concat()
+            preview
         };
+        let warnings = |state: &MetaState, used_bytes| drain(state, used_bytes).warnings.concat();
+        assert_eq!(drain(&state, 0).targets, 4);
         assert_eq!(warnings(&state, 1000), "", "no policy names the class");
         apply(
             &mut state,
@@ -973,7 +984,9 @@ mod tests {
             ],
         );
         assert_eq!(warnings(&state, 0), "");
-        assert!(warnings(&state, 1000).contains("the class ssd have 0 bytes free"));
+        assert!(warnings(&state, 1000).contains("the class ssd have 0 B free"));
+        let in_class = drain(&state, 400);
+        assert_eq!((in_class.targets, in_class.free_bytes), (3, 1800));
     }
 
     #[test]

@@ -1190,10 +1190,18 @@ impl Client {
     /// # Errors
     /// `NotFound`, `NotDirectory`, `NotEmpty`, or the deadline expired.
     pub async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<NamespaceChange, Error> {
-        self.rmdir_as(parent, name, 0).await
+        check_name("remove directory", parent, name)?;
+        let op = Op::Rmdir(v1::Rmdir {
+            parent: parent.0,
+            name: bytes(name),
+            ..v1::Rmdir::default()
+        });
+        self.change_namespace(format!("remove directory {}", EntryName(parent, name)), op)
+            .await
     }
 
-    /// Like [`Self::rmdir`], on behalf of the user `caller_uid`.
+    /// Like [`Self::rmdir`], on behalf of the user `caller_uid`. It also removes a directory that has an S3
+    /// lifecycle rule, and ends the rule, if the credential covers the whole bucket.
     ///
     /// # Errors
     /// Also `NotPermitted` if the sticky bit of a directory protects an entry from that user.
@@ -1208,6 +1216,7 @@ impl Client {
             parent: parent.0,
             name: bytes(name),
             caller_uid,
+            ends_rule: self.meta().rmdir_ends_rules(),
             ..v1::Rmdir::default()
         });
         self.change_namespace(format!("remove directory {}", EntryName(parent, name)), op)
@@ -1232,6 +1241,7 @@ impl Client {
             caller_uid: 0,
             expected_ino: expected.ino.0,
             expected_generation: expected.generation,
+            ends_rule: false,
         });
         // Never logged, because only the state machine evaluates the condition.
         let operation = format!("remove directory {}", EntryName(parent, name));

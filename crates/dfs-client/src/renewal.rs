@@ -178,6 +178,7 @@ impl SessionRenewer {
         let response = meta
             .call(Route::Periodic, retry, "renew the session", request)
             .await?;
+        meta.observe_renewal(&response);
         session
             .reservations()
             .confirm(&response.confirmed_reservations);

@@ -95,8 +95,8 @@ pub(crate) const UNCONFIRMED_CHUNKS_VERSION: u32 = 4;
 pub(crate) const EXPIRY_FAILOVER_VERSION: u32 = 4;
 
 /// The feature version from which the subvolume of an S3 lifecycle rule invalidates only its own inodes
-/// when it is created or removed, and is removed together with a tree that contains it.
-pub(crate) const RULE_SUBVOLUMES_VERSION: u32 = 4;
+/// when it is created or removed, and is removed together with its directory or a tree that contains it.
+pub const RULE_SUBVOLUMES_VERSION: u32 = 4;
 
 /// The feature version from which the files that share chunks with another subvolume are listed, so that
 /// their data can be copied to the policy of their own.
@@ -135,6 +135,7 @@ pub fn feature_version_of(op: &Op) -> u32 {
         Op::Rename(op) if op.whiteout.is_some() => 3,
         Op::Unlink(op) if op.expected_ino != 0 => 3,
         Op::ClaimDirectories(_) => 3,
+        Op::Rmdir(op) if op.ends_rule => RULE_SUBVOLUMES_VERSION,
         Op::Receive(request) if request.allows_unlisted_files => MIRROR_ISOLATION_VERSION,
         Op::Receive(v1::Receive {
             page: Some(page), ..

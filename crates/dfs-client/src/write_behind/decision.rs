@@ -408,7 +408,11 @@ impl<'a> Decision<'a> {
     }
 
     pub(crate) fn rmdir(&mut self, op: &v1::Rmdir) -> Option<NamespaceChange> {
-        self.begin(Op::Rmdir(op.clone()))?;
+        // The removal of the root of a subvolume is never logged, so a logged removal has no rule to end.
+        self.begin(Op::Rmdir(v1::Rmdir {
+            ends_rule: false,
+            ..op.clone()
+        }))?;
         let mut dir = self.attr(InodeId(op.parent))?;
         let ino = self.entry(&dir, &op.name)??;
         let mut attr = self.member(ino)?;

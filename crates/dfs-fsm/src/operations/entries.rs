@@ -272,7 +272,17 @@ pub(crate) fn rmdir(state: &mut CoreState, now_ns: i64, op: &v1::Rmdir) -> Apply
     let name = &op.name;
     let inode = resolve(state, parent, name)?;
     check_expected(&inode, InodeId(op.expected_ino), op.expected_generation)?;
-    check_empty_directory(state, &inode, parent, name)?;
+    // The S3 gateway removes empty prefixes, whose rules must stay for the next object. So only a request
+    // that asks for it ends a rule.
+    if op.ends_rule
+        && inode::rooted_at(state, inode.ino()).is_some()
+        && !dentry::has_entries(state, inode.ino())
+    {
+        let id = subvolume::check_root_removal(state, inode.ino())?;
+        subvolume_change::remove(state, id);
+    } else {
+        check_empty_directory(state, &inode, parent, name)?;
+    }
     remove(state, now_ns, inode, &DentryKey::new(parent, name))
 }
 

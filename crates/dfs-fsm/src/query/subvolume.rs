@@ -201,6 +201,25 @@ pub(crate) fn check_tree_removal(
     contained.map(check_removable).collect()
 }
 
+/// Like [`check_tree_removal`], in constant time, for an empty directory that is the root of a subvolume.
+/// Returns that subvolume.
+pub(crate) fn check_root_removal(
+    state: &CoreState,
+    root: InodeId,
+) -> Result<SubvolumeId, ApplyError> {
+    let removes_rules = state.cluster().header().feature_version >= RULE_SUBVOLUMES_VERSION;
+    let removable = inode::rooted_at(state, root)
+        .filter(|subvolume| removes_rules && exists_only_for_rule(state, subvolume));
+    let Some(subvolume) = removable else {
+        let path = path::display(state, root);
+        return Err(ApplyError::TreeContainsSubvolume { path });
+    };
+    if let Some(parent) = state.subvolumes().get(subvolume.parent) {
+        check_converted(state, parent)?;
+    }
+    Ok(subvolume.id)
+}
+
 pub(crate) fn check_converted(state: &CoreState, subvolume: &Subvolume) -> Result<(), ApplyError> {
     if subvolume.is_converting() {
         let path = path::display(state, subvolume.root);

@@ -690,6 +690,54 @@ fn removed_tree_takes_the_subvolumes_of_its_rules_along() {
 }
 
 #[test]
+fn rmdir_ends_a_rule_only_if_asked_by_a_client_of_the_whole_bucket() {
+    let mut fixture = Fixture::new();
+    fixture.must(Command::SetFeatureVersion(crate::RULE_SUBVOLUMES_VERSION));
+    let session = fixture.session(1);
+    let bucket = fixture.mkdir(session, ROOT, "bucket");
+    create_for_rule(&mut fixture, bucket, bucket);
+    let app = fixture.mkdir(session, bucket, "app");
+    let logs = fixture.mkdir(session, app, "logs");
+    let id = create_for_rule(&mut fixture, bucket, logs);
+    change(&mut fixture, v1::LogSubvolume::new(id, Change::SetRule(5))).unwrap();
+    let [of_prefix, of_bucket] = [("/bucket/app", 2), ("/bucket", 3)].map(|(path, n)| {
+        let scope = AccessScope {
+            path: path.parse().unwrap(),
+            ..AccessScope::default()
+        };
+        fixture.session_of(&Credential::client(CredentialId([n; 16]), scope), n)
+    });
+    let ending = |parent: InodeId, name: &str| {
+        Op::Rmdir(v1::Rmdir {
+            parent: parent.0,
+            name: name.to_owned().into(),
+            ends_rule: true,
+            ..Default::default()
+        })
+    };
+    let count = |fixture: &Fixture| fixture.state.namespace().subvolumes().iter().count();
+
+    let codes = [
+        fixture.code(session, rmdir(app, "logs")),
+        fixture.code(of_prefix, ending(app, "logs")),
+    ];
+    assert_eq!(codes, [ErrorCode::NotPermitted; 2]);
+    let code = fixture.code(session, ending(ROOT, "bucket"));
+    assert_eq!((code, count(&fixture)), (ErrorCode::NotEmpty, 2));
+
+    fixture.ok(of_bucket, ending(app, "logs"));
+    assert!(fixture.changes.contains(&Invalidation::Subvolume { id }));
+    fixture.ok(session, ending(bucket, "app"));
+    fixture.ok(session, ending(ROOT, "bucket"));
+    assert_eq!(count(&fixture), 0);
+
+    let data = fixture.mkdir(session, ROOT, "data");
+    mark(&mut fixture, data);
+    let code = fixture.code(session, ending(ROOT, "data"));
+    assert_eq!(code, ErrorCode::NotPermitted);
+}
+
+#[test]
 fn conversion_waits_for_a_link_outside() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);

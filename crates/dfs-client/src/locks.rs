@@ -16,7 +16,6 @@ use dfs_types::{
     Attr, ErrorCode, InodeId, SessionId,
     lock::{Lock, LockClass, LockMode, LockOwner, LockTable},
 };
-use tokio::sync::OwnedMutexGuard;
 
 use crate::{
     CallingThread, Error, LockLossCursor,
@@ -242,7 +241,24 @@ impl LockClient {
     /// Releases the owner's locks in the range of `request`. Never fails: if the leader is
     /// unreachable, the release is retried in the background.
     pub async fn unlock(&self, ino: InodeId, request: LockRequest) {
-        let Some((session, _gate)) = self.begin_release(ino, request).await else {
+        self.unlock_if(ino, request, || true).await;
+    }
+
+    /// Like [`Self::unlock`], but only if `is_due` returns true. It is called once, after the earlier requests
+    /// of the owner have ended and before any later one begins. The unlock therefore never releases a lock
+    /// that was requested after the decision.
+    pub async fn unlock_if(
+        &self,
+        ino: InodeId,
+        request: LockRequest,
+        is_due: impl FnOnce() -> bool,
+    ) {
+        let locks = self.sessions().locks();
+        let _gate = locks.acquire_gate(ino, request.owner).await;
+        if !is_due() {
+            return;
+        }
+        let Some(session) = self.begin_release(ino, request) else {
             return;
         };
         if let Err(error) = self.send_unlock(ino, request.held_by(session)).await {
@@ -311,16 +327,11 @@ impl LockClient {
     }
 
     /// Removes the range of `request` from the held locks. Returns the session in which to send the
-    /// unlock, and the owner's gate, which must be held until then.
+    /// unlock. The caller must hold the owner's gate until it has done so.
     ///
     /// The session may be that of the previous process and not yet resumed.
-    async fn begin_release(
-        &self,
-        ino: InodeId,
-        request: LockRequest,
-    ) -> Option<(SessionId, OwnedMutexGuard<()>)> {
+    fn begin_release(&self, ino: InodeId, request: LockRequest) -> Option<SessionId> {
         let locks = self.sessions().locks();
-        let gate = locks.acquire_gate(ino, request.owner).await;
         // A lock that may have been granted without a response is already being released in the
         // background.
         let found = request.find_in(ino, &locks.held());
@@ -334,7 +345,7 @@ impl LockClient {
         // Last, because a lock can be lost as long as it is held.
         self.sessions()
             .release_lost_locks(ino, |lock| request.covers(lock));
-        Some((found?.owner.session, gate))
+        Some(found?.owner.session)
     }
 
     /// Retries the unlock of all releasing locks in the range of `request` until the leader

@@ -236,10 +236,14 @@ impl LockTable {
         // Keep each checkpoint entry until its lock is released, so that the next server releases
         // it after a crash.
         for (owner, _entry) in owners {
-            let is_last = self.owners.lock().remove(handle, owner);
-            if is_last {
-                self.unlock(owner.0, whole_file(owner.1, owner.2)).await;
-            }
+            // The kernel sends RELEASE in the background, and derives the owner of a flock(2) lock from the
+            // address of the open file, which the next open file usually gets too. If this task decided first
+            // and unlocked afterwards, a lock request through that file could come in between. The unlock would
+            // then release the new lock, and another mount would acquire it while the program relies on it.
+            let is_last = || self.owners.lock().remove(handle, owner);
+            let (ino, class, number) = owner;
+            let request = whole_file(class, number);
+            self.client.unlock_if(ino, request, is_last).await;
         }
     }
 }

@@ -211,11 +211,10 @@ fn writes_under_lock_are_visible_to_next_holder() -> Result<()> {
             let guard = open(mount)?;
             flock(&guard, libc::LOCK_EX)?;
             let path = mount.join("count");
-            let old: u32 = std::fs::read_to_string(&path)
-                .unwrap_or_default()
-                .trim()
-                .parse()
-                .unwrap_or(0);
+            let old: u32 = match fs::read_to_string(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
+                text => text?.parse()?,
+            };
             let mut file = File::create(&path)?;
             file.write_all((old + 1).to_string().as_bytes())?;
             files::close(file)?;
@@ -228,9 +227,8 @@ fn writes_under_lock_are_visible_to_next_holder() -> Result<()> {
         count(&one)?;
         other.join().expect("does not panic")
     })?;
-    wait::until("the counter includes all increments", || {
-        std::fs::read_to_string(one.join("count")).is_ok_and(|text| text == "30")
-    })?;
+    let total = fs::read_to_string(one.join("count"))?;
+    ensure!(total == "30", "the counter is at {total}");
     cluster.finish([one, two])
 }
 

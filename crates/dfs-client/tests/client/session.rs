@@ -382,6 +382,39 @@ fn whole_file_lock(kind: LockMode) -> LockRequest {
 }
 
 #[tokio::test]
+async fn conditional_unlock_decides_between_the_lock_requests_of_its_owner() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    let rival = cluster.connect().await;
+    let ino = put(&dfs, "f", b"old").await.ino();
+    let request = whole_file_lock(LockMode::Exclusive);
+    let locks = dfs.locks();
+    let is_locked = async || {
+        let conflict = rival.locks().test_lock(ino, request).await;
+        conflict.expect("answered").is_some()
+    };
+
+    // A decision during the earlier request would find no lock, and the unlock would then release the new one.
+    let is_unlocked = || !locks.has_exclusive_lock(ino, request);
+    let (outcome, ()) = futures::join!(
+        locks.try_lock(ino, request, true),
+        locks.unlock_if(ino, request, is_unlocked),
+    );
+    assert_eq!(outcome.expect("answered").conflict(), None);
+    assert!(is_locked().await);
+
+    let ((), outcome) = futures::join!(
+        locks.unlock_if(ino, request, || true),
+        locks.try_lock(ino, request, true),
+    );
+    assert_eq!(outcome.expect("answered").conflict(), None);
+    assert!(is_locked().await);
+
+    locks.unlock_if(ino, request, || true).await;
+    assert!(!is_locked().await);
+}
+
+#[tokio::test]
 async fn lost_lock_fails_its_file_even_if_that_is_clean() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;

@@ -179,6 +179,15 @@ mod tests {
     }
 
     #[test]
+    fn every_written_page_beyond_the_end_stays_dated() {
+        let corrections = SizeCorrections::default();
+        let now = Instant::now();
+        assert!(corrections.record_write(FILE, 8192..12288, 10, true, now));
+        assert!(corrections.record_write(FILE, 12288..16384, 20, true, now));
+        assert_eq!(corrections.judge(FILE, 1, 8192..12288, true, now), Correct);
+    }
+
+    #[test]
     fn handle_dates_a_request_until_the_next_invalidation() {
         let corrections = SizeCorrections::default();
         let now = Instant::now();

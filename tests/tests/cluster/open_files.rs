@@ -146,17 +146,30 @@ fn pages_beyond_the_end_are_readable_after_a_remote_truncation_and_an_append() -
     let mut cluster = Cluster::builder().start()?;
     let here = cluster.mount()?;
     let there = cluster.mount()?;
-    files::write(&here.join("log"), &[1; 19_000])?;
-    let mut file = File::options()
-        .read(true)
-        .append(true)
-        .open(here.join("log"))?;
-    open(&there.join("log"))?.set_len(0)?;
-    file.sync_all()?;
-    // The kernel still has the old size, and so fills parts of two pages beyond the real end.
-    file.write_all(&[2; 3000])?;
-    ensure!(readers::read(&file, ReadMethod::Sendfile, 18_000, 10)?.is_empty());
-    ensure!(readers::read(&file, ReadMethod::Sendfile, 0, 1 << 16)? == [2; 3000]);
+    for is_synced in [true, false] {
+        let name = format!("log-{is_synced}");
+        files::write(&here.join(&name), &[1; 19_000])?;
+        let mut file = File::options()
+            .read(true)
+            .append(true)
+            .open(here.join(&name))?;
+        open(&there.join(&name))?.set_len(0)?;
+        file.sync_all()?;
+        // The kernel still has the old size, and so fills parts of two pages beyond the real end.
+        file.write_all(&[2; 3000])?;
+        if is_synced {
+            file.sync_all()?;
+        }
+        let read = |offset, length| readers::read(&file, ReadMethod::Sendfile, offset, length);
+        // The mount drops those pages in the background, and only fsync(2) waits for that. A read that
+        // overlaps it may be interrupted (see "Limitations" in `docs/semantics.md`), but gets no zeros.
+        match read(18_000, 10) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted && !is_synced => {}
+            beyond_the_end => ensure!(beyond_the_end?.is_empty()),
+        }
+        file.sync_all()?;
+        ensure!(read(0, 1 << 16)? == [2; 3000]);
+    }
     cluster.finish([here, there])
 }
 

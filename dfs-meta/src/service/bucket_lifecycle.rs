@@ -390,18 +390,17 @@ impl<'a> BucketView<'a> {
             let message = "the directory of a rule does not exist";
             return Err(RpcError::new(ErrorCode::NotFound, message));
         }
-        // The state machine keeps the subvolume of a bucket while it encloses those of rules, also after a mount
-        // has moved it into this bucket. Clearing it would change nothing, and be repeated without end.
-        let is_needed_bucket = |subvolume: &Subvolume| {
+        // Clearing a subvolume that the state machine keeps would change nothing, and be repeated without end.
+        let is_needed = |subvolume: &Subvolume| {
+            let all = self.namespace.subvolumes();
             let is_own = subvolume.root == self.ino;
-            let has_rule_child = || self.namespace.subvolumes().has_rule_child(subvolume.id);
             rule_of(subvolume).is_none()
-                && (is_own || subvolume.rule_bucket == Some(subvolume.root))
-                && ((is_own && !wanted.is_empty()) || has_rule_child())
+                && ((is_own && (!wanted.is_empty() || all.has_rule_child(subvolume.id)))
+                    || all.outlasts_its_rule(subvolume))
         };
         let (old_rules, leftovers): (Vec<_>, Vec<_>) = self
             .managed_subvolumes()
-            .filter(|(_, subvolume)| !is_needed_bucket(subvolume))
+            .filter(|(_, subvolume)| !is_needed(subvolume))
             .filter(|(_, subvolume)| !directories.contains_key(&subvolume.root))
             .partition(|(_, subvolume)| rule_of(subvolume).is_some());
         // An abandoned request may have left a conversion that would block the new ones.

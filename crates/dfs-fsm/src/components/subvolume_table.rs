@@ -131,6 +131,22 @@ impl SubvolumeTable {
             .any(|child| child.rule_bucket.is_some())
     }
 
+    /// Whether a subvolume that an S3 lifecycle rule has created is needed even without that rule. It costs
+    /// O(subvolumes).
+    #[must_use]
+    pub fn outlasts_its_rule(&self, subvolume: &Subvolume) -> bool {
+        // The subvolume of a bucket keeps those of its rules apart from the subvolumes of other tenants.
+        let encloses_rules =
+            subvolume.rule_bucket == Some(subvolume.root) && self.has_rule_child(subvolume.id);
+        // Without the record of its suspension, a tenant could add the rule again, and the files would expire
+        // unconfirmed. The parent cannot take the suspension over, because that would let a tenant stop the
+        // expiry of other files.
+        let is_parent_suspended = self
+            .get(subvolume.parent)
+            .is_some_and(|parent| parent.is_expiry_suspended);
+        encloses_rules || (subvolume.is_expiry_suspended && !is_parent_suspended)
+    }
+
     /// The settings of a subvolume together with those that it inherits from enclosing ones.
     #[must_use]
     pub fn policy_of(&self, id: SubvolumeId) -> SubvolumePolicy {

@@ -59,8 +59,7 @@ fn clear(state: &mut CoreState, id: SubvolumeId) {
         policy.expiry = None;
     }
     let is_unused = subvolume::exists_only_for_rule(state, current);
-    if current.rule_bucket == Some(current.root) && state.subvolumes().has_rule_child(id) {
-        // The subvolume of a bucket keeps those of its rules apart from the subvolumes of other tenants.
+    if state.subvolumes().outlasts_its_rule(current) {
         subvolume_change::set_policy(state, id, policy);
     } else if is_unused {
         subvolume_change::remove(state, id);

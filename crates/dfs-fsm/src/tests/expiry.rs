@@ -679,3 +679,70 @@ fn only_an_administrator_can_confirm_a_suspended_rule() {
     // The rule is still the tenant's.
     scratch.change(scratch.id, Change::SetRule(2 * AGE_S as u32));
 }
+
+#[test]
+fn suspension_outlasts_the_rule_that_it_applies_to() {
+    let mut scratch = ScratchFixture::new();
+    let bucket = scratch.mkdir(ROOT, "bucket");
+    let logs = scratch.mkdir(bucket, "logs");
+    let inner = scratch.mkdir(logs, "inner");
+    let set_rule = |scratch: &mut ScratchFixture, root: InodeId, after_s: i64| {
+        let directory = v1::LogRuleDirectory {
+            bucket: bucket.0,
+            root: root.0,
+        };
+        scratch.change(SubvolumeId::NONE, Change::CreateForRule(directory));
+        let id = scratch
+            .fixture
+            .state
+            .namespace()
+            .subvolume_of(root)
+            .unwrap()
+            .id;
+        while scratch
+            .fixture
+            .state
+            .namespace()
+            .subvolume(id)
+            .unwrap()
+            .is_converting()
+        {
+            scratch.change(id, Change::Convert(v1::LogEmpty {}));
+        }
+        scratch.change(id, Change::SetRule(after_s as u32));
+        id
+    };
+    let bucket_id = set_rule(&mut scratch, bucket, AGE_S);
+    let logs_id = set_rule(&mut scratch, logs, AGE_S);
+    scratch.change(bucket_id, Change::SetRule(0));
+    let files = [scratch.publish(inner, "old", &[1])];
+    scratch.wait(AGE_S);
+    let fixture = &mut scratch.fixture;
+    let restored = RestoreInfo {
+        as_of_ns: fixture.now_ns,
+        done_ns: fixture.now_ns,
+        rescued: false,
+    };
+    fixture.state.resume_from(1, restored, 1);
+    fixture.must(Command::FinishRestore(v1::LogEmpty {}));
+
+    // The rule comes back for the same directory, below it, and above it.
+    scratch.change(logs_id, Change::SetRule(0));
+    for root in [logs, inner, bucket] {
+        let id = set_rule(&mut scratch, root, AGE_S);
+        assert_eq!(scratch.expire(&files, &[]), 0);
+        scratch.change(id, Change::SetRule(0));
+    }
+    let subvolume_of = |scratch: &ScratchFixture, dir| {
+        let subvolume = scratch.fixture.state.namespace().subvolume_of(dir);
+        subvolume.map(|subvolume| subvolume.id)
+    };
+    assert_eq!(subvolume_of(&scratch, inner), Some(logs_id));
+
+    set_rule(&mut scratch, logs, AGE_S);
+    let policy = SubvolumePolicy::default();
+    scratch.change(bucket_id, Change::SetPolicyAndResumeExpiry(policy.into()));
+    assert_eq!(scratch.expire(&files, &[]), 1);
+    scratch.change(logs_id, Change::SetRule(0));
+    assert_eq!(subvolume_of(&scratch, inner), Some(bucket_id));
+}

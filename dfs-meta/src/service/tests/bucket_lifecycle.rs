@@ -270,3 +270,40 @@ async fn lifecycle_rules_wait_for_the_upgrade_of_all_metadata_nodes() {
     assert!(fixture.subvolume_ids().is_empty());
     fixture.cluster.stop().await;
 }
+
+#[tokio::test]
+async fn suspended_rule_stays_suspended_when_it_is_added_again() {
+    let mut fixture = BucketFixture::start().await;
+    let raft = fixture.cluster.raft();
+    let retention = raft.propose(Command::SetTrashRetentionNs(i64::MAX / 2));
+    retention.await.expect("commits").expect("applies");
+    let mut key = fixture.key(scope("/data"));
+    let wanted = [("logs/", 5)];
+    key.put(&wanted).await.expect("allowed");
+    // The restore of a tree suspends expiry.
+    let parent = fixture.logs;
+    let id = mkdir(&mut fixture.client, parent, "tree").await;
+    mkdir(&mut fixture.client, id, "content").await;
+    let removal = Op::RemoveTree(v1::RemoveTree {
+        parent,
+        name: "tree".into(),
+    });
+    fixture.client.mutate(removal).await.expect("removes");
+    let restore = Op::Restore(v1::Restore {
+        id,
+        parent,
+        name: "tree".into(),
+    });
+    fixture.client.mutate(restore).await.expect("restores");
+
+    key.put(&[]).await.expect("allowed");
+    assert_eq!(key.get().await, Ok(rules(&[])));
+    key.put(&wanted).await.expect("allowed");
+    let is_suspended = fixture.cluster.raft().read_local(|state| {
+        let logs = state.namespace().subvolume_of(InodeId(parent));
+        let subvolumes = state.namespace().subvolumes();
+        subvolumes.is_expiry_suspended(logs.expect("exists").id)
+    });
+    assert!(is_suspended);
+    fixture.cluster.stop().await;
+}

@@ -1201,7 +1201,7 @@ impl Client {
     }
 
     /// Like [`Self::rmdir`], on behalf of the user `caller_uid`. It also removes a directory that has an S3
-    /// lifecycle rule, and ends the rule, if the credential covers the whole bucket.
+    /// lifecycle rule, and ends the rule, if the credential may change the rules of the bucket.
     ///
     /// # Errors
     /// Also `NotPermitted` if the sticky bit of a directory protects an entry from that user.
@@ -1252,7 +1252,8 @@ impl Client {
     /// one trash entry, whose id is the inode number of the directory.
     ///
     /// # Errors
-    /// `NotFound`, `NotDirectory`, `NotPermitted` if the tree contains an administrator's subvolume,
+    /// `NotFound`, `NotDirectory`, `NotPermitted` if the tree contains an administrator's subvolume
+    /// or an S3 lifecycle rule that the credential may not change,
     /// `PermissionDenied` for a credential that is mapped to an identity, or the deadline expired.
     pub async fn remove_tree(
         &self,

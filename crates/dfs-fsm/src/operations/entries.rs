@@ -267,7 +267,12 @@ pub(crate) fn unlink(state: &mut CoreState, now_ns: i64, op: &v1::Unlink) -> App
     remove(state, now_ns, inode, &DentryKey::new(parent, name))
 }
 
-pub(crate) fn rmdir(state: &mut CoreState, now_ns: i64, op: &v1::Rmdir) -> ApplyResult {
+pub(crate) fn rmdir(
+    state: &mut CoreState,
+    now_ns: i64,
+    session: SessionId,
+    op: &v1::Rmdir,
+) -> ApplyResult {
     let parent = InodeId(op.parent);
     let name = &op.name;
     let inode = resolve(state, parent, name)?;
@@ -275,10 +280,10 @@ pub(crate) fn rmdir(state: &mut CoreState, now_ns: i64, op: &v1::Rmdir) -> Apply
     // The S3 gateway removes empty prefixes, whose rules must stay for the next object. So only a request
     // that asks for it ends a rule.
     if op.ends_rule
-        && inode::rooted_at(state, inode.ino()).is_some()
+        && let Some(own) = inode::rooted_at(state, inode.ino())
         && !dentry::has_entries(state, inode.ino())
     {
-        let id = subvolume::check_root_removal(state, inode.ino())?;
+        let id = subvolume::check_root_removal(state, session, own)?;
         subvolume_change::remove(state, id);
     } else {
         check_empty_directory(state, &inode, parent, name)?;
@@ -317,14 +322,19 @@ pub(super) fn check_empty_directory(
 
 /// Detaches a directory, which becomes a trash entry or garbage with everything in it. Its lifecycle
 /// rules end, so a restored tree does not expire again.
-pub(crate) fn remove_tree(state: &mut CoreState, now_ns: i64, op: &v1::RemoveTree) -> ApplyResult {
+pub(crate) fn remove_tree(
+    state: &mut CoreState,
+    now_ns: i64,
+    session: SessionId,
+    op: &v1::RemoveTree,
+) -> ApplyResult {
     let parent = InodeId(op.parent);
     let name = &op.name;
     let inode = resolve(state, parent, name)?;
     if !inode.is_directory() {
         return Err(ApplyError::entry(ErrorCode::NotDirectory, parent, name));
     }
-    for id in subvolume::check_tree_removal(state, inode.ino(), &inode)? {
+    for id in subvolume::check_tree_removal(state, session, inode.ino(), &inode)? {
         subvolume_change::remove(state, id);
     }
     remove(state, now_ns, inode, &DentryKey::new(parent, name))

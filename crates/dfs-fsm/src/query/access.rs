@@ -641,12 +641,6 @@ impl<'a> AccessChecker<'a> {
                 whiteout: Some(v1::Whiteout { uid, gid }),
                 ..
             }) => (*uid, *gid) = self.new_owner(Some(InodeId(*parent)), *uid, *gid),
-            // A rule belongs to its bucket, so a credential for a part of the bucket cannot end it.
-            Op::Rmdir(op) if op.ends_rule => {
-                op.ends_rule = dentry::get(self.state, InodeId(op.parent), &op.name)
-                    .and_then(|dir| inode::rooted_at(self.state, dir)?.rule_bucket)
-                    .is_some_and(|bucket| self.inside(bucket).is_ok());
-            }
             Op::Link(op) => self.check_link_source(InodeId(op.ino))?,
             Op::SetAttr(op) => {
                 let ino = InodeId(op.ino);

@@ -10,7 +10,8 @@
 use std::collections::BTreeSet;
 
 use dfs_types::{
-    InodeId, SubvolumeId,
+    InodeId, SessionId, SubvolumeId,
+    credential::IdentityMapping,
     subvolume::{Expiry, Quota, SnapshotSchedule, SubvolumePolicy, Usage},
 };
 
@@ -158,22 +159,39 @@ pub(crate) fn exists_only_for_rule(state: &CoreState, subvolume: &Subvolume) -> 
         && !state.mirrors().contains(subvolume.root)
 }
 
-/// Checks that detaching the directory `ino` leaves the subvolumes of administrators intact. Returns those of
-/// lifecycle rules in the tree, which end with it.
+/// Checks that `subvolume` may end because `session` removes its directory.
+fn check_removable(
+    state: &CoreState,
+    session: SessionId,
+    subvolume: &Subvolume,
+) -> Result<SubvolumeId, ApplyError> {
+    // Changing the rules of a bucket takes a credential for all of it, without an identity mapping. Buckets are
+    // the top-level directories, and the session can reach a directory in this one.
+    let restricted = state.cluster().sessions().restricted_credential(session);
+    let may_change_rules = restricted.is_none_or(|credential| {
+        let scope = &credential.scope;
+        scope.path.components().count() <= 1 && scope.identity == IdentityMapping::Trusted
+    });
+    if state.cluster().header().feature_version >= RULE_SUBVOLUMES_VERSION
+        && may_change_rules
+        && exists_only_for_rule(state, subvolume)
+    {
+        return Ok(subvolume.id);
+    }
+    let path = path::display(state, subvolume.root);
+    Err(ApplyError::TreeContainsSubvolume { path })
+}
+
+/// Checks that detaching the directory `ino` leaves the subvolumes of administrators intact, and the lifecycle
+/// rules that `session` may not change. Returns the subvolumes of rules in the tree, which end with it.
 pub(crate) fn check_tree_removal(
     state: &CoreState,
+    session: SessionId,
     ino: InodeId,
     dir: &Inode,
 ) -> Result<Vec<SubvolumeId>, ApplyError> {
     let subvolumes = state.subvolumes();
-    let removes_rules = state.cluster().header().feature_version >= RULE_SUBVOLUMES_VERSION;
-    let check_removable = |subvolume: &Subvolume| {
-        if removes_rules && exists_only_for_rule(state, subvolume) {
-            return Ok(subvolume.id);
-        }
-        let path = path::display(state, subvolume.root);
-        Err(ApplyError::TreeContainsSubvolume { path })
-    };
+    let check_removable = |subvolume: &Subvolume| check_removable(state, session, subvolume);
     let id = containing(state, dir);
     let outermost: BTreeSet<SubvolumeId> = match subvolumes.get(id) {
         Some(subvolume) if subvolume.root == ino => {
@@ -201,19 +219,13 @@ pub(crate) fn check_tree_removal(
     contained.map(check_removable).collect()
 }
 
-/// Like [`check_tree_removal`], in constant time, for an empty directory that is the root of a subvolume.
-/// Returns that subvolume.
+/// Like [`check_tree_removal`], in constant time, for the root of `subvolume` if that is empty.
 pub(crate) fn check_root_removal(
     state: &CoreState,
-    root: InodeId,
+    session: SessionId,
+    subvolume: &Subvolume,
 ) -> Result<SubvolumeId, ApplyError> {
-    let removes_rules = state.cluster().header().feature_version >= RULE_SUBVOLUMES_VERSION;
-    let removable = inode::rooted_at(state, root)
-        .filter(|subvolume| removes_rules && exists_only_for_rule(state, subvolume));
-    let Some(subvolume) = removable else {
-        let path = path::display(state, root);
-        return Err(ApplyError::TreeContainsSubvolume { path });
-    };
+    check_removable(state, session, subvolume)?;
     if let Some(parent) = state.subvolumes().get(subvolume.parent) {
         check_converted(state, parent)?;
     }

@@ -4,7 +4,7 @@ use dfs_proto::v1::{self, log_subvolume::Change, mutate_request::Op};
 use dfs_types::{
     CredentialId, ErrorCode, InodeId, SessionId, SnapshotId, SubvolumeId,
     commit::{Edit, FileCommit, NewLink},
-    credential::{AccessScope, Credential},
+    credential::{AccessScope, Credential, IdentityMapping},
     subvolume::{Quota, SubvolumePolicy, Usage},
 };
 
@@ -735,6 +735,55 @@ fn rmdir_ends_a_rule_only_if_asked_by_a_client_of_the_whole_bucket() {
     mark(&mut fixture, data);
     let code = fixture.code(session, ending(ROOT, "data"));
     assert_eq!(code, ErrorCode::NotPermitted);
+}
+
+#[test]
+fn removal_ends_no_rule_that_the_credential_may_not_change() {
+    let mut fixture = Fixture::new();
+    fixture.must(Command::SetFeatureVersion(crate::RULE_SUBVOLUMES_VERSION));
+    let session = fixture.session(1);
+    let bucket = fixture.mkdir(session, ROOT, "bucket");
+    create_for_rule(&mut fixture, bucket, bucket);
+    let app = fixture.mkdir(session, bucket, "app");
+    let old = fixture.mkdir(session, app, "old");
+    let logs = fixture.mkdir(session, old, "logs");
+    let id = create_for_rule(&mut fixture, bucket, logs);
+    change(&mut fixture, v1::LogSubvolume::new(id, Change::SetRule(5))).unwrap();
+    let owner = fixture.look(app, "old").unwrap();
+    let mapped = IdentityMapping::Fixed {
+        uid: owner.uid,
+        gid: owner.gid,
+    };
+    let scopes = [
+        ("/bucket/app", IdentityMapping::Trusted, 2),
+        ("/bucket", mapped, 3),
+        ("/bucket", IdentityMapping::Trusted, 4),
+    ];
+    let [of_prefix, of_user, of_bucket] = scopes.map(|(path, identity, n)| {
+        let scope = AccessScope {
+            path: path.parse().unwrap(),
+            identity,
+            ..AccessScope::default()
+        };
+        fixture.session_of(&Credential::client(CredentialId([n; 16]), scope), n)
+    });
+    let ending = Op::Rmdir(v1::Rmdir {
+        parent: old.0,
+        name: "logs".into(),
+        ends_rule: true,
+        ..Default::default()
+    });
+
+    for (session, op) in [
+        (of_user, ending),
+        (of_prefix, remove_tree(old, "logs")),
+        (of_prefix, remove_tree(app, "old")),
+    ] {
+        let path = "/bucket/app/old/logs".to_owned();
+        let refusal = ApplyError::TreeContainsSubvolume { path };
+        assert_eq!(fixture.run(session, op).err(), Some(refusal));
+    }
+    fixture.ok(of_bucket, remove_tree(app, "old"));
 }
 
 #[test]

@@ -189,7 +189,12 @@ impl Footprint {
             Op::Unlink(op) => {
                 self.add_name(op.parent, &op.name, OldEntry::Unlinked, NewEntry::None);
             }
-            Op::Rmdir(op) => self.add_name(op.parent, &op.name, OldEntry::Removed, NewEntry::None),
+            Op::Rmdir(op) => {
+                for dir in &op.subdirectories {
+                    self.add_name(dir.parent, &dir.name, OldEntry::Removed, NewEntry::None);
+                }
+                self.add_name(op.parent, &op.name, OldEntry::Removed, NewEntry::None);
+            }
             Op::RemoveTree(op) => {
                 self.add_name(op.parent, &op.name, OldEntry::Detached, NewEntry::None);
             }

@@ -1241,9 +1241,41 @@ impl Client {
             caller_uid: 0,
             expected_ino: expected.ino.0,
             expected_generation: expected.generation,
-            ends_rule: false,
+            ..v1::Rmdir::default()
         });
         // Never logged, because only the state machine evaluates the condition.
+        let operation = format!("remove directory {}", EntryName(parent, name));
+        NamespaceChange::from_wire(self.meta().mutate(operation, op).await?)
+    }
+
+    /// Removes `subdirectories`, given by parent and name with the innermost first, and then the directory
+    /// `name`. Their S3 lifecycle rules end with them. If one of them cannot be removed, nothing changes.
+    ///
+    /// # Errors
+    /// Same as [`Self::rmdir`], for any of the directories. `NotPermitted` for an administrator's subvolume
+    /// or a rule that the credential may not change. `InvalidArgument` for more than 2,048 subdirectories,
+    /// or if a metadata node still runs release 0.3.0.
+    pub async fn rmdir_with_rules(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        subdirectories: &[(InodeId, Vec<u8>)],
+    ) -> Result<NamespaceChange, Error> {
+        check_name("remove directory", parent, name)?;
+        let subdirectories = subdirectories
+            .iter()
+            .map(|(parent, name)| v1::Subdirectory {
+                parent: parent.0,
+                name: bytes(name),
+            });
+        let op = Op::Rmdir(v1::Rmdir {
+            parent: parent.0,
+            name: bytes(name),
+            ends_rule: true,
+            subdirectories: subdirectories.collect(),
+            ..v1::Rmdir::default()
+        });
+        // Never logged, because a logged change removes one directory and ends no rule.
         let operation = format!("remove directory {}", EntryName(parent, name));
         NamespaceChange::from_wire(self.meta().mutate(operation, op).await?)
     }

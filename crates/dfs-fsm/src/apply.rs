@@ -515,6 +515,10 @@ fn operation_cost(state: &CoreState, op: &Op) -> u64 {
         Op::Unlink(op) => unlink_cost(state, InodeId(op.parent), &op.name),
         Op::Rename(op) => unlink_cost(state, InodeId(op.new_parent), &op.new_name),
         Op::Restore(op) => 1 + extent::count(state, InodeId(op.id)),
+        // Ending the subvolume of a rule visits all others.
+        Op::Rmdir(op) if !op.subdirectories.is_empty() => {
+            (op.subdirectories.len() + state.subvolumes().len()) as u64
+        }
         // It looks for the subvolumes in the tree.
         Op::RemoveTree(_) => state.subvolumes().len() as u64,
         Op::Seal(op) => op.inodes.len() as u64,

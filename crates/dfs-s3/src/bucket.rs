@@ -1,6 +1,6 @@
 //! Buckets: the top-level directories whose names S3 allows.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use dfs_client::{Attr, Client, ErrorCode, FileKind, ListDepth, ListQuery};
 use dfs_types::InodeId;
@@ -19,7 +19,6 @@ use crate::{
     destination::{UMASK, ignore},
     directory,
     error::{GatewayError, Result, not_implemented, reject},
-    lifecycle,
     object::{self, OBJECT_XATTR},
     path::{self, look_up_bucket, no_such_bucket},
 };
@@ -183,7 +182,7 @@ pub(crate) async fn delete_bucket(
     let prefix = format!("/{bucket}/").into_bytes();
     // The directories that lead to the current entry.
     let mut ancestors = vec![root.ino];
-    let mut removals = vec![(InodeId::ROOT, bucket.as_bytes().to_vec())];
+    let mut removals = vec![(InodeId::ROOT, bucket.as_bytes().to_vec(), root.ino)];
     let mut cursor = Some(Vec::new());
     while let Some(after) = cursor {
         let query = ListQuery {
@@ -208,62 +207,64 @@ pub(crate) async fn delete_bucket(
                 && removals.len() < EMPTY_DIRECTORIES_MAX;
             match (ancestors.last(), names.last()) {
                 (Some(parent), Some(name)) if is_removable => {
-                    removals.push((*parent, name.to_vec()))
+                    removals.push((*parent, name.to_vec(), entry.attr.ino))
                 }
                 _ => return Err(not_empty(&entry.path)),
             }
             ancestors.push(entry.attr.ino);
         }
     }
-    let mut policies = BTreeMap::new();
-    if may_remove_rules(client) {
-        let response = lifecycle::read_policies(client, bucket).await?;
-        if response.has_lasting_subvolume {
-            let message = "cannot delete the bucket: it is or contains a subvolume that an \
-                           administrator uses; see `dfsctl subvolume list`";
-            return Err(reject(S3ErrorCode::AccessDenied, message));
-        }
-        policies = response.rules.unwrap_or_default().after_s;
-    }
-    let removed = remove_directories(client, bucket, removals).await;
-    // The rules must go before their directories can, and another client may have written an object since the
-    // listing. The attribute that describes the rules is still on the bucket.
-    if removed.is_err() && !policies.is_empty() {
-        lifecycle::replace_policies(client, bucket, policies).await?;
-    }
-    removed.map(|()| S3Response::new(DeleteBucketOutput::default()))
+    remove_directories(client, bucket, removals).await?;
+    Ok(S3Response::new(DeleteBucketOutput::default()))
 }
 
-/// Whether DeleteBucket may remove lifecycle rules. A restricted key could then fail to remove the bucket itself.
-fn may_remove_rules(client: &Client) -> bool {
-    let scope = client.options().credentials.credential().scope;
-    scope.is_unrestricted()
-}
-
-/// Removes the directories of `bucket`, which `removals` lists by parent and name, outermost first.
+/// Removes the directories of `bucket`, which `removals` lists by parent, name and inode, outermost first.
+///
+/// Those with lifecycle rules, and their ancestors, go last and in one step. If they went one by one, a crash or
+/// a concurrent write would leave the bucket without some of its rules.
 async fn remove_directories(
     client: &Client,
     bucket: &str,
-    removals: Vec<(InodeId, Vec<u8>)>,
+    removals: Vec<(InodeId, Vec<u8>, InodeId)>,
 ) -> Result<()> {
-    for (parent, name) in removals.into_iter().rev() {
-        let mut removed = client.rmdir(parent, &name).await;
-        // The root of a subvolume cannot be removed, but the subvolume of a lifecycle rule ends with the rule.
-        if may_remove_rules(client)
-            && matches!(&removed, Err(error) if error.code() == ErrorCode::NotPermitted)
-        {
-            lifecycle::replace_policies(client, bucket, BTreeMap::new()).await?;
-            removed = client.rmdir(parent, &name).await;
-        }
-        match removed {
-            Err(error) if error.code() == ErrorCode::NotEmpty => return Err(not_empty(&name)),
-            Err(error) if error.code() == ErrorCode::NotFound && parent == InodeId::ROOT => {
-                return Err(no_such_bucket(bucket));
+    let mut deferred = Vec::new();
+    let mut parents_of_deferred = BTreeSet::new();
+    for (parent, name, ino) in removals.into_iter().rev() {
+        if !parents_of_deferred.contains(&ino) {
+            match client.rmdir(parent, &name).await {
+                // The directory of a rule is the root of a subvolume.
+                Err(error) if error.code() == ErrorCode::NotPermitted => {}
+                Err(error) if error.code() == ErrorCode::NotEmpty => return Err(not_empty(&name)),
+                Err(error) if error.code() == ErrorCode::NotFound && parent == InodeId::ROOT => {
+                    return Err(no_such_bucket(bucket));
+                }
+                result => {
+                    ignore(result, ErrorCode::NotFound)?;
+                    continue;
+                }
             }
-            result => ignore(result, ErrorCode::NotFound)?,
         }
+        parents_of_deferred.insert(parent);
+        deferred.push((parent, name));
     }
-    Ok(())
+    // The last one is the bucket.
+    let Some(((parent, name), subdirectories)) = deferred.split_last() else {
+        return Ok(());
+    };
+    match client.rmdir_with_rules(*parent, name, subdirectories).await {
+        Ok(_) => Ok(()),
+        Err(error) if error.code() == ErrorCode::NotEmpty => {
+            let message = "cannot delete the bucket: another client is writing to it";
+            Err(reject(S3ErrorCode::BucketNotEmpty, message))
+        }
+        Err(error) if error.code() == ErrorCode::NotFound => {
+            look_up_bucket(client, bucket).await?;
+            let message = "cannot delete the bucket: another client has changed its directories; \
+                           repeat the request";
+            Err(reject(S3ErrorCode::OperationAborted, message))
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn not_empty(entry: &[u8]) -> GatewayError {

@@ -245,7 +245,11 @@ pub(crate) async fn get_bucket_lifecycle_configuration(
 ) -> Result<S3Response<GetBucketLifecycleConfigurationOutput>> {
     let bucket = request.input.bucket;
     let (_, stored) = look_up(client, &bucket).await?;
-    let response = read_policies(client, &bucket).await?;
+    let query = v1::BucketLifecycleRequest {
+        bucket,
+        replacement: None,
+    };
+    let response = AdminClient::new(client).send(query).await?;
     let policies = response.rules.unwrap_or_default().after_s;
     // A mount can write anything to the attribute.
     let mut rules: Vec<ExpirationRule> =
@@ -316,20 +320,8 @@ pub(crate) async fn delete_bucket_lifecycle(
     Ok(S3Response::new(DeleteBucketLifecycleOutput::default()))
 }
 
-/// Asks the leader for the policies that the rules of a bucket have set.
-pub(crate) async fn read_policies(
-    client: &Client,
-    bucket: &str,
-) -> Result<v1::BucketLifecycleResponse> {
-    let query = v1::BucketLifecycleRequest {
-        bucket: bucket.to_owned(),
-        replacement: None,
-    };
-    Ok(AdminClient::new(client).send(query).await?)
-}
-
 /// Repeats the request to the leader until the bucket has exactly the policies `after_s`.
-pub(crate) async fn replace_policies(
+async fn replace_policies(
     client: &Client,
     bucket: &str,
     after_s: BTreeMap<String, u32>,

@@ -96,15 +96,13 @@ pub(super) async fn handle_bucket_lifecycle(
     let read_rules = |state: &MetaState| BucketView::find(state, name).map(|bucket| bucket.rules());
     let Some(v1::BucketRules { after_s: wanted }) = request.replacement else {
         let read = |state: &MetaState| {
-            BucketView::find(state, name).map(|bucket| v1::BucketLifecycleResponse {
-                rules: Some(v1::BucketRules {
-                    after_s: bucket.rules_in_effect(),
-                }),
-                is_pending: false,
-                has_lasting_subvolume: bucket.has_lasting_subvolume(),
-            })
+            BucketView::find(state, name).map(|bucket| bucket.rules_in_effect())
         };
-        return read_budget::read(service, caller, read).await?;
+        let after_s = read_budget::read(service, caller, read).await??;
+        return Ok(v1::BucketLifecycleResponse {
+            rules: Some(v1::BucketRules { after_s }),
+            is_pending: false,
+        });
     };
     access::check_not_read_only(caller)?;
     let check = |state: &MetaState| check_replacement(state, name, &wanted);
@@ -198,7 +196,6 @@ async fn replace(
                 return Ok(v1::BucketLifecycleResponse {
                     rules: None,
                     is_pending: matches!(step, ReplacementStep::AwaitConversion),
-                    has_lasting_subvolume: false,
                 });
             }
         };
@@ -319,19 +316,6 @@ impl<'a> BucketView<'a> {
         all.filter(|subvolume| subvolume.rule_bucket.is_some() || rule_of(subvolume).is_some())
             .filter(move |subvolume| self.namespace.mirror_target(subvolume).is_none())
             .filter_map(move |subvolume| Some((self.prefix_of(subvolume.root)?, subvolume)))
-    }
-
-    /// Whether removing the rules would leave a subvolume that keeps the bucket from being deleted. It may miss
-    /// one if the bucket has no rules, which saves a walk to the root from every subvolume of the cluster.
-    fn has_lasting_subvolume(&self) -> bool {
-        let all = self.namespace.subvolumes();
-        let is_lasting = |subvolume: &Subvolume| !self.namespace.exists_only_for_rule(subvolume);
-        match self.subvolume_at(self.ino) {
-            Some(own) => {
-                (all.iter()).any(|other| all.is_within(other.id, own.id) && is_lasting(other))
-            }
-            None => (self.managed_subvolumes()).any(|(_, subvolume)| is_lasting(subvolume)),
-        }
     }
 
     /// Returns `None` unless `dir` is in the bucket.

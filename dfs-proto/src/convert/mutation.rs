@@ -13,6 +13,8 @@ use crate::{
 
 /// Maximum number of directories on which a logged change depends: those of a rename.
 const CLAIMS_PER_CHANGE_MAX: usize = 4;
+/// Maximum length of `Rmdir::subdirectories`. The 50 lifecycle rules of a bucket are at most 32 levels deep.
+const SUBDIRECTORIES_MAX: usize = 2048;
 
 impl Op {
     /// Checks the form of the operation: every identifier, timestamp and enum value in it can be
@@ -29,6 +31,11 @@ impl Op {
             Self::SetAttr(attrs) => set_attr(attrs).map(drop),
             Self::Commit(commit) => commit.files.iter().try_for_each(v1::FileCommit::validate),
             Self::Batch(batch) => batch.validate(),
+            Self::Rmdir(rmdir) if rmdir.subdirectories.len() > SUBDIRECTORIES_MAX => {
+                let message =
+                    format!("cannot remove more than {SUBDIRECTORIES_MAX} subdirectories at once");
+                Err(RpcError::new(ErrorCode::InvalidArgument, message))
+            }
             Self::Receive(request) => request
                 .page
                 .iter()
@@ -130,6 +137,9 @@ impl v1::LoggedChange {
             return Ok(());
         };
         match &request.op {
+            Some(Op::Rmdir(op)) if !op.subdirectories.is_empty() => {
+                Err(invalid_batch("a change removes several directories"))
+            }
             Some(
                 op @ (Op::Mkdir(_)
                 | Op::Symlink(_)

@@ -122,6 +122,23 @@ def test_failed_delete_bucket_keeps_the_rules(bucket):
     assert rules_of(bucket) == rules
 
 
+def test_rules_end_with_their_bucket_or_not_at_all(cluster, bucket):
+    rules = [rule("inner", "a/b/c/", 1), rule("outer", "a/", 2), rule("other", "d/e/", 3)]
+    put_rules(bucket, *rules)
+    # This key may remove everything but the bucket itself.
+    key = cluster.create_key("--name", "whole-bucket", "--path", f"/{bucket.name}")
+    with fails_with("AccessDenied"):
+        bucket.through(cluster.client(key=key)).delete_bucket()
+    assert rules_of(bucket) == rules
+    # A file that a mount is creating is not listed yet.
+    with open(bucket.path / "d/e/new", "wb"), fails_with("BucketNotEmpty"):
+        bucket.delete_bucket()
+    assert rules_of(bucket) == rules
+    (bucket.path / "d/e/new").unlink()
+    bucket.delete_bucket()
+    assert not bucket.path.exists()
+
+
 def test_aws_cli_and_mc_manage_lifecycle_rules_and_delete_their_bucket(bucket):
     configuration = json.dumps({"Rules": [rule("all", "", 30)]})
     script = f"""

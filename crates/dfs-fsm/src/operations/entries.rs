@@ -1,4 +1,5 @@
-//! Creating, linking and removing names. Each operation checks everything before its first change.
+//! Creating, linking and removing names. Each operation checks everything before its first change, or
+//! rolls its changes back.
 //!
 //! Regular files are usually created by their first commit instead; see `commit`. Names
 //! that are reserved for such files exist only in the leader's memory.
@@ -268,6 +269,31 @@ pub(crate) fn unlink(state: &mut CoreState, now_ns: i64, op: &v1::Unlink) -> App
 }
 
 pub(crate) fn rmdir(
+    state: &mut CoreState,
+    now_ns: i64,
+    session: SessionId,
+    op: &v1::Rmdir,
+) -> ApplyResult {
+    if op.subdirectories.is_empty() {
+        return remove_directory(state, now_ns, session, op);
+    }
+    // A new file in any of the directories must leave the lifecycle rules of all others in place.
+    state.atomically(|state| {
+        for dir in &op.subdirectories {
+            let removal = v1::Rmdir {
+                parent: dir.parent,
+                name: dir.name.clone(),
+                ends_rule: op.ends_rule,
+                ..v1::Rmdir::default()
+            };
+            remove_directory(state, now_ns, session, &removal)?;
+        }
+        remove_directory(state, now_ns, session, op)
+    })
+}
+
+/// Like [`rmdir`], but ignores `op.subdirectories`.
+fn remove_directory(
     state: &mut CoreState,
     now_ns: i64,
     session: SessionId,

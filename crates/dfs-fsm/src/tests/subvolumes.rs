@@ -787,6 +787,41 @@ fn removal_ends_no_rule_that_the_credential_may_not_change() {
 }
 
 #[test]
+fn rmdir_removes_all_subdirectories_and_rules_or_none() {
+    let mut fixture = Fixture::new();
+    fixture.must(Command::SetFeatureVersion(crate::RULE_SUBVOLUMES_VERSION));
+    let session = fixture.session(1);
+    let bucket = fixture.mkdir(session, ROOT, "bucket");
+    create_for_rule(&mut fixture, bucket, bucket);
+    let app = fixture.mkdir(session, bucket, "app");
+    let logs = fixture.mkdir(session, app, "logs");
+    let id = create_for_rule(&mut fixture, bucket, logs);
+    change(&mut fixture, v1::LogSubvolume::new(id, Change::SetRule(5))).unwrap();
+    let subdirectories = [(app, "logs"), (bucket, "app")].map(|(parent, name)| v1::Subdirectory {
+        parent: parent.0,
+        name: name.into(),
+    });
+    let removal = Op::Rmdir(v1::Rmdir {
+        parent: ROOT.0,
+        name: "bucket".into(),
+        ends_rule: true,
+        subdirectories: subdirectories.into(),
+        ..Default::default()
+    });
+
+    fixture.publish(session, bucket, "new", &[1]);
+    assert_eq!(fixture.code(session, removal.clone()), ErrorCode::NotEmpty);
+    assert_eq!(fixture.names(app), ["logs"]);
+    let subvolumes = fixture.state.namespace().subvolumes();
+    assert!(subvolumes.policy_of(id).expiry.is_some());
+
+    fixture.ok(session, unlink(bucket, "new"));
+    fixture.ok(session, removal);
+    assert!(fixture.names(ROOT).is_empty());
+    assert_eq!(fixture.state.namespace().subvolumes().iter().count(), 0);
+}
+
+#[test]
 fn conversion_waits_for_a_link_outside() {
     let mut fixture = Fixture::new();
     let s = fixture.session(1);

@@ -451,12 +451,6 @@ impl<'a> NamespaceView<'a> {
         self.core.subvolumes().get(id)
     }
 
-    /// Whether `subvolume` ends with the S3 lifecycle rules that it was created for.
-    #[must_use]
-    pub fn exists_only_for_rule(self, subvolume: &Subvolume) -> bool {
-        subvolume::exists_only_for_rule(self.core, subvolume)
-    }
-
     /// The records of all subvolumes and snapshots.
     #[must_use]
     pub fn subvolumes(self) -> &'a SubvolumeTable {

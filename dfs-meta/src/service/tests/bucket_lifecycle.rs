@@ -216,7 +216,6 @@ async fn exemption_suspends_the_rules_below_it() {
     let mut key = fixture.key(scope("/data"));
     let wanted = [("logs/", 5)];
     key.put(&wanted).await.expect("allowed");
-    assert!(!key.send(None).await.expect("reads").has_lasting_subvolume);
     let set_expiry = |value| v1::SetPolicyRequest {
         subvolume: fixture.subvolume_ids()[0],
         expire_after_s: Some(v1::SettingUpdate { value }),
@@ -228,7 +227,6 @@ async fn exemption_suspends_the_rules_below_it() {
         .set_policy(set_expiry(Some(0)))
         .await;
     exempted.expect("exempts the bucket");
-    assert!(key.send(None).await.expect("reads").has_lasting_subvolume);
     assert_eq!(key.get().await, Ok(rules(&[])));
     assert_eq!(key.refusal(&wanted).await, ErrorCode::PermissionDenied);
 
@@ -267,6 +265,39 @@ async fn lifecycle_rules_wait_for_the_upgrade_of_all_metadata_nodes() {
     let fixture = BucketFixture::populate(TestCluster::start(fast_settings()).await).await;
     let mut key = fixture.key(scope("/data"));
     assert_eq!(key.refusal(&[("", 1)]).await, ErrorCode::InvalidArgument);
+    assert!(fixture.subvolume_ids().is_empty());
+    fixture.cluster.stop().await;
+}
+
+#[tokio::test]
+async fn rules_end_with_their_bucket_or_not_at_all() {
+    let mut fixture = BucketFixture::start().await;
+    let mut key = fixture.key(scope("/data"));
+    let wanted = [("", 30), ("logs/", 5)];
+    key.put(&wanted).await.expect("allowed");
+    let parent = fixture.bucket;
+    let removal = |names: &[&'static str]| {
+        let subdirectories = names.iter().map(|name| v1::Subdirectory {
+            parent,
+            name: (*name).into(),
+        });
+        Op::Rmdir(v1::Rmdir {
+            parent: InodeId::ROOT.0,
+            name: "data".into(),
+            ends_rule: true,
+            subdirectories: subdirectories.collect(),
+            ..Default::default()
+        })
+    };
+
+    // Another client writes after the gateway has listed the bucket.
+    mkdir(&mut fixture.client, parent, "new").await;
+    let refused = fixture.client.mutate(removal(&["logs"])).await;
+    assert_eq!(refused.expect_err("is refused").code, ErrorCode::NotEmpty);
+    assert_eq!(key.get().await, Ok(rules(&wanted)));
+
+    let removed = fixture.client.mutate(removal(&["logs", "new"])).await;
+    removed.expect("removes");
     assert!(fixture.subvolume_ids().is_empty());
     fixture.cluster.stop().await;
 }

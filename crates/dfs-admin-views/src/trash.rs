@@ -186,6 +186,9 @@ pub fn destination_exists(path: &[u8]) -> CliError {
 /// Looks up the directory `parent`, which is the cluster path that contained `entry`. Returns `None` if it
 /// does not exist.
 ///
+/// The state machine refuses such a restore too, but only the client knows that it means the original path.
+/// The client also creates the missing directories beforehand, which must not happen behind another user's link.
+///
 /// # Errors
 /// A former directory of the entry has been replaced by one of another owner, or by something that is not a
 /// directory. Anyone can take a free name in a directory such as `/tmp`, and would receive the file.
@@ -196,7 +199,8 @@ async fn find_original_parent(
 ) -> Result<Option<InodeId>, CliError> {
     let refusal = |code: ErrorCode, reason: String| {
         let message = format!(
-            "cannot restore {}: {reason}; restore it elsewhere with `dfsctl trash restore {} --to PATH`",
+            "cannot restore {}: {reason}; restore it elsewhere and under another name with \
+             `dfsctl trash restore {} --to PATH`",
             entry.path, entry.id
         );
         CliError::from_code(code, message)

@@ -102,6 +102,9 @@ pub const RULE_SUBVOLUMES_VERSION: u32 = 4;
 /// their data can be copied to the policy of their own.
 pub(crate) const CLONED_FILES_VERSION: u32 = 4;
 
+/// The feature version from which a trash entry is not restored through a name that another user has taken.
+pub(crate) const RESTORE_OWNER_VERSION: u32 = 4;
+
 /// Like [`feature_version_of`], for a change of a mirror or backup. A node of an earlier release would
 /// ignore the new fields, and so derive another state.
 #[must_use]

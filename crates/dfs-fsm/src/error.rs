@@ -308,6 +308,11 @@ pub enum ApplyError {
          deep; choose a place closer to the root, or remove the deepest directories"
     )]
     DirectoriesTooDeep { parent: InodeId, limit: u64 },
+    #[error(
+        "cannot restore entry {id}: another user has replaced its directory {path}; restore it \
+         elsewhere and under another name with `dfsctl trash restore {id} --to PATH`"
+    )]
+    DirectoryReplaced { id: InodeId, path: String },
 }
 
 /// Why a change was rejected because of a mirror.
@@ -468,7 +473,9 @@ impl ApplyError {
             Self::PreconditionFailed { .. } | Self::ClaimLost { .. } => {
                 ErrorCode::PreconditionFailed
             }
-            Self::OutsideSubtree { .. } => ErrorCode::PermissionDenied,
+            Self::OutsideSubtree { .. } | Self::DirectoryReplaced { .. } => {
+                ErrorCode::PermissionDenied
+            }
             Self::ReadOnlyCredential | Self::SafeMode => ErrorCode::ReadOnly,
             Self::TooManySessions { .. } | Self::LeaseRateExceeded => ErrorCode::Overloaded,
             Self::NotInTrash { .. } | Self::UnknownNode { .. } | Self::NotRestored => {

@@ -5,10 +5,10 @@ use dfs_types::{InodeId, SessionId, Timestamp, subvolume::Usage};
 
 use super::entries;
 use crate::{
-    command::{ApplyResult, CommandReply, EXPIRY_FAILOVER_VERSION},
+    command::{ApplyResult, CommandReply, EXPIRY_FAILOVER_VERSION, RESTORE_OWNER_VERSION},
     core_state::CoreState,
     error::ApplyError,
-    query::{depth, inode, namespace, path, subvolume},
+    query::{dentry, depth, inode, namespace, path, subvolume},
     records::{
         DentryKey, EventKind, GarbageEntry, Inode, InodeKind, LinkState, TRASH, TRASH_BY_AGE,
         TRASH_BY_PATH, TrashCursor, TrashEntry, time::seconds, trash,
@@ -57,6 +57,9 @@ pub(crate) fn restore(
     let entry = trash::get(state.tables(), id).ok_or(ApplyError::NotInTrash { id })?;
     let mut inode = InodeUpdate::load(state, id)?;
     let subvolume = subvolume::containing(state, &namespace::check_free(state, parent, name)?);
+    if state.cluster().header().feature_version >= RESTORE_OWNER_VERSION {
+        check_former_directories(state, &entry, op)?;
+    }
     // Snapshots may need the inode to stay within its subvolume, and a tree cannot be assigned to
     // a nested one in a single step.
     let origin = subvolume::containing(state, &inode);
@@ -104,4 +107,40 @@ pub(crate) fn restore(
         attr: entries::store_linked(state, inode),
         replaced: None,
     })
+}
+
+/// Refuses a restore through a directory or symbolic link that another user has put in the place of a former
+/// directory of `entry`. Anyone can take a free name in a directory such as `/tmp`, and would receive the file.
+///
+/// The request has only the inode of the destination, and not the path by which the client has found it. Any
+/// restore under the former name may therefore have followed such a link.
+fn check_former_directories(
+    state: &CoreState,
+    entry: &TrashEntry,
+    op: &v1::Restore,
+) -> Result<(), ApplyError> {
+    let parent = InodeId(op.parent);
+    let mut names: Vec<&[u8]> = entry.path.split(|byte| *byte == b'/').skip(1).collect();
+    if names.pop() != Some(&op.name[..]) || parent == entry.parent {
+        return Ok(());
+    }
+    let mut dir = InodeId::ROOT;
+    for (depth, name) in names.iter().enumerate() {
+        let Some(ino) = dentry::get(state, dir, name) else {
+            break;
+        };
+        let found = inode::require(state, ino)?;
+        // Root creates the missing directories whose former owner is ambiguous.
+        let former = entry.ancestors.get(names.len() - 1 - depth);
+        let is_taken = found.uid != 0
+            && former.is_some_and(|former| former.ino != ino.0 && former.uid != found.uid);
+        // A directory can contain a link that leads out of it, so the destination does not matter.
+        if is_taken {
+            let path = path::display(state, ino);
+            let id = InodeId(op.id);
+            return Err(ApplyError::DirectoryReplaced { id, path });
+        }
+        dir = ino;
+    }
+    Ok(())
 }

@@ -365,3 +365,52 @@ fn trash_survives_snapshot() {
     assert_eq!(listed(&restored), [("/f".into(), TrashReason::Removed)]);
     assert_eq!(restored.namespace().trash_retention_ns(), 60 * SECOND_NS);
 }
+
+#[test]
+fn entry_is_not_restored_through_a_name_that_another_user_has_taken() {
+    let mut fixture = fixture();
+    fixture.must(Command::SetFeatureVersion(
+        crate::command::RESTORE_OWNER_VERSION,
+    ));
+    let s = fixture.session(1);
+    let chown = |fixture: &mut Fixture, ino, uid| {
+        let attrs = SetAttr {
+            uid: Some(uid),
+            ..SetAttr::default()
+        };
+        fixture.ok(s, Op::SetAttr(set_attr_to_wire(ino, &attrs)));
+    };
+    let home = fixture.mkdir(s, ROOT, "home");
+    chown(&mut fixture, home, 1001);
+    let sub = fixture.mkdir(s, home, "sub");
+    let files = ["f", "g"].map(|name| {
+        let file = fixture.publish(s, sub, name, &[1]);
+        fixture.ok(s, unlink(sub, name));
+        file.ino
+    });
+    fixture.ok(s, rmdir(home, "sub"));
+    fixture.ok(s, rmdir(ROOT, "home"));
+
+    let elsewhere = fixture.mkdir(s, ROOT, "elsewhere");
+    let symlink = Op::Symlink(v1::Symlink {
+        parent: ROOT.0,
+        name: "home".into(),
+        target: "elsewhere".into(),
+        uid: 1002,
+        ..Default::default()
+    });
+    fixture.ok(s, symlink);
+    let code = fixture.code(s, restore(files[0], elsewhere, "f"));
+    assert_eq!(code, ErrorCode::PermissionDenied);
+    fixture.ok(s, unlink(ROOT, "home"));
+
+    let taken = fixture.mkdir(s, ROOT, "home");
+    chown(&mut fixture, taken, 1002);
+    let sub = fixture.mkdir(s, taken, "sub");
+    let code = fixture.code(s, restore(files[0], sub, "f"));
+    assert_eq!(code, ErrorCode::PermissionDenied);
+    fixture.ok(s, restore(files[1], elsewhere, "saved"));
+
+    chown(&mut fixture, taken, 1001);
+    fixture.ok(s, restore(files[0], sub, "f"));
+}

@@ -422,7 +422,7 @@ async fn collect_commands(leader: &Leader, node: NodeId) -> Result<NodeCommands,
     leader.jobs.table().set_disks(node, disks);
     let mut verify = leader.jobs.table().verifications(node);
     verify.extend(leader.replicas.verifications(node));
-    let jobs = leader.jobs.issue(node);
+    let jobs = leader.jobs.issue(node, &leader.redundancy.latest_classes());
     let streams = leader.jobs.table().streams_per_source(disks.rotating);
     Ok(NodeCommands {
         jobs,

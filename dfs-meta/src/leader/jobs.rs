@@ -41,7 +41,7 @@ use self::{
     spec::{JobKind, JobSpec},
     table::{Job, JobTable},
 };
-use super::term::LeaderTerm;
+use super::{redundancy::ClassReport, term::LeaderTerm};
 use crate::blocking::{PlannerMutex, allow_blocking};
 
 /// Shares the [`JobTable`] between the planners and the heartbeats.
@@ -85,7 +85,7 @@ impl JobDispatcher {
     }
 
     /// Takes the jobs that are queued for `node` and still needed.
-    pub(super) fn issue(&self, node: NodeId) -> Vec<Job> {
+    pub(super) fn issue(&self, node: NodeId, classes: &ClassReport) -> Vec<Job> {
         let mut table = self.table();
         if !table.has_queued(node) {
             return Vec::new();
@@ -94,7 +94,7 @@ impl JobDispatcher {
         let now_s = self.term.now_s();
         allow_blocking(|| {
             table.issue(node, Instant::now(), |chunk, spec| {
-                is_needed(&metadata, chunk, spec, now_s)
+                is_needed(&metadata, classes, chunk, spec, now_s)
             })
         })
     }
@@ -111,7 +111,13 @@ impl JobDispatcher {
 
 /// Returns whether a queued job is still worth running. For example, the replica that a copy would
 /// create may have been reported in the meantime, or the rebalance may have been stopped.
-fn is_needed(metadata: &MetaState, chunk: ChunkId, spec: &JobSpec, now_s: u32) -> bool {
+fn is_needed(
+    metadata: &MetaState,
+    classes: &ClassReport,
+    chunk: ChunkId,
+    spec: &JobSpec,
+    now_s: u32,
+) -> bool {
     let Some(copy) = spec.as_copy() else {
         return true;
     };
@@ -129,7 +135,7 @@ fn is_needed(metadata: &MetaState, chunk: ChunkId, spec: &JobSpec, now_s: u32) -
             && (metadata.cluster().header().rebalance.running || is_outside_class())
             && record.is_long_lived();
         let is_making_room = spec.kind() == JobKind::Move
-            && record.is_replicated_trash()
+            && classes.is_replicated_trash(chunk, &record)
             && metadata.chunks().uses_classes();
         let is_missing = metadata
             .chunks()

@@ -44,7 +44,7 @@ use super::{
         ChunkAllocator,
         policy::{self as placement, Candidate},
     },
-    redundancy::{RedundancyMonitor, RedundancyReport, replication_factors},
+    redundancy::{ClassReport, RedundancyMonitor, RedundancyReport, replication_factors},
     repair::RepairScheduler,
     stripes::{StripeManager, domains::DomainLimits},
     tasks::Trigger,
@@ -119,6 +119,8 @@ struct ClusterView {
     candidates: Vec<Candidate>,
     /// May be older than `metadata`.
     report: Arc<RedundancyReport>,
+    /// May also be older than `metadata`.
+    classes: Arc<ClassReport>,
     /// The nodes with a read-only volume.
     read_only: BTreeSet<NodeId>,
 }
@@ -204,11 +206,10 @@ impl ClusterView {
             )
     }
 
-    /// Returns whether only the trash needs the chunk, and one of its replicas can be moved now.
+    /// Returns whether one of the replicas of a chunk in the trash can be moved now.
     fn is_movable_trash(&self, record: &ChunkRecord) -> bool {
         let redundancy = self.metadata.chunks().redundancy_of(record);
-        record.is_replicated_trash()
-            && redundancy.counted == redundancy.wanted
+        redundancy.counted == redundancy.wanted
             && redundancy.live == redundancy.counted
             && !self.is_blocked(record)
             && replica_states_known(&record.replicas, &self.candidates)
@@ -470,6 +471,7 @@ impl Rebalancer {
         ClusterView {
             candidates: self.placement.candidates(&metadata),
             report: self.redundancy.latest(),
+            classes: self.redundancy.latest_classes(),
             read_only: self.volumes.read_only_nodes(),
             metadata,
         }
@@ -592,7 +594,7 @@ impl Rebalancer {
         view: &ClusterView,
         usage: &ClusterUsage,
     ) -> u64 {
-        let report = self.redundancy.latest_classes();
+        let report = &view.classes;
         let classes: BTreeSet<_> = view
             .candidates
             .iter()
@@ -690,7 +692,7 @@ impl Rebalancer {
         view: &ClusterView,
         usage: &mut ClusterUsage,
     ) {
-        let report = self.redundancy.latest_classes();
+        let report = &view.classes;
         let planner = &mut state.planner;
         for class in self.forecast(view, usage).filling_classes() {
             let cursor = state.trash_cursors.entry(class).or_default();
@@ -767,7 +769,8 @@ impl Rebalancer {
     ) -> Option<(ReplicaMove, usize)> {
         let chunks = view.metadata.chunks();
         let record = chunks.get(chunk)?;
-        if earlier.is_empty() && view.is_movable_trash(&record) {
+        if earlier.is_empty() && view.classes.is_replicated_trash(chunk, &record) {
+            let record = Some(record).filter(|record| view.is_movable_trash(record))?;
             // Each move gets a trim of its own. The trimmer knows the source of only one move, and
             // would delete the other new replicas because they are outside the class of the policy.
             return Some((self.trash_move(view, usage, &record)?, 0));

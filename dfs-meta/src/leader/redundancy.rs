@@ -19,6 +19,7 @@
 mod candidates;
 mod classes;
 mod impact;
+mod removed_trees;
 mod report;
 mod risk;
 mod scan;

@@ -243,6 +243,48 @@ fn trash_leaves_a_full_class_and_returns_when_restored() -> Result<()> {
     cluster.finish([mount])
 }
 
+#[test]
+fn removed_tree_leaves_a_full_class_and_returns_when_restored() -> Result<()> {
+    let builder = mixed()
+        .storage_flag("--capacity", "64MiB")
+        .storage_flag("--reserve", "0")
+        .faults()
+        .expect_log("space");
+    let (mut cluster, mount) = start(builder)?;
+    cluster.dfsctl_ok(&["trash", "retention", "1d"])?;
+    cluster.dfsctl_ok(&["class", "set", "ssd"])?;
+    fs::create_dir_all(mount.join("tree/inner"))?;
+    let content = files::noise(1, 9 * CHUNK);
+    files::write(&mount.join("tree/inner/first"), &content)?;
+    for (seed, name) in [(2, "tree/linked"), (3, "tree/cloned")] {
+        files::write(&mount.join(name), &files::noise(seed, CHUNK))?;
+    }
+    fs::hard_link(mount.join("tree/linked"), mount.join("link"))?;
+    fs::copy(mount.join("tree/cloned"), mount.join("clone"))?;
+    cluster.dfsctl_ok(&["rm", "-r", "/tree"])?;
+    // The class cannot hold both the tree and this file.
+    files::write(&mount.join("second"), &files::noise(4, 6 * CHUNK))?;
+    wait_placed(&cluster)?;
+
+    // A new leader knows nothing of the tree, and must not wait for room to move it back.
+    let leader = cluster.leader()?;
+    cluster.kill(&leader)?;
+    cluster.start(&leader)?;
+    wait_placed(&cluster)?;
+    for path in ["/second", "/link", "/clone"] {
+        ensure!(classes_of(&cluster, path)? == ["ssd"], "{path}");
+    }
+    cluster.wait_healthy()?;
+
+    fs::remove_file(mount.join("second"))?;
+    cluster.dfsctl_ok(&["trash", "restore", "/tree"])?;
+    wait_placed(&cluster)?;
+    ensure!(classes_of(&cluster, "/tree/inner/first")? == ["ssd"]);
+    ensure!(fs::read(mount.join("tree/inner/first"))? == content);
+    cluster.wait_healthy()?;
+    cluster.finish([mount])
+}
+
 /// Runs the commands of the guide, and compares their output except for the numbers.
 #[test]
 fn commands_of_the_guide_work() -> Result<()> {

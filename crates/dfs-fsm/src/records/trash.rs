@@ -133,14 +133,15 @@ pub(crate) fn queue(
     entries.map(|((_, at_ns, id), ())| (at_ns, id))
 }
 
-/// The entries of each subvolume, oldest first.
+/// The entries of each subvolume that follow `after`, oldest first.
 pub(crate) fn queues(
     tables: &Tables,
+    after: Option<(i64, InodeId)>,
 ) -> Vec<(SubvolumeId, impl Iterator<Item = (i64, InodeId)> + use<>)> {
     let mut queues = Vec::new();
     let mut next = tables.all(TRASH_BY_AGE).next();
     while let Some(((subvolume, ..), ())) = next {
-        queues.push((subvolume, queue(tables, subvolume, None)));
+        queues.push((subvolume, queue(tables, subvolume, after)));
         let last = (subvolume, i64::MAX, InodeId(u64::MAX));
         next = tables
             .scan(TRASH_BY_AGE, &(), Bound::Excluded(&last))
@@ -149,9 +150,12 @@ pub(crate) fn queues(
     queues
 }
 
-/// All entries, oldest first.
-pub(crate) fn by_age(tables: &Tables) -> impl Iterator<Item = (i64, InodeId)> + use<> {
-    let mut queues = queues(tables);
+/// All entries that follow `after`, oldest first.
+pub(crate) fn by_age(
+    tables: &Tables,
+    after: Option<(i64, InodeId)>,
+) -> impl Iterator<Item = (i64, InodeId)> + use<> {
+    let mut queues = queues(tables, after);
     let mut heads: BinaryHeap<_> = queues
         .iter_mut()
         .enumerate()

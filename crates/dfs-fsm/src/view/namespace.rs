@@ -342,7 +342,7 @@ impl<'a> NamespaceView<'a> {
     /// they were added, oldest first.
     #[must_use]
     pub fn trash_queues(self) -> Vec<(i64, impl Iterator<Item = (i64, InodeId)> + use<>)> {
-        trash::queues(self.core.tables())
+        trash::queues(self.core.tables(), None)
             .into_iter()
             .map(|(subvolume, queue)| (self.trash_retention_of(subvolume), queue))
             .collect()
@@ -351,7 +351,7 @@ impl<'a> NamespaceView<'a> {
     /// The subvolumes whose trash entries may be evicted early, each with the time of its oldest
     /// entry. They include [`SubvolumeId::NONE`] and removed subvolumes.
     pub fn evictable_trash(self) -> impl Iterator<Item = (SubvolumeId, i64)> {
-        trash::queues(self.core.tables())
+        trash::queues(self.core.tables(), None)
             .into_iter()
             .filter(move |(id, _)| !self.subvolumes().policy_of(*id).protects_trash())
             .filter_map(|(id, mut queue)| Some((id, queue.next()?.0)))
@@ -374,7 +374,31 @@ impl<'a> NamespaceView<'a> {
 
     /// All trash entries, each with the time when it was added, oldest first.
     pub fn trash_by_age(self) -> impl Iterator<Item = (i64, InodeId)> + use<> {
-        trash::by_age(self.core.tables())
+        self.trash_by_age_after(None)
+    }
+
+    /// Like [`Self::trash_by_age`], for the entries that follow `after`.
+    pub fn trash_by_age_after(
+        self,
+        after: Option<(i64, InodeId)>,
+    ) -> impl Iterator<Item = (i64, InodeId)> + use<> {
+        trash::by_age(self.core.tables(), after)
+    }
+
+    /// The number of directories that are trash entries or garbage, in O(1).
+    #[must_use]
+    pub fn removed_tree_count(self) -> u64 {
+        self.core.trash().tree_count()
+    }
+
+    /// Whether an inode has names, and all of them are in removed trees.
+    #[must_use]
+    pub fn has_only_removed_names(self, ino: InodeId) -> bool {
+        self.name_of(ino).is_some_and(|(first, _)| {
+            let further = dentry::further_names(self.core, ino).map(|name| name.parent);
+            let mut dirs = std::iter::once(first).chain(further);
+            dirs.all(|dir| path::is_in_removed_tree(self.core, dir))
+        })
     }
 
     /// The trash entries after `after`, sorted by path.

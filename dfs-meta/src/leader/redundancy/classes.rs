@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-use dfs_fsm::{ChunkGroup, ChunkRole, ChunkTotals, MetaState, ReplicaClass};
+use dfs_fsm::{ChunkGroup, ChunkRecord, ChunkRole, ChunkTotals, MetaState, ReplicaClass};
 use dfs_types::{
     ChunkId, NodeId, SubvolumeId,
     class::{ClassPolicy, StorageClass},
@@ -20,7 +20,8 @@ use tokio::time::Instant;
 
 use super::{
     candidates::CandidateList,
-    scan::{ChunkVisit, IncrementalScan, ScanLimits, ScanPlan},
+    removed_trees::RemovedTreeReferences,
+    scan::{ChunkVisit, IncrementalScan, ScanLimits, ScanPlan, TallyChange},
 };
 use crate::leader::aging_interval;
 
@@ -45,7 +46,13 @@ struct ClassTally {
 }
 
 impl ClassTally {
-    fn count(&mut self, visit: &ChunkVisit<'_>, as_of_s: u32, limits: ScanLimits) {
+    fn count(
+        &mut self,
+        visit: &ChunkVisit<'_>,
+        trees: &RemovedTreeReferences,
+        as_of_s: u32,
+        limits: ScanLimits,
+    ) {
         let ChunkVisit {
             state,
             chunk,
@@ -53,13 +60,13 @@ impl ClassTally {
             ..
         } = *visit;
         let totals = ChunkTotals::one(chunk.length);
-        if let Some(class) = missed_class(visit, as_of_s) {
+        if let Some(class) = missed_class(visit, trees, as_of_s) {
             change.apply(self.totals.incoming.entry(class).or_default(), totals);
             self.to_move
                 .get_or_insert_with(|| CandidateList::new(limits.candidates))
                 .count(visit);
         }
-        for class in classes_of_trash(visit) {
+        for class in classes_of_trash(visit, trees) {
             self.trash
                 .entry(class)
                 .or_insert_with(|| CandidateList::new(limits.candidates))
@@ -90,7 +97,14 @@ impl ClassTally {
 }
 
 /// Returns the class that a chunk should move to. Chunks that are about to be deleted stay where they are.
-fn missed_class(visit: &ChunkVisit<'_>, as_of_s: u32) -> Option<StorageClass> {
+fn missed_class(
+    visit: &ChunkVisit<'_>,
+    trees: &RemovedTreeReferences,
+    as_of_s: u32,
+) -> Option<StorageClass> {
+    if trees.is_replicated_trash(visit.id, visit.chunk) {
+        return None;
+    }
     let chunks = visit.state.chunks();
     let chunk = Some(visit.chunk).filter(|c| c.is_long_lived() && !c.keeps_replicas())?;
     let class = chunks.wanted_class(chunk, as_of_s)?;
@@ -98,8 +112,11 @@ fn missed_class(visit: &ChunkVisit<'_>, as_of_s: u32) -> Option<StorageClass> {
 }
 
 /// Returns the classes that have a replica of a chunk, if it is replicated and only the trash needs it.
-fn classes_of_trash(visit: &ChunkVisit<'_>) -> BTreeSet<StorageClass> {
-    if !visit.chunk.is_replicated_trash() {
+fn classes_of_trash(
+    visit: &ChunkVisit<'_>,
+    trees: &RemovedTreeReferences,
+) -> BTreeSet<StorageClass> {
+    if !trees.is_replicated_trash(visit.id, visit.chunk) {
         return BTreeSet::new();
     }
     let holders = visit.chunk.replicas.iter();
@@ -146,6 +163,8 @@ pub(crate) struct ClassReport {
     /// The cluster time, in seconds, from which chunks that have become cold justify a new scan.
     expires_s: Option<u32>,
     totals: Arc<ClassTotals>,
+    /// Every chunk in `tally` has been judged by these.
+    trees: RemovedTreeReferences,
     tally: ClassTally,
     scan: Option<IncrementalScan>,
 }
@@ -157,31 +176,49 @@ impl ClassReport {
         if !state.chunks().uses_classes() {
             return Self::default();
         }
+        let mut trees = self.trees.clone();
+        let changed = trees.step(state, limits.step_reads, now_s);
+        // A new leader would otherwise move the removed trees back to the class that they have left.
+        if !trees.is_known() {
+            return Self {
+                trees,
+                ..Self::default()
+            };
+        }
         let rules = ClassRules::of(state);
         let plan = Self::plan(state);
         let is_small = plan.size() <= limits.whole_chunks;
         let continues = rules == self.rules && !self.has_expired(now_s);
         let as_of_s = if continues { self.as_of_s } else { now_s };
         let previous = self.scan.as_ref().filter(|_| continues);
-        let count =
-            |tally: &mut ClassTally, visit: &ChunkVisit<'_>| tally.count(visit, as_of_s, limits);
+        let count = |tally: &mut ClassTally, visit: &ChunkVisit<'_>| {
+            tally.count(visit, &self.trees, as_of_s, limits)
+        };
         let previous = previous.map(|scan| (scan, &self.tally));
         let (mut scan, mut tally) = IncrementalScan::resume(previous, plan, limits, count);
+        for id in changed {
+            scan.recount(id, |visit| match visit.change {
+                TallyChange::Remove => tally.count(visit, &self.trees, as_of_s, limits),
+                TallyChange::Add => tally.count(visit, &trees, as_of_s, limits),
+            });
+        }
         if let Some(list) = &mut tally.to_move {
-            let is_listed = |visit: &ChunkVisit<'_>| missed_class(visit, as_of_s).is_some();
+            let is_listed = |visit: &ChunkVisit<'_>| missed_class(visit, &trees, as_of_s).is_some();
             list.refill(&mut scan, Instant::now(), &|_| true, is_listed);
         }
         for (class, list) in &mut tally.trash {
-            let is_listed = |visit: &ChunkVisit<'_>| classes_of_trash(visit).contains(class);
+            let is_listed =
+                |visit: &ChunkVisit<'_>| classes_of_trash(visit, &trees).contains(class);
             list.refill(&mut scan, Instant::now(), &|_| true, is_listed);
         }
-        scan.step(|visit| count(&mut tally, visit));
+        scan.step(|visit| tally.count(visit, &trees, as_of_s, limits));
         if !scan.is_complete() {
             return Self {
                 rules,
                 as_of_s,
                 expires_s: None,
                 totals: Arc::clone(&self.totals),
+                trees,
                 tally,
                 scan: Some(scan),
             };
@@ -197,6 +234,7 @@ impl ClassReport {
             as_of_s,
             expires_s: tally.next_cold_s.map(|at_s| at_s.max(earliest_s)),
             totals: Arc::new(tally.totals.clone()),
+            trees,
             tally,
             scan: Some(scan),
         }
@@ -230,12 +268,20 @@ impl ClassReport {
     /// Whether the next step may list more chunks even if no record changes.
     pub(super) fn is_unfinished(&self) -> bool {
         let mut lists = self.tally.to_move.iter().chain(self.tally.trash.values());
-        self.is_counting() || lists.any(CandidateList::needs_refill)
+        self.is_counting() || self.trees.is_updating() || lists.any(CandidateList::needs_refill)
     }
 
     /// Whether the numbers may be far off in `state` at the cluster time `now_s`.
     pub(crate) fn is_outdated(&self, state: &MetaState, now_s: u32) -> bool {
-        self.is_counting() || self.has_expired(now_s) || self.rules != ClassRules::of(state)
+        self.is_counting()
+            || self.has_expired(now_s)
+            || self.rules != ClassRules::of(state)
+            || self.trees.may_include_restored(state)
+    }
+
+    /// Whether a chunk is replicated, and only the trash needs it. That includes the removed trees.
+    pub(crate) fn is_replicated_trash(&self, id: ChunkId, chunk: &ChunkRecord) -> bool {
+        self.trees.is_replicated_trash(id, chunk)
     }
 
     /// Some of the chunks that have a replica outside their class, sorted, after `after`.

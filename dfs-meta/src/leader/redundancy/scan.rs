@@ -374,6 +374,22 @@ impl IncrementalScan {
         stop.unwrap_or(ScanPosition::Start)
     }
 
+    /// Removes a chunk from the tally and adds it again, so that `count` can judge it by a new rule. Skips
+    /// it if the tally does not have it yet, or if it is in a stripe.
+    pub(super) fn recount(&self, id: ChunkId, mut count: impl FnMut(&ChunkVisit<'_>)) {
+        let chunk = self.plan.state.chunks().get(id);
+        let Some(chunk) = chunk.filter(|chunk| chunk.stripe.is_none()) else {
+            return;
+        };
+        let unit = [(id, chunk)];
+        let position = self.plan.position(&self.order, &unit);
+        if let Some(position) = position.filter(|position| *position <= self.cursor) {
+            for change in [TallyChange::Remove, TallyChange::Add] {
+                self.plan.visit(change, position, &unit, &mut count);
+            }
+        }
+    }
+
     /// Returns the last position that was visited, or `None` if none is left up to `last`.
     fn walk(
         &mut self,

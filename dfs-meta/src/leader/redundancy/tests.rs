@@ -13,7 +13,7 @@ use dfs_proto::{
 use dfs_types::{
     ChunkId, InodeId, NodeId, SubvolumeId,
     class::{ClassPolicy, StorageClass},
-    commit::NewLink,
+    commit::{Edit, FileCommit, NewLink},
     node::NodeLiveness,
     subvolume::SubvolumePolicy,
 };
@@ -184,23 +184,13 @@ impl Cluster {
             description: String::new(),
             credential: Some((&unrestricted()).into()),
         }));
-        let mkdir = Op::Mkdir(v1::Mkdir {
-            parent: InodeId::ROOT.0,
-            name: "data".into(),
-            mode: 0o755,
-            umask: 0,
-            uid: 0,
-            gid: 0,
-        });
-        let Ok(CommandReply::Mutated { attr, .. }) = cluster.mutate(mkdir) else {
-            panic!("mkdir fails");
-        };
-        let create = v1::LogSubvolume::new(SubvolumeId::NONE, Change::Create(attr.ino.0));
+        let root = cluster.mkdir(InodeId::ROOT, "data");
+        let create = v1::LogSubvolume::new(SubvolumeId::NONE, Change::Create(root.0));
         let CommandReply::Subvolume { id } = cluster.must(Command::Subvolume(create)) else {
             panic!("unexpected reply");
         };
         cluster.subvolume = id;
-        cluster.subvolume_root = attr.ino;
+        cluster.subvolume_root = root;
         cluster
     }
 
@@ -235,19 +225,48 @@ impl Cluster {
 
     /// Creates file `n` with chunk `n`, unless the commit is rejected.
     fn write(&mut self, n: u8, nodes: &[u32]) {
+        self.create(self.parent_of(n), n, |file| {
+            append_chunks(file, &[chunk(n)], nodes)
+        });
+    }
+
+    /// Creates file `n` in `parent` with the edits that `fill` adds, unless the commit is rejected.
+    fn create(
+        &mut self,
+        parent: InodeId,
+        n: u8,
+        fill: impl FnOnce(FileCommit) -> FileCommit,
+    ) -> InodeId {
         let lease = self.mutate(Op::LeaseInodes(v1::LeaseInodes { count: 1 }));
         let Ok(CommandReply::InodesLeased { first }) = lease else {
             panic!("{lease:?}");
         };
-        let name = n.to_string();
-        let file = new_file(
-            first,
-            self.parent_of(n),
-            name.as_bytes(),
-            NewLink::Exclusive,
-        );
-        let files = vec![append_chunks(file, &[chunk(n)], nodes)];
-        self.mutate(commit_all(&files)).expect("is valid");
+        let file = new_file(first, parent, n.to_string().as_bytes(), NewLink::Exclusive);
+        self.mutate(commit_all(&[fill(file)])).expect("is valid");
+        first
+    }
+
+    fn mkdir(&mut self, parent: InodeId, name: &'static str) -> InodeId {
+        let mkdir = Op::Mkdir(v1::Mkdir {
+            parent: parent.0,
+            name: name.into(),
+            mode: 0o755,
+            umask: 0,
+            uid: 0,
+            gid: 0,
+        });
+        let Ok(CommandReply::Mutated { attr, .. }) = self.mutate(mkdir) else {
+            panic!("mkdir fails");
+        };
+        attr.ino
+    }
+
+    fn remove_tree(&mut self, name: &'static str) {
+        let op = Op::RemoveTree(v1::RemoveTree {
+            parent: InodeId::ROOT.0,
+            name: name.into(),
+        });
+        self.mutate(op).expect("exists");
     }
 
     fn unlink(&mut self, n: u8) -> ApplyResult {
@@ -661,6 +680,90 @@ fn files_depend_on_a_class_that_has_all_their_live_replicas() {
     let report = report.advance(&cluster.state, LIMITS, cluster.now_s());
     assert_eq!([SSD, HDD].map(|c| dependent_chunks(&report, c)), [2, 1]);
     assert!(report.to_move(None).eq([chunk(3)]));
+}
+
+/// Checks which chunks are trash on `hdd`, and that all others up to chunk 5 are to leave that class.
+#[track_caller]
+fn assert_trash(cluster: &Cluster, reports: &mut FollowingReports, expected: &[u8]) {
+    reports.verify(&cluster.state);
+    let report = scan_classes(&cluster.state, CLASS_TIME_S);
+    let trash = Vec::from_iter(report.trash_on(HDD, None).map(|id| id.0[0]));
+    assert_eq!(trash, expected);
+    let live = (1..=5).filter(|n| !expected.contains(n));
+    assert!(report.to_move(None).eq(live.map(chunk)));
+}
+
+#[test]
+fn chunks_that_only_removed_trees_need_are_trash() {
+    let mut cluster = Cluster::new();
+    cluster.must(Command::SetTrashRetentionNs(1 << 50));
+    cluster.set_cold_after(1000 * HOUR_S);
+    let tree = cluster.mkdir(InodeId::ROOT, "tree");
+    let inner = cluster.mkdir(tree, "inner");
+    let other = cluster.mkdir(InodeId::ROOT, "other");
+    let nodes = [1, 2, 4];
+    let large = cluster.create(inner, 1, |file| {
+        append_chunks(file, &[1, 2, 3].map(chunk), &nodes)
+    });
+    let [linked, cloned] =
+        [4, 5].map(|n| cluster.create(tree, n, |file| append_chunks(file, &[chunk(n)], &nodes)));
+    for (ino, parent) in [(large, tree), (linked, other)] {
+        let link = Op::Link(v1::Link {
+            ino: ino.0,
+            parent: parent.0,
+            name: "link".into(),
+        });
+        cluster.mutate(link).expect("is free");
+    }
+    cluster.create(InodeId::ROOT, 6, |mut file| {
+        file.edits.push(Edit::Copy {
+            source: cloned,
+            source_offset: 0,
+            offset: 0,
+            length: CHUNK_LENGTH.into(),
+        });
+        file
+    });
+    let mut reports = FollowingReports::default();
+    assert_trash(&cluster, &mut reports, &[]);
+
+    cluster.remove_tree("tree");
+    assert_trash(&cluster, &mut reports, &[1, 2, 3]);
+    cluster.unlink(6).expect("exists");
+    assert_trash(&cluster, &mut reports, &[1, 2, 3, 5]);
+    cluster.remove_tree("other");
+    assert_trash(&cluster, &mut reports, &[1, 2, 3, 4, 5]);
+
+    // A new leader never lists a chunk to be moved back.
+    let mut report = ClassReport::default().advance(&cluster.state, TINY, CLASS_TIME_S);
+    while report.is_unfinished() {
+        assert_eq!(report.to_move(None).count(), 0);
+        report = report.advance(&cluster.state, TINY, CLASS_TIME_S);
+    }
+
+    // The number of removed trees is the same after these two changes.
+    let restore = Op::Restore(v1::Restore {
+        id: other.0,
+        parent: InodeId::ROOT.0,
+        name: "other".into(),
+    });
+    cluster.mutate(restore).expect("is in the trash");
+    let third = cluster.mkdir(InodeId::ROOT, "third");
+    cluster.mkdir(third, "inner");
+    cluster.remove_tree("third");
+    assert!(reports.classes.is_outdated(&cluster.state, CLASS_TIME_S));
+    assert_trash(&cluster, &mut reports, &[1, 2, 3, 5]);
+
+    // Only the next periodic walk finds a name that an open file has gained.
+    let link = Op::Link(v1::Link {
+        ino: cloned.0,
+        parent: InodeId::ROOT.0,
+        name: "link".into(),
+    });
+    cluster.mutate(link).expect("is free");
+    let later_s = CLASS_TIME_S + HOUR_S;
+    let report = reports.classes.advance(&cluster.state, LIMITS, later_s);
+    assert!(report.to_move(None).eq([chunk(4), chunk(5)]));
 }
 
 #[test]

@@ -105,9 +105,19 @@ impl ExpiryOracle {
 }
 
 /// Describes a chunk that is not on the class on which it ends up, although that class has enough nodes.
+/// The chunks of removed trees belong on no class.
 pub(crate) fn find_misclassed_chunk(state: &MetaState) -> Option<String> {
     let chunks = state.chunks();
+    let namespace = state.namespace();
+    let files = namespace.files(None);
+    let removed = files.filter(|ino| namespace.has_only_removed_names(*ino));
+    let extents = removed.flat_map(|ino| namespace.extents(ino, 0));
+    let removed_references: Vec<_> = extents.map(|extent| extent.chunk).collect();
     chunks.records_after(None).find_map(|(id, chunk)| {
+        let removed = removed_references.iter().filter(|other| **other == id);
+        let is_removed = chunk.stripe.is_none()
+            && chunk.refs_from(LinkState::Snapshot) == 0
+            && chunk.refs_from(LinkState::Linked) as usize == removed.count();
         let class = chunks.wanted_class(&chunk, u32::MAX)?;
         let needed = match chunk.stripe {
             Some(membership) => membership.scheme.width(),
@@ -116,6 +126,7 @@ pub(crate) fn find_misclassed_chunk(state: &MetaState) -> Option<String> {
         let nodes = state.cluster().nodes().iter();
         let in_class = nodes.filter(|node| node.is_member() && node.class == Some(class));
         let is_misclassed = chunk.is_long_lived()
+            && !is_removed
             && !chunk.keeps_replicas()
             && in_class.count() >= needed as usize
             && !chunks.replicas_outside(&chunk, class).is_empty();

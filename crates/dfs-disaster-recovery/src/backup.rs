@@ -11,12 +11,13 @@
 use std::num::{NonZeroU64, NonZeroUsize};
 
 use bytes::Bytes;
+use dfs_admin_client::AdminClient;
 use dfs_client::{
     Client,
     snapshot_stream::{self, PAGE_RECORDS_MAX, RateLimiter},
 };
 use dfs_proto::v1;
-use dfs_types::{InodeId, units::format_utc};
+use dfs_types::{ErrorCode, InodeId, units::format_utc};
 use futures::TryStreamExt as _;
 use tokio::sync::mpsc;
 
@@ -235,13 +236,17 @@ async fn prune_expired(
     repository: &Repository,
 ) -> Result<(), TransferError> {
     let id = source_id(source);
-    let inherited = inherited_backups(
-        &repository.backups().await?,
+    let backups = repository.backups().await?;
+    let inherited = earlier_backups(
+        &backups,
         &id,
         &source.subvolume().path,
         &source.snapshots().await?,
     );
-    if !inherited.is_empty() {
+    if let Some(restored) = inherited.first()
+        && is_abandoned(source.client(), &restored.source).await?
+    {
+        let inherited: Vec<u64> = inherited.iter().map(|backup| backup.token).collect();
         tracing::info!(
             url = repository.url(),
             count = inherited.len(),
@@ -266,22 +271,41 @@ async fn prune_expired(
     Ok(())
 }
 
-/// Returns the tokens of the backups that the directory `id`, with its `path` and `snapshots`, takes over
-/// from the directory that it was restored from. `backups` are in the order of their completion.
+/// Returns whether it is certain that nothing answers for the backups of the directory `id` any more: it is
+/// or was in this cluster, and has no record of a backup.
 ///
-/// The path alone proves nothing: another cluster may have a directory of the same name, and a new, empty
-/// one would push out the last copies of the lost data. The evidence is the snapshot that a complete
-/// restore leaves. Backups after the restored one have data that this directory never had, so they stay.
+/// A restore may be a rehearsal, while the original lives on and relies on its own retention. The repository
+/// cannot tell a lost original from one whose schedule has stalled, so another cluster always counts as alive.
+async fn is_abandoned(client: &Client, id: &[u8]) -> Result<bool, TransferError> {
+    let root = id.strip_prefix(&client.cluster_id().0[..]);
+    let Some(root) = root.and_then(|root| root.try_into().ok()) else {
+        return Ok(false);
+    };
+    let root = InodeId(u64::from_be_bytes(root));
+    let subvolume = match AdminClient::new(client).subvolume_of(root).await {
+        Err(error) if error.code() == ErrorCode::NotFound => None,
+        found => found?,
+    };
+    // Any record counts, because several URLs can name one repository.
+    let status = subvolume
+        .filter(|info| info.root == root.0)
+        .and_then(|info| info.mirror);
+    Ok(status.is_none_or(|status| status.backups.is_empty()))
+}
+
+/// Returns the backup that the directory `id`, with its `path` and `snapshots`, was restored from, followed by
+/// the earlier ones of the same original. `backups` are in the order of their completion. The result is empty
+/// until the directory has a backup of its own.
 ///
-/// A restore may also be a rehearsal, while the original lives on and relies on its own retention. The
-/// original therefore counts as lost only once this directory has been backed up after the original has
-/// been silent for twice the longest time between its backups.
-fn inherited_backups(
-    backups: &[v1::StoredBackup],
+/// The path alone proves nothing: a new, empty directory of the same name would push out the last copies of
+/// the lost data. The evidence is the snapshot that a complete restore leaves. Backups after the restored one
+/// have data that this directory never had, so they stay.
+fn earlier_backups<'a>(
+    backups: &'a [v1::StoredBackup],
     id: &[u8],
     path: &[u8],
     snapshots: &[v1::SnapshotInfo],
-) -> Vec<u64> {
+) -> Vec<&'a v1::StoredBackup> {
     let is_restored = |backup: &&v1::StoredBackup| {
         // The two sides of a mirror share tokens too, but under other names.
         snapshots.iter().any(|snapshot| {
@@ -293,25 +317,13 @@ fn inherited_backups(
     let restored = foreign
         .filter(|backup| backup.path == path)
         .rfind(is_restored);
-    let newest = backups.iter().rfind(|backup| backup.source == id);
-    let Some((restored, newest)) = restored.zip(newest) else {
+    let has_own = backups.iter().any(|backup| backup.source == id);
+    let Some(restored) = restored.filter(|_| has_own) else {
         return Vec::new();
     };
-    let history: Vec<_> = (backups.iter())
+    (backups.iter().rev())
         .filter(|backup| backup.source == restored.source)
-        .collect();
-    let gaps_ns = history
-        .windows(2)
-        .map(|pair| pair[1].taken_ns.saturating_sub(pair[0].taken_ns));
-    let patience_ns = gaps_ns.max().unwrap_or(DAY_NS).saturating_mul(2);
-    let is_recent =
-        |backup: &&v1::StoredBackup| newest.taken_ns.saturating_sub(backup.taken_ns) <= patience_ns;
-    if history.iter().any(is_recent) {
-        return Vec::new();
-    }
-    let tokens = history.iter().rev().map(|backup| backup.token);
-    tokens
-        .skip_while(|token| *token != restored.token)
+        .skip_while(|backup| backup.token != restored.token)
         .collect()
 }
 
@@ -548,24 +560,13 @@ mod tests {
         ];
         let mut snapshots = restored_from(&backups[2]);
         assert_eq!(
-            inherited_backups(&backups, b"new", b"/data", &snapshots),
-            [3, 2]
+            earlier_backups(&backups, b"new", b"/data", &snapshots),
+            [&backups[2], &backups[1]]
         );
-        assert!(inherited_backups(&backups, b"new", b"/copy", &snapshots).is_empty());
-        assert!(inherited_backups(&backups, b"new", b"/data", &[]).is_empty());
+        assert!(earlier_backups(&backups, b"new", b"/copy", &snapshots).is_empty());
+        assert!(earlier_backups(&backups, b"new", b"/data", &[]).is_empty());
         snapshots[0].name = snapshot_name("mirror", backups[2].taken_ns, backups[2].token);
-        assert!(inherited_backups(&backups, b"new", b"/data", &snapshots).is_empty());
-    }
-
-    #[test]
-    fn directory_inherits_nothing_from_an_original_that_may_be_alive() {
-        let mut backups = vec![backup_on(1, "original"), backup_on(2, "original")];
-        let snapshots = restored_from(&backups[1]);
-        for (day, source) in [(3, "new"), (4, "new"), (5, "original"), (9, "new")] {
-            backups.push(backup_on(day, source));
-            let inherited = inherited_backups(&backups, b"new", b"/data", &snapshots);
-            assert!(inherited.is_empty(), "day {day}");
-        }
+        assert!(earlier_backups(&backups, b"new", b"/data", &snapshots).is_empty());
     }
 
     #[test]

@@ -663,31 +663,61 @@ fn schedule_finds_damage_stores_it_again_and_reports_it() -> Result<()> {
     site.finish()
 }
 
+fn run_schedule_that_keeps_one(site: &Site, repository: &TestRepository) -> Result<()> {
+    let schedule = format!(
+        "backup schedule /data --to {} --keep 1 {COUNT_ONLY}",
+        repository.arguments()
+    );
+    dfsctl(site.cluster(), 0, &schedule)?;
+    let verified_ns = || {
+        let status = dfsctl_json(site.cluster(), "backup status")?;
+        let mut records = status.as_array().context("the records")?.iter();
+        let record = records.find(|record| record["path"] == "/data");
+        Ok::<_, anyhow::Error>(record.context("the schedule")?["verified_ns"].clone())
+    };
+    let before = verified_ns()?;
+    let mut worker = site.process("worker", "worker")?;
+    worker.start()?;
+    wait::until("the run has ended", || {
+        verified_ns().is_ok_and(|now| now != before)
+    })?;
+    worker.stop()
+}
+
 #[test]
-fn schedule_prunes_the_backups_from_before_a_restore() -> Result<()> {
+fn schedule_prunes_the_backups_from_before_a_restore_only_if_nothing_answers_for_them() -> Result<()>
+{
     let repository = TestRepository::new()?;
     let site = start_with_data(Cluster::builder())?;
-    for day in 0..3 {
+    for day in 0..2 {
         run(&site.data(), &format!("echo {day} > f"))?;
         repository.create(&site)?;
     }
     let earlier = repository.ids()?;
-    site.finish()?;
 
-    let site = Site::start(Cluster::builder())?;
-    dfsctl(site.cluster(), 0, &repository.restore_line("--to /data"))?;
-    let schedule = format!(
-        "backup schedule /data --to {} --every 1s --keep 2 {COUNT_ONLY}",
-        repository.arguments()
-    );
-    dfsctl(site.cluster(), 0, &schedule)?;
-    let mut worker = site.process("worker", "worker")?;
-    worker.start()?;
-    wait::until("the earlier backups were pruned", || {
-        (repository.ids()).is_ok_and(|ids| ids.iter().all(|id| !earlier.contains(id)))
-    })?;
-    worker.stop()?;
-    ensure_local_copy(&repository.restore_locally("")?, &site.data())?;
+    let rehearsal = Site::start(Cluster::builder())?;
+    let restore = repository.restore_line("--to /data");
+    dfsctl(rehearsal.cluster(), 0, &restore)?;
+    run_schedule_that_keeps_one(&rehearsal, &repository)?;
+    rehearsal.finish()?;
+    let ids = repository.ids()?;
+    ensure!(ids.len() == 3 && ids.starts_with(&earlier), "{ids:?}");
+
+    // The original keeps its record under the new name.
+    std::fs::rename(site.data(), site.data().with_extension("old"))?;
+    let restore = repository.restore_line(&format!("--id {} --to /data", earlier[1]));
+    dfsctl(site.cluster(), 0, &restore)?;
+    run_schedule_that_keeps_one(&site, &repository)?;
+    ensure!(repository.ids()?.starts_with(&earlier));
+
+    let url = format!("file://{}", repository.path("repository").display());
+    let remove = format!("backup remove /data.old --to {url}");
+    dfsctl(site.cluster(), 0, &remove)?;
+    run_schedule_that_keeps_one(&site, &repository)?;
+    let ids = repository.ids()?;
+    ensure!(ids.iter().all(|id| !earlier.contains(id)), "{ids:?}");
+    let newest = format!("--id {}", ids.last().context("a backup")?);
+    ensure_local_copy(&repository.restore_locally(&newest)?, &site.data())?;
     site.finish()
 }
 

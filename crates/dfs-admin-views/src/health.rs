@@ -700,7 +700,16 @@ fn check_moves(checks: &mut CheckList, status: &ClusterStatusResponse) {
 }
 
 fn check_policy_copies(checks: &mut CheckList, status: &ClusterStatusResponse) {
-    for directory in PolicyCopies::new(status).directories {
+    let copies = PolicyCopies::new(status);
+    if copies.redundancy_unknown {
+        checks.add(
+            CheckCode::FilesOffPolicy,
+            CLUSTER,
+            "moved and cloned files are being examined, and may have less redundancy than their policy".to_owned(),
+            "wait for the result with `dfsctl wait replicated`",
+        );
+    }
+    for directory in copies.directories {
         if directory.under_protected || directory.problem.is_some() {
             checks.add(
                 CheckCode::FilesOffPolicy,

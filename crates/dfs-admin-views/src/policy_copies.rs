@@ -10,6 +10,8 @@ use crate::{format::pluralize, json::NameField};
 pub struct PolicyCopies {
     /// Whether there may be more files, because the leader has not examined all candidates yet.
     pub examining: bool,
+    /// Whether some of those candidates may have less redundancy than their policy asks for.
+    pub redundancy_unknown: bool,
     /// Number of files that wait for a copy.
     pub files: u64,
     /// Up to 100 subvolumes with such files, those with a problem first.
@@ -42,6 +44,7 @@ impl PolicyCopies {
         let wire = status.policy_copies.clone().unwrap_or_default();
         Self {
             examining: wire.examining,
+            redundancy_unknown: wire.redundancy_unknown,
             files: wire.files,
             directories: wire.directories.iter().map(DirectoryCopies::new).collect(),
         }
@@ -51,7 +54,7 @@ impl PolicyCopies {
     #[must_use]
     pub fn may_lack_redundancy(&self) -> bool {
         let protected = self.directories.iter().filter(|dir| !dir.under_protected);
-        self.examining || protected.map(|dir| dir.files).sum::<u64>() < self.files
+        self.redundancy_unknown || protected.map(|dir| dir.files).sum::<u64>() < self.files
     }
 
     /// Describes what remains to be copied; `None` if nothing does.
@@ -86,8 +89,12 @@ impl DirectoryCopies {
                 Some("too few storage nodes have room"),
                 "start or add storage nodes, or free space, for example with `dfsctl trash empty`",
             ),
+            v1::CopyObstacle::SourceLost => (
+                Some("some of the data has no live replica"),
+                "bring the failed storage nodes back online, or restore or delete the files that `dfsctl fsck` lists",
+            ),
             v1::CopyObstacle::Stalled => (
-                Some("no copy has succeeded for ten minutes"),
+                Some("copies have been stuck for ten minutes"),
                 "copies wait for repairs; see `dfsctl repair status`, and `dfsctl explain` for the file",
             ),
         };

@@ -12,13 +12,19 @@
 //! deletion of its source chunks is postponed. A job ends only after its command was proposed, and
 //! the result of a job that has ended is ignored. A deleted chunk is therefore never committed.
 
+mod audit;
 mod planner;
 mod policy;
 mod survey;
 #[cfg(test)]
 mod tests;
 
-use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Instant};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Instant,
+};
 
 use dfs_fsm::{Command, MetaState, compaction_command};
 use dfs_os::failpoint::{self, Failpoint};
@@ -28,7 +34,7 @@ use parking_lot::Mutex;
 
 use self::{
     planner::{CompactionPlanner, CopyPurpose, FILES_MAX, NewChunk},
-    survey::{PolicySurvey, WaitingFiles},
+    survey::{CopyProblem, PolicySurvey, WaitingFiles},
 };
 use super::{
     disk_history::may_have_old_images,
@@ -121,17 +127,29 @@ impl Compactor {
             for ino in written {
                 self.planner.lock().file_written(ino, &metadata, now);
             }
-            let waiting = self.survey.lock().waiting_inodes();
-            let mut unplaceable = BTreeSet::new();
-            for ino in waiting {
-                if self.planner.lock().file_off_policy(ino, now) {
-                    unplaceable.insert(ino);
-                }
-            }
-            self.survey.lock().set_unplaceable(unplaceable);
+            self.queue_policy_copies(&metadata, now);
             self.planner.lock().scan(&metadata, now);
             self.plan();
         });
+    }
+
+    /// Passes the files that wait for a copy to the planner, and their problems back to the survey.
+    fn queue_policy_copies(&self, metadata: &MetaState, now: Instant) {
+        let released = self.survey.lock().take_released();
+        for ino in released {
+            self.planner.lock().forget(ino);
+        }
+        let waiting = self.survey.lock().waiting_inodes();
+        let mut problems = BTreeMap::new();
+        for ino in waiting {
+            let lacks_placement = self.planner.lock().file_off_policy(ino, now);
+            if lacks_placement {
+                problems.insert(ino, CopyProblem::NoPlacement);
+            } else if self.jobs.table().backoffs().is_file_delayed(ino, now) {
+                problems.insert(ino, CopyProblem::JobFailed);
+            }
+        }
+        self.survey.lock().set_problems(&problems, metadata);
     }
 
     /// Examines cloned files and updates their list: for one step, or until a sweep has ended.
@@ -169,12 +187,14 @@ impl Compactor {
             // Without a step of its own, the answer would always be "examining" while clones are frequent.
             let metadata = self.term.snapshot();
             survey.advance(&metadata, now);
-            let examining = survey.is_examining(state.chunks().summary().chunks_version());
+            let chunks_version = state.chunks().summary().chunks_version();
+            let examining = survey.is_examining(chunks_version);
+            let redundancy_unknown = survey.is_redundancy_unknown(chunks_version);
             let mut waiting = survey.waiting(now);
             drop(survey);
             let files = waiting.iter().map(|files| files.count).sum();
             waiting.sort_by_key(|files| {
-                Reverse(files.lacks_placement || files.is_stalled || files.is_under_protected)
+                Reverse(files.problem.is_some() || files.is_stalled || files.is_under_protected)
             });
             let directories = waiting
                 .iter()
@@ -185,6 +205,7 @@ impl Compactor {
                 examining,
                 files,
                 directories,
+                redundancy_unknown,
             }
         })
     }
@@ -204,8 +225,10 @@ impl Compactor {
             v1::CopyObstacle::CompactionDisabled
         } else if !metadata.chunks().may_collect_garbage() {
             v1::CopyObstacle::GcSuspended
-        } else if files.lacks_placement {
+        } else if files.problem == Some(CopyProblem::NoPlacement) {
             v1::CopyObstacle::NoSpace
+        } else if files.problem == Some(CopyProblem::SourceLost) {
+            v1::CopyObstacle::SourceLost
         } else if files.is_stalled {
             v1::CopyObstacle::Stalled
         } else {

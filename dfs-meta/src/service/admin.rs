@@ -290,23 +290,29 @@ pub(super) async fn handle_file_users(
         .await?;
     let ino = InodeId(request.ino);
     let count = move |state: &MetaState| count_off_policy_bytes(state, ino);
+    let (off_policy_bytes, under_protected_bytes) = service.raft.read_blocking(count).await?;
     Ok(v1::FileUsersResponse {
         users,
-        off_policy_bytes: service.raft.read_blocking(count).await?,
+        off_policy_bytes,
+        under_protected_bytes,
     })
 }
 
-fn count_off_policy_bytes(state: &MetaState, ino: InodeId) -> u64 {
+/// Returns the bytes of a file that need a copy, and those of them that lack redundancy.
+fn count_off_policy_bytes(state: &MetaState, ino: InodeId) -> (u64, u64) {
     let view = state.chunks().cloned_files();
     let Some(subvolume) = view.target_of(ino).filter(|_| view.policies_differ()) else {
-        return 0;
+        return (0, 0);
     };
     let mut budget = ScanBudget::new(FILE_SCAN_BUDGET);
     view.fits(ino, subvolume, 0)
         .take_while(|_| budget.try_step())
         .filter(|(_, fit)| fit.needs_copy())
-        .map(|(extent, _)| u64::from(extent.length))
-        .sum()
+        .fold((0, 0), |(all, weaker), (extent, fit)| {
+            let bytes = u64::from(extent.length);
+            let is_weaker = fit == dfs_fsm::PolicyFit::Weaker;
+            (all + bytes, if is_weaker { weaker + bytes } else { weaker })
+        })
 }
 
 fn restored(service: &MetaService) -> Option<v1::RestoreInfo> {

@@ -7,7 +7,8 @@
 //! [{offset, length, chunk, chunk_offset, nodes}]}`. `layout` is present only with `--chunks`. For
 //! a chunk id, the output is the same object as in `repair queue`. A trash entry is a
 //! [`TrashEntryView`]. `class_policy` is `{class, cold_class, cold_after_s}`, as in effect for the file.
-//! `off_policy_bytes` counts the moved or cloned data that has yet to be copied to the file's policy.
+//! `off_policy_bytes` counts the moved or cloned data that has yet to be copied to the file's policy, and
+//! `under_protected_bytes` the part of it that has less redundancy until then.
 //!
 //! `verdict` is `good`, `slow`, `at-risk`, `unknown`, `unavailable` or `not-a-file`. `verified_ns`
 //! is the oldest last-scrub time of the file's replicas on the node, or `null` if the
@@ -100,6 +101,7 @@ struct FileDiagnosis {
     extents: u64,
     class_policy: ClassPolicy,
     off_policy_bytes: u64,
+    under_protected_bytes: u64,
     /// The sessions that have the file open.
     users: Vec<FileUser>,
     /// Trash entries that match the path or the inode, newest first.
@@ -213,6 +215,7 @@ impl FileDiagnosis {
             extents: 0,
             class_policy: status.storage_classes.policy,
             off_policy_bytes: 0,
+            under_protected_bytes: 0,
             is_mixed: status.storage_classes.is_mixed(),
             unreachable: vec![],
             findings: vec![],
@@ -250,6 +253,7 @@ impl FileDiagnosis {
         let response = dfs.admin().send(request).await?;
         diagnosis.users = response.users;
         diagnosis.off_policy_bytes = response.off_policy_bytes;
+        diagnosis.under_protected_bytes = response.under_protected_bytes;
         if status.storage_classes.in_use
             && let Some(subvolume) = subvolume::containing(dfs, diagnosis.attr.ino).await?
         {
@@ -345,7 +349,9 @@ impl FileDiagnosis {
             Verdict::Unavailable
         } else if totals.unknown > 0 {
             Verdict::Unknown
-        } else if totals.under_replicated + totals.missing_replicas + totals.corrupt_replicas > 0 {
+        } else if totals.under_replicated + totals.missing_replicas + totals.corrupt_replicas > 0
+            || self.under_protected_bytes > 0
+        {
             Verdict::AtRisk
         } else if totals.unconfirmed > 0
             || self.unavailable_nodes().next().is_some()
@@ -374,6 +380,12 @@ impl FileDiagnosis {
             reasons.push(
                 "the metadata leader cannot reach a majority of the metadata nodes".to_owned(),
             );
+        }
+        if self.under_protected_bytes > 0 {
+            reasons.push(format!(
+                "{} of moved or cloned data has less redundancy than the policy of this directory asks for",
+                bytes(self.under_protected_bytes)
+            ));
         }
         if self.off_policy_bytes > 0 {
             reasons.push(format!(

@@ -232,6 +232,10 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
                 obstacle: v1::CopyObstacle::NoSpace.into(),
             });
         }),
+        (Code::FilesOffPolicy, CLUSTER, |r| {
+            let copies = r.status.policy_copies.get_or_insert_default();
+            copies.redundancy_unknown = true;
+        }),
         (Code::MovesStalled, CLUSTER, |r| {
             r.status.stalled_move_bytes = 1
         }),

@@ -63,6 +63,18 @@ impl<'a> ClonedFileView<'a> {
         })
     }
 
+    /// Returns a test of whether any shared chunk is [weaker](PolicyFit::Weaker) than the policy of a
+    /// subvolume. If none is, no cloned file there lacks redundancy. This call costs O(subvolumes).
+    pub fn weaker_chunk_test(self) -> impl Fn(SubvolumeId) -> bool + use<'a> {
+        let strength = move |id| StoragePolicy::of(self.core, id).strength();
+        let ids = (self.core.chunks().groups()).map(|(group, ..)| group.subvolume);
+        let weakest = ids
+            .filter(|id| replication::is_shared(*id))
+            .map(strength)
+            .min();
+        move |id| weakest.is_some_and(|weakest| weakest < strength(id))
+    }
+
     /// The subvolume to whose policy the data of a file is to be copied. It is `None` for a file without
     /// a name or in a snapshot, before the list exists, and while the chunks of a large file are being
     /// assigned to a new subvolume, which needs no copy.

@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{FileExtent, LinkState, MetaState, ReplicaClass, index_chunks};
+use dfs_fsm::{ChunkRecord, FileExtent, LinkState, MetaState, ReplicaClass, index_chunks};
 use dfs_types::{
     ChunkRef, InodeId, NodeId, SubvolumeId, UploadId, credential::Capability, layout::Replicas,
 };
@@ -188,6 +188,11 @@ impl CompactionPlanner {
         }
         let file = self.files.entry(ino).or_insert(QueuedFile::new(now, now));
         file.lacks_placement
+    }
+
+    /// Drops a file that cannot be copied for now. Such files would otherwise fill the queue.
+    pub(super) fn forget(&mut self, ino: InodeId) {
+        self.files.remove(&ino);
     }
 
     /// Queues the next files of the scan.
@@ -439,6 +444,13 @@ fn source_chunks(metadata: &MetaState, sources: &[FileExtent]) -> Vec<ChunkRef> 
     chunks.collect()
 }
 
+/// Whether a job can read the chunk. A lost member of a stripe has to be rebuilt first.
+pub(super) fn has_live_replica(metadata: &MetaState, chunk: &ChunkRecord) -> bool {
+    let is_live =
+        |node: &NodeId| metadata.cluster().nodes().replica_class(*node) != ReplicaClass::Lost;
+    chunk.replicas.iter().any(is_live)
+}
+
 fn pass_delay(metadata: &MetaState, ino: InodeId) -> Duration {
     DELAY_PER_EXTENT * u32::try_from(metadata.namespace().extent_count(ino)).unwrap_or(u32::MAX)
 }
@@ -465,13 +477,10 @@ fn read_window(
             window.end = extent.offset;
             break;
         }
-        // A lost member of a stripe has to be rebuilt first.
-        let is_live =
-            |node: &NodeId| metadata.cluster().nodes().replica_class(*node) != ReplicaClass::Lost;
         let Some(chunk) = metadata
             .chunks()
             .get(extent.chunk)
-            .filter(|chunk| chunk.replicas.iter().any(is_live))
+            .filter(|chunk| has_live_replica(metadata, chunk))
         else {
             continue;
         };

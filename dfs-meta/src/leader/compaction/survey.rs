@@ -5,9 +5,12 @@
 //! once, and again after a change of a policy or of the leader. A file that no longer shares a chunk leaves
 //! the list. The queues get equal shares of every step, and each has a bounded number of files under way, so
 //! one tenant's files delay no others.
+//!
+//! A file that cannot be copied is *set aside* if others wait for its place. The survey remembers only the
+//! range of such entries, and reads that range again after a delay. New entries go first.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     time::{Duration, Instant},
 };
 
@@ -15,23 +18,41 @@ use dfs_fsm::{ClonedFile, LinkState, MetaState, PolicyFit};
 use dfs_proto::v1;
 use dfs_types::{InodeId, SubvolumeId};
 
+use super::{
+    audit::{AuditVerdict, RedundancyAudit},
+    planner::has_live_replica,
+};
+
 /// Number of files and extents that one step examines. Each takes a few lookups.
 const STEP_RECORDS: usize = 4096;
 /// The least share of a step that a queue gets.
 const QUEUE_RECORDS_MIN: usize = 4;
 /// Maximum number of files of one queue that are being examined or copied.
-const QUEUE_FILES_MAX: usize = 256;
+pub(super) const QUEUE_FILES_MAX: usize = 256;
 /// Maximum number of entries that wait for their removal. Others stay until they are examined again.
 const FINISHED_MAX: usize = 4 * STEP_RECORDS;
 /// Time without progress after which the copies of a queue count as stalled.
-const STALL_TIME: Duration = Duration::from_secs(600);
+pub(super) const STALL_TIME: Duration = Duration::from_secs(600);
+/// Time after which the files that were set aside are tried again.
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Why a file is not being copied. Of several, the status reports the last.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum CopyProblem {
+    /// Its last job has failed.
+    JobFailed,
+    /// The chunk to copy has no live replica.
+    SourceLost,
+    /// Too few nodes can take the new chunk.
+    NoPlacement,
+}
 
 /// What the examination of a file has reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CheckState {
     Examining,
     /// The next extent must be copied.
-    Waiting(PolicyFit),
+    Waiting,
     Finished,
 }
 
@@ -43,9 +64,34 @@ struct FileCheck {
     /// Whether the file must stay listed, because a later change of a policy may concern it.
     shares_chunks: bool,
     state: CheckState,
+    /// What has kept the next extent from being copied.
+    problem: Option<CopyProblem>,
 }
 
 impl FileCheck {
+    fn new(file: ClonedFile) -> Self {
+        Self {
+            file,
+            offset: 0,
+            shares_chunks: false,
+            state: CheckState::Examining,
+            problem: None,
+        }
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.state == CheckState::Waiting
+    }
+
+    fn is_source_lost(&self, metadata: &MetaState) -> bool {
+        let next = metadata
+            .namespace()
+            .extents(self.file.ino, self.offset)
+            .next();
+        let chunk = next.and_then(|extent| metadata.chunks().get(extent.chunk));
+        chunk.is_some_and(|chunk| !has_live_replica(metadata, &chunk))
+    }
+
     /// Advances to the first extent that must be copied, and subtracts the work from `budget`.
     fn advance(&mut self, metadata: &MetaState, budget: &mut usize) -> CheckState {
         let view = metadata.chunks().cloned_files();
@@ -64,7 +110,7 @@ impl FileCheck {
         };
         for (extent, fit) in view.fits(ino, subvolume, self.offset) {
             if fit.needs_copy() {
-                return CheckState::Waiting(fit);
+                return CheckState::Waiting;
             }
             self.offset = extent.end();
             self.shares_chunks |= fit != PolicyFit::Own;
@@ -77,6 +123,27 @@ impl FileCheck {
     }
 }
 
+/// The part of a queue that contains files which were set aside.
+#[derive(Clone, Copy)]
+struct SetAsideRange {
+    /// It has the entries whose sequence numbers are above `after`, up to `last`.
+    after: u64,
+    last: u64,
+    /// The number of those files. It is too high if some have been deleted since.
+    count: u64,
+    example: (CopyProblem, InodeId),
+    retry_at: Instant,
+}
+
+impl SetAsideRange {
+    fn add(&mut self, file: ClonedFile, problem: CopyProblem) {
+        self.after = self.after.min(file.sequence - 1);
+        self.last = self.last.max(file.sequence);
+        self.count += 1;
+        self.example = self.example.max((problem, file.ino));
+    }
+}
+
 /// The progress in the queue of one subvolume.
 struct QueueProgress {
     /// The sequence number of the last entry that was read.
@@ -85,29 +152,93 @@ struct QueueProgress {
     has_more: bool,
     /// They take turns.
     checks: VecDeque<FileCheck>,
+    /// The files that wait for their next attempt.
+    set_aside: Option<SetAsideRange>,
+    /// What remains of the range whose attempt has begun.
+    retry: Option<SetAsideRange>,
     progressed_at: Instant,
+    /// Since when some file has always had a problem.
+    stuck_since: Option<Instant>,
+    audit: RedundancyAudit,
 }
 
 impl QueueProgress {
-    fn is_busy(&self) -> bool {
-        self.has_more || !self.checks.is_empty()
+    fn new(now: Instant) -> Self {
+        Self {
+            cursor: 0,
+            has_more: true,
+            checks: VecDeque::new(),
+            set_aside: None,
+            retry: None,
+            progressed_at: now,
+            stuck_since: None,
+            audit: RedundancyAudit::default(),
+        }
     }
 
-    /// Starts the check of the next entry, if there is one and the queue has room.
+    fn is_busy(&self) -> bool {
+        self.has_more || !self.checks.is_empty() || self.ranges().next().is_some()
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = &SetAsideRange> {
+        self.set_aside.iter().chain(&self.retry)
+    }
+
+    /// The files that are known to be stuck, with one example for each range.
+    fn problems(&self) -> impl Iterator<Item = (CopyProblem, InodeId)> {
+        let checks = self.checks.iter();
+        checks
+            .filter_map(|check| Some((check.problem?, check.file.ino)))
+            .chain(self.ranges().map(|range| range.example))
+    }
+
+    /// Whether entries wait to be read, but the checks under way fill the queue or use up `budget`.
+    fn is_crowded(&self, id: SubvolumeId, metadata: &MetaState, budget: usize) -> bool {
+        let view = metadata.chunks().cloned_files();
+        self.checks.len() >= QUEUE_FILES_MAX.min(budget)
+            && (self.retry.is_some() || view.next_in(id, self.cursor).is_some())
+    }
+
+    fn put_aside(&mut self, file: ClonedFile, problem: CopyProblem, now: Instant) {
+        let is_ahead =
+            |retry: &&mut SetAsideRange| (retry.after + 1..=retry.last).contains(&file.sequence);
+        let range = match self.retry.as_mut().filter(is_ahead) {
+            Some(retry) => retry,
+            None => self.set_aside.get_or_insert(SetAsideRange {
+                after: u64::MAX,
+                last: 0,
+                count: 0,
+                example: (problem, file.ino),
+                retry_at: now + RETRY_DELAY,
+            }),
+        };
+        range.add(file, problem);
+    }
+
+    /// Starts the check of the next new entry or else of the next one to retry, if the queue has room.
     fn admit(&mut self, id: SubvolumeId, metadata: &MetaState) -> Option<FileCheck> {
-        if !self.has_more || self.checks.len() >= QUEUE_FILES_MAX {
+        if self.checks.len() >= QUEUE_FILES_MAX {
             return None;
         }
-        let next = metadata.chunks().cloned_files().next_in(id, self.cursor);
-        self.has_more = next.is_some();
-        let file = next?;
-        self.cursor = file.sequence;
-        Some(FileCheck {
-            file,
-            offset: 0,
-            shares_chunks: false,
-            state: CheckState::Examining,
-        })
+        let view = metadata.chunks().cloned_files();
+        if self.has_more
+            && let Some(file) = view.next_in(id, self.cursor)
+        {
+            self.cursor = file.sequence;
+            return Some(FileCheck::new(file));
+        }
+        self.has_more = false;
+        let mut retry = self.retry.take()?;
+        loop {
+            let next = view.next_in(id, retry.after);
+            let file = next.filter(|file| file.sequence <= retry.last)?;
+            retry.after = file.sequence;
+            if self.checks.iter().all(|check| check.file != file) {
+                retry.count = retry.count.saturating_sub(1);
+                self.retry = Some(retry);
+                return Some(FileCheck::new(file));
+            }
+        }
     }
 }
 
@@ -132,7 +263,9 @@ pub(super) struct WaitingFiles {
     pub(super) example: InodeId,
     /// Whether some have less redundancy than their policy asks for.
     pub(super) is_under_protected: bool,
-    pub(super) lacks_placement: bool,
+    /// The problem of `example`. A failed job counts only once the queue is stalled.
+    pub(super) problem: Option<CopyProblem>,
+    /// Whether no copy has succeeded for a long time, or some files have been stuck for as long.
     pub(super) is_stalled: bool,
 }
 
@@ -145,10 +278,17 @@ pub(super) struct PolicySurvey {
     queues: BTreeMap<SubvolumeId, QueueProgress>,
     /// Entries to remove from the list.
     finished: Vec<ClonedFile>,
-    /// The files for which the planner has found no nodes.
-    unplaceable: BTreeSet<InodeId>,
+    /// Files that were set aside, and that the planner would otherwise try for ever.
+    released: Vec<InodeId>,
     /// The version of the chunks at which the survey has last seen a copy complete.
     copied_at_version: u64,
+    /// The same, for a copy that has added redundancy.
+    protected_at_version: u64,
+    /// The number of sweeps that had been requested at the start or the last change of a policy; `None` before
+    /// the first step. Only these can find a file that lacks redundancy, since a clone weakens no chunk.
+    doubtful_sweeps: Option<u64>,
+    /// Whether one of them is pending, and there are chunks that it could find too weak.
+    awaits_doubtful_sweep: bool,
     sweep: Option<SweepCursor>,
     /// Whether the last step has found the list incomplete.
     awaits_sweep: bool,
@@ -164,15 +304,17 @@ impl PolicySurvey {
             return;
         }
         self.awaits_sweep = header.needs_sweep();
-        if header.policy_changes != self.policy_changes {
+        if header.policy_changes != self.policy_changes || self.doubtful_sweeps.is_none() {
+            self.doubtful_sweeps = Some(header.sweeps_requested);
             self.policy_changes = header.policy_changes;
             self.last_sequence = 0;
             self.queues.clear();
         }
         if header.last_sequence != self.last_sequence {
             self.last_sequence = header.last_sequence;
-            self.wake_queues(&view.queues(), now);
+            self.wake_queues(metadata, now);
         }
+        self.advance_audits(metadata);
         let busy: Vec<SubvolumeId> = (self.queues.iter())
             .filter_map(|(id, queue)| queue.is_busy().then_some(*id))
             .collect();
@@ -182,19 +324,48 @@ impl PolicySurvey {
         }
     }
 
-    /// Notes that the queues `ids` may have new entries, and that all others are empty.
-    fn wake_queues(&mut self, ids: &[SubvolumeId], now: Instant) {
+    /// Notes that any queue may have new entries.
+    fn wake_queues(&mut self, metadata: &MetaState, now: Instant) {
+        let ids = metadata.chunks().cloned_files().queues();
         // A queue with checks is kept, because its last file may have been copied and then deleted.
         self.queues
             .retain(|id, queue| queue.is_busy() || ids.binary_search(id).is_ok());
         for id in ids {
-            let queue = self.queues.entry(*id).or_insert(QueueProgress {
-                cursor: 0,
-                has_more: true,
-                checks: VecDeque::new(),
-                progressed_at: now,
-            });
+            let queue = self
+                .queues
+                .entry(id)
+                .or_insert_with(|| QueueProgress::new(now));
             queue.has_more = true;
+            queue.audit.wake(id, metadata);
+        }
+    }
+
+    fn advance_audits(&mut self, metadata: &MetaState) {
+        let view = metadata.chunks().cloned_files();
+        let header = view.header();
+        let open: Vec<_> = (self.queues.iter_mut())
+            .filter(|(_, queue)| queue.audit.verdict() != AuditVerdict::Protected)
+            .collect();
+        self.awaits_doubtful_sweep = Some(header.sweeps_done) < self.doubtful_sweeps;
+        if open.is_empty() && !self.awaits_doubtful_sweep {
+            return;
+        }
+        let has_weaker_chunks = view.weaker_chunk_test();
+        let subvolumes = metadata.namespace().subvolumes().iter();
+        let mut ids = subvolumes.map(|found| found.id).chain([SubvolumeId::NONE]);
+        self.awaits_doubtful_sweep = self.awaits_doubtful_sweep && ids.any(&has_weaker_chunks);
+        let share = (STEP_RECORDS / open.len().max(1)).max(QUEUE_RECORDS_MIN);
+        for (id, queue) in open {
+            let before = queue.audit.verdict();
+            if has_weaker_chunks(*id) {
+                queue.audit.advance(*id, metadata, share);
+            } else {
+                queue.audit.skip_to(header.last_sequence);
+            }
+            if matches!(before, AuditVerdict::UnderProtected(_)) && before != queue.audit.verdict()
+            {
+                self.protected_at_version = metadata.chunks().summary().chunks_version();
+            }
         }
     }
 
@@ -212,6 +383,10 @@ impl PolicySurvey {
         if unvisited == 0 {
             queue.progressed_at = now;
         }
+        if queue.retry.is_none() {
+            queue.retry = queue.set_aside.take_if(|range| range.retry_at <= now);
+        }
+        let is_crowded = queue.is_crowded(id, metadata, budget);
         while budget > 0 {
             let next = if unvisited > 0 {
                 unvisited -= 1;
@@ -224,30 +399,63 @@ impl PolicySurvey {
             };
             let before = (check.offset, check.state);
             check.state = check.advance(metadata, &mut budget);
-            if matches!(before.1, CheckState::Waiting(_)) && before != (check.offset, check.state) {
+            if before.1 == CheckState::Waiting && before != (check.offset, check.state) {
+                check.problem = None;
                 queue.progressed_at = now;
                 self.copied_at_version = metadata.chunks().summary().chunks_version();
             }
-            if check.state != CheckState::Finished {
+            if let Some(problem) = check.problem.filter(|_| is_crowded) {
+                queue.put_aside(check.file, problem, now);
+                // The planner drops a file with a lost chunk by itself, after it has copied the other chunks.
+                if problem != CopyProblem::SourceLost {
+                    self.released.push(check.file.ino);
+                }
+            } else if check.state != CheckState::Finished {
                 queue.checks.push_back(check);
             } else if !check.shares_chunks && self.finished.len() < FINISHED_MAX {
                 self.finished.push(check.file);
             }
         }
+        let is_stuck = queue.problems().next().is_some();
+        queue.stuck_since = queue.stuck_since.or(Some(now)).filter(|_| is_stuck);
     }
 
-    /// Returns the files that wait for a copy.
+    /// Returns the files that wait for a copy, except those that were set aside.
     pub(super) fn waiting_inodes(&self) -> Vec<InodeId> {
         let checks = self.queues.values().flat_map(|queue| &queue.checks);
         checks
-            .filter(|check| matches!(check.state, CheckState::Waiting(_)))
+            .filter(|check| check.is_waiting())
             .map(|check| check.file.ino)
             .collect()
     }
 
-    /// Replaces the set of files for which the planner has found no nodes.
-    pub(super) fn set_unplaceable(&mut self, files: BTreeSet<InodeId>) {
-        self.unplaceable = files;
+    /// Returns the files that the planner must forget. Only the problems of the last call of
+    /// [`Self::set_problems`] add to them, which bounds their number.
+    pub(super) fn take_released(&mut self) -> Vec<InodeId> {
+        std::mem::take(&mut self.released)
+    }
+
+    /// Records the problems that the planner has with waiting files, and adds those with lost chunks.
+    pub(super) fn set_problems(
+        &mut self,
+        problems: &BTreeMap<InodeId, CopyProblem>,
+        metadata: &MetaState,
+    ) {
+        let checks = self.queues.values_mut().flat_map(|queue| &mut queue.checks);
+        for check in checks.filter(|check| check.is_waiting()) {
+            let lost = (check.is_source_lost(metadata)).then_some(CopyProblem::SourceLost);
+            // A failure counts until a job succeeds, not only until the next attempt.
+            let failed = (check.problem).filter(|problem| *problem == CopyProblem::JobFailed);
+            check.problem = problems.get(&check.file.ino).copied().max(lost).or(failed);
+        }
+    }
+
+    /// Like [`Self::is_examining`], but only for data that may have less redundancy than its policy asks for.
+    pub(super) fn is_redundancy_unknown(&self, chunks_version: u64) -> bool {
+        let mut verdicts = self.queues.values().map(|queue| queue.audit.verdict());
+        self.awaits_doubtful_sweep
+            || chunks_version < self.protected_at_version
+            || verdicts.any(|verdict| verdict == AuditVerdict::Unknown)
     }
 
     /// Whether data may need a copy that [`Self::waiting`] does not report, or has needed one in the state
@@ -262,6 +470,7 @@ impl PolicySurvey {
                     .any(|c| c.state == CheckState::Examining)
         };
         self.awaits_sweep
+            || self.is_redundancy_unknown(chunks_version)
             || chunks_version < self.copied_at_version
             || self.queues.values().any(is_open)
     }
@@ -270,24 +479,29 @@ impl PolicySurvey {
     pub(super) fn waiting(&self, now: Instant) -> Vec<WaitingFiles> {
         let mut summaries = Vec::new();
         for (id, queue) in &self.queues {
-            let files = || {
-                queue.checks.iter().filter_map(|check| match check.state {
-                    CheckState::Waiting(fit) => Some((check.file.ino, fit)),
-                    CheckState::Examining | CheckState::Finished => None,
-                })
+            let files = || queue.checks.iter().filter(|check| check.is_waiting());
+            let is_late = |since: Instant| now.saturating_duration_since(since) >= STALL_TIME;
+            let is_stalled = is_late(queue.progressed_at) || queue.stuck_since.is_some_and(is_late);
+            let stuck = (queue.problems().max())
+                .filter(|(problem, _)| is_stalled || *problem != CopyProblem::JobFailed);
+            let weaker = match queue.audit.verdict() {
+                AuditVerdict::UnderProtected(ino) => Some(ino),
+                AuditVerdict::Unknown | AuditVerdict::Protected => None,
             };
-            let unplaceable = files().find(|(ino, _)| self.unplaceable.contains(ino));
-            let weaker = files().find(|(_, fit)| *fit == PolicyFit::Weaker);
-            let Some((example, _)) = unplaceable.or(weaker).or_else(|| files().next()) else {
+            let example = (stuck.map(|(_, ino)| ino).or(weaker))
+                .or_else(|| files().next().map(|check| check.file.ino))
+                .or_else(|| queue.problems().next().map(|(_, ino)| ino));
+            let Some(example) = example else {
                 continue;
             };
+            let set_aside: u64 = queue.ranges().map(|range| range.count).sum();
             summaries.push(WaitingFiles {
                 subvolume: *id,
-                count: files().count() as u64,
+                count: (files().count() as u64 + set_aside).max(1),
                 example,
                 is_under_protected: weaker.is_some(),
-                lacks_placement: unplaceable.is_some(),
-                is_stalled: now.saturating_duration_since(queue.progressed_at) >= STALL_TIME,
+                problem: stuck.map(|(problem, _)| problem),
+                is_stalled,
             });
         }
         summaries

@@ -1,6 +1,9 @@
 //! Runs the planner against the real state machine, with a simulated clock.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 use dfs_fsm::{ChunkRecord, ClusterSettings, Command, CommandBatch, CommandReply, MetaState};
 use dfs_proto::{
@@ -16,7 +19,10 @@ use dfs_types::{
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use super::{planner::CompactionPlanner, survey::PolicySurvey};
+use super::{
+    planner::CompactionPlanner,
+    survey::{CopyProblem, PolicySurvey, QUEUE_FILES_MAX, RETRY_DELAY, STALL_TIME},
+};
 use crate::leader::{
     jobs::{
         spec::{JobKind, JobSpec},
@@ -751,4 +757,98 @@ fn backlog_of_one_subvolume_does_not_hide_another() {
     survey.advance(&cluster.state, cluster.now);
     let waiting = survey.waiting_inodes();
     assert!(waiting.contains(&last) && waiting.len() < 1000);
+}
+
+#[test]
+fn files_that_cannot_be_copied_are_reported_and_let_the_others_pass() {
+    for problem in [CopyProblem::NoPlacement, CopyProblem::JobFailed] {
+        let (mut cluster, _) = cluster_with_file();
+        let source = cluster.create("small", 0, 0);
+        cluster.write(source, &[0], PAGE);
+        let (scratch, _) = cluster.subvolume("scratch", 1);
+        let stuck: BTreeMap<_, _> = (0..2 * QUEUE_FILES_MAX)
+            .map(|number| cluster.clone_into(source, scratch, &number.to_string()))
+            .map(|ino| (ino, problem))
+            .collect();
+        let last = cluster.clone_into(source, scratch, "last");
+        let survey = &mut PolicySurvey::default();
+        for _ in 0..3 {
+            survey.advance(&cluster.state, cluster.now);
+            survey.set_problems(&stuck, &cluster.state);
+        }
+        assert_eq!(survey.waiting_inodes(), [last]);
+        assert_eq!(survey.take_released().len(), stuck.len());
+
+        cluster.planner.file_off_policy(last, cluster.now);
+        cluster.settle();
+        assert_eq!(cluster.factor_of(last), 1);
+        assert!(!cluster.is_following_policies(survey));
+        let waiting = survey.waiting(cluster.now + STALL_TIME)[0];
+        assert_eq!(waiting.count, stuck.len() as u64);
+        assert_eq!(waiting.problem, Some(problem));
+        assert!(stuck.contains_key(&waiting.example));
+
+        cluster.now += RETRY_DELAY;
+        cluster.follow_policies(survey);
+        assert!(stuck.keys().all(|ino| cluster.factor_of(*ino) == 1));
+    }
+}
+
+#[test]
+fn files_with_lost_data_are_reported_and_let_the_others_pass() {
+    let (mut cluster, damaged) = cluster_with_file();
+    let intact = cluster.create("intact", 0, 4 * MIB);
+    let (scratch, _) = cluster.subvolume("scratch", 1);
+    for number in 0..QUEUE_FILES_MAX {
+        cluster.clone_into(damaged, scratch, &number.to_string());
+    }
+    let last = cluster.clone_into(intact, scratch, "last");
+    for node in NODES {
+        let lost = v1::LogNodeChunks::new(node, &cluster.chunks[..1]);
+        cluster.apply(Command::ReplicasLost(lost));
+    }
+    let mut survey = PolicySurvey::default();
+    survey.advance(&cluster.state, cluster.now);
+    survey.set_problems(&BTreeMap::new(), &cluster.state);
+    survey.advance(&cluster.state, cluster.now);
+    assert_eq!(survey.waiting_inodes(), [last]);
+    let waiting = survey.waiting(cluster.now)[0];
+    assert_eq!(waiting.problem, Some(CopyProblem::SourceLost));
+    assert_ne!(waiting.example, last);
+}
+
+#[test]
+fn redundancy_is_unknown_only_while_unexamined_files_may_lack_it() {
+    let (mut cluster, _) = cluster_with_file();
+    let (other, _) = cluster.subvolume("other", 3);
+    let weak = cluster.create_in(other, "weak");
+    cluster.write(weak, &[0], 4 << 20);
+    let (vault, _) = cluster.subvolume("vault", 5);
+    let (target, target_id) = cluster.subvolume("target", 3);
+    let strong = cluster.create_in(vault, "strong");
+    cluster.write(strong, &[0], 4 << 20);
+    // More than one step examines, and more than are copied at a time.
+    for number in 0..3000 {
+        cluster.clone_into(strong, target, &number.to_string());
+    }
+    let last = cluster.clone_into(weak, target, "last");
+    let mut survey = PolicySurvey::default();
+    survey.advance(&cluster.state, cluster.now);
+    assert!(survey.is_examining(u64::MAX) && !survey.is_redundancy_unknown(u64::MAX));
+
+    cluster.set_replicas(target_id, 4);
+    survey.advance(&cluster.state, cluster.now);
+    assert!(survey.is_redundancy_unknown(u64::MAX));
+    for _ in 0..4 {
+        survey.advance(&cluster.state, cluster.now);
+    }
+    assert!(!survey.is_redundancy_unknown(u64::MAX));
+    let waiting = survey.waiting(cluster.now)[0];
+    assert!(waiting.is_under_protected && waiting.example == last);
+
+    // The step that the status takes examines an ordinary clone.
+    cluster.clone_into(strong, vault, "copy");
+    cluster.clone_into(strong, InodeId::ROOT, "moved");
+    survey.advance(&cluster.state, cluster.now);
+    assert!(!survey.is_redundancy_unknown(u64::MAX));
 }

@@ -255,17 +255,20 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
         Command::DeleteOrphans(list) => return chunks::delete_orphans(state, list),
         Command::ForgetReplicas(node) => return chunks::forget_replicas(state, NodeId(*node)),
         Command::SetErasurePolicy(policy) => {
-            state
-                .cluster_mut()
-                .set_erasure_policy((*policy).try_into()?);
+            let policy = (*policy).try_into()?;
+            if policy != state.cluster().header().erasure {
+                cloned_files::note_policy_change(state);
+            }
+            state.cluster_mut().set_erasure_policy(policy);
             state.chunks_mut().note_policy_change();
-            cloned_files::note_policy_change(state);
         }
         Command::SetClassPolicy(policy) => {
             let policy = policy.clone().try_into()?;
+            if policy != state.cluster().header().classes {
+                cloned_files::note_policy_change(state);
+            }
             state.cluster_mut().set_class_policy(policy);
             state.chunks_mut().note_policy_change();
-            cloned_files::note_policy_change(state);
         }
         Command::CreateStripe(command) => erasure::create_stripe(state, command)?,
         Command::RemoveStripes(list) => erasure::remove_stripes(state, &list.stripes()?)?,
@@ -280,8 +283,11 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
             }
         }
         Command::SetReplication(new) => {
+            let before = state.cluster().settings().replication;
             let reply = cluster::set_replication(state, now_ns, new.replication, new.write_quorum)?;
-            cloned_files::note_policy_change(state);
+            if state.cluster().settings().replication != before {
+                cloned_files::note_policy_change(state);
+            }
             return Ok(reply);
         }
         Command::SetRepairLimits(limits) => {

@@ -35,10 +35,14 @@ pub struct ClonedFileHeader {
     /// The value of `sweeps_requested` when the last complete sweep began.
     #[prost(uint64, tag = "4")]
     pub sweeps_done: u64,
+    /// Whether the list may lack files whose shared chunks have a policy equal to theirs. They need no
+    /// copy, so their sweep is requested only at the next change of a policy.
+    #[prost(bool, tag = "5")]
+    pub has_deferred_sweep: bool,
 }
 
 impl ClonedFileHeader {
-    /// Whether files may be missing from the list.
+    /// Whether files that need a copy may be missing from the list.
     #[must_use]
     pub fn needs_sweep(self) -> bool {
         self.sweeps_done < self.sweeps_requested

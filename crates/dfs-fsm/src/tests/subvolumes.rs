@@ -484,6 +484,46 @@ fn lowering_the_policy_of_the_source_does_not_weaken_a_clone() {
 }
 
 #[test]
+fn sharing_between_equal_policies_causes_no_sweep_until_a_policy_changes() {
+    let mut data = SubvolumeFixture::with_cloned_files();
+    let sweeps = |data: &SubvolumeFixture| {
+        let header = data.fixture.state.chunks().cloned_files().header();
+        header.sweeps_requested
+    };
+    // The subvolume of a lifecycle rule appears above one of two clones, and vanishes again.
+    let outside = data.publish("outside", &[1]);
+    let prefix = data.fixture.mkdir(data.session, data.root, "prefix");
+    data.clone_into(outside, prefix, "inside");
+    let directory = v1::LogRuleDirectory {
+        bucket: data.root.0,
+        root: prefix.0,
+    };
+    let create = v1::LogSubvolume::new(SubvolumeId::NONE, Change::CreateForRule(directory));
+    change(&mut data.fixture, create).unwrap();
+    let rule = data
+        .fixture
+        .state
+        .namespace()
+        .subvolume_of(prefix)
+        .unwrap()
+        .id;
+    for after_s in [60, 0] {
+        let set = v1::LogSubvolume::new(rule, Change::SetRule(after_s));
+        change(&mut data.fixture, set).unwrap();
+    }
+    // A file with a clone that the command does not name is cloned across a boundary.
+    let source = data.publish("source", &[2]);
+    data.clone_into(source, data.root, "sibling");
+    data.clone_into(source, ROOT, "clone");
+    assert_eq!(sweeps(&data), 0);
+
+    for replicas in [1, 2] {
+        data.set_replicas(data.id, replicas);
+        assert_eq!(sweeps(&data), 1);
+    }
+}
+
+#[test]
 fn file_restored_from_a_snapshot_is_listed_if_its_chunk_is_shared() {
     let mut data = SubvolumeFixture::with_cloned_files();
     data.set_replicas(data.id, 2);

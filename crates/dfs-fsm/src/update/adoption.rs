@@ -4,7 +4,11 @@ use std::collections::BTreeMap;
 
 use dfs_types::{ChunkId, SubvolumeId};
 
-use super::{chunk_store, cloned_files, inode_update::InodeUpdate};
+use super::{
+    chunk_store,
+    cloned_files::{self, SweepNeed},
+    inode_update::InodeUpdate,
+};
 use crate::{
     core_state::CoreState,
     query::{extent, replication, subvolume::invalidates_own_inodes},
@@ -16,10 +20,9 @@ use crate::{
 pub(crate) enum AdoptionOutcome {
     /// The chunks belong to the file's subvolume alone.
     Owned,
-    /// Some chunks are shared, or have not been visited yet.
-    Foreign,
-    /// Other files, which are not known, now have a chunk that follows another subvolume.
-    OthersAffected,
+    /// Some chunks are shared, or have not been visited yet. The value is what their other files need,
+    /// which are not known.
+    Foreign(SweepNeed),
 }
 
 /// Assigns a chunk to `subvolume`, because a file with `references` to it has joined that.
@@ -40,13 +43,11 @@ fn adopt_chunk(
         chunk.subvolume = replication::share(state, before, subvolume);
         shared = chunk.subvolume;
         let in_files = chunk.refs() - u64::from(chunk.refs_from(LinkState::Snapshot));
-        let affects_others = in_files > references
-            && cloned_files::affects_other_files(state, before, chunk.subvolume);
-        outcome = if affects_others {
-            AdoptionOutcome::OthersAffected
+        outcome = AdoptionOutcome::Foreign(if in_files > references {
+            SweepNeed::of_change(state, before, chunk.subvolume)
         } else {
-            AdoptionOutcome::Foreign
-        };
+            SweepNeed::Never
+        });
     });
     cloned_files::note_shared(state, shared);
     outcome
@@ -91,15 +92,15 @@ pub(crate) fn adopt_chunks(
     if let Some(next) = extents.next() {
         let rest = Adoption::new(subvolume, next.offset);
         state.tables_mut().put(ADOPTIONS, &map, &rest);
-        outcome = AdoptionOutcome::Foreign;
+        outcome = AdoptionOutcome::Foreign(SweepNeed::Never);
     } else if state.tables().contains(ADOPTIONS, &map) {
         state.tables_mut().delete(ADOPTIONS, &map);
     }
     for (chunk, references) in references {
         outcome = outcome.max(adopt_chunk(state, chunk, references, subvolume));
     }
-    if outcome == AdoptionOutcome::OthersAffected {
-        cloned_files::request_sweep(state);
+    if let AdoptionOutcome::Foreign(need) = outcome {
+        cloned_files::request_sweep(state, need);
     }
     outcome
 }

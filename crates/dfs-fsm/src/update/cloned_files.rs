@@ -6,6 +6,10 @@
 //! A clone can also change the policy of the chunk, and with it that of the other files which reference it.
 //! The source of the clone is known, and is listed too. Chunks have no index of their files, so if the
 //! reference counts show further files, the leader has to find them in a *sweep* over all files.
+//!
+//! If the chunk keeps an equal policy, these files need no copy, and the sweep is *deferred* until a policy
+//! changes. Until then the invariant holds only for the chunks that need a copy. Otherwise every tenant could
+//! cause sweeps at will, by cloning a file twice or by adding a lifecycle rule above a clone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,9 +62,39 @@ pub(crate) fn unlist(state: &mut CoreState, ino: InodeId) {
     }
 }
 
-pub(crate) fn request_sweep(state: &mut CoreState) {
-    if lists_cloned_files(state) {
-        update_header(state, |header| header.sweeps_requested += 1);
+/// When the leader has to look for files that are missing from the list, from least to most urgent.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SweepNeed {
+    #[default]
+    Never,
+    /// Their chunk has become shared, under the policy that it had before.
+    AfterPolicyChange,
+    /// Their chunk follows another policy.
+    Now,
+}
+
+impl SweepNeed {
+    /// What the other files of a chunk need if its id changes from `before` to `after`. Those of a shared
+    /// chunk are listed already or await a sweep, so only another policy matters to them.
+    pub(crate) fn of_change(state: &CoreState, before: SubvolumeId, after: SubvolumeId) -> Self {
+        if before == after {
+            Self::Never
+        } else if StoragePolicy::of(state, before) != StoragePolicy::of(state, after) {
+            Self::Now
+        } else if replication::is_shared(before) {
+            Self::Never
+        } else {
+            Self::AfterPolicyChange
+        }
+    }
+}
+
+pub(crate) fn request_sweep(state: &mut CoreState, need: SweepNeed) {
+    if need != SweepNeed::Never && lists_cloned_files(state) {
+        update_header(state, |header| {
+            header.sweeps_requested += u64::from(need == SweepNeed::Now);
+            header.has_deferred_sweep = need == SweepNeed::AfterPolicyChange;
+        });
     }
 }
 
@@ -69,20 +103,8 @@ pub(crate) fn begin_listing(state: &mut CoreState) {
     let has_shared_chunks =
         (state.chunks().groups()).any(|(group, ..)| replication::is_shared(group.subvolume));
     if has_shared_chunks {
-        request_sweep(state);
+        request_sweep(state, SweepNeed::Now);
     }
-}
-
-/// Whether the other files of a chunk need attention if its id changes from `before` to `after`. Those of a
-/// shared chunk are listed already, so only another policy matters to them.
-pub(crate) fn affects_other_files(
-    state: &CoreState,
-    before: SubvolumeId,
-    after: SubvolumeId,
-) -> bool {
-    before != after
-        && (!replication::is_shared(before)
-            || StoragePolicy::of(state, before) != StoragePolicy::of(state, after))
 }
 
 /// Notes that a chunk has got the id `id` from [`replication::share`]. If it is lent, it keeps its present
@@ -122,10 +144,13 @@ pub(crate) fn bequeath_lent_chunks(state: &mut CoreState, id: SubvolumeId) {
     }
 }
 
-/// Makes the leader examine all listed files again.
+/// Makes the leader examine all listed files again, and look for those whose sweep was deferred.
 pub(crate) fn note_policy_change(state: &mut CoreState) {
     if lists_cloned_files(state) && cloned_file::header(state.tables()).last_sequence > 0 {
-        update_header(state, |header| header.policy_changes += 1);
+        let header = update_header(state, |header| header.policy_changes += 1);
+        if header.has_deferred_sweep {
+            request_sweep(state, SweepNeed::Now);
+        }
     }
 }
 
@@ -190,7 +215,8 @@ pub(crate) struct SharingEffects {
     has_foreign_chunk: bool,
     /// The sources of the chunks whose id has changed, with the result of [`subvolume_of_linked`].
     sources: BTreeMap<InodeId, Option<SubvolumeId>>,
-    has_unknown_files: bool,
+    /// What the files need that share these chunks, and are not among `sources`.
+    sweep: SweepNeed,
     /// Whether some references are counted under an outdated state; `None` until it matters.
     is_recounting: Option<bool>,
 }
@@ -210,7 +236,8 @@ impl SharingEffects {
             return;
         }
         self.has_foreign_chunk = true;
-        if !affects_other_files(state, before.subvolume, after.subvolume) {
+        let need = SweepNeed::of_change(state, before.subvolume, after.subvolume);
+        if need == SweepNeed::Never {
             return;
         }
         let mut known = 0_u64;
@@ -230,7 +257,9 @@ impl SharingEffects {
         } else {
             u64::from(before.refs_from(LinkState::Linked))
         };
-        self.has_unknown_files |= linked > known;
+        if linked > known {
+            self.sweep = self.sweep.max(need);
+        }
     }
 
     /// Lists the file `ino` in `subvolume`, which has gained the references, and its sources as necessary.
@@ -243,8 +272,6 @@ impl SharingEffects {
                 list(state, source, subvolume);
             }
         }
-        if self.has_unknown_files {
-            request_sweep(state);
-        }
+        request_sweep(state, self.sweep);
     }
 }

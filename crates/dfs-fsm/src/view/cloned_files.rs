@@ -14,7 +14,7 @@ use crate::{
 
 /// Reads the list of cloned files of a [`MetaState`](crate::MetaState). Unless
 /// [a sweep is pending](ClonedFileHeader::needs_sweep), it has every file with a name that references a
-/// chunk which is not its [own](PolicyFit::Own).
+/// chunk which [needs a copy](PolicyFit::needs_copy).
 #[derive(Clone, Copy)]
 pub struct ClonedFileView<'a> {
     core: &'a CoreState,

@@ -40,12 +40,13 @@ pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Viol
         if inode.nlink == 0 || tables.contains(CLONED_FILES, ino) {
             continue;
         }
-        let owns_all = extent::starting_from(tables, content.map(), 0).all(|extent| {
+        let may_be_unlisted = extent::starting_from(tables, content.map(), 0).all(|extent| {
             state.chunk(extent.chunk).is_none_or(|chunk| {
-                replication::fit(state, extent.chunk, &chunk, inode.subvolume) == PolicyFit::Own
+                let fit = replication::fit(state, extent.chunk, &chunk, inode.subvolume);
+                fit == PolicyFit::Own || (fit == PolicyFit::Equal && header.has_deferred_sweep)
             })
         });
-        violations.require(owns_all, || {
+        violations.require(may_be_unlisted, || {
             format!("file {ino} shares a chunk with another subvolume, but is not listed as cloned")
         });
     }

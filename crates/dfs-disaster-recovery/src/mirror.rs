@@ -89,6 +89,49 @@ pub async fn has_active_target(
     }
 }
 
+/// Returns why the target `local` must not be mirrored onward to `remote`; `None` if it may be. A mirror that no
+/// writable directory feeds would look up to date for ever, while neither site accepts writes.
+#[must_use]
+pub fn find_circularity(
+    local: &v1::GetMirrorTargetResponse,
+    remote: &v1::GetMirrorTargetResponse,
+) -> Option<&'static str> {
+    let has_received =
+        |target: &v1::MirrorTarget| target.progress.unwrap_or_default().complete_ns != 0;
+    if !has_received(local.target.as_ref()?) {
+        return Some("it is a target that has received nothing yet");
+    }
+    // A target that has the snapshot without having received any is the directory that has sent it.
+    let is_former_source = !remote.target.as_ref().is_some_and(has_received)
+        && remote.tokens.contains(&local.published_token);
+    is_former_source.then_some(
+        "it is still the target of the other directory, so neither site would be writable",
+    )
+}
+
+/// Fails a transfer for which [`find_circularity`] has a reason. `dfsctl mirror create` checks that too, but an
+/// older release does not, and the directory may have become a target since.
+async fn ensure_not_circular(
+    source: &ClaimedSource<'_>,
+    target: &TargetSite<'_>,
+) -> Result<(), TransferError> {
+    if source.status().await?.target.is_none() {
+        return Ok(());
+    }
+    let request = v1::GetMirrorTargetRequest {
+        subvolume: source.subvolume().id,
+    };
+    let local = AdminClient::new(source.client()).send(request).await?;
+    let Some(reason) = find_circularity(&local, &target.state().await?) else {
+        return Ok(());
+    };
+    let reason = format!(
+        "the source is read-only: {reason}; run `dfsctl mirror sync` on its own source, or `dfsctl mirror promote` \
+         on the site that is to be writable"
+    );
+    Err(failure(ErrorCode::NotPermitted, reason).into())
+}
+
 /// Brings the target of the mirror from the subvolume `root` up to date, and records the outcome.
 /// Returns `None` if another process is running the mirror. `progress` receives cumulative statistics.
 ///
@@ -113,6 +156,7 @@ pub async fn sync(
             let reason = "the cluster is in safe mode; run `dfsctl safe-mode leave` first";
             return Err(failure(ErrorCode::ReadOnly, reason).into());
         }
+        Box::pin(ensure_not_circular(source, target)).await?;
         let target = target.with_gap_scope(match mode {
             SyncMode::Scheduled => GapScope::Named,
             SyncMode::Current | SyncMode::Restart => GapScope::All,

@@ -413,22 +413,13 @@ async fn ensure_mirror_is_not_circular(
     info: &SubvolumeView,
     remote: &v1::GetMirrorTargetResponse,
 ) -> Result<(), CliError> {
-    let Some(target) = info.mirror_target() else {
+    if info.mirror_target().is_none() {
         return Ok(());
-    };
-    let reason = if target.complete_ns.is_none() {
-        "it is a target that has received nothing yet"
-    } else {
-        let request = v1::GetMirrorTargetRequest { subvolume: info.id };
-        let local = dfs.admin().send(request).await?;
-        let progress = remote.target.as_ref().and_then(|target| target.progress);
-        // A target that has the snapshot without having received any is the directory that has sent it.
-        let is_former_source = progress.unwrap_or_default().complete_ns == 0
-            && remote.tokens.contains(&local.published_token);
-        if !is_former_source {
-            return Ok(());
-        }
-        "it is still the target of the other directory, so neither site would be writable"
+    }
+    let request = v1::GetMirrorTargetRequest { subvolume: info.id };
+    let local = dfs.admin().send(request).await?;
+    let Some(reason) = mirror::find_circularity(&local, remote) else {
+        return Ok(());
     };
     let message = format!("cannot mirror {}: {reason}", info.path);
     Err(CliError::from_code(ErrorCode::NotPermitted, message).hint(

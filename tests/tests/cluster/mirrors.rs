@@ -800,6 +800,38 @@ fn sites_do_not_become_targets_of_each_other() -> Result<()> {
     secondary.finish()
 }
 
+/// Makes the empty source of a mirror a target without asking the other site, as `dfsctl` 0.3.0 does.
+async fn make_target_unchecked(cluster: &Cluster) -> Result<()> {
+    let credentials = Credentials::load(&cluster.credentials_file("admin"))?;
+    let options = Options::new(vec![cluster.meta_addresses()], credentials);
+    let admin = AdminClient::new(&Client::connect_lazy(options).await?);
+    let id = admin.list_mirrors().await?.pop().context("a mirror")?.id;
+    let settings = v1::change_mirror_request::SetTarget {
+        keep: 1,
+        ..Default::default()
+    };
+    let change = v1::change_mirror_request::Change::SetTarget(settings);
+    admin
+        .change_mirror(dfs_types::SubvolumeId(id), "", change)
+        .await?;
+    Ok(())
+}
+
+#[test]
+fn transfer_fails_while_both_sites_are_targets() -> Result<()> {
+    let [primary, secondary] = mirrored(Cluster::builder)?;
+    tokio::runtime::Runtime::new()?.block_on(make_target_unchecked(&primary.cluster))?;
+    ensure_rejected(&primary.cluster, 1, "mirror sync /data", "mirror promote")?;
+    let status = dfsctl_json(&primary.cluster, "mirror list")?.to_string();
+    ensure!(status.contains("received nothing"), "{status}");
+
+    dfsctl(&primary.cluster, 0, "mirror promote /data")?;
+    run(&primary.data(), "echo writable > f")?;
+    primary.sync_and_compare(&secondary)?;
+    primary.finish()?;
+    secondary.finish()
+}
+
 #[test]
 fn token_is_confined_to_its_target() -> Result<()> {
     let [source, target] = mirrored(with_faults)?;

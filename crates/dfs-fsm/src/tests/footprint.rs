@@ -353,7 +353,7 @@ impl History {
         let (parent, name) = namespace.name(choices[2]);
         let ino = namespace.inode(choices[3], |_| true).0;
         let xattr = "user.name".into();
-        match choices[0] % 24 {
+        match choices[0] % 25 {
             0..8 => Self::loggable(namespace, choices),
             8..13 => {
                 let parts = parts.iter().take(usize::from(choices[1] % 3) + 1);
@@ -391,6 +391,21 @@ impl History {
                     .inode(choices[3], |inode| !inode.xattrs.is_empty())
                     .0;
                 Op::RemoveXattr(v1::RemoveXattr { ino, name: xattr })
+            }
+            23 => {
+                let (parent, name) = namespace.entry(choices[3]);
+                let dir = namespace.entries.get(&(parent, name.into()));
+                let children = namespace.entries.keys().filter(|key| Some(&key.0) == dir);
+                let subdirectories = children.map(|(dir, name)| v1::Subdirectory {
+                    parent: dir.0,
+                    name: name.clone().into(),
+                });
+                Op::Rmdir(v1::Rmdir {
+                    parent: parent.0,
+                    name: name.into(),
+                    subdirectories: subdirectories.collect(),
+                    ..Default::default()
+                })
             }
             _ => Op::Seal(v1::Seal { inodes: vec![ino] }),
         }

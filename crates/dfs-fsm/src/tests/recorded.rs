@@ -572,6 +572,7 @@ fn script() -> Vec<CommandBatch> {
     fixture.mkdir(lock_free, outer, "inner");
     script_resumed_expiry(&mut fixture);
     script_cloned_files(&mut fixture, lock_free);
+    script_bucket_removal(&mut fixture, lock_free);
     fixture.batches
 }
 
@@ -653,6 +654,34 @@ fn script_lifecycle_rule(fixture: &mut Fixture, session: SessionId) {
         fixture.must(Command::Subvolume(v1::LogSubvolume::new(id, change)));
     }
     assert!(fixture.state.namespace().subvolume(outer).is_none());
+}
+
+/// A bucket is removed together with the directory of its lifecycle rule.
+fn script_bucket_removal(fixture: &mut Fixture, session: SessionId) {
+    let create = |bucket: InodeId, root: InodeId| {
+        log_subvolume::Change::CreateForRule(v1::LogRuleDirectory {
+            bucket: bucket.0,
+            root: root.0,
+        })
+    };
+    let (bucket, _) = new_subvolume(fixture, session, (ROOT, "removed"), |root| {
+        create(root, root)
+    });
+    new_subvolume(fixture, session, (bucket, "logs"), |root| {
+        create(bucket, root)
+    });
+    let logs = v1::Subdirectory {
+        parent: bucket.0,
+        name: "logs".into(),
+    };
+    let removal = v1::Rmdir {
+        parent: ROOT.0,
+        name: "removed".into(),
+        ends_rule: true,
+        subdirectories: vec![logs],
+        ..Default::default()
+    };
+    fixture.ok(session, Op::Rmdir(removal));
 }
 
 /// An administrator confirms the expiry of a subvolume.

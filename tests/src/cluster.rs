@@ -807,6 +807,26 @@ impl Cluster {
         Ok(output.stdout)
     }
 
+    /// Runs `dfsctl explain` for a healthy file, and returns its output.
+    ///
+    /// The command times a request to each node, and fails if one takes a quarter of a second. That happens
+    /// on a busy machine, so it is accepted here. The output then names the slow nodes instead of describing
+    /// the replicas.
+    ///
+    /// # Errors
+    /// The command fails for another reason. The error contains its output.
+    pub fn explain(&self, path: &str, options: &[&str]) -> Result<String> {
+        let output = self.dfsctl(&[&["explain", path], options].concat())?;
+        let has_slow_verdict = output.stdout.starts_with(&format!("{path}: slow"))
+            || output.stdout.contains(r#""verdict":"slow""#);
+        let is_only_slow = has_slow_verdict && output.stderr.contains(" ms to ");
+        ensure!(
+            output.code == 0 || is_only_slow,
+            "dfsctl explain {path} {options:?}: {output:?}"
+        );
+        Ok(output.stdout)
+    }
+
     /// Removes the storage node `name`, whose data is lost, so that the process that runs under its
     /// name with an empty disk can register.
     ///

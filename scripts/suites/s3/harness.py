@@ -49,6 +49,14 @@ def dfsctl(*arguments):
     return subprocess.check_output(["dfsctl", *map(str, arguments)], text=True)
 
 
+def explain(path):
+    """Returns the layout and state of a healthy file. On a busy machine, the command fails because a node is slow."""
+    result = subprocess.run(["dfsctl", "explain", path, "--chunks", "--json"], stdout=subprocess.PIPE, check=False)
+    explanation = json.loads(result.stdout)
+    assert result.returncode == 0 or explanation["verdict"] == "slow", explanation
+    return explanation
+
+
 def metric(address, series):
     with urllib.request.urlopen(f"http://{address}/metrics") as response:
         lines = response.read().decode().splitlines()

@@ -2,13 +2,12 @@
 
 import base64
 import hashlib
-import json
 import os
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import PART, dfsctl, fails_with, wait_until
+from harness import PART, dfsctl, explain, fails_with, wait_until
 
 
 def test_any_gateway_continues_an_upload(cluster, bucket, start_gateway):
@@ -127,7 +126,7 @@ def test_parts_follow_the_policy_and_the_quota_of_their_directory(cluster, bucke
         user.upload_part(Key="scratch/own/f", UploadId=completion["UploadId"], PartNumber=2, Body=bytes(PART))
     user.complete_multipart_upload(**completion)
     assert bucket.tree() == ["scratch", "scratch/own", "scratch/own/f"]
-    layout = json.loads(dfsctl("explain", own / "f", "--chunks", "--json"))["layout"]
+    layout = explain(own / "f")["layout"]
     assert {len(extent["nodes"]) for extent in layout} == {1}
     assert "00001" not in dfsctl("trash", "list", "--prefix", f"/{bucket.name}/")
 
@@ -156,7 +155,7 @@ def test_copies_and_uploads_follow_the_policy_of_their_destination(bucket):
     dfsctl("wait", "encoded", "--timeout", "90s")
     for name, replicas in [("single", 1), ("double", 2), ("late", 1)]:
         for key in bucket.keys(Prefix=f"{name}/"):
-            explanation = json.loads(dfsctl("explain", bucket.path / key, "--chunks", "--json"))
+            explanation = explain(bucket.path / key)
             assert {len(extent["nodes"]) for extent in explanation["layout"]} == {replicas}, key
             assert explanation["off_policy_bytes"] == 0, key
             assert bucket.get(key) == (2 * body if key.endswith("joined") else body), key

@@ -89,7 +89,7 @@ pub(super) fn has_witness_moved(cluster: &Cluster, detail: &mut String) -> bool 
 
 /// Returns the output of `dfsctl explain` as JSON without whitespace.
 fn explain_witness(cluster: &Cluster) -> Result<String> {
-    let output = cluster.dfsctl_ok(&["explain", &format!("/{WITNESS}"), "--json"])?;
+    let output = cluster.explain(&format!("/{WITNESS}"), &["--json"])?;
     Ok(serde_json::from_str::<Value>(&output)?.to_string())
 }
 

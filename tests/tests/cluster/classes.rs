@@ -23,6 +23,10 @@ fn json(cluster: &Cluster, args: &[&str]) -> Result<Value> {
     Ok(serde_json::from_str(&output)?)
 }
 
+fn explain(cluster: &Cluster, path: &str) -> Result<Value> {
+    Ok(serde_json::from_str(&cluster.explain(path, &["--json"])?)?)
+}
+
 /// Starts the cluster, and waits until the leader has recorded the classes.
 fn start(builder: Builder) -> Result<(Cluster, Mount)> {
     let mut cluster = builder.start()?;
@@ -52,7 +56,7 @@ fn classes_of(cluster: &Cluster, path: &str) -> Result<Vec<String>> {
             _ => {}
         }
     }
-    let mut explanation = json(cluster, &["explain", path])?;
+    let mut explanation = explain(cluster, path)?;
     explanation["class_policy"].take();
     let mut classes = BTreeSet::new();
     collect(&explanation, &mut classes);
@@ -356,7 +360,7 @@ fn moved_files_follow_the_policy_of_their_new_directory() -> Result<()> {
     cluster.dfsctl_ok(&["policy", "set", "/vault", "--class", "ssd", "--yes"])?;
     wait_placed(&cluster)?;
     ensure!(classes_of(&cluster, "/vault/contract")? == ["ssd"]);
-    ensure!(json(&cluster, &["explain", "/vault/contract"])?["off_policy_bytes"] == 0);
+    ensure!(explain(&cluster, "/vault/contract")?["off_policy_bytes"] == 0);
     mount.remount()?;
     for (_, to, _) in moves {
         ensure!(fs::read(mount.join(to))? == content, "{to}");

@@ -142,8 +142,7 @@ fn bit_flips_are_found_and_repaired_during_reads() -> Result<()> {
         events(&cluster, "scrub-pass").is_ok_and(|events| events.len() >= 3)
     })?;
     cluster.dfsctl_ok(&["fsck", "/", "--verify"])?;
-    let explained: Value =
-        serde_json::from_str(&cluster.dfsctl_ok(&["explain", "/f0", "--json"])?)?;
+    let explained: Value = serde_json::from_str(&cluster.explain("/f0", &["--json"])?)?;
     let nodes = explained["nodes"].as_array().context("nodes")?;
     // Repaired replicas are newer than the pass, so not every node has this time.
     ensure!(

@@ -635,19 +635,20 @@ fn new_subvolume(
     (root, subvolume.expect("just created").id)
 }
 
+fn create_for_rule(bucket: InodeId, root: InodeId) -> log_subvolume::Change {
+    log_subvolume::Change::CreateForRule(v1::LogRuleDirectory {
+        bucket: bucket.0,
+        root: root.0,
+    })
+}
+
 /// The subvolumes of a bucket and of a prefix, which end with their S3 lifecycle rule.
 fn script_lifecycle_rule(fixture: &mut Fixture, session: SessionId) {
-    let create = |bucket: InodeId, root: InodeId| {
-        log_subvolume::Change::CreateForRule(v1::LogRuleDirectory {
-            bucket: bucket.0,
-            root: root.0,
-        })
-    };
     let (bucket, outer) = new_subvolume(fixture, session, (ROOT, "bucket"), |root| {
-        create(root, root)
+        create_for_rule(root, root)
     });
     let (_, inner) = new_subvolume(fixture, session, (bucket, "logs"), |root| {
-        create(bucket, root)
+        create_for_rule(bucket, root)
     });
     for (id, after_s) in [(inner, 86_400), (outer, 0), (inner, 0), (outer, 0)] {
         let change = log_subvolume::Change::SetRule(after_s);
@@ -658,17 +659,11 @@ fn script_lifecycle_rule(fixture: &mut Fixture, session: SessionId) {
 
 /// A bucket is removed together with the directory of its lifecycle rule.
 fn script_bucket_removal(fixture: &mut Fixture, session: SessionId) {
-    let create = |bucket: InodeId, root: InodeId| {
-        log_subvolume::Change::CreateForRule(v1::LogRuleDirectory {
-            bucket: bucket.0,
-            root: root.0,
-        })
-    };
     let (bucket, _) = new_subvolume(fixture, session, (ROOT, "removed"), |root| {
-        create(root, root)
+        create_for_rule(root, root)
     });
     new_subvolume(fixture, session, (bucket, "logs"), |root| {
-        create(bucket, root)
+        create_for_rule(bucket, root)
     });
     let logs = v1::Subdirectory {
         parent: bucket.0,

@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, ffi::OsStr, os::unix::ffi::OsStrExt as _};
 
+use dfs_client::RestoreDestination;
 use dfs_proto::{
     convert,
     v1::{
@@ -183,20 +184,18 @@ pub fn destination_exists(path: &[u8]) -> CliError {
     .hint("use --to PATH to restore under another name, or rename the existing file")
 }
 
-/// Looks up the directory `parent`, which is the cluster path that contained `entry`. Returns `None` if it
-/// does not exist.
-///
-/// The state machine refuses such a restore too, but only the client knows that it means the original path.
-/// The client also creates the missing directories beforehand, which must not happen behind another user's link.
+/// Checks the existing directories of `parent`, which is the cluster path that contained `entry`. The cluster
+/// does the same when it restores the entry, but by then the missing directories would have been created,
+/// possibly behind the symbolic link of another user.
 ///
 /// # Errors
 /// A former directory of the entry has been replaced by one of another owner, or by something that is not a
 /// directory. Anyone can take a free name in a directory such as `/tmp`, and would receive the file.
-async fn find_original_parent(
+async fn check_former_directories(
     dfs: &Connection,
     entry: &TrashEntryView,
     parent: &[u8],
-) -> Result<Option<InodeId>, CliError> {
+) -> Result<(), CliError> {
     let refusal = |code: ErrorCode, reason: String| {
         let message = format!(
             "cannot restore {}: {reason}; restore it elsewhere and under another name with \
@@ -212,7 +211,7 @@ async fn find_original_parent(
     let mut directory = InodeId::ROOT;
     for (depth, name) in names.iter().enumerate() {
         let attr = match dfs.client().lookup(directory, name).await {
-            Err(error) if error.code() == ErrorCode::NotFound => return Ok(None),
+            Err(error) if error.code() == ErrorCode::NotFound => break,
             found => found.context("cannot find", parent)?,
         };
         let path = names[..=depth].join(&b'/');
@@ -237,7 +236,7 @@ async fn find_original_parent(
         }
         directory = attr.ino;
     }
-    Ok(Some(directory))
+    Ok(())
 }
 
 /// Restores a file. If `parents` is given, also creates its missing parent directories.
@@ -251,14 +250,15 @@ pub async fn restore_one(
     to: &OsStr,
     parents: Option<&DirOwnership>,
 ) -> Result<(), CliError> {
-    let (parent, name) = parent_and_name(to)?;
+    let (parent, _) = parent_and_name(to)?;
     let path = cluster_path(to)?;
     let is_original_path = entry.path.as_bytes().strip_prefix(b"/") == Some(&path[..]);
-    // The check comes first, so that no directories are created in one of another owner.
-    let mut original_parent = None;
-    if is_original_path {
-        original_parent = find_original_parent(dfs, entry, &parent).await?;
-    }
+    let destination = if is_original_path {
+        check_former_directories(dfs, entry, &parent).await?;
+        RestoreDestination::FormerPath
+    } else {
+        RestoreDestination::Chosen
+    };
     match dfs.symlink_metadata(to_path(&parent)).await {
         Err(error)
             if error.code() == ErrorCode::NotFound
@@ -278,26 +278,9 @@ pub async fn restore_one(
         }
         found => found.map(drop).context("cannot find", &parent)?,
     }
-    let restored = if is_original_path {
-        // Another user may have been the first to create a missing directory.
-        if original_parent.is_none() {
-            original_parent = find_original_parent(dfs, entry, &parent).await?;
-        }
-        let directory = original_parent.ok_or_else(|| {
-            CliError::not_found(format!(
-                "cannot restore /{}: its parent directory was removed",
-                escape(&path)
-            ))
-        })?;
-        // By inode number, because the path could lead to another directory by now.
-        let id = InodeId(entry.id);
-        dfs.client()
-            .restore_from_trash(id, directory, &name)
-            .await
-            .map(drop)
-    } else {
-        dfs.restore_from_trash(entry.id, to_path(&path)).await
-    };
+    let restored = dfs
+        .restore_from_trash(entry.id, to_path(&path), destination)
+        .await;
     match restored {
         Err(error) if error.code() == ErrorCode::AlreadyExists => Err(destination_exists(&path)),
         Err(error) if error.code() == ErrorCode::NotFound => Err(CliError::not_found(format!(

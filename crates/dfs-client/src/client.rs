@@ -56,6 +56,16 @@ pub enum CreateOutcome {
     Exists(Attr),
 }
 
+/// How the destination of a restore from the trash was determined.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RestoreDestination {
+    /// It is the path that the entry had. The cluster checks that no other user has redirected that path,
+    /// for example by taking the name of a deleted directory in `/tmp`.
+    FormerPath,
+    /// The user has named another place.
+    Chosen,
+}
+
 /// A connection to one cluster, with one session. Clones are cheap and share all state.
 #[derive(Clone)]
 pub struct Client {
@@ -1395,12 +1405,14 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound` if the entry is not in the trash or `parent` does not exist, `AlreadyExists` if
-    /// the name is taken, or the deadline expired.
+    /// the name is taken, `PermissionDenied` if another user may have redirected the former path, or
+    /// the deadline expired.
     pub async fn restore_from_trash(
         &self,
         id: InodeId,
         parent: InodeId,
         name: &[u8],
+        destination: RestoreDestination,
     ) -> Result<Attr, Error> {
         let operation = format!("restore trash entry {id}");
         let name = name.to_vec().into();
@@ -1408,6 +1420,8 @@ impl Client {
             id: id.0,
             parent: parent.0,
             name,
+            is_relocation: destination == RestoreDestination::Chosen
+                && self.meta().knows_relocations(),
         });
         self.change_inode(operation, op).await
     }

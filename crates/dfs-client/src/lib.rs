@@ -78,6 +78,7 @@ pub mod snapshot_stream;
 pub mod walk;
 
 pub use cache::{DiskCacheError, DiskCacheOptions, DiskCacheStatus};
+pub use client::RestoreDestination;
 pub use dfs_rpc::security::{Credentials, CredentialsError};
 #[doc(no_inline)]
 pub use dfs_types::{Attr, ErrorCode, FileKind, commit::SupersededFiles};

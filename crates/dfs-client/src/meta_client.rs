@@ -9,7 +9,7 @@
 use std::{
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::Duration,
 };
@@ -158,8 +158,8 @@ pub(crate) struct MetaClient {
     last_commit_step: Mutex<Option<Instant>>,
     /// When the queue of a busy storage node has last advanced for an upload of this client.
     last_upload_queue_step: Mutex<Option<Instant>>,
-    /// Whether the leader has announced that it accepts `Rmdir::ends_rule`.
-    rmdir_ends_rules: AtomicBool,
+    /// The feature version that the leader has announced; 0 if it is too old to announce one.
+    feature_version: AtomicU32,
 }
 
 impl MetaClient {
@@ -202,18 +202,24 @@ impl MetaClient {
             last_retried: Mutex::default(),
             last_commit_step: Mutex::default(),
             last_upload_queue_step: Mutex::default(),
-            rmdir_ends_rules: AtomicBool::new(false),
+            feature_version: AtomicU32::new(0),
         }))
     }
 
+    /// Whether the leader accepts `Rmdir::ends_rule`.
     pub(crate) fn rmdir_ends_rules(&self) -> bool {
-        self.rmdir_ends_rules.load(Ordering::Relaxed)
+        self.feature_version.load(Ordering::Relaxed) >= 4
+    }
+
+    /// Whether the leader accepts `Restore::is_relocation`.
+    pub(crate) fn knows_relocations(&self) -> bool {
+        self.feature_version.load(Ordering::Relaxed) >= 4
     }
 
     /// Records the announcement in a response to the renewal of a session.
     pub(crate) fn observe_renewal(&self, response: &v1::RenewSessionResponse) {
-        self.rmdir_ends_rules
-            .store(response.rmdir_ends_rules, Ordering::Relaxed);
+        self.feature_version
+            .store(response.feature_version, Ordering::Relaxed);
     }
 
     pub(crate) fn options(&self) -> &Options {
@@ -572,8 +578,8 @@ impl MetaClient {
             .await?;
         self.leader.update_voters(&response.meta_addresses);
         self.clock.observe(sent_ns, response.now_ns);
-        self.rmdir_ends_rules
-            .store(response.rmdir_ends_rules, Ordering::Relaxed);
+        self.feature_version
+            .store(response.feature_version, Ordering::Relaxed);
         let settings = response.settings.unwrap_or_default();
         self.sessions.set_cluster_info(ClusterInfo {
             cluster_id: convert::cluster_id(&response.cluster_id)?,

@@ -139,6 +139,7 @@ pub fn feature_version_of(op: &Op) -> u32 {
         Op::Unlink(op) if op.expected_ino != 0 => 3,
         Op::ClaimDirectories(_) => 3,
         Op::Rmdir(op) if op.ends_rule || !op.subdirectories.is_empty() => RULE_SUBVOLUMES_VERSION,
+        Op::Restore(op) if op.is_relocation => RESTORE_OWNER_VERSION,
         Op::Receive(request) if request.allows_unlisted_files => MIRROR_ISOLATION_VERSION,
         Op::Receive(v1::Receive {
             page: Some(page), ..

@@ -313,6 +313,12 @@ pub enum ApplyError {
          elsewhere and under another name with `dfsctl trash restore {id} --to PATH`"
     )]
     DirectoryReplaced { id: InodeId, path: String },
+    #[error(
+        "cannot restore entry {id}: the destination is not at its former path, which other users can \
+         redirect in {path}; if you have chosen that destination, use another name for the file, or \
+         upgrade dfsctl"
+    )]
+    PathRedirected { id: InodeId, path: String },
 }
 
 /// Why a change was rejected because of a mirror.
@@ -473,9 +479,9 @@ impl ApplyError {
             Self::PreconditionFailed { .. } | Self::ClaimLost { .. } => {
                 ErrorCode::PreconditionFailed
             }
-            Self::OutsideSubtree { .. } | Self::DirectoryReplaced { .. } => {
-                ErrorCode::PermissionDenied
-            }
+            Self::OutsideSubtree { .. }
+            | Self::DirectoryReplaced { .. }
+            | Self::PathRedirected { .. } => ErrorCode::PermissionDenied,
             Self::ReadOnlyCredential | Self::SafeMode => ErrorCode::ReadOnly,
             Self::TooManySessions { .. } | Self::LeaseRateExceeded => ErrorCode::Overloaded,
             Self::NotInTrash { .. } | Self::UnknownNode { .. } | Self::NotRestored => {

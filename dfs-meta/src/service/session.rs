@@ -1,6 +1,6 @@
 //! Sessions: open, renew, close.
 
-use dfs_fsm::{AccessChecker, ClusterSettings, Command, CommandReply, RULE_SUBVOLUMES_VERSION};
+use dfs_fsm::{AccessChecker, ClusterSettings, Command, CommandReply};
 use dfs_lease::DentryName;
 use dfs_proto::{
     convert::{self, id_bytes},
@@ -85,15 +85,14 @@ async fn open(
         settings: Some(settings_to_wire(settings)),
         meta_addresses: leader.admission().meta_addresses(),
         now_ns: service.raft.now_ns(),
-        rmdir_ends_rules: rmdir_ends_rules(service),
+        feature_version: feature_version(service),
     })
 }
 
-fn rmdir_ends_rules(service: &MetaService) -> bool {
-    let version = service
+fn feature_version(service: &MetaService) -> u32 {
+    service
         .raft
-        .read_local(|state| state.cluster().header().feature_version);
-    version >= RULE_SUBVOLUMES_VERSION
+        .read_local(|state| state.cluster().header().feature_version)
 }
 
 pub(super) async fn handle_renew_session(
@@ -212,7 +211,7 @@ async fn renew(
         confirmed_reservations: local_inodes.iter().map(|ino| ino.0).collect(),
         leader_term: service.controller.term(),
         need_full,
-        rmdir_ends_rules: rmdir_ends_rules(service),
+        feature_version: feature_version(service),
         bundle_version: service
             .raft
             .read_local(|state| state.cluster().security().bundle_version()),

@@ -24,7 +24,8 @@ use super::{
     with_path,
 };
 use crate::{
-    Client, ClusterFile, CommitMode, Credentials, Error, FileReader, Options, RenameFlags, StatFs,
+    Client, ClusterFile, CommitMode, Credentials, Error, FileReader, Options, RenameFlags,
+    RestoreDestination, StatFs,
     copy::{self, CloneStats, TreeEvent, TreeStats, UploadMode, UploadSummary},
 };
 
@@ -550,13 +551,19 @@ impl Dfs {
     /// Restores the trash entry `id`, as listed by `dfsctl trash list`, as the new file `path`.
     ///
     /// # Errors
-    /// `NotFound` if the entry is not in the trash, or `AlreadyExists`.
-    pub async fn restore_from_trash(&self, id: u64, path: impl AsRef<Path>) -> Result<(), Error> {
+    /// `NotFound` if the entry is not in the trash, `AlreadyExists`, or `PermissionDenied` if another user
+    /// may have redirected the former path.
+    pub async fn restore_from_trash(
+        &self,
+        id: u64,
+        path: impl AsRef<Path>,
+        destination: RestoreDestination,
+    ) -> Result<(), Error> {
         let path = path.as_ref();
         with_path("restore", path, async {
             let (parent, name) = self.resolver().parent(path).await?;
             self.client
-                .restore_from_trash(InodeId(id), parent, name)
+                .restore_from_trash(InodeId(id), parent, name, destination)
                 .await
                 .map(drop)
         })

@@ -408,7 +408,14 @@ async fn uncreated_file_can_be_named_and_trashed() {
     trashed.write_at(0, b"partial").await.expect("written");
     assert!(trashed.send_to_trash().await.expect("trashed"));
     assert_eq!(commit(&trashed).await.attr.nlink, 0);
-    let restored = dfs.restore_from_trash(trashed.ino(), ROOT, b"a").await;
+    let restored = dfs
+        .restore_from_trash(
+            trashed.ino(),
+            ROOT,
+            b"a",
+            dfs_client::RestoreDestination::FormerPath,
+        )
+        .await;
     assert_eq!(restored.expect("restored").size, 7);
 }
 

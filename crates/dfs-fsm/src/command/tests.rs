@@ -227,6 +227,7 @@ fn operations() -> Vec<Op> {
             id: INO.0,
             parent: PARENT.0,
             name: name.into(),
+            is_relocation: false,
         }),
     ]
 }

@@ -112,8 +112,10 @@ pub(crate) fn restore(
 /// Refuses a restore through a directory or symbolic link that another user has put in the place of a former
 /// directory of `entry`. Anyone can take a free name in a directory such as `/tmp`, and would receive the file.
 ///
-/// The request has only the inode of the destination, and not the path by which the client has found it. Any
-/// restore under the former name may therefore have followed such a link.
+/// The request has only the inode of the destination, and not the path by which the client has found it. The
+/// other user can also give the name up between the client's lookup and this check. Unless the client says that
+/// its user has chosen the destination, that must therefore be the directory which is at the former path now.
+/// Clients of release 0.3.0 never say so, and may name any destination if no other user can change the path.
 fn check_former_directories(
     state: &CoreState,
     entry: &TrashEntry,
@@ -124,23 +126,38 @@ fn check_former_directories(
     if names.pop() != Some(&op.name[..]) || parent == entry.parent {
         return Ok(());
     }
+    let id = InodeId(op.id);
     let mut dir = InodeId::ROOT;
+    let mut shared_dir = None;
+    let mut has_former_path = true;
     for (depth, name) in names.iter().enumerate() {
+        let former = entry.ancestors.get(names.len() - 1 - depth);
+        // The mode of a symbolic link allows everything, and it can indeed lead to a shared directory.
+        let container = inode::require(state, dir)?;
+        let is_trusted = |uid| uid == 0 || former.is_some_and(|former| former.uid == uid);
+        if container.mode & 0o022 != 0 || !is_trusted(container.uid) {
+            shared_dir = Some(dir);
+        }
         let Some(ino) = dentry::get(state, dir, name) else {
+            has_former_path = false;
             break;
         };
-        let found = inode::require(state, ino)?;
         // Root creates the missing directories whose former owner is ambiguous.
-        let former = entry.ancestors.get(names.len() - 1 - depth);
-        let is_taken = found.uid != 0
-            && former.is_some_and(|former| former.ino != ino.0 && former.uid != found.uid);
+        let is_taken = former.is_some_and(|former| former.ino != ino.0)
+            && !is_trusted(inode::require(state, ino)?.uid);
         // A directory can contain a link that leads out of it, so the destination does not matter.
         if is_taken {
             let path = path::display(state, ino);
-            let id = InodeId(op.id);
             return Err(ApplyError::DirectoryReplaced { id, path });
         }
         dir = ino;
     }
-    Ok(())
+    let is_intended = op.is_relocation || (has_former_path && dir == parent);
+    match shared_dir.filter(|_| !is_intended) {
+        Some(dir) => {
+            let path = path::display(state, dir);
+            Err(ApplyError::PathRedirected { id, path })
+        }
+        None => Ok(()),
+    }
 }

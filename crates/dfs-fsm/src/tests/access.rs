@@ -133,6 +133,7 @@ fn restore(id: InodeId, parent: InodeId) -> Op {
         id: id.0,
         parent: parent.0,
         name: name.into(),
+        is_relocation: false,
     })
 }
 

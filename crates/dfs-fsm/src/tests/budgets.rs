@@ -215,6 +215,7 @@ impl BudgetFixture {
                     id: self.newest_trash().0,
                     parent: self.dir.0,
                     name: name.to_owned().into(),
+                    is_relocation: false,
                 }));
             }
             12 => {
@@ -338,6 +339,7 @@ fn large_file_is_unlinked_restored_and_released_in_steps() {
         id: id.0,
         parent: dir.0,
         name: "b".into(),
+        is_relocation: false,
     }));
     cluster.ok(unlink(dir, "b"));
     cluster.must(Command::DropTrash([id].as_slice().into()));

@@ -198,6 +198,7 @@ impl ContentModel {
                             id: id.0,
                             parent: ROOT.0,
                             name: name.into(),
+                            is_relocation: false,
                         }),
                     );
                 }

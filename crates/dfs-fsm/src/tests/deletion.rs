@@ -141,6 +141,7 @@ impl World {
                     id: id.0,
                     parent: ROOT.0,
                     name: name.into(),
+                    is_relocation: false,
                 }),
             ));
         } else {

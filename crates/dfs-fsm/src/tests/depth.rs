@@ -114,6 +114,7 @@ fn restored_tree_must_fit_with_all_its_levels() {
             id: b[1].0,
             parent: parent.0,
             name: "b".into(),
+            is_relocation: false,
         })
     };
     tree.refuses(restore(a[4]));

@@ -252,6 +252,7 @@ fn restored_file_has_its_content_and_a_new_age() {
         id: ino.0,
         parent: root.0,
         name: "f".into(),
+        is_relocation: false,
     }));
     assert_eq!(scratch.fixture.content(ino), [1, 2]);
     scratch.wait(AGE_S - 1);
@@ -601,6 +602,7 @@ fn restored_tree_does_not_expire_until_it_is_confirmed() {
         id: tree.0,
         parent: root.0,
         name: "tree".into(),
+        is_relocation: false,
     }));
     assert_eq!(scratch.expire(&files, &[]), 0);
 

@@ -380,6 +380,7 @@ impl History {
                 id: namespace.inode(choices[3], |inode| inode.nlink == 0).0,
                 parent: parent.0,
                 name: name.into(),
+                is_relocation: false,
             }),
             21 => Op::SetXattr(v1::SetXattr {
                 ino,

@@ -324,7 +324,9 @@ impl Model {
                 }
                 source
             }
-            Op::Restore(v1::Restore { id, parent, name }) => {
+            Op::Restore(v1::Restore {
+                id, parent, name, ..
+            }) => {
                 if !self.trash.contains_key(id) {
                     return Err(ErrorCode::NotFound);
                 }

@@ -176,6 +176,7 @@ impl History {
                     id: id.0,
                     parent: self.directory(raw[2]).0,
                     name: name.into(),
+                    is_relocation: false,
                 })
             }
             37 => {

@@ -373,6 +373,7 @@ fn script() -> Vec<CommandBatch> {
             id: removed[0].0,
             parent: dir.0,
             name: text("restored").into(),
+            is_relocation: false,
         }),
     );
     fixture.publish(a, ROOT, "last", &[8]);

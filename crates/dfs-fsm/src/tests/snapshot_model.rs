@@ -269,6 +269,7 @@ impl SnapshotHistory {
                 id: trashed.0,
                 parent: dir.0,
                 name: name.to_owned().into(),
+                is_relocation: false,
             }),
             25 | 26 => commit(editing(
                 file,

@@ -410,6 +410,7 @@ fn trashed_file_is_restored_into_a_nested_subvolume_but_not_out_of_it() {
             id: file.0,
             parent: parent.0,
             name: "f".into(),
+            is_relocation: false,
         })
     };
     data.ok(restore(home));
@@ -575,6 +576,7 @@ fn file_restored_from_the_trash_is_listed_again() {
         id: file.0,
         parent: data.root.0,
         name: "f".into(),
+        is_relocation: false,
     }));
     assert_eq!(data.listed_fit(file), Some(PolicyFit::Different));
 }
@@ -1215,6 +1217,7 @@ fn removed_tree_is_frozen_and_restored_as_a_whole() {
         id: top.0,
         parent: data.root.0,
         name: "back".into(),
+        is_relocation: false,
     }));
     assert_eq!(
         &*data.fixture.state.namespace().path_of(file).unwrap(),

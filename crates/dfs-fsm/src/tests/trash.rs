@@ -39,6 +39,7 @@ fn restore(id: InodeId, parent: InodeId, name: &str) -> Op {
         id: id.0,
         parent: parent.0,
         name: name.to_owned().into(),
+        is_relocation: false,
     })
 }
 
@@ -413,4 +414,50 @@ fn entry_is_not_restored_through_a_name_that_another_user_has_taken() {
 
     chown(&mut fixture, taken, 1001);
     fixture.ok(s, restore(files[0], sub, "f"));
+}
+
+#[test]
+fn entry_is_not_restored_into_a_directory_that_was_renamed_after_the_lookup() {
+    let mut fixture = fixture();
+    fixture.must(Command::SetFeatureVersion(
+        crate::command::RESTORE_OWNER_VERSION,
+    ));
+    let s = fixture.session(1);
+    let set = |fixture: &mut Fixture, ino, uid, mode| {
+        let attrs = SetAttr {
+            uid: Some(uid),
+            mode: Some(mode),
+            ..SetAttr::default()
+        };
+        fixture.ok(s, Op::SetAttr(set_attr_to_wire(ino, &attrs)));
+    };
+    set(&mut fixture, ROOT, 0, 0o755);
+    let tmp = fixture.mkdir(s, ROOT, "tmp");
+    set(&mut fixture, tmp, 0, 0o1777);
+    let home = fixture.mkdir(s, tmp, "alice");
+    set(&mut fixture, home, 1001, 0o700);
+    let [f, g] = ["f", "g"].map(|name| {
+        let file = fixture.publish(s, home, name, &[1]);
+        fixture.ok(s, unlink(home, name));
+        file.ino
+    });
+    fixture.ok(s, rmdir(tmp, "alice"));
+
+    // The client has found this directory as /tmp/alice.
+    let renamed = fixture.mkdir(s, tmp, "renamed");
+    set(&mut fixture, renamed, 1002, 0o755);
+    let code = fixture.code(s, restore(f, renamed, "f"));
+    assert_eq!(code, ErrorCode::PermissionDenied);
+
+    let relocation = v1::Restore {
+        id: f.0,
+        parent: renamed.0,
+        name: "f".into(),
+        is_relocation: true,
+    };
+    fixture.ok(s, Op::Restore(relocation));
+
+    // Nobody can have redirected the path, so the client must have chosen the destination.
+    set(&mut fixture, tmp, 0, 0o755);
+    fixture.ok(s, restore(g, renamed, "g"));
 }

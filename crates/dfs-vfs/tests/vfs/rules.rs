@@ -608,7 +608,12 @@ async fn f7_file_of_a_killed_writer_goes_to_the_trash() {
     assert_eq!(a.list(ROOT).await, ["inherited", "ordinary"]);
     let client = crate::harness::connect(&cluster, LONG_DEADLINE).await;
     client
-        .restore_from_trash(partial.ino, ROOT, b"restored")
+        .restore_from_trash(
+            partial.ino,
+            ROOT,
+            b"restored",
+            dfs_client::RestoreDestination::Chosen,
+        )
         .await
         .unwrap();
     assert_eq!(b.cat("restored").await.unwrap(), "data");

@@ -746,6 +746,7 @@ fn chunks_that_only_removed_trees_need_are_trash() {
         id: other.0,
         parent: InodeId::ROOT.0,
         name: "other".into(),
+        is_relocation: false,
     });
     cluster.mutate(restore).expect("is in the trash");
     let third = cluster.mkdir(InodeId::ROOT, "third");

@@ -996,6 +996,7 @@ impl Attacker {
                 id: ino,
                 parent: dir,
                 name: name(),
+                is_relocation: false,
             }),
             rename((dir, "own"), (ino, "planted"), false),
             // Its condition must not reveal that the inode is in use.

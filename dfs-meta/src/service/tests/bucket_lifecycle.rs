@@ -324,6 +324,7 @@ async fn suspended_rule_stays_suspended_when_it_is_added_again() {
         id,
         parent,
         name: "tree".into(),
+        is_relocation: false,
     });
     fixture.client.mutate(restore).await.expect("restores");
 

@@ -1000,6 +1000,7 @@ async fn removed_tree_is_restored_as_a_whole_and_expires_with_its_subvolumes_ret
         id: tree,
         parent: root,
         name: bytes("back"),
+        is_relocation: false,
     });
     fixture.run(restore).await;
     assert_eq!(resolve(&mut fixture.client, "/v/back/d/f").await, Ok(file));
@@ -1049,6 +1050,7 @@ async fn file_reserved_in_a_removed_tree_is_committed_only_after_a_restore() {
         id,
         parent: ROOT,
         name: bytes("tree"),
+        is_relocation: false,
     });
     fixture.run(restore).await;
     assert_eq!(commit_file(&mut writer, file).await, Ok(ino.0));

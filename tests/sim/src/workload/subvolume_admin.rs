@@ -445,7 +445,12 @@ impl SubvolumeAdministrator {
         }
 
         // This fails if the trash is disabled or the entry has expired.
-        let restored = client.restore_from_trash(top, parent, name.as_bytes());
+        let restored = client.restore_from_trash(
+            top,
+            parent,
+            name.as_bytes(),
+            dfs_client::RestoreDestination::Chosen,
+        );
         match restored.await {
             // A tree that was removed before the conversion reached it is not in the subvolume.
             Err(error) if error.code() == ErrorCode::CrossDevice && !was_converted => return Ok(()),

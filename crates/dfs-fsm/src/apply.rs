@@ -12,7 +12,7 @@ use dfs_proto::{
         log_subvolume::Change as SubvolumeChange, mutate_request::Op,
     },
 };
-use dfs_types::{CredentialId, InodeId, NodeId, SessionId, erasure::ErasureScheme};
+use dfs_types::{CredentialId, InodeId, NodeId, SessionId, SubvolumeId, erasure::ErasureScheme};
 
 use crate::{
     command::{
@@ -204,7 +204,7 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
         Command::Compact(command) => return compact::compact(state, now_ns, command),
         Command::ReleaseInodes(list) => return garbage::release(state, now_ns, &list.inodes()),
         Command::UpdateReferences(_) => references::step(state),
-        Command::UpdateClonedFiles(command) => cloned_files::apply(state, command),
+        Command::UpdateClonedFiles(command) => cloned_files::apply(state, command)?,
         Command::SetTrashRetentionNs(retention) => state.trash_mut().set_retention(*retention)?,
         Command::DropTrash(list) => return Ok(trash::drop_entries(state, &list.inodes())),
         Command::ExpireFiles(command) => return Ok(expiry::expire(state, now_ns, command)),
@@ -256,10 +256,12 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
         Command::ForgetReplicas(node) => return chunks::forget_replicas(state, NodeId(*node)),
         Command::SetErasurePolicy(policy) => {
             let policy = (*policy).try_into()?;
-            if policy != state.cluster().header().erasure {
-                cloned_files::note_policy_change(state);
-            }
+            let before = state.cluster().header().erasure;
             state.cluster_mut().set_erasure_policy(policy);
+            if policy != before {
+                cloned_files::note_policy_change(state);
+                cloned_files::note_redundancy_change(state, SubvolumeId::NONE);
+            }
             state.chunks_mut().note_policy_change();
         }
         Command::SetClassPolicy(policy) => {
@@ -287,6 +289,7 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
             let reply = cluster::set_replication(state, now_ns, new.replication, new.write_quorum)?;
             if state.cluster().settings().replication != before {
                 cloned_files::note_policy_change(state);
+                cloned_files::note_redundancy_change(state, SubvolumeId::NONE);
             }
             return Ok(reply);
         }
@@ -509,7 +512,9 @@ fn cost(state: &CoreState, command: &Command) -> u64 {
         | Command::ConfirmDeleted(list)
         | Command::DeleteOrphans(list) => list.chunk_ids.len() as u64,
         Command::Compact(command) => command.sources.len() as u64,
-        Command::UpdateClonedFiles(command) => (command.added.len() + command.removed.len()) as u64,
+        Command::UpdateClonedFiles(command) => {
+            (command.added.len() + command.removed.len() + command.weak_chunks.len()) as u64
+        }
         Command::RemoveStripes(list) => list.ids.len() as u64 * u64::from(ErasureScheme::DATA_MAX),
         Command::Mutate(v1::MutateRequest { op: Some(op), .. }) => operation_cost(state, op),
         _ => 1,

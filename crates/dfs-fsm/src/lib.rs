@@ -95,6 +95,7 @@ pub use limits::{
     TRANSIENT_BYTES_MIN,
 };
 pub use operations::admin::check_admin_action;
+pub use query::policy_sweep::SweepPosition;
 pub use query::{
     access::AccessChecker,
     diff::{ChangeKind, SnapshotChange},

@@ -13,6 +13,7 @@ pub(crate) mod layout;
 pub(crate) mod metadata_growth;
 pub(crate) mod namespace;
 pub(crate) mod path;
+pub(crate) mod policy_sweep;
 pub(crate) mod replicas;
 pub(crate) mod replication;
 pub(crate) mod stream;

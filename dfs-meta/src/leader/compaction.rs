@@ -12,7 +12,6 @@
 //! deletion of its source chunks is postponed. A job ends only after its command was proposed, and
 //! the result of a job that has ended is ignored. A deleted chunk is therefore never committed.
 
-mod audit;
 mod planner;
 mod policy;
 mod survey;
@@ -188,8 +187,12 @@ impl Compactor {
             let metadata = self.term.snapshot();
             survey.advance(&metadata, now);
             let chunks_version = state.chunks().summary().chunks_version();
-            let examining = survey.is_examining(chunks_version);
-            let redundancy_unknown = survey.is_redundancy_unknown(chunks_version);
+            let redundancy_unknown = state
+                .chunks()
+                .cloned_files()
+                .header()
+                .may_have_weak_chunks();
+            let examining = redundancy_unknown || survey.is_examining(chunks_version);
             let mut waiting = survey.waiting(now);
             drop(survey);
             let files = waiting.iter().map(|files| files.count).sum();

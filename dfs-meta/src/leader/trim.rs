@@ -180,6 +180,7 @@ impl ReplicaTrimmer {
             let redundancy = metadata.chunks().redundancy_of(&record);
             let replicas = &record.replicas;
             if !redundancy.is_over_replicated()
+                || metadata.chunks().is_policy_in_doubt(record.subvolume)
                 || !replicas.iter().all(|node| stable.contains(node))
                 || !table.has_capacity(JobKind::Trim)
                 || table.is_deleting(chunk, replicas)
@@ -356,6 +357,7 @@ fn is_safe_to_trim(
                 .chunks()
                 .redundancy_of(&record)
                 .is_over_replicated()
+            && !metadata.chunks().is_policy_in_doubt(record.subvolume)
             && is_enough
     })
 }

@@ -1,6 +1,7 @@
 //! Applies random writes, moves, clones, snapshots, restores and policy changes to a cluster with two
 //! storage classes. At each checkpoint, once the background work has ended, every file must have the
-//! model's content and be stored as the policy of its path says, unless health names it.
+//! model's content and be stored as the policy of its path says, unless health names it. Files in
+//! snapshots must have at least that redundancy.
 //!
 //! The seed determines the operations, but not how they interleave with the background work.
 //! `DFS_TEST_CASES` sets the number of seeds.
@@ -41,6 +42,17 @@ struct ModelPolicy {
     class: Option<&'static str>,
     /// The number of parity chunks for two data chunks, or 0 to turn erasure coding off.
     parity: Option<usize>,
+}
+
+impl ModelPolicy {
+    /// The number of replicas that a chunk is worth at least, whether it is encoded or not.
+    fn assured_replicas(self) -> usize {
+        let replicas = self.replicas.unwrap_or(DEFAULT_REPLICAS);
+        match self.parity {
+            Some(parity @ 1..) => replicas.min(parity + 1),
+            Some(0) | None => replicas,
+        }
+    }
 }
 
 struct ModelSnapshot {
@@ -342,7 +354,35 @@ impl PolicyModel {
                 "{chunks:?} are not encoded, against {policy:?}"
             );
         }
+        for snapshot in &self.snapshots {
+            self.check_snapshot_redundancy(snapshot)?;
+        }
         self.check_contents()
+    }
+
+    fn check_snapshot_redundancy(&self, snapshot: &ModelSnapshot) -> Result<()> {
+        let ModelSnapshot { dir, name, files } = snapshot;
+        for path in files.keys() {
+            // A file that was deleted before its directory became a subvolume belongs to an enclosing one.
+            let owners = DIRECTORIES
+                .iter()
+                .filter(|owner| is_within(path, owner) && is_within(owner, dir));
+            let required = owners
+                .map(|owner| self.effective_policy(owner).assured_replicas())
+                .min();
+            let path = format!("{dir}/.snapshot/{name}{}", &path[dir.len()..]);
+            let explanation = self.query(&format!("explain {path} --chunks"))?;
+            for extent in explanation["layout"].as_array().context("no layout")? {
+                let id = extent["chunk"].as_str().context("no chunk id")?;
+                let chunk = self.query(&format!("explain {id}"))?;
+                let live = chunk["live"].as_u64().context("no live replicas")?;
+                ensure!(
+                    Some(live as usize) >= required,
+                    "{path} needs {required:?} replicas, but has {chunk}"
+                );
+            }
+        }
+        Ok(())
     }
 
     fn count_subvolumes_with(&self, policy: ModelPolicy) -> usize {
@@ -437,4 +477,25 @@ fn files_are_stored_as_the_policy_of_their_path_says() -> Result<()> {
         model.cluster.finish([model.mount])?;
     }
     Ok(())
+}
+
+#[test]
+fn snapshot_of_a_moved_file_follows_its_own_directory() -> Result<()> {
+    let mut model = PolicyModel::start(1)?;
+    let set_replicas = |model: &mut PolicyModel, dir, replicas| {
+        model.policies.entry(dir).or_default().replicas = Some(replicas);
+        model.dfsctl(&format!("policy set {dir} --yes --replicas {replicas}"))
+    };
+    set_replicas(&mut model, "/a", 4)?;
+    set_replicas(&mut model, "/b", 4)?;
+    model.write("/a/f".to_owned())?;
+    model.move_file("/a/f", "/b/f".to_owned())?;
+    model.take_snapshot("/b")?;
+    model.remove("/b/f".to_owned())?;
+    model.dfsctl("trash empty --yes")?;
+    set_replicas(&mut model, "/a", 2)?;
+    model.check()?;
+    set_replicas(&mut model, "/b", 5)?;
+    model.check()?;
+    model.cluster.finish([model.mount])
 }

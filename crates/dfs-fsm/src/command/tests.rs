@@ -426,6 +426,7 @@ fn commands() -> Vec<Command> {
                 sequence: 2,
             }],
             swept: 3,
+            weak_chunks: Vec::new(),
         }),
         Command::SetFeatureVersion(2),
         Command::SetClassPolicy(class_policy().into()),

@@ -248,8 +248,6 @@ impl SubvolumeTable {
             is_expiry_suspended: self
                 .get(parent)
                 .is_some_and(|outer| outer.is_expiry_suspended),
-            lent_factor: 0,
-            lent_assured_replicas: 0,
             snapshots_generation: 0,
             snapshots_changed_ns: 0,
         };
@@ -314,19 +312,6 @@ impl SubvolumeTable {
         let was_write_once = self.get(id).is_some_and(|old| old.policy.write_once);
         self.header.policy_generation += u64::from(was_write_once != policy.write_once);
         self.update(id, |subvolume| subvolume.policy = policy);
-    }
-
-    /// Raises the redundancy that the lent chunks of a subvolume keep. It never falls.
-    pub(crate) fn raise_lent_redundancy(
-        &mut self,
-        id: SubvolumeId,
-        assured_replicas: u32,
-        factor: u32,
-    ) {
-        self.update(id, |subvolume| {
-            subvolume.lent_factor = subvolume.lent_factor.max(factor);
-            subvolume.lent_assured_replicas = subvolume.lent_assured_replicas.max(assured_replicas);
-        });
     }
 
     pub(crate) fn set_schedule(&mut self, id: SubvolumeId, schedule: SnapshotSchedule) {

@@ -93,6 +93,7 @@ fn check_may_delete(state: &CoreState) -> Result<(), ApplyError> {
 fn is_replicated(state: &CoreState, mut chunk: ChunkRecord) -> bool {
     chunk.stripe = None;
     !replication::redundancy_among(state, &chunk, |_| true).is_under_replicated()
+        && !replication::is_policy_in_doubt(state, chunk.subvolume)
 }
 
 fn check_stripe(
@@ -123,6 +124,7 @@ fn check_stripe(
                 && record.replicas.contains(&home_of(chunk))
                 && record.stripe.is_none_or(|old| replaces.contains(&old.id))
                 && replication::scheme_of(state, record.subvolume) == Some(stripe.scheme)
+                && !replication::is_policy_in_doubt(state, record.subvolume)
         })
     };
     let is_new_parity = |chunk: &ChunkRef| {

@@ -202,7 +202,6 @@ pub(super) fn remove(state: &mut CoreState, id: SubvolumeId) {
         return;
     };
     set_policy(state, id, SubvolumePolicy::default());
-    cloned_files::bequeath_lent_chunks(state, id);
     conversion::cancel(state, id);
     if invalidates_own_inodes(state, id) {
         state.invalidate_subvolume(id);
@@ -240,14 +239,17 @@ fn check_policy(policy: &SubvolumePolicy) -> Result<(), ApplyError> {
 pub(super) fn set_policy(state: &mut CoreState, id: SubvolumeId, policy: SubvolumePolicy) {
     let replication = replication::factor_of(state, id);
     let write_quorum = replication::write_quorum_in(state, id);
-    let current = state.subvolumes().get(id);
-    if current.is_some_and(|current| {
-        current.policy.erasure != policy.erasure || current.policy.classes != policy.classes
-    }) {
+    let before = state.subvolumes().get(id).map(|subvolume| subvolume.policy);
+    if before.is_some_and(|old| old.erasure != policy.erasure || old.classes != policy.classes) {
         state.chunks_mut().note_policy_change();
     }
     cloned_files::note_new_policy(state, id, policy);
     state.subvolumes_mut().set_policy(id, policy);
+    if before.is_some_and(|old| {
+        old.replicas != policy.replicas || old.erasure.mode != policy.erasure.mode
+    }) {
+        cloned_files::note_redundancy_change(state, id);
+    }
     if replication::factor_of(state, id) != replication {
         state.chunks_mut().invalidate_scans();
     }

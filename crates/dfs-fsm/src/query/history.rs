@@ -202,6 +202,18 @@ pub(crate) fn all<K: Key, V: TableValue>(
     scan(tables, table, &[], Bound::Unbounded)
 }
 
+/// The history of the keys that start with `prefix`, from the version of `key` on that was retired in `until`.
+pub(crate) fn starting_from<K: Key, V: TableValue, P: Key>(
+    tables: &Tables,
+    table: TableSchema<K, V>,
+    prefix: &P,
+    key: &K,
+    until: SnapshotId,
+) -> impl Iterator<Item = HistoricRecord<K, V>> + use<K, V, P> {
+    let start = Bound::Included(history_key(table.id(), &encode_key(key), until));
+    scan(tables, table, &encode_key(prefix), start)
+}
+
 /// The history of the keys that start with `prefix`. `start` is a key of the history.
 fn scan<K: Key, V: TableValue>(
     tables: &Tables,

@@ -11,7 +11,7 @@ use dfs_types::{
 use crate::{
     command::CLONED_FILES_VERSION,
     core_state::CoreState,
-    records::{ChunkRecord, EarlierLayout, ReplicaClass, StorageNode, Subvolume},
+    records::{ChunkRecord, EarlierLayout, ReplicaClass, StorageNode, Subvolume, cloned_file},
 };
 
 /// Counts the replicas of `chunk`, and of the other members of its stripe, on the nodes that
@@ -71,12 +71,11 @@ pub(crate) fn supporting_nodes(state: &CoreState, chunk: &ChunkRecord) -> Replic
 const SHARED_FLAG: u32 = 1 << 31;
 
 /// Set together with [`SHARED_FLAG`] if the chunk was shared only between equal policies, and these are
-/// weaker than that flag demands. Such a *lent* chunk follows its subvolume, but never falls below the
-/// redundancy at which that has lent chunks: the files and snapshots of the others still rely on it.
+/// weaker than that flag demands. Such a *lent* chunk follows the policy of its subvolume as it is.
 const LENT_FLAG: u32 = 1 << 30;
 
 /// The id of the chunks that the subvolume `id` has lent.
-pub(crate) fn lent_id(id: SubvolumeId) -> SubvolumeId {
+fn lent_id(id: SubvolumeId) -> SubvolumeId {
     SubvolumeId(id.0 | SHARED_FLAG | LENT_FLAG)
 }
 
@@ -85,12 +84,9 @@ fn shared_id(id: SubvolumeId) -> SubvolumeId {
     SubvolumeId(without_flag(id).0 | SHARED_FLAG)
 }
 
-/// The subvolume that has lent the chunks with this id; `None` if they are not lent.
-pub(crate) fn lender(state: &CoreState, id: SubvolumeId) -> Option<&Subvolume> {
-    if id.0 & LENT_FLAG == 0 {
-        return None;
-    }
-    governing(state, id)
+/// Whether the chunks with this id have at least the redundancy of the cluster and of every enclosing subvolume.
+fn has_enclosing_redundancy(id: SubvolumeId) -> bool {
+    id.0 & (SHARED_FLAG | LENT_FLAG) == SHARED_FLAG
 }
 
 /// The subvolume whose policy the chunks with this id follow.
@@ -104,7 +100,7 @@ fn without_flag(id: SubvolumeId) -> SubvolumeId {
 
 /// The id that a chunk with `id` in `subvolume` would have in the enclosing subvolume.
 fn in_parent(subvolume: &Subvolume, id: SubvolumeId) -> SubvolumeId {
-    SubvolumeId(subvolume.parent.0 | id.0 & SHARED_FLAG)
+    SubvolumeId(subvolume.parent.0 | id.0 & (SHARED_FLAG | LENT_FLAG))
 }
 
 /// The replication factor for the id of a subvolume, or for the one in a chunk record.
@@ -115,24 +111,17 @@ pub(crate) fn factor_of(state: &CoreState, id: SubvolumeId) -> u32 {
 
 /// Like [`factor_of`], if the factor of the cluster were `cluster`.
 pub(crate) fn factor_with(state: &CoreState, id: SubvolumeId, cluster: u32) -> u32 {
-    if let Some(lender) = lender(state, id) {
-        return factor_with(state, lender.id, cluster).max(lender.lent_factor);
-    }
     let lineage = state.subvolumes().lineage(without_flag(id));
     let mut factors = lineage.filter_map(|subvolume| subvolume.policy.replicas);
-    if id.0 & SHARED_FLAG == 0 {
-        factors.next().unwrap_or(cluster)
-    } else {
+    if has_enclosing_redundancy(id) {
         factors.fold(cluster, u32::max)
+    } else {
+        factors.next().unwrap_or(cluster)
     }
 }
 
 /// The scheme of cold chunks, for the same ids as [`factor_of`]; `None` if they stay replicated.
 pub(crate) fn scheme_of(state: &CoreState, id: SubvolumeId) -> Option<ErasureScheme> {
-    if let Some(lender) = lender(state, id) {
-        return scheme_of(state, lender.id)
-            .filter(|scheme| scheme.equivalent_replicas() >= lender.lent_assured_replicas);
-    }
     let Some(subvolume) = governing(state, id) else {
         let cluster = state.cluster().header().erasure;
         return cluster.mode.and_then(ErasureMode::scheme);
@@ -141,7 +130,7 @@ pub(crate) fn scheme_of(state: &CoreState, id: SubvolumeId) -> Option<ErasureSch
     let inherited = scheme_of(state, parent);
     match subvolume.policy.erasure.mode {
         Some(ErasureMode::On(scheme))
-            if id.0 & SHARED_FLAG != 0
+            if has_enclosing_redundancy(id)
                 && scheme.equivalent_replicas()
                     < assured_replicas(factor_of(state, parent), inherited) =>
         {
@@ -249,6 +238,20 @@ pub(crate) fn fit(
     }
 }
 
+/// Whether `chunk` is shared, and has less redundancy than a file in `subvolume` requires. A chunk that is not
+/// shared follows its file into a new subvolume, and so do the versions of that file in earlier snapshots.
+pub(crate) fn is_too_weak(state: &CoreState, chunk: &ChunkRecord, subvolume: SubvolumeId) -> bool {
+    let strength = |id| StoragePolicy::of(state, id).strength();
+    is_shared(chunk.subvolume) && strength(chunk.subvolume) < strength(subvolume)
+}
+
+/// Whether the chunks with this id may be [too weak](is_too_weak) for one of their files, because a policy has
+/// changed and the sweep has not ended. Until then they must keep the redundancy that they have: after
+/// `mv /a/f /b`, lowering the policy of `/a` would otherwise delete replicas that `/b` still requires.
+pub(crate) fn is_policy_in_doubt(state: &CoreState, id: SubvolumeId) -> bool {
+    is_shared(id) && cloned_file::header(state.tables()).may_have_weak_chunks()
+}
+
 /// Whether the id in a chunk record has the flag for chunks that several subvolumes may reference.
 pub(crate) fn is_shared(id: SubvolumeId) -> bool {
     id.0 & SHARED_FLAG != 0
@@ -277,8 +280,7 @@ fn is_equal_only_without_flag(
 }
 
 /// The id for a chunk of `current` that a file in `joining` also references. The chunk follows the
-/// policy that tolerates more failures, which is that of a nested subvolume if it is shared. The caller
-/// must pass the result to `cloned_files::note_shared`.
+/// policy that tolerates more failures, which is that of a nested subvolume if it is shared.
 pub(crate) fn share(state: &CoreState, current: SubvolumeId, joining: SubvolumeId) -> SubvolumeId {
     if lists_cloned_files(state) {
         if is_own(state, current, joining) {

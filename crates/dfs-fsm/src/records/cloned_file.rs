@@ -39,6 +39,10 @@ pub struct ClonedFileHeader {
     /// copy, so their sweep is requested only at the next change of a policy.
     #[prost(bool, tag = "5")]
     pub has_deferred_sweep: bool,
+    /// The value of `sweeps_requested` after the last change of a policy that may have left a shared chunk with
+    /// less redundancy than one of its files requires.
+    #[prost(uint64, tag = "6")]
+    pub redundancy_sweep: u64,
 }
 
 impl ClonedFileHeader {
@@ -46,6 +50,12 @@ impl ClonedFileHeader {
     #[must_use]
     pub fn needs_sweep(self) -> bool {
         self.sweeps_done < self.sweeps_requested
+    }
+
+    /// Whether a shared chunk may have less redundancy than one of its files or snapshots requires.
+    #[must_use]
+    pub fn may_have_weak_chunks(self) -> bool {
+        self.sweeps_done < self.redundancy_sweep
     }
 }
 

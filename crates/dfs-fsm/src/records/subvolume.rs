@@ -49,11 +49,6 @@ pub struct Subvolume {
     pub(crate) is_converting: bool,
     /// See [`SubvolumeTable::is_expiry_suspended`](crate::SubvolumeTable::is_expiry_suspended).
     pub(crate) is_expiry_suspended: bool,
-    /// The highest replication factor at which it has lent a chunk to a subvolume with an equal policy; 0
-    /// if it never has. Its lent chunks keep this factor if its policy is lowered.
-    pub(crate) lent_factor: u32,
-    /// Like `lent_factor`, for the number of replicas that these chunks are worth once they are encoded.
-    pub(crate) lent_assured_replicas: u32,
     /// The generation of its `.snapshot` directory.
     pub(crate) snapshots_generation: u64,
     /// The modification time of that directory, in nanoseconds.
@@ -112,10 +107,6 @@ struct StoredSubvolume {
     rule_bucket: Option<u64>,
     #[prost(bool, tag = "14")]
     is_expiry_suspended: bool,
-    #[prost(uint32, tag = "15")]
-    lent_factor: u32,
-    #[prost(uint32, tag = "16")]
-    lent_assured_replicas: u32,
 }
 
 impl TableValue for Subvolume {
@@ -132,8 +123,6 @@ impl TableValue for Subvolume {
             rule_bucket: self.rule_bucket.map(|bucket| bucket.0),
             is_converting: self.is_converting,
             is_expiry_suspended: self.is_expiry_suspended,
-            lent_factor: self.lent_factor,
-            lent_assured_replicas: self.lent_assured_replicas,
             snapshots_generation: self.snapshots_generation,
             snapshots_changed_ns: self.snapshots_changed_ns,
         };
@@ -154,8 +143,6 @@ impl TableValue for Subvolume {
             rule_bucket: stored.rule_bucket.map(InodeId),
             is_converting: stored.is_converting,
             is_expiry_suspended: stored.is_expiry_suspended,
-            lent_factor: stored.lent_factor,
-            lent_assured_replicas: stored.lent_assured_replicas,
             snapshots_generation: stored.snapshots_generation,
             snapshots_changed_ns: stored.snapshots_changed_ns,
         })

@@ -606,6 +606,7 @@ fn script_cloned_files(fixture: &mut Fixture, session: SessionId) {
             sequence: header.last_sequence,
         }],
         swept: header.sweeps_requested,
+        weak_chunks: Vec::new(),
     }));
 }
 

@@ -11,7 +11,7 @@ use dfs_types::{
 use super::fixture::*;
 use crate::{
     AccessChecker, ApplyError, ApplyResult, Command, CommandBatch, CommandReply, Invalidation,
-    PolicyFit,
+    PolicyFit, SweepPosition,
 };
 
 /// A cluster with the subvolume `/data`.
@@ -449,6 +449,31 @@ impl SubvolumeFixture {
         chunks.replication_of(chunks.get(chunk_id(n)).unwrap().subvolume)
     }
 
+    fn is_in_doubt(&self, n: u8) -> bool {
+        let chunks = self.fixture.state.chunks();
+        chunks.is_policy_in_doubt(chunks.get(chunk_id(n)).unwrap().subvolume)
+    }
+
+    fn sweeps_requested(&self) -> u64 {
+        let view = self.fixture.state.chunks().cloned_files();
+        view.header().sweeps_requested
+    }
+
+    /// Runs the pending sweep, in the smallest possible steps.
+    fn sweep(&mut self) {
+        let requested = self.sweeps_requested();
+        let mut next = Some(SweepPosition::default()).filter(|_| requested > 0);
+        while let Some(position) = next {
+            let mut update = v1::LogClonedFiles::default();
+            let view = self.fixture.state.chunks().cloned_files();
+            next = view.sweep(position, 1, &mut update);
+            if next.is_none() {
+                update.swept = requested;
+            }
+            self.fixture.must(Command::UpdateClonedFiles(update));
+        }
+    }
+
     /// The fit of the first chunk of a file; `None` if the file is not listed.
     fn listed_fit(&self, ino: InodeId) -> Option<PolicyFit> {
         let view = self.fixture.state.chunks().cloned_files();
@@ -474,54 +499,94 @@ fn lowering_the_policy_of_the_source_does_not_weaken_a_clone() {
     assert_eq!(data.listed_fit(clone), Some(PolicyFit::Equal));
 
     data.set_replicas(first_id, 1);
-    assert_eq!([1, 2].map(|n| data.factor_of_chunk(n)), [2, 1]);
+    assert_eq!([1, 2].map(|n| data.is_in_doubt(n)), [true, false]);
+    data.sweep();
+    assert!(!data.is_in_doubt(1));
+    assert_eq!([1, 2].map(|n| data.factor_of_chunk(n)), [3, 1]);
     assert_eq!(data.listed_fit(source), Some(PolicyFit::Different));
-    assert_eq!(data.listed_fit(clone), Some(PolicyFit::Equal));
+}
 
-    data.set_replicas(data.id, 1);
-    let remove = v1::LogSubvolume::new(first_id, Change::Remove(v1::LogEmpty {}));
-    change(&mut data.fixture, remove).unwrap();
-    assert_eq!([1, 2].map(|n| data.factor_of_chunk(n)), [2, 1]);
+/// Returns a cluster in which only a snapshot of `/data` has the chunks 1 to 3, in a file that was moved
+/// from the first of the two subvolumes to the second. Both have four replicas, and the cluster three.
+fn with_moved_file_in_snapshot(trash_retention_ns: i64) -> (SubvolumeFixture, [SubvolumeId; 2]) {
+    let mut data = SubvolumeFixture::with_cloned_files();
+    data.fixture
+        .must(Command::SetTrashRetentionNs(trash_retention_ns));
+    let (first, first_id) = data.nest("first");
+    let (second, second_id) = data.nest("second");
+    data.set_replicas(first_id, 4);
+    data.set_replicas(second_id, 4);
+    let source = data
+        .fixture
+        .publish(data.session, first, "f", &[1, 2, 3])
+        .ino;
+    let moved = data.clone_into(source, second, "f");
+    data.ok(unlink(first, "f"));
+    data.snapshot("s");
+    data.ok(unlink(second, "f"));
+    data.fixture
+        .must(Command::ReleaseInodes([source, moved][..].into()));
+    (data, [first_id, second_id])
 }
 
 #[test]
-fn sharing_between_equal_policies_causes_no_sweep_until_a_policy_changes() {
-    let mut data = SubvolumeFixture::with_cloned_files();
-    let sweeps = |data: &SubvolumeFixture| {
-        let header = data.fixture.state.chunks().cloned_files().header();
-        header.sweeps_requested
-    };
-    // The subvolume of a lifecycle rule appears above one of two clones, and vanishes again.
-    let outside = data.publish("outside", &[1]);
-    let prefix = data.fixture.mkdir(data.session, data.root, "prefix");
-    data.clone_into(outside, prefix, "inside");
-    let directory = v1::LogRuleDirectory {
-        bucket: data.root.0,
-        root: prefix.0,
-    };
-    let create = v1::LogSubvolume::new(SubvolumeId::NONE, Change::CreateForRule(directory));
-    change(&mut data.fixture, create).unwrap();
-    let rule = data
-        .fixture
-        .state
-        .namespace()
-        .subvolume_of(prefix)
-        .unwrap()
-        .id;
-    for after_s in [60, 0] {
-        let set = v1::LogSubvolume::new(rule, Change::SetRule(after_s));
-        change(&mut data.fixture, set).unwrap();
+fn snapshot_keeps_its_replicas_when_the_source_is_lowered_or_removed() {
+    for trash_retention_ns in [0, 1] {
+        for removes in [false, true] {
+            let (mut data, [source, _]) = with_moved_file_in_snapshot(trash_retention_ns);
+            if removes {
+                let remove = v1::LogSubvolume::new(source, Change::Remove(v1::LogEmpty {}));
+                change(&mut data.fixture, remove).unwrap();
+            } else {
+                data.set_replicas(source, 1);
+            }
+            assert!(data.is_in_doubt(1));
+            data.sweep();
+            assert_eq!([1, 2, 3].map(|n| data.factor_of_chunk(n)), [4; 3]);
+        }
     }
-    // A file with a clone that the command does not name is cloned across a boundary.
-    let source = data.publish("source", &[2]);
-    data.clone_into(source, data.root, "sibling");
-    data.clone_into(source, ROOT, "clone");
-    assert_eq!(sweeps(&data), 0);
+}
 
-    for replicas in [1, 2] {
-        data.set_replicas(data.id, replicas);
-        assert_eq!(sweeps(&data), 1);
+#[test]
+fn snapshot_follows_the_raised_policy_of_its_directory() {
+    for trash_retention_ns in [0, 1] {
+        let (mut data, [_, target]) = with_moved_file_in_snapshot(trash_retention_ns);
+        data.set_replicas(target, 5);
+        assert!(data.is_in_doubt(1));
+        data.sweep();
+        assert_eq!([1, 2, 3].map(|n| data.factor_of_chunk(n)), [5; 3]);
     }
+}
+
+#[test]
+fn policy_of_a_new_subvolume_causes_no_sweep() {
+    let (mut data, _) = with_moved_file_in_snapshot(0);
+    let (dir, id) = data.nest("new");
+    data.set_replicas(id, 5);
+    assert_eq!(data.sweeps_requested(), 0);
+
+    data.fixture.mkdir(data.session, dir, "entry");
+    data.set_replicas(id, 6);
+    assert_eq!(data.sweeps_requested(), 1);
+}
+
+#[test]
+fn restore_into_a_weaker_subvolume_does_not_weaken_a_snapshot() {
+    let mut data = SubvolumeFixture::with_cloned_files();
+    data.fixture.must(Command::SetTrashRetentionNs(1));
+    let (scratch, scratch_id) = data.nest("scratch");
+    data.set_replicas(scratch_id, 1);
+    let file = data.publish("f", &[1]);
+    data.snapshot("s");
+    data.ok(unlink(data.root, "f"));
+    data.ok(Op::Restore(v1::Restore {
+        id: file.0,
+        parent: scratch.0,
+        name: "f".into(),
+        is_relocation: true,
+    }));
+    assert_eq!(data.factor_of_chunk(1), 3);
+    assert_eq!(data.listed_fit(file), Some(PolicyFit::Different));
 }
 
 #[test]

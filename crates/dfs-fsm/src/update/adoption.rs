@@ -25,6 +25,17 @@ pub(crate) enum AdoptionOutcome {
     Foreign(SweepNeed),
 }
 
+/// Whether a snapshot may show a file that joins `subvolume` at a path outside of it. A conversion leaves
+/// the paths as they are, but a file can also be restored from the trash of an enclosing subvolume. Its
+/// extents do not change, so the references of its chunks do not reveal such a snapshot.
+fn is_needed_outside(state: &CoreState, subvolume: SubvolumeId) -> bool {
+    let subvolumes = state.subvolumes();
+    replication::lists_cloned_files(state)
+        && subvolumes.get(subvolume).is_some_and(|joined| {
+            !joined.is_converting() && !subvolumes.with_snapshots_of(joined.parent).is_empty()
+        })
+}
+
 /// Assigns a chunk to `subvolume`, because a file with `references` to it has joined that.
 fn adopt_chunk(
     state: &mut CoreState,
@@ -33,15 +44,13 @@ fn adopt_chunk(
     subvolume: SubvolumeId,
 ) -> AdoptionOutcome {
     let mut outcome = AdoptionOutcome::Owned;
-    let mut shared = SubvolumeId::NONE;
     chunk_store::update(state, id, |state, chunk| {
-        if chunk.refs() == references {
+        if chunk.refs() == references && !is_needed_outside(state, subvolume) {
             chunk.subvolume = subvolume;
             return;
         }
         let before = chunk.subvolume;
         chunk.subvolume = replication::share(state, before, subvolume);
-        shared = chunk.subvolume;
         let in_files = chunk.refs() - u64::from(chunk.refs_from(LinkState::Snapshot));
         outcome = AdoptionOutcome::Foreign(if in_files > references {
             SweepNeed::of_change(state, before, chunk.subvolume)
@@ -49,7 +58,6 @@ fn adopt_chunk(
             SweepNeed::Never
         });
     });
-    cloned_files::note_shared(state, shared);
     outcome
 }
 

@@ -10,20 +10,30 @@
 //! If the chunk keeps an equal policy, these files need no copy, and the sweep is *deferred* until a policy
 //! changes. Until then the invariant holds only for the chunks that need a copy. Otherwise every tenant could
 //! cause sweeps at will, by cloning a file twice or by adding a lifecycle rule above a clone.
+//!
+//! **Invariant.** Unless [`ClonedFileHeader::may_have_weak_chunks`], no shared chunk has less redundancy than a file
+//! or snapshot that references it requires. A clone keeps this by choosing the stronger policy. A later change of
+//! either policy can break it, and copies cannot restore it, because a snapshot keeps its chunks. Such a change
+//! therefore requests a sweep, in which each chunk that is too weak takes the stronger policy.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+};
 
-use dfs_proto::v1;
+use dfs_proto::{convert, v1};
 use dfs_types::{ChunkId, InodeId, SubvolumeId, subvolume::SubvolumePolicy};
 
+use super::chunk_store;
 use crate::{
     core_state::CoreState,
+    error::ApplyError,
     query::{
-        inode,
+        history, inode,
         replication::{self, PolicyFit, StoragePolicy, lists_cloned_files},
     },
     records::{
-        ChunkRecord, ClonedFile, ClonedFileHeader, LinkState, RECOUNTS,
+        ChunkRecord, ClonedFile, ClonedFileHeader, INODES, LinkState, RECOUNTS, TRASH_BY_AGE,
         cloned_file::{self, CLONED_FILE_HEADER, CLONED_FILE_QUEUES, CLONED_FILES, QueuePosition},
     },
 };
@@ -104,44 +114,62 @@ pub(crate) fn begin_listing(state: &mut CoreState) {
         (state.chunks().groups()).any(|(group, ..)| replication::is_shared(group.subvolume));
     if has_shared_chunks {
         request_sweep(state, SweepNeed::Now);
+        note_redundancy_change(state, SubvolumeId::NONE);
     }
 }
 
-/// Notes that a chunk has got the id `id` from [`replication::share`]. If it is lent, it keeps its present
-/// redundancy from now on. This changes the present policy of no chunk.
-pub(crate) fn note_shared(state: &mut CoreState, id: SubvolumeId) {
-    if let Some(lender) = replication::lender(state, id).map(|lender| lender.id) {
-        let (assured_replicas, factor) = StoragePolicy::of(state, id).strength();
-        state
-            .subvolumes_mut()
-            .raise_lent_redundancy(lender, assured_replicas, factor);
+/// Requests a sweep if the replicas or the erasure coding of `scope`, which have just changed, may have left a shared
+/// chunk too weak: one that follows a policy within `scope`, or one that a file within it references.
+/// [`SubvolumeId::NONE`] stands for the defaults of the cluster. It costs O(subvolumes).
+pub(crate) fn note_redundancy_change(state: &mut CoreState, scope: SubvolumeId) {
+    if !lists_cloned_files(state) {
+        return;
     }
-}
-
-/// Passes the redundancy of the chunks that a subvolume has lent on to its parent, before it is removed.
-pub(crate) fn bequeath_lent_chunks(state: &mut CoreState, id: SubvolumeId) {
-    let Some(lender) = state
-        .subvolumes()
-        .get(id)
-        .filter(|found| found.lent_factor > 0)
-        .cloned()
-    else {
+    let subvolumes = state.subvolumes();
+    let strength = |id: &SubvolumeId| StoragePolicy::of(state, *id).strength();
+    let is_in_scope = |id: &SubvolumeId| {
+        let governing = replication::governing(state, *id);
+        subvolumes.is_within(governing.map_or(SubvolumeId::NONE, |found| found.id), scope)
+    };
+    let of_chunks = || {
+        let ids = state.chunks().groups().map(|(group, ..)| group.subvolume);
+        ids.filter(|id| replication::is_shared(*id))
+    };
+    let of_files = || {
+        let ids = subvolumes.iter().map(|subvolume| subvolume.id);
+        ids.chain([SubvolumeId::NONE])
+    };
+    let Some(weakest) = of_chunks().map(|id| strength(&id)).min() else {
         return;
     };
-    let policy_of_lent = |state: &CoreState, id| StoragePolicy::of(state, replication::lent_id(id));
-    let before = [id, lender.parent].map(|id| policy_of_lent(state, id));
-    if lender.parent != SubvolumeId::NONE {
-        state.subvolumes_mut().raise_lent_redundancy(
-            lender.parent,
-            lender.lent_assured_replicas,
-            lender.lent_factor,
-        );
+    let weakest_in_scope = of_chunks()
+        .filter(is_in_scope)
+        .map(|id| strength(&id))
+        .min();
+    // Only files that exist count, or a stream of new volumes would cause one sweep after another.
+    let may_be_too_weak = of_files().any(|id| {
+        let required = strength(&id);
+        weakest_in_scope.is_some_and(|weakest| weakest < required)
+            || (weakest < required && is_in_scope(&id) && may_have_files(state, id))
+    });
+    if may_be_too_weak {
+        request_sweep(state, SweepNeed::Now);
+        update_header(state, |header| {
+            header.redundancy_sweep = header.sweeps_requested;
+        });
     }
-    if before != [policy_of_lent(state, lender.parent); 2] {
-        state.chunks_mut().invalidate_scans();
-        state.chunks_mut().note_policy_change();
-        note_policy_change(state);
-    }
+}
+
+/// Whether a subvolume may have files, also in the trash or in a snapshot.
+fn may_have_files(state: &CoreState, id: SubvolumeId) -> bool {
+    state.subvolumes().get(id).is_none_or(|subvolume| {
+        // The root counts as one inode. The removal of its last entry changes it, so a snapshot that
+        // contains an entry also contains an old version of the root.
+        let mut trash = state.tables().scan(TRASH_BY_AGE, &id, Bound::Unbounded);
+        subvolume.usage.inodes > 1
+            || history::has_old_version(state, INODES, &subvolume.root)
+            || trash.next().is_some()
+    })
 }
 
 /// Makes the leader examine all listed files again, and look for those whose sweep was deferred.
@@ -177,7 +205,15 @@ pub(crate) fn note_new_policy(state: &mut CoreState, id: SubvolumeId, new: Subvo
 }
 
 /// Applies [`Command::UpdateClonedFiles`](crate::Command::UpdateClonedFiles).
-pub(crate) fn apply(state: &mut CoreState, command: &v1::LogClonedFiles) {
+pub(crate) fn apply(state: &mut CoreState, command: &v1::LogClonedFiles) -> Result<(), ApplyError> {
+    for weak in &command.weak_chunks {
+        let subvolume = SubvolumeId(weak.subvolume);
+        chunk_store::update(state, convert::chunk_id(&weak.chunk_id)?, |state, chunk| {
+            if replication::is_too_weak(state, chunk, subvolume) {
+                chunk.subvolume = replication::share(state, chunk.subvolume, subvolume);
+            }
+        });
+    }
     for entry in &command.removed {
         let file = ClonedFile {
             ino: InodeId(entry.ino),
@@ -193,10 +229,18 @@ pub(crate) fn apply(state: &mut CoreState, command: &v1::LogClonedFiles) {
         }
     }
     if command.swept > 0 {
+        let may_have_strengthened = cloned_file::header(state.tables()).may_have_weak_chunks();
         update_header(state, |header| {
             header.sweeps_done = header.sweeps_done.max(command.swept);
+            // The other files of a strengthened chunk now need a copy.
+            header.policy_changes += u64::from(may_have_strengthened);
         });
+        if may_have_strengthened {
+            // Erasure coding has left the shared chunks alone, and must look at them again.
+            state.chunks_mut().note_policy_change();
+        }
     }
+    Ok(())
 }
 
 /// The subvolume of a current file with a name; `None` for any other inode.

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_types::{ChunkId, ChunkRef, InodeId, SubvolumeId};
 
 use super::chunk_store::{self, store};
-use super::cloned_files::{self, SharingEffects, SourceExtent};
+use super::cloned_files::{SharingEffects, SourceExtent};
 use super::stripe_release::ShrunkStripes;
 use crate::{
     command::UNCONFIRMED_CHUNKS_VERSION,
@@ -155,7 +155,6 @@ pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: 
         let may_add_file = change.is_cloned || change.upload.is_some() || !lists_cloned_files;
         if chunk.subvolume != subvolume && change.extents.iter().sum::<i64>() > 0 && may_add_file {
             chunk.subvolume = replication::share(state, chunk.subvolume, subvolume);
-            cloned_files::note_shared(state, chunk.subvolume);
             if lists_cloned_files && let Some(before) = &before {
                 sharing.observe(state, id, (before, &chunk), subvolume, &change.sources);
             }

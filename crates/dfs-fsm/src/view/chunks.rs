@@ -204,6 +204,13 @@ impl<'a> ChunkView<'a> {
         replication::factor_of(self.core, id)
     }
 
+    /// Whether the chunks with this subvolume id must keep the redundancy that they have, whatever their policy
+    /// says: they are shared, a policy has changed, and the sweep that checks their files has not ended.
+    #[must_use]
+    pub fn is_policy_in_doubt(self, id: SubvolumeId) -> bool {
+        replication::is_policy_in_doubt(self.core, id)
+    }
+
     /// Like [`Self::replication_of`], if the factor of the cluster were `cluster`.
     #[must_use]
     pub fn replication_with(self, id: SubvolumeId, cluster: u32) -> u32 {

@@ -1,11 +1,13 @@
 //! The files that share chunks with another subvolume, and the policies that these chunks follow.
 
+use dfs_proto::v1;
 use dfs_types::{ChunkId, InodeId, SubvolumeId, class::ClassPolicy, erasure::ErasurePolicy};
 
 use crate::{
     core_state::CoreState,
     query::{
         extent, inode,
+        policy_sweep::{self, SweepPosition},
         replication::{self, PolicyFit, StoragePolicy},
         subvolume,
     },
@@ -63,16 +65,15 @@ impl<'a> ClonedFileView<'a> {
         })
     }
 
-    /// Returns a test of whether any shared chunk is [weaker](PolicyFit::Weaker) than the policy of a
-    /// subvolume. If none is, no cloned file there lacks redundancy. This call costs O(subvolumes).
-    pub fn weaker_chunk_test(self) -> impl Fn(SubvolumeId) -> bool + use<'a> {
-        let strength = move |id| StoragePolicy::of(self.core, id).strength();
-        let ids = (self.core.chunks().groups()).map(|(group, ..)| group.subvolume);
-        let weakest = ids
-            .filter(|id| replication::is_shared(*id))
-            .map(strength)
-            .min();
-        move |id| weakest.is_some_and(|weakest| weakest < strength(id))
+    /// Continues a sweep for about `budget` records, and adds what it finds to `update`. Returns the position
+    /// for the next step; `None` if the sweep is complete.
+    pub fn sweep(
+        self,
+        position: SweepPosition,
+        budget: usize,
+        update: &mut v1::LogClonedFiles,
+    ) -> Option<SweepPosition> {
+        policy_sweep::step(self.core, position, budget, update)
     }
 
     /// The subvolume to whose policy the data of a file is to be copied. It is `None` for a file without

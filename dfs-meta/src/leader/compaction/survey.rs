@@ -14,14 +14,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{ClonedFile, LinkState, MetaState, PolicyFit};
+use dfs_fsm::{ClonedFile, LinkState, MetaState, PolicyFit, SweepPosition};
 use dfs_proto::v1;
 use dfs_types::{InodeId, SubvolumeId};
 
-use super::{
-    audit::{AuditVerdict, RedundancyAudit},
-    planner::has_live_replica,
-};
+use super::planner::has_live_replica;
 
 /// Number of files and extents that one step examines. Each takes a few lookups.
 const STEP_RECORDS: usize = 4096;
@@ -63,6 +60,8 @@ struct FileCheck {
     offset: u64,
     /// Whether the file must stay listed, because a later change of a policy may concern it.
     shares_chunks: bool,
+    /// Whether the chunk of the next extent has less redundancy than the file's policy asks for.
+    is_weaker: bool,
     state: CheckState,
     /// What has kept the next extent from being copied.
     problem: Option<CopyProblem>,
@@ -74,6 +73,7 @@ impl FileCheck {
             file,
             offset: 0,
             shares_chunks: false,
+            is_weaker: false,
             state: CheckState::Examining,
             problem: None,
         }
@@ -110,6 +110,7 @@ impl FileCheck {
         };
         for (extent, fit) in view.fits(ino, subvolume, self.offset) {
             if fit.needs_copy() {
+                self.is_weaker = fit == PolicyFit::Weaker;
                 return CheckState::Waiting;
             }
             self.offset = extent.end();
@@ -159,7 +160,6 @@ struct QueueProgress {
     progressed_at: Instant,
     /// Since when some file has always had a problem.
     stuck_since: Option<Instant>,
-    audit: RedundancyAudit,
 }
 
 impl QueueProgress {
@@ -172,7 +172,6 @@ impl QueueProgress {
             retry: None,
             progressed_at: now,
             stuck_since: None,
-            audit: RedundancyAudit::default(),
         }
     }
 
@@ -242,15 +241,13 @@ impl QueueProgress {
     }
 }
 
-/// The progress of a sweep over all files, which finds those that are missing from the list.
+/// The progress of a sweep over all files, which finds those that are missing from the list, and the
+/// shared chunks that are too weak.
 #[derive(Clone, Copy)]
 struct SweepCursor {
     /// The number of sweeps that had been requested when this one began.
     requested: u64,
-    /// The last file that is done.
-    after: Option<InodeId>,
-    /// A file that is done up to an offset.
-    partial: Option<(InodeId, u64)>,
+    position: SweepPosition,
 }
 
 /// The files of one subvolume that wait for a copy.
@@ -282,13 +279,6 @@ pub(super) struct PolicySurvey {
     released: Vec<InodeId>,
     /// The version of the chunks at which the survey has last seen a copy complete.
     copied_at_version: u64,
-    /// The same, for a copy that has added redundancy.
-    protected_at_version: u64,
-    /// The number of sweeps that had been requested at the start or the last change of a policy; `None` before
-    /// the first step. Only these can find a file that lacks redundancy, since a clone weakens no chunk.
-    doubtful_sweeps: Option<u64>,
-    /// Whether one of them is pending, and there are chunks that it could find too weak.
-    awaits_doubtful_sweep: bool,
     sweep: Option<SweepCursor>,
     /// Whether the last step has found the list incomplete.
     awaits_sweep: bool,
@@ -299,13 +289,14 @@ impl PolicySurvey {
     pub(super) fn advance(&mut self, metadata: &MetaState, now: Instant) {
         let view = metadata.chunks().cloned_files();
         let header = view.header();
-        if (header.last_sequence == 0 && !header.needs_sweep()) || !view.policies_differ() {
+        let is_idle = header.last_sequence == 0 && !header.needs_sweep();
+        // Shared chunks are neither trimmed nor encoded until the sweep for weak chunks has ended.
+        if !header.may_have_weak_chunks() && (is_idle || !view.policies_differ()) {
             *self = Self::default();
             return;
         }
         self.awaits_sweep = header.needs_sweep();
-        if header.policy_changes != self.policy_changes || self.doubtful_sweeps.is_none() {
-            self.doubtful_sweeps = Some(header.sweeps_requested);
+        if header.policy_changes != self.policy_changes {
             self.policy_changes = header.policy_changes;
             self.last_sequence = 0;
             self.queues.clear();
@@ -314,7 +305,6 @@ impl PolicySurvey {
             self.last_sequence = header.last_sequence;
             self.wake_queues(metadata, now);
         }
-        self.advance_audits(metadata);
         let busy: Vec<SubvolumeId> = (self.queues.iter())
             .filter_map(|(id, queue)| queue.is_busy().then_some(*id))
             .collect();
@@ -336,36 +326,6 @@ impl PolicySurvey {
                 .entry(id)
                 .or_insert_with(|| QueueProgress::new(now));
             queue.has_more = true;
-            queue.audit.wake(id, metadata);
-        }
-    }
-
-    fn advance_audits(&mut self, metadata: &MetaState) {
-        let view = metadata.chunks().cloned_files();
-        let header = view.header();
-        let open: Vec<_> = (self.queues.iter_mut())
-            .filter(|(_, queue)| queue.audit.verdict() != AuditVerdict::Protected)
-            .collect();
-        self.awaits_doubtful_sweep = Some(header.sweeps_done) < self.doubtful_sweeps;
-        if open.is_empty() && !self.awaits_doubtful_sweep {
-            return;
-        }
-        let has_weaker_chunks = view.weaker_chunk_test();
-        let subvolumes = metadata.namespace().subvolumes().iter();
-        let mut ids = subvolumes.map(|found| found.id).chain([SubvolumeId::NONE]);
-        self.awaits_doubtful_sweep = self.awaits_doubtful_sweep && ids.any(&has_weaker_chunks);
-        let share = (STEP_RECORDS / open.len().max(1)).max(QUEUE_RECORDS_MIN);
-        for (id, queue) in open {
-            let before = queue.audit.verdict();
-            if has_weaker_chunks(*id) {
-                queue.audit.advance(*id, metadata, share);
-            } else {
-                queue.audit.skip_to(header.last_sequence);
-            }
-            if matches!(before, AuditVerdict::UnderProtected(_)) && before != queue.audit.verdict()
-            {
-                self.protected_at_version = metadata.chunks().summary().chunks_version();
-            }
         }
     }
 
@@ -450,14 +410,6 @@ impl PolicySurvey {
         }
     }
 
-    /// Like [`Self::is_examining`], but only for data that may have less redundancy than its policy asks for.
-    pub(super) fn is_redundancy_unknown(&self, chunks_version: u64) -> bool {
-        let mut verdicts = self.queues.values().map(|queue| queue.audit.verdict());
-        self.awaits_doubtful_sweep
-            || chunks_version < self.protected_at_version
-            || verdicts.any(|verdict| verdict == AuditVerdict::Unknown)
-    }
-
     /// Whether data may need a copy that [`Self::waiting`] does not report, or has needed one in the state
     /// with the given version of the chunks. Whoever reports on such an older state would count neither
     /// the copy, nor the moves and stripes that its new chunk needs.
@@ -470,7 +422,6 @@ impl PolicySurvey {
                     .any(|c| c.state == CheckState::Examining)
         };
         self.awaits_sweep
-            || self.is_redundancy_unknown(chunks_version)
             || chunks_version < self.copied_at_version
             || self.queues.values().any(is_open)
     }
@@ -484,10 +435,9 @@ impl PolicySurvey {
             let is_stalled = is_late(queue.progressed_at) || queue.stuck_since.is_some_and(is_late);
             let stuck = (queue.problems().max())
                 .filter(|(problem, _)| is_stalled || *problem != CopyProblem::JobFailed);
-            let weaker = match queue.audit.verdict() {
-                AuditVerdict::UnderProtected(ino) => Some(ino),
-                AuditVerdict::Unknown | AuditVerdict::Protected => None,
-            };
+            let weaker = files()
+                .find(|check| check.is_weaker)
+                .map(|check| check.file.ino);
             let example = (stuck.map(|(_, ino)| ino).or(weaker))
                 .or_else(|| files().next().map(|check| check.file.ino))
                 .or_else(|| queue.problems().next().map(|(_, ino)| ino));
@@ -525,12 +475,13 @@ impl PolicySurvey {
         };
         if self.awaits_sweep {
             // A request during a sweep does not restart it, or a tenant could keep it from ever ending.
+            let view = metadata.chunks().cloned_files();
             let cursor = self.sweep.unwrap_or(SweepCursor {
-                requested: metadata.chunks().cloned_files().header().sweeps_requested,
-                after: None,
-                partial: None,
+                requested: view.header().sweeps_requested,
+                position: SweepPosition::default(),
             });
-            self.sweep = sweep_step(cursor, metadata, &mut update.added);
+            let next = view.sweep(cursor.position, STEP_RECORDS, &mut update);
+            self.sweep = next.map(|position| SweepCursor { position, ..cursor });
             if self.sweep.is_none() {
                 update.swept = cursor.requested;
             }
@@ -542,40 +493,4 @@ impl PolicySurvey {
     pub(super) fn restart_sweep(&mut self) {
         self.sweep = None;
     }
-}
-
-/// Adds the next files that share a chunk to `found`. Returns `None` after the last file.
-fn sweep_step(
-    mut cursor: SweepCursor,
-    metadata: &MetaState,
-    found: &mut Vec<u64>,
-) -> Option<SweepCursor> {
-    let view = metadata.chunks().cloned_files();
-    let mut records = 0;
-    for ino in metadata.namespace().files(cursor.after) {
-        if let Some(subvolume) = view.target_of(ino) {
-            let partial = cursor.partial.take().filter(|(file, _)| *file == ino);
-            let offset = partial.map_or(0, |(_, offset)| offset);
-            for (extent, fit) in view.fits(ino, subvolume, offset) {
-                if fit != PolicyFit::Own {
-                    found.push(ino.0);
-                    break;
-                }
-                records += 1;
-                if records >= STEP_RECORDS {
-                    cursor.partial = Some((ino, extent.end()));
-                    return Some(cursor);
-                }
-            }
-        } else if metadata.namespace().link_state(ino) == Some(LinkState::Linked) {
-            // Its chunks are being assigned to a subvolume, so only a later check can judge it.
-            found.push(ino.0);
-        }
-        cursor.after = Some(ino);
-        records += 1;
-        if records >= STEP_RECORDS {
-            return Some(cursor);
-        }
-    }
-    None
 }

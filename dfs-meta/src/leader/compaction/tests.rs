@@ -816,39 +816,3 @@ fn files_with_lost_data_are_reported_and_let_the_others_pass() {
     assert_eq!(waiting.problem, Some(CopyProblem::SourceLost));
     assert_ne!(waiting.example, last);
 }
-
-#[test]
-fn redundancy_is_unknown_only_while_unexamined_files_may_lack_it() {
-    let (mut cluster, _) = cluster_with_file();
-    let (other, _) = cluster.subvolume("other", 3);
-    let weak = cluster.create_in(other, "weak");
-    cluster.write(weak, &[0], 4 << 20);
-    let (vault, _) = cluster.subvolume("vault", 5);
-    let (target, target_id) = cluster.subvolume("target", 3);
-    let strong = cluster.create_in(vault, "strong");
-    cluster.write(strong, &[0], 4 << 20);
-    // More than one step examines, and more than are copied at a time.
-    for number in 0..3000 {
-        cluster.clone_into(strong, target, &number.to_string());
-    }
-    let last = cluster.clone_into(weak, target, "last");
-    let mut survey = PolicySurvey::default();
-    survey.advance(&cluster.state, cluster.now);
-    assert!(survey.is_examining(u64::MAX) && !survey.is_redundancy_unknown(u64::MAX));
-
-    cluster.set_replicas(target_id, 4);
-    survey.advance(&cluster.state, cluster.now);
-    assert!(survey.is_redundancy_unknown(u64::MAX));
-    for _ in 0..4 {
-        survey.advance(&cluster.state, cluster.now);
-    }
-    assert!(!survey.is_redundancy_unknown(u64::MAX));
-    let waiting = survey.waiting(cluster.now)[0];
-    assert!(waiting.is_under_protected && waiting.example == last);
-
-    // The step that the status takes examines an ordinary clone.
-    cluster.clone_into(strong, vault, "copy");
-    cluster.clone_into(strong, InodeId::ROOT, "moved");
-    survey.advance(&cluster.state, cluster.now);
-    assert!(!survey.is_redundancy_unknown(u64::MAX));
-}

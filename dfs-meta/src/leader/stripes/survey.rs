@@ -245,6 +245,9 @@ fn basis_of(metadata: &MetaState) -> (u64, u64) {
 }
 
 fn may_need_work(metadata: &MetaState, group: ChunkGroup) -> bool {
+    if metadata.chunks().is_policy_in_doubt(group.subvolume) {
+        return false;
+    }
     let policy = || metadata.chunks().erasure_scheme_of(group.subvolume);
     match group.role {
         ChunkRole::Small | ChunkRole::Parity(_) | ChunkRole::FormerMember => false,

@@ -120,6 +120,8 @@ pub enum CheckCode {
     MovesStalled,
     /// Moved or cloned files have less redundancy than their directory's policy, or cannot be copied to it.
     FilesOffPolicy,
+    /// Chunks of deleted files that a snapshot may contain are under-replicated or missing.
+    SnapshotDataAtRisk,
     /// Fewer storage nodes than the replication factor accept new chunks.
     TooFewStorageNodes,
     /// A storage node is suspect outside of maintenance.
@@ -219,6 +221,7 @@ impl CheckCode {
             | Self::StorageClassUnmet
             | Self::MovesStalled
             | Self::FilesOffPolicy
+            | Self::SnapshotDataAtRisk
             | Self::TooFewStorageNodes
             | Self::StorageNodeSuspect
             | Self::StorageNodeDead
@@ -326,6 +329,7 @@ pub fn evaluate(
             check_classes(&mut checks, status);
             check_moves(&mut checks, status);
             check_policy_copies(&mut checks, status);
+            check_deleted_chunks(&mut checks, status);
             check_writes(&mut checks, status);
             check_garbage_collection(&mut checks, status);
             check_certificates(&mut checks, status);
@@ -364,6 +368,7 @@ pub fn evaluate(
     let replicated = level != HealthLevel::Err
         && status.is_some_and(|status| {
             under_replicated_count(status) == 0
+                && status.deleted_chunks.unwrap_or_default().under_replicated == 0
                 && !status.recomputing
                 && !status.nodes.iter().any(has_uncertain_replicas)
         });
@@ -719,6 +724,35 @@ fn check_policy_copies(checks: &mut CheckList, status: &ClusterStatusResponse) {
             );
         }
     }
+}
+
+fn check_deleted_chunks(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    let chunks = status.deleted_chunks.unwrap_or_default();
+    let (count, condition, next_step) = if chunks.missing > 0 {
+        (
+            chunks.missing,
+            "no live replica",
+            "bring the failed storage nodes back online; if they are lost, run `dfsctl trash empty`, after \
+             which `CHUNKS_MISSING` shows whether a snapshot is damaged",
+        )
+    } else if chunks.under_replicated > 0 {
+        (
+            chunks.under_replicated,
+            "too few replicas",
+            "wait for the repair with `dfsctl wait replicated`; `dfsctl repair status` shows what delays it",
+        )
+    } else {
+        return;
+    };
+    checks.add(
+        CheckCode::SnapshotDataAtRisk,
+        CLUSTER,
+        format!(
+            "deleted files that a snapshot may contain have {} with {condition}",
+            pluralize(count, "chunk")
+        ),
+        next_step,
+    );
 }
 
 fn check_classes(checks: &mut CheckList, status: &ClusterStatusResponse) {

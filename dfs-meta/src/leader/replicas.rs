@@ -41,7 +41,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_fsm::{Command, CommandReply, EventKind, MetaState, StorageNode};
+use dfs_fsm::{ChunkRecord, Command, CommandReply, EventKind, MetaState, StorageNode};
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{status::RpcError, v1};
 use dfs_types::{
@@ -248,17 +248,21 @@ impl ReplicaTracker {
         self.commits.lock().is_in_grace(chunk, Instant::now())
     }
 
-    /// Returns the number of chunks in `metadata` that lack replicas only because they are new. A
+    /// Returns how many of the chunks that `includes` accepts lack replicas only because they are new. A
     /// cluster that is being written to always has such chunks, so they must not count against its
     /// health.
-    pub(crate) fn count_replicating(&self, metadata: &MetaState) -> u64 {
+    pub(crate) fn count_replicating(
+        &self,
+        metadata: &MetaState,
+        includes: impl Fn(&ChunkRecord) -> bool,
+    ) -> u64 {
         let chunks = self.commits.lock().new_chunks(Instant::now());
         let records = chunks
             .into_iter()
             .filter_map(|chunk| metadata.chunks().get(chunk));
         let replicating = records.filter(|record| {
             let redundancy = metadata.chunks().redundancy_of(record);
-            record.is_retained()
+            includes(record)
                 && redundancy.live as usize == record.replicas.len()
                 && matches!(
                     redundancy.level(),

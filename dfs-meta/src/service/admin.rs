@@ -1,7 +1,8 @@
 //! Status RPCs. The state machine maintains the totals, and the leader derives the redundancy.
 
 use dfs_fsm::{
-    AdminState, ChunkTotals, ClusterCounters, Command, MetaState, PendingDeleteStats, StorageNode,
+    AdminState, ChunkRecord, ChunkTotals, ClusterCounters, Command, MetaState, PendingDeleteStats,
+    StorageNode,
 };
 use dfs_os::clock::unix_now_ns;
 use dfs_proto::{
@@ -71,8 +72,14 @@ pub(super) async fn handle_cluster_status(
         .map(|cause| cause.to_string());
     let expiring_credentials = security::expiring_credentials(service, &leader, &state);
     let authority_expires_ns = security::authority_expires_ns(state.cluster().security())?;
-    let replicating = leader.replicas().count_replicating(&state);
+    let replicating = leader
+        .replicas()
+        .count_replicating(&state, ChunkRecord::is_retained);
+    let deleted_replicating = leader.replicas().count_replicating(&state, |chunk| {
+        (state.chunks()).may_be_deleted_from_snapshot(chunk.subvolume, chunk.usage())
+    });
     let report = leader.redundancy().report(&state).await?;
+    let (deleted_under_replicated, deleted_missing) = report.deleted_at_risk(&state);
     let redundancy = report.stats();
     let risks = leader.redundancy().risks(&state).await?;
     let by_class = leader.redundancy().classes(&state).await?;
@@ -199,6 +206,10 @@ pub(super) async fn handle_cluster_status(
         erasure: Some(stripes::totals(&state)),
         storage_classes: Some(classes::overview(&leader, &state, &by_class)),
         policy_copies: Some(leader.compactor().policy_copies(&state)),
+        deleted_chunks: Some(v1::DeletedChunkCounts {
+            under_replicated: deleted_under_replicated.saturating_sub(deleted_replicating),
+            missing: deleted_missing,
+        }),
         erasure_problem: leader
             .stripes()
             .topology_problem(&state)

@@ -865,3 +865,19 @@ fn conversion_reports_a_hard_link_outside() -> Result<()> {
     ensure!(column(&cluster, "trash list", "path")? == json!(["/a/f"]));
     cluster.finish([mount])
 }
+
+#[test]
+fn health_covers_a_snapshot_whose_file_is_in_the_trash() -> Result<()> {
+    let mut cluster = Cluster::builder().storages(3).faults().start()?;
+    let mount = cluster.mount()?;
+    run(mount.path(), "mkdir data; echo kept > data/f")?;
+    cluster.wait_healthy()?;
+    dfsctl(&cluster, 0, "snapshot create /data first")?;
+    dfsctl(&cluster, 0, "rm /data/f")?;
+
+    cluster.kill("storage-3")?;
+    cluster.wait_for_check("SNAPSHOT_DATA_AT_RISK", "cluster")?;
+    cluster.start("storage-3")?;
+    cluster.wait_healthy()?;
+    cluster.finish([mount])
+}

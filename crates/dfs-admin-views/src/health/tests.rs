@@ -236,6 +236,9 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
             let copies = r.status.policy_copies.get_or_insert_default();
             copies.redundancy_unknown = true;
         }),
+        (Code::SnapshotDataAtRisk, CLUSTER, |r| {
+            r.status.deleted_chunks.get_or_insert_default().missing = 1
+        }),
         (Code::MovesStalled, CLUSTER, |r| {
             r.status.stalled_move_bytes = 1
         }),

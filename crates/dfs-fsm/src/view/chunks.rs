@@ -211,6 +211,16 @@ impl<'a> ChunkView<'a> {
         replication::is_policy_in_doubt(self.core, id)
     }
 
+    /// Whether a snapshot may need the chunks with this subvolume id and usage, although the usage does not say
+    /// so. The references of a deleted file pass to its snapshots only when the file is released.
+    #[must_use]
+    pub fn may_be_deleted_from_snapshot(self, id: SubvolumeId, usage: ChunkUsage) -> bool {
+        let subvolumes = self.core.subvolumes();
+        matches!(usage, ChunkUsage::Trash | ChunkUsage::Garbage)
+            && subvolumes.has_any_snapshot()
+            && (replication::is_shared(id) || !subvolumes.with_snapshots_of(id).is_empty())
+    }
+
     /// Like [`Self::replication_of`], if the factor of the cluster were `cluster`.
     #[must_use]
     pub fn replication_with(self, id: SubvolumeId, cluster: u32) -> u32 {

@@ -384,6 +384,24 @@ impl RedundancyReport {
         missing.bytes
     }
 
+    /// Returns the numbers of under-replicated and of missing chunks among those of deleted files that a
+    /// snapshot in `state` may contain.
+    pub(crate) fn deleted_at_risk(&self, state: &MetaState) -> (u64, u64) {
+        let mut under_replicated = 0;
+        let mut missing = 0;
+        for (&(group, usage, redundancy), totals) in &self.totals.histogram.0 {
+            if !(state.chunks()).may_be_deleted_from_snapshot(group.subvolume, usage) {
+                continue;
+            }
+            if redundancy.level() == RedundancyLevel::Lost {
+                missing += totals.chunks;
+            } else if !redundancy.has_enough_live() {
+                under_replicated += totals.chunks;
+            }
+        }
+        (under_replicated, missing)
+    }
+
     /// Chunks with fewer counted replicas than their replication factor, as (live replicas, chunk)
     /// and sorted. Pass the last pair as `after` to continue, or `Some((0, ChunkId::MAX))` to skip
     /// the chunks without a live replica.

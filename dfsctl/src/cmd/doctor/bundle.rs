@@ -15,7 +15,10 @@ use std::{
 
 use dfs_admin_views::{error::CliError, event::EventView, format::format_utc};
 use dfs_rpc::security::wall_clock_ns;
-use dfs_types::units::{ByteSize, HumanDuration};
+use dfs_types::{
+    credential::Role,
+    units::{ByteSize, HumanDuration},
+};
 use flate2::{Compression, write::GzEncoder};
 use futures::future::join_all;
 use serde::Serialize;
@@ -171,7 +174,7 @@ impl SupportBundle {
         )?;
 
         bundle.add_log_files(dev_dir, findings).await;
-        bundle.add_journals(&findings.servers).await;
+        bundle.add_journals(findings).await;
         Ok(bundle)
     }
 
@@ -242,16 +245,24 @@ impl SupportBundle {
         }
     }
 
-    async fn add_journals(&mut self, servers: &[LocalServer]) {
-        let units: BTreeSet<_> = servers.iter().map(LocalServer::unit).collect();
-        let journals = units
+    async fn add_journals(&mut self, findings: &Findings) {
+        let units = findings.servers.iter().map(LocalServer::unit);
+        let mut sources: BTreeSet<_> = units.map(|unit| ("-u", unit)).collect();
+        if findings
+            .processes
             .iter()
-            .map(|unit| timeout(LOCAL_TIMEOUT, read_journal(unit)));
-        for (unit, journal) in units.iter().zip(join_all(journals).await) {
+            .any(|process| process.role == Role::Client)
+        {
+            sources.insert(("-t", "mount.dfs".to_owned()));
+        }
+        let journals = sources
+            .iter()
+            .map(|(flag, unit)| timeout(LOCAL_TIMEOUT, read_journal(flag, unit)));
+        for ((flag, unit), journal) in sources.iter().zip(join_all(journals).await) {
             let name = format!("logs/{unit}.journal");
             match journal {
                 Ok(Ok(text)) if text.is_empty() => self.omit(&name, "no readable journal entries"),
-                Ok(Ok(text)) => self.add_text(&name, &format!("journalctl -u {unit}"), &text),
+                Ok(Ok(text)) => self.add_text(&name, &format!("journalctl {flag} {unit}"), &text),
                 Ok(Err(error)) => self.omit(&name, &format!("cannot run journalctl: {error}")),
                 Err(_) => self.omit(&name, "journalctl timed out"),
             }
@@ -355,12 +366,13 @@ fn read_log(log: &LogFile) -> io::Result<String> {
     read_tail(file, 0, LOG_TAIL_BYTES)
 }
 
-/// Returns the complete lines in the last [`LOG_TAIL_BYTES`] of a systemd unit's journal.
-async fn read_journal(unit: &str) -> io::Result<String> {
+/// Returns the complete lines in the last [`LOG_TAIL_BYTES`] of the journal of a unit (`-u`) or an
+/// identifier (`-t`).
+async fn read_journal(flag: &str, name: &str) -> io::Result<String> {
     let mut child = Command::new("journalctl")
         .args([
-            "--unit",
-            unit,
+            flag,
+            name,
             "--reverse",
             "--quiet",
             "--no-pager",

@@ -115,6 +115,10 @@ pub(crate) struct Args {
     /// Fail operations with EIO at their deadline (the default)
     #[arg(long, env = "DFS_SOFT", overrides_with = "hard")]
     soft: bool,
+    /// Wait until the cluster is reachable before mounting, instead of failing; mounts from
+    /// /etc/fstab do this at boot
+    #[arg(long, env = "DFS_WAIT_FOR_CLUSTER")]
+    pub(crate) wait_for_cluster: bool,
     /// Number of I/O threads; one handles about 2 GB/s [default: half of the cores, at most 16]
     #[arg(long, env = "DFS_WORKER_THREADS", value_name = "N", hide = true,
           value_parser = clap::value_parser!(u16).range(1..=64))]
@@ -133,7 +137,7 @@ pub(crate) struct Args {
     /// Serve Prometheus metrics at http://IP:PORT/metrics; each mount needs its own address
     #[arg(long, env = "DFS_METRICS_LISTEN", value_name = "IP:PORT")]
     pub(crate) metrics_listen: Option<SocketAddr>,
-    /// Log to this file; a background mount has no log otherwise
+    /// Log to this file instead of the journal or syslog
     #[arg(long, env = "DFS_LOG_FILE", value_name = "FILE")]
     pub(crate) log_file: Option<PathBuf>,
     /// Log filter, such as info or dfs_client=debug
@@ -158,6 +162,9 @@ pub(crate) struct Args {
     /// mount(2) flags found among the mount options
     #[arg(skip)]
     pub(crate) mount_flags: MountFlags,
+    /// The SELinux options among the mount options, as `name="value"`
+    #[arg(skip)]
+    pub(crate) selinux_options: Vec<String>,
     /// Path components of the mounted subdirectory; empty for the whole tree
     #[arg(skip)]
     pub(crate) subtree: Vec<String>,
@@ -190,7 +197,7 @@ Mount options (-o):
   timeout=TIME          Deadline of an operation, including retries [default: 30s]
   mem=SIZE              Memory for write buffers and read-ahead (256M to 4G, by machine)
   cache_dir=DIR         Keep data that was read on a local disk, up to cache_size=SIZE
-  log_file=FILE         Log to this file; a background mount has no log otherwise
+  log_file=FILE         Log to this file instead of the journal or syslog
 
 Options:
   -f, --foreground      Stay in the foreground and log to the terminal
@@ -206,11 +213,12 @@ Mount options (-o):
   Every long option is also a mount option: --attr-timeout 5 is -o attr_timeout=5.
   Aliases: ro, rw, noallow_other, mem (--memory), timeout (--deadline).
   allow_suid and allow_dev mean suid and dev, which mount(8) does not pass on.
-  Passed to the kernel: remount, [no]suid, [no]dev, [no]exec, [no]atime, [no]symfollow, sync, async.
+  Passed to the kernel: remount, [no]suid, [no]dev, [no]exec, [no]atime, [no]symfollow, sync, async,
+  and for SELinux context=, fscontext=, defcontext= and rootcontext=.
   Ignored: defaults, _netdev, nofail, [no]auto, user, x-* and other options meant for mount(8).
 
 Example for /etc/fstab:
-  dfs:/ /mnt/dfs dfs _netdev,noauto,x-systemd.automount 0 0";
+  dfs:/ /mnt/dfs dfs _netdev 0 0";
 
 /// The flag that `-o ro` translates to.
 const READ_ONLY: &str = "--read-only";
@@ -327,6 +335,9 @@ impl Args {
         args: impl IntoIterator<Item = OsString>,
     ) -> Result<Self, UsageError> {
         let (mut args, options) = split_options(args.into_iter().collect());
+        let (selinux_options, options): (Vec<_>, Vec<_>) = options
+            .into_iter()
+            .partition(|option| is_selinux_option(option));
         let mut flags = MountFlags::default();
         // Insert after the other flags, so that mount options take precedence, but before `--`.
         let at = args
@@ -343,6 +354,9 @@ impl Args {
         let mut parsed = Self::from_arg_matches_mut(&mut matches)
             .map_err(|error| UsageError::Parse(ParseError::Clap(error)))?;
         parsed.mount_flags = flags;
+        for option in &selinux_options {
+            parsed.selinux_options.push(quote_selinux_option(option)?);
+        }
         // The background processes run in `/`. This fails only for an empty path, which could not
         // have been read.
         parsed.config = parsed
@@ -488,9 +502,37 @@ pub(crate) fn split_options(args: Vec<OsString>) -> (Vec<OsString>, Vec<String>)
     }
     let options = options
         .iter()
-        .flat_map(|text| text.split(','))
+        .flat_map(|text| split_at_unquoted_commas(text))
         .filter(|option| !option.is_empty());
     (rest, options.map(str::to_owned).collect())
+}
+
+/// An SELinux context can contain commas, as in `context="system_u:object_r:tmp_t:s0:c1,c2"`.
+fn split_at_unquoted_commas(text: &str) -> impl Iterator<Item = &str> {
+    let mut is_quoted = false;
+    text.split(move |character| {
+        is_quoted ^= character == '"';
+        character == ',' && !is_quoted
+    })
+}
+
+fn is_selinux_option(option: &str) -> bool {
+    let name = option.split_once('=').map_or(option, |(name, _)| name);
+    ["context", "fscontext", "defcontext", "rootcontext"].contains(&name)
+}
+
+/// Returns an SELinux option with its value in quotes, whether or not it had them.
+fn quote_selinux_option(option: &str) -> Result<String, UsageError> {
+    let bad_option = |reason| Err(UsageError::BadOption(option.to_owned(), reason));
+    let (name, value) = option.split_once('=').unwrap_or((option, ""));
+    let unquoted = value
+        .strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'));
+    match unquoted.unwrap_or(value) {
+        "" => bad_option("needs a value"),
+        context if context.contains('"') => bad_option("has unbalanced quotes"),
+        context => Ok(format!("{name}=\"{context}\"")),
+    }
 }
 
 fn translate(options: &[String], flags: &mut MountFlags) -> Result<Vec<String>, UsageError> {
@@ -563,7 +605,8 @@ fn apply_kernel_flag(key: &str, flags: &mut MountFlags) -> bool {
 /// Whether an option is accepted and ignored: options meant for mount(8) or systemd, and kernel
 /// options that mount(8) copies from the mount table on remount.
 fn is_ignored_option(key: &str) -> bool {
-    const NAMES: [&str; 32] = [
+    const NAMES: [&str; 33] = [
+        "seclabel",
         "user_id",
         "group_id",
         "max_read",
@@ -614,6 +657,19 @@ mod tests {
 
     fn message(line: &str) -> String {
         parse(line).expect_err("refused").to_string()
+    }
+
+    #[test]
+    fn selinux_options_keep_quoted_commas() {
+        let args = parse(r#"/m -o context="u:r:t:s0:c1,c2",ro,rootcontext=u:r:t:s0,seclabel"#)
+            .expect("valid options");
+        assert!(args.read_only);
+        assert_eq!(
+            args.selinux_options,
+            [r#"context="u:r:t:s0:c1,c2""#, r#"rootcontext="u:r:t:s0""#]
+        );
+        assert!(message(r#"/m -o fscontext="u:r:t,ro"#).contains("unbalanced quotes"));
+        assert!(message("/m -o defcontext").contains("needs a value"));
     }
 
     #[test]

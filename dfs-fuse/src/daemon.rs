@@ -10,10 +10,13 @@
 //! standard output. On failure it writes the error instead, which the launcher prints, so that
 //! `mount` shows it and fails.
 //!
+//! Under systemd, the launcher starts the supervisor through systemd-run(1). See `host`.
+//!
 //! A server that cannot be replaced, for lack of a supervisor or of kernel support, has a child
 //! `dfs-watchdog`. See `mount::watchdog`.
 
 use std::{
+    convert::Infallible,
     env,
     ffi::{OsStr, OsString},
     fs::OpenOptions,
@@ -23,13 +26,21 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::config::{self, Args};
+use anyhow::bail;
+
+use crate::{
+    config::{self, Args},
+    host,
+};
 
 /// Reports that the mount is ready.
 const READY_BYTE: u8 = 0;
 /// Environment variables that pass the role and the mount point to a child process.
 const ROLE_VARIABLE: &str = "DFS_MOUNT_ROLE";
 const MOUNTPOINT_VARIABLE: &str = "DFS_MOUNT_POINT";
+/// Passes the supervisor's arguments through systemd-run(1), as JSON. On its command line, some
+/// versions would expand `$` in them.
+const ARGUMENTS_VARIABLE: &str = "DFS_MOUNT_ARGUMENTS";
 /// Path of the running binary.
 pub(crate) const OWN_BINARY: &str = "/proc/self/exe";
 
@@ -38,6 +49,8 @@ pub(crate) const OWN_BINARY: &str = "/proc/self/exe";
 pub(crate) enum ProcessRole {
     /// The process that the user started.
     Launcher,
+    /// Started by systemd-run(1); becomes the supervisor of the mount at this path.
+    ScopeEntry(PathBuf),
     /// Supervises the mount at this path.
     Supervisor(PathBuf),
     /// Serves the mount at this path.
@@ -56,6 +69,7 @@ impl ProcessRole {
             .as_deref()
             .and_then(OsStr::to_str)
         {
+            Some("scope") => Self::ScopeEntry(mountpoint),
             Some("supervisor") => Self::Supervisor(mountpoint),
             Some("server") => Self::Server(mountpoint),
             Some("watchdog") => Self::Watchdog,
@@ -98,23 +112,76 @@ impl StartupReport {
 /// # Errors
 /// A system call fails.
 pub(crate) fn start(args: &Args, mountpoint: &Path) -> io::Result<Result<(), String>> {
-    let mut command = command(
-        Path::new(OWN_BINARY),
-        "dfs-supervisor",
-        "supervisor",
-        mountpoint,
-        &arguments(args)?,
-    );
-    command.stdout(Stdio::piped());
-    let mut child = command.spawn()?;
-    let result = child.stdout.take().map_or_else(
-        || Err("cannot read the supervisor's output".to_owned()),
-        wait_for_startup,
-    );
+    let arguments = arguments(args)?;
+    if host::is_managed_by_systemd() {
+        match start_in_scope(mountpoint, &arguments) {
+            Ok(result) => return Ok(result),
+            Err(error) => eprintln!(
+                "mount.dfs: warning: a shutdown may end this mount before its users: cannot create \
+                 a systemd scope: {error:#}"
+            ),
+        }
+    }
+    let mut child = supervisor(mountpoint, &arguments).spawn()?;
+    let result = child.stdout.take().and_then(wait_for_startup);
+    let result = result.unwrap_or_else(|| {
+        Err(
+            "the supervisor exited without reporting an error; run with -f to see its log"
+                .to_owned(),
+        )
+    });
     if result.is_err() {
         child.wait()?;
     }
     Ok(result)
+}
+
+/// Like [`start`], in a systemd scope. The outer error means that no supervisor has reported.
+fn start_in_scope(mountpoint: &Path, arguments: &[OsString]) -> anyhow::Result<Result<(), String>> {
+    let mut child = host::scope_command(mountpoint)?
+        .arg(env::current_exe()?)
+        .env(ROLE_VARIABLE, "scope")
+        .env(MOUNTPOINT_VARIABLE, mountpoint)
+        .env(ARGUMENTS_VARIABLE, serde_json::to_string(arguments)?)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let result = child.stdout.take().and_then(wait_for_startup);
+    if result == Some(Ok(())) {
+        return Ok(Ok(()));
+    }
+    let output = child.wait_with_output()?;
+    let Some(result) = result else {
+        bail!("{}", String::from_utf8_lossy(&output.stderr).trim());
+    };
+    Ok(result)
+}
+
+/// Replaces a process in the role [`ProcessRole::ScopeEntry`] with the supervisor.
+///
+/// # Errors
+/// The arguments are missing from the environment, or execve(2) fails.
+pub(crate) fn execute_supervisor(mountpoint: &Path) -> anyhow::Result<Infallible> {
+    let arguments: Vec<OsString> = serde_json::from_str(&env::var(ARGUMENTS_VARIABLE)?)?;
+    let mut command = supervisor(mountpoint, &arguments);
+    command
+        .env_remove(ARGUMENTS_VARIABLE)
+        .stdout(Stdio::inherit());
+    Err(command.exec().into())
+}
+
+fn supervisor(mountpoint: &Path, arguments: &[OsString]) -> Command {
+    let binary = Path::new(OWN_BINARY);
+    let mut command = command(
+        binary,
+        "dfs-supervisor",
+        "supervisor",
+        mountpoint,
+        arguments,
+    );
+    command.stdout(Stdio::piped());
+    command
 }
 
 /// The arguments of this process with absolute paths, for a process that runs in `/`. [`server`]
@@ -206,25 +273,20 @@ fn command(
     command
 }
 
-fn wait_for_startup(mut reader: impl Read) -> Result<(), String> {
+/// Reads the supervisor's startup result; `None` if the pipe is closed without one.
+fn wait_for_startup(mut reader: impl Read) -> Option<Result<(), String>> {
     let mut message = Vec::new();
     let mut byte = [0];
     loop {
         match reader.read(&mut byte) {
-            Ok(1) if message.is_empty() && byte[0] == READY_BYTE => return Ok(()),
+            Ok(1) if message.is_empty() && byte[0] == READY_BYTE => return Some(Ok(())),
             Ok(1) => message.push(byte[0]),
             Ok(_) => break,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(_) => break,
         }
     }
-    if message.is_empty() {
-        return Err(
-            "the supervisor exited without reporting an error; run with -f to see its log"
-                .to_owned(),
-        );
-    }
-    Err(String::from_utf8_lossy(&message).into_owned())
+    (!message.is_empty()).then(|| Err(String::from_utf8_lossy(&message).into_owned()))
 }
 
 /// Starts a new session without a controlling terminal, and changes to `/` so that no file system
@@ -259,7 +321,7 @@ fn redirect_stdio() -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn startup_result(message: &[u8]) -> Result<(), String> {
+    fn startup_result(message: &[u8]) -> Option<Result<(), String>> {
         let (reader, mut writer) = io::pipe().expect("pipe");
         writer.write_all(message).expect("the pipe has space");
         drop(writer);
@@ -268,12 +330,12 @@ mod tests {
 
     #[test]
     fn launcher_receives_success_error_or_eof() {
-        assert_eq!(startup_result(&[READY_BYTE]), Ok(()));
+        assert_eq!(startup_result(&[READY_BYTE]), Some(Ok(())));
         assert_eq!(
             startup_result(b"no such cluster"),
-            Err("no such cluster".to_owned())
+            Some(Err("no such cluster".to_owned()))
         );
-        assert!(startup_result(b"").is_err_and(|error| error.contains("-f")));
+        assert_eq!(startup_result(b""), None);
     }
 
     #[test]

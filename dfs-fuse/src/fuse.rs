@@ -8,6 +8,7 @@
 
 mod convert;
 mod dispatch;
+mod failure_log;
 mod inflight;
 mod lazy_task;
 mod notify;

@@ -1,7 +1,7 @@
 //! `mount.dfs`: mounts a dfs cluster through FUSE.
 //!
 //! The file system itself is the `dfs-vfs` crate. This program adds the FUSE adapter (`fuse`),
-//! mounting and takeover (`mount`, `daemon`), the status socket, load reports, traces, the metrics
+//! mounting and takeover (`mount`, `daemon`, `host`), the status socket, load reports, traces, the metrics
 //! endpoint and the helper of umount(8).
 //!
 //! Exit codes follow mount(8): 0 once mounted (in the background) or unmounted (in the foreground),
@@ -11,6 +11,7 @@ mod channel;
 mod config;
 mod daemon;
 mod fuse;
+mod host;
 mod load;
 mod metrics;
 mod mount;
@@ -34,7 +35,7 @@ use clap::{CommandFactory as _, error::ErrorKind};
 use dfs_os::failpoint;
 use dfs_process::{
     config::ParseError,
-    logging::{self, LogOutput},
+    logging::{self, LogFormat, LogOutput, Syslog},
     manual::{self, ManSection},
 };
 
@@ -46,8 +47,14 @@ const EXIT_USAGE: u8 = 1;
 const EXIT_FAILED: u8 = 32;
 
 fn main() -> ExitCode {
-    if ProcessRole::from_env() == ProcessRole::Watchdog {
-        return mount::watchdog::run();
+    match ProcessRole::from_env() {
+        ProcessRole::Watchdog => return mount::watchdog::run(),
+        ProcessRole::ScopeEntry(mountpoint) => {
+            let Err(error) = daemon::execute_supervisor(&mountpoint);
+            eprintln!("cannot execute the supervisor: {error}");
+            return ExitCode::from(EXIT_FAILED);
+        }
+        ProcessRole::Launcher | ProcessRole::Supervisor(_) | ProcessRole::Server(_) => {}
     }
     let command_line: Vec<_> = std::env::args_os().collect();
     if let Some(exit) =
@@ -117,9 +124,11 @@ fn print_usage_error(usage_error: &UsageError) -> ExitCode {
 fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Result<()> {
     let mountpoint = match ProcessRole::from_env() {
         ProcessRole::Launcher => mount::check_mountpoint(&args.mountpoint())?,
-        ProcessRole::Watchdog => unreachable!("the watchdog parses no arguments"),
+        ProcessRole::Watchdog | ProcessRole::ScopeEntry(_) => {
+            unreachable!("these roles parse no arguments")
+        }
         ProcessRole::Supervisor(mountpoint) => {
-            start_log(args, false)?;
+            start_log(args, &mountpoint, false)?;
             daemon::new_session().context("cannot daemonize")?;
             return mount::supervise(args, &mountpoint, Some(StartupReport::new()));
         }
@@ -127,7 +136,7 @@ fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Resul
             // The launcher has checked that the log is writable. If that has changed, continue
             // without a log.
             let mut args = args.clone();
-            args.log_error = start_log(&args, args.foreground)
+            args.log_error = start_log(&args, &mountpoint, args.foreground)
                 .err()
                 .map(|error| format!("{error:#}"));
             if !args.foreground {
@@ -150,8 +159,16 @@ fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Resul
     if target.read_only && !args.read_only {
         eprintln!("mount.dfs: warning: the credential is read-only; mounting read-only");
     }
+    // In the background the launcher opens the log too, so that an invalid path is reported on the
+    // terminal.
+    start_log(args, &mountpoint, args.foreground)?;
+    if args.wait_for_cluster {
+        mount::wait_for_cluster(args, &mountpoint)?;
+    }
+    if let Err(error) = host::exclude_from_updatedb() {
+        tracing::warn!("cannot exclude the mount from updatedb: {error:#}");
+    }
     if args.foreground {
-        start_log(args, true)?;
         if let Some(armed) = armed {
             tracing::warn!("{armed}");
         }
@@ -160,8 +177,6 @@ fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Resul
             false => serve(args, &mountpoint, None),
         };
     }
-    // Open the log here too, so that an invalid path is reported on the terminal.
-    start_log(args, false)?;
     daemon::start(args, &mountpoint)
         .context("cannot daemonize")?
         .map_err(anyhow::Error::msg)
@@ -210,7 +225,7 @@ fn serve(
     runtime.block_on(mount::run(args, mountpoint, supervisor))
 }
 
-fn start_log(args: &Args, to_terminal: bool) -> anyhow::Result<()> {
+fn start_log(args: &Args, mountpoint: &Path, to_terminal: bool) -> anyhow::Result<()> {
     let filter = if args.verbose {
         "debug,h2=info,hyper=info,hyper_util=info,tower=info"
     } else {
@@ -229,8 +244,24 @@ fn start_log(args: &Args, to_terminal: bool) -> anyhow::Result<()> {
                 .with_context(|| format!("cannot write the log file {}", path.display()))?,
         ),
         None if to_terminal => LogOutput::Stderr,
-        None => return Ok(()),
+        None => {
+            // All mounts of the machine share this log. A prefix would make JSON invalid.
+            let prefix = match args.log_format {
+                LogFormat::Text => format!("{}: ", mountpoint.display()),
+                LogFormat::Json => String::new(),
+            };
+            let syslog = Syslog::new("mount.dfs", &prefix);
+            LogOutput::Syslog(syslog.context("cannot create a socket for the system log")?)
+        }
     };
+    if !to_terminal {
+        // A request whose handler panics fails with EIO, and standard error is closed.
+        let default_hook = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            tracing::error!("{panic}");
+            default_hook(panic);
+        }));
+    }
     logging::init(filter, args.log_format, output);
     Ok(())
 }

@@ -33,6 +33,8 @@ pub(crate) use supervisor::run as supervise;
 
 /// Timeout for closing the session. On timeout the session expires with its lease.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause between the attempts of [`wait_for_cluster`], in case they fail at once.
+const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns the absolute path of the mount point.
 ///
@@ -62,6 +64,46 @@ pub(crate) fn check_mountpoint(path: &Path) -> anyhow::Result<PathBuf> {
         bail!("mount point {} is not a directory", path.display());
     }
     Ok(canonical_path)
+}
+
+/// Blocks until the cluster accepts a session, or rejects the credentials. The launcher waits, not
+/// the FUSE server, so that killing mount(8) cancels the mount.
+///
+/// # Errors
+/// The options of the client are invalid.
+pub(crate) fn wait_for_cluster(args: &Args, mountpoint: &Path) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")?;
+    runtime.block_on(async {
+        let description = format!("waiting to mount {}", mountpoint.display());
+        let dfs = Client::connect_lazy(args.client.options(description)?).await?;
+        while let Err(error) = dfs.open_session().await {
+            if is_refusal(error.code()) {
+                // The mount reports it.
+                return Ok(());
+            }
+            eprintln!("mount.dfs: waiting for the cluster: {error}");
+            tokio::time::sleep(CONNECT_RETRY_DELAY).await;
+        }
+        close_session(&dfs).await;
+        Ok(())
+    })
+}
+
+/// Whether the cluster has rejected the credentials, so that a retry is pointless.
+fn is_refusal(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::Unauthenticated | ErrorCode::PermissionDenied
+    )
+}
+
+async fn close_session(dfs: &Client) {
+    if timeout(CLOSE_TIMEOUT, dfs.close()).await.is_err() {
+        tracing::debug!("timed out closing the session; it will expire with its session lease");
+    }
 }
 
 /// Creates or takes over a mount, and serves it until it is unmounted or a signal arrives. Reports
@@ -128,9 +170,7 @@ pub(crate) async fn run(
         Err(error) if supervisor.is_some() => return Err(error),
         Err(error) => Err(error),
     };
-    if timeout(CLOSE_TIMEOUT, dfs.close()).await.is_err() {
-        tracing::debug!("timed out closing the session; it will expire with its session lease");
-    }
+    close_session(&dfs).await;
     outcome
 }
 
@@ -249,14 +289,7 @@ async fn connect(
     match outcome {
         Ok(Ok(())) => Ok(dfs),
         // These messages name the cause and the remedy.
-        Ok(Err(error))
-            if matches!(
-                error.code(),
-                ErrorCode::Unauthenticated | ErrorCode::PermissionDenied
-            ) =>
-        {
-            Err(anyhow!("{error}"))
-        }
+        Ok(Err(error)) if is_refusal(error.code()) => Err(anyhow!("{error}")),
         Ok(Err(error)) => Err(anyhow!("{error}").context(hint)),
         Err(_) => Err(anyhow!("no response within {deadline:?}").context(hint)),
     }

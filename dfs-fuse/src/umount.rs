@@ -20,7 +20,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use clap::Parser;
 
-use crate::{EXIT_FAILED, EXIT_USAGE, daemon::OWN_BINARY};
+use crate::{EXIT_FAILED, EXIT_USAGE, daemon::OWN_BINARY, host};
 
 /// Program name of the child process that calls fsync(2). Unlike a thread, it can be killed, which
 /// closes the descriptor that keeps the mount busy.
@@ -84,6 +84,9 @@ fn unmount(command_line: &[OsString]) -> ExitCode {
     };
     let mut is_committed = true;
     if !args.lazy && !args.force && args.namespace.is_none() {
+        if let Err(error) = host::wait_for_stopping_units() {
+            eprintln!("umount.dfs: warning: {error:#}");
+        }
         is_committed = wait_for_commits(&args.directory).unwrap_or_else(|error| {
             eprintln!("umount.dfs: {error:#}");
             false

@@ -1,5 +1,7 @@
 //! Log initialization.
 
+mod syslog;
+
 use std::{
     fs::File,
     io::{self, IsTerminal as _},
@@ -12,6 +14,8 @@ use tracing_subscriber::{
     layer::SubscriberExt as _,
     util::SubscriberInitExt as _,
 };
+
+pub use self::syslog::Syslog;
 
 /// The value of `--log-format`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -29,6 +33,8 @@ pub enum LogOutput {
     Stderr,
     /// An open file.
     File(File),
+    /// The journal or the syslog daemon.
+    Syslog(Syslog),
 }
 
 /// The value of `--log` is not a valid filter.
@@ -57,9 +63,11 @@ pub fn parse_filter(filter: &str, quiet_crates: &[&str]) -> Result<Targets, LogF
 
 /// Installs the global tracing subscriber. Does nothing if one is already installed.
 pub fn init(filter: Targets, format: LogFormat, output: LogOutput) {
+    let is_syslog = matches!(output, LogOutput::Syslog(_));
     let (writer, color) = match output {
         LogOutput::Stderr => (BoxMakeWriter::new(io::stderr), io::stderr().is_terminal()),
         LogOutput::File(file) => (BoxMakeWriter::new(file), false),
+        LogOutput::Syslog(syslog) => (BoxMakeWriter::new(syslog), false),
     };
     // By default, a failed write (for example to a full disk) is reported with `eprintln!`, which
     // would fail too and panic.
@@ -69,6 +77,8 @@ pub fn init(filter: Targets, format: LogFormat, output: LogOutput) {
         .log_internal_errors(false);
     let subscriber = tracing_subscriber::registry().with(filter);
     drop(match format {
+        // The receiver adds the time.
+        LogFormat::Text if is_syslog => subscriber.with(lines.without_time()).try_init(),
         LogFormat::Text => subscriber.with(lines).try_init(),
         LogFormat::Json => subscriber.with(lines.json()).try_init(),
     });

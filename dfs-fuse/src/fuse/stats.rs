@@ -3,7 +3,7 @@
 use std::{
     fmt,
     sync::atomic::{AtomicU64, Ordering},
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use dfs_mount_control::protocol::LastError;
@@ -12,7 +12,7 @@ use dfs_types::load::OperationLoad;
 use dfs_vfs::Error;
 use parking_lot::Mutex;
 
-use super::inflight::RequestContext;
+use super::{failure_log::FailureLogLimiter, inflight::RequestContext};
 use crate::operation::Operation;
 
 /// Request statistics of this server process.
@@ -22,6 +22,7 @@ pub(crate) struct RequestStats {
     rejected: AtomicU64,
     failed: AtomicU64,
     last_error: Mutex<Option<LastError>>,
+    log_limiter: Mutex<FailureLogLimiter>,
     /// Request latency, by operation.
     latency: LatencyFamily<[(&'static str, &'static str); 1]>,
     /// `rejected` and `failed`, by operation.
@@ -37,6 +38,7 @@ impl Default for RequestStats {
             rejected: AtomicU64::new(0),
             failed: AtomicU64::new(0),
             last_error: Mutex::default(),
+            log_limiter: Mutex::new(FailureLogLimiter::new()),
             latency: latency_family(),
             errors: Family::default(),
             read_bytes: Counter::default(),
@@ -113,11 +115,17 @@ impl RequestStats {
         let operation = request.operation.name();
         let outcome = if error.is_unexpected() {
             self.failed.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(%error, "request failed");
+            let text = error.to_string();
+            let admitted = self.log_limiter.lock().admit(&text, Instant::now());
+            match admitted {
+                Some(0) => tracing::warn!(%error, "request failed"),
+                Some(suppressed) => tracing::warn!(%error, suppressed, "request failed"),
+                None => tracing::debug!(%error, "request failed"),
+            }
             *self.last_error.lock() = Some(LastError {
                 operation: operation.to_owned(),
                 ino: request.ino.0,
-                text: error.to_string(),
+                text,
                 at_s: SystemTime::UNIX_EPOCH
                     .elapsed()
                     .unwrap_or_default()

@@ -41,6 +41,17 @@ pub(crate) fn attach(request: &MountRequest) -> anyhow::Result<OwnedFd> {
         Ok(device) => match mount(request, &device) {
             Ok(()) => Ok(device.into()),
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => fusermount::attach(request),
+            Err(error)
+                if error.raw_os_error() == Some(libc::EINVAL)
+                    && !request.selinux_options.is_empty() =>
+            {
+                bail!(
+                    "cannot mount on {}: the kernel rejects {}; check that SELinux is enabled and \
+                     that its policy has the context (dmesg)",
+                    request.mountpoint.display(),
+                    request.selinux_options.join(",")
+                )
+            }
             Err(error) => {
                 Err(anyhow!(error)
                     .context(format!("cannot mount on {}", request.mountpoint.display())))
@@ -75,6 +86,10 @@ fn mount(request: &MountRequest, device: &File) -> io::Result<()> {
     }
     if request.default_permissions {
         data.push_str(",default_permissions");
+    }
+    for option in &request.selinux_options {
+        data.push(',');
+        data.push_str(option);
     }
     let data = CString::new(data)?;
     let flags = request.kernel_flags();

@@ -18,6 +18,8 @@ pub(crate) struct MountRequest {
     pub(crate) allow_other: bool,
     pub(crate) default_permissions: bool,
     pub(crate) flags: MountFlags,
+    /// Options such as `context="..."`, which the kernel passes to SELinux.
+    pub(crate) selinux_options: Vec<String>,
 }
 
 impl MountRequest {
@@ -30,6 +32,7 @@ impl MountRequest {
             allow_other: args.allows_other_users(is_root()),
             default_permissions: args.checks_permissions(is_root()),
             flags: args.mount_flags,
+            selinux_options: args.selinux_options.clone(),
         }
     }
 
@@ -55,6 +58,9 @@ impl MountRequest {
         }
         if self.flags.no_symfollow {
             bail!("only root can mount with nosymfollow; remove the option");
+        }
+        if let Some(option) = self.selinux_options.first() {
+            bail!("only root can mount with {option}; remove the option");
         }
         // Commas separate options, so a comma in a value must be escaped.
         let mut options = vec![
@@ -98,6 +104,7 @@ mod tests {
                 suid: Some(true),
                 ..MountFlags::default()
             },
+            selinux_options: Vec::new(),
         }
     }
 

@@ -30,7 +30,7 @@ use crate::{
         Dispatcher, FuseAdapter, KernelNotifier, LockScope, PermissionChecks, ReadMode,
         ReplayPolicy, RequestPolicy, TRANSFER_TIME_FACTOR,
     },
-    metrics,
+    host, metrics,
     status::{self, ServerInfo, StatusSocket},
 };
 
@@ -163,6 +163,12 @@ impl<'a> MountStarter<'a> {
             ..MountRequest::new(self.args, self.mountpoint)
         };
         let mount = move || -> anyhow::Result<_> {
+            if host::is_managed_by_systemd()
+                && let Err(error) =
+                    host::mark_as_network_mount(&request.source, &request.mountpoint)
+            {
+                tracing::warn!("systemd will treat the mount as a local disk: {error:#}");
+            }
             let connection = device::attach(&request)?;
             let init = sessions::read_init(&connection).context("cannot read FUSE_INIT")?;
             let (session, init_reply) = sessions::start(adapter, &connection, &init)?;
@@ -178,6 +184,7 @@ impl<'a> MountStarter<'a> {
             detach(self.mountpoint, None, ServerState::Running).await?;
         }
         let device = outcome?;
+        tracing::info!(cluster = options.meta.join(","), "mounted");
         set_read_ahead(device);
         raise_background_limit(device, self.dfs.options().memory_bytes);
         let mut info = ServerInfo {

@@ -364,10 +364,10 @@ async fn take_over(
         .hint(
             "open files and locks are unaffected; to change the version, unmount and mount again",
         ),
-        Ok(UpgradeOutcome::NoSuccessor) => {
-            CliError::local(format!("no new process has taken over {path} yet"))
-                .hint("see `dfsctl mount status` and the log of the mount (-o log_file=FILE)")
-        }
+        Ok(UpgradeOutcome::NoSuccessor) => CliError::local(format!(
+            "no new process has taken over {path} yet"
+        ))
+        .hint("see `dfsctl mount status` and the log of the mount (journalctl -t mount.dfs)"),
         // The process is busy, not hung.
         Err(ControlError::Unresponsive(_)) => CliError::local(format!(
             "the upgrade of {path} is still in progress after {}",

@@ -2,10 +2,10 @@
 
 use std::{
     fs::{self, File},
-    io::Write as _,
+    io::{BufRead as _, BufReader, Write as _},
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink},
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Stdio},
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -718,6 +718,29 @@ fn other_users_cannot_control_a_mount_or_read_its_log() -> Result<()> {
     ];
     let allowed = program::dfsctl(&status)?;
     ensure!(allowed.code == 0, "{allowed:?}");
+    files::run("umount", &[text(&mount_point)])?;
+    cluster.finish([])
+}
+
+#[test]
+fn wait_for_cluster_outlasts_the_timeout() -> Result<()> {
+    require::root()?;
+    let mut cluster = Cluster::builder().metas(1).start()?;
+    let mount_point = cluster.scratch()?;
+    let _unmount = UnmountGuard(mount_point.clone());
+    cluster.stop("meta-1")?;
+    let mut mount_dfs = cluster
+        .command(&bins::path("mount.dfs")?, "client")
+        .args([text(&mount_point), "-o", "wait_for_cluster,timeout=3s"])
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let mut lines = BufReader::new(mount_dfs.stderr.take().context("a pipe")?).lines();
+    let line = lines.next().context("a message")??;
+    ensure!(line.contains("waiting for the cluster"), "{line}");
+    cluster.start_all()?;
+    let rest = lines.collect::<Result<Vec<_>, _>>()?;
+    ensure!(mount_dfs.wait()?.success(), "{rest:?}");
+    ensure!(is_mounted(&mount_point));
     files::run("umount", &[text(&mount_point)])?;
     cluster.finish([])
 }

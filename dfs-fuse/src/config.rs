@@ -24,7 +24,7 @@ use dfs_types::units::{ByteSize, HumanDuration};
     after_help = AFTER_HELP
 )]
 pub(crate) struct Args {
-    /// Metadata nodes (host:port,...) and optionally :/path to mount a subdirectory, or dfs:/path
+    /// Metadata nodes (host[:port],...) and optionally :/path to mount a subdirectory, or dfs:/path
     /// for the nodes in the credentials file; then the mount point
     #[arg(required = true, num_args = 1..=2, value_names = ["META[:/PATH]", "MOUNTPOINT"])]
     positionals: Vec<String>,
@@ -177,7 +177,7 @@ const DEFAULT_CLUSTER: &str = "dfs";
 
 /// The output of `--help`, after the usage line.
 const HELP: &str = "\
-Mounts a cluster, or its directory PATH. META is host:port, or dfs for the cluster in the credentials.
+Mounts a cluster, or its directory PATH. META is host[:port], or dfs for the one in the credentials.
 
 Examples:
   mount.dfs /mnt/dfs
@@ -368,11 +368,8 @@ impl Args {
             if names_addresses(meta) {
                 parsed.client.meta = meta
                     .split(',')
-                    .map(|address| address.trim().to_owned())
-                    .collect();
-            }
-            for address in &parsed.client.meta {
-                check_address(address)?;
+                    .map(parse_address)
+                    .collect::<Result<_, _>>()?;
             }
         }
         if parsed.write_once && parsed.visibility == Visibility::Live {
@@ -471,8 +468,8 @@ fn check_cache_size(text: &str) -> Result<ByteSize, String> {
     }
 }
 
-fn check_address(address: &str) -> Result<(), UsageError> {
-    dfs_rpc::transport::check_address(address).map_err(|error| {
+fn parse_address(address: &str) -> Result<String, UsageError> {
+    dfs_rpc::transport::parse_meta_address(address).map_err(|error| {
         let error = Args::command().error(
             clap::error::ErrorKind::ValueValidation,
             format!("META: {error}"),
@@ -827,6 +824,19 @@ mod tests {
                 &["[::1]:4001"],
                 &["x"],
             ),
+            ("a:/ /m", Some("a:/"), &["a:4001"], &[]),
+            (
+                "a,b:2,[::1]:/x /m",
+                Some("a,b:2,[::1]:/x"),
+                &["a:4001", "b:2", "[::1]:4001"],
+                &["x"],
+            ),
+            (
+                "--meta a,fd00::1 /m",
+                None,
+                &["a:4001", "[fd00::1]:4001"],
+                &[],
+            ),
             ("dfs:1:/x /m", Some("dfs:1:/x"), &["dfs:1"], &["x"]),
             ("--meta a:1 :/x /m", None, &["a:1"], &["x"]),
             ("--meta a:1 dfs:/x /m", None, &["a:1"], &["x"]),
@@ -880,7 +890,7 @@ mod tests {
         assert!(message("a:1 /m -o attr_timeout").contains("needs a value"));
         assert!(message("a:1 /m -o attr_timeout=soon").contains("soon"));
         assert!(message("a:1 /m -o log=dfs_client=loud").contains("dfs_client=loud"));
-        assert!(message("nonsense /m").contains("nonsense"));
+        assert!(message("host:nonsense /m").contains("nonsense"));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use dfs_process::{
     runtime::SingleWorkerScheduler,
 };
 use dfs_raft::{LOG_BYTES_MAX, LogRetention, Member, RaftSettings, StoreSettings};
-use dfs_rpc::transport::check_address;
+use dfs_rpc::transport::parse_meta_address;
 use dfs_types::{
     checksum::sha256,
     layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
@@ -40,12 +40,11 @@ impl FromStr for Peer {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (name, address) = text.split_once('=').ok_or("expected NAME=HOST:PORT")?;
+        let (name, address) = text.split_once('=').ok_or("expected NAME=HOST[:PORT]")?;
         check_name(name)?;
-        check_address(address).map_err(|error| error.to_string())?;
         Ok(Self {
             name: name.to_owned(),
-            address: address.to_owned(),
+            address: parse_meta_address(address).map_err(|error| error.to_string())?,
         })
     }
 }
@@ -71,14 +70,15 @@ pub struct Config {
     #[arg(long, default_value = "256M", value_name = "SIZE")]
     pub cache_size: ByteSize,
     /// All metadata nodes, including this one: 1, 3 or 5 [default: only this one]
-    #[arg(long, value_delimiter = ',', value_name = "NAME=HOST:PORT,...")]
+    #[arg(long, value_delimiter = ',', value_name = "NAME=HOST[:PORT],...")]
     pub peers: Vec<Peer>,
     /// Addresses of an existing cluster; the node waits for `dfsctl meta add` instead of
     /// bootstrapping a cluster
     #[arg(
         long,
         value_delimiter = ',',
-        value_name = "HOST:PORT,...",
+        value_name = "HOST[:PORT],...",
+        value_parser = parse_meta_address,
         conflicts_with = "peers"
     )]
     pub join: Vec<String>,
@@ -294,9 +294,6 @@ impl Config {
     fn check(&self) -> Result<(), String> {
         check_name(&self.name).map_err(|error| format!("--name: {error}"))?;
         self.check_peers()?;
-        for address in &self.join {
-            check_address(address).map_err(|error| format!("--join: {error}"))?;
-        }
         if self.auto_add && self.join.is_empty() {
             return Err("--auto-add needs --join".into());
         }
@@ -482,7 +479,7 @@ mod tests {
                 &["--peers", "meta-1=127.0.0.1:4001,x-1=h:1,meta-3=h:2"],
                 "twice",
             ),
-            (&["--join", "nowhere"], "--join"),
+            (&["--join", "host:nowhere"], "--join"),
             (
                 &["--join", "h:1", "--peers", "meta-1=127.0.0.1:4001"],
                 "--join",

@@ -14,7 +14,7 @@ use anyhow::{Context as _, bail, ensure};
 use clap::{Parser, Subcommand};
 use dfs_process::backup::MetadataBackupHeader;
 use dfs_raft::{Member, RescueReport, inspect, rescue, restore};
-use dfs_rpc::transport::check_address;
+use dfs_rpc::transport::parse_meta_address;
 use tokio::runtime::Runtime;
 
 use crate::config::{check_name, raft_id};
@@ -42,7 +42,7 @@ enum OfflineCommand {
         #[arg(long, default_value = "meta-1", value_name = "NAME")]
         name: String,
         /// Address at which others will reach the node
-        #[arg(long, value_name = "HOST:PORT")]
+        #[arg(long, value_name = "HOST[:PORT]", value_parser = parse_meta_address)]
         advertise: String,
         /// Use a cluster epoch greater than N; needed if a storage node reports an epoch that came
         /// from a wrong clock
@@ -62,7 +62,7 @@ enum OfflineCommand {
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
         /// Address at which others will reach the node [default: as before]
-        #[arg(long, value_name = "HOST:PORT")]
+        #[arg(long, value_name = "HOST[:PORT]", value_parser = parse_meta_address)]
         advertise: Option<String>,
         /// Do not prompt; INDEX is the last log index, which the command prints when run without
         /// this option
@@ -110,7 +110,6 @@ pub fn run(args: &[std::ffi::OsString]) -> anyhow::Result<()> {
             json,
         } => {
             check_name(&name).map_err(|error| anyhow::anyhow!("--name: {error}"))?;
-            check_address(&advertise).map_err(|error| anyhow::anyhow!("--advertise: {error}"))?;
             let me = Member {
                 raft_id: raft_id(&name),
                 name,
@@ -127,18 +126,13 @@ pub fn run(args: &[std::ffi::OsString]) -> anyhow::Result<()> {
             advertise,
             confirm,
             epoch_above,
-        } => {
-            if let Some(address) = &advertise {
-                check_address(address).map_err(|error| anyhow::anyhow!("--advertise: {error}"))?;
-            }
-            run_rescue(
-                &runtime,
-                &data_dir,
-                advertise.as_deref(),
-                confirm,
-                epoch_above,
-            )
-        }
+        } => run_rescue(
+            &runtime,
+            &data_dir,
+            advertise.as_deref(),
+            confirm,
+            epoch_above,
+        ),
     }
 }
 

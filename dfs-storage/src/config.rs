@@ -7,7 +7,7 @@ use dfs_process::{
     config::ParseError,
     daemon::{Daemon, DaemonOptions},
 };
-use dfs_rpc::{security::DataEncryption, transport::check_address};
+use dfs_rpc::{security::DataEncryption, transport::parse_meta_address};
 use dfs_types::{
     class::StorageClass,
     units::{ByteSize, HumanDuration},
@@ -42,7 +42,8 @@ pub struct Config {
         long,
         value_delimiter = ',',
         required = true,
-        value_name = "HOST:PORT,..."
+        value_name = "HOST[:PORT],...",
+        value_parser = parse_meta_address
     )]
     pub meta: Vec<String>,
     /// Failure domain; the replicas of a chunk are placed in different racks
@@ -167,9 +168,6 @@ impl Config {
     }
 
     fn check(&self) -> Result<(), String> {
-        for address in &self.meta {
-            check_address(address).map_err(|error| format!("--meta: {error}"))?;
-        }
         if self.data_dir.len() > DATA_DIRS_MAX
             || self.data_dir.iter().any(|dir| dir.as_os_str().is_empty())
         {
@@ -276,7 +274,7 @@ mod tests {
         for (args, expected) in [
             (&["--listen", "0.0.0.0:4000"][..], "--advertise"),
             (&["--listen", "127.0.0.1:0"], "--listen 127.0.0.1:0"),
-            (&["--advertise", "host"], "--advertise"),
+            (&["--advertise", "0.0.0.0"], "--advertise"),
             (&["--advertise", "0.0.0.0:4000"], "--advertise"),
             (&["--advertise", "[::]:4000"], "--advertise"),
             (&["--advertise", "h:0"], "--advertise"),
@@ -288,12 +286,19 @@ mod tests {
             (&["--data-dir", "/e,"], "--data-dir"),
             (&["--scrub-interval", "500ms"], "--scrub-interval"),
             (&["--scrub-tranquility", "1001"], "--scrub-tranquility"),
-            (&["--meta", "nonsense"], "--meta"),
+            (&["--meta", "host:nonsense"], "--meta"),
             (&["--metrics-listen", "4010"], "--metrics-listen"),
         ] {
             let error = load(args).expect_err("rejected");
             assert!(error.contains(expected), "{args:?}: {error}");
         }
+    }
+
+    #[test]
+    fn addresses_have_default_ports() {
+        let config = load(&["--meta", "c", "--advertise", "host"]).expect("valid options");
+        assert_eq!(config.meta, ["a:1", "b:2", "c:4001"]);
+        assert_eq!(config.daemon.advertised(), "host:4000");
     }
 
     #[test]

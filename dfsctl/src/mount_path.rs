@@ -11,6 +11,8 @@ use std::{
 
 use dfs_admin_views::{error::CliError, format::escape};
 use dfs_process::mount_table::{self, Mount};
+use dfs_rpc::transport::with_default_port;
+use dfs_types::ports;
 
 /// Most symbolic links that are followed in one path, as in Linux.
 const LINKS_MAX: usize = 40;
@@ -180,12 +182,15 @@ impl PathTranslator {
     }
 }
 
-/// Splits a mount source, `HOST:PORT,...[:/SUBTREE]`, into the cluster and the relative subtree.
+/// Splits a mount source, `HOST[:PORT],...[:/SUBTREE]`, into the cluster and the relative subtree.
 fn parse_source(mount: &Mount) -> (MountedCluster, &str) {
     let (addresses, subtree) = mount.source.split_once(":/").unwrap_or((&mount.source, ""));
     let cluster = MountedCluster {
         mount_point: mount.path.clone(),
-        addresses: addresses.split(',').map(str::to_owned).collect(),
+        addresses: addresses
+            .split(',')
+            .map(|address| with_default_port(address.trim(), ports::META))
+            .collect(),
     };
     (cluster, subtree)
 }

@@ -24,10 +24,10 @@ const PARALLEL_UPLOADS_MAX: u16 = 64;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Client")]
 pub struct ClientArgs {
-    /// Metadata node addresses, as comma-separated host:port [default: those in the credentials
+    /// Metadata node addresses, as comma-separated host[:port] [default: those in the credentials
     /// file]
-    #[arg(long, env = "DFS_META_ADDRS", value_name = "HOST:PORT,...", value_delimiter = ',', global = true,
-          value_parser = parse_address)]
+    #[arg(long, env = "DFS_META_ADDRS", value_name = "HOST[:PORT],...", value_delimiter = ',', global = true,
+          value_parser = dfs_rpc::transport::parse_meta_address)]
     pub meta: Vec<String>,
     /// Credentials file [default: the first that exists of ~/.config/dfs/credentials.pem,
     /// /etc/dfs/admin.pem and /etc/dfs/client.pem]
@@ -140,12 +140,6 @@ pub fn user_credentials_path() -> Option<PathBuf> {
     Some(config_home.join("dfs/credentials.pem"))
 }
 
-fn parse_address(text: &str) -> Result<String, String> {
-    let text = text.trim();
-    dfs_rpc::transport::check_address(text).map_err(|error| error.to_string())?;
-    Ok(text.to_owned())
-}
-
 fn parse_on_off(text: &str) -> Result<bool, &'static str> {
     match text {
         "on" => Ok(true),
@@ -243,7 +237,7 @@ mod tests {
     #[test]
     fn errors_name_the_invalid_value() {
         for (flag, value) in [
-            ("--meta", "nonsense"),
+            ("--meta", "host:nonsense"),
             ("--memory", "1M"),
             ("--deadline", "5"),
         ] {

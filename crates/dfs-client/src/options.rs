@@ -10,7 +10,8 @@ use crate::DiskCacheOptions;
 /// Options of one client.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Addresses (`host:port`) of metadata nodes. One reachable node is enough.
+    /// Addresses (`host[:port]`) of metadata nodes; the default port is 4001. One reachable node is
+    /// enough.
     pub meta: Vec<String>,
     /// Authenticate this client. It renews them, and writes them back to their file.
     pub credentials: Credentials,

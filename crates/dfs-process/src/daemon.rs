@@ -34,7 +34,7 @@ pub struct DaemonOptions {
     #[arg(long, value_name = "IP:PORT")]
     pub listen: SocketAddr,
     /// Address at which clients and other nodes reach this node [default: the listen address]
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise: Option<String>,
     /// File with this node's key and certificate, written by `dfsctl init` or `dfsctl join`; its
     /// directory must be writable, because the node renews the certificate
@@ -72,16 +72,16 @@ impl DaemonOptions {
     /// The address that clients and other nodes connect to.
     #[must_use]
     pub fn advertised(&self) -> String {
-        self.advertise
-            .clone()
-            .unwrap_or_else(|| self.listen.to_string())
+        match &self.advertise {
+            Some(address) => transport::with_default_port(address, self.listen.port()),
+            None => self.listen.to_string(),
+        }
     }
 
     fn check(&self) -> Result<(), ListenOptionError> {
         match &self.advertise {
-            Some(address) => {
-                transport::check_advertised(address).map_err(ListenOptionError::Advertise)
-            }
+            Some(_) => transport::check_advertised(&self.advertised())
+                .map_err(ListenOptionError::Advertise),
             None if self.listen.ip().is_unspecified() => {
                 Err(ListenOptionError::Wildcard(self.listen))
             }

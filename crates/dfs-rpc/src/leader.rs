@@ -205,7 +205,7 @@ pub struct LeaderClient {
 }
 
 impl LeaderClient {
-    /// Creates a client that starts its search at `seeds` (`host:port`). Connects lazily.
+    /// Creates a client that starts its search at `seeds` (`host[:port]`). Connects lazily.
     ///
     /// # Errors
     /// `seeds` is empty or contains a malformed address.

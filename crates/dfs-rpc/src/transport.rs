@@ -22,7 +22,7 @@ use std::{
 };
 
 use dfs_proto::status::RpcError;
-use dfs_types::{ErrorCode, error::is_resource_exhausted};
+use dfs_types::{ErrorCode, error::is_resource_exhausted, ports};
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -344,6 +344,30 @@ pub fn check_address(address: &str) -> Result<(), AddressError> {
         return Err(error());
     }
     Ok(())
+}
+
+/// Appends `port` to `address` unless it has one. An IPv6 address may be given with or without
+/// brackets, and the result has them. The result is not checked.
+#[must_use]
+pub fn with_default_port(address: &str, port: u16) -> String {
+    match address.trim_matches(['[', ']']).parse::<std::net::IpAddr>() {
+        Ok(ip) => SocketAddr::new(ip, port).to_string(),
+        Err(_) if address.contains(':') => address.to_owned(),
+        Err(_) => format!("{address}:{port}"),
+    }
+}
+
+/// Parses the address of a metadata node as a user writes it, `host[:port]`, and returns
+/// `host:port`. The default port is [`ports::META`].
+///
+/// # Errors
+/// Fails if the address is malformed.
+pub fn parse_meta_address(text: &str) -> Result<String, AddressError> {
+    let address = with_default_port(text.trim(), ports::META);
+    match check_address(&address) {
+        Ok(()) => Ok(address),
+        Err(_) => Err(AddressError::Malformed(text.to_owned())),
+    }
 }
 
 /// Checks that `address` can be advertised to peers.

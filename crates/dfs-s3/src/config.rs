@@ -54,7 +54,8 @@ pub struct Config {
     #[arg(long, value_name = "FILE")]
     pub credentials: PathBuf,
     /// Metadata node addresses [default: those in the credentials file]
-    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(long, value_name = "HOST[:PORT],...", value_delimiter = ',',
+          value_parser = dfs_rpc::transport::parse_meta_address)]
     pub meta: Vec<String>,
     /// Serve HTTPS with a certificate from the cluster's authority for these host names or IP
     /// addresses; `dfsctl ca show --pem` prints the authority for clients

@@ -31,6 +31,7 @@ use dfs_admin_views::{
     status::describe_releases,
 };
 use dfs_proto::v1::{MetaStatusResponse, TriggerSnapshotRequest};
+use dfs_rpc::transport::parse_meta_address;
 use dfs_types::units::HumanDuration;
 use futures::future::join_all;
 use serde::Serialize;
@@ -62,7 +63,7 @@ pub enum MetaCommand {
         #[arg(value_name = "NAME")]
         name: String,
         /// Address at which other nodes reach it
-        #[arg(value_name = "HOST:PORT")]
+        #[arg(value_name = "HOST[:PORT]", value_parser = parse_meta_address)]
         address: String,
     },
     /// Remove a metadata node permanently
@@ -82,7 +83,7 @@ pub enum MetaCommand {
         #[arg(value_name = "NEW")]
         name: String,
         /// Address of the new node
-        #[arg(value_name = "HOST:PORT")]
+        #[arg(value_name = "HOST[:PORT]", value_parser = parse_meta_address)]
         address: String,
     },
     /// Transfer leadership to another metadata node

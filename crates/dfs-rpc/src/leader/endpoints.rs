@@ -51,10 +51,10 @@ pub(super) struct EndpointList {
 
 impl EndpointList {
     pub(super) fn new(seeds: &[String]) -> Result<Self, EndpointError> {
-        for address in seeds {
-            transport::check_address(address)?;
-        }
-        let seeds: Vec<Arc<str>> = seeds.iter().map(|seed| seed.as_str().into()).collect();
+        let seeds: Vec<Arc<str>> = seeds
+            .iter()
+            .map(|seed| transport::parse_meta_address(seed).map(Arc::from))
+            .collect::<Result<_, _>>()?;
         let current = CurrentEndpoint {
             address: seeds.first().ok_or(EndpointError::Empty)?.clone(),
             generation: 0,
@@ -226,7 +226,7 @@ mod tests {
     fn invalid_seeds_are_rejected() {
         assert!(matches!(EndpointList::new(&[]), Err(EndpointError::Empty)));
         assert!(matches!(
-            EndpointList::new(&["nonsense".to_owned()]),
+            EndpointList::new(&["host:nonsense".to_owned()]),
             Err(EndpointError::Malformed(_))
         ));
     }

@@ -314,6 +314,24 @@ async fn accept_pauses_when_out_of_descriptors() {
 }
 
 #[test]
+fn meta_address_gets_the_default_port() {
+    for (text, address) in [
+        ("meta-1", "meta-1:4001"),
+        (" meta-1:7", "meta-1:7"),
+        ("10.0.0.1", "10.0.0.1:4001"),
+        ("fd00::1", "[fd00::1]:4001"),
+        ("[fd00::1]", "[fd00::1]:4001"),
+        ("[fd00::1]:7", "[fd00::1]:7"),
+    ] {
+        assert_eq!(parse_meta_address(text).expect(text), address);
+    }
+    for bad in ["", "host:", "host:0", "host:x", "/mnt/dfs", "a b"] {
+        let error = parse_meta_address(bad).expect_err(bad).to_string();
+        assert!(error.contains(&format!("{bad:?}")), "{error}");
+    }
+}
+
+#[test]
 fn addresses_are_checked() {
     for good in ["127.0.0.1:4001", "meta-1:1", "[::1]:4001"] {
         assert!(check_address(good).is_ok(), "{good}");

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 
 use dfs_admin_views::error::CliError;
-use dfs_rpc::transport::check_advertised;
+use dfs_rpc::transport::{check_advertised, with_default_port};
 
 use crate::context::host_name;
 
@@ -31,7 +31,7 @@ impl NodeAddresses {
     ) -> Result<Self, CliError> {
         let port = listen.map_or(default_port, |listen| listen.port());
         let advertise = match (advertise, listen) {
-            (Some(given), _) => with_port(given, port),
+            (Some(given), _) => with_default_port(given, port),
             (None, Some(listen)) if !listen.ip().is_unspecified() => listen.to_string(),
             (None, _) => SocketAddr::new(detect_ip(meta_addresses)?, port).to_string(),
         };
@@ -49,15 +49,6 @@ impl NodeAddresses {
             SocketAddr::new(any, advertised_port.unwrap_or(port))
         });
         Ok(Self { listen, advertise })
-    }
-}
-
-/// Appends `port` unless `address` has one.
-fn with_port(address: &str, port: u16) -> String {
-    match address.trim_matches(['[', ']']).parse::<IpAddr>() {
-        Ok(ip) => SocketAddr::new(ip, port).to_string(),
-        Err(_) if address.contains(':') => address.to_owned(),
-        Err(_) => format!("{address}:{port}"),
     }
 }
 

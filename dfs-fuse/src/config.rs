@@ -300,6 +300,9 @@ pub(crate) enum UsageError {
     /// An unknown mount option.
     #[error("unknown mount option {0:?}; `mount.dfs --help-all` lists them")]
     UnknownOption(String),
+    /// An unknown mount option, and the known one that it resembles.
+    #[error("unknown mount option {0:?}; did you mean {1:?}?")]
+    MisspelledOption(String, String),
     /// A mount option with a missing or unexpected value.
     #[error("mount option {0:?} {1}")]
     BadOption(String, &'static str),
@@ -564,7 +567,10 @@ fn translate(options: &[String], flags: &mut MountFlags) -> Result<Vec<String>, 
             .get_arguments()
             .find(|arg| arg.get_long() == Some(&long))
         else {
-            return Err(UsageError::UnknownOption(option.clone()));
+            return Err(match similar_option(&command, key) {
+                Some(similar) => UsageError::MisspelledOption(option.clone(), similar),
+                None => UsageError::UnknownOption(option.clone()),
+            });
         };
         match (arg.get_action().takes_values(), value) {
             (true, Some(value)) => args.push(format!("--{long}={value}")),
@@ -576,6 +582,44 @@ fn translate(options: &[String], flags: &mut MountFlags) -> Result<Vec<String>, 
         }
     }
     Ok(args)
+}
+
+/// The mount options without a flag of the same name that are worth suggesting.
+const SUGGESTED_OPTIONS: [&str; 19] = [
+    "ro",
+    "rw",
+    "mem",
+    "timeout",
+    "noallow_other",
+    "allow_dev",
+    "allow_suid",
+    "nodev",
+    "nosuid",
+    "noexec",
+    "noatime",
+    "nosymfollow",
+    "sync",
+    "async",
+    "remount",
+    "defaults",
+    "_netdev",
+    "nofail",
+    "noauto",
+];
+
+/// Returns the mount option that is closest to `key`, if they differ in one character, or in at
+/// most a third of them.
+fn similar_option(command: &clap::Command, key: &str) -> Option<String> {
+    let key = key.to_lowercase().replace('-', "_");
+    let flags = command.get_arguments().filter_map(clap::Arg::get_long);
+    SUGGESTED_OPTIONS
+        .into_iter()
+        .chain(flags)
+        .map(|name| name.replace('-', "_"))
+        .map(|name| (strsim::damerau_levenshtein(&key, &name), name))
+        .filter(|(distance, _)| *distance <= (key.len() / 3).max(1))
+        .min_by_key(|(distance, _)| *distance)
+        .map(|(_, name)| name)
 }
 
 fn apply_kernel_flag(key: &str, flags: &mut MountFlags) -> bool {
@@ -891,6 +935,35 @@ mod tests {
         assert!(message("a:1 /m -o attr_timeout=soon").contains("soon"));
         assert!(message("a:1 /m -o log=dfs_client=loud").contains("dfs_client=loud"));
         assert!(message("host:nonsense /m").contains("nonsense"));
+    }
+
+    #[test]
+    fn misspelled_option_gets_a_suggestion() {
+        for (option, similar) in [
+            ("alow_other", "allow_other"),
+            ("cachedir=/c", "cache_dir"),
+            ("credential=/f", "credentials"),
+            ("readonly", "read_only"),
+            ("netdev", "_netdev"),
+            ("noatmie", "noatime"),
+            ("RO", "ro"),
+        ] {
+            assert_eq!(
+                message(&format!("a:1 /m -o {option}")),
+                format!("unknown mount option {option:?}; did you mean {similar:?}?")
+            );
+        }
+        for unrelated in ["vers=4", "uid=1000", "nolock"] {
+            let text = message(&format!("a:1 /m -o {unrelated}"));
+            assert!(text.contains("--help-all"), "{text}");
+        }
+        for option in SUGGESTED_OPTIONS {
+            let result = parse(&format!("a:1 /m -o {option}"));
+            assert!(
+                !matches!(result, Err(UsageError::MisspelledOption(..))),
+                "{option}"
+            );
+        }
     }
 
     #[test]

@@ -308,13 +308,13 @@ pub enum Command {
     #[command(after_help = examples!["dfsctl replication", "dfsctl replication set 3"])]
     Replication(replication::ReplicationArgs),
     /// Show the space and the progress of erasure coding
-    #[command(after_help = examples!["dfsctl erasure"])]
+    #[command(after_help = examples!["dfsctl erasure status"])]
     Erasure(erasure::ErasureArgs),
     /// Show the storage classes
     ///
     /// The class of a storage node is ssd, hdd, or the name that it was given. INCOMING is the data that
     /// has yet to move to a class. IF IT FAILS names the data that cannot be read without the class.
-    #[command(after_help = examples!["dfsctl class"])]
+    #[command(after_help = examples!["dfsctl class list"])]
     Class(class::ClassArgs),
     /// Create a cluster, with this machine as its first metadata node
     ///
@@ -343,13 +343,13 @@ pub enum Command {
     #[command(after_help = examples!["dfsctl s3 key create --path /datasets --ro", "dfsctl s3 key list"])]
     S3(s3::S3Args),
     /// List, revoke and issue credentials
-    #[command(after_help = examples!["dfsctl credential list", "dfsctl credential revoke web-1"])]
+    #[command(after_help = examples!["dfsctl credential list", "dfsctl credential remove web-1"])]
     Credential(credential::CredentialArgs),
     /// Show who has what mounted, or evict a client
-    #[command(after_help = examples!["dfsctl clients", "dfsctl clients evict 42"])]
+    #[command(after_help = examples!["dfsctl clients list", "dfsctl clients remove 42"])]
     Clients(clients::ClientsArgs),
     /// Show or rotate the certificate authority
-    #[command(after_help = examples!["dfsctl ca show", "dfsctl ca rotate"])]
+    #[command(after_help = examples!["dfsctl ca status", "dfsctl ca rotate"])]
     Ca(ca::CaArgs),
     /// Check this machine and its connection to the cluster
     ///
@@ -441,12 +441,12 @@ impl Command {
             Self::Snapshot(args) => vec![args.command.path_mut()],
             Self::Quota(args) => match &mut args.command {
                 QuotaCommand::Set(args) => vec![&mut args.path],
-                QuotaCommand::Clear(args) => vec![&mut args.path],
+                QuotaCommand::Remove(args) => vec![&mut args.path],
                 QuotaCommand::List => vec![],
             },
             Self::Policy(args) => match &mut args.command {
                 PolicyCommand::Set(args) => args.path.iter_mut().collect(),
-                PolicyCommand::Clear(args) => args.path.iter_mut().collect(),
+                PolicyCommand::Remove(args) => args.path.iter_mut().collect(),
                 PolicyCommand::List { .. } => vec![],
             },
             Self::Subvolume(args) => match &mut args.command {

@@ -146,6 +146,64 @@ mod tests {
         assert!(parse(&["delete", "--id", "xyz"]).is_err());
     }
 
+    /// Checks the visible verbs of `group` and of the groups below it.
+    fn check_verbs(group: &clap::Command) {
+        const SYNONYMS: [&str; 11] = [
+            "show", "info", "get", "ls", "delete", "del", "rm", "clear", "revoke", "evict",
+            "destroy",
+        ];
+        let name = group.get_name();
+        let verbs: Vec<_> = group
+            .get_subcommands()
+            .filter(|verb| !verb.is_hide_set())
+            .collect();
+        for verb in &verbs {
+            let word = verb.get_name();
+            assert!(
+                !SYNONYMS.contains(&word),
+                "{name} {word}: use status, list or remove"
+            );
+            assert_eq!(verb.get_visible_aliases().count(), 0, "{name} {word}");
+            check_verbs(verb);
+        }
+        let has_verbs = verbs.iter().any(|verb| !verb.has_subcommands());
+        let can_show = verbs
+            .iter()
+            .any(|verb| matches!(verb.get_name(), "status" | "list"));
+        assert!(!has_verbs || can_show, "{name} has neither status nor list");
+    }
+
+    #[test]
+    fn all_groups_spell_status_list_and_remove_alike() {
+        command()
+            .get_subcommands()
+            .filter(|group| !group.is_hide_set())
+            .for_each(check_verbs);
+    }
+
+    #[test]
+    fn former_verbs_are_aliases() {
+        for (group, former, current, arguments) in [
+            ("snapshot", "delete", "remove", "/a s"),
+            ("quota", "clear", "remove", "/a"),
+            ("policy", "clear", "remove", "/a --class"),
+            ("token", "revoke", "remove", "3f2a"),
+            ("credential", "revoke", "remove", "web-1"),
+            ("s3 key", "revoke", "remove", "reports"),
+            ("clients", "evict", "remove", "7"),
+            ("ca", "show", "status", "--pem"),
+            ("node", "status", "list", ""),
+            ("meta", "list", "status", ""),
+        ] {
+            let parsed = |verb| {
+                let line = format!("{group} {verb} {arguments}");
+                let cli = parse(&line.split_whitespace().collect::<Vec<_>>()).expect(&line);
+                format!("{:?}", cli.command)
+            };
+            assert_eq!(parsed(former), parsed(current));
+        }
+    }
+
     #[test]
     fn global_options_are_accepted_before_and_after_the_command() {
         for line in [
@@ -186,8 +244,8 @@ mod tests {
             "policy set /a --class ssd --cold-class hdd --cold-after 7d --dry-run",
             "policy set /a --expire-after off",
             "policy set --cluster --replicas 2 --write-quorum 2 --erasure-after 1d",
-            "policy clear --cluster --class",
-            "policy clear /a --class --expire-after",
+            "policy remove --cluster --class",
+            "policy remove /a --class --expire-after",
             "class set ssd --cold-class hdd --cold-after 0",
             "wait placed",
             "du",
@@ -219,8 +277,8 @@ mod tests {
             "init --advertise h --ca-cert C --ca-key K --certificate-lifetime 7d --no-start",
             "join - --data-dir /a --data-dir /b --rack r --credentials F",
             "token create --role client --path /a --ro --uid 1 --gid 2 --ttl 1h",
-            "credential revoke web-1",
-            "clients evict 7",
+            "credential remove web-1",
+            "clients remove 7",
             "dev status --json",
             "dev down --dir D",
             "dev kill storage-2",
@@ -259,14 +317,14 @@ mod tests {
             "policy set /a --cluster --replicas 2",
             "policy set /a --replicas 2 --write-quorum 2",
             "policy set --cluster --expire-after 1d",
-            "policy clear --cluster",
+            "policy remove --cluster",
             "policy set /a --replicas 0",
             "policy set /a --dry-run",
             "policy set /a --class SSD",
             "policy set /a --expire-after 0",
             "class set",
             "snapshot create /a b/c",
-            "snapshot delete /a",
+            "snapshot remove /a",
             "repair",
             "scrub",
         ] {

@@ -221,7 +221,7 @@ has_nodes() {
 }
 
 # authority_of POD
-authority_of() { kubectl exec "$1" -- dfsctl ca show --json | jq -er '.[0].fingerprint'; }
+authority_of() { kubectl exec "$1" -- dfsctl ca status --json | jq -er '.[0].fingerprint'; }
 
 secret_token() { kubectl get secret "dfs-$1-token" --output jsonpath='{.data.token}' | base64 --decode; }
 
@@ -365,7 +365,7 @@ check_installation() {
     expect "the console requires its login token" 401 \
         "$(kubectl exec deployment/dfs-console -- curl --silent --output /dev/null --write-out '%{http_code}' http://127.0.0.1:4080/)"
     expect "the S3 gateway has a certificate for its Service, and requires an access key" 403 "$(
-        dfsctl ca show --pem | kubectl exec -i deployment/dfs-s3 -- curl --silent --output /dev/null \
+        dfsctl ca status --pem | kubectl exec -i deployment/dfs-s3 -- curl --silent --output /dev/null \
             --write-out '%{http_code}' --cacert /dev/stdin --connect-to ::127.0.0.1: https://dfs-s3.dfs.svc:4090/
     )"
 }
@@ -470,7 +470,7 @@ check_disruptions() {
     expect_loop_survived "the loss of a metadata volume"
 
     token=$(secret_token storage)
-    dfsctl token revoke --quiet "$token" >/dev/null
+    dfsctl token remove --quiet "$token" >/dev/null
     eventually 120 "a revoked join token is replaced" token_differs storage "$token"
     note "ok: a revoked join token is replaced"
 

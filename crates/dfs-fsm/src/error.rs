@@ -267,7 +267,7 @@ pub enum ApplyError {
     LinkedOutsideSubvolume { path: String, other: String },
     #[error("{path} is still being converted to a subvolume; see `dfsctl subvolume list`")]
     SubvolumeConverting { path: String },
-    #[error("subvolume {path} has snapshots; delete them with `dfsctl snapshot delete` first")]
+    #[error("subvolume {path} has snapshots; delete them with `dfsctl snapshot remove` first")]
     SubvolumeHasSnapshots { path: String },
     #[error("{path} is a subvolume; run `dfsctl subvolume remove {path}` first")]
     TreeContainsSubvolume { path: String },

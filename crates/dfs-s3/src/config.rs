@@ -58,7 +58,7 @@ pub struct Config {
           value_parser = dfs_rpc::transport::parse_meta_address)]
     pub meta: Vec<String>,
     /// Serve HTTPS with a certificate from the cluster's authority for these host names or IP
-    /// addresses; `dfsctl ca show --pem` prints the authority for clients
+    /// addresses; `dfsctl ca status --pem` prints the authority for clients
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     pub tls_name: Vec<String>,
     /// Serve HTTPS with this certificate chain in PEM format, which is read again every minute

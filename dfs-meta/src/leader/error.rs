@@ -27,7 +27,7 @@ pub enum LeaderError {
         "cannot write to {path}: files that are deleted but still open occupy {bytes} bytes, and \
          its quota allows {limit_bytes}; close them (`lsof +L1` on the hosts that `dfsctl clients` \
          lists), raise the quota, or end the session that has the largest one open with `dfsctl \
-         clients evict {}`",
+         clients remove {}`",
         session_argument(*session)
     )]
     TooManyUnlinkedBytes {

@@ -373,7 +373,7 @@ pub(crate) fn explain(metadata: &MetaState, shortage: Shortage) -> RpcError {
     if let Some(session) = shortage.holder {
         error.message = format!(
             "{}; session {session} has set space aside for files that it is writing, which \
-             `dfsctl clients evict {session}` frees if its host is dead",
+             `dfsctl clients remove {session}` frees if its host is dead",
             error.message
         );
     }

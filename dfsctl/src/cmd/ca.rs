@@ -1,6 +1,6 @@
-//! The certificate authority: `ca show`, `ca rotate` and `ca retire`.
+//! The certificate authority: `ca status`, `ca rotate` and `ca retire`.
 //!
-//! JSON: `show` prints an array of `{fingerprint, subject, expires_ns, pem}`, oldest first. `rotate`
+//! JSON: `status` prints an array of `{fingerprint, subject, expires_ns, pem}`, oldest first. `rotate`
 //! and `retire` print `{authority, retired, pending}`: the fingerprint of the newest authority,
 //! whether it is now the only one, and the credentials that have no certificate from it, as in
 //! `credential list`.
@@ -50,8 +50,9 @@ pub struct CaArgs {
 #[derive(Subcommand, Debug)]
 pub enum CaCommand {
     /// Show the trusted authorities; there are two during a rotation
-    #[command(after_help = examples!["dfsctl ca show", "dfsctl ca show --pem"])]
-    Show {
+    #[command(after_help = examples!["dfsctl ca status", "dfsctl ca status --pem"])]
+    #[command(aliases = ["show", "list"])]
+    Status {
         /// Print the certificates in PEM format
         #[arg(long)]
         pem: bool,
@@ -183,7 +184,7 @@ enum PendingPolicy {
 
 pub(super) fn run(context: &Context, args: &CaArgs) -> Result<(), CliError> {
     match &args.command {
-        CaCommand::Show { pem } => {
+        CaCommand::Status { pem } => {
             let authorities =
                 context.with_client(async |dfs| TrustedAuthority::fetch_all(dfs).await)?;
             let lines = if *pem {

@@ -1,4 +1,4 @@
-//! Storage classes: `class`. `class set` and `class clear` are hidden aliases of `policy set` and `policy
+//! Storage classes: `class list`. `class set` and `class clear` are hidden aliases of `policy set` and `policy
 //! clear` with `--cluster`.
 //!
 //! JSON: all print a [`ClassOverview`], except that `set --dry-run` prints a `LifecyclePreview`.
@@ -38,6 +38,10 @@ pub struct ClassArgs {
 /// Subcommands of `dfsctl class`.
 #[derive(Subcommand, Debug)]
 pub enum ClassCommand {
+    /// List the storage classes; this is the default
+    #[command(after_help = examples!["dfsctl class list"])]
+    #[command(alias = "status")]
+    List,
     /// Change the classes on which the cluster keeps data
     ///
     /// Applies to all files, including existing ones, except where a policy sets other classes.
@@ -76,7 +80,7 @@ pub(super) fn run(context: &Context, args: &ClassArgs) -> Result<(), CliError> {
     context.with_client(async |dfs| match &args.command {
         Some(ClassCommand::Set(args)) => set(out, dfs, args).await,
         Some(ClassCommand::Clear) => apply(out, dfs, ClassChange::Clear, ChangeMode::Ask).await,
-        None => {
+        None | Some(ClassCommand::List) => {
             let overview = ClusterStatus::fetch(dfs).await?.storage_classes;
             out.print(&overview, &lines(&overview))
         }

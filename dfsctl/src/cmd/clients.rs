@@ -1,6 +1,6 @@
-//! Client sessions: `clients` and `clients evict`.
+//! Client sessions: `clients list` and `clients remove`.
 //!
-//! JSON: `clients` prints an array of [`dfs_admin_views::credential::ClientView`], and `evict` prints
+//! JSON: `list` prints an array of [`dfs_admin_views::credential::ClientView`], and `remove` prints
 //! `{evicted: SESSION}`.
 
 use clap::{Args, Subcommand};
@@ -26,13 +26,17 @@ pub struct ClientsArgs {
 /// Subcommands of `dfsctl clients`.
 #[derive(Subcommand, Debug)]
 pub enum ClientsCommand {
+    /// List the sessions; this is the default
+    #[command(after_help = examples!["dfsctl clients list"])]
+    List,
     /// End a session
     ///
     /// Its locks and reserved names are released, and its locked files fail. A live mount
     /// reconnects with a new session unless its credential is revoked.
-    #[command(after_help = examples!["dfsctl clients evict 42"])]
-    Evict {
-        /// Session from `dfsctl clients`
+    #[command(after_help = examples!["dfsctl clients remove 42"])]
+    #[command(alias = "evict")]
+    Remove {
+        /// Session from `dfsctl clients list`
         #[arg(value_name = "SESSION")]
         session: u64,
     },
@@ -41,8 +45,8 @@ pub enum ClientsCommand {
 pub(super) fn run(context: &Context, args: &ClientsArgs) -> Result<(), CliError> {
     let out = context.out;
     context.with_client(async |dfs| match &args.command {
-        None => list(out, &ClientList::fetch(dfs).await?),
-        Some(ClientsCommand::Evict { session }) => evict(out, dfs, *session).await,
+        None | Some(ClientsCommand::List) => list(out, &ClientList::fetch(dfs).await?),
+        Some(ClientsCommand::Remove { session }) => evict(out, dfs, *session).await,
     })
 }
 
@@ -86,7 +90,7 @@ async fn evict(out: Output, dfs: &Connection, session: u64) -> Result<(), CliErr
     let text = format!("ended session {session} of {}", *client.credential);
     out.print(&json!({ "evicted": session }), &[text])?;
     out.note(format!(
-        "a live mount reconnects; to prevent that, run `dfsctl credential revoke {}`",
+        "a live mount reconnects; to prevent that, run `dfsctl credential remove {}`",
         client.credential.id.short()
     ));
     Ok(())

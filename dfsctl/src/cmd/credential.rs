@@ -1,10 +1,10 @@
-//! Credentials: `credential list`, `credential revoke`, `credential issue` and `credential renew`.
+//! Credentials: `credential list`, `credential remove`, `credential issue` and `credential renew`.
 //!
 //! JSON: a credential is `{id, name, role, scope: {path, read_only, root_squash, uid, gid}}`, where
 //! `uid` and `gid` are `null` unless they are fixed. `list` prints an array of credentials with the
 //! additional fields `{state, created_ns, expires_ns, has_newest_authority, last_seen_ns,
 //! last_address}`, where `state` is `valid`, `expired` or `revoked`, and the last two are `null` if
-//! the current leader has not seen the credential. `issue` prints one credential, `revoke` prints
+//! the current leader has not seen the credential. `issue` prints one credential, `remove` prints
 //! `{revoked: ID}`, and `renew` prints `{expired_since_ns, closes_ns}`.
 
 use std::path::{Path, PathBuf};
@@ -56,10 +56,11 @@ pub enum CredentialCommand {
     ///
     /// The cluster refuses to revoke the caller's own credential and those of its metadata nodes.
     #[command(after_help = examples![
-        "dfsctl credential revoke web-1",
-        "dfsctl credential revoke 3f2a9c1e07b4",
+        "dfsctl credential remove web-1",
+        "dfsctl credential remove 3f2a9c1e07b4",
     ])]
-    Revoke {
+    #[command(alias = "revoke")]
+    Remove {
         /// Id from `dfsctl credential list`, or a unique name
         #[arg(value_name = "ID|NAME")]
         credential: String,
@@ -272,7 +273,7 @@ pub(super) fn describe_scope(role: Role, scope: &AccessScope) -> String {
 pub(super) fn run(context: &Context, args: &CredentialArgs) -> Result<(), CliError> {
     match &args.command {
         CredentialCommand::List => list(context),
-        CredentialCommand::Revoke { credential } => revoke(context, credential),
+        CredentialCommand::Remove { credential } => revoke(context, credential),
         CredentialCommand::Issue(args) => issue(context, args),
         CredentialCommand::Renew(args) => renew(context, args),
     }

@@ -1,4 +1,4 @@
-//! Erasure coding for the whole cluster: `erasure`, and the preview of a change for `policy`. `erasure set` is
+//! Erasure coding for the whole cluster: `erasure status`, and the preview of a change for `policy`. `erasure set` is
 //! a hidden alias of `policy set --cluster`.
 //!
 //! JSON: `{erasure, erasure_after_s, pending, bytes_per_s, stripes, data_bytes, parity_bytes,
@@ -38,6 +38,9 @@ pub struct ErasureArgs {
 /// Subcommands of `dfsctl erasure`.
 #[derive(Subcommand, Debug)]
 pub enum ErasureCommand {
+    /// Show the settings, the space and the progress; this is the default
+    #[command(after_help = examples!["dfsctl erasure status"])]
+    Status,
     /// Change how the cluster stores cold data
     ///
     /// Applies to all files, including existing ones, except in directories whose policy sets
@@ -72,7 +75,7 @@ pub(super) fn run(context: &Context, args: &ErasureArgs) -> Result<(), CliError>
     let out = context.out;
     context.with_client(async |dfs| match &args.command {
         Some(ErasureCommand::Set(args)) => set(out, dfs, args).await,
-        None => {
+        None | Some(ErasureCommand::Status) => {
             let status = ErasureStatus::fetch(dfs, 0).await?;
             out.print(&status, &status.lines())
         }

@@ -52,6 +52,7 @@ pub struct MetaArgs {
 pub enum MetaCommand {
     /// Show the state of every metadata node; works without a leader
     #[command(after_help = examples!["dfsctl meta status"])]
+    #[command(alias = "list")]
     Status,
     /// Make the leader write a Raft snapshot now
     #[command(after_help = examples!["dfsctl meta snapshot"])]

@@ -32,6 +32,7 @@ pub struct NodeArgs {
 pub enum NodeCommand {
     /// List the storage nodes and their disks
     #[command(after_help = examples!["dfsctl node list"])]
+    #[command(alias = "status")]
     List,
     /// Stop placing chunks on a node and copy its chunks to other nodes
     #[command(after_help = examples![

@@ -1,6 +1,6 @@
-//! The settings of directories and of the cluster: `policy set`, `policy list` and `policy clear`.
+//! The settings of directories and of the cluster: `policy set`, `policy list` and `policy remove`.
 //!
-//! JSON: `set` and `clear` print the [`SubvolumeView`], and `list` an array of those
+//! JSON: `set` and `remove` print the [`SubvolumeView`], and `list` an array of those
 //! that have a policy. `set --dry-run` prints a `DryRunView`. For `--cluster`, see the module
 //! `cluster`.
 
@@ -67,11 +67,12 @@ pub enum PolicyCommand {
     },
     /// Return to the settings of the enclosing subvolume or of the cluster
     #[command(after_help = examples![
-        "dfsctl policy clear /scratch",
-        "dfsctl policy clear /archive --write-once",
-        "dfsctl policy clear --cluster --class",
+        "dfsctl policy remove /scratch",
+        "dfsctl policy remove /archive --write-once",
+        "dfsctl policy remove --cluster --class",
     ])]
-    Clear(ClearArgs),
+    #[command(alias = "clear")]
+    Remove(RemoveArgs),
 }
 
 /// `dfsctl policy set`.
@@ -180,9 +181,9 @@ fn parse_expiry(text: &str) -> Result<Expiry, CliError> {
     Ok(Expiry::After(after_s))
 }
 
-/// `dfsctl policy clear`.
+/// `dfsctl policy remove`.
 #[derive(Args, Debug)]
-pub struct ClearArgs {
+pub struct RemoveArgs {
     /// Directory
     #[arg(value_name = "PATH", required_unless_present = "cluster")]
     pub path: Option<OsString>,
@@ -216,7 +217,7 @@ pub struct ClearArgs {
     pub yes: bool,
 }
 
-impl ClearArgs {
+impl RemoveArgs {
     /// Returns what is left of `policy`. Without an option that selects settings, nothing is.
     fn remainder(&self, policy: SubvolumePolicy) -> SubvolumePolicy {
         let selection = [
@@ -256,7 +257,7 @@ pub(super) fn run(context: &Context, args: &PolicyArgs) -> Result<(), CliError> 
             rows.extend(subvolumes.iter().map(subvolume_row));
             out.print(&subvolumes, &row_lines(&rows))
         }
-        PolicyCommand::Clear(args) => clear(out, dfs, args).await,
+        PolicyCommand::Remove(args) => clear(out, dfs, args).await,
     })
 }
 
@@ -301,7 +302,7 @@ async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliErr
     apply(out, dfs, &info, &edit, erasure).await
 }
 
-async fn clear(out: Output, dfs: &Connection, args: &ClearArgs) -> Result<(), CliError> {
+async fn clear(out: Output, dfs: &Connection, args: &RemoveArgs) -> Result<(), CliError> {
     let Some(path) = &args.path else {
         let change = ClusterChange {
             classes: Some(ClassChange::Clear),

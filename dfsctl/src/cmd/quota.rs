@@ -1,6 +1,6 @@
-//! Limits on the space that a directory uses: `quota set`, `quota list`, `quota clear`, and `du`.
+//! Limits on the space that a directory uses: `quota set`, `quota list`, `quota remove`, and `du`.
 //!
-//! JSON: `set` and `clear` print the [`SubvolumeView`], and `list` an array of those
+//! JSON: `set` and `remove` print the [`SubvolumeView`], and `list` an array of those
 //! that have a quota. `du` prints `{path, path_hex?, bytes, inodes, approximate}`.
 
 use std::{ffi::OsString, slice};
@@ -46,10 +46,11 @@ pub enum QuotaCommand {
     List,
     /// Remove the limits of a directory
     #[command(after_help = examples![
-        "dfsctl quota clear /teams/vision",
-        "dfsctl quota clear /teams/vision --inodes",
+        "dfsctl quota remove /teams/vision",
+        "dfsctl quota remove /teams/vision --inodes",
     ])]
-    Clear(ClearArgs),
+    #[command(alias = "clear")]
+    Remove(RemoveArgs),
 }
 
 /// `dfsctl quota set`.
@@ -67,9 +68,9 @@ pub struct SetArgs {
     pub inodes: Option<u64>,
 }
 
-/// `dfsctl quota clear`.
+/// `dfsctl quota remove`.
 #[derive(Args, Debug)]
-pub struct ClearArgs {
+pub struct RemoveArgs {
     /// Directory
     #[arg(value_name = "PATH")]
     pub path: OsString,
@@ -98,7 +99,7 @@ pub(super) fn run(context: &Context, args: &QuotaArgs) -> Result<(), CliError> {
             subvolumes.retain(|info| info.quota != Quota::default());
             out.print(&subvolumes, &table_lines(&subvolumes))
         }
-        QuotaCommand::Clear(args) => clear(out, dfs, args).await,
+        QuotaCommand::Remove(args) => clear(out, dfs, args).await,
     })
 }
 
@@ -124,7 +125,7 @@ fn set_to(value: u64) -> SettingUpdate {
     SettingUpdate { value: Some(value) }
 }
 
-async fn clear(out: Output, dfs: &Connection, args: &ClearArgs) -> Result<(), CliError> {
+async fn clear(out: Output, dfs: &Connection, args: &RemoveArgs) -> Result<(), CliError> {
     let info = subvolume::find(dfs, &cluster_path(&args.path)?).await?;
     let clears_all = !args.bytes && !args.inodes;
     let request = SetQuotaRequest {

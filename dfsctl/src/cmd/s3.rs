@@ -1,8 +1,8 @@
-//! Access keys for the S3 gateway: `s3 key create`, `s3 key list` and `s3 key revoke`.
+//! Access keys for the S3 gateway: `s3 key create`, `s3 key list` and `s3 key remove`.
 //!
 //! JSON: `list` prints an array of `{access_key_id, name, scope, created_ns}`, oldest first, where
 //! `scope` is as in `credential list`. `create` prints one such element with the additional field
-//! `secret_access_key`; `revoke` prints `{revoked: ID}`.
+//! `secret_access_key`; `remove` prints `{revoked: ID}`.
 
 use clap::{Args, Subcommand};
 use dfs_admin_client::AccessKey;
@@ -50,8 +50,9 @@ pub enum KeyCommand {
     #[command(after_help = examples!["dfsctl s3 key list"])]
     List,
     /// Revoke an access key, and the URLs that it has signed
-    #[command(after_help = examples!["dfsctl s3 key revoke reports"])]
-    Revoke {
+    #[command(after_help = examples!["dfsctl s3 key remove reports"])]
+    #[command(alias = "revoke")]
+    Remove {
         /// Access key id, or a unique name
         #[arg(value_name = "ID|NAME")]
         key: String,
@@ -105,7 +106,7 @@ pub(super) fn run(context: &Context, args: &S3Args) -> Result<(), CliError> {
     match command {
         KeyCommand::Create(args) => create(context, args),
         KeyCommand::List => list(context),
-        KeyCommand::Revoke { key } => revoke(context, key),
+        KeyCommand::Remove { key } => revoke(context, key),
     }
 }
 

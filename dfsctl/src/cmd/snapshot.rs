@@ -1,6 +1,6 @@
-//! Snapshots of directories: `snapshot create`, `list`, `delete`, `restore`, `diff` and `schedule`.
+//! Snapshots of directories: `snapshot create`, `list`, `remove`, `restore`, `diff` and `schedule`.
 //!
-//! JSON: `create` and `delete` print a [`SnapshotView`], and `list` an array, oldest first. `diff`
+//! JSON: `create` and `remove` print a [`SnapshotView`], and `list` an array, oldest first. `diff`
 //! prints an array of [`DifferenceView`], `restore` a [`RestoreView`], and `schedule` the
 //! [`SubvolumeView`].
 
@@ -57,8 +57,9 @@ pub enum SnapshotCommand {
         path: OsString,
     },
     /// Permanently delete a snapshot
-    #[command(after_help = examples!["dfsctl snapshot delete /data before-cleanup"])]
-    Delete(DeleteArgs),
+    #[command(after_help = examples!["dfsctl snapshot remove /data before-cleanup"])]
+    #[command(alias = "delete")]
+    Remove(RemoveArgs),
     /// Return a directory or a file to its state in a snapshot
     ///
     /// First saves the current state as the snapshot before-restore-TIME. Copies no data. The
@@ -101,9 +102,9 @@ pub struct CreateArgs {
     pub name: Option<String>,
 }
 
-/// `dfsctl snapshot delete`.
+/// `dfsctl snapshot remove`.
 #[derive(Args, Debug)]
-pub struct DeleteArgs {
+pub struct RemoveArgs {
     /// Directory
     #[arg(value_name = "PATH")]
     pub path: OsString,
@@ -168,7 +169,7 @@ impl SnapshotCommand {
         match self {
             Self::Create(args) => &mut args.path,
             Self::List { path } => path,
-            Self::Delete(args) => &mut args.path,
+            Self::Remove(args) => &mut args.path,
             Self::Restore(args) => &mut args.path,
             Self::Diff(args) => &mut args.path,
             Self::Schedule(args) => &mut args.path,
@@ -181,7 +182,7 @@ pub(super) fn run(context: &Context, args: &SnapshotArgs) -> Result<(), CliError
     context.with_client(async |dfs| match &args.command {
         SnapshotCommand::Create(args) => create(out, dfs, args).await,
         SnapshotCommand::List { path } => list(out, dfs, &cluster_path(path)?).await,
-        SnapshotCommand::Delete(args) => delete(out, dfs, args).await,
+        SnapshotCommand::Remove(args) => delete(out, dfs, args).await,
         SnapshotCommand::Restore(args) => restore(out, dfs, args).await,
         SnapshotCommand::Diff(args) => diff(out, dfs, args).await,
         SnapshotCommand::Schedule(args) => schedule(out, dfs, args).await,
@@ -215,7 +216,7 @@ fn table_lines(snapshots: &[SnapshotView]) -> Vec<String> {
         .lines()
 }
 
-async fn delete(out: Output, dfs: &Connection, args: &DeleteArgs) -> Result<(), CliError> {
+async fn delete(out: Output, dfs: &Connection, args: &RemoveArgs) -> Result<(), CliError> {
     let subvolume = subvolume::find(dfs, &cluster_path(&args.path)?).await?;
     let snapshot = snapshot::find(dfs, &subvolume, &args.name, SnapshotSizes::Exclusive).await?;
     let description = format!(

@@ -1,8 +1,8 @@
-//! Join tokens: `token create`, `token list` and `token revoke`.
+//! Join tokens: `token create`, `token list` and `token remove`.
 //!
 //! JSON: `list` prints an array of `{id, role, scope, state, created_ns, expires_ns}`, oldest
 //! first, where `state` is `valid`, `expired` or `revoked`, and `scope` is as in `credential list`.
-//! `create` prints one such element with the additional field `token`; `revoke` prints `{revoked:
+//! `create` prints one such element with the additional field `token`; `remove` prints `{revoked:
 //! ID}`.
 
 use std::time::Duration;
@@ -55,9 +55,10 @@ pub enum TokenCommand {
     List,
     /// Revoke a token
     ///
-    /// Machines that have already joined keep their credentials; see `dfsctl credential revoke`.
-    #[command(after_help = examples!["dfsctl token revoke 3f2a9c1e07b4"])]
-    Revoke {
+    /// Machines that have already joined keep their credentials; see `dfsctl credential remove`.
+    #[command(after_help = examples!["dfsctl token remove 3f2a9c1e07b4"])]
+    #[command(alias = "revoke")]
+    Remove {
         /// Id from `dfsctl token list`, or the token itself
         #[arg(value_name = "ID")]
         id: SecretArg,
@@ -109,7 +110,7 @@ pub(super) fn run(context: &Context, args: &TokenArgs) -> Result<(), CliError> {
     match &args.command {
         TokenCommand::Create(args) => create(context, args),
         TokenCommand::List => list(context),
-        TokenCommand::Revoke { id } => revoke(context, id),
+        TokenCommand::Remove { id } => revoke(context, id),
     }
 }
 

@@ -36,7 +36,7 @@ def test_requests_need_a_valid_signature(cluster, bucket):
     assert holder.get("f") == b"secret" and status_of(url) == 200
     listed = dfsctl("s3", "key", "list")
     assert key["access_key_id"] in listed and key["secret_access_key"] not in listed
-    dfsctl("s3", "key", "revoke", "leaked")
+    dfsctl("s3", "key", "remove", "leaked")
     with fails_with("InvalidAccessKeyId"):
         holder.get("f")
     assert status_of(url) == 403 and key["access_key_id"] not in dfsctl("s3", "key", "list")
@@ -196,7 +196,7 @@ def test_https(cluster, bucket, start_gateway, tmp_path, issuer):
     host = free_address().split(":")[0]
     authority = tmp_path / "authority.pem"
     if issuer == "cluster":
-        authority.write_text(dfsctl("ca", "show", "--pem"))
+        authority.write_text(dfsctl("ca", "status", "--pem"))
         gateway = start_gateway("--tls-name", f"s3.example.net,{host}")
     else:
         key = tmp_path / "key.pem"

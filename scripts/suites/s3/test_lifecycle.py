@@ -91,7 +91,7 @@ def test_refused_lifecycle_rules_change_nothing(cluster, bucket):
 
 def test_lifecycle_rules_follow_administrators_and_renames(bucket):
     put_rules(bucket, *(rule(name, f"{name}/", 1) for name in ["cleared", "overridden", "renamed"]))
-    dfsctl("policy", "clear", bucket.path / "cleared", "--expire-after")
+    dfsctl("policy", "remove", bucket.path / "cleared", "--expire-after")
     dfsctl("policy", "set", bucket.path / "overridden", "--expire-after", "off")
     (bucket.path / "renamed").rename(bucket.path / "moved")
     assert [found["Filter"] for found in rules_of(bucket)] == [{"Prefix": "moved/"}]
@@ -109,7 +109,7 @@ def test_exemption_suspends_earlier_rules_below_it(bucket):
     assert "Expiration" not in bucket.put_object(Key="logs/f", Body=b"x")
     with fails_with("NoSuchLifecycleConfiguration"):
         rules_of(bucket)
-    dfsctl("policy", "clear", bucket.path, "--expire-after")
+    dfsctl("policy", "remove", bucket.path, "--expire-after")
     assert rules_of(bucket) == [rule("logs", "logs/", 1)]
 
 

@@ -5,7 +5,7 @@ set -uo pipefail
 # shellcheck source-path=SCRIPTDIR
 . "$(dirname "$0")/secrets.sh"
 
-# Pods join whenever they start, so the tokens must outlive any outage. `dfsctl token revoke` rotates them.
+# Pods join whenever they start, so the tokens must outlive any outage. `dfsctl token remove` rotates them.
 token_ttl=3650d
 check_interval_s=30
 retry_interval_s=2
@@ -38,7 +38,7 @@ reconcile() {
     local token_list authority role
     [ -e "$DFS_CREDENTIALS" ] || issue_credential || return
     # The last authority is the newest, which tokens name. Every command also renews the certificate when it is due.
-    authority=$(dfsctl ca show --json --deadline 10s | json_string fingerprint) || {
+    authority=$(dfsctl ca status --json --deadline 10s | json_string fingerprint) || {
         [ $? != $exit_denied ] || issue_credential
         return 1
     }

@@ -1,4 +1,4 @@
-//! The defaults of the cluster: `policy set`, `policy list` and `policy clear` with `--cluster`, and their
+//! The defaults of the cluster: `policy set`, `policy list` and `policy remove` with `--cluster`, and their
 //! hidden aliases.
 //!
 //! Each setting has its own request. All are checked and confirmed before the first is applied, so a refused

@@ -87,7 +87,7 @@ async fn excess_stops_new_data_and_open_files_are_never_released() {
     let error = RpcError::from(refused.expect_err("one file too many"));
     assert_eq!(error.code, ErrorCode::QuotaExceeded);
     assert!(error.message.contains("cannot write to /v"), "{error}");
-    let next_step = format!("dfsctl clients evict {}", client.session);
+    let next_step = format!("dfsctl clients remove {}", client.session);
     assert!(error.message.contains(&next_step), "{error}");
 
     // A client that needs no placement is refused too, but only for new data in the subvolume.

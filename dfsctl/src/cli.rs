@@ -256,7 +256,7 @@ pub enum Command {
     /// Inspect, abort and upgrade the mounts of this machine
     ///
     /// These commands work even if the cluster is unreachable. Only root and the user who mounted
-    /// can query a mount.
+    /// can query a mount. To create a mount, run mount.dfs.
     #[command(after_help = examples!["dfsctl mount list", "dfsctl mount status /mnt/dfs"])]
     Mount(mount::MountArgs),
     /// Load files into the disk cache of their mount

@@ -27,7 +27,7 @@ mod table;
 
 use std::{ffi::OsString, process::ExitCode};
 
-use clap::{ArgMatches, CommandFactory, FromArgMatches, parser::ValueSource};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, error::ContextKind, parser::ValueSource};
 use dfs_admin_views::{error::CliError, exit::ExitStatus};
 use dfs_os::failpoint;
 use dfs_process::config::ParseError;
@@ -60,8 +60,14 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         Ok(Some(armed)) => eprintln!("dfsctl: warning: {armed}"),
         Err(error) => return report_error(&CliError::usage(error), json_wanted),
     }
-    let cli = match dfs_process::config::parse(command(), args) {
+    let cli = match dfs_process::config::parse(command(), args.iter().cloned()) {
         Ok(matches) => from_matches(&matches).map_err(ParseError::Clap),
+        Err(ParseError::Clap(error)) if is_mount_attempt(&args, &error) => {
+            let error =
+                CliError::usage("cannot mount with dfsctl: `dfsctl mount` manages existing mounts");
+            let hint = "run `mount.dfs MOUNTPOINT`, for example `mount.dfs /mnt/dfs`; see `mount.dfs --help`";
+            return report_error(&error.hint(hint), json_wanted);
+        }
         Err(error) => Err(error),
     };
     match cli {
@@ -85,6 +91,29 @@ fn from_matches(matches: &ArgMatches) -> Result<Cli, clap::Error> {
         cli.global.client.credentials = None;
     }
     Ok(cli)
+}
+
+/// Whether `args` were rejected with `error` because they give `dfsctl mount` the arguments of
+/// mount(8) instead of a subcommand.
+fn is_mount_attempt(args: &[OsString], error: &clap::Error) -> bool {
+    let context = |kind| error.get(kind).map(ToString::to_string);
+    let is_mount_argument = match context(ContextKind::InvalidSubcommand) {
+        // Any other word is a misspelled subcommand, for which clap has a suggestion.
+        Some(word) => word.contains('/') || context(ContextKind::SuggestedSubcommand).is_none(),
+        None => matches!(
+            context(ContextKind::InvalidArg).as_deref(),
+            Some("-o" | "-t")
+        ),
+    };
+    is_mount_argument
+        && command()
+            .ignore_errors(true)
+            .try_get_matches_from(args)
+            .is_ok_and(|matches| {
+                matches
+                    .subcommand_matches("mount")
+                    .is_some_and(|mount| mount.subcommand().is_none())
+            })
 }
 
 /// Prints the help, the version, or an error of the command line.
@@ -346,6 +375,24 @@ mod tests {
         assert_eq!(written("dfsctl join T"), None);
         assert_eq!(written("dfsctl join T --credentials F"), Some("F".into()));
         assert_eq!(written("dfsctl --credentials F join T"), Some("F".into()));
+    }
+
+    #[test]
+    fn arguments_of_mount_are_recognized() {
+        for (line, is_attempt) in [
+            ("dfsctl mount /mnt/dfs", true),
+            ("dfsctl mount data", true),
+            ("dfsctl --json mount host:/ /mnt/list", true),
+            ("dfsctl mount -o ro /mnt/dfs", true),
+            ("dfsctl mount lst", false),
+            ("dfsctl mount", false),
+            ("dfsctl mount status -o", false),
+            ("dfsctl node /mnt/dfs", false),
+        ] {
+            let args: Vec<OsString> = line.split(' ').map(Into::into).collect();
+            let error = command().try_get_matches_from(&args).expect_err(line);
+            assert_eq!(is_mount_attempt(&args, &error), is_attempt, "{line}");
+        }
     }
 
     #[test]

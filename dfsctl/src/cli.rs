@@ -44,28 +44,30 @@ pub struct Cli {
 pub enum Command {
     /// Upload a local file or directory tree
     ///
-    /// A file becomes visible, complete, when its upload ends. An interrupted upload of a file can
-    /// be continued with --resume.
+    /// As with cp(1), the copy is placed inside DST if that is a directory. A file appears, or
+    /// replaces an existing one, when its upload is complete.
     ///
-    /// With -r, NAME becomes a copy of the directory, with its symbolic links, modes and
-    /// modification times. Files whose size and modification time already match are skipped, so
-    /// repeating the command continues an interrupted upload.
+    /// -r copies symbolic links, modes and modification times, and skips files whose size and time
+    /// match. Write SRC/. to copy a directory's contents, and to continue an interrupted copy.
+    #[command(override_usage = "dfsctl upload [OPTIONS] <SRC> <DST>")]
     #[command(after_help = examples![
-        "dfsctl upload --file model.bin --name /models/v2.bin",
+        "dfsctl upload model.bin /models/",
+        "dfsctl upload -r ./images/. /datasets/images",
         "dfsctl upload --file model.bin --name /models/v2.bin --resume",
-        "dfsctl upload -r --file ./images --name /datasets/images",
     ])]
     Upload(copy::UploadArgs),
     /// Download a file or directory tree
     ///
-    /// Each file is replaced atomically. If a file changes during its download, the download
-    /// restarts, and fails after a few attempts.
+    /// As with cp(1), the copy is placed inside DST if that is a directory. Each file is replaced
+    /// atomically. If a file changes meanwhile, its download restarts, and fails after a few attempts.
     ///
-    /// With -r, --out becomes a copy of the directory, with its symbolic links, modes and
-    /// modification times. Files whose size and modification time already match are skipped.
+    /// -r copies symbolic links, modes and modification times, and skips files whose size and time
+    /// match. Write SRC/. to copy a directory's contents, and to continue an interrupted copy.
+    #[command(override_usage = "dfsctl download [OPTIONS] <SRC> [DST]")]
     #[command(after_help = examples![
+        "dfsctl download /models/v2.bin .",
+        "dfsctl download -r /datasets/images/. ./images",
         "dfsctl download --name /models/v2.bin --out model.bin",
-        "dfsctl download -r --name /datasets/images --out ./images",
     ])]
     Download(copy::DownloadArgs),
     /// List files recursively by path prefix, with their ids
@@ -403,7 +405,10 @@ impl Command {
     fn changed_paths(&self) -> Vec<(&OsString, PathChange)> {
         use PathChange::{Remove, Write};
         match self {
-            Self::Upload(args) => vec![(&args.name, Write)],
+            Self::Upload(args) => {
+                let paths = args.destination.iter().chain(&args.name);
+                paths.map(|path| (path, Write)).collect()
+            }
             Self::Delete(args) => args.name.iter().map(|path| (path, Remove)).collect(),
             Self::Mkdir(args) => args.paths.iter().map(|path| (path, Write)).collect(),
             Self::Rm(args) => args.paths.iter().map(|path| (path, Remove)).collect(),
@@ -427,8 +432,11 @@ impl Command {
     /// The arguments that are cluster paths or path prefixes. Chunk ids and trash ids are omitted.
     fn paths_mut(&mut self) -> Vec<&mut OsString> {
         match self {
-            Self::Upload(args) => vec![&mut args.name],
-            Self::Download(args) => vec![&mut args.name],
+            Self::Upload(args) => args.destination.iter_mut().chain(&mut args.name).collect(),
+            Self::Download(args) => {
+                let sources = args.source.iter_mut().chain(&mut args.name);
+                sources.map(copy::CopySource::path_mut).collect()
+            }
             Self::List(args) => args.prefix.iter_mut().collect(),
             Self::Delete(args) => args.name.iter_mut().collect(),
             Self::Ls(args) => vec![&mut args.path],

@@ -323,6 +323,12 @@ mod tests {
         }
         for line in [
             "wait",
+            "upload F",
+            "upload --name N",
+            "upload --file F N",
+            "upload F N --name N",
+            "download",
+            "download N F --out F",
             "nodes",
             "upload -r --resume --file D --name N",
             "wait healthy --timeout 10",

@@ -22,10 +22,10 @@ use dfs_admin_views::{
     files::stat_path,
     format::{bytes, escape, format_file_time},
     json::{NameField, serialize_file_time},
-    path::{cluster_path, parent_and_name, to_path},
+    path::{cluster_path, components, parent_and_name, to_path},
 };
 use dfs_client::{copy::UploadMode, fs::DirEntry};
-use dfs_types::{Attr, InodeId, Timestamp};
+use dfs_types::{Attr, ErrorCode, InodeId, Timestamp};
 use futures::TryStreamExt as _;
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -48,11 +48,25 @@ pub struct UploadArgs {
     #[arg(short, long, conflicts_with = "resume")]
     pub recursive: bool,
     /// Local file or, with -r, directory
+    #[arg(
+        value_name = "SRC",
+        required_unless_present = "file",
+        conflicts_with = "file"
+    )]
+    pub source: Option<CopySource>,
+    /// Path in the cluster, or a directory to copy into; parents are created
+    #[arg(
+        value_name = "DST",
+        required_unless_present = "name",
+        conflicts_with = "name"
+    )]
+    pub destination: Option<OsString>,
+    /// The same as SRC
     #[arg(long, value_name = "FILE")]
-    pub file: PathBuf,
-    /// Destination path; parents are created, an existing file is replaced
+    pub file: Option<CopySource>,
+    /// Instead of DST: the exact path of the copy
     #[arg(long, value_name = "NAME")]
-    pub name: OsString,
+    pub name: Option<OsString>,
     /// Continue an interrupted upload of the same file
     #[arg(long)]
     pub resume: bool,
@@ -65,11 +79,55 @@ pub struct DownloadArgs {
     #[arg(short, long)]
     pub recursive: bool,
     /// Path in the cluster
+    #[arg(
+        value_name = "SRC",
+        required_unless_present = "name",
+        conflicts_with = "name"
+    )]
+    pub source: Option<CopySource>,
+    /// Local file, pipe or device, or a directory to copy into [default: --output-dir]
+    #[arg(value_name = "DST", conflicts_with = "out")]
+    pub destination: Option<PathBuf>,
+    /// The same as SRC
     #[arg(long, value_name = "NAME")]
-    pub name: OsString,
-    /// Local file, pipe, device or, with -r, directory [default: the same name in --output-dir]
+    pub name: Option<CopySource>,
+    /// Instead of DST: the exact path of the copy
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
+}
+
+/// The path that a command copies.
+#[derive(Clone, Debug)]
+pub struct CopySource {
+    path: OsString,
+    /// Taken from the argument as it was typed, because the translation of a path below a mount
+    /// replaces `.` with the name of the directory.
+    name: Option<OsString>,
+}
+
+impl From<OsString> for CopySource {
+    fn from(path: OsString) -> Self {
+        let name = components(path.as_bytes())
+            .pop()
+            .filter(|name| !matches!(*name, b"." | b".."))
+            .map(|name| OsStr::from_bytes(name).to_owned());
+        Self { path, name }
+    }
+}
+
+impl CopySource {
+    pub(crate) fn path_mut(&mut self) -> &mut OsString {
+        &mut self.path
+    }
+
+    /// The path of the copy in `directory`. As with cp(1), a source without a name, such as `/` or
+    /// `images/.`, stands for its contents.
+    fn path_in(&self, directory: &Path) -> PathBuf {
+        match &self.name {
+            Some(name) => directory.join(name),
+            None => directory.to_owned(),
+        }
+    }
 }
 
 /// `dfsctl list`.
@@ -92,28 +150,66 @@ pub struct DeleteArgs {
     pub id: Option<u64>,
 }
 
+/// Whether DST is the directory that receives the copy, and not the path of the copy.
+fn is_upload_into(
+    context: &Context,
+    args: &UploadArgs,
+    destination: &OsStr,
+) -> Result<bool, CliError> {
+    let path = cluster_path(destination)?;
+    let has_trailing_slash = destination.as_bytes().ends_with(b"/");
+    context.with_client(async |dfs| {
+        let description = match dfs.symlink_metadata(to_path(&path)).await {
+            Ok(found) if found.is_dir() => return Ok(true),
+            // The link may lead to a directory, and the user would not expect to lose it.
+            Ok(found) if found.is_symlink() => {
+                "a symbolic link, which is not followed (--name replaces it)"
+            }
+            Ok(_) if has_trailing_slash => "not a directory",
+            Ok(_) => return Ok(false),
+            // As with `cp -r images new/`, the copy of a tree becomes the new directory itself.
+            Err(error) if error.code() == ErrorCode::NotFound => {
+                return Ok(has_trailing_slash && !args.recursive);
+            }
+            Err(error) => return Err(error).context("cannot upload to", &path),
+        };
+        let message = format!("cannot upload into /{}: it is {description}", escape(&path));
+        Err(CliError::from_code(ErrorCode::NotDirectory, message))
+    })
+}
+
 pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliError> {
-    let remote = cluster_path(&args.name)?;
+    let source = args.source.as_ref().or(args.file.as_ref());
+    let source = source.expect("clap requires SRC or --file");
+    let local = Path::new(&source.path);
+    let name = match &args.destination {
+        Some(destination) if is_upload_into(context, args, destination)? => {
+            source.path_in(Path::new(destination)).into()
+        }
+        Some(destination) => destination.clone(),
+        None => args.name.clone().expect("clap requires DST or --name"),
+    };
+    let remote = cluster_path(&name)?;
     if args.recursive {
-        return tree::upload(context, &args.file, &remote);
+        return tree::upload(context, local, &remote);
     }
-    parent_and_name(&args.name)?;
+    parent_and_name(&name)?;
     let mode = if args.resume {
         UploadMode::Resume
     } else {
         UploadMode::Restart
     };
     let manifests = manifest_dir(context)?;
-    let bar = copy_bar(context.out, &args.name);
+    let bar = copy_bar(context.out, &name);
     let uploaded = context.with_client(async |dfs| {
         let progress = |done, total| set_progress(&bar, done, total);
         Ok(dfs
-            .upload(&args.file, to_path(&remote), &manifests, mode, progress)
+            .upload(local, to_path(&remote), &manifests, mode, progress)
             .await?)
     });
     bar.finish_and_clear();
     let uploaded = uploaded.map_err(|error| {
-        if !args.resume && is_resumable(&error, &args.file, &remote, &manifests) {
+        if !args.resume && is_resumable(&error, local, &remote, &manifests) {
             with_resume_hint(error)
         } else {
             error
@@ -167,24 +263,37 @@ fn with_resume_hint(error: CliError) -> CliError {
 }
 
 pub(super) fn download(context: &Context, args: &DownloadArgs) -> Result<(), CliError> {
-    let remote = cluster_path(&args.name)?;
-    let out = match &args.out {
-        Some(out) => out.clone(),
-        None if remote.is_empty() => {
+    let source = args.source.as_ref().or(args.name.as_ref());
+    let source = source.expect("clap requires SRC or --name");
+    let remote = cluster_path(&source.path)?;
+    let out = match (&args.destination, &args.out) {
+        (Some(destination), _) if destination.is_dir() => source.path_in(destination),
+        (Some(destination), _)
+            if !args.recursive && destination.as_os_str().as_bytes().ends_with(b"/") =>
+        {
+            let message = format!(
+                "cannot download into {}: it is not a directory",
+                escape(destination.as_os_str().as_bytes())
+            );
+            return Err(CliError::from_code(ErrorCode::NotDirectory, message)
+                .hint("create the directory first"));
+        }
+        (Some(out), _) | (None, Some(out)) => out.clone(),
+        (None, None) if remote.is_empty() => {
             return Err(
                 CliError::usage("cannot download /: the root directory has no name")
                     .hint("use -r and --out DIR"),
             );
         }
-        None => {
-            let (_, name) = parent_and_name(&args.name)?;
+        (None, None) => {
+            let (_, name) = parent_and_name(&source.path)?;
             context.global.output_dir.join(OsStr::from_bytes(&name))
         }
     };
     if args.recursive {
         return tree::download(context, &remote, &out);
     }
-    let bar = copy_bar(context.out, &args.name);
+    let bar = copy_bar(context.out, &source.path);
     let attr = context.with_client(async |dfs| {
         let progress = |done, total| set_progress(&bar, done, total);
         Ok(dfs

@@ -70,6 +70,59 @@ fn upload_list_download_delete() -> Result<()> {
 }
 
 #[test]
+fn source_and_destination_work_as_with_cp() -> Result<()> {
+    let cluster = Cluster::builder().start()?;
+    let dir = cluster.scratch()?;
+    let local = |name: &str| format!("{}/{name}", dir.display());
+    fs::create_dir(local("tree"))?;
+    fs::create_dir(local("out"))?;
+    fs::write(local("tree/f"), "content")?;
+
+    // Each command sees the directories that the earlier ones have created.
+    let mut expected = Vec::new();
+    for (flag, source, destination, copy) in [
+        ("-q", "tree/f", "/a/g", "/a/g"),
+        ("-q", "tree/f", "/a", "/a/f"),
+        ("-q", "tree/f", "/", "/f"),
+        ("-q", "tree/f", "/b/", "/b/f"),
+        ("-r", "tree", "/c", "/c/f"),
+        ("-r", "tree/", "/c", "/c/tree/f"),
+        ("-r", "tree/.", "/c/tree", "/c/tree/f"),
+        ("-r", "tree", "/d/", "/d/f"),
+    ] {
+        cluster.dfsctl_ok(&["upload", flag, &local(source), destination])?;
+        ensure!(cluster.dfsctl_ok(&["cat", copy])? == "content", "{copy}");
+        expected.push(copy);
+    }
+    expected.dedup();
+    let listed = cluster.dfsctl_ok(&["list"])?;
+    ensure!(listed.lines().count() == expected.len(), "{listed}");
+
+    for (flag, source, destination, copy) in [
+        ("-q", "/a/g", "out/h", "out/h"),
+        ("-q", "/a/g", "out", "out/g"),
+        ("-r", "/b", "new", "new/f"),
+        ("-r", "/b", "out", "out/b/f"),
+        ("-r", "/b/.", "out", "out/f"),
+    ] {
+        cluster.dfsctl_ok(&["download", flag, source, &local(destination)])?;
+        ensure!(fs::read_to_string(local(copy))? == "content", "{copy}");
+    }
+
+    for args in [
+        ["upload", &local("tree/f"), "/a/g/"],
+        ["download", "/a/g", &local("missing/")],
+    ] {
+        let output = cluster.dfsctl(&args)?;
+        ensure!(
+            output.code != 0 && output.stderr.contains("not a directory"),
+            "{output:?}"
+        );
+    }
+    cluster.finish([])
+}
+
+#[test]
 fn tree_is_uploaded_and_downloaded() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let mount = cluster.mount()?;

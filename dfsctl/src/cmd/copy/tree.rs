@@ -14,7 +14,7 @@ use std::{
 use dfs_admin_views::{
     error::CliError,
     exit,
-    format::{bytes, pluralize},
+    format::{bytes, escape, pluralize, quote_path},
     json::NameField,
     path::{join_path, to_path},
 };
@@ -49,7 +49,13 @@ pub(super) fn upload(context: &Context, local: &Path, remote: &[u8]) -> Result<(
             .upload_tree(local, to_path(remote), |event| reporter.record(event))
             .await?)
     });
-    reporter.finish(remote, stats)
+    let destination = to_path(remote);
+    let command = format!(
+        "dfsctl upload -r --file {} --name {}",
+        quote_path(local),
+        quote_path(&destination)
+    );
+    reporter.finish(remote, &destination, &command, stats)
 }
 
 pub(super) fn download(context: &Context, remote: &[u8], local: &Path) -> Result<(), CliError> {
@@ -72,7 +78,12 @@ pub(super) fn download(context: &Context, remote: &[u8], local: &Path) -> Result
             result = measure, if context.out.shows_progress() => result,
         }
     });
-    reporter.finish(remote, stats)
+    let command = format!(
+        "dfsctl download -r --name {} --out {}",
+        quote_path(&to_path(remote)),
+        quote_path(local)
+    );
+    reporter.finish(remote, local, &command, stats)
 }
 
 /// Adds the regular files below `root` to the totals of the progress bar. Errors are skipped,
@@ -152,7 +163,16 @@ impl TreeReporter {
     }
 
     /// Prints the summary. Fails if any entry has failed.
-    fn finish(&self, remote: &[u8], stats: Result<TreeStats, CliError>) -> Result<(), CliError> {
+    ///
+    /// `command` continues the copy. The user's own command may not: the destination exists now, so
+    /// `SRC DST` would start a second copy inside it.
+    fn finish(
+        &self,
+        remote: &[u8],
+        destination: &Path,
+        command: &str,
+        stats: Result<TreeStats, CliError>,
+    ) -> Result<(), CliError> {
         self.bar.finish_and_clear();
         let stats = stats?;
         let result = TreeResult {
@@ -163,11 +183,14 @@ impl TreeReporter {
         let line = result.summary(self.verb, self.started.elapsed());
         self.out.print_change(&result, &[line])?;
         if stats.failed == 0 {
+            let destination = escape(destination.as_os_str().as_bytes());
+            self.out.note(format!("the copy is in {destination}"));
             return Ok(());
         }
         let message = format!("cannot {} {}", self.verb, pluralize(stats.failed, "path"));
-        Err(CliError::local(message)
-            .hint("fix the causes and repeat the command; it skips the files that are up to date"))
+        Err(CliError::local(message).hint(format!(
+            "fix the causes and run `{command}`; it skips the files that are up to date"
+        )))
     }
 }
 

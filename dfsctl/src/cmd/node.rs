@@ -35,11 +35,13 @@ pub enum NodeCommand {
     #[command(alias = "status")]
     List,
     /// Stop placing chunks on a node and copy its chunks to other nodes
+    ///
+    /// Asks first if this is the last node in service, or if the other nodes cannot hold all replicas.
     #[command(after_help = examples![
         "dfsctl node drain storage-2 --dry-run",
         "dfsctl node drain storage-2",
     ])]
-    Drain(NodeSelector),
+    Drain(DrainArgs),
     /// Cancel a drain and return the node to service
     #[command(after_help = examples!["dfsctl node undrain storage-2"])]
     Undrain(NodeSelector),
@@ -94,6 +96,17 @@ impl NodeSelector {
     }
 }
 
+/// `dfsctl node drain`.
+#[derive(Args, Debug)]
+pub struct DrainArgs {
+    /// The node.
+    #[command(flatten)]
+    pub selector: NodeSelector,
+    /// Do not ask, even if the drain cannot finish
+    #[arg(short, long)]
+    pub yes: bool,
+}
+
 /// `dfsctl node maintenance`.
 #[derive(Args, Debug)]
 pub struct MaintenanceArgs {
@@ -133,7 +146,12 @@ pub struct RemoveArgs {
 pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
     let request = match &args.command {
         NodeCommand::List => return super::cluster::nodes(context),
-        NodeCommand::Drain(selector) => selector.request(NodeAction::Drain),
+        NodeCommand::Drain(args) => {
+            if !args.yes && !args.selector.dry_run {
+                confirm_drain(context, &args.selector)?;
+            }
+            args.selector.request(NodeAction::Drain)
+        }
         NodeCommand::Undrain(selector) => selector.request(NodeAction::Undrain),
         NodeCommand::Maintenance(args) if args.end => {
             args.selector.request(NodeAction::EndMaintenance)
@@ -196,6 +214,38 @@ pub(super) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
         "{next_step}; {precondition}`dfsctl node remove {argument} --force` removes it anyway, even if data \
          is lost"
     )))
+}
+
+/// Asks if the replicas of the node have nowhere to go, or if no node would be left in service.
+fn confirm_drain(context: &Context, selector: &NodeSelector) -> Result<(), CliError> {
+    let request = v1::ChangeNodeRequest {
+        dry_run: true,
+        ..selector.request(NodeAction::Drain)
+    };
+    let preview = NodeChangeView::new(&request, context.send(request.clone())?);
+    // Repeating the command changes nothing.
+    if matches!(
+        preview.node.admin,
+        v1::AdminState::Draining | v1::AdminState::Drained
+    ) {
+        return Ok(());
+    }
+    let name = escape(&preview.node.name);
+    let consequence = if preview.impact.targets == 0 {
+        format!("draining {name} would leave no storage node in service")
+    } else if preview.blockers.is_empty() {
+        return Ok(());
+    } else {
+        format!(
+            "the drain of {name} could not finish: {}",
+            preview.blockers.join("; ")
+        )
+    };
+    for warning in &preview.warnings {
+        context.out.note(format!("  ! {warning}"));
+    }
+    let question = format!("{consequence}; continue?");
+    context.block_on(context.out.ask(&question, &consequence))
 }
 
 /// Asks if the node has the only usable replica of a chunk, or chunks are missing already. Nobody knows yet

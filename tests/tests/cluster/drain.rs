@@ -395,6 +395,36 @@ fn drain_can_be_cancelled_and_survives_failover() -> Result<()> {
 }
 
 #[test]
+fn drain_that_leaves_too_few_nodes_needs_confirmation() -> Result<()> {
+    let cluster = Cluster::builder()
+        .storages(2)
+        .meta_flag("--replication", "2")
+        .start()?;
+    let ensure_asks = |name: &str, reason: &str| -> Result<()> {
+        let output = cluster.dfsctl(&["node", "drain", name])?;
+        ensure!(
+            output.code == 2 && output.stderr.contains(reason) && output.stderr.contains("--yes"),
+            "{output:?}"
+        );
+        ensure!(node_status(&cluster, name)?["admin"] == "in service");
+        Ok(())
+    };
+
+    // Without data, only the last node matters.
+    cluster.dfsctl_ok(&["node", "drain", "storage-1"])?;
+    ensure_asks("storage-2", "would leave no storage node in service")?;
+    cluster.dfsctl_ok(&["node", "undrain", "storage-1"])?;
+
+    let file = cluster.scratch()?.join("f");
+    files::write(&file, &content(0))?;
+    cluster.dfsctl_ok(&["upload", &file.display().to_string(), "/"])?;
+    ensure_asks("storage-1", "every chunk needs 2 replicas")?;
+    cluster.dfsctl_ok(&["node", "drain", "storage-1", "--yes"])?;
+    ensure!(node_status(&cluster, "storage-1")?["admin"] == "draining");
+    cluster.finish([])
+}
+
+#[test]
 fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
     let builder = small_chunks()
         .faults()

@@ -520,7 +520,9 @@ fn drain_and_rebalance_copy_members() -> Result<()> {
     })?;
     let read = case.storage_metric(READ_BYTES, &[])? - before;
     ensure!(read <= held * SMALL, "{read} bytes for {held} members");
-    let too_few = case.cluster.dfsctl(&["node", "drain", "storage-2"])?;
+    let too_few = case
+        .cluster
+        .dfsctl(&["node", "drain", "storage-2", "--yes"])?;
     ensure!(
         too_few.stdout.contains("stripes of 2+2 need 4 nodes"),
         "{too_few:?}"
@@ -662,7 +664,7 @@ fn node_with_the_remains_of_a_missing_chunk_is_not_removed() -> Result<()> {
         status.is_ok_and(|status| status.stdout.contains("2 corrupt replicas"))
     })?;
 
-    let drain = case.cluster.dfsctl_ok(&["node", "drain", &node])?;
+    let drain = case.cluster.dfsctl_ok(&["node", "drain", &node, "--yes"])?;
     ensure!(drain.contains("the drain cannot end"), "{drain}");
     let removal = case.cluster.dfsctl(&["node", "remove", &node])?;
     ensure!(

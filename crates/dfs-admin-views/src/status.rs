@@ -1,6 +1,7 @@
 //! The `dfsctl status --json` document and its text form. Health is evaluated in
 //! [`crate::health`].
 
+mod deferred_repair;
 mod meta;
 mod node;
 mod space;
@@ -23,6 +24,7 @@ use crate::{
     policy_copies::PolicyCopies,
 };
 
+pub use deferred_repair::DeferredRepair;
 pub use meta::{MetaGroupStatus, MetaNodeStatus, describe_releases};
 pub use node::{DiskStatus, FailureImpact, StorageNodeStatus, serialize_state, state_name};
 pub use space::ReclaimableSpace;
@@ -59,6 +61,8 @@ pub struct ClusterStatus {
     pub misplaced: Option<v1::MisplacedChunks>,
     /// Repair progress.
     pub repair: RepairProgress,
+    /// The repair that waits for suspect nodes; `null` if there is none.
+    pub deferred_repair: Option<DeferredRepair>,
     /// The space of erasure-coded chunks.
     pub erasure: v1::ErasureTotals,
     /// Unreferenced data that awaits garbage collection.
@@ -190,6 +194,7 @@ impl ClusterStatus {
         let health = health::evaluate(Some(&wire), responses);
         let writable_nodes = health::writable_node_count(&wire);
         let repair = RepairProgress::new(&wire);
+        let deferred_repair = DeferredRepair::new(&wire);
         let storage_classes = ClassOverview::new(&wire);
         let policy_copies = PolicyCopies::new(&wire);
         let chunks = wire.chunks.unwrap_or_default();
@@ -218,6 +223,7 @@ impl ClusterStatus {
             misplaced: wire.misplaced,
             erasure: wire.erasure.unwrap_or_default(),
             repair,
+            deferred_repair,
             garbage: GarbageTotals {
                 bytes: wire.garbage_bytes,
                 chunks: wire.garbage_chunks,

@@ -117,7 +117,7 @@ pub(super) async fn handle_cluster_status(
             pending_deletes_to_wire(&pending_deletes, &nodes),
         )
     };
-    let repair = repair_progress(&leader, redundancy);
+    let repair = repair_progress(&leader, redundancy, risks.deferred(&state));
     let repair_active = repair.active_replicas;
     let out_of_space = leader.placement().out_of_space().unwrap_or_default();
     let overdue_mirrors = state

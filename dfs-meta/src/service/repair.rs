@@ -34,7 +34,8 @@ pub(super) async fn handle_repair_status(
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     let leader = service.controller.try_leader()?;
     let report = leader.redundancy().report(&state).await?;
-    let progress = repair_progress(&leader, report.stats());
+    let risks = leader.redundancy().risks(&state).await?;
+    let progress = repair_progress(&leader, report.stats(), risks.deferred(&state));
     let table = leader.jobs().table();
     let failures = table.backoffs().all_active(Instant::now());
     let failures_limit = (request.failures_limit as usize).min(FAILURES_MAX);
@@ -205,7 +206,11 @@ fn limits_to_wire(limits: RepairLimits) -> v1::RepairLimits {
 }
 
 /// Combines the measurements of the job table with the redundancy statistics.
-pub(super) fn repair_progress(leader: &Leader, redundancy: &RedundancyStats) -> v1::RepairProgress {
+pub(super) fn repair_progress(
+    leader: &Leader,
+    redundancy: &RedundancyStats,
+    deferred_chunks: Option<u64>,
+) -> v1::RepairProgress {
     let out_of_space = redundancy.missing_replicas > 0 && leader.repair().is_out_of_space();
     let table = leader.jobs().table();
     let now = Instant::now();
@@ -224,6 +229,7 @@ pub(super) fn repair_progress(leader: &Leader, redundancy: &RedundancyStats) -> 
         over_replicated: redundancy.over_replicated,
         trimming: table.count(JobKind::Trim) as u64,
         out_of_space,
+        deferred_chunks,
     }
 }
 

@@ -2,7 +2,7 @@
 //! limits`.
 //!
 //! JSON: `status` prints the fields of `RepairProgress` and `ChunkCounts` (see admin.proto) and
-//! `{limits, nodes, failures}`; `queue` prints `{total, end,
+//! `{deferred_repair, limits, nodes, failures}`, with a [`DeferredRepair`] or `null`; `queue` prints `{total, end,
 //! paths_incomplete, chunks}`; `now` prints `{backoffs_cleared, active_replicas, missing_replicas,
 //! chunks}`; `limits` prints `{streams_per_node, streams_total, bytes_per_s}`, where 0 bytes per
 //! second means no limit.
@@ -24,6 +24,7 @@ use dfs_admin_views::{
     format::{bytes, escape, format_duration_ms, hex, pluralize, pluralize_with_verb},
     json::NameField,
     path::cluster_path,
+    status::DeferredRepair,
 };
 use dfs_proto::{
     convert,
@@ -115,6 +116,7 @@ struct RepairStatusView {
     progress: v1::RepairProgress,
     #[serde(flatten)]
     chunks: v1::ChunkCounts,
+    deferred_repair: Option<DeferredRepair>,
     limits: v1::RepairLimits,
     nodes: Vec<v1::RepairNode>,
     failures: Vec<RepairFailureView>,
@@ -125,11 +127,13 @@ async fn status(out: Output, dfs: &Connection) -> Result<(), CliError> {
         failures_limit: FAILURES_SHOWN,
     };
     let wire = dfs.admin().send(request).await?;
-    let names = NodeNames::fetch(dfs).await?;
+    let cluster = dfs.admin().cluster_status().await?;
+    let names = NodeNames::new(&cluster);
     let failures = wire.failures.into_iter();
     let status = RepairStatusView {
         progress: wire.progress.unwrap_or_default(),
         chunks: wire.chunks.unwrap_or_default(),
+        deferred_repair: DeferredRepair::new(&cluster),
         limits: wire.limits.unwrap_or_default(),
         nodes: wire.nodes,
         failures: failures
@@ -162,13 +166,17 @@ fn status_lines(status: &RepairStatusView) -> Vec<String> {
         ),
         ("limits", describe_limits(status.limits)),
     ]);
-    let headline = match (chunks.missing, progress.missing_replicas) {
-        (1.., 0) => {
-            "repair cannot restore the missing chunks; `dfsctl fsck /` names their files".into()
-        }
+    let mut headlines = Vec::from_iter(match (chunks.missing, progress.missing_replicas) {
+        (1.., 0) => Some(
+            "repair cannot restore the missing chunks; `dfsctl fsck /` names their files".into(),
+        ),
         _ => headline(progress),
-    };
-    let mut sections = vec![vec![headline], details];
+    });
+    headlines.extend(status.deferred_repair.iter().map(DeferredRepair::describe));
+    if headlines.is_empty() {
+        headlines.push("nothing needs to be repaired".into());
+    }
+    let mut sections = vec![headlines, details];
     if !status.nodes.is_empty() {
         let table = Table::new(&status.nodes)
             .left("STORAGE", |node| escape(&node.name))
@@ -188,13 +196,16 @@ fn status_lines(status: &RepairStatusView) -> Vec<String> {
     sections.join(&String::new())
 }
 
-fn headline(progress: &v1::RepairProgress) -> String {
+/// Describes the repair that is running or due; `None` if there is none.
+fn headline(progress: &v1::RepairProgress) -> Option<String> {
     match (progress.missing_replicas, progress.active_urgent) {
-        (0, 0) => return "nothing needs to be repaired".into(),
+        (0, 0) => return None,
         (0, _) => {
-            return "no replica is missing, but extra replicas are being created while storage nodes \
+            return Some(
+                "no replica is missing, but extra replicas are being created while storage nodes \
              are unresponsive"
-                .into();
+                    .into(),
+            );
         }
         _ => {}
     }
@@ -203,7 +214,7 @@ fn headline(progress: &v1::RepairProgress) -> String {
         pluralize_with_verb(progress.missing_replicas, "replica"),
         bytes(progress.missing_bytes)
     );
-    match progress.eta_ms {
+    Some(match progress.eta_ms {
         _ if progress.out_of_space => {
             format!(
                 "{missing_text}, and no node has space for some of them; add storage nodes or delete \
@@ -224,7 +235,7 @@ fn headline(progress: &v1::RepairProgress) -> String {
         None => {
             format!("{missing_text}, but no repair is running; `dfsctl repair queue` shows why")
         }
-    }
+    })
 }
 
 async fn queue(out: Output, dfs: &Connection) -> Result<(), CliError> {
@@ -386,12 +397,16 @@ struct NodeNames(BTreeMap<u32, String>);
 
 impl NodeNames {
     async fn fetch(dfs: &Connection) -> Result<Self, CliError> {
-        let nodes = dfs.admin().cluster_status().await?.nodes.into_iter();
-        Ok(Self(
+        Ok(Self::new(&dfs.admin().cluster_status().await?))
+    }
+
+    fn new(cluster: &v1::ClusterStatusResponse) -> Self {
+        let nodes = cluster.nodes.iter();
+        Self(
             nodes
                 .map(|node| (node.node_id, escape(&node.name)))
                 .collect(),
-        ))
+        )
     }
 
     fn name_of(&self, id: u32) -> String {

@@ -425,6 +425,38 @@ fn drain_that_leaves_too_few_nodes_needs_confirmation() -> Result<()> {
 }
 
 #[test]
+fn repair_status_counts_the_chunks_that_wait_for_a_suspect_node() -> Result<()> {
+    let mut cluster = small_chunks()
+        .faults()
+        .meta_flag("--dead-timeout", "10m")
+        .start()?;
+    let file = cluster.scratch()?.join("f");
+    files::write(&file, &files::noise(1, 5 * CHUNK))?;
+    cluster.dfsctl_ok(&["upload", &file.display().to_string(), "/"])?;
+    cluster.dfsctl_ok(&["wait", "replicated"])?;
+    let text = cluster.dfsctl_ok(&["repair", "status"])?;
+    ensure!(text.starts_with("nothing needs to be repaired"), "{text}");
+
+    cluster.stop("storage-2")?;
+    wait_state(&cluster, "storage-2", "suspect")?;
+    let text = cluster.dfsctl_ok(&["repair", "status"])?;
+    ensure!(
+        text.starts_with("5 chunks wait for the suspect node storage-2; repair starts in ")
+            && !text.contains("nothing needs"),
+        "{text}"
+    );
+    let status: Value = serde_json::from_str(&cluster.dfsctl_ok(&["repair", "status", "--json"])?)?;
+    let starts_in_ms = status["deferred_repair"]["starts_in_ms"].as_u64();
+    ensure!(matches!(starts_in_ms, Some(300_000..=600_000)), "{status}");
+
+    cluster.start("storage-2")?;
+    wait_state(&cluster, "storage-2", "alive")?;
+    let text = cluster.dfsctl_ok(&["repair", "status"])?;
+    ensure!(!text.contains("suspect"), "{text}");
+    cluster.finish([])
+}
+
+#[test]
 fn lossy_removal_lists_losses_and_requires_force() -> Result<()> {
     let builder = small_chunks()
         .faults()

@@ -25,6 +25,7 @@ struct RiskTally {
     risks: BTreeMap<NodeId, NodeRisk>,
     impacts: BTreeMap<NodeId, NodeImpact>,
     unreadable: u64,
+    deferred: u64,
 }
 
 impl RiskTally {
@@ -43,6 +44,12 @@ impl RiskTally {
             && state.chunks().redundancy_of(chunk).level() != RedundancyLevel::Lost;
         let is_retained = chunk.is_retained();
         change.apply(&mut self.unreadable, (is_retained && is_unreadable).into());
+        let is_deferred = readable.live < readable.wanted
+            && chunk
+                .replicas
+                .iter()
+                .any(|node| state.cluster().nodes().get(*node).is_some_and(is_suspect));
+        change.apply(&mut self.deferred, (is_retained && is_deferred).into());
         for node in nodes_relied_on(state, chunk) {
             let mut impact = NodeImpact::default();
             impact.add(state, node, chunk);
@@ -156,6 +163,15 @@ impl RiskReport {
         self.totals.tally.unreadable
     }
 
+    /// Number of chunks of linked files and snapshots that lack a replica unless a suspect node
+    /// returns. `None` if the report does not cover the suspect nodes of `state` yet.
+    pub(crate) fn deferred(&self, state: &MetaState) -> Option<u64> {
+        let known = self.totals.suspects.iter().copied();
+        known
+            .eq(suspects(state))
+            .then_some(self.totals.tally.deferred)
+    }
+
     /// Returns the effect of losing a node, unless it may be worse in `state`.
     ///
     /// For a node in service, `stored`, `under_replicated` and `to_copy` are lower bounds, and
@@ -176,11 +192,15 @@ impl RiskReport {
     }
 }
 
+fn is_suspect(node: &StorageNode) -> bool {
+    node.is_member() && node.health == NodeLiveness::Suspect
+}
+
 fn suspects(state: &MetaState) -> impl Iterator<Item = NodeId> {
     state
         .cluster()
         .nodes()
         .iter()
-        .filter(|node| node.is_member() && node.health == NodeLiveness::Suspect)
+        .filter(|node| is_suspect(node))
         .map(|node| node.id)
 }

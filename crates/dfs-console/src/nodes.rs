@@ -112,6 +112,10 @@ impl<'a> NodeRow<'a> {
         }
     }
 
+    fn version(&self) -> &str {
+        self.status.version.as_deref().unwrap_or("unknown")
+    }
+
     fn last_seen(&self) -> String {
         match self.status.last_seen_ms {
             0..1000 => "just now".to_owned(),
@@ -193,7 +197,8 @@ async fn list(State(console): State<Arc<Console>>, url: PageUrl) -> PageResult {
         .iter()
         .filter(|node| {
             let class = node.class.as_ref().map_or("", |class| class.as_str());
-            search.matches(&[&node.name, &node.address, &node.rack, class])
+            let version = node.version.as_deref().unwrap_or("unknown");
+            search.matches(&[&node.name, &node.address, &node.rack, class, version])
         })
         .filter(|node| match state.as_str() {
             "" => true,

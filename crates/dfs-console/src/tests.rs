@@ -177,6 +177,11 @@ fn storage_node(id: u32, suffix: &str) -> v1::NodeStatus {
         address: format!("10.0.{}.{}:4000{suffix}", id / 250, id % 250),
         rack: format!("r{}{suffix}", id.div_ceil(20)),
         class: "hdd".to_owned(),
+        version: if is_dead {
+            String::new()
+        } else {
+            format!("1.2.3{suffix}")
+        },
         state: state.into(),
         capacity_bytes: 128 * TIB,
         used_bytes: u64::from(60 + id * 7 % 55) * TIB,
@@ -446,6 +451,7 @@ async fn thousand_nodes_are_paginated_and_filtered() {
         ("/nodes?page=99", 50, 951),
         ("/nodes?state=dead", 40, 25),
         ("/nodes?state=attention&page=2", 15, 775),
+        ("/nodes?q=unknown", 40, 25),
         ("/nodes?q=STORAGE-99", 11, 99),
     ] {
         let page = console.page(url).await;

@@ -74,6 +74,8 @@ pub(crate) struct Heartbeat {
     pub(crate) disk_events: Vec<DiskEvent>,
     /// State of each volume.
     pub(crate) disks: Vec<DiskReport>,
+    /// The release that the node runs; empty if it does not report one.
+    pub(crate) version: String,
     /// Id of the last scrub command that the node has executed.
     pub(crate) executed_scrub_command: u64,
     /// Whether the node's replicas changed in a way that the incremental report does not cover.
@@ -212,10 +214,13 @@ fn record_status(leader: &Leader, heartbeat: &Heartbeat) {
         unreachable.retain(|peer| metadata.cluster().node(*peer).is_some());
         metadata.chunks().summary().replicas_on(node).chunks
     });
-    let is_first =
-        leader
-            .liveness
-            .record_heartbeat(node, heartbeat.load, heartbeat.clock_ns, &unreachable);
+    let is_first = leader.liveness.record_heartbeat(
+        node,
+        heartbeat.load,
+        heartbeat.clock_ns,
+        &heartbeat.version,
+        &unreachable,
+    );
     // The previous leader may not have finished a rescan.
     if is_first && heartbeat.load.chunk_count < recorded_chunks {
         leader.chunk_reports.rescan(node);

@@ -62,9 +62,11 @@ pub(super) struct NodeObservation {
     pub(super) clock_ns: Option<i64>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct NodeReport {
     load: NodeLoad,
+    /// Empty unless a heartbeat has named the release.
+    version: String,
     source: ReportSource,
 }
 
@@ -171,6 +173,7 @@ impl LivenessMonitor {
             node,
             NodeReport {
                 load,
+                version: String::new(),
                 source: ReportSource::Registration,
             },
             now,
@@ -184,6 +187,7 @@ impl LivenessMonitor {
         node: NodeId,
         load: NodeLoad,
         clock_ns: i64,
+        version: &str,
         unreachable: &[NodeId],
     ) -> bool {
         let (mut state, now) = self.lock();
@@ -191,7 +195,17 @@ impl LivenessMonitor {
         let source = ReportSource::Heartbeat {
             clock: (clock_ns > 0).then_some((clock_ns, now)),
         };
-        self.store_report(&mut state, node, NodeReport { load, source }, now);
+        let version = version.to_owned();
+        self.store_report(
+            &mut state,
+            node,
+            NodeReport {
+                load,
+                version,
+                source,
+            },
+            now,
+        );
         state
             .detector
             .record_unreachable_peers(node, unreachable, now);
@@ -206,6 +220,7 @@ impl LivenessMonitor {
         now: Instant,
     ) {
         state.detector.record_heartbeat(node, now);
+        let load = report.load;
         state.reports.insert(node, report);
         state.update_count += 1;
 
@@ -213,7 +228,7 @@ impl LivenessMonitor {
             capacity_bytes,
             used_bytes,
             ..
-        } = report.load;
+        } = load;
         if capacity_bytes == 0 {
             // All its volumes have failed, which is a separate event.
             return;
@@ -288,6 +303,13 @@ impl LivenessMonitor {
     /// Returns the number of heartbeats and other reports that have changed an observation.
     pub(super) fn update_count(&self) -> u64 {
         self.state.lock().update_count
+    }
+
+    /// Returns the release in the last heartbeat of `node` to this leader; empty if there is none.
+    pub(super) fn version(&self, node: NodeId) -> String {
+        let state = self.state.lock();
+        let report = state.reports.get(&node);
+        report.map_or_else(String::new, |report| report.version.clone())
     }
 
     /// Returns one observation for each of `nodes`, in the same order.

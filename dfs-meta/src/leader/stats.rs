@@ -22,7 +22,7 @@ pub(crate) struct ReclaimableSpace {
 }
 
 /// Statistics of a storage node from its last heartbeat.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeStats {
     /// Capacity in bytes.
     pub(crate) capacity_bytes: u64,
@@ -42,6 +42,8 @@ pub(crate) struct NodeStats {
     pub(crate) overloaded_ms: u64,
     /// For how long the node has refused connections at a limit.
     pub(crate) connection_shortage_ms: u64,
+    /// The release that the node runs; empty if unknown.
+    pub(crate) version: String,
 }
 
 /// Returns the statistics of `nodes`, in the same order.
@@ -63,6 +65,7 @@ pub(crate) fn node_stats(leader: &Leader, nodes: &[StorageNode]) -> Vec<NodeStat
                 .map_or(0, |left| leader.now_ns().saturating_add(nanos(left))),
             overloaded_ms: observed.load.overloaded_ms,
             connection_shortage_ms: observed.load.connection_shortage_ms,
+            version: leader.liveness.version(node.id),
         })
         .collect()
 }

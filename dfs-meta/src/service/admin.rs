@@ -454,6 +454,7 @@ pub(super) fn node_to_wire(
         avoided_until_ns: stats.avoided_until_ns,
         overloaded_ms: stats.overloaded_ms,
         connection_shortage_ms: stats.connection_shortage_ms,
+        version: stats.version,
     }
 }
 

@@ -392,6 +392,11 @@ fn registration(
 }
 
 fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat, RpcError> {
+    if request.version.len() > TEXT_MAX {
+        return Err(invalid(format!(
+            "the version must have at most {TEXT_MAX} bytes"
+        )));
+    }
     let page = request
         .full_report
         .map(|page| {
@@ -456,6 +461,7 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
         executed_scrub_command: request.applied_scrub_command,
         full_report_due: request.full_report_due,
         clock_ns: request.now_ns,
+        version: request.version,
         seen: request.seen,
         saved: request.saved,
         derivations: DerivationReport {

@@ -152,6 +152,7 @@ pub(super) fn heartbeat(
         uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
         overloaded_ms: u64::try_from(overloaded.as_millis()).unwrap_or(u64::MAX),
         connection_shortage_ms: u64::try_from(shortage.as_millis()).unwrap_or(u64::MAX),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         ..HeartbeatRequest::default()
     })
 }

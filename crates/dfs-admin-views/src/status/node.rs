@@ -25,6 +25,9 @@ pub struct StorageNodeStatus {
     pub rack: String,
     /// Storage class; `null` for a node of release 0.2.0.
     pub class: Option<StorageClass>,
+    /// The release that the node runs; `null` for release 0.3.0 or earlier, and until the leader has
+    /// received a heartbeat.
+    pub version: Option<String>,
     /// Liveness and admin state combined: `alive`, `suspect`, `dead`, `draining` or `maintenance`.
     #[serde(serialize_with = "serialize_state")]
     pub state: v1::NodeState,
@@ -157,6 +160,7 @@ impl StorageNodeStatus {
             address: wire.address,
             rack: wire.rack,
             class: wire.class.parse().ok(),
+            version: Some(wire.version).filter(|version| !version.is_empty()),
             state,
             admin,
             maintenance_until_ns: wire.maintenance_until_ns,

@@ -239,7 +239,7 @@ pub static RPC_TABLE: &[RpcMethod] = rpc_table! {
         Refresh: Roles(Role::ALL), "refresh the credentials", AcceptsExpired;
         OpenRenewalWindow: META_NODES, "open a renewal window";
         GetAccessKey: Roles(&[S3]), "get the access key";
-        CertifyHost: Roles(&[S3]), "get a host certificate";
+        CertifyHost: Roles(&[Admin, S3]), "get a host certificate";
     }
 
     SecurityService(64 << 10, [Strict]) {

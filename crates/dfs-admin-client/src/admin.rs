@@ -596,7 +596,7 @@ impl AdminClient {
     }
 
     /// Returns a certificate (DER) for an HTTPS server with `key` and `names`, and its lifetime. Needs
-    /// the role s3.
+    /// the role s3 or admin.
     ///
     /// # Errors
     /// `InvalidArgument` for an invalid name, or the deadline expired.

@@ -6,7 +6,7 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `server`, `connections`, `cors`, `tls`, `metrics` | connections |
+//! | `server`, `connections`, `cors`, `metrics` | connections |
 //! | `screening`, `access`, `sessions` | admission of a request, and the clients of the access keys |
 //! | `service` | the table of operations |
 //! | `bucket`, `lifecycle`, `read`, `write`, `delete`, `tagging`, `listing`, `multipart` | the operations |
@@ -38,5 +38,4 @@ mod screening;
 mod service;
 mod sessions;
 mod tagging;
-mod tls;
 mod write;

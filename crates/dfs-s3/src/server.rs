@@ -13,6 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dfs_admin_client::host_certificate::{CertificateError, CertificateSource, HostCertificate};
 use dfs_client::{Client, Credentials, CredentialsError, ErrorCode, Options};
 use dfs_process::metrics::{self, register_collector};
 use dfs_proto::status::RpcError;
@@ -40,7 +41,6 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::{io::InspectReader, sync::CancellationToken, task::TaskTracker};
 use tower_http::timeout::TimeoutBody;
 
-pub use crate::tls::CertificateError;
 use crate::{
     access::{BUFFERED_BODY_BYTES_MAX, RequestGate},
     config::Config,
@@ -51,7 +51,6 @@ use crate::{
     screening::{self, HEADER_BYTES_MAX},
     service::OperationTable,
     sessions::SessionTable,
-    tls::HostCertificate,
 };
 
 /// Maximum size of the read buffer and of the write buffer of a connection, in bytes.
@@ -115,9 +114,17 @@ pub async fn serve(config: &Config, stop: impl Future<Output = ()>) -> Result<()
         ..Options::new(meta, credentials)
     };
     let gateway = Client::connect_lazy(options).await?;
-    let certificate = tokio::select! {
-        certificate = HostCertificate::obtain(config, &gateway) => certificate?,
-        () = &mut stop => return Ok(()),
+    let source = CertificateSource::from_options(
+        config.tls_cert.as_deref(),
+        config.tls_key.as_deref(),
+        &config.tls_name,
+    );
+    let certificate = match source {
+        Some(source) => tokio::select! {
+            certificate = HostCertificate::obtain(source, &gateway) => Some(certificate?),
+            () = &mut stop => return Ok(()),
+        },
+        None => None,
     };
     let sessions = Arc::new(SessionTable::new(gateway.clone()));
     let mut registry = metrics::registry();

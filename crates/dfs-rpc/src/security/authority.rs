@@ -330,7 +330,7 @@ impl CertificateIssuer {
     ) -> Result<Bytes, AuthorityError> {
         let key = SubjectPublicKeyInfo::from_der(public_key)?;
         let signer = self.signers.first().ok_or(AuthorityError::NoAuthority)?;
-        let mut params = certificate_params("dfs S3 gateway", now_ns, self.lifetime());
+        let mut params = certificate_params("dfs HTTPS server", now_ns, self.lifetime());
         params.subject_alt_names = CertificateParams::new(names)?.subject_alt_names;
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;

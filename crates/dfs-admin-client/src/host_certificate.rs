@@ -1,4 +1,5 @@
-//! The certificate for HTTPS, which is renewed while the gateway runs.
+//! The certificate of an HTTPS server, such as the S3 gateway or the web console. It is renewed while
+//! the server runs.
 
 use std::{
     convert::Infallible,
@@ -7,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use dfs_admin_client::AdminClient;
 use dfs_client::Client;
 use dfs_rpc::security::{AuthorityError, PrivateKey};
 use parking_lot::RwLock;
@@ -24,14 +24,14 @@ use rustls::{
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
-use crate::config::Config;
+use crate::AdminClient;
 
 /// Interval at which the operator's files are read, and at which a failed renewal is repeated.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval at which the gateway checks whether the authority that signs its certificate has been retired.
+/// Interval at which the server checks whether the authority that signs its certificate has been retired.
 const AUTHORITY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The gateway has no usable certificate.
+/// The server has no usable certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     /// A file of the operator is unreadable or not in PEM format.
@@ -53,15 +53,46 @@ pub enum CertificateError {
     Cluster(#[from] dfs_client::Error),
 }
 
+/// Where a server gets its certificate.
 #[derive(Clone, Debug)]
-enum CertificateSource {
-    Files { chain: PathBuf, key: PathBuf },
-    Cluster { names: Vec<String> },
+pub enum CertificateSource {
+    /// The operator's own files, in PEM format.
+    Files {
+        /// The server's certificate, followed by those of intermediate authorities.
+        chain: PathBuf,
+        /// Its private key.
+        key: PathBuf,
+    },
+    /// The cluster's authority, which needs a credential with the role s3 or admin.
+    Cluster {
+        /// The host names and IP addresses of the server.
+        names: Vec<String>,
+    },
 }
 
 impl CertificateSource {
+    /// Selects the source from the options `--tls-cert`, `--tls-key` and `--tls-name`. Returns `None`
+    /// for plain HTTP.
+    #[must_use]
+    pub fn from_options(
+        chain: Option<&Path>,
+        key: Option<&Path>,
+        names: &[String],
+    ) -> Option<Self> {
+        match (chain, key) {
+            (Some(chain), Some(key)) => Some(Self::Files {
+                chain: chain.to_owned(),
+                key: key.to_owned(),
+            }),
+            _ if names.is_empty() => None,
+            _ => Some(Self::Cluster {
+                names: names.to_vec(),
+            }),
+        }
+    }
+
     /// Returns the certificate, and the time until it is to be obtained again.
-    async fn obtain(&self, gateway: &Client) -> Result<(CertifiedKey, Duration), CertificateError> {
+    async fn obtain(&self, client: &Client) -> Result<(CertifiedKey, Duration), CertificateError> {
         match self {
             Self::Files { chain, key } => {
                 let chain =
@@ -76,7 +107,7 @@ impl CertificateSource {
             Self::Cluster { names } => {
                 let key = PrivateKey::generate()?;
                 let (certificate, lifetime) =
-                    AdminClient::new(gateway).certify_host(&key, names).await?;
+                    AdminClient::new(client).certify_host(&key, names).await?;
                 let key = PrivatePkcs8KeyDer::from(key.der().to_vec());
                 let certified =
                     CertifiedKey::from_der(vec![certificate.into()], key.into(), &provider())?;
@@ -107,36 +138,36 @@ fn provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 
-/// The current certificate of the gateway.
+/// The current certificate of a server.
 #[derive(Debug)]
-pub(crate) struct HostCertificate {
+pub struct HostCertificate {
     source: CertificateSource,
     current: RwLock<Arc<CertifiedKey>>,
     renewal_interval: Duration,
 }
 
 impl HostCertificate {
-    /// Obtains the first certificate. Returns `None` if `config` selects plain HTTP.
-    pub(crate) async fn obtain(
-        config: &Config,
-        gateway: &Client,
-    ) -> Result<Option<Arc<Self>>, CertificateError> {
-        let source = match (config.tls_cert.clone(), config.tls_key.clone()) {
-            (Some(chain), Some(key)) => CertificateSource::Files { chain, key },
-            _ if config.tls_name.is_empty() => return Ok(None),
-            _ => CertificateSource::Cluster {
-                names: config.tls_name.clone(),
-            },
-        };
-        let (certified, renewal_interval) = source.obtain(gateway).await?;
-        Ok(Some(Arc::new(Self {
+    /// Obtains the first certificate.
+    ///
+    /// # Errors
+    /// The files are unusable, or the cluster has not issued a certificate within the deadline.
+    pub async fn obtain(
+        source: CertificateSource,
+        client: &Client,
+    ) -> Result<Arc<Self>, CertificateError> {
+        let (certified, renewal_interval) = source.obtain(client).await?;
+        Ok(Arc::new(Self {
             source,
             current: RwLock::new(Arc::new(certified)),
             renewal_interval,
-        })))
+        }))
     }
 
-    pub(crate) fn acceptor(self: Arc<Self>) -> Result<TlsAcceptor, CertificateError> {
+    /// Returns an acceptor that presents the current certificate in each handshake.
+    ///
+    /// # Errors
+    /// The TLS library supports no safe protocol version.
+    pub fn acceptor(self: Arc<Self>) -> Result<TlsAcceptor, CertificateError> {
         let config = ServerConfig::builder_with_provider(Arc::new(provider()))
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
@@ -144,11 +175,13 @@ impl HostCertificate {
         Ok(Arc::new(config).into())
     }
 
-    pub(crate) async fn keep_fresh(&self, gateway: &Client) -> Infallible {
+    /// Renews the certificate until the future is dropped. After a failure, the previous one stays
+    /// in use.
+    pub async fn keep_fresh(&self, client: &Client) -> Infallible {
         let mut pause = self.renewal_interval;
         // The oldest authority signs, so that clients can get the new one before the certificate changes.
         let oldest_authority = || {
-            gateway
+            client
                 .options()
                 .credentials
                 .trust_bundle()
@@ -163,7 +196,7 @@ impl HostCertificate {
                 tokio::time::sleep(AUTHORITY_CHECK_INTERVAL).await;
             }
             signer = oldest_authority();
-            pause = match self.source.obtain(gateway).await {
+            pause = match self.source.obtain(client).await {
                 Ok((certified, renewal_interval)) => {
                     *self.current.write() = Arc::new(certified);
                     renewal_interval

@@ -194,12 +194,12 @@ pub enum Command {
     Top(top::TopArgs),
     /// Serve the web console
     ///
-    /// Prints the URL to open, which contains the login token, and runs until it is interrupted.
-    /// Anyone with the URL acts with the credentials of this command. The console uses plain HTTP,
-    /// so reach it from other machines through an SSH tunnel or a TLS proxy.
+    /// Prints two login URLs, and runs until it is interrupted. Anyone with the first acts with the
+    /// credentials of this command; the second is read-only. To keep a console running, enable the
+    /// service dfs-console.
     #[command(after_help = examples![
         "dfsctl console",
-        "dfsctl console --listen 127.0.0.1:8080 --token-file console.token",
+        "dfsctl console --listen 0.0.0.0:4080 --tls-name admin.example.net",
     ])]
     Console(console::ConsoleArgs),
     /// Show used and available space

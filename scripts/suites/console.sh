@@ -14,6 +14,7 @@ fi
 
 need can_mount
 need_browser_tools
+need_pkg openssl openssl
 need_toolchain
 build --quiet --locked
 

@@ -13,6 +13,7 @@ use axum::{
 
 use crate::{
     console::Console,
+    login::LoginRole,
     page::{Page, PageError, PageResult},
     url::PageUrl,
     widgets::Message,
@@ -40,7 +41,8 @@ struct PreviewPage<'a> {
     button: &'a str,
     action: &'a PageUrl,
     cancel: &'a PageUrl,
-    csrf_token: &'a str,
+    /// `None` for a read-only login, whose user could forge an administrator's request with it.
+    csrf_token: Option<&'a str>,
 }
 
 impl Preview {
@@ -84,13 +86,15 @@ impl Preview {
         self.command = Some(command.into());
     }
 
-    /// Renders the preview. The button, labeled `button`, sends `POST` to `action`.
+    /// Renders the preview. The button, labeled `button`, sends `POST` to `action`. A read-only
+    /// login gets no button.
     ///
     /// # Errors
     /// As [`Page::new`].
     pub(crate) fn page(
         &self,
         console: &Console,
+        role: LoginRole,
         button: &str,
         action: &PageUrl,
         cancel: &PageUrl,
@@ -100,7 +104,7 @@ impl Preview {
             button,
             action,
             cancel,
-            csrf_token: console.csrf_token().as_str(),
+            csrf_token: (role == LoginRole::Admin).then(|| console.csrf_token().as_str()),
         };
         Page::new(&self.title, &content)
     }

@@ -1,9 +1,9 @@
 //! Login and protection against cross-site request forgery (CSRF).
 //!
 //! [`authenticate`] runs before every page handler. A request is logged in if its query string or
-//! its cookie has the login token. A request that may change something must also come from the
-//! console's own origin and carry the CSRF token. `SameSite` cookies alone are not enough, because
-//! all ports of a host belong to the same site.
+//! its cookie has a login token. A request that may change something needs the administrator's
+//! token, and must also come from the console's own origin and carry the CSRF token. `SameSite`
+//! cookies alone are not enough, because all ports of a host belong to the same site.
 
 use std::sync::Arc;
 
@@ -19,6 +19,8 @@ use axum::{
 use crate::{
     console::Console,
     layout,
+    listener::Scheme,
+    login::LoginRole,
     page::{Page, PageError},
     token::SecretToken,
     url::{PageUrl, parse_form},
@@ -33,25 +35,35 @@ struct LoginPage {
     is_token_wrong: bool,
 }
 
-/// Middleware that rejects requests without a login, and forged requests.
+/// Middleware that rejects requests without a login, actions of a read-only login, and forged requests.
 pub(crate) async fn authenticate(
     State(console): State<Arc<Console>>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let login_token = console.login_token();
     let url = PageUrl::from(request.uri());
     let token = url.text("token");
     let is_safe = request.method().is_safe();
-    let is_login = is_safe && login_token.matches(token.as_bytes());
-    if !is_login && !has_valid_cookie(login_token, request.headers()) {
+    let new_login = console
+        .logins()
+        .role_of(token.as_bytes())
+        .filter(|_| is_safe);
+    let Some(role) = new_login.or_else(|| role_of_cookie(&console, request.headers())) else {
         let page = LoginPage {
             is_token_wrong: !token.is_empty(),
         };
         return (StatusCode::UNAUTHORIZED, Html(page.to_string())).into_response();
-    }
+    };
 
     if !is_safe {
+        if role == LoginRole::ReadOnly {
+            let error = PageError::new(
+                StatusCode::FORBIDDEN,
+                "cannot perform the action: this login is read-only",
+                "log in with the administrator's token",
+            );
+            return layout::render(&console, role, &url, &Page::from(error), None);
+        }
         let body = std::mem::take(request.body_mut());
         if !is_same_origin(request.headers()) || !has_csrf_token(console.csrf_token(), body).await {
             let error = PageError::new(
@@ -60,7 +72,7 @@ pub(crate) async fn authenticate(
                  console",
                 "go back, reload the preview and confirm it again",
             );
-            return layout::render(&console, &url, &Page::from(error), None);
+            return layout::render(&console, role, &url, &Page::from(error), None);
         }
     }
 
@@ -69,13 +81,18 @@ pub(crate) async fn authenticate(
         Ok(uri) => *request.uri_mut() = uri,
         Err(_) => return StatusCode::URI_TOO_LONG.into_response(),
     }
+    request.extensions_mut().insert(role);
+    let secure = match console.scheme() {
+        Scheme::Http => "",
+        Scheme::Https => "; Secure",
+    };
     let cookie = format!(
-        "{}={}; Path=/; HttpOnly; SameSite=Lax",
-        cookie_name(request.headers()),
-        login_token.as_str()
+        "{}={}; Path=/; HttpOnly; SameSite=Lax{secure}",
+        cookie_name(console.scheme(), request.headers()),
+        console.logins().token(role).as_str()
     );
     let mut response = next.run(request).await;
-    if is_login {
+    if new_login.is_some() {
         let cookie = HeaderValue::from_str(&cookie).expect("the name and the token are ASCII");
         response.headers_mut().insert(header::SET_COOKIE, cookie);
     }
@@ -83,11 +100,16 @@ pub(crate) async fn authenticate(
 }
 
 /// Cookies are not separated by port, so the name contains the port that the browser connects to.
-fn cookie_name(headers: &HeaderMap) -> String {
+/// With the prefix `__Host-`, browsers let neither a plain HTTP response nor another host of the
+/// domain set the cookie.
+fn cookie_name(scheme: Scheme, headers: &HeaderMap) -> String {
     let port = header_text(headers, "host")
         .and_then(|host| host.rsplit_once(':'))
         .and_then(|(_, port)| port.parse::<u16>().ok());
-    format!("dfs_console_{}", port.unwrap_or(80))
+    match scheme {
+        Scheme::Http => format!("dfs_console_{}", port.unwrap_or(80)),
+        Scheme::Https => format!("__Host-dfs_console_{}", port.unwrap_or(443)),
+    }
 }
 
 /// Returns false if the browser reports that another origin has sent the request.
@@ -110,15 +132,16 @@ fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
-fn has_valid_cookie(token: &SecretToken, headers: &HeaderMap) -> bool {
-    let expected_name = cookie_name(headers);
+fn role_of_cookie(console: &Console, headers: &HeaderMap) -> Option<LoginRole> {
+    let expected_name = cookie_name(console.scheme(), headers);
     headers
         .get_all(header::COOKIE)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(';'))
         .filter_map(|cookie| cookie.trim().split_once('='))
-        .any(|(name, value)| name == expected_name && token.matches(value.as_bytes()))
+        .filter(|(name, _)| *name == expected_name)
+        .find_map(|(_, value)| console.logins().role_of(value.as_bytes()))
 }
 
 /// Consumes `body`, and returns whether it is a form with the CSRF token.

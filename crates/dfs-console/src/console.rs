@@ -6,6 +6,8 @@ use axum::http::StatusCode;
 use dfs_admin_views::{connection::Connection, status::ClusterStatus};
 
 use crate::{
+    listener::Scheme,
+    login::LoginTokens,
     monitor::{ClusterData, ClusterMonitor},
     page::PageError,
     restore_jobs::RestoreJobs,
@@ -15,8 +17,9 @@ use crate::{
 /// The connection to the cluster, the copy of its status, and the secrets of a running console.
 pub(crate) struct Console {
     dfs: Connection,
-    login_token: SecretToken,
-    /// Independent of `login_token`, because browsers send the cookie to every port of the host.
+    logins: LoginTokens,
+    scheme: Scheme,
+    /// Independent of `logins`, because browsers send the cookie to every port of the host.
     csrf_token: SecretToken,
     monitor: ClusterMonitor,
     restores: Arc<RestoreJobs>,
@@ -24,18 +27,23 @@ pub(crate) struct Console {
 
 impl Console {
     /// Creates a console for the cluster of `dfs`, without contacting it.
-    pub(crate) fn new(dfs: Connection, login_token: SecretToken) -> Arc<Self> {
+    pub(crate) fn new(dfs: Connection, logins: LoginTokens, scheme: Scheme) -> Arc<Self> {
         Arc::new(Self {
             dfs,
-            login_token,
+            logins,
+            scheme,
             csrf_token: SecretToken::generate(),
             monitor: ClusterMonitor::default(),
             restores: Arc::default(),
         })
     }
 
-    pub(crate) fn login_token(&self) -> &SecretToken {
-        &self.login_token
+    pub(crate) fn logins(&self) -> &LoginTokens {
+        &self.logins
+    }
+
+    pub(crate) fn scheme(&self) -> Scheme {
+        self.scheme
     }
 
     /// The value for the `csrf` field of forms.

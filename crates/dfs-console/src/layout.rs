@@ -11,6 +11,7 @@ use std::{
 
 use askama::Template;
 use axum::{
+    Extension,
     extract::{Request, State},
     http::StatusCode,
     middleware::Next,
@@ -26,6 +27,7 @@ use tokio::{
 use crate::{
     action::ActionOutcome,
     console::Console,
+    login::LoginRole,
     monitor::PollResult,
     page::{Page, PageError, RefreshMode},
     url::PageUrl,
@@ -81,21 +83,22 @@ impl NoticeQueue {
     }
 }
 
-/// Lets all tabs that show the same URL share one call of its handler.
+/// Lets all tabs that show the same URL share one call of its handler. Roles share nothing, because
+/// the preview of an action has the CSRF token only for an administrator.
 #[derive(Debug, Default)]
-struct RefreshCache(Mutex<HashMap<String, (Instant, SharedPage)>>);
+struct RefreshCache(Mutex<HashMap<(LoginRole, String), (Instant, SharedPage)>>);
 
 type SharedPage = Arc<OnceCell<Page>>;
 
 impl RefreshCache {
-    fn entry(&self, url: &PageUrl) -> SharedPage {
+    fn entry(&self, role: LoginRole, url: &PageUrl) -> SharedPage {
         let mut entries = self.0.lock();
         entries.retain(|_, (created, page)| {
             let is_in_use = Arc::strong_count(page) > 1;
             is_in_use || created.elapsed() < REFRESH_CACHE_TTL
         });
         let (_, page) = entries
-            .entry(url.to_string())
+            .entry((role, url.to_string()))
             .or_insert_with(|| (Instant::now(), Arc::default()));
         page.clone()
     }
@@ -125,23 +128,28 @@ impl PageServer {
 /// Middleware that runs a handler and turns its [`Page`] or [`ActionOutcome`] into a response.
 pub(crate) async fn serve_page(
     State(server): State<Arc<PageServer>>,
+    Extension(role): Extension<LoginRole>,
     request: Request,
     next: Next,
 ) -> Response {
     let url = PageUrl::from(request.uri());
     if !request.method().is_safe() {
-        return serve_action(&server, &url, request, next).await;
+        return serve_action(&server, role, &url, request, next).await;
     }
     server.console.monitor().refresh().await;
     if request.headers().contains_key(REFRESH_HEADER) {
-        let entry = server.refresh_cache.entry(&url);
+        let entry = server.refresh_cache.entry(role, &url);
         let page = entry.get_or_init(|| run_handler(request, next)).await;
         // Browsers log every other status as an error. The script reads the status from the page.
-        return (StatusCode::OK, render(&server.console, &url, page, None)).into_response();
+        return (
+            StatusCode::OK,
+            render(&server.console, role, &url, page, None),
+        )
+            .into_response();
     }
     let page = run_handler(request, next).await;
     let notice = server.notices.take(&url.text("notice"));
-    render(&server.console, &url, &page, notice)
+    render(&server.console, role, &url, &page, notice)
 }
 
 async fn run_handler(request: Request, next: Next) -> Page {
@@ -160,6 +168,7 @@ async fn run_handler(request: Request, next: Next) -> Page {
 
 async fn serve_action(
     server: &PageServer,
+    role: LoginRole,
     url: &PageUrl,
     request: Request,
     next: Next,
@@ -191,7 +200,7 @@ async fn serve_action(
     };
     // A refresh would replace the result with the preview.
     page.refresh = RefreshMode::Static;
-    render(&server.console, url, &page, None)
+    render(&server.console, role, url, &page, None)
 }
 
 /// Extracts the page. A response without one is a rejection by the router or by an extractor.
@@ -209,6 +218,7 @@ fn into_page(mut response: Response) -> Page {
 #[template(path = "layout.html")]
 struct Layout<'a> {
     page: &'a Page,
+    is_read_only: bool,
     navigation: Vec<NavigationLink>,
     cluster_id: String,
     health: HealthIndicator,
@@ -238,6 +248,7 @@ struct ConnectionBanner {
 /// Renders `page` within the frame.
 pub(crate) fn render(
     console: &Console,
+    role: LoginRole,
     url: &PageUrl,
     page: &Page,
     notice: Option<String>,
@@ -269,6 +280,7 @@ pub(crate) fn render(
     };
     let layout = Layout {
         page,
+        is_read_only: role == LoginRole::ReadOnly,
         navigation,
         cluster_id: poll.data.as_ref().map_or_else(String::new, |data| {
             data.status.cluster_id.chars().take(8).collect()

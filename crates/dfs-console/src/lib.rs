@@ -18,6 +18,7 @@ mod files;
 mod layout;
 mod links;
 mod listener;
+mod login;
 mod metadata;
 mod monitor;
 mod nodes;
@@ -48,15 +49,16 @@ use axum::{
 };
 use dfs_admin_views::connection::Connection;
 use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
 
 use crate::{
     console::Console,
     layout::PageServer,
-    listener::{BoundedListener, CONNECTION_AGE_MAX, close_connection},
+    listener::{BoundedListener, CONNECTION_AGE_MAX, Scheme, close_connection},
     page::{Page, PageError},
 };
 
-pub use crate::token::SecretToken;
+pub use crate::{login::LoginTokens, token::SecretToken};
 
 /// Headers of every response. The policy allows no inline script or style, and no other host.
 const SECURITY_HEADERS: [(&str, &str); 7] = [
@@ -73,8 +75,9 @@ const SECURITY_HEADERS: [(&str, &str); 7] = [
     ("cache-control", "no-store"),
 ];
 
-/// Polls the cluster of `dfs` and serves requests on `listener` until the future is dropped. Anyone
-/// who presents `login_token` acts with the credentials of `dfs`.
+/// Polls the cluster of `dfs` and serves requests on `listener` until the future is dropped. With
+/// `tls`, the protocol is HTTPS. Anyone who presents the administrator's token of `logins` acts with
+/// the credentials of `dfs`.
 ///
 /// An action may open a session, so the caller should close `dfs` afterwards.
 ///
@@ -82,11 +85,16 @@ const SECURITY_HEADERS: [(&str, &str); 7] = [
 /// The listener has failed.
 pub async fn serve(
     dfs: &Connection,
-    login_token: SecretToken,
+    logins: LoginTokens,
     listener: TcpListener,
+    tls: Option<TlsAcceptor>,
 ) -> io::Result<()> {
-    let console = Console::new(dfs.clone(), login_token);
-    let listener = BoundedListener::new(listener, CONNECTION_AGE_MAX);
+    let scheme = match tls {
+        Some(_) => Scheme::Https,
+        None => Scheme::Http,
+    };
+    let console = Console::new(dfs.clone(), logins, scheme);
+    let listener = BoundedListener::new(listener, tls, CONNECTION_AGE_MAX);
     tokio::select! {
         result = axum::serve(listener, router(&console)).into_future() => result,
         never = console.monitor().run(dfs) => match never {},

@@ -1,8 +1,8 @@
-//! Accepts connections within limits on their number and their age.
+//! Accepts connections within limits on their number and their age, with or without TLS.
 //!
 //! A connection carries one request, so the limit on its age is a deadline for that request. It
-//! covers a peer that sends nothing, one that sends its headers or its body slowly, and one that
-//! does not read the response.
+//! covers a peer that sends nothing, one that sends its handshake, its headers or its body slowly,
+//! and one that does not read the response.
 
 use std::{future::pending, io, time::Duration};
 
@@ -11,9 +11,11 @@ use axum::{
     response::Response,
     serve::Listener,
 };
-use dfs_rpc::transport::{self, Connection, Incoming};
-use futures::StreamExt as _;
+use dfs_rpc::transport::{self, Connection};
+use futures::{StreamExt as _, stream::BoxStream};
 use tokio::net::TcpListener;
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tokio_util::either::Either;
 
 use crate::layout::ACTION_TIMEOUT;
 
@@ -23,23 +25,40 @@ pub(crate) const CONNECTIONS_MAX: usize = 128;
 pub(crate) const CONNECTION_AGE_MAX: Duration =
     ACTION_TIMEOUT.saturating_add(Duration::from_secs(15));
 
+/// The protocol that browsers use to reach the console.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Scheme {
+    Http,
+    Https,
+}
+
+type BrowserConnection = Either<Connection, TlsStream<Connection>>;
+
 /// A listener that keeps at most [`CONNECTIONS_MAX`] connections open. A further one evicts the
 /// oldest of the address that has the most, so idle connections cannot keep a browser out.
-pub(crate) struct BoundedListener(Incoming);
+pub(crate) struct BoundedListener(BoxStream<'static, io::Result<BrowserConnection>>);
 
 impl BoundedListener {
     /// Each connection of `listener` is closed when it has been open for `age_max`.
-    pub(crate) fn new(listener: TcpListener, age_max: Duration) -> Self {
-        Self(transport::incoming_plain(
-            listener,
-            CONNECTIONS_MAX,
-            age_max,
-        ))
+    pub(crate) fn new(listener: TcpListener, tls: Option<TlsAcceptor>, age_max: Duration) -> Self {
+        let incoming = transport::incoming_plain(listener, CONNECTIONS_MAX, age_max);
+        let handshakes = incoming.map(move |accepted| {
+            let tls = tls.clone();
+            async move {
+                match tls {
+                    Some(tls) => tls.accept(accepted?).await.map(Either::Right),
+                    None => accepted.map(Either::Left),
+                }
+            }
+        });
+        // The limit on connections bounds the handshakes. With a limit here, silent peers would
+        // stop the listener from accepting, and nothing would evict them.
+        Self(handshakes.buffer_unordered(usize::MAX).boxed())
     }
 }
 
 impl Listener for BoundedListener {
-    type Io = Connection;
+    type Io = BrowserConnection;
     /// No handler needs the address of its peer.
     type Addr = ();
 
@@ -47,6 +66,7 @@ impl Listener for BoundedListener {
         while let Some(accepted) = self.0.next().await {
             match accepted {
                 Ok(connection) => return (connection, ()),
+                // Browsers abort the handshake if they do not trust the certificate.
                 // If the process is out of descriptors, the stream has already warned and paused.
                 Err(error) => tracing::debug!(%error, "cannot accept a connection"),
             }

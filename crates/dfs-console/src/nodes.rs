@@ -8,7 +8,7 @@ use std::{
 
 use askama::Template;
 use axum::{
-    Router,
+    Extension, Router,
     extract::{Path, State},
     routing::get,
 };
@@ -27,6 +27,7 @@ use dfs_types::units::HumanDuration;
 use crate::{
     action::{ActionOutcome, ActionResult, Preview},
     console::Console,
+    login::LoginRole,
     monitor::ClusterData,
     page::{Page, PageResult},
     pager::Pager,
@@ -334,6 +335,7 @@ fn node_url(id: u32) -> PageUrl {
 
 async fn preview(
     State(console): State<Arc<Console>>,
+    Extension(role): Extension<LoginRole>,
     Path((id, change)): Path<(u32, NodeChange)>,
     url: PageUrl,
 ) -> PageResult {
@@ -404,7 +406,7 @@ async fn preview(
     for warning in &result.warnings {
         preview.warning(widgets::sentence(warning));
     }
-    preview.page(&console, button, &url, &node_url(id))
+    preview.page(&console, role, button, &url, &node_url(id))
 }
 
 /// Adds the effects of the node going offline now.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use askama::Template;
-use axum::{Router, extract::State, routing::get};
+use axum::{Extension, Router, extract::State, routing::get};
 use dfs_admin_views::{
     connection::Connection,
     error::CliError,
@@ -21,6 +21,7 @@ use crate::{
     console::Console,
     files::Breadcrumbs,
     links::{self, display_path, path_parameter, shell_path, snapshots_url},
+    login::LoginRole,
     page::{Page, PageResult},
     pager::Pager,
     restore_jobs::RestoreJob,
@@ -117,7 +118,11 @@ async fn list(State(console): State<Arc<Console>>, url: PageUrl) -> PageResult {
     Ok(if is_measuring { page } else { page.live() })
 }
 
-async fn preview_create(State(console): State<Arc<Console>>, url: PageUrl) -> PageResult {
+async fn preview_create(
+    State(console): State<Arc<Console>>,
+    Extension(role): Extension<LoginRole>,
+    url: PageUrl,
+) -> PageResult {
     let dfs = console.connection()?;
     let path = path_parameter(&url)?;
     let name = name_parameter(&url)?;
@@ -149,7 +154,13 @@ async fn preview_create(State(console): State<Arc<Console>>, url: PageUrl) -> Pa
     if let Some(command) = command_line("create", &path, name.as_deref()) {
         preview.command(command);
     }
-    preview.page(&console, "Create snapshot", &url, &snapshots_url(&path))
+    preview.page(
+        &console,
+        role,
+        "Create snapshot",
+        &url,
+        &snapshots_url(&path),
+    )
 }
 
 /// Adds the consequences of making the ordinary directory `root` a subvolume.
@@ -187,7 +198,11 @@ async fn plan_restore(dfs: &Connection, url: &PageUrl) -> Result<RestorePlan, Cl
     RestorePlan::new(dfs, &path, &name).await
 }
 
-async fn preview_restore(State(console): State<Arc<Console>>, url: PageUrl) -> PageResult {
+async fn preview_restore(
+    State(console): State<Arc<Console>>,
+    Extension(role): Extension<LoginRole>,
+    url: PageUrl,
+) -> PageResult {
     let dfs = console.connection()?;
     let plan = plan_restore(dfs, &url).await?;
     let mut preview = restore_preview::preview(dfs, &plan).await?;
@@ -198,7 +213,7 @@ async fn preview_restore(State(console): State<Arc<Console>>, url: PageUrl) -> P
         preview.command(command);
     }
     let cancel = snapshots_url(plan.subvolume().path.as_bytes());
-    preview.page(&console, "Restore", &url, &cancel)
+    preview.page(&console, role, "Restore", &url, &cancel)
 }
 
 async fn restore(State(console): State<Arc<Console>>, url: PageUrl) -> ActionResult {

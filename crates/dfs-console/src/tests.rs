@@ -38,6 +38,7 @@ struct TestConsole {
     console: Arc<Console>,
     address: SocketAddr,
     token: String,
+    read_only_token: String,
     server: JoinHandle<io::Result<()>>,
 }
 
@@ -57,19 +58,24 @@ impl TestConsole {
         let options = Options::new(vec!["127.0.0.1:1".into()], credentials);
         let token = SecretToken::generate();
         let token_text = token.as_str().to_owned();
-        let console = Console::new(Connection::new(options).await.unwrap(), token);
+        let read_only = SecretToken::generate();
+        let read_only_token = read_only.as_str().to_owned();
+        let logins = LoginTokens::new(token, read_only).unwrap();
+        let dfs = Connection::new(options).await.unwrap();
+        let console = Console::new(dfs, logins, Scheme::Http);
         console.monitor().publish(PollResult {
             data: Some(Arc::new(data)),
             ..Default::default()
         });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let listener = BoundedListener::new(listener, age_max);
+        let listener = BoundedListener::new(listener, None, age_max);
         Self {
             address,
             server: tokio::spawn(axum::serve(listener, router(&console)).into_future()),
             console,
             token: token_text,
+            read_only_token,
         }
     }
 
@@ -387,6 +393,43 @@ async fn forged_actions_are_rejected() {
         let response = console.send("POST /nodes/9/drain", &headers, body).await;
         assert_eq!(response.status, status, "{header} with {body}");
     }
+}
+
+#[tokio::test]
+async fn read_only_login_sees_pages_and_performs_no_action() {
+    let console = TestConsole::start(cluster(3, "")).await;
+    let token = &console.read_only_token;
+    let login = console
+        .send(&format!("GET /nodes?token={token}"), &[], "")
+        .await;
+    assert_eq!(login.status, 200);
+    assert!(login.body.contains("storage-3") && login.body.contains("Read-only"));
+    assert!(login.head.contains(token) && !login.head.contains(&console.token));
+
+    // Even with the CSRF token, and even for an action that does not exist yet.
+    let cookie = console.cookie().replace(&console.token, token);
+    let csrf = format!("csrf={}", console.console.csrf_token().as_str());
+    for request in [
+        "POST /nodes/1/drain",
+        "POST /nodes/1/undrain",
+        "POST /nodes/1/maintenance?for=1h",
+        "POST /nodes/1/end-maintenance",
+        "POST /snapshots/create?path=/a",
+        "POST /snapshots/restore?path=/a&name=s",
+        "POST /trash/restore?id=1",
+        "DELETE /no-such-action",
+    ] {
+        let response = console.send(request, &[&cookie], &csrf).await;
+        assert_eq!(response.status, 403, "{request}");
+        assert!(response.body.contains("login is read-only"), "{request}");
+    }
+}
+
+#[test]
+fn equal_tokens_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let load = || SecretToken::load_or_create(&dir.path().join("token")).unwrap();
+    assert!(LoginTokens::new(load(), load()).is_err());
 }
 
 #[tokio::test]

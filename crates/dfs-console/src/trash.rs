@@ -3,7 +3,7 @@
 use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, sync::Arc, time::Duration};
 
 use askama::Template;
-use axum::{Router, extract::State, routing::get};
+use axum::{Extension, Router, extract::State, routing::get};
 use dfs_admin_views::{
     connection::Connection,
     error::{CliError, PathContext as _},
@@ -19,6 +19,7 @@ use crate::{
     action::{ActionOutcome, ActionResult, Preview},
     console::Console,
     links::{display_path, file_url, shell_path, typed_parameter},
+    login::LoginRole,
     page::{Page, PageResult},
     pager::Pager,
     url::PageUrl,
@@ -213,7 +214,11 @@ struct TrashRestorePage<'a> {
     destination: String,
 }
 
-async fn preview_restore(State(console): State<Arc<Console>>, url: PageUrl) -> PageResult {
+async fn preview_restore(
+    State(console): State<Arc<Console>>,
+    Extension(role): Extension<LoginRole>,
+    url: PageUrl,
+) -> PageResult {
     let dfs = console.connection()?;
     let restore = TrashRestore::new(dfs, &url).await?;
     let entry = &restore.entry;
@@ -242,7 +247,7 @@ async fn preview_restore(State(console): State<Arc<Console>>, url: PageUrl) -> P
             entry.id
         ));
     }
-    let preview = preview.page(&console, "Restore", &url, &PageUrl::new("/trash"))?;
+    let preview = preview.page(&console, role, "Restore", &url, &PageUrl::new("/trash"))?;
     let content = TrashRestorePage {
         preview_html: &preview.html,
         id: entry.id,

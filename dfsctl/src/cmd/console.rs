@@ -1,72 +1,176 @@
 //! `console`: serves the web console.
 //!
-//! The first line of the output is the login URL. JSON: `{url}`.
+//! The first line of the output is the administrator's login URL. JSON: `{url, read_only_url}`.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::{
+    future::pending,
+    net::{Ipv6Addr, SocketAddr},
+    path::{Path, PathBuf},
+};
 
 use clap::Args;
+use dfs_admin_client::host_certificate::{CertificateError, CertificateSource, HostCertificate};
 use dfs_admin_views::{connection::Connection, error::CliError};
-use dfs_console::SecretToken;
-use serde_json::json;
+use dfs_console::{LoginTokens, SecretToken};
+use serde::Serialize;
 use tokio::net::TcpListener;
 
-use crate::context::{Context, interrupted};
+use crate::context::{Context, host_name, interrupted};
 
 /// `dfsctl console`.
 #[derive(Args, Debug)]
 pub struct ConsoleArgs {
     /// IP address and port to listen on; port 0 selects a free port
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:4080")]
+    #[arg(
+        long,
+        env = "DFS_CONSOLE_LISTEN",
+        hide_env = true,
+        value_name = "ADDR",
+        default_value = "127.0.0.1:4080"
+    )]
     pub listen: SocketAddr,
     /// Keep the login token in FILE, which is created if needed [default: a new token]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
+    /// The same for the token of the read-only login
+    #[arg(long, value_name = "FILE")]
+    pub read_only_token_file: Option<PathBuf>,
+    /// Serve HTTPS with a certificate from the cluster's authority for these host names or IP
+    /// addresses
+    #[arg(long, env = "DFS_CONSOLE_TLS_NAME", hide_env = true, value_name = "NAME,...", value_delimiter = ',', conflicts_with_all = ["tls_cert", "tls_key"])]
+    pub tls_name: Vec<String>,
+    /// Serve HTTPS with this certificate chain in PEM format, which is read again every minute
+    #[arg(
+        long,
+        env = "DFS_CONSOLE_TLS_CERT",
+        hide_env = true,
+        value_name = "FILE",
+        requires = "tls_key"
+    )]
+    pub tls_cert: Option<PathBuf>,
+    /// The private key of --tls-cert, in PEM format
+    #[arg(
+        long,
+        env = "DFS_CONSOLE_TLS_KEY",
+        hide_env = true,
+        value_name = "FILE",
+        requires = "tls_cert"
+    )]
+    pub tls_key: Option<PathBuf>,
+}
+
+#[derive(Serialize)]
+struct LoginUrls {
+    url: String,
+    read_only_url: String,
 }
 
 pub(super) fn run(context: &Context, args: &ConsoleArgs) -> Result<(), CliError> {
     let options = context.client_options()?;
-    let token = match &args.token_file {
-        Some(path) => SecretToken::load_or_create(path)?,
-        None => SecretToken::generate(),
-    };
     context.block_on(async {
-        let listener = TcpListener::bind(args.listen).await.map_err(|error| {
-            CliError::io(format!("cannot listen on {}", args.listen), &error)
-                .hint("choose another address with --listen")
-        })?;
-        let address = listener
-            .local_addr()
-            .map_err(|error| CliError::io("cannot get the listening address", &error))?;
-        let url = format!("http://{address}/?token={}", token.as_str());
         let dfs = Connection::new(options).await?;
-        let serve = async {
-            print_url(context, &url, address)?;
-            let result = dfs_console::serve(&dfs, token, listener).await;
-            result.map_err(|error| CliError::io(format!("cannot serve on {address}"), &error))
-        };
         let result = tokio::select! {
             // The signal handlers are installed before the URL is printed.
             biased;
             _ = interrupted() => Ok(()),
-            result = serve => result,
+            result = serve(context, args, &dfs) => result,
         };
         dfs.close().await;
         result
     })
 }
 
-fn print_url(context: &Context, url: &str, address: SocketAddr) -> Result<(), CliError> {
-    context
-        .out
-        .print(&json!({ "url": url }), &[url.to_owned()])?;
-    if !address.ip().is_loopback() {
+async fn serve(context: &Context, args: &ConsoleArgs, dfs: &Connection) -> Result<(), CliError> {
+    let admin_token = load_token(args.token_file.as_deref())?;
+    let read_only_token = load_token(args.read_only_token_file.as_deref())?;
+    let source = CertificateSource::from_options(
+        args.tls_cert.as_deref(),
+        args.tls_key.as_deref(),
+        &args.tls_name,
+    );
+    let certificate = match source.clone() {
+        Some(source) => Some(
+            HostCertificate::obtain(source, dfs.client())
+                .await
+                .map_err(certificate_error)?,
+        ),
+        None => None,
+    };
+    let tls = certificate.clone().map(HostCertificate::acceptor);
+    let tls = tls.transpose().map_err(certificate_error)?;
+
+    let listener = TcpListener::bind(args.listen).await.map_err(|error| {
+        CliError::io(format!("cannot listen on {}", args.listen), &error)
+            .hint("choose another address with --listen")
+    })?;
+    let address = listener
+        .local_addr()
+        .map_err(|error| CliError::io("cannot get the listening address", &error))?;
+    let origin = origin(source.as_ref(), address);
+    let urls = LoginUrls {
+        url: format!("{origin}/?token={}", admin_token.as_str()),
+        read_only_url: format!("{origin}/?token={}", read_only_token.as_str()),
+    };
+    let logins = LoginTokens::new(admin_token, read_only_token)?;
+    let lines = [
+        urls.url.clone(),
+        format!("read-only: {}", urls.read_only_url),
+    ];
+    context.out.print(&urls, &lines)?;
+    if tls.is_none() && !address.ip().is_loopback() {
         context.out.warn(format!(
             "{address} is not a loopback address, and the console uses plain HTTP: anyone who can \
-             read the traffic can log in; use an SSH tunnel or a TLS proxy"
+             read the traffic can log in; add --tls-name HOST, or --tls-cert and --tls-key"
         ));
     }
-    context
-        .out
-        .note("open this URL in a browser; press Ctrl-C to stop the console");
-    Ok(())
+    context.out.note(format!("serving the console at {origin}"));
+
+    let renew_certificate = async {
+        match &certificate {
+            Some(certificate) => certificate.keep_fresh(dfs.client()).await,
+            None => pending().await,
+        }
+    };
+    tokio::select! {
+        result = dfs_console::serve(dfs, logins, listener, tls) => {
+            result.map_err(|error| CliError::io(format!("cannot serve on {address}"), &error))
+        }
+        never = renew_certificate => match never {},
+    }
+}
+
+fn load_token(file: Option<&Path>) -> Result<SecretToken, CliError> {
+    file.map_or_else(|| Ok(SecretToken::generate()), SecretToken::load_or_create)
+}
+
+fn certificate_error(error: CertificateError) -> CliError {
+    match error {
+        CertificateError::Cluster(error) => {
+            let mut error = CliError::from(error);
+            error.message = format!("cannot get a certificate for --tls-name: {}", error.message);
+            error
+        }
+        CertificateError::File { .. } | CertificateError::Tls(_) => {
+            CliError::usage(error).hint("check the files of --tls-cert and --tls-key")
+        }
+        CertificateError::Key(_) => CliError::local(error),
+    }
+}
+
+/// The scheme, host and port that a browser uses for a console at `address`.
+fn origin(source: Option<&CertificateSource>, address: SocketAddr) -> String {
+    let port = address.port();
+    let certified_name = match source {
+        None => return format!("http://{address}"),
+        Some(CertificateSource::Files { .. }) => None,
+        Some(CertificateSource::Cluster { names }) => {
+            names.iter().find(|name| !name.starts_with('*'))
+        }
+    };
+    match certified_name {
+        Some(name) if name.parse::<Ipv6Addr>().is_ok() => format!("https://[{name}]:{port}"),
+        Some(name) => format!("https://{name}:{port}"),
+        None if address.ip().is_unspecified() => format!("https://{}:{port}", host_name()),
+        None => format!("https://{address}"),
+    }
 }

@@ -8,6 +8,8 @@ import argparse
 import json
 import os
 import re
+import socket
+import ssl
 import subprocess
 import time
 from contextlib import contextmanager
@@ -73,6 +75,19 @@ class Cluster:
     def process(self, command, name):
         self.run("dev", command, name, "--dir", self.directory)
 
+    @contextmanager
+    def console(self, port, *options):
+        """Runs another console with token files, as the service does, and yields its login URLs."""
+        command = ["dfsctl", "console", "--json", "--listen", f"127.0.0.1:{port}", *options]
+        command += ["--token-file", f"{self.directory}/admin.token"]
+        command += ["--read-only-token-file", f"{self.directory}/read-only.token"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+            try:
+                yield json.loads(process.stdout.readline())
+            finally:
+                process.terminate()
+        check_equal(process.returncode, 0, "exit status of the console")
+
     def admin_state(self, name):
         return next(node["admin"] for node in self.query("node", "list") if node["name"] == name)
 
@@ -106,13 +121,13 @@ class Cluster:
 class ConsoleBrowser:
     """A browser tab that records console errors, dialogs and requests to other hosts."""
 
-    def __init__(self, browser, login_url, screenshots):
+    def __init__(self, browser, login_url, screenshots, **options):
         parts = urlsplit(login_url)
         self.login_url = login_url
         self.origin = f"{parts.scheme}://{parts.netloc}"
         self.screenshots = screenshots
         self.problems = []
-        self.context = browser.new_context(base_url=self.origin, viewport=DESKTOP, color_scheme="light")
+        self.context = browser.new_context(base_url=self.origin, viewport=DESKTOP, color_scheme="light", **options)
         self.context.set_default_timeout(TIMEOUT_S * 1000)
         self.context.on("console", self.on_console_message)
         self.context.on("weberror", lambda error: self.problems.append(f"uncaught exception: {error.error}"))
@@ -256,6 +271,83 @@ def test_every_page(console, cluster):
     check_equal(SECRET_CONTENT in console.page.content(), False, "the page has the file's content")
     console.open("/files?path=/missing", status=404)
     console.inspect("not-found")
+
+
+def test_versions(console, cluster):
+    version = cluster.run("--version").decode().split()[1]
+    console.open("/nodes")
+    check_equal(console.texts(".version-cell"), [version] * 5, "versions of the storage nodes")
+    console.open_node("storage-1")
+    check_equal(console.texts("dt:text-is('Version') + dd"), [version], "version of a storage node")
+    console.open("/metadata")
+    check_equal(console.texts("dt:text-is('Version') + dd"), [version] * 3, "versions of the metadata nodes")
+
+
+def open_https(console, url, authority):
+    """Verifies the certificate at `url` against the PEM text `authority`, and logs in with a new browser profile."""
+    parts = urlsplit(url)
+    check_equal(parts.scheme, "https", "scheme of the login URL")
+    with socket.create_connection((parts.hostname, parts.port), TIMEOUT_S) as connection:
+        ssl.create_default_context(cadata=authority).wrap_socket(connection, server_hostname=parts.hostname).close()
+    # Playwright cannot add an authority to Chromium.
+    tab = ConsoleBrowser(console.context.browser, url, console.screenshots, ignore_https_errors=True)
+    tab.open(url)
+    expect(tab.page.locator("h1")).to_have_text("Overview")
+    return tab
+
+
+def test_https_login_survives_a_restart(console, cluster):
+    authority = cluster.run("ca", "status", "--pem").decode()
+    with cluster.console(0, "--tls-name", "127.0.0.1") as urls:
+        port = urlsplit(urls["url"]).port
+        # More peers than the console admits, none of which starts its handshake.
+        silent_peers = [socket.create_connection(("127.0.0.1", port), TIMEOUT_S) for _ in range(200)]
+        tab = open_https(console, urls["url"], authority)
+        for peer in silent_peers:
+            peer.close()
+        cookies = [(cookie["name"], cookie["secure"], cookie["httpOnly"]) for cookie in tab.context.cookies()]
+        check_equal(cookies, [(f"__Host-dfs_console_{port}", True, True)], "cookies")
+        check_equal(tab.problems, [], "problems over HTTPS")
+    banner = tab.page.locator("#banner .alert")
+    expect(banner).to_contain_text("The console is unreachable")
+    with cluster.console(port, "--tls-name", "127.0.0.1") as new_urls:
+        check_equal(new_urls, urls, "login URLs after the restart")
+        expect(banner).to_have_count(0)
+        tab.open("/snapshots/create?path=/archive&name=over-https")
+        tab.confirm("Created snapshot over-https")
+        check_equal(cluster.snapshots("/archive"), ["over-https"], "snapshots")
+        tab.context.close()
+
+
+def test_read_only_login_with_own_certificate(console, cluster):
+    certificate, key = Path(cluster.directory, "console.crt"), Path(cluster.directory, "console.key")
+    request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=console -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run([*request.split(), "-out", certificate, "-keyout", key], check=True, capture_output=True)
+    with cluster.console(0, "--tls-cert", certificate, "--tls-key", key) as urls:
+        admin = open_https(console, urls["url"], certificate.read_text())
+        viewer = open_https(console, urls["read_only_url"], certificate.read_text())
+        expect(admin.page.locator("#role")).to_have_count(0)
+        expect(viewer.page.locator("#role")).to_have_text("Read-only")
+        for url in ["/nodes", "/nodes/1", "/trash", "/snapshots?path=/archive"]:
+            viewer.open(url)
+            # The label of a button that leads to an action ends with an ellipsis.
+            check_equal(viewer.texts(".button:visible:has-text('…')"), [], f"actions on {url}")
+            viewer.inspect("read-only-" + re.sub(r"\W+", "-", url[1:]))
+
+        action = "/snapshots/create?path=/datasets&name=denied"
+        admin.open(action)
+        token = admin.page.locator("input[name=csrf]").get_attribute("value")
+        viewer.open(action)
+        expect(viewer.page.locator("#content")).to_contain_text("This login is read-only")
+        viewer.inspect("read-only-preview")
+        # The console shares the result of a refresh between tabs.
+        for tab in (admin, viewer):
+            text = tab.context.request.get(action, headers={"X-Console-Refresh": "1"}).text()
+            check_equal(token in text, tab is admin, "the preview has the CSRF token")
+        check_equal(viewer.context.request.post(action, form={"csrf": token}).status, 403, "status of an action")
+        check_equal(cluster.snapshots("/datasets"), [], "snapshots after the action of a read-only login")
+        admin.context.close()
+        viewer.context.close()
 
 
 def test_hostile_names(console, cluster):
@@ -476,6 +568,9 @@ STEPS = [
     test_login,
     test_forged_actions_are_rejected,
     test_every_page,
+    test_versions,
+    test_https_login_survives_a_restart,
+    test_read_only_login_with_own_certificate,
     test_hostile_names,
     test_pagination,
     test_trash_restore,

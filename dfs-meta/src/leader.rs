@@ -142,7 +142,7 @@ use self::{
 };
 pub use self::{
     controller::{Controller, run},
-    error::LeaderError,
+    error::{LeaderError, ReplicaPolicySource},
     settings::{CompactionSettings, CompactionThresholds, LeaderSettings, RepairSettings},
 };
 

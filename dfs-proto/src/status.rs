@@ -135,7 +135,8 @@ fn grpc_code(code: ErrorCode) -> Code {
         | ErrorCode::Overloaded
         | ErrorCode::NotEnoughNodes => Code::ResourceExhausted,
         ErrorCode::NotSupported => Code::Unimplemented,
-        ErrorCode::Unavailable => Code::Unavailable,
+        // A client that does not know `ClusterTooSmall` must retry, or a `hard` mount would lose data.
+        ErrorCode::Unavailable | ErrorCode::ClusterTooSmall => Code::Unavailable,
         ErrorCode::Indeterminate => Code::Unknown,
         ErrorCode::TimedOut => Code::DeadlineExceeded,
         ErrorCode::Corrupt => Code::DataLoss,

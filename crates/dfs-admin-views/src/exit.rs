@@ -64,6 +64,7 @@ impl From<ErrorCode> for ExitStatus {
             | ErrorCode::TimedOut
             | ErrorCode::Overloaded
             | ErrorCode::NotEnoughNodes
+            | ErrorCode::ClusterTooSmall
             | ErrorCode::NoSpaceYet => Self::Unreachable,
             ErrorCode::NotDirectory
             | ErrorCode::IsDirectory
@@ -121,6 +122,7 @@ pub fn code_name(code: ErrorCode) -> &'static str {
         ErrorCode::TimedOut => "timed_out",
         ErrorCode::Overloaded => "overloaded",
         ErrorCode::NotEnoughNodes => "not_enough_nodes",
+        ErrorCode::ClusterTooSmall => "cluster_too_small",
         ErrorCode::SessionExpired => "session_expired",
         ErrorCode::AlreadyAcknowledged => "already_acknowledged",
         ErrorCode::NodeStateConflict => "node_state_conflict",
@@ -181,6 +183,7 @@ pub fn hint(code: ErrorCode) -> Option<&'static str> {
         | ErrorCode::NameTooLong
         | ErrorCode::InvalidArgument
         | ErrorCode::NotPermitted
+        | ErrorCode::ClusterTooSmall
         | ErrorCode::PermissionDenied
         | ErrorCode::Unauthenticated
         | ErrorCode::NoAttribute

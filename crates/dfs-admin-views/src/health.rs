@@ -803,11 +803,25 @@ fn repair_next_step(status: &ClusterStatusResponse) -> &'static str {
     }
 }
 
+/// Returns what to do if fewer than `needed` storage nodes accept new chunks. Fewer replicas are advised
+/// only to a cluster that is too small, because an outage is no reason to give up redundancy.
+fn missing_nodes_next_step(status: &ClusterStatusResponse, needed: u32) -> String {
+    let is_staying =
+        |node: &&NodeStatus| !matches!(node.admin(), AdminState::Draining | AdminState::Drained);
+    let add_nodes = "add storage nodes with `dfsctl token create --role storage` and `dfsctl join`";
+    match status.nodes.iter().filter(is_staying).count() {
+        0 => add_nodes.to_owned(),
+        nodes if nodes < needed as usize => {
+            format!("{add_nodes}, or run `dfsctl policy set --cluster --replicas {nodes}`")
+        }
+        _ => "restart or add storage nodes; see `dfsctl node list`".to_owned(),
+    }
+}
+
 fn check_writes(checks: &mut CheckList, status: &ClusterStatusResponse) {
     let settings = status.detector.unwrap_or_default();
     let writable = writable_node_count(status);
     let nodes_are = pluralize_with_verb(writable.into(), "storage node");
-    let add_nodes = "restart or add storage nodes; see `dfsctl node list`";
     if writable < settings.write_quorum {
         checks.add(
             CheckCode::NoWriteQuorum,
@@ -816,7 +830,7 @@ fn check_writes(checks: &mut CheckList, status: &ClusterStatusResponse) {
                 "writes fail: {nodes_are} alive and in service, but the write quorum is {}",
                 settings.write_quorum
             ),
-            add_nodes,
+            missing_nodes_next_step(status, settings.write_quorum),
         );
     } else if writable < settings.replication {
         checks.add(
@@ -826,7 +840,7 @@ fn check_writes(checks: &mut CheckList, status: &ClusterStatusResponse) {
                 "only {nodes_are} alive, so new chunks cannot have {} replicas",
                 settings.replication
             ),
-            add_nodes,
+            missing_nodes_next_step(status, settings.replication),
         );
     }
     // The leader also finds no space on nodes without a writable disk, which has another remedy.

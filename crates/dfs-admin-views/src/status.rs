@@ -6,7 +6,7 @@ mod meta;
 mod node;
 mod space;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use dfs_proto::v1;
 use futures::future::join_all;
@@ -31,6 +31,9 @@ pub use space::ReclaimableSpace;
 
 /// How long to wait for the metadata nodes to report on themselves.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The default number of replicas, beyond which the status advises none.
+const ADVISED_REPLICAS_MAX: usize = 3;
 
 /// The document of `dfsctl status --json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -360,7 +363,25 @@ impl ClusterStatus {
             lines.push(format!("  {:<4}  {}: {message}", check.level, check.code));
             lines.push(format!("        next step: {}", escape(&check.next_step)));
         }
+        lines.extend(self.advise_more_replicas());
         lines
+    }
+
+    /// Points out that a cluster with one replica has the machines for more. That is no failed check,
+    /// because the administrator may want one replica, and the health would then never be `OK`.
+    fn advise_more_replicas(&self) -> Option<String> {
+        let alive = (self.nodes.iter()).filter(|node| node.state == v1::NodeState::Alive);
+        let hosts: BTreeSet<&str> = alive
+            .filter_map(|node| Some(node.address.rsplit_once(':')?.0))
+            .collect();
+        (self.settings.replication == 1 && hosts.len() > 1).then(|| {
+            format!(
+                "  note: {} machines store data, but the cluster keeps only 1 replica, so a failed \
+                 disk loses files; run `dfsctl policy set --cluster --replicas {}`",
+                hosts.len(),
+                hosts.len().min(ADVISED_REPLICAS_MAX)
+            )
+        })
     }
 
     /// The level and the messages of the failed checks, on one line.

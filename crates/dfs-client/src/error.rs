@@ -347,6 +347,7 @@ impl Error {
     pub fn kind(&self) -> io::ErrorKind {
         match self.code() {
             ErrorCode::NoSpaceYet => io::ErrorKind::StorageFull,
+            ErrorCode::ClusterTooSmall => io::ErrorKind::Other,
             // An error that could be retried is returned only once the retries have run out.
             code if code.is_retryable() => io::ErrorKind::TimedOut,
             ErrorCode::Corrupt => io::ErrorKind::InvalidData,

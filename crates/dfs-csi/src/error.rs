@@ -118,6 +118,7 @@ fn cluster_code(code: ErrorCode) -> Code {
         | ErrorCode::TimedOut
         | ErrorCode::Overloaded
         | ErrorCode::NotEnoughNodes
+        | ErrorCode::ClusterTooSmall
         | ErrorCode::NoSpaceYet
         | ErrorCode::SessionExpired => Code::Unavailable,
         // Another controller has changed a record, or the session of a crashed one still holds name

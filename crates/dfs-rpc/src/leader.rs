@@ -10,8 +10,8 @@
 //! | `Overloaded`, `NotEnoughNodes`, `NoSpaceYet` | the same one        | `overload_backoff`    |
 //! | untrusted certificate, at a minority only    | the next known one  | `failover_backoff`    |
 //!
-//! Any other error is final. Requests must be idempotent, because an attempt that fails may still
-//! have been applied.
+//! Any other error is final. That includes `ClusterTooSmall`, which lasts until an administrator acts.
+//! Requests must be idempotent, because an attempt that fails may still have been applied.
 //!
 //! The client spawns no tasks and uses only tokio's clock and `rand::rng`, so it is deterministic
 //! in the simulation.
@@ -164,7 +164,10 @@ impl LeaderError {
         !code.is_retryable()
             || matches!(
                 code,
-                ErrorCode::Overloaded | ErrorCode::NotEnoughNodes | ErrorCode::NoSpaceYet
+                ErrorCode::Overloaded
+                    | ErrorCode::NotEnoughNodes
+                    | ErrorCode::NoSpaceYet
+                    | ErrorCode::ClusterTooSmall
             )
     }
 }
@@ -499,7 +502,7 @@ impl RetryState {
         error: &RpcError,
         is_redirect: bool,
     ) -> Option<Duration> {
-        if !error.code.is_retryable() {
+        if !error.code.is_retryable() || error.code == ErrorCode::ClusterTooSmall {
             return None;
         }
         self.tried.record(address, error);

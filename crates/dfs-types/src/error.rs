@@ -85,6 +85,10 @@ pub enum ErrorCode {
     /// The disks are full, but the space of removed files is being freed.
     #[error("no space left yet")]
     NoSpaceYet = 38,
+    /// The cluster has fewer storage nodes than the write quorum, even if those that are down return.
+    /// The request succeeds only after an administrator has added nodes or lowered the replicas.
+    #[error("too few storage nodes in the cluster")]
+    ClusterTooSmall = 39,
 
     /// The session has expired, and its locks and name reservations are lost.
     #[error("session expired")]
@@ -149,6 +153,7 @@ impl ErrorCode {
             | Self::TimedOut
             | Self::Overloaded
             | Self::NotEnoughNodes
+            | Self::ClusterTooSmall
             | Self::NoSpaceYet => true,
             Self::NotFound
             | Self::AlreadyExists
@@ -213,6 +218,7 @@ impl ErrorCode {
             | Self::TimedOut
             | Self::Overloaded
             | Self::NotEnoughNodes
+            | Self::ClusterTooSmall
             | Self::SessionExpired
             | Self::CapabilityExpired
             | Self::Corrupt

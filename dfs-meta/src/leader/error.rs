@@ -77,6 +77,20 @@ pub enum LeaderError {
         /// Replicas that a write needs.
         write_quorum: usize,
     },
+    /// Fewer storage nodes than the write quorum belong to the cluster and are not being drained.
+    #[error(
+        "a write needs {}, but the cluster has {nodes}; {}",
+        dfs_types::text::pluralize(*.write_quorum as u64, "storage node"),
+        small_cluster_remedy(*.nodes, *.policy)
+    )]
+    ClusterTooSmall {
+        /// Nodes that are neither removed nor being drained.
+        nodes: usize,
+        /// Replicas that a write needs.
+        write_quorum: usize,
+        /// Where the number of replicas is set.
+        policy: ReplicaPolicySource,
+    },
     /// Fewer storage nodes than the write quorum have free space.
     #[error(
         "{usable} of {alive} live storage nodes have room for a chunk of {chunk_bytes} bytes, but \
@@ -259,6 +273,7 @@ impl LeaderError {
             | Self::LocksNotRecovered
             | Self::RemovalUnchecked { .. } => ErrorCode::Overloaded,
             Self::NotEnoughNodes { .. } => ErrorCode::NotEnoughNodes,
+            Self::ClusterTooSmall { .. } => ErrorCode::ClusterTooSmall,
             Self::NoSpace { .. } | Self::StorageExhausted | Self::StorageShareExhausted => {
                 ErrorCode::NoSpace
             }
@@ -284,6 +299,29 @@ impl LeaderError {
 impl From<LeaderError> for RpcError {
     fn from(error: LeaderError) -> Self {
         Self::new(error.code(), error.to_string())
+    }
+}
+
+/// The policy that sets the number of replicas of a file.
+#[derive(Clone, Copy, Debug)]
+pub enum ReplicaPolicySource {
+    /// The default of the cluster.
+    Cluster,
+    /// That of a directory. Errors do not name it, because it may be outside of the client's subtree.
+    Directory,
+}
+
+fn small_cluster_remedy(nodes: usize, policy: ReplicaPolicySource) -> String {
+    let add_nodes = "add storage nodes with `dfsctl join`";
+    match policy {
+        _ if nodes == 0 => add_nodes.to_owned(),
+        ReplicaPolicySource::Cluster => {
+            format!("{add_nodes}, or run `dfsctl policy set --cluster --replicas {nodes}`")
+        }
+        ReplicaPolicySource::Directory => format!(
+            "{add_nodes}, or run `dfsctl policy set DIR --replicas {nodes}` for the directory that \
+             sets the replicas"
+        ),
     }
 }
 

@@ -22,6 +22,7 @@ use self::{
 };
 use super::{
     LeaderError,
+    error::ReplicaPolicySource,
     gc::status::GcStatus,
     liveness::{LivenessMonitor, detector::FailureReporter},
     term::LeaderTerm,
@@ -178,7 +179,8 @@ impl ChunkAllocator {
         });
         let placements = (indexed.index)
             .place(&mut indexed.candidates, rules, count, rng)
-            .map_err(|error| self.account_for_gc(error, &metadata))?;
+            .map_err(|error| self.account_for_gc(error, &metadata))
+            .map_err(|error| self.account_for_size(error, &metadata, subvolume))?;
         for node in placements.iter().flatten() {
             outstanding.add(*node, rules.chunk_bytes, now);
         }
@@ -283,6 +285,38 @@ impl ChunkAllocator {
     pub(super) fn expects_free_space(&self, metadata: &MetaState) -> bool {
         let gc = *self.gc_status.borrow();
         gc.expects_free_space(metadata, self.term.now_ns(), Instant::now())
+    }
+
+    /// Turns `NotEnoughNodes`, for which a client waits, into `ClusterTooSmall` if the return of all nodes
+    /// would not help.
+    fn account_for_size(
+        &self,
+        error: LeaderError,
+        metadata: &MetaState,
+        subvolume: SubvolumeId,
+    ) -> LeaderError {
+        let LeaderError::NotEnoughNodes { write_quorum, .. } = error else {
+            return error;
+        };
+        let all_nodes = metadata.cluster().nodes().iter();
+        let nodes = all_nodes
+            .filter(|node| node.is_member() && !node.is_draining())
+            .count();
+        // If all processes of a new cluster start together, a client may be faster than the registration
+        // of the storage nodes.
+        let is_starting = self.term.started().elapsed() < self.term.settings().suspect;
+        if nodes >= write_quorum || is_starting {
+            return error;
+        }
+        let policy = match metadata.chunks().replication_with(subvolume, 0) {
+            0 => ReplicaPolicySource::Cluster,
+            _ => ReplicaPolicySource::Directory,
+        };
+        LeaderError::ClusterTooSmall {
+            nodes,
+            write_quorum,
+            policy,
+        }
     }
 
     /// Makes `NoSpace` retryable if the cluster is full only because of removed data.

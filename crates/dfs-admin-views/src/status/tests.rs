@@ -355,3 +355,39 @@ fn state_label_shows_admin_state_if_it_differs() {
         assert_eq!(StorageNodeStatus::new(wire).state_label(), label);
     }
 }
+
+#[test]
+fn fewer_replicas_are_advised_only_if_no_restart_can_help() {
+    let next_step = |nodes| {
+        let status = ClusterStatus::new(v1::ClusterStatusResponse {
+            nodes,
+            ..healthy_response()
+        });
+        status.health.checks[0].next_step.clone()
+    };
+    let alive = || node(1, v1::NodeState::Alive);
+    assert!(next_step(vec![alive()]).ends_with("`dfsctl policy set --cluster --replicas 1`"));
+    assert!(next_step(vec![alive(), node(2, v1::NodeState::Dead)]).starts_with("restart"));
+    assert!(next_step(Vec::new()).ends_with("`dfsctl join`"));
+}
+
+#[test]
+fn cluster_that_has_outgrown_one_replica_says_so() {
+    let summary = |replication, hosts: [&str; 4]| {
+        let mut response = healthy_response();
+        response.detector = Some(v1::DetectorSettings {
+            replication,
+            write_quorum: 1,
+            ..Default::default()
+        });
+        for (node, host) in response.nodes.iter_mut().zip(hosts) {
+            node.address = format!("{host}:{}", node.node_id);
+        }
+        ClusterStatus::new(response).summary()
+    };
+    let grown = summary(1, ["a", "b", "c", "d"]);
+    assert!(grown[0].starts_with("health OK"), "{grown:?}");
+    assert!(grown[1].ends_with("--cluster --replicas 3`"), "{grown:?}");
+    assert_eq!(summary(1, ["a"; 4]).len(), 1);
+    assert_eq!(summary(3, ["a", "b", "c", "d"]).len(), 1);
+}

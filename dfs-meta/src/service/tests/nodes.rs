@@ -565,10 +565,11 @@ async fn placements_use_only_live_nodes() {
         count: 8,
         ..Default::default()
     };
-    assert_eq!(
+    // The code depends on whether the leader still expects nodes to register.
+    assert!(matches!(
         code(client.meta.allocate_chunks(request.clone()).await),
-        ErrorCode::NotEnoughNodes
-    );
+        ErrorCode::NotEnoughNodes | ErrorCode::ClusterTooSmall
+    ));
     let mut nodes = FakeStorageNodes::start(&cluster, 4).await;
     let response = client
         .meta

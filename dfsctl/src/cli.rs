@@ -323,7 +323,11 @@ pub enum Command {
     /// Creates the certificate authority, the node's configuration and credentials, and
     /// /etc/dfs/admin.pem. Starts dfs-meta if systemd has its unit, and prints the commands that
     /// add the other machines.
-    #[command(after_help = examples!["dfsctl init", "dfsctl init --advertise meta1.example.net"])]
+    #[command(after_help = examples![
+        "dfsctl init",
+        "dfsctl init --replicas 1",
+        "dfsctl init --advertise meta1.example.net",
+    ])]
     Init(setup::InitArgs),
     /// Join a cluster with a token
     ///

@@ -69,6 +69,9 @@ pub struct InitArgs {
     /// The first metadata node.
     #[command(flatten)]
     pub node: NodeArgs,
+    /// Replicas of each chunk, of which a write needs a majority; 1 for a single machine [default: 3]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
+    pub replicas: Option<u32>,
     /// The operator's own certificate authority.
     #[command(flatten)]
     pub authority: AuthorityArgs,

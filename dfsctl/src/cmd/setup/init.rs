@@ -37,6 +37,10 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
         return Err(cluster_exists(&dir));
     }
     config.complete(&machine, &args.node, &[])?;
+    if let Some(replicas) = args.replicas {
+        config.set("replication", replicas);
+        config.set("write-quorum", replicas / 2 + 1);
+    }
     let name = config.get("name").unwrap_or_default();
     let address = config.get("advertise").unwrap_or_default();
     check_credential_name(name).map_err(CliError::usage)?;

@@ -37,6 +37,7 @@ mod nodes;
 mod policy_preview;
 mod proposal_shares;
 mod read_budget;
+mod redaction;
 mod repair;
 mod replication;
 mod reservations;

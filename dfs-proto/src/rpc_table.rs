@@ -3,11 +3,16 @@
 //! The roles are the first of two checks. The handlers then apply the caller's
 //! [`AccessScope`](dfs_types::credential::AccessScope) and capabilities.
 
-use dfs_types::credential::Role::{self, Admin, Client, Meta, Mirror, S3, Storage};
+use dfs_types::credential::{
+    Credential,
+    Role::{self, Admin, Client, Meta, Mirror, S3, Storage},
+};
 
 use self::{
     Access::{Anonymous, Roles},
-    RpcProperty::{AcceptsExpired, FollowerRead, Framed, Multiplexed, Strict, Unmetered},
+    RpcProperty::{
+        AcceptsExpired, FollowerRead, Framed, Multiplexed, Strict, Unmetered, WholeTree,
+    },
 };
 
 /// Maximum size in bytes of a message between metadata nodes. An append has a few MiB at most,
@@ -43,6 +48,9 @@ pub enum RpcProperty {
     /// The RPC may also be called through the stream `Multiplex`. Its response must be small, because it
     /// delays those behind it.
     Multiplexed,
+    /// The response describes the whole cluster, so a credential that is restricted to a subtree or has
+    /// an identity mapping is refused.
+    WholeTree,
 }
 
 /// A row of the [`RPC_TABLE`].
@@ -78,6 +86,16 @@ impl RpcMethod {
         &self.path["/dfs.v1.".len()..]
     }
 
+    /// Returns whether `credential` may call the RPC.
+    #[must_use]
+    pub fn allows(&self, credential: &Credential) -> bool {
+        let has_role = match self.access {
+            Anonymous => true,
+            Roles(roles) => roles.contains(&credential.role),
+        };
+        has_role && (!self.has(WholeTree) || credential.scope.reads_whole_tree())
+    }
+
     /// Returns whether the RPC has `property`, by itself or through its service.
     #[must_use]
     pub fn has(&self, property: RpcProperty) -> bool {
@@ -90,6 +108,9 @@ const FILE_USERS: Access = Roles(&[Client, Admin]);
 const CHUNK_USERS: Access = Roles(&[Client, Admin, Mirror]);
 const CHUNK_READERS: Access = Roles(&[Client, Admin, Mirror, Storage]);
 const ADMINS: Access = Roles(&[Admin]);
+const HEALTH_READERS: Access = Roles(&[Admin, Meta, Storage, Client]);
+/// A metadata node already has everything that a backup contains.
+const BACKUP_TAKERS: Access = Roles(&[Admin, Meta]);
 const META_NODES: Access = Roles(&[Meta]);
 const STORAGE_NODES: Access = Roles(&[Storage]);
 
@@ -184,13 +205,13 @@ pub static RPC_TABLE: &[RpcMethod] = rpc_table! {
     }
 
     AdminService(4 << 20, [Strict]) {
-        ClusterStatus: ADMINS, "get the cluster status";
-        MetaStatus: ADMINS, "get the status of the metadata node";
+        ClusterStatus: HEALTH_READERS, "get the cluster status", WholeTree;
+        MetaStatus: HEALTH_READERS, "get the status of the metadata node", WholeTree;
         TriggerSnapshot: ADMINS, "write a metadata snapshot";
         ListTrash: FILE_USERS, "list the trash";
         EmptyTrash: ADMINS, "empty the trash";
         TrashRetention: ADMINS, "access the trash retention period";
-        RepairStatus: ADMINS, "get the repair status";
+        RepairStatus: HEALTH_READERS, "get the repair status", WholeTree;
         RepairQueue: ADMINS, "list the repair queue";
         RepairNow: ADMINS, "start an immediate repair";
         SetRepairLimits: ADMINS, "set the repair limits";
@@ -203,8 +224,8 @@ pub static RPC_TABLE: &[RpcMethod] = rpc_table! {
         AddMetaNode: Roles(&[Admin, Meta]), "add the metadata node";
         RemoveMetaNode: ADMINS, "remove the metadata node";
         TransferLeader: ADMINS, "transfer leadership";
-        Backup: ADMINS, "back up the metadata";
-        FinishBackup: ADMINS, "record the finished backup";
+        Backup: BACKUP_TAKERS, "back up the metadata";
+        FinishBackup: BACKUP_TAKERS, "record the finished backup";
         ReleaseBackups: ADMINS, "release the backups";
         ScrubStatus: ADMINS, "get the scrub status";
         ControlScrub: ADMINS, "send the scrub command";

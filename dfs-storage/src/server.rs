@@ -191,6 +191,8 @@ impl StorageServer {
         };
         let uuid = dirs.uuid;
         let membership = dirs.membership;
+        // `--meta` may name only nodes that have been replaced since, and new disks have no addresses.
+        meta.update_voters(&credentials.meta_addresses());
         meta.update_voters(&saved_addresses);
         let scan = {
             let config = config.clone();

@@ -1,16 +1,17 @@
 //! What every command needs: options, a runtime, and a connection that is closed even if the user
 //! interrupts.
 
-use std::{ffi::CStr, mem::MaybeUninit, pin::Pin, time::Duration};
+use std::{ffi::CStr, mem::MaybeUninit, path::Path, pin::Pin, time::Duration};
 
 use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     exit::{self, ExitStatus},
 };
-use dfs_client::Options;
+use dfs_client::{Credentials, CredentialsError, Options};
+use dfs_client_args::server_credentials;
 use dfs_process::logging::{self, LogOutput};
-use dfs_proto::UnaryRequest;
+use dfs_proto::{UnaryRequest, rpc_table::RpcMethod, v1};
 use dfs_types::{ClusterId, ErrorCode, credential::Role};
 use tokio::runtime::Runtime;
 
@@ -25,7 +26,14 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for renewing the credentials at the end of a command. The next command tries again.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The configuration files of which a metadata or storage machine has at least one.
+const SERVER_CONFIG_FILES: [&str; 2] = ["/etc/dfs/meta.toml", "/etc/dfs/storage.toml"];
+/// The way to an admin credential that needs no other one.
+const BECOME_ADMIN: &str = "to become an administrator, run `dfsctl credential issue --role admin \
+                            --out /etc/dfs/admin.pem` as root on a metadata node";
+
 /// Options and runtime of one command.
+#[derive(Clone)]
 pub(crate) struct Context {
     /// Global options.
     pub(crate) global: GlobalArgs,
@@ -33,6 +41,8 @@ pub(crate) struct Context {
     pub(crate) out: Output,
     /// The mounts that contain path arguments.
     mounts: Vec<MountedCluster>,
+    /// The mount from which the metadata addresses were taken.
+    address_source: Option<MountedCluster>,
     runtime: &'static Runtime,
 }
 
@@ -47,13 +57,15 @@ impl Context {
         mut global: GlobalArgs,
         mounts: Vec<MountedCluster>,
     ) -> Result<Self, CliError> {
+        let mut address_source = None;
         if global.client.meta.is_empty()
             && let Some(cluster) = mounts
                 .first()
                 .cloned()
                 .or_else(|| PathTranslator::new().working_dir_cluster())
         {
-            global.client.meta = cluster.addresses;
+            global.client.meta.clone_from(&cluster.addresses);
+            address_source = Some(cluster);
         }
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(usize::from(
@@ -71,6 +83,7 @@ impl Context {
             global,
             out,
             mounts,
+            address_source,
             runtime,
         })
     }
@@ -113,6 +126,62 @@ impl Context {
         self.runtime.block_on(session)
     }
 
+    /// Like [`Context::with_client`], for `work` that only reads the health of the cluster, which the
+    /// credentials of a local server may do too.
+    ///
+    /// # Errors
+    /// As [`Context::with_client`].
+    pub(crate) fn with_health_client<T>(
+        &self,
+        work: impl AsyncFn(&Connection) -> Result<T, CliError>,
+    ) -> Result<T, CliError> {
+        self.with_credentials_for(v1::ClusterStatusRequest::PATH, |context| {
+            context.with_client(&work)
+        })
+    }
+
+    /// Runs `command`, which needs the RPC `path`. Unless the user has named a credentials file, those of
+    /// this machine's servers stand in for a default file that is missing, insufficient or rejected.
+    /// `command` is repeated after a denial, so it must have no effect before its first request.
+    ///
+    /// # Errors
+    /// That of `command`. If all credentials are denied, the first denial.
+    pub(crate) fn with_credentials_for<T>(
+        &self,
+        path: &str,
+        command: impl Fn(&Self) -> Result<T, CliError>,
+    ) -> Result<T, CliError> {
+        if self.global.client.credentials.is_some() {
+            return command(self);
+        }
+        let is_allowed = |credentials: &Credentials| {
+            RpcMethod::find(path).is_some_and(|method| method.allows(&credentials.credential()))
+        };
+        let default_file = self.global.client.credentials_path();
+        let mut denial = None;
+        if Credentials::load(&default_file).is_ok_and(|default| is_allowed(&default)) {
+            match command(self) {
+                Err(error) if error.exit == ExitStatus::Denied => denial = Some(error),
+                result => return result,
+            }
+        }
+        let servers = server_credentials();
+        let allowed = servers.iter().filter(|server| is_allowed(server));
+        for file in allowed.filter_map(Credentials::path) {
+            if let Some(error) = &denial {
+                self.out.warn(format!("{error}; trying {}", file.display()));
+            }
+            let mut context = self.clone();
+            context.global.client.credentials = Some(file.to_owned());
+            match command(&context) {
+                Err(error) if error.exit == ExitStatus::Denied => denial = denial.or(Some(error)),
+                result => return result,
+            }
+        }
+        // Without any suitable file, the attempt with the default one yields the explanation.
+        denial.map_or_else(|| command(self), Err)
+    }
+
     /// Connects to the cluster for a single request.
     ///
     /// # Errors
@@ -126,13 +195,21 @@ impl Context {
     pub(crate) fn client_options(&self) -> Result<Options, CliError> {
         let args = &self.global.client;
         let description = format!("dfsctl on {}, pid {}", host_name(), std::process::id());
-        let options = args.options(description).map_err(|error| {
-            let error = CliError::usage(error);
-            match args.credentials {
-                Some(_) => error,
-                None => error.hint("after `dfsctl dev up`, run `. .dfs/env`"),
+        let mut options = args.options(description).map_err(|error| match error {
+            _ if args.credentials.is_some() => CliError::usage(error),
+            CredentialsError::Read { path, source } if runs_server() => {
+                let message = format!("cannot read credentials file {}: {source}", path.display());
+                CliError::usage(message).hint(format!(
+                    "on a server, root needs no file for `dfsctl status` and `dfsctl repair status`; \
+                     {BECOME_ADMIN}"
+                ))
             }
+            _ => CliError::usage(error).hint("after `dfsctl dev up`, run `. .dfs/env`"),
         })?;
+        if let Some(mount) = &self.address_source {
+            let expected = options.credentials.meta_addresses();
+            options.meta = self.block_on(mount.current_addresses(&expected));
+        }
         if options.meta.is_empty() {
             return Err(CliError::usage(
                 "no metadata address was given, and the credentials have none",
@@ -145,6 +222,10 @@ impl Context {
     /// Lets the credentials file renew by use: most commands end before the client's background
     /// refresh does.
     async fn renew_credentials(&self, dfs: &Connection) {
+        // A server renews its own credentials.
+        if dfs.options().credentials.credential().role.is_node() {
+            return;
+        }
         // The command has succeeded, even if there is no leader now.
         drop(dfs.client().refresh_credentials(REFRESH_TIMEOUT).await);
         if let Err(error) = dfs.options().credentials.write_back() {
@@ -157,13 +238,14 @@ impl Context {
     async fn check_mounts(&self, dfs: &Connection) -> Result<(), CliError> {
         let addresses_given = &dfs.options().meta;
         for mount in &self.mounts {
-            if mount.addresses == *addresses_given {
+            let addresses = mount.current_addresses(addresses_given).await;
+            if addresses == *addresses_given {
                 continue;
             }
             let expected = cluster_id(dfs).await?;
             // The addresses may be another spelling or another subset of the same nodes.
             let mounted = Connection::new(Options {
-                meta: mount.addresses.clone(),
+                meta: addresses,
                 ..dfs.options().clone()
             })
             .await?;
@@ -189,7 +271,7 @@ impl Context {
     }
 }
 
-/// Opens a session, because only administrators may request the cluster status.
+/// Opens a session, because a tenant may not request the cluster status.
 async fn cluster_id(dfs: &Connection) -> Result<ClusterId, dfs_client::Error> {
     dfs.client().open_session().await?;
     Ok(dfs.client().cluster_id())
@@ -213,7 +295,19 @@ fn explain_denial(error: CliError, options: &Options) -> CliError {
         hint += ", and `dfsctl credential issue --role admin --out FILE` on a metadata node \
                  creates one";
     }
+    // A tenant on a machine of its own has no access to a metadata node.
+    let lacks_role = credential.role != Role::Admin
+        && error.code == exit::code_name(ErrorCode::PermissionDenied)
+        && (credential.scope.is_unrestricted() || runs_server());
+    if lacks_role {
+        hint = format!("{hint}; {BECOME_ADMIN}");
+    }
     error.hint(hint)
+}
+
+/// Returns whether this machine is set up as a metadata or storage node.
+fn runs_server() -> bool {
+    (SERVER_CONFIG_FILES.iter()).any(|file| Path::new(file).exists())
 }
 
 /// Waits for SIGINT, SIGTERM or SIGHUP.

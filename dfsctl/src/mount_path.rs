@@ -10,6 +10,7 @@ use std::{
 };
 
 use dfs_admin_views::{error::CliError, format::escape};
+use dfs_mount_control::socket::ControlSocket;
 use dfs_process::mount_table::{self, Mount};
 use dfs_rpc::transport::with_default_port;
 use dfs_types::ports;
@@ -33,6 +34,26 @@ pub(crate) struct MountedCluster {
     pub(crate) mount_point: PathBuf,
     /// The metadata node addresses in the mount source.
     pub(crate) addresses: Vec<String>,
+    /// The minor device number, after which the control socket is named.
+    device: u32,
+}
+
+impl MountedCluster {
+    /// Returns the metadata nodes of the cluster. The mount table has those of the time of mounting, which
+    /// may all be gone. Unless they are the `expected` ones, this therefore asks the mount's process.
+    pub(crate) async fn current_addresses(&self, expected: &[String]) -> Vec<String> {
+        if self.addresses == expected {
+            return self.addresses.clone();
+        }
+        let run_dir = std::env::var_os("DFS_RUN_DIR").map(PathBuf::from);
+        let socket = ControlSocket::new(run_dir.as_deref(), self.device);
+        match socket.status().await {
+            Ok(status) if !status.meta_addresses.is_empty() => return status.meta_addresses,
+            Ok(_) => {}
+            Err(error) => tracing::debug!(%error, "cannot ask the mount for its metadata nodes"),
+        }
+        self.addresses.clone()
+    }
 }
 
 /// Translates local paths below dfs mounts to cluster paths.
@@ -191,6 +212,7 @@ fn parse_source(mount: &Mount) -> (MountedCluster, &str) {
             .split(',')
             .map(|address| with_default_port(address.trim(), ports::META))
             .collect(),
+        device: mount.device.1,
     };
     (cluster, subtree)
 }

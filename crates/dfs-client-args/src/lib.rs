@@ -1,6 +1,6 @@
 //! Client options as command-line flags, environment variables and configuration file keys.
 
-use std::{env, path::PathBuf};
+use std::{env, fs, path::PathBuf};
 
 use clap::Args;
 use dfs_client::{Credentials, CredentialsError, Options};
@@ -10,6 +10,8 @@ use dfs_types::units::{ByteSize, HumanDuration};
 /// The machine's credentials files, which `dfsctl init` and `dfsctl join` write.
 const ADMIN_CREDENTIALS: &str = "/etc/dfs/admin.pem";
 const CLIENT_CREDENTIALS: &str = "/etc/dfs/client.pem";
+/// The directory of the credentials files of the machine's servers.
+const SERVER_CREDENTIALS_DIR: &str = "/var/lib/dfs";
 
 /// The smallest memory budget. Pipelining needs room for four chunks of the default size.
 const MEMORY_BYTES_MIN: u64 = 16 << 20;
@@ -95,7 +97,14 @@ impl ClientArgs {
     pub fn options(&self, description: impl Into<String>) -> Result<Options, CredentialsError> {
         let credentials = Credentials::load(&self.credentials_path())?;
         let meta = if self.meta.is_empty() {
-            credentials.meta_addresses()
+            let mut local = server_credentials();
+            let others = [ADMIN_CREDENTIALS, CLIENT_CREDENTIALS];
+            local.extend(
+                others
+                    .iter()
+                    .flat_map(|path| Credentials::load(path.as_ref())),
+            );
+            known_addresses(&credentials, &local)
         } else {
             self.meta.clone()
         };
@@ -120,6 +129,39 @@ impl ClientArgs {
             ..defaults
         })
     }
+}
+
+/// Returns the credentials of this machine's servers that the caller can read, ordered by file name. Blocks.
+#[must_use]
+pub fn server_credentials() -> Vec<Credentials> {
+    // Most machines have no server, and only root can read the files of one.
+    let entries = fs::read_dir(SERVER_CREDENTIALS_DIR).into_iter().flatten();
+    let mut paths: Vec<PathBuf> = (entries.flatten().map(|entry| entry.path()))
+        .filter(|path| path.extension().is_some_and(|suffix| suffix == "pem") && path.is_file())
+        .collect();
+    paths.sort();
+    (paths.iter().flat_map(|path| Credentials::load(path))).collect()
+}
+
+/// Returns the metadata nodes in `credentials`, followed by those in the `local` files of the same cluster.
+///
+/// A file learns of new members only while it is used. One that was idle while the cluster grew names only
+/// the first node, which may be gone, whereas the file of a running server or mount is current.
+fn known_addresses(credentials: &Credentials, local: &[Credentials]) -> Vec<String> {
+    let authorities = |credentials: &Credentials| {
+        let authorities = credentials.trust_bundle().authorities.into_iter();
+        authorities.map(|authority| authority.certificate)
+    };
+    let own: Vec<_> = authorities(credentials).collect();
+    let of_same_cluster =
+        (local.iter()).filter(|other| authorities(other).any(|authority| own.contains(&authority)));
+    let mut addresses = credentials.meta_addresses();
+    for address in of_same_cluster.flat_map(Credentials::meta_addresses) {
+        if !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    addresses
 }
 
 /// Returns the default memory budget of a process that may use `usable_bytes`. The share is small,
@@ -218,6 +260,20 @@ mod tests {
             ..Options::new(vec!["a:1".into(), "b:2".into()], parsed.credentials.clone())
         };
         assert_eq!(format!("{parsed:?}"), format!("{expected:?}"));
+    }
+
+    #[test]
+    fn addresses_of_other_files_count_only_within_the_cluster() {
+        let issuer = || CertificateIssuer::generate(Duration::from_secs(60)).expect("generated");
+        let issue = |issuer: &CertificateIssuer, addresses: &[&str]| {
+            let addresses = addresses.iter().map(ToString::to_string).collect();
+            let issued = issuer.issue("test", Role::Client, AccessScope::default(), addresses);
+            issued.expect("issued")
+        };
+        let ours = issuer();
+        let local = [issue(&issuer(), &["x:1"]), issue(&ours, &["b:1", "a:1"])];
+        let known = known_addresses(&issue(&ours, &["a:1"]), &local);
+        assert_eq!(known, ["a:1", "b:1"]);
     }
 
     #[test]

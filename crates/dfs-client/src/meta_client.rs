@@ -174,7 +174,9 @@ impl MetaClient {
             },
             overload_backoff: options.retry,
             attempts_max: options.retry_attempts_max,
-            probe_interval: Some(PROBE_INTERVAL),
+            // A probe is a session renewal, which a node may not send.
+            probe_interval: (!options.credentials.credential().role.is_node())
+                .then_some(PROBE_INTERVAL),
             shutdown: tasks.stop_token().clone(),
         };
         let dialer = Dialer::to_meta(&options.credentials);

@@ -7,6 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use dfs_os::clock::boot_now_ns;
 use dfs_proto::{convert, v1};
+use dfs_rpc::refresh::{LeaderAnnouncement, keep_fresh_on_demand};
 use dfs_types::{ErrorCode, SessionId};
 use rand::Rng as _;
 use tokio::{sync::watch, time::Instant};
@@ -26,18 +27,23 @@ const SCARCE_SPACE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the tasks that keep the session and the credentials of `meta` current.
 pub(crate) fn start(meta: &Arc<MetaClient>) {
-    let (bundle_version, bundle_versions) = watch::channel(0);
+    // The credentials of a server are only borrowed. If this process renewed them, the leader would record
+    // a certificate that the server does not have, and might retire the authority of the one that it has.
+    if meta.options().credentials.credential().role.is_node() {
+        return;
+    }
+    let (announcement, announcements) = watch::channel(LeaderAnnouncement::default());
     let client = meta.clone();
     meta.tasks().spawn_until_stopped(Box::pin(async move {
         let credentials = &client.options().credentials;
-        dfs_rpc::refresh::keep_fresh_on_demand(credentials, client.leader(), bundle_versions).await;
+        keep_fresh_on_demand(credentials, client.leader(), announcements).await;
     }));
     let client = meta.clone();
     meta.tasks().spawn_until_stopped(Box::pin(async move {
         let renewer = SessionRenewer {
             lease: client.sessions().first_lease().await,
             meta: client,
-            bundle_version,
+            announcement,
             session: None,
             needs_full_report: true,
             term: 0,
@@ -49,7 +55,7 @@ pub(crate) fn start(meta: &Arc<MetaClient>) {
 struct SessionRenewer {
     meta: Arc<MetaClient>,
     /// Version of the leader's trust bundle, sent after each successful renewal.
-    bundle_version: watch::Sender<u64>,
+    announcement: watch::Sender<LeaderAnnouncement>,
     lease: Duration,
     /// The session to which `needs_full_report` and `term` apply.
     session: Option<SessionId>,
@@ -195,7 +201,10 @@ impl SessionRenewer {
         }
         meta.leader().update_voters(&response.meta_addresses);
         meta.clock().observe(sent_ns, response.now_ns);
-        self.bundle_version.send_replace(response.bundle_version);
+        self.announcement.send_replace(LeaderAnnouncement {
+            bundle_version: response.bundle_version,
+            meta_addresses: response.meta_addresses.clone(),
+        });
         let is_same_leader = response.leader_term == self.term;
         self.needs_full_report = response.need_full || (!delta.full && !is_same_leader);
         if delta.full || (is_same_leader && !response.need_full) {

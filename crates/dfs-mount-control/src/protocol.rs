@@ -140,6 +140,9 @@ pub struct MountStatus {
     /// With `-o stale`, the address of the metadata node that serves the mount's reads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metadata_node: Option<String>,
+    /// The metadata nodes that the mount knows now. Absent up to release 0.3.0.
+    #[serde(default)]
+    pub meta_addresses: Vec<String>,
     /// Whether the metadata leader responded to a probe made for this status.
     pub is_reachable: bool,
     /// The error from that probe, if it failed.

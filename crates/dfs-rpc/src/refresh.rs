@@ -27,6 +27,23 @@ const VERSION_AGE_MAX: Duration = Duration::from_secs(11);
 /// A client with a short-lived certificate polls this many times in its remaining lifetime.
 const POLLS_BEFORE_EXPIRY: u32 = 4;
 
+/// What the leader tells a client with each session renewal, so that the client knows when to poll.
+#[derive(Debug, Default)]
+pub struct LeaderAnnouncement {
+    /// The version of the trust bundle.
+    pub bundle_version: u64,
+    /// The addresses of the voters; empty if the leader does not vouch for them yet.
+    pub meta_addresses: Vec<String>,
+}
+
+impl LeaderAnnouncement {
+    fn outdates(&self, credentials: &Credentials) -> bool {
+        self.bundle_version != credentials.refresh_request().bundle_version
+            || !(self.meta_addresses.is_empty()
+                || self.meta_addresses == credentials.meta_addresses())
+    }
+}
+
 /// Polls the leader once, and applies and saves any change.
 ///
 /// # Errors
@@ -41,8 +58,11 @@ pub async fn refresh(
     let response = leader.send(Instant::now() + timeout, &request).await;
     let response = response.map_err(RpcError::from);
     credentials.record_poll(&response);
+    let response = response?;
+    // A process without a session, such as a gateway, learns of new members in no other way.
+    leader.update_voters(&response.meta_addresses);
     let has_changed = credentials
-        .apply(response?)
+        .apply(response)
         .map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))?;
     if has_changed {
         write_back(credentials).await;
@@ -57,20 +77,20 @@ pub async fn keep_fresh(credentials: &Credentials, leader: &LeaderClient) -> Inf
     run(credentials, leader, None).await
 }
 
-/// Like [`keep_fresh`], for clients, of which there can be thousands. `bundle_versions` receives the
-/// leader's bundle version from other responses, which makes most polls unnecessary.
+/// Like [`keep_fresh`], for clients, of which there can be thousands. `announcements` come from
+/// other responses, and make most polls unnecessary.
 pub async fn keep_fresh_on_demand(
     credentials: &Credentials,
     leader: &LeaderClient,
-    bundle_versions: watch::Receiver<u64>,
+    announcements: watch::Receiver<LeaderAnnouncement>,
 ) -> Infallible {
-    run(credentials, leader, Some(bundle_versions)).await
+    run(credentials, leader, Some(announcements)).await
 }
 
 async fn run(
     credentials: &Credentials,
     leader: &LeaderClient,
-    mut bundle_versions: Option<watch::Receiver<u64>>,
+    mut announcements: Option<watch::Receiver<LeaderAnnouncement>>,
 ) -> Infallible {
     let mut last_error = None;
     let is_server = matches!(
@@ -85,10 +105,10 @@ async fn run(
         match refresh(credentials, leader, REFRESH_TIMEOUT).await {
             Ok(()) => {
                 last_error = None;
-                if let Some(versions) = &mut bundle_versions {
+                if let Some(announcements) = &mut announcements {
                     // A rotation waits until the next poll has confirmed the new authority.
                     if credentials.refresh_request().signed_by == signed_by {
-                        wait_until_due(credentials, versions).await;
+                        wait_until_due(credentials, announcements).await;
                     }
                     continue;
                 }
@@ -108,8 +128,11 @@ async fn run(
     }
 }
 
-/// Waits until the bundle is outdated or may be, or until the certificate may be due for renewal.
-async fn wait_until_due(credentials: &Credentials, bundle_versions: &mut watch::Receiver<u64>) {
+/// Waits until the bundle or the addresses may be outdated, or the certificate may be due for renewal.
+async fn wait_until_due(
+    credentials: &Credentials,
+    announcements: &mut watch::Receiver<LeaderAnnouncement>,
+) {
     let remaining_ns = credentials
         .expires_ns()
         .saturating_sub(credentials.cluster_time_ns());
@@ -121,9 +144,9 @@ async fn wait_until_due(credentials: &Credentials, bundle_versions: &mut watch::
         tokio::select! {
             biased;
             () = sleep_until(deadline) => return,
-            Ok(()) = bundle_versions.changed() => {}
+            Ok(()) = announcements.changed() => {}
         }
-        if *bundle_versions.borrow() != credentials.refresh_request().bundle_version {
+        if announcements.borrow().outdates(credentials) {
             return;
         }
     }

@@ -162,6 +162,8 @@ impl SessionTable {
             .add_dependent(&credentials);
         let options = Options {
             credentials,
+            // The nodes with which the gateway has started may all be gone.
+            meta: AdminClient::new(&self.gateway).meta_addresses(),
             memory_bytes: CLIENT_MEMORY_BYTES,
             ..self.gateway.options().clone()
         };

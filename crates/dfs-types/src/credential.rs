@@ -54,6 +54,12 @@ impl Role {
     pub fn is_tenant(self) -> bool {
         matches!(self, Self::Client | Self::Mirror)
     }
+
+    /// Whether the role is that of a metadata or storage node.
+    #[must_use]
+    pub fn is_node(self) -> bool {
+        matches!(self, Self::Meta | Self::Storage)
+    }
 }
 
 /// How the leader treats the uids and gids that a client claims.
@@ -216,7 +222,13 @@ impl AccessScope {
     /// Returns whether the scope allows everything.
     #[must_use]
     pub fn is_unrestricted(&self) -> bool {
-        self.path.is_root() && !self.read_only && self.identity == IdentityMapping::Trusted
+        self.reads_whole_tree() && !self.read_only
+    }
+
+    /// Returns whether the scope allows reading every file.
+    #[must_use]
+    pub fn reads_whole_tree(&self) -> bool {
+        self.path.is_root() && self.identity == IdentityMapping::Trusted
     }
 }
 

@@ -70,8 +70,17 @@ impl MountTarget {
         }
         let mounts = mount_control::list_mounts().context("cannot read the mount table")?;
         let last = mounts.iter().rfind(|mount| mount.path == mountpoint);
-        Ok(last.is_some_and(|mount| mount.source == self.source))
+        Ok(last.is_some_and(|mount| name_same_directory(&mount.source, &self.source)))
     }
+}
+
+/// Returns whether two sources name the same directory of the same cluster. The lists of addresses differ
+/// if metadata nodes have joined or left in between.
+fn name_same_directory(one: &str, other: &str) -> bool {
+    let (one_nodes, one_path) = one.split_once(":/").unwrap_or((one, ""));
+    let (other_nodes, other_path) = other.split_once(":/").unwrap_or((other, ""));
+    let is_shared = |node| other_nodes.split(',').any(|other| other == node);
+    one_path == other_path && one_nodes.split(',').any(is_shared)
 }
 
 /// Selects and checks the credentials file, and stores its absolute path in `args`, so that every
@@ -151,5 +160,12 @@ mod tests {
     fn directory_outside_of_the_scope_is_rejected() {
         let error = target("dfs:/xy /m", "/x").expect_err("a sibling");
         assert!(error.to_string().contains("restricted to /x;"), "{error}");
+    }
+
+    #[test]
+    fn mount_is_recognized_after_the_cluster_has_grown() {
+        assert!(name_same_directory("a:1:/x", "a:1,b:1,c:1:/x"));
+        assert!(!name_same_directory("a:1:/x", "a:1,b:1,c:1:/"));
+        assert!(!name_same_directory("a:1:/x", "b:1,c:1:/x"));
     }
 }

@@ -14,13 +14,14 @@ use dfs_raft::MemberStatus;
 use dfs_rpc::security::Caller;
 use dfs_types::{
     ErrorCode, InodeId, NodeId,
+    credential::Role,
     disk_report::{DiskReport, FileSystemUsage},
     node::NodeLiveness,
 };
 use tokio::time::Instant;
 
 use super::{
-    MetaService, audit_trail, backup,
+    MetaService, audit_trail, backup, redaction,
     repair::{chunks_to_wire, repair_progress},
     security,
     session::millis,
@@ -50,9 +51,18 @@ const FOOTER_BYTES: u64 = 512;
 
 pub(super) async fn handle_cluster_status(
     service: &MetaService,
-    _caller: &Caller,
+    caller: &Caller,
     _: v1::ClusterStatusRequest,
 ) -> Result<v1::ClusterStatusResponse, RpcError> {
+    let _turn = service.turns.acquire(caller.credential().id).await?;
+    let mut status = cluster_status(service).await?;
+    if caller.credential().role == Role::Storage {
+        redaction::hide_paths(&mut status);
+    }
+    Ok(status)
+}
+
+async fn cluster_status(service: &MetaService) -> Result<v1::ClusterStatusResponse, RpcError> {
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     let settings = state.cluster().settings();
     let counters = state.counters();

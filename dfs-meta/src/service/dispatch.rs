@@ -142,7 +142,7 @@ async fn run(
     call: Call,
 ) -> Result<Response<Reply>, Status> {
     let method = call.method();
-    let caller = authenticate(service, extensions, method.name)?;
+    let caller = authenticate(service, extensions, method)?;
     let request_bytes = call.request_bytes();
     let reply = dispatch(service, &caller, call)?;
     let memory = extensions.get::<RequestMemory>();
@@ -177,15 +177,16 @@ dfs_proto::for_each_meta_rpc!(define_dispatch);
 fn authenticate(
     service: &MetaService,
     extensions: &Extensions,
-    method: &str,
+    method: &RpcMethod,
 ) -> Result<Caller, RpcError> {
     let caller = Caller::of(extensions)?;
     service
         .raft
         .read_local(|state| check_not_revoked(state.cluster().security(), caller.credential()))
-        .inspect_err(|error| audit::denial(&caller, method, error))?;
+        .inspect_err(|error| audit::denial(&caller, method.name, error))?;
     let credential = caller.credential();
-    if credential.role == Role::Storage {
+    // A status request comes from dfsctl, and does not prove that the storage node is running.
+    if credential.role == Role::Storage && !method.has(RpcProperty::WholeTree) {
         service.raft.storage_contacts().record(&credential.name);
     }
     Ok(caller)

@@ -33,7 +33,10 @@ pub(super) struct ReadTurns(Mutex<BTreeMap<CredentialId, Arc<Semaphore>>>);
 
 impl ReadTurns {
     /// Waits for a turn. A request must not wait for a second one while it has the first.
-    async fn acquire(&self, credential: CredentialId) -> Result<OwnedSemaphorePermit, RpcError> {
+    pub(super) async fn acquire(
+        &self,
+        credential: CredentialId,
+    ) -> Result<OwnedSemaphorePermit, RpcError> {
         let turns = {
             let mut all = self.0.lock();
             let turns = all.entry(credential);

@@ -28,9 +28,10 @@ const QUEUE_MAX: usize = 4096;
 
 pub(super) async fn handle_repair_status(
     service: &MetaService,
-    _caller: &Caller,
+    caller: &Caller,
     request: v1::RepairStatusRequest,
 ) -> Result<v1::RepairStatusResponse, RpcError> {
+    let _turn = service.turns.acquire(caller.credential().id).await?;
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     let leader = service.controller.try_leader()?;
     let report = leader.redundancy().report(&state).await?;

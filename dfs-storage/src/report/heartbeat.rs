@@ -148,6 +148,8 @@ pub(crate) struct HeartbeatTask {
     has_registered: bool,
     /// The message of the last `Unauthenticated` error that was logged.
     authentication_error: String,
+    /// The addresses of the metadata nodes that this process has last written to its disks.
+    saved_addresses: Vec<String>,
     /// Serializes writes of the metadata addresses, so that the latest ones are written last.
     save_addresses_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -195,6 +197,7 @@ impl HeartbeatTask {
             has_conflict: false,
             has_registered: false,
             authentication_error: String::new(),
+            saved_addresses: Vec::new(),
             save_addresses_lock: Arc::default(),
         }
     }
@@ -501,10 +504,12 @@ impl HeartbeatTask {
     }
 
     /// Updates the addresses of the metadata nodes and persists them for the next start.
-    fn update_meta_addresses(&self, addresses: &[String]) {
-        if !self.meta.update_voters(addresses) {
+    fn update_meta_addresses(&mut self, addresses: &[String]) {
+        self.meta.update_voters(addresses);
+        if addresses.is_empty() || addresses == self.saved_addresses {
             return;
         }
+        self.saved_addresses = addresses.to_vec();
         let node = self.node.clone();
         let lock = self.save_addresses_lock.clone();
         let addresses = addresses.to_vec();

@@ -34,7 +34,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// Also fails if the health level is not `OK`, which sets the exit code.
 pub(super) fn status(context: &Context) -> Result<(), CliError> {
-    let (status, error) = context.with_client(async |dfs| {
+    let (status, error) = context.with_health_client(async |dfs| {
         match with_leader_timeout(LEADER_TIMEOUT, dfs.admin().cluster_status()).await {
             Ok(wire) => Ok((complete_status(dfs, wire).await, None)),
             Err(error) if error.exit == ExitStatus::Unreachable => {
@@ -108,7 +108,7 @@ fn node_lines(status: &ClusterStatus) -> Vec<String> {
 }
 
 pub(super) fn nodes(context: &Context) -> Result<(), CliError> {
-    let status = context.with_client(async |dfs| Ok(ClusterStatus::fetch(dfs).await?))?;
+    let status = context.with_health_client(async |dfs| Ok(ClusterStatus::fetch(dfs).await?))?;
     let mut lines = node_lines(&status);
     if status.nodes.iter().any(|node| !node.disks.is_empty()) {
         lines.push(String::new());
@@ -175,7 +175,7 @@ struct CapacityView {
 pub(super) fn df(context: &Context) -> Result<(), CliError> {
     let (space, classes) = context.with_client(async |dfs| {
         let space = dfs.statfs().await?;
-        // Clients may ask for the space, but not for the status of the cluster.
+        // Every client may ask for the space, but not every one for the status of the cluster.
         if dfs.options().credentials.credential().role != Role::Admin {
             return Ok((space, Vec::new()));
         }

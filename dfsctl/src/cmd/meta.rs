@@ -205,7 +205,7 @@ fn snapshot(context: &Context) -> Result<(), CliError> {
 }
 
 fn status(context: &Context) -> Result<(), CliError> {
-    let probes = context.with_client(async |dfs| {
+    let probes = context.with_health_client(async |dfs| {
         let mut probes = probe_all(dfs, &dfs.options().meta).await;
         // Also query the members whose addresses were not given.
         let mut others: Vec<String> = responses(&probes)

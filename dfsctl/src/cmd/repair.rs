@@ -102,12 +102,16 @@ pub struct LimitsArgs {
 
 pub(super) fn run(context: &Context, args: &RepairArgs) -> Result<(), CliError> {
     let out = context.out;
-    context.with_client(async |dfs| match &args.command {
+    let work = async |dfs: &Connection| match &args.command {
         RepairCommand::Status => status(out, dfs).await,
         RepairCommand::Queue => queue(out, dfs).await,
         RepairCommand::Now { what } => now(out, dfs, what.as_ref()).await,
         RepairCommand::Limits(args) => limits(out, dfs, args).await,
-    })
+    };
+    match args.command {
+        RepairCommand::Status => context.with_health_client(work),
+        _ => context.with_client(work),
+    }
 }
 
 #[derive(Serialize)]

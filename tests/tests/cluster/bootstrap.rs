@@ -1,6 +1,8 @@
 //! `dfsctl init` and `dfsctl join`, and the commands that manage tokens, credentials and the
 //! certificate authority. Each machine is a directory that is passed to `--root`.
 
+mod growth;
+
 use std::{
     fs,
     io::Write as _,

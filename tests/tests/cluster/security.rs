@@ -134,7 +134,10 @@ fn every_rpc_enforces_the_role_table() -> Result<()> {
 /// Restates, independently of the RPC table, the RPCs that `role` must never gain.
 fn is_privileged(role: Role, path: &str) -> bool {
     let is_for_clients = path.ends_with("/ListTrash") || path.ends_with("/BucketLifecycle");
-    let is_administrative = (path.contains("AdminService") && !is_for_clients)
+    let is_health = ["/ClusterStatus", "/MetaStatus", "/RepairStatus"]
+        .iter()
+        .any(|name| path.ends_with(name));
+    let is_administrative = (path.contains("AdminService") && !is_for_clients && !is_health)
         || path.contains("SecurityService")
         || path.ends_with("/DeleteChunk");
     let is_raft = path.contains("RaftService") || path.ends_with("/OpenRenewalWindow");
@@ -154,7 +157,7 @@ fn is_privileged(role: Role, path: &str) -> bool {
         }
         Role::Mirror => {
             let is_allowed = path.ends_with("/GetMirrorTarget");
-            !is_allowed && (is_privileged(Role::Client, path) || is_for_clients)
+            !is_allowed && (is_privileged(Role::Client, path) || is_for_clients || is_health)
         }
         Role::Admin => is_raft || is_node_rpc,
         Role::Meta => false,

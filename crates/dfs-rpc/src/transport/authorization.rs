@@ -193,7 +193,7 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
         }
     };
     let role = caller.credential().role;
-    if let Err(error) = check_role(caller, path, access) {
+    if let Err(error) = check_access(caller, path, method) {
         audit::denial(caller, &method_name(path), &error);
         return Err(error);
     }
@@ -256,30 +256,29 @@ pub(super) fn authorize_connection(peer: &ConnectionPeer, path: &str) -> Result<
 
 /// Applies the RPC table to a request of `caller` for the RPC `path` that is not an HTTP request.
 pub(crate) fn authorize_caller(caller: &Caller, path: &str) -> Result<(), RpcError> {
-    let access = RpcMethod::find(path).map(|method| method.access);
-    check_role(caller, path, access)
+    check_access(caller, path, RpcMethod::find(path))
         .inspect_err(|error| audit::denial(caller, &method_name(path), error))
 }
 
-fn check_role(caller: &Caller, path: &str, access: Option<Access>) -> Result<(), RpcError> {
+fn check_access(caller: &Caller, path: &str, method: Option<&RpcMethod>) -> Result<(), RpcError> {
+    let Some(method) = method else {
+        let message = format!("the server does not implement {}", method_name(path));
+        return Err(RpcError::new(ErrorCode::Incompatible, message));
+    };
     let credential = caller.credential();
-    match access {
-        Some(Access::Anonymous) => Ok(()),
-        Some(Access::Roles(roles)) if roles.contains(&credential.role) => Ok(()),
-        Some(Access::Roles(roles)) => {
-            let roles: Vec<String> = roles.iter().map(Role::to_string).collect();
-            let message = format!(
-                "{credential} may not call {}; use --credentials with the role {}",
-                method_name(path),
-                roles.join(" or ")
-            );
-            Err(RpcError::new(ErrorCode::PermissionDenied, message))
-        }
-        None => {
-            let message = format!("the server does not implement {}", method_name(path));
-            Err(RpcError::new(ErrorCode::Incompatible, message))
-        }
+    if method.allows(credential) {
+        return Ok(());
     }
+    let needed = match method.access {
+        Access::Roles(roles) if !roles.contains(&credential.role) => {
+            let roles: Vec<String> = roles.iter().map(Role::to_string).collect();
+            format!("with the role {}", roles.join(" or "))
+        }
+        _ => "for the whole tree and without an identity mapping".to_owned(),
+    };
+    let name = method_name(path);
+    let message = format!("{credential} may not call {name}; use --credentials {needed}");
+    Err(RpcError::new(ErrorCode::PermissionDenied, message))
 }
 
 fn method_name(path: &str) -> String {

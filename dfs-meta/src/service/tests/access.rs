@@ -8,7 +8,7 @@ use dfs_lease::HolderStats;
 use dfs_proto::{
     HOLDER_HEADER,
     convert::{id_bytes, kind_to_wire, pins_to_wire},
-    rpc_table::{Access, RPC_TABLE, RpcMethod},
+    rpc_table::{Access, RPC_TABLE, RpcMethod, RpcProperty},
     status::RpcError,
     v1::{
         self, admin_service_client::AdminServiceClient, list_files_request::Depth,
@@ -1108,7 +1108,14 @@ async fn attack(
 ) {
     let before = victim.observe(cluster);
     for rpc in RPC_TABLE {
-        if matches!(rpc.access, Access::Roles(roles) if !roles.contains(&Role::Client)) {
+        let is_for_whole_tree = rpc.has(RpcProperty::WholeTree);
+        // A credential that may read every file has nothing to learn from the health.
+        if is_for_whole_tree && attacker.scope.reads_whole_tree() {
+            continue;
+        }
+        if is_for_whole_tree
+            || matches!(rpc.access, Access::Roles(roles) if !roles.contains(&Role::Client))
+        {
             attacker.call_forbidden(rpc).await;
             let context = format!("{} sends {}", attacker.name, rpc.label());
             assert_eq!(victim.observe(cluster), before, "{context}");

@@ -19,8 +19,9 @@ use dfs_os::{
     failpoint::{self, Failpoint},
 };
 use dfs_process::backup::{self, MetadataBackupHeader};
-use dfs_proto::v1::{
-    DeleteOrphansRequest, FinishBackupRequest, FinishRestoreRequest, ReleaseBackupsRequest,
+use dfs_proto::{
+    UnaryRequest as _,
+    v1::{DeleteOrphansRequest, FinishBackupRequest, FinishRestoreRequest, ReleaseBackupsRequest},
 };
 use dfs_types::{ErrorCode, units::format_utc};
 use serde_json::json;
@@ -37,9 +38,10 @@ pub(super) fn backup(context: &Context, args: &MetadataBackupArgs) -> Result<(),
             args.hold
         ))
     })?;
-    store(context, args, hold_s)?;
-    context.send(FinishBackupRequest { hold_s })?;
-    Ok(())
+    context.with_credentials_for(FinishBackupRequest::PATH, |context| {
+        store(context, args, hold_s)?;
+        context.send(FinishBackupRequest { hold_s }).map(drop)
+    })
 }
 
 fn store(context: &Context, args: &MetadataBackupArgs, hold_s: u32) -> Result<(), CliError> {

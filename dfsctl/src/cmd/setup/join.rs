@@ -285,7 +285,9 @@ fn joined_lines(credentials: &Credentials, file: &Path) -> Vec<String> {
 
 fn mount_command(credentials: &Credentials, file: &Path) -> String {
     let scope = credentials.credential().scope;
-    let source = format!("{}:{}", credentials.meta_addresses().join(","), scope.path);
+    // `dfs` stands for the addresses in the credentials file, which follow the membership. The command may
+    // end up in fstab, where a list of addresses would go out of date.
+    let source = format!("dfs:{}", scope.path);
     let source = quote_path(source.as_ref());
     let read_only = if scope.read_only { "ro," } else { "" };
     let options = format!("{read_only}credentials={}", quote_path(file));

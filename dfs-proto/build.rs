@@ -51,6 +51,7 @@ const SECRET: &[&str] = &[
     ".dfs.v1.CapabilityKey",
     ".dfs.v1.JoinToken",
     ".dfs.v1.JoinRequest",
+    ".dfs.v1.CheckJoinRequest",
     ".dfs.v1.AccessKeyRecord",
     ".dfs.v1.CreateAccessKeyRequest",
     ".dfs.v1.GetAccessKeyResponse",
@@ -156,7 +157,8 @@ fn request_code(descriptors: &FileDescriptorSet) -> Result<String, std::fmt::Err
                 "impl {kind}Request for {request} {{ type Response = {response}; \
                  const PATH: &'static str = {path:?}; }}"
             )?;
-            if service.name() != "StorageService" && method.name() != "Join" {
+            if service.name() != "StorageService" && !matches!(method.name(), "Join" | "CheckJoin")
+            {
                 let handler = format!("handle_{}", method.name().to_snake_case());
                 write!(meta_rpcs, "{} {request} => {handler};", kind.to_lowercase())?;
             }
@@ -165,7 +167,7 @@ fn request_code(descriptors: &FileDescriptorSet) -> Result<String, std::fmt::Err
     writeln!(
         code,
         "/// Invokes the macro `$apply` with a row like `unary v1::GetAttrRequest => handle_get_attr;`\n\
-         /// for each RPC of a metadata node, except for `Join` and the Raft service.\n\
+         /// for each RPC of a metadata node, except for `Join`, `CheckJoin` and the Raft service.\n\
          #[macro_export] macro_rules! for_each_meta_rpc {{ \
          ($apply:ident) => {{ $apply! {{ {meta_rpcs} }} }} }}"
     )?;

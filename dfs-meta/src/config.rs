@@ -59,10 +59,14 @@ impl FromStr for Peer {
      cluster."
 )]
 pub struct Config {
-    /// Unique name of this node; a numeric suffix (as in `meta-2`, at least 1) is its Raft id,
-    /// otherwise the id is a hash of the name
+    /// Unique name of this node
     #[arg(long, default_value = "meta-1", value_name = "NAME")]
     pub name: String,
+    /// Raft id of a new node, which `dfsctl join` obtains from the cluster; a data directory keeps
+    /// the id that it has [default: the numeric suffix of the name, as in `meta-2`, or a hash of it]
+    #[arg(long, value_name = "N", conflicts_with = "peers",
+          value_parser = clap::value_parser!(u64).range(1..1 << 63))]
+    pub raft_id: Option<u64>,
     /// Directory for the Raft log and the metadata store; one per node
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
@@ -221,7 +225,8 @@ impl Config {
     #[must_use]
     pub fn raft(&self) -> RaftSettings {
         let member = |name: &str, address: String| Member {
-            raft_id: raft_id(name),
+            raft_id: (self.raft_id.filter(|_| name == self.name))
+                .unwrap_or_else(|| default_raft_id(name)),
             name: name.to_owned(),
             address,
         };
@@ -367,7 +372,11 @@ impl Config {
             };
             return Err(format!("--peers lists {count} nodes: use 1, 3 or 5; {why}"));
         }
-        let ids: HashSet<_> = self.peers.iter().map(|peer| raft_id(&peer.name)).collect();
+        let ids: HashSet<_> = self
+            .peers
+            .iter()
+            .map(|peer| default_raft_id(&peer.name))
+            .collect();
         let addresses: HashSet<_> = self.peers.iter().map(|peer| &peer.address).collect();
         if ids.len() < self.peers.len() || addresses.len() < self.peers.len() {
             return Err("--peers lists the same name, Raft id or address twice".into());
@@ -397,23 +406,20 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
             "{name:?} is not a valid name: use letters, digits, '-', '_' and '.'"
         ));
     }
-    if raft_id(name) == 0 {
-        return Err(format!(
-            "{name:?} is not a valid name: its numeric suffix is the Raft id and must be at \
-             least 1"
-        ));
-    }
     Ok(())
 }
 
-/// Derives a node's Raft id from its name: the numeric suffix, as in `meta-1`, or else a hash. The
-/// id must never change, so it depends on nothing else.
+/// Returns the Raft id of a node that has not got one from a cluster, such as one in `--peers`: the
+/// numeric suffix of its name, as in `meta-1`, or else a hash. Never 0. Nodes compute it for each
+/// other, so it depends on nothing but the name.
 #[must_use]
-pub fn raft_id(name: &str) -> u64 {
+pub fn default_raft_id(name: &str) -> u64 {
     let number = name
         .rsplit_once('-')
         .filter(|(_, digits)| digits.bytes().all(|b| b.is_ascii_digit()));
-    if let Some(id) = number.and_then(|(_, digits)| digits.parse().ok()) {
+    if let Some(id) = number.and_then(|(_, digits)| digits.parse().ok())
+        && id != 0
+    {
         return id;
     }
     let hash = sha256(name.as_bytes());
@@ -456,7 +462,7 @@ mod tests {
             (&["--advertise", "[::]:4001"], "--advertise"),
             (&["--advertise", "h:0"], "--advertise"),
             (&["--name", "a b"], "--name"),
-            (&["--name", "meta-0"], "--name"),
+            (&["--raft-id", "0"], "--raft-id"),
             (
                 &["--peers", "meta-1=a:1,meta-2=b:1,meta-3=c:1,meta-4=d:1"],
                 "1, 3 or 5",
@@ -511,11 +517,16 @@ mod tests {
     }
 
     #[test]
-    fn raft_id_is_derived_from_name() {
-        assert_eq!((raft_id("meta-1"), raft_id("a-b-12")), (1, 12));
-        assert_eq!(raft_id("alpha"), raft_id("alpha"));
-        assert_ne!(raft_id("alpha"), raft_id("beta"));
-        assert!(raft_id("x-99999999999999999999999") < 1 << 63);
+    fn raft_id_is_derived_from_name_only_by_default() {
+        assert_eq!(
+            (default_raft_id("meta-1"), default_raft_id("a-b-12")),
+            (1, 12)
+        );
+        assert_ne!(default_raft_id("alpha"), default_raft_id("beta"));
+        assert_ne!(default_raft_id("node-0"), 0);
+        assert!(default_raft_id("x-99999999999999999999999") < 1 << 63);
+        let settings = load(&["--name", "fra-1", "--raft-id", "7"]).unwrap().raft();
+        assert_eq!((settings.me.raft_id, settings.peers[0].raft_id), (7, 7));
     }
 
     #[test]

@@ -36,6 +36,11 @@ fn main() -> ExitCode {
         config.usable_memory_bytes = memory_bytes;
         config.log_retention = LogRetention::with_memory(memory_bytes);
     }
+    // A restore creates the directory without reading the configuration. If the identity file is
+    // unusable, opening the directory reports that.
+    if let Ok(Some(raft_id)) = dfs_raft::stored_raft_id(&config.data_dir) {
+        config.raft_id = Some(raft_id);
+    }
     SplitAllocator::configure();
     DAEMON.run(&config.daemon, |shutdown| serve(&config, shutdown))
 }

@@ -17,7 +17,7 @@ use dfs_raft::{Member, RescueReport, inspect, rescue, restore};
 use dfs_rpc::transport::parse_meta_address;
 use tokio::runtime::Runtime;
 
-use crate::config::{check_name, raft_id};
+use crate::config::{check_name, default_raft_id};
 
 /// Restore or rescue the data directory of a metadata node that is not running
 #[derive(Debug, Parser)]
@@ -111,7 +111,7 @@ pub fn run(args: &[std::ffi::OsString]) -> anyhow::Result<()> {
         } => {
             check_name(&name).map_err(|error| anyhow::anyhow!("--name: {error}"))?;
             let me = Member {
-                raft_id: raft_id(&name),
+                raft_id: default_raft_id(&name),
                 name,
                 address: advertise,
             };

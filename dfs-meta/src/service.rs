@@ -24,6 +24,7 @@ mod erasure;
 mod events;
 mod files;
 mod follower;
+mod join_check;
 mod leases;
 mod listing;
 mod load;

@@ -257,6 +257,7 @@ pub static RPC_TABLE: &[RpcMethod] = rpc_table! {
     // The limit is small because anyone may call `Join`.
     CredentialService(64 << 10, []) {
         Join: Anonymous, "join the cluster";
+        CheckJoin: Anonymous, "check the machine";
         Refresh: Roles(Role::ALL), "refresh the credentials", AcceptsExpired;
         OpenRenewalWindow: META_NODES, "open a renewal window";
         GetAccessKey: Roles(&[S3]), "get the access key";
@@ -319,7 +320,10 @@ mod tests {
 
     #[test]
     fn only_join_and_refresh_need_no_valid_certificate() {
-        assert_eq!(names(|method| method.access == Anonymous), ["Join"]);
+        assert_eq!(
+            names(|method| method.access == Anonymous),
+            ["Join", "CheckJoin"]
+        );
         assert_eq!(names(|method| method.has(AcceptsExpired)), ["Refresh"]);
     }
 }

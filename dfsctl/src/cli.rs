@@ -342,6 +342,12 @@ pub enum Command {
         "dfsctl join TOKEN --credentials team.pem",
     ])]
     Join(setup::JoinArgs),
+    /// Delete the servers of this machine with their data, to start over
+    ///
+    /// Lists the data directories, configuration files and credentials that it would delete, and
+    /// asks. Does not contact the cluster, and keeps metadata backups.
+    #[command(after_help = examples!["dfsctl reset", "dfsctl reset storage"])]
+    Reset(setup::ResetArgs),
     /// Create, list and revoke join tokens
     #[command(after_help = examples!["dfsctl token create --role storage", "dfsctl token list"])]
     Token(token::TokenArgs),
@@ -512,6 +518,7 @@ impl Command {
             | Self::Class(_)
             | Self::Init(_)
             | Self::Join(_)
+            | Self::Reset(_)
             | Self::Token(_)
             | Self::S3(_)
             | Self::Credential(_)

@@ -105,6 +105,7 @@ pub fn run(mut cli: Cli) -> Result<(), CliError> {
         Command::Node(args) => node::run(&context, &args),
         Command::Init(args) => setup::init(&context, &args),
         Command::Join(args) => setup::join(&context, &args),
+        Command::Reset(args) => setup::reset(&context, &args),
         Command::Token(args) => token::run(&context, &args),
         Command::Credential(args) => credential::run(&context, &args),
         Command::S3(args) => s3::run(&context, &args),

@@ -61,7 +61,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     (
         "This machine",
         &[
-            "init, join",
+            "init, join, reset",
             "mount, warmup",
             "doctor, bench",
             "dev, completion",
@@ -135,7 +135,10 @@ const SHARED_SUMMARIES: &[(&str, &str)] = &[
         "ca, s3",
         "Manage the certificate authority, and S3 access keys",
     ),
-    ("init, join", "Create a cluster, or join one with a token"),
+    (
+        "init, join, reset",
+        "Create a cluster, join one, or start over",
+    ),
     (
         "mount, warmup",
         "Inspect and upgrade mounts, fill their disk cache",

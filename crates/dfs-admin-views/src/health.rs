@@ -96,6 +96,10 @@ pub enum CheckCode {
     SafeMode,
     /// A metadata node does not respond.
     MetadataNodeDown,
+    /// A metadata node has joined, but is not a voter.
+    MetadataNodeNotVoting,
+    /// There are two voters, so the failure of either stops the cluster.
+    TwoMetadataVoters,
     /// A metadata node is far behind the leader's log.
     MetadataNodeLagging,
     /// A metadata node has little free space.
@@ -209,6 +213,8 @@ impl CheckCode {
             | Self::SafeMode
             | Self::GcHalted => HealthLevel::Err,
             Self::MetadataNodeDown
+            | Self::MetadataNodeNotVoting
+            | Self::TwoMetadataVoters
             | Self::MetadataNodeLagging
             | Self::MetadataDiskSpaceLow
             | Self::MetadataDiskInodesLow
@@ -468,7 +474,45 @@ fn check_admission(checks: &mut CheckList, status: &ClusterStatusResponse) {
     }
 }
 
+fn check_voters(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    for wire in &status.unadded_meta_nodes {
+        let Ok(Credential { id, name, .. }) = Credential::try_from(wire.clone()) else {
+            continue;
+        };
+        checks.add(
+            CheckCode::MetadataNodeNotVoting,
+            &name,
+            format!("{name} has joined as a metadata node, but has not become a member"),
+            format!(
+                "start dfs-meta on {name} and read its log, or repeat `dfsctl join` there; to do \
+                 without the node, run `dfsctl credential revoke {}`",
+                id.short()
+            ),
+        );
+    }
+    for MetaMember { name, .. } in status.members.iter().filter(|member| !member.voter) {
+        checks.add(
+            CheckCode::MetadataNodeNotVoting,
+            name,
+            format!("{name} is a learner, and does not vote yet"),
+            format!(
+                "wait until it has caught up, or read its log; to do without the node, run `dfsctl \
+                 meta remove {name}`"
+            ),
+        );
+    }
+    if status.members.iter().filter(|member| member.voter).count() == 2 {
+        checks.add(
+            CheckCode::TwoMetadataVoters,
+            CLUSTER,
+            "two metadata nodes vote, so the cluster stops if either of them fails",
+            "add a third one: run `dfsctl token create --role meta`, and `dfsctl join` on its machine",
+        );
+    }
+}
+
 fn check_raft_group(checks: &mut CheckList, status: &ClusterStatusResponse) {
+    check_voters(checks, status);
     if !has_quorum(&status.members) {
         checks.add(
             CheckCode::NoMetadataQuorum,

@@ -251,6 +251,8 @@ pub enum Failpoint {
     InitStaged,
     /// `dfsctl join`: the configuration is written, but the credentials are not.
     JoinConfigured,
+    /// `dfsctl reset`: the data of a server is deleted, but its identity file is not.
+    ResetEmptied,
     /// CSI controller: the record of a volume names tokens that are not registered. A new volume
     /// also has no directory.
     CsiVolumeRecorded,

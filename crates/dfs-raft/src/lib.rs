@@ -41,7 +41,7 @@ pub use raft::{
     DataDirError, HistoryTrust, HistoryWitness, LOG_BYTES_MAX, Leadership, LogRetention, Member,
     MemberAdmin, MemberStatus, ProgressSender, RaftHandle, RaftNode, RaftNodeError, RaftSettings,
     RaftStatus, RecoveryError, RescueReport, SettingsError, StorageContacts, has_witnesses,
-    inspect, is_disputed, report_step, rescue, restore,
+    inspect, is_disputed, report_step, rescue, restore, stored_raft_id,
 };
 pub use store::{
     ChangeObserver, RecordStreamError, StoreError, StoreSettings, StoreStats, write_records,

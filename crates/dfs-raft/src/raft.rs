@@ -61,7 +61,7 @@ mod tests;
 mod wire;
 
 pub use consensus::Leadership;
-pub use data_dir::DataDirError;
+pub use data_dir::{DataDirError, stored_raft_id};
 pub use error::RaftNodeError;
 pub use handle::{RaftHandle, RaftStatus};
 pub use history::{HistoryTrust, HistoryWitness, has_witnesses, is_disputed};

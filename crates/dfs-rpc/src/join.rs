@@ -1,6 +1,6 @@
 //! Join tokens, and their exchange for credentials.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{fmt, io, num::NonZeroU64, str::FromStr, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
@@ -12,7 +12,11 @@ use dfs_proto::{
 use dfs_types::{ErrorCode, checksum::sha256, credential::Role};
 use prost::Message as _;
 use rcgen::{KeyPair, PublicKeyData as _};
-use tokio::time::Instant;
+use tokio::{
+    io::AsyncReadExt as _,
+    net::TcpStream,
+    time::{Instant, timeout_at},
+};
 
 use crate::{
     backoff::BackoffPolicy,
@@ -26,6 +30,8 @@ pub const TOKEN_PREFIX: &str = "dfs1-";
 /// Length of the checksum that detects a token that was copied incompletely.
 const CHECKSUM_BYTES: usize = 4;
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
+/// Duration of a failed [`probe`]. The leader runs one during `CheckJoin`, so it is below `RPC_TIMEOUT`.
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_millis(100),
     max: Duration::from_secs(1),
@@ -104,10 +110,7 @@ impl JoinToken {
     /// `Unauthenticated` if the token is unknown, expired, revoked or from another cluster;
     /// otherwise no leader responded within `timeout`.
     pub async fn join(&self, name: &str, timeout: Duration) -> Result<Credentials, RpcError> {
-        let key = crate::security::generate_key().map_err(|error| {
-            RpcError::new(ErrorCode::Io, format!("cannot generate a key: {error}"))
-        })?;
-        self.certify(&key, name, timeout).await
+        Ok(self.enroll(None, name, timeout).await?.credentials)
     }
 
     /// Like [`JoinToken::join`], but keeps the key of `existing` unless it is revoked, or the cluster
@@ -121,9 +124,25 @@ impl JoinToken {
         name: &str,
         timeout: Duration,
     ) -> Result<Credentials, RpcError> {
-        let mut authorities = existing.trust_bundle().authorities.into_iter();
-        if existing.credential().role == self.role
-            && authorities.any(|authority| sha256(&authority.certificate) == self.authority)
+        let enrollment = self.enroll(Some(existing), name, timeout).await?;
+        Ok(enrollment.credentials)
+    }
+
+    /// Does [`JoinToken::rejoin`] if there are `existing` credentials, and otherwise
+    /// [`JoinToken::join`]. Returns everything that the cluster has assigned.
+    ///
+    /// # Errors
+    /// Same as [`JoinToken::join`].
+    pub async fn enroll(
+        &self,
+        existing: Option<&Credentials>,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<Enrollment, RpcError> {
+        if let Some(existing) = existing
+            && existing.credential().role == self.role
+            && (existing.trust_bundle().authorities.iter())
+                .any(|authority| sha256(&authority.certificate) == self.authority)
             && let Ok(key) = KeyPair::try_from(existing.private_key())
         {
             match self.certify(&key, name, timeout).await {
@@ -131,7 +150,37 @@ impl JoinToken {
                 result => return result,
             }
         }
-        self.join(name, timeout).await
+        let key = crate::security::generate_key().map_err(|error| {
+            RpcError::new(ErrorCode::Io, format!("cannot generate a key: {error}"))
+        })?;
+        self.certify(&key, name, timeout).await
+    }
+
+    /// Asks the leader whether this machine fits into the cluster. Sets the secret of `request`.
+    ///
+    /// # Errors
+    /// Those of [`JoinToken::join`], or `AlreadyExists` if the name or the address belongs to another
+    /// node. A metadata node of release 0.3.0 responds with `Unauthenticated` to a valid token too.
+    pub async fn check(
+        &self,
+        request: v1::CheckJoinRequest,
+        timeout: Duration,
+    ) -> Result<v1::CheckJoinResponse, RpcError> {
+        let request = v1::CheckJoinRequest {
+            token_secret: Bytes::copy_from_slice(&self.secret.0),
+            ..request
+        };
+        let leader = self.leader()?;
+        Ok(leader.send(Instant::now() + timeout, &request).await?)
+    }
+
+    fn leader(&self) -> Result<LeaderClient, RpcError> {
+        LeaderClient::new(
+            &self.meta_addresses,
+            Dialer::anonymous(self.authority, Role::Meta),
+            LeaderOptions::new(RPC_TIMEOUT, BACKOFF),
+        )
+        .map_err(|error| RpcError::new(ErrorCode::InvalidArgument, error.to_string()))
     }
 
     async fn certify(
@@ -139,21 +188,49 @@ impl JoinToken {
         key: &KeyPair,
         name: &str,
         timeout: Duration,
-    ) -> Result<Credentials, RpcError> {
+    ) -> Result<Enrollment, RpcError> {
         let request = v1::JoinRequest {
             token_secret: Bytes::copy_from_slice(&self.secret.0),
             public_key: key.subject_public_key_info().into(),
             name: name.to_owned(),
         };
-        let leader = LeaderClient::new(
-            &self.meta_addresses,
-            Dialer::anonymous(self.authority, Role::Meta),
-            LeaderOptions::new(RPC_TIMEOUT, BACKOFF),
-        )
-        .map_err(|error| RpcError::new(ErrorCode::InvalidArgument, error.to_string()))?;
+        let leader = self.leader()?;
         let response = leader.send(Instant::now() + timeout, &request).await?;
-        Credentials::from_join(key.serialize_der(), response)
-            .map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))
+        let raft_id = NonZeroU64::new(response.raft_id);
+        let credentials = Credentials::from_join(key.serialize_der(), response)
+            .map_err(|error| RpcError::new(ErrorCode::Internal, error.to_string()))?;
+        Ok(Enrollment {
+            credentials,
+            raft_id,
+        })
+    }
+}
+
+/// What the cluster assigns to a machine that joins it.
+#[derive(Debug)]
+pub struct Enrollment {
+    /// The new credentials, which are not saved yet.
+    pub credentials: Credentials,
+    /// The Raft id of a metadata node. `None` for other roles, and from a leader of release 0.3.0.
+    pub raft_id: Option<NonZeroU64>,
+}
+
+/// Connects to `address`, and checks that the listener there begins by sending `greeting`, which may
+/// be empty. Sends nothing. Completes within [`PROBE_TIMEOUT`].
+///
+/// # Errors
+/// The connection failed, or leads to another listener.
+pub async fn probe(address: &str, greeting: &[u8]) -> io::Result<()> {
+    let deadline = Instant::now() + PROBE_TIMEOUT;
+    let mut stream = timeout_at(deadline, TcpStream::connect(address))
+        .await
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the connection timed out"))??;
+    let mut received = vec![0; greeting.len()];
+    match timeout_at(deadline, stream.read_exact(&mut received)).await {
+        Ok(Ok(_)) if received == greeting => Ok(()),
+        _ => Err(io::Error::other(
+            "the address leads to another machine or program",
+        )),
     }
 }
 

@@ -13,6 +13,7 @@ use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::{Caller, CertificateIssuer, generate_capability_key};
 use dfs_types::{CredentialId, ErrorCode, SessionId, credential::Role};
 use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{nanos, term::LeaderTerm};
 
@@ -20,6 +21,8 @@ use super::{nanos, term::LeaderTerm};
 const EXPIRED_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// A running process refreshes several times within this period.
 const REFRESH_GAP_MAX: Duration = Duration::from_secs(10);
+/// Concurrent connections to joining machines. Each may occupy a blocking thread with a DNS query.
+const PROBES_MAX: usize = 16;
 
 /// The last `Refresh` of a credential.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +40,7 @@ pub(crate) struct SecurityManager {
     issuer: Mutex<Option<Arc<CertificateIssuer>>>,
     refreshes: Mutex<HashMap<CredentialId, LastRefresh>>,
     session_addresses: Mutex<HashMap<SessionId, SocketAddr>>,
+    probes: Semaphore,
 }
 
 impl SecurityManager {
@@ -46,7 +50,18 @@ impl SecurityManager {
             issuer: Mutex::default(),
             refreshes: Mutex::default(),
             session_addresses: Mutex::default(),
+            probes: Semaphore::new(PROBES_MAX),
         }
+    }
+
+    /// Admits one connection to a joining machine, until the permit is dropped.
+    ///
+    /// # Errors
+    /// `Overloaded` if too many are in progress.
+    pub(crate) fn admit_probe(&self) -> Result<SemaphorePermit<'_>, RpcError> {
+        self.probes
+            .try_acquire()
+            .map_err(|_| RpcError::new(ErrorCode::Overloaded, "too many machines are joining"))
     }
 
     /// Returns the issuer for the trust bundle of `security`.

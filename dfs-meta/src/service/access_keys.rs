@@ -86,6 +86,7 @@ pub(super) async fn handle_get_access_key(
     Ok(v1::GetAccessKeyResponse {
         private_key: record.private_key.clone(),
         certified: Some(v1::JoinResponse {
+            raft_id: 0,
             certificates: issuer.sign(&record.credential, key.public_key(), now_ns)?,
             bundle: Some(bundle_for(&record.credential, issuer.bundle())),
             meta_addresses: service.raft.voter_addresses(),

@@ -211,6 +211,7 @@ async fn cluster_status(service: &MetaService) -> Result<v1::ClusterStatusRespon
         now_ns: service.raft.now_ns(),
         gc_halted: gc_halted.unwrap_or_default(),
         safe_mode: state.cluster().header().safe_mode.clone(),
+        unadded_meta_nodes: super::members::unadded_meta_nodes(&service.raft, &state),
         timeline_conflicts: leader.admission().conflicts(),
         derivation_mismatches: leader.jobs().mismatches().recent(&state),
         erasure: Some(stripes::totals(&state)),

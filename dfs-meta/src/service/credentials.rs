@@ -8,10 +8,13 @@ use dfs_fsm::{Command, CredentialRecord, SecurityState, TokenRecord};
 use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::{Caller, CertificateIssuer, audit, bundle_for};
 use dfs_types::{
-    CredentialId, ErrorCode, checksum::sha256, credential::Credential, units::format_utc,
+    CredentialId, ErrorCode,
+    checksum::sha256,
+    credential::{Credential, Role},
+    units::format_utc,
 };
 
-use super::{MetaService, audit_trail, security::token_id};
+use super::{MetaService, audit_trail, members::assign_raft_id, security::token_id};
 
 /// A `Refresh` waits this long for the registry, well within the caller's timeout.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -87,10 +90,14 @@ async fn join(
         certificates,
         bundle: Some(bundle_for(&credential, issuer.bundle())),
         meta_addresses: service.raft.voter_addresses(),
+        raft_id: match credential.role {
+            Role::Meta => assign_raft_id(&service.raft, &credential.name),
+            _ => 0,
+        },
     })
 }
 
-fn check_token<'a>(
+pub(super) fn check_token<'a>(
     security: &'a SecurityState,
     secret: &[u8],
     now_ns: i64,

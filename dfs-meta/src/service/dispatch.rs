@@ -6,7 +6,7 @@ use dfs_lease::HolderId;
 use dfs_process::metrics::RpcMetricsLayer;
 use dfs_proto::{
     StreamingRequest as _, UnaryRequest as _,
-    rpc_table::{RpcMethod, RpcProperty},
+    rpc_table::{Access, RpcMethod, RpcProperty},
     status::RpcError,
     v1,
 };
@@ -26,10 +26,10 @@ use tonic::{
 
 use super::{
     MetaService, access_keys::*, admin::*, backup::*, bucket_lifecycle::*, credentials::*,
-    disk_usage::*, drain::*, erasure::*, events::*, files::*, follower, leases, leases::*,
-    listing::*, load::*, locks::*, members::*, mirrors::*, mutation::*, namespace::*, nodes::*,
-    policy_preview::*, repair::*, replication::*, reservations::*, response, safe_mode::*,
-    scrub::*, security::*, session::*, snapshots::*, subvolumes::*, trash::*,
+    disk_usage::*, drain::*, erasure::*, events::*, files::*, follower, join_check::*, leases,
+    leases::*, listing::*, load::*, locks::*, members::*, mirrors::*, mutation::*, namespace::*,
+    nodes::*, policy_preview::*, repair::*, replication::*, reservations::*, response,
+    safe_mode::*, scrub::*, security::*, session::*, snapshots::*, subvolumes::*, trash::*,
 };
 use crate::leader;
 
@@ -95,11 +95,14 @@ async fn handle(
     let service = &services.service;
     let (metadata, extensions, call) = request.into_parts();
     let method = call.method();
-    // The only RPC that has no caller to authenticate.
-    if method.path == v1::JoinRequest::PATH {
+    // These RPCs have no caller to authenticate.
+    if method.access == Access::Anonymous {
         let source = extensions.get::<SourceAddress>();
         let source = source.and_then(|source| Some(source.0?.ip()));
-        let reply = call.unary(|request| handle_join(service, source, request))?;
+        let reply = match method.path {
+            v1::JoinRequest::PATH => call.unary(|request| handle_join(service, source, request))?,
+            _ => call.unary(|request| handle_check_join(service, source, request))?,
+        };
         return Ok(Response::new(reply.await?));
     }
     let bounded = follower::admit(service, &metadata, method).await?;

@@ -2,16 +2,19 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use dfs_fsm::EventKind;
+use dfs_fsm::{EventKind, JOIN_ACTION, MetaState};
 use dfs_proto::{status::RpcError, v1};
 use dfs_raft::{Member, ProgressSender, RaftHandle, report_step};
 use dfs_rpc::{security::Caller, transport::check_address};
-use dfs_types::ErrorCode;
+use dfs_types::{
+    ErrorCode,
+    credential::{Credential, Role},
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{MetaService, ResponseStream, audit_trail, invalid};
-use crate::config::{check_name, raft_id};
+use crate::config::check_name;
 
 /// Maximum number of progress messages buffered for the client.
 const STEPS_MAX: usize = 16;
@@ -21,6 +24,47 @@ fn find_member(raft: &RaftHandle, name: &str) -> Option<Member> {
         .into_iter()
         .map(|status| status.member)
         .find(|member| member.name == name)
+}
+
+/// Returns the Raft id for the metadata node `name`, which is joining. A member keeps its id, so that
+/// it can recover from the loss of its disk.
+///
+/// A new id is random, because the membership does not show which ids other nodes have obtained and
+/// not used yet. It lies above the ids that names such as `meta-2` imply, and within the integers that
+/// every JSON parser represents exactly.
+pub(super) fn assign_raft_id(raft: &RaftHandle, name: &str) -> u64 {
+    match find_member(raft, name) {
+        Some(member) => member.raft_id,
+        None => rand::random_range(1 << 32..1 << 53),
+    }
+}
+
+/// Returns the credentials of the metadata nodes that have joined with a token, but have not become
+/// members since. A node that was a member and has been removed is not among them.
+pub(super) fn unadded_meta_nodes(raft: &RaftHandle, state: &MetaState) -> Vec<v1::Credential> {
+    let security = state.cluster().security();
+    let is_unadded = |credential: &Credential| {
+        // The audit event of a join begins with the credential.
+        let joiner = credential.to_string();
+        let events = state.cluster().events().after(0);
+        events.fold(false, |is_unadded, event| match &event.kind {
+            EventKind::Audit { caller, action } if action.starts_with(JOIN_ACTION) => {
+                is_unadded || caller.starts_with(&joiner)
+            }
+            EventKind::MemberAdded { name, .. } | EventKind::MemberRemoved { name, .. } => {
+                is_unadded && *name != credential.name
+            }
+            _ => is_unadded,
+        })
+    };
+    security
+        .credentials()
+        .map(|record| &record.credential)
+        .filter(|credential| credential.role == Role::Meta && !security.is_revoked(credential.id))
+        .filter(|credential| find_member(raft, &credential.name).is_none())
+        .filter(|credential| is_unadded(credential))
+        .map(Into::into)
+        .collect()
 }
 
 fn member_removed_event(member: Member) -> EventKind {
@@ -78,17 +122,11 @@ pub(super) async fn handle_add_meta_node(
 ) -> Result<ResponseStream<v1::MembershipProgress>, RpcError> {
     check_name(&request.name).map_err(invalid)?;
     check_address(&request.address).map_err(|error| invalid(error.to_string()))?;
-    let new = Member {
-        raft_id: raft_id(&request.name),
-        name: request.name,
-        address: request.address,
-    };
     let (steps, stream) = mpsc::channel(STEPS_MAX);
     let service = service.clone();
     let caller = caller.clone();
     tokio::spawn(async move {
-        let replaces = Some(request.replaces.as_str()).filter(|name| !name.is_empty());
-        let outcome = add_member(&service, caller, new, replaces, &steps).await;
+        let outcome = add_member(&service, caller, request, &steps).await;
         let last = outcome.map(|()| v1::MembershipProgress {
             done: true,
             ..v1::MembershipProgress::default()
@@ -102,10 +140,10 @@ pub(super) async fn handle_add_meta_node(
 async fn add_member(
     service: &MetaService,
     caller: Caller,
-    new: Member,
-    replaces: Option<&str>,
+    request: v1::AddMetaNodeRequest,
     steps: &ProgressSender,
 ) -> Result<(), RpcError> {
+    let replaces = Some(request.replaces.as_str()).filter(|name| !name.is_empty());
     let leaving_member = replaces.and_then(|name| find_member(&service.raft, name));
     let wait = replaces.map_or(Duration::ZERO, |name| removal_delay(service, name));
     if !wait.is_zero() {
@@ -117,6 +155,7 @@ async fn add_member(
         }
     }
     let members = service.raft.member_admin();
+    let new = members.identify(request.name, request.address).await?;
     members.add(&new, replaces, steps).await?;
 
     let mut action = format!("added the metadata node {} at {}", new.name, new.address);

@@ -149,6 +149,7 @@ opaque_debug!(
     CapabilityKey,
     JoinToken,
     JoinRequest,
+    CheckJoinRequest,
     AccessKeyRecord,
     CreateAccessKeyRequest,
     GetAccessKeyResponse,

@@ -1,4 +1,4 @@
-//! `init` and `join`: set up this machine as a part of a cluster.
+//! `init`, `join` and `reset`: set up this machine as a part of a cluster, and undo that.
 //!
 //! ```text
 //! /etc/dfs/{meta,storage}.toml     configuration of a server
@@ -11,20 +11,26 @@
 //! A further storage node of the machine has `storage-CLASS` in place of `storage`.
 //!
 //! A server's credentials are written last. It cannot start without them, so an interrupted command
-//! can be repeated.
+//! can be repeated. With systemd, the commands check the machine before they write these files, and then
+//! wait until the server serves. If it never becomes a member, they take its configuration back.
 //!
 //! JSON: `init` prints `{name, address, config, credentials, started, authority, tokens: {meta,
 //! storage, client}}`, where `credentials` is the administrator's file. `join` prints `{credential,
 //! credentials, config, started}`, where `credential` is as in `credential list`, without the
-//! status, and `config` is `null` if no server was configured.
+//! status, and `config` is `null` if no server was configured. `reset` prints `{data_dirs, files}`.
 
 mod address;
+mod data_dirs;
 mod init;
 mod instance;
 mod join;
 mod machine;
+mod network;
+mod reset;
 mod server_config;
+mod service;
 mod siblings;
+mod verify;
 
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -36,6 +42,7 @@ pub(super) use self::{
     instance::ServerInstance,
     join::{read_token, run as join},
     machine::{check_replaceable, default_name},
+    reset::run as reset,
 };
 use super::ca::{AuthorityArgs, parse_certificate_lifetime};
 use crate::secret::SecretArg;
@@ -55,12 +62,15 @@ pub struct NodeArgs {
     /// Data directory; storage nodes take one per disk
     #[arg(long, value_name = "DIR", value_delimiter = ',')]
     pub data_dir: Vec<PathBuf>,
-    /// Write to DIR/etc/dfs and DIR/var/lib/dfs; implies --no-start
+    /// Only write files, to DIR/etc/dfs and DIR/var/lib/dfs; implies --no-start
     #[arg(long, value_name = "DIR")]
     pub root: Option<PathBuf>,
-    /// Do not enable and start the systemd service
+    /// Only write files: do not check the machine, or start the systemd service
     #[arg(long)]
     pub no_start: bool,
+    /// Replace credentials of another authority or role, and accept unusual data directories
+    #[arg(long)]
+    pub force: bool,
 }
 
 /// `dfsctl init`.
@@ -95,7 +105,18 @@ pub struct JoinArgs {
     /// Class of a storage node [default: ssd or hdd, detected]
     #[arg(long, value_name = "CLASS")]
     pub class: Option<StorageClass>,
-    /// Also replace credentials of another authority or role
+}
+
+/// `dfsctl reset`.
+#[derive(Args, Debug)]
+pub struct ResetArgs {
+    /// Only this server: meta, storage or storage-CLASS [default: all, and root's credentials]
+    #[arg(value_name = "SERVER")]
+    pub server: Option<String>,
+    /// Reset the files below DIR, which `init --root` or `join --root` has written
+    #[arg(long, value_name = "DIR")]
+    pub root: Option<PathBuf>,
+    /// Do not ask for confirmation
     #[arg(long)]
-    pub force: bool,
+    pub yes: bool,
 }

@@ -404,6 +404,59 @@ fn rejoin_revoked_storage_node(site: &Deployment) -> Result<()> {
 }
 
 #[test]
+fn ids_come_from_the_cluster_and_reset_starts_over() -> Result<()> {
+    let mut site = Deployment::new()?;
+    let [token, ..] = init(&mut site)?;
+    let join = ["join", token.as_str()];
+    let taken = [
+        "--root",
+        "other",
+        "--name",
+        "meta-1",
+        "--advertise",
+        "other",
+    ];
+    let refused = site.expect(4, &[&join[..], &taken].concat())?;
+    ensure!(refused.stderr.contains("another --name"), "{refused:?}");
+
+    for (name, port) in [("fra-1", 4002), ("par-1", 4003)] {
+        let joined = expect(0, &mut site.setup(&join, name, port)?)?;
+        ensure!(
+            joined.stdout.contains("only files were written"),
+            "{joined:?}"
+        );
+        let status = program::output(&mut site.command(&["status"])?)?;
+        let warning = format!("{name} has joined as a metadata node, but");
+        ensure!(status.stdout.contains(&warning), "{status:?}");
+        site.start(name, Role::Meta)?;
+    }
+    site.wait_for(&["meta", "status"], |nodes| {
+        let followers = nodes.iter().filter(|node| node["role"] == "follower");
+        followers.count() == 2
+    })?;
+    let changed = site.expect(4, &["join", &token, "--root", "fra-1", "--name", "fra-2"])?;
+    ensure!(changed.stderr.contains("already joined"), "{changed:?}");
+
+    let reset = ["reset", "--root", "meta-1", "--yes"];
+    let asked = site.expect(2, &reset[..3])?;
+    ensure!(
+        asked.stderr.contains("meta-1/var/lib/dfs/meta:"),
+        "{asked:?}"
+    );
+    let running = site.expect(1, &reset)?;
+    ensure!(
+        running.stderr.contains("a server is using it"),
+        "{running:?}"
+    );
+    site.processes.clear();
+    crash("reset-emptied", &mut site.command(&reset)?)?;
+    site.expect(0, &reset)?;
+    init(&mut site)?;
+    site.expect(0, &["ls", "/"])?;
+    site.finish()
+}
+
+#[test]
 fn machine_runs_one_storage_node_per_class() -> Result<()> {
     let mut site = Deployment::new()?;
     let [_, token, _] = init(&mut site)?;

@@ -214,11 +214,6 @@ fn changes_that_lose_quorum_are_rejected() -> Result<()> {
     )?;
     rejected(
         &cluster,
-        &["add", "x-1", &unused_address],
-        "the same raft id",
-    )?;
-    rejected(
-        &cluster,
         &["add", "meta-9", &cluster.meta_address(1)],
         "is the address of",
     )?;

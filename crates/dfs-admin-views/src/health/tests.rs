@@ -187,6 +187,16 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
         (Code::MetadataNodeDown, "meta-2", |r| {
             r.status.members[1].reachable = false
         }),
+        (Code::MetadataNodeNotVoting, "meta-4", |r| {
+            r.status.members.push(v1::MetaMember {
+                name: "meta-4".into(),
+                voter: false,
+                ..r.status.members[1].clone()
+            })
+        }),
+        (Code::TwoMetadataVoters, CLUSTER, |r| {
+            r.status.members.truncate(2)
+        }),
         (Code::MetadataNodeLagging, "meta-2", |r| {
             r.status.members[1].lag = 10_001
         }),

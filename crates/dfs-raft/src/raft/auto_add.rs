@@ -60,19 +60,27 @@ async fn try_add(local: &LocalNode, peers: &Peers) -> Result<(), RpcError> {
     Ok(())
 }
 
-/// Fails if the Raft id of `me` belongs to another machine. Replacing a voter is left to an
+/// Fails if the Raft id or the name of `me` belongs to another machine. Replacing a voter is left to an
 /// administrator, because two machines may have the same name by accident.
 fn check_conflict(me: &Member, leader: &HandshakeResponse) -> Result<(), RpcError> {
     let mut members = leader.members.iter();
-    let Some(member) = members.find(|member| member.raft_id == me.raft_id) else {
+    let Some(member) =
+        members.find(|member| member.raft_id == me.raft_id || member.name == me.name)
+    else {
         return Ok(());
     };
     let Member { name, address, .. } = me;
     let message = if member.name != *name {
         format!(
-            "{name} and the member {} have the same Raft id, {}, which is derived from the name; \
-             empty this node's data directory and restart it with another --name",
+            "{name} and the member {} have the same Raft id, {}; run `dfsctl join`, which obtains \
+             an unused one",
             member.name, member.raft_id
+        )
+    } else if member.raft_id != me.raft_id {
+        format!(
+            "the member at {} is also named {name}, and has the Raft id {}; run `dfsctl join` with \
+             another --name",
+            member.address, member.raft_id
         )
     } else if member.voter && member.address != *address {
         format!(
@@ -137,6 +145,8 @@ mod tests {
         assert_eq!(check(2, "east-2", "a:1"), Ok(()));
         let same_id = check(2, "west-2", "b:1").expect_err("conflict");
         assert!(same_id.contains("the same Raft id"), "{same_id}");
+        let other_id = check(3, "east-2", "b:1").expect_err("conflict");
+        assert!(other_id.contains("another --name"), "{other_id}");
         let same_name = check(2, "east-2", "b:1").expect_err("conflict");
         assert!(same_name.contains("meta add east-2 b:1"), "{same_name}");
     }

@@ -152,6 +152,15 @@ impl data_dir::Identity for Identity {
                                          node resynchronizes from the others";
 }
 
+/// Returns the Raft id of the node that owns the data directory `path`, or `None` if the directory is
+/// new. Blocks on the disk.
+///
+/// # Errors
+/// The identity file is unusable.
+pub fn stored_raft_id(path: &Path) -> Result<Option<u64>, DataDirError> {
+    Ok(DataDir::owner(path)?.map(|(_, raft_id)| raft_id))
+}
+
 /// The locked directory.
 #[derive(Debug)]
 pub(crate) struct DataDir {

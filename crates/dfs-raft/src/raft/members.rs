@@ -257,6 +257,39 @@ impl MemberAdmin {
         })
     }
 
+    /// Finds the Raft id of the node `name`: in the membership, or else by asking the node at `address`.
+    ///
+    /// # Errors
+    /// This node is not the leader, or no node of that name responds at the address.
+    pub fn identify(
+        &self,
+        name: String,
+        address: String,
+    ) -> BoxFuture<'_, Result<Member, RpcError>> {
+        Box::pin(async move {
+            self.consensus.admit().await?;
+            let raft_id = match find(&self.consensus.membership(), &name) {
+                Ok(id) => id,
+                Err(_) => {
+                    let response = self.contact_candidate(&name, &address).await?;
+                    if response.name != name {
+                        let found = response.name;
+                        let message = format!(
+                            "{address} is the address of {found}, not of {name}: check name and address"
+                        );
+                        return Err(RpcError::new(ErrorCode::WrongNode, message));
+                    }
+                    response.raft_id
+                }
+            };
+            Ok(Member {
+                raft_id,
+                name,
+                address,
+            })
+        })
+    }
+
     /// Makes `new`, which was started with `--join`, a voter, and removes the member `replaces` in
     /// the same change. Aborts if the receiver of `steps` is dropped before `new` has caught up.
     ///
@@ -411,17 +444,16 @@ impl MemberAdmin {
         )))
     }
 
-    /// Checks that a node can be added. A learner left by an interrupted change may have data.
-    async fn check_candidate(
+    /// Returns the handshake of a node that is about to be added.
+    async fn contact_candidate(
         &self,
-        current: &StoredMembership,
-        new: &Member,
-    ) -> Result<(), RpcError> {
-        let Member { name, address, .. } = new;
+        name: &str,
+        address: &str,
+    ) -> Result<HandshakeResponse, RpcError> {
         let begun = Instant::now();
-        let response = loop {
+        loop {
             match self.peers.handshake(address).await {
-                Ok(response) => break response,
+                Ok(response) => return Ok(response),
                 // The node may still be starting.
                 Err(_) if begun.elapsed() < CANDIDATE_TIMEOUT => {
                     tokio::time::sleep(POLL_INTERVAL).await;
@@ -434,7 +466,17 @@ impl MemberAdmin {
                     return Err(RpcError::new(ErrorCode::TimedOut, message));
                 }
             }
-        };
+        }
+    }
+
+    /// Checks that a node can be added. A learner left by an interrupted change may have data.
+    async fn check_candidate(
+        &self,
+        current: &StoredMembership,
+        new: &Member,
+    ) -> Result<(), RpcError> {
+        let Member { name, address, .. } = new;
+        let response = self.contact_candidate(name, address).await?;
         check_responder(new, &response)?;
         let cluster = self.local.cluster();
         let theirs = cluster_of(&response);
@@ -743,7 +785,7 @@ fn names(membership: &StoredMembership, ids: &BTreeSet<RaftId>) -> Vec<String> {
     ids.iter().map(name).collect()
 }
 
-/// Checks that no other member has the same Raft id or address.
+/// Checks that no other member has the same Raft id, name or address.
 fn check_identity(
     current: &StoredMembership,
     new: &Member,
@@ -752,11 +794,16 @@ fn check_identity(
     let known = current.get_node(&new.raft_id);
     if let Some(node) = known.filter(|node| node.name != new.name) {
         let message = format!(
-            "{} and {} have the same raft id, {}, which is derived from the name: choose \
-             another name",
+            "{} and {} have the same raft id, {}: empty the data directory of the new node, and \
+             set it up with `dfsctl join`, which obtains an unused id",
             new.name, node.name, new.raft_id
         );
         return Err(RpcError::new(ErrorCode::InvalidArgument, message));
+    }
+    // Another node of the same name may have been added since `identify`.
+    if find(current, &new.name).is_ok_and(|id| id != new.raft_id) {
+        let message = format!("another member is named {}", new.name);
+        return Err(RpcError::new(ErrorCode::AlreadyExists, message));
     }
     let conflicting = current
         .nodes()
@@ -781,8 +828,8 @@ fn check_responder(expected: &Member, response: &HandshakeResponse) -> Result<()
         return Ok(());
     }
     let message = format!(
-        "the node at {} is {}, not {}: check name and address",
-        expected.address, response.name, expected.name
+        "the node at {} is {} (raft id {}), not {} (raft id {}): check name, address and --raft-id",
+        expected.address, response.name, response.raft_id, expected.name, expected.raft_id
     );
     Err(RpcError::new(ErrorCode::WrongNode, message))
 }

@@ -105,7 +105,7 @@ impl ConnectionPeer {
     }
 }
 
-/// The source address of a `Join` request, which has no [`Caller`]; in its extensions.
+/// The source address of a `Join` or `CheckJoin` request, which has no [`Caller`]; in its extensions.
 #[derive(Clone, Copy, Debug)]
 pub struct SourceAddress(pub Option<SocketAddr>);
 

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSo
 use dfs_admin_views::error::CliError;
 use dfs_rpc::transport::{check_advertised, with_default_port};
 
+use super::network::is_loopback;
 use crate::context::host_name;
 
 /// Addresses reserved for documentation (RFC 5737, RFC 3849), which only a default route matches.
@@ -57,7 +58,14 @@ fn detect_ip(meta_addresses: &[String]) -> Result<IpAddr, CliError> {
         let mut targets = DEFAULT_ROUTE_TARGETS.into_iter();
         targets.find_map(source_ip).or_else(host_name_ip)
     } else {
-        meta_addresses.iter().find_map(|target| source_ip(target))
+        let source = meta_addresses.iter().find_map(|target| source_ip(target));
+        // Debian resolves a machine's own name to a loopback address, which others cannot use.
+        if source.is_some_and(|ip| ip.is_loopback())
+            && !meta_addresses.iter().any(|meta| is_loopback(meta))
+        {
+            return detect_ip(&[]);
+        }
+        source
     };
     detected.ok_or_else(|| {
         CliError::usage("cannot detect the address of this machine: there is no suitable route")

@@ -21,9 +21,13 @@ use serde_json::json;
 
 use super::{
     InitArgs,
+    data_dirs::{DirContent, DoomedDir},
     instance::ServerInstance,
-    machine::{Machine, ServiceStart, absolute, prepare_file, write_error},
+    machine::{Machine, absolute, prepare_file, write_error},
+    network,
     server_config::ServerConfig,
+    service::Service,
+    verify::start_and_verify,
 };
 use crate::context::Context;
 
@@ -36,6 +40,12 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
     if let Some(dir) = config.used_data_dir() {
         return Err(cluster_exists(&dir));
     }
+    let service = machine.service(config.instance())?;
+    if let Some(service) = &service {
+        config.stop_earlier_attempt(service)?;
+    }
+    // Every other node obtains its id from the cluster.
+    config.set("raft-id", 1);
     config.complete(&machine, &args.node, &[])?;
     if let Some(replicas) = args.replicas {
         config.set("replication", replicas);
@@ -62,6 +72,15 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
     }
     if admin_file.exists() && !have_same_authority(&admin_file, &staged_file) {
         return Err(cluster_exists(&admin_file));
+    }
+    if service.is_some() {
+        for role in [Role::Storage, Role::Client] {
+            let file = machine.credentials_file(role)?;
+            if file.exists() && !args.node.force {
+                return Err(cluster_exists(&file));
+            }
+        }
+        network::check_first_node(context, &config)?;
     }
 
     let lifetime = args
@@ -92,7 +111,7 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
     prepare_file(&admin_file)?;
     machine.create_state_dir()?;
     prepare_file(&meta_file)?;
-    config.prepare(&machine)?;
+    config.prepare(&machine, service.as_ref(), &args.node)?;
     atomic_file::remove_file(&admin_file)
         .and_then(|()| atomic_file::sync_parent(&admin_file))
         .map_err(|error| write_error(&admin_file, &error))?;
@@ -103,8 +122,21 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
     atomic_file::rename(&staged_file, &meta_file)
         .map_err(|error| write_error(&meta_file, &error))?;
 
-    // The tokens are printed even if the service does not start, because they are stored nowhere.
-    let start = machine.start(config.instance());
+    if let Some(service) = &service {
+        if let Err(error) = start_and_verify(context, service, &config, &admin) {
+            if let Err(error) = discard_cluster(service, &mut config, [&admin_file, &meta_file]) {
+                context
+                    .out
+                    .warn(format!("{}; run `dfsctl reset`", error.message));
+            }
+            return Err(error);
+        }
+        if network::is_loopback(address) {
+            context.out.warn(format!(
+                "no other machine can join, because the node advertises {address}"
+            ));
+        }
+    }
     let [meta_token, storage_token, client_token] = tokens.map(|token| token.reveal());
     if context.out.json {
         context.out.print_json(&json!({
@@ -112,18 +144,18 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
             "address": address,
             "config": config.path().to_string_lossy(),
             "credentials": admin_file.to_string_lossy(),
-            "started": start == Ok(ServiceStart::Started),
+            "started": service.is_some(),
             "authority": hex(&authority),
             "tokens": { "meta": meta_token, "storage": storage_token, "client": client_token },
         }))?;
-        return start.map(drop);
+        return Ok(());
     }
     let mut lines = vec![
         format!("created a cluster with the metadata node {name} at {address}"),
         format!("configuration:     {}", config.path().display()),
         format!("admin credentials: {}", admin_file.display()),
     ];
-    lines.extend(start.iter().map(|start| start.describe(config.instance())));
+    lines.push(machine.describe_start(config.instance()));
     lines.extend([
         String::new(),
         "on each further metadata node (2 or 4), run:".to_owned(),
@@ -136,8 +168,25 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
         "keep the tokens secret; they are valid for 24 hours, and `dfsctl token create` prints more"
             .to_owned(),
     ]);
-    context.out.lines(&lines)?;
-    start.map(drop)
+    context.out.lines(&lines)
+}
+
+/// Removes the cluster that this command has created. It has no data, because nobody has its tokens.
+fn discard_cluster(
+    service: &Service,
+    config: &mut ServerConfig,
+    credentials_files: [&Path; 2],
+) -> Result<(), CliError> {
+    service.disable()?;
+    for dir in config.data_dirs() {
+        if DirContent::of(&dir) != DirContent::Nothing {
+            DoomedDir::lock(&dir)?.empty()?;
+        }
+    }
+    for file in credentials_files {
+        atomic_file::remove_file(file).map_err(|error| write_error(file, &error))?;
+    }
+    config.roll_back()
 }
 
 fn staged_path(meta_file: &Path) -> PathBuf {
@@ -177,6 +226,6 @@ fn cluster_exists(path: &Path) -> CliError {
     ))
     .hint(
         "to add machines to that cluster, start dfs-meta and run `dfsctl token create`; to discard \
-         it, remove its configuration, credentials and data first",
+         it, run `dfsctl reset`",
     )
 }

@@ -1,6 +1,6 @@
 //! `join`: exchanges a token for credentials, and configures the server of the token's role.
 //!
-//! Everything that can fail locally is checked before the token is used.
+//! Everything that can be checked is checked before the cluster issues a credential.
 
 use std::{
     io::{self, BufRead as _, Read as _},
@@ -14,7 +14,11 @@ use dfs_admin_views::{
     format::{escape, quote_path},
 };
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_rpc::{join::JoinToken, security::Credentials};
+use dfs_proto::status::RpcError;
+use dfs_rpc::{
+    join::{Enrollment, JoinToken},
+    security::Credentials,
+};
 use dfs_types::{
     checksum::sha256,
     credential::{Role, check_credential_name},
@@ -24,12 +28,12 @@ use serde_json::json;
 use super::{
     JoinArgs,
     instance::ServerInstance,
-    machine::{
-        Machine, ServiceStart, absolute, check_replaceable, default_name, is_superuser,
-        prepare_file,
-    },
+    machine::{Machine, absolute, check_replaceable, default_name, is_superuser, prepare_file},
+    network::{NetworkCheck, check_joining},
     server_config::ServerConfig,
+    service::Service,
     siblings::SiblingNodes,
+    verify::start_and_verify,
 };
 use crate::{context::Context, secret::SecretArg};
 
@@ -72,17 +76,26 @@ pub(in crate::cmd) fn run(context: &Context, args: &JoinArgs) -> Result<(), CliE
     if is_for_service {
         machine.create_state_dir()?;
     }
+    // With --credentials or --root, the file may be for another machine.
+    let is_checked = given_file.is_none()
+        && args.node.root.is_none()
+        && matches!(token.role, Role::Client | Role::S3)
+        && !args.node.force;
     let file = match given_file {
         Some(file) => file,
         None => machine.credentials_file(token.role)?,
     };
-    if !args.force {
+    if !args.node.force {
         check_replaceable(&file, token.role)?;
     }
     prepare_file(&file)?;
     let name = args.node.name.clone();
     let name = name.unwrap_or_else(|| default_name(token.role));
-    let credentials = exchange(context, &token, &name, &file)?;
+    if is_checked {
+        check_same_authority(&file, &token, &file)?;
+        check_joining(context, &token, None, NetworkCheck::Outgoing)?;
+    }
+    let credentials = exchange(context, &token, &name, &file)?.credentials;
     if is_for_service {
         machine.save_server_credentials(&credentials, &file)?;
     } else {
@@ -131,16 +144,13 @@ fn join_server(
         let config = ServerConfig::load(machine, ServerInstance::first(role))?;
         (config, SiblingNodes::default())
     };
-    if config.used_data_dir().is_some() {
-        // The class has selected the node, so it is not ignored.
-        if server_option(args).is_some_and(|option| option != "--class") || args.node.name.is_some()
-        {
-            context.out.warn(format!(
-                "the node has data, so {} is kept and the options are ignored; edit the file to \
-                 change them",
-                config.path().display()
-            ));
-        }
+    let service = machine.service(config.instance())?;
+    if let Some(service) = &service {
+        config.stop_earlier_attempt(service)?;
+    }
+    let is_member = config.used_data_dir().is_some();
+    if is_member {
+        check_unchanged(machine, args, token, &config)?;
     } else {
         siblings.set_defaults(&mut config, &args.node)?;
         config.complete(machine, &args.node, &token.meta_addresses)?;
@@ -160,7 +170,7 @@ fn join_server(
         Some(file) => file,
         None => config.credentials_file(machine)?,
     };
-    if !args.force {
+    if !args.node.force {
         check_replaceable(&file, role)?;
         if let Some(dir) = config.used_data_dir() {
             check_same_authority(&file, token, &dir)?;
@@ -168,13 +178,37 @@ fn join_server(
     }
     machine.create_state_dir()?;
     prepare_file(&file)?;
-    if config.is_modified() {
-        config.prepare(machine)?;
+    let extent = match &service {
+        None => NetworkCheck::Names,
+        Some(service) if service.pid()?.is_some() => NetworkCheck::Outgoing,
+        Some(_) => NetworkCheck::BothDirections,
+    };
+    if !is_member {
+        config.prepare(machine, service.as_ref(), &args.node)?;
     }
+    let cluster = check_joining(context, token, Some(&config), extent)?;
+    if let Some(cluster) = cluster {
+        config.check_cluster(cluster)?;
+    }
+    let had_data = config.used_data_dir().is_some();
 
     let name = config.get("name");
     let name = name.map_or_else(|| default_name(role), str::to_owned);
-    let credentials = exchange(context, token, &name, &file)?;
+    let Enrollment {
+        credentials,
+        raft_id,
+    } = exchange(context, token, &name, &file)?;
+    if cluster.is_none() {
+        context
+            .out
+            .warn("the cluster runs an older release, so names and ports were not checked");
+    }
+    if let Some(raft_id) = raft_id.filter(|_| !had_data) {
+        config.set(
+            "raft-id",
+            i64::try_from(raft_id.get()).map_err(CliError::local)?,
+        );
+    }
     // The token may be older than the last membership change.
     if config.is_modified() && !credentials.meta_addresses().is_empty() {
         config.set_cluster(&credentials.meta_addresses());
@@ -183,18 +217,79 @@ fn join_server(
     failpoint::hit(Failpoint::JoinConfigured);
     machine.save_server_credentials(&credentials, &file)?;
 
-    let start = machine.start(config.instance())?;
+    if let Some(service) = &service
+        && let Err(error) = start_and_verify(context, service, &config, &credentials)
+    {
+        // A node that has become a member may hold data by now, or be needed for the quorum.
+        let is_in_use = is_member || (!had_data && config.used_data_dir().is_some());
+        if is_in_use {
+            context.out.warn(format!(
+                "the node is a member, so {} stays enabled",
+                service.unit()
+            ));
+        } else if let Err(error) = service.disable().and_then(|()| {
+            // The node may have become a member just before it stopped.
+            if !had_data && config.used_data_dir().is_some() {
+                return service.start();
+            }
+            config.roll_back()
+        }) {
+            context.out.warn(error.message);
+        }
+        return Err(error);
+    }
     if context.out.json {
         let config = Some(config.path());
-        return print_json(context, &credentials, &file, config, Some(&start));
+        return print_json(context, &credentials, &file, config, service.as_ref());
     }
     let mut lines = joined_lines(&credentials, &file);
     lines.push(format!("configuration: {}", config.path().display()));
     if !config.is_modified() {
-        lines.push("a running node switches to the new credentials by itself".to_owned());
+        lines.push(
+            "the node had joined before; a running node switches to the new credentials by itself"
+                .to_owned(),
+        );
     }
-    lines.push(start.describe(config.instance()));
+    lines.push(machine.describe_start(config.instance()));
     context.out.lines(&lines)
+}
+
+/// Refuses options that differ from the configuration of a node that has data, which is never changed.
+fn check_unchanged(
+    machine: &Machine,
+    args: &JoinArgs,
+    token: &JoinToken,
+    config: &ServerConfig,
+) -> Result<(), CliError> {
+    let mut requested = ServerConfig::load(machine, config.instance())?;
+    requested.complete(machine, &args.node, &token.meta_addresses)?;
+    let node = &args.node;
+    let option = if node.name.is_some() && requested.get("name") != config.get("name") {
+        "--name"
+    } else if node.advertise.is_some() && requested.advertised() != config.advertised() {
+        "--advertise"
+    } else if node
+        .listen
+        .is_some_and(|listen| listen != config.listen_address())
+    {
+        "--listen"
+    } else if requested.data_dirs() != config.data_dirs() {
+        "--data-dir"
+    } else if args.rack.is_some() && args.rack.as_deref() != config.get("rack") {
+        "--rack"
+    } else {
+        return Ok(());
+    };
+    let instance = config.instance();
+    Err(CliError::already_exists(format!(
+        "cannot change {option}: this machine has already joined as a {} node",
+        instance.role()
+    ))
+    .hint(format!(
+        "edit {} and restart {}, or run `dfsctl reset {instance}` to discard the node and its data",
+        config.path().display(),
+        instance.unit()
+    )))
 }
 
 /// Parses a token, which `-` reads from standard input.
@@ -240,7 +335,7 @@ fn check_same_authority(file: &Path, token: &JoinToken, data_dir: &Path) -> Resu
     ))
     .hint(
         "if it is the same cluster and its certificate authority was rotated while this node was \
-         off, add --force; to move the machine, remove the data first",
+         off, add --force; to move the machine, run `dfsctl reset` first",
     ))
 }
 
@@ -250,28 +345,28 @@ fn exchange(
     token: &JoinToken,
     name: &str,
     file: &Path,
-) -> Result<Credentials, CliError> {
+) -> Result<Enrollment, CliError> {
     check_credential_name(name).map_err(CliError::usage)?;
     let timeout = context.global.client.deadline.0;
-    let joined = match Credentials::load(file) {
-        Ok(existing) => context.block_on(token.rejoin(&existing, name, timeout)),
-        Err(_) => context.block_on(token.join(name, timeout)),
+    let existing = Credentials::load(file).ok();
+    let joined = context.block_on(token.enroll(existing.as_ref(), name, timeout));
+    joined.map_err(|error| join_error(token, error))
+}
+
+pub(super) fn join_error(token: &JoinToken, error: RpcError) -> CliError {
+    let message = if error.message.starts_with("cannot join") {
+        error.message
+    } else {
+        format!("cannot join: {}", error.message)
     };
-    joined.map_err(|error| {
-        let message = if error.message.starts_with("cannot join") {
-            error.message
-        } else {
-            format!("cannot join: {}", error.message)
-        };
-        let failure = CliError::from_code(error.code, message);
-        if failure.exit != ExitStatus::Unreachable {
-            return failure;
-        }
-        failure.hint(format!(
-            "check that dfs-meta is running at {} and that this machine can reach it",
-            escape(token.meta_addresses.join(", ").as_bytes())
-        ))
-    })
+    let failure = CliError::from_code(error.code, message);
+    if failure.exit != ExitStatus::Unreachable {
+        return failure;
+    }
+    failure.hint(format!(
+        "check that dfs-meta is running at {} and that this machine can reach it",
+        escape(token.meta_addresses.join(", ").as_bytes())
+    ))
 }
 
 fn joined_lines(credentials: &Credentials, file: &Path) -> Vec<String> {
@@ -303,12 +398,12 @@ fn print_json(
     credentials: &Credentials,
     file: &Path,
     config: Option<&Path>,
-    start: Option<&ServiceStart>,
+    service: Option<&Service>,
 ) -> Result<(), CliError> {
     context.out.print_json(&json!({
         "credential": CredentialView(credentials.credential()),
         "credentials": file.to_string_lossy(),
         "config": config.map(Path::to_string_lossy),
-        "started": start == Some(&ServiceStart::Started),
+        "started": service.is_some(),
     }))
 }

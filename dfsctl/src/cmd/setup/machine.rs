@@ -6,7 +6,6 @@ use std::{
     mem::MaybeUninit,
     os::unix::fs::{PermissionsExt as _, lchown},
     path::{Path, PathBuf},
-    process::{Command, Stdio},
 };
 
 use dfs_admin_views::{error::CliError, files::owner, format::quote_path};
@@ -15,7 +14,7 @@ use dfs_os::atomic_file;
 use dfs_rpc::security::Credentials;
 use dfs_types::credential::{CREDENTIAL_NAME_MAX, Role};
 
-use super::{NodeArgs, instance::ServerInstance};
+use super::{NodeArgs, instance::ServerInstance, service::Service};
 use crate::{context::host_name, local::failed};
 
 const CONFIG_DIR: &str = "etc/dfs";
@@ -50,24 +49,6 @@ impl ServiceUser {
             uid: entry.pw_uid,
             gid: entry.pw_gid,
         })
-    }
-}
-
-/// Whether [`Machine::start`] has started a server.
-#[derive(PartialEq, Eq, Debug)]
-pub(super) enum ServiceStart {
-    /// systemd runs it.
-    Started,
-    /// The administrator must run this command.
-    Manual(String),
-}
-
-impl ServiceStart {
-    pub(super) fn describe(&self, instance: ServerInstance) -> String {
-        match self {
-            Self::Started => format!("the service {} is enabled and started", instance.unit()),
-            Self::Manual(command) => format!("start the node with:\n  {command}"),
-        }
     }
 }
 
@@ -171,51 +152,71 @@ impl Machine {
             })
     }
 
-    /// Enables and starts a server if systemd manages it.
+    /// Returns whether the files are those of a machine that systemd manages.
+    pub(super) fn has_systemd(&self) -> bool {
+        // sd_booted(3) describes this test.
+        self.root.is_none() && Path::new("/run/systemd/system").is_dir()
+    }
+
+    /// Returns whether the command checks the machine and starts servers, or only writes files.
+    pub(super) fn is_managed(&self) -> bool {
+        self.has_systemd() && !self.no_start
+    }
+
+    /// Checks that this process may manage the servers.
+    pub(super) fn check_privileges(&self) -> Result<(), CliError> {
+        if self.has_systemd() && !is_superuser() {
+            let error = CliError::local("cannot manage the servers of this machine: only root can");
+            return Err(
+                error.hint("run as root, or choose another place for the files with --root")
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the service of a server, or `None` if the command only writes files.
     ///
     /// # Errors
-    /// systemd has the unit but cannot start it.
-    pub(super) fn start(&self, instance: ServerInstance) -> Result<ServiceStart, CliError> {
-        let role = instance.role();
-        let service = instance.unit();
-        let unit = format!("{service}.service");
-        // sd_booted(3) describes this test.
-        let has_unit = self.root.is_none()
-            && Path::new("/run/systemd/system").is_dir()
-            && systemctl(&["cat", &unit]).is_ok();
-        if !has_unit {
-            let user = match self.service_user {
-                Some(_) => "runuser -u dfs -- ",
-                None => "",
-            };
-            let config = quote_path(&self.config_file(instance));
-            let command = format!("{user}dfs-{role} --config {config}");
-            return Ok(ServiceStart::Manual(command));
+    /// This process or systemd could not start the service.
+    pub(super) fn service(&self, instance: ServerInstance) -> Result<Option<Service>, CliError> {
+        if !self.is_managed() {
+            return Ok(None);
         }
-        let command = format!("systemctl enable --now {service}");
-        if self.no_start {
-            return Ok(ServiceStart::Manual(command));
-        }
-        systemctl(&["enable", "--now", &unit]).map_err(|error| {
-            CliError::io(format!("cannot start {unit}"), &error).hint(format!(
-                "all files have been written; see `journalctl -u {service}`, then run `{command}`"
-            ))
-        })?;
-        Ok(ServiceStart::Started)
+        self.check_privileges()?;
+        let service = Service::new(instance);
+        service.check_installed()?;
+        Ok(Some(service))
     }
-}
 
-fn systemctl(arguments: &[&str]) -> io::Result<()> {
-    let output = Command::new("systemctl")
-        .args(arguments)
-        .env_remove("DFS_JOIN_TOKEN")
-        .stdin(Stdio::null())
-        .output()?;
-    if output.status.success() {
-        return Ok(());
+    /// Lists the servers that may have files on this machine.
+    pub(super) fn servers(&self) -> Result<Vec<ServerInstance>, CliError> {
+        let first = [Role::Meta, Role::Storage].map(ServerInstance::first);
+        Ok([first.to_vec(), self.further_storage_nodes()?].concat())
     }
-    let message = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(message.trim().to_owned()))
+
+    /// Tells the administrator what the command has done about a server, once it has succeeded.
+    pub(super) fn describe_start(&self, instance: ServerInstance) -> String {
+        let unit = instance.unit();
+        let role = instance.role();
+        if self.is_managed() {
+            let state = if role == Role::Meta {
+                "votes"
+            } else {
+                "is alive"
+            };
+            return format!("the service {unit} is enabled and started, and the node {state}");
+        }
+        let command = if self.has_systemd() {
+            format!("systemctl enable --now {unit}")
+        } else {
+            let user = self.service_user.map_or("", |_| "runuser -u dfs -- ");
+            let config = quote_path(&self.config_file(instance));
+            format!("{user}dfs-{role} --config {config}")
+        };
+        format!(
+            "only files were written: the node was not started or verified\nstart the node with:\n  {command}"
+        )
+    }
 }
 
 pub(super) fn is_superuser() -> bool {
@@ -285,7 +286,7 @@ pub(in crate::cmd) fn default_name(role: Role) -> String {
 }
 
 fn sanitize_name(host_name: &str, role: Role) -> String {
-    let mut name: String = host_name
+    let name: String = host_name
         .chars()
         .map(|c| if is_name_character(c) { c } else { '_' })
         .take(CREDENTIAL_NAME_MAX)
@@ -293,20 +294,11 @@ fn sanitize_name(host_name: &str, role: Role) -> String {
     if name.is_empty() {
         return role.to_string();
     }
-    if role == Role::Meta && has_raft_id_zero(&name) {
-        name = name.replace('-', "_");
-    }
     name
 }
 
 pub(super) fn is_name_character(c: char) -> bool {
     c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c)
-}
-
-/// The numeric suffix of a metadata node's name is its Raft id, which must not be 0.
-pub(super) fn has_raft_id_zero(name: &str) -> bool {
-    name.rsplit_once('-')
-        .is_some_and(|(_, suffix)| suffix.parse() == Ok(0_u64))
 }
 
 #[cfg(test)]
@@ -319,7 +311,7 @@ mod tests {
         assert_eq!(sanitize_name("a b/é", Role::Client), "a_b__");
         assert_eq!(sanitize_name("", Role::Storage), "storage");
         assert_eq!(sanitize_name("node-0", Role::Storage), "node-0");
-        assert_eq!(sanitize_name("node-0", Role::Meta), "node_0");
+        assert_eq!(sanitize_name("node-0", Role::Meta), "node-0");
         assert_eq!(sanitize_name(&"x".repeat(99), Role::Meta).len(), 64);
     }
 

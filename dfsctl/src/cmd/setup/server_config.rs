@@ -15,17 +15,16 @@ use std::{
 use dfs_admin_views::error::CliError;
 use dfs_os::atomic_file;
 use dfs_process::data_dir::IDENTITY_FILE;
-use dfs_types::{credential::Role, ports};
+use dfs_types::{ClusterId, credential::Role, ports};
 use toml::{Table, Value};
 
 use super::{
     NodeArgs,
     address::NodeAddresses,
+    data_dirs::{self, DirContent, DoomedDir},
     instance::ServerInstance,
-    machine::{
-        Machine, absolute, default_name, has_raft_id_zero, is_name_character, prepare_file,
-        write_error,
-    },
+    machine::{Machine, absolute, default_name, is_name_character, prepare_file, write_error},
+    service::Service,
 };
 use crate::local::failed;
 
@@ -110,10 +109,20 @@ impl ServerConfig {
         self.stored.as_ref() != Some(&self.options)
     }
 
-    /// Returns the address on which a storage node with these options listens.
-    pub(super) fn storage_listen_address(&self) -> SocketAddr {
+    /// Returns the address on which a server with these options listens.
+    pub(super) fn listen_address(&self) -> SocketAddr {
+        let port = match self.role() {
+            Role::Meta => ports::META,
+            _ => ports::STORAGE,
+        };
         let configured = self.get("listen").and_then(|text| text.parse().ok());
-        configured.unwrap_or(SocketAddr::from((Ipv4Addr::LOCALHOST, ports::STORAGE)))
+        configured.unwrap_or(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
+    }
+
+    /// Returns the address at which others reach the server.
+    pub(super) fn advertised(&self) -> String {
+        let configured = self.get("advertise").map(str::to_owned);
+        configured.unwrap_or_else(|| self.listen_address().to_string())
     }
 
     pub(super) fn data_dirs(&self) -> Vec<PathBuf> {
@@ -129,10 +138,10 @@ impl ServerConfig {
             .collect()
     }
 
-    /// Returns a data directory that a server has used.
+    /// Returns a data directory that a server has used as a member of a cluster.
     pub(super) fn used_data_dir(&self) -> Option<PathBuf> {
         let mut dirs = self.data_dirs().into_iter();
-        dirs.find(|dir| dir.join(IDENTITY_FILE).exists())
+        dirs.find(|dir| matches!(DirContent::of(dir), DirContent::Data(_)))
     }
 
     /// Returns the server's credentials file.
@@ -161,7 +170,7 @@ impl ServerConfig {
     ) -> Result<(), CliError> {
         let name = args.name.as_deref().or(self.get("name"));
         let name = name.map_or_else(|| default_name(self.role()), str::to_owned);
-        self.check_name(&name)?;
+        Self::check_name(&name)?;
         self.set("name", name);
 
         // The two addresses belong together, so the options replace both.
@@ -178,7 +187,7 @@ impl ServerConfig {
         let default_port = match self.role() {
             Role::Meta => ports::META,
             // The first storage node has the default port, so `--advertise HOST` keeps the chosen one.
-            _ if self.instance.suffix().is_some() => self.storage_listen_address().port(),
+            _ if self.instance.suffix().is_some() => self.listen_address().port(),
             _ => ports::STORAGE,
         };
         let addresses = NodeAddresses::choose(advertise, listen, default_port, meta_addresses)?;
@@ -205,16 +214,12 @@ impl ServerConfig {
         self.set_credentials_file(&self.credentials_file(machine)?)
     }
 
-    fn check_name(&self, name: &str) -> Result<(), CliError> {
-        let cause = if !name.chars().all(is_name_character) {
-            "use letters, digits, '-', '_' and '.'"
-        } else if self.role() == Role::Meta && has_raft_id_zero(name) {
-            "its numeric suffix is the Raft id and must be at least 1"
-        } else {
+    fn check_name(name: &str) -> Result<(), CliError> {
+        if name.chars().all(is_name_character) {
             return Ok(());
-        };
+        }
         Err(CliError::usage(format!(
-            "cannot use {name:?} as the name of a node: {cause}"
+            "cannot use {name:?} as the name of a node: use letters, digits, '-', '_' and '.'"
         )))
     }
 
@@ -230,20 +235,103 @@ impl ServerConfig {
         }
     }
 
-    /// Creates the data directories and checks that the file can be written.
+    /// Refuses data that belongs to another cluster than `cluster`.
+    pub(super) fn check_cluster(&self, cluster: ClusterId) -> Result<(), CliError> {
+        let is_foreign = |dir: &PathBuf| matches!(DirContent::of(dir), DirContent::Data(Some(id)) if id != cluster);
+        match self.data_dirs().into_iter().find(is_foreign) {
+            None => Ok(()),
+            Some(dir) => Err(CliError::already_exists(format!(
+                "cannot join: the token is from another cluster than the data in {}",
+                dir.display()
+            ))
+            .hint("to discard the data, run `dfsctl reset`, or empty the directory")),
+        }
+    }
+
+    /// Stops a server that an earlier attempt has started, unless it has become a member.
     ///
     /// # Errors
-    /// A directory cannot be written, or contains other files.
-    pub(super) fn prepare(&self, machine: &Machine) -> Result<(), CliError> {
+    /// The server runs although its files are gone, so only its memory may know a cluster.
+    pub(super) fn stop_earlier_attempt(&self, service: &Service) -> Result<(), CliError> {
+        if self.used_data_dir().is_some() {
+            return Ok(());
+        }
+        let is_abandoned = |dir: &PathBuf| DirContent::of(dir) == DirContent::Abandoned;
+        if service.pid()?.is_some() && !self.data_dirs().iter().any(is_abandoned) {
+            let unit = service.unit();
+            return Err(CliError::already_exists(format!(
+                "cannot set up the node: {unit} is already running, with other files than {} names",
+                self.path.display()
+            ))
+            .hint(format!(
+                "run `systemctl stop {unit}`, or `dfsctl reset` to start over"
+            )));
+        }
+        service.stop()
+    }
+
+    /// Creates the data directories, and checks that they and the file can be written: by this process,
+    /// and by `service`. Empties the directories of a server that has never become a member.
+    ///
+    /// # Errors
+    /// A directory cannot be written, contains other files, or belongs to another server.
+    pub(super) fn prepare(
+        &self,
+        machine: &Machine,
+        service: Option<&Service>,
+        args: &NodeArgs,
+    ) -> Result<(), CliError> {
+        data_dirs::check_layout(machine, self)?;
+        if service.is_some() && !args.force {
+            data_dirs::check_file_systems(&self.data_dirs())?;
+        }
         prepare_file(&self.path)?;
+        self.discard_abandoned_dirs()?;
         for dir in self.data_dirs() {
+            let is_new = !dir.exists();
             if !dir.join(IDENTITY_FILE).exists() {
                 // A mistyped path must not give the administrator's files to the service user.
                 check_empty(&dir)?;
                 machine.create_server_dir(&dir)?;
             }
+            if let Some(Err(error)) = service.map(|service| service.check_writable(&dir)) {
+                if is_new {
+                    // The first error is the one to report.
+                    drop(fs::remove_dir(&dir));
+                }
+                return Err(error);
+            }
         }
         Ok(())
+    }
+
+    fn discard_abandoned_dirs(&self) -> Result<(), CliError> {
+        if self.used_data_dir().is_some() {
+            return Ok(());
+        }
+        for dir in self.data_dirs() {
+            if DirContent::of(&dir) == DirContent::Abandoned {
+                let locked = DoomedDir::lock(&dir)?;
+                // A server may have become a member before it released the lock.
+                if DirContent::of(&dir) == DirContent::Abandoned {
+                    locked.empty()?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Undoes [`ServerConfig::save`] after the server has failed, so that the options of this attempt do
+    /// not become the defaults of the next. The server must be stopped.
+    pub(super) fn roll_back(&mut self) -> Result<(), CliError> {
+        self.discard_abandoned_dirs()?;
+        match self.stored.take() {
+            Some(stored) => {
+                self.options = stored;
+                self.save()
+            }
+            None => atomic_file::remove_file(&self.path).map_err(failed("delete", &self.path)),
+        }
     }
 
     /// Writes the file if the options have changed. It contains no secrets.

@@ -77,12 +77,9 @@ impl SiblingNodes {
 
     /// Returns the address of `sibling` with the first port that is neither configured nor in use.
     fn free_address(&self, sibling: &ServerConfig) -> SocketAddr {
-        let ip = sibling.storage_listen_address().ip();
+        let ip = sibling.listen_address().ip();
         let is_free = |address: &SocketAddr| {
-            let mut taken = self
-                .0
-                .iter()
-                .map(|node| node.storage_listen_address().port());
+            let mut taken = self.0.iter().map(|node| node.listen_address().port());
             address.port() != ports::META
                 && taken.all(|port| port != address.port())
                 && !TcpListener::bind(address)
@@ -90,9 +87,7 @@ impl SiblingNodes {
         };
         let mut addresses = (ports::STORAGE..=u16::MAX).map(|port| SocketAddr::new(ip, port));
         // If every port is taken, `check` reports that this one is.
-        addresses
-            .find(is_free)
-            .unwrap_or(sibling.storage_listen_address())
+        addresses.find(is_free).unwrap_or(sibling.listen_address())
     }
 
     /// Checks the complete configuration of a new node.
@@ -109,9 +104,7 @@ impl SiblingNodes {
                 "needs its own --name"
             } else if is_same("credentials") {
                 "needs its own --credentials"
-            } else if config.storage_listen_address().port()
-                == sibling.storage_listen_address().port()
-            {
+            } else if config.listen_address().port() == sibling.listen_address().port() {
                 "needs its own port"
             } else if advertised_host(config) != advertised_host(sibling) {
                 "must advertise the same host"

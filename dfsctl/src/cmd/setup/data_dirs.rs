@@ -1,0 +1,216 @@
+//! Inspects, checks and empties data directories.
+
+use std::{
+    fs, io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+use dfs_admin_views::error::CliError;
+use dfs_os::{
+    atomic_file::{self, DirLock},
+    failpoint::{self, Failpoint},
+};
+use dfs_process::{data_dir::IDENTITY_FILE, mount_table};
+use dfs_types::{ClusterId, credential::Role};
+use toml::{Table, Value};
+
+use super::{machine::Machine, server_config::ServerConfig};
+use crate::local::failed;
+
+/// Free space below which a new server could hardly start.
+const FREE_BYTES_MIN: u64 = 16 << 20;
+
+/// What a server has left in a directory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum DirContent {
+    /// There is no identity file.
+    Nothing,
+    /// A server has started, but no cluster has accepted it, so it has stored nothing for one.
+    Abandoned,
+    /// Possibly data. The cluster is `None` if the identity file does not tell.
+    Data(Option<ClusterId>),
+}
+
+fn read_identity(dir: &Path) -> Option<Table> {
+    toml::from_str(&fs::read_to_string(dir.join(IDENTITY_FILE)).ok()?).ok()
+}
+
+impl DirContent {
+    pub(super) fn of(dir: &Path) -> Self {
+        if !dir.join(IDENTITY_FILE).exists() {
+            return Self::Nothing;
+        }
+        let Some(identity) = read_identity(dir) else {
+            return Self::Data(None);
+        };
+        let text = |key| identity.get(key).and_then(Value::as_str);
+        let membership = identity.get("membership");
+        let cluster = text("cluster").or_else(|| membership?.get("cluster_id")?.as_str());
+        let is_abandoned = match text("kind") {
+            Some("storage") => membership.is_none() && identity.contains_key("node_uuid"),
+            Some("metadata") => {
+                cluster.is_none()
+                    && identity.get("complete") == Some(&Value::Boolean(false))
+                    && text("unfinished") == Some("")
+            }
+            _ => false,
+        };
+        if is_abandoned {
+            return Self::Abandoned;
+        }
+        Self::Data(cluster.and_then(|id| id.parse().ok()))
+    }
+}
+
+/// Resolves the symbolic links in the part of `path` that exists.
+fn resolve(path: &Path) -> PathBuf {
+    let mut ancestors = path.ancestors();
+    let resolved = ancestors.find_map(|ancestor| {
+        Some(
+            ancestor
+                .canonicalize()
+                .ok()?
+                .join(path.strip_prefix(ancestor).ok()?),
+        )
+    });
+    // Collecting drops the trailing slash that joining an empty path adds.
+    resolved.as_deref().unwrap_or(path).components().collect()
+}
+
+fn unusable(dir: &Path, cause: &str) -> CliError {
+    CliError::usage(format!(
+        "cannot use {} as a data directory: {cause}",
+        dir.display()
+    ))
+}
+
+/// Checks that no data directory of `config` is, contains or lies in another one, or is unmounted.
+pub(super) fn check_layout(machine: &Machine, config: &ServerConfig) -> Result<(), CliError> {
+    let mut taken = vec![resolve(&config.credentials_file(machine)?)];
+    for instance in machine.servers()? {
+        if instance != config.instance() {
+            let dirs = ServerConfig::load(machine, instance)?.data_dirs();
+            taken.extend(dirs.iter().map(|dir| resolve(dir)));
+        }
+    }
+    let own_kind = match config.instance().role() {
+        Role::Meta => "metadata",
+        _ => "storage",
+    };
+    let mounts = mount_table::read().map_err(failed("read", mount_table::TABLE.as_ref()))?;
+    for dir in config.data_dirs() {
+        let path = resolve(&dir);
+        let overlapping = taken.iter().map(PathBuf::as_path);
+        let mut overlapping = overlapping
+            .filter(|other| other.starts_with(&path) || path.starts_with(other))
+            .chain(
+                path.ancestors()
+                    .skip(1)
+                    .filter(|other| read_identity(other).is_some()),
+            );
+        if let Some(other) = overlapping.next() {
+            let cause = format!("it overlaps with {}, which is in use", other.display());
+            return Err(unusable(&dir, &cause).hint("give each --data-dir a place of its own"));
+        }
+        if let Some(identity) = read_identity(&path)
+            && let Some(kind) = identity.get("kind").and_then(Value::as_str)
+            && kind != own_kind
+        {
+            return Err(unusable(&dir, &format!("it belongs to a {kind} node")));
+        }
+        let unmounted = mount_table::fstab_mount_points().into_iter().find(|point| {
+            let point = resolve(point);
+            path.starts_with(&point) && mounts.iter().all(|mount| mount.path != point)
+        });
+        if let Some(point) = unmounted {
+            let cause = format!("{} is in /etc/fstab, but is not mounted", point.display());
+            return Err(unusable(&dir, &cause).hint("mount the disk first"));
+        }
+        taken.push(path);
+    }
+    Ok(())
+}
+
+/// Refuses directories that work, but are most likely a mistake.
+pub(super) fn check_file_systems(dirs: &[PathBuf]) -> Result<(), CliError> {
+    let mounts = mount_table::read().map_err(failed("read", mount_table::TABLE.as_ref()))?;
+    let mut devices = Vec::new();
+    for dir in dirs {
+        let path = resolve(dir);
+        let existing = path.ancestors().find(|path| path.exists()).unwrap_or(&path);
+        let device = fs::metadata(existing)
+            .map_err(failed("inspect", existing))?
+            .dev();
+        let usage =
+            atomic_file::file_system_usage(existing).map_err(failed("inspect", existing))?;
+        let above = mounts.iter().filter(|mount| path.starts_with(&mount.path));
+        let mount = above.max_by_key(|mount| mount.path.as_os_str().len());
+        let cause = match mount.map(|mount| mount.kind.as_str()) {
+            Some("tmpfs" | "ramfs" | "devtmpfs") => "it is in memory, so a reboot erases it",
+            Some(mount_table::DFS | "nfs" | "nfs4" | "cifs") => "it is on a network file system",
+            _ if usage.free_bytes < FREE_BYTES_MIN => "its file system is full",
+            _ if devices.contains(&device) => "another --data-dir is on the same file system",
+            _ => {
+                devices.push(device);
+                continue;
+            }
+        };
+        return Err(unusable(dir, cause)
+            .hint("specify one directory for each local disk, or add --force to use it anyway"));
+    }
+    Ok(())
+}
+
+/// A data directory whose content may be deleted. No server can start on it meanwhile.
+pub(super) struct DoomedDir<'a> {
+    path: &'a Path,
+    _lock: DirLock,
+}
+
+impl<'a> DoomedDir<'a> {
+    /// # Errors
+    /// A server uses the directory, or another file system is mounted in it.
+    pub(super) fn lock(path: &'a Path) -> Result<Self, CliError> {
+        let refusal = |cause| CliError::local(format!("cannot empty {}: {cause}", path.display()));
+        let resolved = resolve(path);
+        let mounts = mount_table::read().map_err(failed("read", mount_table::TABLE.as_ref()))?;
+        if mounts
+            .iter()
+            .any(|mount| mount.path != resolved && mount.path.starts_with(&resolved))
+        {
+            return Err(refusal("a file system is mounted in it"));
+        }
+        let lock = atomic_file::lock_dir(path).map_err(failed("lock", path))?;
+        let lock = lock.ok_or_else(|| refusal("a server is using it").hint("stop that server"))?;
+        Ok(Self { path, _lock: lock })
+    }
+
+    /// Deletes the content. The identity file goes last: without it, a repeated command would take the
+    /// remaining files for somebody else's.
+    pub(super) fn empty(self) -> Result<(), CliError> {
+        let delete = || -> io::Result<()> {
+            for entry in fs::read_dir(self.path)? {
+                let entry = entry?;
+                if matches!(
+                    entry.file_name().to_str(),
+                    Some(IDENTITY_FILE | "LOCK" | "lost+found")
+                ) {
+                    continue;
+                }
+                if entry.file_type()?.is_dir() {
+                    fs::remove_dir_all(entry.path())?;
+                } else {
+                    fs::remove_file(entry.path())?;
+                }
+            }
+            let identity = self.path.join(IDENTITY_FILE);
+            atomic_file::sync_parent(&identity)?;
+            failpoint::hit(Failpoint::ResetEmptied);
+            atomic_file::remove_file(&identity)?;
+            atomic_file::remove_file(&self.path.join("LOCK"))?;
+            atomic_file::sync_parent(&identity)
+        };
+        delete().map_err(failed("empty", self.path))
+    }
+}

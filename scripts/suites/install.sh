@@ -41,6 +41,13 @@ eventually() {
     check "$@"
 }
 
+# refused DESCRIPTION MACHINE COMMAND TEXT: checks that a command fails with a message that contains TEXT.
+refused() {
+    note "$1"
+    ! on "$2" "$3" >"$work/check.log" 2>&1 || die "$2: $3 reported success: $(cat "$work/check.log")"
+    grep -qF -e "$4" "$work/check.log" || die "$2: $3 did not mention \"$4\": $(cat "$work/check.log")"
+}
+
 remove_containers() {
     docker ps -aq --filter "label=$project" | xargs -r docker rm --force --volumes >/dev/null
     docker volume ls -q --filter "name=^$project-" | xargs -r docker volume rm >/dev/null
@@ -72,7 +79,7 @@ finish() {
 make_machine_image() {
     docker build --quiet --network host --tag "$project-machine" - >"$work/image.log" 2>&1 <<DOCKERFILE ||
 FROM $base
-RUN apt-get update && apt-get install -y --no-install-recommends systemd init-system-helpers curl e2fsprogs \\
+RUN apt-get update && apt-get install -y --no-install-recommends systemd init-system-helpers curl e2fsprogs nftables \\
     && rm -rf /var/lib/apt/lists/* /usr/sbin/policy-rc.d && truncate -s 0 /etc/machine-id \\
     && systemctl mask getty.target systemd-binfmt.service systemd-modules-load.service systemd-sysctl.service
 DOCKERFILE
@@ -100,7 +107,7 @@ boot() {
         disks+=(--device "$(as_root losetup --find --show "$work/$1-$device.img"):/dev/$device")
     done
     docker run --detach --name "$project-$1" --hostname "$1" --label "$project" --network "$project" --ip "$prefix.1$2" \
-        --network-alias "$1" --cap-add SYS_ADMIN --security-opt apparmor=unconfined --cgroupns private \
+        --network-alias "$1" --cap-add SYS_ADMIN --cap-add NET_ADMIN --security-opt apparmor=unconfined --cgroupns private \
         --device /dev/fuse "${disks[@]}" --tmpfs /run --tmpfs /run/lock --env container=docker --stop-signal SIGRTMIN+3 \
         --volume /var/lib/dfs --volume /var/log/journal --volume "$packages:/packages:ro" "$project-machine" \
         sh -c 'umount -R /sys/fs/cgroup && mount -t cgroup2 cgroup2 /sys/fs/cgroup && exec /lib/systemd/systemd' >/dev/null
@@ -341,6 +348,33 @@ check "neither installation nor upgrade starts a server" fir '
     dpkg -i dfs-storage_*.deb
     dpkg -i dfs-storage_*.deb
     [ "$(systemctl show -P ActiveState dfs-storage) $(systemctl show -P UnitFileState dfs-storage)" = "inactive disabled" ]'
+
+say "Checking that mistakes are refused"
+join_storage="dfsctl join ${tokens[STORAGE_TOKEN]}"
+join_meta="dfsctl join ${tokens[META_TOKEN]}"
+refused "the package is missing" fir "$join_meta" dfs-meta
+on fir 'dpkg -i dfs-meta_*.deb' >/dev/null
+refused "the service cannot use the directory" fir "$join_storage --data-dir /home/data" /home/data
+refused "the disk is not mounted" fir "
+    echo '/disks/1 /srv/disk1 ext4 noauto 0 0' >>/etc/fstab
+    $join_storage --data-dir /srv/disk1" /srv/disk1
+refused "two directories are on one disk" fir "$join_storage --data-dir /var/lib/dfs/a,/var/lib/dfs/b" /var/lib/dfs/b
+refused "the address is that of another machine" fir "$join_storage --advertise elm" elm
+refused "a storage node has the name" fir "$join_storage --name elm" --name
+refused "a metadata node has the name" fir "$join_meta --name elm" --name
+on fir 'nft "add table inet filter; add chain inet filter input { type filter hook input priority 0; };
+    add rule inet filter input tcp dport { 4000, 4001 } iifname != lo drop"'
+refused "a firewall hides the storage node" fir "$join_storage" firewall
+refused "a firewall hides the metadata node" fir "$join_meta" firewall
+on fir 'nft delete table inet filter'
+refused "the machine belongs to a cluster" oak 'dfsctl init' 'dfsctl reset'
+refused "reset names the data, and needs a confirmation" elm 'dfsctl reset' /srv/disk1
+check "the failed attempts have left no trace" oak 'dfsctl status'
+check "a corrected attempt succeeds" fir "$join_storage"
+check "the node is removed again" oak '
+    dfsctl node drain fir
+    until dfsctl node remove fir; do sleep 1; done'
+check "reset deletes it" fir 'dfsctl reset storage --yes; [ ! -e /var/lib/dfs/storage/IDENTITY ]'
 
 say "Rebooting under running writers"
 start_writer elm

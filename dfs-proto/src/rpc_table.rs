@@ -322,7 +322,7 @@ mod tests {
     fn only_join_and_refresh_need_no_valid_certificate() {
         assert_eq!(
             names(|method| method.access == Anonymous),
-            ["Join", "CheckJoin"]
+            ["CheckJoin", "Join"]
         );
         assert_eq!(names(|method| method.has(AcceptsExpired)), ["Refresh"]);
     }

@@ -295,7 +295,7 @@ check "the service starts" oak '
     systemctl enable --now dfs-console'
 eventually "it has created its tokens" oak '[ -s /var/lib/dfs-console/read-only.token ]'
 # Succeeds if the read-only login sees the storage nodes over HTTPS.
-console_works="curl --fail --silent --location --cookie '' --noproxy '*' --cacert /root/ca.pem \\
+console_works="curl --fail --silent --show-error --location --cookie '' --noproxy '*' --cacert /root/ca.pem \\
     https://oak:4080/nodes?token=$(on oak 'cat /var/lib/dfs-console/read-only.token') | grep -c ash"
 eventually "it serves a read-only login over HTTPS" fir "$console_works"
 
@@ -353,7 +353,7 @@ say "Checking that mistakes are refused"
 join_storage="dfsctl join ${tokens[STORAGE_TOKEN]}"
 join_meta="dfsctl join ${tokens[META_TOKEN]}"
 refused "the package is missing" fir "$join_meta" dfs-meta
-on fir 'dpkg -i dfs-meta_*.deb' >/dev/null
+on fir 'dpkg -i dfs-meta_*.deb' >/dev/null 2>&1
 refused "the service cannot use the directory" fir "$join_storage --data-dir /home/data" /home/data
 refused "the disk is not mounted" fir "
     echo '/disks/1 /srv/disk1 ext4 noauto 0 0' >>/etc/fstab
@@ -394,7 +394,9 @@ for pid in "${pids[@]}"; do wait "$pid"; done
 note "all three have restarted after $((SECONDS - started)) s"
 ((SECONDS - started < 240)) || die "a machine did not shut down by itself"
 expect_progress "${servers[@]}"
-eventually "health is OK" ash 'dfsctl status'
+# While a machine is down, the two storage nodes of ash can both get a replica. Health then asks for a rebalance.
+restore_health='dfsctl rebalance start; dfsctl wait healthy --timeout 4m'
+check "health returns to OK" oak "$restore_health"
 eventually "the console accepts the same login" fir "$console_works"
 save_closed "${servers[@]}"
 verify_closed fir
@@ -404,7 +406,7 @@ say "Replacing a disk as docs/operations/storage-nodes.md says"
 procedure=$(section docs/operations/storage-nodes.md "Replace a disk" | awk '/^```/ { if (inside) exit; inside = 1; next } inside' |
     sed 's, /disk1, /srv/disk1,; s,^mkfs,blkdiscard --force /dev/sdb; &,')
 check "the disk is replaced" elm "$procedure"
-eventually "its replicas are restored" oak 'dfsctl wait healthy --timeout 20s'
+check "its replicas are restored" oak "dfsctl wait replicated --timeout 2m; $restore_health"
 expect_progress "${servers[@]}"
 eventually "the new disk stores chunks" elm '[ "$(du -sm /srv/disk1 | cut -f1)" -ge 5 ]'
 

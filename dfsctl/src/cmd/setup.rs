@@ -62,10 +62,10 @@ pub struct NodeArgs {
     /// Data directory; storage nodes take one per disk
     #[arg(long, value_name = "DIR", value_delimiter = ',')]
     pub data_dir: Vec<PathBuf>,
-    /// Only write files, to DIR/etc/dfs and DIR/var/lib/dfs; implies --no-start
+    /// Only write files, below DIR; implies --no-start
     #[arg(long, value_name = "DIR")]
     pub root: Option<PathBuf>,
-    /// Only write files: do not check the machine, or start the systemd service
+    /// Only write files, without checks and without starting a service
     #[arg(long)]
     pub no_start: bool,
     /// Replace credentials of another authority or role, and accept unusual data directories

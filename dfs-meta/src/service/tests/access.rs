@@ -902,7 +902,9 @@ impl Attacker {
             // Each call on the stream has the handler of its own row.
             "MetadataService/Multiplex" => {}
             // No field refers to anything of another client.
-            "CredentialService/Join" | "CredentialService/Refresh" => {}
+            "CredentialService/Join"
+            | "CredentialService/CheckJoin"
+            | "CredentialService/Refresh" => {}
             // A storage node knows neither files nor scopes. It requires a capability, which the leader
             // issues only in response to the RPCs above.
             "StorageService/PutChunk"

@@ -175,6 +175,17 @@ async fn token_grants_its_role_and_scope() {
         // The cluster goes by its own record.
         role: Role::Meta,
     };
+    // Only the token of a server makes the leader connect to an address.
+    let probe = v1::CheckJoinRequest {
+        address: "127.0.0.1:1".to_owned(),
+        greeting: Some("hello".into()),
+        ..Default::default()
+    };
+    let refused = token
+        .check(probe, TIMEOUT)
+        .await
+        .expect_err("is a client's");
+    assert_eq!(refused.code, ErrorCode::InvalidArgument);
     let joined = token.join("web-1", TIMEOUT).await.expect("joins");
     let token = JoinToken {
         role: Role::Client,

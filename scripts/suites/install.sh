@@ -98,7 +98,7 @@ create_network() {
 }
 
 # boot MACHINE NUMBER: starts a machine. systemd needs CAP_SYS_ADMIN for the sandboxes of the units, and a writable view of
-# its own cgroup.
+# its own cgroup. As on a real machine, the mounts are shared, or an unmounted disk would stay busy in those sandboxes.
 boot() {
     local disks=() device
     for device in "${devices[@]}"; do
@@ -110,7 +110,8 @@ boot() {
         --network-alias "$1" --cap-add SYS_ADMIN --cap-add NET_ADMIN --security-opt apparmor=unconfined --cgroupns private \
         --device /dev/fuse "${disks[@]}" --tmpfs /run --tmpfs /run/lock --env container=docker --stop-signal SIGRTMIN+3 \
         --volume /var/lib/dfs --volume /var/log/journal --volume "$packages:/packages:ro" "$project-machine" \
-        sh -c 'umount -R /sys/fs/cgroup && mount -t cgroup2 cgroup2 /sys/fs/cgroup && exec /lib/systemd/systemd' >/dev/null
+        sh -c 'umount -R /sys/fs/cgroup && mount -t cgroup2 cgroup2 /sys/fs/cgroup && mount --make-rshared / &&
+            exec /lib/systemd/systemd' >/dev/null
 }
 
 # Formats and mounts the disks of a server as the page advises. In a container, systemd ignores the lines of /etc/fstab that

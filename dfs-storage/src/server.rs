@@ -191,9 +191,11 @@ impl StorageServer {
         };
         let uuid = dirs.uuid;
         let membership = dirs.membership;
-        // `--meta` may name only nodes that have been replaced since, and new disks have no addresses.
-        meta.update_voters(&credentials.meta_addresses());
-        meta.update_voters(&saved_addresses);
+        // `--meta` may name only nodes that have been replaced since. Either of these lists can be the newer
+        // one: new disks have no addresses, and `dfsctl join` updates only the credentials.
+        let mut addresses = credentials.meta_addresses();
+        addresses.retain(|address| !saved_addresses.contains(address));
+        meta.update_voters(&[saved_addresses, addresses].concat());
         let scan = {
             let config = config.clone();
             dfs_rpc::sim_hooks::spawn_blocking(move || open_volumes(&config, dirs))

@@ -99,7 +99,7 @@ async fn run(
     );
     loop {
         if is_server || last_error.is_some() {
-            reload(credentials).await;
+            reload(credentials, leader).await;
         }
         let signed_by = credentials.refresh_request().signed_by;
         match refresh(credentials, leader, REFRESH_TIMEOUT).await {
@@ -162,13 +162,17 @@ async fn write_back(credentials: &Credentials) {
     }
 }
 
-async fn reload(credentials: &Credentials) {
+async fn reload(credentials: &Credentials, leader: &LeaderClient) {
     if credentials.path().is_none() {
         return;
     }
     let reloading = credentials.clone();
     match spawn_blocking(move || reloading.reload()).await {
-        Ok(Ok(true)) => tracing::info!("now using the credential {}", credentials.credential()),
+        Ok(Ok(true)) => {
+            tracing::info!("now using the credential {}", credentials.credential());
+            // This is how a server whose metadata nodes are all gone learns of the present ones.
+            leader.update_voters(&credentials.meta_addresses());
+        }
         Ok(Err(error)) => tracing::debug!(%error, "cannot reload the credentials"),
         Ok(Ok(false)) | Err(_) => {}
     }

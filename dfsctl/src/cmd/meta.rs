@@ -26,6 +26,7 @@ use clap::{Args, Subcommand};
 use dfs_admin_views::{
     connection::Connection,
     error::CliError,
+    exit::ExitStatus,
     format::{bytes, describe_restored_state, escape, hex, pluralize},
     health::has_quorum,
     status::describe_releases,
@@ -207,6 +208,11 @@ fn snapshot(context: &Context) -> Result<(), CliError> {
 fn status(context: &Context) -> Result<(), CliError> {
     let probes = context.with_health_client(async |dfs| {
         let mut probes = probe_all(dfs, &dfs.options().meta).await;
+        if responses(&probes).is_empty()
+            && let Some(denial) = probes.iter_mut().find_map(|probe| probe.denial.take())
+        {
+            return Err(denial);
+        }
         // Also query the members whose addresses were not given.
         let mut others: Vec<String> = responses(&probes)
             .into_iter()
@@ -247,11 +253,17 @@ fn status(context: &Context) -> Result<(), CliError> {
 async fn probe_all(dfs: &Connection, addresses: &[String]) -> Vec<MetaProbe> {
     join_all(addresses.iter().map(async |address| {
         let result = dfs.admin().meta_status(address).await;
+        let error = result.as_ref().err().map(ToString::to_string);
+        let (node, failure) = match result {
+            Ok(status) => (Some(MetaNodeView::from(status)), None),
+            Err(error) => (None, Some(CliError::from(error))),
+        };
         MetaProbe {
             address: address.clone(),
-            reachable: result.is_ok(),
-            error: result.as_ref().err().map(ToString::to_string),
-            node: result.ok().map(MetaNodeView::from),
+            reachable: node.is_some(),
+            error,
+            denial: failure.filter(|failure| failure.exit == ExitStatus::Denied),
+            node,
         }
     }))
     .await
@@ -268,6 +280,9 @@ struct MetaProbe {
     address: String,
     reachable: bool,
     error: Option<String>,
+    /// The node has responded, but refuses the credential.
+    #[serde(skip)]
+    denial: Option<CliError>,
     #[serde(flatten)]
     node: Option<MetaNodeView>,
 }

@@ -53,7 +53,8 @@ pub(super) async fn run(
     loop {
         record_cluster_id(&local, &state_machine).await?;
         let membership = consensus.membership();
-        if *membership.log_id() != recorded_membership {
+        let has_new_members = *membership.log_id() != recorded_membership;
+        if has_new_members {
             recorded_membership = *membership.log_id();
             record_members(&local, &membership).await;
         }
@@ -67,7 +68,9 @@ pub(super) async fn run(
             };
             (current, LogProgress::from(&*metrics))
         };
-        if current != last {
+        // A joining node hears from the leader before it receives the membership, which has the leader's name
+        // and address.
+        if current != last || (has_new_members && !current.serves) {
             let leadership = Leadership {
                 term: current.term,
                 is_leader: current.serves,

@@ -69,9 +69,11 @@ async fn wait(
     let started = Instant::now();
     let deadline = started + START_TIMEOUT.max(context.global.client.deadline.0);
     let pid = service.pid()?;
+    let mut voter_since = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let elapsed = started.elapsed();
+        let asked_at = Instant::now();
+        let elapsed = asked_at - started;
         let status = leader
             .send(Instant::now() + RPC_TIMEOUT, &v1::ClusterStatusRequest {})
             .await;
@@ -81,7 +83,13 @@ async fn wait(
                 check_storage(&status, config, elapsed)
             }
             Ok(status) => match check_voter(&status, config) {
-                Ok(()) => check_caught_up(&connect(&[config.listen_address().to_string()])?).await,
+                Ok(()) => {
+                    let node = connect(&[config.listen_address().to_string()])?;
+                    let since = *voter_since.get_or_insert_with(Instant::now);
+                    let announced =
+                        check_announced(&status, asked_at.saturating_duration_since(since));
+                    check_caught_up(&node).await.and(announced)
+                }
                 pending => pending,
             },
         };
@@ -109,6 +117,23 @@ fn check_voter(status: &ClusterStatusResponse, config: &ServerConfig) -> Result<
         Some(member) if !member.reachable => Err(format!("the leader cannot reach {address}")),
         Some(member) if !member.voter => Err("the node is still catching up".to_owned()),
         Some(_) => Ok(()),
+    }
+}
+
+/// Checks that every running storage node has sent a heartbeat within `elapsed`, the time for which the new
+/// node has been a voter. The response has told it of that voter. Otherwise the loss of the first machine right
+/// after the join would leave the storage nodes without any address to try.
+fn check_announced(status: &ClusterStatusResponse, elapsed: Duration) -> Result<(), String> {
+    let mut alive = status
+        .nodes
+        .iter()
+        .filter(|node| node.state() == NodeState::Alive);
+    match alive.find(|node| Duration::from_millis(node.last_seen_ms) >= elapsed) {
+        Some(node) => Err(format!(
+            "the storage node {} has not learned of the node",
+            node.name
+        )),
+        None => Ok(()),
     }
 }
 

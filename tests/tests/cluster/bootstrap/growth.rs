@@ -243,3 +243,35 @@ fn become_administrator(site: &Deployment) -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn storage_node_that_missed_the_growth_is_joined_again() -> Result<()> {
+    let mut site = Deployment::new()?;
+    init(&mut site)?;
+    add_server(&mut site, Role::Storage, "storage-1", 4011)?;
+    let saved_addresses = site.path("storage-1/var/lib/dfs/storage/METADATA");
+    wait::until("the node has stored the first address", || {
+        Path::new(&saved_addresses).exists()
+    })?;
+    kill(&mut site, "storage-1");
+    add_server(&mut site, Role::Meta, "meta-2", 4002)?;
+    add_server(&mut site, Role::Meta, "meta-3", 4003)?;
+    site.wait_for(&["meta", "status"], |nodes| {
+        let knows_leader =
+            |node: &&serde_json::Value| node["role"] == "follower" && node["leader"] == "meta-1";
+        nodes.iter().filter(knows_leader).count() == 2
+    })?;
+    let token = site.token(&["--role", "storage"])?;
+    kill(&mut site, "meta-1");
+
+    site.expect(0, &["join", &token, "--root", "storage-1"])?;
+    site.start("storage-1", Role::Storage)?;
+    site.wait_for(&["node", "list"], |nodes| {
+        nodes.iter().any(|node| {
+            node["disks"]
+                .as_array()
+                .is_some_and(|disks| !disks.is_empty())
+        })
+    })?;
+    site.finish()
+}

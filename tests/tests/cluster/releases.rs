@@ -353,6 +353,13 @@ fn unpack(archive: &Path) -> Result<(Cluster, ReleaseContents)> {
 fn check_data_directories(archive: &Path) -> Result<()> {
     let (mut cluster, contents) = unpack(archive)?;
     cluster.start_all()?;
+    // The recorded state has the nodes as alive, at the addresses that they had then.
+    wait::until("the storage nodes have registered their addresses", || {
+        cluster.status().is_ok_and(|status| {
+            let status = status["nodes"].to_string();
+            (cluster.storage_addresses().iter()).all(|address| status.contains(address))
+        })
+    })?;
     let mut mount = cluster.mount()?;
     let root = mount.path().to_owned();
     ensure_contents(&cluster, &root, &contents)?;

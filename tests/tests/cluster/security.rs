@@ -99,7 +99,7 @@ fn every_rpc_enforces_the_role_table() -> Result<()> {
             let error = error.with_context(|| format!("{path} succeeds without a credential"))?;
             let lacks_certificate = error.message.contains("no certificate");
             ensure!(
-                lacks_certificate != path.ends_with("/Join"),
+                lacks_certificate != (path.ends_with("/Join") || path.ends_with("/CheckJoin")),
                 "{path}: {error}"
             );
         }
@@ -150,9 +150,15 @@ fn is_privileged(role: Role, path: &str) -> bool {
         }
         Role::S3 => {
             let is_allowed = is_gateway_rpc
-                || ["/Join", "/Refresh", "/ListAccessKeys", "/RenewSession"]
-                    .iter()
-                    .any(|name| path.ends_with(name));
+                || [
+                    "/Join",
+                    "/CheckJoin",
+                    "/Refresh",
+                    "/ListAccessKeys",
+                    "/RenewSession",
+                ]
+                .iter()
+                .any(|name| path.ends_with(name));
             !is_allowed
         }
         Role::Mirror => {

@@ -281,11 +281,16 @@ impl SpaceLedger {
             let shortage = self.tightest_shortage(session, free, uncommitted, since, now);
             (account.used, 0, shortage)
         };
-        let limit = needed.min(available) + slack;
+        // Too few storage nodes are left to measure the free space, so any request is granted. Slack would
+        // outlast that: after nodes have returned or the replicas were lowered, the client would accept
+        // writes for all of it until its next report, however little space there turns out to be.
+        let is_unmeasured =
+            (free.iter()).any(|free| free.limit == SpaceLimit::Storage && free.amount == u64::MAX);
+        let limit = needed.min(available) + if is_unmeasured { 0 } else { slack };
         let mut held = limit.max(kept);
-        if share.is_some_and(|share| share.amount == u64::MAX) {
-            // Too few storage nodes are left to measure the free space, so any request is granted. If that
-            // were recorded, the session could keep more than the whole cluster when the nodes return.
+        if is_unmeasured && share.is_some() {
+            // If such a grant were recorded, the session could keep more than the whole cluster when the
+            // nodes return.
             held = held.min(recorded);
         }
         let grant = Grant {
@@ -738,6 +743,15 @@ mod tests {
         fixture.free.amount = 500;
         let granted = fixture.report_in_share(2, 250, stored_account(0, 250));
         assert_eq!(granted.limit, 250);
+    }
+
+    #[test]
+    fn unmeasured_storage_is_granted_without_slack() {
+        let mut fixture = Fixture::new(SpaceLimit::Storage, u64::MAX);
+        let decision = fixture.report(1, stored_account(0, 5000));
+        // Scarce space would make writes fail if the leader became unreachable too.
+        assert_eq!((decision.limit, decision.is_scarce), (5000, false));
+        assert_eq!(fixture.report(1, stored_account(5000, 0)).limit, 0);
     }
 
     #[test]

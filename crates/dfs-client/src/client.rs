@@ -473,10 +473,11 @@ impl Client {
     pub async fn wait_for_salvage(&self) -> Result<(), Error> {
         let files = &self.inner.files;
         let is_advancing = || self.meta().is_any_commit_advancing();
-        let saved = (files.writer()).within_deadline(files.wait_for_salvage(), is_advancing);
-        saved.await.ok_or_else(|| {
-            self.meta()
-                .stalled("save uncommitted data to the trash".to_owned())
+        // The data is lost when the caller exits, so even a cluster that is too small gets the whole deadline.
+        let saved =
+            (files.writer()).within_deadline(files.wait_for_salvage(), is_advancing, |_| false);
+        saved.await.map_err(|error| {
+            error.to_error(self.meta(), "save uncommitted data to the trash".to_owned())
         })
     }
 

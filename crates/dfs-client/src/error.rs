@@ -245,8 +245,9 @@ pub enum Error {
         /// The file.
         ino: InodeId,
     },
-    /// The deadline expired while the operation waited for requests that are still being retried.
-    #[error("cannot {operation}: timed out after {deadline:?}: {}", cause.message)]
+    /// The deadline expired while the operation waited for requests that are still being retried. If
+    /// the `cause` is `ClusterTooSmall`, the operation may have given up earlier.
+    #[error("cannot {operation}: {}", describe_stall(*deadline, cause))]
     Stalled {
         /// The failed operation.
         operation: String,
@@ -317,7 +318,14 @@ impl Error {
             | Self::LockLost { .. }
             | Self::ChangesDiscarded { .. } => ErrorCode::Io,
             Self::Endpoints(_) | Self::Address(_) => ErrorCode::InvalidArgument,
-            Self::Stalled { cause, .. } if cause.code == ErrorCode::QuotaExceeded => cause.code,
+            Self::Stalled { cause, .. }
+                if matches!(
+                    cause.code,
+                    ErrorCode::QuotaExceeded | ErrorCode::ClusterTooSmall
+                ) =>
+            {
+                cause.code
+            }
             Self::Stalled { cause, .. }
                 if matches!(cause.code, ErrorCode::NoSpace | ErrorCode::NoSpaceYet) =>
             {
@@ -411,6 +419,13 @@ impl Error {
             operation,
             source: Box::new(self),
         }
+    }
+}
+
+fn describe_stall(deadline: Duration, cause: &RpcError) -> String {
+    match cause.code {
+        ErrorCode::ClusterTooSmall => cause.message.clone(),
+        _ => format!("timed out after {deadline:?}: {}", cause.message),
     }
 }
 

@@ -8,4 +8,4 @@ mod upload;
 
 pub(crate) use commit::{CommitProgress, Committed, new_staging_inode, send_commit, send_commits};
 pub(crate) use space::charge_space;
-pub(crate) use upload::{CHUNK_OVERHEAD_BYTES, ChunkWriter};
+pub(crate) use upload::{CHUNK_OVERHEAD_BYTES, ChunkWriter, WaitError};

@@ -6,6 +6,7 @@ use std::{
     net::TcpStream,
     os::unix::fs::symlink,
     thread,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -64,6 +65,53 @@ fn full_storage_is_enospc_and_keeps_the_old_content() -> Result<()> {
         cluster
             .dfsctl(&["status"])
             .is_ok_and(|status| matches!(status.code, 0 | 9))
+    })?;
+    cluster.finish([mount])
+}
+
+/// Starts a cluster that keeps three replicas, and has one small storage node.
+fn start_too_small_cluster() -> Result<Cluster> {
+    Cluster::builder()
+        .metas(1)
+        .storages(1)
+        .meta_flag("--replication", "3")
+        .storage_flag("--capacity", "40MiB")
+        .storage_flag("--reserve", "0")
+        .faults()
+        .expect_log("space")
+        .expect_log("a write needs 2 storage nodes")
+        .start()
+}
+
+const ONE_REPLICA: [&str; 6] = ["policy", "set", "--cluster", "--replicas", "1", "--yes"];
+
+#[test]
+fn grant_of_a_too_small_cluster_does_not_outlast_fewer_replicas() -> Result<()> {
+    let mut cluster = start_too_small_cluster()?;
+    let mount = cluster.mount_with("timeout=5s")?;
+    let content = files::noise(1, 20 * CHUNK);
+    // Makes the mount ask for a grant while the free space is unknown.
+    ensure!(files::errno(files::write(&mount.join("early"), b"data")) == libc::EIO);
+    cluster.dfsctl_ok(&ONE_REPLICA)?;
+    let mut file = File::create(mount.join("large"))?;
+    ensure!(files::errno(file.write_all(&content)) == libc::ENOSPC);
+    files::close(file).context("the accepted data fits")?;
+    let accepted = fs::read(mount.join("large"))?;
+    ensure!(accepted.len() > CHUNK && content.starts_with(&accepted));
+    cluster.finish([mount])
+}
+
+#[test]
+fn too_small_cluster_fails_close_before_the_deadline() -> Result<()> {
+    let mut cluster = start_too_small_cluster()?;
+    let mount = cluster.mount_with("timeout=60s")?;
+    let start = Instant::now();
+    ensure!(files::errno(files::write(&mount.join("early"), b"data")) == libc::EIO);
+    ensure!(start.elapsed() < Duration::from_secs(30));
+    cluster.dfsctl_ok(&ONE_REPLICA)?;
+    files::write(&mount.join("late"), b"data")?;
+    wait::until("the data of the failed file is in the trash", || {
+        (cluster.dfsctl_ok(&["trash", "list"])).is_ok_and(|list| list.contains("early.uncommitted"))
     })?;
     cluster.finish([mount])
 }

@@ -72,15 +72,18 @@ pub(crate) async fn commit_files(
     let results = match mode {
         CommitMode::Foreground => {
             let is_advancing = || files.iter().any(ClusterFile::is_commit_advancing);
-            context.writer().within_deadline(commit, is_advancing).await
+            let depends_on = |ino| files.iter().any(|file| file.state().ino() == ino);
+            (context.writer())
+                .within_deadline(commit, is_advancing, depends_on)
+                .await
         }
-        CommitMode::Background | CommitMode::Periodic => Some(commit.await),
+        CommitMode::Background | CommitMode::Periodic => Ok(commit.await),
     };
     files
         .iter()
         .map(|file| match &results {
-            Some(results) => results[index_by_serial[&file.serial()]].clone(),
-            None => Err(file.state().stalled("commit")),
+            Ok(results) => results[index_by_serial[&file.serial()]].clone(),
+            Err(error) => Err(file.state().stalled("commit", error)),
         })
         .collect()
 }

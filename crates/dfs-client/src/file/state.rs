@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, futures::Notified};
 
 use super::{ClusterFile, context::FileContext, layers::FileLayers, transaction::UploadGroup};
-use crate::{CallingThread, Error, meta_client::MetaClient};
+use crate::{CallingThread, Error, meta_client::MetaClient, write::WaitError};
 
 /// The state that all clones of a [`ClusterFile`] and its background tasks share.
 pub(super) struct OpenFileState {
@@ -110,15 +110,14 @@ impl OpenFileState {
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         let writer = self.context().writer();
-        match (writer.within_deadline(work, || self.is_commit_advancing())).await {
-            Some(result) => result,
-            None => Err(self.stalled(verb)),
-        }
+        let is_advancing = || self.is_commit_advancing();
+        let waited = writer.within_deadline(work, is_advancing, |ino| ino == self.ino());
+        waited.await.map_err(|error| self.stalled(verb, &error))?
     }
 
-    /// Returns the error of a caller whose deadline has expired while it waited to `verb` the file.
-    pub(super) fn stalled(&self, verb: &str) -> Error {
-        self.meta().stalled(format!("{verb} inode {}", self.ino()))
+    /// Returns the error of a caller that has stopped waiting to `verb` the file.
+    pub(super) fn stalled(&self, verb: &str, error: &WaitError) -> Error {
+        error.to_error(self.meta(), format!("{verb} inode {}", self.ino()))
     }
 
     /// Returns the end of `length` bytes at `offset`, unless it exceeds the maximum file size.

@@ -29,7 +29,7 @@ use dfs_types::{
     layout::PACKED_BYTES_LIMIT,
 };
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, broadcast};
 
 use super::{charge_space, placement::PlacementCache};
 use crate::{
@@ -54,6 +54,9 @@ const ROUND_DELAY: Duration = Duration::from_millis(250);
 /// longer extends the deadline of an upload.
 const EXTENDED_FAILURES_MAX: u32 = 8;
 
+/// Number of refusals that a waiter may fall behind. One that it misses is repeated in the next round.
+const REFUSALS_MAX: usize = 256;
+
 /// What a chunk is charged beyond its length, for its header, checksums and index entry.
 pub(crate) const CHUNK_OVERHEAD_BYTES: u64 = 512;
 
@@ -67,6 +70,29 @@ pub(crate) struct ChunkWriter {
     hash_pool: HashPool,
     /// The inode of each [`StalledUpload`].
     stalled: Mutex<Vec<InodeId>>,
+    /// Announces each round of an upload that has ended with `ClusterTooSmall`.
+    refusals: broadcast::Sender<(InodeId, RpcError)>,
+}
+
+/// Why a caller has stopped waiting for uploads or commits, which continue in the background.
+pub(crate) enum WaitError {
+    DeadlineExpired,
+    /// An upload cannot succeed until an administrator acts.
+    ClusterTooSmall(RpcError),
+}
+
+impl WaitError {
+    /// Returns the [`Error::Stalled`] for the caller's `operation`.
+    pub(crate) fn to_error(&self, meta: &MetaClient, operation: String) -> Error {
+        match self {
+            Self::DeadlineExpired => meta.stalled(operation),
+            Self::ClusterTooSmall(cause) => Error::Stalled {
+                operation,
+                deadline: meta.options().deadline,
+                cause: cause.clone(),
+            },
+        }
+    }
 }
 
 /// Marks an upload that has missed its deadline and is still retried, until dropped.
@@ -111,6 +137,7 @@ impl ChunkWriter {
             memory,
             hash_pool,
             stalled: Mutex::default(),
+            refusals: broadcast::Sender::new(REFUSALS_MAX),
         }
     }
 
@@ -124,25 +151,47 @@ impl ChunkWriter {
         StallTimeout::new(&self.storage.traffic, limit, 2 * self.memory.usage().0)
     }
 
-    /// Awaits `work`, which waits for uploads or commits that have no deadline of their own. Returns
-    /// `None` if the caller's deadline ends the wait. The deadline begins anew if `is_advancing` holds
-    /// when it expires.
+    /// Awaits `work`, which waits for uploads or commits that have no deadline of their own. The
+    /// deadline begins anew if `is_advancing` holds when it expires.
+    ///
+    /// # Errors
+    /// The caller's deadline has expired, or the cluster has too few storage nodes for an upload of an
+    /// inode for which `depends_on` holds. A `hard` client waits in both cases.
     pub(crate) async fn within_deadline<T>(
         &self,
         work: impl Future<Output = T>,
         is_advancing: impl Fn() -> bool,
-    ) -> Option<T> {
+        depends_on: impl Fn(InodeId) -> bool,
+    ) -> Result<T, WaitError> {
         let mut work = std::pin::pin!(work);
         // Most writes never wait, and need no timer.
         if let Some(output) = futures::future::poll_immediate(&mut work).await {
-            return Some(output);
+            return Ok(output);
         }
+        // Only later refusals count, because an administrator may have acted since the earlier ones.
+        let mut refusals = self.refusals.subscribe();
+        let refusal = async {
+            loop {
+                // The sender outlives this call, so the only error is that refusals were missed.
+                if let Ok((ino, cause)) = refusals.recv().await
+                    && depends_on(ino)
+                    && !self.meta.waits_past_deadline()
+                {
+                    return cause;
+                }
+            }
+        };
+        let mut refusal = std::pin::pin!(refusal);
         loop {
             let mut timeout = self.stall_timeout(self.meta.options().deadline);
-            match timeout.wait(&mut work).await {
-                Ok(output) => return Some(output),
-                Err(_) if is_advancing() || self.meta.waits_past_deadline() => {}
-                Err(_) => return None,
+            tokio::select! {
+                biased;
+                outcome = timeout.wait(&mut work) => match outcome {
+                    Ok(output) => return Ok(output),
+                    Err(_) if is_advancing() || self.meta.waits_past_deadline() => {}
+                    Err(_) => return Err(WaitError::DeadlineExpired),
+                },
+                cause = &mut refusal => return Err(WaitError::ClusterTooSmall(cause)),
             }
         }
     }
@@ -223,7 +272,16 @@ impl ChunkWriter {
                 .await
             {
                 Err(error) if error.is_upload_outage() && self.meta.keeps_retrying(retry) => {
-                    tracing::warn!(%error, ino = %upload_id.ino(), "upload is stalled; retrying");
+                    let is_refused = error.code() == ErrorCode::ClusterTooSmall;
+                    // A refusal takes no time, so its rounds would flood the log.
+                    if !is_refused || stalled.is_none() {
+                        tracing::warn!(%error, ino = %upload_id.ino(), "upload is stalled; retrying");
+                    }
+                    if is_refused {
+                        let cause = RpcError::new(error.code(), error.to_string());
+                        // Fails only if nobody waits.
+                        drop(self.refusals.send((upload_id.ino(), cause)));
+                    }
                     stalled
                         .get_or_insert_with(|| StalledUpload::new(&self.stalled, upload_id.ino()));
                     tokio::time::sleep(ROUND_DELAY).await;

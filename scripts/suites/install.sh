@@ -355,7 +355,9 @@ join_storage="dfsctl join ${tokens[STORAGE_TOKEN]}"
 join_meta="dfsctl join ${tokens[META_TOKEN]}"
 refused "the package is missing" fir "$join_meta" dfs-meta
 on fir 'dpkg -i dfs-meta_*.deb' >/dev/null 2>&1
-refused "the service cannot use the directory" fir "$join_storage --data-dir /home/data" /home/data
+refused "the service cannot use the directory" fir "mkdir /home/data; $join_storage --data-dir /home/data" "cannot write to it"
+refused "the directory is mistyped" fir "$join_storage --data-dir /srv/dsk1" "does not exist"
+refused "the directory is temporary" fir "$join_storage --data-dir /var/tmp/data" "the system deletes"
 refused "the disk is not mounted" fir "
     echo '/disks/1 /srv/disk1 ext4 noauto 0 0' >>/etc/fstab
     $join_storage --data-dir /srv/disk1" /srv/disk1

@@ -3,8 +3,9 @@
 //! The first line of the output is the administrator's login URL. JSON: `{url, read_only_url}`.
 
 use std::{
+    env,
     future::pending,
-    net::{Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
 };
 
@@ -16,6 +17,8 @@ use serde::Serialize;
 use tokio::net::TcpListener;
 
 use crate::context::{Context, host_name, interrupted};
+
+const VARIABLE_PREFIX: &str = "DFS_CONSOLE_";
 
 /// `dfsctl console`.
 #[derive(Args, Debug)]
@@ -37,7 +40,7 @@ pub struct ConsoleArgs {
     pub read_only_token_file: Option<PathBuf>,
     /// Serve HTTPS with a certificate from the cluster's authority for these host names or IP
     /// addresses
-    #[arg(long, env = "DFS_CONSOLE_TLS_NAME", hide_env = true, value_name = "NAME,...", value_delimiter = ',', conflicts_with_all = ["tls_cert", "tls_key"])]
+    #[arg(long, env = "DFS_CONSOLE_TLS_NAME", hide_env = true, value_name = "NAME,...", value_delimiter = ',', value_parser = parse_tls_name, conflicts_with_all = ["tls_cert", "tls_key"])]
     pub tls_name: Vec<String>,
     /// Serve HTTPS with this certificate chain in PEM format, which is read again every minute
     #[arg(
@@ -65,7 +68,49 @@ struct LoginUrls {
     read_only_url: String,
 }
 
+/// Accepts an IP address, or a host name whose first label may be `*`.
+fn parse_tls_name(name: &str) -> Result<String, &'static str> {
+    let is_label = |label: &str| {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+        (1..=63).contains(&label.len()) && label.chars().all(is_allowed)
+    };
+    let host = name.strip_prefix("*.").unwrap_or(name);
+    if name.parse::<IpAddr>().is_ok() || host.split('.').all(is_label) {
+        return Ok(name.to_owned());
+    }
+    Err("expected a host name or an IP address, without a scheme or a port")
+}
+
+/// Refuses a misspelled variable. Ignoring one could serve plain HTTP where HTTPS was intended.
+fn check_variable(name: &str, value: &str) -> Result<(), CliError> {
+    let Some(suffix) = name.strip_prefix(VARIABLE_PREFIX) else {
+        return Ok(());
+    };
+    // Kubernetes sets these for a service named `dfs-console`.
+    let is_service_link = suffix.starts_with("SERVICE_")
+        || suffix.starts_with("PORT_")
+        || value.starts_with("tcp://");
+    let command = ConsoleArgs::augment_args(clap::Command::new("console"));
+    let known: Vec<&str> = command
+        .get_arguments()
+        .filter_map(|argument| argument.get_env()?.to_str())
+        .collect();
+    // `dfsctl dev` exports the URL.
+    if known.contains(&name) || suffix == "URL" || is_service_link {
+        return Ok(());
+    }
+    let is_similar = |known: &&&str| strsim::damerau_levenshtein(name, known) <= 2;
+    let hint = match known.iter().find(is_similar) {
+        Some(similar) => format!("did you mean {similar}?"),
+        None => format!("the variables are {}", known.join(", ")),
+    };
+    Err(CliError::usage(format!("cannot start the console: unknown variable {name}")).hint(hint))
+}
+
 pub(super) fn run(context: &Context, args: &ConsoleArgs) -> Result<(), CliError> {
+    for (name, value) in env::vars_os() {
+        check_variable(&name.to_string_lossy(), &value.to_string_lossy())?;
+    }
     let options = context.client_options()?;
     context.block_on(async {
         let dfs = Connection::new(options).await?;
@@ -172,5 +217,56 @@ fn origin(source: Option<&CertificateSource>, address: SocketAddr) -> String {
         Some(name) => format!("https://{name}:{port}"),
         None if address.ip().is_unspecified() => format!("https://{}:{port}", host_name()),
         None => format!("https://{address}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tls_names_are_hosts() {
+        for name in [
+            "oak",
+            "oak.example.net",
+            "*.example.net",
+            "10.0.0.1",
+            "fd00::1",
+        ] {
+            assert_eq!(parse_tls_name(name).as_deref(), Ok(name));
+        }
+        for name in [
+            "",
+            "https://oak:4080",
+            "oak:4080",
+            "oak/",
+            "a b",
+            "a..b",
+            "[fd00::1]",
+        ] {
+            assert!(parse_tls_name(name).is_err(), "{name:?}");
+        }
+    }
+
+    #[test]
+    fn unknown_variables_are_refused() {
+        for name in [
+            "PATH",
+            "DFS_CONSOLE_URL",
+            "DFS_CONSOLE_TLS_NAME",
+            "DFS_CONSOLE_SERVICE_HOST",
+        ] {
+            assert_eq!(check_variable(name, "oak"), Ok(()));
+        }
+        assert_eq!(
+            check_variable("DFS_CONSOLE_PORT", "tcp://10.0.0.1:4080"),
+            Ok(())
+        );
+        assert!(check_variable("DFS_CONSOLE_PORT", "4080").is_err());
+        let error = check_variable("DFS_CONSOLE_TLSNAME", "oak").expect_err("refused");
+        assert_eq!(
+            error.hint.as_deref(),
+            Some("did you mean DFS_CONSOLE_TLS_NAME?")
+        );
     }
 }

@@ -150,6 +150,21 @@ pub struct DeleteArgs {
     pub id: Option<u64>,
 }
 
+/// Refuses the notation of mount(8) and scp(1), which would otherwise name a directory `/dfs:`.
+fn check_no_source_prefix(path: &OsStr) -> Result<(), CliError> {
+    let Some(rest) = path.as_bytes().strip_prefix(b"dfs:") else {
+        return Ok(());
+    };
+    let given = escape(path.as_bytes());
+    let rest = escape(rest.strip_prefix(b"/").unwrap_or(rest));
+    Err(CliError::usage(format!(
+        "cannot use {given}: a path in the cluster has no prefix `dfs:`"
+    ))
+    .hint(format!(
+        "write /{rest}, or /{given} if the name really begins with `dfs:`"
+    )))
+}
+
 /// Whether DST is the directory that receives the copy, and not the path of the copy.
 fn is_upload_into(
     context: &Context,
@@ -181,6 +196,9 @@ fn is_upload_into(
 pub(super) fn upload(context: &Context, args: &UploadArgs) -> Result<(), CliError> {
     let source = args.source.as_ref().or(args.file.as_ref());
     let source = source.expect("clap requires SRC or --file");
+    if let Some(path) = args.destination.as_ref().or(args.name.as_ref()) {
+        check_no_source_prefix(path)?;
+    }
     let local = Path::new(&source.path);
     let name = match &args.destination {
         Some(destination) if is_upload_into(context, args, destination)? => {
@@ -265,6 +283,7 @@ fn with_resume_hint(error: CliError) -> CliError {
 pub(super) fn download(context: &Context, args: &DownloadArgs) -> Result<(), CliError> {
     let source = args.source.as_ref().or(args.name.as_ref());
     let source = source.expect("clap requires SRC or --name");
+    check_no_source_prefix(&source.path)?;
     let remote = cluster_path(&source.path)?;
     let out = match (&args.destination, &args.out) {
         (Some(destination), _) if destination.is_dir() => source.path_in(destination),

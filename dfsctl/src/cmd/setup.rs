@@ -68,7 +68,7 @@ pub struct NodeArgs {
     /// Only write files, without checks and without starting a service
     #[arg(long)]
     pub no_start: bool,
-    /// Replace credentials of another authority or role, and accept unusual data directories
+    /// Accept a second cluster, and unusual directories or addresses
     #[arg(long)]
     pub force: bool,
 }

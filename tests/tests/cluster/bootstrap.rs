@@ -449,10 +449,68 @@ fn ids_come_from_the_cluster_and_reset_starts_over() -> Result<()> {
         "{running:?}"
     );
     site.processes.clear();
+    let notes = site.path("meta-1/var/lib/dfs/meta/notes");
+    fs::write(&notes, "")?;
+    fs::create_dir(site.path("meta-1/var/lib/dfs-console"))?;
+    let login_token = site.path("meta-1/var/lib/dfs-console/admin.token");
+    fs::write(&login_token, "")?;
     crash("reset-emptied", &mut site.command(&reset)?)?;
-    site.expect(0, &reset)?;
+    let done = site.expect(0, &reset)?;
+    ensure!(done.stderr.contains("notes does not belong"), "{done:?}");
+    ensure!(!Path::new(&login_token).exists());
+    fs::remove_file(&notes).context("reset keeps other files")?;
     init(&mut site)?;
     site.expect(0, &["ls", "/"])?;
+    site.finish()
+}
+
+#[test]
+fn setup_mistakes_are_refused() -> Result<()> {
+    let mut site = Deployment::new()?;
+    let [_, storage_token, client_token] = init(&mut site)?;
+    let refuse = |code, args: &[&str], name, cause: &str| -> Result<()> {
+        let refused = expect(code, &mut site.setup(args, name, 4002)?)?;
+        ensure!(refused.stderr.contains(cause), "{refused:?}");
+        Ok(())
+    };
+    expect(0, &mut site.setup(&["init"], "elm", 4002)?)?;
+    refuse(4, &["join", &storage_token], "elm", "another cluster")?;
+    let client = ["join", &client_token, "--root", "elm", "--name", "elm"];
+    site.expect(4, &client)?;
+    site.expect(0, &[&client[..], &["--credentials", "elm.pem"]].concat())?;
+    site.expect(0, &[&client[..], &["--force"]].concat())?;
+
+    let device = ["join", &storage_token, "--data-dir", "/dev/null"];
+    refuse(2, &device, "ash", "it is a device")?;
+    expect(0, &mut site.setup(&["join", &storage_token], "ash", 4000)?)?;
+    refuse(
+        4,
+        &["init"],
+        "ash",
+        "storage.pem belongs to an existing one",
+    )?;
+
+    for copy in [
+        ["upload", "elm.pem", "dfs:/a/b"],
+        ["download", "dfs:/a/b", "b"],
+    ] {
+        let refused = site.expect(2, &copy)?;
+        ensure!(refused.stderr.contains("write /a/b"), "{refused:?}");
+    }
+    site.finish()
+}
+
+#[test]
+fn reset_removes_every_file_of_a_storage_node() -> Result<()> {
+    let mut site = Deployment::new()?;
+    let [_, token, _] = init(&mut site)?;
+    expect(0, &mut site.setup(&["join", &token], "ash", 4000)?)?;
+    site.start("ash", Role::Storage)?;
+    site.wait_for(&["node", "list"], |nodes| nodes.len() == 1)?;
+    site.processes.clear();
+    site.expect(0, &["reset", "--root", "ash", "--yes"])?;
+    let left: Vec<_> = fs::read_dir(site.path("ash/var/lib/dfs/storage"))?.collect();
+    ensure!(left.is_empty(), "{left:?}");
     site.finish()
 }
 

@@ -51,6 +51,33 @@ impl NodeAddresses {
         });
         Ok(Self { listen, advertise })
     }
+
+    /// Refuses an advertised address that looks as if other machines could use it, but leads to, or is
+    /// served on, only a loopback address. Blocks.
+    pub(super) fn check_not_loopback(&self) -> Result<(), CliError> {
+        let Self { listen, advertise } = self;
+        if is_loopback(advertise) {
+            return Ok(());
+        }
+        // The connection test reports a name that does not resolve.
+        let resolved: Vec<SocketAddr> = advertise.to_socket_addrs().into_iter().flatten().collect();
+        let (cause, hint) = match resolved.first() {
+            Some(first) if resolved.iter().all(|address| address.ip().is_loopback()) => (
+                format!(
+                    "on this machine, the name resolves only to the loopback address {}",
+                    first.ip()
+                ),
+                "specify an IP address with --advertise, or correct /etc/hosts; if all other machines \
+                 resolve the name to this one, add --force",
+            ),
+            _ if listen.ip().is_loopback() => (
+                format!("the node would listen only on the loopback address {listen}"),
+                "omit --listen; if a proxy forwards the connections, add --force",
+            ),
+            _ => return Ok(()),
+        };
+        Err(CliError::usage(format!("cannot advertise {advertise}: {cause}")).hint(hint))
+    }
 }
 
 fn detect_ip(meta_addresses: &[String]) -> Result<IpAddr, CliError> {
@@ -121,5 +148,25 @@ mod tests {
         for bad in ["", "0.0.0.0", "host:0", "host:x", "a b"] {
             assert!(choose(Some(bad), None).is_err(), "{bad:?}");
         }
+    }
+
+    #[test]
+    fn hidden_loopback_addresses_are_refused() {
+        let check = |listen: &str, advertise: &str| {
+            let listen = listen.parse().expect("an address");
+            let advertise = advertise.to_owned();
+            let addresses = NodeAddresses { listen, advertise };
+            addresses
+                .check_not_loopback()
+                .map_err(|error| error.message)
+        };
+        for advertise in ["localhost:1", "127.0.0.1:1", "10.0.0.1:1"] {
+            assert_eq!(check("0.0.0.0:1", advertise), Ok(()));
+        }
+        // Only the resolver understands this short form, so it stands for a name in /etc/hosts.
+        let name = check("0.0.0.0:1", "127.257:1").expect_err("refused");
+        assert!(name.ends_with("loopback address 127.0.1.1"), "{name}");
+        let listen = check("127.0.0.1:1", "10.0.0.1:1").expect_err("refused");
+        assert!(listen.contains("would listen only"), "{listen}");
     }
 }

@@ -1,8 +1,9 @@
 //! Inspects, checks and empties data directories.
 
 use std::{
+    ffi::OsStr,
     fs, io,
-    os::unix::fs::MetadataExt as _,
+    os::unix::fs::{FileTypeExt as _, MetadataExt as _},
     path::{Path, PathBuf},
 };
 
@@ -20,6 +21,45 @@ use crate::local::failed;
 
 /// Free space below which a new server could hardly start.
 const FREE_BYTES_MIN: u64 = 16 << 20;
+
+/// Directories that the system cleans at boot or periodically.
+const TEMPORARY_DIRS: [&str; 3] = ["/tmp", "/var/tmp", "/run"];
+
+/// What the servers create in a data directory, besides the identity file and the lock. See "On-disk
+/// layout" in `docs/metadata.md` and `docs/storage.md`.
+const SERVER_ENTRIES: [&str; 10] = [
+    "raft",
+    "store",
+    "chunks",
+    "segments",
+    "quarantine",
+    "tmp",
+    "METADATA",
+    "PROBE",
+    "SCRUB",
+    "TIMELINE",
+];
+
+/// Returns whether a server has created the entry `name` of a data directory.
+fn is_server_entry(name: &OsStr) -> bool {
+    name.to_str().is_some_and(|name| {
+        let name = name.strip_suffix(".tmp").unwrap_or(name);
+        SERVER_ENTRIES.contains(&name) || [IDENTITY_FILE, "LOCK"].contains(&name)
+    })
+}
+
+/// Lists the entries of a data directory that [`DoomedDir::empty`] keeps, except for `lost+found`.
+pub(super) fn foreign_entries(dir: &Path) -> Result<Vec<PathBuf>, CliError> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir).map_err(failed("read", dir))? {
+        let name = entry.map_err(failed("read", dir))?.file_name();
+        if !is_server_entry(&name) && name != "lost+found" {
+            paths.push(dir.join(name));
+        }
+    }
+    paths.sort();
+    Ok(paths)
+}
 
 /// What a server has left in a directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -101,6 +141,11 @@ pub(super) fn check_layout(machine: &Machine, config: &ServerConfig) -> Result<(
     let mounts = mount_table::read().map_err(failed("read", mount_table::TABLE.as_ref()))?;
     for dir in config.data_dirs() {
         let path = resolve(&dir);
+        let kind = fs::metadata(&path).map(|metadata| metadata.file_type());
+        if kind.is_ok_and(|kind| kind.is_block_device() || kind.is_char_device()) {
+            return Err(unusable(&dir, "it is a device")
+                .hint("create a file system on it, mount that, and specify the mount point"));
+        }
         let overlapping = taken.iter().map(PathBuf::as_path);
         let mut overlapping = overlapping
             .filter(|other| other.starts_with(&path) || path.starts_with(other))
@@ -132,8 +177,9 @@ pub(super) fn check_layout(machine: &Machine, config: &ServerConfig) -> Result<(
     Ok(())
 }
 
-/// Refuses directories that work, but are most likely a mistake.
-pub(super) fn check_file_systems(dirs: &[PathBuf]) -> Result<(), CliError> {
+/// Refuses directories that work, but are most likely a mistake. Missing directories are expected
+/// below `state_dir`.
+pub(super) fn check_file_systems(dirs: &[PathBuf], state_dir: &Path) -> Result<(), CliError> {
     let mounts = mount_table::read().map_err(failed("read", mount_table::TABLE.as_ref()))?;
     let mut devices = Vec::new();
     for dir in dirs {
@@ -146,9 +192,20 @@ pub(super) fn check_file_systems(dirs: &[PathBuf]) -> Result<(), CliError> {
             atomic_file::file_system_usage(existing).map_err(failed("inspect", existing))?;
         let above = mounts.iter().filter(|mount| path.starts_with(&mount.path));
         let mount = above.max_by_key(|mount| mount.path.as_os_str().len());
+        let is_temporary = TEMPORARY_DIRS
+            .iter()
+            .any(|temporary| path.starts_with(resolve(temporary.as_ref())));
+        let is_on_root = mount.is_none_or(|mount| mount.path == Path::new("/"));
         let cause = match mount.map(|mount| mount.kind.as_str()) {
+            _ if is_temporary => "the system deletes files below /tmp, /var/tmp and /run",
+            _ if is_on_root && !path.exists() && !path.starts_with(resolve(state_dir)) => {
+                let cause = "it does not exist, and would be created on the root file system";
+                return Err(unusable(dir, cause)
+                    .hint("check the spelling, and mount the disk or create the directory first"));
+            }
             Some("tmpfs" | "ramfs" | "devtmpfs") => "it is in memory, so a reboot erases it",
             Some(mount_table::DFS | "nfs" | "nfs4" | "cifs") => "it is on a network file system",
+            _ if usage.total_bytes < FREE_BYTES_MIN => "its file system is too small",
             _ if usage.free_bytes < FREE_BYTES_MIN => "its file system is full",
             _ if devices.contains(&device) => "another --data-dir is on the same file system",
             _ => {
@@ -186,16 +243,14 @@ impl<'a> DoomedDir<'a> {
         Ok(Self { path, _lock: lock })
     }
 
-    /// Deletes the content. The identity file goes last: without it, a repeated command would take the
-    /// remaining files for somebody else's.
+    /// Deletes what servers have created. The identity file goes last: without it, a repeated command
+    /// would take the remaining files for somebody else's.
     pub(super) fn empty(self) -> Result<(), CliError> {
         let delete = || -> io::Result<()> {
             for entry in fs::read_dir(self.path)? {
                 let entry = entry?;
-                if matches!(
-                    entry.file_name().to_str(),
-                    Some(IDENTITY_FILE | "LOCK" | "lost+found")
-                ) {
+                let name = entry.file_name();
+                if !is_server_entry(&name) || name == IDENTITY_FILE || name == "LOCK" {
                     continue;
                 }
                 if entry.file_type()?.is_dir() {
@@ -212,5 +267,32 @@ impl<'a> DoomedDir<'a> {
             atomic_file::sync_parent(&identity)
         };
         delete().map_err(failed("empty", self.path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refusal(dir: &str, state_dir: &str) -> String {
+        let result = check_file_systems(&[dir.into()], state_dir.as_ref());
+        result.err().map(|error| error.message).unwrap_or_default()
+    }
+
+    #[test]
+    fn temporary_directories_are_refused() {
+        for dir in ["/tmp", "/tmp/data", "/var/tmp/data", "/run/data"] {
+            assert!(
+                refusal(dir, "/var/lib/dfs").contains("the system deletes"),
+                "{dir}"
+            );
+        }
+    }
+
+    #[test]
+    fn missing_directory_on_the_root_file_system_is_refused_outside_the_state_directory() {
+        assert!(refusal("/missing/disk", "/var/lib/dfs").contains("does not exist"));
+        assert!(!refusal("/missing/disk", "/missing").contains("does not exist"));
+        assert!(!refusal("/", "/var/lib/dfs").contains("does not exist"));
     }
 }

@@ -73,13 +73,15 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
     if admin_file.exists() && !have_same_authority(&admin_file, &staged_file) {
         return Err(cluster_exists(&admin_file));
     }
-    if service.is_some() {
-        for role in [Role::Storage, Role::Client] {
-            let file = machine.credentials_file(role)?;
-            if file.exists() && !args.node.force {
-                return Err(cluster_exists(&file));
-            }
+    if !args.node.force {
+        let mut files = machine.cluster_credentials_files()?.into_iter();
+        if let Some(file) = files.find(|file| *file != admin_file) {
+            return Err(cluster_exists(&file).hint(
+                "to leave that cluster, run `dfsctl reset`; to use this machine in both, add --force",
+            ));
         }
+    }
+    if service.is_some() {
         network::check_first_node(context, &config)?;
     }
 

@@ -14,7 +14,10 @@ use dfs_admin_views::{
     format::{escape, quote_path},
 };
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_proto::status::RpcError;
+use dfs_proto::{
+    status::RpcError,
+    v1::{AdminState, ClusterStatusResponse, NodeStatus},
+};
 use dfs_rpc::{
     join::{Enrollment, JoinToken},
     security::Credentials,
@@ -28,7 +31,10 @@ use serde_json::json;
 use super::{
     JoinArgs,
     instance::ServerInstance,
-    machine::{Machine, absolute, check_replaceable, default_name, is_superuser, prepare_file},
+    machine::{
+        Machine, absolute, check_default_name, check_replaceable, default_name, is_superuser,
+        prepare_file,
+    },
     network::{NetworkCheck, check_joining},
     server_config::ServerConfig,
     service::Service,
@@ -56,6 +62,9 @@ pub(in crate::cmd) fn run(context: &Context, args: &JoinArgs) -> Result<(), CliE
     let machine = Machine::new(&args.node)?;
     let given_file = context.global.client.credentials.as_deref();
     let given_file = given_file.map(absolute).transpose()?;
+    if given_file.is_none() && !args.node.force {
+        check_one_cluster(&machine, &token)?;
+    }
     let is_server = matches!(token.role, Role::Meta | Role::Storage);
     if is_server && (given_file.is_none() || args.node.root.is_some()) {
         return join_server(context, args, &token, &machine, given_file);
@@ -88,9 +97,12 @@ pub(in crate::cmd) fn run(context: &Context, args: &JoinArgs) -> Result<(), CliE
     if !args.node.force {
         check_replaceable(&file, token.role)?;
     }
-    prepare_file(&file)?;
     let name = args.node.name.clone();
     let name = name.unwrap_or_else(|| default_name(token.role));
+    if args.node.name.is_none() {
+        check_default_name(&name)?;
+    }
+    prepare_file(&file)?;
     if is_checked {
         check_same_authority(&file, &token, &file)?;
         check_joining(context, &token, None, NetworkCheck::Outgoing)?;
@@ -217,8 +229,10 @@ fn join_server(
     failpoint::hit(Failpoint::JoinConfigured);
     machine.save_server_credentials(&credentials, &file)?;
 
+    let mut status = None;
     if let Some(service) = &service
         && let Err(error) = start_and_verify(context, service, &config, &credentials)
+            .map(|verified| status = Some(verified))
     {
         // A node that has become a member may hold data by now, or be needed for the quorum.
         let is_in_use = is_member || (!had_data && config.used_data_dir().is_some());
@@ -251,7 +265,25 @@ fn join_server(
         );
     }
     lines.push(machine.describe_start(config.instance()));
+    if role == Role::Storage {
+        lines.extend(status.as_ref().and_then(write_quorum_note));
+    }
     context.out.lines(&lines)
+}
+
+/// Tells the administrator if the cluster has too few storage nodes to accept a write.
+fn write_quorum_note(status: &ClusterStatusResponse) -> Option<String> {
+    let quorum = status.detector?.write_quorum;
+    let states = status.nodes.iter().map(NodeStatus::admin);
+    let nodes = states
+        .filter(|state| !matches!(state, AdminState::Draining | AdminState::Drained))
+        .count();
+    (nodes < quorum as usize).then(|| {
+        format!(
+            "note: writes need {quorum} storage nodes, and the cluster has {nodes}; join more, or run \
+             `dfsctl policy set --cluster --replicas {nodes}`"
+        )
+    })
 }
 
 /// Refuses options that differ from the configuration of a node that has data, which is never changed.
@@ -319,14 +351,43 @@ fn server_option(args: &JoinArgs) -> Option<&'static str> {
     .find_map(|(option, is_given)| is_given.then_some(option))
 }
 
+/// Returns whether `file` trusts the authority of `token`, or `None` if it cannot be loaded.
+fn trusts_authority(file: &Path, token: &JoinToken) -> Option<bool> {
+    let bundle = Credentials::load(file).ok()?.trust_bundle();
+    let mut authorities = bundle.authorities.iter();
+    Some(authorities.any(|authority| sha256(&authority.certificate) == token.authority))
+}
+
+/// Refuses a token from another cluster than the one that this machine is a part of. Afterwards,
+/// `dfsctl` would show one cluster while the mount or the storage node uses the other.
+///
+/// One matching file suffices, because a file that is rarely used may have missed a rotation.
+fn check_one_cluster(machine: &Machine, token: &JoinToken) -> Result<(), CliError> {
+    let mut foreign = None;
+    for file in machine.cluster_credentials_files()? {
+        match trusts_authority(&file, token) {
+            Some(true) => return Ok(()),
+            Some(false) => foreign = foreign.or(Some(file)),
+            None => {}
+        }
+    }
+    let Some(file) = foreign else {
+        return Ok(());
+    };
+    Err(CliError::already_exists(format!(
+        "cannot join: this machine belongs to another cluster than the token, according to {}",
+        file.display()
+    ))
+    .hint(
+        "`dfsctl init` is for the first machine only; to leave the other cluster, run `dfsctl reset`; \
+         to use both, or if the certificate authority was rotated while this machine was off, add --force",
+    ))
+}
+
 /// Keeps the credentials that go with the data in `data_dir` from being replaced by mistake. Without
 /// a usable file there is nothing to lose, and the server itself checks the cluster id.
 fn check_same_authority(file: &Path, token: &JoinToken, data_dir: &Path) -> Result<(), CliError> {
-    let Ok(existing) = Credentials::load(file) else {
-        return Ok(());
-    };
-    let mut authorities = existing.trust_bundle().authorities.into_iter();
-    if authorities.any(|authority| sha256(&authority.certificate) == token.authority) {
+    if trusts_authority(file, token) != Some(false) {
         return Ok(());
     }
     Err(CliError::already_exists(format!(
@@ -406,4 +467,31 @@ fn print_json(
         "config": config.map(Path::to_string_lossy),
         "started": service.is_some(),
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::v1::DetectorSettings;
+
+    use super::*;
+
+    #[test]
+    fn note_appears_until_the_write_quorum_has_joined() {
+        let note = |nodes| {
+            write_quorum_note(&ClusterStatusResponse {
+                nodes: vec![NodeStatus::default(); nodes],
+                detector: Some(DetectorSettings {
+                    write_quorum: 2,
+                    ..DetectorSettings::default()
+                }),
+                ..ClusterStatusResponse::default()
+            })
+        };
+        assert!(
+            note(1)
+                .expect("a note")
+                .ends_with("`dfsctl policy set --cluster --replicas 1`")
+        );
+        assert_eq!(note(2), None);
+    }
 }

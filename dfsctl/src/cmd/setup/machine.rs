@@ -14,11 +14,12 @@ use dfs_os::atomic_file;
 use dfs_rpc::security::Credentials;
 use dfs_types::credential::{CREDENTIAL_NAME_MAX, Role};
 
-use super::{NodeArgs, instance::ServerInstance, service::Service};
+use super::{NodeArgs, instance::ServerInstance, server_config::ServerConfig, service::Service};
 use crate::{context::host_name, local::failed};
 
 const CONFIG_DIR: &str = "etc/dfs";
 const STATE_DIR: &str = "var/lib/dfs";
+const CONSOLE_STATE_DIR: &str = "var/lib/dfs-console";
 
 /// The user that the servers run as.
 #[derive(Clone, Copy, Debug)]
@@ -112,9 +113,40 @@ impl Machine {
         })
     }
 
+    /// Lists the credentials files that tie this machine to a cluster: those of its servers, of its
+    /// administrator and of its client. For a user other than root, only the user's own file counts.
+    pub(super) fn cluster_credentials_files(&self) -> Result<Vec<PathBuf>, CliError> {
+        if self.root.is_none() && !is_superuser() {
+            return Ok(user_credentials_path()
+                .filter(|file| file.exists())
+                .into_iter()
+                .collect());
+        }
+        let mut files = Vec::new();
+        for instance in self.servers()? {
+            let config = ServerConfig::load(self, instance)?;
+            if config.has_joined(self) {
+                files.push(config.credentials_file(self)?);
+            }
+        }
+        files.push(self.credentials_file(Role::Admin)?);
+        files.push(self.credentials_file(Role::Client)?);
+        files.retain(|file| file.exists());
+        Ok(files)
+    }
+
+    /// Returns the files in which `dfs-console.service` keeps its login tokens.
+    pub(super) fn console_token_files(&self) -> [PathBuf; 2] {
+        ["admin.token", "read-only.token"].map(|name| self.dir(CONSOLE_STATE_DIR).join(name))
+    }
+
+    pub(super) fn state_dir(&self) -> PathBuf {
+        self.dir(STATE_DIR)
+    }
+
     /// Creates the state directory, in which the servers replace their credentials.
     pub(super) fn create_state_dir(&self) -> Result<(), CliError> {
-        self.create_server_dir(&self.dir(STATE_DIR))
+        self.create_server_dir(&self.state_dir())
     }
 
     /// Creates `dir` if it is missing, and gives it to the service user.
@@ -285,6 +317,17 @@ pub(in crate::cmd) fn default_name(role: Role) -> String {
     sanitize_name(&host_name(), role)
 }
 
+/// Refuses a name from [`default_name`] that every machine without a host name of its own has.
+pub(super) fn check_default_name(name: &str) -> Result<(), CliError> {
+    if name.split('.').next() != Some("localhost") {
+        return Ok(());
+    }
+    Err(CliError::usage(format!(
+        "cannot name this machine after its host name: {name} does not distinguish it from others"
+    ))
+    .hint("specify --name NAME, or set a host name with `hostnamectl set-hostname`"))
+}
+
 fn sanitize_name(host_name: &str, role: Role) -> String {
     let name: String = host_name
         .chars()
@@ -323,5 +366,12 @@ mod tests {
         assert_eq!(entries.count(), 0);
         assert!(prepare_file(&dir.path().join("a")).is_err());
         assert!(prepare_file(Path::new("/proc/version/file")).is_err());
+    }
+
+    #[test]
+    fn localhost_is_no_default_name() {
+        assert!(check_default_name("localhost").is_err());
+        assert!(check_default_name("localhost.localdomain").is_err());
+        assert_eq!(check_default_name("oak.localdomain"), Ok(()));
     }
 }

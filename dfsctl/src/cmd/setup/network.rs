@@ -177,6 +177,7 @@ async fn check_servers(servers: Vec<&v1::ServerEndpoint>) -> Result<(), CliError
         servers.len()
     ))
     .hint(
-        "open the port in the firewall, or correct `advertise` in the configuration of that server",
+        "if that server has just stopped, start it, or wait until `dfsctl status` reports it and repeat \
+         the command; otherwise open its port in the firewall, or correct `advertise` in its configuration",
     ))
 }

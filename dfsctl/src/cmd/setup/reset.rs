@@ -6,17 +6,22 @@ use std::path::PathBuf;
 
 use dfs_admin_views::{error::CliError, format::quote_path};
 use dfs_os::atomic_file;
+use dfs_process::mount_table;
 use dfs_types::credential::Role;
 use serde_json::json;
 
 use super::{
     NodeArgs, ResetArgs,
-    data_dirs::{DirContent, DoomedDir},
+    data_dirs::{DirContent, DoomedDir, foreign_entries},
     machine::Machine,
     server_config::ServerConfig,
-    service::Service,
+    service::{Service, stop_unit},
 };
 use crate::{context::Context, local::failed};
+
+/// The units that use the administrator's credentials. They keep these, and the console its login
+/// tokens, in memory.
+const ADMIN_UNITS: [&str; 2] = ["dfs-console.service", "dfs-worker.service"];
 
 pub(in crate::cmd) fn run(context: &Context, args: &ResetArgs) -> Result<(), CliError> {
     let machine = Machine::new(&NodeArgs {
@@ -36,6 +41,7 @@ pub(in crate::cmd) fn run(context: &Context, args: &ResetArgs) -> Result<(), Cli
     } else {
         files.push(machine.credentials_file(Role::Admin)?);
         files.push(machine.credentials_file(Role::Client)?);
+        files.extend(machine.console_token_files());
     }
     let mut dirs = Vec::new();
     let mut lines = Vec::new();
@@ -53,7 +59,7 @@ pub(in crate::cmd) fn run(context: &Context, args: &ResetArgs) -> Result<(), Cli
         lines.extend(
             own_dirs
                 .iter()
-                .map(|dir| format!("  everything in {}: {content}", quote_path(dir))),
+                .map(|dir| format!("  the data in {}: {content}", quote_path(dir))),
         );
         dirs.extend(own_dirs);
         files.extend([config.credentials_file(&machine)?, config.path().to_owned()]);
@@ -61,6 +67,24 @@ pub(in crate::cmd) fn run(context: &Context, args: &ResetArgs) -> Result<(), Cli
     files.retain(|file| file.exists());
     lines.extend(files.iter().map(|file| format!("  {}", quote_path(file))));
     let list = lines.join("\n");
+    for dir in &dirs {
+        for path in foreign_entries(dir)? {
+            context.out.warn(format!(
+                "{} does not belong to dfs, and is kept",
+                quote_path(&path)
+            ));
+        }
+    }
+    if args.root.is_none() && args.server.is_none() {
+        let mounts = mount_table::read().map_err(failed("read", mount_table::TABLE.as_ref()))?;
+        for mount in mounts.iter().filter(|mount| mount.is_dfs()) {
+            let path = quote_path(&mount.path);
+            context.out.warn(format!(
+                "{path} stays mounted; if it belongs to this cluster, run `umount {path}` and remove it \
+                 from /etc/fstab"
+            ));
+        }
+    }
     if !args.yes && !lines.is_empty() {
         let consequence = format!(
             "these would be deleted permanently, and with them all data that has no copy on another \
@@ -71,6 +95,9 @@ pub(in crate::cmd) fn run(context: &Context, args: &ResetArgs) -> Result<(), Cli
     }
 
     if machine.has_systemd() {
+        if args.server.is_none() {
+            ADMIN_UNITS.into_iter().try_for_each(stop_unit)?;
+        }
         for &server in &servers {
             Service::new(server).disable()?;
         }

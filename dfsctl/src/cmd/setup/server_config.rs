@@ -23,7 +23,10 @@ use super::{
     address::NodeAddresses,
     data_dirs::{self, DirContent, DoomedDir},
     instance::ServerInstance,
-    machine::{Machine, absolute, default_name, is_name_character, prepare_file, write_error},
+    machine::{
+        Machine, absolute, check_default_name, default_name, is_name_character, prepare_file,
+        write_error,
+    },
     service::Service,
 };
 use crate::local::failed;
@@ -169,7 +172,13 @@ impl ServerConfig {
         meta_addresses: &[String],
     ) -> Result<(), CliError> {
         let name = args.name.as_deref().or(self.get("name"));
+        // The name and the addresses of a member stay as they are.
+        let is_new = self.used_data_dir().is_none();
+        let is_default_name = name.is_none();
         let name = name.map_or_else(|| default_name(self.role()), str::to_owned);
+        if is_new && is_default_name {
+            check_default_name(&name)?;
+        }
         Self::check_name(&name)?;
         self.set("name", name);
 
@@ -191,6 +200,9 @@ impl ServerConfig {
             _ => ports::STORAGE,
         };
         let addresses = NodeAddresses::choose(advertise, listen, default_port, meta_addresses)?;
+        if is_new && machine.is_managed() && !args.force {
+            addresses.check_not_loopback()?;
+        }
         self.set("listen", addresses.listen.to_string());
         self.set("advertise", addresses.advertise);
 
@@ -244,7 +256,11 @@ impl ServerConfig {
                 "cannot join: the token is from another cluster than the data in {}",
                 dir.display()
             ))
-            .hint("to discard the data, run `dfsctl reset`, or empty the directory")),
+            .hint(if self.stored.is_some() && !self.is_modified() {
+                "to discard the data, run `dfsctl reset`"
+            } else {
+                "specify another --data-dir, or discard the data by deleting everything in that directory"
+            })),
         }
     }
 
@@ -283,7 +299,7 @@ impl ServerConfig {
     ) -> Result<(), CliError> {
         data_dirs::check_layout(machine, self)?;
         if service.is_some() && !args.force {
-            data_dirs::check_file_systems(&self.data_dirs())?;
+            data_dirs::check_file_systems(&self.data_dirs(), &machine.state_dir())?;
         }
         prepare_file(&self.path)?;
         self.discard_abandoned_dirs()?;

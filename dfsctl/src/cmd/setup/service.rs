@@ -39,12 +39,11 @@ impl Service {
     }
 
     fn systemctl(&self, action: &str, arguments: &[&str]) -> Result<String, CliError> {
-        run("systemctl", &[arguments, &[&self.unit]].concat())
-            .map_err(|error| CliError::io(format!("cannot {action} {}", self.unit), &error))
+        systemctl(&self.unit, action, arguments)
     }
 
     fn property(&self, name: &str) -> Result<String, CliError> {
-        self.systemctl("inspect", &["show", "--value", "--property", name])
+        property(&self.unit, name)
     }
 
     /// Checks that systemd can start the unit.
@@ -108,13 +107,7 @@ impl Service {
     }
 
     pub(super) fn stop(&self) -> Result<(), CliError> {
-        if matches!(
-            self.property("ActiveState")?.as_str(),
-            "inactive" | "failed"
-        ) {
-            return Ok(());
-        }
-        self.systemctl("stop", &["stop"]).map(drop)
+        stop_unit(&self.unit)
     }
 
     /// Stops the server, and keeps it from starting at boot.
@@ -142,6 +135,26 @@ impl Service {
         let log = run("journalctl", &arguments).ok()?;
         last_error(&log, &format!("dfs-{}: ", self.instance.role())).map(str::to_owned)
     }
+}
+
+fn systemctl(unit: &str, action: &str, arguments: &[&str]) -> Result<String, CliError> {
+    run("systemctl", &[arguments, &[unit]].concat())
+        .map_err(|error| CliError::io(format!("cannot {action} {unit}"), &error))
+}
+
+fn property(unit: &str, name: &str) -> Result<String, CliError> {
+    systemctl(unit, "inspect", &["show", "--value", "--property", name])
+}
+
+/// Stops `unit`, which need not be installed.
+pub(super) fn stop_unit(unit: &str) -> Result<(), CliError> {
+    if matches!(
+        property(unit, "ActiveState")?.as_str(),
+        "inactive" | "failed"
+    ) {
+        return Ok(());
+    }
+    systemctl(unit, "stop", &["stop"]).map(drop)
 }
 
 /// Prefers the message with which the process has exited to a warning, and that to any other line.

@@ -24,7 +24,8 @@ const BACKOFF: BackoffPolicy = BackoffPolicy {
     max: Duration::from_secs(1),
 };
 
-/// Starts the server of `config`, which has `credentials`, and waits until it serves.
+/// Starts the server of `config`, which has `credentials`, and waits until it serves. Returns the
+/// status that has confirmed it.
 ///
 /// # Errors
 /// The server has exited, or does not serve in time. The message has the server's own last error.
@@ -33,7 +34,7 @@ pub(super) fn start_and_verify(
     service: &Service,
     config: &ServerConfig,
     credentials: &Credentials,
-) -> Result<(), CliError> {
+) -> Result<ClusterStatusResponse, CliError> {
     let result = service.start().and_then(|()| {
         context.block_on(async {
             tokio::select! {
@@ -58,7 +59,7 @@ async fn wait(
     service: &Service,
     config: &ServerConfig,
     credentials: &Credentials,
-) -> Result<(), CliError> {
+) -> Result<ClusterStatusResponse, CliError> {
     let failure =
         |cause: &str| CliError::local(format!("cannot start {}: {cause}", service.unit()));
     let connect = |addresses: &[String]| {
@@ -80,7 +81,7 @@ async fn wait(
         let verdict = match status {
             Err(error) => Err(format!("the cluster does not confirm it: {error}")),
             Ok(status) if config.instance().role() == Role::Storage => {
-                check_storage(&status, config, elapsed)
+                check_storage(&status, config, elapsed).map(|()| status)
             }
             Ok(status) => match check_voter(&status, config) {
                 Ok(()) => {
@@ -91,13 +92,14 @@ async fn wait(
                     check_caught_up(&node).await.and(announced)
                 }
                 pending => pending,
-            },
+            }
+            .map(|()| status),
         };
         if pid.is_none() || service.pid()? != pid {
             return Err(failure("the server has exited"));
         }
         match verdict {
-            Ok(()) => return Ok(()),
+            Ok(status) => return Ok(status),
             Err(cause) if Instant::now() >= deadline => {
                 return Err(failure(&escape(cause.as_bytes())));
             }

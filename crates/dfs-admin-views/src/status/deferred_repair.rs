@@ -16,7 +16,7 @@ const NODES_NAMED_MAX: usize = 3;
 pub struct DeferredRepair {
     /// Number of chunks; `null` if the leader has not counted them yet.
     pub chunks: Option<u64>,
-    /// Names of the suspect nodes that store chunks.
+    /// Names of the suspect nodes.
     pub nodes: Vec<String>,
     /// Milliseconds until the first of them is declared dead, unless it sends a heartbeat.
     pub starts_in_ms: u64,
@@ -31,10 +31,12 @@ impl DeferredRepair {
             return None;
         }
         let dead_ms = status.detector.unwrap_or_default().dead_ms;
+        // `chunk_count` cannot exclude a node: it dates from the last heartbeat, and the node may
+        // have stored its first chunks after that.
         let suspects = status
             .nodes
             .iter()
-            .filter(|node| node.state() == NodeState::Suspect && node.chunk_count > 0);
+            .filter(|node| node.state() == NodeState::Suspect);
         let dead_in_ms = |node: &v1::NodeStatus| {
             let timeout_ms = dead_ms.saturating_sub(node.last_seen_ms);
             if node.admin() != AdminState::Maintenance {
@@ -86,7 +88,6 @@ mod tests {
         v1::NodeStatus {
             name: name.to_owned(),
             state: NodeState::Suspect.into(),
-            chunk_count: 9,
             last_seen_ms,
             ..Default::default()
         }

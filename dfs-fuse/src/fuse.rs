@@ -8,7 +8,6 @@
 
 mod convert;
 mod dispatch;
-mod failure_log;
 mod inflight;
 mod lazy_task;
 mod notify;

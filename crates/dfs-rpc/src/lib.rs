@@ -6,6 +6,7 @@ pub mod backoff;
 pub mod batcher;
 pub mod join;
 pub mod leader;
+pub mod log_limiter;
 pub mod memory_budget;
 pub mod multiplex;
 pub mod refresh;

@@ -8,12 +8,16 @@ use std::{
 
 use dfs_mount_control::protocol::LastError;
 use dfs_process::metrics::{Counter, Family, LatencyFamily, Registry, latency_family};
+use dfs_rpc::log_limiter::LogLimiter;
 use dfs_types::load::OperationLoad;
 use dfs_vfs::Error;
 use parking_lot::Mutex;
 
-use super::{failure_log::FailureLogLimiter, inflight::RequestContext};
+use super::inflight::RequestContext;
 use crate::operation::Operation;
+
+/// Failures with the same message that are logged in ten seconds.
+const FAILURES_PER_WINDOW: u32 = 10;
 
 /// Request statistics of this server process.
 #[derive(Debug)]
@@ -22,7 +26,7 @@ pub(crate) struct RequestStats {
     rejected: AtomicU64,
     failed: AtomicU64,
     last_error: Mutex<Option<LastError>>,
-    log_limiter: Mutex<FailureLogLimiter>,
+    log_limiter: Mutex<LogLimiter<String>>,
     /// Request latency, by operation.
     latency: LatencyFamily<[(&'static str, &'static str); 1]>,
     /// `rejected` and `failed`, by operation.
@@ -38,7 +42,7 @@ impl Default for RequestStats {
             rejected: AtomicU64::new(0),
             failed: AtomicU64::new(0),
             last_error: Mutex::default(),
-            log_limiter: Mutex::new(FailureLogLimiter::new()),
+            log_limiter: Mutex::new(LogLimiter::new(FAILURES_PER_WINDOW)),
             latency: latency_family(),
             errors: Family::default(),
             read_bytes: Counter::default(),
@@ -116,7 +120,7 @@ impl RequestStats {
         let outcome = if error.is_unexpected() {
             self.failed.fetch_add(1, Ordering::Relaxed);
             let text = error.to_string();
-            let admitted = self.log_limiter.lock().admit(&text, Instant::now());
+            let admitted = self.log_limiter.lock().admit(&text, Instant::now().into());
             match admitted {
                 Some(0) => tracing::warn!(%error, "request failed"),
                 Some(suppressed) => tracing::warn!(%error, suppressed, "request failed"),

@@ -370,8 +370,20 @@ on fir 'nft "add table inet filter; add chain inet filter input { type filter ho
 refused "a firewall hides the storage node" fir "$join_storage" firewall
 refused "a firewall hides the metadata node" fir "$join_meta" firewall
 on fir 'nft delete table inet filter'
+refused "the advertised name is a loopback address" fir "
+    echo '127.0.1.1 fir.example.net' >>/etc/hosts
+    $join_storage --advertise fir.example.net" "loopback address"
 refused "the machine belongs to a cluster" oak 'dfsctl init' 'dfsctl reset'
 refused "reset names the data, and needs a confirmation" elm 'dfsctl reset' /srv/disk1
+refused "reset would reach into another file system" elm '
+    mkdir /srv/disk1/other
+    mount -t tmpfs none /srv/disk1/other
+    dfsctl reset --yes' "unmount /srv/disk1/other"
+check "the refused reset has stopped nothing" elm '
+    umount /srv/disk1/other
+    rmdir /srv/disk1/other
+    systemctl is-active dfs-meta
+    systemctl is-active dfs-storage'
 check "the failed attempts have left no trace" oak 'dfsctl status'
 check "a corrected attempt succeeds" fir "$join_storage"
 check "the node is removed again" oak '
@@ -444,6 +456,16 @@ docker run --rm --interactive "${container[@]}" "$project-image" \
 docker run --detach --name "$project-storage5" "${container[@]}" "$project-image" \
     dfs-storage --config /etc/dfs/storage.toml >/dev/null
 eventually "a storage node in a container of that image joins" elm 'dfsctl node list | grep storage5 | grep alive'
+
+say "Checking a reset"
+check "a machine with a console starts over" fir '
+    dfsctl reset --yes
+    dfsctl init --replicas 1
+    systemctl enable --now dfs-console
+    dfsctl reset --yes
+    for unit in dfs-meta dfs-console; do
+        [ "$(systemctl show -P ActiveState $unit) $(systemctl show -P UnitFileState $unit)" = "inactive disabled" ]
+    done'
 
 say "Checking a purge"
 check "it stops the servers and keeps their data" ash '

@@ -219,6 +219,23 @@ pub(super) fn check_file_systems(dirs: &[PathBuf], state_dir: &Path) -> Result<(
     Ok(())
 }
 
+/// Checks that emptying `dir` would not reach into another file system.
+pub(super) fn check_no_mounts_inside(dir: &Path) -> Result<(), CliError> {
+    let resolved = resolve(dir);
+    let mounts = mount_table::read().map_err(failed("read", mount_table::TABLE.as_ref()))?;
+    let mut paths = mounts.iter().map(|mount| &mount.path);
+    match paths.find(|path| **path != resolved && path.starts_with(&resolved)) {
+        None => Ok(()),
+        Some(inner) => {
+            let dir = dir.display();
+            let error = CliError::local(format!(
+                "cannot empty {dir}: a file system is mounted in it"
+            ));
+            Err(error.hint(format!("unmount {}", inner.display())))
+        }
+    }
+}
+
 /// A data directory whose content may be deleted. No server can start on it meanwhile.
 pub(super) struct DoomedDir<'a> {
     path: &'a Path,
@@ -229,17 +246,13 @@ impl<'a> DoomedDir<'a> {
     /// # Errors
     /// A server uses the directory, or another file system is mounted in it.
     pub(super) fn lock(path: &'a Path) -> Result<Self, CliError> {
-        let refusal = |cause| CliError::local(format!("cannot empty {}: {cause}", path.display()));
-        let resolved = resolve(path);
-        let mounts = mount_table::read().map_err(failed("read", mount_table::TABLE.as_ref()))?;
-        if mounts
-            .iter()
-            .any(|mount| mount.path != resolved && mount.path.starts_with(&resolved))
-        {
-            return Err(refusal("a file system is mounted in it"));
-        }
+        check_no_mounts_inside(path)?;
         let lock = atomic_file::lock_dir(path).map_err(failed("lock", path))?;
-        let lock = lock.ok_or_else(|| refusal("a server is using it").hint("stop that server"))?;
+        let lock = lock.ok_or_else(|| {
+            let path = path.display();
+            CliError::local(format!("cannot empty {path}: a server is using it"))
+                .hint("stop that server")
+        })?;
         Ok(Self { path, _lock: lock })
     }
 

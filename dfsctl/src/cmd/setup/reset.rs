@@ -12,10 +12,10 @@ use serde_json::json;
 
 use super::{
     NodeArgs, ResetArgs,
-    data_dirs::{DirContent, DoomedDir, foreign_entries},
+    data_dirs::{DirContent, DoomedDir, check_no_mounts_inside, foreign_entries},
     machine::Machine,
     server_config::ServerConfig,
-    service::{Service, stop_unit},
+    service::{Service, disable_unit},
 };
 use crate::{context::Context, local::failed};
 
@@ -68,6 +68,7 @@ pub(in crate::cmd) fn run(context: &Context, args: &ResetArgs) -> Result<(), Cli
     lines.extend(files.iter().map(|file| format!("  {}", quote_path(file))));
     let list = lines.join("\n");
     for dir in &dirs {
+        check_no_mounts_inside(dir)?;
         for path in foreign_entries(dir)? {
             context.out.warn(format!(
                 "{} does not belong to dfs, and is kept",
@@ -96,7 +97,7 @@ pub(in crate::cmd) fn run(context: &Context, args: &ResetArgs) -> Result<(), Cli
 
     if machine.has_systemd() {
         if args.server.is_none() {
-            ADMIN_UNITS.into_iter().try_for_each(stop_unit)?;
+            ADMIN_UNITS.into_iter().try_for_each(disable_unit)?;
         }
         for &server in &servers {
             Service::new(server).disable()?;

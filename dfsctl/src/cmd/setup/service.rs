@@ -112,11 +112,7 @@ impl Service {
 
     /// Stops the server, and keeps it from starting at boot.
     pub(super) fn disable(&self) -> Result<(), CliError> {
-        self.stop()?;
-        if self.property("UnitFileState")? == "enabled" {
-            self.systemctl("disable", &["disable"])?;
-        }
-        Ok(())
+        disable_unit(&self.unit)
     }
 
     /// Returns the server's latest complaint since this value was created.
@@ -147,7 +143,7 @@ fn property(unit: &str, name: &str) -> Result<String, CliError> {
 }
 
 /// Stops `unit`, which need not be installed.
-pub(super) fn stop_unit(unit: &str) -> Result<(), CliError> {
+fn stop_unit(unit: &str) -> Result<(), CliError> {
     if matches!(
         property(unit, "ActiveState")?.as_str(),
         "inactive" | "failed"
@@ -155,6 +151,15 @@ pub(super) fn stop_unit(unit: &str) -> Result<(), CliError> {
         return Ok(());
     }
     systemctl(unit, "stop", &["stop"]).map(drop)
+}
+
+/// Stops `unit`, which need not be installed, and keeps it from starting at boot.
+pub(super) fn disable_unit(unit: &str) -> Result<(), CliError> {
+    stop_unit(unit)?;
+    if property(unit, "UnitFileState")? == "enabled" {
+        systemctl(unit, "disable", &["disable"])?;
+    }
+    Ok(())
 }
 
 /// Prefers the message with which the process has exited to a warning, and that to any other line.

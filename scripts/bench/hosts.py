@@ -7,6 +7,7 @@ Prints one line for each workload, with tabs between its name, the operations pe
 metadata server for one operation in microseconds.
 """
 
+import hashlib
 import itertools
 import multiprocessing
 import os
@@ -32,6 +33,11 @@ def cpu_nanoseconds(program):
         except (FileNotFoundError, ProcessLookupError):
             continue  # It has just ended.
     return times
+
+
+def file_name(rank, index):
+    """Returns a name that no file system can predict from the previous ones."""
+    return hashlib.sha256(f"{rank}-{index}".encode()).hexdigest()[:16]
 
 
 def create(path, content=b""):
@@ -82,12 +88,12 @@ class Benchmark:
         print(f"{workload}\t{sum(counts) / elapsed:.0f}\t{used / sum(counts) / 1000:.0f}", flush=True)
         return list(counts)
 
-    def repeat(self, operation, indexes):
-        """Calls `operation` with each index until the time is up, and returns the number of calls."""
+    def repeat(self, operation, items):
+        """Calls `operation` with each item until the time is up, and returns the number of calls."""
         deadline = time.perf_counter() + self.seconds
         count = 0
-        for index in indexes:
-            operation(index)
+        for item in items:
+            operation(item)
             count += 1
             if time.perf_counter() >= deadline:
                 break
@@ -100,16 +106,17 @@ class Benchmark:
         def work(rank):
             owner = (rank + shift) % self.ranks
             indexes = range(counts[owner]) if counts else itertools.count()
-            return self.repeat(lambda index: operation(self.path(rank, pattern.format(owner, index))), indexes)
+            paths = (self.path(rank, pattern.format(owner, file_name(owner, index))) for index in indexes)
+            return self.repeat(operation, paths)
 
         return self.measure(workload, work, ranks or self.ranks)
 
     def one_process(self):
         self.path(0, "single").mkdir()
-        made = self.for_files("mkdir, one process", os.mkdir, "single/{}-{}", ranks=1)
-        self.for_files("rmdir, one process", os.rmdir, "single/{}-{}", made, ranks=1)
-        made = self.for_files("create, one process", create, "single/{}-{}.file", ranks=1)
-        self.for_files("unlink, one process", os.unlink, "single/{}-{}.file", made, ranks=1)
+        made = self.for_files("mkdir, one process", os.mkdir, "single/{1}", ranks=1)
+        self.for_files("rmdir, one process", os.rmdir, "single/{1}", made, ranks=1)
+        made = self.for_files("create, one process", create, "single/{1}.file", ranks=1)
+        self.for_files("unlink, one process", os.unlink, "single/{1}.file", made, ranks=1)
 
         def append(rank):
             with open(self.path(rank, "single/log"), "ab", buffering=0) as file:
@@ -130,10 +137,10 @@ class Benchmark:
     def shared_directories(self):
         self.path(0, "shared").mkdir()
         self.path(0, "small").mkdir()
-        made = self.for_files("create, shared directory", create, "shared/{}-{}")
-        self.for_files("unlink, shared directory", os.unlink, "shared/{}-{}", made, shift=1)
-        made = self.for_files("create 4 KiB, shared directory", lambda path: create(path, SMALL_CONTENT), "small/{}-{}")
-        self.for_files("read 4 KiB, from another mount", read_small, "small/{}-{}", made, shift=1)
+        made = self.for_files("create, shared directory", create, "shared/{1}")
+        self.for_files("unlink, shared directory", os.unlink, "shared/{1}", made, shift=1)
+        made = self.for_files("create 4 KiB, shared directory", lambda path: create(path, SMALL_CONTENT), "small/{1}")
+        self.for_files("read 4 KiB, from another mount", read_small, "small/{1}", made, shift=1)
 
     def large_files(self):
         def write_strided(rank):

@@ -185,7 +185,9 @@ class Benchmark:
     def small_files(self):
         directory = self.root / "small"
         directory.mkdir()
-        paths = [directory / f"{index:06}" for index in range(self.scale.small_files)]
+        # No file system can predict these names, or the order in which they are used.
+        rng = random.Random(3)
+        paths = [directory / rng.randbytes(8).hex() for _ in range(self.scale.small_files)]
         content = os.urandom(4 * KIB)
         limit = self.scale.seconds
 

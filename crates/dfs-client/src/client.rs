@@ -655,15 +655,11 @@ impl Client {
         if let Some(found) = cache.lookup(parent, name) {
             return found.ok_or_else(|| Error::rejected(ErrorCode::NotFound, operation));
         }
-        // An `open` would need a request for the layout of each further file anyway.
-        let previous = (intent == LookupIntent::Unknown)
-            .then(|| cache.inspect(|table| table.previous_name(parent, name).map(bytes)));
-        let previous = previous.flatten().unwrap_or_default();
         let request = || v1::LookupRequest {
             parent: parent.0,
             name: bytes(name),
             intent: intent.to_wire().into(),
-            previous: previous.clone(),
+            ..Default::default()
         };
         self.meta()
             .drain_log_if(|table| table.is_name_logged(parent, name))
@@ -681,7 +677,6 @@ impl Client {
         cache.insert_lookup(ticket, (parent, name), found, response.is_name_leased);
         if let Some(leases) = response.brief {
             cache.insert_brief_lookup(ticket, (parent, name), attr.as_ref(), leases);
-            cache.insert_following(ticket, parent, &response.following);
         }
         if let (Some(attr), Some(layout)) = (&attr, response.layout) {
             self.locator().cache_layout(attr.clone(), layout)?;

@@ -775,10 +775,9 @@ impl MetaClient {
         let mut dir = InodeId::ROOT;
         for name in scope.path.components() {
             let request = || v1::LookupRequest {
-                intent: v1::lookup_request::Intent::Unknown.into(),
-                previous: Bytes::new(),
                 parent: dir.0,
                 name: name.to_vec().into(),
+                ..Default::default()
             };
             let response = self
                 .call(

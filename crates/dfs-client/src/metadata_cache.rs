@@ -400,26 +400,6 @@ impl MetadataCache {
         }
     }
 
-    /// Stores the entries that the response to a lookup has leased in advance.
-    pub(crate) fn insert_following(
-        &self,
-        ticket: CacheTicket,
-        dir: InodeId,
-        entries: &[v1::DirEntry],
-    ) {
-        let leases = v1::BriefLeases {
-            name: true,
-            attr: true,
-            ..v1::BriefLeases::default()
-        };
-        // The log was not drained for them, so they may lack changes.
-        for entry in entries.iter().filter(|_| !ticket.had_logged) {
-            if let Some(Ok(attr)) = entry.attr.map(Attr::try_from) {
-                self.insert_brief_lookup(ticket, (dir, &entry.name), Some(&attr), leases);
-            }
-        }
-    }
-
     /// Stores the attributes of a directory under a brief lease on its permissions.
     pub(crate) fn insert_permissions(&self, ticket: CacheTicket, attr: &Attr) {
         let table = &mut self.state.lock().table;

@@ -392,13 +392,6 @@ impl<L> CacheTable<L> {
         self.directory(dir, now)?.value.unlisted_after()
     }
 
-    /// Returns the nearest name before `name` that the client has recently used, if `dir` is contended.
-    #[must_use]
-    pub fn previous_name(&self, dir: InodeId, name: &[u8]) -> Option<&[u8]> {
-        let directory = self.inodes.get(&dir)?.directory.as_ref()?;
-        directory.previous(name).filter(|_| self.is_contended(dir))
-    }
-
     /// If `name` has been listed, returns the name that precedes the run of entries without attributes
     /// before it, going back at most `limit` entries.
     #[must_use]

@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    iter::successors,
     time::Duration,
 };
 
@@ -40,8 +39,6 @@ use crate::leader::{
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of directories that one request releases. The leases on further ones end with the term.
 const RELEASED_MAX: usize = 2048;
-/// Number of entries that a lookup leases in advance. Another client that changes one has to recall it.
-const FOLLOWING_MAX: usize = 16;
 
 /// Returns a copy of `service` for the holder in a request's `metadata`, if there is one.
 pub(super) fn admit(service: &MetaService, metadata: &MetadataMap) -> Option<MetaService> {
@@ -97,77 +94,6 @@ pub(super) fn grant_brief_lookup(
             .then(|| grant_exclusive_name(service, caller, granter, name))
             .flatten()
             .map(Into::into),
-    }
-}
-
-/// Leases the files after the result of a lookup in a contended directory, if the caller visits the entries in
-/// the order of their names, as `rm *` does, or of a counter in them, as the processes of a parallel job do.
-/// The caller must be allowed to list the directory.
-///
-/// A local read suffices, because it follows the linearizable one of the lookup.
-pub(super) fn grant_following(
-    service: &MetaService,
-    granter: &LeaseGranter,
-    request: &v1::LookupRequest,
-) -> Vec<v1::DirEntry> {
-    let dir = InodeId(request.parent);
-    let read = |state: &MetaState| {
-        let namespace = state.namespace();
-        let mut entries = Vec::new();
-        if increment_counter(&request.previous).is_some_and(|next| next == request.name) {
-            let names = successors(increment_counter(&request.name), |name| {
-                increment_counter(name)
-            });
-            let found = names.take(FOLLOWING_MAX).map_while(|name| {
-                let ino = namespace.entry(dir, &name)?;
-                Some((name, ino))
-            });
-            entries.extend(found);
-        } else {
-            let next = namespace.read_names(dir, &request.previous, 1).ok()?;
-            (next.entries.first()).filter(|(name, _)| *name == request.name)?;
-            let page = namespace
-                .read_names(dir, &request.name, FOLLOWING_MAX)
-                .ok()?;
-            entries.extend((page.entries.into_iter()).map(|(name, dentry)| (name, dentry.ino)));
-        }
-        let files = entries.into_iter().filter_map(|(name, ino)| {
-            let attr = namespace.getattr(ino).ok()?;
-            sole_parent(dir, &attr).map(|_| (name, attr))
-        });
-        Some(files.collect::<Vec<_>>())
-    };
-    let files = (service.raft)
-        .read_local(|state| state.read_metered(read_budget::SMALL_READ_RECORDS_MAX, read));
-    let leased = (files.flatten().into_iter().flatten()).filter(|(name, attr)| {
-        granter.grant_brief(&Target::Name(DentryName::new(dir, name)), None)
-            && granter.grant_brief(&Target::Inode(attr.ino), Some(dir))
-    });
-    let encoded = leased.map(|(name, attr)| v1::DirEntry {
-        attr: Some((&attr).into()),
-        name: name.into(),
-        ..v1::DirEntry::default()
-    });
-    encoded.collect()
-}
-
-/// Returns `name` with its last decimal number increased by one, unless it has none. Leading zeros are kept.
-fn increment_counter(name: &[u8]) -> Option<Vec<u8>> {
-    let mut end = name.iter().rposition(u8::is_ascii_digit)? + 1;
-    let mut next = name.to_vec();
-    loop {
-        match next[..end].last_mut() {
-            Some(digit @ b'9') => *digit = b'0',
-            Some(digit @ b'0'..=b'8') => {
-                *digit += 1;
-                return Some(next);
-            }
-            Some(_) | None => {
-                next.insert(end, b'1');
-                return Some(next);
-            }
-        }
-        end -= 1;
     }
 }
 
@@ -475,23 +401,4 @@ fn grant_exclusive(
         is_sole_writer.then(|| exclusive_lease_to_wire(dir, ExclusiveLease { mode, claim }))
     });
     granted.collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn counter_is_the_last_number_of_a_name() {
-        let cases = [
-            ("3-7", "3-8"),
-            ("3-99", "3-100"),
-            ("9", "10"),
-            ("part-00019.csv", "part-00020.csv"),
-        ];
-        for (name, next) in cases {
-            assert_eq!(increment_counter(name.as_bytes()), Some(next.into()));
-        }
-        assert_eq!(increment_counter(b"none"), None);
-    }
 }

@@ -75,11 +75,6 @@ pub(super) async fn handle_lookup(
             } else if request.intent() != Intent::Unknown && attr.kind == FileKind::File {
                 response.layout = files::small_layout_of(service, caller, &attr).await?;
             }
-            if let Some(granter) =
-                granter.filter(|_| brief.is_some() && !request.previous.is_empty())
-            {
-                response.following = leases::grant_following(service, &granter, &request);
-            }
             response.attr = Some((&attr).into());
             Ok(response)
         }

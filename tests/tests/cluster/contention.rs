@@ -126,18 +126,8 @@ fn operations_in_a_busy_directory_take_at_most_two_requests() -> Result<()> {
 }
 
 #[test]
-fn files_that_are_visited_in_order_are_leased_in_advance_and_stay_coherent() -> Result<()> {
+fn files_in_a_busy_directory_stay_coherent() -> Result<()> {
     let busy = BusyDirectory::start_in_steady_state()?;
-    let counted = |call: usize| format!("{}-{}", call % 3, call / 3);
-    let sorted = |call: usize| format!("{}-{:03}", call % 3, call / 3 * 7);
-    for name in [counted, sorted] {
-        busy.requests_per_call(|dir, call| Ok(files::write(&dir.join(name(call)), b"")?))?;
-        let unlink = busy.requests_per_call(|dir, call| {
-            Ok(fs::remove_file(dir.join(name((call + 1) % 300)))?)
-        })?;
-        ensure!(unlink < 1.8, "{unlink}");
-    }
-
     let [writer, reader, _] = &busy.dirs;
     (10..50).try_for_each(|number| files::write(&writer.join(number.to_string()), b""))?;
     for number in 10..50 {

@@ -370,13 +370,6 @@ impl CachedDirectory {
         (is_last || entries.len() == limit).then_some((entries, is_last))
     }
 
-    /// Returns the nearest name before `name` that has a dentry in any state.
-    pub(super) fn previous(&self, name: &[u8]) -> Option<&[u8]> {
-        let mut earlier =
-            (self.dentries).range::<[u8], _>((Bound::Unbounded, Bound::Excluded(name)));
-        earlier.next_back().map(|(name, _)| &**name)
-    }
-
     /// Returns the listed entries before `name`, nearest first.
     pub(super) fn before(
         &self,

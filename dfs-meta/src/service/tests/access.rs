@@ -728,7 +728,7 @@ impl Attacker {
                         parent: ino,
                         name: bytes(name),
                         intent: v1::lookup_request::Intent::Create.into(),
-                        previous: bytes("!"),
+                        ..Default::default()
                     };
                     log.read(meta.lookup(request).await);
                 }

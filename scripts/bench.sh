@@ -16,6 +16,7 @@
 #   directory      listing a very large directory; dfs-default only
 #     --entries N    its size (1000000)
 #   hosts          eight mounts in own and shared directories; dfs-remote and moosefs only
+#   instructions   the instructions of each role for one operation, under callgrind; tolerates a busy machine
 #   hard-disks     clients, repair and scrub on simulated hard disks; needs 8 GiB of memory; updates docs/benchmarks.md
 #   s3             objects with s5cmd, on dfs-remote, dfs-default, minio, garage and seaweedfs
 #   mirror         `dfsctl mirror sync` and rsync between two clusters; dfs-default only; updates docs/benchmarks.md
@@ -52,7 +53,7 @@ number() {
 
 while [ $# -gt 0 ]; do
     case $1 in
-    compare | tools | repair | directory | hosts | hard-disks | s3 | mirror) benchmark=$1 ;;
+    compare | tools | repair | directory | hosts | instructions | hard-disks | s3 | mirror) benchmark=$1 ;;
     --runs) runs=$(number "$@") && shift ;;
     --copies) copies=$(number "$@") && shift ;;
     --files) files=$(number "$@") && shift ;;
@@ -63,7 +64,7 @@ while [ $# -gt 0 ]; do
     --warm) warm=1 ;;
     --unsynced) export BENCH_SYNC=no ;;
     --smoke) scale=smoke ;;
-    -h | --help) sed -n '2,28s/^# \{0,1\}//p' "$0" && exit ;;
+    -h | --help) sed -n '2,29s/^# \{0,1\}//p' "$0" && exit ;;
     -*) die "unknown option $1; see $0 --help" ;;
     *) systems+=("$1") ;;
     esac || exit

@@ -263,7 +263,10 @@ step_dashboard() { scripts/suites/dashboard.sh; }
 
 step_containers() { scripts/suites/containers.sh; }
 
-step_bench() { scripts/bench.sh --smoke; }
+step_bench() {
+    scripts/bench.sh --smoke
+    scripts/bench.sh instructions --smoke
+}
 
 step_scale() {
     scripts/suites/scale.sh 1000000

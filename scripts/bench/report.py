@@ -104,7 +104,7 @@ Workloads that repeat one operation stop after {seconds} s, except for the seque
 |---|---|
 | Sequential and random I/O | One file of {large_file_mib} MiB. The write includes `fsync`. Reads use fio with buffered `pread`, 1 MiB at a time if sequential. No block is read twice |
 | Parquet scans | Aggregates by DuckDB {duckdb} over one file of {parquet_mb:.0f} MB with {parquet_rows:,} rows |
-| Small files, `stat`, `ls -l`, rename | One directory of {small_files:,} files, accessed in name order, without `fsync` |
+| Small files, `stat`, `ls -l`, rename | One directory of {small_files:,} files with random names, accessed in the order of their creation, without `fsync` |
 | `tar x`, `grep -r`, `rm -r` | A tree of {tree_files:,} files of 256 bytes to 64 KiB |
 | Overwrite | Random offsets in a file of {overwritten_mib} MiB, with `fdatasync` after each write |
 

@@ -1,0 +1,22 @@
+# shellcheck shell=bash disable=SC2154,SC2034 # scripts/bench.sh sets and reads the variables
+# The instructions that each role executes for one operation. Sourced by scripts/bench.sh.
+#
+# The cluster is in memory, so that the time for which it waits, and with it the work of its timers, stays small.
+
+supported_systems=(dfs-three)
+default_systems=(dfs-three)
+
+run_benchmark() {
+    local profiles=$TARGET/bench/instructions operations=300
+    [ "$scale" = full ] || operations=10
+    need_pkg valgrind valgrind
+    need_pkg ip iproute2
+    rm -rf "$profiles"
+    mkdir -p "$profiles" "$base/fs"
+    say "Counting the instructions of $operations operations of each kind"
+    # shellcheck disable=SC2016 # the inner shell expands them
+    with_timeout 1200 unshare --net --pid --mount-proc --kill-child \
+        sh -c 'mount -t tmpfs none "$0" && exec python3 -B scripts/bench/instructions.py "$0" "$@"' \
+        "$base/fs" "$BIN" "$profiles" $operations
+    note "callgrind_annotate reads the profiles in $profiles"
+}

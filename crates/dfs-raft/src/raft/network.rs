@@ -172,6 +172,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 }
                 let input = input
                     .take_while(move |request| std::future::ready(!needs_snapshot(&log, request)))
+                    .filter(|request| std::future::ready(!is_commit_notice(request)))
                     .boxed();
                 let timeout = self.network.append_timeout;
                 let stream = AppendStream::open(self.peer(), &first, input, timeout)
@@ -248,6 +249,17 @@ fn needs_snapshot(log: &LogStore, request: &AppendEntriesRequest<TypeConfig>) ->
         log.released_index()
     };
     last_unavailable >= Some(request.prev_log_id.next_index())
+}
+
+/// Whether `request`, which is not the first of its stream, only announces a new commit index.
+///
+/// openraft produces one whenever an entry is committed and no further one is waiting, which doubles
+/// the messages, system calls and wake-ups of a change. It is not sent: the next entry or heartbeat
+/// carries the same index. No client waits for a follower to apply an entry, except in a follower read,
+/// where the delay counts as staleness. openraft matches responses to requests by their log ids, so it
+/// does not miss the response.
+fn is_commit_notice(request: &AppendEntriesRequest<TypeConfig>) -> bool {
+    request.entries.is_empty()
 }
 
 fn unreachable(error: impl std::error::Error + 'static) -> RPCError<TypeConfig> {

@@ -55,6 +55,7 @@ use super::{
     error::RaftNodeError,
     feature_version, identity, leadership,
     local_node::LocalNode,
+    log_compaction::LogCompactor,
     network::NetworkFactory,
     peers::Peers,
     proposer::Proposer,
@@ -215,9 +216,10 @@ impl Bootstrap {
             self.consensus.clone(),
             self.peers.clone(),
             self.read_lease.watch_confirmed(),
-            self.log.clone(),
             self.state_machine.clone(),
         ));
+        let compactor = LogCompactor::new(self.local.clone(), self.peers.clone(), self.log.clone());
+        self.tasks.spawn(compactor.run(raft.clone()));
         Ok(raft)
     }
 

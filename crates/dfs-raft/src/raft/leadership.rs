@@ -1,5 +1,5 @@
-//! Follows openraft's metrics: derives who the leader is and whether this node may serve, keeps the
-//! identity file current, and triggers log compaction.
+//! Follows openraft's metrics: derives who the leader is and whether this node may serve, and keeps
+//! the identity file current.
 //!
 //! A node may serve if it is the leader, has applied an entry of its own term, knows the cluster
 //! id, and was recently confirmed by a quorum.
@@ -14,13 +14,11 @@ use super::{
     consensus::{Consensus, Leadership, Raft},
     error::RaftNodeError,
     local_node::LocalNode,
-    log_compaction::{LogCompaction, LogCompactor, LogProgress},
     peers::Peers,
 };
 use crate::{
     raft_types::{LeaderId, RaftId, RaftMetrics, StoredMembership},
     store::StateMachine,
-    wal::LogStore,
 };
 
 /// The inputs of the published [`Leadership`].
@@ -41,15 +39,13 @@ pub(super) async fn run(
     consensus: Arc<Consensus>,
     peers: Arc<Peers>,
     mut confirmed: watch::Receiver<bool>,
-    log: LogStore,
     state_machine: StateMachine,
 ) -> Result<(), RaftNodeError> {
     let settings = local.settings();
     let mut metrics = raft.metrics();
-    let mut unreadable = log.watch_unreadable();
     let mut last = ServingState::default();
-    let mut compactor = LogCompactor::new(local.clone(), peers.clone(), log);
     let mut recorded_membership = None;
+    // This runs several times for each log entry, so it must be cheap while nothing changes.
     loop {
         record_cluster_id(&local, &state_machine).await?;
         let membership = consensus.membership();
@@ -58,15 +54,14 @@ pub(super) async fn run(
             recorded_membership = *membership.log_id();
             record_members(&local, &membership).await;
         }
-        let (current, progress) = {
+        let current = {
             let metrics = metrics.borrow_and_update();
             metrics.running_state.clone().map_err(RaftNodeError::raft)?;
-            let current = ServingState {
+            ServingState {
                 term: metrics.current_term,
                 leader: metrics.current_leader,
                 serves: *confirmed.borrow_and_update() && is_ready_leader(&local, &metrics),
-            };
-            (current, LogProgress::from(&*metrics))
+            }
         };
         // A joining node hears from the leader before it receives the membership, which has the leader's name
         // and address.
@@ -84,17 +79,9 @@ pub(super) async fn run(
             consensus.publish(leadership);
             last = current;
         }
-        for compaction in compactor.due(&progress) {
-            // These fail only when the node is stopping.
-            match compaction {
-                LogCompaction::Snapshot => drop(raft.trigger().snapshot().await),
-                LogCompaction::Purge(index) => drop(raft.trigger().purge_log(index).await),
-            }
-        }
         let is_running = tokio::select! {
             changed = metrics.changed() => changed.is_ok(),
             changed = confirmed.changed() => changed.is_ok(),
-            changed = unreadable.changed() => changed.is_ok(),
         };
         if !is_running {
             return Ok(());

@@ -17,8 +17,9 @@ use std::{
 };
 
 use dfs_os::atomic_file;
+use openraft::async_runtime::WatchReceiver as _;
 
-use super::{local_node::LocalNode, peer::Peer, peers::Peers};
+use super::{consensus::Raft, local_node::LocalNode, peer::Peer, peers::Peers};
 use crate::{
     raft_types::{LogId, RaftId, RaftMetrics, index_or_zero},
     wal::LogStore,
@@ -33,10 +34,12 @@ pub(super) const ENTRY_MEMORY_BYTES: u64 = 160;
 const DISK_SHARE_DIVISOR: u64 = 4;
 /// How long a measurement of the free disk space is used.
 const DISK_MEASUREMENT_TTL: Duration = Duration::from_secs(1);
+/// Minimum time between two checks. openraft's metrics change several times for each log entry.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What to ask of openraft.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum LogCompaction {
+enum LogCompaction {
     /// Write a snapshot, because the last one does not cover the entries to be purged.
     Snapshot,
     /// Purge the entries up to and including this index.
@@ -44,7 +47,7 @@ pub(super) enum LogCompaction {
 }
 
 /// The part of openraft's metrics on which compaction depends. Index 0 also stands for none.
-pub(super) struct LogProgress {
+struct LogProgress {
     applied: u64,
     /// The last index that the newest snapshot covers.
     snapshot: u64,
@@ -95,9 +98,33 @@ impl LogCompactor {
         }
     }
 
+    /// Requests compactions as they become due, until Raft stops.
+    pub(super) async fn run(mut self, raft: Raft) {
+        let mut metrics = raft.metrics();
+        let mut unreadable = self.log.watch_unreadable();
+        loop {
+            let progress = LogProgress::from(&*metrics.borrow_and_update());
+            for compaction in self.due(&progress) {
+                // These fail only when the node is stopping.
+                match compaction {
+                    LogCompaction::Snapshot => drop(raft.trigger().snapshot().await),
+                    LogCompaction::Purge(index) => drop(raft.trigger().purge_log(index).await),
+                }
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let is_running = tokio::select! {
+                changed = metrics.changed() => changed.is_ok(),
+                changed = unreadable.changed() => changed.is_ok(),
+            };
+            if !is_running {
+                return;
+            }
+        }
+    }
+
     /// Returns the compactions that are due. The caller must request all of them, because they are
     /// not returned again.
-    pub(super) fn due(&mut self, progress: &LogProgress) -> Vec<LogCompaction> {
+    fn due(&mut self, progress: &LogProgress) -> Vec<LogCompaction> {
         let mut due = Vec::new();
         if let Some(index) = self.plan_purge(progress) {
             self.log.release(index);

@@ -25,6 +25,7 @@ mod stripe;
 mod subvolume;
 pub(crate) mod time;
 pub(crate) mod trash;
+mod wire;
 mod xattr;
 
 pub(crate) use self::{

@@ -14,7 +14,11 @@ use super::{
     dentry::DentryKey,
     extent::ExtentMapId,
     time::{observed_ctime, seconds},
-    xattr::ExtendedAttributes,
+    wire::{
+        FieldValue::{LengthDelimited, Varint},
+        take_field, take_signed_varint,
+    },
+    xattr::{self, ExtendedAttributes},
 };
 use crate::{
     kv::{TableId, TableSchema, TableValue},
@@ -350,6 +354,8 @@ impl Inode {
     }
 }
 
+/// The stored form of an inode. prost writes it, but [`Inode::decode`] reads it by hand: a single
+/// change reads more than a dozen inodes, and prost needs several times as many instructions for one.
 #[derive(Message)]
 struct StoredInode {
     #[prost(uint32, tag = "1")]
@@ -428,15 +434,42 @@ impl TableValue for Inode {
         self.xattrs.embed(stored.encode_to_vec())
     }
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut stored = StoredInode {
-            // prost would let it grow in steps.
-            times: Vec::with_capacity(8),
-            ..StoredInode::default()
-        };
-        let (xattrs, other_fields) = ExtendedAttributes::extract(bytes)?;
-        for fields in other_fields {
-            stored.merge(fields).ok()?;
+    fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let mut stored = StoredInode::default();
+        let mut times = None;
+        let mut xattrs = ExtendedAttributes::default();
+        while !bytes.is_empty() {
+            let from_field = bytes;
+            match take_field(&mut bytes)? {
+                (1, Varint(kind)) => stored.kind = kind as u32,
+                (2, Varint(mode)) => stored.mode = mode as u32,
+                (3, Varint(uid)) => stored.uid = uid as u32,
+                (4, Varint(gid)) => stored.gid = gid as u32,
+                (5, Varint(nlink)) => stored.nlink = nlink as u32,
+                (6, Varint(generation)) => stored.generation = generation,
+                (7, LengthDelimited(packed)) => times = decode_times(packed),
+                (8, Varint(parent)) => stored.parent = Some(parent),
+                (9, LengthDelimited(name)) => stored.name = name.to_vec(),
+                (10, Varint(subvolume)) => stored.subvolume = subvolume as u32,
+                (11, LengthDelimited(content)) => {
+                    stored.content = Some(Message::decode(content).ok()?);
+                }
+                (12, Varint(subdirs)) => stored.subdirs = subdirs as u32,
+                // This consumes all attributes, because they are stored together.
+                (xattr::INODE_FIELD, LengthDelimited(_)) if xattrs.is_empty() => {
+                    bytes = from_field;
+                    xattrs = ExtendedAttributes::take(&mut bytes).filter(|all| !all.is_empty())?;
+                }
+                (14, Varint(epoch)) => stored.unlinked_in = Some(epoch as u32),
+                (16, LengthDelimited(target)) => stored.target = target.to_vec(),
+                (17, Varint(rdev)) => stored.rdev = rdev as u32,
+                (18, LengthDelimited(writer)) => {
+                    stored.writer = Some(Message::decode(writer).ok()?);
+                }
+                // A known field of the wrong type.
+                (0..=14 | 16..=18, _) => return None,
+                _ => {}
+            }
         }
         let kind = match decode_kind(stored.kind)? {
             FileKind::File => InodeKind::File(stored.content?),
@@ -451,7 +484,7 @@ impl TableValue for Inode {
                 rdev: stored.rdev,
             },
         };
-        let [btime, atime, mtime, ctime] = decode_times(&stored.times)?;
+        let [btime, atime, mtime, ctime] = times?;
         Some(Self {
             kind,
             mode: stored.mode,
@@ -486,13 +519,15 @@ fn encode_times(times: [Timestamp; 4]) -> Vec<i64> {
     numbers
 }
 
-fn decode_times(numbers: &[i64]) -> Option<[Timestamp; 4]> {
-    let mut numbers = numbers.iter();
+/// Decodes the content of the field [`StoredInode::times`].
+fn decode_times(mut packed: &[u8]) -> Option<[Timestamp; 4]> {
     let mut times = [Timestamp::default(); 4];
     let mut previous = Timestamp::default();
     for time in &mut times {
-        let seconds = previous.seconds().wrapping_add(*numbers.next()?);
-        let nanos = i64::from(previous.nanos()).checked_add(*numbers.next()?)?;
+        let seconds = previous
+            .seconds()
+            .wrapping_add(take_signed_varint(&mut packed)?);
+        let nanos = i64::from(previous.nanos()).checked_add(take_signed_varint(&mut packed)?)?;
         *time = Timestamp::new(seconds, nanos.try_into().ok()?)?;
         previous = *time;
     }
@@ -514,4 +549,85 @@ impl HistoryScope {
         subvolume: SubvolumeId::NONE,
         until: None,
     };
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, option, prelude::*};
+
+    use super::*;
+
+    fn timestamp() -> impl Strategy<Value = Timestamp> {
+        (any::<i64>(), 0..1_000_000_000_u32)
+            .prop_map(|(seconds, nanos)| Timestamp::new(seconds, nanos).expect("in range"))
+    }
+
+    fn kind() -> impl Strategy<Value = InodeKind> {
+        prop_oneof![
+            any::<(u64, u32)>().prop_map(|(size, created_s)| {
+                InodeKind::File(FileContent {
+                    size,
+                    created_s,
+                    ..FileContent::default()
+                })
+            }),
+            any::<u32>().prop_map(|subdirs| InodeKind::Directory { subdirs }),
+            vec(any::<u8>(), 0..300).prop_map(|target| InodeKind::Symlink { target }),
+            any::<u32>().prop_map(|rdev| InodeKind::Special {
+                kind: FileKind::BlockDevice,
+                rdev
+            }),
+        ]
+    }
+
+    prop_compose! {
+        fn inode()(
+            kind in kind(),
+            [mode, uid, gid, nlink, subvolume] in any::<[u32; 5]>(),
+            [atime, mtime, ctime, btime] in [timestamp(), timestamp(), timestamp(), timestamp()],
+            generation in any::<u64>(),
+            xattrs in vec((vec(any::<u8>(), 1..5), vec(any::<u8>(), 0..200)), 0..3),
+            name in option::of((any::<u64>(), vec(any::<u8>(), 0..255))),
+            unlinked_in in option::of(any::<u32>()),
+        ) -> Inode {
+            Inode {
+                kind,
+                mode,
+                uid,
+                gid,
+                nlink,
+                atime,
+                mtime,
+                ctime,
+                btime,
+                generation,
+                xattrs: xattrs.iter().map(|(name, value)| (&name[..], &value[..])).collect(),
+                name: name.map(|(parent, name)| DentryKey::new(InodeId(parent), &name)),
+                subvolume: SubvolumeId(subvolume),
+                unlinked_in: unlinked_in.map(SnapshotId),
+                writer: DirectoryWriter::default(),
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn decoder_reads_what_prost_writes_and_skips_unknown_fields(inode in inode()) {
+            let mut record = inode.encode();
+            prop_assert_eq!(Inode::decode(&record), Some(inode.clone()));
+            // Field 19, once with each wire type.
+            record.extend([0x98, 1, 7, 0x9a, 1, 1, 7, 0x9d, 1, 1, 2, 3, 4]);
+            record.extend([0x99, 1, 1, 2, 3, 4, 5, 6, 7, 8]);
+            prop_assert_eq!(Inode::decode(&record), Some(inode));
+        }
+
+        #[test]
+        fn damaged_record_causes_no_panic(inode in inode(), at in any::<usize>(), byte in any::<u8>()) {
+            let mut record = inode.encode();
+            let at = at % record.len();
+            drop(Inode::decode(&record[..at]));
+            record[at] = byte;
+            drop(Inode::decode(&record));
+        }
+    }
 }

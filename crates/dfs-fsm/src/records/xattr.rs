@@ -9,12 +9,10 @@ use std::{collections::BTreeMap, ops::Range};
 
 use prost::Message;
 
-/// The number of the repeated field of the stored inode that has the attributes.
-const INODE_FIELD: u64 = 13;
+use super::wire::{LENGTH_DELIMITED, take_field, take_length_delimited};
 
-// The protobuf wire types that occur before and in that field.
-const VARINT: u64 = 0;
-const LENGTH_DELIMITED: u64 = 2;
+/// The number of the repeated field of the stored inode that has the attributes.
+pub(super) const INODE_FIELD: u64 = 13;
 
 // The keys of the fields, each of which takes one byte.
 const ENTRY_KEY: u8 = ((INODE_FIELD << 3) | LENGTH_DELIMITED) as u8;
@@ -40,14 +38,6 @@ pub(crate) struct ExtendedAttributes {
 }
 
 impl ExtendedAttributes {
-    /// Reads the attributes of an encoded inode. Also returns the fields before them and those after
-    /// them. Returns `None` if the record is malformed.
-    pub(super) fn extract(record: &[u8]) -> Option<(Self, [&[u8]; 2])> {
-        let (before, mut rest) = split_at_xattrs(record)?;
-        let xattrs = Self::take(&mut rest)?;
-        Some((xattrs, [before, rest]))
-    }
-
     /// Adds the attributes to an encoded inode that has none.
     pub(super) fn embed(&self, record: Vec<u8>) -> Vec<u8> {
         if self.is_empty() {
@@ -57,8 +47,8 @@ impl ExtendedAttributes {
         [before, self.encoded.as_slice(), after].concat()
     }
 
-    /// Consumes the attributes at the start of `input`.
-    fn take(input: &mut &[u8]) -> Option<Self> {
+    /// Consumes the attributes at the start of `input`. Returns `None` if one is malformed.
+    pub(super) fn take(input: &mut &[u8]) -> Option<Self> {
         let all = *input;
         let mut starts = Vec::new();
         let mut content_bytes = 0;
@@ -189,14 +179,8 @@ fn split_at_xattrs(record: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut rest = record;
     while !rest.is_empty() {
         let mut field = rest;
-        let key = take_varint(&mut field)?;
-        if key >> 3 >= INODE_FIELD {
+        if take_field(&mut field)?.0 >= INODE_FIELD {
             break;
-        }
-        match key & 7 {
-            VARINT => _ = take_varint(&mut field)?,
-            LENGTH_DELIMITED => _ = take_length_delimited(&mut field)?,
-            _ => return None,
         }
         rest = field;
     }
@@ -206,16 +190,16 @@ fn split_at_xattrs(record: &[u8]) -> Option<(&[u8], &[u8])> {
 /// Consumes one [`StoredXattr`] field, and returns its name and value.
 #[inline]
 fn take_entry<'a>(input: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let mut entry = take_field(input, ENTRY_KEY)?;
-    let name = take_field(&mut entry, NAME_KEY)?;
-    let value = take_field(&mut entry, VALUE_KEY)?;
+    let mut entry = take_optional_field(input, ENTRY_KEY)?;
+    let name = take_optional_field(&mut entry, NAME_KEY)?;
+    let value = take_optional_field(&mut entry, VALUE_KEY)?;
     entry.is_empty().then_some((name, value))
 }
 
 /// Consumes the field with `key` if it comes next, and returns its content. Protobuf omits a field
 /// that is empty.
 #[inline]
-fn take_field<'a>(input: &mut &'a [u8], key: u8) -> Option<&'a [u8]> {
+fn take_optional_field<'a>(input: &mut &'a [u8], key: u8) -> Option<&'a [u8]> {
     let bytes = *input;
     match bytes {
         [first, rest @ ..] if *first == key => {
@@ -224,32 +208,6 @@ fn take_field<'a>(input: &mut &'a [u8], key: u8) -> Option<&'a [u8]> {
         }
         _ => Some(&[]),
     }
-}
-
-#[inline]
-fn take_length_delimited<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::try_from(take_varint(input)?).ok()?;
-    let bytes = *input;
-    let (content, rest) = bytes.split_at_checked(length)?;
-    *input = rest;
-    Some(content)
-}
-
-#[inline]
-fn take_varint(input: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    let mut shift = 0;
-    while shift < u64::BITS {
-        let bytes = *input;
-        let (byte, rest) = bytes.split_first()?;
-        *input = rest;
-        value |= u64::from(*byte & 0x7f) << shift;
-        if *byte < 0x80 {
-            return Some(value);
-        }
-        shift += 7;
-    }
-    None
 }
 
 #[cfg(test)]
@@ -321,9 +279,9 @@ mod tests {
 
                 let record = reference_record(&model);
                 prop_assert_eq!(&xattrs.embed(bare.clone()), &record);
-                let (extracted, others) = ExtendedAttributes::extract(&record).unwrap();
-                prop_assert_eq!(&extracted, &xattrs);
-                prop_assert_eq!(&others.concat(), &bare);
+                let (before, mut rest) = split_at_xattrs(&record).unwrap();
+                prop_assert_eq!(&ExtendedAttributes::take(&mut rest).unwrap(), &xattrs);
+                prop_assert_eq!(&[before, rest].concat(), &bare);
             }
         }
     }
@@ -332,7 +290,7 @@ mod tests {
     fn truncated_attribute_is_malformed() {
         let entry = encode_entry(b"user.name", b"value");
         for length in 1..entry.len() {
-            assert_eq!(ExtendedAttributes::extract(&entry[..length]), None);
+            assert_eq!(ExtendedAttributes::take(&mut &entry[..length]), None);
         }
     }
 }

@@ -2,6 +2,8 @@
 
 use std::{borrow::Borrow, cmp::Ordering, ops::Deref, sync::Arc};
 
+use super::table::TableId;
+
 /// Length of the longest key that needs no allocation. An [`OverlayKey`] then has 32 bytes.
 const INLINE_BYTES_MAX: usize = 30;
 
@@ -15,15 +17,16 @@ pub(super) enum OverlayKey {
     Shared(Arc<[u8]>),
 }
 
-impl From<&[u8]> for OverlayKey {
-    fn from(key: &[u8]) -> Self {
+impl OverlayKey {
+    pub(super) fn new(table: TableId, key: &[u8]) -> Self {
         let mut bytes = [0; INLINE_BYTES_MAX];
-        match bytes.get_mut(..key.len()) {
+        bytes[0] = table as u8;
+        match bytes[1..].get_mut(..key.len()) {
             Some(used) => {
                 used.copy_from_slice(key);
-                Self::Inline(key.len() as u8, bytes)
+                Self::Inline(1 + key.len() as u8, bytes)
             }
-            None => Self::Shared(key.into()),
+            None => Self::Shared([&bytes[..1], key].concat().into()),
         }
     }
 }
@@ -61,8 +64,24 @@ impl PartialOrd for OverlayKey {
 
 impl Ord for OverlayKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        (**self).cmp(&**other)
+        match (self, other) {
+            // A search compares dozens of keys, and a call of `memcmp` would cost more than the
+            // comparison. The unused bytes are zero, so only the length tells a key from the same key
+            // followed by zeros.
+            (Self::Inline(length, bytes), Self::Inline(other_length, other_bytes)) => {
+                let order = as_numbers(bytes).cmp(&as_numbers(other_bytes));
+                order.then(length.cmp(other_length))
+            }
+            _ => (**self).cmp(&**other),
+        }
     }
+}
+
+/// Returns two numbers that sort like `bytes`. They overlap, which does not affect the order.
+fn as_numbers(bytes: &[u8; INLINE_BYTES_MAX]) -> (u128, u128) {
+    let head = bytes.first_chunk().expect("more than 16 bytes");
+    let tail = bytes.last_chunk().expect("more than 16 bytes");
+    (u128::from_be_bytes(*head), u128::from_be_bytes(*tail))
 }
 
 #[cfg(test)]
@@ -71,12 +90,21 @@ mod tests {
 
     #[test]
     fn keys_of_both_representations_sort_like_their_bytes() {
-        let lengths = [0, 1, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1, 300];
-        let all = lengths.map(|length| [0, 7].map(|byte| vec![byte; length]));
-        for left in all.as_flattened() {
-            for right in all.as_flattened() {
-                let [left_key, right_key] = [left, right].map(|key| OverlayKey::from(&key[..]));
-                assert_eq!(*left_key, **left);
+        let lengths = [0, 1, 15, 16, INLINE_BYTES_MAX - 1, INLINE_BYTES_MAX, 300];
+        let mut all = Vec::new();
+        for length in lengths {
+            all.extend([vec![0; length], vec![7; length]]);
+            all.extend((0..length.min(INLINE_BYTES_MAX)).map(|position| {
+                let mut key = vec![7; length];
+                key[position] = 200;
+                key
+            }));
+        }
+        for left in &all {
+            for right in &all {
+                let [left_key, right_key] =
+                    [left, right].map(|key| OverlayKey::new(TableId::Inodes, key));
+                assert_eq!(left_key[1..], **left);
                 assert_eq!(left_key.cmp(&right_key), left.cmp(right));
             }
         }

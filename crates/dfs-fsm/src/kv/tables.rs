@@ -8,6 +8,7 @@ use super::{
     fault::StoreFault,
     key::{Key, KeyBuffer},
     meter::WorkMeter,
+    overlay_key::OverlayKey,
     store::{Direction, KeyRange, RawBytes, RawRecord, StoreView, WriteBatch},
     table::{TableId, TableSchema, TableValue},
 };
@@ -181,9 +182,9 @@ impl Tables {
     }
 
     fn find(&self, table: TableId, key: &[u8]) -> Option<RawBytes> {
-        let overlay_key = with_table(table, key);
+        let overlay_key = OverlayKey::new(table, key);
         for layer in [&self.pending, &self.overlay, &self.frozen] {
-            if let Some(value) = layer.changes.get(&overlay_key[..]) {
+            if let Some(value) = layer.changes.get(&overlay_key) {
                 return value.clone();
             }
         }
@@ -203,7 +204,7 @@ impl Tables {
                 &mut self.overlay
             }
         };
-        layer.insert(with_table(table, key)[..].into(), value);
+        layer.insert(OverlayKey::new(table, key), value);
     }
 
     pub(crate) fn scan_raw(

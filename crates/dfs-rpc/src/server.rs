@@ -147,10 +147,14 @@ impl Call {
     where
         F: Future<Output = Result<R, RpcError>> + Send + 'a,
     {
-        let response = handler(codec::decode_request(self.method, self.message)?);
-        Ok(Box::pin(response.map(|response| {
+        let request = codec::decode_request(self.method, self.message)?;
+        let encode = |response: Result<R, RpcError>| {
             Ok(Reply::Unary(Some(response?.encode_to_vec().into())))
-        })))
+        };
+        // The future of a handler has up to several kilobytes. If the box exists first, the compiler
+        // builds the future there, instead of copying it from the stack.
+        let reply = Box::write(Box::new_uninit(), handler(request).map(encode));
+        Ok(Box::into_pin(reply))
     }
 
     /// Like [`Self::unary`], for a handler that returns a stream.

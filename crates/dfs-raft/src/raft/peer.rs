@@ -395,7 +395,8 @@ pub(super) fn no_response(timeout: Duration) -> RpcError {
 
 /// Encodes the payload of a request or response.
 pub(super) fn encode<T: Serialize>(message: &T) -> Result<Bytes, RpcError> {
-    postcard::to_allocvec(message)
+    // Most messages fit, and growing a buffer in steps would cost more than encoding them.
+    postcard::to_extend(message, Vec::with_capacity(256))
         .map(Bytes::from)
         .map_err(|error| {
             let message = format!("cannot encode a Raft message: {error}");

@@ -1,7 +1,5 @@
 //! The `dfs-meta` program. The server itself is in the library.
 
-mod allocator;
-
 use std::process::ExitCode;
 
 use clap::CommandFactory as _;
@@ -17,11 +15,6 @@ use dfs_process::{
 use dfs_raft::LogRetention;
 use dfs_rpc::security::Credentials;
 use dfs_types::credential::Role;
-
-use self::allocator::SplitAllocator;
-
-#[global_allocator]
-static ALLOCATOR: SplitAllocator = SplitAllocator;
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
@@ -41,8 +34,16 @@ fn main() -> ExitCode {
     if let Ok(Some(raft_id)) = dfs_raft::stored_raft_id(&config.data_dir) {
         config.raft_id = Some(raft_id);
     }
-    SplitAllocator::configure();
+    use_one_allocator_arena();
     DAEMON.run(&config.daemon, |shutdown| serve(&config, shutdown))
+}
+
+/// Pages of the store's cache are allocated on whichever thread has a miss. With several glibc arenas,
+/// each could grow to the size of the cache, because memory freed in one cannot be reused by another.
+fn use_one_allocator_arena() {
+    // The result is ignored, because the option only affects memory use.
+    // SAFETY: mallopt only sets a parameter of the allocator, and no other thread runs yet.
+    unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
 }
 
 /// The options of the server together with the offline commands, for the manual.

@@ -13,6 +13,8 @@ Unlike a time, a count does not depend on what else the machine does, provided t
 - An operation starts only when all processes have come to rest after the previous one. A follower that was delayed
   would otherwise receive several log entries in one message, which is cheaper.
 - Timers cost instructions per second and not per operation, so their rate is measured and subtracted.
+- Checkpoints of the metadata store are left out. One is written every ten seconds, so it covers thousands of
+  operations at full speed, but a small and varying number under callgrind.
 
 The counts leave out the kernel. Callgrind also hides the SHA extensions of the processor, so SHA-256 costs more here.
 """
@@ -33,6 +35,8 @@ IDLE_SECONDS = 15
 META_FLAGS = ["--election-timeout-max=6s", "--raft-heartbeat=1s", "--suspect-timeout=5m", "--dead-timeout=10m"]
 # The default depends on the number of cores.
 SERVER_FLAGS = ["--worker-threads=1"]
+# Callgrind counts nothing inside this function.
+CHECKPOINT_FUNCTION = "dfs_raft::store::database::MetaDatabase::commit"
 SMALL_CONTENT_BYTES = 4096
 # The first operations open connections and acquire leases.
 WARM_UP_OPERATIONS = 30
@@ -54,7 +58,10 @@ class ProfiledProcess:
         self._directory = directory
         self._dumps = 0
         with open(directory / f"{name}.log", "wb") as log:
-            callgrind = ["valgrind", "--tool=callgrind", f"--callgrind-out-file={directory}/{name}.profile"]
+            callgrind = [
+                "valgrind", "--tool=callgrind", f"--callgrind-out-file={directory}/{name}.profile",
+                f"--toggle-collect={CHECKPOINT_FUNCTION}", "--collect-atstart=yes",
+            ]
             self._process = subprocess.Popen([*callgrind, *command], stdout=log, stderr=log)
 
     def thread_activity(self):

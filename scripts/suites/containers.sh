@@ -27,7 +27,8 @@ client sh -c 'cp -a /usr/bin /mnt/dfs/bin && diff -r --no-dereference /usr/bin /
 client sh -c 'test "$(sha256sum </tmp/in)" = "$(dfsctl cat /random | sha256sum)"'
 
 say "Checking that the client's credential is not an administrator's"
-denied=$(client dfsctl node list 2>&1) && die "a client may list the storage nodes"
+client dfsctl node list >/dev/null
+denied=$(client dfsctl token list 2>&1) && die "a client may list the join tokens"
 [[ $denied == *"role admin"* ]] || die "the denial does not name the role: $denied"
 
 say "Restarting a storage container while files are written and read"

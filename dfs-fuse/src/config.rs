@@ -24,8 +24,8 @@ use dfs_types::units::{ByteSize, HumanDuration};
     after_help = AFTER_HELP
 )]
 pub(crate) struct Args {
-    /// Metadata nodes (host[:port],...) and optionally :/path to mount a subdirectory, or dfs:/path
-    /// for the nodes in the credentials file; then the mount point
+    /// Metadata nodes (host or host:port, separated by commas) and optionally :/path to mount a
+    /// subdirectory, or dfs:/path for the nodes in the credentials file; then the mount point
     #[arg(required = true, num_args = 1..=2, value_names = ["META[:/PATH]", "MOUNTPOINT"])]
     positionals: Vec<String>,
     /// Mount options, separated by commas

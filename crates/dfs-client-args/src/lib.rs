@@ -26,8 +26,8 @@ const PARALLEL_UPLOADS_MAX: u16 = 64;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Client")]
 pub struct ClientArgs {
-    /// Metadata node addresses, as comma-separated host[:port] [default: those in the credentials
-    /// file]
+    /// Metadata node addresses, as host or host:port, separated by commas [default: those in the
+    /// credentials file]
     #[arg(long, env = "DFS_META_ADDRS", value_name = "HOST[:PORT],...", value_delimiter = ',', global = true,
           value_parser = dfs_rpc::transport::parse_meta_address)]
     pub meta: Vec<String>,

@@ -291,10 +291,13 @@ check "the service starts" oak '
 eventually "it runs a scheduled mirror" fir 'cmp /etc/skel/.profile /mnt/dfs/replica/.profile'
 
 say "Checking the console"
+refused "a variable is misspelled" oak '
+    echo DFS_CONSOLE_TLSNAME=oak >/etc/dfs/console.env
+    systemctl start dfs-console' dfs-console.service
 check "the service starts" oak '
     printf "%s\n" DFS_CONSOLE_LISTEN=0.0.0.0:4080 DFS_CONSOLE_TLS_NAME=oak >/etc/dfs/console.env
     systemctl enable --now dfs-console'
-eventually "it has created its tokens" oak '[ -s /var/lib/dfs-console/read-only.token ]'
+check "it has created its tokens" oak '[ -s /var/lib/dfs-console/read-only.token ]'
 # Succeeds if the read-only login sees the storage nodes over HTTPS.
 console_works="curl --fail --silent --show-error --location --cookie '' --noproxy '*' --cacert /root/ca.pem \\
     https://oak:4080/nodes?token=$(on oak 'cat /var/lib/dfs-console/read-only.token') | grep -c ash"

@@ -5,7 +5,12 @@
 use std::{
     env,
     future::pending,
+    io,
     net::{IpAddr, Ipv6Addr, SocketAddr},
+    os::{
+        linux::net::SocketAddrExt as _,
+        unix::net::{self, UnixDatagram},
+    },
     path::{Path, PathBuf},
 };
 
@@ -169,6 +174,10 @@ async fn serve(context: &Context, args: &ConsoleArgs, dfs: &Connection) -> Resul
         ));
     }
     context.out.note(format!("serving the console at {origin}"));
+    if let Err(error) = notify_systemd() {
+        let warning = format!("cannot tell systemd that the console is ready: {error}");
+        context.out.warn(warning);
+    }
 
     let renew_certificate = async {
         match &certificate {
@@ -182,6 +191,20 @@ async fn serve(context: &Context, args: &ConsoleArgs, dfs: &Connection) -> Resul
         }
         never = renew_certificate => match never {},
     }
+}
+
+/// Tells systemd, if it has started this process, that the console serves. `systemctl start` waits for
+/// that, and so fails if the configuration is invalid. Source: `sd_notify(3)`.
+fn notify_systemd() -> io::Result<()> {
+    let Some(socket) = env::var_os("NOTIFY_SOCKET") else {
+        return Ok(());
+    };
+    let address = match socket.as_encoded_bytes().strip_prefix(b"@") {
+        Some(name) => net::SocketAddr::from_abstract_name(name)?,
+        None => net::SocketAddr::from_pathname(&socket)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address)?;
+    Ok(())
 }
 
 fn load_token(file: Option<&Path>) -> Result<SecretToken, CliError> {

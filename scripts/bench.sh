@@ -23,7 +23,7 @@
 #     --small N      files of 4 KiB (100000)
 #     --ram          use a RAM disk
 #
-# SYSTEM           dfs-remote, dfs-behind, dfs-default, dfs-three, moosefs, glusterfs, ceph or seaweedfs; for `tools` also ext4
+# SYSTEM           dfs-deployed, dfs-remote, dfs-behind, dfs-default, moosefs, glusterfs, ceph or seaweedfs; for `tools` also ext4
 #   --runs N       repetitions of all benchmarks but `tools` (3)
 #   --unsynced     run MooseFS with Debian's defaults, which acknowledge data that is only in the page cache
 #   --smoke        tiny sizes, to check the scripts
@@ -32,7 +32,7 @@
 . "$(dirname "$0")/lib/common.sh"
 . scripts/bench/disk.sh
 
-all_systems=(dfs-remote dfs-behind dfs-default dfs-three moosefs glusterfs ceph seaweedfs)
+all_systems=(dfs-deployed dfs-remote dfs-behind dfs-default moosefs glusterfs ceph seaweedfs)
 benchmark=compare
 systems=()
 scale=full

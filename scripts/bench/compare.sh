@@ -3,7 +3,7 @@
 
 supported_systems=("${all_systems[@]}")
 default_systems=("${all_systems[@]}")
-[ "$scale" = full ] || default_systems=(dfs-behind dfs-three)
+[ "$scale" = full ] || default_systems=(dfs-behind dfs-deployed)
 
 run_benchmark() {
     local results=$TARGET/bench begun=$SECONDS system run option
@@ -23,13 +23,13 @@ run_benchmark() {
             stop_system
         done
     done
-    if [[ " ${systems[*]} " = *" dfs-three "* ]]; then
+    if [[ " ${systems[*]} " = *" dfs-deployed "* ]]; then
         need_pkg ip iproute2
         need_pkg git git
         for option in rw write_behind; do
             say "round trips with -o $option"
             with_timeout 600 unshare --net "$PYTHON" -B scripts/bench/round_trips.py "$(driver dfs)" \
-                "$base/$option/dfs-three" "$results/round-trips-$option.json" $option
+                "$base/$option/dfs-deployed" "$results/round-trips-$option.json" $option
         done
     fi
 

@@ -3,8 +3,8 @@
 #
 # The cluster is in memory, so that the time for which it waits, and with it the work of its timers, stays small.
 
-supported_systems=(dfs-three)
-default_systems=(dfs-three)
+supported_systems=(dfs-deployed)
+default_systems=(dfs-deployed)
 
 run_benchmark() {
     local profiles=$TARGET/bench/instructions operations=300

@@ -24,13 +24,17 @@ class System:
     configuration: str
 
 
-# The configuration of dfs that is compared with the peers.
-SUBJECT = "dfs-remote"
+# The configurations of dfs that are compared with the peers: the one that people run, and the one that does the same
+# work as the peers.
+DEPLOYED = "dfs-deployed"
+LIKE_FOR_LIKE = "dfs-remote"
+SUBJECTS = [DEPLOYED, LIKE_FOR_LIKE]
+# Configurations that are neither subjects nor peers have a table of their own.
 SYSTEMS = {
-    SUBJECT: System("dfs", "yes", "metadata only", "`--data-encryption off`, `-o short_circuit=off`: reads use TCP, like those of the peers"),
-    "dfs-behind": System("dfs, `write_behind`", "no", "metadata only", "Like *dfs*, with [`-o write_behind`](operations/mounts.md#write-behind)"),
-    "dfs-default": System("dfs, defaults", "yes", "yes", "TLS for all connections; reads are short-circuit, because the replicas are on the same host"),
-    "dfs-three": System("dfs, 3 metadata nodes", "yes", "yes", "Like *dfs, defaults*. All three nodes sync their logs to the same disk"),
+    DEPLOYED: System("dfs, as deployed", "yes", "yes", "Three metadata nodes, which here sync their logs to the same disk; TLS for all connections; `-o short_circuit=off`, so reads use TCP"),
+    LIKE_FOR_LIKE: System("dfs, like for like", "yes", "metadata only", "One metadata node, `--data-encryption off` and `-o short_circuit=off`"),
+    "dfs-behind": System("dfs, `write_behind`", "no", "metadata only", "*Like for like*, with [`-o write_behind`](operations/mounts.md#write-behind)"),
+    "dfs-default": System("dfs, short circuit", "yes", "yes", "One metadata node and default options: the client reads the replicas on its own host directly"),
     "moosefs": System("MooseFS", "no", "no", "Syncs chunks and its change log, which is not its default, but replies before the disk has finished"),
     "glusterfs": System("GlusterFS", "no", "no", "Replicated volume with default options"),
     "ceph": System("CephFS", "no", "no", "BlueStore in files, no authentication; `ceph-fuse`, not the kernel client"),
@@ -51,13 +55,15 @@ text { font: 12px sans-serif; fill: #1f2328 }
 .title { font-weight: bold }
 .note { font-weight: normal; fill: #59636e }
 .background { fill: #ffffff; stroke: #d1d9e0 }
-.subject { fill: #0969da }
+.dfs-deployed { fill: #0969da }
+.dfs-remote { fill: #80b9f5 }
 .peer { fill: #a3acb7 }
 @media (prefers-color-scheme: dark) {
   text { fill: #e6edf3 }
   .note { fill: #9198a1 }
   .background { fill: #0d1117; stroke: #3d444d }
-  .subject { fill: #4493f8 }
+  .dfs-deployed { fill: #4493f8 }
+  .dfs-remote { fill: #2a5a99 }
   .peer { fill: #656c76 }
 }
 """
@@ -74,11 +80,21 @@ not show the effect of network latency or of more machines. Each is the median o
 
 ## Results
 
-Higher is better, and the best of dfs and the peers is bold. *Ratio* is the column *dfs* divided by the best peer. ×N is the number of threads.
+dfs is measured in two configurations:
+
+- **As deployed** is what we recommend: three metadata nodes, encryption of all traffic, and a client that reads over the network.
+  Its three metadata nodes share the cores and the disk of this machine with everything else.
+- **Like for like** does the same work as the peers: it has one metadata node, and does not encrypt file data.
+
+Higher is better. Each *ratio* is the column to its left divided by the best peer, and is bold where dfs is ahead. ×N is the number of threads.
 
 {results}
 
 {losses}
+
+### Other configurations
+
+{other_results}
 
 ## Round trips
 
@@ -185,7 +201,9 @@ class Report:
         if not self.runs:
             sys.exit(f"error: no results in {directory}; run scripts/bench.sh")
         self.peers = [name for name in self.runs if not name.startswith("dfs-")]
-        self.compared = [name for name in self.runs if name == SUBJECT or name in self.peers]
+        self.subjects = [name for name in SUBJECTS if name in self.runs]
+        self.compared = self.subjects + self.peers
+        self.others = [name for name in self.runs if name not in self.compared]
         self.units = {}
         # Rates by workload and system.
         self.rates = {}
@@ -198,41 +216,52 @@ class Report:
         is_smoke = self.first_run["scale"]["name"] == "smoke"
         self.warning = "Smoke run: these numbers are meaningless. " if is_smoke else ""
 
-    def ratio(self, workload):
-        """Returns the rate of dfs divided by that of the best peer, or None if either is missing."""
-        rates = self.rates[workload]
-        peer_rates = [rates[name] for name in self.peers if name in rates]
-        return rates[SUBJECT] / max(peer_rates) if SUBJECT in rates and peer_rates else None
+    def best_peer(self, workload):
+        return max(self.peers, key=self.rates[workload].get)
 
-    def results_table(self):
-        rows = []
-        for workload, rates in self.rates.items():
-            ratio = self.ratio(workload)
-            best = max(self.compared, key=rates.get) if ratio else None
-            cells = [workload, self.units[workload]]
-            for name in self.runs:
-                text = number(rates[name]) if name in rates else ""
-                cells.append(f"**{text}**" if name == best else text)
-            rows.append([*cells, f"{ratio:.2f}" if ratio else ""])
-        labels = [SYSTEMS[name].label for name in self.runs]
-        return table(["workload", "unit", *labels, "ratio"], ["---"] * 2 + ["---:"] * (len(labels) + 1), rows)
+    def ratio(self, workload, subject):
+        """Returns the rate of `subject` divided by that of the best peer."""
+        rates = self.rates[workload]
+        return rates[subject] / rates[self.best_peer(workload)]
+
+    def results_table(self, systems):
+        """Returns the rates of `systems`. If the run has peers, each subject is followed by its ratio."""
+        header = ["workload", "unit"]
+        rows = {workload: [workload, unit] for workload, unit in self.units.items()}
+        for name in systems:
+            has_ratio = name in SUBJECTS and self.peers
+            header += [SYSTEMS[name].label, "ratio"] if has_ratio else [SYSTEMS[name].label]
+            for workload, cells in rows.items():
+                cells.append(number(self.rates[workload][name]))
+                if has_ratio:
+                    ratio = self.ratio(workload, name)
+                    cells.append(f"**{ratio:.2f}**" if ratio >= 1 else f"{ratio:.2f}")
+        return table(header, ["---"] * 2 + ["---:"] * (len(header) - 2), rows.values())
+
+    def lost_workloads(self, subject):
+        """Returns the workloads in which a peer is faster than `subject`, the largest loss first."""
+        ratios = {workload: self.ratio(workload, subject) for workload in self.rates}
+        return sorted((workload for workload in ratios if ratios[workload] < 1), key=ratios.get)
 
     def losses(self):
-        ratios = {workload: ratio for workload in self.rates if (ratio := self.ratio(workload))}
-        if not ratios:
-            return "This run does not compare dfs with a peer."
-        lost = sorted((workload for workload in ratios if ratios[workload] < 1), key=ratios.get)
-        lines = [f"dfs is slower than the best peer in {len(lost)} of {len(ratios)} workloads{':' if lost else '.'}", ""]
+        if self.subjects != SUBJECTS or not self.peers:
+            return "This run does not compare both configurations of dfs with a peer."
+        lost = self.lost_workloads(DEPLOYED)
+        summary = (
+            f"Like for like, dfs is slower than the best peer in {len(self.lost_workloads(LIKE_FOR_LIKE))} of "
+            f"{len(self.rates)} workloads. As deployed, it is slower in {len(lost)}{':' if lost else '.'}"
+        )
+        lines = [summary, ""]
         for workload in lost:
-            winner = SYSTEMS[max(self.peers, key=self.rates[workload].get)]
+            winner = SYSTEMS[self.best_peer(workload)]
             remark = "" if winner.durable_at_close == "yes" else " (not durable at close)"
             writes = workload.startswith(("create", "tar x"))
-            lines.append(f"- {workload}: {ratios[workload]:.2f} of {winner.label}{remark if writes else ''}")
+            lines.append(f"- {workload}: {self.ratio(workload, DEPLOYED):.2f} of {winner.label}{remark if writes else ''}")
         return "\n".join(lines).rstrip()
 
     def round_trips_table(self):
         if not self.round_trips:
-            return "They are measured together with the system `dfs-three`."
+            return "They are measured together with the system `dfs-deployed`."
         columns = self.round_trips.values()
         rows = [[workload, *(f"{column[workload]:.1f}" for column in columns)] for workload in self.round_trips["rw"]]
         return table(["operation", "default", "`write_behind`"], ["---", "---:", "---:"], rows)
@@ -253,8 +282,9 @@ class Report:
             cores=len(os.sched_getaffinity(0)),
             cpu=cpu[1] if cpu else platform.machine(),
             memory=os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30,
-            results=self.results_table(),
+            results=self.results_table(self.compared),
             losses=self.losses(),
+            other_results=self.results_table(self.others) if self.others else "This run has none.",
             run_count=self.run_count,
             round_trips=self.round_trips_table(),
             systems=self.systems_table(),
@@ -274,19 +304,19 @@ class Report:
         elements = [f'<text class="title" y="12">{title}</text>']
         for index, name in enumerate(self.compared):
             y = 21 + 17 * index
-            width = 140 * rates[name] / max(rates[other] for other in self.compared)
-            kind = "subject" if name == SUBJECT else "peer"
+            width = 130 * rates[name] / max(rates[other] for other in self.compared)
+            kind = name if name in SUBJECTS else "peer"
             elements += [
                 f'<text y="{y + 10}">{SYSTEMS[name].label}</text>',
-                f'<rect class="{kind}" x="78" y="{y}" width="{width:.1f}" height="12"/>',
-                f'<text x="{82 + width:.1f}" y="{y + 10}">{number(rates[name])}</text>',
+                f'<rect class="{kind}" x="104" y="{y}" width="{width:.1f}" height="12"/>',
+                f'<text x="{108 + width:.1f}" y="{y + 10}">{number(rates[name])}</text>',
             ]
         return elements
 
     def chart(self):
         columns = 3
         margin = 18
-        panel_width = 288
+        panel_width = 296
         panel_height = 38 + 17 * len(self.compared)
         width = columns * panel_width + 2 * margin
         bottom = margin + -(-len(CHART_WORKLOADS) // columns) * panel_height
@@ -303,7 +333,7 @@ class Report:
             elements += [*self.panel(workload), "</g>"]
         notes = [
             f"{self.warning}Longer is better. One machine, three replicas, cold caches unless marked. ×N: threads.",
-            "dfs runs without data encryption and short-circuit reads. Only dfs is durable at close.",
+            "As deployed: three metadata nodes and encryption. The others have neither. Only dfs is durable at close.",
         ]
         for index, note in enumerate(notes):
             elements.append(f'<text class="note" x="{margin}" y="{bottom + 8 + 17 * index}">{note}</text>')
@@ -317,7 +347,7 @@ def main():
     report = Report(directory)
     (directory / "benchmarks.md").write_text(report.page(), encoding="utf-8")
     (directory / "benchmarks.svg").write_text(report.chart(), encoding="utf-8")
-    print(report.results_table())
+    print(report.results_table(list(report.runs)))
 
 
 if __name__ == "__main__":

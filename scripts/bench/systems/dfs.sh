@@ -1,12 +1,15 @@
 #!/usr/bin/env bash
-# Runs dfs for scripts/bench.sh, with the interface of the peer scripts: one metadata node, three storage nodes, three
-# replicas, and one mount at DIR/mnt.
+# Runs dfs for scripts/bench.sh, with the interface of the peer scripts: three storage nodes, three replicas, and one
+# mount at DIR/mnt.
 #
 #   scripts/bench/systems/dfs.sh version | start DIR | remount DIR [MOUNT_OPTION] | mount DIR MOUNT_POINT | stop DIR
 #
-# The last component of DIR selects the configuration: dfs-default, or dfs-remote for a client that reads over TCP
-# without data encryption, as the clients of the peers do. dfs-behind is dfs-remote with write_behind, and dfs-three is
-# dfs-default with three metadata nodes.
+# The last component of DIR selects the configuration:
+#
+#   dfs-deployed      three metadata nodes, encryption, and reads over TCP, as on a client that is not a storage node
+#   dfs-remote        like the peers: one metadata node, no data encryption, and reads over TCP
+#   dfs-behind        dfs-remote with write_behind
+#   dfs-default       one metadata node, encryption, and short-circuit reads
 #
 #   BENCH_SERVERS=N   number of storage nodes (default 3)
 #   BENCH_REPAIR=1    declare a storage node dead after five seconds
@@ -25,8 +28,8 @@ case ${dir##*/} in
 dfs-default) encryption=on options=rw ;;
 dfs-remote) encryption=off options=short_circuit=off ;;
 dfs-behind) encryption=off options=short_circuit=off,write_behind ;;
-dfs-three) encryption=on options=rw metas=3 ;;
-*) die "the name of $dir must be dfs-default, dfs-remote, dfs-behind or dfs-three" ;;
+dfs-deployed) encryption=on options=short_circuit=off metas=3 ;;
+*) die "the name of $dir must be dfs-default, dfs-remote, dfs-behind or dfs-deployed" ;;
 esac
 
 mount_client() {

@@ -43,9 +43,10 @@ pub(super) async fn run(
 ) -> Result<(), RaftNodeError> {
     let settings = local.settings();
     let mut metrics = raft.metrics();
+    let mut server_metrics = raft.server_metrics();
     let mut last = ServingState::default();
     let mut recorded_membership = None;
-    // This runs several times for each log entry, so it must be cheap while nothing changes.
+    // On a follower, this runs several times for each log entry, so it must be cheap.
     loop {
         record_cluster_id(&local, &state_machine).await?;
         let membership = consensus.membership();
@@ -54,14 +55,22 @@ pub(super) async fn run(
             recorded_membership = *membership.log_id();
             record_members(&local, &membership).await;
         }
-        let current = {
+        let server = server_metrics.borrow_and_update().clone();
+        let (current, is_steady) = {
             let metrics = metrics.borrow_and_update();
             metrics.running_state.clone().map_err(RaftNodeError::raft)?;
-            ServingState {
+            let current = ServingState {
                 term: metrics.current_term,
                 leader: metrics.current_leader,
                 serves: *confirmed.borrow_and_update() && is_ready_leader(&local, &metrics),
-            }
+            };
+            // openraft publishes the server metrics first. If they are ahead of what this iteration
+            // has used, waiting for their next change would miss the current one.
+            let is_current = server.state == metrics.state
+                && server.vote == metrics.vote
+                && server.current_leader == metrics.current_leader
+                && server.membership_config.log_id() == membership.log_id();
+            (current, current.serves && is_current)
         };
         // A joining node hears from the leader before it receives the membership, which has the leader's name
         // and address.
@@ -80,7 +89,10 @@ pub(super) async fn run(
             last = current;
         }
         let is_running = tokio::select! {
-            changed = metrics.changed() => changed.is_ok(),
+            // A leader that serves need not be woken by the progress of its log. After a failure of
+            // openraft, the next iteration waits for the full metrics, which have the error.
+            changed = server_metrics.changed(), if is_steady => changed.is_ok(),
+            changed = metrics.changed(), if !is_steady => changed.is_ok(),
             changed = confirmed.changed() => changed.is_ok(),
         };
         if !is_running {

@@ -107,7 +107,7 @@ pub(super) struct AdmittedFiles {
     refused: RefusedFiles,
     /// See [`track_incomplete_chunks`].
     incomplete_chunks: Vec<(usize, ChunkId)>,
-    /// The files whose content changes, each with its index.
+    /// The files that may need compaction afterwards, each with its index.
     written: Vec<(usize, InodeId)>,
 }
 
@@ -156,7 +156,7 @@ impl AdmittedFiles {
         let written = files
             .iter()
             .enumerate()
-            .filter(|(_, file)| !file.edits.is_empty() || file.move_from.is_some());
+            .filter(|(_, file)| may_need_compaction(file));
         Ok(Self {
             refused,
             written: written
@@ -283,6 +283,22 @@ fn authorize_unnamed_files(
     }
 }
 
+/// Whether a commit can leave its file with fragments or dead bytes. Most commits create a file from one
+/// whole chunk, and examining such a file would cost the leader half as much as applying the commit.
+fn may_need_compaction(file: &v1::FileCommit) -> bool {
+    match (&file.create, &file.chunks[..], &file.edits[..]) {
+        (Some(_), [chunk], [edit]) => {
+            let slice = match &edit.kind {
+                Some(v1::edit::Kind::Write(extent)) => extent.data.as_ref(),
+                Some(v1::edit::Kind::Append(slice)) => Some(slice),
+                _ => None,
+            };
+            slice.is_none_or(|slice| slice.length < chunk.length)
+        }
+        (_, _, edits) => !edits.is_empty() || file.move_from.is_some(),
+    }
+}
+
 /// Tracks the chunks whose last replicas were still being written when the client committed, and
 /// returns them, each with the index of its file.
 async fn track_incomplete_chunks(
@@ -406,4 +422,40 @@ fn is_lost(
         && nodes
             .all(|node| node.replica_class() == ReplicaClass::Lost || lost_on.contains(&node.id))
         && state.chunks().get(chunk.id).is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A commit that creates a file from slices with these lengths of one chunk of 100 bytes.
+    fn new_file(lengths: &[u32]) -> v1::FileCommit {
+        let append = |&length| v1::Edit {
+            kind: Some(v1::edit::Kind::Append(v1::ChunkSlice {
+                length,
+                ..Default::default()
+            })),
+        };
+        v1::FileCommit {
+            create: Some(v1::NewInode::default()),
+            chunks: vec![v1::ChunkRef {
+                length: 100,
+                ..Default::default()
+            }],
+            edits: lengths.iter().map(append).collect(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn only_a_new_file_of_one_whole_chunk_is_known_to_be_compact() {
+        assert!(!may_need_compaction(&new_file(&[100])));
+        assert!(may_need_compaction(&new_file(&[10])));
+        assert!(may_need_compaction(&new_file(&[50, 50])));
+        let existing_file = v1::FileCommit {
+            create: None,
+            ..new_file(&[100])
+        };
+        assert!(may_need_compaction(&existing_file));
+    }
 }

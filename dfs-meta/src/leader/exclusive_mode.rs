@@ -16,11 +16,11 @@ pub(crate) fn grantable(
     session: SessionId,
     subvolume: SubvolumeId,
 ) -> Option<ExclusiveMode> {
-    let metadata = &leader.term.snapshot();
-    if !accepts_names(metadata, subvolume) {
-        return None;
-    }
-    let accepts_log = metadata.cluster().session(session)?.writes_behind
+    let writes_behind = leader.term.read_local(|metadata| {
+        let session = metadata.cluster().session(session)?;
+        accepts_names(metadata, subvolume).then_some(session.writes_behind)
+    })?;
+    let accepts_log = writes_behind
         && leader.gc.measured_excess().check(subvolume).is_ok()
         && leader.term.raft().member_admin().disk_shortage().is_none()
         && leader.space.covers_log(session, subvolume);

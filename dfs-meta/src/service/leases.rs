@@ -257,6 +257,8 @@ pub(super) fn add_leases(
         return;
     };
     let mut is_all_leased = true;
+    // The subvolumes of the directories that are read below.
+    let mut subvolumes = BTreeMap::new();
     let (dirs, new_dirs) = service.raft.read_local(|state| {
         let checker = AccessChecker::new(state, caller.credential());
         for name in names {
@@ -291,7 +293,10 @@ pub(super) fn add_leases(
                 continue;
             };
             let parent = match attr.kind {
-                FileKind::Directory => None,
+                FileKind::Directory => {
+                    subvolumes.insert(ino, attr.subvolume);
+                    None
+                }
                 _ => state.namespace().sole_parent(ino),
             };
             // Without its name the file would be looked up again, and its lease would only delay others.
@@ -313,9 +318,12 @@ pub(super) fn add_leases(
         for dir in &new_dirs {
             // The client knows the entries of the directories that its batch has created.
             let is_known = is_batch
-                || state.namespace().readdir(*dir, b"", 1).is_ok_and(|page| {
-                    page.entries.is_empty() && names.iter().any(|name| name.dir == page.parent)
-                });
+                || state
+                    .namespace()
+                    .read_names(*dir, b"", 1)
+                    .is_ok_and(|page| {
+                        page.entries.is_empty() && names.iter().any(|name| name.dir == page.parent)
+                    });
             let is_leased =
                 is_known && checker.check_listable(*dir).is_ok() && granter.grant_listing(*dir);
             response.is_directory_leased = is_leased && !is_batch;
@@ -338,7 +346,11 @@ pub(super) fn add_leases(
                 });
             }
         }
-        (dirs, new_dirs)
+        let dirs = dirs.into_iter().filter_map(|dir| {
+            let read = || Some(state.namespace().getattr(dir).ok()?.subvolume);
+            Some((dir, subvolumes.get(&dir).copied().or_else(read)?))
+        });
+        (dirs.collect(), new_dirs)
     });
     // Another client may be changing an inode that has just moved here, without having recalled anything.
     let is_settled = is_batch || is_all_leased || !change.footprint.relinks_inodes();
@@ -363,21 +375,16 @@ pub(super) fn add_leases(
 /// the depth would end the log of its mount. This is far below that limit, so that the check is cheap.
 const WRITE_BEHIND_DEPTH_MAX: usize = 128;
 
-/// Leases those of `dirs` exclusively in which `session` is the only writer.
+/// Leases those of `dirs` exclusively in which `session` is the only writer. Each comes with its subvolume.
 fn grant_exclusive(
     service: &MetaService,
     leader: &Leader,
     granter: &LeaseGranter,
     session: SessionId,
-    dirs: BTreeSet<InodeId>,
+    dirs: Vec<(InodeId, SubvolumeId)>,
 ) -> Vec<v1::ExclusiveLease> {
     let mut modes = BTreeMap::new();
-    let granted = dirs.into_iter().filter_map(|dir| {
-        let subvolume = service
-            .raft
-            .read_local(|state| state.namespace().getattr(dir))
-            .ok()?
-            .subvolume;
+    let granted = dirs.into_iter().filter_map(|(dir, subvolume)| {
         let grantable = modes
             .entry(subvolume)
             .or_insert_with(|| exclusive_mode::grantable(leader, session, subvolume));

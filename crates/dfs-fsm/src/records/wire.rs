@@ -18,7 +18,8 @@ pub(super) enum FieldValue<'a> {
 }
 
 /// Returns the number and the value of a field.
-#[inline]
+// The compiler ignores a mere hint, and the call then costs as much as decoding the field.
+#[inline(always)]
 pub(super) fn take_field<'a>(input: &mut &'a [u8]) -> Option<(u64, FieldValue<'a>)> {
     let key = take_varint(input)?;
     let value = match key & 7 {

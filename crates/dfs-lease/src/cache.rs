@@ -657,13 +657,11 @@ impl<L> CacheTable<L> {
         stamp: CacheStamp,
         now: Duration,
     ) {
-        let entries = page.entries.iter();
-        let entries: Vec<_> = entries.map(|(name, target)| (&**name, *target)).collect();
         let known = self.inodes.get(&dir);
         let is_parent_valid = known.is_none_or(|inode| inode.invalidated_at <= stamp)
             && !self.changing.contains_key(&Target::Inode(dir));
         self.update_directory(dir, validity, stamp, now, |directory| {
-            directory.insert_page(after, &entries, page.is_last, stamp);
+            directory.insert_page(after, &page.entries, page.is_last, stamp);
             if is_parent_valid {
                 directory.set_parent(Some(page.parent));
             }

@@ -229,13 +229,14 @@ impl CachedDirectory {
         }
     }
 
-    fn put(&mut self, key: &[u8], dentry: CachedDentry) {
+    fn put(&mut self, key: Arc<[u8]>, dentry: CachedDentry) {
         // The leader ends the lease when the name is created, even if it is absent again later.
-        self.exclusive_names.remove(key);
+        self.exclusive_names.remove(&key);
         self.absent_count += usize::from(dentry.state == DentryState::Absent);
-        match self.dentries.insert(key.into(), dentry) {
+        let bytes = DENTRY_BYTES + key.len();
+        match self.dentries.insert(key, dentry) {
             Some(known) => self.absent_count -= usize::from(known.state == DentryState::Absent),
-            None => self.bytes += DENTRY_BYTES + key.len(),
+            None => self.bytes += bytes,
         }
     }
 
@@ -245,7 +246,7 @@ impl CachedDirectory {
         let changed_at = known.map_or(self.pruned_at, |dentry| dentry.changed_at);
         if changed_at <= stamp {
             let state = target.map_or(DentryState::Absent, DentryState::Present);
-            self.put(key, CachedDentry { state, changed_at });
+            self.put(key.into(), CachedDentry { state, changed_at });
         }
         changed_at <= stamp
     }
@@ -282,7 +283,7 @@ impl CachedDirectory {
                 state: DentryState::Unknown,
                 changed_at: changed_at.max(now),
             };
-            self.put(key, dentry);
+            self.put(key.into(), dentry);
         }
     }
 
@@ -305,7 +306,7 @@ impl CachedDirectory {
     pub(super) fn insert_page(
         &mut self,
         after: &[u8],
-        entries: &[(&[u8], EntryTarget)],
+        entries: &[PageEntry],
         is_last: bool,
         stamp: CacheStamp,
     ) {
@@ -320,7 +321,7 @@ impl CachedDirectory {
             .map(|(name, _)| name)
             .filter(|name| {
                 entries
-                    .binary_search_by_key(&&***name, |entry| entry.0)
+                    .binary_search_by_key(name, |entry| &entry.0)
                     .is_err()
             })
             .cloned()
@@ -334,7 +335,7 @@ impl CachedDirectory {
             if is_new {
                 let state = DentryState::Present(*target);
                 let changed_at = self.pruned_at;
-                self.put(name, CachedDentry { state, changed_at });
+                self.put(Arc::clone(name), CachedDentry { state, changed_at });
             } else {
                 self.update(name, Some(*target), stamp);
             }

@@ -2,10 +2,7 @@
 
 mod syslog;
 
-use std::{
-    fs::File,
-    io::{self, IsTerminal as _},
-};
+use std::{fs::File, io};
 
 use clap::ValueEnum;
 use tracing_subscriber::{
@@ -29,7 +26,7 @@ pub enum LogFormat {
 /// Where log lines are written.
 #[derive(Debug)]
 pub enum LogOutput {
-    /// Standard error, in color if it is a terminal.
+    /// Standard error.
     Stderr,
     /// An open file.
     File(File),
@@ -64,16 +61,15 @@ pub fn parse_filter(filter: &str, quiet_crates: &[&str]) -> Result<Targets, LogF
 /// Installs the global tracing subscriber. Does nothing if one is already installed.
 pub fn init(filter: Targets, format: LogFormat, output: LogOutput) {
     let is_syslog = matches!(output, LogOutput::Syslog(_));
-    let (writer, color) = match output {
-        LogOutput::Stderr => (BoxMakeWriter::new(io::stderr), io::stderr().is_terminal()),
-        LogOutput::File(file) => (BoxMakeWriter::new(file), false),
-        LogOutput::Syslog(syslog) => (BoxMakeWriter::new(syslog), false),
+    let writer = match output {
+        LogOutput::Stderr => BoxMakeWriter::new(io::stderr),
+        LogOutput::File(file) => BoxMakeWriter::new(file),
+        LogOutput::Syslog(syslog) => BoxMakeWriter::new(syslog),
     };
     // By default, a failed write (for example to a full disk) is reported with `eprintln!`, which
     // would fail too and panic.
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(writer)
-        .with_ansi(color)
         .log_internal_errors(false);
     let subscriber = tracing_subscriber::registry().with(filter);
     drop(match format {

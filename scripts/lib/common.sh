@@ -4,7 +4,9 @@
 set -Eeuo pipefail
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
-TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
+TARGET=${CARGO_TARGET_DIR:-target}
+# Cargo runs in $ROOT, but the compiler and the tests do not.
+[[ $TARGET = /* ]] || TARGET=$ROOT/$TARGET
 # The cargo profile: dev, checked, release or dist (see Cargo.toml). Scripts inherit it from the script that calls them.
 export BUILD_PROFILE=${BUILD_PROFILE:-release}
 BIN=$TARGET/${BUILD_PROFILE/#dev/debug}
@@ -194,8 +196,34 @@ build_all() { build_packages --workspace "${GATEWAY[@]}" --bins "$@"; }
 # cluster_tests ARGUMENT...: runs tests of tests/tests/cluster with the programs in DFS_TEST_PROGRAMS, by default those in BIN.
 cluster_tests() { DFS_TEST_PROGRAMS=${DFS_TEST_PROGRAMS:-$BIN} cargo test --workspace --locked --test cluster -- "$@"; }
 
+# Whether this machine can record a profile for the optimizer. Sets LLVM_PROFDATA, which must be of the compiler's LLVM.
+can_record_profile() {
+    can_mount || return 1
+    LLVM_PROFDATA=$(rustc --print target-libdir)/../bin/llvm-profdata
+    [ -x "$LLVM_PROFDATA" ] || { have rustup && rustup component add llvm-tools && [ -x "$LLVM_PROFDATA" ]; } ||
+        lacks "llvm-profdata (rustup component add llvm-tools)"
+}
+
+# with_rustc_flag FLAG COMMAND...: adds FLAG to the compiler flags in the environment. Cargo would split RUSTFLAGS at the
+# spaces of a path, so this uses the variable that separates flags with the character 0x1f.
+with_rustc_flag() {
+    local rustc_flags
+    read -ra rustc_flags <<<"${RUSTFLAGS:-}"
+    [ -z "${CARGO_ENCODED_RUSTFLAGS:-}" ] || rustc_flags=("$CARGO_ENCODED_RUSTFLAGS")
+    rustc_flags+=("$1")
+    CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${rustc_flags[*]}") "${@:2}"
+}
+
 build_packages() {
-    cargo build --profile "$BUILD_PROFILE" "$@"
+    if [ "$BUILD_PROFILE" != dist ]; then
+        cargo build --profile "$BUILD_PROFILE" "$@"
+    elif can_record_profile; then
+        scripts/lib/pgo.sh "$LLVM_PROFDATA" "$TARGET/dist.profdata"
+        with_rustc_flag "-Cprofile-use=$TARGET/dist.profdata" cargo build --profile dist "$@"
+    else
+        note "warning: the programs will be slower, because profile-guided optimization needs $LACKING"
+        cargo build --profile dist "$@"
+    fi
     # Cargo does not allow a dot in the name of a binary, and mount(8) requires one.
     ln -sfn mount-dfs "$BIN/mount.dfs"
 }

@@ -168,7 +168,7 @@ scripts/bench.sh dfs-remote moosefs    # measure only these, and write the resul
 
 The same script measures re-replication (`scripts/bench.sh repair`), everyday tools on a large tree (`tools`) and very large
 directories (`directory`); `--help` lists the options. [Scaling](scaling.md) measures the metadata nodes.
-`scripts/bench.sh instructions` counts the instructions of each role for one operation. It runs at the highest priority, so its counts repeat within 3 % on a busy machine too.
+`scripts/bench.sh instructions` counts the instructions of each role for one operation. It runs at the highest priority, so its counts differ by at most about 3 % between an idle and a busy machine.
 Both measure the programs of the packages, which are [built with a profile](operations/packages.md#building) of another workload.
 """
 

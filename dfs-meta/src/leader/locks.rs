@@ -322,7 +322,10 @@ impl LockManager {
         {
             self.waiters.wake(ino);
         }
-        Ok(state.table.try_lock(ino, request).err())
+        let conflict = state.table.try_lock(ino, request).err();
+        let session = request.owner.session;
+        tracing::debug!(%session, %ino, is_granted = conflict.is_none(), "lock requested");
+        Ok(conflict)
     }
 
     /// Returns a lock that conflicts with `request`, if there is one.
@@ -345,6 +348,7 @@ impl LockManager {
         self.term
             .read_local(|metadata| state.unlock(metadata, ino, lock))?;
         drop(state);
+        tracing::debug!(session = %lock.owner.session, %ino, "lock released");
         self.waiters.wake(ino);
         Ok(())
     }
@@ -417,6 +421,7 @@ impl LockManager {
             let held = self.restricted_count(&state, session);
             locks.truncate(RESTRICTED_LOCKS_MAX.saturating_sub(held));
         }
+        tracing::debug!(%session, locks = locks.len(), "session has reported its locks");
         let conflicts = state.recover(session, locks);
         drop(state);
         self.reported.notify_waiters();

@@ -393,6 +393,16 @@ impl Leader {
         self.term.now_ns()
     }
 
+    /// Returns the Raft term in which these components were created.
+    pub(crate) fn term_number(&self) -> u64 {
+        self.term.number()
+    }
+
+    /// Returns an id that, unlike the Raft term, also changes when the leader restarts within its term.
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.term.incarnation()
+    }
+
     pub(crate) fn subvolumes(&self) -> &SubvolumeManager {
         &self.subvolumes
     }

@@ -20,7 +20,7 @@ use dfs_types::{
 use crate::{
     CallingThread, Error, LockLossCursor,
     meta_client::{MetaClient, Retry, Route},
-    session::{LockLoss, SessionTracker},
+    session::{LockLoss, Session, SessionTracker},
 };
 
 /// Pause between attempts to release a lock.
@@ -187,30 +187,9 @@ impl LockClient {
             .locks()
             .acquire_gate(ino, request.owner)
             .await;
-        let outcome = self.send_lock_request(ino, lock, action).await;
+        let outcome = self.request_and_record(&session, ino, lock, action).await;
         match &outcome {
-            Ok(LockOutcome::Granted(_)) => {
-                failpoint::hit(Failpoint::LockGranted);
-                self.sessions().change_locks(ino, |held, releasing| {
-                    // The loss of a lock that is added after the expiry would go unnoticed.
-                    if session.is_lost() {
-                        let operation = format!("lock inode {ino}");
-                        return Err(Error::rejected(ErrorCode::SessionExpired, operation));
-                    }
-                    // Cannot fail: a client's own locks never conflict.
-                    let _ = held.try_lock(ino, lock);
-                    releasing.unlock(ino, lock.class, lock.owner, lock.start, lock.end);
-                    Ok(())
-                })?;
-            }
-            // flock(2) releases the existing lock on conversion, even if the new lock is not
-            // granted.
-            Ok(LockOutcome::Conflict(_)) if request.class == LockClass::Flock => {
-                self.sessions().change_locks(ino, |held, _| {
-                    _ = held.unlock(ino, lock.class, lock.owner, 0, u64::MAX)
-                });
-            }
-            Ok(LockOutcome::Conflict(_)) => {}
+            Ok(_) => {}
             Err(error) if error.code() == ErrorCode::SessionExpired => {
                 self.sessions().mark_lost(&session);
             }
@@ -222,6 +201,55 @@ impl LockClient {
             }
         }
         outcome
+    }
+
+    /// Requests `lock`, and records the outcome in the held locks. The caller must hold the owner's
+    /// gate.
+    async fn request_and_record(
+        &self,
+        session: &Session,
+        ino: InodeId,
+        lock: Lock,
+        action: LockAction,
+    ) -> Result<LockOutcome, Error> {
+        let locks = self.sessions().locks();
+        loop {
+            let reported_to = locks.reported_to();
+            let outcome = self.send_lock_request(ino, lock, action).await?;
+            let is_granted = matches!(outcome, LockOutcome::Granted(_));
+            if !is_granted && lock.class != LockClass::Flock {
+                return Ok(outcome);
+            }
+            if is_granted {
+                failpoint::hit(Failpoint::LockGranted);
+            }
+            let is_recorded = self.sessions().change_locks(ino, |held, releasing| {
+                // The response may come from the previous leader, and may have been delayed while the
+                // renewal told the new leader that this client holds no lock. The new leader would
+                // then grant the lock to another client too. Only a second request can tell.
+                if locks.reported_to() != reported_to {
+                    return Ok(false);
+                }
+                if !is_granted {
+                    // flock(2) releases the existing lock on conversion, even if the new lock is not
+                    // granted.
+                    held.unlock(ino, lock.class, lock.owner, 0, u64::MAX);
+                    return Ok(true);
+                }
+                // The loss of a lock that is added after the expiry would go unnoticed.
+                if session.is_lost() {
+                    let operation = format!("lock inode {ino}");
+                    return Err(Error::rejected(ErrorCode::SessionExpired, operation));
+                }
+                // Cannot fail: a client's own locks never conflict.
+                let _ = held.try_lock(ino, lock);
+                releasing.unlock(ino, lock.class, lock.owner, lock.start, lock.end);
+                Ok(true)
+            })?;
+            if is_recorded {
+                return Ok(outcome);
+            }
+        }
     }
 
     /// Returns a lock that conflicts with `request`, if any.

@@ -15,7 +15,7 @@ use tokio::{sync::watch, time::Instant};
 use crate::{
     Error,
     meta_client::{MetaClient, Retry, Route},
-    session::Session,
+    session::{LeaderIncarnation, Session},
 };
 
 /// Renewals per lease period: five consecutive renewals may fail before the session expires.
@@ -46,7 +46,7 @@ pub(crate) fn start(meta: &Arc<MetaClient>) {
             announcement,
             session: None,
             needs_full_report: true,
-            term: 0,
+            leader: LeaderIncarnation::default(),
         };
         renewer.run().await;
     }));
@@ -57,11 +57,11 @@ struct SessionRenewer {
     /// Version of the leader's trust bundle, sent after each successful renewal.
     announcement: watch::Sender<LeaderAnnouncement>,
     lease: Duration,
-    /// The session to which `needs_full_report` and `term` apply.
+    /// The session to which `needs_full_report` and `leader` apply.
     session: Option<SessionId>,
     needs_full_report: bool,
-    /// Term of the leader that received the last renewal.
-    term: u64,
+    /// The leader that answered the last renewal.
+    leader: LeaderIncarnation,
 }
 
 impl SessionRenewer {
@@ -112,7 +112,7 @@ impl SessionRenewer {
         };
         if self.session.replace(session.id()) != Some(session.id()) {
             self.needs_full_report = true;
-            self.term = 0;
+            self.leader = LeaderIncarnation::default();
         }
         // Send at most two renewals. If the leader still needs the full pin set, the next periodic
         // renewal sends it.
@@ -152,7 +152,7 @@ impl SessionRenewer {
         let created = Instant::now();
         let sent_ns = boot_now_ns();
         let locks = if delta.full {
-            sessions.locks().session_locks_to_wire(session.id())
+            sessions.locks().report(session.id(), self.leader)
         } else {
             Vec::new()
         };
@@ -171,7 +171,8 @@ impl SessionRenewer {
                 full: delta.full,
                 pins: Some(convert::pins_to_wire(delta.pins.iter().copied())),
                 unpins: Some(convert::pins_to_wire(delta.unpins.iter().copied())),
-                leader_term: self.term,
+                leader_term: self.leader.term,
+                leader_incarnation: self.leader.number,
                 locks: locks.clone(),
                 age_ms: u32::try_from(age.as_millis()).unwrap_or(u32::MAX),
                 reservations,
@@ -205,12 +206,16 @@ impl SessionRenewer {
             bundle_version: response.bundle_version,
             meta_addresses: response.meta_addresses.clone(),
         });
-        let is_same_leader = response.leader_term == self.term;
+        let leader = LeaderIncarnation {
+            term: response.leader_term,
+            number: response.leader_incarnation,
+        };
+        let is_same_leader = leader == self.leader;
         self.needs_full_report = response.need_full || (!delta.full && !is_same_leader);
         if delta.full || (is_same_leader && !response.need_full) {
             sessions.pins().acknowledge(delta);
         }
-        self.term = response.leader_term;
+        self.leader = leader;
         self.lease = Duration::from_millis(response.lease_ms.max(1));
         session.extend_lease(sent_ns, self.lease);
         Ok(())

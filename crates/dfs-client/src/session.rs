@@ -30,20 +30,23 @@ use dfs_types::{
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, SetOnce, watch};
 
-pub use lost_locks::LockLossCursor;
-pub(crate) use lost_locks::{LockLoss, LostLocks};
-pub use pins::PinGuard;
-pub(crate) use reservation_table::ReservationOrigin;
-pub use resume::{RESERVED_RECORD_KINDS, SavedSession};
-pub use space_grants::GrantKeeper;
-pub(crate) use space_grants::{GrantOutcome, SpaceCharge, SpaceGrants};
-
+use self::{
+    held_locks::HeldLocks, pins::PinSet, request_ids::RequestIds,
+    reservation_table::ReservationTable, resume::SessionCheckpoint,
+};
+pub(crate) use self::{
+    held_locks::LeaderIncarnation,
+    lost_locks::{LockLoss, LostLocks},
+    reservation_table::ReservationOrigin,
+    space_grants::{GrantOutcome, SpaceCharge, SpaceGrants},
+};
+pub use self::{
+    lost_locks::LockLossCursor,
+    pins::PinGuard,
+    resume::{RESERVED_RECORD_KINDS, SavedSession},
+    space_grants::GrantKeeper,
+};
 use crate::{ClusterSettings, Error};
-use held_locks::HeldLocks;
-use pins::PinSet;
-use request_ids::RequestIds;
-use reservation_table::ReservationTable;
-use resume::SessionCheckpoint;
 
 /// A session with the cluster. Uploaded chunks can be committed only in the session in which
 /// their upload began.

@@ -69,8 +69,8 @@ impl Lock {
     }
 }
 
-/// All held locks. Invariant: no two locks conflict, and locks of the same owner and class do not
-/// overlap.
+/// All held locks. Invariant: locks of the same owner and class do not overlap, and no two locks
+/// conflict unless one of them was added with [`LockTable::restore`].
 #[derive(Clone, Debug, Default)]
 pub struct LockTable {
     files: BTreeMap<InodeId, Vec<Lock>>,
@@ -105,6 +105,13 @@ impl LockTable {
         if let Some(conflict) = self.conflict(ino, &request) {
             return Err(conflict);
         }
+        self.restore(ino, request);
+        Ok(())
+    }
+
+    /// Adds a lock that was granted earlier, even if it conflicts with a lock of another owner. It
+    /// replaces the owner's locks in its range.
+    pub fn restore(&mut self, ino: InodeId, request: Lock) {
         self.unlock(
             ino,
             request.class,
@@ -119,7 +126,6 @@ impl LockTable {
             .session_counts
             .entry(request.owner.session)
             .or_default() += 1;
-        Ok(())
     }
 
     /// Releases the locks of `owner` in the inclusive byte range. Returns whether any lock was

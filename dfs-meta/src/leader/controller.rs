@@ -52,12 +52,6 @@ impl Controller {
         &self.inner.settings
     }
 
-    /// Returns the latest Raft term that this node knows of.
-    #[must_use]
-    pub fn term(&self) -> u64 {
-        self.inner.leadership.borrow().term
-    }
-
     /// Returns the components of the current term, creating them on first use. Fails with
     /// `NotLeader` if this node does not lead.
     pub(crate) fn try_leader(&self) -> Result<Arc<Leader>, RpcError> {

@@ -5,6 +5,11 @@
 //! because another client may already hold the lock. Unlocks during that time are kept and replayed,
 //! because the session's report may predate them.
 //!
+//! A report must not miss a lock that the previous leader has granted, or two clients would hold it.
+//! The leader therefore accepts only a report that the client has built after hearing from this
+//! leader, when no earlier leader could grant locks any more. If the response with such a grant is
+//! still on its way at that time, the client repeats the lock request.
+//!
 //! Most sessions never take a lock, and one of them that has died with the old leader must not stop
 //! all locks until it expires. The log therefore *marks* a session before its first lock is granted, and
 //! a new leader waits only for marked sessions. The mark is cleared once the session has been without
@@ -90,8 +95,12 @@ struct LockState {
 }
 
 impl LockState {
-    /// Adds the locks that a session reports, and returns those that another session holds. Only
-    /// the first report counts, because this leader has seen every change since.
+    /// Adds the locks that a session reports, and returns those that conflict with the locks of
+    /// another session. Only the first report counts, because this leader has seen every change since.
+    ///
+    /// Conflicting locks are kept too. Suppose that client A has turned an exclusive lock into a shared
+    /// one, and B has then been granted a shared lock. If A never got its response, it still reports
+    /// the exclusive lock, and corrects that with its retry. B's lock must survive in the meantime.
     fn recover(
         &mut self,
         session: SessionId,
@@ -100,7 +109,11 @@ impl LockState {
         if !self.recovered.insert(session) {
             return Vec::new();
         }
-        locks.retain(|(ino, lock)| self.table.try_lock(*ino, *lock).is_err());
+        locks.retain(|(ino, lock)| {
+            let is_conflicting = self.table.conflict(*ino, lock).is_some();
+            self.table.restore(*ino, *lock);
+            is_conflicting
+        });
         for (ino, lock) in self.early_unlocks.remove(&session).unwrap_or_default() {
             self.table
                 .unlock(ino, lock.class, lock.owner, lock.start, lock.end);
@@ -398,9 +411,14 @@ impl LockManager {
         }
     }
 
+    /// Returns whether `session` may hold locks of which this leader does not know yet.
+    pub(crate) fn awaits_report(&self, session: SessionId) -> bool {
+        !self.state.lock().recovered.contains(&session)
+    }
+
     /// Restores the locks that `session` held under the previous leader.
     pub(super) fn recover(&self, session: SessionId, mut locks: Vec<(InodeId, Lock)>) {
-        if self.state.lock().recovered.contains(&session) {
+        if !self.awaits_report(session) {
             return;
         }
         // The access checks may read from disk, so they run before the table is locked.
@@ -426,11 +444,11 @@ impl LockManager {
         drop(state);
         self.reported.notify_waiters();
         for (ino, lock) in conflicts {
-            tracing::warn!(
+            tracing::info!(
                 %session,
                 %ino,
                 pid = lock.pid,
-                "cannot restore a client's lock: another session holds it"
+                "two sessions report conflicting locks; keeping both until they are released"
             );
         }
     }
@@ -518,7 +536,11 @@ mod tests {
             "a later report is ignored"
         );
         assert!(state.retain_sessions(|session| session == SessionId(2)));
-        assert_eq!(state.table.try_lock(FILE, lock(2)), Ok(()));
+        assert_eq!(
+            state.table.conflict(FILE, &lock(3)),
+            Some(lock(2)),
+            "the conflicting lock was kept"
+        );
     }
 
     #[test]

@@ -148,20 +148,26 @@ async fn renew(
     request: v1::RenewSessionRequest,
     space: Option<SpaceRequest>,
 ) -> Result<v1::RenewSessionResponse, RpcError> {
+    let session = SessionId(request.session_id);
+    let leader = service.controller.leader().await?;
+    // Clients of release 0.3.0 name only the term.
+    let names_this_leader = request.leader_term == leader.term_number()
+        && [0, leader.incarnation()].contains(&request.leader_incarnation);
+    // A request that was built for an earlier leader may lack a lock that this earlier leader granted
+    // afterwards. It counts as incremental, so that the response asks for a new full report.
+    let is_outdated = !names_this_leader && leader.locks().awaits_report(session);
     let renewal = PinReport {
-        full: request.full,
+        full: request.full && !is_outdated,
         pins: convert::pins(request.pins.as_ref())?,
         unpins: convert::pins(request.unpins.as_ref())?,
         age: std::time::Duration::from_millis(request.age_ms.into()),
     };
-    let session = SessionId(request.session_id);
     let log_health = request.log_health();
     let locks = request
         .locks
         .iter()
         .map(|wire| convert::lock(session, wire))
         .collect::<Result<_, _>>()?;
-    let leader = service.controller.leader().await?;
     access::verify_session(service, caller, session).await?;
     leader.security().record_session_address(session, caller);
     if logged_changes::may_have_log(caller.credential()) {
@@ -209,7 +215,8 @@ async fn renew(
     Ok(v1::RenewSessionResponse {
         space_grants: space_grants.unwrap_or_default(),
         confirmed_reservations: local_inodes.iter().map(|ino| ino.0).collect(),
-        leader_term: service.controller.term(),
+        leader_term: leader.term_number(),
+        leader_incarnation: leader.incarnation(),
         need_full,
         feature_version: feature_version(service),
         bundle_version: service

@@ -18,12 +18,20 @@ use super::{
     resume::{SavedLocks, SessionCheckpoint},
 };
 
+/// Identifies one uninterrupted period in which a metadata node leads. The default is no leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct LeaderIncarnation {
+    pub(crate) term: u64,
+    /// Tells periods within one Raft term apart; 0 for a leader of release 0.3.0.
+    pub(crate) number: u64,
+}
+
 /// The client's view of its own locks.
 ///
 /// Requests for one owner and inode are serialized by a gate mutex. Otherwise a background release
 /// could remove a lock that the owner has since reacquired.
 ///
-/// Lock order: `held`, `releasing`, `lost`.
+/// Lock order: `held`, `releasing`, and then `lost` or `reported_to`.
 #[derive(Debug, Default)]
 pub(crate) struct HeldLocks {
     held: Mutex<LockTable>,
@@ -31,6 +39,8 @@ pub(crate) struct HeldLocks {
     /// releases them. Stored as shared locks, so that they never conflict.
     releasing: Mutex<LockTable>,
     lost: LostLocks,
+    /// The leader for which the last report was built. Changes only while `held` is locked.
+    reported_to: Mutex<LeaderIncarnation>,
     gates: Mutex<HashMap<(InodeId, u64), Arc<Gate>>>,
 }
 
@@ -105,9 +115,19 @@ impl HeldLocks {
         gate.lock_owned().await
     }
 
-    /// Returns all locks of `session` in wire format, for reporting to a new leader.
-    pub(crate) fn session_locks_to_wire(&self, session: SessionId) -> Vec<v1::FileLock> {
+    /// Returns the leader for which [`Self::report`] was last called.
+    pub(crate) fn reported_to(&self) -> LeaderIncarnation {
+        *self.reported_to.lock()
+    }
+
+    /// Returns all locks of `session` in wire format, for reporting to `leader`.
+    pub(crate) fn report(
+        &self,
+        session: SessionId,
+        leader: LeaderIncarnation,
+    ) -> Vec<v1::FileLock> {
         let held = self.held();
+        *self.reported_to.lock() = leader;
         held.iter()
             .filter(|(_, l)| l.owner.session == session)
             .map(|(ino, l)| convert::lock_to_wire(ino, l))

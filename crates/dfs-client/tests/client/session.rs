@@ -382,6 +382,34 @@ fn whole_file_lock(kind: LockMode) -> LockRequest {
 }
 
 #[tokio::test]
+async fn grant_that_arrives_after_the_report_to_a_new_leader_is_not_trusted() {
+    let mut cluster = Cluster::with_flags(1, 3, &[("--session-lease", "6s")]).await;
+    let dfs = cluster.connect().await;
+    let rival = cluster.connect().await;
+    let ino = put(&dfs, "f", b"old").await.ino();
+    let request = whole_file_lock(LockMode::Exclusive);
+    let locks = dfs.locks();
+    let rival_locks = rival.locks();
+
+    cluster.meta().inject("Lock", Fault::HoldResponse, 1);
+    let mut locking = std::pin::pin!(locks.try_lock(ino, request, false));
+    tokio::select! {
+        outcome = &mut locking => panic!("the response was not held: {outcome:?}"),
+        () = eventually("the lock is granted", || cluster.meta().held_responses() == 1) => {}
+    }
+    // The response reaches the client, but the calling thread is not scheduled to look at it.
+    cluster.heal();
+    cluster.nodes.stop_meta(0).await;
+    cluster.nodes.start_meta(0).await;
+    // This waits until the first client has reported that it holds no lock.
+    let outcome = rival_locks.try_lock(ino, request, false).await;
+    assert_eq!(outcome.expect("answered").conflict(), None);
+
+    let outcome = locking.await.expect("answered");
+    assert!(outcome.conflict().is_some(), "both clients hold the lock");
+}
+
+#[tokio::test]
 async fn conditional_unlock_decides_between_the_lock_requests_of_its_owner() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;

@@ -368,6 +368,8 @@ pub(super) struct TestClient {
     inodes: std::ops::Range<u64>,
     /// By inode number. Every renewal lists them.
     pub(super) reservations: BTreeMap<u64, v1::NameReservation>,
+    /// The term and the incarnation of the leader that answered the last renewal.
+    leader: (u64, u64),
 }
 
 impl TestClient {
@@ -410,6 +412,7 @@ impl TestClient {
             seq: 0,
             inodes: 0..0,
             reservations: BTreeMap::new(),
+            leader: (0, 0),
         }
     }
 
@@ -583,13 +586,14 @@ impl TestClient {
             pins: Some(pins_to_wire(pins.iter().copied())),
             unpins: Some(pins_to_wire(unpins.iter().copied())),
             reservations: self.reservations.values().cloned().collect(),
+            leader_term: self.leader.0,
+            leader_incarnation: self.leader.1,
             ..Default::default()
         };
-        self.meta
-            .renew_session(request)
-            .await
-            .expect("renews")
-            .into_inner()
+        let response = self.meta.renew_session(request).await;
+        let response = response.expect("renews").into_inner();
+        self.leader = (response.leader_term, response.leader_incarnation);
+        response
     }
 }
 

@@ -136,6 +136,42 @@ async fn new_leader_waits_only_for_sessions_that_may_hold_locks() {
 }
 
 #[tokio::test]
+async fn new_leader_ignores_a_report_that_was_built_for_its_predecessor() {
+    let cluster = TestCluster::start_with_all_features(LeaderSettings::default()).await;
+    let mut holder = TestClient::open(&cluster, 1).await;
+    let mut rival = TestClient::open(&cluster, 2).await;
+    let report = |client: &TestClient, leader: &v1::RenewSessionResponse| v1::RenewSessionRequest {
+        session_id: client.session,
+        full: true,
+        leader_term: leader.leader_term,
+        leader_incarnation: leader.leader_incarnation,
+        ..Default::default()
+    };
+    let old_leader = holder.renew(false, &[], &[]).await;
+    let delayed = report(&holder, &old_leader);
+    assert_eq!(
+        send_lock(&mut holder, v1::LockAction::TryLock, true).await,
+        None
+    );
+
+    cluster.controller().try_leader().expect("leads").end_term();
+    let new_leader = holder.meta.renew_session(delayed).await;
+    let new_leader = new_leader.expect("renews").into_inner();
+    assert!(new_leader.need_full);
+    let current = v1::RenewSessionRequest {
+        locks: Vec::from_iter(lock(&holder, v1::LockAction::TryLock, true).lock),
+        ..report(&holder, &new_leader)
+    };
+    holder.meta.renew_session(current).await.expect("renews");
+    assert!(
+        send_lock(&mut rival, v1::LockAction::TryLock, true)
+            .await
+            .is_some()
+    );
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn invalid_lock_requests_are_rejected() {
     let cluster = TestCluster::start(LeaderSettings::default()).await;
     let mut client = TestClient::open(&cluster, 1).await;

@@ -200,15 +200,17 @@ impl Attacker {
     async fn renew_falsely(&self, mut rng: Rng) {
         // Only when the leader insists. A full report would replace the pins that were placed on numbers
         // before they became the files of the honest tenant.
-        let mut needs_full = false;
+        let mut last = v1::RenewSessionResponse::default();
         for serial in 1.. {
             let request = v1::RenewSessionRequest {
-                full: needs_full,
+                full: last.need_full,
+                leader_term: last.leader_term,
+                leader_incarnation: last.leader_incarnation,
                 space: Some(self.false_space_report(serial, &mut rng)),
                 ..self.false_renewal()
             };
             match self.send(&request).await {
-                Ok(response) => needs_full = response.need_full,
+                Ok(response) => last = response,
                 Err(error) if error.code.is_retryable() => {}
                 Err(error) => return self.record_violation(&format!("cannot renew: {error}")),
             }

@@ -139,6 +139,7 @@ async fn renew_periodically(
         let renewed = call(&leader, request.clone()).await?;
         request.full = renewed.need_full || renewed.leader_term != request.leader_term;
         request.leader_term = renewed.leader_term;
+        request.leader_incarnation = renewed.leader_incarnation;
     }
 }
 

@@ -21,13 +21,22 @@ pub(super) const PINS_MAX: usize = 1 << 20;
 /// Number of pins that are counted or released while the table is locked once: a few milliseconds.
 pub(super) const PINS_PER_STEP: usize = 4096;
 
+/// Whether this leader has received a session's full report, which lists all its pins and locks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum FullReport {
+    /// The session has not renewed with this leader.
+    Missing,
+    /// The response to a renewal has asked for the full report.
+    Requested,
+    Received,
+}
+
 #[derive(Debug)]
 struct SessionEntry {
     renewed_at: Instant,
     /// When the client captured its last pin report.
     reported_at: Instant,
-    /// Whether this leader has received its full set of pins.
-    has_full_pins: bool,
+    full_report: FullReport,
     /// Whether it was resumed after its last report.
     was_resumed: bool,
     pins: HashSet<Pin>,
@@ -47,13 +56,17 @@ impl SessionEntry {
         Self {
             renewed_at,
             reported_at,
-            has_full_pins: false,
+            full_report: FullReport::Missing,
             was_resumed: false,
             pins: HashSet::new(),
             uploads: HashMap::new(),
             unverified: Vec::new(),
             writable: HashSet::new(),
         }
+    }
+
+    fn has_full_pins(&self) -> bool {
+        self.full_report == FullReport::Received
     }
 }
 
@@ -207,7 +220,7 @@ impl SessionTable {
         if let Some(entry) = self
             .sessions
             .get_mut(&session)
-            .filter(|entry| entry.has_full_pins && !entry.was_resumed)
+            .filter(|entry| entry.has_full_pins() && !entry.was_resumed)
         {
             entry.was_resumed = true;
             entry.renewed_at = now;
@@ -232,12 +245,19 @@ impl SessionTable {
         if retained_pins + report.pins.len() > PINS_MAX {
             return Err(LeaderError::TooManyPins { limit: PINS_MAX });
         }
-        entry.renewed_at = now;
+        // A new leader grants no file locks and deletes no files until the sessions have sent their full
+        // reports. A hostile client could stop both forever if it could stay alive without sending one.
+        if report.full || entry.full_report != FullReport::Requested {
+            entry.renewed_at = now;
+        }
+        if entry.full_report == FullReport::Missing {
+            entry.full_report = FullReport::Requested;
+        }
         entry.was_resumed = false;
         let previous_report = std::mem::replace(&mut entry.reported_at, report.captured(now));
         let mut replaced = HashSet::new();
         if report.full {
-            entry.has_full_pins = true;
+            entry.full_report = FullReport::Received;
             replaced =
                 std::mem::replace(&mut entry.pins, HashSet::with_capacity(report.pins.len()));
         }
@@ -258,7 +278,7 @@ impl SessionTable {
         entry
             .uploads
             .retain(|upload, _| entry.pins.contains(&Pin::Upload(*upload)));
-        let need_full = !entry.has_full_pins;
+        let need_full = !entry.has_full_pins();
         self.release_step();
         Ok(need_full)
     }
@@ -370,7 +390,7 @@ impl SessionTable {
     pub fn has_full_pins(&self, session: SessionId) -> bool {
         self.sessions
             .get(&session)
-            .is_some_and(|entry| entry.has_full_pins)
+            .is_some_and(|entry| entry.has_full_pins())
     }
 
     /// Returns the number of pins of a session, including the unverified ones.
@@ -430,7 +450,7 @@ impl SessionTable {
     pub fn upload_horizon(&self, known: impl Iterator<Item = SessionId>, now: Instant) -> Instant {
         known
             .map(|session| match self.sessions.get(&session) {
-                Some(entry) if entry.has_full_pins => {
+                Some(entry) if entry.has_full_pins() => {
                     let uploads = entry.uploads.values().copied();
                     uploads.fold(entry.reported_at, Instant::min)
                 }
@@ -468,7 +488,7 @@ impl SessionTable {
         known.all(|session| {
             self.sessions
                 .get(&session)
-                .is_some_and(|entry| entry.has_full_pins)
+                .is_some_and(|entry| entry.has_full_pins())
         })
     }
 
@@ -598,6 +618,24 @@ mod tests {
         assert!(!sessions.renew(s, pins(true, &[2], &[]), t0).expect("small"));
         assert!(sessions.all_pins_known([s].into_iter()));
         assert!(!sessions.is_pinned(file(1)) && sessions.is_pinned(file(2)));
+    }
+
+    #[test]
+    fn session_that_withholds_its_full_report_expires() {
+        let t0 = Instant::now();
+        let mut sessions = SessionTable::new(LEASE, t0);
+        let hostile = SessionId(1);
+        let honest = SessionId(2);
+        for (session, full) in [(hostile, false), (honest, true)] {
+            sessions
+                .renew(session, pins(false, &[], &[]), t0)
+                .expect("small");
+            sessions
+                .renew(session, pins(full, &[], &[]), t0 + LEASE)
+                .expect("small");
+        }
+        let expired = sessions.expired([hostile, honest].into_iter(), t0 + LEASE * 3 / 2);
+        assert_eq!(expired, [hostile]);
     }
 
     #[test]

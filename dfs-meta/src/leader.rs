@@ -57,50 +57,23 @@
 //! Every background task runs independently: an error or panic in one is logged, and affects
 //! neither its next round nor the other tasks.
 
-mod admission;
-pub(crate) mod chunk_reports;
-pub(crate) mod classes;
-mod clocks;
-pub(crate) mod compaction;
+pub(crate) mod chunks;
+pub mod clients;
 mod controller;
-mod disk_history;
 mod error;
 mod events;
-pub(crate) mod exclusive_mode;
 pub(crate) mod expiry;
-mod gc;
 mod handover;
-pub(crate) mod heartbeat;
-pub(crate) mod jobs;
-pub(crate) mod leases;
-pub(crate) mod liveness;
 pub(crate) mod load;
-mod locks;
-pub(crate) mod node_admin;
+pub(crate) mod nodes;
 mod pause;
-pub(crate) mod placement;
-#[cfg(test)]
-mod planner_tests;
-pub(crate) mod rebalance;
-pub(crate) mod redundancy;
-pub(crate) mod registration;
-pub(crate) mod repair;
-pub(crate) mod replicas;
-pub(crate) mod replication;
-pub mod reservations;
 pub(crate) mod scan_budget;
 mod security;
-pub mod sessions;
 pub mod settings;
-mod shares;
-pub(crate) mod space;
 pub(crate) mod stats;
-pub(crate) mod stripes;
 pub(crate) mod subvolumes;
 mod tasks;
 mod term;
-mod trim;
-pub(crate) mod volumes;
 
 use std::{
     sync::Arc,
@@ -112,33 +85,32 @@ use dfs_types::{InodeId, SessionId, SubvolumeId};
 use tokio::sync::{Notify, watch};
 
 use self::{
-    admission::AdmissionMonitor,
-    chunk_reports::ChunkReportScheduler,
-    clocks::ClockTracker,
-    compaction::Compactor,
-    disk_history::DiskHistory,
+    chunks::{
+        compaction::Compactor,
+        gc::{GarbageCollector, status::GcStatus},
+        jobs::JobDispatcher,
+        placement::ChunkAllocator,
+        rebalance::Rebalancer,
+        redundancy::RedundancyMonitor,
+        repair::RepairScheduler,
+        replicas::ReplicaTracker,
+        stripes::StripeManager,
+        trim::ReplicaTrimmer,
+    },
+    clients::{
+        leases::LeaseManager, locks::LockManager, reservations::ReservationManager,
+        sessions::SessionManager, space::SpaceManager,
+    },
     events::EventRecorder,
     expiry::FileExpirer,
-    gc::{GarbageCollector, status::GcStatus},
-    jobs::JobDispatcher,
-    leases::LeaseManager,
-    liveness::LivenessMonitor,
     load::LoadMonitor,
-    locks::LockManager,
-    placement::ChunkAllocator,
-    rebalance::Rebalancer,
-    redundancy::RedundancyMonitor,
-    repair::RepairScheduler,
-    replicas::ReplicaTracker,
-    reservations::ReservationManager,
+    nodes::{
+        admission::AdmissionMonitor, chunk_reports::ChunkReportScheduler, clocks::ClockTracker,
+        disk_history::DiskHistory, liveness::LivenessMonitor, volumes::VolumeMonitor,
+    },
     security::SecurityManager,
-    sessions::SessionManager,
-    space::SpaceManager,
-    stripes::StripeManager,
     subvolumes::SubvolumeManager,
     term::LeaderTerm,
-    trim::ReplicaTrimmer,
-    volumes::VolumeMonitor,
 };
 pub use self::{
     controller::{Controller, run},
@@ -291,7 +263,7 @@ impl Leader {
     }
 
     /// Returns the subvolumes that get no new data because of their unlinked open files.
-    pub(crate) fn unlinked_excess(&self) -> Arc<gc::unlinked_files::UnlinkedExcess> {
+    pub(crate) fn unlinked_excess(&self) -> Arc<chunks::gc::unlinked_files::UnlinkedExcess> {
         self.gc.unlinked_excess()
     }
 

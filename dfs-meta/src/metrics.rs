@@ -7,7 +7,13 @@ use dfs_proto::v1;
 use dfs_raft::{MemberStatus, RaftHandle, StoreStats};
 use dfs_types::node::NodeState;
 
-use crate::leader::{self, jobs::spec::JobKind, redundancy::RedundancyStats, stats::NodeStats};
+use crate::{
+    leader,
+    leader::{
+        chunks::{jobs::spec::JobKind, redundancy::RedundancyStats},
+        stats::NodeStats,
+    },
+};
 
 /// Label values for the buckets of [`RedundancyStats::by_live`].
 const LIVE_REPLICA_LABELS: [&str; 5] = ["0", "1", "2", "3", "4+"];
@@ -50,7 +56,8 @@ pub(crate) fn register(registry: &mut Registry, raft: RaftHandle, controller: le
         collect_leases(collector, &leader);
         collect_storage_nodes(collector, &leader, &nodes);
         let by_class = leader.redundancy().latest_classes();
-        let classes = raft.read_local(|state| leader::classes::overview(&leader, state, &by_class));
+        let classes =
+            raft.read_local(|state| leader::nodes::classes::overview(&leader, state, &by_class));
         collect_classes(collector, &leader, &nodes, &classes.classes);
         collector.counter(
             "dfs_expired_files",
@@ -63,7 +70,7 @@ pub(crate) fn register(registry: &mut Registry, raft: RaftHandle, controller: le
         collect_erasure(
             collector,
             &leader,
-            &raft.read_local(leader::stripes::totals),
+            &raft.read_local(leader::chunks::stripes::totals),
         );
     });
 }

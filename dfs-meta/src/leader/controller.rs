@@ -11,9 +11,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Leader, LeaderSettings, disk_history, handover, node_admin,
+    Leader, LeaderSettings, handover,
+    nodes::{disk_history, node_admin},
     tasks::{TaskSet, infallible},
-    term::{self, LeaderTerm},
+    term,
+    term::LeaderTerm,
 };
 
 /// Gives access to the components of the current leadership term. Cheap to clone.
@@ -230,7 +232,7 @@ fn housekeeping(leader: &Leader) {
     leader.locks.tick();
     leader.leases.tick();
     leader.space.drop_ended_sessions();
-    super::exclusive_mode::review(leader);
+    super::clients::exclusive_mode::review(leader);
     leader.volumes.tick();
     leader.chunk_reports.tick(leader.sessions.upload_horizon());
     leader.replicas.verify_queue().expire(now);

@@ -37,14 +37,16 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     LeaderError, aging_interval,
-    events::EventRecorder,
-    leases::{LeaseManager, RecalledChange},
-    reservations::ReservationManager,
-    run_scan,
-    sessions::{
-        SessionManager,
-        table::{PinSnapshot, TRANSIT_MAX},
+    clients::{
+        leases::{LeaseManager, RecalledChange},
+        reservations::ReservationManager,
+        sessions::{
+            SessionManager,
+            table::{PinSnapshot, TRANSIT_MAX},
+        },
     },
+    events::EventRecorder,
+    run_scan,
     term::LeaderTerm,
 };
 use crate::tree_walker::TreeCursor;

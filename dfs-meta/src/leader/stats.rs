@@ -6,7 +6,7 @@ use dfs_fsm::StorageNode;
 use dfs_os::clock::unix_now_ns;
 use dfs_types::{SessionId, node::NodeState};
 
-use super::{Leader, gc::policy::PinnedGarbage, nanos};
+use super::{Leader, chunks::gc::policy::PinnedGarbage, nanos};
 
 /// Space that no file uses but that is not free yet, beyond what the metadata shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

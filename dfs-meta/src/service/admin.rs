@@ -28,12 +28,15 @@ use super::{
     trash::retention_ms,
 };
 use crate::leader::{
-    classes, node_admin,
-    rebalance::placement_audit::MisplacedCount,
-    redundancy::{NodeRisk, RedundancyStats},
+    chunks::{
+        rebalance::placement_audit::MisplacedCount,
+        redundancy::{NodeRisk, RedundancyStats},
+        stripes,
+    },
+    nodes::{classes, node_admin},
     scan_budget::{FILE_SCAN_BUDGET, ScanBudget},
-    stats::{self, NodeStats, ReclaimableSpace},
-    stripes,
+    stats,
+    stats::{NodeStats, ReclaimableSpace},
 };
 
 /// Maximum number of sessions listed for one file.

@@ -17,7 +17,7 @@ use dfs_types::{
 };
 
 use super::MetaService;
-use crate::leader::reservations::table::MutationId;
+use crate::leader::clients::reservations::table::MutationId;
 
 /// Lifetime of the capabilities in a layout. An open file stays readable for this long without the
 /// leader, and also after its permissions have changed.

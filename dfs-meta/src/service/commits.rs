@@ -24,7 +24,7 @@ use super::{
 };
 use crate::leader::{
     Leader,
-    reservations::table::{Mutation, MutationId, denied_commit, explain_refusal},
+    clients::reservations::table::{Mutation, MutationId, denied_commit, explain_refusal},
 };
 
 /// Maximum number of chunks over all files of a commit: 1 TiB of full chunks. Clients stage larger

@@ -4,7 +4,7 @@ use dfs_proto::{footprint::Footprint, status::RpcError};
 use dfs_types::ErrorCode;
 
 use super::MetaService;
-use crate::leader::reservations::table::MutationId;
+use crate::leader::clients::reservations::table::MutationId;
 
 /// Rejects a mutation that adds metadata if the leader, or every majority, has a disk on which
 /// only the reserve is free.

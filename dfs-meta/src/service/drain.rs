@@ -14,8 +14,11 @@ use super::{
     audit_trail, invalid,
 };
 use crate::leader::{
-    node_admin::{self, ImpactAccuracy, NodeChange, NodeChangePreview},
-    rebalance::{RebalanceStatus, planner::NodeUsage},
+    chunks::rebalance::{RebalanceStatus, planner::NodeUsage},
+    nodes::{
+        node_admin,
+        node_admin::{ImpactAccuracy, NodeChange, NodeChangePreview},
+    },
     stats,
 };
 

@@ -8,10 +8,7 @@ use dfs_rpc::security::Caller;
 use dfs_types::{SubvolumeId, erasure::ErasurePolicy, units::HumanDuration};
 
 use super::{MetaService, audit_trail, subvolumes::display_path};
-use crate::leader::{
-    jobs::spec::JobKind,
-    stripes::{self, policy},
-};
+use crate::leader::chunks::{jobs::spec::JobKind, stripes, stripes::policy};
 
 pub(super) async fn handle_set_erasure(
     service: &MetaService,

@@ -27,7 +27,7 @@ use super::{
     read_budget,
     session::millis,
 };
-use crate::leader::placement::{Allocation, AllocationRequest};
+use crate::leader::chunks::placement::{Allocation, AllocationRequest};
 
 /// Maximum number of extents of a file in a `GetLayouts` response, which this limits to about
 /// 400 kB.

@@ -31,8 +31,11 @@ use tonic::metadata::MetadataMap;
 
 use super::{MetaService, access, read_budget};
 use crate::leader::{
-    Leader, exclusive_mode,
-    leases::{LeaseGranter, LeaseRenewal},
+    Leader,
+    clients::{
+        exclusive_mode,
+        leases::{LeaseGranter, LeaseRenewal},
+    },
 };
 
 /// Maximum duration of a long poll.

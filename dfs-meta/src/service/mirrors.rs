@@ -19,7 +19,7 @@ use super::{
     invalid, read_budget,
     subvolumes::{display_path, find_subvolume},
 };
-use crate::leader::{LeaderError, redundancy::RedundancyReport, subvolumes::is_busy};
+use crate::leader::{LeaderError, chunks::redundancy::RedundancyReport, subvolumes::is_busy};
 
 /// A page ends once it refers to this many bytes of file data. An interrupted transfer repeats a few
 /// pages.

@@ -31,12 +31,14 @@ use super::{
 };
 use crate::leader::{
     Leader, LeaderError,
-    leases::RecalledChange,
-    reservations::{
-        NameLockGuard, is_outcome_unknown,
-        table::{Mutation, MutationId},
+    clients::{
+        leases::RecalledChange,
+        reservations::{
+            NameLockGuard, is_outcome_unknown,
+            table::{Mutation, MutationId},
+        },
+        space::GrowthGuard,
     },
-    space::GrowthGuard,
 };
 
 pub(super) async fn handle_mutate(

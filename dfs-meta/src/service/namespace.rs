@@ -16,7 +16,7 @@ use dfs_types::{
 };
 
 use super::{MetaService, access, files, invalid, leases, read_budget};
-use crate::leader::placement::{host, usable_space::UsableSpace};
+use crate::leader::chunks::placement::{host, usable_space::UsableSpace};
 
 /// Maximum number of names in a response to `GetNames`.
 const NAMES_MAX: usize = 4096;

@@ -12,8 +12,7 @@ use dfs_proto::{
     status::RpcError,
     v1::{self, derivation_result::Outcome},
 };
-use dfs_rpc::security::Caller;
-use dfs_rpc::transport::check_address;
+use dfs_rpc::{security::Caller, transport::check_address};
 use dfs_types::{
     ChunkId, ChunkRef, CredentialId, ErrorCode, NodeId, SubvolumeId, Uuid, checksum::sha256,
     disk_report::DiskReport,
@@ -22,21 +21,27 @@ use prost::Message as _;
 
 use super::{MetaService, addresses, files::sort_healthiest_first, invalid, session::millis};
 use crate::leader::{
-    chunk_reports::schedule::{PageResponse, ReportPage, ReportedReplica},
-    heartbeat::{self, Heartbeat, NodeCommands},
-    jobs::{
-        derivation::{DerivationReport, DerivedChunks},
-        spec::{
-            CompactionPhase, CompactionSpec, CopySpec, JobSpec, StripePhase, StripePurpose,
-            StripeSpec,
+    chunks::{
+        jobs::{
+            derivation::{DerivationReport, DerivedChunks},
+            spec::{
+                CompactionPhase, CompactionSpec, CopySpec, JobSpec, StripePhase, StripePurpose,
+                StripeSpec,
+            },
+            table::Job,
         },
-        table::Job,
+        repair::CopyResult,
+        replicas::QuarantinedReplica,
     },
-    liveness::NodeLoad,
     load::NodeCounters,
-    registration::{self, NodeRegistration},
-    repair::CopyResult,
-    replicas::QuarantinedReplica,
+    nodes::{
+        chunk_reports::schedule::{PageResponse, ReportPage, ReportedReplica},
+        heartbeat,
+        heartbeat::{Heartbeat, NodeCommands},
+        liveness::NodeLoad,
+        registration,
+        registration::NodeRegistration,
+    },
 };
 
 /// Maximum length of a name, rack or address in bytes.

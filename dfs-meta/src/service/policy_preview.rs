@@ -11,7 +11,7 @@ use super::{
     MetaService, ResponseStream, namespace::inode_error, scan_stream, subvolumes::check_supported,
 };
 use crate::{
-    leader::{classes::PolicyChange, expiry::is_subject_to_expiry, whole_seconds},
+    leader::{expiry::is_subject_to_expiry, nodes::classes::PolicyChange, whole_seconds},
     tree_walker::TreeCursor,
 };
 

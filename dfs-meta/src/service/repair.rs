@@ -15,9 +15,11 @@ use dfs_types::ChunkId;
 use super::{MetaService, audit_trail, invalid, session::millis};
 use crate::leader::{
     Leader,
-    jobs::{backoff::CopyBackoff, spec::JobKind, table::JobTable},
-    redundancy::{RedundancyReport, RedundancyStats},
-    repair::{ChunkRepairStatus, planner::RepairWait},
+    chunks::{
+        jobs::{backoff::CopyBackoff, spec::JobKind, table::JobTable},
+        redundancy::{RedundancyReport, RedundancyStats},
+        repair::{ChunkRepairStatus, planner::RepairWait},
+    },
     scan_budget::{FILE_SCAN_BUDGET, ScanBudget},
 };
 

@@ -5,7 +5,7 @@ use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 
 use super::{MetaService, audit_trail};
-use crate::leader::{self, replication::ReplicationPreview};
+use crate::{leader, leader::chunks::replication::ReplicationPreview};
 
 pub(super) async fn handle_set_replication(
     service: &MetaService,
@@ -18,7 +18,7 @@ pub(super) async fn handle_set_replication(
         dry_run,
     } = request;
     let write_quorum = write_quorum.unwrap_or(replication / 2 + 1);
-    let (settings, preview) = leader::replication::change(
+    let (settings, preview) = leader::chunks::replication::change(
         &*service.controller.leader().await?,
         replication,
         write_quorum,

@@ -15,7 +15,7 @@ use super::{
     MetaService, access, invalid,
     read_budget::{self, ReadSize},
 };
-use crate::leader::reservations::table::{CreateMode, ReserveOutcome};
+use crate::leader::clients::reservations::table::{CreateMode, ReserveOutcome};
 
 /// Maximum number of reservations and uploads in one `Abandon` request.
 const ABANDONED_MAX: usize = 1 << 16;

@@ -11,7 +11,7 @@ use dfs_rpc::security::Caller;
 use dfs_types::{NodeId, disk_report::ScrubAction, text::pluralize};
 
 use super::{MetaService, audit_trail};
-use crate::leader::volumes::NodeScrubStatus;
+use crate::leader::nodes::volumes::NodeScrubStatus;
 
 pub(super) async fn handle_scrub_status(
     service: &MetaService,

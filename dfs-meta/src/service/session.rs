@@ -19,7 +19,7 @@ use super::{
     read_budget::{self, ReadSize},
     space,
 };
-use crate::leader::{sessions::table::PinReport, space::SpaceRequest};
+use crate::leader::clients::{sessions::table::PinReport, space::SpaceRequest};
 
 /// Maximum length of a client description in bytes.
 const DESCRIPTION_MAX: usize = 1024;

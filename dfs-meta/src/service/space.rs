@@ -27,8 +27,11 @@ use super::{
 };
 use crate::leader::{
     Leader, LeaderError,
-    reservations::table::Mutation,
-    space::{self, GrowthGuard, GrowthSource, LimitGrowth, SpaceLimit, SpaceRequest},
+    clients::{
+        reservations::table::Mutation,
+        space,
+        space::{GrowthGuard, GrowthSource, LimitGrowth, SpaceLimit, SpaceRequest},
+    },
 };
 
 /// Time for which a mutation waits for sessions to return grants, before its client is told to retry.

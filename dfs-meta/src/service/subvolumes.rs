@@ -21,7 +21,7 @@ use super::{
 };
 use crate::leader::{
     Leader, LeaderError,
-    classes::{self, PolicyChange},
+    nodes::{classes, classes::PolicyChange},
 };
 
 /// Maximum number of subvolumes per response.

@@ -29,7 +29,7 @@ use super::cluster::{
     TestClient, TestCluster, code, commit, commit_results, fast_settings, no_failure_detection,
 };
 use crate::{
-    leader::{LeaderSettings, sessions::table::FileUser},
+    leader::{LeaderSettings, clients::sessions::table::FileUser},
     test_support::{append_chunks, new_file},
 };
 

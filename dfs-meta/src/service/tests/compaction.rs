@@ -17,7 +17,7 @@ use dfs_types::{
 };
 
 use super::cluster::{TestClient, TestCluster, commit, fast_settings};
-use crate::leader::{CompactionSettings, LeaderSettings, jobs::spec::JobKind};
+use crate::leader::{CompactionSettings, LeaderSettings, chunks::jobs::spec::JobKind};
 
 const ORPHAN_GRACE: Duration = Duration::from_millis(10);
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -7,7 +7,7 @@ use dfs_proto::v1::{self, log_administer::Action};
 use dfs_types::{ChunkId, NodeId};
 
 use super::cluster::{TestClient, TestCluster, no_failure_detection};
-use crate::leader::redundancy::SMALL_SCAN_MAX;
+use crate::leader::chunks::redundancy::SMALL_SCAN_MAX;
 
 const CHUNKS_PER_FILE: u32 = 4_000;
 

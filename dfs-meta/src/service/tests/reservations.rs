@@ -17,7 +17,7 @@ use super::cluster::{TestClient, TestCluster, commit, commit_results, fast_setti
 use crate::{
     leader::{
         LeaderSettings,
-        reservations::table::{CreateMode, Mutation, MutationId},
+        clients::reservations::table::{CreateMode, Mutation, MutationId},
     },
     test_support::new_file,
 };

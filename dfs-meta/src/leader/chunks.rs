@@ -1,0 +1,18 @@
+//! The life of a chunk on the leader: its placement, the tracking of its replicas, the planners
+//! that repair, move, trim, compact and encode it, and its garbage collection.
+//!
+//! The planners share one table of `jobs`, which the storage nodes receive in heartbeat responses.
+
+pub(crate) mod compaction;
+pub(crate) mod gc;
+pub(crate) mod jobs;
+pub(crate) mod placement;
+#[cfg(test)]
+mod planner_tests;
+pub(crate) mod rebalance;
+pub(crate) mod redundancy;
+pub(crate) mod repair;
+pub(crate) mod replicas;
+pub(crate) mod replication;
+pub(crate) mod stripes;
+pub(crate) mod trim;

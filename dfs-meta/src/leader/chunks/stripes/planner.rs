@@ -1,0 +1,401 @@
+//! Chooses the nodes for a stripe, and turns a task into a job. Pure: the caller passes the metadata,
+//! the job table, the nodes and randomness.
+//!
+//! Each member gets a node of its own, within the limits of its failure domains. A stripe is created only
+//! on the storage class that its policy names. Nothing is at risk while it waits for that class.
+
+use std::collections::BTreeMap;
+
+use dfs_fsm::{MetaState, ReplicaClass};
+use dfs_types::{
+    ChunkId, ChunkRef, NodeId, StripeId,
+    class::StorageClass,
+    credential::Capability,
+    erasure::{ErasureCodec, ErasureScheme, Stripe},
+    layout::Replicas,
+    node::NodeState,
+    redundancy::MemberNeed,
+    text::pluralize_with_verb,
+};
+use rand::Rng;
+
+use super::{domains::DomainLimits, survey::StripeTask};
+use crate::leader::{
+    chunks::{
+        jobs::{
+            spec::{JobKind, StripePhase, StripePurpose, StripeSpec},
+            table::JobTable,
+        },
+        placement::{
+            policy as placement,
+            policy::{Availability, Candidate, TargetRules},
+        },
+        repair::planner::responsive,
+    },
+    settings::LeaderSettings,
+};
+
+/// Maximum number of jobs that a node writes. It runs as many at once as its memory allows.
+const JOBS_PER_NODE: usize = 4;
+
+/// A conversion that frees nothing until a backup expires leaves 1/N of each node free for writes.
+const HELD_HEADROOM_DIVISOR: u64 = 10;
+
+/// Why a task gets no job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TaskObstacle {
+    /// It has to wait for other jobs.
+    Busy,
+    /// Its chunks have changed since the survey, or have other jobs.
+    Outdated,
+    NoSpace,
+}
+
+/// Returns the candidates as if only the nodes of `class` were in service. The others still count as
+/// failure domains, so that a class cannot weaken the limits.
+pub(in crate::leader) fn restrict_to(
+    candidates: &[Candidate],
+    class: Option<StorageClass>,
+) -> Vec<Candidate> {
+    let mut candidates = candidates.to_vec();
+    for node in &mut candidates {
+        if !node.is_in(class) && node.state != NodeState::Decommissioned {
+            node.state = NodeState::Dead;
+        }
+    }
+    candidates
+}
+
+/// Checks that the nodes in service can hold a full stripe, whatever their free space.
+///
+/// # Errors
+/// The reason why they cannot.
+pub(in crate::leader) fn check_topology(
+    candidates: &[Candidate],
+    scheme: ErasureScheme,
+) -> Result<(), String> {
+    let width = scheme.width() as usize;
+    let in_service = || candidates.iter().filter(|c| c.state == NodeState::Alive);
+    let nodes = in_service().count();
+    if nodes < width {
+        return Err(format!(
+            "{scheme} needs {width} storage nodes, but {} in service",
+            pluralize_with_verb(nodes as u64, "node")
+        ));
+    }
+    let limits = DomainLimits::new(candidates, scheme);
+    let placeable = limits.placeable(candidates, width);
+    if placeable == width {
+        return Ok(());
+    }
+    let mut racks: BTreeMap<&str, usize> = BTreeMap::new();
+    in_service().for_each(|node| *racks.entry(&node.rack).or_default() += 1);
+    let in_racks: usize = racks
+        .values()
+        .map(|nodes| limits.per_rack().min(*nodes))
+        .sum();
+    let domain = if in_racks < width { "rack" } else { "host" };
+    Err(format!(
+        "{scheme} survives the loss of a {domain} only with at most {} of its {width} chunks in each, \
+         but the {domain}s then have room for {}",
+        scheme.parity(),
+        placeable
+    ))
+}
+
+/// Returns the most data chunks that a repacked stripe can have on the nodes in service.
+///
+/// If nodes have died and too few are left for a full stripe, deleted data must still give its space
+/// back, so the stripes become shorter. That is not worthwhile while a node is expected to return.
+pub(super) fn data_count_max(candidates: &[Candidate], scheme: ErasureScheme) -> usize {
+    let width = scheme.width() as usize;
+    let placeable = DomainLimits::new(candidates, scheme).placeable(candidates, width);
+    let is_expected =
+        |node: &Candidate| matches!(node.state, NodeState::Suspect | NodeState::Maintenance);
+    match placeable < width && candidates.iter().any(is_expected) {
+        true => 0,
+        false => placeable.saturating_sub(scheme.parity() as usize),
+    }
+}
+
+/// The inputs of planning.
+pub(super) struct StripePlanner<'a> {
+    settings: &'a LeaderSettings,
+    metadata: &'a MetaState,
+    table: &'a JobTable,
+    /// Their outstanding bytes grow with each job.
+    candidates: &'a mut [Candidate],
+}
+
+impl<'a> StripePlanner<'a> {
+    pub(super) fn new(
+        settings: &'a LeaderSettings,
+        metadata: &'a MetaState,
+        table: &'a JobTable,
+        candidates: &'a mut [Candidate],
+    ) -> Self {
+        Self {
+            settings,
+            metadata,
+            table,
+            candidates,
+        }
+    }
+
+    pub(super) fn plan(
+        &mut self,
+        task: &StripeTask,
+        rng: &mut impl Rng,
+    ) -> Result<StripeSpec, TaskObstacle> {
+        let spec = match task {
+            StripeTask::Encode {
+                scheme,
+                chunks,
+                replaces,
+            } => self.plan_encoding(*scheme, chunks, replaces, rng)?,
+            StripeTask::Replicate(id) => self.plan_replication(*id, rng)?,
+        };
+        let grown = match &spec.purpose {
+            StripePurpose::Encode { homes, .. } => homes.clone(),
+            _ => spec.outputs.iter().map(|(_, node)| *node).collect(),
+        };
+        for node in grown {
+            if let Ok(at) = self.candidates.binary_search_by_key(&node, |c| c.id) {
+                self.candidates[at].outstanding_bytes += u64::from(spec.stripe.member_length());
+            }
+        }
+        Ok(spec)
+    }
+
+    fn plan_encoding(
+        &self,
+        scheme: ErasureScheme,
+        chunks: &[ChunkId],
+        replaces: &[StripeId],
+        rng: &mut impl Rng,
+    ) -> Result<StripeSpec, TaskObstacle> {
+        let metadata = self.metadata;
+        let mut members = Vec::new();
+        let mut class = None;
+        // Whether a metadata backup keeps what the job would free.
+        let mut is_held = replaces.iter().any(|id| {
+            let parity = metadata.chunks().get(ChunkId::of_parity(*id, 0));
+            parity.is_some_and(|parity| metadata.chunks().is_layout_in_backup(&parity))
+        });
+        for id in chunks {
+            let record = metadata.chunks().get(*id).ok_or(TaskObstacle::Outdated)?;
+            let readable = responsive(metadata, &record.replicas);
+            is_held |= record.stripe.is_none() && metadata.chunks().is_layout_in_backup(&record);
+            // The writer decodes a member of a replaced stripe that has no readable replica.
+            if (readable.is_empty() && record.stripe.is_none())
+                || record.stripe.is_some_and(|old| !replaces.contains(&old.id))
+                || metadata.chunks().erasure_scheme_of(record.subvolume) != Some(scheme)
+                || self.table.is_busy(*id)
+                || self.table.is_deleting(*id, &record.replicas)
+            {
+                return Err(TaskObstacle::Outdated);
+            }
+            class = metadata.chunks().classes_of(record.subvolume).final_class();
+            members.push(ChunkRef {
+                replicas: readable,
+                ..record.into_chunk_ref(*id)
+            });
+        }
+        let id = StripeId::generate(chunks[0]);
+        let length = members.iter().map(|chunk| chunk.length).max().unwrap_or(0);
+        members.extend((0..scheme.parity() as u8).map(|index| ChunkRef {
+            id: ChunkId::of_parity(id, index),
+            length,
+            sha256: [0; 32],
+            replicas: Replicas::new(),
+            capability: Capability::NONE,
+        }));
+        let stripe = Stripe {
+            id,
+            codec: ErasureCodec::Cauchy,
+            scheme,
+            members,
+        };
+        let reserve_bytes = self.settings.reserve_bytes;
+        let has_space = |node: &Candidate| {
+            // Repacking needs no headroom, or a cluster with regular backups that has once filled up
+            // would never get the space of deleted data back.
+            let headroom = (is_held && replaces.is_empty())
+                .then_some(node.capacity_bytes / HELD_HEADROOM_DIVISOR);
+            node.has_space(length.into(), reserve_bytes + headroom.unwrap_or(0))
+        };
+        let homes = match self.choose_homes(&stripe, class, has_space, rng) {
+            Some(homes) => homes,
+            None if is_held => return Err(TaskObstacle::NoSpace),
+            // A full node may take a member if the job frees another there. That borrows from its
+            // reserve, so such jobs run one at a time.
+            None if self.table.count(JobKind::Encoding) > 0 => return Err(TaskObstacle::Busy),
+            None => {
+                let relieved = self.relieved_nodes(&stripe, replaces);
+                let may_take = |node: &Candidate| relieved.contains(&node.id) || has_space(node);
+                let homes = self.choose_homes(&stripe, class, may_take, rng);
+                homes.ok_or(TaskObstacle::NoSpace)?
+            }
+        };
+        let outputs = homes.iter().copied().enumerate();
+        let outputs =
+            outputs.filter(|(index, home)| !stripe.members[*index].replicas.contains(home));
+        // The nodes of the parity come first, because they need not send it.
+        let workers: Vec<NodeId> = homes.iter().rev().copied().collect();
+        let (writer, verifier) = self.choose_workers(&workers)?;
+        Ok(StripeSpec {
+            outputs: outputs.collect(),
+            stripe,
+            purpose: StripePurpose::Encode {
+                homes,
+                replaces: replaces.to_vec(),
+            },
+            writer,
+            verifier: Some(verifier),
+            phase: StripePhase::Write,
+        })
+    }
+
+    /// Returns the nodes that hold a replica which the new `stripe` may make unnecessary.
+    fn relieved_nodes(&self, stripe: &Stripe, replaces: &[StripeId]) -> Vec<NodeId> {
+        let old_members = replaces
+            .iter()
+            .flat_map(|id| self.metadata.chunks().stripe_members(*id));
+        let released = old_members.flat_map(|(_, chunk)| chunk.replicas.to_vec());
+        let replicas = stripe
+            .data()
+            .iter()
+            .flat_map(|chunk| chunk.replicas.to_vec());
+        released.chain(replicas).collect()
+    }
+
+    /// Chooses a node of `class` for each member. Within the best spread, a data chunk stays where it is, and
+    /// otherwise the placement policy decides among the nodes for which `has_space` holds.
+    fn choose_homes(
+        &self,
+        stripe: &Stripe,
+        class: Option<StorageClass>,
+        has_space: impl Fn(&Candidate) -> bool,
+        rng: &mut impl Rng,
+    ) -> Option<Vec<NodeId>> {
+        let limits = DomainLimits::new(self.candidates, stripe.scheme);
+        let mut chosen: Vec<&Candidate> = Vec::new();
+        let mut homes = vec![None; stripe.members.len()];
+        // In the first pass, only chunks that can stay get a node, so that no other takes theirs.
+        for must_stay in [true, false] {
+            for (member, home) in stripe.members.iter().zip(&mut homes) {
+                if home.is_some() {
+                    continue;
+                }
+                let is_holder = |node: &Candidate| member.replicas.contains(&node.id);
+                let ranked = (self.candidates.iter())
+                    .filter(|node| node.state == NodeState::Alive && limits.allow(node, &chosen))
+                    .filter(|node| node.is_in(class))
+                    .filter(|node| is_holder(node) || has_space(node))
+                    .filter(|node| !self.table.is_deleting(member.id, &[node.id]))
+                    .map(|node| {
+                        let score = placement::score(node, chosen.iter().copied(), class, "");
+                        ((score.shared_domains, !is_holder(node), score), node)
+                    });
+                let best = placement::choose_best(ranked, rng);
+                if let Some(node) = best.filter(|node| is_holder(node) || !must_stay) {
+                    chosen.push(node);
+                    *home = Some(node.id);
+                }
+            }
+        }
+        homes.into_iter().collect()
+    }
+
+    /// Returns a writer and a verifier among `nodes`, each the first of the least loaded.
+    fn choose_workers(&self, nodes: &[NodeId]) -> Result<(NodeId, NodeId), TaskObstacle> {
+        let loads = self.table.loads();
+        let writer = nodes
+            .iter()
+            .copied()
+            .min_by_key(|node| loads.encodings(*node));
+        let writer = writer.filter(|node| loads.encodings(*node) < JOBS_PER_NODE);
+        let writer = writer.ok_or(TaskObstacle::Busy)?;
+        let others = nodes.iter().copied().filter(|node| *node != writer);
+        let verifier = others.min_by_key(|node| self.table.derivations(*node));
+        Ok((writer, verifier.ok_or(TaskObstacle::Outdated)?))
+    }
+
+    fn plan_replication(
+        &self,
+        id: StripeId,
+        rng: &mut impl Rng,
+    ) -> Result<StripeSpec, TaskObstacle> {
+        let metadata = self.metadata;
+        let mut stripe = metadata.chunks().stripe(id).ok_or(TaskObstacle::Outdated)?;
+        let mut outputs = Vec::new();
+        for (index, (chunk, record)) in metadata.chunks().stripe_members(id).into_iter().enumerate()
+        {
+            if self.table.is_busy(chunk) || self.table.is_deleting(chunk, &record.replicas) {
+                return Err(TaskObstacle::Outdated);
+            }
+            stripe.members[index].replicas = responsive(metadata, &record.replicas);
+            if record.need() == MemberNeed::Decoding {
+                continue;
+            }
+            let mut holders = record.replicas.to_vec();
+            let is_counted = |node: &&NodeId| {
+                metadata.cluster().nodes().replica_class(**node) == ReplicaClass::Counted
+            };
+            let counted = holders.iter().filter(is_counted).count();
+            let replicas = metadata.chunks().replication_of(record.subvolume) as usize;
+            let rules = TargetRules {
+                bytes: record.length.into(),
+                reserve_bytes: self.settings.reserve_bytes,
+                class: metadata.chunks().classes_of(record.subvolume).final_class(),
+                needs_own_host: placement::has_hosts_for(self.candidates, replicas),
+            };
+            for _ in counted..replicas {
+                let target = self.choose_target(chunk, rules, &holders, rng);
+                let target = target.ok_or(TaskObstacle::NoSpace)?;
+                holders.push(target);
+                outputs.push((index, target));
+            }
+        }
+        let holders = stripe
+            .members
+            .iter()
+            .flat_map(|member| member.replicas.to_vec());
+        let workers: Vec<NodeId> = outputs
+            .iter()
+            .map(|(_, node)| *node)
+            .chain(holders)
+            .collect();
+        let (writer, verifier) = self.choose_workers(&workers)?;
+        Ok(StripeSpec {
+            stripe,
+            purpose: StripePurpose::Replicate,
+            outputs,
+            writer,
+            verifier: Some(verifier),
+            phase: StripePhase::Write,
+        })
+    }
+
+    /// Chooses the node for another replica. It must keep the headroom below which trash is evicted.
+    fn choose_target(
+        &self,
+        chunk: ChunkId,
+        rules: TargetRules,
+        holders: &[NodeId],
+        rng: &mut impl Rng,
+    ) -> Option<NodeId> {
+        let availability = |id: NodeId| {
+            let has_headroom = placement::find(self.candidates, id).is_some_and(|node| {
+                let headroom = node.capacity_bytes / 1000 * self.settings.trash_headroom_per_mille;
+                node.has_space(rules.bytes + node.outstanding_bytes, headroom)
+            });
+            match has_headroom && !self.table.is_deleting(chunk, &[id]) {
+                true => Availability::Now,
+                false => Availability::No,
+            }
+        };
+        placement::choose_target(self.candidates, holders, rules, &availability, &|_| 0, rng)
+            .map(|(node, _)| node.id)
+    }
+}

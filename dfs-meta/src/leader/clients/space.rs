@@ -1,0 +1,402 @@
+//! Space grants: promises of cluster space and of quota, which a client obtains before it accepts a
+//! write. The model is the grant of Lustre.
+//!
+//! A client uploads and commits data after `write()` has returned, and with write-behind even after
+//! `close()`. Hardly any program would notice an error at that point. So a session reports with each
+//! renewal what it uses and wants, and gets a limit in return. The limit includes some slack, so that
+//! writes need no request. The slack shrinks with the free space, and is taken back when another
+//! session waits.
+//!
+//! Grants are not replicated. A new leader learns them from the reports, and they end with their
+//! session. [`ledger`] has the rules; this module measures the free space and words the errors.
+
+mod ledger;
+
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
+
+use dfs_fsm::{MetaState, Subvolume, TRANSIENT_BYTES_MIN};
+use dfs_proto::{
+    space::SpacePool,
+    status::RpcError,
+    v1::{self, SpaceKind},
+};
+use dfs_types::{
+    CredentialId, SessionId, SubvolumeId, commit::LOGGED_METADATA_BYTES_MAX, node::NodeState,
+    subvolume::Usage,
+};
+use parking_lot::Mutex;
+
+use self::ledger::{FreeSpace, GrantDecision, LedgerState, SpaceLedger};
+pub(crate) use self::ledger::{GrowthSource, Shortage, SpaceLimit};
+use super::reservations::ReservationManager;
+use crate::leader::{
+    LeaderError,
+    chunks::placement::{ChunkAllocator, policy::Candidate},
+    term::LeaderTerm,
+};
+
+/// Maximum number of ledger entries over all sessions of a restricted credential. A grant has one for
+/// each limit that applies to it, and an entry takes about 150 bytes.
+const LEDGER_ENTRIES_MAX: usize = 1 << 16;
+
+/// The report of a session, and what its credential allows.
+pub(crate) struct SpaceRequest {
+    pub(crate) serial: u64,
+    pub(crate) accounts: Vec<v1::SpaceAccount>,
+    /// The pools of `accounts` that the credential may draw on. The others are granted nothing.
+    pub(crate) permitted: BTreeSet<SpacePool>,
+    /// The pools that it may draw on only if the session has a writable file in their subvolume.
+    pub(crate) conditional: Vec<SpacePool>,
+    /// The credential and its limit on uncommitted uploads in bytes, if it has one.
+    pub(crate) upload_limit: Option<(CredentialId, u64)>,
+}
+
+/// What a mutation adds under one limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LimitGrowth {
+    pub(crate) limit: SpaceLimit,
+    /// In the unit of the limit.
+    pub(crate) amount: u64,
+    /// All grants that one mutation draws on belong to the same session.
+    pub(crate) source: GrowthSource,
+}
+
+/// The space grants of all sessions.
+pub(crate) struct SpaceManager {
+    term: Arc<LeaderTerm>,
+    reservations: Arc<ReservationManager>,
+    placement: Arc<ChunkAllocator>,
+    /// The usage of a quota must be read under this lock. Otherwise another session could commit a
+    /// file and report that its grant has shrunk after the read, and the file would count nowhere.
+    ledger: Mutex<SpaceLedger>,
+}
+
+impl SpaceManager {
+    pub(crate) fn new(
+        term: &Arc<LeaderTerm>,
+        reservations: &Arc<ReservationManager>,
+        placement: &Arc<ChunkAllocator>,
+    ) -> Self {
+        Self {
+            term: Arc::clone(term),
+            reservations: Arc::clone(reservations),
+            placement: Arc::clone(placement),
+            ledger: Mutex::new(SpaceLedger::new(term.settings())),
+        }
+    }
+
+    /// Replaces the grants of `session`, and returns one for each account.
+    pub(crate) fn renew(&self, session: SessionId, request: &SpaceRequest) -> Vec<v1::SpaceGrant> {
+        // The sessions that create files report to a new leader at once, with their reservations.
+        let state = match self.reservations.is_recovering() {
+            true => LedgerState::Recovering,
+            false => LedgerState::Complete,
+        };
+        let nodes = match request.accounts.is_empty() {
+            true => Vec::new(),
+            false => self.placement.candidates(&self.term.snapshot()),
+        };
+
+        let mut ledger = self.ledger.lock();
+        let metadata = self.term.snapshot();
+        let now = Instant::now();
+        let mut undecided = recordable_pools(&ledger, &metadata, session, &request.permitted);
+        if !ledger.begin_report(session, request.serial, &undecided, now) {
+            // The client no longer waits for this response.
+            return Vec::new();
+        }
+        let restricted = metadata.cluster().sessions().restricted_credential(session);
+        let decisions = request.accounts.iter().map(|account| {
+            let pool = account.pool();
+            if !undecided.remove(&pool) {
+                // An open file's subvolume may have been removed. Its upload and commit are then checked
+                // like those of a client without grants, so the client need not hold back. An idle client
+                // gets nothing, so that it asks again with its first write, when it may get a real grant.
+                let limit = match account.used.saturating_add(account.wanted) {
+                    0 => 0,
+                    asked => asked.saturating_add(pool.slack_max()),
+                };
+                return GrantDecision {
+                    limit,
+                    is_scarce: false,
+                    shortage: None,
+                };
+            }
+            let mut free = self.free_space(&metadata, &nodes, pool);
+            let storage = free.iter().find(|free| free.limit == SpaceLimit::Storage);
+            if let Some((storage, credential)) = storage.copied().zip(restricted) {
+                free.push(FreeSpace {
+                    limit: SpaceLimit::StorageShare(credential.id),
+                    amount: storage_share(storage.amount),
+                });
+            }
+            if let (SpaceKind::Storage, Some((id, amount))) = (pool.kind, request.upload_limit) {
+                let limit = SpaceLimit::Uploads(id);
+                free.push(FreeSpace { limit, amount });
+            }
+            ledger.grant(session, account, &free, state, now)
+        });
+        let decisions: Vec<_> = decisions.collect();
+        drop(ledger);
+
+        // A suspect node with free space may be back in a moment.
+        let may_get_space = || {
+            let reserve_bytes = self.term.settings().reserve_bytes;
+            let chunk_bytes = u64::from(metadata.cluster().settings().chunk_size);
+            let may_return = |node: &Candidate| {
+                node.state == NodeState::Suspect && node.has_space(chunk_bytes, reserve_bytes)
+            };
+            nodes.iter().any(may_return) || self.placement.expects_free_space(&metadata)
+        };
+        let grants = decisions.into_iter().map(|decision| {
+            let shortage = decision.shortage;
+            let may_retry = shortage.is_some_and(|shortage| {
+                shortage.may_retry || (shortage.limit == SpaceLimit::Storage && may_get_space())
+            });
+            shortage.inspect(|shortage| {
+                tracing::debug!(%session, limit = ?shortage.limit, may_retry, "cannot grant space");
+            });
+            v1::SpaceGrant {
+                limit: decision.limit,
+                is_scarce: decision.is_scarce,
+                shortage: shortage.map(|shortage| explain(&metadata, shortage).into()),
+                may_retry,
+            }
+        });
+        grants.collect()
+    }
+
+    fn free_space(
+        &self,
+        metadata: &MetaState,
+        nodes: &[Candidate],
+        pool: SpacePool,
+    ) -> Vec<FreeSpace> {
+        let limits_of: fn(SubvolumeId) -> Vec<SpaceLimit> = match pool.kind {
+            SpaceKind::Storage => {
+                return vec![FreeSpace {
+                    limit: SpaceLimit::Storage,
+                    amount: self.placement.grantable(metadata, nodes, pool.subvolume),
+                }];
+            }
+            SpaceKind::Bytes => |id| vec![SpaceLimit::Bytes(id)],
+            SpaceKind::Inodes => |id| vec![SpaceLimit::Inodes(id), SpaceLimit::Metadata(id)],
+        };
+        // Also those without a quota, so that the grant counts as soon as they get one.
+        let lineage = metadata.namespace().subvolumes().lineage(pool.subvolume);
+        lineage
+            .flat_map(|subvolume| limits_of(subvolume.id))
+            .map(|limit| free_quota(metadata, limit))
+            .collect()
+    }
+
+    /// Returns whether the changes that `session` logs in `subvolume` are going to fit. A client of
+    /// release 0.2.0 has no grants, so for it that is only likely, and only while space is plentiful.
+    pub(super) fn covers_log(&self, session: SessionId, subvolume: SubvolumeId) -> bool {
+        let mut ledger = self.ledger.lock();
+        if ledger.has_reported(session) {
+            return true;
+        }
+        let metadata = self.term.snapshot();
+        let nodes = self.placement.candidates(&metadata);
+        SpacePool::all_of(subvolume).all(|pool| {
+            let free = self.free_space(&metadata, &nodes, pool);
+            ledger.is_roomy(pool, &free, Instant::now())
+        })
+    }
+
+    /// Returns whether a session has a grant that counts against the quota of `subvolume`.
+    pub(crate) fn has_grants_in(&self, subvolume: SubvolumeId) -> bool {
+        let ledger = self.ledger.lock();
+        ledger.has_holders(SpaceLimit::Bytes(subvolume))
+            || ledger.has_holders(SpaceLimit::Inodes(subvolume))
+    }
+
+    /// Admits a mutation that adds `growth`, and that has waited `since`. No session is granted that
+    /// space until the result is dropped.
+    ///
+    /// # Errors
+    /// The growth exceeds a quota, or needs space that is granted.
+    pub(crate) fn admit(
+        &self,
+        growth: &[LimitGrowth],
+        since: Instant,
+    ) -> Result<GrowthGuard<'_>, Shortage> {
+        let mut ledger = self.ledger.lock();
+        self.begin_growth(&mut ledger, growth)
+            .map_err(|(source, free, amount)| {
+                let now = Instant::now();
+                let shortage = ledger.shortage(free, amount, source.owner(), since, now);
+                ledger.starve(shortage, now);
+                shortage
+            })
+    }
+
+    /// Like [`Self::admit`], for an upper bound of the growth. No session loses its slack if that fails.
+    pub(crate) fn try_admit(&self, growth_max: &[LimitGrowth]) -> Option<GrowthGuard<'_>> {
+        self.begin_growth(&mut self.ledger.lock(), growth_max).ok()
+    }
+
+    fn begin_growth(
+        &self,
+        ledger: &mut SpaceLedger,
+        growth: &[LimitGrowth],
+    ) -> Result<GrowthGuard<'_>, (GrowthSource, FreeSpace, u64)> {
+        let (unpromised, granted): (Vec<LimitGrowth>, Vec<LimitGrowth>) = growth
+            .iter()
+            .copied()
+            .partition(|part| part.source == GrowthSource::Unpromised);
+        let mut uncovered = Vec::new();
+        // The grant comes last, because what is spent of it cannot be taken back.
+        for parts in [unpromised, granted] {
+            let Some(source) = parts.first().map(|part| part.source) else {
+                continue;
+            };
+            let amounts: Vec<_> = self.term.read_local(|metadata| {
+                parts
+                    .iter()
+                    .map(|part| (free_quota(metadata, part.limit), part.amount))
+                    .filter(|(free, amount)| *amount > 0 && free.amount < u64::MAX)
+                    .collect()
+            });
+            match ledger.begin_growth(source, &amounts, Instant::now()) {
+                Ok(added) => uncovered.extend(added),
+                Err((free, amount)) => {
+                    ledger.end_growth(&uncovered);
+                    return Err((source, free, amount));
+                }
+            }
+        }
+        Ok(GrowthGuard {
+            manager: self,
+            uncovered,
+        })
+    }
+
+    /// Frees the grants of a session that was removed from the metadata.
+    pub(crate) fn closed(&self, session: SessionId) {
+        self.ledger.lock().end_session(session);
+    }
+
+    /// Frees the grants of the sessions that have ended.
+    pub(crate) fn drop_ended_sessions(&self) {
+        let mut ledger = self.ledger.lock();
+        self.term.read_local(|metadata| {
+            let exists = |id| metadata.cluster().session(id).is_some();
+            ledger.retain(exists, Instant::now());
+        });
+    }
+}
+
+/// Keeps the growth of one mutation from being granted, until it is dropped.
+pub(crate) struct GrowthGuard<'a> {
+    manager: &'a SpaceManager,
+    uncovered: Vec<(SpaceLimit, u64)>,
+}
+
+impl Drop for GrowthGuard<'_> {
+    fn drop(&mut self) {
+        self.manager.ledger.lock().end_growth(&self.uncovered);
+    }
+}
+
+/// Returns as many of `pools` as the ledger has room for on behalf of the credential of `session`.
+fn recordable_pools(
+    ledger: &SpaceLedger,
+    metadata: &MetaState,
+    session: SessionId,
+    pools: &BTreeSet<SpacePool>,
+) -> BTreeSet<SpacePool> {
+    let sessions = metadata.cluster().sessions();
+    let credential = sessions.restricted_credential(session);
+    let Some(credential) = credential.filter(|_| !pools.is_empty()) else {
+        return pools.clone();
+    };
+    let others = (sessions.of_credential(credential.id)).filter(|other| *other != session);
+    let mut entries: usize = others.map(|other| ledger.entry_count(other)).sum();
+    let fitting = pools.iter().copied().take_while(|pool| {
+        // At most two limits of each enclosing subvolume apply, or the three on stored data.
+        let depth = (metadata.namespace().subvolumes().lineage(pool.subvolume)).count();
+        entries += (2 * depth).max(3);
+        entries <= LEDGER_ENTRIES_MAX
+    });
+    fitting.collect()
+}
+
+/// Returns how much of the cluster's `free_bytes` one restricted credential may have set aside. The
+/// minimum lets it fill the last part of the cluster without waiting for ever smaller halves.
+fn storage_share(free_bytes: u64) -> u64 {
+    match free_bytes {
+        u64::MAX => u64::MAX,
+        bytes => (bytes / 2).max(TRANSIENT_BYTES_MIN),
+    }
+}
+
+fn free_quota(metadata: &MetaState, limit: SpaceLimit) -> FreeSpace {
+    let namespace = metadata.namespace();
+    let amount = match limit {
+        SpaceLimit::Bytes(id) => namespace.subvolume(id).and_then(free_bytes),
+        SpaceLimit::Inodes(id) => namespace.subvolume(id).and_then(free_inodes),
+        SpaceLimit::Metadata(id) => namespace.subvolume(id).and_then(free_metadata),
+        SpaceLimit::Storage | SpaceLimit::Uploads(_) | SpaceLimit::StorageShare(_) => None,
+    };
+    FreeSpace {
+        limit,
+        amount: amount.unwrap_or(u64::MAX),
+    }
+}
+
+fn free_bytes(subvolume: &Subvolume) -> Option<u64> {
+    Some(subvolume.quota.bytes?.saturating_sub(subvolume.usage.bytes))
+}
+
+fn free_inodes(subvolume: &Subvolume) -> Option<u64> {
+    Some(
+        subvolume
+            .quota
+            .inodes?
+            .saturating_sub(subvolume.usage.inodes),
+    )
+}
+
+fn free_metadata(subvolume: &Subvolume) -> Option<u64> {
+    let bytes = subvolume
+        .metadata_limit()?
+        .saturating_sub(subvolume.metadata_bytes);
+    Some(bytes / LOGGED_METADATA_BYTES_MAX)
+}
+
+/// Returns the error for a request that does not fit.
+pub(crate) fn explain(metadata: &MetaState, shortage: Shortage) -> RpcError {
+    let mut error = limit_error(metadata, shortage.limit);
+    // Neither `df` nor the usage shows grants, so the limit would seem to be far away.
+    if let Some(session) = shortage.holder {
+        error.message = format!(
+            "{}; session {session} has set space aside for files that it is writing, which \
+             `dfsctl clients remove {session}` frees if its host is dead",
+            error.message
+        );
+    }
+    error
+}
+
+fn limit_error(metadata: &MetaState, limit: SpaceLimit) -> RpcError {
+    let exceed = |id, bytes, inodes| {
+        let added = Usage { bytes, inodes };
+        metadata.namespace().check_quota(id, added).err()
+    };
+    let exceeded = match limit {
+        SpaceLimit::Storage => return LeaderError::StorageExhausted.into(),
+        SpaceLimit::Uploads(_) => return LeaderError::TooManyUploads.into(),
+        SpaceLimit::StorageShare(_) => return LeaderError::StorageShareExhausted.into(),
+        SpaceLimit::Bytes(id) => exceed(id, u64::MAX, 0),
+        SpaceLimit::Inodes(id) => exceed(id, 0, u64::MAX),
+        SpaceLimit::Metadata(id) => metadata
+            .namespace()
+            .check_metadata_limit(id, u64::MAX)
+            .err(),
+    };
+    exceeded
+        .map_or(LeaderError::QuotaContended, LeaderError::Rejected)
+        .into()
+}

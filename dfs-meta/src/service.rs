@@ -7,54 +7,18 @@
 //! Only the leader serves requests, except for `MetaStatus` and reads with a staleness bound.
 //! Otherwise followers respond with `NotLeader` and the leader's address.
 
-mod access;
-mod access_keys;
-mod admin;
-mod audit_trail;
-mod backup;
-mod bucket_lifecycle;
-mod capabilities;
-mod commits;
-mod credentials;
-mod disk_reserve;
-mod disk_usage;
+pub(crate) mod admin;
+pub(crate) mod clients;
 mod dispatch;
-mod drain;
-mod erasure;
-mod events;
-mod files;
+pub(crate) mod files;
 mod follower;
-mod join_check;
-mod leases;
-mod listing;
-mod load;
-mod locks;
-mod logged_changes;
-mod members;
-mod mirrors;
-mod mutation;
-mod namespace;
+pub(crate) mod limits;
 mod nodes;
-mod policy_preview;
-mod proposal_shares;
-mod read_budget;
-mod redaction;
-mod repair;
-mod replication;
-mod reservations;
-mod response;
-mod safe_mode;
 mod scan_stream;
-mod scrub;
-mod security;
-mod session;
-mod snapshots;
-mod space;
-mod subvolumes;
+pub(crate) mod security;
+pub(crate) mod subvolumes;
 #[cfg(test)]
 mod tests;
-mod trash;
-mod unlinked_files;
 
 use std::sync::Arc;
 
@@ -64,10 +28,11 @@ use dfs_proto::{convert::NodeAddress, status::RpcError};
 use dfs_raft::RaftHandle;
 use dfs_rpc::{server::ResponseStream, staleness::ReadBound};
 use dfs_types::{ErrorCode, NodeId, class::StorageClass, node::NodeState};
-pub(crate) use dispatch::router;
 
+pub(crate) use self::dispatch::router;
 use self::{
-    bucket_lifecycle::BucketLocks, proposal_shares::ProposalShares, read_budget::ReadTurns,
+    limits::{proposal_shares::ProposalShares, read_budget::ReadTurns},
+    subvolumes::bucket_lifecycle::BucketLocks,
 };
 use crate::leader;
 

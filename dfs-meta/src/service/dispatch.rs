@@ -25,11 +25,18 @@ use tonic::{
 };
 
 use super::{
-    MetaService, access_keys::*, admin::*, backup::*, bucket_lifecycle::*, credentials::*,
-    disk_usage::*, drain::*, erasure::*, events::*, files::*, follower, join_check::*, leases,
-    leases::*, listing::*, load::*, locks::*, members::*, mirrors::*, mutation::*, namespace::*,
-    nodes::*, policy_preview::*, repair::*, replication::*, reservations::*, response,
-    safe_mode::*, scrub::*, security::*, session::*, snapshots::*, subvolumes::*, trash::*,
+    MetaService,
+    admin::{
+        backup::*, drain::*, erasure::*, events::*, load::*, members::*, repair::*, replication::*,
+        safe_mode::*, scrub::*, status::*,
+    },
+    clients::{leases, leases::*, locks::*, reservations::*, session::*},
+    files::{disk_usage::*, layouts::*, listing::*, mutation::*, namespace::*, trash::*},
+    follower,
+    limits::response,
+    nodes::*,
+    security::{access_keys::*, credentials::*, join_check::*, management::*},
+    subvolumes::{bucket_lifecycle::*, management::*, mirrors::*, policy_preview::*, snapshots::*},
 };
 use crate::leader;
 

@@ -19,7 +19,10 @@ use dfs_types::{
 };
 use prost::Message as _;
 
-use super::{MetaService, addresses, files::sort_healthiest_first, invalid, session::millis};
+use super::{
+    MetaService, addresses, clients::session::millis, files::layouts::sort_healthiest_first,
+    invalid,
+};
 use crate::leader::{
     chunks::{
         jobs::{
@@ -58,7 +61,7 @@ pub(super) async fn handle_register_node(
     caller: &Caller,
     request: v1::RegisterNodeRequest,
 ) -> Result<v1::RegisterNodeResponse, RpcError> {
-    let cluster_id = super::session::cluster_id(service).await?;
+    let cluster_id = super::clients::session::cluster_id(service).await?;
     if !request.cluster_id.is_empty() && convert::cluster_id(&request.cluster_id)? != cluster_id {
         return Err(RpcError::new(
             ErrorCode::WrongCluster,

@@ -8,7 +8,7 @@ use dfs_types::{
 };
 
 use super::cluster::{TestClient, TestCluster, fast_settings, mkdir};
-use crate::service::logged_changes::BatchDirectories;
+use crate::service::clients::logged_changes::BatchDirectories;
 
 #[tokio::test]
 async fn only_a_client_that_can_have_a_log_is_believed_and_it_blames_only_itself() {

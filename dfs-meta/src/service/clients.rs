@@ -1,0 +1,9 @@
+//! The RPCs for what a client holds on the leader: its session, cache leases, file locks, name
+//! reservations and space grants.
+
+pub(crate) mod leases;
+pub(crate) mod locks;
+pub(crate) mod logged_changes;
+pub(crate) mod reservations;
+pub(crate) mod session;
+pub(crate) mod space;

@@ -1,0 +1,111 @@
+//! File locks.
+
+use std::time::Duration;
+
+use dfs_fsm::AccessChecker;
+use dfs_proto::{convert, status::RpcError, v1};
+use dfs_rpc::security::Caller;
+use dfs_types::{
+    ErrorCode, InodeId, SessionId,
+    lock::{Lock, LockMode},
+};
+
+use super::logged_changes;
+use crate::service::{MetaService, invalid, security::access};
+
+/// Maximum time that a lock request blocks before the client must retry. Shorter than the timeout
+/// after which a client looks for another leader.
+const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
+
+pub(crate) async fn handle_lock(
+    service: &MetaService,
+    caller: &Caller,
+    request: v1::LockRequest,
+) -> Result<v1::LockResponse, RpcError> {
+    let wire = request
+        .lock
+        .ok_or_else(|| invalid("the lock request has no lock"))?;
+    let session = SessionId(request.session_id);
+    let (ino, lock) = convert::lock(session, &wire)?;
+    let leader = service.controller.leader().await?;
+    let locks = leader.locks();
+    let action = convert::lock_action(request.action)?;
+    match access::verify_session(service, caller, session).await {
+        // A session that has ended holds no locks.
+        Err(error)
+            if error.code == ErrorCode::SessionExpired
+                && matches!(action, convert::LockAction::Unlock) =>
+        {
+            return Ok(not_granted(ino, None));
+        }
+        result => result?,
+    }
+    let timeout = match action {
+        convert::LockAction::TryLock => Duration::ZERO,
+        convert::LockAction::Wait => LOCK_WAIT_MAX,
+        convert::LockAction::Test => {
+            check_lock(service, caller, session, ino, LockMode::Shared).await?;
+            return Ok(not_granted(ino, locks.test(ino, lock).await?));
+        }
+        convert::LockAction::Unlock => {
+            locks.unlock(ino, lock).await?;
+            return Ok(not_granted(ino, None));
+        }
+    };
+    check_lock(service, caller, session, ino, lock.kind).await?;
+    if !locks.renew_mark(session) {
+        let credential = caller.credential().id;
+        service
+            .shares
+            .run(credential, 0, locks.mark(session))
+            .await?;
+    }
+    if let Some(conflict) = locks.lock(ino, lock, timeout).await? {
+        return Ok(not_granted(ino, Some(conflict)));
+    }
+    // The new holder must see all earlier commits. If it already does, this saves it a request.
+    // The lock is granted, so the request must not fail for lack of them.
+    let attr = logged_changes::read(
+        service,
+        caller,
+        |state| AccessChecker::new(state, caller.credential()).getattr(ino),
+        |_| vec![ino],
+    )
+    .await;
+    Ok(v1::LockResponse {
+        conflict: None,
+        attr: attr.ok().and_then(Result::ok).map(|attr| (&attr).into()),
+    })
+}
+
+async fn check_lock(
+    service: &MetaService,
+    caller: &Caller,
+    session: SessionId,
+    ino: InodeId,
+    mode: LockMode,
+) -> Result<(), RpcError> {
+    if caller.credential().scope.is_unrestricted() {
+        return Ok(());
+    }
+    // The number of an uncommitted file is another client's if the reservation is shared.
+    let is_reserved = service
+        .controller
+        .try_leader()?
+        .reservations()
+        .holds(session, ino);
+    access::read(service, caller, "Lock", |state, checker| {
+        if is_reserved && state.namespace().link_state(ino).is_none() {
+            return Ok(());
+        }
+        checker.check_lock(ino, mode)
+    })
+    .await
+}
+
+fn not_granted(ino: InodeId, conflict: Option<Lock>) -> v1::LockResponse {
+    v1::LockResponse {
+        conflict: conflict.map(|lock| convert::lock_to_wire(ino, &lock)),
+        ..v1::LockResponse::default()
+    }
+}

@@ -1,0 +1,219 @@
+//! The changes that clients log under exclusive leases: how other requests wait for them, and what the
+//! leader does for the batches in which they arrive.
+//!
+//! A read includes the changes that other clients have logged. A read with a staleness bound does
+//! not, and never waits for a client.
+
+use std::collections::BTreeSet;
+
+use dfs_fsm::{AccessChecker, EventKind, MetaState};
+use dfs_proto::{
+    footprint::{Atomicity, Footprint},
+    status::RpcError,
+    v1::{self, mutate_request::Op},
+};
+use dfs_rpc::security::Caller;
+use dfs_types::{
+    InodeId, SessionId,
+    commit::DirectoryClaim,
+    credential::{Credential, IdentityMapping, Role, SubtreePath},
+};
+
+use crate::{
+    leader::Leader,
+    service::{MetaService, limits::read_budget},
+};
+
+/// Like [`read_budget::read`]. `revealed` returns the inodes on whose state a result depends. If a log
+/// may have changes of one, that log is applied and `f` runs again.
+pub(crate) async fn read<R>(
+    service: &MetaService,
+    caller: &Caller,
+    f: impl Fn(&MetaState) -> R,
+    revealed: impl Fn(&R) -> Vec<InodeId>,
+) -> Result<R, RpcError> {
+    if service.read_bound.is_some() {
+        return read_budget::read(service, caller, f).await;
+    }
+    let leader = service.controller.leader().await?;
+    let leases = leader.leases();
+    let credential = caller.credential();
+    let reader = service
+        .holder
+        .and_then(|holder| leases.session_of(holder, credential.id));
+    let mut drained = BTreeSet::new();
+    while let Some(drained_logs) = leases.foreign_logs(reader) {
+        let (result, mut dirs) = read_budget::read(service, caller, |state| {
+            let result = f(state);
+            let checker = AccessChecker::new(state, credential);
+            // A request that is denied disturbs no other client.
+            let visible = revealed(&result)
+                .into_iter()
+                .filter(|ino| checker.getattr(*ino).is_ok());
+            let dirs: Vec<_> = visible
+                .filter_map(|ino| state.namespace().covering_directory(ino))
+                .collect();
+            (result, dirs)
+        })
+        .await?;
+        // What was logged there since the last pass is concurrent with this read.
+        dirs.retain(|dir| drained.insert(*dir));
+        if dirs.is_empty() {
+            return Ok(result);
+        }
+        leases.recall_for_read(&dirs, reader, credential.id).await;
+        if leases.drained_logs() == drained_logs {
+            return Ok(result);
+        }
+    }
+    read_budget::read(service, caller, f).await
+}
+
+/// Returns when the logs of all clients that can reach a part of the caller's subtree are applied. For
+/// requests that cover whole trees.
+pub(crate) async fn drain_subtree(service: &MetaService, caller: &Caller) -> Result<(), RpcError> {
+    if service.read_bound.is_some() {
+        return Ok(());
+    }
+    let leader = service.controller.leader().await?;
+    let own = &caller.credential().scope.path;
+    let mut sessions = leader.leases().writing_behind();
+    service.raft.read_local(|state| {
+        sessions.retain(|id| {
+            state
+                .cluster()
+                .session(*id)
+                .is_some_and(|session| overlap(own, &session.credential.scope.path))
+        });
+    });
+    let wait = leader.leases().recall_exclusive(sessions);
+    leader.leases().wait_exclusive(wait).await;
+    Ok(())
+}
+
+fn overlap(left: &SubtreePath, right: &SubtreePath) -> bool {
+    left.components()
+        .zip(right.components())
+        .all(|(left, right)| left == right)
+}
+
+/// Returns whether the sessions of `credential` can get the leases under which changes are logged. What
+/// any other session says about a log is false.
+///
+/// It does not matter whether the session has sent a batch. A mount that has dropped changes sends
+/// none until that is acknowledged, and must be able to report the loss in a later session.
+pub(super) fn may_have_log(credential: &Credential) -> bool {
+    matches!(credential.role, Role::Client | Role::Admin)
+        && !credential.scope.read_only
+        && credential.scope.identity == IdentityMapping::Trusted
+}
+
+/// Returns whether a mutation is a batch of a session whose leases still allow it to write behind.
+///
+/// The client has reported these changes as successful, so they may use the reserve of the metadata
+/// disks. The leader recalls the leases when only the reserve is left.
+pub(crate) fn is_promised_space(
+    leader: &Leader,
+    session: SessionId,
+    footprint: &Footprint,
+) -> bool {
+    footprint.atomicity() == Atomicity::LogPrefix && leader.leases().is_writing_behind(session)
+}
+
+/// Breaks the claims of those changes of `batch` that use an inode which is in its `footprint`, but not
+/// in the `permitted` part.
+///
+/// They would fail anyway. But the state machine checks the claims of a change before the access, and its
+/// error would name the directory of another tenant's file. That order is fixed, because old logs must replay.
+pub(crate) fn fail_denied_changes(
+    batch: &mut v1::Batch,
+    footprint: &Footprint,
+    permitted: &Footprint,
+) {
+    if permitted.inodes().len() == footprint.inodes().len() {
+        return;
+    }
+    let allowed: BTreeSet<_> = permitted.changed_inodes().collect();
+    let is_denied = |ino: InodeId| !allowed.contains(&ino);
+    let mut files = batch.files.iter();
+    for change in &mut batch.changes {
+        let fails = match change.op() {
+            Some(op) => Footprint::of(op).changed_inodes().any(is_denied),
+            None => (files.next()).is_some_and(|file| is_denied(InodeId(file.ino))),
+        };
+        if !fails {
+            continue;
+        }
+        if change.directories.is_empty() {
+            change.directories.push(v1::ClaimedDirectory::default());
+        }
+        for dir in &mut change.directories {
+            dir.epoch = DirectoryClaim::BROKEN.epoch;
+        }
+    }
+}
+
+/// The directories of each change of a batch, which the leader needs after it has proposed the batch.
+pub(crate) struct BatchDirectories(Vec<ChangeDirectories>);
+
+struct ChangeDirectories {
+    /// The first one on which the change depends.
+    first: Option<InodeId>,
+    created: Option<InodeId>,
+}
+
+impl BatchDirectories {
+    /// Any other operation than a batch has none.
+    pub(crate) fn of(op: &Op) -> Self {
+        let Op::Batch(batch) = op else {
+            return Self(Vec::new());
+        };
+        let changes = batch.changes.iter().map(|change| ChangeDirectories {
+            first: change.directories.first().map(|dir| InodeId(dir.ino)),
+            created: change
+                .new_inode()
+                .filter(|_| matches!(change.op(), Some(Op::Mkdir(_)))),
+        });
+        Self(changes.collect())
+    }
+
+    /// Returns the directories that the first `applied` changes have created.
+    pub(crate) fn created(&self, applied: u32) -> Vec<InodeId> {
+        let changes = self.0.iter().take(applied as usize);
+        changes.filter_map(|change| change.created).collect()
+    }
+
+    /// Returns the event which tells operators that `session` of `credential` has lost all but the first
+    /// `applied` changes, unless it cannot have a log.
+    ///
+    /// A client chooses its description and the directories of its batch. So that it cannot blame another
+    /// tenant, the event names its credential, and only a directory that the credential can reach.
+    pub(crate) fn failure_event(
+        &self,
+        state: &MetaState,
+        credential: &Credential,
+        session: SessionId,
+        applied: u32,
+        reason: &str,
+    ) -> Option<EventKind> {
+        if !may_have_log(credential) {
+            return None;
+        }
+        let checker = AccessChecker::new(state, credential);
+        let failed = self.0.get(applied as usize);
+        let path = failed
+            .and_then(|change| change.first)
+            .filter(|dir| checker.check_reachable(*dir).is_ok())
+            .and_then(|dir| state.namespace().path_of(dir));
+        let record = state.cluster().session(session);
+        let description = record.map_or("", |record| record.description.as_str());
+        Some(EventKind::WriteBehindFailed {
+            client: format!("session {session} of {credential} ({description:?})"),
+            path: path.map_or_else(
+                || credential.scope.path.to_string(),
+                |path| path.escape_ascii().to_string(),
+            ),
+            reason: reason.to_owned(),
+        })
+    }
+}

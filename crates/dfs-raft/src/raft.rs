@@ -23,50 +23,35 @@
 //! | `Proposer`, `StateReader` | the queue of commands and cluster time; the staleness of the state |
 //! | `MemberAdmin`, `Bootstrap` | membership changes; forming or joining a cluster |
 
-mod append_stream;
-mod applier;
-mod auto_add;
-mod bootstrap;
 mod consensus;
-mod data_dir;
-mod disk_space;
 mod error;
-mod feature_version;
 mod handle;
-mod history;
-mod identity;
-mod latency;
-mod leader_transfer;
 mod leadership;
-mod local_node;
-mod log_compaction;
-mod members;
-mod network;
+pub(crate) mod local;
+pub(crate) mod log;
+pub(crate) mod membership;
 mod node;
-mod peer;
-mod peers;
-mod proposal_queue;
-mod proposer;
-mod read_lease;
-mod reader;
-mod recovery;
-mod refill;
+pub(crate) mod reads;
 mod service;
 mod settings;
-mod snapshot_transfer;
 mod storage_contacts;
 mod tasks;
 #[cfg(test)]
 mod tests;
-mod wire;
+pub(crate) mod transport;
 
-pub use consensus::Leadership;
-pub use data_dir::{DataDirError, stored_raft_id};
-pub use error::RaftNodeError;
-pub use handle::{RaftHandle, RaftStatus};
-pub use history::{HistoryTrust, HistoryWitness, has_witnesses, is_disputed};
-pub use members::{MemberAdmin, MemberStatus, ProgressSender, report_step};
-pub use node::RaftNode;
-pub use recovery::{RecoveryError, RescueReport, inspect, rescue, restore};
-pub use settings::{LOG_BYTES_MAX, LogRetention, Member, RaftSettings, SettingsError};
-pub use storage_contacts::StorageContacts;
+pub use local::{
+    data_dir::{DataDirError, stored_raft_id},
+    history::{HistoryTrust, HistoryWitness, has_witnesses, is_disputed},
+    recovery::{RecoveryError, RescueReport, inspect, rescue, restore},
+};
+pub use membership::members::{MemberAdmin, MemberStatus, ProgressSender, report_step};
+
+pub use self::{
+    consensus::Leadership,
+    error::RaftNodeError,
+    handle::{RaftHandle, RaftStatus},
+    node::RaftNode,
+    settings::{LOG_BYTES_MAX, LogRetention, Member, RaftSettings, SettingsError},
+    storage_contacts::StorageContacts,
+};

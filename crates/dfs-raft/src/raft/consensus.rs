@@ -10,7 +10,7 @@ use dfs_types::ErrorCode;
 use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use tokio::sync::watch;
 
-use super::{applier::Applier, settings::Member};
+use super::{log::applier::Applier, settings::Member};
 use crate::raft_types::{RaftId, RaftMetrics, StoredMembership, TypeConfig, Vote, index_or_zero};
 
 /// Maximum time for which a request waits for a leader transfer.

@@ -2,7 +2,7 @@
 
 use std::{error::Error, path::PathBuf};
 
-use super::{data_dir::DataDirError, settings::SettingsError};
+use super::{local::data_dir::DataDirError, settings::SettingsError};
 use crate::store::StoreError;
 
 /// The Raft node cannot start, or must stop.

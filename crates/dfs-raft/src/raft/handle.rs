@@ -19,11 +19,10 @@ use tokio::sync::watch;
 
 use super::{
     consensus::{Consensus, Leadership, unavailable},
-    history::HistoryTrust,
-    local_node::LocalNode,
-    members::{MemberAdmin, MemberStatus},
-    proposer::Proposer,
-    reader::{StateReader, catch_store_fault},
+    local::{history::HistoryTrust, local_node::LocalNode},
+    log::proposer::Proposer,
+    membership::members::{MemberAdmin, MemberStatus},
+    reads::reader::{StateReader, catch_store_fault},
     settings::Member,
     storage_contacts::StorageContacts,
 };

@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use super::{
     consensus::{Consensus, Leadership, Raft},
     error::RaftNodeError,
-    local_node::LocalNode,
-    peers::Peers,
+    local::local_node::LocalNode,
+    transport::peers::Peers,
 };
 use crate::{
     raft_types::{LeaderId, RaftId, RaftMetrics, StoredMembership},

@@ -8,22 +8,21 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    auto_add,
-    bootstrap::{self, Bootstrap, StartupState},
     consensus::Consensus,
-    data_dir::DataDir,
     error::RaftNodeError,
     handle::RaftHandle,
-    history::HistoryTrust,
-    local_node::LocalNode,
-    members::MemberAdmin,
-    peers::Peers,
-    proposer::Proposer,
-    read_lease::ReadLease,
-    reader::StateReader,
+    local::{data_dir::DataDir, history::HistoryTrust, local_node::LocalNode},
+    log::proposer::Proposer,
+    membership::{
+        auto_add, bootstrap,
+        bootstrap::{Bootstrap, StartupState},
+        members::MemberAdmin,
+    },
+    reads::{read_lease::ReadLease, reader::StateReader},
     service::RaftRpcService,
     settings::RaftSettings,
     tasks::RaftTasks,
+    transport::peers::Peers,
 };
 use crate::{
     store::{OpenedStore, StateMachine, StoreDir, StoreError},

@@ -37,16 +37,17 @@ use tonic::{Request, Response, Status, Streaming, body::Body, codegen::http};
 
 use super::{
     consensus::{Consensus, Raft, unavailable},
-    history,
-    identity::{IdentityClaim, verify_claim},
-    local_node::LocalNode,
-    peer::{decode, encode, encode_timeline, fork_index},
-    peers::Peers,
-    read_lease::ReadLease,
-    reader::StateReader,
+    local::{history, local_node::LocalNode},
+    reads::{read_lease::ReadLease, reader::StateReader},
     settings::millis,
-    snapshot_transfer::{self, SnapshotReceiver, TransferHeader},
-    wire::{HeartbeatResponse, WireVoteRequest},
+    transport::{
+        identity::{IdentityClaim, verify_claim},
+        peer::{decode, encode, encode_timeline, fork_index},
+        peers::Peers,
+        snapshot_transfer,
+        snapshot_transfer::{SnapshotReceiver, TransferHeader},
+        wire::{HeartbeatResponse, WireVoteRequest},
+    },
 };
 use crate::{
     raft_types::{LogId, Membership, TypeConfig, Vote, index_or_zero},

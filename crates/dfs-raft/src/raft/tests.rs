@@ -26,14 +26,14 @@ use dfs_proto::{
 };
 use dfs_types::{ErrorCode, Uuid, credential::Role};
 use futures::future::join_all;
-use group::{Group, TIMEOUT, open_session, restart, short_elections, wait_until};
 use openraft::{async_runtime::WatchReceiver as _, raft::VoteRequest};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
+use self::group::{Group, TIMEOUT, open_session, restart, short_elections, wait_until};
 use super::{
-    RaftHandle, RaftNode, RaftSettings, identity, inspect, rescue,
-    snapshot_transfer::TransferHeader, wire::WireVoteRequest,
+    RaftHandle, RaftNode, RaftSettings, inspect, rescue,
+    transport::{identity, snapshot_transfer::TransferHeader, wire::WireVoteRequest},
 };
 use crate::{
     raft_types::{LeaderId, LogId, MetaNode, Vote},
@@ -257,7 +257,7 @@ async fn unusable_snapshot_is_rejected_by_header_for_a_few_seconds() {
     let again = timeout(TIMEOUT, peer.install(endless, None)).await;
     let again = again.expect("a response").expect_err("known");
     assert_eq!((again.code, again.message), (first.code, first.message));
-    tokio::time::sleep(super::snapshot_transfer::REJECTION_TTL_FIRST).await;
+    tokio::time::sleep(super::transport::snapshot_transfer::REJECTION_TTL_FIRST).await;
     let later = send(b"too short".to_vec()).await;
     assert_eq!(later.code, ErrorCode::Corrupt, "it is received again");
     group.end().await;

@@ -17,7 +17,7 @@ use openraft::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    raft::{
+    raft::transport::{
         peer::{decode, encode},
         snapshot_transfer::TransferHeader,
         wire::{HeartbeatResponse, WireVoteRequest},

@@ -9,8 +9,8 @@ use openraft::{
 use super::group::{Group, TIMEOUT, wait_until};
 use crate::{
     raft::{
-        history::KEEPS_ENTRIES,
-        peer::{UnaryRpc, encode},
+        local::history::KEEPS_ENTRIES,
+        transport::peer::{UnaryRpc, encode},
     },
     raft_types::{Entry, LogId, TypeConfig},
     wal::LogStore,

@@ -7,7 +7,7 @@ use super::{
     group::{Group, TIMEOUT, wait_until},
     sessions, short_log,
 };
-use crate::raft::{log_compaction::ENTRY_MEMORY_BYTES, peer::Peer};
+use crate::raft::{log::compaction::ENTRY_MEMORY_BYTES, transport::peer::Peer};
 
 const SNAPSHOT_THRESHOLD: u64 = 10;
 /// Far more entries than [`short_log`] retains.

@@ -21,8 +21,8 @@ use openraft::{
 use super::group::Group;
 use crate::{
     raft::{
-        RecoveryError, peer::encode, rescue, snapshot_transfer::TransferHeader,
-        wire::WireVoteRequest,
+        RecoveryError, rescue,
+        transport::{peer::encode, snapshot_transfer::TransferHeader, wire::WireVoteRequest},
     },
     raft_types::{Entry, LeaderId, LogId, SnapshotMeta, TypeConfig, Vote},
     store::CheckpointHeader,

@@ -22,15 +22,16 @@ use dfs_proto::v1::{HandshakeRequest, HandshakeResponse};
 use dfs_types::ClusterId;
 
 use super::{
-    consensus::Consensus,
-    data_dir::Exclusion,
-    error::RaftNodeError,
-    feature_version, history,
-    local_node::LocalNode,
     peer::{decode, fork_index},
     peers::Peers,
 };
 use crate::{
+    raft::{
+        consensus::Consensus,
+        error::RaftNodeError,
+        local::{data_dir::Exclusion, history, local_node::LocalNode},
+        membership::feature_version,
+    },
     raft_types::{MetaNode, RaftId, index_or_zero},
     store::{AppliedState, StateMachine},
     timeline::Timeline,
@@ -48,7 +49,7 @@ const CHECK_INTERVAL_WITH_LEADER: Duration = Duration::from_secs(30);
 /// # Errors
 /// This node must stop: its data directory belongs to another cluster than its peers, or it was
 /// removed.
-pub(super) async fn watch(
+pub(crate) async fn watch(
     local: Arc<LocalNode>,
     consensus: Arc<Consensus>,
     peers: Arc<Peers>,
@@ -84,7 +85,7 @@ pub(super) async fn watch(
 
 /// The result of a handshake round after which this node may continue.
 #[derive(Debug, Default)]
-pub(super) struct HandshakeRound {
+pub(crate) struct HandshakeRound {
     responded: Vec<RaftId>,
     /// Whether a peer has another history. It may become a leader soon.
     has_fork: bool,
@@ -92,7 +93,7 @@ pub(super) struct HandshakeRound {
 
 /// Runs one handshake round, and fails if this node must stop. Peers in another cluster or on
 /// another timeline are logged once and added to `foreign_peers`.
-pub(super) async fn check_peers(
+pub(crate) async fn check_peers(
     local: &LocalNode,
     consensus: &Consensus,
     peers: &Peers,
@@ -186,7 +187,7 @@ fn is_authoritative(
 }
 
 /// Returns the cluster of the responding node, if it has one.
-pub(super) fn cluster_of(response: &HandshakeResponse) -> Option<ClusterId> {
+pub(crate) fn cluster_of(response: &HandshakeResponse) -> Option<ClusterId> {
     ClusterId::from_slice(&response.cluster_id).filter(|id| !id.is_zero())
 }
 
@@ -285,13 +286,13 @@ async fn check_peer(
 }
 
 /// The identity reported by a process that uses a member's name.
-pub(super) struct IdentityClaim<'a> {
+pub(crate) struct IdentityClaim<'a> {
     /// Random id of the process.
-    pub(super) incarnation: u64,
+    pub(crate) incarnation: u64,
     /// The address that the process advertises.
-    pub(super) address: &'a str,
+    pub(crate) address: &'a str,
     /// Its address in its own copy of the membership; empty if it has none.
-    pub(super) recorded: &'a str,
+    pub(crate) recorded: &'a str,
 }
 
 /// Verifies that a process is the member `id`, and accepts its new address unless the member has
@@ -301,7 +302,7 @@ pub(super) struct IdentityClaim<'a> {
 /// replaced under the same name. Two processes with one Raft id could vote twice in a term. The
 /// claim is therefore accepted only if the process knows the member's current address in the
 /// membership and no other process responds there. If one does, its address is returned.
-pub(super) async fn verify_claim(
+pub(crate) async fn verify_claim(
     local: &LocalNode,
     peers: &Peers,
     id: RaftId,

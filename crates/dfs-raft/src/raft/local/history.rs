@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// The code of a refusal to discard entries. It says nothing about the reachability of the node.
-pub(super) const KEEPS_ENTRIES: ErrorCode = ErrorCode::PreconditionFailed;
+pub(crate) const KEEPS_ENTRIES: ErrorCode = ErrorCode::PreconditionFailed;
 
 /// What this process knows about its history. It is kept across Raft terms.
 pub struct HistoryTrust {
@@ -73,7 +73,7 @@ struct AwaitedCommit {
 }
 
 impl HistoryTrust {
-    pub(super) fn new(log: LogStore, state_machine: StateMachine, stall_limit: Duration) -> Self {
+    pub(crate) fn new(log: LogStore, state_machine: StateMachine, stall_limit: Duration) -> Self {
         Self {
             log,
             state_machine,
@@ -96,7 +96,7 @@ impl HistoryTrust {
     }
 
     /// Records that the metadata node `name` has applied an entry that this node has not.
-    pub(super) fn record_witness(&self, name: &str, witness: HistoryWitness) {
+    pub(crate) fn record_witness(&self, name: &str, witness: HistoryWitness) {
         self.witnesses.lock().insert(name.to_owned(), witness);
     }
 
@@ -107,7 +107,7 @@ impl HistoryTrust {
     }
 
     /// Returns the status for a message to another node.
-    pub(super) fn status(&self) -> HistoryStatus {
+    pub(crate) fn status(&self) -> HistoryStatus {
         let applied = self.state_machine.published();
         if is_disputed(applied.state()) {
             HistoryStatus::Disputed
@@ -144,7 +144,7 @@ impl HistoryTrust {
     /// If the storage nodes have confirmed that leader and this node has the entry, this node is current
     /// too. Should it become the next leader, it need not wait for their heartbeats, which take seconds
     /// to find it if its predecessor has gone silent.
-    pub(super) fn record_leader(&self, leader: HistoryStatus, committed: LogId) {
+    pub(crate) fn record_leader(&self, leader: HistoryStatus, committed: LogId) {
         if leader == HistoryStatus::Confirmed
             && !self.is_established()
             && self.log.id_at(committed.index) == Some(committed)
@@ -154,7 +154,7 @@ impl HistoryTrust {
     }
 
     /// Checks that a leader with this status may make this node discard entries.
-    pub(super) fn check_discard(&self, leader: HistoryStatus) -> Result<(), RpcError> {
+    pub(crate) fn check_discard(&self, leader: HistoryStatus) -> Result<(), RpcError> {
         let cause = match leader {
             HistoryStatus::Confirmed | HistoryStatus::Stalled => return Ok(()),
             // This node is on the disputed history itself, so it has nothing that the leader has lost.
@@ -183,7 +183,7 @@ pub fn is_disputed(metadata: &MetaState) -> bool {
 }
 
 /// Describes `metadata` for a handshake.
-pub(super) fn standing(metadata: &MetaState) -> TimelineStanding {
+pub(crate) fn standing(metadata: &MetaState) -> TimelineStanding {
     TimelineStanding {
         is_disputed: is_disputed(metadata),
         accepted_epoch: metadata.cluster().header().accepted_epoch,
@@ -195,7 +195,7 @@ pub(super) fn standing(metadata: &MetaState) -> TimelineStanding {
 ///
 /// It does not if that node is the one that has gone back: it is in safe mode itself, or its image is from
 /// before a change of the membership. Nor does it once an administrator has given up its changes.
-pub(super) fn may_testify(
+pub(crate) fn may_testify(
     witness: (TimelineStanding, u64),
     leader: (TimelineStanding, u64),
 ) -> bool {

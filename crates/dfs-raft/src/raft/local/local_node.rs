@@ -13,40 +13,44 @@ use tokio::time::Instant;
 
 use super::{
     data_dir::{DataDir, DataDirError},
-    disk_space::DataDisk,
-    error::RaftNodeError,
     history::HistoryTrust,
-    settings::{Member, RaftSettings},
-    storage_contacts::StorageContacts,
 };
-use crate::raft_types::RaftId;
+use crate::{
+    raft::{
+        error::RaftNodeError,
+        membership::disk_space::DataDisk,
+        settings::{Member, RaftSettings},
+        storage_contacts::StorageContacts,
+    },
+    raft_types::RaftId,
+};
 
 /// The cluster id, which is unknown until the cluster is formed, and the cluster epoch. Unlike the
 /// identity file, it can be read while the disk is busy. The epoch is set before the id.
-pub(super) struct ClusterIdentity {
+pub(crate) struct ClusterIdentity {
     id: OnceLock<ClusterId>,
     epoch: AtomicU64,
 }
 
 impl ClusterIdentity {
-    pub(super) fn id(&self) -> Option<ClusterId> {
+    pub(crate) fn id(&self) -> Option<ClusterId> {
         self.id.get().copied()
     }
 
     /// The id as it appears in messages; empty while it is unknown.
-    pub(super) fn id_bytes(&self) -> Bytes {
+    pub(crate) fn id_bytes(&self) -> Bytes {
         self.id()
             .map(|id| id_bytes(id.as_bytes()))
             .unwrap_or_default()
     }
 
-    pub(super) fn epoch(&self) -> u64 {
+    pub(crate) fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Acquire)
     }
 }
 
 /// This node's configuration and identity.
-pub(super) struct LocalNode {
+pub(crate) struct LocalNode {
     settings: RaftSettings,
     credentials: Credentials,
     storage_contacts: StorageContacts,
@@ -60,7 +64,7 @@ pub(super) struct LocalNode {
 }
 
 impl LocalNode {
-    pub(super) fn new(
+    pub(crate) fn new(
         settings: RaftSettings,
         credentials: Credentials,
         dir: DataDir,
@@ -85,65 +89,65 @@ impl LocalNode {
         }
     }
 
-    pub(super) fn settings(&self) -> &RaftSettings {
+    pub(crate) fn settings(&self) -> &RaftSettings {
         &self.settings
     }
 
-    pub(super) fn me(&self) -> &Member {
+    pub(crate) fn me(&self) -> &Member {
         &self.settings.me
     }
 
-    pub(super) fn id(&self) -> RaftId {
+    pub(crate) fn id(&self) -> RaftId {
         self.settings.me.raft_id
     }
 
-    pub(super) fn credentials(&self) -> &Credentials {
+    pub(crate) fn credentials(&self) -> &Credentials {
         &self.credentials
     }
 
-    pub(super) fn storage_contacts(&self) -> &StorageContacts {
+    pub(crate) fn storage_contacts(&self) -> &StorageContacts {
         &self.storage_contacts
     }
 
     /// Random id that distinguishes this process from others that claim to be the same node.
-    pub(super) fn incarnation(&self) -> u64 {
+    pub(crate) fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
-    pub(super) fn disk(&self) -> &DataDisk {
+    pub(crate) fn disk(&self) -> &DataDisk {
         &self.disk
     }
 
-    pub(super) fn dir(&self) -> &DataDir {
+    pub(crate) fn dir(&self) -> &DataDir {
         &self.dir
     }
 
-    pub(super) fn cluster(&self) -> &Arc<ClusterIdentity> {
+    pub(crate) fn cluster(&self) -> &Arc<ClusterIdentity> {
         &self.cluster
     }
 
-    pub(super) fn history(&self) -> &Arc<HistoryTrust> {
+    pub(crate) fn history(&self) -> &Arc<HistoryTrust> {
         &self.history
     }
 
     /// Whether this node has every vote and entry that it may ever have acknowledged. Until then it
     /// receives entries, but does not vote.
-    pub(super) fn is_full_member(&self) -> bool {
+    pub(crate) fn is_full_member(&self) -> bool {
         self.is_full_member.load(Ordering::Acquire)
     }
 
-    pub(super) fn become_full_member(&self) {
+    pub(crate) fn become_full_member(&self) {
         self.is_full_member.store(true, Ordering::Release);
     }
 
     /// Until this instant the node neither votes nor campaigns, because a leader lease that it
     /// granted before its restart may still be valid.
-    pub(super) fn votes_from(&self) -> Instant {
+    pub(crate) fn votes_from(&self) -> Instant {
         self.votes_from
     }
 
     /// Updates the identity file on the blocking pool.
-    pub(super) async fn update_dir(
+    pub(crate) async fn update_dir(
         &self,
         update: impl FnOnce(&DataDir) -> Result<(), DataDirError> + Send + 'static,
     ) -> Result<(), RaftNodeError> {
@@ -155,7 +159,7 @@ impl LocalNode {
     ///
     /// # Errors
     /// The node belongs to another cluster or epoch, or the identity file cannot be written.
-    pub(super) async fn adopt_cluster(
+    pub(crate) async fn adopt_cluster(
         &self,
         cluster: ClusterId,
         epoch: u64,

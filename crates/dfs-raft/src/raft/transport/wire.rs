@@ -12,7 +12,7 @@ use crate::raft_types::{LogId, TypeConfig, Vote};
 
 /// The payload of a `Vote` or `PreVote` request.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct WireVoteRequest {
+pub(crate) struct WireVoteRequest {
     vote: Vote,
     last_log_id: Option<LogId>,
     /// Whether a leader has told the candidate to campaign, in a leader transfer.
@@ -50,7 +50,7 @@ impl From<WireVoteRequest> for VoteRequest<TypeConfig> {
 
 /// The payload of the response to a `Heartbeat` request.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum HeartbeatResponse {
+pub(crate) enum HeartbeatResponse {
     Success,
     /// Never sent, because a heartbeat has no entries. It keeps the later variants in position.
     PartialSuccess,

@@ -23,12 +23,11 @@ use super::{
     append_stream::AppendStream,
     peer::{Peer, UnaryRpc, decode, encode},
     peers::Peers,
-    read_lease::ReadLease,
-    settings::RaftSettings,
     snapshot_transfer,
     wire::{HeartbeatResponse, WireVoteRequest},
 };
 use crate::{
+    raft::{reads::read_lease::ReadLease, settings::RaftSettings},
     raft_types::{MetaNode, RaftId, TypeConfig, Vote},
     store::{Snapshot, SnapshotData},
     wal::LogStore,
@@ -41,7 +40,7 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
 /// Creates the clients with which openraft calls its peers.
 #[derive(Clone)]
-pub(super) struct NetworkFactory {
+pub(crate) struct NetworkFactory {
     peers: Arc<Peers>,
     read_lease: Arc<ReadLease>,
     log: LogStore,
@@ -50,7 +49,7 @@ pub(super) struct NetworkFactory {
 }
 
 impl NetworkFactory {
-    pub(super) fn new(
+    pub(crate) fn new(
         settings: &RaftSettings,
         peers: Arc<Peers>,
         read_lease: Arc<ReadLease>,
@@ -97,7 +96,7 @@ enum AppendMode {
 }
 
 /// openraft's client for one peer.
-pub(super) struct PeerClient {
+pub(crate) struct PeerClient {
     network: NetworkFactory,
     target: RaftId,
     /// The membership entry at the time the client was created.

@@ -22,24 +22,24 @@ const BYTES_MAX: usize = 1 << 20;
 /// Maximum number of times that an entry lets other tasks run first.
 const GATHER_ROUNDS_MAX: usize = 8;
 
-pub(super) type Reply = oneshot::Sender<Result<ApplyResult, RpcError>>;
+pub(crate) type Reply = oneshot::Sender<Result<ApplyResult, RpcError>>;
 
 /// A queued command.
-pub(super) struct Proposal {
-    pub(super) command: v1::LogCommand,
-    pub(super) bytes: usize,
-    pub(super) reply: Reply,
+pub(crate) struct Proposal {
+    pub(crate) command: v1::LogCommand,
+    pub(crate) bytes: usize,
+    pub(crate) reply: Reply,
 }
 
 /// Whether a command overtakes those of clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Priority {
+pub(crate) enum Priority {
     Urgent,
     Ordinary,
 }
 
 impl Priority {
-    pub(super) fn of(command: &Command) -> Self {
+    pub(crate) fn of(command: &Command) -> Self {
         match command {
             // An empty command is a barrier: it proves that earlier mutations have been decided.
             Command::RecordEvents(list) if list.events.is_empty() => Self::Ordinary,
@@ -70,7 +70,7 @@ impl Priority {
 }
 
 /// The sending half of the queue.
-pub(super) struct ProposalSender {
+pub(crate) struct ProposalSender {
     urgent: mpsc::Sender<Proposal>,
     ordinary: mpsc::Sender<Proposal>,
 }
@@ -85,14 +85,14 @@ impl ProposalSender {
 }
 
 /// The receiving half of the queue.
-pub(super) struct ProposalQueue {
+pub(crate) struct ProposalQueue {
     urgent: ProposalLane,
     ordinary: ProposalLane,
     last_entry: Priority,
 }
 
 impl ProposalQueue {
-    pub(super) fn new() -> (ProposalSender, Self) {
+    pub(crate) fn new() -> (ProposalSender, Self) {
         let (urgent, urgent_lane) = ProposalLane::new();
         let (ordinary, ordinary_lane) = ProposalLane::new();
         let queue = Self {
@@ -104,7 +104,7 @@ impl ProposalQueue {
     }
 
     /// Waits until a command is queued, or the sender is dropped.
-    pub(super) async fn wait(&mut self) {
+    pub(crate) async fn wait(&mut self) {
         tokio::select! {
             biased;
             () = self.urgent.wait() => {}

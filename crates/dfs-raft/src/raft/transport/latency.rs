@@ -10,7 +10,7 @@ const WINDOW: usize = 50;
 
 /// Classification of the recent round-trip times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Latency {
+pub(crate) enum Latency {
     #[default]
     Normal,
     /// At least half of the limit.
@@ -19,7 +19,7 @@ pub(super) enum Latency {
 
 /// Tracks the round-trip times to one peer.
 #[derive(Debug, Default)]
-pub(super) struct LatencyMonitor {
+pub(crate) struct LatencyMonitor {
     state: Latency,
     /// Number of consecutive samples that contradict `state`.
     streak: u32,
@@ -37,7 +37,7 @@ impl LatencyMonitor {
 
     /// Records a sample and returns the new state if it changed. `limit` is the round-trip time at
     /// which the cluster stops working reliably.
-    pub(super) fn record(&mut self, round_trip: Duration, limit: Duration) -> Option<Latency> {
+    pub(crate) fn record(&mut self, round_trip: Duration, limit: Duration) -> Option<Latency> {
         if self.recent.len() == WINDOW {
             self.recent.pop_front();
         }

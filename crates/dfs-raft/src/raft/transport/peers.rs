@@ -19,13 +19,9 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{
-    consensus::Consensus,
-    local_node::LocalNode,
-    peer::{Peer, encode_timeline},
-    settings::Member,
-};
+use super::peer::{Peer, encode_timeline};
 use crate::{
+    raft::{consensus::Consensus, local::local_node::LocalNode, settings::Member},
     raft_types::{MetaNode, RaftId},
     store::StateMachine,
 };
@@ -34,7 +30,7 @@ use crate::{
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The registry of peers.
-pub(super) struct Peers {
+pub(crate) struct Peers {
     local: Arc<LocalNode>,
     consensus: Arc<Consensus>,
     state_machine: StateMachine,
@@ -70,7 +66,7 @@ impl PeerTable {
 }
 
 impl Peers {
-    pub(super) fn new(
+    pub(crate) fn new(
         local: Arc<LocalNode>,
         consensus: Arc<Consensus>,
         state_machine: StateMachine,
@@ -88,7 +84,7 @@ impl Peers {
     // Addresses
 
     /// The member `id` with its current address, given its entry in the membership.
-    pub(super) fn member(&self, id: RaftId, node: &MetaNode) -> Member {
+    pub(crate) fn member(&self, id: RaftId, node: &MetaNode) -> Member {
         Member {
             raft_id: id,
             name: node.name.clone(),
@@ -98,7 +94,7 @@ impl Peers {
 
     /// Like [`Peers::member`], but looks the entry up. Uses the configured peers for a node that
     /// this node's membership does not list yet.
-    pub(super) fn find_member(&self, id: RaftId) -> Member {
+    pub(crate) fn find_member(&self, id: RaftId) -> Member {
         if let Some(node) = self.consensus.membership().get_node(&id) {
             return self.member(id, node);
         }
@@ -111,7 +107,7 @@ impl Peers {
     }
 
     /// The address that a member advertises. For this node, it may be newer than the membership.
-    pub(super) fn advertised_address(&self, id: RaftId, node: &MetaNode) -> String {
+    pub(crate) fn advertised_address(&self, id: RaftId, node: &MetaNode) -> String {
         if id == self.local.id() {
             self.local.me().address.clone()
         } else {
@@ -120,7 +116,7 @@ impl Peers {
     }
 
     /// This node's address in its own copy of the membership, or an empty string.
-    pub(super) fn recorded_address(&self) -> String {
+    pub(crate) fn recorded_address(&self) -> String {
         let membership = self.consensus.membership();
         let node = membership.get_node(&self.local.id());
         node.map(|node| node.address.clone()).unwrap_or_default()
@@ -148,12 +144,12 @@ impl Peers {
     }
 
     /// Adds addresses at which members may be found.
-    pub(super) fn add_addresses(&self, addresses: impl IntoIterator<Item = String>) {
+    pub(crate) fn add_addresses(&self, addresses: impl IntoIterator<Item = String>) {
         self.table.lock().discovered.extend(addresses);
     }
 
     /// Returns all addresses at which other metadata nodes may be found.
-    pub(super) fn addresses(&self) -> BTreeSet<String> {
+    pub(crate) fn addresses(&self) -> BTreeSet<String> {
         let settings = self.local.settings();
         let mut all = self.table.lock().discovered.clone();
         all.extend(settings.peers.iter().map(|peer| peer.address.clone()));
@@ -173,7 +169,7 @@ impl Peers {
     }
 
     /// The peer with this id. If its address has changed, a new channel is created.
-    pub(super) fn get(&self, id: RaftId, node: &MetaNode) -> Arc<Peer> {
+    pub(crate) fn get(&self, id: RaftId, node: &MetaNode) -> Arc<Peer> {
         let mut table = self.table.lock();
         let member = Member {
             raft_id: id,
@@ -191,17 +187,17 @@ impl Peers {
     }
 
     /// Like [`Peers::get`], but looks the entry up. Returns `None` if `id` is not a member.
-    pub(super) fn find(&self, id: RaftId) -> Option<Arc<Peer>> {
+    pub(crate) fn find(&self, id: RaftId) -> Option<Arc<Peer>> {
         Some(self.get(id, self.consensus.membership().get_node(&id)?))
     }
 
     /// The peer with this id, if this node has called it.
-    pub(super) fn contacted(&self, id: RaftId) -> Option<Arc<Peer>> {
+    pub(crate) fn contacted(&self, id: RaftId) -> Option<Arc<Peer>> {
         self.table.lock().members.get(&id).cloned()
     }
 
     /// Returns the peer at `address`, for handshakes with a node of unknown identity.
-    pub(super) fn at(&self, address: &str) -> Arc<Peer> {
+    pub(crate) fn at(&self, address: &str) -> Arc<Peer> {
         let mut table = self.table.lock();
         let peer = table.by_address.entry(address.to_owned());
         let peer = peer.or_insert_with(|| {
@@ -216,7 +212,7 @@ impl Peers {
     }
 
     /// Whether the member `id` has responded in the last `period`.
-    pub(super) fn has_responded(&self, id: RaftId, period: Duration) -> bool {
+    pub(crate) fn has_responded(&self, id: RaftId, period: Duration) -> bool {
         let age = self.contacted(id).and_then(|peer| peer.last_seen());
         age.is_some_and(|age| age < period)
     }
@@ -241,14 +237,14 @@ impl Peers {
     }
 
     /// Sends a handshake to whichever node listens at `address`.
-    pub(super) async fn handshake(&self, address: &str) -> Result<HandshakeResponse, RpcError> {
+    pub(crate) async fn handshake(&self, address: &str) -> Result<HandshakeResponse, RpcError> {
         let request = self.handshake_request();
         self.at(address).handshake(request, HANDSHAKE_TIMEOUT).await
     }
 
     /// Sends a handshake to a member. Returns `None` if it does not respond or another node
     /// responds at its address.
-    pub(super) async fn probe(&self, id: RaftId, node: &MetaNode) -> Option<HandshakeResponse> {
+    pub(crate) async fn probe(&self, id: RaftId, node: &MetaNode) -> Option<HandshakeResponse> {
         let response = self.handshake(&self.member(id, node).address).await.ok()?;
         let is_member = response.raft_id == id && response.epoch == self.local.cluster().epoch();
         is_member.then_some(response)
@@ -256,7 +252,7 @@ impl Peers {
 
     /// Sends a handshake to every known address. Returns the responses with their addresses, and
     /// records the member addresses they list.
-    pub(super) async fn handshake_all(&self) -> Vec<(String, HandshakeResponse)> {
+    pub(crate) async fn handshake_all(&self) -> Vec<(String, HandshakeResponse)> {
         let asked = self.addresses().into_iter().map(|address| async move {
             let response = self.handshake(&address).await.ok()?;
             // The address may be an alias of this node.
@@ -276,7 +272,7 @@ impl Peers {
     }
 
     /// Like [`Peers::handshake_all`], but ignores processes that claim this node's id.
-    pub(super) async fn handshake_others(&self) -> Vec<(String, HandshakeResponse)> {
+    pub(crate) async fn handshake_others(&self) -> Vec<(String, HandshakeResponse)> {
         let mut responses = self.handshake_all().await;
         responses.retain(|(_, response)| response.raft_id != self.local.id());
         responses
@@ -284,7 +280,7 @@ impl Peers {
 
     /// Notifies a member of its removal in the background. A member that is down detects its
     /// removal at startup.
-    pub(super) fn notify_removed(&self, id: RaftId, node: &MetaNode) {
+    pub(crate) fn notify_removed(&self, id: RaftId, node: &MetaNode) {
         let peer = self.at(&self.member(id, node).address);
         let request = HandshakeRequest {
             membership_changed: true,
@@ -300,7 +296,7 @@ impl Peers {
 
     /// Makes the module `identity` check the peers now, because a peer has sent the notification of
     /// [`Peers::notify_removed`], or has another history.
-    pub(super) fn request_check(&self) {
+    pub(crate) fn request_check(&self) {
         self.check_requested.notify_one();
     }
 

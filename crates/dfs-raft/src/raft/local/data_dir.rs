@@ -16,7 +16,7 @@ use dfs_types::ClusterId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::settings::{Member, millis};
+use crate::raft::settings::{Member, millis};
 
 /// The directory cannot be used.
 #[derive(Debug, thiserror::Error)]

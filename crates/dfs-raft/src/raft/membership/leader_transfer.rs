@@ -16,12 +16,14 @@ use std::{
 use dfs_proto::status::RpcError;
 use dfs_types::ErrorCode;
 
-use super::{
-    consensus::{Consensus, unavailable},
-    peers::Peers,
-    settings::RaftSettings,
+use crate::{
+    raft::{
+        consensus::{Consensus, unavailable},
+        settings::RaftSettings,
+        transport::peers::Peers,
+    },
+    raft_types::{MetaNode, RaftId, RaftMetrics, StoredMembership},
 };
-use crate::raft_types::{MetaNode, RaftId, RaftMetrics, StoredMembership};
 
 /// Timeout for applying the pending entries and replicating them to the target.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(800);
@@ -32,7 +34,7 @@ const UNRESPONSIVE_MAX: Duration = Duration::from_secs(5);
 
 /// Transfers the leadership to `target`, or to the most up-to-date voter. Returns the name of the
 /// new leader and how long requests were paused. The caller must exclude membership changes.
-pub(super) async fn transfer(
+pub(crate) async fn transfer(
     settings: &RaftSettings,
     consensus: &Consensus,
     peers: &Peers,

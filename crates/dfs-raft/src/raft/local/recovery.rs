@@ -37,12 +37,9 @@ use dfs_types::{
 use futures::future::BoxFuture;
 use openraft::{Membership, storage::RaftLogStorage as _};
 
-use super::{
-    data_dir::{DataDir, DataDirError},
-    error::RaftNodeError,
-    settings::Member,
-};
+use super::data_dir::{DataDir, DataDirError};
 use crate::{
+    raft::{error::RaftNodeError, settings::Member},
     raft_types::{LeaderId, LogId, SnapshotMeta, StoredMembership, Vote},
     store::{
         AppliedState, CheckpointHeader, STORE_DIRECTORY, StagedStore, StoreDir, StoreError,

@@ -31,13 +31,16 @@ use dfs_types::ErrorCode;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
 
-use super::{
-    consensus::{Consensus, unavailable},
-    local_node::LocalNode,
-    peers::Peers,
-    read_lease::ReadLease,
+use super::read_lease::ReadLease;
+use crate::{
+    raft::{
+        consensus::{Consensus, unavailable},
+        local::local_node::LocalNode,
+        transport::peers::Peers,
+    },
+    raft_types::index_or_zero,
+    store::StateMachine,
 };
-use crate::{raft_types::index_or_zero, store::StateMachine};
 
 /// Pause between confirmations: a quarter of the smallest staleness bound.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
@@ -47,7 +50,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(200);
 const DRIFT_MARGIN_DIVISOR: u32 = 16;
 
 /// Serves reads, and tracks the time as of which the local state is known to be fresh.
-pub(super) struct StateReader {
+pub(crate) struct StateReader {
     local: Arc<LocalNode>,
     consensus: Arc<Consensus>,
     read_lease: Arc<ReadLease>,
@@ -57,7 +60,7 @@ pub(super) struct StateReader {
 }
 
 impl StateReader {
-    pub(super) fn new(
+    pub(crate) fn new(
         local: Arc<LocalNode>,
         consensus: Arc<Consensus>,
         read_lease: Arc<ReadLease>,
@@ -73,7 +76,7 @@ impl StateReader {
     }
 
     /// On the leader, runs `f` on a state with every change acknowledged before the call.
-    pub(super) async fn read_linearizable<R>(
+    pub(crate) async fn read_linearizable<R>(
         &self,
         f: impl FnOnce(&MetaState) -> R,
     ) -> Result<R, RpcError> {
@@ -89,7 +92,7 @@ impl StateReader {
     }
 
     /// Runs `f` on the local state if it satisfies `bound`. Waits briefly for missing entries.
-    pub(super) async fn read_bounded<R>(
+    pub(crate) async fn read_bounded<R>(
         &self,
         bound: ReadBound,
         f: impl FnOnce(&MetaState) -> R,
@@ -119,14 +122,14 @@ impl StateReader {
     }
 
     /// Whether the local state is known to have every change that is older than `max_staleness`.
-    pub(super) fn is_fresh(&self, max_staleness: Duration) -> bool {
+    pub(crate) fn is_fresh(&self, max_staleness: Duration) -> bool {
         let as_of_ns = self.fresh_as_of_ns.load(Ordering::Acquire);
         let age = Duration::from_nanos(boot_now_ns().saturating_sub(as_of_ns));
         as_of_ns > 0 && age + age / DRIFT_MARGIN_DIVISOR <= max_staleness
     }
 
     /// Returns the position of the last entry that this node has applied.
-    pub(super) fn applied_position(&self) -> LogPosition {
+    pub(crate) fn applied_position(&self) -> LogPosition {
         LogPosition {
             epoch: self.local.cluster().epoch(),
             index: index_or_zero(self.state_machine.applied()),
@@ -134,7 +137,7 @@ impl StateReader {
     }
 
     /// On the leader, returns an index that covers every change acknowledged before the call.
-    pub(super) async fn leader_read_index(&self) -> Result<u64, RpcError> {
+    pub(crate) async fn leader_read_index(&self) -> Result<u64, RpcError> {
         self.read_linearizable(|_| ()).await?;
         Ok(self.applied_position().index)
     }
@@ -168,7 +171,7 @@ impl StateReader {
 
     /// Confirms the local state periodically, and at once after a change of the leader. Never
     /// returns.
-    pub(super) async fn run(self: Arc<Self>, peers: Arc<Peers>) {
+    pub(crate) async fn run(self: Arc<Self>, peers: Arc<Peers>) {
         let mut leadership = self.consensus.subscribe();
         loop {
             let round = async {
@@ -187,6 +190,6 @@ impl StateReader {
 }
 
 /// The fault also stops this node, so the client can retry on another one.
-pub(super) fn catch_store_fault<R>(read: impl FnOnce() -> R) -> Result<R, RpcError> {
+pub(crate) fn catch_store_fault<R>(read: impl FnOnce() -> R) -> Result<R, RpcError> {
     catch_fault(read).map_err(|fault| unavailable(fault.to_string()))
 }

@@ -7,8 +7,8 @@
 //! if the entries after that snapshot were purged meanwhile, the follower would need another one as
 //! soon as it has installed the first, and under constant load it would never catch up.
 //!
-//! [`RaftSettings::log_retain_entries`]: super::settings::RaftSettings::log_retain_entries
-//! [`LogRetention`]: super::settings::LogRetention
+//! [`RaftSettings::log_retain_entries`]: crate::raft::settings::RaftSettings::log_retain_entries
+//! [`LogRetention`]: crate::raft::settings::LogRetention
 
 use std::{
     collections::BTreeMap,
@@ -19,8 +19,12 @@ use std::{
 use dfs_os::atomic_file;
 use openraft::async_runtime::WatchReceiver as _;
 
-use super::{consensus::Raft, local_node::LocalNode, peer::Peer, peers::Peers};
 use crate::{
+    raft::{
+        consensus::Raft,
+        local::local_node::LocalNode,
+        transport::{peer::Peer, peers::Peers},
+    },
     raft_types::{LogId, RaftId, RaftMetrics, index_or_zero},
     wal::LogStore,
 };
@@ -28,7 +32,7 @@ use crate::{
 /// Number of entries purged at once, because each purge writes a WAL record.
 const PURGE_BATCH: u64 = 256;
 /// Memory that each entry takes in the indexes of the WAL, in bytes.
-pub(super) const ENTRY_MEMORY_BYTES: u64 = 160;
+pub(crate) const ENTRY_MEMORY_BYTES: u64 = 160;
 /// The entries for followers may take 1/N of the disk space that would be free without the log. The
 /// store needs the rest, because it cannot reuse pages during a snapshot transfer.
 const DISK_SHARE_DIVISOR: u64 = 4;
@@ -73,7 +77,7 @@ struct WaitingFollower {
 }
 
 /// Plans the compaction of this node's log.
-pub(super) struct LogCompactor {
+pub(crate) struct LogCompactor {
     local: Arc<LocalNode>,
     peers: Arc<Peers>,
     log: LogStore,
@@ -87,7 +91,7 @@ pub(super) struct LogCompactor {
 }
 
 impl LogCompactor {
-    pub(super) fn new(local: Arc<LocalNode>, peers: Arc<Peers>, log: LogStore) -> Self {
+    pub(crate) fn new(local: Arc<LocalNode>, peers: Arc<Peers>, log: LogStore) -> Self {
         Self {
             local,
             peers,
@@ -99,7 +103,7 @@ impl LogCompactor {
     }
 
     /// Requests compactions as they become due, until Raft stops.
-    pub(super) async fn run(mut self, raft: Raft) {
+    pub(crate) async fn run(mut self, raft: Raft) {
         let mut metrics = raft.metrics();
         let mut unreadable = self.log.watch_unreadable();
         loop {

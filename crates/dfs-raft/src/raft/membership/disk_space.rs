@@ -22,20 +22,20 @@ const AMPLE_BYTES: u64 = 4 * RESERVE_BYTES_MAX;
 const AMPLE_PERIOD: Duration = Duration::from_millis(100);
 
 /// A node that is below its reserve.
-pub(super) struct LowDisk<'a> {
-    pub(super) node: &'a str,
-    pub(super) free_bytes: u64,
+pub(crate) struct LowDisk<'a> {
+    pub(crate) node: &'a str,
+    pub(crate) free_bytes: u64,
 }
 
 /// The file system of this node's data directory.
-pub(super) struct DataDisk {
+pub(crate) struct DataDisk {
     dir: PathBuf,
     /// When it was last seen to have [`AMPLE_BYTES`].
     ample_at: Mutex<Option<Instant>>,
 }
 
 impl DataDisk {
-    pub(super) fn new(dir: PathBuf) -> Self {
+    pub(crate) fn new(dir: PathBuf) -> Self {
         Self {
             dir,
             ample_at: Mutex::default(),
@@ -43,7 +43,7 @@ impl DataDisk {
     }
 
     /// Returns the free bytes if they are below the reserve.
-    pub(super) fn free_bytes_if_low(&self) -> Option<u64> {
+    pub(crate) fn free_bytes_if_low(&self) -> Option<u64> {
         let now = Instant::now();
         if (self.ample_at.lock()).is_some_and(|at| now < at + AMPLE_PERIOD) {
             return None;

@@ -29,7 +29,7 @@ type Request = AppendEntriesRequest<TypeConfig>;
 type Response = Result<AppendResult<TypeConfig>, RpcError>;
 
 /// An open replication stream to one peer.
-pub(super) struct AppendStream {
+pub(crate) struct AppendStream {
     peer: Arc<Peer>,
     /// Requests from openraft; `None` after the last one.
     input: Option<BoxStream<'static, Request>>,
@@ -44,7 +44,7 @@ pub(super) struct AppendStream {
 
 impl AppendStream {
     /// Opens a stream and sends `first`. The requests of `input` follow while responses are polled.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         peer: Arc<Peer>,
         first: &Request,
         input: BoxStream<'static, Request>,

@@ -48,23 +48,23 @@ use openraft::{
     storage::RaftLogStorage as _,
 };
 
-use super::{
-    applier::Applier,
-    consensus::{Consensus, Raft},
-    data_dir::DataDir,
-    error::RaftNodeError,
-    feature_version, identity, leadership,
-    local_node::LocalNode,
-    log_compaction::LogCompactor,
-    network::NetworkFactory,
-    peers::Peers,
-    proposer::Proposer,
-    read_lease::ReadLease,
-    refill,
-    settings::{Member, RaftSettings},
-    tasks::RaftTasks,
+use super::feature_version;
+use crate::{
+    raft::{
+        consensus::{Consensus, Raft},
+        error::RaftNodeError,
+        leadership,
+        local::{data_dir::DataDir, local_node::LocalNode, refill},
+        log::{applier::Applier, compaction::LogCompactor, proposer::Proposer},
+        reads::read_lease::ReadLease,
+        settings::{Member, RaftSettings},
+        tasks::RaftTasks,
+        transport::{identity, network::NetworkFactory, peers::Peers},
+    },
+    raft_types::Vote,
+    store::StateMachine,
+    wal::LogStore,
 };
-use crate::{raft_types::Vote, store::StateMachine, wal::LogStore};
 
 /// Interval between two handshake rounds.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(200);
@@ -77,7 +77,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of the data directory at startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum StartupState {
+pub(crate) enum StartupState {
     /// There is no data.
     Fresh,
     /// The node had not finished joining, or its log is gone.
@@ -88,7 +88,7 @@ pub(super) enum StartupState {
 
 impl StartupState {
     /// `blank` means that there is no log, vote or checkpoint.
-    pub(super) fn of(dir: &DataDir, blank: bool) -> Self {
+    pub(crate) fn of(dir: &DataDir, blank: bool) -> Self {
         match (dir.is_complete(), blank) {
             (true, true) if dir.cluster().is_some() => Self::Joining,
             (_, true) => Self::Fresh,
@@ -99,7 +99,7 @@ impl StartupState {
 }
 
 /// Takes a node from its opened data directory to full membership.
-pub(super) struct Bootstrap {
+pub(crate) struct Bootstrap {
     local: Arc<LocalNode>,
     consensus: Arc<Consensus>,
     peers: Arc<Peers>,
@@ -110,7 +110,7 @@ pub(super) struct Bootstrap {
 }
 
 impl Bootstrap {
-    pub(super) fn new(
+    pub(crate) fn new(
         local: Arc<LocalNode>,
         consensus: Arc<Consensus>,
         peers: Arc<Peers>,
@@ -132,7 +132,7 @@ impl Bootstrap {
 
     /// Resumes an established member at once. Continues in the background if the node depends on
     /// other nodes to start.
-    pub(super) async fn start(self, startup: StartupState) -> Result<(), RaftNodeError> {
+    pub(crate) async fn start(self, startup: StartupState) -> Result<(), RaftNodeError> {
         let needs_refill = refill::is_needed(&self.log, &self.state_machine);
         if startup == StartupState::Established && !needs_refill {
             return self.enter_cluster(startup).await;
@@ -460,7 +460,7 @@ async fn catch_up(raft: &Raft, leader: &HandshakeResponse) -> bool {
 }
 
 /// Proposes a cluster id while this node leads a cluster that has none. The first proposal wins.
-pub(super) async fn init_cluster(
+pub(crate) async fn init_cluster(
     local: Arc<LocalNode>,
     consensus: Arc<Consensus>,
     proposer: Arc<Proposer>,

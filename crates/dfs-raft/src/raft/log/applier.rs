@@ -16,13 +16,13 @@ use crate::{
 };
 
 /// Applies the entries of `log` to `state_machine`.
-pub(super) struct Applier {
+pub(crate) struct Applier {
     log: LogStore,
     state_machine: StateMachine,
 }
 
 impl Applier {
-    pub(super) fn new(log: LogStore, state_machine: StateMachine) -> Self {
+    pub(crate) fn new(log: LogStore, state_machine: StateMachine) -> Self {
         Self { log, state_machine }
     }
 }

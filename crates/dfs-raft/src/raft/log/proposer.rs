@@ -21,14 +21,14 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use super::{
-    consensus::{Consensus, unavailable},
-    proposal_queue::{Priority, Proposal, ProposalQueue, ProposalSender, Reply},
-    read_lease::ReadLease,
-    tasks::RaftTasks,
-};
+use super::proposal_queue::{Priority, Proposal, ProposalQueue, ProposalSender, Reply};
 use crate::{
     clock::{ClusterClock, estimate_median_ns},
+    raft::{
+        consensus::{Consensus, unavailable},
+        reads::read_lease::ReadLease,
+        tasks::RaftTasks,
+    },
     raft_types::{BatchOutcomes, SharedBatch},
     store::StateMachine,
     wal::LogStore,
@@ -57,7 +57,7 @@ struct InFlightBatch<'a> {
 }
 
 /// Proposes commands and stamps them with the cluster time.
-pub(super) struct Proposer {
+pub(crate) struct Proposer {
     consensus: Arc<Consensus>,
     read_lease: Arc<ReadLease>,
     state_machine: StateMachine,
@@ -71,7 +71,7 @@ pub(super) struct Proposer {
 
 impl Proposer {
     /// Spawns the task that batches and proposes commands, and delivers their outcomes.
-    pub(super) fn start(
+    pub(crate) fn start(
         consensus: Arc<Consensus>,
         read_lease: Arc<ReadLease>,
         log: LogStore,
@@ -94,24 +94,24 @@ impl Proposer {
     }
 
     /// The cluster time in nanoseconds since the Unix epoch.
-    pub(super) fn now_ns(&self) -> i64 {
+    pub(crate) fn now_ns(&self) -> i64 {
         self.clock
             .now_ns(self.median_clock_ns(), self.state_machine.now_ns())
     }
 
     /// See [`estimate_median_ns`].
-    pub(super) fn median_clock_ns(&self) -> Option<i64> {
+    pub(crate) fn median_clock_ns(&self) -> Option<i64> {
         let synchronized_ns = self.credentials.synchronized_time_ns();
         estimate_median_ns(unix_now_ns(), synchronized_ns, self.state_machine.now_ns())
     }
 
     #[cfg(any(test, feature = "test-support"))]
-    pub(super) fn clock(&self) -> &ClusterClock {
+    pub(crate) fn clock(&self) -> &ClusterClock {
         &self.clock
     }
 
     /// Queues a command and waits for its outcome.
-    pub(super) async fn propose(&self, command: Command) -> Result<ApplyResult, RpcError> {
+    pub(crate) async fn propose(&self, command: Command) -> Result<ApplyResult, RpcError> {
         // Every node would stop at an entry with a malformed command.
         dfs_fsm::command::validate(&command)?;
         self.consensus.admit().await?;
@@ -143,7 +143,7 @@ impl Proposer {
 
     /// Proposes the commands that set the cluster id and initial settings. Bypasses the queue,
     /// which accepts nothing before the cluster has an id.
-    pub(super) async fn init_cluster(&self, commands: Vec<Command>) -> Result<(), RpcError> {
+    pub(crate) async fn init_cluster(&self, commands: Vec<Command>) -> Result<(), RpcError> {
         let now_ns = self.now_ns();
         let batch = SharedBatch::new(CommandBatch { now_ns, commands });
         let written = timeout(DEADLINE, self.consensus.raft()?.client_write(batch))

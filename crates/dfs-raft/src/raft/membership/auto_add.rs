@@ -14,15 +14,17 @@ use dfs_proto::{
 use dfs_rpc::{security::Dialer, transport, unary};
 use dfs_types::ErrorCode;
 
-use super::{
-    consensus::unavailable, local_node::LocalNode, peer::CONNECT_TIMEOUT, peers::Peers,
+use crate::raft::{
+    consensus::unavailable,
+    local::local_node::LocalNode,
     settings::Member,
+    transport::{peer::CONNECT_TIMEOUT, peers::Peers},
 };
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Completes when this node is a voter or was removed.
-pub(super) async fn run(local: Arc<LocalNode>, peers: Arc<Peers>) {
+pub(crate) async fn run(local: Arc<LocalNode>, peers: Arc<Peers>) {
     let mut last_error = None;
     while let Err(error) = try_add(&local, &peers).await {
         if last_error.as_ref() != Some(&error) {

@@ -35,19 +35,16 @@ use openraft::{
 };
 use tokio::sync::{Mutex, MutexGuard, mpsc};
 
-use super::{
-    consensus::{Consensus, unavailable},
-    disk_space::{self, LowDisk},
-    feature_version,
-    identity::cluster_of,
-    leader_transfer,
-    local_node::LocalNode,
-    peers::Peers,
-    proposer::Proposer,
-    read_lease::ReadLease,
-    settings::Member,
-};
+use super::{disk_space, disk_space::LowDisk, feature_version, leader_transfer};
 use crate::{
+    raft::{
+        consensus::{Consensus, unavailable},
+        local::local_node::LocalNode,
+        log::proposer::Proposer,
+        reads::read_lease::ReadLease,
+        settings::Member,
+        transport::{identity::cluster_of, peers::Peers},
+    },
     raft_types::{Membership, MetaNode, RaftId, StoredMembership},
     store::StateMachine,
     wal::LogStore,
@@ -113,7 +110,7 @@ pub struct MemberAdmin {
 }
 
 impl MemberAdmin {
-    pub(super) fn new(
+    pub(crate) fn new(
         local: Arc<LocalNode>,
         consensus: Arc<Consensus>,
         peers: Arc<Peers>,
@@ -137,7 +134,7 @@ impl MemberAdmin {
     // Status
 
     /// All members as this node sees them, sorted by Raft id.
-    pub(super) fn statuses(&self) -> Vec<MemberStatus> {
+    pub(crate) fn statuses(&self) -> Vec<MemberStatus> {
         let Some(metrics) = self.consensus.metrics(Clone::clone) else {
             return Vec::new();
         };
@@ -170,7 +167,7 @@ impl MemberAdmin {
     }
 
     /// The addresses that the voters advertise.
-    pub(super) fn voter_addresses(&self) -> Vec<String> {
+    pub(crate) fn voter_addresses(&self) -> Vec<String> {
         let membership = self.consensus.membership();
         membership
             .voter_ids()
@@ -635,7 +632,7 @@ impl MemberAdmin {
 
     /// While this node leads, completes membership changes that an earlier leader left unfinished,
     /// records address changes, and raises the feature version after an upgrade. Never returns.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(COMPLETION_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -694,7 +691,7 @@ impl MemberAdmin {
     ///
     /// # Errors
     /// Those of a proposal. The version may or may not have been raised.
-    pub(super) async fn raise_feature_version(&self) -> Result<u32, RpcError> {
+    pub(crate) async fn raise_feature_version(&self) -> Result<u32, RpcError> {
         let current = self.feature_version();
         let own_max = self.local.settings().feature_version_max;
         if current >= own_max {

@@ -17,12 +17,11 @@
 use dfs_proto::{status::RpcError, v1::HandshakeResponse};
 use dfs_types::ErrorCode;
 
-use super::settings::RaftSettings;
-use crate::store::StoreError;
+use crate::{raft::settings::RaftSettings, store::StoreError};
 
 /// Checks that this node supports the feature version of a peer in the same cluster. If not, it may
 /// be unable even to decode the entry that sets the version.
-pub(super) fn check_peer(
+pub(crate) fn check_peer(
     settings: &RaftSettings,
     peer: &HandshakeResponse,
 ) -> Result<(), StoreError> {

@@ -25,11 +25,9 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::{
-    consensus::unavailable,
-    peer::{Peer, decode, encode, no_response},
-};
+use super::peer::{Peer, decode, encode, no_response};
 use crate::{
+    raft::consensus::unavailable,
     raft_types::{TypeConfig, Vote},
     store::{
         AppliedState, BlockEncoder, Checkpoint, CheckpointHeader, LoadPermit, RecordStreamError,
@@ -48,19 +46,19 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long snapshots are rejected without being received after one could not be stored or read.
 /// The time starts short, because the cause may be transient and the group lacks a member meanwhile,
 /// and doubles with each failure.
-pub(super) const REJECTION_TTL_FIRST: Duration = Duration::from_secs(4);
+pub(crate) const REJECTION_TTL_FIRST: Duration = Duration::from_secs(4);
 const REJECTION_TTL_MAX: Duration = Duration::from_secs(60);
 
 /// The payload of the first part of an `InstallSnapshot` call.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct TransferHeader {
-    pub(super) vote: Vote,
-    pub(super) checkpoint: CheckpointHeader,
+pub(crate) struct TransferHeader {
+    pub(crate) vote: Vote,
+    pub(crate) checkpoint: CheckpointHeader,
 }
 
 /// Sends `checkpoint` and waits until the peer has installed it. Times out only if the transfer
 /// stalls, however long it takes.
-pub(super) async fn send(
+pub(crate) async fn send(
     peer: &Peer,
     vote: Vote,
     checkpoint: Checkpoint,
@@ -150,7 +148,7 @@ fn unreadable(error: StoreError) -> RpcError {
 
 /// Returns the response to a `FetchSnapshot` request, whose payload is the index that the state
 /// must have reached.
-pub(super) fn serve_fetch(
+pub(crate) fn serve_fetch(
     request: &RaftRequest,
     state: Arc<AppliedState>,
 ) -> Result<impl Stream<Item = Result<SnapshotPart, RpcError>> + use<>, RpcError> {
@@ -172,7 +170,7 @@ fn check_reaches(header: &CheckpointHeader, index_min: Option<u64>) -> Result<()
 }
 
 /// Copies the state of `peer`, which must include the entry `index_min`, to the received file.
-pub(super) async fn fetch(
+pub(crate) async fn fetch(
     peer: &Peer,
     dir: &StoreDir,
     index_min: Option<u64>,
@@ -232,7 +230,7 @@ fn unusable(error: StoreError) -> RpcError {
 
 /// Receives snapshots from the leader, one at a time.
 #[derive(Debug)]
-pub(super) struct SnapshotReceiver {
+pub(crate) struct SnapshotReceiver {
     dir: StoreDir,
     /// The last snapshot that this node could not store or read.
     rejected: Mutex<Option<RejectedSnapshot>>,
@@ -249,7 +247,7 @@ struct RejectedSnapshot {
 }
 
 impl SnapshotReceiver {
-    pub(super) fn new(dir: StoreDir) -> Self {
+    pub(crate) fn new(dir: StoreDir) -> Self {
         Self {
             dir,
             rejected: Mutex::default(),
@@ -258,7 +256,7 @@ impl SnapshotReceiver {
 
     /// Receives the rest of a stream whose first part contained `header`. No other snapshot is
     /// received while the result or a clone of it exists.
-    pub(super) async fn receive(
+    pub(crate) async fn receive(
         &self,
         header: CheckpointHeader,
         parts: Streaming<SnapshotPart>,
@@ -275,7 +273,7 @@ impl SnapshotReceiver {
     }
 
     /// Deletes a received snapshot that openraft has ignored. Does nothing if it was installed.
-    pub(super) async fn discard(&self, received: LoadPermit) {
+    pub(crate) async fn discard(&self, received: LoadPermit) {
         let dir = self.dir.clone();
         if let Err(error) = run_blocking(move || dir.discard_received(&received)).await {
             tracing::warn!(%error, "cannot delete an unused snapshot");

@@ -19,7 +19,7 @@
 //! first reads the state and then checks the lease: if it still holds, no other leader existed
 //! during the read. Otherwise the read waits for the next round, which all waiting readers share.
 //! Before the first read of a term, an entry of that term must have been applied; see
-//! [`super::leadership`].
+//! [`crate::raft::leadership`].
 //!
 //! **Heartbeats.** The rounds are the only heartbeats. openraft's own timer is disabled, because
 //! its interval doubles as the heartbeat timeout and would limit the round-trip time.
@@ -47,15 +47,17 @@ use tokio::{
     time::{Instant, MissedTickBehavior},
 };
 
-use super::{
-    consensus::{Consensus, Raft, unavailable},
-    peers::Peers,
-    settings::RaftSettings,
+use crate::{
+    raft::{
+        consensus::{Consensus, Raft, unavailable},
+        settings::RaftSettings,
+        transport::peers::Peers,
+    },
+    wal::LogStore,
 };
-use crate::wal::LogStore;
 
 /// The period in which this node may serve reads without contacting a quorum.
-pub(super) struct ReadLease {
+pub(crate) struct ReadLease {
     settings: RaftSettings,
     consensus: Arc<Consensus>,
     peers: Arc<Peers>,
@@ -85,7 +87,7 @@ struct LastRound {
 }
 
 impl ReadLease {
-    pub(super) fn new(
+    pub(crate) fn new(
         settings: RaftSettings,
         consensus: Arc<Consensus>,
         peers: Arc<Peers>,
@@ -103,7 +105,7 @@ impl ReadLease {
     }
 
     /// Whether no other leader can exist at `now_ns`, on the clock of [`boot_now_ns`].
-    pub(super) fn holds_at(&self, now_ns: u64) -> bool {
+    pub(crate) fn holds_at(&self, now_ns: u64) -> bool {
         let validity = self.validity.lock();
         validity.term > validity.revoked_term && now_ns < validity.until_ns
     }
@@ -115,12 +117,12 @@ impl ReadLease {
     }
 
     /// Subscribes to whether a quorum has recently confirmed this node as the leader.
-    pub(super) fn watch_confirmed(&self) -> watch::Receiver<bool> {
+    pub(crate) fn watch_confirmed(&self) -> watch::Receiver<bool> {
         self.confirmed.subscribe()
     }
 
     /// Succeeds if the lease holds now, or else if a new round confirms the leadership.
-    pub(super) async fn check(&self) -> Result<(), RpcError> {
+    pub(crate) async fn check(&self) -> Result<(), RpcError> {
         if self.holds_at(boot_now_ns()) {
             return Ok(());
         }
@@ -132,7 +134,7 @@ impl ReadLease {
     ///
     /// Every read contains this call as its slow path. The box keeps openraft's futures out of the
     /// future of the read, and so out of the crate that awaits it.
-    pub(super) fn renew(&self) -> BoxFuture<'_, Result<(), RpcError>> {
+    pub(crate) fn renew(&self) -> BoxFuture<'_, Result<(), RpcError>> {
         Box::pin(async move {
             let requested_ns = boot_now_ns();
             let mut last = self.last_round.lock().await;
@@ -154,13 +156,13 @@ impl ReadLease {
     }
 
     /// Revokes the lease for the rest of `term`.
-    pub(super) fn revoke(&self, term: u64) {
+    pub(crate) fn revoke(&self, term: u64) {
         let mut validity = self.validity.lock();
         validity.revoked_term = validity.revoked_term.max(term);
     }
 
     /// Fails if the disk of the log is stalled.
-    pub(super) fn check_disk(&self) -> Result<(), RpcError> {
+    pub(crate) fn check_disk(&self) -> Result<(), RpcError> {
         if self.log.stall_time() > self.settings.disk_stall_timeout() {
             let name = &self.settings.me.name;
             return Err(unavailable(format!("the disk of {name} does not respond")));
@@ -217,7 +219,7 @@ impl ReadLease {
     }
 
     /// Renews the lease while this node leads. Never returns.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(self.settings.heartbeat_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut leadership = self.consensus.subscribe();

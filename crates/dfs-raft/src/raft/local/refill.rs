@@ -7,8 +7,11 @@
 
 use std::time::Duration;
 
-use super::{error::RaftNodeError, peers::Peers, snapshot_transfer};
 use crate::{
+    raft::{
+        error::RaftNodeError,
+        transport::{peers::Peers, snapshot_transfer},
+    },
     raft_types::MetaNode,
     store::{SnapshotData, StateMachine},
     wal::LogStore,
@@ -22,7 +25,7 @@ const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const ROUNDS_PER_LOG_MESSAGE: u32 = 30;
 
 /// Whether there is a gap between the store and the start of the log.
-pub(super) fn is_needed(log: &LogStore, state_machine: &StateMachine) -> bool {
+pub(crate) fn is_needed(log: &LogStore, state_machine: &StateMachine) -> bool {
     state_machine.applied().map(|id| id.index) < log.purged_index()
 }
 
@@ -30,7 +33,7 @@ pub(super) fn is_needed(log: &LogStore, state_machine: &StateMachine) -> bool {
 ///
 /// # Errors
 /// The received state cannot be installed.
-pub(super) async fn run(
+pub(crate) async fn run(
     peers: &Peers,
     log: &LogStore,
     state_machine: &StateMachine,

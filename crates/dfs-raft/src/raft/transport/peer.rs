@@ -29,20 +29,25 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio_stream::Stream;
 use tonic::{Response, Status, Streaming};
 
-use super::{
-    history::{HistoryTrust, KEEPS_ENTRIES},
-    latency::{Latency, LatencyMonitor},
-    local_node::{ClusterIdentity, LocalNode},
-    settings::Member,
+use super::latency::{Latency, LatencyMonitor};
+use crate::{
+    raft::{
+        local::{
+            history::{HistoryTrust, KEEPS_ENTRIES},
+            local_node::{ClusterIdentity, LocalNode},
+        },
+        settings::Member,
+    },
+    store::StateMachine,
+    timeline::Timeline,
 };
-use crate::{store::StateMachine, timeline::Timeline};
 
 /// Timeout for establishing a connection.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The unary Raft RPCs.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum UnaryRpc {
+pub(crate) enum UnaryRpc {
     Heartbeat,
     PreVote,
     Vote,
@@ -59,7 +64,7 @@ enum Reachability {
 }
 
 /// Another metadata node at one address.
-pub(super) struct Peer {
+pub(crate) struct Peer {
     member: Member,
     cluster: Arc<ClusterIdentity>,
     history: Arc<HistoryTrust>,
@@ -84,15 +89,15 @@ struct PeerState {
 
 /// The snapshots that this node has sent to a peer.
 #[derive(Clone, Copy, Default)]
-pub(super) struct SnapshotTransfers {
+pub(crate) struct SnapshotTransfers {
     /// Number of snapshots being sent to or installed on the peer.
-    pub(super) active: usize,
+    pub(crate) active: usize,
     /// Number of snapshots that failed.
-    pub(super) failed: usize,
+    pub(crate) failed: usize,
     /// Whether the peer rejected the last snapshot. It may still respond to other calls.
-    pub(super) is_rejected: bool,
+    pub(crate) is_rejected: bool,
     /// The last log index in the snapshot that was sent last, whatever the outcome.
-    pub(super) index: Option<u64>,
+    pub(crate) index: Option<u64>,
 }
 
 /// Counts a snapshot transfer as active for its lifetime.
@@ -115,7 +120,7 @@ impl Drop for ActiveTransfer<'_> {
 
 impl Peer {
     /// Creates a channel that connects on first use.
-    pub(super) fn new(
+    pub(crate) fn new(
         member: Member,
         dialer: &Dialer,
         local: &LocalNode,
@@ -143,46 +148,46 @@ impl Peer {
         }
     }
 
-    pub(super) fn member(&self) -> &Member {
+    pub(crate) fn member(&self) -> &Member {
         &self.member
     }
 
     /// Whether the last call failed.
-    pub(super) fn is_down(&self) -> bool {
+    pub(crate) fn is_down(&self) -> bool {
         self.state.lock().reachability == Reachability::Down
     }
 
     /// Time since the last response; `None` if the peer has never responded.
-    pub(super) fn last_seen(&self) -> Option<Duration> {
+    pub(crate) fn last_seen(&self) -> Option<Duration> {
         self.state.lock().last_response.map(|at| at.elapsed())
     }
 
     /// The shortest recent round trip; `None` until there are enough samples.
-    pub(super) fn round_trip(&self) -> Option<Duration> {
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
         self.state.lock().latency.sustained_round_trip()
     }
 
     /// The leader lease that the peer last reported; `None` if it has never responded.
-    pub(super) fn leader_lease(&self) -> Option<Duration> {
+    pub(crate) fn leader_lease(&self) -> Option<Duration> {
         self.state.lock().leader_lease
     }
 
     /// The peer's free disk space, if it was below its reserve in its last heartbeat response.
-    pub(super) fn low_disk_free_bytes(&self) -> Option<u64> {
+    pub(crate) fn low_disk_free_bytes(&self) -> Option<u64> {
         self.state.lock().low_disk_free_bytes
     }
 
-    pub(super) fn snapshots(&self) -> SnapshotTransfers {
+    pub(crate) fn snapshots(&self) -> SnapshotTransfers {
         self.state.lock().snapshots
     }
 
     /// How often the leader has purged entries that the peer needed, for lack of memory or disk space,
     /// since the peer last caught up.
-    pub(super) fn log_overruns(&self) -> u64 {
+    pub(crate) fn log_overruns(&self) -> u64 {
         self.state.lock().log_overruns
     }
 
-    pub(super) fn record_log_overrun(&self) {
+    pub(crate) fn record_log_overrun(&self) {
         self.state.lock().log_overruns += 1;
         tracing::warn!(
             peer = self.member.name,
@@ -191,12 +196,12 @@ impl Peer {
         );
     }
 
-    pub(super) fn clear_log_overruns(&self) {
+    pub(crate) fn clear_log_overruns(&self) {
         self.state.lock().log_overruns = 0;
     }
 
     /// The envelope of a message to this peer.
-    pub(super) fn request(&self, payload: Bytes) -> RaftRequest {
+    pub(crate) fn request(&self, payload: Bytes) -> RaftRequest {
         RaftRequest {
             wire_version: WIRE_VERSION,
             cluster_id: self.cluster.id_bytes(),
@@ -209,7 +214,7 @@ impl Peer {
     }
 
     /// Sends one request and waits for the response.
-    pub(super) async fn call(
+    pub(crate) async fn call(
         &self,
         rpc: UnaryRpc,
         payload: Bytes,
@@ -239,7 +244,7 @@ impl Peer {
     }
 
     /// Exchanges identity and membership with the peer.
-    pub(super) async fn handshake(
+    pub(crate) async fn handshake(
         &self,
         request: HandshakeRequest,
         timeout: Duration,
@@ -249,7 +254,7 @@ impl Peer {
 
     /// Asks the peer, which must be the leader, for a read index. A rejection is routine during an
     /// election, so it does not affect the peer's reachability.
-    pub(super) async fn read_index(&self, timeout: Duration) -> Result<u64, RpcError> {
+    pub(crate) async fn read_index(&self, timeout: Duration) -> Result<u64, RpcError> {
         let request = self.request(Bytes::new());
         let response = within(timeout, self.client()?.read_index(request)).await?;
         Ok(response.index)
@@ -265,7 +270,7 @@ impl Peer {
     }
 
     /// Asks the peer to stream its state.
-    pub(super) async fn fetch_snapshot(
+    pub(crate) async fn fetch_snapshot(
         &self,
         payload: Bytes,
         timeout: Duration,
@@ -277,7 +282,7 @@ impl Peer {
     /// Sends the parts of a snapshot whose last entry is `index`; the first part must carry
     /// [`Peer::request`]. It has no timeout, because a large state may take hours. The caller detects
     /// stalls.
-    pub(super) async fn install(
+    pub(crate) async fn install(
         &self,
         parts: impl Stream<Item = SnapshotPart> + Send + 'static,
         index: Option<u64>,
@@ -394,7 +399,7 @@ pub(super) fn no_response(timeout: Duration) -> RpcError {
 }
 
 /// Encodes the payload of a request or response.
-pub(super) fn encode<T: Serialize>(message: &T) -> Result<Bytes, RpcError> {
+pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Bytes, RpcError> {
     // Most messages fit, and growing a buffer in steps would cost more than encoding them.
     postcard::to_extend(message, Vec::with_capacity(256))
         .map(Bytes::from)
@@ -405,12 +410,12 @@ pub(super) fn encode<T: Serialize>(message: &T) -> Result<Bytes, RpcError> {
 }
 
 /// Encodes the `timeline` field of a message.
-pub(super) fn encode_timeline(timeline: &Timeline) -> Bytes {
+pub(crate) fn encode_timeline(timeline: &Timeline) -> Bytes {
     encode(timeline).expect("serializing to memory succeeds")
 }
 
 /// Returns a log index at which the `timeline` field of a message differs from `ours`.
-pub(super) fn fork_index(ours: &Timeline, theirs: &[u8]) -> Result<Option<u64>, RpcError> {
+pub(crate) fn fork_index(ours: &Timeline, theirs: &[u8]) -> Result<Option<u64>, RpcError> {
     if theirs.is_empty() {
         return Ok(None);
     }
@@ -418,7 +423,7 @@ pub(super) fn fork_index(ours: &Timeline, theirs: &[u8]) -> Result<Option<u64>, 
 }
 
 /// Decodes the payload of a request or response.
-pub(super) fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, RpcError> {
+pub(crate) fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, RpcError> {
     decode_exact(payload).map_err(|error| {
         let message = format!("cannot decode a Raft message: {error}");
         RpcError::new(ErrorCode::InvalidArgument, message)

@@ -29,18 +29,26 @@ use crate::{
     ListQuery, ListedFile, LockClient, LookupIntent, MetadataCache, MknodOptions, NamespaceChange,
     NewFile, Options, PathLookup, PinGuard, ReadStats, RenameFlags, SavedSession, StatFs,
     XattrMode,
-    budget::ClientMemory,
-    cache::{DiskCache, DiskCacheStatus},
-    file::{self, FileContext, SharedFileState},
-    hash::HashPool,
-    meta_client::{MetaClient, Retry, Route},
-    metadata_cache::CacheTicket,
-    read::{ChunkFetcher, ChunkLocator, ChunkReader, ReadCounters},
-    renewal,
-    reservation::{Reservation, ReserveOutcome},
-    storage_pool::StoragePool,
+    base::{budget::ClientMemory, hash::HashPool},
+    connection::{
+        meta_client::{MetaClient, Retry, Route},
+        storage_pool::StoragePool,
+    },
+    coordination::{
+        renewal,
+        reservation::{Reservation, ReserveOutcome},
+    },
+    data::{
+        read::{ChunkFetcher, ChunkLocator, ChunkReader, ReadCounters},
+        write::{ChunkWriter, charge_space},
+    },
+    file,
+    file::{FileContext, SharedFileState},
+    state::{
+        disk_cache::{DiskCache, DiskCacheStatus},
+        metadata_cache::CacheTicket,
+    },
     types::{EntryName, check_name, check_not_snapshot, required_attr},
-    write::{ChunkWriter, charge_space},
     write_behind::{ChangeLog, CommitCallback, LogObserver, LogSender},
 };
 
@@ -419,7 +427,8 @@ impl Client {
         let storage = &self.inner.storage;
         let node = storage.get(node)?;
         let timeout = self.options().rpc_timeout;
-        let read = crate::chunk::get(storage, &node, self.cluster_id(), chunk, range, timeout);
+        let read =
+            crate::connection::chunk::get(storage, &node, self.cluster_id(), chunk, range, timeout);
         Some(read.await.map(drop).map_err(|source| Error::Rpc {
             operation: format!("read chunk {}", chunk.id),
             source,

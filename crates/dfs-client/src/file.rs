@@ -69,33 +69,37 @@ use dfs_types::{
 };
 use parking_lot::MutexGuard;
 
-pub(crate) use commit::commit_files;
-pub(crate) use context::{FileContext, SharedFileState};
-pub use layers::CommitOutcome;
-pub(crate) use layers::{LOGGED_FILE_BYTES_MAX, LoggableFile};
-pub(crate) use logged::LoggedCommit;
-pub use reader::FileReader;
-
+use self::{
+    changes::Location,
+    layers::FileLayers,
+    layout_cache::{LayoutCache, PAGE_EXTENTS},
+    new_inode::PendingInode,
+    read_plan::{LayoutRequest, ReadPlan},
+    registry::BufferOwner,
+    state::OpenFileState,
+    transaction::Transaction,
+    uncreated::UncreatedFile,
+    write_lock::WriteLock,
+    writer::{ContentWriter, WritePosition},
+};
+pub(crate) use self::{
+    commit::commit_files,
+    context::{FileContext, SharedFileState},
+    layers::{LOGGED_FILE_BYTES_MAX, LoggableFile},
+    logged::LoggedCommit,
+};
+pub use self::{layers::CommitOutcome, reader::FileReader};
 use crate::{
     Error, NewFile, PinGuard, PutCondition, XattrMode,
-    meta_client::{MetaClient, Retry},
-    read::{Span, SpanSource},
-    reservation::{InheritedAttr, Reservation},
-    session::{Session, SpaceCharge},
+    connection::meta_client::{MetaClient, Retry},
+    coordination::reservation::{InheritedAttr, Reservation},
+    data::{
+        read::{Span, SpanSource},
+        write::{charge_space, new_staging_inode, send_commit},
+    },
+    state::session::{Session, SpaceCharge},
     types::{check_name, check_not_snapshot},
-    write::{charge_space, new_staging_inode, send_commit},
 };
-use changes::Location;
-use layers::FileLayers;
-use layout_cache::{LayoutCache, PAGE_EXTENTS};
-use new_inode::PendingInode;
-use read_plan::{LayoutRequest, ReadPlan};
-use registry::BufferOwner;
-use state::OpenFileState;
-use transaction::Transaction;
-use uncreated::UncreatedFile;
-use write_lock::WriteLock;
-use writer::{ContentWriter, WritePosition};
 
 /// How long a commit may take, and where it may cut a stream of appends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

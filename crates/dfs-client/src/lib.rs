@@ -29,38 +29,21 @@
 // without a cycle.
 
 // 1. Plain types, and components that send no request.
-mod budget;
-mod cache;
-mod caller;
+mod base;
 pub mod cancellation;
-mod clock;
+mod connection;
+mod coordination;
+mod data;
 mod error;
-mod file_layout;
-mod hash;
-mod log_progress;
-mod metadata_cache;
 mod options;
-mod range_map;
-mod session;
-mod tasks;
+mod state;
 mod types;
-mod upload_window;
 
 // 2. Connections to the metadata nodes (`MetaClient`) and to the storage nodes (`StoragePool`).
-mod chunk;
-mod framed_pool;
-mod meta_client;
-mod storage_pool;
 
 // 3. What a session holds on the leader, and its renewal.
-mod lease_holder;
-mod locks;
-mod renewal;
-mod reservation;
 
 // 4. The data paths, which deal in chunks: `ChunkLocator`, `ChunkReader` and `ChunkWriter`.
-mod read;
-mod write;
 
 // 5. Open files (`ClusterFile`).
 mod file;
@@ -77,20 +60,22 @@ pub mod fs;
 pub mod snapshot_stream;
 pub mod walk;
 
-pub use cache::{DiskCacheError, DiskCacheOptions, DiskCacheStatus};
-pub use client::RestoreDestination;
 pub use dfs_rpc::security::{Credentials, CredentialsError};
 #[doc(no_inline)]
 pub use dfs_types::{Attr, ErrorCode, FileKind, commit::SupersededFiles};
-pub use error::{CopyError, Error, LocalFileError};
-#[doc(inline)]
-pub use fs::{Dfs, File, FileVersion, Metadata, OpenOptions, PutCondition};
-pub use options::{ClusterSettings, Options};
-pub use warmup::CacheWarmup;
-
 // The documentation lists these only in their module.
 #[doc(hidden)]
 pub use inode::*;
+pub use state::disk_cache::{DiskCacheError, DiskCacheOptions, DiskCacheStatus};
+
+#[doc(inline)]
+pub use self::fs::{Dfs, File, FileVersion, Metadata, OpenOptions, PutCondition};
+pub use self::{
+    client::RestoreDestination,
+    error::{CopyError, Error, LocalFileError},
+    options::{ClusterSettings, Options},
+    warmup::CacheWarmup,
+};
 
 /// The inode-level API, on which [`Dfs`] and the mount are built.
 ///
@@ -100,16 +85,18 @@ pub mod inode {
     pub use dfs_rpc::stall_timeout::{StallTimeout, TimeoutError};
 
     pub use crate::{
-        caller::CallingThread,
+        base::{caller::CallingThread, clock::ClusterClock, file_layout::FileLayout},
         client::{Client, CreateOutcome},
-        clock::ClusterClock,
+        coordination::{
+            lease_holder::LeaseHolder,
+            locks::{LockClient, LockGrant, LockOutcome, LockRequest},
+        },
+        data::read::ReadStats,
         file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, FileReader, Seek},
-        file_layout::FileLayout,
-        lease_holder::LeaseHolder,
-        locks::{LockClient, LockGrant, LockOutcome, LockRequest},
-        metadata_cache::{CacheStatus, MetadataCache},
-        read::ReadStats,
-        session::{GrantKeeper, LockLossCursor, PinGuard, RESERVED_RECORD_KINDS, SavedSession},
+        state::{
+            metadata_cache::{CacheStatus, MetadataCache},
+            session::{GrantKeeper, LockLossCursor, PinGuard, RESERVED_RECORD_KINDS, SavedSession},
+        },
         types::{
             DirEntry, DirPage, FilePage, InodeName, ListDepth, ListQuery, ListedFile, LookupIntent,
             MknodOptions, NamespaceChange, NewFile, PathLookup, RenameFlags, StatFs, XattrMode,

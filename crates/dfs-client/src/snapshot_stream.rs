@@ -38,9 +38,9 @@ use tokio::{
 use self::{clones::CloneDetector, repack::PagePacker};
 use crate::{
     Client, Error, PinGuard,
-    meta_client::{Retry, Route},
-    read::ChunkRange,
-    session::Session,
+    connection::meta_client::{Retry, Route},
+    data::read::ChunkRange,
+    state::session::Session,
 };
 
 /// The number of records that a page may have, unless the target finds that too much work.

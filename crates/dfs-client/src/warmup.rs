@@ -15,9 +15,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{
     ClusterFile, DiskCacheError, Error, Seek,
-    cache::DiskCache,
+    data::read::{ChunkFetcher, SpanData, SpanSource as _},
     file::FileContext,
-    read::{ChunkFetcher, SpanData, SpanSource as _},
+    state::disk_cache::DiskCache,
 };
 
 /// Bytes of a file that are resolved to chunks at a time.

@@ -26,12 +26,14 @@ pub(crate) use self::decision::Decision;
 pub use self::sender::LogSender;
 use crate::{
     Error,
-    caller::CallingThread,
+    base::caller::CallingThread,
     cancellation,
+    connection::meta_client::MetaClient,
     file::{ClusterFile, CommitOutcome, LOGGED_FILE_BYTES_MAX},
-    meta_client::MetaClient,
-    metadata_cache::LoggedTargets,
-    session::{LockLossCursor, SpaceCharge},
+    state::{
+        metadata_cache::LoggedTargets,
+        session::{LockLossCursor, SpaceCharge},
+    },
     types::EntryName,
 };
 

@@ -9,10 +9,10 @@ use dfs_types::{
 
 use crate::{
     Client, Error, NewFile,
-    meta_client::Retry,
-    reservation::{Reservation, ReserveOutcome},
-    session::Session,
-    write,
+    connection::meta_client::Retry,
+    coordination::reservation::{Reservation, ReserveOutcome},
+    data::write,
+    state::session::Session,
 };
 
 /// Looks up `name` in directory `parent`; `None` if it does not exist.

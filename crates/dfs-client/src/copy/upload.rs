@@ -13,6 +13,8 @@ use std::{
     sync::Arc,
 };
 
+use dfs_os::failpoint::{self, Failpoint};
+use dfs_proto::{space::SpacePool, v1::SpaceKind};
 use dfs_types::{
     Attr, ChunkRef, ChunkSlice, ErrorCode, Extent, InodeId, NodeId, SetAttr, SetTime, SubvolumeId,
     UploadId, checksum,
@@ -22,9 +24,6 @@ use dfs_types::{
     name,
     text::pluralize,
 };
-
-use dfs_os::failpoint::{self, Failpoint};
-use dfs_proto::{space::SpacePool, v1::SpaceKind};
 use futures::{TryStreamExt as _, future, stream};
 use parking_lot::Mutex;
 
@@ -37,9 +36,9 @@ use super::{
 };
 use crate::{
     Client, CopyError, Error,
-    session::{Session, SpaceCharge},
+    data::write::charge_space,
+    state::session::{Session, SpaceCharge},
     types::{check_modifiable, check_not_snapshot},
-    write::charge_space,
 };
 
 /// Maximum number of chunks per RPC.

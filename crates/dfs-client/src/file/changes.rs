@@ -27,9 +27,11 @@ use dfs_types::{
 };
 
 use crate::{
-    budget::{ClientMemory, WriteBuffer},
-    range_map::{Lookup, Mapping, RangeMap},
-    write::CHUNK_OVERHEAD_BYTES,
+    base::{
+        budget::{ClientMemory, WriteBuffer},
+        range_map::{Lookup, Mapping, RangeMap},
+    },
+    data::write::CHUNK_OVERHEAD_BYTES,
 };
 
 /// Appended data has no file offset before the commit. The maps hold it from this position on,

@@ -27,8 +27,8 @@ use super::{
 };
 use crate::{
     Error,
-    meta_client::Retry,
-    write::{CommitProgress, Committed, send_commits},
+    connection::meta_client::Retry,
+    data::write::{CommitProgress, Committed, send_commits},
 };
 
 /// Number of files of a batch whose last chunks are uploaded concurrently.

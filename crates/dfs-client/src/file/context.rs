@@ -6,10 +6,12 @@ use tokio_util::task::TaskTracker;
 
 use super::registry::FileRegistry;
 use crate::{
-    budget::ClientMemory,
-    meta_client::MetaClient,
-    read::{ChunkLocator, ChunkReader, ReadAhead, ReadAheadPool},
-    write::ChunkWriter,
+    base::budget::ClientMemory,
+    connection::meta_client::MetaClient,
+    data::{
+        read::{ChunkLocator, ChunkReader, ReadAhead, ReadAheadPool},
+        write::ChunkWriter,
+    },
 };
 
 /// The memory budget, and the open files that use it. Clones are shared, also between clients.

@@ -28,9 +28,9 @@ use super::{
 };
 use crate::{
     Error,
-    reservation::Reservation,
-    session::{LockLoss, LockLossCursor, LostLocks, Session, SpaceGrants},
-    write::Committed,
+    coordination::reservation::Reservation,
+    data::write::Committed,
+    state::session::{LockLoss, LockLossCursor, LostLocks, Session, SpaceGrants},
 };
 
 /// The result of a commit.

@@ -14,7 +14,7 @@ use dfs_types::{
 };
 
 use super::changes::Location;
-use crate::range_map::{Lookup, Mapping, RangeMap};
+use crate::base::range_map::{Lookup, Mapping, RangeMap};
 
 /// Number of extents per layout request: about 100 kB, and 4 GiB of a sequentially written file.
 pub(super) const PAGE_EXTENTS: u32 = 1024;

@@ -17,9 +17,9 @@ use super::{
 };
 use crate::{
     Error,
-    meta_client::Retry,
-    session::Session,
-    write::{Committed, send_commit},
+    connection::meta_client::Retry,
+    data::write::{Committed, send_commit},
+    state::session::Session,
 };
 
 /// A logged file whose changes have been taken and uploaded, or have failed. Dropping it takes the file

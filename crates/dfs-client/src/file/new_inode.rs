@@ -13,8 +13,8 @@ use dfs_types::{
 
 use crate::{
     XattrMode,
-    reservation::Reservation,
-    session::{Session, SpaceCharge, SpaceGrants},
+    coordination::reservation::Reservation,
+    state::session::{Session, SpaceCharge, SpaceGrants},
 };
 
 pub(super) struct PendingInode {

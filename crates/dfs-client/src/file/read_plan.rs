@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     Error,
-    read::{Span, SpanData},
+    data::read::{Span, SpanData},
 };
 
 /// The spans of a range at one instant, except for the parts that are in staging inodes.

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::ClusterFile;
 use crate::{
     Error, FileVersion,
-    read::{ReadAhead, Span, SpanData, SpanSource as _},
+    data::read::{ReadAhead, Span, SpanData, SpanSource as _},
 };
 
 /// Delay before a read is retried whose new capability was rejected too. A storage node may not

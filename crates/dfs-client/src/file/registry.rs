@@ -11,7 +11,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::budget::ClientMemory;
+use crate::base::budget::ClientMemory;
 
 /// A file that may hold partly filled write buffers.
 pub(super) trait BufferOwner: Send + Sync {

@@ -24,9 +24,9 @@ use super::{
 };
 use crate::{
     Error,
-    meta_client::Retry,
-    session::Session,
-    write::{CommitProgress, Committed, send_commits},
+    connection::meta_client::Retry,
+    data::write::{CommitProgress, Committed, send_commits},
+    state::session::Session,
 };
 
 /// Pause before a step that has missed its deadline is repeated.

@@ -27,9 +27,9 @@ use super::{
 };
 use crate::{
     Error,
-    meta_client::{Retry, Route},
-    range_map::{Mapping, RangeMap},
-    write::{new_staging_inode, send_commit},
+    base::range_map::{Mapping, RangeMap},
+    connection::meta_client::{Retry, Route},
+    data::write::{new_staging_inode, send_commit},
 };
 
 /// Maximum number of extents of one commit. A much larger one would be staged, which needs free quota.

@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, futures::Notified};
 
 use super::{ClusterFile, context::FileContext, layers::FileLayers, transaction::UploadGroup};
-use crate::{CallingThread, Error, meta_client::MetaClient, write::WaitError};
+use crate::{CallingThread, Error, connection::meta_client::MetaClient, data::write::WaitError};
 
 /// The state that all clones of a [`ClusterFile`] and its background tasks share.
 pub(super) struct OpenFileState {

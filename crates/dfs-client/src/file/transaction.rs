@@ -18,9 +18,9 @@ use super::{
 };
 use crate::{
     Error, PinGuard,
-    meta_client::Retry,
-    session::{Session, SpaceCharge, SpaceGrants},
-    write::{CHUNK_OVERHEAD_BYTES, CommitProgress, new_staging_inode, send_commit},
+    connection::meta_client::Retry,
+    data::write::{CHUNK_OVERHEAD_BYTES, CommitProgress, new_staging_inode, send_commit},
+    state::session::{Session, SpaceCharge, SpaceGrants},
 };
 
 /// The space that is set aside for changes of a file's content.

@@ -15,10 +15,10 @@ use dfs_types::{
 use super::{ClusterFile, new_inode::PendingInode, state::OpenFileState};
 use crate::{
     Error,
-    meta_client::Retry,
-    reservation::{Reservation, ReserveMode, ReserveOutcome},
-    session::Session,
-    write::send_commit,
+    connection::meta_client::Retry,
+    coordination::reservation::{Reservation, ReserveMode, ReserveOutcome},
+    data::write::send_commit,
+    state::session::Session,
 };
 
 /// A file that was not created when its commit lock was taken, and that this client cannot create

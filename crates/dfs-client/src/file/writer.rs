@@ -23,8 +23,8 @@ use super::{
 };
 use crate::{
     Error,
+    data::write::{CHUNK_OVERHEAD_BYTES, charge_space},
     types::check_not_snapshot,
-    write::{CHUNK_OVERHEAD_BYTES, charge_space},
 };
 
 /// A write of up to this many bytes is applied entirely or not at all.

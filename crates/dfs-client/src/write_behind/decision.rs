@@ -25,8 +25,10 @@ use dfs_types::{
 
 use crate::{
     file::LoggableFile,
-    metadata_cache::{LeaseCache, LoggedTargets},
-    session::{Session, SpaceCharge, SpaceGrants},
+    state::{
+        metadata_cache::{LeaseCache, LoggedTargets},
+        session::{Session, SpaceCharge, SpaceGrants},
+    },
     types::{NamespaceChange, S_ISGID, inherited_gid},
 };
 

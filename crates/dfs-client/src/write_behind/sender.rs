@@ -21,9 +21,9 @@ use futures::{StreamExt, stream};
 use super::{ChangeLog, LogEntry, LogObserver};
 use crate::{
     Error,
+    connection::meta_client::{MetaClient, Retry},
     file::{FileContext, LoggedCommit},
-    meta_client::{MetaClient, Retry},
-    session::LockLoss,
+    state::session::LockLoss,
 };
 
 /// Number of files whose chunks are uploaded concurrently.

@@ -19,8 +19,8 @@ use dfs_types::{
 
 use crate::{
     CallingThread, Error, LockLossCursor,
-    meta_client::{MetaClient, Retry, Route},
-    session::{LockLoss, Session, SessionTracker},
+    connection::meta_client::{MetaClient, Retry, Route},
+    state::session::{LockLoss, Session, SessionTracker},
 };
 
 /// Pause between attempts to release a lock.

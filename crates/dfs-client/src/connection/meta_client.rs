@@ -43,11 +43,13 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     CallingThread, ClusterClock, ClusterSettings, Error, MetadataCache, Options, XattrMode,
+    base::tasks::BackgroundTasks,
     cancellation,
-    log_progress::LogProgress,
-    metadata_cache::LeaseCache,
-    session::{ClusterInfo, SavedSession, Session, SessionTracker},
-    tasks::BackgroundTasks,
+    state::{
+        log_progress::LogProgress,
+        metadata_cache::LeaseCache,
+        session::{ClusterInfo, SavedSession, Session, SessionTracker},
+    },
     types::required_attr,
 };
 

@@ -42,7 +42,7 @@ use tokio::{
 use super::{
     buffer_chain::BufferChain, hedge::HEDGE_MAX, locations::ChunkLocator, stats::ReadCounters,
 };
-use crate::{
+use crate::connection::{
     meta_client::MetaClient,
     storage_pool::{StorageNode, StoragePool},
 };

@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     Error,
-    meta_client::MetaClient,
-    session::{GrantOutcome, SpaceCharge},
+    connection::meta_client::MetaClient,
+    state::session::{GrantOutcome, SpaceCharge},
 };
 
 /// Time without a response after which a write proceeds, unless its space is known to be scarce. Data

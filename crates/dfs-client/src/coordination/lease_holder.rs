@@ -10,9 +10,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     Error, MetadataCache,
-    meta_client::{MetaClient, Retry, Route},
-    metadata_cache::CachePolicy,
-    session::Session,
+    connection::meta_client::{MetaClient, Retry, Route},
+    state::{metadata_cache::CachePolicy, session::Session},
 };
 
 /// Duration of a long poll while the cache is in use. A response renews the term as of its request,

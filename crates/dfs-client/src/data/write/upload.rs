@@ -18,8 +18,8 @@ use std::{
 
 use bytes::Bytes;
 use dfs_proto::{BATCH_CHUNKS_MAX, space::SpacePool, status::RpcError, v1::SpaceKind};
-use dfs_rpc::AttemptLog;
 use dfs_rpc::{
+    AttemptLog,
     backoff::Backoff,
     batcher::{BatchSize, BatchWrites, WriteBatcher},
     stall_timeout::{StallTimeout, TimeoutError},
@@ -34,13 +34,18 @@ use tokio::sync::{OwnedSemaphorePermit, broadcast};
 use super::{charge_space, placement::PlacementCache};
 use crate::{
     Error,
-    budget::ClientMemory,
-    chunk::{self, ChunkIdParts, Placement, PutOutcome, PutRequest},
+    base::{
+        budget::ClientMemory,
+        hash::{ChunkChecksums, HashPool},
+    },
+    connection::{
+        chunk,
+        chunk::{ChunkIdParts, Placement, PutOutcome, PutRequest},
+        meta_client::{MetaClient, Retry},
+        storage_pool::{StorageNode, StoragePool},
+    },
     error::is_permanent_upload_error,
-    hash::{ChunkChecksums, HashPool},
-    meta_client::{MetaClient, Retry},
-    session::SpaceCharge,
-    storage_pool::{StorageNode, StoragePool},
+    state::session::SpaceCharge,
 };
 
 /// Time added to the timeout of an attempt, so that a primary whose secondary hangs can time out

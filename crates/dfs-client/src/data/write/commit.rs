@@ -28,8 +28,8 @@ use tokio::time::Instant;
 
 use crate::{
     Error, PinGuard,
-    meta_client::{MetaClient, Retry, Route},
-    session::Session,
+    connection::meta_client::{MetaClient, Retry, Route},
+    state::session::Session,
 };
 
 /// Maximum weight of a request; see [`weight`]. About 1 MB, and a few milliseconds to apply.

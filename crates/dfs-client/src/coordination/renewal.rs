@@ -14,8 +14,8 @@ use tokio::{sync::watch, time::Instant};
 
 use crate::{
     Error,
-    meta_client::{MetaClient, Retry, Route},
-    session::{LeaderIncarnation, Session},
+    connection::meta_client::{MetaClient, Retry, Route},
+    state::session::{LeaderIncarnation, Session},
 };
 
 /// Renewals per lease period: five consecutive renewals may fail before the session expires.

@@ -37,13 +37,14 @@ use tokio::{
     time::timeout,
 };
 
-pub(crate) use chunk_file::CachedEnds;
-use chunk_file::ChunkKey;
-use directory::CacheDirectory;
-use health::CacheHealth;
-use index::CacheIndex;
-
-use writer::{CacheFill, CacheWriter, WriterJob};
+pub(crate) use self::chunk_file::CachedEnds;
+use self::{
+    chunk_file::ChunkKey,
+    directory::CacheDirectory,
+    health::CacheHealth,
+    index::CacheIndex,
+    writer::{CacheFill, CacheWriter, WriterJob},
+};
 
 /// A read that takes longer is served by the storage nodes, and the cache is bypassed for a while.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);

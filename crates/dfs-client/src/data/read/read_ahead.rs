@@ -28,8 +28,8 @@ use super::{
 };
 use crate::{
     Error,
-    budget::{ClientMemory, ReadPermit},
-    meta_client::MetaClient,
+    base::budget::{ClientMemory, ReadPermit},
+    connection::meta_client::MetaClient,
 };
 
 /// Largest batch, in bytes. Larger chunks are fetched in several parts, which are verified by block

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     Error,
-    budget::{ClientMemory, ReadPermit},
+    base::budget::{ClientMemory, ReadPermit},
 };
 
 /// Maximum number of concurrent requests for one set of spans.

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     Error, FileLayout,
-    cache::{CachedEnds, DiskCache},
+    state::disk_cache::{CachedEnds, DiskCache},
 };
 
 /// Maximum length of a cached range, in blocks. Longer ranges would evict everything else.

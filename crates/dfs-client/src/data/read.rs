@@ -17,12 +17,14 @@ mod span;
 mod stats;
 mod window;
 
-pub(crate) use blocks::ChunkReader;
-pub(crate) use fetch::ChunkFetcher;
 #[cfg(feature = "snapshot-stream")]
-pub(crate) use fetch::ChunkRange;
-pub(crate) use locations::ChunkLocator;
-pub(crate) use read_ahead::{ReadAhead, ReadAheadPool};
-pub(crate) use span::{Span, SpanData, SpanSource};
-pub(crate) use stats::ReadCounters;
-pub use stats::ReadStats;
+pub(crate) use self::fetch::ChunkRange;
+pub use self::stats::ReadStats;
+pub(crate) use self::{
+    blocks::ChunkReader,
+    fetch::ChunkFetcher,
+    locations::ChunkLocator,
+    read_ahead::{ReadAhead, ReadAheadPool},
+    span::{Span, SpanData, SpanSource},
+    stats::ReadCounters,
+};

@@ -21,9 +21,11 @@ use tokio::time::Instant;
 
 use crate::{
     Error,
-    chunk::{Placement, PlacementTarget},
-    meta_client::{MetaClient, Retry, Route},
-    storage_pool::StoragePool,
+    connection::{
+        chunk::{Placement, PlacementTarget},
+        meta_client::{MetaClient, Retry, Route},
+        storage_pool::StoragePool,
+    },
 };
 
 /// Maximum age of a cached placement. The leader guarantees 10 s, but free space and node health

@@ -27,7 +27,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{framed_pool::FramedPools, upload_window::UploadWindow};
+use super::{framed_pool::FramedPools, upload_window::UploadWindow};
 
 /// How long a node is avoided after a failure: about as long as the cluster takes to mark it
 /// suspect.

@@ -16,15 +16,16 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dfs_proto::{READ_BLOCKS_RANGES_MAX, status::RpcError};
-use dfs_rpc::AttemptLog;
-use dfs_rpc::backoff::{Backoff, BackoffPolicy};
+use dfs_rpc::{
+    AttemptLog,
+    backoff::{Backoff, BackoffPolicy},
+    transport::FRAMED_DATA_BYTES_MAX,
+};
 use dfs_types::{
     ChunkId, ChunkRef, ClusterId, ErrorCode, NodeId,
     checksum::{self, BlockVerifier},
     layout::Replicas,
 };
-
-use dfs_rpc::transport::FRAMED_DATA_BYTES_MAX;
 use futures::{FutureExt as _, StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tokio::time::Instant;
 
@@ -37,10 +38,13 @@ use super::{
 };
 use crate::{
     Error,
-    chunk::{self, ChunkData},
-    hash::HashPool,
-    meta_client::MetaClient,
-    storage_pool::{HUNG_AFTER, StorageNode, StoragePool},
+    base::hash::HashPool,
+    connection::{
+        chunk,
+        chunk::ChunkData,
+        meta_client::MetaClient,
+        storage_pool::{HUNG_AFTER, StorageNode, StoragePool},
+    },
 };
 
 /// Maximum delay between rounds over all replicas, short enough to notice a recovered node quickly.

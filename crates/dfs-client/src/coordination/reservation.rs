@@ -12,8 +12,8 @@ use dfs_types::{
 
 use crate::{
     CallingThread, Error, NewFile,
-    meta_client::{MetaClient, Retry, Route},
-    session::{ReservationOrigin, Session},
+    connection::meta_client::{MetaClient, Retry, Route},
+    state::session::{ReservationOrigin, Session},
     types::{EntryName, inherited_gid},
 };
 

@@ -22,12 +22,12 @@ use dfs_types::{
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
-use crate::{
-    hash::ChunkChecksums,
+use super::{
     meta_client::MetaClient,
     storage_pool::{InflightGuard, SLOW_AFTER, StorageNode, StoragePool},
     upload_window::WindowSlot,
 };
+use crate::base::hash::ChunkChecksums;
 
 /// Minimum transfer rate, in bytes per second. The transfer time at this rate is added to the RPC
 /// timeout.

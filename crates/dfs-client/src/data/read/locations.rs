@@ -19,9 +19,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    Error, FileLayout, chunk,
-    meta_client::{MetaClient, Retry, Route},
-    storage_pool::StoragePool,
+    Error, FileLayout,
+    connection::{
+        chunk,
+        meta_client::{MetaClient, Retry, Route},
+        storage_pool::StoragePool,
+    },
     types::required_attr,
 };
 

@@ -6,6 +6,8 @@ mod placement;
 mod space;
 mod upload;
 
-pub(crate) use commit::{CommitProgress, Committed, new_staging_inode, send_commit, send_commits};
-pub(crate) use space::charge_space;
-pub(crate) use upload::{CHUNK_OVERHEAD_BYTES, ChunkWriter, WaitError};
+pub(crate) use self::{
+    commit::{CommitProgress, Committed, new_staging_inode, send_commit, send_commits},
+    space::charge_space,
+    upload::{CHUNK_OVERHEAD_BYTES, ChunkWriter, WaitError},
+};

@@ -180,7 +180,7 @@ fn every_health_check_is_documented_with_its_level() -> Result<()> {
 #[test]
 fn every_doctor_check_is_documented() -> Result<()> {
     let text = fs::read_to_string(document("operations/diagnostics.md"))?;
-    let codes: BTreeSet<String> = dfsctl::cmd::doctor::DoctorCode::VARIANTS
+    let codes: BTreeSet<String> = dfsctl::cmd::monitoring::doctor::DoctorCode::VARIANTS
         .iter()
         .map(ToString::to_string)
         .collect();

@@ -44,7 +44,7 @@ pub(super) use self::{
     machine::{check_replaceable, default_name},
     reset::run as reset,
 };
-use super::ca::{AuthorityArgs, parse_certificate_lifetime};
+use super::security::ca::{AuthorityArgs, parse_certificate_lifetime};
 use crate::secret::SecretArg;
 
 /// Options of the node that `init` and `join` set up.

@@ -17,7 +17,7 @@ use dfs_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{cmd::ca::parse_certificate_lifetime, local::failed, output::Output};
+use crate::{cmd::security::ca::parse_certificate_lifetime, local::failed, output::Output};
 
 const CERTIFICATE_LIFETIME_FLAG: &str = "--certificate-lifetime";
 

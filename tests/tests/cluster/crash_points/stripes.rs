@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{files, wait};
 
 use super::{CrashFixture, builder};
-use crate::erasure::{SMALL, converting, set_erasure, wait_encoded};
+use crate::policies::erasure::{SMALL, converting, set_erasure, wait_encoded};
 
 const STORAGE_NODES: [&str; 4] = ["storage-1", "storage-2", "storage-3", "storage-4"];
 const STORAGE_POINTS: [&str; 2] = ["stripe-member-stored", "stripe-job-finished"];

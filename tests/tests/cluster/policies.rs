@@ -1,0 +1,8 @@
+//! The settings that decide how, where and for how long data is stored.
+
+mod classes;
+mod erasure;
+mod expiry;
+mod policy_model;
+mod quotas;
+mod replication;

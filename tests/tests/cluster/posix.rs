@@ -1,0 +1,17 @@
+//! One mount behaves like a local file system.
+
+mod acls;
+mod attributes;
+mod basic_io;
+mod big_directory;
+mod clones;
+mod cp_tree;
+mod handles;
+mod inotify;
+mod links;
+mod mapped;
+mod model;
+mod names;
+mod rename;
+mod tools;
+mod xattrs;

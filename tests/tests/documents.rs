@@ -47,10 +47,22 @@ fn files_below(dir: PathBuf, extension: &str) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// All tests of the cluster suite as `module::function`. Tests in a sub-module count as tests of
-/// the top-level module.
+/// All tests of the cluster suite as `topic::function`, which is also a filter that selects the
+/// test. A topic is a module at the top level, such as `operations`, or one level below it, such
+/// as `posix::rename`. Tests in a sub-module count as tests of its topic.
 fn cluster_tests() -> Result<BTreeSet<String>> {
-    tests_below("tests/tests/cluster")
+    let suite = "tests/tests/cluster";
+    let mut tests = tests_below(suite)?;
+    for entry in fs::read_dir(bins::repository().join(suite))? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            tests.extend(tests_below(&format!(
+                "{suite}/{}",
+                entry.file_name().display()
+            ))?);
+        }
+    }
+    Ok(tests)
 }
 
 /// The tests below a directory of the repository, as `module::name`.

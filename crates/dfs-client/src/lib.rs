@@ -31,19 +31,19 @@
 // 1. Plain types, and components that send no request.
 mod base;
 pub mod cancellation;
-mod connection;
-mod coordination;
-mod data;
 mod error;
 mod options;
 mod state;
 mod types;
 
-// 2. Connections to the metadata nodes (`MetaClient`) and to the storage nodes (`StoragePool`).
+// 2. Connections to the metadata nodes and to the storage nodes.
+mod connection;
 
 // 3. What a session holds on the leader, and its renewal.
+mod coordination;
 
-// 4. The data paths, which deal in chunks: `ChunkLocator`, `ChunkReader` and `ChunkWriter`.
+// 4. The read path and the write path.
+mod data;
 
 // 5. Open files (`ClusterFile`).
 mod file;

@@ -423,5 +423,4 @@ impl DirScan {
 }
 
 #[cfg(test)]
-#[path = "listing/tests.rs"]
 mod tests;

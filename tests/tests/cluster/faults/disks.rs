@@ -602,7 +602,7 @@ const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
 fn tolerant_cluster() -> Builder {
     let builder = Cluster::builder().faults().expect_log("disk");
     builder
-        .meta_flag("--log", "info,dfs_meta::leader::heartbeat=debug")
+        .meta_flag("--log", "info,dfs_meta::leader::nodes::heartbeat=debug")
         .meta_flag("--suspect-timeout", "60s")
         .meta_flag("--dead-timeout", "120s")
 }

@@ -165,7 +165,8 @@ impl FuseAdapter {
             .iter()
             .any(|(node, _)| InodeNumbering::is_alias(node.0));
         let outdated = has_alias.then(|| {
-            let changed = (nodes.iter())
+            let changed = nodes
+                .iter()
                 .map(|(node, entry)| (self.fs.inode(node.0), entry.map(name)))
                 .collect();
             (Arc::clone(&self.fs), changed)

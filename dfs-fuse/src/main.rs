@@ -172,9 +172,10 @@ fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Resul
         if let Some(armed) = armed {
             tracing::warn!("{armed}");
         }
-        return match args.supervise {
-            true => mount::supervise(args, &mountpoint, None),
-            false => serve(args, &mountpoint, None),
+        return if args.supervise {
+            mount::supervise(args, &mountpoint, None)
+        } else {
+            serve(args, &mountpoint, None)
         };
     }
     daemon::start(args, &mountpoint)

@@ -393,7 +393,12 @@ impl StatusService {
             log_error: self.info.log_error.clone(),
             uptime_s: self.started.elapsed().as_secs(),
             metadata_node: dfs.follower_read_node(),
-            meta_addresses: (dfs.leader().addresses().iter().map(ToString::to_string)).collect(),
+            meta_addresses: dfs
+                .leader()
+                .addresses()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             is_reachable: unreachable.is_none(),
             unreachable,
             operations_in_flight: waiting.len() as u64,

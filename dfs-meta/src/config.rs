@@ -225,7 +225,9 @@ impl Config {
     #[must_use]
     pub fn raft(&self) -> RaftSettings {
         let member = |name: &str, address: String| Member {
-            raft_id: (self.raft_id.filter(|_| name == self.name))
+            raft_id: self
+                .raft_id
+                .filter(|_| name == self.name)
                 .unwrap_or_else(|| default_raft_id(name)),
             name: name.to_owned(),
             address,

@@ -119,7 +119,10 @@ impl StripeCode {
         for (index, bytes) in data.into_iter().chain(&decoded) {
             encoder.add(*index, bytes)?;
         }
-        let is_consistent = (encoder.finish().iter().zip(parity))
+        let is_consistent = encoder
+            .finish()
+            .iter()
+            .zip(parity)
             .all(|(computed, (_, stored))| stored.get(..length) == Some(computed));
         match decoded.iter().position(|(index, _)| *index == wanted) {
             Some(at) if is_consistent => Ok(decoded.swap_remove(at).1),

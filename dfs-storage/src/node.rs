@@ -324,7 +324,8 @@ impl StorageNode {
         let limit = Some(STALL_TIME + STALL_TIME / 4);
         for _ in 1..self.volumes.iter().count() {
             let attempt =
-                (self.shared_queue).run_within(limit, IoClass::Client, IoSize::Small, job.clone());
+                self.shared_queue
+                    .run_within(limit, IoClass::Client, IoSize::Small, job.clone());
             match attempt.await {
                 Err(IoQueueError::Abandoned) => {}
                 outcome => return outcome,

@@ -493,9 +493,10 @@ impl Command {
                 TrashCommand::List(args) => args.prefix.iter_mut().collect(),
                 TrashCommand::Restore(args) => {
                     // A recursive restore takes no id, so a name that looks like one is a path.
-                    let target = match args.recursive {
-                        true => Some(&mut args.what),
-                        false => unless_id::<u64>(&mut args.what),
+                    let target = if args.recursive {
+                        Some(&mut args.what)
+                    } else {
+                        unless_id::<u64>(&mut args.what)
                     };
                     target.into_iter().chain(&mut args.to).collect()
                 }

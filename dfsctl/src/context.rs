@@ -307,7 +307,9 @@ fn explain_denial(error: CliError, options: &Options) -> CliError {
 
 /// Returns whether this machine is set up as a metadata or storage node.
 fn runs_server() -> bool {
-    (SERVER_CONFIG_FILES.iter()).any(|file| Path::new(file).exists())
+    SERVER_CONFIG_FILES
+        .iter()
+        .any(|file| Path::new(file).exists())
 }
 
 /// Waits for SIGINT, SIGTERM or SIGHUP.

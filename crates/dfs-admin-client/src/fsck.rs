@@ -969,7 +969,9 @@ fn evaluate(
     let holders = |chunk: &ChunkRef, may_count: &dyn Fn(&NodeId) -> bool| -> Replicas {
         let present = results.present.get(&chunk.id).into_iter().flatten();
         let good = present.filter(|node| verified || chunk.replicas.contains(node));
-        let unknown = (chunk.replicas.iter())
+        let unknown = chunk
+            .replicas
+            .iter()
             .filter(|node| results.unresponsive.contains(node) && may_count(node));
         good.chain(unknown).copied().collect()
     };
@@ -1005,7 +1007,9 @@ fn evaluate(
     let stripe = stripe.map(|stripe| StripeFinding {
         scheme: stripe.scheme,
         members: stripe.members.len(),
-        good_members: (stripe.members.iter())
+        good_members: stripe
+            .members
+            .iter()
             .filter(|member| !holders(member, &|_| false).is_empty())
             .count(),
         is_other_member: file_chunk.need == MemberNeed::Decoding,

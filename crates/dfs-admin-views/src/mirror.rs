@@ -124,11 +124,9 @@ impl MirrorView {
         };
         // A cluster of release 0.2.0 retains only by count.
         let counts = |periodic: SnapshotSchedule| {
-            (status.records_conditions).then_some([
-                periodic.hourly,
-                periodic.daily,
-                periodic.weekly,
-            ])
+            status
+                .records_conditions
+                .then_some([periodic.hourly, periodic.daily, periodic.weekly])
         };
         let target = status.target.as_ref().map(|target| Self {
             keep: Some(target.keep),

@@ -370,7 +370,10 @@ impl ClusterStatus {
     /// Points out that a cluster with one replica has the machines for more. That is no failed check,
     /// because the administrator may want one replica, and the health would then never be `OK`.
     fn advise_more_replicas(&self) -> Option<String> {
-        let alive = (self.nodes.iter()).filter(|node| node.state == v1::NodeState::Alive);
+        let alive = self
+            .nodes
+            .iter()
+            .filter(|node| node.state == v1::NodeState::Alive);
         let hosts: BTreeSet<&str> = alive
             .filter_map(|node| Some(node.address.rsplit_once(':')?.0))
             .collect();

@@ -136,11 +136,16 @@ impl ClientArgs {
 pub fn server_credentials() -> Vec<Credentials> {
     // Most machines have no server, and only root can read the files of one.
     let entries = fs::read_dir(SERVER_CREDENTIALS_DIR).into_iter().flatten();
-    let mut paths: Vec<PathBuf> = (entries.flatten().map(|entry| entry.path()))
+    let mut paths: Vec<PathBuf> = entries
+        .flatten()
+        .map(|entry| entry.path())
         .filter(|path| path.extension().is_some_and(|suffix| suffix == "pem") && path.is_file())
         .collect();
     paths.sort();
-    (paths.iter().flat_map(|path| Credentials::load(path))).collect()
+    paths
+        .iter()
+        .flat_map(|path| Credentials::load(path))
+        .collect()
 }
 
 /// Returns the metadata nodes in `credentials`, followed by those in the `local` files of the same cluster.
@@ -153,8 +158,9 @@ fn known_addresses(credentials: &Credentials, local: &[Credentials]) -> Vec<Stri
         authorities.map(|authority| authority.certificate)
     };
     let own: Vec<_> = authorities(credentials).collect();
-    let of_same_cluster =
-        (local.iter()).filter(|other| authorities(other).any(|authority| own.contains(&authority)));
+    let of_same_cluster = local
+        .iter()
+        .filter(|other| authorities(other).any(|authority| own.contains(&authority)));
     let mut addresses = credentials.meta_addresses();
     for address in of_same_cluster.flat_map(Credentials::meta_addresses) {
         if !addresses.contains(&address) {

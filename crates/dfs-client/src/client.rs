@@ -483,8 +483,9 @@ impl Client {
         let files = &self.inner.files;
         let is_advancing = || self.meta().is_any_commit_advancing();
         // The data is lost when the caller exits, so even a cluster that is too small gets the whole deadline.
-        let saved =
-            (files.writer()).within_deadline(files.wait_for_salvage(), is_advancing, |_| false);
+        let saved = files
+            .writer()
+            .within_deadline(files.wait_for_salvage(), is_advancing, |_| false);
         saved.await.map_err(|error| {
             error.to_error(self.meta(), "save uncommitted data to the trash".to_owned())
         })

@@ -118,7 +118,12 @@ impl<'a> SnapshotReader<'a> {
     /// Whether `error` shows that the cluster lacks `range`. A read that fails although the leader still
     /// hears from a replica is an outage of this client, and must not make a backup skip the file.
     fn is_lost(&self, range: &ChunkRange, error: &Error) -> bool {
-        let is_gone = |id| (self.client.storage().get(id)).is_none_or(|node| node.is_dead());
+        let is_gone = |id| {
+            self.client
+                .storage()
+                .get(id)
+                .is_none_or(|node| node.is_dead())
+        };
         match error {
             Error::ChunkLost { chunk, .. } => *chunk == range.chunk.id,
             Error::ChunkUnavailable { chunk, .. } => {

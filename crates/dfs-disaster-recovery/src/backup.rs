@@ -92,7 +92,8 @@ pub async fn create(
     let mut rekeyed = None;
     let result = async {
         let stored = RepositoryAccess::import(repository.url(), &source.credentials().await?);
-        rekeyed = (stored.ok())
+        rekeyed = stored
+            .ok()
             .and_then(|stored| stored.with_other_key(repository.key()))
             .map(|access| access.export());
         let reversion = match scope {
@@ -112,7 +113,10 @@ pub async fn create(
     }
     .await;
     let condition = result.as_ref().ok().map(|outcome| v1::BackupCondition {
-        damage: (outcome.damage.clone()).map_or_else(String::new, |damage| damage.text),
+        damage: outcome
+            .damage
+            .clone()
+            .map_or_else(String::new, |damage| damage.text),
         verified_ns: 0,
     });
     source.release(result, rekeyed, condition).await.map(Some)
@@ -151,10 +155,14 @@ pub async fn record_damage(
     let last_error = source.record().await?.error;
     let damage = find_damage(&source, repository, PackSample::Suspects).await;
     let condition =
-        (damage.as_ref().ok().and_then(Option::as_ref)).map(|damage| v1::BackupCondition {
-            damage: damage.text.clone(),
-            verified_ns: 0,
-        });
+        damage
+            .as_ref()
+            .ok()
+            .and_then(Option::as_ref)
+            .map(|damage| v1::BackupCondition {
+                damage: damage.text.clone(),
+                verified_ns: 0,
+            });
     source.release_with(last_error, None, condition).await?;
     Ok(damage.map(drop)?)
 }
@@ -321,7 +329,9 @@ fn earlier_backups<'a>(
     let Some(restored) = restored.filter(|_| has_own) else {
         return Vec::new();
     };
-    (backups.iter().rev())
+    backups
+        .iter()
+        .rev()
         .filter(|backup| backup.source == restored.source)
         .skip_while(|backup| backup.token != restored.token)
         .collect()

@@ -119,7 +119,10 @@ impl TreeVisitor for GapSearch<'_> {
         after: &[u8],
         subdirectories: &mut Vec<Self::Directory>,
     ) -> Result<NextStep, Error> {
-        let page = (self.target.readdir(*dir, after, PAGE_ENTRIES, false)).await?;
+        let page = self
+            .target
+            .readdir(*dir, after, PAGE_ENTRIES, false)
+            .await?;
         let mut files = Vec::new();
         for entry in &page.entries {
             let path = child_path(path, &entry.name);

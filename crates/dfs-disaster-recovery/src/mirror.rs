@@ -293,7 +293,9 @@ impl Destination for TargetSite<'_> {
             interval_s: record.progress.unwrap_or_default().interval_s,
         };
         let reader = source.reader(base.as_ref(), snapshot);
-        let files = (base.as_ref()).map(|base| SnapshotTree::new(source.client(), base));
+        let files = base
+            .as_ref()
+            .map(|base| SnapshotTree::new(source.client(), base));
         let base_token = base.map_or(0, |base| base.token);
         self.receive_stream(
             &reader,

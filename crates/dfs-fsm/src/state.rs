@@ -233,9 +233,10 @@ impl MetaState {
         let by_ns = to_ns.saturating_sub(from_ns);
         if by_ns > CLOCK_JUMP_MIN_NS {
             // An expiry policy may be set later, and then applies to files of any age.
-            let oldest_ns = match self.cluster().header().feature_version >= LIFECYCLE_VERSION {
-                true => Some(i64::MIN),
-                false => self.namespace().oldest_removal_ns(),
+            let oldest_ns = if self.cluster().header().feature_version >= LIFECYCLE_VERSION {
+                Some(i64::MIN)
+            } else {
+                self.namespace().oldest_removal_ns()
             };
             self.core
                 .trash_mut()

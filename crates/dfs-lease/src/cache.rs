@@ -622,7 +622,9 @@ impl<L> CacheTable<L> {
     pub fn insert_xattr(&mut self, attr: &Attr, name: &[u8], value: Option<&[u8]>) {
         self.update_version(attr, |version| {
             if version.xattrs.len() < XATTRS_MAX {
-                (version.xattrs).insert(name.to_vec(), value.map(<[u8]>::to_vec));
+                version
+                    .xattrs
+                    .insert(name.to_vec(), value.map(<[u8]>::to_vec));
             }
         });
     }
@@ -926,7 +928,7 @@ impl<L> CacheTable<L> {
     }
 
     fn writes_behind(&mut self, dir: InodeId, now: Duration) -> bool {
-        (self.exclusive(dir, now))
+        self.exclusive(dir, now)
             .is_some_and(|lease| lease.value.mode == ExclusiveMode::WriteBehind)
     }
 
@@ -1079,7 +1081,10 @@ impl<L> CacheTable<L> {
     /// 0 once `dir` has left the cache, and only the leader can then lease it for write-behind again.
     #[must_use]
     pub fn logged_levels(&self, dir: InodeId) -> usize {
-        let directory = (self.inodes.get(&dir)).and_then(|inode| inode.directory.as_deref());
+        let directory = self
+            .inodes
+            .get(&dir)
+            .and_then(|inode| inode.directory.as_deref());
         directory.map_or(0, CachedDirectory::logged_levels)
     }
 

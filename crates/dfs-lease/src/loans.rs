@@ -111,7 +111,9 @@ impl KernelLoans {
             if names.any(|(_, loan)| now < loan.ends_at) {
                 return None;
             }
-            let covered = (generation.covered).range((dir, InodeId(0))..=(dir, InodeId(u64::MAX)));
+            let covered = generation
+                .covered
+                .range((dir, InodeId(0))..=(dir, InodeId(u64::MAX)));
             inodes.extend(covered.map(|(_, ino)| *ino).take(limit + 1));
         }
         (inodes.len() <= limit).then_some(inodes)

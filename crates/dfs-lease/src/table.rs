@@ -387,7 +387,9 @@ impl LeaseTable {
     /// Whether another session than `session` has `dir` exclusively, or has a term and a lease on its names.
     #[must_use]
     pub fn is_used_by_others(&self, dir: InodeId, session: SessionId, now: Duration) -> bool {
-        (self.exclusive.owner(dir)).is_some_and(|(owner, _)| owner != session)
+        self.exclusive
+            .owner(dir)
+            .is_some_and(|(owner, _)| owner != session)
             || self.is_contended(dir, now)
             || self.leases_of_directory(dir).any(|(key, id)| {
                 let holder = self.holders.get(&id);
@@ -689,7 +691,9 @@ impl LeaseTable {
             return None;
         }
         // Names that others have left from a time of contention. The next change finds them recalled.
-        let others = (self.exclusive).contest_names(&Target::Permissions(dir), session);
+        let others = self
+            .exclusive
+            .contest_names(&Target::Permissions(dir), session);
         if !self.recall_exclusive(others, now).is_empty() {
             return None;
         }
@@ -730,7 +734,9 @@ impl LeaseTable {
             return false;
         };
         let targets = [Target::Name(name.clone()), Target::Permissions(name.dir)];
-        let is_granted = (targets.iter()).all(|target| self.changes.is_stable(target, id, stamp))
+        let is_granted = targets
+            .iter()
+            .all(|target| self.changes.is_stable(target, id, stamp))
             && self.exclusive.grant_name(session, name, subvolume);
         // Names accumulate if their files are never committed. The answer to a recall drops them.
         if is_granted && self.exclusive.name_count(session) >= LOCAL_RESERVATIONS_MAX {
@@ -1031,7 +1037,8 @@ impl LeaseTable {
         for target in targets {
             // Clients that take turns would each get the times of the directory, only to lose them to the next.
             if let Target::Name(DentryName { dir, .. }) = *target {
-                (self.contention).spread(LeaseKey::Directory(dir), LeaseKey::Inode(dir), now);
+                self.contention
+                    .spread(LeaseKey::Directory(dir), LeaseKey::Inode(dir), now);
             }
             let parent = match target {
                 Target::Name(_) | Target::Permissions(_) => None,

@@ -312,9 +312,13 @@ impl System {
             Read::Served(ticket, stamp, value) if ticket.brief_end.is_some() => {
                 let holder = ticket.holder;
                 let now = state.now;
-                match (state.table).grant_brief(holder, &self.target, Some(DIR), stamp, now) {
-                    true => Read::Granted(ticket, LeaseKey::Inode(FILE), value),
-                    false => Read::Idle,
+                if state
+                    .table
+                    .grant_brief(holder, &self.target, Some(DIR), stamp, now)
+                {
+                    Read::Granted(ticket, LeaseKey::Inode(FILE), value)
+                } else {
+                    Read::Idle
                 }
             }
             Read::Served(ticket, stamp, value) => self
@@ -627,11 +631,14 @@ fn systems(budget: Budget, mutant: Option<Mutant>) -> impl Iterator<Item = Syste
         Target::Inode(FILE),
     ];
     let permissions = (budget.brief_reads > 0).then_some(Target::Permissions(FILE));
-    (targets.into_iter().chain(permissions)).map(move |target| System {
-        target,
-        budget,
-        mutant,
-    })
+    targets
+        .into_iter()
+        .chain(permissions)
+        .map(move |target| System {
+            target,
+            budget,
+            mutant,
+        })
 }
 
 fn check(budget: Budget) {

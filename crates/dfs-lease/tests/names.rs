@@ -172,9 +172,10 @@ impl System {
             }
             Renewal::HandingOver { position } => {
                 if state.create == Create::Local {
-                    state.create = match self.has_kept_name(state) {
-                        true => Create::Confirmed,
-                        false => Create::Refused,
+                    state.create = if self.has_kept_name(state) {
+                        Create::Confirmed
+                    } else {
+                        Create::Refused
                     };
                 }
                 state.acknowledged = position;
@@ -267,7 +268,9 @@ fn fail_over(state: &mut State) -> Option<()> {
     let incarnation = 100 * u64::from(state.failovers);
     let limits = LeaseLimits::default();
     state.table = LeaseTable::new(limits, incarnation, [MOUNT.session], state.now);
-    (state.table).inherit_exclusive(MOUNT.session, ExclusiveMode::Names, state.now);
+    state
+        .table
+        .inherit_exclusive(MOUNT.session, ExclusiveMode::Names, state.now);
     // The other client retries.
     if state.other != OtherCreate::Done {
         state.other = OtherCreate::Idle;

@@ -141,7 +141,10 @@ impl JoinToken {
     ) -> Result<Enrollment, RpcError> {
         if let Some(existing) = existing
             && existing.credential().role == self.role
-            && (existing.trust_bundle().authorities.iter())
+            && existing
+                .trust_bundle()
+                .authorities
+                .iter()
                 .any(|authority| sha256(&authority.certificate) == self.authority)
             && let Ok(key) = KeyPair::try_from(existing.private_key())
         {

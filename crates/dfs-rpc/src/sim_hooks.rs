@@ -80,7 +80,10 @@ pub fn map_concurrently<'a, I: Sync, T: Send>(
         return items.iter().map(work).collect();
     }
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (items.iter().map(|item| scope.spawn(|| work(item)))).collect();
+        let threads: Vec<_> = items
+            .iter()
+            .map(|item| scope.spawn(|| work(item)))
+            .collect();
         let results = threads.into_iter().map(|thread| thread.join());
         results
             .map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))

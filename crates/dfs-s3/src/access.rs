@@ -169,9 +169,10 @@ fn turns_for(operation: &str, headers: &HeaderMap) -> u32 {
     if matches!(operation, "PutObject" | "UploadPart") && !has_signed_chunks {
         return 1;
     }
-    let length = match headers.contains_key(header::TRANSFER_ENCODING) {
-        true => usize::MAX,
-        false => text("content-length").map_or(0, |length| length.parse().unwrap_or(usize::MAX)),
+    let length = if headers.contains_key(header::TRANSFER_ENCODING) {
+        usize::MAX
+    } else {
+        text("content-length").map_or(0, |length| length.parse().unwrap_or(usize::MAX))
     };
     1 + (length.min(BUFFERED_BODY_BYTES_MAX) >> 20) as u32
 }
@@ -196,9 +197,10 @@ impl S3Access for RequestGate {
             return Err(reject(S3ErrorCode::AccessDenied, message).into());
         };
         let session = self.sessions.get(&credentials.access_key).await?;
-        let requester = match screening::is_presigned(context.uri()) {
-            true => Requester::PresignedUrl(session.id(), connection.network()),
-            false => Requester::Key(session.id()),
+        let requester = if screening::is_presigned(context.uri()) {
+            Requester::PresignedUrl(session.id(), connection.network())
+        } else {
+            Requester::Key(session.id())
         };
         connection.attribute_to(requester);
         screening::check_options(&operation, context.uri(), context.headers())?;

@@ -108,7 +108,10 @@ impl UploadBody {
 
     /// Computes a checksum with `algorithm`, even if the client sends none. It must precede the first read.
     pub(crate) fn require_checksum(&mut self, algorithm: ChecksumAlgorithm) -> Result<()> {
-        if (self.expected_checksum.as_ref()).is_some_and(|expected| expected.algorithm != algorithm)
+        if self
+            .expected_checksum
+            .as_ref()
+            .is_some_and(|expected| expected.algorithm != algorithm)
         {
             let message = format!("the checksum must be {}", algorithm.header());
             return Err(reject(S3ErrorCode::InvalidRequest, message));

@@ -64,8 +64,9 @@ impl ChecksumAlgorithm {
 
     /// Accepts the name in any case.
     pub(crate) fn parse(name: &str) -> Result<Self> {
-        let found =
-            (Self::ALL.into_iter()).find(|algorithm| algorithm.name().eq_ignore_ascii_case(name));
+        let found = Self::ALL
+            .into_iter()
+            .find(|algorithm| algorithm.name().eq_ignore_ascii_case(name));
         found.ok_or_else(|| not_implemented(&format!("the checksum algorithm {name:?}")))
     }
 
@@ -365,8 +366,10 @@ impl ChecksumPlan {
         if let (Self::FullObject(_), Some(crc)) = (self, algorithm.crc()) {
             // The CRC of no bytes is 0.
             let total = parts.iter().fold(0, |total, (part, size)| {
-                let value =
-                    (part.digest.iter()).fold(0, |value, byte| (value << 8) | u64::from(*byte));
+                let value = part
+                    .digest
+                    .iter()
+                    .fold(0, |value, byte| (value << 8) | u64::from(*byte));
                 crc_fast::checksum_combine(crc, total, value, *size)
             });
             return ObjectChecksum {

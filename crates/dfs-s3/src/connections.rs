@@ -103,7 +103,10 @@ impl ConnectionTable {
     /// Adds a connection from `address`, which counts until the result is dropped or evicted.
     pub(crate) fn open(&self, address: IpAddr) -> Arc<OpenConnection> {
         let mut entries = self.0.lock();
-        if let Some(victim) = (entries.choose_victim()).and_then(|id| entries.by_id.remove(&id)) {
+        if let Some(victim) = entries
+            .choose_victim()
+            .and_then(|id| entries.by_id.remove(&id))
+        {
             tracing::debug!(requester = ?victim.requester, "closing a connection to make room");
             victim.evicted.cancel();
         }
@@ -160,7 +163,10 @@ impl OpenConnection {
     /// Returns whether no request has had a valid signature.
     pub(crate) fn is_anonymous(&self) -> bool {
         let entries = self.table.0.lock();
-        (entries.by_id.get(&self.id)).is_none_or(|entry| entry.requester.is_anonymous())
+        entries
+            .by_id
+            .get(&self.id)
+            .is_none_or(|entry| entry.requester.is_anonymous())
     }
 }
 

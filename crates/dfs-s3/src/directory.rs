@@ -130,7 +130,9 @@ pub(crate) async fn mark_implied(
     mode: XattrMode,
 ) -> std::result::Result<Attr, Error> {
     let value = implied_mark(client, dir).await?;
-    (client.setxattr(dir.ino, OBJECT_XATTR.as_bytes(), &value, mode)).await
+    client
+        .setxattr(dir.ino, OBJECT_XATTR.as_bytes(), &value, mode)
+        .await
 }
 
 async fn implied_mark(client: &Client, dir: &Attr) -> std::result::Result<Vec<u8>, Error> {
@@ -184,10 +186,9 @@ impl<'a> KeyDirectory<'a> {
     }
 
     async fn set_mark(&self, value: &[u8], mode: XattrMode) -> std::result::Result<Attr, Error> {
-        (self
-            .client
-            .setxattr(self.attr.ino, OBJECT_XATTR.as_bytes(), value, mode))
-        .await
+        self.client
+            .setxattr(self.attr.ino, OBJECT_XATTR.as_bytes(), value, mode)
+            .await
     }
 
     /// Returns whether a PUT would create the directory again just as it is.
@@ -264,10 +265,9 @@ impl<'a> KeyDirectory<'a> {
         {
             return Ok(false);
         }
-        (self
-            .client
-            .rmdir_unchanged(self.parent.ino, self.name, &self.attr))
-        .await?;
+        self.client
+            .rmdir_unchanged(self.parent.ino, self.name, &self.attr)
+            .await?;
         Ok(true)
     }
 }
@@ -329,7 +329,9 @@ impl EmptiedDirectories {
 
     /// Forgets the keys that have no directories, or are not among `keys`.
     pub(crate) fn retain_keys(&self, keys: &HashSet<AccessKeyId>) {
-        (self.0.lock()).retain(|key, paths| keys.contains(key) && !paths.is_empty());
+        self.0
+            .lock()
+            .retain(|key, paths| keys.contains(key) && !paths.is_empty());
     }
 
     /// Removes the directories of `key` that were emptied at least `delay` ago, with `client`.

@@ -262,7 +262,9 @@ async fn fill(client: &Client, query: &KeyQuery<'_>, page: &mut KeyPage) -> Resu
             })
             .buffered(SEARCHES_IN_FLIGHT_MAX);
         while let Some((entry, (is_shown, search_cost))) = entries.try_next().await? {
-            let mut covered = (entry.path.get(root.len()..))
+            let mut covered = entry
+                .path
+                .get(root.len()..)
                 .and_then(|key| reserved_directory(str::from_utf8(key).ok()?));
             let key = path::key_of(&entry.path);
             if let Some(key) = key.filter(|_| is_shown) {

@@ -302,9 +302,9 @@ impl StoredObject {
             EtagBinding::Absent => true,
             EtagBinding::Outdated => false,
             // Release 0.2.0 wrote no stamp.
-            EtagBinding::Foreign => {
-                (self.xattr(STAMP_XATTR)).is_none_or(|stamp| is_faithful_copy(&self.attr, stamp))
-            }
+            EtagBinding::Foreign => self
+                .xattr(STAMP_XATTR)
+                .is_none_or(|stamp| is_faithful_copy(&self.attr, stamp)),
         };
         let bound = [
             CHECKSUM_XATTR,
@@ -313,7 +313,7 @@ impl StoredObject {
             UPLOAD_ID_XATTR,
         ]
         .map(str::as_bytes);
-        (self.xattrs).retain(|name, _| {
+        self.xattrs.retain(|name, _| {
             !bound.contains(&&name[..]) && (is_described || !describes_object_content(name))
         });
     }

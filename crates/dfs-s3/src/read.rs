@@ -103,8 +103,10 @@ macro_rules! respond {
             None => None,
         };
         // In the response for a part, the type still describes the checksum of the whole object.
-        let checksum_type =
-            (checksum.as_ref().and_then(|_| object.checksum())).map(|whole| whole.checksum_type());
+        let checksum_type = checksum
+            .as_ref()
+            .and_then(|_| object.checksum())
+            .map(|whole| whole.checksum_type());
         let content_type = object.content_header("content-type");
         let output = with_checksum!(
             checksum.as_ref(),
@@ -167,7 +169,9 @@ pub(crate) async fn get_object_attributes(
     let object = StoredObject::require(client, ObjectPath::new(&input.bucket, &input.key)?).await?;
     let is_wanted = |name| {
         let lists = input.object_attributes.iter();
-        (lists.flat_map(|list| list.as_str().split(','))).any(|wanted| wanted.trim() == name)
+        lists
+            .flat_map(|list| list.as_str().split(','))
+            .any(|wanted| wanted.trim() == name)
     };
     let marker = input.part_number_marker.unwrap_or_default();
     let sizes = object

@@ -167,9 +167,10 @@ pub async fn serve(config: &Config, stop: impl Future<Output = ()>) -> Result<()
                 sessions.len() as u64,
             );
         });
-        let readiness = move || match is_ready.load(Ordering::Relaxed) {
-            true => Ok(()),
-            false => {
+        let readiness = move || {
+            if is_ready.load(Ordering::Relaxed) {
+                Ok(())
+            } else {
                 Err("the metadata leader does not respond, or rejects the gateway's credential")
             }
         };
@@ -392,7 +393,9 @@ impl HttpServer {
             .headers_mut()
             .extend(permission.unwrap_or_default());
         if !self.cors_origins.is_empty() {
-            (response.headers_mut()).append(header::VARY, HeaderValue::from_static("Origin"));
+            response
+                .headers_mut()
+                .append(header::VARY, HeaderValue::from_static("Origin"));
         }
         // s3s does this for a GET, but not for a HEAD.
         if response.status() == StatusCode::OK

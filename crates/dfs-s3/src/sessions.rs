@@ -240,9 +240,10 @@ impl SessionTable {
                     self.emptied
                         .remove_due(key.id(), &session.client, directory_delay);
                 let uploads = async {
-                    match has_own_uploads {
-                        true => session.expire_uploads(now_ns, upload_expiry).await,
-                        false => Ok(()),
+                    if has_own_uploads {
+                        session.expire_uploads(now_ns, upload_expiry).await
+                    } else {
+                        Ok(())
                     }
                 };
                 tokio::join!(directories, uploads).1

@@ -64,7 +64,9 @@ impl DirectoryClaim {
     /// Returns the argument of [`Self::of_name`], if this is such a claim.
     #[must_use]
     pub fn name_lapses(self) -> Option<u32> {
-        (u32::try_from(self.epoch).ok()).filter(|_| self.writer == SessionId(0))
+        u32::try_from(self.epoch)
+            .ok()
+            .filter(|_| self.writer == SessionId(0))
     }
 }
 

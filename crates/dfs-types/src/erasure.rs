@@ -215,7 +215,10 @@ impl Stripe {
     #[must_use]
     pub fn is_well_formed(&self) -> bool {
         let length = self.data().iter().map(|chunk| chunk.length).max();
-        let are_distinct = (self.members.iter().enumerate())
+        let are_distinct = self
+            .members
+            .iter()
+            .enumerate()
             .all(|(index, member)| self.index_of(member.id) == Some(index));
         (1..=self.scheme.data() as usize).contains(&self.data_count())
             && are_distinct

@@ -80,7 +80,7 @@ impl DirectoryPositions {
 
     /// Whether the kernel has the dentry of `dir` in another directory than `parent`, or an alias there.
     pub(crate) fn is_elsewhere(&self, dir: InodeId, parent: InodeId) -> bool {
-        (self.positions.peek(&dir)).is_some_and(|position| {
+        self.positions.peek(&dir).is_some_and(|position| {
             position.parent != parent || position.alias_parent == Some(parent)
         })
     }
@@ -153,7 +153,9 @@ impl DirectoryPositions {
     pub(crate) fn forget_alias(&mut self, node: u64) {
         let dir = InodeId(node).original();
         if let Some(position) = self.positions.peek_mut(&dir) {
-            (position.alias_parent).take_if(|parent| alias(dir, parent.0) == node);
+            position
+                .alias_parent
+                .take_if(|parent| alias(dir, parent.0) == node);
         }
     }
 }

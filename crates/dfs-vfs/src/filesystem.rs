@@ -265,7 +265,9 @@ impl FileSystem {
             // An alias would hide the mounts below the real dentry, or detach them if that has moved.
             let may_alias = || !self.has_submounts();
             let found = (ino, self.inode(parent));
-            (self.positions.lock()).resolve(thread, found, Instant::now(), may_alias)
+            self.positions
+                .lock()
+                .resolve(thread, found, Instant::now(), may_alias)
         };
         match node {
             DirectoryNode::Real => entry,
@@ -316,7 +318,8 @@ impl FileSystem {
     /// that it has used. Each of the `changed` directories comes with the name that it has lost, if any.
     pub async fn expire_real_nodes(&self, changed: Vec<(InodeId, Option<Vec<u8>>)>) {
         let dirs: Vec<_> = changed.iter().map(|(dir, _)| *dir).collect();
-        let names = (changed.into_iter())
+        let names = changed
+            .into_iter()
             .filter_map(|(dir, name)| Some(DentryName::new(dir, &name?)))
             .collect();
         self.mount.kernel().expire_entries(names).await;
@@ -656,7 +659,9 @@ impl FileSystem {
             let is_empty = change == SetAttr::default();
             let mut reply = self.set_other_attrs(ino, change, is_empty, caller).await?;
             self.check_attempt(attempt, &reply.attr)?;
-            (self.inodes.prepare_unconditional_reply(&mut reply.attr)).await?;
+            self.inodes
+                .prepare_unconditional_reply(&mut reply.attr)
+                .await?;
             reply
         };
         // Older kernels adopt this reply even if the inode was invalidated since the request.
@@ -1084,7 +1089,9 @@ impl FileSystem {
         let change = self.client().link(ino, parent, name).boxed().await?;
         self.record_namespace_change(&change);
         let mut reply = self.inodes.entry_reply(parent, name, change.attr);
-        (self.inodes.prepare_unconditional_reply(&mut reply.attr)).await?;
+        self.inodes
+            .prepare_unconditional_reply(&mut reply.attr)
+            .await?;
         Ok(reply.without_attr_ttl())
     }
 
@@ -1148,7 +1155,9 @@ impl FileSystem {
             .await?;
         self.record_namespace_change(&change);
         if change.attr.kind == FileKind::Directory {
-            (self.positions.lock()).record_rename(change.attr.ino, from.0, to.0);
+            self.positions
+                .lock()
+                .record_rename(change.attr.ino, from.0, to.0);
         }
         if let Some(replaced) = target {
             replaced.unlink_new().await?;
@@ -1260,7 +1269,9 @@ impl FileSystem {
         let handle = self.files.allocate();
         if !mode.modifies() {
             // Before the kernel is told the size, which must belong to the version that is read.
-            (inode.fresh_readers()).add(handle, CallingThread::new(caller.pid));
+            inode
+                .fresh_readers()
+                .add(handle, CallingThread::new(caller.pid));
         }
         if !mode.truncates() {
             inode.update_kernel_for_open(file).await;

@@ -57,7 +57,10 @@ impl FreshReaders {
     /// false if that handle must not see the rewrite yet. Otherwise waits until no other thread than the
     /// calling one is reading, but at most for [`FRESH_TIME`].
     pub(crate) async fn admit_rewrite(&self, reader: Option<u64>) -> bool {
-        if (self.latest_end(|fresh| Some(fresh.handle) == reader)).is_some() {
+        if self
+            .latest_end(|fresh| Some(fresh.handle) == reader)
+            .is_some()
+        {
             return false;
         }
         let limit = Instant::now() + FRESH_TIME;

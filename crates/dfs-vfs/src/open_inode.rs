@@ -1193,7 +1193,10 @@ impl OpenInode {
             inner.state == FileState::Shared
                 && inner.background_refresh != BackgroundRefresh::Stalled
                 && descriptors.any(|(descriptor, _)| descriptor.access() == Access::Read)
-                && (self.file.get()).is_some_and(ClusterFile::has_uncommitted_appends)
+                && self
+                    .file
+                    .get()
+                    .is_some_and(ClusterFile::has_uncommitted_appends)
         };
         for _ in 0..SETTLE_ATTEMPTS {
             if !is_due() {
@@ -1203,7 +1206,9 @@ impl OpenInode {
             let inode = Arc::clone(self);
             self.mount.spawn(async move {
                 // The inode logs a failure and reports it through its handles.
-                let _ = (inode.commit(FileEvent::Tick, None, StalledCommit::Keep)).await;
+                let _ = inode
+                    .commit(FileEvent::Tick, None, StalledCommit::Keep)
+                    .await;
                 inode.invalidate_pages().await;
                 // The reader may have stopped waiting.
                 let _ = settled.send(());

@@ -217,20 +217,19 @@ impl Supervisor {
                 return Ok(());
             }
             let Some(takeover) = &self.takeover else {
-                match exit.was_ready {
-                    true => bail!(
+                if exit.was_ready {
+                    bail!(
                         "the FUSE server died ({}), and mount takeover requires Linux 6.9; run \
                          `umount -l {}` and mount again",
                         describe_exit(exit.status),
                         self.mountpoint.display()
-                    ),
-                    false => {
-                        bail!(
-                            "the FUSE server exited before mounting ({}); run with -f to see \
+                    )
+                } else {
+                    bail!(
+                        "the FUSE server exited before mounting ({}); run with -f to see \
                              its log",
-                            describe_exit(exit.status)
-                        )
-                    }
+                        describe_exit(exit.status)
+                    )
                 }
             };
             if !sessions::is_connected(&takeover.connection) {

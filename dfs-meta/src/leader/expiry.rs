@@ -313,7 +313,9 @@ impl FileExpirer {
         let mut removals = nomination.expired.clone();
         // A directory may have become the top of a credential since the nomination.
         let mut removals = run_scan(move || {
-            (removals.directories).retain(|dir| !scanner.must_stay(InodeId(dir.ino)));
+            removals
+                .directories
+                .retain(|dir| !scanner.must_stay(InodeId(dir.ino)));
             removals
         })
         .await?;
@@ -368,7 +370,9 @@ fn active_policy(metadata: &MetaState, id: SubvolumeId) -> Option<Expiry> {
         && metadata.chunks().may_collect_garbage()
         && !subvolume.is_converting()
         && !namespace.subvolumes().is_expiry_suspended(id)
-        && (namespace.subvolumes().lineage(id))
+        && namespace
+            .subvolumes()
+            .lineage(id)
             .all(|outer| namespace.mirror_target(outer).is_none());
     is_active.then_some(expiry)
 }

@@ -60,7 +60,8 @@ pub(crate) fn node_stats(leader: &Leader, nodes: &[StorageNode]) -> Vec<NodeStat
             clock_offset_ms: observed.clock_ns.map_or(0, |clock_ns| {
                 clock_ns.saturating_sub(unix_now_ns()) / 1_000_000
             }),
-            avoided_until_ns: (observed.avoided_for)
+            avoided_until_ns: observed
+                .avoided_for
                 .filter(|_| node.state() == NodeState::Alive)
                 .map_or(0, |left| leader.now_ns().saturating_add(nanos(left))),
             overloaded_ms: observed.load.overloaded_ms,

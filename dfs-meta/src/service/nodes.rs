@@ -332,7 +332,9 @@ fn stripe_job_to_wire(state: &MetaState, job: &Job, spec: &StripeSpec) -> v1::St
 fn derivation_result(wire: v1::DerivationResult) -> (u64, Result<DerivedChunks, RpcError>) {
     let result = match wire.outcome {
         Some(Outcome::Chunk(chunk)) => ChunkRef::try_from(chunk).map(DerivedChunks::Compacted),
-        Some(Outcome::Stripe(result)) => (result.parity_sha256.iter())
+        Some(Outcome::Stripe(result)) => result
+            .parity_sha256
+            .iter()
             .map(|hash| convert::sha256(hash))
             .collect::<Result<_, _>>()
             .map(DerivedChunks::Stripe),
@@ -418,7 +420,9 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
             }))
         })
         .transpose()?;
-    let writable: Vec<&v1::DiskReport> = (request.disks.iter())
+    let writable: Vec<&v1::DiskReport> = request
+        .disks
+        .iter()
         .filter(|disk| !disk.failed && !disk.read_only)
         .collect();
     let loads = writable.iter().filter_map(|disk| disk.load);

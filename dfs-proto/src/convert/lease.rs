@@ -35,9 +35,10 @@ pub fn exclusive_lease_to_wire(dir: InodeId, lease: ExclusiveLease) -> v1::Exclu
 /// Decodes an exclusive lease with its directory. Returns `None` if it has no claim.
 #[must_use]
 pub fn exclusive_lease(wire: &v1::ExclusiveLease) -> Option<(InodeId, ExclusiveLease)> {
-    let mode = match wire.allows_write_behind {
-        true => ExclusiveMode::WriteBehind,
-        false => ExclusiveMode::Names,
+    let mode = if wire.allows_write_behind {
+        ExclusiveMode::WriteBehind
+    } else {
+        ExclusiveMode::Names
     };
     let claim = wire.claim?.into();
     Some((InodeId(wire.dir), ExclusiveLease { mode, claim }))

@@ -45,7 +45,9 @@ impl v1::MirrorSource {
     /// When a scheduled run last verified its share of the repository; 0 if none has.
     #[must_use]
     pub fn verified_ns(&self) -> i64 {
-        (self.condition.as_ref()).map_or(0, |condition| condition.verified_ns)
+        self.condition
+            .as_ref()
+            .map_or(0, |condition| condition.verified_ns)
     }
 }
 

@@ -375,13 +375,15 @@ impl FileStore {
         // in ascending order.
         let ids = || files.iter().flatten().map(|(_, info)| info.id);
         let dirs: BTreeMap<_, _> = ids().map(|id| (shard::index_of(id), id)).collect();
-        let changes: BTreeMap<_, _> = (dirs.iter())
+        let changes: BTreeMap<_, _> = dirs
+            .iter()
             .map(|(dir, id)| (*dir, self.totals.begin_change(*id)))
             .collect();
         let stripes: BTreeSet<usize> = ids().map(stripe_of).collect();
         let _stripes: Vec<_> = stripes.iter().map(|at| self.stripes[*at].lock()).collect();
 
-        let renamed: Vec<_> = (files.into_iter())
+        let renamed: Vec<_> = files
+            .into_iter()
             .map(|file| {
                 let (tmp, info) = file?;
                 let change = &changes[&shard::index_of(info.id)];

@@ -147,9 +147,12 @@ impl ChunkDecoder {
         let bytes = (stripe.members.len() + stripe.parity().len()) * length;
         let budget = self.node.budgets().decodes();
         // The size of the reservation would reveal the number of members.
-        let _memory = (budget.acquire_within(bytes as u64, WAIT_LIMIT).await).map_err(|_| {
-            RpcError::new(ErrorCode::Overloaded, "cannot allocate memory for the read")
-        })?;
+        let _memory = budget
+            .acquire_within(bytes as u64, WAIT_LIMIT)
+            .await
+            .map_err(|_| {
+                RpcError::new(ErrorCode::Overloaded, "cannot allocate memory for the read")
+            })?;
         let index = *index;
         let data = match self.read_sources(located, &range).await {
             Ok(sources) => {

@@ -221,7 +221,10 @@ pub(super) async fn wait_in_queue<T>(
 ) -> Result<T, RpcError> {
     let send_reports = async {
         let mut reported = advances();
-        while (timeout(QUEUE_REPORT_INTERVAL, responses.closed()).await).is_err() {
+        while timeout(QUEUE_REPORT_INTERVAL, responses.closed())
+            .await
+            .is_err()
+        {
             let previous = mem::replace(&mut reported, advances());
             if previous != reported && responses.send_message(report).await.is_err() {
                 return;

@@ -413,7 +413,9 @@ async fn receive_data(
 
 /// Returns the I/O class of the uploads of a `ReplicateBatch` request, which their sender keeps equal.
 pub(super) fn batch_class(uploads: &[PutBatchRequest]) -> IoClass {
-    (uploads.first()).map_or(IoClass::Client, PutBatchRequest::io_class)
+    uploads
+        .first()
+        .map_or(IoClass::Client, PutBatchRequest::io_class)
 }
 
 /// A `ReplicateBatch` request whose data may be received.

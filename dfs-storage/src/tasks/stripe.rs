@@ -146,7 +146,9 @@ impl StripeTask<'_> {
 
     /// Stores the outputs. All that have no replica are computed together, from one read of K members.
     async fn restore(&mut self) -> Result<(), RpcError> {
-        let (lost, present): (Vec<usize>, Vec<usize>) = (self.output_members().into_iter())
+        let (lost, present): (Vec<usize>, Vec<usize>) = self
+            .output_members()
+            .into_iter()
             .partition(|index| self.stripe.members[*index].replicas.is_empty());
         let _memory = self.reserve_memory(lost.len()).await;
         if !lost.is_empty() {
@@ -235,7 +237,10 @@ impl StripeTask<'_> {
     ) -> Result<Result<Vec<Vec<u8>>, (usize, RpcError)>, RpcError> {
         let length = self.stripe.member_length() as usize;
         let mut combiner = StripeCode::of(&self.stripe).combine(sources, wanted, length)?;
-        let reads: Vec<_> = (sources.iter().copied().enumerate())
+        let reads: Vec<_> = sources
+            .iter()
+            .copied()
+            .enumerate()
             .map(|(position, index)| async move {
                 (position, self.read(&self.stripe.members[index]).await)
             })

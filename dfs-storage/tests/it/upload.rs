@@ -139,7 +139,9 @@ async fn small_uploads_cost_one_sync_per_replica_and_concurrent_ones_share_it() 
     let dialer = Dialer::to_storage(&ADMIN);
     let mut connections =
         futures::future::join_all(headers.iter().map(|_| a.framed(&dialer))).await;
-    let uploads = (headers.into_iter().zip(&mut connections))
+    let uploads = headers
+        .into_iter()
+        .zip(&mut connections)
         .map(|(header, connection)| put_batch(connection, header.into(), data.clone()));
     for response in futures::future::join_all(uploads).await {
         assert_eq!(response.expect("stored").stored.len(), 3);

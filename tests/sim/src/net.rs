@@ -146,9 +146,12 @@ impl Net {
         let others = self.links.iter().filter(|(other, _)| **other != link);
         let busy = others
             .flat_map(|(_, [first, second])| [(first, second), (second, first)])
-            .filter(|(sender, receiver)| match is_outward {
-                true => sender.node == source && !receiver.closed,
-                false => receiver.node == target && !receiver.closed,
+            .filter(|(sender, receiver)| {
+                if is_outward {
+                    sender.node == source && !receiver.closed
+                } else {
+                    receiver.node == target && !receiver.closed
+                }
             })
             .filter(|(_, receiver)| receiver.in_flight_bytes > 0);
         (busy.count() as u64 + 1) * bytes as u64 * THROTTLED_BYTE_NS

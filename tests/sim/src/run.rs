@@ -849,7 +849,11 @@ impl Run {
         }
         // Parity is only read while a member is unavailable.
         let storages = self.cluster.with_role(Role::Storage);
-        let absent = (self.cluster.shared.erasure.get())
+        let absent = self
+            .cluster
+            .shared
+            .erasure
+            .get()
             .map(|_| storages[self.settings.seed as usize / 23 % storages.len()]);
         if let Some(index) = absent {
             self.cluster.power_off(world, index);

@@ -73,7 +73,8 @@ pub(crate) async fn commit_files(
         CommitMode::Foreground => {
             let is_advancing = || files.iter().any(ClusterFile::is_commit_advancing);
             let depends_on = |ino| files.iter().any(|file| file.state().ino() == ino);
-            (context.writer())
+            context
+                .writer()
                 .within_deadline(commit, is_advancing, depends_on)
                 .await
         }

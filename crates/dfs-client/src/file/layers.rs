@@ -238,7 +238,9 @@ impl<F: Clone> FileLayers<F> {
 
     /// Returns whether the next commit replaces all of the committed content.
     pub(super) fn replaces_content(&self) -> bool {
-        (self.dirty.as_ref()).is_some_and(|dirty| dirty.changes.replaces_content())
+        self.dirty
+            .as_ref()
+            .is_some_and(|dirty| dirty.changes.replaces_content())
     }
 
     /// Like [`Self::discard`], but saves the data to the trash if the client does that and the file
@@ -447,7 +449,10 @@ impl<F: Clone> FileLayers<F> {
     fn fragment_error(&self) -> Option<Error> {
         let (transaction, _) = self.committing.as_ref()?;
         let refusal = transaction.refusal()?;
-        let link = (self.pending_inode.as_ref()).map(|pending| pending.inode().link);
+        let link = self
+            .pending_inode
+            .as_ref()
+            .map(|pending| pending.inode().link);
         // The old content of a file without a name is of no use to anybody, and the fragment could
         // not be saved to the trash.
         let has_content = self.attr.size > 0 && self.attr.nlink > 0;

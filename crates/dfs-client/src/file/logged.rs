@@ -78,7 +78,11 @@ impl LoggedCommit {
 
     /// Stores the chunks again if the session that has pinned them has expired.
     pub(crate) async fn revive(&mut self) {
-        if (self.prepared.as_ref()).is_ok_and(|(_, uploads)| uploads.session().is_lost()) {
+        if self
+            .prepared
+            .as_ref()
+            .is_ok_and(|(_, uploads)| uploads.session().is_lost())
+        {
             self.store_again().await;
         }
     }

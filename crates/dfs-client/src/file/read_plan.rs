@@ -141,8 +141,10 @@ pub(super) async fn fetch_layout_if(
         .layout_page(state.ino(), offset, PAGE_EXTENTS, unless_version)
         .await?;
     let end = page.layout.as_ref().map_or(u64::MAX, |layout| layout.end);
-    let is_rewrite =
-        (page.layout.as_ref()).is_some_and(|layout| state.lock().is_rewritten_by(layout));
+    let is_rewrite = page
+        .layout
+        .as_ref()
+        .is_some_and(|layout| state.lock().is_rewritten_by(layout));
     if is_rewrite && !adopts_rewrite.await {
         return Ok(end);
     }

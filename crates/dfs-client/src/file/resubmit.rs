@@ -68,9 +68,10 @@ pub(super) async fn resubmit(
         None | Some(CommitPrecondition::Claimed(_))
     );
     loop {
-        let earlier = match expiry.is_ambiguous() {
-            true => EarlierAttempts::MaybeApplied,
-            false => EarlierAttempts::NotApplied,
+        let earlier = if expiry.is_ambiguous() {
+            EarlierAttempts::MaybeApplied
+        } else {
+            EarlierAttempts::NotApplied
         };
         let error = match resubmit_once(state, commit, earlier, progress).await {
             Ok(committed) => return Ok(committed),

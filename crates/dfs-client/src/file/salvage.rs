@@ -265,7 +265,10 @@ impl SalvagedWrites {
                 uploads.set_cleanup(Cleanup::None);
             }
             let result = send_commit(meta, &session, commit, Retry::Forever).await;
-            if (result.as_ref()).is_err_and(|error| error.code() == ErrorCode::ChunkMissing) {
+            if result
+                .as_ref()
+                .is_err_and(|error| error.code() == ErrorCode::ChunkMissing)
+            {
                 // A storage node has been removed. Without a cleanup, the groups count as unusable, so
                 // the next round copies their chunks.
                 continue;

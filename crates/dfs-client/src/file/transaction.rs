@@ -440,9 +440,10 @@ impl UploadGroup {
         subvolume: SubvolumeId,
     ) -> Result<ChunkRef, Error> {
         let writer = self.context.writer();
-        let mut charge = match self.lacks_grant() {
-            true => writer.charge(subvolume, &chunk.data).await?,
-            false => SpaceCharge::default(),
+        let mut charge = if self.lacks_grant() {
+            writer.charge(subvolume, &chunk.data).await?
+        } else {
+            SpaceCharge::default()
         };
         let index = chunk.index.into();
         let retry = Retry::Forever;

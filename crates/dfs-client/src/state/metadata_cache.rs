@@ -281,9 +281,10 @@ impl MetadataCache {
         let page = state.table.page(dir, after, limit, now)?;
         let mut entries = Vec::with_capacity(page.entries.len());
         for (name, EntryTarget { ino, kind }) in page.entries {
-            let attr = match with_attrs {
-                true => Some(state.table.attr(ino, now)?.value.clone()),
-                false => None,
+            let attr = if with_attrs {
+                Some(state.table.attr(ino, now)?.value.clone())
+            } else {
+                None
             };
             entries.push(DirEntry {
                 name: name.to_vec(),
@@ -771,7 +772,10 @@ impl OwnChange<'_> {
         replace_names(table, &self.names, response, stamp);
         // The response to a retry lists what the request would change now, but names what it did.
         let named = response.attr.iter().chain(&response.replaced);
-        let affected = (self.inodes.iter().copied())
+        let affected = self
+            .inodes
+            .iter()
+            .copied()
             .chain(self.names.iter().map(|name| name.dir))
             .chain(named.map(|attr| InodeId(attr.ino)))
             .chain(

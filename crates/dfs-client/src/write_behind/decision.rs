@@ -325,9 +325,10 @@ impl<'a> Decision<'a> {
         // The commit keeps the ctime that the open file had, because `close()` changes no time.
         self.table
             .log_attr(file.attr.clone(), LeaseKey::Directory(dir.ino));
-        match file.keeps_parent_mtime {
-            true => self.set_inode(dir, LeaseKey::Inode(file.parent)),
-            false => self.touch(dir),
+        if file.keeps_parent_mtime {
+            self.set_inode(dir, LeaseKey::Inode(file.parent))
+        } else {
+            self.touch(dir)
         };
         Some(())
     }

@@ -118,7 +118,9 @@ async fn concurrent_mutations_apply_once_across_failover() {
     }
     eventually("some are applied", || {
         // Not through the current leader, because an overloaded machine may have none for a moment.
-        (cluster.nodes.raft(leader))
+        cluster
+            .nodes
+            .raft(leader)
             .read_local(|state| state.namespace().lookup(ROOT, b"d0").is_ok())
     })
     .await;

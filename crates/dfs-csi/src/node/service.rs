@@ -245,7 +245,8 @@ fn volume_usage(unit: Unit, total: u64, available: u64) -> VolumeUsage {
     VolumeUsage {
         available: available.try_into().unwrap_or(i64::MAX),
         total: total.try_into().unwrap_or(i64::MAX),
-        used: (total.saturating_sub(available))
+        used: total
+            .saturating_sub(available)
             .try_into()
             .unwrap_or(i64::MAX),
         unit: unit.into(),

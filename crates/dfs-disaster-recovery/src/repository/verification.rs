@@ -184,7 +184,10 @@ impl DamagedBlobs {
             return Ok(damaged);
         }
         let suspects = repository.list_suspects().await?;
-        let sizes: HashMap<_, _> = (repository.list("packs").await?.iter())
+        let sizes: HashMap<_, _> = repository
+            .list("packs")
+            .await?
+            .iter()
             .filter_map(|object| Some((PackId::parse(&object.location)?, object.size)))
             .collect();
         let chosen = reachable.packs.into_iter().filter(|(pack, blobs)| {

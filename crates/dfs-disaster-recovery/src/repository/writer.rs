@@ -356,7 +356,10 @@ impl<'a> BackupWriter<'a> {
 /// Lists the backup of `checkpoint` as complete, unless the index does.
 fn add_backup(index: &mut v1::RepositoryIndex, checkpoint: &v1::BackupCheckpoint) {
     if let Some(backup) = &checkpoint.backup
-        && (index.backups.iter()).all(|other| other.token != backup.token)
+        && index
+            .backups
+            .iter()
+            .all(|other| other.token != backup.token)
     {
         index.backups.push(backup.clone());
     }

@@ -261,9 +261,12 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
         // Only the destination can inherit ACLs. The directories in it get their own default ACLs after
         // their entries.
         let is_destination = self.stack.is_empty();
-        let disinherit = |inode: LocalInode<'_>| match is_destination {
-            true => inode.remove_acls(),
-            false => Ok(()),
+        let disinherit = |inode: LocalInode<'_>| {
+            if is_destination {
+                inode.remove_acls()
+            } else {
+                Ok(())
+            }
         };
         let identity = inode.identity.clone().unwrap_or_default();
         let kind = match inode.kind() {

@@ -60,9 +60,10 @@ impl<T: Ord + Clone> RunSlots<T> {
             return Admission::Wait;
         }
         if self.running.len() < RUNS_MAX {
-            let state = match self.interrupted.remove(transfer) {
-                true => RunState::Resumed,
-                false => RunState::First,
+            let state = if self.interrupted.remove(transfer) {
+                RunState::Resumed
+            } else {
+                RunState::First
             };
             self.running.insert(transfer.clone(), (now, state));
             return Admission::Start;

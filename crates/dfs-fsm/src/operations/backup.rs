@@ -16,7 +16,10 @@ pub(crate) fn expire(state: &mut CoreState, now_ns: i64) -> Result<(), ApplyErro
         if let Some(before) = state.chunk(id) {
             let mut after = before.clone();
             after.held_until_s.take_if(|until_s| *until_s <= clock_s);
-            if (after.replicated_until_s()).is_some_and(|until_s| until_s <= clock_s) {
+            if after
+                .replicated_until_s()
+                .is_some_and(|until_s| until_s <= clock_s)
+            {
                 after.earlier_layout = None;
             }
             chunk_store::store_or_release(state, id, Some(&before), &after);

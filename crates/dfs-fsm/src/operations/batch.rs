@@ -47,7 +47,10 @@ pub(crate) fn apply(
     if is_repeated {
         return Ok(reply(batch.changes.len(), Vec::new(), None));
     }
-    (batch.files.iter()).try_for_each(|file| check_replicas(state, file))?;
+    batch
+        .files
+        .iter()
+        .try_for_each(|file| check_replicas(state, file))?;
     let mut commits = batch.files.iter();
     let mut files = Vec::new();
     for (index, change) in batch.changes.iter().enumerate() {
@@ -90,9 +93,15 @@ pub(crate) fn apply(
 fn check_replicas(state: &CoreState, file: &v1::FileCommit) -> Result<(), ApplyError> {
     let is_member = |node: &u32| state.cluster().nodes().is_member(NodeId(*node));
     // Nearly always there is no such chunk, which saves the lookup of the directory.
-    let mut reduced = (file.chunks.iter()).filter(|chunk| !chunk.replicas.iter().all(is_member));
+    let mut reduced = file
+        .chunks
+        .iter()
+        .filter(|chunk| !chunk.replicas.iter().all(is_member));
     reduced.try_for_each(|chunk| {
-        let parent = (file.create.as_ref()).and_then(|new| inode::get(state, InodeId(new.parent)));
+        let parent = file
+            .create
+            .as_ref()
+            .and_then(|new| inode::get(state, InodeId(new.parent)));
         let subvolume = parent.map_or(SubvolumeId::NONE, |dir| subvolume::assigned(state, &dir));
         let write_quorum = replication::write_quorum_in(state, subvolume);
         let nodes = chunk.replicas.iter().copied().map(NodeId);

@@ -49,7 +49,10 @@ pub(crate) fn create_stripe(
 /// Until when a backup has `chunk` as it is now. A restore would know nothing of a later stripe.
 pub(crate) fn backup_deadline(state: &CoreState, chunk: &ChunkRecord) -> Option<i64> {
     let is_active = state.cluster().header().feature_version >= EARLIER_LAYOUT_VERSION;
-    (state.backups().deadline_for(chunk.generation)).filter(|_| is_active)
+    state
+        .backups()
+        .deadline_for(chunk.generation)
+        .filter(|_| is_active)
 }
 
 /// Keeps the parity and the deleted data of a replaced stripe for the backups that have the stripe.

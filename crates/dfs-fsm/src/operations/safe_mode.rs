@@ -160,7 +160,10 @@ fn is_part_of_restore(state: &CoreState, command: &Command) -> bool {
     };
     // Whoever has done the damage may be an administrator too, so older subvolumes stay protected.
     let is_new = |id: SubvolumeId| {
-        let root = (state.subvolumes().get(id)).and_then(|found| inode::get(state, found.root));
+        let root = state
+            .subvolumes()
+            .get(id)
+            .and_then(|found| inode::get(state, found.root));
         root.is_some_and(|root| root.btime.saturating_ns() >= safe_mode.since_ns)
     };
     match command {

@@ -119,8 +119,10 @@ impl<'a> StreamWriter<'a> {
         // A copy, because the page refers to the buffer of a whole request.
         self.transfer.cursor = page.cursor.to_vec().into();
         self.transfer.is_complete = page.is_last;
-        self.transfer.exemptions =
-            (page.exemptions.as_ref()).map(|sent| exemptions::within_limits(&sent.paths));
+        self.transfer.exemptions = page
+            .exemptions
+            .as_ref()
+            .map(|sent| exemptions::within_limits(&sent.paths));
         Ok(())
     }
 
@@ -157,9 +159,10 @@ impl<'a> StreamWriter<'a> {
             *budget -= 1;
             let inode = InodeUpdate::load(self.state, dentry.ino)?;
             let entry = DentryKey::new(dir, &name);
-            match inode.is_directory() {
-                true => self.park(inode, &entry)?,
-                false => self.drop_name(inode, &entry),
+            if inode.is_directory() {
+                self.park(inode, &entry)?
+            } else {
+                self.drop_name(inode, &entry)
             }
         }
         Ok(())

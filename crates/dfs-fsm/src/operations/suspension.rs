@@ -239,7 +239,8 @@ fn separate_links(
         let before = state.savepoint();
         let source = CopySource::load(&before, ino)?;
         let mut editor = ContentEditor::new(state, &clone, partial, LinkState::Linked);
-        (editor.copy(&source, partial.size, length, partial.size))
+        editor
+            .copy(&source, partial.size, length, partial.size)
             .map_err(|error| ApplyError::stream(&error.to_string()))?;
         let (content, changes) = editor.finish();
         refcount::apply(state, changes, clone.subvolume);

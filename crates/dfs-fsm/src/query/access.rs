@@ -402,7 +402,9 @@ impl<'a> AccessChecker<'a> {
     #[must_use]
     pub fn may_open(&self, ino: InodeId) -> bool {
         self.check_lock(ino, LockMode::Shared).is_ok()
-            || (self.require(ino, MAY_SEARCH)).is_ok_and(|inode| inode.is_directory())
+            || self
+                .require(ino, MAY_SEARCH)
+                .is_ok_and(|inode| inode.is_directory())
     }
 
     /// Returns the subvolume whose quota the credential can use through `ino`, or `None` if that is not
@@ -514,7 +516,9 @@ impl<'a> AccessChecker<'a> {
         }
         self.check_readable(ino)?;
         let inode = inode::require(self.state, ino)?;
-        let mut xattrs: BTreeMap<_, _> = (inode.xattrs.iter())
+        let mut xattrs: BTreeMap<_, _> = inode
+            .xattrs
+            .iter()
             .filter(|(name, _)| name.starts_with(prefix) && self.sees_xattr(name))
             .map(|(name, value)| (name.to_vec(), value.to_vec()))
             .collect();

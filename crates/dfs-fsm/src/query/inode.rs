@@ -236,5 +236,7 @@ pub(super) fn is_older_than(
 ) -> bool {
     let jumps_ns = state.trash().clock_jumps_since_ns(changed_ns);
     let age_ns = now_ns.saturating_sub(changed_ns).saturating_sub(jumps_ns);
-    (expiry.after_s()).is_some_and(|after_s| age_ns >= i64::from(after_s) * SECOND_NS)
+    expiry
+        .after_s()
+        .is_some_and(|after_s| age_ns >= i64::from(after_s) * SECOND_NS)
 }

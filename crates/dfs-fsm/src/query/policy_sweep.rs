@@ -131,7 +131,9 @@ fn inodes_from(
         RecordVersion::Old(ino, until) => (None, (ino, until)),
     };
     let old = history::starting_from(tables, INODES, &(), &first_old.0, first_old.1);
-    (current.into_iter().flatten())
+    current
+        .into_iter()
+        .flatten()
         .map(|(ino, inode)| (RecordVersion::Current(ino), inode))
         .chain(old.map(|old| (RecordVersion::Old(old.key, old.epochs.end), old.value)))
 }
@@ -155,7 +157,9 @@ fn chunks_from(
         let version = RecordVersion::Old(offset, old.epochs.end);
         (version, old.value.at(offset).chunk)
     });
-    (current.into_iter().flatten())
+    current
+        .into_iter()
+        .flatten()
         .map(|extent| (RecordVersion::Current(extent.offset), extent.chunk))
         .chain(old)
 }

@@ -392,7 +392,9 @@ impl TableValue for ChunkRecord {
             },
             earlier_layout: match stored.replicated_until_s {
                 Some(until_s) => Some(EarlierLayout::Replicated { until_s }),
-                None => (stored.is_former_member).then_some(EarlierLayout::FormerMember),
+                None => stored
+                    .is_former_member
+                    .then_some(EarlierLayout::FormerMember),
             },
             is_unconfirmed: stored.is_unconfirmed,
             refs: [

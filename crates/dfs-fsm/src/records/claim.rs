@@ -95,7 +95,10 @@ impl DirectoryWriter {
         keys: impl FnOnce() -> Vec<ClaimKey>,
     ) -> bool {
         self.claim() == Some(claim)
-            || (self.history.as_ref()).is_some_and(|history| history.allows(claim, &keys()))
+            || self
+                .history
+                .as_ref()
+                .is_some_and(|history| history.allows(claim, &keys()))
     }
 
     pub(crate) fn has_applied(&self, batch: u64) -> bool {
@@ -108,7 +111,9 @@ impl DirectoryWriter {
 
     /// The bytes that the remembered changes take.
     pub(crate) fn history_bytes(&self) -> u64 {
-        (self.history.as_ref()).map_or(0, |history| history.changes.len() as u64)
+        self.history
+            .as_ref()
+            .map_or(0, |history| history.changes.len() as u64)
     }
 
     /// Records that `claimant` has changed `keys`, and makes it the writer.
@@ -237,13 +242,16 @@ impl ClaimHistory {
     fn allows(&self, claim: DirectoryClaim, keys: &[ClaimKey]) -> bool {
         let keys: Vec<_> = keys.iter().map(ClaimKey::hash).collect();
         (self.first_epoch..=self.last_epoch).contains(&claim.epoch)
-            && (self.changes().filter(|change| change.epoch >= claim.epoch)).all(|change| {
-                if change.session == claim.writer.0 {
-                    change.key != ClaimKey::REVOCATION
-                } else {
-                    !keys.iter().any(|key| change.includes(*key))
-                }
-            })
+            && self
+                .changes()
+                .filter(|change| change.epoch >= claim.epoch)
+                .all(|change| {
+                    if change.session == claim.writer.0 {
+                        change.key != ClaimKey::REVOCATION
+                    } else {
+                        !keys.iter().any(|key| change.includes(*key))
+                    }
+                })
     }
 
     /// Whether every logged change conflicts, because the history has overflowed since its claim.
@@ -259,7 +267,8 @@ impl ClaimHistory {
     fn add(&mut self, session: u64, key: &ClaimKey) {
         let epoch = self.last_epoch;
         let key = key.hash();
-        if (self.changes())
+        if self
+            .changes()
             .any(|known| (known.session, known.epoch) == (session, epoch) && known.includes(key))
         {
             return;
@@ -293,7 +302,8 @@ fn merge_oldest(changes: &mut Vec<RememberedChange>) {
     {
         *counts.entry(change.session).or_default() += 1;
     }
-    let busy = (counts.into_iter())
+    let busy = counts
+        .into_iter()
         .find_map(|(session, count)| (count >= CHANGES_MAX / 2).then_some(session));
     let mut remaining = CHANGES_MAX / 4;
     changes.retain_mut(|change| {

@@ -288,7 +288,12 @@ fn deepest_tree_is_mirrored_and_keeps_its_limit_after_a_promotion() {
 
     let target = mirror.target;
     mirror.change_target(Change::Promote(Empty {}));
-    while (mirror.state.namespace().describe_mirror_target(target)).is_some() {
+    while mirror
+        .state
+        .namespace()
+        .describe_mirror_target(target)
+        .is_some()
+    {
         mirror.change_target(Change::Advance(Empty {}));
     }
     let outer = mirror.create(mkdir(target, "outer"));

@@ -584,7 +584,8 @@ fn script_cloned_files(fixture: &mut Fixture, session: SessionId) {
     let source = fixture.lease(session, 1);
     let mut file = creating(source, ROOT, "clone-source");
     let namespace = fixture.state.namespace();
-    let original = (namespace.files(None))
+    let original = namespace
+        .files(None)
         .find(|ino| namespace.extent_count(*ino) > 0)
         .expect("the script has written files");
     file.edits.push(copy(original, 0, 0, u64::MAX));

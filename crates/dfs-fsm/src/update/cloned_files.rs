@@ -110,8 +110,10 @@ pub(crate) fn request_sweep(state: &mut CoreState, need: SweepNeed) {
 
 /// Requests a sweep for the files that were cloned before the list existed, if there can be any.
 pub(crate) fn begin_listing(state: &mut CoreState) {
-    let has_shared_chunks =
-        (state.chunks().groups()).any(|(group, ..)| replication::is_shared(group.subvolume));
+    let has_shared_chunks = state
+        .chunks()
+        .groups()
+        .any(|(group, ..)| replication::is_shared(group.subvolume));
     if has_shared_chunks {
         request_sweep(state, SweepNeed::Now);
         note_redundancy_change(state, SubvolumeId::NONE);

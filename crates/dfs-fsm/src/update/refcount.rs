@@ -161,7 +161,9 @@ pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: 
         }
         if chunk.refs() > 0 {
             chunk.held_until_s = None;
-            (chunk.earlier_layout).take_if(|layout| *layout == EarlierLayout::FormerMember);
+            chunk
+                .earlier_layout
+                .take_if(|layout| *layout == EarlierLayout::FormerMember);
         } else if before.as_ref().is_some_and(|before| before.refs() > 0) {
             chunk.held_until_s = state.backups().deadline_for(chunk.generation);
         }

@@ -638,9 +638,10 @@ impl<'a> NamespaceView<'a> {
             let source = v1::MirrorSource {
                 owner: mirror::owner_of(self.core, source).map_or(0, |session| session.0),
                 // No scheduled run starts in safe mode. A worker of release 0.2.0 would prune.
-                next_run_ns: match status.is_safe_mode {
-                    true => i64::MAX,
-                    false => source.next_run_ns,
+                next_run_ns: if status.is_safe_mode {
+                    i64::MAX
+                } else {
+                    source.next_run_ns
                 },
                 ..source.clone()
             };

@@ -201,7 +201,10 @@ impl ExclusiveTracker {
     ) -> bool {
         let is_granted = self.inherited.is_empty()
             && self.owner(name.dir).is_none()
-            && (self.tenures.get(&session)).is_none_or(|tenure| tenure.state == TenureState::Held)
+            && self
+                .tenures
+                .get(&session)
+                .is_none_or(|tenure| tenure.state == TenureState::Held)
             && self.names.insert(session, name);
         if is_granted {
             self.tenure(session, ExclusiveMode::Names)
@@ -322,7 +325,9 @@ impl ExclusiveTracker {
     }
 
     pub(super) fn lapses(&self) -> impl Iterator<Item = Lapse> {
-        (self.lapses.iter()).map(|(&session, &serial)| Lapse { session, serial })
+        self.lapses
+            .iter()
+            .map(|(&session, &serial)| Lapse { session, serial })
     }
 
     /// Keeps a later lapse of the same session.

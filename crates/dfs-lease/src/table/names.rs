@@ -75,7 +75,8 @@ impl ExclusiveNames {
 
     pub(super) fn fate(&self, session: SessionId, name: &DentryName) -> NameFate {
         let is_unused = |used: &BTreeMap<LeaseKey, Option<SessionId>>| {
-            (used.get(&name.brief_lease())).is_none_or(|user| *user == Some(session))
+            used.get(&name.brief_lease())
+                .is_none_or(|user| *user == Some(session))
         };
         match self.names.get(name).filter(|(owner, _)| *owner == session) {
             Some((_, NameState::Held | NameState::Contested)) => NameFate::Kept,

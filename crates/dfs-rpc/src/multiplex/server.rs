@@ -70,7 +70,10 @@ pub fn serve(
     let decoder = BoundedCodec::<v1::MultiplexedResponse, _>::default().decoder();
     let requests = Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX));
     stream::response(Body::new(MultiplexedBody {
-        requests: (requests.take_until(shutdown.cancelled_owned()).boxed()).fuse(),
+        requests: requests
+            .take_until(shutdown.cancelled_owned())
+            .boxed()
+            .fuse(),
         extensions: Arc::new(head.extensions),
         handle,
         tasks: JoinSet::new(),
@@ -122,7 +125,9 @@ impl ResponseFrame {
         // The prefix of a gRPC message: it is not compressed, and has this length.
         self.data.put_u8(0);
         self.data.put_u32(length as u32);
-        (response.encode(&mut self.data)).expect("a vector grows as needed");
+        response
+            .encode(&mut self.data)
+            .expect("a vector grows as needed");
         self.charges.extend(charges);
     }
 
@@ -150,7 +155,8 @@ struct MultiplexedBody {
 impl MultiplexedBody {
     /// Spawns the handler of `request`.
     fn start(&mut self, request: v1::MultiplexedRequest) -> Result<(), RpcError> {
-        let method = (str::from_utf8(&request.path).ok())
+        let method = str::from_utf8(&request.path)
+            .ok()
             .and_then(RpcMethod::find)
             .filter(|method| method.has(RpcProperty::Multiplexed))
             .ok_or_else(|| {

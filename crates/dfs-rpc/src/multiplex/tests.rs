@@ -55,8 +55,11 @@ impl Fixture {
     /// Returns once the channel's stream is open.
     async fn start() -> Self {
         let issuer = CertificateIssuer::generate(Duration::from_secs(3600)).unwrap();
-        let [server, client] = [Role::Meta, Role::Client]
-            .map(|role| (issuer.issue("node", role, AccessScope::default(), vec![])).unwrap());
+        let [server, client] = [Role::Meta, Role::Client].map(|role| {
+            issuer
+                .issue("node", role, AccessScope::default(), vec![])
+                .unwrap()
+        });
         let listener = transport::listen(([127, 0, 0, 1], 0).into()).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (sender, arrivals) = mpsc::unbounded_channel();
@@ -69,7 +72,9 @@ impl Fixture {
                 serve(request, stop.clone(), Box::new(handler))
             } else {
                 let mut response = stream::unary_response(&());
-                (response.headers_mut()).insert(OFFER_HEADER, HeaderValue::from_static("1"));
+                response
+                    .headers_mut()
+                    .insert(OFFER_HEADER, HeaderValue::from_static("1"));
                 response
             };
             std::future::ready(Ok::<_, Infallible>(response))

@@ -319,8 +319,9 @@ impl Credentials {
 
     /// Records the result of a poll.
     pub(crate) fn record_poll<T>(&self, result: &Result<T, RpcError>) {
-        let is_rejected =
-            (result.as_ref()).is_err_and(|error| error.code == ErrorCode::Unauthenticated);
+        let is_rejected = result
+            .as_ref()
+            .is_err_and(|error| error.code == ErrorCode::Unauthenticated);
         self.shared
             .is_rejected
             .store(is_rejected, Ordering::Relaxed);

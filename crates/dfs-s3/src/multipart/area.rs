@@ -130,9 +130,10 @@ enum UploadPlacement {
 
 impl UploadPlacement {
     fn of(id: &str) -> Self {
-        match id.contains(DETACHED_MARK) {
-            true => Self::Detached,
-            false => Self::InArea,
+        if id.contains(DETACHED_MARK) {
+            Self::Detached
+        } else {
+            Self::InArea
         }
     }
 }
@@ -170,7 +171,9 @@ impl<'a> UploadArea<'a> {
 
     /// Returns the area with the parts of the upload `id` for `path`: this one, or a nested one.
     pub(super) fn holding(&self, path: ObjectPath<'_>, id: &str) -> Self {
-        let depth = (id.get(ID_DIGITS..)).and_then(|digits| usize::from_str_radix(digits, 16).ok());
+        let depth = id
+            .get(ID_DIGITS..)
+            .and_then(|digits| usize::from_str_radix(digits, 16).ok());
         let names = path.names();
         let mut area = self.clone();
         if let Some(depth) = depth.filter(|depth| (1..names.len()).contains(depth)) {

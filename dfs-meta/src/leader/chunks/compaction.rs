@@ -221,7 +221,9 @@ impl Compactor {
             let files = pluralize(copies.files, "moved or cloned file");
             return Some(format!("{files} must be copied to another policy"));
         }
-        (copies.examining).then(|| "moved and cloned files are being examined".to_owned())
+        copies
+            .examining
+            .then(|| "moved and cloned files are being examined".to_owned())
     }
 
     fn waiting_to_wire(&self, metadata: &MetaState, files: &WaitingFiles) -> v1::DirectoryCopies {

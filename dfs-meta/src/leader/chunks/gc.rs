@@ -248,7 +248,8 @@ impl GarbageCollector {
             let (excess, adopted) = run_scan(move || {
                 let namespace = metadata.namespace();
                 adopted.retain(|ino, id| {
-                    (namespace.getattr(*ino))
+                    namespace
+                        .getattr(*ino)
                         .is_ok_and(|attr| !namespace.subvolumes().is_within(attr.subvolume, *id))
                 });
                 let open = pins.open_files();

@@ -177,7 +177,8 @@ impl ChunkAllocator {
                 update_count,
             }
         });
-        let placements = (indexed.index)
+        let placements = indexed
+            .index
             .place(&mut indexed.candidates, rules, count, rng)
             .map_err(|error| self.account_for_gc(error, &metadata))
             .map_err(|error| self.account_for_size(error, &metadata, subvolume))?;

@@ -358,7 +358,9 @@ impl ClusterModel {
                 }
             }
         }
-        let averages: Vec<f64> = (self.nodes.iter())
+        let averages: Vec<f64> = self
+            .nodes
+            .iter()
             .map(|node| disk_average[node.rack] * node.disks.len() as f64)
             .collect();
         for (count, average) in received.iter().zip(&averages) {
@@ -416,7 +418,9 @@ impl ClusterModel {
                     return;
                 }
             };
-            let has_unused_rack = (self.nodes.iter())
+            let has_unused_rack = self
+                .nodes
+                .iter()
                 .any(|node| !used_racks.contains(&node.rack) && node.accepts_replica());
             let before = self.tolerance(chunk);
             let best = FaultTolerance {
@@ -540,7 +544,10 @@ impl ClusterModel {
     }
 
     fn usage(&self) -> ClusterUsage {
-        let alive = (self.candidates.iter()).filter(|node| node.state == NodeState::Alive);
+        let alive = self
+            .candidates
+            .iter()
+            .filter(|node| node.state == NodeState::Alive);
         let nodes = alive.map(|node| NodeUsage {
             node: node.id,
             bytes: node.used_bytes,

@@ -273,9 +273,10 @@ impl ClusterView {
             for (id, member) in &members {
                 let can_improve = self.can_spare_replica(member)
                     && self.improving_move(topology, member).is_some();
-                let verdict = match can_improve {
-                    true => PlacementVerdict::Misplaced,
-                    false => PlacementVerdict::Spread,
+                let verdict = if can_improve {
+                    PlacementVerdict::Misplaced
+                } else {
+                    PlacementVerdict::Spread
                 };
                 verdicts.push((*id, verdict));
             }
@@ -639,7 +640,10 @@ impl Rebalancer {
         );
         planner.recount(|chunk| {
             !view.read_only.is_empty()
-                && (view.metadata.chunks().get(chunk))
+                && view
+                    .metadata
+                    .chunks()
+                    .get(chunk)
                     .is_some_and(|record| view.is_blocked(&record))
         });
         let now_ns = unix_now_ns();

@@ -149,7 +149,9 @@ impl StripeManager {
         if self.term.settings().erasure_bytes_per_s == 0 {
             return u32::MAX;
         }
-        (self.tried_until_s.load(Ordering::Relaxed)).saturating_sub(SETTLE_TIME_S + 1)
+        self.tried_until_s
+            .load(Ordering::Relaxed)
+            .saturating_sub(SETTLE_TIME_S + 1)
     }
 
     async fn refresh_survey(&self) -> Result<(), RpcError> {
@@ -157,7 +159,8 @@ impl StripeManager {
         let metadata = self.term.snapshot();
         let latest = Arc::clone(&self.backlog.lock().survey);
         if let Some(started_ns) = latest.complete_as_of_ns() {
-            (self.tried_until_s).fetch_max(whole_seconds(started_ns), Ordering::Relaxed);
+            self.tried_until_s
+                .fetch_max(whole_seconds(started_ns), Ordering::Relaxed);
         }
         if Instant::now() < *self.next_survey.lock()
             || !metadata.chunks().may_collect_garbage()
@@ -220,7 +223,9 @@ impl StripeManager {
         let settings = self.term.settings();
         let now = Instant::now();
         let nodes = candidates.iter().filter(|c| c.state == NodeState::Alive);
-        let rate = (settings.erasure_bytes_per_s).saturating_mul(nodes.count().max(1) as u64);
+        let rate = settings
+            .erasure_bytes_per_s
+            .saturating_mul(nodes.count().max(1) as u64);
         table.refill_encoding(rate, now);
         allow_blocking(|| {
             for _ in 0..ROUND_TASKS_MAX {
@@ -346,10 +351,10 @@ impl StripeManager {
         self.events.record(EventKind::RepairProgress {
             live: (sources.count() + 1).saturating_sub(spec.stripe.data_count()) as u32,
             chunks: spec.outputs.len() as u64,
-            bytes: (spec
+            bytes: spec
                 .new_replicas()
-                .map(|(member, _)| u64::from(member.length)))
-            .sum(),
+                .map(|(member, _)| u64::from(member.length))
+                .sum(),
             from_ns: now_ns,
             to_ns: now_ns,
         });
@@ -409,7 +414,10 @@ impl StripeManager {
     /// Returns why the nodes cannot hold the stripes of a policy that applies to some chunks. Repair
     /// then puts members wherever they fit. Nodes that are expected back count.
     pub(crate) fn topology_problem(&self, metadata: &MetaState) -> Option<String> {
-        let schemes: BTreeSet<ErasureScheme> = (metadata.chunks().summary().groups())
+        let schemes: BTreeSet<ErasureScheme> = metadata
+            .chunks()
+            .summary()
+            .groups()
             .filter(|(group, ..)| group.role != ChunkRole::Small)
             .filter_map(|(group, ..)| metadata.chunks().erasure_scheme_of(group.subvolume))
             .collect();
@@ -421,7 +429,9 @@ impl StripeManager {
         {
             node.state = NodeState::Alive;
         }
-        (schemes.into_iter()).find_map(|scheme| check_topology(&candidates, scheme).err())
+        schemes
+            .into_iter()
+            .find_map(|scheme| check_topology(&candidates, scheme).err())
     }
 
     /// Describes what remains to be done for the chunks that were committed before `before_ns`; `None`
@@ -468,9 +478,10 @@ impl StripeManager {
             return Ok(None);
         }
         let work = format!("{} to delete", pluralize(replicas, "excess replica"));
-        Ok(Some(match metadata.chunks().may_collect_garbage() {
-            true => work,
-            false => format!("{work}, but {DELETIONS_SUSPENDED}"),
+        Ok(Some(if metadata.chunks().may_collect_garbage() {
+            work
+        } else {
+            format!("{work}, but {DELETIONS_SUSPENDED}")
         }))
     }
 

@@ -24,9 +24,10 @@ pub(crate) fn grantable(
         && leader.gc.measured_excess().check(subvolume).is_ok()
         && leader.term.raft().member_admin().disk_shortage().is_none()
         && leader.space.covers_log(session, subvolume);
-    Some(match accepts_log {
-        true => ExclusiveMode::WriteBehind,
-        false => ExclusiveMode::Names,
+    Some(if accepts_log {
+        ExclusiveMode::WriteBehind
+    } else {
+        ExclusiveMode::Names
     })
 }
 

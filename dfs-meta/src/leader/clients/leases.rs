@@ -223,9 +223,12 @@ impl LeaseManager {
     ) -> Result<RecalledChange<'_>, RpcError> {
         let is_batch = footprint.atomicity() == Atomicity::LogPrefix;
         let names = footprint.changed_names();
-        let id = self.with_table(|table, _| match is_batch {
-            true => table.begin_batch(origin, &names),
-            false => table.begin_change(origin, &names),
+        let id = self.with_table(|table, _| {
+            if is_batch {
+                table.begin_batch(origin, &names)
+            } else {
+                table.begin_change(origin, &names)
+            }
         });
         let mut change = RecalledChange {
             manager: self,
@@ -259,7 +262,9 @@ impl LeaseManager {
                     // wait for each other.
                     dirs = footprint.claims().iter().copied().collect();
                     dirs.retain(|dir| {
-                        (namespace.claim(*dir)).is_some_and(|claim| claim.writer != origin.session)
+                        namespace
+                            .claim(*dir)
+                            .is_some_and(|claim| claim.writer != origin.session)
                     });
                 }
             });
@@ -348,9 +353,10 @@ impl LeaseManager {
             NameFate::Kept => true,
             // An earlier leader that has stopped waiting for the session may have given the name to somebody
             // else, and a lock file that was removed again leaves no other trace.
-            NameFate::UnusedSinceElection => {
-                (self.inherited_lapses.get(&session)).is_none_or(|inherited| *inherited <= lapses)
-            }
+            NameFate::UnusedSinceElection => self
+                .inherited_lapses
+                .get(&session)
+                .is_none_or(|inherited| *inherited <= lapses),
             NameFate::Lost => false,
         }
     }
@@ -623,7 +629,8 @@ impl LeaseGranter {
 
     /// See [`LeaseTable::is_contended`].
     pub(crate) fn is_contended(&self, dir: InodeId) -> bool {
-        (self.manager).with_table(|table, now| table.is_contended(dir, now))
+        self.manager
+            .with_table(|table, now| table.is_contended(dir, now))
     }
 
     /// See [`LeaseTable::grant_brief`].
@@ -635,7 +642,8 @@ impl LeaseGranter {
 
     /// Returns the session of the holder, unless that has been removed.
     pub(crate) fn session(&self) -> Option<SessionId> {
-        (self.manager).with_table(|table, _| table.session_of(self.holder))
+        self.manager
+            .with_table(|table, _| table.session_of(self.holder))
     }
 
     /// See [`LeaseTable::grant_exclusive_name`].
@@ -647,7 +655,8 @@ impl LeaseGranter {
 
     /// See [`LeaseTable::release_exclusive_name`].
     pub(crate) fn release_exclusive_name(&self, session: SessionId, name: &DentryName) {
-        (self.manager).with_table(|table, _| table.release_exclusive_name(session, name));
+        self.manager
+            .with_table(|table, _| table.release_exclusive_name(session, name));
     }
 
     /// See [`LeaseTable::grant_exclusive`].

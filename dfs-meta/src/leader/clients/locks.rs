@@ -264,8 +264,9 @@ impl LockManager {
     }
 
     fn are_marks_enabled(&self) -> bool {
-        let version =
-            (self.term).read_local(|metadata| metadata.cluster().header().feature_version);
+        let version = self
+            .term
+            .read_local(|metadata| metadata.cluster().header().feature_version);
         version >= SESSION_MARKS_VERSION
     }
 

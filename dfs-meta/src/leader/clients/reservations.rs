@@ -236,8 +236,9 @@ impl ReservationManager {
     }
 
     async fn propose_marks(&self, marks: v1::LogSessionMarks) -> Result<(), RpcError> {
-        let feature_version =
-            (self.term).read_local(|metadata| metadata.cluster().header().feature_version);
+        let feature_version = self
+            .term
+            .read_local(|metadata| metadata.cluster().header().feature_version);
         if feature_version >= SESSION_MARKS_VERSION {
             self.term
                 .apply(Command::MarkSessions(marks.clone()))
@@ -321,7 +322,8 @@ impl NameLockGuard<'_> {
         let kept = admitted.await?;
         // The expiry may have fewer names than were locked at first.
         manager.unblocked.notify_waiters();
-        (expiry.directories)
+        expiry
+            .directories
             .retain(|dir| !kept.contains(&DentryName::new(InodeId(dir.parent), &dir.name)));
         self.submit(Command::ExpireFiles(expiry)).await
     }

@@ -263,7 +263,9 @@ impl SessionManager {
         unverified.retain(|ino| !closed.contains(&Pin::Inode(*ino)));
         let limit = UNVERIFIED_PINS_MAX + reservations;
         let (mut state, now) = self.lock();
-        (state.table).replace_unverified(session, &previous, unverified, limit, now);
+        state
+            .table
+            .replace_unverified(session, &previous, unverified, limit, now);
     }
 
     /// Releases the pins that a large report or session has dropped, and lets other requests use

@@ -88,13 +88,15 @@ impl SpaceManager {
     /// Replaces the grants of `session`, and returns one for each account.
     pub(crate) fn renew(&self, session: SessionId, request: &SpaceRequest) -> Vec<v1::SpaceGrant> {
         // The sessions that create files report to a new leader at once, with their reservations.
-        let state = match self.reservations.is_recovering() {
-            true => LedgerState::Recovering,
-            false => LedgerState::Complete,
+        let state = if self.reservations.is_recovering() {
+            LedgerState::Recovering
+        } else {
+            LedgerState::Complete
         };
-        let nodes = match request.accounts.is_empty() {
-            true => Vec::new(),
-            false => self.placement.candidates(&self.term.snapshot()),
+        let nodes = if request.accounts.is_empty() {
+            Vec::new()
+        } else {
+            self.placement.candidates(&self.term.snapshot())
         };
 
         let mut ledger = self.ledger.lock();
@@ -312,11 +314,17 @@ fn recordable_pools(
     let Some(credential) = credential.filter(|_| !pools.is_empty()) else {
         return pools.clone();
     };
-    let others = (sessions.of_credential(credential.id)).filter(|other| *other != session);
+    let others = sessions
+        .of_credential(credential.id)
+        .filter(|other| *other != session);
     let mut entries: usize = others.map(|other| ledger.entry_count(other)).sum();
     let fitting = pools.iter().copied().take_while(|pool| {
         // At most two limits of each enclosing subvolume apply, or the three on stored data.
-        let depth = (metadata.namespace().subvolumes().lineage(pool.subvolume)).count();
+        let depth = metadata
+            .namespace()
+            .subvolumes()
+            .lineage(pool.subvolume)
+            .count();
         entries += (2 * depth).max(3);
         entries <= LEDGER_ENTRIES_MAX
     });

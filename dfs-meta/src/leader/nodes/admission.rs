@@ -306,9 +306,13 @@ impl AdmissionMonitor {
     /// Like [`Self::check_writable`], but admits the session that restores. A writer thus learns of safe
     /// mode before it uploads data.
     pub(crate) fn check_session_may_write(&self, session: SessionId) -> Result<(), RpcError> {
-        match (self.term).read_local(|state| state.cluster().may_write(session)) {
-            true => Ok(()),
-            false => Err(LeaderError::Rejected(ApplyError::SafeMode).into()),
+        if self
+            .term
+            .read_local(|state| state.cluster().may_write(session))
+        {
+            Ok(())
+        } else {
+            Err(LeaderError::Rejected(ApplyError::SafeMode).into())
         }
     }
 

@@ -161,7 +161,9 @@ impl PolicyChange {
         let checker = ClassChecker::new(state, &candidates, leader.term.settings());
         let current = current_demands(state);
         for (class, layout) in self.demands(state) {
-            let is_new = !(current.iter()).any(|(of, old)| *of == class && old.covers(layout));
+            let is_new = !current
+                .iter()
+                .any(|(of, old)| *of == class && old.covers(layout));
             if is_new && let Err(reason) = checker.check(class, layout) {
                 return Err(LeaderError::ClassImpossible { reason });
             }
@@ -195,7 +197,11 @@ impl<'a> ClassChecker<'a> {
     /// Returns the reason why `class` cannot take a chunk that is stored as `layout` says.
     fn check(&self, class: StorageClass, layout: ClassLayout) -> Result<(), String> {
         let has_room = |node: &&Candidate| node.has_headroom(self.chunk_bytes, self.settings);
-        let alive = || (self.candidates.iter()).filter(|node| node.state == NodeState::Alive);
+        let alive = || {
+            self.candidates
+                .iter()
+                .filter(|node| node.state == NodeState::Alive)
+        };
         let in_class = || alive().filter(|node| node.class == Some(class));
         let (count, what) = match layout {
             ClassLayout::Replicas(count) => (count as usize, pluralize(count.into(), "replica")),
@@ -279,7 +285,8 @@ pub(crate) fn overview(
         .nodes()
         .iter()
         .filter(|node| node.is_member());
-    let classes: BTreeSet<StorageClass> = (members.filter_map(|node| node.class))
+    let classes: BTreeSet<StorageClass> = members
+        .filter_map(|node| node.class)
         .chain(demands.iter().map(|(class, _)| *class))
         .collect();
     let describe = |class: StorageClass| {

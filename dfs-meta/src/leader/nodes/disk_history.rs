@@ -138,8 +138,13 @@ pub(super) async fn drop_missing(
     }
     let _dropping = leader.disk_history.dropping.lock().await;
     let history = &leader.disk_history.state;
-    let has_failed_disk =
-        || (leader.volumes.reports(node).iter()).any(|disk| disk.failure.is_some());
+    let has_failed_disk = || {
+        leader
+            .volumes
+            .reports(node)
+            .iter()
+            .any(|disk| disk.failure.is_some())
+    };
     if history.lock().unlisted.contains(&node) && !has_failed_disk() {
         history.lock().suspected.insert(node, Instant::now());
         let loses_data = leader.term.read_records(|metadata| {

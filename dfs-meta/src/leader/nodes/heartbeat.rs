@@ -312,7 +312,10 @@ async fn apply_derivations(leader: &Leader, node: NodeId, report: DerivationRepo
         accepted.conclude(next);
     }
     let now = Instant::now();
-    (leader.jobs.table()).fail_lost_derivations(node, &report.running, now);
+    leader
+        .jobs
+        .table()
+        .fail_lost_derivations(node, &report.running, now);
     // The response to this heartbeat can then carry the next jobs.
     if kinds.contains(&JobKind::Compaction) {
         leader.compactor.replan();

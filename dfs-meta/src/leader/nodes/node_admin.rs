@@ -183,9 +183,9 @@ async fn try_change_node(
         );
         match change {
             NodeChange::Remove { .. } => preview.blockers.push(reason),
-            NodeChange::Drain => {
-                (preview.warnings).push(format!("the drain cannot end: the node {reason}"))
-            }
+            NodeChange::Drain => preview
+                .warnings
+                .push(format!("the drain cannot end: the node {reason}")),
             _ => {}
         }
     }
@@ -616,7 +616,9 @@ fn preview(
 
 /// Returns the `candidates` that could accept the replicas of `node`.
 fn targets_for(node: NodeId, candidates: &[Candidate]) -> impl Iterator<Item = &Candidate> {
-    (candidates.iter()).filter(move |c| c.state == NodeState::Alive && c.id != node)
+    candidates
+        .iter()
+        .filter(move |c| c.state == NodeState::Alive && c.id != node)
 }
 
 /// Returns the bytes that `candidates` have free for the replicas of `node`, which is one of them.

@@ -56,7 +56,11 @@ pub(crate) async fn handle_erasure_status(
     };
     let pending = leader.stripes().pending(&state, before_ns).await?;
     let pending = pending.or_else(|| leader.compactor().describe_policy_copies(&state));
-    let rate = (leader.jobs().table().meter(JobKind::Encoding)).rate(Instant::now());
+    let rate = leader
+        .jobs()
+        .table()
+        .meter(JobKind::Encoding)
+        .rate(Instant::now());
     Ok(v1::ErasureStatusResponse {
         policy: Some(effective_policy(&state, SubvolumeId::NONE)),
         totals: Some(stripes::totals(&state)),

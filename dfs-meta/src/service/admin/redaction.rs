@@ -16,23 +16,40 @@ pub(super) fn hide_paths(status: &mut v1::ClusterStatusResponse) {
     for subvolume in subvolumes.chain(&mut status.suspended_expiry) {
         hide_subvolume(subvolume);
     }
-    for copies in (status.policy_copies.iter_mut()).flat_map(|copies| &mut copies.directories) {
+    for copies in status
+        .policy_copies
+        .iter_mut()
+        .flat_map(|copies| &mut copies.directories)
+    {
         hide_path(&mut copies.path);
         hide_path(&mut copies.example_path);
     }
-    for class in (status.storage_classes.iter_mut()).flat_map(|overview| &mut overview.classes) {
+    for class in status
+        .storage_classes
+        .iter_mut()
+        .flat_map(|overview| &mut overview.classes)
+    {
         class.dependent_paths.iter_mut().for_each(hide_path);
     }
     // The description of a client has its mount point, which is often named after its subtree.
     for client in &mut status.unhealthy_clients {
         hide_text(&mut client.description);
     }
-    if let Some(pinned) = (status.reclaimable.as_mut()).and_then(|space| space.pinned.as_mut()) {
+    if let Some(pinned) = status
+        .reclaimable
+        .as_mut()
+        .and_then(|space| space.pinned.as_mut())
+    {
         hide_text(&mut pinned.client);
     }
-    let of_clients =
-        (status.unhealthy_clients.iter_mut()).flat_map(|client| &mut client.credential);
-    let expiring = (status.expiring_credentials.iter_mut()).flat_map(|entry| &mut entry.credential);
+    let of_clients = status
+        .unhealthy_clients
+        .iter_mut()
+        .flat_map(|client| &mut client.credential);
+    let expiring = status
+        .expiring_credentials
+        .iter_mut()
+        .flat_map(|entry| &mut entry.credential);
     let credentials = of_clients.chain(expiring);
     for credential in credentials.chain(&mut status.credentials_at_session_limit) {
         credential.scope = Some((&AccessScope::default()).into());

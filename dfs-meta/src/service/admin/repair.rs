@@ -76,9 +76,10 @@ pub(crate) async fn handle_repair_queue(
     let requested_chunks = parse_chunks(&request.chunk_ids)?;
     let leader = service.controller.leader().await?;
     let report = current_report(service, &leader).await?;
-    let (chunks, end) = match requested_chunks.is_empty() {
-        true => leader.repair().queue(&report, after, limit),
-        false => (leader.repair().explain(&requested_chunks), true),
+    let (chunks, end) = if requested_chunks.is_empty() {
+        leader.repair().queue(&report, after, limit)
+    } else {
+        (leader.repair().explain(&requested_chunks), true)
     };
     let listed_chunks: BTreeSet<ChunkId> =
         chunks.iter().map(|queued| queued.request.chunk).collect();

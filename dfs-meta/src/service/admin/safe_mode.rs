@@ -37,7 +37,10 @@ pub(crate) async fn handle_safe_mode(
         SafeModeAction::BeginRescue => {
             let session = dfs_types::SessionId(request.session_id);
             crate::service::security::access::verify_session(service, caller, session).await?;
-            if !(service.raft).read_local(|state| state.cluster().allows_rescue()) {
+            if !service
+                .raft
+                .read_local(|state| state.cluster().allows_rescue())
+            {
                 return Err(LeaderError::Rejected(ApplyError::SafeMode).into());
             }
             if admission.check_writable().is_err() {

@@ -94,7 +94,9 @@ async fn cluster_status(service: &MetaService) -> Result<v1::ClusterStatusRespon
         .replicas()
         .count_replicating(&state, ChunkRecord::is_retained);
     let deleted_replicating = leader.replicas().count_replicating(&state, |chunk| {
-        (state.chunks()).may_be_deleted_from_snapshot(chunk.subvolume, chunk.usage())
+        state
+            .chunks()
+            .may_be_deleted_from_snapshot(chunk.subvolume, chunk.usage())
     });
     let report = leader.redundancy().report(&state).await?;
     let (deleted_under_replicated, deleted_missing) = report.deleted_at_risk(&state);

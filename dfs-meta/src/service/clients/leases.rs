@@ -118,7 +118,8 @@ fn grant_exclusive_name(
             && credential.scope.identity == IdentityMapping::Trusted
             && !credential.scope.read_only
             && checker.check_writable_directory(name.dir).is_ok()
-            && (state.namespace())
+            && state
+                .namespace()
                 .check_creatable(name.dir, &name.name)
                 .is_ok();
         let subvolume = state.namespace().subvolume_of(name.dir);
@@ -127,8 +128,9 @@ fn grant_exclusive_name(
     leader.admission().check_session_may_write(session).ok()?;
     exclusive_mode::grantable(&leader, session, subvolume)?;
     // Read before the grant, so that the lapse of this lease is not included.
-    let lapses =
-        (service.raft).read_local(|state| Some(state.cluster().session(session)?.lease_lapses))?;
+    let lapses = service
+        .raft
+        .read_local(|state| Some(state.cluster().session(session)?.lease_lapses))?;
     // A reservation from after the read prevents the grant, and an earlier one is in the table.
     let is_granted =
         leader.reservations().is_unreserved(&name) && granter.grant_exclusive_name(name, subvolume);
@@ -167,7 +169,10 @@ pub(crate) async fn handle_renew_leases(
         },
         holder: (request.holder != 0).then_some(HolderId(request.holder)),
         acked: request.acked,
-        released: (request.released_directories.into_iter().take(RELEASED_MAX))
+        released: request
+            .released_directories
+            .into_iter()
+            .take(RELEASED_MAX)
             .map(InodeId)
             .collect(),
         wants_term: request.wants_term,

@@ -139,7 +139,9 @@ pub(crate) fn fail_denied_changes(
     for change in &mut batch.changes {
         let fails = match change.op() {
             Some(op) => Footprint::of(op).changed_inodes().any(is_denied),
-            None => (files.next()).is_some_and(|file| is_denied(InodeId(file.ino))),
+            None => files
+                .next()
+                .is_some_and(|file| is_denied(InodeId(file.ino))),
         };
         if !fails {
             continue;

@@ -195,7 +195,8 @@ async fn renew(
                 let name = DentryName::new(*parent, name);
                 leader.leases().has_kept_name(session, &name, lapses)
             }
-            None => (service.raft)
+            None => service
+                .raft
                 .read_local(|state| state.namespace().claim_covers(*parent, claim, name)),
         };
         if is_covered || leader.reservations().holds(session, reservation.ino) {
@@ -210,9 +211,14 @@ async fn renew(
     local_inodes.retain(|ino| leader.reservations().holds(session, *ino));
     let space_grants = space.map(|mut space| {
         // After the renewal, which may have reported the first file in a subvolume.
-        let has_file =
-            |pool: &SpacePool| (leader.sessions()).has_writable_file_in(session, pool.subvolume);
-        (space.permitted).extend(space.conditional.iter().copied().filter(has_file));
+        let has_file = |pool: &SpacePool| {
+            leader
+                .sessions()
+                .has_writable_file_in(session, pool.subvolume)
+        };
+        space
+            .permitted
+            .extend(space.conditional.iter().copied().filter(has_file));
         leader.space().renew(session, &space)
     });
     Ok(v1::RenewSessionResponse {

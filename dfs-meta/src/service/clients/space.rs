@@ -51,9 +51,10 @@ pub(super) async fn scoped_request(
     mut report: v1::SpaceReport,
 ) -> Result<SpaceRequest, RpcError> {
     let credential = caller.credential();
-    let accounts_max = match credential.scope.read_only {
-        true => 0,
-        false => SPACE_ACCOUNTS_MAX,
+    let accounts_max = if credential.scope.read_only {
+        0
+    } else {
+        SPACE_ACCOUNTS_MAX
     };
     report.accounts.truncate(accounts_max);
     let scoped = |state: &MetaState| {
@@ -144,15 +145,18 @@ pub(crate) async fn admit<'a>(
     if footprint.growth() == Usage::default() && !may_add_metadata {
         return Ok(None);
     }
-    let subvolumes = (service.raft).read_local(|state| subvolumes_with_quota(state, footprint));
+    let subvolumes = service
+        .raft
+        .read_local(|state| subvolumes_with_quota(state, footprint));
     if subvolumes.is_empty() {
         return Ok(None);
     }
     let by_limit =
         |growth: QuotaGrowth| growth.by_limit(mutation.id.session, footprint.atomicity());
     let since = Instant::now();
-    let metadata_bytes_max =
-        (service.raft).read_local(|state| state.namespace().metadata_growth_max(&mutation.op));
+    let metadata_bytes_max = service
+        .raft
+        .read_local(|state| state.namespace().metadata_growth_max(&mutation.op));
     let growth_max = subvolumes.iter().map(|id| QuotaGrowth {
         subvolume: *id,
         usage: footprint.growth(),
@@ -178,7 +182,11 @@ pub(crate) async fn admit<'a>(
             Ok(guard) => return Ok(Some(guard)),
             // This is a retry, and an earlier attempt has been applied since the rehearsal. The space that
             // seems to be missing is what that attempt has used, and the client must learn of its success.
-            Err(_) if (service.raft).read_local(|state| mutation.id.is_applied(state)) => {
+            Err(_)
+                if service
+                    .raft
+                    .read_local(|state| mutation.id.is_applied(state)) =>
+            {
                 return Ok(None);
             }
             Err(shortage) if !shortage.may_retry => {

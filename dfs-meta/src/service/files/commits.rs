@@ -250,7 +250,7 @@ fn authorize_unnamed_files(
     let own = access::subtree_subvolume(&state, caller).unwrap_or(SubvolumeId::NONE);
     let is_mapped = scope.identity != IdentityMapping::Trusted;
     for file in files {
-        let Some(new) = (file.create.as_mut()).filter(|new| new.link() == Link::None) else {
+        let Some(new) = file.create.as_mut().filter(|new| new.link() == Link::None) else {
             continue;
         };
         if checker.check_reachable(InodeId(file.ino)).is_ok() {
@@ -278,9 +278,13 @@ fn authorize_unnamed_files(
         };
         // The directory of an open file may have been removed or restricted since the file was created.
         let is_allowed = checker.writable_subvolume(parent).is_some()
-            || (namespace.subvolumes().lineage(subvolume.id))
+            || namespace
+                .subvolumes()
+                .lineage(subvolume.id)
                 .all(|subvolume| subvolume.quota == Quota::default())
-            || (leader.sessions()).has_writable_file_in(session, subvolume.id);
+            || leader
+                .sessions()
+                .has_writable_file_in(session, subvolume.id);
         if !is_allowed {
             *file = denied_commit();
         }

@@ -60,7 +60,8 @@ pub(crate) async fn handle_lookup(
     let is_name_leased = granter
         .as_ref()
         .is_some_and(|granter| granter.grant_name(parent, name));
-    let brief = (granter.as_ref())
+    let brief = granter
+        .as_ref()
         .filter(|granter| !is_name_leased && granter.is_contended(parent))
         .map(|granter| {
             let lookup = (DentryName::new(parent, name), request.intent());
@@ -384,7 +385,9 @@ pub(crate) async fn handle_stat_fs(
     let space = node_space(service, &nodes)?;
     let sum = |field: fn(&NodeSpace) -> u64| space.iter().map(field).fold(0, u64::saturating_add);
     let usable = |field: fn(&NodeSpace) -> u64| {
-        let sizes: Vec<(&str, u64)> = (nodes.iter().zip(&space))
+        let sizes: Vec<(&str, u64)> = nodes
+            .iter()
+            .zip(&space)
             .filter(|(_, space)| space.capacity_bytes > 0)
             .map(|(node, space)| (host(node), field(space)))
             .collect();
@@ -395,7 +398,8 @@ pub(crate) async fn handle_stat_fs(
     };
     let raw_capacity = sum(|f| f.capacity_bytes);
     let raw_free = sum(NodeSpace::free_bytes);
-    let evictable = (counters.trash_replica_bytes)
+    let evictable = counters
+        .trash_replica_bytes
         .saturating_sub(protected_bytes)
         .min(raw_capacity - raw_free);
     let available = usable(NodeSpace::free_bytes)

@@ -99,7 +99,10 @@ fn adds_data(state: &MetaState, file: &v1::FileCommit) -> bool {
     let mut edits = file.edits.iter();
     let is_unnamed = || match state.namespace().getattr(InodeId(file.ino)) {
         Ok(attr) => attr.nlink == 0,
-        Err(_) => (file.create.as_ref()).is_some_and(|new| new.link() == Link::None),
+        Err(_) => file
+            .create
+            .as_ref()
+            .is_some_and(|new| new.link() == Link::None),
     };
     !file.chunks.is_empty()
         || (edits.any(|edit| matches!(edit.kind, Some(edit::Kind::Copy(_)))) && is_unnamed())

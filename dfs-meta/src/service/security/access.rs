@@ -92,7 +92,10 @@ pub(crate) fn may_write_top_of(
     checker: &AccessChecker<'_>,
     id: SubvolumeId,
 ) -> bool {
-    let root = (state.namespace().subvolume(id)).map(|subvolume| subvolume.root);
+    let root = state
+        .namespace()
+        .subvolume(id)
+        .map(|subvolume| subvolume.root);
     let mut tops = root.into_iter().chain(checker.subtree_root());
     tops.any(|dir| checker.writable_subvolume(dir) == Some(id))
 }

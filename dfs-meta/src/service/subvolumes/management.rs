@@ -244,7 +244,10 @@ async fn set_cluster_classes(
     classes: ClassPolicy,
 ) -> Result<(), RpcError> {
     // This also keeps the command out of the log of a cluster that cannot have any classes yet.
-    if (service.raft).read_local(|state| state.cluster().header().classes == classes) {
+    if service
+        .raft
+        .read_local(|state| state.cluster().header().classes == classes)
+    {
         return Ok(());
     }
     let command = Command::SetClassPolicy(classes.into());

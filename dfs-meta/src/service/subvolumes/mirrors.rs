@@ -86,8 +86,9 @@ pub(crate) async fn handle_change_mirror(
     let change =
         change.ok_or_else(|| invalid("cannot change the mirror: the change is unknown"))?;
     let leader = service.controller.leader().await?;
-    let active_version =
-        (service.raft).read_local(|state| state.cluster().header().feature_version);
+    let active_version = service
+        .raft
+        .read_local(|state| state.cluster().header().feature_version);
     if feature_version_of_mirror_change(&change) > active_version {
         return Err(invalid(
             "cannot use these settings until all metadata nodes are upgraded",

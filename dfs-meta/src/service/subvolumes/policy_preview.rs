@@ -38,7 +38,10 @@ pub(crate) async fn handle_preview_policy(
             (InodeId::ROOT, change)
         }
         dir => {
-            (state.namespace().getattr(dir)).map_err(|code| inode_error(code, dir))?;
+            state
+                .namespace()
+                .getattr(dir)
+                .map_err(|code| inode_error(code, dir))?;
             (dir, PolicyChange::of_directory(&state, dir, policy))
         }
     };

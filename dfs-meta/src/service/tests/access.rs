@@ -510,7 +510,8 @@ impl Victim {
         let session = SessionId(self.client.session);
         let targets = self.private.iter().chain(&self.unnamed).chain(&self.closed);
         let mut inodes: Vec<u64> = targets.map(|target| target.ino).collect();
-        let (committed, mut pinned_numbers): (Vec<InodeId>, Vec<InodeId>) = (inodes.iter())
+        let (committed, mut pinned_numbers): (Vec<InodeId>, Vec<InodeId>) = inodes
+            .iter()
             .map(|ino| InodeId(*ino))
             .partition(|ino| state.namespace().getattr(*ino).is_ok());
         pinned_numbers.retain(|ino| leader.sessions().may_be_pinned(*ino));

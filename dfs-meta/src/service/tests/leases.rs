@@ -130,7 +130,9 @@ async fn new_leader_refuses_only_the_names_of_a_session_that_has_missed_a_recall
     writer.mutate(removal).await.expect("removes");
 
     let successor = Controller::new(cluster.raft(), fast_settings());
-    let channel = (cluster.serve_again(successor, cluster.admin_credentials())).await;
+    let channel = cluster
+        .serve_again(successor, cluster.admin_credentials())
+        .await;
     let mut meta = MetadataServiceClient::new(channel);
     for (client, local, confirmed) in [(frozen, lock, 0), (bystander, other, 1)] {
         let request = v1::RenewSessionRequest {

@@ -118,13 +118,18 @@ impl Fixture {
     async fn has_unlinked_excess(&self, subvolume: u32) -> bool {
         let leader = self.cluster.controller().leader().await.expect("leads");
         leader.measure_unlinked_files().await;
-        (leader.unlinked_excess().check(SubvolumeId(subvolume))).is_err()
+        leader
+            .unlinked_excess()
+            .check(SubvolumeId(subvolume))
+            .is_err()
     }
 
     async fn is_pinned_by(&self, client: &TestClient, ino: InodeId) -> bool {
         let leader = self.cluster.controller().leader().await.expect("leads");
         let users = leader.sessions().users(ino);
-        (users.iter()).any(|user| user.session == SessionId(client.session))
+        users
+            .iter()
+            .any(|user| user.session == SessionId(client.session))
     }
 }
 
@@ -334,7 +339,10 @@ async fn listing_does_not_reveal_the_subdirectories_of_a_private_directory() {
                 depth: depth.into(),
                 ..Default::default()
             };
-            let listed = (alice.meta.list_files(request).await)
+            let listed = alice
+                .meta
+                .list_files(request)
+                .await
                 .map(|page| page.into_inner().files.len())
                 .map_err(|status| RpcError::from(status).code);
             assert_eq!(listed, expected, "{prefix} with {depth:?}");
@@ -433,7 +441,10 @@ async fn file_that_is_older_than_a_quota_is_no_way_around_it() {
     let file = unnamed_file(&mut tenant, old).await;
     let ino = file.ino;
     write_chunks(&mut tenant, file, 1, 1).await;
-    let attr = (fixture.cluster.raft()).read_local(|state| state.namespace().getattr(ino));
+    let attr = fixture
+        .cluster
+        .raft()
+        .read_local(|state| state.namespace().getattr(ino));
     assert_eq!(attr.expect("exists").subvolume, SubvolumeId(subvolume));
 
     assert!(!fixture.has_unlinked_excess(subvolume).await);

@@ -166,11 +166,12 @@ pub(crate) fn mv(context: &Context, args: &MvArgs) -> Result<(), CliError> {
             .is_err_and(|error| error.code() == ErrorCode::NotEmpty);
         let outcome = renamed.context(&format!("cannot rename /{} to", escape(&source)), &to);
         // The default hint suggests `rm -r`, which would delete the destination.
-        outcome.map_err(|error| match is_not_empty {
-            true => {
+        outcome.map_err(|error| {
+            if is_not_empty {
                 error.hint("a directory can replace only an empty directory; choose another name")
+            } else {
+                error
             }
-            false => error,
         })
     })
 }

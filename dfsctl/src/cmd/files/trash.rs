@@ -696,9 +696,10 @@ async fn restore_below(
     if !args.yes && !newest.is_empty() {
         confirm_restore(out, &path, &newest).await?;
     }
-    let bar = match out.shows_progress() {
-        true => ProgressBar::new(newest.len() as u64).with_finish(ProgressFinish::AndClear),
-        false => ProgressBar::hidden(),
+    let bar = if out.shows_progress() {
+        ProgressBar::new(newest.len() as u64).with_finish(ProgressFinish::AndClear)
+    } else {
+        ProgressBar::hidden()
     };
     let ownership = DirOwnership::new(&newest);
     let has_descendants: Vec<bool> = newest

@@ -428,11 +428,10 @@ impl FileDiagnosis {
         }
         if totals.unknown > 0 {
             let unknown = pluralize_with_verb(totals.unknown, "chunk");
-            reasons.push(match fsck.unreachable().is_empty() {
-                true => {
-                    format!("{unknown} stored only in replicas that the metadata does not list")
-                }
-                false => format!("{unknown} stored only on unreachable nodes"),
+            reasons.push(if fsck.unreachable().is_empty() {
+                format!("{unknown} stored only in replicas that the metadata does not list")
+            } else {
+                format!("{unknown} stored only on unreachable nodes")
             });
         }
         if totals.unconfirmed > 0 {

@@ -84,7 +84,10 @@ impl TargetState {
         }
         match self {
             Self::Healthy | Self::Replicated | Self::Encoded => status.describe_health(),
-            Self::Placed => (status.storage_classes.describe_pending()).unwrap_or_default(),
+            Self::Placed => status
+                .storage_classes
+                .describe_pending()
+                .unwrap_or_default(),
         }
     }
 }

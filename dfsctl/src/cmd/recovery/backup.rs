@@ -487,7 +487,7 @@ async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), 
 async fn schedule(out: Output, dfs: &Connection, args: &ScheduleArgs) -> Result<(), CliError> {
     let interval_s = interval_seconds(args.every)?;
     let rate_limit = rate_limit(args.limit)?;
-    let verification_period_s = (args.verify_within).map_or(0, |period| {
+    let verification_period_s = args.verify_within.map_or(0, |period| {
         period.0.as_secs().clamp(1, u32::MAX.into()) as u32
     });
     let (info, repository, access) =
@@ -549,7 +549,10 @@ async fn export_key(out: Output, dfs: &Connection, args: &ExportKeyArgs) -> Resu
         CliError::not_found(format!("the cluster has no key for {url}"))
             .hint("only `dfsctl backup schedule` stores it")
     })?;
-    (access.key().save(&args.key.key)).map_err(|error| key_error(&args.key, &error))?;
+    access
+        .key()
+        .save(&args.key.key)
+        .map_err(|error| key_error(&args.key, &error))?;
     out.note(format!(
         "wrote the key of {url} to {}",
         args.key.key.display()
@@ -573,7 +576,8 @@ async fn list(out: Output, args: &RepositoryArgs) -> Result<(), CliError> {
     let repository = open(out, args).await?;
     let backups = repository.backups().await?;
     let damaged_tokens = Box::pin(repository::damaged_backups(&repository)).await?;
-    let views: Vec<_> = (backups.iter())
+    let views: Vec<_> = backups
+        .iter()
         .map(|backup| BackupView::new(backup, &damaged_tokens))
         .collect();
     let table = Table::new(&views)

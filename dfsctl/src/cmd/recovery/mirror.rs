@@ -792,7 +792,7 @@ pub(crate) fn status_lines(view: &MirrorView) -> Vec<String> {
         ("keeps", view.keep.map(|keep| pluralize(keep.into(), kept))),
         (
             "also keeps",
-            (view.periodic).map(|[hourly, daily, weekly]| {
+            view.periodic.map(|[hourly, daily, weekly]| {
                 format!("{hourly} hourly, {daily} daily, {weekly} weekly")
             }),
         ),

@@ -321,7 +321,8 @@ impl ErasurePreview {
     }
 
     fn lost_tolerance(&self) -> u32 {
-        (self.tolerated_failures).saturating_sub(self.tolerated_failures_after)
+        self.tolerated_failures
+            .saturating_sub(self.tolerated_failures_after)
     }
 
     /// Asks for confirmation if the data of `subject` will tolerate fewer failures.

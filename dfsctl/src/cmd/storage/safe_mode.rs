@@ -63,7 +63,9 @@ pub(crate) fn run(context: &Context, args: &SafeModeArgs) -> Result<(), CliError
     })?;
     context.out.print(&response, &lines(&response))?;
     if matches!(args.command, SafeModeCommand::Leave { .. }) {
-        (context.out).note("mirrors to other clusters stay paused until `dfsctl mirror resume`");
+        context
+            .out
+            .note("mirrors to other clusters stay paused until `dfsctl mirror resume`");
     }
     Ok(())
 }

@@ -53,7 +53,9 @@ pub(crate) fn check(
     reservations: Reservations,
 ) -> Result<(), String> {
     for (index, claim) in claims.iter().enumerate() {
-        let mut rivals = (claims.iter().enumerate())
+        let mut rivals = claims
+            .iter()
+            .enumerate()
             .filter(|(other, rival)| *other != index && rival.name == claim.name)
             .map(|(_, rival)| rival);
         match claim.state {

@@ -68,7 +68,10 @@ impl ExpiryOracle {
                             return Err(format!("file {ino} has expired after {age_ns} ns"));
                         }
                         // The open files of a session that has expired are no longer protected.
-                        if (file.holder).is_some_and(|id| state.cluster().session(id).is_some()) {
+                        if file
+                            .holder
+                            .is_some_and(|id| state.cluster().session(id).is_some())
+                        {
                             return Err(format!("file {ino} has expired while it was open"));
                         }
                         continue;
@@ -92,7 +95,9 @@ impl ExpiryOracle {
 
     /// Returns whether a leader has shown `ino` in the trash.
     pub(crate) fn has_expired(&self, ino: InodeId) -> bool {
-        (self.files.get(&ino)).is_some_and(|file| matches!(file.state, ScratchFileState::Expired))
+        self.files
+            .get(&ino)
+            .is_some_and(|file| matches!(file.state, ScratchFileState::Expired))
     }
 
     /// Describes a file that has had a name, and has not reached the trash.

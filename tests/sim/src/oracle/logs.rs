@@ -85,7 +85,9 @@ pub(crate) fn check(history: &LogHistory) -> Result<(), String> {
         }
     }
     for append in &history.appends {
-        let found: Vec<usize> = (append.ids.iter())
+        let found: Vec<usize> = append
+            .ids
+            .iter()
             .filter_map(|id| positions.get(id).copied())
             .collect();
         if append.returned == Ns::MAX {

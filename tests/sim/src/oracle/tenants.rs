@@ -82,7 +82,9 @@ impl TenantHistory {
     /// Returns whether a change of the leader explains that a call of the honest tenant, which began at
     /// `called`, has failed `now`.
     pub(crate) fn fault_explains(&self, error: &Error, called: Ns, now: Ns) -> bool {
-        let is_failing_over = (self.disturbed_at).is_some_and(|at| now < at + FAILOVER_TIME_MAX);
+        let is_failing_over = self
+            .disturbed_at
+            .is_some_and(|at| now < at + FAILOVER_TIME_MAX);
         let has_timed_out = now - called >= CALL_TIME_MAX && !is_lack_of_space(error);
         is_failing_over && (has_timed_out || matches!(error, Error::LockGracePeriod))
     }
@@ -113,7 +115,9 @@ impl TenantHistory {
     /// client. Only a fault of a server may make it an error.
     pub(crate) fn check_blame(&self, check: &HealthCheck) -> Result<(), String> {
         let is_justified = match check.object.strip_prefix("session ") {
-            Some(id) => (id.parse()).is_ok_and(|id| self.hostile_writers.contains(&SessionId(id))),
+            Some(id) => id
+                .parse()
+                .is_ok_and(|id| self.hostile_writers.contains(&SessionId(id))),
             None if check.object.contains(HONEST_NAME) => false,
             None => check.level != HealthLevel::Err || self.has_had_fault(),
         };

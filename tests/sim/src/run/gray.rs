@@ -85,9 +85,10 @@ impl GrayPlan {
                 Some(SpaceLimit::Quota),
                 Some(SpaceLimit::Cluster),
             ]),
-            conflicts: match target == Host && rng.once_in(3) {
-                true => NameConflicts::Provoked,
-                false => NameConflicts::Avoided,
+            conflicts: if target == Host && rng.once_in(3) {
+                NameConflicts::Provoked
+            } else {
+                NameConflicts::Avoided
             },
         })
     }
@@ -138,7 +139,8 @@ impl GrayPlan {
                 None => rng.range(5 * SECOND, lease + 3 * SECOND),
             };
             let fault = *rng.pick(self.faults);
-            (run.faults).inject_gray_fault(world, &run.cluster, target, fault, duration);
+            run.faults
+                .inject_gray_fault(world, &run.cluster, target, fault, duration);
             run.cluster.shared.lock().hosts.has_fault = true;
             run.wait(world, duration);
             run.cluster.shared.lock().hosts.has_fault = false;

@@ -232,8 +232,11 @@ impl DiskMistake {
     /// Two or three metadata nodes have old images, and elect a leader before the third one starts.
     pub(super) fn old_metadata(run: &Run) -> Self {
         let spared = (run.settings.seed % 4) as usize;
-        let (old, current): (Vec<_>, Vec<_>) =
-            (run.cluster.with_role(Role::Meta).into_iter()).partition(|index| *index != spared);
+        let (old, current): (Vec<_>, Vec<_>) = run
+            .cluster
+            .with_role(Role::Meta)
+            .into_iter()
+            .partition(|index| *index != spared);
         let disks = old.iter().map(|at| (*at, WrongDisk::OldImage)).collect();
         let order = [old, run.cluster.with_role(Role::Storage), current].concat();
         let restarts = order.into_iter().map(|at| (at, 700 * MS)).collect();

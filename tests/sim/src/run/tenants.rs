@@ -133,16 +133,25 @@ fn start_attackers(run: &Run, world: &World, node: NodeIndex, plan: AttackPlan) 
 fn replace_leader(run: &mut Run, world: &World, rng: &mut Rng) -> Result<(), String> {
     let leader = run.cluster.leader_index().ok_or("there is no leader")?;
     let duration = rng.range(4 * SECOND, 7 * SECOND);
-    (run.cluster.shared.lock().tenants).record_disturbance(world.now());
+    run.cluster
+        .shared
+        .lock()
+        .tenants
+        .record_disturbance(world.now());
     if rng.once_in(2) {
-        (run.faults).inject_gray_fault(world, &run.cluster, leader, GrayFault::Silent, duration);
+        run.faults
+            .inject_gray_fault(world, &run.cluster, leader, GrayFault::Silent, duration);
     } else {
         run.faults.mix = FaultMix::LeaderCrashes;
         run.faults.inject(world, &mut run.cluster);
     }
     run.wait(world, duration);
     run.faults.recover(world, &mut run.cluster, true);
-    (run.cluster.shared.lock().tenants).record_disturbance(world.now());
+    run.cluster
+        .shared
+        .lock()
+        .tenants
+        .record_disturbance(world.now());
     Ok(())
 }
 
@@ -153,7 +162,9 @@ fn finish(run: &mut Run, world: &World, expiry_delay_max: Ns) -> Result<(), Stri
     let since = world.now();
     let check = || {
         let records = shared.lock();
-        (records.tenants).check_expiry(&records.expiry, expiry_delay_max, world.now())
+        records
+            .tenants
+            .check_expiry(&records.expiry, expiry_delay_max, world.now())
     };
     run.wait_for(world, FINISH_TIMEOUT, |_| check() != Ok(false));
     if !check()? {

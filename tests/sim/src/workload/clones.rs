@@ -85,7 +85,10 @@ impl<'a> CloneWriter<'a> {
         trace(&format!("file {source} is cloned to {clone}"));
         if self.rng.once_in(2) {
             // This completes what `mv` does between subvolumes.
-            (self.mount.fs.unlink(source_dir, name.as_bytes(), CALLER)).await?;
+            self.mount
+                .fs
+                .unlink(source_dir, name.as_bytes(), CALLER)
+                .await?;
         } else {
             self.shared.lock().cloned_across.push((source, original));
         }
@@ -102,7 +105,10 @@ impl<'a> CloneWriter<'a> {
         let handle = self.mount.open(clone, libc::O_WRONLY).await?;
         self.write_and_close(handle, &head).await?;
         bytes[..OVERWRITTEN_BYTES].copy_from_slice(&head);
-        (self.shared.lock().cloned_across).push((clone, digest(&bytes)));
+        self.shared
+            .lock()
+            .cloned_across
+            .push((clone, digest(&bytes)));
 
         if let Some(snapshot) = snapshot {
             self.pause().await;

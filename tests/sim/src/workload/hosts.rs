@@ -206,7 +206,8 @@ impl Host {
         let (first, second) = tokio::join!(self.work(behind - 1, seed), self.work(behind, seed));
         if let Err(error) = first.and(second) {
             let name = self.credentials.credential().name;
-            (self.shared).record_violation(format!("{name} cannot mount or unmount: {error}"));
+            self.shared
+                .record_violation(format!("{name} cannot mount or unmount: {error}"));
         }
         self.shared.lock().hosts.finished_hosts += 1;
     }
@@ -388,12 +389,18 @@ impl MountUser<'_> {
             return Ok(());
         }
         let (id, file) = *self.rng.pick(&files);
-        (self.host.shared.lock().hosts).set_state(id, FileState::Unknown);
+        self.host
+            .shared
+            .lock()
+            .hosts
+            .set_state(id, FileState::Unknown);
         let name = file_name(id);
         let unlink = self.mount.fs.unlink(file.dir, &name, CALLER);
         let unlinked = self.call(SystemCall::Unlink, unlink).await;
         // Not even a fault of this host explains that, and the audit no longer expects the file.
-        if (unlinked.as_ref()).is_err_and(|error| error.errno() == libc::ENOENT)
+        if unlinked
+            .as_ref()
+            .is_err_and(|error| error.errno() == libc::ENOENT)
             && self.mount.client.check_log().is_ok()
         {
             self.record_violation(&format!("misses the closed file {id}"));
@@ -417,7 +424,11 @@ impl MountUser<'_> {
     /// file is stuck in a log.
     async fn contest_newest_file(&self, owner: usize) -> Result<(), Error> {
         let shared = &self.host.shared;
-        let newest = (shared.lock().hosts.closed(|_, file| file.mount == owner)).pop();
+        let newest = shared
+            .lock()
+            .hosts
+            .closed(|_, file| file.mount == owner)
+            .pop();
         let Some((id, file)) = newest else {
             return Ok(());
         };
@@ -443,7 +454,12 @@ impl MountUser<'_> {
             return;
         };
         trace(&format!("{} has dropped its log", self.name));
-        let has_conflict = (self.host.shared.lock().hosts).drop_from_conflict(self.number);
+        let has_conflict = self
+            .host
+            .shared
+            .lock()
+            .hosts
+            .drop_from_conflict(self.number);
         if !has_conflict {
             self.record_violation(&format!("has dropped its log without a conflict: {error}"));
         }

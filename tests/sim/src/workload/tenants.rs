@@ -73,7 +73,9 @@ pub(crate) async fn watch_health(credentials: Credentials, shared: Arc<WorkloadS
             Ok(status) => {
                 let checks = health::evaluate(Some(&status), &[]).checks;
                 let history = &shared.lock().tenants;
-                (checks.iter()).try_for_each(|check| history.check_blame(check))
+                checks
+                    .iter()
+                    .try_for_each(|check| history.check_blame(check))
             }
             Err(_) if shared.lock().tenants.has_had_fault() => Ok(()),
             Err(error) => Err(format!("the leader does not report its status: {error}")),
@@ -139,7 +141,9 @@ impl HonestTenant<'_> {
         let written = self.call("write", mount.write_at(handle, 0, &bytes)).await;
         if written.is_ok() && rng.once_in(2) {
             let cancelled = AtomicBool::new(false);
-            let lock = (mount.fs).lock(handle, ino, WHOLE_FILE, LockWait::Fail, &cancelled);
+            let lock = mount
+                .fs
+                .lock(handle, ino, WHOLE_FILE, LockWait::Fail, &cancelled);
             // The file is complete without the lock, which the close releases.
             _ = self.call("lock", lock).await;
         }
@@ -169,7 +173,11 @@ impl HonestTenant<'_> {
         let called = now();
         let result = result.await;
         if let Err(error) = &result {
-            let is_explained = (self.shared.lock().tenants).fault_explains(error, called, now());
+            let is_explained = self
+                .shared
+                .lock()
+                .tenants
+                .fault_explains(error, called, now());
             if is_explained {
                 self.shared.record_failure(operation, error);
             } else {

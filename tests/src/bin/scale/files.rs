@@ -246,7 +246,11 @@ impl ScaleRun {
     }
 
     async fn measure_saturation(&mut self) -> Result<()> {
-        let pid = (self.cluster.node(FIRST).pid()).context("the node is stopped")?;
+        let pid = self
+            .cluster
+            .node(FIRST)
+            .pid()
+            .context("the node is stopped")?;
         let address = metrics_address(&self.cluster)?;
         let mut load = SaturatingLoad::open(&self.credentials, pid, address).await?;
         let root = self.subvolume.root;
@@ -258,7 +262,9 @@ impl ScaleRun {
                 let session = &mut client.session;
                 let name = format!("client-{}", client.number);
                 let directory = session.mkdir(root, name).await?;
-                (writer.fill(session, directory, SATURATING_REQUESTS, 1)).await?;
+                writer
+                    .fill(session, directory, SATURATING_REQUESTS, 1)
+                    .await?;
                 Ok(client)
             }
         });

@@ -359,7 +359,10 @@ fn check_data_directories(archive: &Path) -> Result<()> {
     wait::until("the storage nodes have registered their addresses", || {
         cluster.status().is_ok_and(|status| {
             let status = status["nodes"].to_string();
-            (cluster.storage_addresses().iter()).all(|address| status.contains(address))
+            cluster
+                .storage_addresses()
+                .iter()
+                .all(|address| status.contains(address))
         })
     })?;
     let mut mount = cluster.mount()?;

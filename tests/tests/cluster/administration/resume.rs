@@ -250,10 +250,11 @@ fn upload_commits_despite_concurrent_unlink_or_replace() -> Result<()> {
         process::send(upload.id(), libc::SIGSTOP)?;
         // The manifest is deleted at the end.
         let manifest_entries = case.manifest_entries() as u64;
-        let changed = match is_replaced {
-            true => files::write(&mount.join("new"), b"new")
-                .and_then(|()| fs::rename(mount.join("new"), mount.join("big"))),
-            false => fs::remove_file(mount.join("big")),
+        let changed = if is_replaced {
+            files::write(&mount.join("new"), b"new")
+                .and_then(|()| fs::rename(mount.join("new"), mount.join("big")))
+        } else {
+            fs::remove_file(mount.join("big"))
         };
         process::send(upload.id(), libc::SIGCONT)?;
         changed?;

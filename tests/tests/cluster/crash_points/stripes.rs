@@ -56,9 +56,10 @@ impl StripeFixture {
     /// Runs `trigger`, and has a process die at `point` during the work that it causes. Any storage node
     /// may get a job, so all of them are armed.
     fn crash_at(&mut self, point: &str, trigger: impl Fn(&mut Self) -> Result<()>) -> Result<()> {
-        let armed = match LEADER_POINTS.contains(&point) {
-            true => &["meta-1"][..],
-            false => &STORAGE_NODES,
+        let armed = if LEADER_POINTS.contains(&point) {
+            &["meta-1"][..]
+        } else {
+            &STORAGE_NODES
         };
         for node in armed {
             self.case.cluster.arm(node, point)?;

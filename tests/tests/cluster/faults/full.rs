@@ -111,7 +111,9 @@ fn too_small_cluster_fails_close_before_the_deadline() -> Result<()> {
     cluster.dfsctl_ok(&ONE_REPLICA)?;
     files::write(&mount.join("late"), b"data")?;
     wait::until("the data of the failed file is in the trash", || {
-        (cluster.dfsctl_ok(&["trash", "list"])).is_ok_and(|list| list.contains("early.uncommitted"))
+        cluster
+            .dfsctl_ok(&["trash", "list"])
+            .is_ok_and(|list| list.contains("early.uncommitted"))
     })?;
     cluster.finish([mount])
 }
@@ -144,7 +146,8 @@ fn full_cluster_fails_writes_and_keeps_every_closed_file() -> Result<()> {
         (cluster.mount()?, "third", CHUNK + 1),
     ];
     let counts: Vec<Result<u64>> = thread::scope(|scope| {
-        let threads = (writers.each_ref())
+        let threads = writers
+            .each_ref()
             .map(|(mount, name, size)| scope.spawn(move || fill(mount, name, *size)));
         let joined = threads.map(|thread| thread.join().expect("does not panic"));
         joined.into()

@@ -76,7 +76,8 @@ struct PolicyModel {
 }
 
 fn is_within(path: &str, dir: &str) -> bool {
-    (path.strip_prefix(dir)).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    path.strip_prefix(dir)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 fn pick_path(rng: &mut Rng, contents: &FileContents) -> Option<String> {
@@ -335,7 +336,9 @@ impl PolicyModel {
         let mut unencoded: BTreeMap<ModelPolicy, BTreeSet<String>> = BTreeMap::new();
         for path in self.files.keys() {
             let is_named = checks.iter().any(|check| {
-                (check["object"].as_str()).is_some_and(|object| is_within(path, object))
+                check["object"]
+                    .as_str()
+                    .is_some_and(|object| is_within(path, object))
             });
             if !is_named {
                 let chunks = self

@@ -261,9 +261,10 @@ fn replaced_file_does_not_reappear_after_unlink() -> Result<()> {
         let mut file = fs::File::create(dir.join("tmp"))?;
         io::Write::write_all(&mut file, b"new")?;
         fs::rename(dir.join("tmp"), dir.join("final"))?;
-        match is_moved {
-            true => fs::rename(dir.join("final"), mount.join("other"))?,
-            false => fs::remove_file(dir.join("final"))?,
+        if is_moved {
+            fs::rename(dir.join("final"), mount.join("other"))?
+        } else {
+            fs::remove_file(dir.join("final"))?
         }
         ensure!(
             files::errno(fs::metadata(dir.join("final"))) == libc::ENOENT,

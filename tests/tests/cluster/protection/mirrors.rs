@@ -532,8 +532,12 @@ fn data_that_the_target_has_lost_is_sent_again() -> Result<()> {
     fs::create_dir(source.data().join("dir"))?;
     files::write_noise(&source.data().join("dir/victim"), 1, MIB)?;
     source.sync()?;
-    let is_holder =
-        |node: &&str| (target.cluster.first_replica_of("/data/dir/victim", node)).is_ok();
+    let is_holder = |node: &&str| {
+        target
+            .cluster
+            .first_replica_of("/data/dir/victim", node)
+            .is_ok()
+    };
     let holder = ["storage-1", "storage-2"].into_iter().find(is_holder);
     let holder = holder.context("no replica")?;
     target.cluster.kill(holder)?;

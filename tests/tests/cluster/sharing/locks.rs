@@ -103,9 +103,12 @@ fn concurrent_create_and_lock_has_one_winner() -> Result<()> {
             .write(true)
             .open(mount.join(name))
     };
-    let lock = |file: &File, use_flock: bool| match use_flock {
-        true => flock(file, libc::LOCK_EX | libc::LOCK_NB),
-        false => record_lock(file, libc::F_SETLK, libc::F_WRLCK, 0, 0).map(drop),
+    let lock = |file: &File, use_flock: bool| {
+        if use_flock {
+            flock(file, libc::LOCK_EX | libc::LOCK_NB)
+        } else {
+            record_lock(file, libc::F_SETLK, libc::F_WRLCK, 0, 0).map(drop)
+        }
     };
     for use_flock in [true, false] {
         // One after the other, like a daemon that is started twice.
@@ -263,16 +266,18 @@ fn locking_refreshes_open_file() -> Result<()> {
     let count = |mount: &Mount, use_flock: bool| -> Result<()> {
         let file = open(mount)?;
         for _ in 0..15 {
-            match use_flock {
-                true => flock(&file, libc::LOCK_EX)?,
-                false => drop(record_lock(&file, libc::F_SETLKW, libc::F_WRLCK, 0, 0)?),
+            if use_flock {
+                flock(&file, libc::LOCK_EX)?
+            } else {
+                drop(record_lock(&file, libc::F_SETLKW, libc::F_WRLCK, 0, 0)?)
             }
             let mut number = [0];
             file.read_exact_at(&mut number, 7)?;
             file.write_all_at(&[number[0] + 1], 7)?;
-            match use_flock {
-                true => flock(&file, libc::LOCK_UN)?,
-                false => drop(record_lock(&file, libc::F_SETLK, libc::F_UNLCK, 0, 0)?),
+            if use_flock {
+                flock(&file, libc::LOCK_UN)?
+            } else {
+                drop(record_lock(&file, libc::F_SETLK, libc::F_UNLCK, 0, 0)?)
             }
         }
         Ok(files::close(file)?)

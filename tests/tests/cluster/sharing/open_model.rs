@@ -99,7 +99,9 @@ struct MountModel {
 impl MountModel {
     fn view_of(&self, committed: &[u8]) -> Vec<u8> {
         let mut content = committed.to_vec();
-        (self.uncommitted.iter()).for_each(|edit| edit.apply(&mut content));
+        self.uncommitted
+            .iter()
+            .for_each(|edit| edit.apply(&mut content));
         content
     }
 
@@ -108,7 +110,9 @@ impl MountModel {
     }
 
     fn has_uncommitted_append(&self) -> bool {
-        (self.uncommitted.iter()).any(|edit| matches!(edit, Edit::Append(_)))
+        self.uncommitted
+            .iter()
+            .any(|edit| matches!(edit, Edit::Append(_)))
     }
 
     /// Whether a read may be interrupted, as a limitation in the documentation states. It has been interrupted
@@ -233,7 +237,9 @@ struct Sequence {
 impl Sequence {
     /// Has all mounts create the file together.
     fn start(number: u64, paths: &[PathBuf]) -> Result<Self> {
-        let hosts = (HOSTS.iter().zip(paths))
+        let hosts = HOSTS
+            .iter()
+            .zip(paths)
             .map(|((kind, _), path)| HostFiles::create(*kind, path.clone()))
             .collect::<Result<_>>()?;
         let mut sequence = Self {
@@ -295,16 +301,19 @@ impl Sequence {
     /// Commits the appends of `host`. A change at an offset would do that only if it reached them, which
     /// depends on the commits that the mount has noticed.
     fn settle_appends(&mut self, host: usize) -> Result<()> {
-        match self.model.mounts[host].has_uncommitted_append() {
-            true => self.fsync(host),
-            false => Ok(()),
+        if self.model.mounts[host].has_uncommitted_append() {
+            self.fsync(host)
+        } else {
+            Ok(())
         }
     }
 
     fn write(&mut self, host: usize, offset: usize, data: Vec<u8>) -> Result<()> {
         self.settle_appends(host)?;
         self.record(host, format!("write {} bytes at {offset}", data.len()));
-        (self.hosts[host].positional).write_all_at(&data, offset as u64)?;
+        self.hosts[host]
+            .positional
+            .write_all_at(&data, offset as u64)?;
         self.model.edit(host, Edit::Write { offset, data });
         Ok(())
     }
@@ -363,7 +372,8 @@ impl Sequence {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let file = &self.hosts[host].positional;
         fallocate(file, flags, offset as u64, length as u64)?;
-        (self.model).edit_layout(host, Edit::PunchHole { offset, length });
+        self.model
+            .edit_layout(host, Edit::PunchHole { offset, length });
         Ok(())
     }
 
@@ -474,7 +484,8 @@ fn run_sequence(number: u64, paths: &[PathBuf]) -> Result<()> {
 fn open_descriptors_on_three_mounts_follow_the_commits() -> Result<()> {
     let sequences = size::cases(size::scaled(40, 5000))?;
     let mut cluster = Cluster::builder().start()?;
-    let mounts = (HOSTS.iter())
+    let mounts = HOSTS
+        .iter()
         .map(|(_, options)| cluster.mount_with(options))
         .collect::<Result<Vec<_>>>()?;
     let roots: Vec<_> = mounts.iter().map(|mount| mount.path()).collect();
@@ -493,7 +504,9 @@ fn open_descriptors_on_three_mounts_follow_the_commits() -> Result<()> {
     };
     thread::scope(|scope| {
         let workers: Vec<_> = (0..WORKERS).map(|_| scope.spawn(work)).collect();
-        (workers.into_iter()).try_for_each(|worker| worker.join().expect("does not panic"))
+        workers
+            .into_iter()
+            .try_for_each(|worker| worker.join().expect("does not panic"))
     })?;
     cluster.finish(mounts)
 }

@@ -187,7 +187,10 @@ impl ChunkFetcher {
             }
             let has_decoders = !fetch.decoders.is_empty();
             let has_candidates = (has_decoders && !fetch.is_stripe_lost)
-                || (fetch.replicas.iter()).any(|node| !fetch.bad_nodes.contains(node));
+                || fetch
+                    .replicas
+                    .iter()
+                    .any(|node| !fetch.bad_nodes.contains(node));
             if refreshed && !has_candidates {
                 if may_be_stale {
                     // The file may have been overwritten, or the chunk moved, without the follower's
@@ -201,7 +204,10 @@ impl ChunkFetcher {
                     tried: fetch.tried,
                 });
             }
-            let has_moved = (fetch.replicas.iter()).any(|node| !known_replicas.contains(node));
+            let has_moved = fetch
+                .replicas
+                .iter()
+                .any(|node| !known_replicas.contains(node));
             if has_moved || (has_decoders && !had_decoders) {
                 // The chunk has moved or is encoded, so try its new nodes without backoff.
                 continue;

@@ -84,9 +84,10 @@ impl HedgePolicy {
     /// Returns the hedge delay while other chunks are arriving. It is longer, because on a slow
     /// link a hedge would only compete with them. `None` until this size class has a sample.
     pub(crate) fn delay_while_receiving(&self, bytes: usize) -> Option<Duration> {
-        let expected = match bytes < SMALL_BYTES {
-            true => self.small.lock().p95,
-            false => self.normalized.lock().p95 / scale_factor(bytes),
+        let expected = if bytes < SMALL_BYTES {
+            self.small.lock().p95
+        } else {
+            self.normalized.lock().p95 / scale_factor(bytes)
         };
         (!expected.is_zero()).then_some((expected * HEDGE_FACTOR).max(HEDGE_MIN))
     }

@@ -273,7 +273,12 @@ impl SpaceGrants {
         amount: u64,
     ) -> Option<SpaceCharge> {
         let charge = self.try_charge(pool, amount)?;
-        let is_covered = (self.state.lock().accounts.get(&pool)).is_none_or(Account::is_covered);
+        let is_covered = self
+            .state
+            .lock()
+            .accounts
+            .get(&pool)
+            .is_none_or(Account::is_covered);
         is_covered.then_some(charge)
     }
 
@@ -394,7 +399,9 @@ impl SpaceGrants {
                 account.active_at = now;
             }
         }
-        (state.accounts).retain(|_, account| !account.is_idle_for(IDLE_TIME, now));
+        state
+            .accounts
+            .retain(|_, account| !account.is_idle_for(IDLE_TIME, now));
         let accounts = state.accounts.iter_mut().filter_map(|(pool, account)| {
             account.is_reported =
                 !(account.is_scarce && account.is_idle_for(SCARCE_IDLE_TIME, now));

@@ -37,12 +37,15 @@ fn check_records(state: &CoreState, violations: &mut Vec<String>) {
         if !tables.contains(CHUNKS_BY_GROUP, &(group, prefix)) {
             violations.push(format!("chunk {id} is not indexed in {group:?}"));
         }
-        if (chunk.deadlines_s()).any(|deadline_s| !tables.contains(HELD_CHUNKS, &(deadline_s, id)))
+        if chunk
+            .deadlines_s()
+            .any(|deadline_s| !tables.contains(HELD_CHUNKS, &(deadline_s, id)))
         {
             violations.push(format!("the hold of chunk {id} is not indexed"));
         }
         if let Some(membership) = chunk.stripe
-            && (state.stripe(membership.id))
+            && state
+                .stripe(membership.id)
                 .is_none_or(|stripe| stripe.members.get(membership.index).map(|m| m.id) != Some(id))
         {
             violations.push(format!("stripe {} does not list chunk {id}", membership.id));
@@ -97,7 +100,8 @@ fn check_index_entries(state: &CoreState, violations: &mut Vec<String>) {
         }
     }
     for ((deadline_s, id), ()) in tables.all(HELD_CHUNKS) {
-        if !(state.chunk(id))
+        if !state
+            .chunk(id)
             .is_some_and(|chunk| chunk.deadlines_s().any(|at_s| at_s == deadline_s))
         {
             violations.push(format!("chunk {id} is not held until {deadline_s}"));

@@ -71,7 +71,8 @@ fn check_redundancy(state: &CoreState, violations: &mut Violations) {
         let old = history::starting_from(tables, EXTENTS, &map, &(map, 0), SnapshotId(0));
         let old = old.map(|old| old.value.at(old.key.1));
         for extent in extent::starting_from(tables, map, 0).chain(old) {
-            let is_too_weak = (state.chunk(extent.chunk))
+            let is_too_weak = state
+                .chunk(extent.chunk)
                 .is_some_and(|chunk| replication::is_too_weak(state, &chunk, inode.subvolume));
             violations.require(!is_too_weak, || {
                 format!(

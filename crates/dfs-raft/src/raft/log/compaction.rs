@@ -148,7 +148,9 @@ impl LogCompactor {
         let LogProgress {
             applied, snapshot, ..
         } = *progress;
-        let uncovered_unreadable = (self.log.unreadable_index())
+        let uncovered_unreadable = self
+            .log
+            .unreadable_index()
             .filter(|index| *index <= applied && snapshot < (*index).max(1));
         // A few entries can be too large, because the commit of a large file takes megabytes.
         let is_too_large = self.log.live_bytes() > settings.log_bytes_max

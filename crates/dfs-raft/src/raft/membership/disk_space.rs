@@ -45,7 +45,11 @@ impl DataDisk {
     /// Returns the free bytes if they are below the reserve.
     pub(crate) fn free_bytes_if_low(&self) -> Option<u64> {
         let now = Instant::now();
-        if (self.ample_at.lock()).is_some_and(|at| now < at + AMPLE_PERIOD) {
+        if self
+            .ample_at
+            .lock()
+            .is_some_and(|at| now < at + AMPLE_PERIOD)
+        {
             return None;
         }
         // A file system that cannot report its usage may still accept writes. `MetaStatus` logs the

@@ -160,7 +160,10 @@ impl MemberAdmin {
                 reachable: is_me || self.peers.has_responded(id, settings.election_timeout_max),
                 round_trip: self.peers.contacted(id).and_then(|peer| peer.round_trip()),
                 round_trip_limit: settings.round_trip_limit(),
-                log_overruns: (self.peers.contacted(id)).map_or(0, |peer| peer.log_overruns()),
+                log_overruns: self
+                    .peers
+                    .contacted(id)
+                    .map_or(0, |peer| peer.log_overruns()),
             }
         };
         membership.nodes().map(describe).collect()

@@ -193,7 +193,9 @@ impl ReadLease {
         if current_vote != vote {
             return Err(self.consensus.not_leader());
         }
-        let shortest = (membership.voter_ids().chain(current.voter_ids()))
+        let shortest = membership
+            .voter_ids()
+            .chain(current.voter_ids())
             .filter_map(|id| self.peers.contacted(id)?.leader_lease())
             .fold(own_leader_lease, Duration::min);
         Ok((vote.leader_id.term, shortest))

@@ -123,7 +123,9 @@ pub(crate) async fn check_peers(
             history::standing(applied.state()),
             index_or_zero(*applied.membership().log_id()),
         );
-        let their_side = (response.standing).map(|standing| (standing, response.membership_index));
+        let their_side = response
+            .standing
+            .map(|standing| (standing, response.membership_index));
         if consensus.is_serving()
             && let Ok(timeline) = decode::<Timeline>(&response.timeline)
             && let Some(tip) = timeline

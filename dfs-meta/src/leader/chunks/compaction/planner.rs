@@ -232,7 +232,9 @@ impl CompactionPlanner {
             .filter_map(|job| Some(job.spec().as_compaction()?.ino))
             .collect();
         let next = InodeId(self.last_examined.0.saturating_add(1));
-        let due = (self.files.range(next..))
+        let due = self
+            .files
+            .range(next..)
             .chain(self.files.range(..next))
             .filter(|(ino, file)| {
                 file.due_at <= now && !table.backoffs().is_file_delayed(**ino, now)

@@ -305,7 +305,9 @@ impl PolicySurvey {
             self.last_sequence = header.last_sequence;
             self.wake_queues(metadata, now);
         }
-        let busy: Vec<SubvolumeId> = (self.queues.iter())
+        let busy: Vec<SubvolumeId> = self
+            .queues
+            .iter()
             .filter_map(|(id, queue)| queue.is_busy().then_some(*id))
             .collect();
         let share = (STEP_RECORDS / busy.len().max(1)).max(QUEUE_RECORDS_MIN);
@@ -403,9 +405,13 @@ impl PolicySurvey {
     ) {
         let checks = self.queues.values_mut().flat_map(|queue| &mut queue.checks);
         for check in checks.filter(|check| check.is_waiting()) {
-            let lost = (check.is_source_lost(metadata)).then_some(CopyProblem::SourceLost);
+            let lost = check
+                .is_source_lost(metadata)
+                .then_some(CopyProblem::SourceLost);
             // A failure counts until a job succeeds, not only until the next attempt.
-            let failed = (check.problem).filter(|problem| *problem == CopyProblem::JobFailed);
+            let failed = check
+                .problem
+                .filter(|problem| *problem == CopyProblem::JobFailed);
             check.problem = problems.get(&check.file.ino).copied().max(lost).or(failed);
         }
     }
@@ -433,12 +439,16 @@ impl PolicySurvey {
             let files = || queue.checks.iter().filter(|check| check.is_waiting());
             let is_late = |since: Instant| now.saturating_duration_since(since) >= STALL_TIME;
             let is_stalled = is_late(queue.progressed_at) || queue.stuck_since.is_some_and(is_late);
-            let stuck = (queue.problems().max())
+            let stuck = queue
+                .problems()
+                .max()
                 .filter(|(problem, _)| is_stalled || *problem != CopyProblem::JobFailed);
             let weaker = files()
                 .find(|check| check.is_weaker)
                 .map(|check| check.file.ino);
-            let example = (stuck.map(|(_, ino)| ino).or(weaker))
+            let example = stuck
+                .map(|(_, ino)| ino)
+                .or(weaker)
                 .or_else(|| files().next().map(|check| check.file.ino))
                 .or_else(|| queue.problems().next().map(|(_, ino)| ino));
             let Some(example) = example else {

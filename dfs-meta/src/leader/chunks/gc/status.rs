@@ -52,7 +52,8 @@ impl GcStatus {
 
     /// Returns whether repacking may still be freeing the space of the last eviction.
     pub(super) fn has_evicted_recently(&self, now: Instant) -> bool {
-        (self.evicted_at).is_some_and(|at| now.saturating_duration_since(at) < FREEING_TIME_MAX)
+        self.evicted_at
+            .is_some_and(|at| now.saturating_duration_since(at) < FREEING_TIME_MAX)
     }
 
     /// Records that enough space for a chunk is being released.

@@ -68,8 +68,9 @@ impl UnlinkedExcess {
         let namespace = metadata.namespace();
         let unlinked = open.filter(|ino| !adopted.contains_key(ino));
         let unlinked = unlinked.filter_map(|ino| namespace.getattr(ino).ok());
-        let unlinked =
-            (unlinked.filter(|attr| attr.nlink == 0)).map(|attr| (attr.ino, attr.subvolume));
+        let unlinked = unlinked
+            .filter(|attr| attr.nlink == 0)
+            .map(|attr| (attr.ino, attr.subvolume));
         // By depth and id, so that the last entry is never one that encloses another.
         let mut totals: BTreeMap<(usize, SubvolumeId), UnlinkedTotal> = BTreeMap::new();
         for (ino, id) in unlinked.chain(adopted.iter().map(|(ino, id)| (*ino, *id))) {

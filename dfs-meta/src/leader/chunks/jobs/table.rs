@@ -429,7 +429,9 @@ impl JobTable {
         let stripes = self.jobs(JobKind::Encoding);
         let stripes = stripes.filter_map(|job| job.spec.as_stripe());
         let parity = stripes.flat_map(|job| job.stripe.parity());
-        (self.jobs(JobKind::Compaction).map(Job::chunk)).chain(parity.map(|chunk| chunk.id))
+        self.jobs(JobKind::Compaction)
+            .map(Job::chunk)
+            .chain(parity.map(|chunk| chunk.id))
     }
 
     /// Fails the compactions and stripe jobs that were issued to `node` but are not among those that

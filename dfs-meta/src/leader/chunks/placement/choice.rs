@@ -96,8 +96,9 @@ impl<K: Ord + Copy, T: Copy> WeightedChoice<K, T> {
     pub(super) fn draw(self, rng: &mut impl Rng) -> Option<T> {
         let cap = weight_cap(self.items.iter().map(|(_, disks)| *disks).collect());
         // The weights are valid, so this fails only without items.
-        let drawn =
-            (self.items).choose_weighted(rng, |(_, disks)| disks.count * disks.weight.min(cap));
+        let drawn = self
+            .items
+            .choose_weighted(rng, |(_, disks)| disks.count * disks.weight.min(cap));
         drawn.ok().map(|(item, _)| *item)
     }
 }

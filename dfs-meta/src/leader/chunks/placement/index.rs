@@ -248,8 +248,12 @@ impl PlacementIndex {
     }
 
     fn on_host(&self, candidates: &[Candidate], host: &str) -> &[usize] {
-        let start = (self.by_host).partition_point(|i| candidates[*i].host.as_str() < host);
-        let end = (self.by_host).partition_point(|i| candidates[*i].host.as_str() <= host);
+        let start = self
+            .by_host
+            .partition_point(|i| candidates[*i].host.as_str() < host);
+        let end = self
+            .by_host
+            .partition_point(|i| candidates[*i].host.as_str() <= host);
         &self.by_host[start..end]
     }
 
@@ -330,7 +334,9 @@ impl PlacementIndex {
         for range in ranges {
             if disk < self.disks_in(range) {
                 let number = self.disks_before[range.start] + disk;
-                let next = (self.disks_before).partition_point(|before| *before <= number);
+                let next = self
+                    .disks_before
+                    .partition_point(|before| *before <= number);
                 return Some(self.usable[next - 1]);
             }
             disk -= self.disks_in(range);

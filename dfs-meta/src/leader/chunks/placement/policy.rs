@@ -231,7 +231,8 @@ pub(crate) fn storable_bytes(candidates: &[Candidate], rules: PlacementRules<'_>
         let bytes = c.capacity_bytes.saturating_sub(c.used_bytes);
         bytes.saturating_sub(rules.reserve_bytes)
     };
-    let working = (candidates.iter())
+    let working = candidates
+        .iter()
         .filter(|c| c.state == NodeState::Alive && !c.draining && c.capacity_bytes > 0);
     let mut free: Vec<u64> = working.map(free_bytes).collect();
     // If the space of a silent node counted beside a working quorum, a write that only fits there would be
@@ -260,7 +261,8 @@ pub(crate) fn storable_bytes(candidates: &[Candidate], rules: PlacementRules<'_>
         }
         _ => free_bytes(c),
     };
-    let nodes: Vec<(&str, u64)> = (candidates.iter())
+    let nodes: Vec<(&str, u64)> = candidates
+        .iter()
         .filter(|c| c.is_staying() && c.capacity_bytes > 0)
         .map(|c| (c.host.as_str(), future_bytes(c)))
         .collect();
@@ -591,7 +593,8 @@ mod tests {
                             |node: &Candidate| score(node, chosen.iter().copied(), class, host);
                         let others = nodes.iter().filter(|node| {
                             let is_third = chosen.len() == 2;
-                            (chosen.iter())
+                            chosen
+                                .iter()
                                 .all(|c| c.id != node.id && (!is_third || c.host != node.host))
                         });
                         let node = find(&nodes, id).expect("a candidate");

@@ -38,7 +38,9 @@ impl MisclassedChunk<'_> {
         rng: &mut impl Rng,
     ) -> Option<(NodeId, NodeId)> {
         let find = |id| placement::find(candidates, id);
-        let limits = (self.scheme).map(|scheme| DomainLimits::new(candidates, scheme));
+        let limits = self
+            .scheme
+            .map(|scheme| DomainLimits::new(candidates, scheme));
         let rules = TargetRules {
             bytes: self.length.into(),
             reserve_bytes: 0,

@@ -82,7 +82,10 @@ impl CandidateList {
     ) {
         let is_stuck = self.is_truncated() && !self.needs_refill();
         self.full_since = is_stuck.then(|| self.full_since.unwrap_or(now));
-        if (self.full_since).is_some_and(|since| now >= since + ROTATION_TIME) {
+        if self
+            .full_since
+            .is_some_and(|since| now >= since + ROTATION_TIME)
+        {
             self.ids.clear();
         }
         if self.needs_refill() {

@@ -102,10 +102,10 @@ pub(in crate::leader) fn nodes_relied_on(state: &MetaState, chunk: &ChunkRecord)
     };
     let is_decoded = chunk.stripe.is_some()
         && !chunk.replicas.iter().any(is_responsive)
-        && (state
+        && state
             .chunks()
-            .redundancy_among(chunk, StorageNode::is_responsive))
-        .level()
+            .redundancy_among(chunk, StorageNode::is_responsive)
+            .level()
             != RedundancyLevel::Lost;
     if !is_decoded {
         return chunk.replicas[..].into();

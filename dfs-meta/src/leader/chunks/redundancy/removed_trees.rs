@@ -84,7 +84,10 @@ impl TreeWalk {
             self.pending.push_front(WalkItem::Trash { after });
         }
         for &(_, ino) in entries.iter().rev() {
-            if (namespace.getattr(ino)).is_ok_and(|attr| attr.kind == FileKind::Directory) {
+            if namespace
+                .getattr(ino)
+                .is_ok_and(|attr| attr.kind == FileKind::Directory)
+            {
                 let after = Vec::new();
                 self.pending.push_front(WalkItem::Directory { ino, after });
             }
@@ -262,6 +265,8 @@ impl RemovedTreeReferences {
     /// Whether the counts may include a tree that has been restored in `state`.
     pub(super) fn may_include_restored(&self, state: &MetaState) -> bool {
         !self.counts.is_empty()
-            && (self.completed).is_some_and(|(basis, _)| basis.last_restore != last_restore(state))
+            && self
+                .completed
+                .is_some_and(|(basis, _)| basis.last_restore != last_restore(state))
     }
 }

@@ -164,7 +164,9 @@ fn assess(visit: &ChunkVisit<'_>) -> (ChunkRedundancy, impl Iterator<Item = Chun
         redundancy = ChunkRedundancy::with_replicas(redundancy.wanted, redundancy.wanted);
     }
     let trim = redundancy.is_over_replicated().then_some(ChunkNeed::Trim);
-    let repair = (redundancy.is_under_replicated()).then_some(ChunkNeed::Repair(redundancy.live));
+    let repair = redundancy
+        .is_under_replicated()
+        .then_some(ChunkNeed::Repair(redundancy.live));
     let needs = trim.into_iter().chain(repair);
     (
         redundancy,
@@ -390,7 +392,10 @@ impl RedundancyReport {
         let mut under_replicated = 0;
         let mut missing = 0;
         for (&(group, usage, redundancy), totals) in &self.totals.histogram.0 {
-            if !(state.chunks()).may_be_deleted_from_snapshot(group.subvolume, usage) {
+            if !state
+                .chunks()
+                .may_be_deleted_from_snapshot(group.subvolume, usage)
+            {
                 continue;
             }
             if redundancy.level() == RedundancyLevel::Lost {

@@ -183,9 +183,15 @@ impl ScanPlan {
     }
 
     fn source_of(&self, chunk: &ChunkRecord) -> Option<ScanSource> {
-        let holder = (chunk.replicas.iter()).find(|node| self.nodes.contains_key(node));
+        let holder = chunk
+            .replicas
+            .iter()
+            .find(|node| self.nodes.contains_key(node));
         let group = Some(ChunkGroup::of(chunk)).filter(|group| self.groups.contains(group));
-        (holder.copied().map(ScanSource::Node)).or(group.map(ScanSource::Group))
+        holder
+            .copied()
+            .map(ScanSource::Node)
+            .or(group.map(ScanSource::Group))
     }
 
     /// Returns the entries after `after` in the indexes of the nodes and of those groups that

@@ -413,9 +413,12 @@ impl RepairPlanner<'_> {
             );
             best.map(|(node, availability)| (node.id, availability))
         };
-        let availability = |node: NodeId| match excluded.contains(&node) {
-            true => Availability::No,
-            false => self.availability(request, node),
+        let availability = |node: NodeId| {
+            if excluded.contains(&node) {
+                Availability::No
+            } else {
+                self.availability(request, node)
+            }
         };
         // Placement weighs shared racks against shared hosts. It could put one member too many into a
         // rack to avoid a host that has room for another, and the stripe would not survive that rack.
@@ -435,9 +438,12 @@ impl RepairPlanner<'_> {
         });
         let best = within_limits.or_else(|| find(&availability));
         let has_job_slot = |node| self.table.loads().can_receive(node, request.urgent);
-        let slot_availability = |node| match has_job_slot(node) {
-            true => Availability::Now,
-            false => Availability::No,
+        let slot_availability = |node| {
+            if has_job_slot(node) {
+                Availability::Now
+            } else {
+                Availability::No
+            }
         };
         match best {
             Some((target, Availability::Now)) => Ok(target),

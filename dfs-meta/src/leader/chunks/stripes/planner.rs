@@ -112,9 +112,10 @@ pub(super) fn data_count_max(candidates: &[Candidate], scheme: ErasureScheme) ->
     let placeable = DomainLimits::new(candidates, scheme).placeable(candidates, width);
     let is_expected =
         |node: &Candidate| matches!(node.state, NodeState::Suspect | NodeState::Maintenance);
-    match placeable < width && candidates.iter().any(is_expected) {
-        true => 0,
-        false => placeable.saturating_sub(scheme.parity() as usize),
+    if placeable < width && candidates.iter().any(is_expected) {
+        0
+    } else {
+        placeable.saturating_sub(scheme.parity() as usize)
     }
 }
 
@@ -288,7 +289,9 @@ impl<'a> StripePlanner<'a> {
                     continue;
                 }
                 let is_holder = |node: &Candidate| member.replicas.contains(&node.id);
-                let ranked = (self.candidates.iter())
+                let ranked = self
+                    .candidates
+                    .iter()
                     .filter(|node| node.state == NodeState::Alive && limits.allow(node, &chosen))
                     .filter(|node| node.is_in(class))
                     .filter(|node| is_holder(node) || has_space(node))
@@ -390,9 +393,10 @@ impl<'a> StripePlanner<'a> {
                 let headroom = node.capacity_bytes / 1000 * self.settings.trash_headroom_per_mille;
                 node.has_space(rules.bytes + node.outstanding_bytes, headroom)
             });
-            match has_headroom && !self.table.is_deleting(chunk, &[id]) {
-                true => Availability::Now,
-                false => Availability::No,
+            if has_headroom && !self.table.is_deleting(chunk, &[id]) {
+                Availability::Now
+            } else {
+                Availability::No
             }
         };
         placement::choose_target(self.candidates, holders, rules, &availability, &|_| 0, rng)

@@ -209,7 +209,9 @@ impl StripeSurvey {
     pub(super) fn is_final(&self, metadata: &MetaState, now_ns: i64) -> bool {
         self.basis == Some(basis_of(metadata))
             && self.tasks.is_empty()
-            && (self.next_change_s).is_none_or(|at_s| now_ns < i64::from(at_s) * SECOND_NS)
+            && self
+                .next_change_s
+                .is_none_or(|at_s| now_ns < i64::from(at_s) * SECOND_NS)
     }
 
     /// Whether it has seen all chunks of `metadata` that were committed before `before_ns`.
@@ -387,7 +389,8 @@ impl Surveyor<'_> {
         let metadata = self.metadata;
         let members = metadata.chunks().stripe_members(id);
         self.survey.records += members.len() as u64;
-        let needed: Vec<&(ChunkId, ChunkRecord)> = (members.iter())
+        let needed: Vec<&(ChunkId, ChunkRecord)> = members
+            .iter()
             .filter(|(_, chunk)| chunk.need() == MemberNeed::Content)
             .collect();
         let Some((_, longest)) = needed.iter().max_by_key(|(_, chunk)| chunk.length) else {
@@ -535,7 +538,10 @@ fn repack(
     while let Some(largest) = stripes.pop() {
         let mut room = capacity - largest.needed.len();
         let mut bin = vec![largest];
-        while let Some(at) = (stripes.partition_point(|s| s.needed.len() <= room)).checked_sub(1) {
+        while let Some(at) = stripes
+            .partition_point(|s| s.needed.len() <= room)
+            .checked_sub(1)
+        {
             let stripe = stripes.remove(at);
             room -= stripe.needed.len();
             bin.push(stripe);

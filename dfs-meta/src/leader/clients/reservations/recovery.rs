@@ -89,14 +89,16 @@ impl ReservationRecovery {
     }
 
     fn awaited(&self) -> impl Iterator<Item = SessionId> {
-        (self.unsettled.iter())
+        self.unsettled
+            .iter()
             .filter(|(_, state)| matches!(state, SessionRecovery::Awaited))
             .map(|(session, _)| *session)
     }
 
     /// Returns whether `session` has yet to send a list that it has captured in this term.
     pub(super) fn lacks_list(&self, session: SessionId) -> bool {
-        (self.unsettled.get(&session))
+        self.unsettled
+            .get(&session)
             .is_some_and(|state| !matches!(state, SessionRecovery::Lost(_)))
     }
 
@@ -144,7 +146,8 @@ impl ReservationRecovery {
         name: &DentryName,
     ) -> ReservationFate {
         let is_unused = |used: &HashMap<u64, Option<SessionId>>| {
-            (used.get(&used.hasher().hash_one(name))).is_none_or(|user| *user == Some(session))
+            used.get(&used.hasher().hash_one(name))
+                .is_none_or(|user| *user == Some(session))
         };
         match self.unsettled.get(&session) {
             Some(SessionRecovery::Overdue) if self.used.as_ref().is_some_and(is_unused) => {
@@ -166,7 +169,10 @@ impl ReservationRecovery {
         let overdue: Vec<_> = self.awaited().filter(|_| now >= self.deadline).collect();
         // A proposal that seems to have failed may still set its marks, so they count from now on.
         self.marked.extend(&overdue);
-        let settled = (self.marked.iter()).filter(|session| !self.unsettled.contains_key(session));
+        let settled = self
+            .marked
+            .iter()
+            .filter(|session| !self.unsettled.contains_key(session));
         let marks = v1::LogSessionMarks {
             mark: v1::SessionMark::Overdue.into(),
             set: overdue.iter().map(|session| session.0).collect(),

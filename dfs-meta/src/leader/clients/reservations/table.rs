@@ -626,7 +626,11 @@ impl ReservationTable {
         session: SessionId,
         file: &v1::FileCommit,
     ) -> bool {
-        let Some(new) = (file.create.as_ref()).filter(|new| new.link() == Link::Replacing) else {
+        let Some(new) = file
+            .create
+            .as_ref()
+            .filter(|new| new.link() == Link::Replacing)
+        else {
             return false;
         };
         let name = NameUse {
@@ -650,12 +654,17 @@ impl ReservationTable {
     ) -> ReservationFate {
         let ino = InodeId(file.ino);
         // A precondition is a fence of its own.
-        let Some(new) = (file.create.as_ref())
+        let Some(new) = file
+            .create
+            .as_ref()
             .filter(|new| new.link() == Link::Exclusive && file.precondition.is_none())
         else {
             return ReservationFate::Kept;
         };
-        match (self.recovery).fate(session, ino, &entry_key(new.parent, &new.name)) {
+        match self
+            .recovery
+            .fate(session, ino, &entry_key(new.parent, &new.name))
+        {
             ReservationFate::Kept => ReservationFate::Kept,
             _ if self.holds(session, ino) || metadata.namespace().getattr(ino).is_ok() => {
                 ReservationFate::Kept
@@ -711,10 +720,17 @@ impl ReservationTable {
         for change in &mut batch.changes {
             let conflicts = match change.op() {
                 // The other claim of this change is the one on the directory that it removes.
-                Some(Op::Rmdir(op)) => (change.directories.iter())
+                Some(Op::Rmdir(op)) => change
+                    .directories
+                    .iter()
                     .any(|dir| dir.ino != op.parent && contested.contains(&InodeId(dir.ino))),
-                Some(op) => (Footprint::of(op).names().iter()).any(|name| is_reserved(&name.entry)),
-                None => (files.next().and_then(|file| file.create.as_ref()))
+                Some(op) => Footprint::of(op)
+                    .names()
+                    .iter()
+                    .any(|name| is_reserved(&name.entry)),
+                None => files
+                    .next()
+                    .and_then(|file| file.create.as_ref())
                     .is_some_and(|new| is_reserved(&entry_key(new.parent, &new.name))),
             };
             for dir in change.directories.iter_mut().filter(|_| conflicts) {

@@ -316,7 +316,10 @@ impl SessionTable {
             .sessions
             .entry(session)
             .or_insert_with(|| SessionEntry::new(now, self.term_start));
-        let added = (entry.unverified.iter()).filter(|ino| previous.binary_search(ino).is_err());
+        let added = entry
+            .unverified
+            .iter()
+            .filter(|ino| previous.binary_search(ino).is_err());
         remaining.extend(added);
         remaining.sort_unstable();
         remaining.dedup();
@@ -340,7 +343,9 @@ impl SessionTable {
         if report.full || entry.writable.len() + subvolumes.len() > SPACE_ACCOUNTS_MAX {
             entry.writable.clear();
         }
-        (entry.writable).extend(subvolumes.into_iter().take(SPACE_ACCOUNTS_MAX));
+        entry
+            .writable
+            .extend(subvolumes.into_iter().take(SPACE_ACCOUNTS_MAX));
     }
 
     /// Returns whether [`Self::record_writable`] has recorded `subvolume` for `session`.

@@ -194,7 +194,9 @@ impl SpaceLedger {
     }
 
     pub(super) fn has_holders(&self, limit: SpaceLimit) -> bool {
-        (self.totals.get(&limit)).is_some_and(|totals| totals.grants > 0)
+        self.totals
+            .get(&limit)
+            .is_some_and(|totals| totals.grants > 0)
     }
 
     /// Returns the number of limits over all grants of `session`, which determines their memory.
@@ -284,8 +286,9 @@ impl SpaceLedger {
         // Too few storage nodes are left to measure the free space, so any request is granted. Slack would
         // outlast that: after nodes have returned or the replicas were lowered, the client would accept
         // writes for all of it until its next report, however little space there turns out to be.
-        let is_unmeasured =
-            (free.iter()).any(|free| free.limit == SpaceLimit::Storage && free.amount == u64::MAX);
+        let is_unmeasured = free
+            .iter()
+            .any(|free| free.limit == SpaceLimit::Storage && free.amount == u64::MAX);
         let limit = needed.min(available) + if is_unmeasured { 0 } else { slack };
         let mut held = limit.max(kept);
         if is_unmeasured && share.is_some() {
@@ -363,7 +366,10 @@ impl SpaceLedger {
         if free.amount == u64::MAX {
             return u64::MAX;
         }
-        let promised = (self.totals.get(&free.limit)).map_or(0, |totals| totals.promised);
+        let promised = self
+            .totals
+            .get(&free.limit)
+            .map_or(0, |totals| totals.promised);
         let stored = self.stored.bytes(free.limit, self.heartbeat_delay, now);
         free.amount
             .saturating_sub(saturate(promised))
@@ -406,7 +412,8 @@ impl SpaceLedger {
         since: Instant,
         now: Instant,
     ) -> Option<Shortage> {
-        let mut limits: Vec<_> = (free.iter())
+        let mut limits: Vec<_> = free
+            .iter()
             .map(|free| (self.unpromised(*free, now), *free))
             .collect();
         limits.sort_by_key(|(unpromised, _)| *unpromised);
@@ -421,7 +428,10 @@ impl SpaceLedger {
                 break;
             }
             if asked <= free.amount {
-                examined += (self.totals.get(&free.limit)).map_or(0, |totals| totals.holders.len());
+                examined += self
+                    .totals
+                    .get(&free.limit)
+                    .map_or(0, |totals| totals.holders.len());
             }
             let found = self.shortage(free, asked, None, since, now);
             if !found.may_retry || found.limit == shortage.limit {
@@ -455,7 +465,10 @@ impl SpaceLedger {
         now: Instant,
     ) -> Shortage {
         // No holder matters for a request that would not fit without any of them.
-        let totals = (self.totals.get(&free.limit)).filter(|_| asked <= free.amount);
+        let totals = self
+            .totals
+            .get(&free.limit)
+            .filter(|_| asked <= free.amount);
         let holders = totals.into_iter().flat_map(|totals| &totals.holders);
         let mut total = asked;
         let mut largest = None;
@@ -577,7 +590,8 @@ mod tests {
             let session = SessionId(session);
             let listed = BTreeSet::from([account.pool()]);
             assert!(self.ledger.begin_report(session, 1, &listed, self.now));
-            (self.ledger).grant(session, &account, &[self.free], self.state, self.now)
+            self.ledger
+                .grant(session, &account, &[self.free], self.state, self.now)
         }
 
         /// Like [`Self::report`], for a session of a credential with a share of `amount`.
@@ -592,7 +606,8 @@ mod tests {
             let limits = [self.free, FreeSpace { limit, amount }];
             let listed = BTreeSet::from([account.pool()]);
             assert!(self.ledger.begin_report(session, 1, &listed, self.now));
-            (self.ledger).grant(session, &account, &limits, self.state, self.now)
+            self.ledger
+                .grant(session, &account, &limits, self.state, self.now)
         }
 
         fn grow(&mut self, source: GrowthSource, amount: u64) -> bool {
@@ -666,7 +681,9 @@ mod tests {
             may_retry(fixture.report(2, account(0, 0, 800))),
             Some(false)
         );
-        (fixture.ledger).retain(|session| session != SessionId(1), fixture.now);
+        fixture
+            .ledger
+            .retain(|session| session != SessionId(1), fixture.now);
         assert_eq!(may_retry(fixture.report(2, account(0, 0, 800))), None);
     }
 
@@ -716,8 +733,14 @@ mod tests {
         };
         for account in [stored_account(0, 100)].into_iter().chain([lie; 20]) {
             let listed = BTreeSet::from([account.pool()]);
-            assert!((fixture.ledger).begin_report(SessionId(1), 1, &listed, fixture.now));
-            (fixture.ledger).grant(SessionId(1), &account, &limits, fixture.state, fixture.now);
+            assert!(
+                fixture
+                    .ledger
+                    .begin_report(SessionId(1), 1, &listed, fixture.now)
+            );
+            fixture
+                .ledger
+                .grant(SessionId(1), &account, &limits, fixture.state, fixture.now);
         }
         assert_eq!(fixture.report(2, stored_account(0, 900)).limit, 900);
     }
@@ -813,7 +836,11 @@ mod tests {
         let mut fixture = Fixture::new(QUOTA, 1000);
         fixture.report(1, account(0, 0, 1000));
         let none = BTreeSet::new();
-        assert!(!(fixture.ledger).begin_report(SessionId(1), 0, &none, fixture.now));
+        assert!(
+            !fixture
+                .ledger
+                .begin_report(SessionId(1), 0, &none, fixture.now)
+        );
         assert!(fixture.ledger.has_holders(QUOTA));
     }
 }

@@ -220,7 +220,9 @@ impl FailureDetector {
     /// or is flapping; `None` if it does not.
     pub(crate) fn avoided_for(&self, node: NodeId, now: Instant) -> Option<Duration> {
         let history = self.nodes.get(&node)?;
-        let after_report = (history.last_failure_report).map(|at| at + self.timeouts.suspect);
+        let after_report = history
+            .last_failure_report
+            .map(|at| at + self.timeouts.suspect);
         let until = after_report.max(history.held_until)?;
         (now < until).then(|| until - now)
     }

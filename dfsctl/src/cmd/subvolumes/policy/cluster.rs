@@ -308,7 +308,8 @@ impl ClusterEdit {
     }
 
     fn adds_replicas(&self) -> bool {
-        (self.replication).is_some_and(|request| request.replication > self.before.replicas)
+        self.replication
+            .is_some_and(|request| request.replication > self.before.replicas)
     }
 
     /// Describes the effect on the existing data.

@@ -306,7 +306,9 @@ fn update_request(
 ) -> SetPolicyRequest {
     let replicas = after.replicas.map(u64::from);
     let retention_ns = after.trash_retention_ns.map(i64::unsigned_abs);
-    let expiry_s = (after.expiry).map(|expiry| u64::from(expiry.after_s().unwrap_or(0)));
+    let expiry_s = after
+        .expiry
+        .map(|expiry| u64::from(expiry.after_s().unwrap_or(0)));
     let update = |value| SettingUpdate { value };
     SetPolicyRequest {
         subvolume,

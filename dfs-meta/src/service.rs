@@ -38,7 +38,7 @@ use crate::leader;
 
 /// What the handlers of all services work on.
 #[derive(Clone)]
-struct MetaService {
+pub(crate) struct MetaService {
     raft: RaftHandle,
     controller: leader::Controller,
     shares: Arc<ProposalShares>,

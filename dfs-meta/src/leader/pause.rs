@@ -13,7 +13,7 @@ const THRESHOLD_MAX: Duration = Duration::from_secs(3);
 
 /// Measures the gaps between uses of a component whose task runs once per tick.
 #[derive(Debug)]
-pub(super) struct PauseDetector {
+pub(crate) struct PauseDetector {
     last_use: Instant,
     threshold: Duration,
 }

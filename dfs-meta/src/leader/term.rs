@@ -17,7 +17,7 @@ use crate::blocking::allow_blocking;
 /// A request can outlive the term whose components it is using, and this node may be the leader
 /// again by then. Linearizable reads and proposals therefore fail once the term has ended, so that
 /// stale components can neither grant a lock nor decide a change.
-pub(super) struct LeaderTerm {
+pub(crate) struct LeaderTerm {
     raft: RaftHandle,
     leadership: watch::Receiver<Leadership>,
     settings: LeaderSettings,

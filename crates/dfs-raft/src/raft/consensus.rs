@@ -33,7 +33,7 @@ pub struct Leadership {
 
 /// Holds the openraft instance, which starts once the node knows whether to form, join or resume a
 /// cluster, and the [`Leadership`] that the module `leadership` derives from it.
-pub(super) struct Consensus {
+pub(crate) struct Consensus {
     me: RaftId,
     raft: OnceLock<Raft>,
     leadership: watch::Sender<Leadership>,

@@ -10,7 +10,7 @@ use super::error::RaftNodeError;
 
 /// A group of tasks that are cancelled and joined together. Clones share the group.
 #[derive(Clone, Default)]
-pub(super) struct RaftTasks {
+pub(crate) struct RaftTasks {
     cancel: CancellationToken,
     tracker: TaskTracker,
     fatal: watch::Sender<Option<Arc<RaftNodeError>>>,

@@ -85,7 +85,7 @@ impl NodeImpact {
 
 /// The effect of losing one node on one chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::leader) enum RemovalEffect {
+pub(crate) enum RemovalEffect {
     Tolerable,
     Endangered,
     Lost,
@@ -93,7 +93,7 @@ pub(in crate::leader) enum RemovalEffect {
 
 /// Returns the holders of `chunk`. If it can be read only through its stripe, also returns the
 /// responsive nodes of that.
-pub(in crate::leader) fn nodes_relied_on(state: &MetaState, chunk: &ChunkRecord) -> Replicas {
+pub(crate) fn nodes_relied_on(state: &MetaState, chunk: &ChunkRecord) -> Replicas {
     let is_responsive = |node: &NodeId| {
         state
             .cluster()

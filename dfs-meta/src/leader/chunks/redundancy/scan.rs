@@ -522,7 +522,7 @@ fn uncounted_nodes(state: &MetaState) -> impl Iterator<Item = (NodeId, ReplicaCl
 }
 
 /// The factor of the cluster, and those of the subvolumes that have their own.
-pub(in crate::leader) fn replication_factors(
+pub(crate) fn replication_factors(
     state: &MetaState,
 ) -> impl Iterator<Item = (SubvolumeId, u32)> {
     let policies = state

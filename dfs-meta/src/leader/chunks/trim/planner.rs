@@ -17,7 +17,7 @@ use crate::leader::chunks::{
 
 /// A replica that a trim should delete rather than another, and why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::leader) enum PreferredVictim {
+pub(crate) enum PreferredVictim {
     /// The node has read the replica and found another SHA-256 than the metadata records. The replica
     /// protects against no failure, so it is deleted wherever it is.
     False(NodeId),
@@ -38,7 +38,7 @@ impl PreferredVictim {
 
 /// What decides between the replicas of a chunk, apart from the nodes.
 #[derive(Clone, Copy, Default)]
-pub(in crate::leader) struct TrimPreference {
+pub(crate) struct TrimPreference {
     /// The replica that is deleted unless the chunk is safer with it than with another.
     pub(in crate::leader) victim: Option<PreferredVictim>,
     /// The storage class on which the chunk belongs.

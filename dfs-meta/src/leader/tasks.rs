@@ -25,7 +25,7 @@ type RoundFn<C> = Box<dyn Fn(&C, Trigger) -> Round<'_> + Send + Sync>;
 
 /// Why a round runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Trigger {
+pub(crate) enum Trigger {
     Tick,
     Wakeup,
 }

@@ -1,7 +1,7 @@
 //! Installing, changing and upgrading a cluster, and the command line.
 
 mod bootstrap;
-mod dev;
+pub(crate) mod dev;
 mod dfsctl;
 mod drain;
 mod manuals;

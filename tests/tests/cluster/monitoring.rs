@@ -3,7 +3,7 @@
 mod bench;
 mod doctor;
 mod live_load;
-mod metrics;
+pub(crate) mod metrics;
 mod observe;
 mod request_ids;
 mod top;

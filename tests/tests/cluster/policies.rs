@@ -1,7 +1,7 @@
 //! The settings that decide how, where and for how long data is stored.
 
 mod classes;
-mod erasure;
+pub(crate) mod erasure;
 mod expiry;
 mod policy_model;
 mod quotas;

@@ -12,6 +12,6 @@ mod links;
 mod mapped;
 mod model;
 mod names;
-mod rename;
+pub(crate) mod rename;
 mod tools;
 mod xattrs;

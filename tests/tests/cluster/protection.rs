@@ -1,7 +1,7 @@
 //! Earlier versions and second copies of the data, and their restores.
 
 mod backups;
-mod mirrors;
+pub(crate) mod mirrors;
 mod rescue;
-mod snapshots;
+pub(crate) mod snapshots;
 mod trash;

@@ -1,7 +1,7 @@
 //! Several mounts use the same files and directories.
 
-mod coherence;
-mod contention;
+pub(crate) mod coherence;
+pub(crate) mod contention;
 mod follower_reads;
 mod idle;
 mod linearizability;

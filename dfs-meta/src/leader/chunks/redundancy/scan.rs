@@ -522,9 +522,7 @@ fn uncounted_nodes(state: &MetaState) -> impl Iterator<Item = (NodeId, ReplicaCl
 }
 
 /// The factor of the cluster, and those of the subvolumes that have their own.
-pub(crate) fn replication_factors(
-    state: &MetaState,
-) -> impl Iterator<Item = (SubvolumeId, u32)> {
+pub(crate) fn replication_factors(state: &MetaState) -> impl Iterator<Item = (SubvolumeId, u32)> {
     let policies = state
         .namespace()
         .subvolumes()

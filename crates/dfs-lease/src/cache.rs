@@ -1,18 +1,24 @@
-//! The client's side of the protocol: its inodes and dentries.
+//! The client's side of the lease protocol: the cache of inodes and dentries. The crate
+//! documentation defines the terms.
 //!
 //! **Validity.** Every item is stored with the lease that covers it. It may be used while that lease
 //! has not been recalled and the term has not ended.
 //!
-//! **Responses in flight.** A recall can overtake the response that has granted the lease. Every
-//! request therefore takes a [`CacheStamp`] first, and its result is dropped if the item has changed
-//! since. Evicting the record of a change drops the results of all earlier requests.
+//! **Responses in flight.** A recall can overtake the response that grants the lease. Storing that
+//! response would cache stale data that is never recalled again. Every request therefore takes a
+//! [`CacheStamp`] first, and its result is dropped if the item has changed since that stamp. When
+//! an inode is evicted, the time of its last change is lost with it, so the results of all requests
+//! from before that change are dropped.
 //!
-//! **Own changes** are not recalled. [`CacheTable::begin_change`] hides their targets, and the
-//! response replaces or invalidates them.
+//! **Own changes.** The leader sends a client no recalls for the client's own changes.
+//! [`CacheTable::begin_change`] hides the targets of such a change, and the response replaces or
+//! invalidates them.
 //!
-//! **Logged changes** take effect in the table at once, and responses cannot overwrite their targets
-//! until they are applied. The table may still forget them. A client therefore sends its log before it
-//! asks the leader about a target for which [`CacheTable::is_logged`] holds.
+//! **Logged changes.** With write-behind, a change takes effect in this table at once, and reaches
+//! the leader later. Until the leader has applied the change, responses cannot overwrite its
+//! targets. The table may still evict them, and the leader would then answer with the old state. A
+//! client therefore sends its log before it asks the leader about a target for which
+//! [`CacheTable::is_logged`] is true.
 
 mod directory;
 #[cfg(test)]
@@ -38,37 +44,41 @@ use crate::{DentryName, ExclusiveLease, ExclusiveMode, LeaseKey, Recall, Target}
 const INODE_BYTES: usize = 384;
 /// Memory of the name or the value of an extended attribute, in addition to its length, bytes.
 const XATTR_BYTES: usize = 64;
-/// Maximum number of directories above a removal in which further directories to claim are searched.
+/// Maximum length of the path from a directory up to its ancestors that
+/// [`CacheTable::directories_to_claim`] follows.
 const CLAIM_DEPTH_MAX: usize = 32;
-/// Number of files of a directory that are opened one by one before layouts come in batches.
+/// Number of layout cache misses in one directory from which layouts are prefetched in batches.
 const LAYOUT_MISSES_MIN: u32 = 2;
 /// Size of the first batch of layouts. Each further one is twice as large.
 const LAYOUT_BATCH_MIN: usize = 32;
 /// Number of inodes that are examined for each file of a batch.
 const LAYOUT_SEARCH_FACTOR: usize = 8;
 
-/// Time after the recall of a name for which other clients count as changing its directory.
+/// Time after the recall of a name during which other clients are assumed to be changing its
+/// directory.
 const SHARED_TIME: Duration = Duration::from_secs(10);
 /// Maximum number of extended attributes of one inode whose value or absence is cached.
 const XATTRS_MAX: usize = 64;
 
-/// Dates a request. Take it before the request is sent.
+/// The logical time at which a request was sent. Take the stamp before sending the request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct CacheStamp(u64);
 
 /// How long a lease lasts unless it is recalled.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Validity {
-    /// As long as the holder has a term. The leader has granted the lease.
+    /// An ordinary lease, which is valid whenever the holder has a term.
     Term,
-    /// Until the term ends that the holder had when it sent the request. The leader has granted a brief lease.
+    /// A brief lease, which is valid until this time: the end of the term that the holder had when
+    /// it sent the request.
     Brief(Duration),
-    /// Until this time. The data is immutable, or the client accepts that it becomes stale.
+    /// No lease, but a plain timeout. The data is immutable, or the client accepts that it becomes
+    /// stale.
     Until(Duration),
 }
 
 impl Validity {
-    /// Returns the end, unless that moves with the term.
+    /// Returns the time at which the validity ends, or `None` if each new term extends it.
     fn fixed_end(self) -> Option<Duration> {
         match self {
             Self::Term => None,
@@ -107,7 +117,8 @@ enum AttrLease {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum LayoutState<L> {
     Missing,
-    /// It was part of a batch, which omits large layouts.
+    /// The layout was requested in a prefetch batch, and is not included in another one. The
+    /// response to a batch omits large layouts.
     Requested,
     Cached {
         layout: L,
@@ -155,17 +166,20 @@ impl<L> InodeVersion<L> {
 struct CachedInode<L> {
     version: Option<Box<InodeVersion<L>>>,
     directory: Option<Box<CachedDirectory>>,
-    /// A version of a directory that is valid only as far as [`LeaseKey::Permissions`] covers it.
+    /// A version of a directory of which only the attributes that [`LeaseKey::Permissions`] covers
+    /// are valid.
     permissions: Option<Box<InodeVersion<L>>>,
-    /// When those were last invalidated.
+    /// When `permissions` was last invalidated.
     permissions_changed_at: CacheStamp,
     /// When the attributes were last invalidated.
     invalidated_at: CacheStamp,
-    /// When the lease on the directory last ended, or a name changed while there was none.
+    /// When the lease on the directory last ended, or when a name in it changed while there was no
+    /// lease.
     revoked_at: CacheStamp,
     /// When anything about the inode last changed.
     changed_at: CacheStamp,
-    /// Whether it was used since the eviction last passed it.
+    /// The reference bit of the CLOCK algorithm: whether the inode was used since the eviction last
+    /// passed it.
     is_referenced: bool,
 }
 
@@ -185,9 +199,10 @@ pub struct CacheTable<L> {
     inodes: BTreeMap<InodeId, CachedInode<L>>,
     /// The number of own changes in progress for each target.
     changing: BTreeMap<Target, u32>,
-    /// The number of those that are logged.
+    /// The number of changes in `changing` that are in the write-behind log, for each target.
     logged: BTreeMap<Target, u32>,
-    /// The directories that logged changes create, each with an ancestor that the cluster has.
+    /// The directories whose `mkdir` is still in the write-behind log, each with an ancestor that
+    /// exists on the leader.
     uncreated: BTreeMap<InodeId, InodeId>,
     /// The exclusive leases from requests before this stamp have ended.
     exclusive_floor: CacheStamp,
@@ -197,7 +212,7 @@ pub struct CacheTable<L> {
     term_end: Duration,
     bytes: usize,
     bytes_max: usize,
-    /// The position of the eviction, which is the CLOCK algorithm.
+    /// The hand of the CLOCK eviction algorithm.
     hand: InodeId,
 }
 
@@ -220,7 +235,7 @@ impl<L> CacheTable<L> {
         }
     }
 
-    /// Dates a request.
+    /// Returns the stamp to take before sending a request whose result may be cached.
     #[must_use]
     pub fn stamp(&self) -> CacheStamp {
         self.clock
@@ -242,7 +257,8 @@ impl<L> CacheTable<L> {
         self.term_end = self.term_end.max(end);
     }
 
-    /// Forgets everything including the term, because the client has become another holder.
+    /// Forgets everything including the term, because the client has registered as a new holder,
+    /// which has no leases.
     pub fn reset(&mut self) {
         self.apply(&Recall::All);
         self.term_end = Duration::ZERO;
@@ -295,7 +311,8 @@ impl<L> CacheTable<L> {
         Some(Leased { value, remaining })
     }
 
-    /// Returns the attributes of an inode if they stay valid until a recall, even if there is no term.
+    /// Returns the attributes of an inode if they are under an ordinary lease, so that the leader
+    /// recalls any change of them. Unlike [`Self::attr`], this does not require a current term.
     #[must_use]
     pub fn followed_attr(&self, ino: InodeId) -> Option<&Attr> {
         let version = self.inodes.get(&ino)?.version.as_ref()?;
@@ -345,14 +362,15 @@ impl<L> CacheTable<L> {
         directory.is_some_and(|directory| matches!(directory.validity(), Validity::Brief(_)))
     }
 
-    /// Whether another client has recently changed a name in `dir`, which this one has leased.
+    /// Whether another client has recently changed a name in `dir`, judging by the recalls that
+    /// this client has received.
     #[must_use]
     pub fn is_shared(&self, dir: InodeId, now: Duration) -> bool {
         let directory = self.inodes.get(&dir).and_then(|dir| dir.directory.as_ref());
         directory.is_some_and(|directory| now < directory.shared_until())
     }
 
-    /// Returns what a name refers to, which is `None` if it does not exist.
+    /// Returns the cached dentry of a name. Its value is `None` if the name is known not to exist.
     pub fn entry(
         &mut self,
         dir: InodeId,
@@ -392,8 +410,10 @@ impl<L> CacheTable<L> {
         self.directory(dir, now)?.value.unlisted_after()
     }
 
-    /// If `name` has been listed, returns the name that precedes the run of entries without attributes
-    /// before it, going back at most `limit` entries.
+    /// Returns the name after which to list `dir` in order to prefetch the attributes around
+    /// `name`. That is the nearest earlier entry whose attributes are cached, but at most about
+    /// `limit` entries back, or the empty name for the start of the directory. Returns `None` if
+    /// `name` is outside the listed range.
     #[must_use]
     pub fn start_of_gap(&self, dir: InodeId, name: &[u8], limit: usize) -> Option<&[u8]> {
         let has_attr = |target: EntryTarget| {
@@ -408,8 +428,8 @@ impl<L> CacheTable<L> {
         Some(start.map_or(b"", |(_, (name, _))| name))
     }
 
-    /// Records that the layout of `ino` is needed. Once that has happened repeatedly in its directory,
-    /// returns up to `limit` files there that lack a layout, beginning with `ino`.
+    /// Records a cache miss for the layout of `ino`. After repeated misses in the same directory,
+    /// returns up to `limit` files there whose layouts should be prefetched, beginning with `ino`.
     pub fn layout_batch(&mut self, ino: InodeId, limit: usize, now: Duration) -> Vec<InodeId> {
         let lease = match self.version(ino, now).map(|version| version.value) {
             Some(version) if matches!(version.layout, LayoutState::Missing) => version.lease,
@@ -470,7 +490,8 @@ impl<L> CacheTable<L> {
         result
     }
 
-    /// Like [`Self::update`], for a change that responses in flight may lack.
+    /// Like [`Self::update`], but also stamps the inode as changed, because responses that are in
+    /// flight may predate the change.
     fn record<R>(
         &mut self,
         ino: InodeId,
@@ -504,8 +525,9 @@ impl<L> CacheTable<L> {
         }
     }
 
-    /// Applies `change` to a directory for which a request at `stamp` has got a lease, unless that has
-    /// ended since.
+    /// Applies `change` to a cached directory, for which a request at `stamp` has obtained a lease.
+    /// Returns `None` if that lease has ended since, or ends before the lease that is already
+    /// stored.
     fn update_directory<R>(
         &mut self,
         dir: InodeId,
@@ -522,14 +544,17 @@ impl<L> CacheTable<L> {
             if stamp < inode.revoked_at {
                 return None;
             }
-            // All dentries of a directory share one validity. A lease that ends earlier cannot be stored,
-            // and the dentries that are known must not profit from one that has no end.
+            // All dentries of a directory share one validity. A dentry whose lease ends earlier
+            // than the stored validity therefore cannot be added. Conversely, an ordinary lease
+            // must not extend dentries that were cached with a fixed end, so those are dropped
+            // first, as are expired ones.
             let end = validity.fixed_end();
             let replaced = inode.directory.take_if(|known| {
                 let known_end = known.validity().fixed_end();
                 known_end.is_some_and(|known_end| known_end <= now || end.is_none())
             });
-            // It has recorded the recalls that may have overtaken a response.
+            // The dropped directory knew which names were recalled, and such a recall may have
+            // overtaken a response. Treat all names as changed at the inode's last change.
             let changed_at = replaced.map(|_| inode.changed_at).unwrap_or_default();
             let new = || Box::new(CachedDirectory::new(since, validity, changed_at));
             let directory = inode.directory.get_or_insert_with(new);
@@ -629,7 +654,7 @@ impl<L> CacheTable<L> {
         });
     }
 
-    /// Like [`Self::insert_xattr`], for the names of all of them.
+    /// Like [`Self::insert_xattr`], for the list of all extended attribute names.
     pub fn insert_xattr_names(&mut self, attr: &Attr, names: &[Vec<u8>]) {
         self.update_version(attr, |version| version.xattr_names = Some(names.to_vec()));
     }
@@ -688,7 +713,8 @@ impl<L> CacheTable<L> {
         match recall {
             Recall::Name(name) => {
                 self.invalidate_name(name);
-                // The recalls that an idle client catches up with say nothing about the present.
+                // Count from the end of the term, not from now. A client that was idle receives old
+                // recalls, which do not show that the directory is still shared.
                 let until = self.term_end + SHARED_TIME;
                 let inode = self.inodes.get_mut(&name.dir);
                 if let Some(directory) = inode.and_then(|inode| inode.directory.as_mut()) {
@@ -705,7 +731,8 @@ impl<L> CacheTable<L> {
             }),
             Recall::Exclusive => {
                 self.end_exclusive();
-                // If the leases have lapsed, others may have changed these without a recall.
+                // If the leader has given up waiting for this recall, other clients may change the
+                // directories that the log creates, and this client would get no recall.
                 for dir in self.uncreated.keys().copied().collect::<Vec<_>>() {
                     self.apply(&Recall::Directory(dir));
                     self.invalidate_attr(dir);
@@ -720,8 +747,8 @@ impl<L> CacheTable<L> {
         }
     }
 
-    /// Drops the inodes of the subvolume `id`. The new floor rejects the responses that are on their way,
-    /// which may still have that id.
+    /// Drops the inodes of the subvolume `id`. Raising `floor` also rejects the responses in
+    /// flight, whose attributes may still contain that id.
     fn forget_subvolume(&mut self, id: SubvolumeId) {
         let affected = self.inodes.iter().filter(|(_, inode)| {
             let mut versions = inode.version.iter().chain(&inode.permissions);
@@ -744,7 +771,7 @@ impl<L> CacheTable<L> {
         self.floor = self.tick();
     }
 
-    /// Invalidates a name, also in the responses to earlier requests.
+    /// Invalidates a name. Responses to earlier requests cannot store it again.
     pub fn invalidate_name(&mut self, name: &DentryName) {
         self.record(name.dir, |inode, now| match &mut inode.directory {
             Some(directory) => directory.invalidate(&name.name, now),
@@ -766,7 +793,8 @@ impl<L> CacheTable<L> {
         });
     }
 
-    /// Invalidates the attributes of an inode, also in the responses to earlier requests.
+    /// Invalidates the attributes of an inode. Responses to earlier requests cannot store them
+    /// again.
     pub fn invalidate_attr(&mut self, ino: InodeId) {
         self.record(ino, |inode, now| {
             inode.version = None;
@@ -793,8 +821,9 @@ impl<L> CacheTable<L> {
         });
     }
 
-    /// Hides the targets of a change until [`Self::end_change`], because other clients can see the
-    /// change before its response arrives.
+    /// Hides the targets of this client's own change until [`Self::end_change`]. Other clients can
+    /// see the change before its response arrives here, so the cached state may be stale in the
+    /// meantime.
     pub fn begin_change(&mut self, targets: &[Target]) {
         for target in targets {
             *self.changing.entry(target.clone()).or_default() += 1;
@@ -816,7 +845,8 @@ impl<L> CacheTable<L> {
     pub fn end_change(&mut self, targets: &[Target]) {
         for target in targets {
             decrement(&mut self.changing, target);
-            // No response replaces these, and one that is in flight may predate the change.
+            // The response to a change never replaces the cached permissions, and the response to a
+            // concurrent read may predate the change.
             if let Target::Inode(ino) = target {
                 self.invalidate_permissions(*ino);
             }
@@ -864,8 +894,8 @@ impl<L> CacheTable<L> {
         Some(Leased { value, remaining })
     }
 
-    /// Stores what the response to an own change that was sent at `stamp` says about the exclusive
-    /// lease on `dir`. Returns the previous one.
+    /// Stores or clears the exclusive lease on `dir`, according to the response to an own change
+    /// that was sent at `stamp`. Returns the previous exclusive lease.
     pub fn set_exclusive(
         &mut self,
         dir: InodeId,
@@ -883,11 +913,14 @@ impl<L> CacheTable<L> {
         previous
     }
 
-    /// Records that removing `name` from `dir` cannot be logged. Returns the directories to claim so that it can,
-    /// and those that a recursive removal visits next: the subdirectories of `dir` and of its ancestors.
+    /// Called when the removal of `name` from `dir` could not be logged. Returns the directories to
+    /// claim, which means to request exclusive leases on: those that this removal needs, and those
+    /// that a recursive removal visits next, which are the subdirectories of `dir` and of its
+    /// ancestors.
     ///
-    /// Returns `None` unless the client already logs changes of `dir` or an ancestor. Each subdirectory causes
-    /// one claim at most, so one that cannot be leased does not cost a further request for every entry.
+    /// Returns `None` unless the client already has `dir` or an ancestor leased for write-behind.
+    /// Each subdirectory triggers at most one request. A directory that the leader refuses to lease
+    /// therefore does not cost an extra request for each of its entries.
     pub fn directories_to_claim(
         &mut self,
         dir: InodeId,
@@ -908,7 +941,8 @@ impl<L> CacheTable<L> {
         let subdirectory = entry.filter(|entry| entry.kind == FileKind::Directory);
         let mut dirs = BTreeSet::from([dir]);
         dirs.extend(subdirectory.map(|entry| entry.ino));
-        // The claim does not wait for the log, so its response would lack what is logged.
+        // Skip directories with logged changes. The claim request does not wait for the log, so its
+        // response would not include those changes.
         let is_needed = |table: &mut Self, dir| {
             !table.writes_behind(dir, now) && !table.is_logged(&Target::Inode(dir))
         };
@@ -992,13 +1026,14 @@ impl<L> CacheTable<L> {
         }
     }
 
-    /// Whether the leader may lack a change of `target`.
+    /// Whether the write-behind log has a change of `target` that the leader may not have applied
+    /// yet.
     #[must_use]
     pub fn is_logged(&self, target: &Target) -> bool {
         self.logged.contains_key(target)
     }
 
-    /// Whether the leader may lack a change of a name, or its directory.
+    /// Whether the write-behind log has a change of this name, or the `mkdir` of `dir`.
     #[must_use]
     pub fn is_name_logged(&self, dir: InodeId, name: &[u8]) -> bool {
         self.has_logged()
@@ -1014,7 +1049,7 @@ impl<L> CacheTable<L> {
         })
     }
 
-    /// Whether the leader may lack any change.
+    /// Whether the write-behind log has any change that the leader may not have applied yet.
     #[must_use]
     pub fn has_logged(&self) -> bool {
         !self.logged.is_empty()
@@ -1077,8 +1112,9 @@ impl<L> CacheTable<L> {
         });
     }
 
-    /// Returns the number of nested directories, ending with `dir`, that logged changes have created. It is
-    /// 0 once `dir` has left the cache, and only the leader can then lease it for write-behind again.
+    /// Returns how many consecutive levels of directories, from `dir` upwards, this client has
+    /// created by logged changes. The count is 0 once `dir` has been evicted. Its exclusive lease
+    /// is then gone too, and only the leader can grant a new one.
     #[must_use]
     pub fn logged_levels(&self, dir: InodeId) -> usize {
         let directory = self
@@ -1093,7 +1129,8 @@ impl<L> CacheTable<L> {
         self.uncreated.remove(&dir);
     }
 
-    /// Returns `dir`, or if the cluster may not have that yet, an ancestor in the same subvolume.
+    /// Returns `dir` if it exists on the leader. If its `mkdir` is still in the write-behind log,
+    /// returns an ancestor in the same subvolume that does exist there.
     #[must_use]
     pub fn created_ancestor(&self, dir: InodeId) -> InodeId {
         self.uncreated.get(&dir).copied().unwrap_or(dir)

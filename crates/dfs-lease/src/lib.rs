@@ -1,8 +1,10 @@
 //! The lease protocol that keeps the metadata caches of clients coherent, as pure state machines.
 //!
 //! The model is volume leases (Yin, Alvisi, Dahlin and Lin, "Volume leases for consistency in
-//! large-scale systems", 1999). A client is a *holder* of any number of *leases*, which do not
-//! expire, and of one short *term*, which validates all of them.
+//! large-scale systems", 1999). A client registers with the metadata leader as a *holder*. It may
+//! have any number of *leases* on directories and inodes, which do not expire by themselves. It may
+//! use them only during its *term*, a period of [`LEASE_TERM`] that it renews periodically. One
+//! renewal therefore keeps all of its leases valid. This term is unrelated to the Raft term.
 //!
 //! | type | owner | content |
 //! |---|---|---|
@@ -12,34 +14,42 @@
 //!
 //! # Invariant
 //!
-//! Before a change is proposed, the leader stops granting leases on its [`Target`]s, and sends a
-//! [`Recall`] to every other holder of one. It then waits until each has acknowledged, or until the
-//! term that the holder had at that moment has ended. A holder applies all earlier recalls before it
-//! begins a new term, and its kernel caches nothing beyond the term. No other client therefore has a
-//! valid copy of a target when the change is applied, and reads need not wait for it.
+//! Before a change is proposed to Raft, the leader stops granting leases on the change's
+//! [`Target`]s, and sends a [`Recall`] to every other holder of such a lease. The leader then waits
+//! until each holder has acknowledged the recall, or until the term that the holder had at that
+//! moment has ended. A holder applies all earlier recalls before it begins a new term, and its
+//! kernel caches nothing beyond the term. When the change is applied, no other client therefore has
+//! a valid copy of a target, and reads never have to wait for a change.
 //!
 //! # Brief leases
 //!
-//! A lease on a directory is cheap to keep, but every change there recalls it. Once that costs too much,
-//! the directory is *contended*, and its users get leases on single names, on single files and on the
-//! permissions of the directory instead. A change then recalls only the clients that use what it changes.
-//! These leases are *brief*: they end with the current term, so nobody has to give them back.
+//! A lease on a directory is cheap to keep, but every change in the directory sends a recall to all
+//! its holders. Once these recalls delay writers too much, the directory is *contended*. Its users
+//! then get leases on single names, on single files and on the permissions of the directory
+//! instead, so that a change recalls only the clients that use the changed name or file. These
+//! leases are *brief*: they end with the holder's current term, so no message is needed to end
+//! them.
 //!
 //! # Exclusive leases
 //!
-//! The only client that changes a directory also gets an [`ExclusiveLease`], under which it decides
-//! changes without a request. An access that conflicts with one first recalls all exclusive leases
-//! of that client, which then sends what it has decided. This is the only case in which a read waits.
-//! The wait ends after two terms, or after one if the client is silent. The claim of the lease then
-//! decides whether what the client sends later can still be applied.
+//! A client that is the only one to change a directory also gets an [`ExclusiveLease`] on it, like
+//! an NFSv4.1 delegation. The client can then create names, and in write-behind mode make other
+//! changes, without asking the leader first. When another client's access conflicts with that
+//! lease, the leader recalls all exclusive leases of the holder, which responds by sending its
+//! pending reservations and changes. This is the only case in which a read waits. The leader waits
+//! for at most two terms, or for one term if the holder is silent. If the wait times out, the
+//! leases have *lapsed*. Changes that the holder sends later are fenced by the [`DirectoryClaim`]
+//! that came with the lease: they fail if another session has interfered in the meantime.
 //!
-//! In a contended directory, a client that is about to create a file gets only that name exclusively.
+//! In a contended directory, a client that is about to create a file gets an exclusive lease on
+//! that one name only. "Who may create a name" in `docs/metadata.md` compares these mechanisms.
 //!
 //! # Time
 //!
-//! No type reads a clock. A point in time is a [`Duration`] since an origin that the owner of the
-//! type chooses. Clocks need no synchronization, because a holder counts its term from before the
-//! request, and the leader from its arrival.
+//! No type in this crate reads a clock. A point in time is a [`Duration`] since an origin that the
+//! owner of the type chooses. Clocks need no synchronization: a holder counts its term from before
+//! it sends the renewal request, and the leader counts from the request's arrival, so the term ends
+//! on the holder first.
 
 mod cache;
 mod loans;
@@ -62,26 +72,30 @@ pub use crate::{
     },
 };
 
-/// Length of a term on the leader's clock. No holder delays a change for longer.
+/// Length of a term on the leader's clock. An unresponsive holder can delay a recall of cached
+/// metadata for at most this long.
 pub const LEASE_TERM: Duration = Duration::from_secs(2);
 /// Length of a term on the holder's clock, which may run 1/16 slower than the leader's.
 pub const HOLDER_TERM: Duration = Duration::from_millis(1875);
 
-/// What the holder of an exclusive lease may decide. The greater mode includes the other.
+/// What the holder of an exclusive lease may do without a request. The modes are ordered:
+/// `WriteBehind` includes `Names`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum ExclusiveMode {
-    /// It reserves names. Other clients may read the directory.
+    /// The holder reserves the names of new files locally. Other clients may still read the
+    /// directory.
     Names,
-    /// It logs changes. No other client has a lease on the directory or on its files.
+    /// The holder completes changes locally, and queues them in a log that it sends later. No other
+    /// client has a lease on the directory or on its files.
     WriteBehind,
 }
 
-/// The right to decide changes of one directory without a request.
+/// The right to change one directory without asking the leader first.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ExclusiveLease {
-    /// Which changes.
+    /// The kinds of changes that the lease allows.
     pub mode: ExclusiveMode,
-    /// The precondition with which they are sent.
+    /// The fencing token that the holder sends with these changes, as their precondition.
     pub claim: DirectoryClaim,
 }
 
@@ -95,12 +109,13 @@ pub enum LeaseKey {
     /// The present and absent names of a directory, its parent, and the attributes and layouts of
     /// those entries that have one link and are not directories. The lease survives recalls.
     Directory(InodeId),
-    /// The attributes and the layout of one inode. The first recall ends the lease, unless it is brief.
+    /// The attributes and the layout of one inode. The first recall ends the lease. A brief lease
+    /// lasts until the end of the term instead.
     Inode(InodeId),
     /// The names in a directory that have this hash. Always brief.
     Name(InodeId, u32),
-    /// The attributes of a directory that do not change with its entries: all but the times and the number
-    /// of links. Always brief.
+    /// The attributes of a directory that do not change with its entries, which are all except the
+    /// timestamps and the link count. Always brief.
     Permissions(InodeId),
 }
 
@@ -134,21 +149,23 @@ impl DentryName {
         }
     }
 
-    /// Returns the brief lease on this name. A collision only causes a needless recall.
+    /// Returns the key of the brief lease on this name. A hash collision only causes a needless
+    /// recall.
     fn brief_lease(&self) -> LeaseKey {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&self.name);
         LeaseKey::Name(self.dir, hash as u32)
     }
 }
 
-/// Something that a change makes stale.
+/// A piece of metadata whose cached copies a change makes stale.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Target {
-    /// What a name refers to.
+    /// A dentry: whether the name exists, and which inode it refers to.
     Name(DentryName),
     /// The attributes and the content of an inode.
     Inode(InodeId),
-    /// What [`LeaseKey::Permissions`] covers. A change of it also has the directory as an `Inode`.
+    /// The attributes of a directory that [`LeaseKey::Permissions`] covers. A change with this
+    /// target also has the directory as an `Inode` target.
     Permissions(InodeId),
 }
 
@@ -159,19 +176,22 @@ pub enum Recall {
     Name(DentryName),
     /// The inode is about to change. The kernel must forget its attributes too.
     Inode(InodeId),
-    /// The lease on a directory has ended. The kernel may keep what it has, because the leader
-    /// recalls changes until the current term ends, or until the holder [releases](LeaseTable::release) it.
+    /// The lease on a directory has ended. The kernel need not be invalidated: the leader goes on
+    /// recalling each change in the directory until the current term ends, or until the holder
+    /// [releases](LeaseTable::release) the lease.
     Directory(InodeId),
-    /// A name that the holder may not learn is about to change in this directory. The lease has
-    /// ended, and the holder acknowledges when all loans to its kernel have run out.
+    /// A name in this directory is about to change, but the holder may not list the directory, so
+    /// the leader does not reveal the name. The lease on the directory has ended. The holder cannot
+    /// tell which dentry to invalidate, so it acknowledges only after everything in its kernel's
+    /// cache has timed out.
     Unlisted(InodeId),
-    /// All exclusive leases have ended. The holder acknowledges when the leader has everything that it
-    /// has decided under them.
+    /// All exclusive leases of the holder have ended. The holder acknowledges once the leader has
+    /// received the reservations and the logged changes that were made under them.
     Exclusive,
-    /// The subvolume was removed, so the attributes that name it are outdated. The kernel does not cache
-    /// that attribute.
+    /// The subvolume was removed, so the subvolume id in the cached attributes of its inodes is
+    /// outdated. The kernel does not cache that id, and needs no invalidation.
     Subvolume(SubvolumeId),
-    /// Everything that the kernel does not cache may have changed.
+    /// Any cached metadata may have changed, except for the parts that the kernel caches.
     All,
 }
 

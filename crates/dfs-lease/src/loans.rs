@@ -1,8 +1,14 @@
-//! What a mount has allowed its kernel to cache.
+//! Tracks what a mount has allowed its kernel to cache.
 //!
-//! Invalidating a dentry takes the kernel's lock on the directory. An operation of this mount may
-//! hold that lock while it waits for a recall from another mount, which waits likewise. A mount
-//! therefore invalidates only dentries that are on loan, and stops waiting when the loan runs out.
+//! Each FUSE reply carries a timeout, until which the kernel may use the dentry or the attributes
+//! without asking the mount again. Such a permission is called a *loan* here. After a recall, the
+//! mount must invalidate the kernel's copy or wait for the loan to run out.
+//!
+//! Invalidating a dentry takes the kernel's lock on the directory, which can deadlock. An operation
+//! of mount A may hold that lock while the leader waits for mount B to acknowledge a recall, and an
+//! operation of B may likewise hold B's lock while the leader waits for A. A mount therefore
+//! invalidates only dentries that are on loan, and stops waiting for an invalidation when the loan
+//! runs out.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,18 +19,20 @@ use dfs_types::{FileKind, InodeId};
 
 use crate::{DentryName, EntryTarget, LEASE_TERM};
 
-/// Time that a thread in the kernel gets to process a reply. The kernel starts a timeout only then,
-/// and an earlier invalidation can miss the dentry or the inode of the reply.
+/// Time that a thread in the kernel is assumed to need at most to process a FUSE reply. The kernel
+/// starts the reply's timeout only then. An invalidation that arrives earlier may have no effect,
+/// because the dentry or the inode does not exist in the kernel yet.
 pub const KERNEL_DELAY_MAX: Duration = Duration::from_millis(50);
 /// Maximum number of loans that begin within one term. One takes about 150 bytes.
 const LOANS_PER_TERM_MAX: usize = 1 << 17;
 
-/// The permission to cache one dentry.
+/// The kernel's permission to cache one dentry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Loan {
-    /// From this time on, an invalidation is effective.
+    /// The time by which the kernel has processed the reply, so that an invalidation finds the
+    /// dentry.
     pub settled_at: Duration,
-    /// From this time on, none is needed.
+    /// The time by which the kernel's timeout has expired, so that no invalidation is needed.
     pub ends_at: Duration,
     /// The inode of the dentry, unless that may be a directory.
     pub file: Option<InodeId>,
@@ -34,23 +42,26 @@ pub struct Loan {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 struct LoanGeneration {
     names: BTreeMap<DentryName, Loan>,
-    /// When the kernel has certainly created each inode.
+    /// For each inode, the time by which the kernel has certainly processed the reply that creates
+    /// it.
     inodes: BTreeMap<InodeId, Duration>,
-    /// The files whose attributes were lent under the lease on a directory, by that directory.
+    /// Pairs of a directory and a file whose attributes were lent under the lease on that
+    /// directory.
     covered: BTreeSet<(InodeId, InodeId)>,
 }
 
 /// The dentries that the kernel may use without a request.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct KernelLoans {
-    /// The newest first. No loan outlasts a term, so older ones are dropped as a whole.
+    /// The current generation, then the previous one. No loan outlasts a term, so an older
+    /// generation can be dropped as a whole.
     generations: [LoanGeneration; 2],
     generation_end: Duration,
     last_end: Duration,
 }
 
 impl KernelLoans {
-    /// Returns the timeout for the kernel of something that is valid for `remaining`.
+    /// Returns the FUSE timeout for a cached item whose lease stays valid for `remaining`.
     #[must_use]
     pub fn timeout(remaining: Duration) -> Duration {
         remaining.min(LEASE_TERM).saturating_sub(KERNEL_DELAY_MAX)
@@ -64,8 +75,9 @@ impl KernelLoans {
         &mut self.generations[0]
     }
 
-    /// Lends a dentry and the attributes of its inode, for timeouts from [`Self::timeout`] of at most
-    /// `timeout`, which is zero to lend only the attributes. Returns false if there are too many loans.
+    /// Records that the kernel gets a dentry and the attributes of its inode. `timeout` is an upper
+    /// bound on the dentry's timeout, which must come from [`Self::timeout`]. If it is zero, only
+    /// the attributes are lent. Returns false if there are too many loans.
     pub fn lend(
         &mut self,
         name: DentryName,
@@ -100,8 +112,9 @@ impl KernelLoans {
         has_room
     }
 
-    /// Returns the files whose attributes the kernel may have under the lease on `dir`. Returns `None` if it
-    /// may have a dentry there, or the attributes of more than `limit` files.
+    /// Returns the files whose attributes the kernel may have cached under the lease on `dir`.
+    /// Returns `None` if the kernel may have cached a dentry of `dir`, or the attributes of more
+    /// than `limit` files.
     #[must_use]
     pub fn covered_by(&self, dir: InodeId, limit: usize, now: Duration) -> Option<Vec<InodeId>> {
         let mut inodes = Vec::new();
@@ -125,7 +138,8 @@ impl KernelLoans {
         self.last_end = self.last_end.max(loan.ends_at);
     }
 
-    /// Records that the kernel may move the dentry `from` to `to`, with its timeout.
+    /// Records that a rename may make the kernel move the dentry `from` to `to`. The dentry keeps
+    /// its timeout, so `to` inherits the loan.
     pub fn carry_over(&mut self, from: &DentryName, to: DentryName, now: Duration) {
         if let Some(loan) = self.loan(from, now) {
             self.extend(to, loan, now);
@@ -140,7 +154,8 @@ impl KernelLoans {
         loans.reduce(merge).filter(|loan| now < loan.ends_at)
     }
 
-    /// Records that the kernel has invalidated a dentry that had `loan`.
+    /// Records that the kernel has invalidated a dentry that had `loan`. Does nothing if the loan
+    /// has been renewed since.
     pub fn end(&mut self, name: &DentryName, loan: Loan) {
         if self.loan(name, Duration::ZERO) == Some(loan) {
             for generation in &mut self.generations {
@@ -173,7 +188,7 @@ impl KernelLoans {
 
 fn merge(left: Loan, right: Loan) -> Loan {
     Loan {
-        // A lookup that has found another file has replaced the dentry of the first one.
+        // If the two lookups have found different files, the later one has replaced the dentry.
         file: left
             .file
             .and(right.file)

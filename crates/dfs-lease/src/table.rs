@@ -1,17 +1,22 @@
-//! The leader's side of the protocol.
+//! The leader's side of the lease protocol: who holds which lease, and what a change must wait for.
+//! The crate documentation defines the terms.
 //!
-//! A change takes these steps. The metadata is read between them, so never under the table's lock.
+//! A change takes the following steps. The caller reads the metadata between the steps, so that it
+//! does not have to read while it has the table locked.
 //!
-//! 1. [`LeaseTable::begin_change`] stops grants on the names. The caller has locked them, so that they
-//!    keep referring to the same inodes.
-//! 2. [`LeaseTable::add_inodes`] stops grants on the inodes, so that their leases stay where they are.
-//!    [`LeaseTable::visit`] recalls the exclusive leases on their directories. If there were any, the
-//!    names may refer to other inodes afterwards, and this step is repeated.
-//! 3. [`LeaseTable::recall`] queues the recalls, and [`LeaseTable::poll_wait`] says when they are done.
+//! 1. [`LeaseTable::begin_change`] stops granting leases on the names that the change affects. The
+//!    caller has locked these names, so that they keep referring to the same inodes.
+//! 2. [`LeaseTable::add_inodes`] stops granting leases on the affected inodes, so that the set of
+//!    leases that cover them stays fixed. [`LeaseTable::visit`] recalls other sessions' exclusive
+//!    leases on the directories involved. The changes that those sessions send in response may make
+//!    the names refer to other inodes, and in that case this step is repeated.
+//! 3. [`LeaseTable::recall`] queues the recalls, and [`LeaseTable::poll_wait`] says when they are
+//!    done.
 //! 4. The change is proposed and applied, and [`LeaseTable::end_change`] allows grants again.
 //!
-//! Administrative commands and background work do not know their targets in advance. Whatever was not
-//! announced is recalled when it has been applied, by [`LeaseTable::applied`].
+//! Administrative commands and background work do not know their targets in advance, so they cannot
+//! take these steps. Their changes are *unannounced*: [`LeaseTable::applied`] recalls the targets
+//! after the change has been applied.
 
 mod account;
 mod changes;
@@ -46,26 +51,30 @@ pub use self::{
 };
 use crate::{DentryName, ExclusiveMode, HolderId, LEASE_TERM, LeaseKey, Recall, Target};
 
-/// Number of recalls that one change queues, beyond one for each lease. Further leases are revoked and
-/// outwaited, which bounds the time for which the change locks the table.
+/// Maximum number of recalls that one change queues, in addition to one for each lease. Beyond
+/// that, the change revokes whole leases and waits for the holders' terms to end. This bounds the
+/// time for which one change keeps the table locked.
 const RECALLS_PER_CHANGE_MAX: usize = 1 << 14;
-/// Number of unacknowledged recalls of one restricted credential, beyond which its holders are retired.
+/// Number of unacknowledged recalls of one restricted credential, beyond which its holders are
+/// retired.
 const QUEUED_PER_CREDENTIAL_MAX: usize = 1 << 18;
 
-/// Number of leases on a directory and its files from which a directory is not leased for write-behind.
+/// If there are more leases than this on a directory and its files, the directory is not leased for
+/// write-behind. This bounds the work of checking that all their holders are idle.
 const READER_LEASES_MAX: usize = 1024;
 
-/// Maximum numbers of leases. One takes about 120 bytes.
+/// Limits on the number of leases. One lease takes about 120 bytes.
 ///
-/// From seven eighths of `total` or `per_credential` on, the largest users lose leases, so that a client
-/// that comes later finds room.
+/// Once seven eighths of `total` or `per_credential` are in use, the largest users lose leases, so
+/// that there is room for a client that arrives later.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct LeaseLimits {
-    /// Of all holders together.
+    /// The limit for all holders together.
     pub total: usize,
-    /// Of the holders of one restricted credential.
+    /// The limit for all holders of one restricted credential.
     pub per_credential: usize,
-    /// Of one holder. From three quarters of it on, each new lease ends an older one.
+    /// The limit for one holder. Once three quarters of it are in use, each new lease evicts
+    /// another lease of the holder.
     pub per_holder: usize,
 }
 
@@ -79,7 +88,7 @@ impl Default for LeaseLimits {
     }
 }
 
-/// Totals of one leader.
+/// Statistics of one leader's lease table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeaseStats {
     /// Number of leases.
@@ -88,9 +97,10 @@ pub struct LeaseStats {
     pub exclusive: u64,
     /// Number of holders whose term has not ended.
     pub active_holders: u64,
-    /// Number of holders that have used up their share of a crowded table.
+    /// Number of holders that have reached their fair share of the table.
     pub limited_holders: u64,
-    /// For how long many clients have been refused leases for that reason, in every minute.
+    /// For how long, without a break of a minute, many clients have been refused leases because
+    /// they had reached their share.
     pub shortage: Duration,
     /// Number of directories, files and names that are contended.
     pub contended: u64,
@@ -100,7 +110,7 @@ pub struct LeaseStats {
     pub delay: Duration,
 }
 
-/// A recall that has to take effect.
+/// A recall that a change waits for, until the holder acknowledges `position` or `deadline` passes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct AwaitedRecall {
     position: u64,
@@ -111,13 +121,14 @@ struct AwaitedRecall {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct RecallWait {
     origin: Option<ChangeOrigin>,
-    /// The change that may be proposed afterwards.
+    /// The change that may be proposed once the wait is over.
     change: Option<ChangeId>,
     since: Duration,
-    /// The end of the leases that were revoked instead of recalling each of their targets.
+    /// The time at which the leases end that were revoked as a whole, because of
+    /// [`RECALLS_PER_CHANGE_MAX`].
     not_before: Duration,
     awaited: BTreeMap<HolderId, AwaitedRecall>,
-    /// The holders that were awaited, by their lease.
+    /// For each lease, the holders that the change has had to wait for. Used to detect contention.
     costs: BTreeMap<LeaseKey, BTreeSet<HolderId>>,
 }
 
@@ -143,11 +154,12 @@ impl RecallWait {
 /// The recalls of exclusive leases that one access waits for.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct ExclusiveWait {
-    /// The session and the credential that are delayed. A reader may have no session.
+    /// The session and the credential of the request that waits. A reader may have no session.
     session: Option<SessionId>,
     credential: Option<CredentialId>,
     since: Duration,
-    /// The sessions, each with the serial number of its tenure.
+    /// The sessions that are being recalled. Each comes with the serial number of its tenure, which
+    /// distinguishes the recalled leases from any that the session is granted later.
     awaited: Vec<(SessionId, u64)>,
 }
 
@@ -165,25 +177,28 @@ pub struct LeaseTable {
     limits: LeaseLimits,
     last_holder: HolderId,
     holders: BTreeMap<HolderId, Holder>,
-    /// The newest holder of each session. Its earlier ones are retired.
+    /// The newest holder of each session. The session's earlier holders are retired.
     by_session: BTreeMap<SessionId, HolderId>,
     by_key: BTreeSet<(LeaseKey, HolderId)>,
     accounts: BTreeMap<CredentialId, CredentialAccount>,
     /// The number of leases that a restricted credential may have at present.
     credential_limit: usize,
-    /// The sessions that may have a term from an earlier leader, and when it ends at the latest.
+    /// The sessions that may still have a term from an earlier leader, each with the latest time at
+    /// which that term ends. This leader does not know their leases, so every change waits for
+    /// them.
     inherited: BTreeMap<SessionId, Duration>,
     changes: ChangeTracker,
     contention: ContentionTracker,
     shortage: ShortageTracker,
     exclusive: ExclusiveTracker,
-    /// The number of administrative commands in progress, during which no exclusive lease is granted.
+    /// The number of administrative commands in progress, during which no exclusive lease is
+    /// granted.
     exclusive_pauses: u32,
-    /// The sole directory of each file that is leased by itself.
+    /// For each file that has one link and is leased individually, the directory of that link.
     parents: BTreeMap<InodeId, InodeId>,
     /// The inverse of `parents`.
     children: BTreeSet<(InodeId, InodeId)>,
-    /// The recalls of changes that were not announced, by the session that made them.
+    /// The outstanding recalls of unannounced changes, by the session that made the changes.
     unannounced: BTreeMap<Option<SessionId>, RecallWait>,
     /// The holders that have new recalls.
     notified: BTreeSet<HolderId>,
@@ -192,8 +207,9 @@ pub struct LeaseTable {
 }
 
 impl LeaseTable {
-    /// Creates the table of a leader that was elected before `now`, when `sessions` existed. Holder
-    /// ids count up from `incarnation`, which must exceed those of earlier leaders.
+    /// Creates the table of a leader that was elected before `now`. `sessions` are those that
+    /// existed at the election. Holder ids count up from `incarnation`, which must exceed the ids
+    /// that earlier leaders have issued.
     #[must_use]
     pub fn new(
         limits: LeaseLimits,
@@ -229,8 +245,9 @@ impl LeaseTable {
 
     // Holders
 
-    /// Returns the holder of a client. That is `known` if it is still valid, and otherwise a new one
-    /// without leases. The client's earlier terms end by `previous_term_end`.
+    /// Returns the holder for a client: `known` if that is still valid, and otherwise a new holder
+    /// without leases. `previous_term_end` is the time by which the client's earlier terms end,
+    /// according to the client.
     pub fn register(
         &mut self,
         owner: HolderOwner,
@@ -273,8 +290,11 @@ impl LeaseTable {
         holder.is_some_and(|holder| holder.owner().credential == credential)
     }
 
-    /// Begins a new term, unless the credential is suspended. The leadership must be confirmed after
-    /// the request has arrived.
+    /// Begins a new term for a holder. Returns false if the holder is unknown or retired, or its
+    /// credential is suspended for acknowledging recalls late too often.
+    ///
+    /// The caller must have confirmed its leadership after the request arrived. A deposed leader
+    /// could otherwise grant a term that its successor does not wait for.
     pub fn begin_term(&mut self, id: HolderId, now: Duration) -> bool {
         let Some(holder) = self.holders.get_mut(&id) else {
             return false;
@@ -297,8 +317,9 @@ impl LeaseTable {
         }
     }
 
-    /// Records that the kernel of a holder has nothing under its revoked lease on `dir`, as of the recalls that
-    /// it has acknowledged. Changes there would otherwise keep recalling it until its term ends.
+    /// Records that a holder's kernel caches nothing under the holder's revoked lease on `dir`. Has
+    /// no effect unless the holder has acknowledged the revocation. Without this call, changes in
+    /// `dir` keep sending recalls to the holder until its term ends.
     pub fn release(&mut self, id: HolderId, dir: InodeId) {
         let key = LeaseKey::Directory(dir);
         if let Some(holder) = self.holders.get_mut(&id)
@@ -384,7 +405,8 @@ impl LeaseTable {
         self.leases_of_directory(dir).next().is_some()
     }
 
-    /// Whether another session than `session` has `dir` exclusively, or has a term and a lease on its names.
+    /// Whether `dir` is contended, or a session other than `session` has an exclusive lease on it,
+    /// or a currently valid lease on its names or permissions.
     #[must_use]
     pub fn is_used_by_others(&self, dir: InodeId, session: SessionId, now: Duration) -> bool {
         self.exclusive
@@ -422,7 +444,8 @@ impl LeaseTable {
         self.by_key.range(range).map(|(_, id)| *id).collect()
     }
 
-    /// Frees what has ended, and retires the holders whose session no longer exists.
+    /// Periodic maintenance: frees expired state, recomputes the shares of the table, and retires
+    /// the holders whose session no longer exists.
     pub fn tick(&mut self, has_session: impl Fn(SessionId) -> bool, now: Duration) {
         let mut queued: BTreeMap<CredentialId, usize> = BTreeMap::new();
         for id in self.holders.keys().copied().collect::<Vec<_>>() {
@@ -462,10 +485,11 @@ impl LeaseTable {
         }
     }
 
-    /// Divides the table among the restricted credentials and the other holders, and the share of each
-    /// restricted credential among its holders. Revokes leases beyond these shares.
+    /// Divides the table among the restricted credentials and the other holders, and the share of
+    /// each restricted credential among its holders. Revokes leases beyond these shares.
     ///
-    /// A restricted credential counts once, because it could otherwise get more by opening more sessions.
+    /// A restricted credential counts as one user, because a tenant could otherwise get more of the
+    /// table by opening more sessions.
     fn assign_shares(&mut self) {
         let mut usages = Vec::new();
         let mut restricted: BTreeMap<CredentialId, Vec<usize>> = BTreeMap::new();
@@ -482,8 +506,9 @@ impl LeaseTable {
             usages.push(counts.iter().sum());
         }
         let share = fair_share(usages, without_reserve(self.limits.total));
-        // The margin is for a new holder of a credential whose other holders use all of its share. It is
-        // smaller than the reserve of the table, so all credentials together cannot use that up.
+        // The margin of 1/16 lets a new holder get leases although the credential's other holders
+        // use its whole share. The table's reserve is 1/8, so the margins of all credentials
+        // together cannot exhaust it.
         self.credential_limit = self.limits.per_credential.min(share + share / 16);
         let budget = share.min(without_reserve(self.limits.per_credential));
         let holder_shares: BTreeMap<CredentialId, usize> = restricted
@@ -502,13 +527,14 @@ impl LeaseTable {
 
     // Grants
 
-    /// Dates a read whose result may be leased.
+    /// Returns the stamp to take before a read whose result may be leased.
     #[must_use]
     pub fn stamp(&self) -> ReadStamp {
         self.changes.stamp()
     }
 
-    /// Leases one name, as it was read at `stamp`.
+    /// Grants the lease on the directory of `name`, for a lookup that began at `stamp`. Returns
+    /// whether the holder may cache the result.
     pub fn grant_name(
         &mut self,
         id: HolderId,
@@ -520,7 +546,8 @@ impl LeaseTable {
         self.changes.is_stable(&Target::Name(name), id, stamp) && self.grant(id, key, now)
     }
 
-    /// Leases all names and the parent of `dir`, as they were read at `stamp`.
+    /// Grants the lease on `dir`, for a listing that began at `stamp`. Returns whether the holder
+    /// may cache the names and the parent of `dir`.
     pub fn grant_listing(
         &mut self,
         id: HolderId,
@@ -533,8 +560,11 @@ impl LeaseTable {
             && self.grant(id, LeaseKey::Directory(dir), now)
     }
 
-    /// Leases the attributes and the layout of `ino`, as they were read at `stamp`. `parent` is the
-    /// directory whose lease can cover them. Returns the lease that does.
+    /// Leases the attributes and the layout of `ino`, for a read that began at `stamp`. Returns the
+    /// lease that covers them, or `None` if the holder must not cache them.
+    ///
+    /// `parent` is the directory of a file that has one link. If the holder has a lease on that
+    /// directory, the file is covered by it and needs no lease of its own.
     pub fn grant_inode(
         &mut self,
         id: HolderId,
@@ -568,8 +598,8 @@ impl LeaseTable {
         self.contention.is_contended(LeaseKey::Directory(dir), now)
     }
 
-    /// Leases `target`, as it was read at `stamp`, until the holder's current term ends. `parent` is the sole
-    /// directory of an inode.
+    /// Grants a brief lease on `target`, for a read that began at `stamp`. The lease ends with the
+    /// holder's current term. If `target` is a file with one link, `parent` is its directory.
     pub fn grant_brief(
         &mut self,
         id: HolderId,
@@ -606,14 +636,19 @@ impl LeaseTable {
         true
     }
 
-    /// Whether another session than `reader` may have logged changes in `dir`.
+    /// Whether a session other than `reader` has `dir` leased for write-behind, and so may have
+    /// changes there that the leader has not seen.
     fn is_written_behind(&self, dir: InodeId, reader: SessionId) -> bool {
         let owner = self.exclusive.owner(dir);
         owner.is_some_and(|(session, mode)| session != reader && mode == ExclusiveMode::WriteBehind)
     }
 
-    /// Makes changes under `key` wait for a holder until its term ends, although it has no such lease. Its
-    /// kernel has cached an inode that the holder has created in its log.
+    /// Makes changes under `key` recall a holder until its current term ends, although the holder
+    /// is not granted that lease.
+    ///
+    /// This is for an inode that the holder has created by write-behind, and that the leader cannot
+    /// lease to it. The holder has already allowed its kernel to cache the inode (a *loan*), so it
+    /// must still hear of changes.
     pub fn cover_loan(&mut self, id: HolderId, key: LeaseKey) {
         if let Some(holder) = self.holders.get_mut(&id) {
             let credential = holder.owner().credential;
@@ -628,7 +663,8 @@ impl LeaseTable {
         holder.map(|holder| holder.grant(key)).is_some()
     }
 
-    /// Returns the holder if it may have `key`. The caller must then add that lease to it.
+    /// Checks that holder `id` may get the lease `key`, and adds the lease to the table's index.
+    /// The caller must then add the lease to the returned holder.
     fn admit(&mut self, id: HolderId, key: LeaseKey, now: Duration) -> Option<&mut Holder> {
         let owner = self.holders.get(&id)?.owner();
         if self.is_written_behind(key.ino(), owner.session) {
@@ -643,7 +679,8 @@ impl LeaseTable {
             || owner.is_restricted
                 && account.is_some_and(|account| account.leases() >= self.credential_limit);
         if holder.has(key) {
-            // A holder must not keep more than its share by asking again for each lease that is ending.
+            // Otherwise a holder could keep more than its share by requesting each revoked lease
+            // again before it has ended.
             if has_used_share && !holder.is_active(key) {
                 return None;
             }
@@ -668,14 +705,17 @@ impl LeaseTable {
 
     // Exclusive leases
 
-    /// Records that `session` may have exclusive leases in `mode` from an earlier leader, who was in office
-    /// until `now` at the latest. Every conflicting access waits for their recall.
+    /// Records that `session` may have exclusive leases in `mode` from an earlier leader, whose
+    /// leadership ended by `now`. Their directories are unknown, so every access that conflicts
+    /// with `mode` waits for their recall.
     pub fn inherit_exclusive(&mut self, session: SessionId, mode: ExclusiveMode, now: Duration) {
         self.exclusive.inherit(session, mode, now + LEASE_TERM, now);
     }
 
-    /// Leases `dir` exclusively, in `wanted` or a lesser mode, to a holder that has a read lease on it.
-    /// The claim on the directory must be read afterwards.
+    /// Leases `dir` exclusively to a holder that has an ordinary lease on it. Returns the granted
+    /// mode, which is `wanted` or a lesser one. The caller must read the directory's claim after
+    /// this call, so that any change of another session either shows in the claim or recalls the
+    /// lease.
     pub fn grant_exclusive(
         &mut self,
         id: HolderId,
@@ -690,7 +730,8 @@ impl LeaseTable {
         {
             return None;
         }
-        // Names that others have left from a time of contention. The next change finds them recalled.
+        // Other sessions may still have exclusive names from a time when the directory was
+        // contended. Recall them now, so that the holder can get the directory with a later change.
         let others = self
             .exclusive
             .contest_names(&Target::Permissions(dir), session);
@@ -715,14 +756,16 @@ impl LeaseTable {
         let account = self.accounts.get(&holder.owner().credential);
         let is_refused = holder.is_retired()
             || self.exclusive_pauses > 0
-            // With new leases, a slow holder would make the same readers wait again.
+            // The holder has not answered the last recall yet. With new leases, it would make the
+            // same readers wait again.
             || holder.handing_over_since().is_some()
             || account.is_some_and(|account| account.is_suspended(now));
         (!is_refused).then_some(holder.owner().session)
     }
 
-    /// Lets a holder reserve `name` without a request, for as long as its brief lease on the name lasts. The
-    /// name was neither present nor reserved when it was read at `stamp`.
+    /// Lets a holder reserve `name` without a request, for as long as its brief lease on the name
+    /// lasts. The caller has found the name neither existing nor reserved, in a read that began at
+    /// `stamp`.
     pub fn grant_exclusive_name(
         &mut self,
         id: HolderId,
@@ -738,40 +781,48 @@ impl LeaseTable {
             .iter()
             .all(|target| self.changes.is_stable(target, id, stamp))
             && self.exclusive.grant_name(session, name, subvolume);
-        // Names accumulate if their files are never committed. The answer to a recall drops them.
+        // Exclusive names accumulate if their files are never committed. Recall them, because the
+        // session's acknowledgment removes all of them.
         if is_granted && self.exclusive.name_count(session) >= LOCAL_RESERVATIONS_MAX {
             self.recall_exclusive([session], now);
         }
         is_granted
     }
 
-    /// Records that `session` has created `name`, which it may have had exclusively.
+    /// Records that `session` has created `name`, which ends its exclusive lease on the name if it
+    /// has one.
     pub fn release_exclusive_name(&mut self, session: SessionId, name: &DentryName) {
         self.exclusive.release_name(session, name);
     }
 
-    /// Returns what has become of a name that `session` has reserved under an exclusive lease on it.
+    /// Returns whether another session may have used a name that `session` has reserved under an
+    /// exclusive lease on that name.
     #[must_use]
     pub fn name_fate(&self, session: SessionId, name: &DentryName) -> NameFate {
         self.exclusive.name_fate(session, name)
     }
 
-    /// Returns the lapses that the log must record before a change or a reservation proceeds. The next leader
-    /// would otherwise accept the lock file of a frozen client, although another one has taken and removed it.
+    /// Returns the lapses (recalls of exclusive leases that have timed out) that the Raft log must
+    /// record before any change or reservation proceeds.
+    ///
+    /// Suppose that a frozen client has created a lock file under an exclusive name, and another
+    /// client then creates and removes the same file. Without the record, the next leader would
+    /// know nothing of this, and would accept the first client's commit.
     #[must_use]
     pub fn unrecorded_lapses(&self) -> Vec<Lapse> {
         self.exclusive.lapses().collect()
     }
 
-    /// Records that the log has `lapses`.
+    /// Records that the Raft log now contains `lapses`.
     pub fn forget_lapses(&mut self, lapses: &[Lapse]) {
         for lapse in lapses {
             self.exclusive.forget_lapse(*lapse);
         }
     }
 
-    /// Revokes the leases of idle clients other than `session` on `dir` and its files. Returns false if a
-    /// client with a term has one.
+    /// Revokes the leases that sessions other than `session` have on `dir` and its files, provided
+    /// that all their holders are idle, which means that their terms have ended. Otherwise, or if
+    /// there are too many leases to check, revokes nothing and returns false.
     fn evict_readers(&mut self, dir: InodeId, session: SessionId, now: Duration) -> bool {
         let files = self
             .children
@@ -800,7 +851,7 @@ impl LeaseTable {
         true
     }
 
-    /// Stops grants of exclusive leases until as many calls of [`Self::resume_exclusive`].
+    /// Stops granting exclusive leases until [`Self::resume_exclusive`] is called. Pauses nest.
     pub fn pause_exclusive(&mut self) {
         self.exclusive_pauses += 1;
     }
@@ -821,7 +872,8 @@ impl LeaseTable {
         self.exclusive.sessions()
     }
 
-    /// Returns the subvolumes in which `session` was granted its exclusive leases, with the greatest mode.
+    /// Returns the subvolumes in which `session` was granted its exclusive leases, with the
+    /// greatest mode.
     pub fn exclusive_subvolumes(
         &self,
         session: SessionId,
@@ -835,14 +887,16 @@ impl LeaseTable {
         self.exclusive.writing_behind()
     }
 
-    /// Counts how often a session has left [`Self::writing_behind`]. A read during which this changes may
-    /// lack changes that were logged before it began.
+    /// Returns how often a session has left [`Self::writing_behind`]. If the count changes during a
+    /// read, a write-behind log may have been applied meanwhile, and the read may have missed
+    /// changes that were logged before it began.
     #[must_use]
     pub fn drained_logs(&self) -> u64 {
         self.exclusive.ended_write_behind()
     }
 
-    /// Recalls the leases under which other sessions than `reader` may have logged changes in `dirs`.
+    /// Recalls the exclusive leases of the sessions other than `reader` that may have logged
+    /// changes in `dirs`.
     pub fn recall_for_read(
         &mut self,
         dirs: &[InodeId],
@@ -860,8 +914,8 @@ impl LeaseTable {
         }
     }
 
-    /// Recalls the exclusive leases of other sessions on `dirs` and on the targets of a change, and grants them
-    /// none there until the change ends.
+    /// Recalls other sessions' exclusive leases on `dirs` and on the names that `change` affects.
+    /// Until the change ends, no other session is granted an exclusive lease on `dirs`.
     pub fn visit(&mut self, change: ChangeId, dirs: &[InodeId], now: Duration) -> ExclusiveWait {
         self.changes.visit(change, dirs);
         let (origin, targets) = self.changes.get(change).unzip();
@@ -902,8 +956,9 @@ impl LeaseTable {
         }
     }
 
-    /// Queues a recall of the exclusive leases of `session`, if there is one, for its newest holder. Ends
-    /// the leases if that holder has acknowledged it.
+    /// If the exclusive leases of `session` are being recalled, makes sure that the recall is in
+    /// the queue of the session's newest holder. Ends the leases if that holder has acknowledged
+    /// the recall.
     fn forward_exclusive_recall(&mut self, session: SessionId) {
         let Some(&id) = self.by_session.get(&session) else {
             return;
@@ -921,7 +976,8 @@ impl LeaseTable {
         }
     }
 
-    /// Ends the exclusive leases of `session` if their recall is overdue. Otherwise returns its deadline.
+    /// Ends the exclusive leases of `session` if their recall has timed out. Returns the deadline
+    /// of a recall that is still in progress.
     fn advance_exclusive_recall(&mut self, session: SessionId, now: Duration) -> Option<Duration> {
         let holder = self
             .by_session
@@ -936,9 +992,9 @@ impl LeaseTable {
         Some(deadline)
     }
 
-    /// Like [`Self::poll_wait`], for exclusive leases. A holder that stays in contact is awaited for two
-    /// terms. The access then sees the part of the holder's log that has arrived, and the holder applies
-    /// the rest later.
+    /// Like [`Self::poll_wait`], for exclusive leases. The wait for a holder that stays in contact
+    /// ends after two terms. The waiting request then sees only the part of the holder's log that
+    /// has arrived, and the holder sends the rest later.
     pub fn poll_exclusive(&mut self, wait: &mut ExclusiveWait, now: Duration) -> Option<Duration> {
         let waited = now.saturating_sub(wait.since);
         let was_waiting = !wait.is_empty();
@@ -974,7 +1030,9 @@ impl LeaseTable {
 
     /// Begins a change, and stops grants on `names`.
     pub fn begin_change(&mut self, mut origin: ChangeOrigin, names: &[DentryName]) -> ChangeId {
-        // A holder gets leases during its own changes, so a client must not name another's.
+        // The origin's holder may get leases on the targets while this change is in progress. A
+        // client that named another session's holder could therefore make that holder cache stale
+        // data.
         origin.holder.take_if(|id| {
             let holder = self.holders.get(id);
             holder.is_none_or(|holder| holder.owner().session != origin.session)
@@ -983,8 +1041,8 @@ impl LeaseTable {
         self.changes.begin(origin, names)
     }
 
-    /// Begins a batch of logged changes, and stops grants on `names`. Whichever holder its session has
-    /// needs no recall.
+    /// Like [`Self::begin_change`], for a batch of write-behind changes. The session's current
+    /// holder gets no recalls, whichever holder `origin` names.
     pub fn begin_batch(&mut self, mut origin: ChangeOrigin, names: &[DentryName]) -> ChangeId {
         origin.holder = self.by_session.get(&origin.session).copied();
         self.exclusive.record_name_uses(origin.session, names);
@@ -997,14 +1055,17 @@ impl LeaseTable {
         self.changes.add_targets(change, targets);
     }
 
-    /// Stops grants on the permissions of the directories that a change affects beyond their entries.
+    /// Stops grants on the permissions of `dirs`. These are the directories whose own inode the
+    /// change affects, as opposed to only their entries.
     pub fn add_permissions(&mut self, change: ChangeId, dirs: &[InodeId]) {
         let targets = dirs.iter().copied().map(Target::Permissions);
         self.changes.add_targets(change, targets);
     }
 
-    /// Prepares for a change that moves something from under the lease `from` to `to`. The kernel of
-    /// the client that makes it keeps its copy, so later changes under `to` must reach that client.
+    /// Prepares for a change that moves an inode or a dentry from the lease `from` to the lease
+    /// `to`, as a rename does. The kernel of the client that makes the change keeps its cached
+    /// copy. That client must therefore get the recalls of later changes under `to`, until its term
+    /// ends.
     pub fn carry_over(&mut self, change: ChangeId, from: LeaseKey, to: LeaseKey) {
         let Some((origin, _)) = self.changes.get(change) else {
             return;
@@ -1020,8 +1081,9 @@ impl LeaseTable {
         }
     }
 
-    /// Recalls the targets of a change. `parents` has the directory whose lease can cover each inode,
-    /// as read after [`Self::add_inodes`].
+    /// Queues the recalls for the targets of a change. `parents` maps each affected file with one
+    /// link to its directory, whose lease can cover the file. It must have been read after
+    /// [`Self::add_inodes`].
     pub fn recall(
         &mut self,
         change: ChangeId,
@@ -1035,7 +1097,9 @@ impl LeaseTable {
         wait.change = Some(change);
         let mut recalls: BTreeMap<LeaseKey, Vec<Recall>> = BTreeMap::new();
         for target in targets {
-            // Clients that take turns would each get the times of the directory, only to lose them to the next.
+            // If the directory is contended, stop leasing its attributes too. Every change of a
+            // name updates the directory's timestamps, so clients that take turns would each get
+            // that lease only to lose it to the next client.
             if let Target::Name(DentryName { dir, .. }) = *target {
                 self.contention
                     .spread(LeaseKey::Directory(dir), LeaseKey::Inode(dir), now);
@@ -1177,8 +1241,9 @@ impl LeaseTable {
         self.changes.abandon(change, now);
     }
 
-    /// Records that a command of `session` has changed `target`, and recalls that unless it was
-    /// announced. `parent` is the directory whose lease could cover the inode before.
+    /// Records that an applied command of `session` has changed `target`. Recalls the target,
+    /// unless the session had already recalled it before proposing the command. `parent` is the
+    /// directory whose lease could cover the inode before the command.
     pub fn applied(
         &mut self,
         session: Option<SessionId>,
@@ -1189,7 +1254,8 @@ impl LeaseTable {
         if self.changes.is_announced(target, session) {
             return;
         }
-        // Nothing says which attributes have changed.
+        // The inode may be a directory, and it is unknown which attributes have changed, so recall
+        // its permissions too.
         let permissions = match target {
             Target::Inode(ino) if parent.is_none() => Some(Target::Permissions(*ino)),
             _ => None,
@@ -1220,8 +1286,8 @@ impl LeaseTable {
         self.recall_from_all(None, &Recall::All, now);
     }
 
-    /// Records that a command of `session` has removed a subvolume. Only the holders know which of its
-    /// inodes they cache.
+    /// Records that a command of `session` has removed a subvolume. All holders get the recall,
+    /// because the table does not know which leases belong to the subvolume.
     pub fn applied_to_subvolume(
         &mut self,
         session: Option<SessionId>,
@@ -1253,8 +1319,8 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the recalls that the response to an applied command has to wait for. An administrator
-    /// has no `origin`.
+    /// Returns the recalls of unannounced changes that must complete before the leader responds to
+    /// an applied command of `origin`. An administrative command has no `origin`.
     #[must_use]
     pub fn unannounced_wait(&self, origin: Option<ChangeOrigin>, now: Duration) -> RecallWait {
         let known = self.unannounced.get(&origin.map(|origin| origin.session));
@@ -1277,7 +1343,8 @@ impl LeaseTable {
         }
     }
 
-    /// Whether `session` has failed to answer a recall of its exclusive leases in time, and still has not.
+    /// Whether a recall of the exclusive leases of `session` has timed out and is still
+    /// unacknowledged.
     #[must_use]
     pub fn is_handover_overdue(&self, session: SessionId, now: Duration) -> bool {
         let id = self.by_session.get(&session);
@@ -1285,7 +1352,7 @@ impl LeaseTable {
         since.is_some_and(|since| now >= since + exclusive::RECALL_MAX)
     }
 
-    /// Returns the totals.
+    /// Returns the statistics of the whole table.
     #[must_use]
     pub fn stats(&self, now: Duration) -> LeaseStats {
         let holders = self.holders.values();
@@ -1303,14 +1370,15 @@ impl LeaseTable {
     }
 }
 
-/// Returns the part of `limit` that is divided into shares. The rest is for leases that are granted before
-/// those which make room for them have ended.
+/// Returns the part of `limit` that is divided into shares. The rest is a reserve: a revoked lease
+/// stays in the table for up to a term, and new leases need room in the meantime.
 fn without_reserve(limit: usize) -> usize {
     limit - limit / 8
 }
 
-/// Returns the max-min fair share of `budget`: the usages fit into it if none exceeds the share. If they fit
-/// already, that is the size to which the largest one may grow.
+/// Returns the max-min fair share of `budget`: the largest cap such that the `usages`, each cut
+/// down to the cap, fit into the budget. If the usages already fit, this is the size to which the
+/// largest one may grow.
 fn fair_share(mut usages: Vec<usize>, budget: usize) -> usize {
     usages.sort_unstable();
     let mut remaining = budget;
@@ -1325,7 +1393,8 @@ fn fair_share(mut usages: Vec<usize>, budget: usize) -> usize {
     share
 }
 
-/// Returns the leases that can cover `target`. `parent` is the sole directory of an inode.
+/// Returns the leases that can cover `target`. If `target` is a file with one link, `parent` is its
+/// directory.
 fn covering_leases(target: &Target, parent: Option<InodeId>) -> impl Iterator<Item = LeaseKey> {
     let keys = match target {
         Target::Name(name) => [
@@ -1343,8 +1412,9 @@ fn covering_leases(target: &Target, parent: Option<InodeId>) -> impl Iterator<It
     keys.into_iter().flatten()
 }
 
-/// Whether a holder needs no recall for a change of `origin`. A retired holder of the same session
-/// is left only with copies in the kernel that makes the change.
+/// Whether a holder needs no recall for a change of `origin`. The holder that makes the change
+/// updates its cache from the response. A retired holder of the same session has copies left only
+/// in the kernel through which the change is made.
 fn is_exempt(origin: Option<ChangeOrigin>, id: HolderId, holder: &Holder) -> bool {
     origin.is_some_and(|origin| {
         origin.session == holder.owner().session

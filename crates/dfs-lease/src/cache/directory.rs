@@ -1,4 +1,4 @@
-//! The dentries of one directory, under one lease.
+//! The cached dentries of one directory, which are all covered by one lease.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
@@ -11,9 +11,10 @@ use crate::ExclusiveLease;
 const CLAIM_SCAN_MAX: usize = 4096;
 /// Memory of a dentry in addition to its name, bytes.
 const DENTRY_BYTES: usize = 96;
-/// Number of absent names that a directory keeps in any case.
+/// Number of negative dentries that a directory may always keep, however few other dentries it has.
 const ABSENT_MIN: usize = 4096;
-/// The key of `.snapshot`. That name is not listed, so it is kept apart from those that are.
+/// The key under which `.snapshot` is stored. Listings omit that name, so under its real name a
+/// listing would mark it as nonexistent.
 const SNAPSHOT_KEY: &[u8] = b"";
 
 /// The inode that a name refers to.
@@ -35,11 +36,12 @@ enum DentryState {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct CachedDentry {
     state: DentryState,
-    /// Responses to earlier requests may be older than the last change of the name.
+    /// When the name last changed. The response to a request from before this stamp may be stale.
     changed_at: CacheStamp,
 }
 
-/// The part of a directory in which every name that exists has a dentry.
+/// The part of a directory that has been listed. In this range, a name without a dentry does not
+/// exist.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum ListedRange {
     /// Up to and including this name, which is empty if nothing is listed.
@@ -49,23 +51,26 @@ enum ListedRange {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) struct CachedDirectory {
-    /// Identifies the lease.
+    /// When this lease was stored. Attributes that were cached under an earlier lease on the
+    /// directory have another stamp, and are invalid.
     since: CacheStamp,
     validity: Validity,
-    /// With the stamp of the request that has got it.
+    /// The exclusive lease on the directory, with the stamp of the request that obtained it.
     exclusive: Option<(ExclusiveLease, CacheStamp)>,
-    /// The absent names that are leased exclusively, each with the stamp of the request that has got it.
+    /// The nonexistent names that are leased exclusively, each with the stamp of the request that
+    /// obtained the lease.
     exclusive_names: BTreeMap<Arc<[u8]>, (DirectoryClaim, CacheStamp)>,
     /// The name up to which the subdirectories have been claimed under the current exclusive lease.
     claimed_through: Arc<[u8]>,
-    /// Until when other clients count as changing names here.
+    /// The time until which other clients are assumed to be changing names in this directory.
     shared_until: Duration,
     dentries: BTreeMap<Arc<[u8]>, CachedDentry>,
     listed: ListedRange,
     parent: Option<InodeId>,
-    /// The number of nested directories, ending with this one, that logged changes have created.
+    /// See [`CacheTable::logged_levels`](super::CacheTable::logged_levels).
     logged_levels: usize,
-    /// The latest `changed_at` of the dentries that were dropped.
+    /// The latest `changed_at` of the dentries that were dropped. It stands in for the `changed_at`
+    /// of every name without a dentry.
     pruned_at: CacheStamp,
     absent_count: usize,
     bytes: usize,
@@ -82,7 +87,8 @@ fn key_of(name: &[u8]) -> &[u8] {
 }
 
 impl CachedDirectory {
-    /// Responses to requests from before `changed_at` may lack a change of any name.
+    /// Creates a directory without dentries. Responses to requests from before `changed_at` are
+    /// ignored, because any name may have changed since.
     pub(super) fn new(since: CacheStamp, validity: Validity, changed_at: CacheStamp) -> Self {
         Self {
             since,
@@ -128,7 +134,8 @@ impl CachedDirectory {
         self.exclusive = lease.map(|lease| (lease, stamp));
     }
 
-    /// Returns up to `limit` subdirectories that no call has returned since [`Self::rewind_claims`].
+    /// Returns up to `limit` cached subdirectories that this method has not returned since the last
+    /// [`Self::rewind_claims`].
     pub(super) fn take_unclaimed(&mut self, limit: usize) -> Vec<InodeId> {
         let mut dirs = Vec::new();
         let mut last = None;
@@ -154,7 +161,8 @@ impl CachedDirectory {
         self.claimed_through = Arc::default();
     }
 
-    /// Returns the claim of the exclusive lease on `name`, unless that was requested before `floor`.
+    /// Returns the claim of the exclusive lease on `name`, unless the lease was requested before
+    /// `floor`.
     pub(super) fn exclusive_name(&self, name: &[u8], floor: CacheStamp) -> Option<DirectoryClaim> {
         let (claim, stamp) = *self.exclusive_names.get(name)?;
         (stamp >= floor).then_some(claim)
@@ -218,7 +226,8 @@ impl CachedDirectory {
         }
     }
 
-    /// Returns what `name` refers to, if that is known.
+    /// Returns the inode of `name`: `Some(None)` if the name is known not to exist, and `None` if
+    /// nothing is known.
     pub(super) fn get(&self, name: &[u8]) -> Option<Option<EntryTarget>> {
         let key = key_of(name);
         match self.dentries.get(key).map(|dentry| dentry.state) {
@@ -230,7 +239,8 @@ impl CachedDirectory {
     }
 
     fn put(&mut self, key: Arc<[u8]>, dentry: CachedDentry) {
-        // The leader ends the lease when the name is created, even if it is absent again later.
+        // The leader ends an exclusive lease on a name when the name is created. The lease must not
+        // become usable again if the name is removed later.
         self.exclusive_names.remove(&key);
         self.absent_count += usize::from(dentry.state == DentryState::Absent);
         let bytes = DENTRY_BYTES + key.len();
@@ -257,7 +267,8 @@ impl CachedDirectory {
         self.prune();
     }
 
-    /// Stores the result of this client's own change, which was sent at `stamp` and ends at `now`.
+    /// Stores the result of this client's own change, whose request was sent at `stamp` and whose
+    /// response has arrived at `now`.
     pub(super) fn replace(
         &mut self,
         name: &[u8],
@@ -274,7 +285,7 @@ impl CachedDirectory {
         self.prune();
     }
 
-    /// Makes a name unknown, also to the responses to requests from before `now`.
+    /// Marks a name as unknown. Responses to requests from before `now` cannot set it again.
     pub(super) fn invalidate(&mut self, name: &[u8], now: CacheStamp) {
         for key in [name, key_of(name)] {
             let known = self.dentries.get(key);
@@ -287,7 +298,8 @@ impl CachedDirectory {
         }
     }
 
-    /// Drops the absent names once they outnumber the others, because listings have to skip them.
+    /// Drops the negative dentries once they outnumber the other dentries, because every listing
+    /// has to skip over them.
     fn prune(&mut self) {
         if self.absent_count <= ABSENT_MIN.max(self.dentries.len() / 2) {
             return;
@@ -329,7 +341,8 @@ impl CachedDirectory {
         for name in vanished {
             self.update(&name, None, stamp);
         }
-        // A first listing finds no dentries that it would have to be compared with.
+        // On the first listing, no dentries are cached in this range, so skip the check of each
+        // name for a newer change.
         let is_new = self.after(after).next().is_none();
         for (name, target) in entries {
             if is_new {

@@ -1,4 +1,5 @@
-//! What the holders of one credential cost the cluster.
+//! Per-credential accounting: how many leases a credential's holders have, and for how long they
+//! have delayed other credentials' changes by acknowledging recalls late.
 
 use std::time::Duration;
 
@@ -6,7 +7,8 @@ use crate::LEASE_TERM;
 
 /// Shorter delays are normal, and are not counted.
 const LATE: Duration = Duration::from_millis(200);
-/// The delay per [`PERIOD`] at which a credential is suspended. One crash stays below it.
+/// The total delay within one [`PERIOD`] at which a credential is suspended. A single crashed
+/// client causes less delay than this.
 const DELAY_MAX: Duration = LEASE_TERM.saturating_mul(3);
 /// The time over which delays add up, and the length of a suspension.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -15,7 +17,7 @@ const PERIOD: Duration = Duration::from_secs(60);
 pub(super) struct CredentialAccount {
     leases: usize,
     delay: Duration,
-    /// The end of the last delay, so that concurrent ones count once.
+    /// The end of the last recorded delay. Overlapping delays count only once.
     counted_until: Duration,
     period_end: Duration,
 }
@@ -33,7 +35,7 @@ impl CredentialAccount {
         self.leases -= 1;
     }
 
-    /// Records that a change of another credential has waited from `since` to `now`.
+    /// Records that a request of another credential has waited for this one from `since` to `now`.
     pub(super) fn record_delay(&mut self, since: Duration, now: Duration) {
         if now.saturating_sub(since) < LATE {
             return;

@@ -1,6 +1,11 @@
-//! The changes in progress, and which targets have changed recently. Neither may be leased.
+//! Tracks the changes in progress and the recently changed targets, to decide whether the result of
+//! a read may be leased.
 //!
-//! This is no lock: several changes can have the same target.
+//! The leader reads the metadata first and grants the lease afterwards. A change that has sent its
+//! recalls in between would miss the new lease, and the client would cache stale data. A lease is
+//! therefore refused if its target is being changed, or has changed since the read began.
+//!
+//! The tracker is not a lock: several changes can have the same target.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +17,8 @@ use dfs_types::{CredentialId, InodeId, SessionId};
 
 use crate::{DentryName, HolderId, Target};
 
-/// Number of classes of targets for which the last change is remembered. A collision costs one grant.
+/// Number of hash buckets in which the time of the last change is remembered. A collision only
+/// makes the leader refuse a lease that it could have granted.
 const BUCKETS: u64 = 4096;
 /// How long a change with an unknown outcome is assumed to be in progress.
 const ABANDONED_TIME: Duration = Duration::from_secs(10);
@@ -21,18 +27,18 @@ const ABANDONED_TIME: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ChangeId(u64);
 
-/// Dates a read of the metadata. Take it before the read.
+/// The logical time at which a read of the metadata began. Take the stamp before the read.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ReadStamp(u64);
 
 /// The client that makes a change.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ChangeOrigin {
-    /// Its session.
+    /// The client's session.
     pub session: SessionId,
     /// The credential of the session.
     pub credential: CredentialId,
-    /// The holder that updates its own cache from the response, and needs no recall.
+    /// The client's holder, which needs no recall because it updates its cache from the response.
     pub holder: Option<HolderId>,
 }
 
@@ -41,7 +47,8 @@ enum ChangeState {
     Recalling,
     /// No other holder has a valid copy of a target.
     Proposed,
-    /// Nobody waits for the outcome of the proposal.
+    /// The change was proposed, but its request has stopped waiting for the outcome. It may still
+    /// be applied.
     Abandoned {
         until: Duration,
     },
@@ -51,7 +58,7 @@ enum ChangeState {
 struct Change {
     origin: ChangeOrigin,
     targets: Vec<Target>,
-    /// The directories that no other session may get exclusively.
+    /// The directories that must not be leased exclusively to another session during this change.
     visited: Vec<InodeId>,
     state: ChangeState,
 }
@@ -112,7 +119,7 @@ impl ChangeTracker {
         }
     }
 
-    /// Whether a change of another session than `session` is in progress in `dir`.
+    /// Whether a session other than `session` has a change in progress in `dir`.
     pub(super) fn has_visitor(&self, dir: InodeId, session: SessionId) -> bool {
         let mut visits = self
             .by_visit
@@ -154,7 +161,7 @@ impl ChangeTracker {
         }
     }
 
-    /// Prevents grants for earlier reads of `target`.
+    /// Records that `target` has changed, so that reads of it that began earlier get no lease.
     pub(super) fn record_change(&mut self, target: &Target) {
         self.clock += 1;
         self.changed_at.insert(bucket(target), self.clock);
@@ -163,13 +170,13 @@ impl ChangeTracker {
         }
     }
 
-    /// Prevents grants for all earlier reads.
+    /// Records that anything may have changed, so that no read that began earlier gets a lease.
     pub(super) fn record_change_of_all(&mut self) {
         self.clock += 1;
         self.changed_at = (0..BUCKETS).map(|bucket| (bucket, self.clock)).collect();
     }
 
-    /// Whether a change of `session` has recalled `target`.
+    /// Whether a change of `session` that is in progress has completed its recalls of `target`.
     pub(super) fn is_announced(&self, target: &Target, session: Option<SessionId>) -> bool {
         self.changes_of(target).any(|change| {
             Some(change.origin.session) == session && change.state != ChangeState::Recalling
@@ -181,8 +188,8 @@ impl ChangeTracker {
         changed_at.is_some_and(|at| *at > stamp.0)
     }
 
-    /// Whether what `holder` has read of `target` at `stamp` stays true until a recall, or until a
-    /// change of its own.
+    /// Whether `holder` may cache what it has read of `target` at `stamp`: the target has not
+    /// changed since, and any change of it that is in progress is the holder's own.
     pub(super) fn is_stable(&self, target: &Target, holder: HolderId, stamp: ReadStamp) -> bool {
         !self.has_changed(target, stamp)
             && self

@@ -1,4 +1,8 @@
-//! Finds the leases that cost writers more than they save readers.
+//! Detects contended leases: those whose recalls delay writers more than the caching helps readers.
+//!
+//! Each change that waits for recalls adds a cost to the lease. If the cost reaches [`COST_MAX`]
+//! within one term, the leader revokes the lease from all holders and stops granting it for a
+//! while.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -6,20 +10,22 @@ use dfs_types::SessionId;
 
 use crate::{LEASE_TERM, LeaseKey};
 
-/// The cost within one term at which a lease is contended.
+/// The total cost within one term at which a lease becomes contended.
 const COST_MAX: u32 = 32;
-/// The waiting time of a writer that costs as much as a recall from one more holder.
+/// The waiting time of a writer that adds 1 to the cost, as each recalled holder after the first
+/// does.
 const COST_UNIT: Duration = Duration::from_millis(10);
-/// Time without changes, or with only one user, after which a lease is granted again.
+/// A contended lease is granted again after this time without changes, or with only one user.
 const COOL_DOWN: Duration = Duration::from_secs(5);
 
-/// Whose leases end because recalls have cost too much.
+/// The holders that lose a lease because its recalls have cost too much.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Withdrawal {
-    /// Those of the holders that were recalled. They may have stopped using the lease, and then the writer need
-    /// not lose its own. If they come back, the lease soon becomes contended.
+    /// The holders that were just recalled. This is tried first, at half of [`COST_MAX`]: they may
+    /// have stopped using the lease, and then the writer can keep its own lease. If they take the
+    /// lease again, it soon becomes contended.
     Readers,
-    /// All. The lease is contended.
+    /// All holders. The lease is now contended.
     Everybody,
 }
 
@@ -31,7 +37,7 @@ enum Contention {
     },
     Contended {
         changed_at: Duration,
-        /// When a session last followed another one.
+        /// The last time at which the lease was used by a different session than the time before.
         shared_at: Duration,
         last_user: Option<SessionId>,
     },
@@ -55,11 +61,11 @@ impl Contention {
 pub(super) struct ContentionTracker(BTreeMap<LeaseKey, Contention>);
 
 impl ContentionTracker {
-    /// Records that a change has waited for `holders` holders of `key`. Returns the leases that
-    /// end because of that.
+    /// Records that a change has waited for `holders` holders of `key`, for the time `waited`.
+    /// Returns which holders must lose the lease as a result, if any.
     ///
-    /// One prompt holder costs nothing: its recall takes one round trip, and without a lease both
-    /// clients would need several for each operation.
+    /// A single holder that answers promptly adds no cost. Its recall takes one round trip, whereas
+    /// without the lease both clients would need several round trips for each operation.
     pub(super) fn charge(
         &mut self,
         key: LeaseKey,
@@ -91,7 +97,8 @@ impl ContentionTracker {
         }
     }
 
-    /// Records that `session` reads or changes something under `key`. Returns whether that is contended.
+    /// Records that `session` reads or changes something that `key` covers. Returns whether `key`
+    /// is contended.
     pub(super) fn record_use(&mut self, key: LeaseKey, session: SessionId, now: Duration) -> bool {
         let Some(Contention::Contended {
             shared_at,

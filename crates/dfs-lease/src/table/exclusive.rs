@@ -1,6 +1,9 @@
-//! Which session has which directories and absent names exclusively.
+//! Tracks which session has exclusive leases on which directories and nonexistent names.
 //!
-//! The leases of one session are recalled together, because it has one log for all of them.
+//! All exclusive leases of one session are recalled together, because the client has a single
+//! ordered log for the changes under all of them. The period from a session's first exclusive lease
+//! until the end of all of them is called a *tenure*. If the session does not answer the recall in
+//! time, the leader ends the tenure anyway, which is called a *lapse*.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,11 +15,12 @@ use dfs_types::{InodeId, SessionId, SubvolumeId};
 use super::names::{ExclusiveNames, NameFate};
 use crate::{DentryName, ExclusiveMode, HolderId, LEASE_TERM, Target};
 
-/// Time after a recall during which its directory is not leased exclusively.
+/// Time after a conflict during which the directory is not leased exclusively again.
 const COOL_DOWN: Duration = Duration::from_secs(5);
 
-/// Maximum duration of a recall. A client that reaches the leader, but not the storage nodes, would
-/// otherwise block every access to its directories.
+/// Maximum duration of a recall. Without this limit, a client that can reach the leader but not the
+/// storage nodes would never finish sending its log, and would block every access to its
+/// directories.
 pub(super) const RECALL_MAX: Duration = LEASE_TERM.saturating_mul(2);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -44,16 +48,17 @@ struct Tenure {
     dirs: BTreeSet<InodeId>,
     /// The subvolumes in which the session has been granted leases, each with the greatest mode.
     subvolumes: BTreeMap<SubvolumeId, ExclusiveMode>,
-    /// Until when the session counts as alive even if its newest holder has no term.
+    /// The time until which a recall keeps waiting for the session, even if its newest holder has
+    /// no term.
     alive_until: Duration,
     state: TenureState,
 }
 
-/// A recall of exclusive leases that the leader has stopped waiting for.
+/// A recall of a session's exclusive leases that has timed out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Lapse {
     session: SessionId,
-    /// Of the tenure that has ended.
+    /// The serial number of the tenure that has ended.
     serial: u64,
 }
 
@@ -70,14 +75,16 @@ pub(super) struct ExclusiveTracker {
     leases: BTreeMap<InodeId, GrantedLease>,
     names: ExclusiveNames,
     tenures: BTreeMap<SessionId, Tenure>,
-    /// The sessions that may have leases on any directory from an earlier leader.
+    /// The sessions that may have exclusive leases from an earlier leader. This leader does not
+    /// know on which directories, so it assumes all.
     inherited: BTreeMap<SessionId, ExclusiveMode>,
     /// The sessions whose tenure includes write-behind.
     writing_behind: BTreeSet<SessionId>,
-    /// The sessions that may have had names when their recall was given up, each with the serial number of
-    /// that tenure, until the log has recorded it.
+    /// The lapses that are not in the Raft log yet, as the session and the serial number of its
+    /// tenure. Only sessions that may have had exclusive names are included.
     lapses: BTreeMap<SessionId, u64>,
-    /// When each directory can be leased again.
+    /// For each directory with a recent conflict, the time from which it may be leased exclusively
+    /// again.
     cooling: BTreeMap<InodeId, Duration>,
     last_serial: u64,
     ended_write_behind: u64,
@@ -100,8 +107,8 @@ impl ExclusiveTracker {
         })
     }
 
-    /// Assumes that `session` has every directory in `mode` under a term that lasts until `term_end`,
-    /// and recalls that.
+    /// Assumes that an earlier leader has leased every directory to `session` in `mode`, with a
+    /// term that lasts until `term_end`, and begins to recall these leases.
     pub(super) fn inherit(
         &mut self,
         session: SessionId,
@@ -115,7 +122,7 @@ impl ExclusiveTracker {
         self.recall(session, now);
     }
 
-    /// Returns the session that has `dir`, with the mode.
+    /// Returns the session that has an exclusive lease on `dir`, and the mode of the lease.
     pub(super) fn owner(&self, dir: InodeId) -> Option<(SessionId, ExclusiveMode)> {
         let lease = self.leases.get(&dir)?;
         Some((lease.session, lease.mode))
@@ -129,7 +136,8 @@ impl ExclusiveTracker {
             && self.cooling.get(&dir).is_none_or(|until| *until <= now)
     }
 
-    /// Never lowers the mode, because the session may have logged changes already.
+    /// Records an exclusive lease. Never lowers the mode of an existing lease, because the session
+    /// may already have logged changes under it.
     pub(super) fn grant(
         &mut self,
         (session, holder): (SessionId, HolderId),
@@ -151,8 +159,8 @@ impl ExclusiveTracker {
         );
     }
 
-    /// Records that the read lease of `holder` on `dir` is over. That ends its exclusive lease, unless
-    /// a recall is waiting for it.
+    /// Records that the ordinary cache lease of `holder` on `dir` has ended. This also ends the
+    /// holder's exclusive lease on `dir`, unless that lease is being recalled.
     pub(super) fn release(&mut self, dir: InodeId, holder: HolderId) {
         let Some(lease) = self.leases.get(&dir).filter(|lease| lease.holder == holder) else {
             return;
@@ -185,14 +193,17 @@ impl ExclusiveTracker {
     }
 
     pub(super) fn name_fate(&self, session: SessionId, name: &DentryName) -> NameFate {
-        // Whoever has wanted a name since the election is still waiting for this session.
+        // The recall of this session's inherited leases is still in progress. Every request for a
+        // name since the election is waiting for that recall, so none has used the name yet.
         if self.inherited.contains_key(&session) {
             return NameFate::UnusedSinceElection;
         }
         self.names.fate(session, name)
     }
 
-    /// Leases an absent name to `session`, unless another session may have it.
+    /// Leases a nonexistent name to `session`. Returns false if another session may have the name
+    /// or its directory exclusively, if the leases of `session` are being recalled, or if it has
+    /// too many names.
     pub(super) fn grant_name(
         &mut self,
         session: SessionId,
@@ -215,21 +226,22 @@ impl ExclusiveTracker {
         is_granted
     }
 
-    /// Ends the lease of `session` on a name that exists now.
+    /// Ends the exclusive lease of `session` on a name, because the name now exists.
     pub(super) fn release_name(&mut self, session: SessionId, name: &DentryName) {
         if self.names.remove(session, name) {
             self.end_if_unused(session);
         }
     }
 
-    /// Returns the sessions other than `accessor` whose names conflict with `target`, and that can still
-    /// report a reservation. The caller must recall them.
+    /// Records that `accessor` wants `target`. Returns the other sessions that have a conflicting
+    /// exclusive name and are still in their tenure. The caller must recall their exclusive leases.
     pub(super) fn contest_names(&mut self, target: &Target, accessor: SessionId) -> Vec<SessionId> {
         let has_tenure = |session| self.tenures.contains_key(&session);
         self.names.contest(target, accessor, has_tenure)
     }
 
-    /// Returns the sessions other than `accessor` that have one of `dirs` in `mode` or a greater one.
+    /// Returns the sessions other than `accessor` that may have an exclusive lease on one of
+    /// `dirs`, in `mode` or a greater mode. Starts the cool-down of each directory with a conflict.
     pub(super) fn conflicts(
         &mut self,
         dirs: &[InodeId],
@@ -266,8 +278,9 @@ impl ExclusiveTracker {
         Some(tenure.serial)
     }
 
-    /// Returns the position of the recall of `session` in the queue of `holder`. If necessary,
-    /// `push` queues it, given the time at which it has begun. Returns `None` if there is no recall.
+    /// Returns the position of the recall of `session` in the queue of `holder`, or `None` if the
+    /// session is not being recalled. If the recall is not in that queue yet, calls `push` with the
+    /// time at which the recall began, to queue it.
     pub(super) fn queue_recall(
         &mut self,
         session: SessionId,
@@ -282,7 +295,8 @@ impl ExclusiveTracker {
         Some(queued.get_or_insert_with(|| (holder, push(*since))).1)
     }
 
-    /// Returns when the recall of `session` is given up, if its newest holder's term ends at `term_end`.
+    /// Returns the time at which the recall of `session` times out, given that the term of its
+    /// newest holder ends at `term_end`. Returns `None` if the session is not being recalled.
     pub(super) fn deadline(&self, session: SessionId, term_end: Duration) -> Option<Duration> {
         let tenure = self.tenures.get(&session)?;
         let TenureState::Recalled { since, .. } = tenure.state else {
@@ -291,7 +305,8 @@ impl ExclusiveTracker {
         Some(term_end.max(tenure.alive_until).min(since + RECALL_MAX))
     }
 
-    /// Records a request of `session`, which extends a recall of its leases by one term.
+    /// Records a request of `session`. If its leases are being recalled, the recall then waits for
+    /// one more term from `now`, within [`RECALL_MAX`].
     pub(super) fn record_contact(&mut self, session: SessionId, now: Duration) {
         if let Some(tenure) = self.tenures.get_mut(&session)
             && tenure.state != TenureState::Held
@@ -307,13 +322,14 @@ impl ExclusiveTracker {
         }
     }
 
-    /// Ends the leases of a session that has reported everything that it has decided under them.
+    /// Ends the exclusive leases of a session that has sent all reservations and changes that it
+    /// made under them.
     pub(super) fn end(&mut self, session: SessionId) {
         self.names.clear(session);
         self.remove_tenure(session);
     }
 
-    /// Ends the leases of a session that has not answered their recall.
+    /// Ends the exclusive leases of a session that has not answered their recall in time.
     pub(super) fn give_up(&mut self, session: SessionId) {
         if let Some(serial) = self.serial(session)
             && (self.names.count(session) > 0 || self.inherited.contains_key(&session))
@@ -330,7 +346,7 @@ impl ExclusiveTracker {
             .map(|(&session, &serial)| Lapse { session, serial })
     }
 
-    /// Keeps a later lapse of the same session.
+    /// Removes a lapse that the Raft log has recorded. A later lapse of the same session is kept.
     pub(super) fn forget_lapse(&mut self, lapse: Lapse) {
         if self.lapses.get(&lapse.session) == Some(&lapse.serial) {
             self.lapses.remove(&lapse.session);

@@ -1,4 +1,7 @@
-//! The leases, the term and the unacknowledged recalls of one holder.
+//! The leader's record of one holder: its leases, its term and its queue of unacknowledged recalls.
+//!
+//! The recalls of a holder are numbered from 1. That number is the recall's *position*, and
+//! acknowledging a position acknowledges all recalls up to it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -10,25 +13,27 @@ use dfs_types::{CredentialId, SessionId};
 
 use crate::{LEASE_TERM, LeaseKey, Recall};
 
-/// Number of recalls without a grant in between, after which a lease on a directory ends. Its holder
-/// has probably lost interest, and should stop delaying the writers there.
+/// Number of recalls without a new grant in between, after which a lease on a directory is revoked.
+/// The holder has probably stopped using the directory, and should no longer delay the writers
+/// there.
 const UNUSED_RECALLS_MAX: u32 = 64;
 /// Number of unacknowledged recalls at which a holder loses all its leases.
 const QUEUE_MAX: usize = 1 << 14;
 /// Maximum number of recalls per batch, which keeps a response below 1 MiB.
 const BATCH_MAX: usize = 2048;
-/// Number of leases that one [`Holder::revoke_excess`] revokes. The recalls fit into one batch, so they do
-/// not keep the holder from beginning a term.
+/// Maximum number of leases that one call of [`Holder::revoke_excess`] revokes. Their recalls fit
+/// into one batch, which matters because a holder gets no new term with an incomplete batch.
 const EXCESS_STEP: usize = BATCH_MAX / 2;
 
 /// The client that a holder belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct HolderOwner {
-    /// Its session.
+    /// The client's session.
     pub session: SessionId,
     /// The credential that has opened the session.
     pub credential: CredentialId,
-    /// Whether the credential is confined, and therefore gets only a share of the table.
+    /// Whether the credential is restricted, for example to a subtree. All holders of such a
+    /// credential together get one share of the table.
     pub is_restricted: bool,
 }
 
@@ -37,13 +42,13 @@ pub struct HolderOwner {
 pub struct RecallBatch {
     /// The recalls, in order.
     pub recalls: Vec<Recall>,
-    /// The position that acknowledges them.
+    /// The position that the holder sends back to acknowledge these recalls.
     pub position: u64,
     /// Whether there are no further recalls. Only then may the holder begin a new term.
     pub is_complete: bool,
 }
 
-/// What one holder holds, and what it has cost other clients.
+/// The leases of one holder, and the delay that it has caused other clients.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct HolderStats {
     /// Number of leases.
@@ -54,7 +59,7 @@ pub struct HolderStats {
     pub recalls: u64,
     /// Total time for which changes have waited for this holder.
     pub delay: Duration,
-    /// The session whose change has waited last.
+    /// The session whose request has most recently waited for this holder.
     pub last_delayed: Option<SessionId>,
 }
 
@@ -64,11 +69,12 @@ enum LeaseState {
         /// Number of recalls since the last grant.
         recalls: u32,
     },
-    /// The holder does not use the lease in later terms, so its kernel's copies expire by `until`.
+    /// The lease is brief or has been revoked. The holder does not use it in later terms, so all
+    /// copies, including those in its kernel, expire by `until`.
     Ending {
         until: Duration,
-        /// The position of a recall whose acknowledgment ends the lease earlier. For a directory, the holder
-        /// must also release it.
+        /// The position of the recall that has revoked the lease. Its acknowledgment ends the lease
+        /// before `until`. For a directory, the holder must also release the lease.
         last_recall: Option<u64>,
     },
 }
@@ -80,17 +86,19 @@ pub(super) struct Holder {
     leases: BTreeMap<LeaseKey, LeaseState>,
     /// The number of `leases` that are active.
     active: usize,
-    /// The number of leases to which a crowded table limits this holder.
+    /// The maximum number of leases of this holder, if its fair share of the table is below the
+    /// fixed limit per holder.
     share: Option<usize>,
-    /// The leases that were made to end, in the order of their ends.
+    /// The leases in the state `Ending`, ordered by the time at which they end.
     ending: VecDeque<(Duration, LeaseKey)>,
-    /// The lease that was last ended to make room.
+    /// The lease that was last revoked to make room. The next eviction continues after it.
     evicted: Option<LeaseKey>,
-    /// The recalls after `acked`. `None` once the holder is retired: it then gets neither terms nor
-    /// recalls, and changes wait for the end of its term.
+    /// The recalls after position `acked`. `None` once the holder is *retired*. A retired holder
+    /// gets neither terms nor recalls, so changes wait for the end of its last term, and its client
+    /// must register again.
     queue: Option<VecDeque<Recall>>,
     acked: u64,
-    /// The position and the time of the latest [`Recall::Exclusive`].
+    /// The position of the latest [`Recall::Exclusive`], and the time at which that recall began.
     exclusive_recall: (u64, Duration),
     delay: Duration,
     last_delayed: Option<SessionId>,
@@ -150,7 +158,8 @@ impl Holder {
         matches!(self.leases.get(&key), Some(LeaseState::Active { .. }))
     }
 
-    /// Returns the time by which the copies that exist under `key` have expired.
+    /// Returns the time by which all copies that the holder has cached under `key` have expired,
+    /// unless it renews its term.
     pub(super) fn lease_end(&self, key: LeaseKey) -> Duration {
         match self.leases.get(&key) {
             Some(LeaseState::Active { .. }) => self.term_end,
@@ -190,7 +199,7 @@ impl Holder {
         }
     }
 
-    /// Ends a lease without a change.
+    /// Revokes an active lease, although nothing that it covers is changing.
     pub(super) fn revoke(&mut self, key: LeaseKey) {
         if !self.is_active(key) {
             return;
@@ -202,8 +211,8 @@ impl Holder {
         self.mark_ending(key, Some(position));
     }
 
-    /// Ends a lease whose revocation the holder has acknowledged, unless it was granted or extended since.
-    /// Returns whether it has ended.
+    /// Removes a revoked lease if the holder has acknowledged the revocation, and the lease has not
+    /// been granted or extended since. Returns whether the lease was removed.
     pub(super) fn release(&mut self, key: LeaseKey) -> bool {
         let is_released = matches!(
             self.leases.get(&key),
@@ -212,7 +221,8 @@ impl Holder {
         is_released && self.leases.remove(&key).is_some()
     }
 
-    /// Revokes some lease. The leader cannot see which are in use, so it takes them in turn.
+    /// Revokes one lease to make room. The leader cannot see which leases are in use, so it takes
+    /// them in round-robin order.
     pub(super) fn revoke_next(&mut self) {
         let after = self.evicted.map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.leases.range((after, Bound::Unbounded)).next();
@@ -230,8 +240,8 @@ impl Holder {
         self.share.is_some_and(|share| self.leases.len() >= share)
     }
 
-    /// Revokes some of the leases beyond its share, and returns whether there were any. They end with the
-    /// current term even if the holder ignores the recalls.
+    /// Revokes some of the leases that exceed the holder's share, and returns whether there were
+    /// any. These leases end with the current term even if the holder ignores the recalls.
     pub(super) fn revoke_excess(&mut self) -> bool {
         let Some(share) = self.share.filter(|share| self.active > *share) else {
             return false;
@@ -243,7 +253,8 @@ impl Holder {
         true
     }
 
-    /// Queues a recall, and returns the position that acknowledges it.
+    /// Queues a recall, and returns its position. If the queue is full, retires the holder. The
+    /// position for a retired holder is `u64::MAX`, which is never acknowledged.
     pub(super) fn push(&mut self, recall: Recall) -> u64 {
         match &mut self.queue {
             Some(queue) if queue.len() < QUEUE_MAX => {
@@ -264,7 +275,8 @@ impl Holder {
         position
     }
 
-    /// Returns since when the holder has owed the leader what it has decided under exclusive leases.
+    /// Returns the time at which the recall of the holder's exclusive leases began, if the holder
+    /// has not acknowledged that recall yet.
     pub(super) fn handing_over_since(&self) -> Option<Duration> {
         let (position, since) = self.exclusive_recall;
         (!self.has_acked(position)).then_some(since)
@@ -327,7 +339,7 @@ impl Holder {
         ended
     }
 
-    /// Returns `None` if the holder is retired.
+    /// Returns the oldest unacknowledged recalls, or `None` if the holder is retired.
     pub(super) fn batch(&self) -> Option<RecallBatch> {
         let queue = self.queue.as_ref()?;
         let recalls: Vec<_> = queue.iter().take(BATCH_MAX).cloned().collect();
@@ -354,8 +366,9 @@ impl Holder {
     }
 }
 
-/// Shrinks a queue that is mostly empty. The limits of a credential count entries, so it could otherwise
-/// fill and drain the queues of its holders one after another, and keep megabytes for each.
+/// Shrinks a queue that is mostly empty. The limits of a credential count queue entries, not
+/// capacity. A malicious client could otherwise fill and drain the queues of its holders one after
+/// another, and make the leader keep megabytes allocated for each.
 fn release_spare_capacity<T>(queue: &mut VecDeque<T>) {
     let needed = queue.len().max(16);
     if queue.capacity() > 4 * needed {

@@ -1,13 +1,21 @@
-//! The absent names that sessions may reserve without a request.
+//! Exclusive leases on single nonexistent names, which let a session reserve such a name without a
+//! request. "Who may create a name" in `docs/metadata.md` gives the context.
 //!
-//! Whoever else wants such a name first recalls the exclusive leases of its session, which then reports its
-//! reservations. A frozen client reports nothing, and may later commit a lock file that somebody else has taken
-//! and removed meanwhile. The claim on a contended directory changes too often to reveal that. The name therefore
-//! stays here as *lost* until the client has answered a recall, and so knows which of its reservations hold.
+//! When another session wants a leased name, the name is *contested*. The leader recalls the
+//! exclusive leases of the name's holder, which responds by reporting its reservations. A frozen
+//! holder reports nothing. Suppose that mount A leases the free name `x.lock`, creates the file
+//! locally and freezes. Mount B then creates and removes `x.lock`. If A could still commit its
+//! file, both would have held the lock and neither would know. The directory's claim cannot fence
+//! A, because the claim on a contended directory changes all the time. The name therefore stays in
+//! this table, marked as *lost*, until A has acknowledged a recall and so knows which of its
+//! reservations are still valid.
 //!
-//! A new leader does not know which names its predecessors have leased. It remembers which ones are used after
-//! its election instead, so that a client which finds it late loses only those. About earlier uses it learns from
-//! the log: a leader records there that the leases of a session have *lapsed* before it lets anybody use its names.
+//! The table does not survive a failover, so a new leader does not know which names its
+//! predecessors have leased. Instead, it remembers which names have been used since its election,
+//! so that a client that is slow to reconnect loses only those names. The Raft log covers the time
+//! before the election: before a leader admits B in the example, it records a *lapse* for A, which
+//! says that A has failed to answer a recall. Later leaders distrust the names that were leased to
+//! A before the lapse.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,19 +23,23 @@ use dfs_types::{SessionId, commit::LOCAL_RESERVATIONS_MAX};
 
 use crate::{DentryName, LeaseKey, Target};
 
-/// Number of names that a new leader remembers. After that, it assumes that every name has been used.
+/// Maximum number of used names that a new leader remembers. Beyond that, it assumes that every
+/// name has been used.
 const USED_MAX: usize = 1 << 15;
-/// Maximum number of names of one session. They are recalled at half of it, but a client that never answers
-/// keeps them, and could add another after each recall that the leader has given up.
+/// Maximum number of exclusive names of one session. The leader already recalls them at half of
+/// this number. But a client that never answers keeps its names, and without this limit it could
+/// add another name each time that a recall has timed out.
 const SESSION_NAMES_MAX: usize = 2 * LOCAL_RESERVATIONS_MAX;
 
-/// What a leader knows about a name that a session has reserved under an exclusive lease on it.
+/// The leader's verdict on a name that a session has reserved under an exclusive lease on that
+/// name: whether another session may have used the name in the meantime.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NameFate {
     /// This leader has granted the lease, and no other session has used the name.
     Kept,
-    /// No other session has used the name under this leader. One may have under an earlier leader, but only
-    /// if that has recorded a [lapse](crate::LeaseTable::unrecorded_lapses) since the grant.
+    /// No other session has used the name under this leader. Another session may have used it under
+    /// an earlier leader, but only if that leader has recorded a
+    /// [lapse](crate::LeaseTable::unrecorded_lapses) since the lease was granted.
     UnusedSinceElection,
     /// Another session may have used the name without knowing of the reservation.
     Lost,
@@ -36,9 +48,9 @@ pub enum NameFate {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum NameState {
     Held,
-    /// Another session waits for the recall.
+    /// Another session wants the name, and is waiting for the holder to answer the recall.
     Contested,
-    /// Another session has stopped waiting.
+    /// The recall has timed out, so another session may have used the name.
     Lost,
 }
 
@@ -46,8 +58,9 @@ enum NameState {
 pub(super) struct ExclusiveNames {
     names: BTreeMap<DentryName, (SessionId, NameState)>,
     by_session: BTreeMap<SessionId, BTreeSet<DentryName>>,
-    /// The names that were used since the election, each with its user if it has had only one. `None` if there
-    /// were too many, or no session can have a name from an earlier leader.
+    /// The hashes of the names that were used since the election. The value is the session that
+    /// used the name, or `None` if several did. The whole field is `None` if there were too many
+    /// names, or if no session can have an exclusive name from an earlier leader.
     used: Option<BTreeMap<LeaseKey, Option<SessionId>>>,
 }
 
@@ -56,7 +69,8 @@ impl ExclusiveNames {
         self.by_session.get(&session).map_or(0, BTreeSet::len)
     }
 
-    /// Begins to remember the names that are used. None must have been so far.
+    /// Begins to remember which names are used. Must be called before any name has been used under
+    /// this leader.
     pub(super) fn watch_uses(&mut self) {
         self.used.get_or_insert_default();
     }
@@ -85,7 +99,8 @@ impl ExclusiveNames {
         }
     }
 
-    /// Returns false if another session has the name or has wanted it, or if `session` has too many.
+    /// Leases `name` to `session`. Returns false if another session has the name, if the name is
+    /// contested or lost, or if `session` has too many names.
     pub(super) fn insert(&mut self, session: SessionId, name: DentryName) -> bool {
         if self.count(session) >= SESSION_NAMES_MAX {
             return false;
@@ -110,8 +125,12 @@ impl ExclusiveNames {
         }
     }
 
-    /// Records that `accessor` wants a name, or a whole directory. Returns the sessions to wait for, which are
-    /// those with a conflicting name that `may_answer`. The others lose their names.
+    /// Records that `accessor` wants one name, or all names of a directory if `target` is
+    /// `Permissions`.
+    ///
+    /// Returns the other sessions that hold such a name and for which `may_answer` is true. Their
+    /// names become contested, and the caller must wait for them. The names of the remaining
+    /// sessions are lost at once.
     pub(super) fn contest(
         &mut self,
         target: &Target,
@@ -139,7 +158,7 @@ impl ExclusiveNames {
         awaited
     }
 
-    /// Records that nobody waits for `session` any longer.
+    /// Marks the contested names of `session` as lost, because its recall has timed out.
     pub(super) fn lose_contested(&mut self, session: SessionId) {
         for name in self.by_session.get(&session).into_iter().flatten() {
             if let Some((_, state @ NameState::Contested)) = self.names.get_mut(name) {

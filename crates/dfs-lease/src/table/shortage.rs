@@ -1,8 +1,12 @@
 //! Detects a lease table that is too small for its clients.
 //!
-//! A full table alone is normal: clients keep leases that they no longer use. Nor does it matter that a few
-//! clients exceed their share, which any scan of a large tree does. The table is too small if many clients
-//! keep asking for leases that it has no room for.
+//! A full table alone is normal, because clients keep leases that they no longer use. It is also
+//! normal that a few clients exceed their share, as any scan of a large tree does. The table is too
+//! small only if many clients keep asking for leases that it has no room for.
+//!
+//! The tracker counts refusals in *rounds*. A round is complete when [`CLIENTS_PER_ROUND`]
+//! different clients have been refused, and a shortage lasts while each round completes within
+//! [`ROUND_MAX`].
 
 use std::{collections::BTreeSet, time::Duration};
 

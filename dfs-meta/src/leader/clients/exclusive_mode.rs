@@ -1,8 +1,10 @@
-//! Decides how much a client may do by itself under an exclusive lease.
+//! Decides in which mode a session may have exclusive leases, which let a client reserve names or
+//! log changes without asking the leader.
 //!
-//! What a client has decided must not fail when it reaches the leader. Space grants ensure that for
-//! cluster space and quotas. For any other reason to refuse changes, the leader grants no such leases
-//! while the reason exists, and recalls those that it has granted.
+//! The client reports such a change to the application as successful, so the change must not fail
+//! when it reaches the leader. Space grants ensure this for cluster space and quotas. While there
+//! is any other reason to refuse changes, such as safe mode or a full metadata disk, the leader
+//! does not grant the affected mode, and recalls the leases that it has granted in that mode.
 
 use dfs_fsm::MetaState;
 use dfs_lease::ExclusiveMode;
@@ -10,7 +12,8 @@ use dfs_types::{SessionId, SubvolumeId, commit::LOCAL_RESERVATIONS_MAX, subvolum
 
 use crate::leader::Leader;
 
-/// Returns the greatest mode in which `session` may have a directory of `subvolume`.
+/// Returns the greatest mode in which `session` may have an exclusive lease on a directory of
+/// `subvolume`, or `None` if it may have none.
 pub(crate) fn grantable(
     leader: &Leader,
     session: SessionId,
@@ -41,7 +44,8 @@ pub(crate) fn review(leader: &Leader) {
     }
 }
 
-/// Whether the leader would reserve any number of names that a client may reserve locally.
+/// Whether the leader would currently accept, in `subvolume`, as many new files as a client may
+/// reserve locally.
 fn accepts_names(metadata: &MetaState, subvolume: SubvolumeId) -> bool {
     let names = Usage {
         bytes: 0,

@@ -1,5 +1,6 @@
-//! The leases under which clients cache metadata. [`dfs_lease`] has the rules; this module adds the
-//! clock, the waiting and the connection to the replicated state.
+//! The leases under which clients cache metadata. [`dfs_lease`] implements the protocol and defines
+//! its terms; this module adds the clock, the waiting and the connection to the replicated state.
+//! "Who may create a name" in `docs/metadata.md` relates exclusive leases to the other mechanisms.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,16 +29,17 @@ use tokio::{
 
 use crate::leader::{LeaderError, term::LeaderTerm};
 
-/// A request for a term and for recalls.
+/// A client's long poll, which acknowledges recalls, renews its lease term, and waits for further
+/// recalls.
 pub(crate) struct LeaseRenewal {
     pub(crate) owner: HolderOwner,
-    /// The holder that the client believes to be.
+    /// The holder id that the client was last given, if any.
     pub(crate) holder: Option<HolderId>,
     pub(crate) acked: u64,
-    /// See [`LeaseTable::release`].
+    /// The directories whose revoked leases the client gives back. See [`LeaseTable::release`].
     pub(crate) released: Vec<InodeId>,
     pub(crate) wants_term: bool,
-    /// Time after which the client uses nothing from its earlier terms.
+    /// Time from now after which the client uses nothing that it has cached in earlier lease terms.
     pub(crate) previous_term: Duration,
     /// Maximum time to wait for a recall.
     pub(crate) wait: Duration,
@@ -63,9 +65,11 @@ pub(crate) struct LeaseManager {
     term: Arc<LeaderTerm>,
     /// The origin of the table's times.
     started: Instant,
-    /// The number of lapses that earlier leaders have recorded, for the sessions that have any.
+    /// The number of lapses that earlier leaders have recorded, for the sessions that have any. A
+    /// *lapse* is a recall of the session's exclusive leases that has timed out.
     inherited_lapses: BTreeMap<SessionId, u32>,
-    /// Held while lapses are proposed, so that the changes that wait for them share one entry.
+    /// Held while lapses are proposed, so that all requests that wait for them share one Raft
+    /// entry.
     recording_lapses: tokio::sync::Mutex<()>,
     state: Mutex<LeaseManagerState>,
     /// Wakes the changes that wait for holders.
@@ -144,7 +148,8 @@ impl LeaseManager {
 
     /// Acknowledges recalls, begins a term, and waits for further recalls.
     pub(crate) async fn renew(&self, renewal: LeaseRenewal) -> Result<RenewalOutcome, RpcError> {
-        // No other leader can have been elected before the term begins.
+        // This also confirms the leadership. A deposed leader must not grant a lease term, because
+        // its successor would not wait for that term to end.
         self.term.check_session(renewal.owner.session).await?;
         let deadline = Instant::now() + renewal.wait;
         let wakeup = Arc::new(Notify::new());
@@ -152,7 +157,7 @@ impl LeaseManager {
         self.acknowledged.notify_waiters();
         loop {
             let batch = self.with_table(|table, _| table.batch(holder));
-            // The retry registers again.
+            // The holder has been retired. The client's retry registers a new one.
             let batch = batch.ok_or(LeaderError::HolderRetired)?;
             let is_new = renewal.holder != Some(holder);
             if is_new || !batch.recalls.is_empty() || Instant::now() >= deadline {
@@ -164,7 +169,8 @@ impl LeaseManager {
             }
             tokio::select! {
                 biased;
-                // A new leader waits for this client, so the client must find it soon.
+                // End the poll when this node loses the leadership. The new leader delays changes
+                // until it hears from this client, so the client must find it soon.
                 () = self.term.wait_until_ended() => return Err(self.term.raft().not_leader()),
                 () = wakeup.notified() => {}
                 () = sleep_until(deadline) => {}
@@ -199,7 +205,8 @@ impl LeaseManager {
         self.acknowledged.notify_waiters();
     }
 
-    /// Prepares to lease the results of the reads that follow, if `holder` is one of `credential`.
+    /// Returns a granter for the results of the reads that follow, or `None` unless `holder` is a
+    /// valid holder of `credential`.
     pub(crate) fn granter(
         self: &Arc<Self>,
         holder: HolderId,
@@ -214,8 +221,9 @@ impl LeaseManager {
         })
     }
 
-    /// Returns when no other client has a valid copy of anything that a mutation may change. None gets
-    /// one until the result is dropped. The caller has locked the names of `footprint`.
+    /// Recalls everything that a mutation may change, and returns when no other client has a valid
+    /// cached copy. No other client gets a new lease on these targets until the result is ended or
+    /// dropped. The caller must have locked the names of `footprint`.
     pub(crate) async fn recall(
         &self,
         origin: ChangeOrigin,
@@ -257,9 +265,10 @@ impl LeaseManager {
                     dirs.extend(dir);
                 }
                 if is_batch {
-                    // Another client can have an exclusive lease only where it has taken the claim
-                    // over. Visiting the others too would make the batches that a new leader awaits
-                    // wait for each other.
+                    // Visit only the directories whose claim another session has taken over,
+                    // because only there can another client have an exclusive lease. After a
+                    // failover, every session is assumed to have every directory, so visiting all
+                    // of them would make the batches of different sessions wait for each other.
                     dirs = footprint.claims().iter().copied().collect();
                     dirs.retain(|dir| {
                         namespace
@@ -276,8 +285,9 @@ impl LeaseManager {
             if let Some(wait) = wait {
                 self.wait_exclusive(wait).await;
             }
-            // Batches do not wait for the name locks, so a log that was applied meanwhile may have
-            // changed what the names refer to.
+            // Write-behind batches do not wait for this mutation's name locks. If a client's log
+            // was applied meanwhile, the names may refer to other inodes now, and the loop must
+            // look them up again.
             if dirs.is_empty() || self.drained_logs() == drained_logs {
                 let parents: BTreeMap<_, _> = self.term.read_local(|metadata| {
                     inodes()
@@ -288,7 +298,8 @@ impl LeaseManager {
             }
         };
         let wait = self.with_table(|table, now| {
-            // The response to a batch leases everything that it has moved.
+            // A batch needs no carry-over, because its response leases everything that it has
+            // moved.
             for ino in relinked.iter().filter(|_| !is_batch) {
                 if let Some(parent) = parents.get(ino) {
                     table.carry_over(id, LeaseKey::Directory(*parent), LeaseKey::Inode(*ino));
@@ -306,7 +317,8 @@ impl LeaseManager {
         Ok(change)
     }
 
-    /// Returns when no other client reserves `name` locally. None does until the result is dropped.
+    /// Recalls the exclusive leases under which another client could reserve `name` locally. No
+    /// such lease is granted until the result is dropped.
     pub(crate) async fn visit(
         &self,
         origin: ChangeOrigin,
@@ -325,7 +337,8 @@ impl LeaseManager {
         Ok(change)
     }
 
-    /// Returns when the log has the lapses so far: see [`LeaseTable::unrecorded_lapses`].
+    /// Writes the lapses so far to the Raft log, and returns when they are applied.
+    /// [`LeaseTable::unrecorded_lapses`] explains why.
     async fn record_lapses(&self) -> Result<(), RpcError> {
         let unrecorded = || self.with_table(|table, _| table.unrecorded_lapses());
         if unrecorded().is_empty() {
@@ -346,13 +359,13 @@ impl LeaseManager {
         Ok(())
     }
 
-    /// Whether the exclusive lease on `name` that `session` was granted after `lapses` recorded lapses still
-    /// protects what it has reserved under it.
+    /// Whether it is certain that no other session has used `name` since `session` got an exclusive
+    /// lease on it. `lapses` is the session's count of recorded lapses at the time of that grant.
     pub(crate) fn has_kept_name(&self, session: SessionId, name: &DentryName, lapses: u32) -> bool {
         match self.with_table(|table, _| table.name_fate(session, name)) {
             NameFate::Kept => true,
-            // An earlier leader that has stopped waiting for the session may have given the name to somebody
-            // else, and a lock file that was removed again leaves no other trace.
+            // If an earlier leader has recorded a lapse since the grant, it may have given the name
+            // to another session. A lock file that was removed again leaves no other trace of that.
             NameFate::UnusedSinceElection => self
                 .inherited_lapses
                 .get(&session)
@@ -361,7 +374,7 @@ impl LeaseManager {
         }
     }
 
-    /// Returns the session of `holder`, if that is one of `credential`.
+    /// Returns the session of `holder`, if that is a valid holder of `credential`.
     pub(crate) fn session_of(
         &self,
         holder: HolderId,
@@ -374,7 +387,8 @@ impl LeaseManager {
         })
     }
 
-    /// Returns [`Self::drained_logs`] if another session than `reader` may have logged changes.
+    /// Returns [`Self::drained_logs`] if a session other than `reader` may have write-behind
+    /// changes that the leader has not applied, and otherwise `None`.
     pub(crate) fn foreign_logs(&self, reader: Option<SessionId>) -> Option<u64> {
         self.with_table(|table, _| {
             let has_logs = table
@@ -390,7 +404,8 @@ impl LeaseManager {
         self.with_table(|table, _| table.drained_logs())
     }
 
-    /// Returns when the changes that other sessions than `reader` have logged in `dirs` are applied.
+    /// Recalls the write-behind leases that sessions other than `reader` have on `dirs`. Returns
+    /// when their logged changes are applied, or the recall has timed out.
     pub(crate) async fn recall_for_read(
         &self,
         dirs: &[InodeId],
@@ -425,8 +440,8 @@ impl LeaseManager {
         users
     }
 
-    /// Begins to recall all exclusive leases of `sessions`. Pass the result to [`Self::wait_exclusive`]
-    /// to wait for that.
+    /// Begins to recall all exclusive leases of `sessions`. Pass the result to
+    /// [`Self::wait_exclusive`] to wait for the recalls to complete.
     pub(crate) fn recall_exclusive(
         &self,
         sessions: impl IntoIterator<Item = SessionId>,
@@ -434,8 +449,9 @@ impl LeaseManager {
         self.with_table(|table, now| table.recall_exclusive(sessions, now))
     }
 
-    /// Returns when all exclusive leases have ended. None is granted until the result is dropped. For
-    /// administrative commands that must include logged changes, or that change what may be logged.
+    /// Recalls all exclusive leases, and returns when they have ended. None is granted until the
+    /// result is dropped. This is for administrative commands that must include the clients' logged
+    /// changes, such as a snapshot, or that affect which changes a client may log.
     pub(crate) async fn pause_exclusive(&self) -> ExclusivePause<'_> {
         let wait = self.with_table(|table, now| {
             table.pause_exclusive();
@@ -447,7 +463,8 @@ impl LeaseManager {
         pause
     }
 
-    /// Takes at most one term for a client that is dead, and two for one that is slow.
+    /// Waits for a recall of exclusive leases. This takes at most one lease term for a client that
+    /// is dead, and two for a client that is slow.
     pub(crate) async fn wait_exclusive(&self, mut wait: ExclusiveWait) {
         if !wait.is_empty() {
             self.wait_until(|table, now| table.poll_exclusive(&mut wait, now))
@@ -455,7 +472,7 @@ impl LeaseManager {
         }
     }
 
-    /// Takes at most one term.
+    /// Waits for the recalls of a change, which takes at most one lease term.
     async fn wait(&self, mut wait: RecallWait) {
         self.wait_until(|table, now| table.poll_wait(&mut wait, now))
             .await;
@@ -476,8 +493,8 @@ impl LeaseManager {
         }
     }
 
-    /// Waits for the recalls of the applied changes of `origin` that [`Self::recall`] has not covered.
-    /// Administrative commands have no origin.
+    /// Waits for the recalls that were sent only after a change of `origin` was applied, because
+    /// [`Self::recall`] had not covered their targets. Administrative commands have no origin.
     pub(crate) async fn recall_unannounced(&self, origin: Option<ChangeOrigin>) {
         let wait = self.with_table(|table, now| table.unannounced_wait(origin, now));
         self.wait(wait).await;
@@ -487,7 +504,8 @@ impl LeaseManager {
         let mut locked = self.lock();
         let now = locked.now;
         let state = &mut *locked.state;
-        // Read under the lock, so that the session of every holder is included.
+        // Read the sessions while the table is locked. With an earlier read, the session of a
+        // holder that has just registered would seem not to exist, and the holder would be retired.
         self.term.read_local(|metadata| {
             let has_session = |id| metadata.cluster().session(id).is_some();
             state.table.tick(has_session, now);
@@ -500,8 +518,9 @@ impl LeaseManager {
         self.state.lock().log_health.insert(session, health);
     }
 
-    /// Returns what `session` has reported about its log. A frozen client reports nothing, so the log
-    /// also counts as stalled if other clients have waited for it in vain.
+    /// Returns what `session` has reported about its write-behind log. A frozen client reports
+    /// nothing, so the log also counts as stalled if a recall of the session's exclusive leases has
+    /// timed out and is still unanswered.
     pub(crate) fn log_health(&self, session: &dfs_fsm::SessionRecord) -> LogHealth {
         let locked = self.lock();
         let LeaseManagerState {
@@ -573,7 +592,8 @@ impl Drop for ExclusivePause<'_> {
     }
 }
 
-/// A mutation whose targets are recalled. If it is dropped, its outcome is unknown.
+/// A mutation whose targets have been recalled. Dropping it without [`Self::end`] means that its
+/// outcome is unknown, so its targets get no leases for a while.
 pub(crate) struct RecalledChange<'a> {
     manager: &'a LeaseManager,
     id: Option<ChangeId>,
@@ -600,7 +620,8 @@ impl Drop for RecalledChange<'_> {
     }
 }
 
-/// Leases the results of reads that began after it was created, unless they are changing.
+/// Grants leases on the results of reads that began after the granter was created. A lease is
+/// refused if its target is being changed or has changed since.
 ///
 /// The content of a snapshot is immutable, and needs no lease.
 pub(crate) struct LeaseGranter {
@@ -610,7 +631,8 @@ pub(crate) struct LeaseGranter {
 }
 
 impl LeaseGranter {
-    /// The caller must be allowed to list `dir`, because it learns the names that change there.
+    /// Leases the result of a lookup. The client must be allowed to list `dir`, because the recalls
+    /// reveal every name that changes there.
     pub(crate) fn grant_name(&self, dir: InodeId, name: &[u8]) -> bool {
         let name = DentryName::new(dir, name);
         !dir.is_in_snapshot()
@@ -677,7 +699,8 @@ impl LeaseGranter {
             .with_table(|table, _| table.cover_loan(self.holder, key));
     }
 
-    /// Leases an inode whose sole directory is `parent`, and returns the lease that covers it.
+    /// Leases an inode, and returns the lease that covers it. If the inode is a file with one link,
+    /// `parent` is its directory.
     pub(crate) fn grant_inode(&self, ino: InodeId, parent: Option<InodeId>) -> Option<LeaseKey> {
         if ino.is_in_snapshot() {
             return None;

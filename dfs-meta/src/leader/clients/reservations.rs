@@ -1,9 +1,10 @@
 //! Name reservations: names of files that clients have created but not committed yet.
 //!
 //! A reservation costs no Raft entry. It is not replicated, so a new leader restores the
-//! reservations from session renewals. Every mutation is proposed by this component, which orders it
-//! against the reservations and against other mutations of the same names. [`table`] and
-//! `name_locks` have the rules; this module adds waiting and the connection to Raft.
+//! reservations from session renewals. Every mutation is proposed through this component, which
+//! orders it against the reservations and against other mutations of the same names. [`table`] and
+//! `name_locks` have the rules; this module adds the waiting and the connection to Raft. "Who may
+//! create a name" in `docs/metadata.md` gives an overview.
 //!
 //! A decision is returned to a client only after the leadership has been confirmed, so a deposed
 //! leader neither grants nor refuses a name.
@@ -48,7 +49,7 @@ pub(crate) struct ReservationManager {
     table: PlannerMutex<ReservationTable>,
     /// Wakes the requests that wait for a name lock or for the recovery.
     unblocked: Notify,
-    /// Wakes the task that proposes barriers and marks.
+    /// Wakes the task that runs [`Self::propose_next`].
     proposal_needed: Notify,
 }
 
@@ -65,7 +66,7 @@ impl ReservationManager {
         }
     }
 
-    /// Reserves a name for `session`, or finds the file that has it.
+    /// Reserves a name for `session`, or returns the existing inode that has the name.
     pub(crate) async fn reserve(
         &self,
         session: SessionId,
@@ -83,7 +84,7 @@ impl ReservationManager {
         Ok(outcome?)
     }
 
-    /// Ends the share of `session` in the reservations for `inodes`.
+    /// Removes `session` from the holders of the reservations for `inodes`.
     pub(crate) fn abandon(&self, session: SessionId, inodes: impl Iterator<Item = InodeId>) {
         self.with_table(|table, metadata| {
             for ino in inodes {
@@ -92,7 +93,7 @@ impl ReservationManager {
         });
     }
 
-    /// Returns whether `session` has a share in a reservation for `ino`.
+    /// Returns whether `session` is a holder of the reservation for `ino`.
     pub(crate) fn holds(&self, session: SessionId, ino: InodeId) -> bool {
         self.table.lock().holds(session, ino)
     }
@@ -107,12 +108,13 @@ impl ReservationManager {
         self.with_table(|table, metadata| table.is_sole_creator(metadata, session, dir))
     }
 
-    /// Ends the share of `session` in all reservations. A renewal can restore them.
+    /// Removes `session` from the holders of all reservations. A renewal can restore them.
     pub(super) fn abandon_all(&self, session: SessionId) {
         self.table.lock().abandon_all(session);
     }
 
-    /// Locks the names of `footprint`, the part of a mutation that its credential may change.
+    /// Locks the names that a mutation may change. `footprint` must be restricted to the part that
+    /// the mutation's credential is allowed to change.
     ///
     /// # Errors
     /// Other mutations have kept a name locked for too long, or the term has ended.
@@ -132,12 +134,14 @@ impl ReservationManager {
         })
     }
 
-    /// Returns whether this leader still waits for sessions to report what its predecessor granted.
+    /// Returns whether this leader is still recovering from its election, for example by waiting
+    /// for sessions to report the reservations that its predecessor granted.
     pub(super) fn is_recovering(&self) -> bool {
         self.table.lock().is_recovering()
     }
 
-    /// Runs `f` on the table and on the metadata as of after the table was locked.
+    /// Locks the table, then reads the metadata, and runs `f` on both. The documentation of
+    /// [`table`] explains why the order matters.
     fn with_table<R>(&self, f: impl FnOnce(&mut ReservationTable, &MetaState) -> R) -> R {
         let mut table = self.table.lock();
         self.term.read_local(|metadata| f(&mut table, metadata))
@@ -179,8 +183,9 @@ impl ReservationManager {
     ) -> bool {
         let unknown = self.table.lock().begin_renewal(session, listed, captured);
         let mut lost = BTreeSet::new();
-        // The table is unlocked after each reservation. Its access check walks to the root, so a long list
-        // in a deep tree would otherwise keep all other clients from changing names for minutes.
+        // Unlock the table after each reservation. The access check of a reservation walks up to
+        // the root, so a long list in a deep tree would otherwise keep all other clients from
+        // changing names for minutes.
         for reservation in unknown {
             self.term
                 .read_local(|metadata| table::prefetch_reservation(metadata, session, reservation));
@@ -214,7 +219,8 @@ impl ReservationManager {
         self.unblocked.notify_waiters();
     }
 
-    /// Waits until the table needs an entry in the log, and proposes it.
+    /// Waits until the table needs a Raft entry, and proposes it. The entry is either a barrier
+    /// (see [`Self::propose_barrier`]), or it marks sessions as overdue or clears such marks.
     pub(crate) async fn propose_next(&self) -> Result<(), RpcError> {
         let deadline = self.recovery_deadline();
         loop {
@@ -249,7 +255,8 @@ impl ReservationManager {
         Ok(())
     }
 
-    /// Decides the proposals whose outcome is unknown.
+    /// Proposes a *barrier*: an empty command that settles the earlier proposals whose outcome is
+    /// unknown.
     ///
     /// Mutations and empty commands are applied in the order in which they were queued. Once an empty
     /// command is applied, every earlier mutation has therefore been applied too, or never will be.
@@ -267,19 +274,21 @@ impl ReservationManager {
     }
 }
 
-/// The name locks of a mutation. Dropping the guard releases them, unless the mutation may be in the
-/// Raft log. They are then kept until the next barrier.
+/// The name locks of a mutation. Dropping the guard releases them, unless the mutation may be in
+/// the Raft log. In that case they are kept until the next barrier is applied, which settles the
+/// mutation's outcome.
 pub(crate) struct NameLockGuard<'a> {
     manager: &'a ReservationManager,
     locks: MutationLocks,
 }
 
 impl NameLockGuard<'_> {
-    /// Proposes the mutation, whose whole footprint is `footprint`, and returns its outcome. That is a
-    /// rejection without a log entry if [`ReservationTable::admit`] refuses it.
+    /// Proposes the mutation, and returns its outcome. `footprint` is its whole footprint,
+    /// including any part that its credential may not change. If [`ReservationTable::admit`]
+    /// refuses the mutation, the outcome is that error, and nothing is proposed.
     ///
     /// # Cancel safety
-    /// The mutation may still take effect. Its names stay locked until that is decided.
+    /// The mutation may still take effect. Its names stay locked until its outcome is known.
     pub(crate) async fn propose(
         mut self,
         mut mutation: Mutation,
@@ -295,7 +304,8 @@ impl NameLockGuard<'_> {
                 return Ok(Err(refusal));
             }
             // If the credential has lost access to all its names during the recalls, `admit` has
-            // unlocked them, and `release` will have no reason to wake those who wait for them.
+            // unlocked them. `release` then finds no locks and wakes nobody, so wake the waiting
+            // requests here.
             if self.locks.is_empty() {
                 manager.unblocked.notify_waiters();
             }
@@ -309,7 +319,8 @@ impl NameLockGuard<'_> {
         self.submit(command).await
     }
 
-    /// Like [`Self::propose`], for an `expiry` within the footprint that was locked.
+    /// Like [`Self::propose`], for the leader's removal of expired files. The names in `expiry`
+    /// must be among those that were locked.
     pub(crate) async fn propose_expiry(
         mut self,
         mut expiry: v1::LogExpiry,
@@ -320,7 +331,8 @@ impl NameLockGuard<'_> {
             table.admit_removals(metadata, &footprint, &mut self.locks)
         });
         let kept = admitted.await?;
-        // The expiry may have fewer names than were locked at first.
+        // The expiry may have fewer names than were locked at first. The other names are unlocked
+        // now, so wake the requests that wait for them.
         manager.unblocked.notify_waiters();
         expiry
             .directories

@@ -1,14 +1,15 @@
 //! Space grants: promises of cluster space and of quota, which a client obtains before it accepts a
-//! write. The model is the grant of Lustre.
+//! write. They are modeled on Lustre's grants.
 //!
 //! A client uploads and commits data after `write()` has returned, and with write-behind even after
-//! `close()`. Hardly any program would notice an error at that point. So a session reports with each
-//! renewal what it uses and wants, and gets a limit in return. The limit includes some slack, so that
-//! writes need no request. The slack shrinks with the free space, and is taken back when another
-//! session waits.
+//! `close()`. Hardly any program would notice an error at that point. A session therefore reports
+//! with each renewal how much space it uses and wants, and gets a limit in return. The limit
+//! includes some headroom beyond that, called *slack*, so that further writes need no request. The
+//! slack shrinks with the free space, and is taken back when another session is waiting for space.
 //!
 //! Grants are not replicated. A new leader learns them from the reports, and they end with their
-//! session. [`ledger`] has the rules; this module measures the free space and words the errors.
+//! session. [`ledger`] has the rules; this module measures the free space and builds the error
+//! messages.
 
 mod ledger;
 
@@ -39,13 +40,16 @@ use crate::leader::{
 /// each limit that applies to it, and an entry takes about 150 bytes.
 const LEDGER_ENTRIES_MAX: usize = 1 << 16;
 
-/// The report of a session, and what its credential allows.
+/// A session's report on its space, together with the limits of its credential. The report has one
+/// account for each *pool*, which is one kind of space in one subvolume.
 pub(crate) struct SpaceRequest {
     pub(crate) serial: u64,
     pub(crate) accounts: Vec<v1::SpaceAccount>,
-    /// The pools of `accounts` that the credential may draw on. The others are granted nothing.
+    /// The pools of `accounts` that the credential may draw on. No space is set aside for the other
+    /// pools.
     pub(crate) permitted: BTreeSet<SpacePool>,
-    /// The pools that it may draw on only if the session has a writable file in their subvolume.
+    /// The pools that the credential may draw on only if the session has a writable file open in
+    /// their subvolume.
     pub(crate) conditional: Vec<SpacePool>,
     /// The credential and its limit on uncommitted uploads in bytes, if it has one.
     pub(crate) upload_limit: Option<(CredentialId, u64)>,
@@ -57,7 +61,7 @@ pub(crate) struct LimitGrowth {
     pub(crate) limit: SpaceLimit,
     /// In the unit of the limit.
     pub(crate) amount: u64,
-    /// All grants that one mutation draws on belong to the same session.
+    /// All parts of one mutation that draw on a grant must name the same session.
     pub(crate) source: GrowthSource,
 }
 
@@ -66,8 +70,9 @@ pub(crate) struct SpaceManager {
     term: Arc<LeaderTerm>,
     reservations: Arc<ReservationManager>,
     placement: Arc<ChunkAllocator>,
-    /// The usage of a quota must be read under this lock. Otherwise another session could commit a
-    /// file and report that its grant has shrunk after the read, and the file would count nowhere.
+    /// The usage of a quota must be read under this lock. Otherwise, after the read, another
+    /// session could commit a file and report that its grant has shrunk. The file would then count
+    /// neither as usage nor as grant.
     ledger: Mutex<SpaceLedger>,
 }
 
@@ -87,7 +92,9 @@ impl SpaceManager {
 
     /// Replaces the grants of `session`, and returns one for each account.
     pub(crate) fn renew(&self, session: SessionId, request: &SpaceRequest) -> Vec<v1::SpaceGrant> {
-        // The sessions that create files report to a new leader at once, with their reservations.
+        // The ledger is incomplete for as long as the reservations are. The sessions that create
+        // files report to a new leader at once, and the same renewal carries their reservations and
+        // their grants.
         let state = if self.reservations.is_recovering() {
             LedgerState::Recovering
         } else {
@@ -104,16 +111,18 @@ impl SpaceManager {
         let now = Instant::now();
         let mut undecided = recordable_pools(&ledger, &metadata, session, &request.permitted);
         if !ledger.begin_report(session, request.serial, &undecided, now) {
-            // The client no longer waits for this response.
+            // A later report has overtaken this one, so the client no longer waits for this
+            // response.
             return Vec::new();
         }
         let restricted = metadata.cluster().sessions().restricted_credential(session);
         let decisions = request.accounts.iter().map(|account| {
             let pool = account.pool();
             if !undecided.remove(&pool) {
-                // An open file's subvolume may have been removed. Its upload and commit are then checked
-                // like those of a client without grants, so the client need not hold back. An idle client
-                // gets nothing, so that it asks again with its first write, when it may get a real grant.
+                // The ledger does not track this pool, for example because an open file's subvolume
+                // was removed. The upload and the commit are then checked like those of a client
+                // without grants, so let the client proceed. An idle client gets nothing, so that
+                // it asks again at its first write, when it may get a real grant.
                 let limit = match account.used.saturating_add(account.wanted) {
                     0 => 0,
                     asked => asked.saturating_add(pool.slack_max()),
@@ -184,7 +193,8 @@ impl SpaceManager {
             SpaceKind::Bytes => |id| vec![SpaceLimit::Bytes(id)],
             SpaceKind::Inodes => |id| vec![SpaceLimit::Inodes(id), SpaceLimit::Metadata(id)],
         };
-        // Also those without a quota, so that the grant counts as soon as they get one.
+        // Include the enclosing subvolumes without a quota, so that the grant counts as soon as one
+        // is set.
         let lineage = metadata.namespace().subvolumes().lineage(pool.subvolume);
         lineage
             .flat_map(|subvolume| limits_of(subvolume.id))
@@ -192,8 +202,9 @@ impl SpaceManager {
             .collect()
     }
 
-    /// Returns whether the changes that `session` logs in `subvolume` are going to fit. A client of
-    /// release 0.2.0 has no grants, so for it that is only likely, and only while space is plentiful.
+    /// Returns whether the write-behind changes of `session` in `subvolume` will find enough space.
+    /// A client that reports on its grants ensures this itself. A client of release 0.2.0 has no
+    /// grants, so it is only allowed to write behind while space is plentiful.
     pub(super) fn covers_log(&self, session: SessionId, subvolume: SubvolumeId) -> bool {
         let mut ledger = self.ledger.lock();
         if ledger.has_reported(session) {
@@ -214,8 +225,8 @@ impl SpaceManager {
             || ledger.has_holders(SpaceLimit::Inodes(subvolume))
     }
 
-    /// Admits a mutation that adds `growth`, and that has waited `since`. No session is granted that
-    /// space until the result is dropped.
+    /// Admits a mutation that adds `growth`. `since` is the time at which the mutation began to
+    /// wait for space. No session is granted that space until the result is dropped.
     ///
     /// # Errors
     /// The growth exceeds a quota, or needs space that is granted.
@@ -234,7 +245,8 @@ impl SpaceManager {
             })
     }
 
-    /// Like [`Self::admit`], for an upper bound of the growth. No session loses its slack if that fails.
+    /// Like [`Self::admit`], for an upper bound of the growth. The real growth may still fit, so a
+    /// failure does not make other sessions return their slack.
     pub(crate) fn try_admit(&self, growth_max: &[LimitGrowth]) -> Option<GrowthGuard<'_>> {
         self.begin_growth(&mut self.ledger.lock(), growth_max).ok()
     }
@@ -249,7 +261,8 @@ impl SpaceManager {
             .copied()
             .partition(|part| part.source == GrowthSource::Unpromised);
         let mut uncovered = Vec::new();
-        // The grant comes last, because what is spent of it cannot be taken back.
+        // Draw on the grant last. If the other part does not fit, what was spent of the grant could
+        // not be rolled back.
         for parts in [unpromised, granted] {
             let Some(source) = parts.first().map(|part| part.source) else {
                 continue;
@@ -290,7 +303,8 @@ impl SpaceManager {
     }
 }
 
-/// Keeps the growth of one mutation from being granted, until it is dropped.
+/// Keeps the space that one mutation is about to use from being granted to a session, until the
+/// guard is dropped.
 pub(crate) struct GrowthGuard<'a> {
     manager: &'a SpaceManager,
     uncovered: Vec<(SpaceLimit, u64)>,
@@ -302,7 +316,8 @@ impl Drop for GrowthGuard<'_> {
     }
 }
 
-/// Returns as many of `pools` as the ledger has room for on behalf of the credential of `session`.
+/// Returns as many of `pools` as the credential of `session` may have in the ledger under
+/// [`LEDGER_ENTRIES_MAX`].
 fn recordable_pools(
     ledger: &SpaceLedger,
     metadata: &MetaState,
@@ -319,7 +334,8 @@ fn recordable_pools(
         .filter(|other| *other != session);
     let mut entries: usize = others.map(|other| ledger.entry_count(other)).sum();
     let fitting = pools.iter().copied().take_while(|pool| {
-        // At most two limits of each enclosing subvolume apply, or the three on stored data.
+        // A quota pool has at most two limits for each enclosing subvolume. A storage pool has at
+        // most three limits in all.
         let depth = metadata
             .namespace()
             .subvolumes()
@@ -331,8 +347,9 @@ fn recordable_pools(
     fitting.collect()
 }
 
-/// Returns how much of the cluster's `free_bytes` one restricted credential may have set aside. The
-/// minimum lets it fill the last part of the cluster without waiting for ever smaller halves.
+/// Returns how much of the cluster's `free_bytes` may be granted to one restricted credential at a
+/// time: half, but at least a fixed minimum. Without the minimum, the credential would have to fill
+/// the last part of the cluster in ever smaller halves.
 fn storage_share(free_bytes: u64) -> u64 {
     match free_bytes {
         u64::MAX => u64::MAX,
@@ -377,7 +394,8 @@ fn free_metadata(subvolume: &Subvolume) -> Option<u64> {
 /// Returns the error for a request that does not fit.
 pub(crate) fn explain(metadata: &MetaState, shortage: Shortage) -> RpcError {
     let mut error = limit_error(metadata, shortage.limit);
-    // Neither `df` nor the usage shows grants, so the limit would seem to be far away.
+    // Neither `df` nor the quota's usage shows grants, so without this hint the error would seem to
+    // contradict them.
     if let Some(session) = shortage.holder {
         error.message = format!(
             "{}; session {session} has set space aside for files that it is writing, which \

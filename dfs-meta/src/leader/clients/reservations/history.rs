@@ -1,8 +1,9 @@
-//! The past decisions by which the reservation table recognizes delayed requests.
+//! Remembers ended reservations and refused mutations, so that a request that was delayed in the
+//! network cannot restore the reservation or apply the mutation after all.
 //!
-//! Each credential has its own history. Abandoning a reservation or sending a mutation that is refused
-//! costs a client nothing, so it could otherwise evict the entries of all others, and their delayed
-//! requests would take effect.
+//! Each credential has its own bounded history. Abandoning a reservation or sending a mutation that
+//! is refused costs a client nothing. With a shared history, one client could therefore evict the
+//! entries of all other clients, whose delayed requests would then take effect.
 
 use std::{collections::BTreeMap, num::NonZeroUsize};
 
@@ -13,14 +14,16 @@ use lru::LruCache;
 use super::table::MutationId;
 
 /// Number of ended reservations, and of refused mutations, that are remembered for one credential.
-/// The former take about 60 bytes each, and the latter up to 400.
+/// An ended reservation takes about 60 bytes, and a refused mutation up to 400.
 pub(super) const HISTORY_MAX: NonZeroUsize = NonZeroUsize::new(1 << 14).expect("not zero");
 
 #[derive(Debug)]
 struct CredentialHistory {
-    /// Holds that ended without a commit. A delayed renewal must not restore them.
+    /// The reservations that ended without a commit, by session and inode. A delayed renewal must
+    /// not restore them.
     ended: LruCache<(SessionId, InodeId), ()>,
-    /// A delayed duplicate of a refused mutation must not take effect.
+    /// The refused mutations with their errors. A delayed duplicate must get the same error, and
+    /// must not take effect.
     refused: LruCache<MutationId, ApplyError>,
 }
 

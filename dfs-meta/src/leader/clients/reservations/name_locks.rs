@@ -1,7 +1,8 @@
-//! The name locks of the mutations in progress. This is the only table in which they wait for each
-//! other.
+//! The name locks of the mutations in progress. Mutations of the same name are serialized here, and
+//! nowhere else. "Who may create a name" in `docs/metadata.md` gives an overview.
 //!
-//! A mutation locks the names of its footprint once, and upgrades the locks before it is proposed:
+//! A mutation locks the names of its footprint once, and upgrades the locks before it is proposed.
+//! A *batch* is a mutation that carries changes from a client's write-behind log.
 //!
 //! | mode | begins | who waits for it |
 //! |---|---|---|
@@ -13,13 +14,13 @@
 //! An unlink looks up its name to learn which inode to recall. If a rename could put another inode
 //! there afterwards, the unlink would change that inode while clients still have it cached.
 //!
-//! # Why that lock is not exclusive yet
+//! # Why batches and reservations do not wait for a `Preparing` lock
 //!
 //! A recall of an exclusive lease completes only when its holder has sent its batches and reported
-//! its reservations, which may concern the very name that is locked. If those waited for the lock,
-//! the mutation and the holder would wait for each other until the lease lapsed, and the log of the
-//! holder would be lost. Batches and reservations therefore wait only for `Proposed` locks, whose
-//! owners wait for nothing but Raft.
+//! its reservations, which may concern the very name that the recalling mutation has locked. If
+//! these requests waited for the lock, the mutation and the holder would wait for each other until
+//! the recall timed out, and the holder's logged changes would be lost. Batches and reservations
+//! therefore wait only for `Proposed` locks, whose owners wait for nothing but Raft.
 //!
 //! Both steps take all their locks at once or none, so mutations cannot deadlock among themselves.
 
@@ -37,13 +38,14 @@ pub(super) enum LockTarget {
     Directory(InodeId),
 }
 
-/// How far the owner of a lock has come.
+/// The stage of the mutation that owns a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum LockMode {
-    /// It has not been checked against the reservations yet, and may be waiting for clients.
+    /// The mutation has not been checked against the reservations yet, and may be waiting for
+    /// clients to answer recalls.
     #[default]
     Preparing,
-    /// It has passed the check, and may be in the Raft log.
+    /// The mutation has passed the check, and may be in the Raft log.
     Proposed,
 }
 
@@ -68,7 +70,7 @@ impl NameLocks {
 /// The mutations that have locked one target.
 #[derive(Debug, Default)]
 struct LockOwners {
-    /// There are several only if batches are among them.
+    /// The number of owners. It exceeds 1 only if batches are among them.
     count: usize,
     /// Whether one of them is in [`LockMode::Proposed`].
     is_proposed: bool,

@@ -1,17 +1,20 @@
-//! What a new leader does not know yet about the reservations that its predecessors have granted.
+//! How a new leader learns the reservations that its predecessors have granted, and fences the
+//! sessions that report them too late.
 //!
-//! The leader gives out no name until every session that may hold reservations has listed them. It
-//! cannot wait long for a client that is frozen or dead, so after a deadline such a session becomes
-//! *overdue*, and others may take its names.
+//! The leader gives out no name until every session that may hold reservations has listed them in a
+//! renewal. It cannot wait long for a client that is frozen or dead, so after a deadline such a
+//! session becomes *overdue*, and other sessions may take its names.
 //!
-//! The client must find out when it returns. If the other file still has the name, the commit fails by
-//! itself. But a lock file is soon removed or renamed again, and then leaves no trace in the metadata.
-//! The returning client would commit its own, and overwrite what the other has done under the lock. The
-//! leader therefore remembers which names are used while a session is overdue, and a reservation of
-//! one of these is *lost*.
+//! When an overdue client returns, it must find out that it has lost a name. If the other session's
+//! file still has the name, the client's commit fails by itself. But a lock file is soon removed or
+//! renamed again, and then leaves no trace in the metadata. The returning client would commit its
+//! own lock file, and overwrite what the other session has done under the lock. The leader
+//! therefore remembers which names are used while a session is overdue. The overdue session's
+//! reservation of such a name is *lost*.
 //!
-//! That memory ends with the term. The log therefore marks the overdue sessions before any name is
-//! given out, and a later leader takes all reservations of a marked session for lost.
+//! This record is only in the leader's memory, and does not survive another failover. The leader
+//! therefore marks the overdue sessions in the Raft log before it gives out any name, and a later
+//! leader treats all reservations of a marked session as lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -27,27 +30,30 @@ use dfs_types::{InodeId, SessionId};
 /// Number of used names that are remembered, at 24 bytes each. After that, every name counts as used.
 const USED_NAMES_MAX: usize = 200_000;
 
-/// Why the reservations of a session are not settled.
+/// The state of a session whose reservations have not all been restored.
 #[derive(Debug)]
 enum SessionRecovery {
-    /// It has not listed them, and the leader waits for it.
+    /// The session has not listed its reservations, and the leader is waiting for it.
     Awaited,
-    /// It has not listed them, and this leader has stopped waiting.
+    /// The session has not listed its reservations, and this leader has stopped waiting.
     Overdue,
-    /// It has not listed them, and an earlier leader had stopped waiting.
+    /// The session has not listed its reservations, and an earlier leader had already stopped
+    /// waiting.
     OverdueSinceEarlierTerm,
-    /// It has listed those for these inodes, which are lost.
+    /// The session has listed its reservations, and those for these inodes are lost.
     Lost(BTreeSet<InodeId>),
 }
 
-/// Whether a reservation that the table lacks may still be restored or committed.
+/// The leader's verdict on a reservation that is not in the table: whether the reservation may
+/// still be restored or committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReservationFate {
-    /// No other session has had the name, or this is no reservation of an earlier leader.
+    /// No other session has used the name, or the reservation is not from an earlier leader.
     Kept,
-    /// Another session may have had the name. The next list of the session tells whether it matters.
+    /// Another session may have used the name. The session's next list will show whether the
+    /// reservation is from before that, and so is lost.
     Doubtful,
-    /// Another session may have had the name while it was reserved.
+    /// Another session may have used the name while it was reserved.
     Lost,
 }
 
@@ -57,8 +63,9 @@ pub(super) struct ReservationRecovery {
     unsettled: BTreeMap<SessionId, SessionRecovery>,
     /// The sessions that the log may have marked as overdue.
     marked: BTreeSet<SessionId>,
-    /// Hashes of the names that were used while a session was overdue, each with its user if it has
-    /// had only one. `None` if there were too many.
+    /// Hashes of the names that were used while a session was overdue. The value is the session
+    /// that used the name, or `None` if several did. The whole field is `None` if there were too
+    /// many names.
     used: Option<HashMap<u64, Option<SessionId>>>,
     deadline: Instant,
 }
@@ -95,14 +102,16 @@ impl ReservationRecovery {
             .map(|(session, _)| *session)
     }
 
-    /// Returns whether `session` has yet to send a list that it has captured in this term.
+    /// Returns whether `session` has yet to send a list of its reservations that it has built in
+    /// this Raft term.
     pub(super) fn lacks_list(&self, session: SessionId) -> bool {
         self.unsettled
             .get(&session)
             .is_some_and(|state| !matches!(state, SessionRecovery::Lost(_)))
     }
 
-    /// Records a list from this term, of which the reservations for `lost` have not been kept.
+    /// Records that `session` has listed its reservations in this Raft term. `lost` has the inodes
+    /// of those that are lost.
     pub(super) fn record_list(&mut self, session: SessionId, lost: BTreeSet<InodeId>) {
         if lost.is_empty() {
             self.unsettled.remove(&session);
@@ -163,11 +172,12 @@ impl ReservationRecovery {
         }
     }
 
-    /// Returns the marks that the log must set or clear now, if any. Call [`Self::marks_applied`] once
-    /// it has.
+    /// Returns the sessions whose overdue mark must now be set or cleared in the Raft log, if any.
+    /// Call [`Self::marks_applied`] once that entry is applied.
     pub(super) fn next_marks(&mut self, now: Instant) -> Option<v1::LogSessionMarks> {
         let overdue: Vec<_> = self.awaited().filter(|_| now >= self.deadline).collect();
-        // A proposal that seems to have failed may still set its marks, so they count from now on.
+        // A proposal that seems to have failed may still be applied, so treat these sessions as
+        // marked from now on.
         self.marked.extend(&overdue);
         let settled = self
             .marked

@@ -13,7 +13,8 @@ const MODE_STICKY: u32 = 0o1000;
 /// The user who removes or replaces entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RemovingUser {
-    /// As the client reports it; 0 is exempt, unless `identity` restricts the client.
+    /// The user id that the client reports. Root is exempt from the rule, unless `identity`
+    /// restricts the client.
     uid: u32,
     identity: IdentityMapping,
 }
@@ -35,7 +36,8 @@ impl RemovingUser {
         (self.uid == 0 || self.uid == owner) && self.identity.allows_user(owner)
     }
 
-    /// Returns whether an operation may use `name` in this way only if the user owns its inode.
+    /// Returns whether the sticky bit applies to `name`, so that the operation is allowed only if
+    /// the user owns the inode that has the name.
     pub(super) fn must_own(self, metadata: &MetaState, name: &NameUse) -> bool {
         let is_exempt = self.uid == 0 && self.identity == IdentityMapping::Trusted;
         !is_exempt

@@ -1,6 +1,8 @@
-//! The table of name reservations. Pure: the caller passes the applied metadata and the time.
+//! The table of name reservations, which keep the names of new files between `open` and their first
+//! commit. It does no I/O and reads no clock: the caller passes the applied metadata and the time.
+//! "Who may create a name" in `docs/metadata.md` gives an overview.
 //!
-//! # Why `O_EXCL` is exact
+//! # Why only one `O_EXCL` create of a name succeeds
 //!
 //! A name is taken if it is in the metadata or reserved. A mutation is checked before it is
 //! proposed, but changes the metadata only when it is applied. In between it holds **name locks**
@@ -8,15 +10,18 @@
 //! granted and no other mutation is checked for a locked name, so a check stays valid until its
 //! mutation is applied.
 //!
-//! If the outcome of a proposal is unknown, its locks are held until a **barrier** is applied: a
-//! command that was proposed later. A term also begins with a barrier, because a node that regains
-//! its quorum may still commit proposals from before it lost the quorum.
+//! If the outcome of a proposal is unknown, its locks are held until a **barrier** is applied. That
+//! is an empty command that was proposed later, so the earlier proposal has then been applied or
+//! never will be. A leader also begins its term with a barrier, because a node that regains its
+//! quorum may still commit proposals from before it lost the quorum.
 //!
 //! A reservation is *live* while its inode does not exist. Only live reservations count, so it does
 //! not matter how late the reservation of a committed file is removed.
 //!
-//! The metadata must be read after the table was locked. It then includes every mutation whose name
-//! locks were released, and the others still hold theirs.
+//! The metadata must be read after the table was locked. The metadata then includes every mutation
+//! that has released its name locks, and all other mutations still hold their locks. In the
+//! opposite order, a mutation could be applied and unlock its name in between, and the name would
+//! seem free.
 //!
 //! # Removed trees
 //!
@@ -25,22 +30,26 @@
 //!
 //! # Renewals
 //!
-//! Every renewal lists the reservations of its session. The table restores those that it lacks, and
-//! drops those that are no longer listed. A new leader blocks all decisions until each session that
-//! may hold reservations has sent a list that it captured in this term, or until a deadline.
-//! `super::recovery` explains what becomes of the reservations of a session that is later.
+//! Every session renewal lists the session's reservations. The table restores the listed ones that
+//! it lacks, and drops those that are no longer listed. A new leader blocks all decisions until
+//! each session that may hold reservations has sent a list that it built in this term, or until a
+//! deadline. `super::recovery` explains what happens to the reservations of a session that misses
+//! the deadline.
 //!
 //! # Exclusive leases
 //!
-//! The holder of an exclusive lease reserves names locally, and reports them only if they last or the
-//! lease is recalled. A commit of such a name, and a batch, carry the claim on their directory. They
-//! fail if the lease has lapsed and another session has changed or reserved one of their names.
+//! The holder of an exclusive lease reserves names locally. It reports such a reservation only if
+//! the file stays uncommitted until a renewal, or if the lease is recalled. The commit of such a
+//! file, like a write-behind batch, carries the *claim* on its directory, a fencing token that came
+//! with the lease. The commit or batch fails if the lease has ended without the holder's answer,
+//! and another session has changed or reserved one of its names since.
 //!
 //! # Restricted credentials
 //!
-//! Their requests are authorized before the table is consulted, so that they neither reveal nor lock
-//! names that the credential cannot reach. They can reserve and create only inode numbers that are
-//! leased to the credential, or that belong to a reservation that it may share.
+//! The requests of a restricted credential are authorized before the table is consulted, so that
+//! they neither reveal nor lock names that the credential cannot reach. They can reserve and create
+//! only inode numbers that are leased to the credential, or that belong to a reservation that the
+//! credential may share.
 
 #[cfg(test)]
 mod tests;
@@ -80,20 +89,21 @@ const RESERVATIONS_MAX: usize = 1 << 18;
 /// Number of reservations that a session, or a restricted credential, gets even if others have filled
 /// the table.
 const GUARANTEED_RESERVATIONS: usize = LOCAL_RESERVATIONS_MAX;
-/// In these limits, a reservation counts once more for this many bytes of its name and its ACL.
+/// For the limits above, a reservation counts as one more for every this many bytes of its name and
+/// its ACL.
 const BYTES_PER_RESERVATION: usize = 512;
 /// The set-group-id bit of a mode.
 const MODE_SETGID: u32 = 0o2000;
 
-/// No inode has this number. The state machine does not know about reservations, so the leader
-/// refuses one file of a commit by substituting an empty commit for this inode. The failure is then
-/// part of the result that a retry gets.
+/// An inode number that no inode has. The state machine does not know about reservations, so the
+/// leader refuses one file of a commit by replacing it with an empty commit for this inode, which
+/// fails. The failure is then part of the replicated result, and a retry gets the same result.
 const REFUSED_INODE: InodeId = InodeId(0);
 
 /// Like [`REFUSED_INODE`], for a file that its credential may not create.
 const DENIED_INODE: InodeId = InodeId(u64::MAX);
 
-/// No claim on a directory has this epoch.
+/// An epoch that no claim on a directory has. The leader sets it to make a change of a batch fail.
 const BROKEN_CLAIM_EPOCH: u64 = 0;
 
 /// Identifies a mutation across retries.
@@ -120,9 +130,9 @@ impl MutationId {
 /// The behavior of a create if the name is taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CreateMode {
-    /// It fails (`O_EXCL`).
+    /// The create fails (`O_EXCL`).
     Exclusive,
-    /// It opens the file that has the name.
+    /// The create opens the file that has the name.
     Shared,
 }
 
@@ -150,7 +160,8 @@ pub enum Attempt<T> {
 #[must_use]
 pub struct MutationLocks {
     names: NameLocks,
-    /// The files that the mutation creates, as keys of the holds that then end.
+    /// The files that the mutation creates, by session and inode. Their reservations end when the
+    /// mutation is applied.
     created: Vec<(SessionId, InodeId)>,
 }
 
@@ -181,7 +192,8 @@ pub struct Mutation {
     pub caller_uid: u32,
 }
 
-/// The proposals that a barrier decides: those whose outcome was unknown when it was proposed.
+/// The proposals that a barrier settles: those whose outcome was unknown when the barrier was
+/// proposed.
 #[derive(Debug)]
 pub struct ProposalBarrier {
     proposals: usize,
@@ -200,7 +212,8 @@ impl ReservedName {
     }
 }
 
-/// The share of one session in a reservation.
+/// One session's hold on a reservation. Several sessions hold the same reservation if they create
+/// the same name without `O_EXCL`.
 #[derive(Debug)]
 struct ReservationHold {
     entry: DentryName,
@@ -330,9 +343,10 @@ impl ReservationTable {
         Attempt::Done(Ok(ReserveOutcome::Reserved(reservation)))
     }
 
-    /// Checks that a new file fits into the inode quota, so that open(2) fails instead of close(2), or
-    /// that a reservation that moves stays in its subvolume. Uncommitted files do not count towards
-    /// the quota, so the commit checks it again.
+    /// For a new reservation, checks that the file fits into the inode quota, so that open(2) fails
+    /// instead of close(2). Uncommitted files do not count towards the quota, so the commit checks
+    /// it again. For a reservation that moves to another name, checks that the file stays in its
+    /// subvolume.
     fn check_subvolume(
         &self,
         metadata: &MetaState,
@@ -381,8 +395,8 @@ impl ReservationTable {
         }
     }
 
-    /// Returns whether `session` may use the number `ino` for a new file at `entry`, in a directory
-    /// in which it may create files.
+    /// Returns whether `session` may use the inode number `ino` for a new file at `entry`. The
+    /// caller checks that the session may create files in that directory.
     fn may_create(
         &self,
         metadata: &MetaState,
@@ -400,20 +414,20 @@ impl ReservationTable {
                 .is_some_and(|shared| shared.ino == ino && may_share(credential, shared))
     }
 
-    /// Returns whether `session` has a share in a reservation for `ino`.
+    /// Returns whether `session` is a holder of the reservation for `ino`.
     #[must_use]
     pub fn holds(&self, session: SessionId, ino: InodeId) -> bool {
         self.hold(session, ino).is_some()
     }
 
-    /// Ends the share of `session` in the reservation for `ino`. The name stays reserved while
-    /// other sessions hold it.
+    /// Removes `session` from the holders of the reservation for `ino`. The name stays reserved
+    /// while other sessions hold it.
     pub fn abandon(&mut self, metadata: &MetaState, session: SessionId, ino: InodeId) {
         self.remove_hold(session, ino);
         self.history.record_end(metadata, session, ino);
     }
 
-    /// Ends the share of `session` in all reservations. A renewal can restore them.
+    /// Removes `session` from the holders of all reservations. A renewal can restore them.
     pub fn abandon_all(&mut self, session: SessionId) {
         let holds = self
             .holds
@@ -425,8 +439,9 @@ impl ReservationTable {
         }
     }
 
-    /// Locks the names that a mutation may change, before its recalls. `footprint` is the part that
-    /// its credential may change. A batch is never blocked; see `super::name_locks`.
+    /// Locks the names that a mutation may change, before its recalls. `footprint` is the part of
+    /// the mutation's footprint that its credential may change. A batch is never blocked; see
+    /// `super::name_locks`.
     pub fn lock_names(&mut self, footprint: &Footprint) -> Attempt<MutationLocks> {
         let targets: Vec<_> = entry_locks(footprint).collect();
         if footprint.atomicity() != Atomicity::LogPrefix
@@ -443,8 +458,9 @@ impl ReservationTable {
     /// Checks a mutation against the scope of its credential, the sticky bit and the reservations,
     /// and upgrades the `locks` that it has from [`Self::lock_names`].
     ///
-    /// A commit is never refused as a whole. Those of its new files whose names are reserved for
-    /// other inodes are changed to fail or to go to the trash, as if the names existed.
+    /// A commit is never refused as a whole. If the name of one of its new files is reserved for
+    /// another inode, that file's part is rewritten to fail or to go to the trash, as if the name
+    /// existed.
     pub fn admit(
         &mut self,
         metadata: &MetaState,
@@ -453,8 +469,8 @@ impl ReservationTable {
         locks: &mut MutationLocks,
     ) -> Attempt<Result<(), ApplyError>> {
         let MutationId { session, seq } = mutation.id;
-        // The state machine responds to these with a cached result or an error, and changes
-        // nothing.
+        // For a duplicate request, or one of an ended session, the state machine returns a cached
+        // result or an error and changes nothing. No check is needed.
         let is_decided = metadata
             .cluster()
             .session(session)
@@ -481,7 +497,8 @@ impl ReservationTable {
         if targets.iter().any(|target| self.locked.is_proposed(target)) {
             return Attempt::Blocked;
         }
-        // Any other commit does not wait for the recovery, because its client has reserved its names.
+        // A commit waits for the recovery only if it requires a free name. For any other new file,
+        // the client has already reserved the name.
         let mut files = mutation.op.files().iter();
         if self.is_recovering()
             && (!conditions.is_empty() || files.any(v1::FileCommit::requires_free_name))
@@ -528,8 +545,8 @@ impl ReservationTable {
         Attempt::Done(Ok(()))
     }
 
-    /// Like [`Self::admit`], for removals that the leader makes by itself. Returns the names that must stay,
-    /// because they are directories in which files are being created.
+    /// Like [`Self::admit`], for removals that the leader makes by itself. Returns the names that
+    /// must not be removed, because they are directories that contain reserved names.
     pub fn admit_removals(
         &mut self,
         metadata: &MetaState,
@@ -579,7 +596,8 @@ impl ReservationTable {
         Some(entry_error(entry.dir, &entry.name, code?))
     }
 
-    /// Orders one file of a commit against the reservations, by changing it if necessary.
+    /// Checks one file of a commit against the reservations, and rewrites it if it must fail or go
+    /// to the trash.
     fn admit_file(
         &self,
         metadata: &MetaState,
@@ -597,7 +615,9 @@ impl ReservationTable {
                 .is_ok()
         });
         if checker.is_some_and(|checker| checker.check_reachable(ino).is_err()) {
-            // No reservation has the parent 0, so only the session's own numbers remain.
+            // If the session may not write to the directory, it may not join a reservation there
+            // either. No reservation has the parent 0, so `may_create` then accepts only the
+            // session's own inode numbers.
             let parent = if is_writable { new.parent } else { 0 };
             if !self.may_create(metadata, session, ino, &entry_key(parent, &new.name)) {
                 // The commit now fails like that of a file that the session cannot reach.
@@ -638,14 +658,14 @@ impl ReservationTable {
             old: OldEntry::Unlinked,
             new: NewEntry::Created,
         };
-        // A commit names no user, so it has the rights of its credential.
+        // A commit does not say which user makes it, so it has all rights of its credential.
         let user = RemovingUser::new(metadata, session, 0);
         self.live_reservation(metadata, &name.entry)
             .is_some_and(|reserved| user.must_own(metadata, &name) && !user.acts_as(reserved.uid))
     }
 
-    /// Returns what has become of the reservation that `file` relies on, if it creates a file with
-    /// `O_EXCL`. Any other file only needs a name that is free now.
+    /// If `file` is created with `O_EXCL`, returns whether its reservation has survived the last
+    /// failover. Any other file only needs a name that is free now, and is always `Kept`.
     fn fate(
         &self,
         metadata: &MetaState,
@@ -653,7 +673,7 @@ impl ReservationTable {
         file: &v1::FileCommit,
     ) -> ReservationFate {
         let ino = InodeId(file.ino);
-        // A precondition is a fence of its own.
+        // A commit with a precondition is fenced by that precondition instead.
         let Some(new) = file
             .create
             .as_ref()
@@ -673,7 +693,9 @@ impl ReservationTable {
         }
     }
 
-    /// Removes the claim from the commit of a locally reserved name, unless that has to fence it.
+    /// Removes the claim, which is the precondition, from the commit of a locally reserved name.
+    /// The claim stays only if another session may have interfered with a file that needs this
+    /// fence, such as one created with `O_EXCL`.
     fn settle_claim(&self, metadata: &MetaState, session: SessionId, file: &mut v1::FileCommit) {
         let (Some(CommitPrecondition::Claimed(claim)), Some(new)) =
             (file.precondition.as_ref().map(Into::into), &mut file.create)
@@ -691,15 +713,19 @@ impl ReservationTable {
         if self.holds(session, ino) || is_uncontested || metadata.namespace().getattr(ino).is_ok() {
             file.precondition = None;
         } else if new.link() == Link::Shared {
-            // The file is no lock, so it only needs a free name. It must not go to the trash unnoticed.
+            // Without `O_EXCL`, the file is not a lock file, so it only needs a name that is free
+            // now. `Exclusive` makes the commit fail if the name is taken, where `Shared` would
+            // silently put the file into the trash.
             new.set_link(Link::Exclusive);
             file.precondition = None;
         }
     }
 
-    /// Makes those changes of a batch fail that conflict with the reservations of other sessions: they
-    /// use a reserved name, or remove a directory that has one. Only the directories that the `permitted`
-    /// part claims are consulted, so that the outcome does not reveal the names in others.
+    /// Makes the changes of a batch fail that conflict with other sessions' reservations, by
+    /// invalidating their claims. A change conflicts if it uses a reserved name, or removes a
+    /// directory that contains one. Only the directories that the `permitted` part of the footprint
+    /// claims are checked, so that the outcome does not reveal names in directories that the
+    /// credential cannot reach.
     fn break_contested_claims(
         &self,
         metadata: &MetaState,
@@ -719,7 +745,8 @@ impl ReservationTable {
         let mut files = batch.files.iter();
         for change in &mut batch.changes {
             let conflicts = match change.op() {
-                // The other claim of this change is the one on the directory that it removes.
+                // An `rmdir` claims the parent and the directory that it removes. Only a
+                // reservation in the latter conflicts.
                 Some(Op::Rmdir(op)) => change
                     .directories
                     .iter()
@@ -739,7 +766,8 @@ impl ReservationTable {
         }
     }
 
-    /// Whether `session` knows all reservations in `dir`, and so could add further ones locally.
+    /// Whether `session` is the only holder of all reservations in `dir`. It then knows which names
+    /// are free there, and can reserve further ones locally.
     #[must_use]
     pub fn is_sole_creator(&self, metadata: &MetaState, session: SessionId, dir: InodeId) -> bool {
         let mut names = self.names_in(dir);
@@ -834,9 +862,10 @@ impl ReservationTable {
         }
     }
 
-    /// Begins to reconcile the reservations of `session` with those that its client held at `captured`.
-    /// Returns the listed ones that the table lacks. Pass each to [`Self::restore`], and then call
-    /// [`Self::finish_renewal`]. The table may be unlocked between these calls.
+    /// Begins to reconcile the table with the reservations that the client of `session` held at the
+    /// time `captured`. Returns the listed reservations that the table lacks. Pass each to
+    /// [`Self::restore`], and then call [`Self::finish_renewal`]. The table may be unlocked between
+    /// these calls.
     pub fn begin_renewal<'r>(
         &mut self,
         session: SessionId,
@@ -852,8 +881,9 @@ impl ReservationTable {
                     hold.confirmed = hold.confirmed.max(captured);
                 }
             }
-            // The grace period covers a list that was captured while the response to the
-            // reservation was in flight, and the transit time of the renewal itself.
+            // Drop the reservations that the client no longer lists, but only after a grace period.
+            // The client may have built its list while the response that granted a reservation was
+            // in flight, and the renewal itself takes time to arrive.
             let leaked: Vec<InodeId> = holds
                 .iter()
                 .filter(|(_, hold)| hold.confirmed + self.grace < captured)
@@ -905,11 +935,12 @@ impl ReservationTable {
                 self.recovery.lost_count(other)
             }
         };
-        // No leader has granted that many, so the list is false. Ignoring it leaves the reservations of
-        // this session in doubt, and affects no other session.
+        // No leader grants that many reservations, so the list is false. If it is ignored, this
+        // session's reservations stay in doubt, and no other session is affected.
         let is_excessive =
             !lost.is_empty() && share_usage(metadata, session, lost_count) > RESERVATIONS_MAX;
-        // An older list may lack reservations that the previous leader granted.
+        // A list from before this term may lack reservations that the previous leader granted
+        // afterwards.
         if captured >= self.term_start && !is_excessive {
             self.recovery.record_list(session, lost);
         }
@@ -951,7 +982,7 @@ impl ReservationTable {
         self.recovery.is_marked(session)
     }
 
-    /// Returns the marks of overdue sessions that the log must set or clear now, if any.
+    /// Returns the sessions whose overdue mark must now be set or cleared in the Raft log, if any.
     pub fn next_marks(&mut self, now: Instant) -> Option<v1::LogSessionMarks> {
         self.recovery.next_marks(now)
     }
@@ -1049,7 +1080,8 @@ impl ReservationTable {
                 holders: Vec::new(),
             });
         name.holders.push(session);
-        // Of the copy in the table, which stays there for this session if the other holders leave.
+        // Use the weight of the reservation in the table, not of the request. That copy stays in
+        // memory for this session even if the other holders leave.
         let weight = weight_of(&name.reservation);
         let holds = self.holds.entry(session).or_default();
         holds.insert(
@@ -1106,7 +1138,7 @@ enum NameCondition {
     OwnedBy(RemovingUser),
     /// The name is not reserved.
     Unreserved,
-    /// The name is that of this directory, which contains no reserved name.
+    /// The name refers to this directory, which must contain no reserved name.
     NothingReservedIn(InodeId),
 }
 
@@ -1125,7 +1157,8 @@ impl NameCondition {
             .map(LockTarget::Directory);
         let mut targets: Vec<_> = entry_locks(footprint).chain(claimed).collect();
         let mut conditions = Vec::new();
-        // The parts of a commit or a batch fail one by one, in the state machine.
+        // A commit or a batch has no conditions as a whole. Its parts fail individually, in the
+        // state machine.
         if footprint.atomicity() != Atomicity::Whole {
             return (conditions, targets);
         }
@@ -1137,7 +1170,8 @@ impl NameCondition {
             if name.old == OldEntry::Absent {
                 conditions.push((entry, Self::Unreserved));
             }
-            // The lock on the entry keeps any other directory from taking its name in the meantime.
+            // The lock on the entry keeps the name from referring to another directory before the
+            // mutation is applied.
             if matches!(name.old, OldEntry::Removed | OldEntry::Detached)
                 && let Ok(dir) = metadata.namespace().lookup(entry.dir, &entry.name)
                 && dir.kind == FileKind::Directory
@@ -1157,8 +1191,8 @@ fn entry_locks(footprint: &Footprint) -> impl Iterator<Item = LockTarget> {
     changed.map(|name| LockTarget::Entry(name.entry.clone()))
 }
 
-/// Reads the records on which the decision about a reservation depends. Calling this before the table
-/// is locked keeps a cache miss from delaying other requests.
+/// Reads the records on which the decision about a reservation depends, to load them into the
+/// cache. Call this before locking the table, so that a disk read does not delay other requests.
 pub fn prefetch_reservation(metadata: &MetaState, session: SessionId, request: &NameReservation) {
     _ = metadata.namespace().getattr(request.ino);
     _ = metadata.namespace().lookup(request.parent, &request.name);
@@ -1179,7 +1213,8 @@ fn refused_commit() -> v1::FileCommit {
     v1::FileCommit::from(&FileCommit::new(REFUSED_INODE))
 }
 
-/// Returns a commit that fails, as a substitute for that of a file that its credential may not create.
+/// Returns a commit that fails. It replaces the commit of a file that the credential may not
+/// create.
 #[must_use]
 pub fn denied_commit() -> v1::FileCommit {
     v1::FileCommit::from(&FileCommit::new(DENIED_INODE))
@@ -1229,8 +1264,9 @@ fn check_request(
         .map_err(|code| LeaderError::Rejected(entry_error(request.parent, &request.name, code)))
 }
 
-/// Returns whether `credential` may open the uncommitted file of another session. A reservation
-/// lacks later changes of the mode, so only the owner may.
+/// Returns whether `credential` may open the uncommitted file of another session. The reservation
+/// does not reflect a later `chmod` of the file, so only a credential that may act as the owner is
+/// allowed to.
 fn may_share(credential: &Credential, reservation: &NameReservation) -> bool {
     credential.scope.identity.allows_user(reservation.uid)
 }

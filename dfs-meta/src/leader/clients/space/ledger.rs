@@ -1,9 +1,14 @@
-//! The grants of all sessions, and the rules for changing them. Pure: the caller passes the time and
-//! the free space.
+//! The space grants of all sessions, and the rules for changing them. The ledger does no I/O and
+//! reads no clock: the caller passes the time and the free space.
 //!
-//! The ledger errs on one side only. What a client has committed counts as used at once, and also as
-//! granted until the client's next report. A request that fails for such a reason, or because of
-//! grants that their holders do not need, is told to wait instead of being refused.
+//! A grant consists of what the session needs, and of *slack*: headroom that lets the client accept
+//! further writes without a request. Space that is neither granted nor about to be used by a
+//! mutation is *unpromised*.
+//!
+//! The ledger may underestimate free space, but never overestimates it. If a client commits 10 MiB
+//! of its grant, those bytes count twice, as usage and as grant, until its next report. A request
+//! that might fit after that report, or after other sessions have returned their slack, is told to
+//! wait instead of failing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,35 +26,40 @@ use crate::leader::{
     chunks::placement::policy::{BUCKET_TIME, OutstandingBytes},
 };
 
-/// All sessions together get at most this fraction of the free space beyond their needs.
+/// The slack of a session is at most the unpromised space, divided by this number and by the number
+/// of grants that compete for the space.
 const SLACK_DIVISOR: u64 = 4;
 
-/// For how long no session gets slack after a request had to wait. It exceeds the interval at which
-/// clients report on scarce space, so that each of them is asked to return its slack.
+/// For how long no session gets slack under a limit after a request has had to wait for space
+/// there. This exceeds the interval at which clients report on scarce space, so every client
+/// reports in this time and loses its slack.
 const STARVATION_TIME: Duration = Duration::from_secs(2);
 
-/// Number of holders after which the shortages of one report are no longer examined: about a
-/// millisecond under the lock for which all writers wait. The client repeats the other requests.
+/// Maximum number of holders that are examined to explain the shortages of one report. That takes
+/// about a millisecond, under a lock that all writers wait for. The report's remaining requests are
+/// told to retry.
 const EXAMINED_HOLDERS_MAX: usize = 1 << 14;
 
-/// A bound that the grants of several pools share.
+/// A limit on space. The grants of several pools can count against the same limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum SpaceLimit {
     /// The free space of the storage nodes.
     Storage,
-    /// The uploads of a credential whose subtree has a quota. Asking for space costs nothing, so a
-    /// tenant could otherwise claim all of the cluster's.
+    /// The uncommitted uploads of a credential whose subtree has a quota. Asking for space costs
+    /// nothing, so without this limit a tenant could have all of the cluster's free space granted
+    /// to itself.
     Uploads(CredentialId),
-    /// The part of the free space of the storage nodes that a restricted credential may have set aside.
-    /// It may have no quota, or one that exceeds the free space. Uploads free the share again, so it
-    /// does not bound what the credential can store.
+    /// The part of the storage nodes' free space that may be granted to a restricted credential at
+    /// a time. This covers a credential that has no quota, or a quota that exceeds the free space.
+    /// Each upload frees its part of the share again, so the share does not limit how much the
+    /// credential can store.
     StorageShare(CredentialId),
     /// The byte quota of a subvolume, which includes the nested ones.
     Bytes(SubvolumeId),
     /// The inode quota of a subvolume.
     Inodes(SubvolumeId),
-    /// The metadata limit of a subvolume, in units of the most that one logged change adds. A grant
-    /// of inodes includes one such unit for each.
+    /// The metadata limit of a subvolume. Its unit is the most metadata that one logged change can
+    /// add. A grant of inodes includes one such unit for each inode.
     Metadata(SubvolumeId),
 }
 
@@ -59,7 +69,7 @@ impl SpaceLimit {
     }
 }
 
-/// What is free under a limit, regardless of grants.
+/// The space that is free under a limit, before grants are subtracted.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FreeSpace {
     pub(super) limit: SpaceLimit,
@@ -71,9 +81,10 @@ pub(super) struct FreeSpace {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Shortage {
     pub(crate) limit: SpaceLimit,
-    /// Whether the next reports of sessions or storage nodes may show that it does fit.
+    /// Whether the next reports of sessions or storage nodes may show that the request does fit.
     pub(crate) may_retry: bool,
-    /// The session that needs the most, if the request would fit without the grants.
+    /// The session that holds the most space for its own needs, if the request would fit without
+    /// the grants. It is named in the error message.
     pub(crate) holder: Option<SessionId>,
 }
 
@@ -86,7 +97,7 @@ pub(super) struct GrantDecision {
     pub(super) shortage: Option<Shortage>,
 }
 
-/// Whether the ledger has the grants of the previous leader.
+/// Whether the ledger knows all grants that the previous leader has made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LedgerState {
     /// Some sessions that write have not reported since the failover.
@@ -94,12 +105,14 @@ pub(super) enum LedgerState {
     Complete,
 }
 
-/// The space from which a mutation may grow.
+/// The space that a mutation may use for its growth.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum GrowthSource {
-    /// The grant of this session, or what is granted to no other. For commits of files.
+    /// The grant of this session, and unpromised space beyond that. For commits of files and for
+    /// batches.
     Grant(SessionId),
-    /// Only what is not granted. The session of a `mkdir` may need its own grant for an open file.
+    /// Only unpromised space. A `mkdir`, for example, must not use the grant of its session, which
+    /// the session may need for an open file.
     Unpromised,
 }
 
@@ -116,7 +129,7 @@ struct Grant {
     limits: Vec<SpaceLimit>,
     /// The most that the session can use, whether or not it has received the last response.
     held: u64,
-    /// The part of `held` that the session has a use for. The rest is slack.
+    /// The part of `held` that the session uses or has asked for. The rest is slack.
     needed: u64,
 }
 
@@ -124,16 +137,18 @@ struct SessionGrants {
     serial: u64,
     reported_at: Instant,
     grants: BTreeMap<SpacePool, Grant>,
-    /// The most that its commits have used up since the report.
+    /// An upper bound on what the session's commits have used of its grants since its last report.
     spent: BTreeMap<SpaceLimit, u64>,
-    /// The same for the time before the report, which may not have known of these commits yet.
+    /// Like `spent`, for the interval before the last report. The client may have built that report
+    /// before it learned that these commits had succeeded.
     spent_before: BTreeMap<SpaceLimit, u64>,
     /// The number of holders that were visited to explain the shortages of the report.
     examined_holders: usize,
 }
 
 impl SessionGrants {
-    /// Returns how much of its needs under `limit` may be part of the usage already.
+    /// Returns how much of the session's reported needs under `limit` may have been committed, and
+    /// so may already count as usage.
     fn committed(&self, limit: SpaceLimit) -> u64 {
         let spent = [&self.spent, &self.spent_before].map(|spent| spent.get(&limit));
         spent
@@ -151,15 +166,15 @@ struct GrantSums {
     needed: u128,
 }
 
-/// The sums for one limit, so that a request that fits visits no other session, and one that does not
-/// fit visits only those that it competes with.
+/// The sums of all grants under one limit. With these, a request that fits examines no other
+/// session, and a request that does not fit examines only the sessions that it competes with.
 #[derive(Default)]
 struct LimitTotals {
     /// The grants, and the growth of the mutations in progress that no grant covers.
     promised: u128,
     /// The number of grants, including the empty ones.
     grants: u64,
-    /// The sessions that hold more than nothing.
+    /// The sessions whose grants are not empty.
     holders: BTreeMap<SessionId, GrantSums>,
     starved_until: Option<Instant>,
 }
@@ -171,10 +186,12 @@ fn saturate(amount: u128) -> u64 {
 pub(super) struct SpaceLedger {
     sessions: BTreeMap<SessionId, SessionGrants>,
     totals: BTreeMap<SpaceLimit, LimitTotals>,
-    /// Bytes that clients have stored, and that the heartbeats may not include yet.
+    /// Bytes that clients have uploaded, and that the storage nodes' heartbeats may not include
+    /// yet.
     stored: OutstandingBytes<SpaceLimit>,
     heartbeat_delay: Duration,
-    /// Time without a report after which nobody waits for a session to return its slack.
+    /// Time without a report after which a session counts as silent. Requests do not wait for a
+    /// silent session to return its slack.
     silence: Duration,
 }
 
@@ -238,8 +255,8 @@ impl SpaceLedger {
         true
     }
 
-    /// Replaces the grant for one account of the report that has begun. `free` has all limits that
-    /// apply to its pool.
+    /// Replaces the grant for one account of the current report, after [`Self::begin_report`].
+    /// `free` has the free space under every limit that applies to the account's pool.
     pub(super) fn grant(
         &mut self,
         session: SessionId,
@@ -253,9 +270,10 @@ impl SpaceLedger {
         let mut spare = self.unpromised_min(free, now);
         let share = free.iter().copied().find(|free| free.limit.is_share());
         let rest_of_share = share.map_or(u64::MAX, |share| self.unpromised(share, now));
-        // The client goes on using what it holds until the response arrives, which may be never. Its
-        // word counts only as far as the space is free: that restores the grants of a previous leader,
-        // and gives a lying client nothing that it could not have asked for.
+        // The client goes on using what it holds until this response arrives, which may never
+        // happen, so that amount must stay on record. Beyond the recorded grant, the client's
+        // figure is believed only as far as the space is unpromised. This restores the grants of a
+        // previous leader, and gives a lying client nothing that it could not have asked for.
         let kept = account.held.min(recorded.max(spare.min(rest_of_share)));
         let is_roomy = self.slack(free, spare, now) >= pool.slack_max();
         let is_uncertain = state == LedgerState::Recovering && !is_roomy;
@@ -266,8 +284,9 @@ impl SpaceLedger {
 
         let asked = account.used.saturating_add(account.wanted);
         let (needed, slack, shortage) = if asked <= available {
-            // The share only caps the slack. If the slack were a fraction of it, space would become scarce
-            // earlier for a restricted credential, and its clients would report more often.
+            // The credential's share only caps the slack. If the slack were computed as a fraction
+            // of the share, space would become scarce earlier for a restricted credential, and its
+            // clients would report more often.
             let slack = self.slack(free, spare - asked, now).min(available - asked);
             (asked, slack.min(pool.slack_max()), None)
         } else if account.wanted == 0 {
@@ -283,17 +302,18 @@ impl SpaceLedger {
             let shortage = self.tightest_shortage(session, free, uncommitted, since, now);
             (account.used, 0, shortage)
         };
-        // Too few storage nodes are left to measure the free space, so any request is granted. Slack would
-        // outlast that: after nodes have returned or the replicas were lowered, the client would accept
-        // writes for all of it until its next report, however little space there turns out to be.
+        // If too few storage nodes are left to measure the free space, any request is granted, but
+        // without slack. The slack would still be in use after nodes have returned or the
+        // replication factor was lowered. The client would then accept writes for all of it until
+        // its next report, however little space there turns out to be.
         let is_unmeasured = free
             .iter()
             .any(|free| free.limit == SpaceLimit::Storage && free.amount == u64::MAX);
         let limit = needed.min(available) + if is_unmeasured { 0 } else { slack };
         let mut held = limit.max(kept);
         if is_unmeasured && share.is_some() {
-            // If such a grant were recorded, the session could keep more than the whole cluster when the
-            // nodes return.
+            // Do not record more than before for a restricted credential. It could otherwise ask
+            // for any amount now, and hold more than the whole cluster when the nodes return.
             held = held.min(recorded);
         }
         let grant = Grant {
@@ -309,14 +329,16 @@ impl SpaceLedger {
         }
     }
 
-    /// Removes the grant that `account` reports on, and returns what is left of it.
+    /// Removes the session's grant for the pool of `account`. Returns the size of that grant, less
+    /// the bytes that the client reports as uploaded.
     fn end_grant(&mut self, session: SessionId, account: &SpaceAccount, now: Instant) -> u64 {
         let grants = self.sessions.get_mut(&session);
         let Some(grant) = grants.and_then(|known| known.grants.remove(&account.pool())) else {
             return 0;
         };
         self.subtract(session, &grant);
-        // Committed quota shows in the usage at once, but stored bytes only with the next heartbeats.
+        // A commit shows in a quota's usage at once. Uploaded bytes show in the free space only
+        // with the storage nodes' next heartbeats, so they are tracked until then.
         let stored = match account.kind() {
             SpaceKind::Storage => account.consumed.min(grant.held),
             SpaceKind::Bytes | SpaceKind::Inodes => 0,
@@ -324,8 +346,8 @@ impl SpaceLedger {
         for limit in grant.limits.iter().filter(|_| stored > 0) {
             self.stored.add(*limit, stored, now);
         }
-        // If the session could keep what it has consumed, it could report the same bytes as stored again
-        // and again, until the cluster seemed full to everybody.
+        // If the session could keep the part of the grant that it has consumed, it could report the
+        // same bytes as uploaded again and again, until the cluster seemed full to everybody.
         grant.held - stored
     }
 
@@ -361,7 +383,8 @@ impl SpaceLedger {
         }
     }
 
-    /// Returns the part of `free` that nobody can have used or be about to use.
+    /// Returns the part of `free` that is not granted, not about to be used by a mutation, and not
+    /// used by a recent upload.
     fn unpromised(&mut self, free: FreeSpace, now: Instant) -> u64 {
         if free.amount == u64::MAX {
             return u64::MAX;
@@ -376,17 +399,19 @@ impl SpaceLedger {
             .saturating_sub(stored)
     }
 
-    /// Returns the least that is unpromised under any of `free`, apart from the share of a credential.
+    /// Returns the smallest unpromised amount under any limit in `free`, ignoring a credential's
+    /// `StorageShare`.
     fn unpromised_min(&mut self, free: &[FreeSpace], now: Instant) -> u64 {
         let limits = free.iter().filter(|free| !free.limit.is_share());
         let amounts = limits.map(|free| self.unpromised(*free, now));
         amounts.min().unwrap_or(u64::MAX)
     }
 
-    /// Returns the share of `spare` that one more holder may have without needing it.
+    /// Returns how much of the unpromised space `spare` one more grant may include as slack.
     fn slack(&self, free: &[FreeSpace], spare: u64, now: Instant) -> u64 {
         let mut holders = 0;
-        // An enclosing subvolume without a quota has holders that do not compete.
+        // Skip the unbounded limits. The holders under an enclosing subvolume without a quota do
+        // not compete for space.
         let bounded = free.iter().filter(|free| free.amount < u64::MAX);
         for totals in bounded.filter_map(|free| self.totals.get(&free.limit)) {
             if totals.starved_until.is_some_and(|until| now < until) {
@@ -403,7 +428,8 @@ impl SpaceLedger {
         self.slack(free, available, now) >= pool.slack_max()
     }
 
-    /// Explains why `asked` was not available, preferring a limit for which waiting is of no use.
+    /// Explains why `asked` was not available. If several limits are exceeded, prefers one for
+    /// which waiting cannot help.
     fn tightest_shortage(
         &mut self,
         session: SessionId,
@@ -446,7 +472,8 @@ impl SpaceLedger {
         Some(shortage)
     }
 
-    /// Makes the holders lose their slack with their next reports, if a request waits for it.
+    /// If the request with this `shortage` is going to wait, stops granting slack under its limit
+    /// for [`STARVATION_TIME`]. The holders then lose their slack with their next reports.
     pub(super) fn starve(&mut self, shortage: Shortage, now: Instant) {
         if shortage.may_retry {
             let totals = self.totals.entry(shortage.limit).or_default();
@@ -454,8 +481,9 @@ impl SpaceLedger {
         }
     }
 
-    /// Decides whether a request for `asked` that has waited `since` should go on waiting. The grants of
-    /// `except` are left out.
+    /// Decides whether a request for `asked`, which began to wait at `since`, should keep waiting
+    /// or fail. It fails if it does not fit beside the space that sessions certainly need. The
+    /// grants of the session `except` are left out.
     pub(super) fn shortage(
         &self,
         free: FreeSpace,
@@ -464,7 +492,8 @@ impl SpaceLedger {
         since: Instant,
         now: Instant,
     ) -> Shortage {
-        // No holder matters for a request that would not fit without any of them.
+        // If the request exceeds the free space even without any grants, the holders need not be
+        // examined.
         let totals = self
             .totals
             .get(&free.limit)
@@ -477,12 +506,13 @@ impl SpaceLedger {
                 continue;
             };
             let certain = if now.saturating_duration_since(other.reported_at) >= self.silence {
-                // The session may have accepted writes for all of it before it went silent.
+                // The session may have accepted writes for its whole grant before it went silent.
                 saturate(sums.held)
             } else if other.reported_at >= since {
                 saturate(sums.needed).saturating_sub(other.committed(free.limit))
             } else {
-                // It may have committed or discarded its files before this request began.
+                // The session's last report is older than this request. It may have committed or
+                // discarded its files since, so wait for its next report.
                 0
             };
             total = total.saturating_add(certain);
@@ -498,8 +528,8 @@ impl SpaceLedger {
         }
     }
 
-    /// Admits a mutation that adds at most the given amount under each limit. Returns the amounts that
-    /// no grant covers, which count as promised until [`Self::end_growth`].
+    /// Admits a mutation that adds at most the given amount under each limit. Returns the amounts
+    /// that no grant covers. They count as promised until they are passed to [`Self::end_growth`].
     ///
     /// # Errors
     /// The element of `growth` that does not fit.

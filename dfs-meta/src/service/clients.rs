@@ -1,4 +1,4 @@
-//! The RPCs for what a client holds on the leader: its session, cache leases, file locks, name
+//! The RPC handlers for a client's state on the leader: its session, cache leases, file locks, name
 //! reservations and space grants.
 
 pub(crate) mod leases;

@@ -1,4 +1,7 @@
-//! `RenewLeases`, and the leases that come with the responses to other requests.
+//! The `RenewLeases` RPC, and the leases that come with the responses to other requests.
+//!
+//! [`dfs_lease`] describes the protocol and defines its terms. "Who may create a name" in
+//! `docs/metadata.md` relates exclusive leases, claims and lapses to each other.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,10 +45,12 @@ use crate::{
 
 /// Maximum duration of a long poll.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Maximum number of directories that one request releases. The leases on further ones end with the term.
+/// Maximum number of directories that one request releases. The leases on any further directories
+/// end with the client's lease term instead.
 const RELEASED_MAX: usize = 2048;
 
-/// Returns a copy of `service` for the holder in a request's `metadata`, if there is one.
+/// If the request's headers name a lease holder, returns a copy of `service` that grants leases to
+/// that holder.
 pub(crate) fn admit(service: &MetaService, metadata: &MetadataMap) -> Option<MetaService> {
     let id = metadata.get(HOLDER_HEADER)?.to_str().ok()?.parse().ok()?;
     Some(MetaService {
@@ -54,14 +59,16 @@ pub(crate) fn admit(service: &MetaService, metadata: &MetadataMap) -> Option<Met
     })
 }
 
-/// Prepares to lease the results of the reads that follow, if the caller caches.
+/// Returns a granter for the results of the reads that follow, or `None` if the caller is not a
+/// valid lease holder.
 pub(crate) fn granter(service: &MetaService, caller: &Caller) -> Option<LeaseGranter> {
     let holder = service.holder?;
     let leader = service.controller.try_leader().ok()?;
     leader.leases().granter(holder, caller.credential().id)
 }
 
-/// Leases an inode whose sole directory is `parent`, and encodes the lease.
+/// Leases an inode, and returns the lease in its wire form. If the inode is a file with one link,
+/// `parent` is its directory.
 pub(crate) fn grant_inode(
     granter: Option<&LeaseGranter>,
     ino: InodeId,
@@ -79,7 +86,8 @@ fn sole_parent(dir: InodeId, entry: &Attr) -> Option<InodeId> {
     (entry.kind != FileKind::Directory && entry.nlink == 1).then_some(dir)
 }
 
-/// Leases the result of a lookup in a contended directory. A subdirectory is not leased here, because it is
+/// Grants brief leases, which end with the client's current term, on the result of a lookup in a
+/// contended directory. The attributes of a subdirectory get no brief lease, because they are
 /// likely to be used for longer than a term.
 pub(crate) fn grant_brief_lookup(
     (service, caller): (&MetaService, &Caller),
@@ -102,7 +110,9 @@ pub(crate) fn grant_brief_lookup(
     }
 }
 
-/// Lets the caller reserve an absent name without a request, under the conditions of an exclusive lease.
+/// Leases a nonexistent name exclusively, so that the caller can reserve it without a request. The
+/// same conditions apply as for an exclusive lease on a directory. Returns the claim that the
+/// file's commit must carry.
 fn grant_exclusive_name(
     service: &MetaService,
     caller: &Caller,
@@ -127,18 +137,24 @@ fn grant_exclusive_name(
     })?;
     leader.admission().check_session_may_write(session).ok()?;
     exclusive_mode::grantable(&leader, session, subvolume)?;
-    // Read before the grant, so that the lapse of this lease is not included.
+    // The claim carries the session's count of lapses (recalls that have timed out), and a higher
+    // count later invalidates it. Read the count before the grant, so that it cannot already
+    // include a lapse of this very lease.
     let lapses = service
         .raft
         .read_local(|state| Some(state.cluster().session(session)?.lease_lapses))?;
-    // A reservation from after the read prevents the grant, and an earlier one is in the table.
+    // No reservation can slip in between these two checks. One that was requested after the lookup
+    // began makes the grant fail, and an earlier one is in the reservation table.
     let is_granted =
         leader.reservations().is_unreserved(&name) && granter.grant_exclusive_name(name, subvolume);
     is_granted.then_some(DirectoryClaim::of_name(lapses))
 }
 
-/// Removes the precondition from the commits of names that `session` has reserved under an exclusive lease on
-/// them, unless it has lost that. The names must be locked, or another session could still take one.
+/// Removes the precondition from each commit of a name that `session` has reserved under an
+/// exclusive lease on that name, unless another session may have used the name. Where the
+/// precondition stays, it can never hold.
+///
+/// The caller must have locked the names, or another session could still take one after this check.
 pub(crate) fn settle_name_claims(leader: &Leader, session: SessionId, op: &mut Op) {
     for file in op.files_mut() {
         if let Some(CommitPrecondition::Claimed(claim)) = file.precondition.as_ref().map(Into::into)
@@ -199,8 +215,9 @@ pub(crate) async fn handle_renew_leases(
     })
 }
 
-/// Returns the directories of recalled names that the caller may no longer list. If finding out
-/// exceeds the work budget, these are all of them.
+/// Returns the directories of recalled names that the caller may no longer list, so that the
+/// recalls must not reveal the names. If the check exceeds the work budget, returns all directories
+/// of recalled names.
 async fn unlisted_directories(
     service: &MetaService,
     caller: &Caller,
@@ -236,18 +253,19 @@ async fn unlisted_directories(
 /// What an applied mutation has changed.
 pub(crate) struct AppliedChange<'a> {
     pub(crate) session: SessionId,
-    /// The part of its footprint that was recalled.
+    /// The part of the mutation's footprint that was recalled.
     pub(crate) footprint: &'a Footprint,
-    /// The inodes that it may have changed, sorted.
+    /// The inodes that the mutation may have changed, sorted.
     pub(crate) inodes: &'a [InodeId],
-    /// The directories that it has created.
+    /// The directories that the mutation has created.
     pub(crate) new_dirs: &'a [InodeId],
-    /// The directories that it has claimed without changing them.
+    /// The directories whose claim the mutation has taken over, without changing their entries.
     pub(crate) claimed_dirs: &'a [InodeId],
 }
 
-/// Adds the current state of the names and inodes of an applied mutation to its response, as far
-/// as it can be leased. A local read suffices, because this node has just applied the mutation.
+/// Adds the current state of an applied mutation's names and inodes to its response, as far as they
+/// can be leased, and grants exclusive leases where possible. A local read suffices, because this
+/// node has just applied the mutation.
 pub(crate) fn add_leases(
     service: &MetaService,
     caller: &Caller,
@@ -298,7 +316,7 @@ pub(crate) fn add_leases(
         }
         for changed in &mut response.changed_inodes {
             let ino = InodeId(changed.ino);
-            // A removed file is rarely used again.
+            // Do not lease a removed file, which is rarely used again.
             let Some(attr) = checker.getattr(ino).ok().filter(|attr| attr.nlink > 0) else {
                 continue;
             };
@@ -309,7 +327,9 @@ pub(crate) fn add_leases(
                 }
                 _ => state.namespace().sole_parent(ino),
             };
-            // Without its name the file would be looked up again, and its lease would only delay others.
+            // In a contended directory, the client does not get the file's name leased. It has to
+            // look the file up again anyway, so a lease on the inode would only delay other
+            // clients.
             let is_useful = names.is_empty() || parent.is_none_or(|dir| !granter.is_contended(dir));
             changed.lease = grant_inode(Some(&granter).filter(|_| is_useful), ino, parent);
             changed.attr = (changed.lease != 0).then(|| (&attr).into());
@@ -319,7 +339,8 @@ pub(crate) fn add_leases(
             }
         }
         let mut dirs: BTreeSet<_> = names.iter().map(|name| name.dir).collect();
-        // The response to a repeated batch rests on what that batch says about itself.
+        // For a retried batch, the new directories come from the request, which the client could
+        // have forged. Check that the credential can reach them.
         let new_dirs = change
             .new_dirs
             .iter()
@@ -362,9 +383,12 @@ pub(crate) fn add_leases(
         });
         (dirs.collect(), new_dirs)
     });
-    // Another client may be changing an inode that has just moved here, without having recalled anything.
+    // If an inode has just moved and could not be leased, another client may be changing it. That
+    // change has visited only the inode's old directory, so it would not recall an exclusive lease
+    // on the new one.
     let is_settled = is_batch || is_all_leased || !change.footprint.relinks_inodes();
-    // Only the leader knows what an identity mapping allows.
+    // A credential with an identity mapping gets no exclusive leases, because only the leader can
+    // check what the mapping allows.
     if is_settled && caller.credential().scope.identity == IdentityMapping::Trusted {
         response.exclusive_leases =
             grant_exclusive(service, leader, &granter, change.session, dirs);
@@ -381,11 +405,13 @@ pub(crate) fn add_leases(
     }
 }
 
-/// Maximum depth of a directory that is leased for write-behind. A logged `mkdir` that exceeded the limit on
-/// the depth would end the log of its mount. This is far below that limit, so that the check is cheap.
+/// Maximum depth of a directory that is leased for write-behind. If a logged `mkdir` exceeded the
+/// file system's limit on depth, it would fail, and the mount would lose the rest of its log. This
+/// value is far below that limit, so that the check is cheap.
 const WRITE_BEHIND_DEPTH_MAX: usize = 128;
 
-/// Leases those of `dirs` exclusively in which `session` is the only writer. Each comes with its subvolume.
+/// Grants exclusive leases on those of `dirs` in which `session` is the only writer. Each element
+/// of `dirs` is a directory and its subvolume.
 fn grant_exclusive(
     service: &MetaService,
     leader: &Leader,
@@ -408,8 +434,8 @@ fn grant_exclusive(
             return None;
         }
         let mode = granter.grant_exclusive(dir, subvolume, wanted)?;
-        // Checked after the grant: another client has either changed the claim by now, or recalls the
-        // lease.
+        // Read the claim after the grant. A concurrent change by another client has then either
+        // changed the claim already, or will find the lease and recall it.
         let claim = service
             .raft
             .read_local(|state| state.namespace().claim(dir))?;

@@ -63,8 +63,9 @@ pub(crate) async fn handle_lock(
     if let Some(conflict) = locks.lock(ino, lock, timeout).await? {
         return Ok(not_granted(ino, Some(conflict)));
     }
-    // The new holder must see all earlier commits. If it already does, this saves it a request.
-    // The lock is granted, so the request must not fail for lack of them.
+    // Return the file's attributes, because the new holder of the lock must see all earlier
+    // commits. If its cache is current, they save it a request. The lock is already granted, so a
+    // failure to read them must not fail the request.
     let attr = logged_changes::read(
         service,
         caller,
@@ -88,7 +89,9 @@ async fn check_lock(
     if caller.credential().scope.is_unrestricted() {
         return Ok(());
     }
-    // The number of an uncommitted file is another client's if the reservation is shared.
+    // An uncommitted file has no inode to check. If the session has joined another client's
+    // reservation, the inode number is not leased to its credential either, so the reservation is
+    // what authorizes the lock.
     let is_reserved = service
         .controller
         .try_leader()?

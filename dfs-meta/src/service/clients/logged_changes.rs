@@ -1,8 +1,9 @@
-//! The changes that clients log under exclusive leases: how other requests wait for them, and what the
-//! leader does for the batches in which they arrive.
+//! The leader's side of write-behind. A client with an exclusive lease completes changes locally,
+//! queues them in a log, and sends them later in *batches*. This module makes other requests wait
+//! for such logs, and has the helpers for handling a batch.
 //!
-//! A read includes the changes that other clients have logged. A read with a staleness bound does
-//! not, and never waits for a client.
+//! A read must include the changes that other clients have logged, so it recalls their leases
+//! first. A read with a staleness bound does not, and never waits for a client.
 
 use std::collections::BTreeSet;
 
@@ -24,8 +25,9 @@ use crate::{
     service::{MetaService, limits::read_budget},
 };
 
-/// Like [`read_budget::read`]. `revealed` returns the inodes on whose state a result depends. If a log
-/// may have changes of one, that log is applied and `f` runs again.
+/// Like [`read_budget::read`], but includes other clients' logged changes. `revealed` returns the
+/// inodes on whose state a result of `f` depends. If another client may have logged changes to one
+/// of them, that client's log is recalled and applied, and `f` runs again.
 pub(crate) async fn read<R>(
     service: &MetaService,
     caller: &Caller,
@@ -46,7 +48,8 @@ pub(crate) async fn read<R>(
         let (result, mut dirs) = read_budget::read(service, caller, |state| {
             let result = f(state);
             let checker = AccessChecker::new(state, credential);
-            // A request that is denied disturbs no other client.
+            // Ignore the inodes that the credential cannot reach, so that a denied request recalls
+            // no lease.
             let visible = revealed(&result)
                 .into_iter()
                 .filter(|ino| checker.getattr(*ino).is_ok());
@@ -56,7 +59,8 @@ pub(crate) async fn read<R>(
             (result, dirs)
         })
         .await?;
-        // What was logged there since the last pass is concurrent with this read.
+        // Recall each directory only once. Anything that was logged there after the first recall is
+        // concurrent with this read, and need not be included.
         dirs.retain(|dir| drained.insert(*dir));
         if dirs.is_empty() {
             return Ok(result);
@@ -69,8 +73,8 @@ pub(crate) async fn read<R>(
     read_budget::read(service, caller, f).await
 }
 
-/// Returns when the logs of all clients that can reach a part of the caller's subtree are applied. For
-/// requests that cover whole trees.
+/// Recalls the write-behind logs of all clients whose subtree overlaps the caller's, and waits for
+/// them. This is for requests that cover whole trees.
 pub(crate) async fn drain_subtree(service: &MetaService, caller: &Caller) -> Result<(), RpcError> {
     if service.read_bound.is_some() {
         return Ok(());
@@ -97,11 +101,12 @@ fn overlap(left: &SubtreePath, right: &SubtreePath) -> bool {
         .all(|(left, right)| left == right)
 }
 
-/// Returns whether the sessions of `credential` can get the leases under which changes are logged. What
-/// any other session says about a log is false.
+/// Returns whether the sessions of `credential` can get write-behind leases. If they cannot, their
+/// reports about a log are false and must be ignored.
 ///
-/// It does not matter whether the session has sent a batch. A mount that has dropped changes sends
-/// none until that is acknowledged, and must be able to report the loss in a later session.
+/// The test is deliberately not whether the session has sent a batch. A mount that has lost changes
+/// sends no batch until the loss is acknowledged, and must still be able to report the loss in a
+/// later session.
 pub(super) fn may_have_log(credential: &Credential) -> bool {
     matches!(credential.role, Role::Client | Role::Admin)
         && !credential.scope.read_only
@@ -110,8 +115,9 @@ pub(super) fn may_have_log(credential: &Credential) -> bool {
 
 /// Returns whether a mutation is a batch of a session whose leases still allow it to write behind.
 ///
-/// The client has reported these changes as successful, so they may use the reserve of the metadata
-/// disks. The leader recalls the leases when only the reserve is left.
+/// The client has already reported these changes as successful, so they may use the reserved space
+/// on the metadata disks. The leader recalls the write-behind leases when only that reserve is
+/// left.
 pub(crate) fn is_promised_space(
     leader: &Leader,
     session: SessionId,
@@ -120,11 +126,13 @@ pub(crate) fn is_promised_space(
     footprint.atomicity() == Atomicity::LogPrefix && leader.leases().is_writing_behind(session)
 }
 
-/// Breaks the claims of those changes of `batch` that use an inode which is in its `footprint`, but not
-/// in the `permitted` part.
+/// Invalidates the claims of the changes in `batch` that affect an inode which the credential may
+/// not change, so that these changes fail. Such an inode is in `footprint`, but not in its
+/// `permitted` part.
 ///
-/// They would fail anyway. But the state machine checks the claims of a change before the access, and its
-/// error would name the directory of another tenant's file. That order is fixed, because old logs must replay.
+/// These changes would fail anyway. But the state machine checks the claims of a change before it
+/// checks access, and its error would name the directory of another tenant's file. The order of
+/// those checks cannot change, because old Raft logs must replay with the same results.
 pub(crate) fn fail_denied_changes(
     batch: &mut v1::Batch,
     footprint: &Footprint,
@@ -159,13 +167,13 @@ pub(crate) fn fail_denied_changes(
 pub(crate) struct BatchDirectories(Vec<ChangeDirectories>);
 
 struct ChangeDirectories {
-    /// The first one on which the change depends.
+    /// The first directory whose claim the change carries.
     first: Option<InodeId>,
     created: Option<InodeId>,
 }
 
 impl BatchDirectories {
-    /// Any other operation than a batch has none.
+    /// Extracts the directories from `op`. The result is empty unless `op` is a batch.
     pub(crate) fn of(op: &Op) -> Self {
         let Op::Batch(batch) = op else {
             return Self(Vec::new());
@@ -185,11 +193,12 @@ impl BatchDirectories {
         changes.filter_map(|change| change.created).collect()
     }
 
-    /// Returns the event which tells operators that `session` of `credential` has lost all but the first
-    /// `applied` changes, unless it cannot have a log.
+    /// Returns the event that tells operators that a batch of `session` has failed after its first
+    /// `applied` changes. Returns `None` if `credential` cannot have a write-behind log.
     ///
-    /// A client chooses its description and the directories of its batch. So that it cannot blame another
-    /// tenant, the event names its credential, and only a directory that the credential can reach.
+    /// A client chooses its own description and the directories in its batch. To keep it from
+    /// blaming another tenant, the event names the client's credential, and names a directory only
+    /// if the credential can reach it.
     pub(crate) fn failure_event(
         &self,
         state: &MetaState,

@@ -1,4 +1,5 @@
-//! `ReserveName` and `Abandon`: the life of a new file before its first commit.
+//! The `ReserveName` and `Abandon` RPCs, which reserve and release the name of a new file before
+//! its first commit. See "Who may create a name" in `docs/metadata.md`.
 
 use dfs_fsm::{AccessChecker, MetaState};
 use dfs_lease::{ChangeOrigin, DentryName};
@@ -42,7 +43,8 @@ pub(crate) async fn handle_reserve_name(
     access::verify_session(service, caller, session).await?;
     leader.admission().check_session_may_write(session)?;
     if !caller.credential().scope.is_unrestricted() {
-        // Only for the audit log: the table checks again when it decides.
+        // This check exists only to record a denial in the audit log. The reservation table checks
+        // access again when it decides.
         access::read(service, caller, "ReserveName", |_, checker| {
             checker.check_writable_directory(reservation.parent)
         })
@@ -126,7 +128,8 @@ pub(crate) async fn handle_abandon(
                     .replicas()
                     .notify_abandoned(caller.credential(), session, upload);
             } else {
-                // The caller may have lost its access since it pinned the upload.
+                // The caller may have lost access to the file since it pinned the upload. It may
+                // still remove its own pin.
                 leader.sessions().unpin_upload(session, upload);
             }
         }

@@ -1,4 +1,4 @@
-//! Sessions: open, renew, close.
+//! The RPCs that open, renew and close a session.
 
 use dfs_fsm::{AccessChecker, ClusterSettings, Command, CommandReply};
 use dfs_lease::DentryName;
@@ -53,7 +53,8 @@ async fn open(
     }
     let pins = convert::pins(request.pins.as_ref())?;
     let cluster_id = cluster_id(service).await?;
-    // The components of the term must exist first, or they would wait for the new session.
+    // Wait until the leader's components exist. If they were created after the session, they would
+    // take it for a session of the previous leader, and wait for its reports.
     service.controller.leader().await?;
     let sessions_max = service.controller.settings().sessions_max;
     let admitted = service.raft.read_local(|state| {
@@ -107,7 +108,8 @@ pub(crate) async fn handle_renew_session(
         Some(report) => Some(space::scoped_request(service, caller, report).await?),
         None => None,
     };
-    // On the wire form, because converting the lists is part of the work.
+    // Estimate the cost of the access checks from the wire form, because converting the lists is
+    // part of the work that the budget limits.
     let size = ReadSize::of_checks(service, caller, |checker| {
         check_pins(checker, request.pins.as_ref());
         check_pins(checker, request.unpins.as_ref());
@@ -153,11 +155,11 @@ async fn renew(
 ) -> Result<v1::RenewSessionResponse, RpcError> {
     let session = SessionId(request.session_id);
     let leader = service.controller.leader().await?;
-    // Clients of release 0.3.0 name only the term.
+    // Clients of release 0.3.0 send only the Raft term, and 0 as the incarnation.
     let names_this_leader = request.leader_term == leader.term_number()
         && [0, leader.incarnation()].contains(&request.leader_incarnation);
-    // A request that was built for an earlier leader may lack a lock that this earlier leader granted
-    // afterwards. It counts as incremental, so that the response asks for a new full report.
+    // A request that was built for an earlier leader may lack a file lock that the earlier leader
+    // granted afterwards. Treat it as incremental, so that the response asks for a new full report.
     let is_outdated = !names_this_leader && leader.locks().awaits_report(session);
     let renewal = PinReport {
         full: request.full && !is_outdated,
@@ -210,7 +212,8 @@ async fn renew(
         .await?;
     local_inodes.retain(|ino| leader.reservations().holds(session, *ino));
     let space_grants = space.map(|mut space| {
-        // After the renewal, which may have reported the first file in a subvolume.
+        // Check this after the renewal, which may have reported the session's first open file in a
+        // subvolume.
         let has_file = |pool: &SpacePool| {
             leader
                 .sessions()

@@ -1,5 +1,6 @@
-//! The reports on space grants that come with renewals, and the check that keeps a mutation from
-//! using quota that is granted to a session.
+//! Authorizes the space reports that come with session renewals, and keeps a mutation from using
+//! quota that the leader has granted to a session. `docs/adr/0041-space-grants.md` describes the
+//! grants.
 
 use std::{
     collections::BTreeSet,
@@ -58,8 +59,9 @@ pub(super) async fn scoped_request(
     };
     report.accounts.truncate(accounts_max);
     let scoped = |state: &MetaState| {
-        // A tenant must not claim the quota of an enclosing subvolume, which it shares with others, past
-        // its own.
+        // A tenant gets grants only within its own subvolume. With a grant in an enclosing
+        // subvolume, it could bypass its own quota and take the quota that it shares with other
+        // tenants.
         let own = access::subtree_subvolume(state, caller);
         let is_permitted = |id| {
             own.is_some_and(|own| state.namespace().subvolumes().is_within(id, own))
@@ -67,7 +69,8 @@ pub(super) async fn scoped_request(
         };
         let pools = report.accounts.iter().map(v1::SpaceAccount::pool);
         let permitted = pools.filter(|pool| is_permitted(pool.subvolume));
-        // With an identity mapping, reaching a subvolume does not mean that one may write in it.
+        // With an identity mapping, a credential that can reach a subvolume may still lack the
+        // permission to write in it.
         let checker = AccessChecker::new(state, credential);
         let (permitted, conditional): (Vec<_>, _) = permitted.partition(|pool| {
             credential.scope.identity == IdentityMapping::Trusted
@@ -96,10 +99,11 @@ struct QuotaGrowth {
 impl QuotaGrowth {
     /// Returns the growth under each limit, and whether the grants of `session` may cover it.
     ///
-    /// A client takes a charge from its grants for the bytes and the inode of a file, and for each
-    /// logged change. It takes none for further extents and extended attributes. If those could use
-    /// its grants, it would go on logging changes for which there is no room. Its log would then
-    /// wait, and with it the changes of all other users of the mount, in whatever quota.
+    /// A client sets aside part of its grants for the bytes and the inode of a file, and for each
+    /// logged change. It sets nothing aside for further extents and extended attributes. If those
+    /// could use up its grants, the client would not notice, and would go on logging changes for
+    /// which there is no room. Its write-behind log would then stall, and hold up all other users
+    /// of the mount, even those under other quotas.
     fn by_limit(&self, session: SessionId, atomicity: Atomicity) -> [LimitGrowth; 3] {
         let Usage { bytes, inodes } = self.usage;
         let metadata = self.metadata_bytes.div_ceil(LOGGED_METADATA_BYTES_MAX);
@@ -127,12 +131,12 @@ impl QuotaGrowth {
     }
 }
 
-/// Returns when `mutation` can grow without using quota that another file has been granted. There is
-/// no guard if no quota applies to it.
+/// Waits until `mutation` can be applied without using quota that has been granted for other files.
+/// Returns `None` if no quota applies to the mutation.
 ///
 /// # Errors
-/// `QuotaExceeded` if the space is granted and in use, or if a logged change exceeds the quota itself.
-/// Any other mutation that does is left to the state machine.
+/// `QuotaExceeded` if the space is granted and in use, or if a logged change exceeds the quota
+/// itself. Any other mutation that exceeds the quota is left for the state machine to refuse.
 pub(crate) async fn admit<'a>(
     service: &MetaService,
     caller: &Caller,
@@ -167,21 +171,24 @@ pub(crate) async fn admit<'a>(
         return Ok(Some(guard));
     }
 
-    // The footprint counts a rewrite like new data, and does not know the size of a restored tree.
+    // The upper bound does not fit, so measure the real growth. The footprint counts overwritten
+    // data as new data, and does not know the size of a restored tree.
     let state = service.raft.read_linearizable(MetaState::clone).await?;
     let rehearsal = async { rehearse(&state, service.raft.now_ns(), mutation, &subvolumes) };
     let mut growth = read_budget::with_checks(service, caller, ReadSize::Large, rehearsal).await?;
     for added in &mut growth {
-        // The rest is what directories remember for their claims. The state machine refuses nothing
-        // for that, and a log of removals must get through when the limit is reached.
+        // Any growth beyond the upper bound is the history that directories keep for their claims.
+        // The state machine refuses no change because of that history, and logged removals must
+        // succeed even when the metadata limit is reached.
         added.metadata_bytes = added.metadata_bytes.min(metadata_bytes_max);
     }
     let growth: Vec<_> = growth.into_iter().flat_map(by_limit).collect();
     loop {
         match leader.space().admit(&growth, since) {
             Ok(guard) => return Ok(Some(guard)),
-            // This is a retry, and an earlier attempt has been applied since the rehearsal. The space that
-            // seems to be missing is what that attempt has used, and the client must learn of its success.
+            // This request is a retry, and an earlier attempt has been applied since `rehearse`
+            // ran. The space that seems to be missing is what that attempt has used, and the client
+            // must learn of its success.
             Err(_)
                 if service
                     .raft
@@ -217,7 +224,8 @@ fn subvolumes_with_quota(state: &MetaState, footprint: &Footprint) -> BTreeSet<S
         .into_iter()
         .flat_map(|id| namespace.subvolumes().lineage(id))
         .filter(|subvolume| subvolume.quota != Quota::default())
-        // Nobody can use a grant in the target of a mirror, and its transfers may exceed the quota for a while.
+        // Skip the target of a mirror: no client can use a grant there, and the mirror's transfers
+        // may exceed the quota for a while.
         .filter(|subvolume| namespace.mirror_target(subvolume).is_none())
         .map(|subvolume| subvolume.id)
         .collect()
@@ -227,8 +235,10 @@ fn subvolumes_with_quota(state: &MetaState, footprint: &Footprint) -> BTreeSet<S
 /// A retry of a mutation that is applied already adds nothing.
 ///
 /// # Errors
-/// A logged change exceeds a quota. That happens only if its grant has ended, for example with the
-/// session. Proposing it would drop the rest of the log, so the client keeps it until there is room.
+/// A logged change exceeds a quota. That happens only if the grant for the change has ended, for
+/// example with its session. If the batch were proposed, it would fail and the client would drop
+/// the rest of its log. After this error, the client instead keeps the log and retries until there
+/// is room.
 fn rehearse(
     state: &MetaState,
     now_ns: i64,

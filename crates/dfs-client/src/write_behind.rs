@@ -1,10 +1,14 @@
-//! Write-behind: one ordered, bounded log of the changes that a client decides under exclusive leases.
+//! Write-behind: in directories on which it has an exclusive lease, a client completes changes
+//! locally and queues them in one ordered, bounded, in-memory log. See
+//! `docs/adr/0035-write-behind.md`.
 //!
-//! A change is logged only if the cache proves that it will succeed. It takes effect in the cache at
-//! once, and [`LogSender`] has it applied shortly afterwards. Every other mutation waits for the log,
-//! and so does a read of something that the log changes and the cache has lost. The cluster therefore
-//! always holds a prefix of what the client has done. If logged changes are lost, the client refuses further
-//! ones until that is acknowledged.
+//! A change is logged only if the cache proves that it will succeed. It takes effect in the cache
+//! at once, and [`LogSender`] sends it to the leader shortly afterwards, in a batch. A mutation
+//! that is not logged first waits until the log is applied. So does a read of an item that a logged
+//! change affects, if the item is no longer cached. The cluster therefore always holds a prefix of
+//! the client's changes. If logged changes are lost, the client refuses further changes until the
+//! loss is acknowledged with
+//! [`Client::acknowledge_log_failure`](crate::Client::acknowledge_log_failure).
 //!
 //! Locks are taken in this order: the state of a file, the cache, the queue, the space grants.
 
@@ -40,32 +44,35 @@ use crate::{
 /// How long a change waits for others to join its batch.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 
-/// A batch is sent without delay once the log is filled to this fraction.
+/// A batch is sent without delay once the log has reached its capacity divided by this number.
 const BATCH_FILL_DIVISOR: usize = 4;
 
 /// Receives the result of a logged commit. A file that has gone to the trash has no links.
 pub type CommitCallback = Box<dyn FnOnce(Result<CommitOutcome, Error>) + Send>;
 
-/// Follows the log of a client. The methods must not call the client.
+/// Is told when the log of a client becomes non-empty or empty. The methods run under the log's
+/// locks, so they must not call the client.
 pub trait LogObserver: Send + Sync {
-    /// The log is about to get a change while it has none.
+    /// Called just before a change is added to an empty log.
     fn on_dirty(&self);
 
-    /// All logged changes have been applied, or their loss has been acknowledged.
+    /// Called when all logged changes have been applied, or their loss has been acknowledged.
     fn on_clean(&self);
 }
 
 /// One logged change.
 struct LogEntry {
-    /// The session that held the leases.
+    /// The session that held the exclusive leases when the change was logged.
     writer: SessionId,
-    /// The locks that had been lost before.
+    /// Marks the file locks that had already been lost when the change was logged. If another lock
+    /// is lost later, the change is not applied.
     lock_losses: LockLossCursor,
     logged_at: Instant,
     change: v1::LoggedChange,
     targets: LoggedTargets,
     file: Option<LoggedFile>,
-    /// For the inode or link that it adds. A file has its own charges.
+    /// The quota that is set aside for the inode or link that the change adds. A new file has its
+    /// own charges.
     charge: SpaceCharge,
 }
 
@@ -98,7 +105,8 @@ impl ChangeLog {
         }
     }
 
-    /// Logs a change if `decide` returns its result. Otherwise the caller sends a request.
+    /// Runs `decide`, and logs the change if `decide` returns a result. Returns `None` if the
+    /// change was not logged, and the caller must then send it to the leader.
     ///
     /// # Errors
     /// The calling thread has lost a lock, or the log has stayed full until the deadline.
@@ -118,8 +126,8 @@ impl ChangeLog {
         Ok(self.append(lock_losses, |decision| Some((decide(decision)?, None))))
     }
 
-    /// Like [`Self::log`], for a change that creates an inode in `parent` with the number that `decide`
-    /// receives.
+    /// Like [`Self::log`], for a change that creates an inode in `parent`. `decide` receives the
+    /// number of the new inode.
     pub(crate) async fn log_creation<R>(
         &self,
         parent: InodeId,
@@ -139,8 +147,10 @@ impl ChangeLog {
 
     /// Like [`Self::log`], for a change that removes `name` from `dir`.
     ///
-    /// A directory is normally claimed by the first change in it. Removing a tree would then wait for the leader
-    /// at least once per directory, so its directories are claimed in bulk.
+    /// A client normally gets the exclusive lease on a directory with the response to its first
+    /// change there. Removing a tree would then wait for the leader at least once per directory.
+    /// This method therefore requests the leases for many directories of the tree at once, with
+    /// `ClaimDirectories`.
     pub(crate) async fn log_removal<R>(
         &self,
         (dir, name): (InodeId, &[u8]),
@@ -160,9 +170,12 @@ impl ChangeLog {
         let operation = format!("remove {}", EntryName(dir, name));
         match Box::pin(self.meta.mutate_beside_log(operation, op)).await {
             Ok(_) => self.log(decide).await,
-            // Sending the removal would wait for the same deadline again.
+            // Fail now. Falling back to a request for the removal would only wait for another
+            // deadline.
             Err(error) if error.is_ambiguous() || error.code().is_retryable() => Err(error),
-            // The metadata nodes may be of an earlier release. Any other cause also fails the removal.
+            // The metadata nodes may run an earlier release that lacks this operation, so fall back
+            // to a request for the removal. Any other cause of the error will fail that request
+            // too.
             Err(error) => {
                 tracing::debug!(%error, "cannot claim directories");
                 Ok(None)
@@ -200,7 +213,8 @@ impl ChangeLog {
         }))
     }
 
-    /// Waits until the log can take any change. Returns false if it is disabled.
+    /// Waits until the log has room for a change of the maximum size. Returns false if write-behind
+    /// is disabled.
     async fn wait_for_room(&self) -> Result<bool, Error> {
         let progress = self.meta.log();
         while progress.is_enabled() {
@@ -216,7 +230,8 @@ impl ChangeLog {
         Ok(false)
     }
 
-    /// Runs `decide` and queues its change, with no recall in between.
+    /// Runs `decide` and queues its change. Both happen under the lock of the cache, so a recall
+    /// either prevents the change or finds it in the queue.
     fn append<R>(
         &self,
         lock_losses: LockLossCursor,
@@ -261,7 +276,8 @@ impl ChangeLog {
             || self.meta.log().bytes() >= LOGGED_BYTES_MAX / BATCH_FILL_DIVISOR as u64
     }
 
-    /// Waits until a batch is due, and removes it from the queue. All earlier ones must be processed.
+    /// Waits until a batch is due, and removes it from the queue. All earlier batches must have
+    /// been applied or dropped.
     async fn next_batch(&self) -> Vec<LogEntry> {
         let progress = self.meta.log();
         loop {
@@ -290,7 +306,8 @@ impl ChangeLog {
         }
     }
 
-    /// Stops logging until a later response grants exclusive leases, and empties the queue.
+    /// Removes and returns all queued changes. Also gives up the exclusive leases, so that nothing
+    /// is logged until a later response grants new ones.
     fn take_all(&self) -> Vec<LogEntry> {
         self.meta.cache().update(|table, _| {
             table.end_exclusive();
@@ -328,22 +345,23 @@ impl ChangeLog {
         Err(failure)
     }
 
-    /// Starts logging with an observer, and stops without one.
+    /// Enables logging if `observer` is `Some`, and disables it otherwise.
     fn set_observer(&self, observer: Option<Arc<dyn LogObserver>>) {
         self.meta.log().set_enabled(observer.is_some());
         self.queue.lock().observer = observer;
     }
 }
 
-/// Removes the changes of one writer from the front of `entries`, of which somebody waits for the first
-/// `awaited`.
+/// Removes the next batch from the front of `entries`. All its changes were logged by the same
+/// session. A caller is waiting for the first `awaited` entries to be applied.
 fn take_batch(entries: &mut VecDeque<LogEntry>, awaited: u64) -> Vec<LogEntry> {
     let writer = entries.front().map(|entry| entry.writer);
     let mut count = entries
         .iter()
         .take_while(|entry| Some(entry.writer) == writer)
         .count();
-    // A file that has just been closed is often written or given attributes right afterwards.
+    // Hold back the last change if it commits a file that has just been closed, and nobody waits
+    // for it. Programs often write to such a file or set its attributes right afterwards.
     let is_last_fresh = entries
         .back()
         .is_some_and(|entry| entry.file.is_some() && entry.logged_at.elapsed() < BATCH_DELAY);

@@ -1,4 +1,5 @@
-//! Renews the term of a client's leases, and receives their recalls.
+//! The client's side of the `RenewLeases` long poll, which renews the term of its cache leases and
+//! receives their recalls. [`dfs_lease`] describes the protocol and defines its terms.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,14 +15,15 @@ use crate::{
     state::{metadata_cache::CachePolicy, session::Session},
 };
 
-/// Duration of a long poll while the cache is in use. A response renews the term as of its request,
-/// so at least a term less two polls always remains.
+/// Duration of a long poll while the cache is in use. A renewed term counts from the time at which
+/// the request was sent, so just before the next response, two polls' worth of the term has passed.
 const ACTIVE_WAIT: Duration = Duration::from_millis(500);
 /// Duration of a long poll while the client is idle. A recall or a new leader still ends it.
 const IDLE_WAIT: Duration = Duration::from_secs(30);
 /// Delay between the polls of an idle client, which limits its cost while others make changes.
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
-/// Time after its wait at which a poll is given up and started again.
+/// Time beyond the requested duration of a long poll after which the client gives the poll up and
+/// starts another.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a client that is sending its log shows the leader that it is alive.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(300);
@@ -32,15 +34,16 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Lets a client cache metadata for as long as it exists. See
 /// [`Client::cache_metadata`](crate::Client::cache_metadata).
 ///
-/// The changes of other clients wait for this one, so the owner must call [`Self::next_recalls`] in a
-/// loop.
+/// Other clients' changes wait for this client to acknowledge recalls, so the owner must call
+/// [`Self::next_recalls`] in a loop.
 pub struct LeaseHolder {
     meta: Arc<MetaClient>,
-    /// The position of the recalls that were returned last.
+    /// The position that acknowledges the recalls that were returned last.
     position: u64,
-    /// The directories to release with the acknowledgment of those.
+    /// The directories to release in the request that acknowledges these recalls.
     released: Vec<InodeId>,
-    /// Whether the leader would withhold a term even from an immediate request.
+    /// Whether the leader has refused a term in the last poll. The next poll then waits as usual,
+    /// because an immediate request would be refused too.
     was_refused: bool,
 }
 
@@ -59,9 +62,10 @@ impl LeaseHolder {
         }
     }
 
-    /// Acknowledges the recalls of the previous call, renews the term until there are further ones,
-    /// and returns those. They are already applied to the client's own cache; the caller applies them
-    /// to the copies that it has made. Retries through an outage of any length.
+    /// Acknowledges the recalls that the previous call returned, and keeps renewing the term until
+    /// further recalls arrive, which it returns. They have already been applied to the client's own
+    /// cache. The caller must apply them to its own copies, such as the kernel's, before the next
+    /// call. Retries through an outage of any length.
     ///
     /// # Cancel safety
     /// The future may be dropped.
@@ -92,8 +96,9 @@ impl LeaseHolder {
         }
     }
 
-    /// Records that the caller has no copies under the lease on `dir`, whose end the last recalls have announced.
-    /// The leader otherwise keeps recalling the changes there until the term ends.
+    /// Records that the caller no longer caches anything under the lease on `dir`, which the last
+    /// recalls have revoked. Without this call, the leader keeps recalling the changes in `dir`
+    /// until the term ends.
     pub fn release(&mut self, dir: InodeId) {
         self.released.push(dir);
     }
@@ -128,7 +133,8 @@ impl LeaseHolder {
             .await
             .inspect_err(|error| meta.sessions().check_expiry(&session, error))?;
 
-        // A later revocation of the same directory needs its own release.
+        // The leader has these releases now. They must not be sent again, because they could then
+        // be taken for the release of a later lease on the same directory.
         self.released.clear();
         let holder = HolderId(response.holder);
         let term_end = response.has_term.then(|| *sent_at.lock() + HOLDER_TERM);
@@ -155,13 +161,18 @@ impl LeaseHolder {
         Ok(recalls)
     }
 
-    /// Sends the leader what this client has decided under exclusive leases. The leader waits for up to
-    /// two terms if it hears from this client, which meanwhile takes no new term and so delays nothing else.
+    /// Answers a recall of the exclusive leases: sends the write-behind log and reports the local
+    /// name reservations.
+    ///
+    /// The leader waits for up to two terms as long as it hears from this client, so this method
+    /// sends keep-alive requests. They ask for no new term, so that other changes do not have to
+    /// wait for this client as well.
     async fn hand_over(&self, session: &Session, holder: HolderId) {
         let meta = &self.meta;
         let send = async {
             meta.log().wait_for(meta.log().end()).await;
-            // The first renewal to finish may have started before the recall.
+            // Session renewals report the reservations. Wait for up to two of them, because the
+            // first to finish may have started before the recall.
             meta.sessions()
                 .renew_until(2, || !session.reservations().has_unconfirmed(|_| true))
                 .await;

@@ -1,4 +1,5 @@
-//! Reserves the name of a new file until its first commit.
+//! Reserves the name of a new file from its creation until its first commit, either at the leader
+//! or locally under an exclusive lease. See "Who may create a name" in `docs/metadata.md`.
 
 use std::sync::Arc;
 
@@ -89,7 +90,8 @@ impl Reservation {
         }
     }
 
-    /// Reserves a name without a request, if it is free and `session` has it or its directory exclusively.
+    /// Reserves a name without a request, if the cache shows that it is free and `session` has an
+    /// exclusive lease on the name or its directory.
     fn reserve_locally(
         meta: &Arc<MetaClient>,
         session: &Arc<Session>,
@@ -101,7 +103,8 @@ impl Reservation {
             .check_caller(CallingThread::current(), None)?;
         meta.log().check()?;
         let reservations = session.reservations();
-        // Under the lock of the cache, so that a recall either prevents the reservation or finds it.
+        // Check and insert under the lock of the cache, so that a recall of the lease either
+        // prevents the reservation, or finds it and reports it to the leader.
         Ok(meta.cache().update(|table, now| {
             let claim = match table.exclusive(request.parent, now) {
                 Some(lease) => Some(lease.value.claim).filter(|claim| claim.writer == session.id()),
@@ -136,7 +139,8 @@ impl Reservation {
         }))
     }
 
-    /// Reserves a name in `session`. A shared reservation may get another creator's inode number.
+    /// Asks the leader to reserve a name for `session`. If another client has reserved the name and
+    /// `mode` is `Shared`, the reservation gets that client's inode number.
     pub(crate) async fn request(
         meta: &Arc<MetaClient>,
         session: &Arc<Session>,
@@ -153,7 +157,8 @@ impl Reservation {
         meta.drain_log().await?;
         meta.log().check()?;
         let operation = format!("create {}", EntryName(name.parent, &name.name));
-        // Abandons the name if this future is dropped or the response is lost.
+        // Create the guard before the request. If this future is dropped or the response is lost,
+        // the leader may have granted the name, and dropping the guard abandons it.
         let mut reservation = Self {
             meta: meta.clone(),
             session: session.clone(),
@@ -227,12 +232,14 @@ impl Reservation {
             .origin(self.name.ino, self.serial?)
     }
 
-    /// Returns the claim under which the name was reserved locally, until a leader has confirmed that.
+    /// Returns the claim (the fencing token of the exclusive lease) under which the name was
+    /// reserved locally. Returns `None` once a leader has granted or confirmed the reservation.
     pub(crate) fn claim(&self) -> Option<DirectoryClaim> {
         self.origin()?.claim()
     }
 
-    /// Returns whether no other client can have joined the reservation.
+    /// Returns whether the reservation is local and no leader has heard of it, so that no other
+    /// client can have joined it.
     pub(crate) fn is_unreported(&self) -> bool {
         matches!(self.origin(), Some(ReservationOrigin::Local(_)))
     }
@@ -242,7 +249,7 @@ impl Reservation {
         self.name.ino != self.requested_ino
     }
 
-    /// Returns the record with which a commit creates the file, born now.
+    /// Returns the record with which a commit creates the file. Its birth time is the current time.
     pub(crate) fn new_inode(&self) -> NewInode {
         NewInode {
             link: match self.mode {
@@ -261,8 +268,8 @@ impl Reservation {
         }
     }
 
-    /// Records that the leader has refused the reservation, or that the file's first commit has
-    /// ended it or is going to.
+    /// Drops the reservation without abandoning it, because the leader has refused it, or the
+    /// file's first commit has ended it or is going to.
     pub(crate) fn end(mut self) {
         self.state = ReservationState::Ended;
     }

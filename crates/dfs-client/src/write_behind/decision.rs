@@ -1,13 +1,16 @@
-//! Decides from the cache whether a change can be logged, and applies it there.
+//! Decides from the cache whether a change can be logged for write-behind, and applies the change
+//! to the cache.
 //!
-//! Each operation mirrors the state machine for the ordinary, successful case. It returns `None` before
-//! its first effect if anything is unknown or unusual, and the leader then decides. Errors are never
-//! decided here.
+//! Each operation mirrors the state machine for the ordinary, successful case. If anything is
+//! unknown or unusual, the operation returns `None` before it has had any effect, and the change is
+//! sent to the leader instead. Only the leader decides that a change fails.
 //!
-//! The state machine fails a logged change that lacks one of the claims that its footprint requires,
-//! and the rest of the log is then lost. The client computes them with the same function. It relies
-//! on one invariant: if the cache has a file with one link under the lease of a directory, the name
-//! of the file is in that directory.
+//! A logged change must carry the *claim* of each directory that it depends on. A claim is the
+//! fencing token that came with the directory's exclusive lease (see "Who may create a name" in
+//! `docs/metadata.md`). If a required claim is missing, the state machine fails the change, and the
+//! rest of the log is lost. The client therefore computes the required claims with the same
+//! function as the state machine. This relies on one invariant: if the cache has a file with one
+//! link under the lease on a directory, then the file's name is in that directory.
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,20 +35,21 @@ use crate::{
     types::{NamespaceChange, S_ISGID, inherited_gid},
 };
 
-/// The part of the term that must remain, so that a change is sent before the term could end.
+/// A change is logged only if at least this much of the lease term remains, so that it can be sent
+/// before the term ends.
 const TERM_MIN: Duration = Duration::from_millis(400);
 
 /// Maximum length of the target of a logged symbolic link, in bytes.
 const SYMLINK_TARGET_MAX: usize = 2048;
 
-/// The link count at which the leader decides about a further link.
+/// A link to a file that already has this many links is not logged, but sent to the leader.
 const LINKS_MAX: u32 = 1024;
 
-/// Resolves a footprint in the cache.
+/// Looks up the names and inodes of a change in the cache, to compute the claims that it requires.
 struct CachedNamespace<'a> {
     table: &'a mut LeaseCache,
     now: Duration,
-    /// Whether the cache has had everything that was requested.
+    /// Whether every lookup so far has hit the cache.
     is_complete: bool,
 }
 
@@ -56,8 +60,8 @@ impl ClaimResolver for CachedNamespace<'_> {
         Some(cached?.value?.ino)
     }
 
-    /// Also returns a directory for a file with several links, for which the state machine requires
-    /// none. A change of such a file would otherwise not be fenced by any claim.
+    /// Also returns a directory for a file with several links, although the state machine requires
+    /// no claim for such a file. A change of the file would otherwise not be fenced by any claim.
     fn claimed_directory(&mut self, ino: InodeId, found_in: Option<InodeId>) -> Option<InodeId> {
         let dir = match self.table.attr(ino, self.now).map(|attr| attr.value.kind) {
             Some(FileKind::Directory) => Some(ino),
@@ -72,7 +76,7 @@ impl ClaimResolver for CachedNamespace<'_> {
 /// One change that is being decided.
 pub(crate) struct Decision<'a> {
     table: &'a mut LeaseCache,
-    /// On the clock of the cache.
+    /// The current time, on the clock of the cache.
     now: Duration,
     session: &'a Session,
     space: &'a Arc<SpaceGrants>,
@@ -114,7 +118,7 @@ impl<'a> Decision<'a> {
 
     // Checks
 
-    /// Makes `op` the request of the change, and claims the directories that its footprint requires.
+    /// Makes `op` the request of the change, and adds the claims that its footprint requires.
     fn begin(&mut self, op: Op) -> Option<()> {
         let mut namespace = CachedNamespace {
             table: self.table,
@@ -135,7 +139,8 @@ impl<'a> Decision<'a> {
         Some(())
     }
 
-    /// Makes the change depend on a directory that is leased for write-behind, and returns the claim.
+    /// Adds the claim on `dir` to the change, and returns it. Returns `None` unless this session
+    /// has `dir` leased for write-behind, with enough of the term left.
     fn claim(&mut self, dir: InodeId) -> Option<DirectoryClaim> {
         let leased = self.table.exclusive(dir, self.now)?;
         let ExclusiveLease { mode, claim } = leased.value;
@@ -160,13 +165,14 @@ impl<'a> Decision<'a> {
         (attr.nlink > 0).then(|| attr.clone())
     }
 
-    /// Returns the inode of a name, if it has one.
+    /// Returns the inode of a name: `Some(None)` if the name does not exist, and `None` if it is
+    /// not cached or is `.snapshot`.
     fn entry(&mut self, dir: &Attr, name: &[u8]) -> Option<Option<InodeId>> {
         let found = self.table.entry(dir.ino, name, self.now)?.value;
         (name != SNAPSHOT_DIRECTORY).then_some(found.map(|target| target.ino))
     }
 
-    /// Checks that no inode and no open file has a name.
+    /// Checks that a name neither exists nor is reserved for an uncommitted file of this client.
     fn check_free(&mut self, dir: &Attr, name: &[u8]) -> Option<()> {
         let reservations = self.session.reservations();
         let is_free = self.entry(dir, name)?.is_none()
@@ -188,9 +194,11 @@ impl<'a> Decision<'a> {
         Some(())
     }
 
-    /// Returns an inode whose directory is claimed, if no other client can reach it without a recall.
+    /// Returns the attributes of an inode in a claimed directory, provided that no other client can
+    /// reach the inode without recalling this client's leases.
     fn member(&mut self, ino: InodeId) -> Option<Attr> {
         let attr = self.attr(ino)?;
+        // A file with several links may have one in a directory that this client has not leased.
         // Only links that are still in the log are known to be in claimed directories.
         let is_private = attr.kind == FileKind::Directory
             || attr.nlink == 1
@@ -240,7 +248,7 @@ impl<'a> Decision<'a> {
         attr
     }
 
-    /// Like [`Self::set_inode`], for an entry of `dir`.
+    /// Like [`Self::set_inode`], for an inode that has a name in `dir`.
     fn set_member(&mut self, attr: Attr, dir: &Attr) -> Attr {
         let key = match attr.kind {
             FileKind::Directory => LeaseKey::Inode(attr.ino),
@@ -249,7 +257,7 @@ impl<'a> Decision<'a> {
         self.set_inode(attr, key)
     }
 
-    /// Stores a directory whose entries have changed.
+    /// Updates the mtime and the ctime of a directory whose entries have changed.
     fn touch(&mut self, dir: Attr) -> Attr {
         let key = LeaseKey::Inode(dir.ino);
         self.set_inode(
@@ -305,19 +313,21 @@ impl<'a> Decision<'a> {
 
     // Operations
 
-    /// The commit is built when the batch is sent. It gives a new inode a free name, so it requires
-    /// only the claim on its directory.
+    /// Logs the first commit of a new file. The request itself is built when the batch is sent. It
+    /// gives a free name to a new inode, so it requires only the claim on the file's directory.
     pub(super) fn create_file(&mut self, file: &LoggableFile) -> Option<()> {
         let claim = self.claim(file.parent)?;
         let dir = self.attr(file.parent)?;
-        // A name from a lease that has lapsed is fenced by its own commit.
+        // If the name was reserved under another claim than the current one, that lease has ended,
+        // and another client may have used the name. The file then needs an ordinary commit, which
+        // carries the old claim as its fence.
         if self.entry(&dir, &file.name)?.is_some()
             || file.claim.is_some_and(|reserved| reserved != claim)
         {
             return None;
         }
-        // If the directory has become a subvolume since the file was opened, the charges of the file
-        // are not from its quota.
+        // If the directory has become a subvolume since the file was opened, the space for the file
+        // was not set aside from that subvolume's quota.
         if file.attr.subvolume != dir.subvolume || !self.space.covers(dir.subvolume) {
             return None;
         }
@@ -396,7 +406,8 @@ impl<'a> Decision<'a> {
         Some(self.result(attr, dir))
     }
 
-    /// The kernel has checked the sticky bit, with attributes that no other client can have changed.
+    /// The sticky bit needs no check here. The kernel has checked it, with attributes that no other
+    /// client can have changed.
     pub(crate) fn unlink(&mut self, op: &v1::Unlink) -> Option<NamespaceChange> {
         self.begin(Op::Unlink(op.clone()))?;
         let dir = self.attr(InodeId(op.parent))?;
@@ -411,7 +422,7 @@ impl<'a> Decision<'a> {
     }
 
     pub(crate) fn rmdir(&mut self, op: &v1::Rmdir) -> Option<NamespaceChange> {
-        // The removal of the root of a subvolume is never logged, so a logged removal has no rule to end.
+        // `ends_rule` matters only for the root of a subvolume, whose removal is never logged.
         self.begin(Op::Rmdir(v1::Rmdir {
             ends_rule: false,
             ..op.clone()
@@ -436,7 +447,8 @@ impl<'a> Decision<'a> {
         Some(self.result(attr, dir))
     }
 
-    /// A directory is renamed only within its parent, because a move could create a cycle.
+    /// The rename of a directory is logged only within one parent. A move to another parent could
+    /// create a cycle, which only the leader can rule out.
     pub(crate) fn rename(&mut self, op: &v1::Rename) -> Option<NamespaceChange> {
         self.begin(Op::Rename(op.clone()))?;
         let from = self.attr(InodeId(op.parent))?;
@@ -482,7 +494,8 @@ impl<'a> Decision<'a> {
             FileKind::Directory => LeaseKey::Inode(ino),
             _ => LeaseKey::Directory(self.table.covering_directory(ino)?),
         };
-        // A change of the owner removes them.
+        // A change of the owner removes the file's capabilities (`security.capability`), so leave
+        // such a file to the leader.
         if attr.xattrs.has_capability {
             return None;
         }

@@ -1,7 +1,9 @@
-//! Sends the log in batches, one at a time. A batch uploads its files together and takes one Raft entry.
+//! Sends the write-behind log to the leader in batches, one batch at a time. The files of a batch
+//! are uploaded concurrently, and the whole batch takes one Raft entry.
 //!
-//! A batch outlasts outages, a lack of space and the expiry of its session. If a change fails, it and all
-//! later ones are dropped, because they may depend on it, and their new files go to the trash.
+//! A batch is retried through outages, a lack of space and the expiry of its session. If a change
+//! fails, it is dropped together with all later changes, because they may depend on it. The new
+//! files of the dropped changes go to the trash.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -35,14 +37,16 @@ const SAFE_MODE_DELAY: Duration = Duration::from_secs(1);
 /// Stands for `/` in the trash name of a file whose directories were never created.
 const ESCAPED_SLASH: &[u8] = b"%2F";
 
-/// A logged change whose file, if it has one, is uploaded.
+/// A logged change that is ready to be sent. If it creates a file, the file's data has been
+/// uploaded.
 struct UploadedEntry {
     entry: LogEntry,
     commit: Option<LoggedCommit>,
 }
 
-/// Lets a client write behind for as long as it exists. See
-/// [`Client::write_behind`](crate::Client::write_behind). Dropping it drops the logged changes.
+/// Enables write-behind for a client for as long as it exists. See
+/// [`Client::write_behind`](crate::Client::write_behind). Dropping it discards the changes that are
+/// still in the log.
 pub struct LogSender {
     log: Arc<ChangeLog>,
     context: Arc<FileContext>,
@@ -66,7 +70,8 @@ impl LogSender {
             while !entries.is_empty() {
                 match self.send_front(&mut entries, limit).await {
                     Ok(()) => {}
-                    // The batch has exceeded a budget of the state machine.
+                    // The batch is too large for the state machine's work budget. Retry with half
+                    // as many changes.
                     Err(error) if error.code() == ErrorCode::TooLarge && limit > 1 => limit /= 2,
                     Err(error) => self.fail(std::mem::take(&mut entries), error).await,
                 }
@@ -153,10 +158,10 @@ impl LogSender {
         }
     }
 
-    /// Returns the batch of `entries` up to the first one that must not be applied.
+    /// Builds a batch from `entries`. It ends before the first entry that must not be applied.
     ///
     /// # Errors
-    /// That is the first entry.
+    /// The very first entry must not be applied.
     fn batch_of<'a>(
         &self,
         entries: impl Iterator<Item = &'a UploadedEntry>,
@@ -168,7 +173,8 @@ impl LogSender {
             ..v1::Batch::default()
         };
         for UploadedEntry { entry, commit } in entries {
-            // Any change may have been made under a lock that another client has taken since.
+            // If any file lock was lost since the change was logged, the change may have relied on
+            // that lock, which another client may hold now.
             let file = match lost_locks.advance(&mut entry.lock_losses.clone(), InodeId(0)) {
                 LockLoss::None => commit.as_ref().map(LoggedCommit::commit).transpose(),
                 LockLoss::OtherFile | LockLoss::ThisFile => Err(Error::rejected(
@@ -187,7 +193,8 @@ impl LogSender {
         Ok(batch)
     }
 
-    /// Drops `entries` and the rest of the log, and saves their files.
+    /// Drops `entries` and the rest of the log after a failure, and saves their new files in the
+    /// trash.
     async fn fail(&self, mut entries: VecDeque<UploadedEntry>, cause: Error) {
         entries.extend(upload(self.log.take_all()).await);
         let cache = self.meta().cache();
@@ -218,8 +225,9 @@ impl LogSender {
         };
         tracing::error!(%error, "write-behind has failed");
         self.meta().log().replace_failure(Some(error));
-        // The cluster's health must show the loss by the time that a sync reports it. The first renewal
-        // to finish may have started before the failure.
+        // The cluster's health must show the loss by the time that a sync reports it, and a session
+        // renewal tells the leader. Wait for two renewals, because the first to finish may have
+        // started before the failure.
         self.meta().sessions().renew_until(2, || false).await;
         self.log.record_processed(changes);
     }
@@ -232,7 +240,8 @@ impl Drop for LogSender {
     }
 }
 
-/// Where the new files of dropped changes would have been.
+/// The names that the new files of dropped changes would have had, from which their names in the
+/// trash are built.
 #[derive(Default)]
 struct DroppedNames {
     /// The directories that were never created, with their names.
@@ -259,7 +268,8 @@ impl DroppedNames {
                 }
                 (Some(Op::Rename(op)), _) => {
                     let from = DentryName::new(InodeId(op.parent), &op.name);
-                    // Numbers grow, so the last match has replaced the others.
+                    // If several inodes had this name, the newest has replaced the others. Inode
+                    // numbers grow, so that is the last match.
                     let mut all = names.files.values_mut().chain(names.dirs.values_mut());
                     if let Some(name) = all.rfind(|name| **name == from) {
                         *name = DentryName::new(InodeId(op.new_parent), &op.new_name);
@@ -271,7 +281,8 @@ impl DroppedNames {
         names
     }
 
-    /// Returns the nearest directory of a file that was created, and the path from there as one name.
+    /// Returns the nearest ancestor of a file that exists in the cluster, and the file's path from
+    /// there, escaped to form a single name.
     fn take(&mut self, ino: InodeId) -> (InodeId, Vec<u8>) {
         let Some(DentryName { mut dir, name }) = self.files.remove(&ino) else {
             return (InodeId::ROOT, ino.to_string().into_bytes());

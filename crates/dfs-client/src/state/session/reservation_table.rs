@@ -1,7 +1,9 @@
-//! Name reservations, and uncommitted work that the leader must be told to clean up.
+//! The name reservations of one session, and the abandoned reservations and uploads that the leader
+//! must be told to clean up. See "Who may create a name" in `docs/metadata.md`.
 //!
-//! Only the leader's memory holds reservations, so every session renewal lists them. An abandoned
-//! reservation ends in the background, but before this client's next operation that it could block.
+//! The leader keeps reservations only in memory, so every session renewal lists them, in case the
+//! leader has changed. An abandoned reservation is normally reported in the background. If it could
+//! block another operation of this client, it is reported before that operation.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +17,12 @@ use parking_lot::Mutex;
 /// What the leader knows of a reservation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReservationOrigin {
-    /// It was made under an exclusive lease with this claim, and no leader has heard of it.
+    /// The reservation was made locally, under an exclusive lease with this claim as its fencing
+    /// token. No leader has heard of it.
     Local(DirectoryClaim),
-    /// A local reservation that a renewal has listed.
+    /// A local reservation that a renewal has listed, but that no leader has confirmed yet.
     Reported(DirectoryClaim),
-    /// A leader has granted or confirmed it.
+    /// A leader has granted or confirmed the reservation.
     Leader,
 }
 
@@ -37,7 +40,8 @@ impl ReservationOrigin {
 #[derive(Debug, Default)]
 pub(crate) struct ReservationTable {
     state: Mutex<TableState>,
-    /// Serializes `Abandon` requests, so that none arrives after a later reservation.
+    /// Serializes `Abandon` requests. A delayed one could otherwise arrive after the name has been
+    /// reserved again, and end the new reservation.
     abandon_lock: tokio::sync::Mutex<()>,
 }
 
@@ -66,8 +70,9 @@ impl ReservationTable {
         self.state.lock().held.remove(&(ino, serial));
     }
 
-    /// Removes a reservation that the leader may hold; `serial` is `None` if it was only requested.
-    /// Returns whether the leader must be told, which it is not while another file shares the name.
+    /// Removes a reservation that the leader may hold. `serial` is `None` if the reservation was
+    /// requested but not granted. Returns whether the leader must be told. That is unnecessary if
+    /// no leader has heard of the reservation, or if another open file of this client shares it.
     pub(crate) fn abandon(&self, name: &NameReservation, serial: Option<u64>) -> bool {
         let mut state = self.state.lock();
         let held = serial.and_then(|serial| state.held.remove(&(name.ino, serial)));
@@ -106,7 +111,8 @@ impl ReservationTable {
         held.any(|(name, origin)| *origin != ReservationOrigin::Leader && filter(name))
     }
 
-    /// Whether a held or abandoned reservation matches `filter`, or there are too many to find out.
+    /// Whether a held or abandoned reservation matches `filter`. Also true if there are too many
+    /// reservations to search.
     pub(crate) fn may_have(&self, filter: impl Fn(&NameReservation) -> bool) -> bool {
         let state = self.state.lock();
         let held = state.held.values().map(|(name, _)| name);
@@ -114,8 +120,8 @@ impl ReservationTable {
             || held.chain(&state.abandoned_names).any(filter)
     }
 
-    /// Returns the reservations for a renewal: those of the leader, and the local ones for which
-    /// `may_report` holds.
+    /// Returns the reservations to list in a renewal: those that a leader has granted or confirmed,
+    /// and the local ones that match `may_report`.
     pub(crate) fn report(
         &self,
         may_report: impl Fn(&NameReservation) -> bool,
@@ -138,8 +144,12 @@ impl ReservationTable {
         (granted, local)
     }
 
-    /// Gives up the unconfirmed reservations that rest on an exclusive lease on their name. Once their recall is
-    /// acknowledged, the leader forgets whether another client has used such a name.
+    /// Invalidates the claims of the unconfirmed reservations that were made under an exclusive
+    /// lease on a single name.
+    ///
+    /// Call this before acknowledging the recall of such leases. After the acknowledgment, the
+    /// leader forgets whether another client has used these names, so it could no longer fence
+    /// their commits.
     pub(crate) fn break_name_claims(&self) {
         for (_, origin) in self.state.lock().held.values_mut() {
             if origin

@@ -1,11 +1,16 @@
-//! The cluster space and quota that the leader has granted to this client, and what they are used for.
+//! The client's side of space grants: the cluster space and quota that the leader has promised to
+//! this client in advance. `docs/adr/0041-space-grants.md` describes the design.
 //!
-//! Whoever accepts a change first takes a [`SpaceCharge`] from the grant, which needs no request. The
-//! charge ends in one of two ways. An upload or a commit *consumes* it, and the grant shrinks by as
-//! much. If the change is discarded, dropping the charge returns it to the grant.
+//! The client has one account for each *pool*, which is one kind of space in one subvolume. The
+//! unused part of a grant is called *slack*.
 //!
-//! Each renewal of the session reports all accounts, and its response replaces their grants. Charges
-//! outlive a session, so the next session asks for what they need.
+//! Before the client accepts a change, it takes a [`SpaceCharge`] from the grant, which needs no
+//! request. The charge ends in one of two ways. An upload or a commit *consumes* it, and the grant
+//! shrinks by the same amount. If the change is discarded, dropping the charge returns its amount
+//! to the grant.
+//!
+//! Each session renewal reports all accounts, and its response replaces their grants. Charges
+//! outlive a session, so the next session asks for enough space to cover them.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -21,18 +26,19 @@ const SCARCE_IDLE_TIME: Duration = Duration::from_secs(2);
 /// Time without a charge after which any grant is given up.
 const IDLE_TIME: Duration = Duration::from_secs(300);
 
-/// The state of one pool. Amounts are in its unit.
+/// The grant for one pool, and its use. Amounts are in the pool's unit: bytes or inodes.
 #[derive(Debug)]
 struct Account {
-    /// The bound on `used`. It is less than `used` if the leader cannot cover all charges.
+    /// The size of the grant. It is less than `used` if the leader cannot cover all charges.
     granted: u64,
     /// The sum of the charges.
     used: u64,
     /// What has been consumed since the last report that got a response.
     consumed: u64,
-    /// More is requested in the background once less than this is left.
+    /// When less than this is left of the grant, the client requests more in the background.
     low_mark: u64,
-    /// The smallest amount that somebody waits for, and since when. The next report takes it.
+    /// The smallest amount that an operation is waiting for, and the latest time at which a waiting
+    /// operation began to wait. The next report sends and clears it.
     wanted: Option<(u64, Instant)>,
     refusal: Option<Refusal>,
     is_scarce: bool,
@@ -75,7 +81,8 @@ impl Account {
             && now.saturating_duration_since(self.active_at) >= time
     }
 
-    /// Applies the leader's response to `reported`. Returns whether that has taken away all slack.
+    /// Applies the leader's response to the report `reported`. Returns whether the grant had slack
+    /// before and has none now.
     fn update(&mut self, reported: &v1::SpaceAccount, grant: v1::SpaceGrant) -> bool {
         let had_slack = self.fits(1);
         let was_unchanged = self.consumed == reported.consumed && self.used >= reported.used;
@@ -87,7 +94,8 @@ impl Account {
             / 2;
         self.is_scarce = grant.is_scarce;
         self.is_assumed = false;
-        // If a charge has ended since the report, the leader may have counted it twice.
+        // Ignore a refusal if a charge has ended since the report. The leader may have counted that
+        // space twice, as usage and as a charge, so the request might fit now.
         self.refusal = grant
             .shortage
             .filter(|_| was_unchanged)
@@ -116,13 +124,14 @@ struct GrantsState {
     reports: u64,
     /// The number of the last report that got a response.
     answered: u64,
-    /// The responses to the reports up to this number are outdated.
+    /// The responses to the reports up to this number are ignored, because they predate
+    /// [`SpaceGrants::revoke`].
     revoked: u64,
 }
 
 impl GrantsState {
-    /// Makes the next report ask for all pools of `subvolume`. A new file needs all of them, one after
-    /// the other, and shall wait for at most one response.
+    /// Makes the next report ask for grants in all pools of `subvolume`. A new file needs all of
+    /// them, one after the other, and should not have to wait for a separate response for each.
     fn open(&mut self, subvolume: SubvolumeId, now: Instant) {
         for pool in SpacePool::all_of(subvolume) {
             let account = self.accounts.entry(pool);
@@ -138,9 +147,10 @@ fn data_pools(subvolume: SubvolumeId) -> impl Iterator<Item = SpacePool> {
 
 /// Makes the client keep its space grants in one subvolume, until it is dropped.
 ///
-/// A client gives up an idle grant of scarce space, and without the leader it cannot get one back. A job
-/// that writes a line now and then would so fail during an outage, although its quota is almost empty.
-/// The leader can still take back the part that is not in use, whenever another client waits for it.
+/// A client normally gives up an idle grant of scarce space, and cannot get it back while the
+/// leader is unreachable. A job that writes a line now and then would therefore fail during an
+/// outage, even if its quota is almost unused. The leader can still take back the unused part of a
+/// kept grant whenever another client waits for space.
 #[derive(Debug)]
 pub struct GrantKeeper {
     grants: Arc<SpaceGrants>,
@@ -187,7 +197,8 @@ pub(crate) enum GrantOutcome {
         /// See [`v1::SpaceGrant::may_retry`].
         may_retry: bool,
     },
-    /// The leader has decided about a smaller request, or the account has changed since.
+    /// The request must be repeated: the response was about a smaller request, or the account has
+    /// changed since.
     Outdated,
     Unanswered,
 }
@@ -227,8 +238,9 @@ impl SpaceGrants {
     /// Like [`Self::try_charge`], for a change that is accepted whether or not it fits.
     ///
     /// The leader lets the commit of such a change use the session's grant. Without a charge, the
-    /// client would not know that the grant no longer [covers](Self::covers) its other files. It would
-    /// log one of them, and the log would wait for room, with all later changes of the client.
+    /// client would not know that the grant no longer [covers](Self::covers) its other files. It
+    /// would add one of those files to the write-behind log, which would then stall for lack of
+    /// space and hold up all later changes of the client.
     pub(crate) fn overdraw(self: &Arc<Self>, pool: SpacePool, amount: u64) -> SpaceCharge {
         if amount == 0 || !pool.is_limited() {
             return SpaceCharge::default();
@@ -265,8 +277,9 @@ impl SpaceGrants {
         }
     }
 
-    /// Like [`Self::try_charge`], for a change that is going to be logged. An assumed grant is not enough:
-    /// if the quota turned out to be full, the log would wait, with all later changes of the client.
+    /// Like [`Self::try_charge`], for a change that goes into the write-behind log. A grant from
+    /// [`Self::assume_grant`] is not enough: if the quota turned out to be full, the log would
+    /// stall and hold up all later changes of the client.
     pub(crate) fn try_charge_for_log(
         self: &Arc<Self>,
         pool: SpacePool,
@@ -298,13 +311,14 @@ impl SpaceGrants {
             .any(|account| account.is_scarce && !account.fits(bytes))
     }
 
-    /// Makes the next report ask for `amount`, for an operation that has waited `since`.
+    /// Makes the next report ask for `amount`, for an operation that began to wait at `since`.
     pub(crate) fn request(&self, pool: SpacePool, amount: u64, since: Instant) -> GrantRequest {
         let mut state = self.state.lock();
         state.open(pool.subvolume, Instant::now());
         if let Some(account) = state.accounts.get_mut(&pool) {
-            // The leader grants all or nothing. If it granted parts, two clients could each hold half
-            // of the space for a write, and both fail.
+            // Ask for the smallest amount that an operation waits for, because the leader grants a
+            // request in full or not at all. If it granted parts, two clients could each hold half
+            // of the space for a write, and both would fail.
             let wanted = account.wanted.get_or_insert((amount, since));
             *wanted = (wanted.0.min(amount), wanted.1.max(since));
         }
@@ -340,8 +354,9 @@ impl SpaceGrants {
         }
     }
 
-    /// Acts as if the leader had granted `request`, unless the space is known to be scarce. Returns
-    /// whether it has. The next response corrects the grants.
+    /// Acts as if the leader had granted `request`, so that writes can continue during an outage.
+    /// Returns false if the space is known to be scarce, in which case the request stays ungranted.
+    /// The next response from the leader corrects the grants.
     pub(crate) fn assume_grant(&self, request: &GrantRequest) -> bool {
         let mut state = self.state.lock();
         let mut is_assumed = false;
@@ -386,7 +401,8 @@ impl SpaceGrants {
         accounts.any(|account| account.is_scarce && account.is_reported)
     }
 
-    /// Gives up the idle grants, and describes the others. Only one report may be in flight.
+    /// Gives up the idle grants, and builds the report on the remaining ones. Only one report may
+    /// be in flight.
     pub(crate) fn report(&self) -> SpaceReport {
         let now = Instant::now();
         let mut state = self.state.lock();
@@ -422,7 +438,8 @@ impl SpaceGrants {
             })
         });
         let wire = v1::SpaceReport {
-            // Unlike a counter, it goes on in a process that resumes the session.
+            // Use the boot clock as the serial number. Unlike a counter, it keeps increasing when
+            // another process takes over the session.
             serial: boot_now_ns(),
             accounts: accounts.collect(),
         };
@@ -446,8 +463,9 @@ impl SpaceGrants {
             });
             let account = state.accounts.get_mut(&reported.pool());
             if account.is_some_and(|account| account.update(reported, grant)) {
-                // The leader gives the slack to another client only once it knows that this one has
-                // stopped using it.
+                // The leader has taken the slack back. It gives that space to another client only
+                // after a report shows that this client has stopped using it, so report again at
+                // once.
                 self.report_needed.notify_one();
             }
         }
@@ -474,8 +492,8 @@ impl SpaceCharge {
         self.amount
     }
 
-    /// Adds `other` to this charge. If that is from another pool, because the directory of a file has
-    /// become a subvolume, it replaces this one.
+    /// Adds `other` to this charge. If `other` is from another pool, because the directory of a
+    /// file has become a subvolume, it replaces this charge instead.
     pub(crate) fn merge(&mut self, mut other: Self) {
         let pool_of = |charge: &Self| charge.source.as_ref().map(|(_, pool)| *pool);
         if pool_of(self) == pool_of(&other) {
@@ -496,7 +514,7 @@ impl SpaceCharge {
         self.consume(self.amount);
     }
 
-    /// Returns what exceeds `amount` to the grant.
+    /// Shrinks the charge to at most `amount`, and returns the excess to the grant.
     pub(crate) fn shrink_to(&mut self, amount: u64) {
         self.end(self.amount.saturating_sub(amount), 0);
     }

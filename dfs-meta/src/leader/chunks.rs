@@ -1,7 +1,8 @@
 //! The life of a chunk on the leader: its placement, the tracking of its replicas, the planners
-//! that repair, move, trim, compact and encode it, and its garbage collection.
+//! that repair, move, trim, compact and erasure-code it, and its garbage collection.
 //!
-//! The planners share one table of `jobs`, which the storage nodes receive in heartbeat responses.
+//! A planner decides which work the storage nodes should do, and adds that work to the shared table
+//! in `jobs`. The nodes receive their jobs in heartbeat responses.
 
 pub(crate) mod compaction;
 pub(crate) mod gc;

@@ -1,16 +1,28 @@
-//! Background compaction: rewrites fragmented windows of files, evacuates mostly dead chunks, and copies
-//! cloned data that follows another policy than its file.
+//! Background compaction: copies extents of a file into a new chunk, one *window* at a time. A
+//! window is an aligned range of the file that is as long as the chunk size. There are three
+//! reasons for a copy:
+//!
+//! - The window is fragmented into many small extents.
+//! - Most bytes of a chunk are *dead*: they were overwritten or truncated, and no extent refers to
+//!   them. Once the remaining extents have been copied, the chunk can be deleted.
+//! - The file is a clone or was moved, and its chunks are stored under another policy (replication,
+//!   erasure coding, storage class) than that of the file's subvolume.
 //!
 //! ```text
-//!   commit or scan ──► planner ── job ──► writer ── hash ──► verifier ── hash ──► Command::Compact
+//! commit or scan ──► planner ── job ──► writer ── hash ──► verifier ── hash ──► Command::Compact
 //! ```
 //!
-//! Jobs travel in heartbeat responses, and results in heartbeats. See `jobs::derivation`.
+//! The writer is the storage node that builds the new chunk, and the verifier is a second node that
+//! must arrive at the same hash. Jobs travel in heartbeat responses, and results in heartbeats. See
+//! `jobs::derivation`.
 //!
-//! The command repoints only bytes that have not changed since the job was planned, so a job needs
-//! no lock on its file. While a job exists, the replica tracker spares its new chunk, and the
-//! deletion of its source chunks is postponed. A job ends only after its command was proposed, and
-//! the result of a job that has ended is ignored. A deleted chunk is therefore never committed.
+//! `Command::Compact` points only those bytes at the new chunk that have not changed since the job
+//! was planned, so a job needs no lock on its file.
+//!
+//! No file refers to the new chunk until that command is applied, but the chunk is not deleted as
+//! an orphan while its job exists. The deletion of the source chunks is postponed likewise. A job
+//! ends only after its command was proposed, and the result of a job that has ended is ignored. A
+//! deleted chunk is therefore never committed.
 
 mod planner;
 mod policy;
@@ -56,7 +68,8 @@ use crate::{
 
 /// Maximum number of subvolumes for which the status describes the pending copies.
 const REPORTED_SUBVOLUMES_MAX: usize = 100;
-/// The pause between two steps of a sweep, as a multiple of the time of a step.
+/// The pause between two steps of a sweep over all files (see `survey`), as a multiple of the
+/// duration of a step.
 const SWEEP_PAUSE_FACTOR: u32 = 4;
 
 /// Plans compaction jobs and commits their results.
@@ -66,11 +79,13 @@ pub(crate) struct Compactor {
     placement: Arc<ChunkAllocator>,
     jobs: Arc<JobDispatcher>,
     replicas: Arc<ReplicaTracker>,
-    /// Files written since the last tick. Commits take only this lock.
+    /// Files written since the last tick. This is the only lock of the compactor that a client's
+    /// commit takes.
     written: Mutex<BTreeSet<InodeId>>,
     /// Locked before the job table.
     planner: PlannerMutex<CompactionPlanner>,
-    /// Never held together with another lock, so that the status does not wait for the planner.
+    /// Never held together with another lock, so that a status request does not wait for the
+    /// planner.
     survey: PlannerMutex<PolicySurvey>,
 }
 
@@ -113,7 +128,7 @@ impl Compactor {
         (queued + self.written.lock().len()) as u64
     }
 
-    /// Queues files and plans a round.
+    /// Queues the files that need to be examined, and plans a round of jobs.
     pub(crate) fn tick(&self) {
         if !self.is_enabled() {
             return;
@@ -122,8 +137,8 @@ impl Compactor {
             let written = std::mem::take(&mut *self.written.lock());
             let metadata = self.term.snapshot();
             let now = Instant::now();
-            // A heartbeat with a result needs the planner, so it is not locked for all of these
-            // lookups at once.
+            // Lock the planner for one file at a time. A heartbeat that carries a result also needs
+            // the planner, and must not wait for all of these lookups.
             for ino in written {
                 self.planner.lock().file_written(ino, &metadata, now);
             }
@@ -133,7 +148,8 @@ impl Compactor {
         });
     }
 
-    /// Passes the files that wait for a copy to the planner, and their problems back to the survey.
+    /// Passes the files that must be copied to their policy from the survey to the planner, and
+    /// tells the survey which of them the planner cannot copy at present.
     fn queue_policy_copies(&self, metadata: &MetaState, now: Instant) {
         let released = self.survey.lock().take_released();
         for ino in released {
@@ -152,7 +168,8 @@ impl Compactor {
         self.survey.lock().set_problems(&problems, metadata);
     }
 
-    /// Examines cloned files and updates their list: for one step, or until a sweep has ended.
+    /// Runs one step of the survey, and proposes the resulting changes to the list of cloned files.
+    /// If a sweep over all files is in progress, continues until the sweep has ended.
     pub(crate) async fn survey_cloned_files(&self) -> Result<(), RpcError> {
         loop {
             let started = tokio::time::Instant::now();
@@ -178,13 +195,14 @@ impl Compactor {
         }
     }
 
-    /// Describes the data that has yet to be copied to the policy of its file. It reflects every clone and
-    /// every change of a policy in `state`.
+    /// Describes the data that has yet to be copied to the policy of its file. The result takes
+    /// into account every clone and every policy change that has been applied in `state`.
     pub(crate) fn policy_copies(&self, state: &MetaState) -> v1::PolicyCopies {
         allow_blocking(|| {
             let now = Instant::now();
             let mut survey = self.survey.lock();
-            // Without a step of its own, the answer would always be "examining" while clones are frequent.
+            // Advance the survey here as well. If clones are frequent, there is always a new one
+            // since the last background step, and the status would always be "examining".
             let metadata = self.term.snapshot();
             survey.advance(&metadata, now);
             let chunks_version = state.chunks().summary().chunks_version();
@@ -253,8 +271,8 @@ impl Compactor {
         }
     }
 
-    /// Returns the class on which a new chunk of `length` bytes belongs. Cold data does not pass through
-    /// the hot class.
+    /// Returns the storage class on which a new chunk of `length` bytes belongs. A copy of data
+    /// that is already old enough for the cold class is placed there directly.
     fn class_of(&self, metadata: &MetaState, length: u32, new: NewChunk) -> Option<StorageClass> {
         let policy = metadata.chunks().classes_of(new.subvolume);
         if let CopyPurpose::Policy {
@@ -270,14 +288,15 @@ impl Compactor {
     }
 
     fn plan(&self) {
-        // The result would not be committed.
+        // `commit` refuses every result under this condition, so a job would be wasted.
         if self.redundancy.latest().stats().missing > 0 && self.term.read_local(may_have_old_images)
         {
             return;
         }
         let mut planner = self.planner.lock();
-        // Held for the whole round, so that the snapshot reflects every finished job, and so that no
-        // source is deleted before its job is in the table.
+        // The job table stays locked for the whole round. The snapshot then reflects every finished
+        // job, and `postpone_deletions` cannot let a source chunk be deleted between the planning
+        // of its job and the insertion of the job into the table.
         let mut table = self.jobs.table();
         let metadata = self.term.snapshot();
         // Without garbage collection, compaction would only consume space.
@@ -294,8 +313,9 @@ impl Compactor {
             };
             let nodes = match new.purpose {
                 CopyPurpose::Compaction => &mut candidates,
-                // Unlike compaction, such a copy may free nothing. It must neither evict trash nor take the
-                // last space from writers.
+                // Unlike compaction, a copy to another policy may free no space. It therefore goes
+                // only to nodes with headroom, so that it neither causes trash to be evicted nor
+                // takes the last free space from clients.
                 CopyPurpose::Policy { .. } => with_headroom.get_or_insert_with(|| {
                     let chunk_bytes = u64::from(metadata.cluster().settings().chunk_size);
                     let mut nodes = candidates.clone();
@@ -303,7 +323,7 @@ impl Compactor {
                     nodes
                 }),
             };
-            // The health checks report a lack of nodes or space.
+            // The error can be dropped, because the health checks report a lack of nodes or space.
             place(nodes, rules, 1, &mut rand::rng()).ok()?.pop()
         };
         let now = Instant::now();
@@ -322,7 +342,9 @@ impl Compactor {
         allow_blocking(|| self.plan());
     }
 
-    /// Passes the chunk that a node has reported to its verifier, or commits it.
+    /// Handles the new chunk that a node reports as the result of `job`. The writer's result is
+    /// passed on to the verifier. The verifier's result is committed if the two hashes match. A job
+    /// without a verifier is committed at once.
     pub(crate) async fn apply_result(
         &self,
         job: &Job,
@@ -357,9 +379,11 @@ impl Compactor {
             let message = "a replica of the new chunk is lost";
             return Err(RpcError::new(ErrorCode::ChunkMissing, message));
         }
-        // Storage nodes may be running from old disk images. A chunk written to those disks is gone
-        // when the current ones return, and so is the data that it has replaced. Other missing chunks
-        // are no reason to stop, because any tenant can commit one.
+        // Missing chunks can mean that storage nodes were started from old images of their disks. A
+        // new chunk on such an image would vanish when the real disks return, and the chunks that
+        // it replaced would have been deleted by then. Missing chunks alone must not stop
+        // compaction, because any tenant can cause one by committing a chunk that it has never
+        // stored.
         let report = self.redundancy.report(&self.term.snapshot()).await?;
         if report.stats().missing > 0 && self.term.read_local(may_have_old_images) {
             let message =
@@ -373,8 +397,9 @@ impl Compactor {
         Ok(())
     }
 
-    /// Removes the chunks that a job may still read from a list of deletions. Otherwise a window
-    /// that is overwritten continuously would lose a source during every job.
+    /// Removes from `chunks`, a list of chunks to delete, those that a compaction job may still
+    /// read. Otherwise, in a window that is overwritten continuously, a source chunk would be
+    /// deleted during every job, and no job would succeed.
     pub(crate) fn postpone_deletions(&self, chunks: &mut Vec<ChunkId>) {
         if chunks.is_empty() {
             return;

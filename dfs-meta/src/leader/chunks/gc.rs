@@ -1,24 +1,32 @@
-//! Garbage collection: expires the trash, evicts it when space is low, and releases unlinked files
-//! that are neither in the trash nor open. It also deletes the chunks whose backup holds have ended.
+//! Garbage collection: expires the trash, evicts trash early when space is low, and *releases*
+//! garbage, which deletes the inodes and their references to chunks. *Garbage* is an unlinked file
+//! that is not, or no longer, in the trash. The collector also deletes the chunks that were kept
+//! only for a metadata backup, once that backup's hold on them has expired.
 //!
-//! Nothing is collected after a restore from a backup until the administrator has finished it,
-//! because the restored metadata may be missing later references. A reference count underflow also
-//! stops garbage collection; see [`ChunkSummary::gc_halt`](dfs_fsm::ChunkSummary::gc_halt).
+//! Nothing is collected after a restore from a metadata backup until the administrator has finished
+//! the restore, because the restored metadata may be missing later references. A reference count
+//! underflow also stops garbage collection; see
+//! [`ChunkSummary::gc_halt`](dfs_fsm::ChunkSummary::gc_halt).
 //!
-//! A removed tree is one trash entry. When it has become garbage, each release turns a bounded number
-//! of its entries into garbage, until the directory is empty. The size of a tree is not recorded, so
-//! it is measured if space is low.
+//! A directory tree that was removed with one command is one trash entry. Once the tree is garbage,
+//! each release detaches a bounded number of its entries, which become garbage themselves, until
+//! the directory is empty. The size of a tree is not recorded, so the collector walks the tree to
+//! measure it if space is low.
 //!
 //! # Why a file that is in use is never released
 //!
-//! A round reads the cluster time, then a snapshot of the metadata, then a snapshot of the pins. A
-//! file that is garbage in the metadata snapshot cannot be opened by name any more, so only
-//! sessions in that snapshot can have opened it. It is released only if each of those sessions has
-//! captured a pin report well after the file became garbage, and none contains it. Reading in this
-//! order can only underestimate the age of the garbage and overestimate the age of the reports.
+//! Each client reports the files that it has open, its *pins*, when it renews its session. A round
+//! of the collector reads the cluster time (the clock of the metadata's timestamps), then a
+//! snapshot of the metadata, then a snapshot of the pins. A file that is garbage in the metadata
+//! snapshot cannot be opened by name any more, so only sessions in that snapshot can have opened
+//! it. The file is released only if each of those sessions has reported its pins well after the
+//! file became garbage, and no report contains the file. Reading in this order can only
+//! underestimate the age of the garbage and overestimate the age of the reports, and both errors
+//! delay the release.
 //!
-//! The files of a removed tree count as garbage since its removal. A process that still has one of its
-//! directories open can open them later, but is protected only from its next pin report on.
+//! The files of a removed tree count as garbage from the time when the tree was removed. A process
+//! that still has one of the tree's directories open can open such a file later, but the file is
+//! protected only from the client's next pin report on.
 
 mod clock;
 mod eviction;
@@ -60,15 +68,16 @@ use crate::leader::{
     term::LeaderTerm,
 };
 
-/// Maximum number of commands per step and round. This frees a million files within minutes.
+/// Maximum number of commands that each step of a round, such as expiry or release, proposes. At
+/// this rate, a million files are freed within minutes.
 const BATCHES_MAX: usize = 8;
 /// Maximum number of commands for which a request to empty the trash waits.
 const DISMANTLE_STEPS_MAX: usize = 32;
 /// Maximum number of extents freed by one log entry: about 40 ms during which all other mutations
 /// wait.
 const ENTRY_COST_MAX: u64 = 10_000;
-/// Maximum number of entries of one trash queue that a round examines. Only clock skew makes a round
-/// skip entries.
+/// Maximum number of entries of one trash queue that a round examines. Only clock skew makes a
+/// round skip entries.
 const EXPIRY_SCAN_MAX: usize = 1 << 14;
 /// A measurement of the unlinked open files is followed by a pause of this many times its duration.
 const MEASUREMENT_PAUSE_FACTOR: u32 = 20;
@@ -88,7 +97,8 @@ pub(crate) struct GarbageCollector {
     adopted: Mutex<BTreeMap<InodeId, SubvolumeId>>,
     /// The result of the last measurement.
     measured_excess: Mutex<Arc<UnlinkedExcess>>,
-    /// Follows `measured_excess` once the write-behind logs in those subvolumes are applied.
+    /// The excess that is being enforced. It is set to `measured_excess` once the changes that
+    /// write-behind clients had already accepted in those subvolumes have been applied.
     unlinked_excess: Mutex<Arc<UnlinkedExcess>>,
     /// Keeps an older measurement from replacing a newer one.
     measuring: tokio::sync::Mutex<()>,
@@ -151,8 +161,9 @@ impl GarbageCollector {
         advanced.and(expired).and(evicted).and(released).and(unheld)
     }
 
-    /// Updates the chunks of large files that have been unlinked, restored or assigned to a
-    /// subvolume.
+    /// Updates the chunk records of large files that have been unlinked, restored or assigned to a
+    /// subvolume. The state machine defers that work, and does a part of it with each
+    /// `UpdateReferences` command.
     pub(crate) async fn update_references(&self) -> Result<(), RpcError> {
         while self
             .term
@@ -164,9 +175,10 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// Takes apart the trees among `dropped`, which have just left the trash, so that they no longer count
-    /// against their quotas. Only names go: the files become garbage, with its grace period and pins. The work
-    /// is bounded, and the rounds collect the rest of a large tree.
+    /// Takes apart the directory trees among `dropped`, which have just left the trash, so that
+    /// they no longer count against their quotas. Only directories are released here. Their files
+    /// become garbage, which is still protected by the grace period and by pins. The work is
+    /// bounded, and later rounds of the collector release the rest of a large tree.
     pub(crate) async fn dismantle_trees(&self, dropped: Vec<InodeId>) -> Result<(), RpcError> {
         let metadata = self.term.snapshot();
         let pins = self.sessions.pin_snapshot(&metadata);
@@ -218,15 +230,18 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// Counts the file `ino` among the unlinked files of `subvolume`, although it is not in it.
+    /// Counts the unlinked file `ino` against the limit on unlinked files of `subvolume`, although
+    /// the file does not belong to that subvolume.
     ///
-    /// A file that was removed before its directory became a subvolume never joins that. Its tenant can still
-    /// write to it, and no quota would apply.
+    /// A file that was unlinked before its directory was converted to a subvolume is never assigned
+    /// to the subvolume. A tenant who has the file open could otherwise keep writing to it, and no
+    /// quota would apply.
     pub(crate) fn adopt(&self, ino: InodeId, subvolume: SubvolumeId) {
         self.adopted.lock().insert(ino, subvolume);
     }
 
-    /// Finds the subvolumes whose unlinked open files exceed their limits.
+    /// Finds the subvolumes whose unlinked open files exceed their limits, and starts to refuse new
+    /// data in them.
     pub(crate) async fn measure_unlinked_files(
         &self,
         leases: &LeaseManager,
@@ -266,9 +281,12 @@ impl GarbageCollector {
         };
         let pause = started.elapsed() * MEASUREMENT_PAUSE_FACTOR;
         let excess = Arc::new(excess);
-        // From here on, no lease allows logging in these subvolumes. What has been logged must be
-        // applied before new data is refused. Its writer has been told of success, and the refusal
-        // would stop the whole log of its mount, including the changes of users in other quotas.
+        // A write-behind client reports success to the application at once, and sends the change to
+        // the leader later, from an in-memory log. Once `measured_excess` is set, no new lease
+        // allows write-behind in these subvolumes. The existing leases are recalled, which makes
+        // the clients flush their logs, and only then is new data refused. Otherwise the leader
+        // would refuse a change that has already been reported as successful. That would also block
+        // the rest of the mount's log, including the changes of users in other subvolumes.
         *self.measured_excess.lock() = Arc::clone(&excess);
         let wait = leases.recall_exclusive(self.writers_in_new_excess(&excess, leases));
         leases.wait_exclusive(wait).await;
@@ -277,8 +295,8 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// Returns the sessions that may have logged changes in a subvolume of `excess` that still gets
-    /// new data.
+    /// Returns the sessions that may have unsent write-behind changes in a subvolume that is in
+    /// `excess`, but in which new data is not refused yet.
     fn writers_in_new_excess(
         &self,
         excess: &UnlinkedExcess,
@@ -297,17 +315,20 @@ impl GarbageCollector {
         users.into_values().flatten().collect()
     }
 
-    /// Returns the subvolumes that get no new data, or are about to get none.
+    /// Returns the subvolumes in which new data is refused, or is about to be, because of their
+    /// unlinked open files.
     pub(crate) fn measured_excess(&self) -> Arc<UnlinkedExcess> {
         Arc::clone(&self.measured_excess.lock())
     }
 
-    /// Returns the subvolumes that get no new data.
+    /// Returns the subvolumes in which new data is refused because of their unlinked open files.
     pub(crate) fn unlinked_excess(&self) -> Arc<UnlinkedExcess> {
         Arc::clone(&self.unlinked_excess.lock())
     }
 
-    /// The state machine decides with its own clock, which ignores jumps, what has expired.
+    /// Proposes to end the expired holds of metadata backups on chunks. The check here only avoids
+    /// needless commands: the state machine decides what has expired by its own clock, which
+    /// ignores jumps.
     async fn expire_holds(&self) -> Result<(), RpcError> {
         for _ in 0..BATCHES_MAX {
             if !self
@@ -324,9 +345,12 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// Proposes an empty entry if the log is idle. The state machine would otherwise treat the gap as a
-    /// clock jump, which does not count towards the age of trash, garbage, backup holds and files that
-    /// expire. Before the last of these is possible, the entry is needed only while the others exist.
+    /// Proposes an empty entry if the Raft log has been idle for a while.
+    ///
+    /// The state machine learns the time only from log entries. It treats a long gap between two
+    /// entries as a clock jump, which does not count towards the age of trash, garbage, backup
+    /// holds and files under an expiry policy. Before the feature version that introduces expiry
+    /// policies, the entry is proposed only while trash, garbage or a backup hold exists.
     async fn advance_cluster_time(&self) -> Result<(), RpcError> {
         let idle_ns = self
             .term
@@ -345,11 +369,12 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// Returns the time against which ages are measured, so that a leader whose clock is a day
-    /// ahead does not expire everything. Returns `None` until most storage nodes have reported
-    /// their clocks.
+    /// Returns the time against which ages are measured, with its estimated skew from the clocks of
+    /// the storage nodes. Without the skew, a leader whose clock is a day ahead would expire the
+    /// trash a day early. Returns `None` until most storage nodes have reported their clocks.
     fn cluster_time(&self) -> Option<ClusterTime> {
-        // The state machine does not know yet about a jump that has just happened.
+        // The state machine records a clock jump only with the next log entry, and cannot subtract
+        // the jump from ages until then. So limit how far the time may be ahead of the last entry.
         let latest_ns = self
             .term
             .raft()
@@ -421,8 +446,8 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// Returns the replica bytes of the trash if space is still low and no entry can be evicted,
-    /// and otherwise 0.
+    /// Evicts trash in batches. Returns the bytes of the trash, counting all replicas, if space is
+    /// still low and no entry can be evicted, and otherwise 0.
     async fn evict_batches(&self) -> Result<u64, RpcError> {
         let batch = self.term.settings().release_batch;
         let mut needed_bytes = self.bytes_to_evict(&self.term.snapshot());
@@ -463,8 +488,9 @@ impl GarbageCollector {
                 entries = ids.len(),
                 "space is low: evicting trash before its retention ends"
             );
-            // Publish this before the trash shrinks. Otherwise a writer could see no trash and no
-            // expected free space, and fail with `NoSpace`.
+            // Announce that space is being freed before the trash shrinks. Otherwise an allocation
+            // could see neither trash nor space being freed, and fail with `NoSpace` instead of
+            // being retried.
             self.expect_free_space();
             let command = Command::DropTrash(ids.as_slice().into());
             let reply = self.term.apply(command).await?;
@@ -483,20 +509,27 @@ impl GarbageCollector {
         Ok(0)
     }
 
-    /// Returns the replica bytes to evict from the trash so that enough nodes have free space.
+    /// Returns the bytes to evict from the trash, counting all replicas, so that enough nodes have
+    /// free space.
     ///
-    /// Space that is already being freed counts as free, unless it is on a dead node or pinned.
-    /// Excess replicas, for example after a cancelled drain, count as free only while new chunks
-    /// still fit, because they are trimmed after a grace period that writers cannot wait for. So do
-    /// the dead members of stripes, which wait for repacking. They also count for a while after an
-    /// eviction, or every round would evict the same amount again.
+    /// Space that is already being freed counts as free, unless it is on a dead node or belongs to
+    /// a file that is still open. Two more kinds of space become free only after a delay that
+    /// writers cannot wait for:
+    ///
+    /// - Excess replicas, for example after a cancelled drain, are trimmed after a grace period.
+    /// - Deleted chunks in an erasure-coded stripe are freed when the stripe is repacked.
+    ///
+    /// Both kinds count as free only while new chunks still fit. The second kind also counts for a
+    /// while after an eviction. Otherwise evicting erasure-coded trash would seem to free nothing,
+    /// and every round would evict the same amount again.
     fn bytes_to_evict(&self, metadata: &MetaState) -> u64 {
         let counters = metadata.counters();
         if counters.trash_files == 0 && counters.garbage_files == 0 {
             return 0;
         }
         let headroom_per_mille = self.term.settings().trash_headroom_per_mille;
-        // Suspect nodes are included because `bytes_to_free` includes them.
+        // This includes the pending deletes on suspect nodes, because `bytes_to_free` also includes
+        // those nodes.
         let pending_delete_bytes = pending_delete_bytes(metadata);
         let needed_bytes = self
             .bytes_to_free(metadata, headroom_per_mille)
@@ -516,8 +549,8 @@ impl GarbageCollector {
         needed_bytes.saturating_sub(expected_bytes)
     }
 
-    /// Returns the replica bytes to free so that enough nodes have space for a few chunks plus
-    /// `headroom_per_mille` of their capacity.
+    /// Returns the bytes to free, counting all replicas, so that enough nodes have space for a few
+    /// chunks plus `headroom_per_mille` of their capacity.
     fn bytes_to_free(&self, metadata: &MetaState, headroom_per_mille: u64) -> u64 {
         let cluster = metadata.cluster().settings();
         // At least two chunks, or a small node would be full before its space counts as low.
@@ -566,7 +599,8 @@ impl GarbageCollector {
         let settings = self.term.settings();
         let is_space_low = self.bytes_to_free(&metadata, settings.trash_headroom_per_mille) > 0;
         let gc_policy = GcPolicy {
-            // When writers are waiting for the space, one renewal is enough to learn all pins.
+            // When writers are waiting for the space, shorten the grace period to one interval of
+            // session renewals. That is enough for every client to report its pins.
             grace: if is_space_low {
                 settings.gc_grace.min(settings.renewal)
             } else {

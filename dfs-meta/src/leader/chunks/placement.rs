@@ -1,4 +1,8 @@
-//! Allocates storage nodes for new chunks.
+//! Chooses the storage nodes for new chunks.
+//!
+//! `ChunkAllocator` combines the node records in the metadata with the load that heartbeats report
+//! into *candidates*, and applies the rules in `policy` to them. The planners of repairs and moves
+//! use the same candidates.
 
 mod choice;
 mod index;
@@ -28,17 +32,18 @@ use crate::leader::{
     term::LeaderTerm,
 };
 
-/// The candidates are indexed again after one heartbeat or failure report for this many nodes. Indexing
-/// then costs the same for each heartbeat in a cluster of any size, and a small one is never out of date.
+/// The index of the candidates is rebuilt once there has been more than one update (a heartbeat or
+/// a failure report) per this many nodes. The cost of indexing per heartbeat is then the same in a
+/// cluster of any size. In a cluster with fewer nodes, every update invalidates the index.
 const NODES_PER_UPDATE: usize = 16;
 
 /// The candidates for new chunks, which are kept between allocations.
 struct IndexedCandidates {
     candidates: Vec<Candidate>,
     index: PlacementIndex,
-    /// The node records from which they were derived.
+    /// The node records from which `candidates` were derived.
     nodes: NodeTable,
-    /// [`LivenessMonitor::update_count`] before they were derived.
+    /// The value of [`LivenessMonitor::update_count`] before `candidates` were derived.
     update_count: u64,
 }
 
@@ -107,8 +112,11 @@ impl ChunkAllocator {
         }
     }
 
-    /// Chooses the nodes for new chunks. The quota check is for clients without space grants. It
-    /// reserves nothing, and only spares them an upload whose commit would fail.
+    /// Chooses the nodes for new chunks.
+    ///
+    /// The quota check here is for clients that have no space grant (quota that the leader has
+    /// promised to them in advance). The check reserves nothing. It only keeps the client from
+    /// uploading data whose commit would fail.
     pub(crate) async fn allocate(
         &self,
         request: AllocationRequest<'_>,
@@ -192,7 +200,8 @@ impl ChunkAllocator {
         })
     }
 
-    /// Returns the bytes of chunks of `subvolume` that clients may be granted, on the candidates `nodes`.
+    /// Returns how many bytes of data in `subvolume` the candidates `nodes` can still store. This
+    /// bounds the space grants, the space that the leader promises to clients in advance.
     pub(crate) fn grantable(
         &self,
         metadata: &MetaState,
@@ -200,15 +209,17 @@ impl ChunkAllocator {
         subvolume: SubvolumeId,
     ) -> u64 {
         let storable = |id| policy::storable_bytes(nodes, self.grant_rules(metadata, id));
-        // Grants do not count replicas, so a subvolume with fewer of them would otherwise be given the
-        // space that the grants of the others need.
+        // Grants are in bytes of data, regardless of the number of replicas. So limit the result to
+        // what fits with the cluster's default policy. Otherwise a subvolume with fewer replicas
+        // would be granted space that the grants in other subvolumes need.
         let disk_bytes = storable(subvolume).min(storable(SubvolumeId::NONE));
         policy::data_bytes_in(disk_bytes, metadata.cluster().settings().chunk_size.into())
     }
 
-    /// Like [`Self::rules`], with a larger reserve. A node gets no placement unless it has room for a
-    /// full chunk, so grants must end before that. The rest is for the records around the data, and for
-    /// writes that need no grant, such as repairs.
+    /// Like [`Self::rules`], with a reserve that is larger by 1.25 chunks, for computing space
+    /// grants. A node gets no placement unless it has room for a full chunk, so grants must run out
+    /// while one chunk still fits. The remaining quarter is for the on-disk overhead of the data,
+    /// and for writes that need no grant, such as repairs.
     fn grant_rules(&self, metadata: &MetaState, subvolume: SubvolumeId) -> PlacementRules<'static> {
         let mut rules = self.rules(metadata, subvolume);
         rules.reserve_bytes += rules.chunk_bytes + rules.chunk_bytes / 4;
@@ -246,7 +257,9 @@ impl ChunkAllocator {
             .zip(self.liveness.observe(metadata.cluster().nodes().iter()))
             .map(|(node, observed)| Candidate {
                 id: node.id,
-                // A fenced node is like one in maintenance: its replicas count, but it gets no new ones.
+                // A node is fenced if it has started without chunks that exist nowhere else, as
+                // from an old disk image. It is treated like a node in maintenance: its replicas
+                // count, but it gets no new ones.
                 state: match node.state() {
                     NodeState::Alive if node.is_fenced => NodeState::Maintenance,
                     state => state,
@@ -288,8 +301,8 @@ impl ChunkAllocator {
         gc.expects_free_space(metadata, self.term.now_ns(), Instant::now())
     }
 
-    /// Turns `NotEnoughNodes`, for which a client waits, into `ClusterTooSmall` if the return of all nodes
-    /// would not help.
+    /// Turns `NotEnoughNodes`, which makes a client wait and retry, into `ClusterTooSmall` if the
+    /// cluster would lack a write quorum even with all of its nodes up.
     fn account_for_size(
         &self,
         error: LeaderError,
@@ -303,8 +316,8 @@ impl ChunkAllocator {
         let nodes = all_nodes
             .filter(|node| node.is_member() && !node.is_draining())
             .count();
-        // If all processes of a new cluster start together, a client may be faster than the registration
-        // of the storage nodes.
+        // If all processes of a new cluster start together, a client may be faster than the
+        // registration of the storage nodes.
         let is_starting = self.term.started().elapsed() < self.term.settings().suspect;
         if nodes >= write_quorum || is_starting {
             return error;

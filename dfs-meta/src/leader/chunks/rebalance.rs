@@ -1,11 +1,15 @@
-//! Moves replicas to their storage class, to even out utilization, and to spread them over failure domains.
+//! Moves replicas between nodes: to the storage class that their policy asks for, to even out
+//! utilization, and to spread them over failure domains.
 //!
-//! The rebalance runs while the metadata says that one is in progress. The placement audit and the moves
-//! between classes always run. The latter also take the trash off a class that is filling up.
+//! The last two kinds of move make up the *rebalance*, which an administrator starts, and which
+//! runs while the metadata says that one is in progress. Moves between storage classes always run,
+//! and also take the trash off a class that is filling up. So does the *placement audit*, which
+//! finds the *misplaced* chunks: those whose replicas share more failure domains than necessary.
 //!
-//! A move is a copy of low priority, followed by a trim. The job table limits the copies per disk, and
-//! the planner limits the moves that wait for their trim. A chunk that changes its class gets all its
-//! new replicas first, so that they are verified once and not after each copy.
+//! A move is a copy of low priority, followed by a *trim*, which verifies the other replicas and
+//! then deletes the old one. The job table limits the copies per disk, and the planner limits the
+//! moves that wait for their trim. A chunk that changes its class gets all its new replicas before
+//! the first trim, so that they are verified once and not after each copy.
 
 mod backlog;
 mod class_move;
@@ -57,11 +61,12 @@ const WINDOW_CHUNKS: usize = 2048;
 /// Maximum number of chunks outside their class that one round examines.
 const CLASS_WINDOW_CHUNKS: usize = 256;
 
-/// Number of consecutive such chunks waiting for busy nodes after which a round stops. The following
-/// chunks probably wait for the same nodes.
+/// A round stops after this many consecutive chunks whose move to another class waits for busy
+/// nodes. The following chunks probably wait for the same nodes.
 const CONSECUTIVE_BUSY_MAX: usize = 32;
 
-/// Number of chunks that one round of the audit scans. The planner waits for that long.
+/// Number of chunks that one round of the placement audit scans. No moves are planned meanwhile,
+/// because the audit holds the planner's lock.
 const AUDIT_CHUNKS: usize = 8192;
 
 /// Space usage of the nodes, and the progress of the rebalance.
@@ -89,7 +94,7 @@ enum RoundOutcome {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MoveAttempt {
     Started,
-    /// A node is at its limit, which the jobs in progress will free.
+    /// The source or the target is at its limit, until some of its jobs in progress end.
     Busy,
     /// The move is not needed or not possible now.
     Refused,
@@ -98,8 +103,9 @@ enum MoveAttempt {
 #[derive(Default)]
 struct RebalancerState {
     planner: RebalancePlanner,
-    /// The usage after all moves in progress. It is computed once per tick, because that reads the
-    /// record of every move, and the rounds in between add their moves.
+    /// The usage that the nodes will have after all moves in progress. Computing it reads the chunk
+    /// record of every move, so that is done once per tick. The rounds between two ticks only add
+    /// their new moves.
     usage: ClusterUsage,
     /// A misplaced chunk that was taken from the audit while its nodes were busy.
     deferred: Option<ChunkId>,
@@ -138,8 +144,9 @@ impl ClusterView {
         !node.recently_failed && !self.read_only.contains(&node.id)
     }
 
-    /// Returns whether a replicated chunk has the new replica of each of its `moves`, and has
-    /// otherwise not changed since the first one began.
+    /// Returns whether the next replica of a chunk that is changing its class can be copied: the
+    /// copies of all earlier `moves` have arrived, and the chunk has not otherwise changed since
+    /// the first move began.
     fn can_continue(&self, record: &ChunkRecord, moves: &[ReplicaMove]) -> bool {
         let redundancy = self.metadata.chunks().redundancy_of(record);
         record.is_long_lived()
@@ -184,8 +191,8 @@ impl ClusterView {
     }
 
     /// Returns whether a replica of the chunk can be moved. The chunk must belong to a linked file,
-    /// a snapshot or a stripe, because others are soon deleted. It must also be fully replicated, with
-    /// no replica on a draining node.
+    /// a snapshot or a stripe, because others are soon deleted. It must also be fully replicated,
+    /// with no replica on a draining node.
     fn can_spare_replica(&self, record: &ChunkRecord) -> bool {
         let redundancy = self.metadata.chunks().redundancy_of(record);
         record.is_long_lived()
@@ -222,7 +229,9 @@ impl ClusterView {
         let supporting = self.metadata.chunks().supporting_nodes(record);
         let (from, to) = topology.improving_move(&supporting)?;
         let find = |id: NodeId| placement::find(&self.candidates, id);
-        // A stripe that is within its limits gains too little to leave its class, and would be moved back.
+        // Leave a stripe alone if the move would take a member off its storage class, and the
+        // stripe already has no more members in one rack or host than it can lose. The move would
+        // gain little, and the member would be moved back to its class.
         if let Some(stripe) = record.stripe
             && !find(to)?.is_in(
                 self.metadata
@@ -241,10 +250,12 @@ impl ClusterView {
         record.replicas.contains(&from).then_some((from, to))
     }
 
-    /// Judges `ids` and the other members of their stripes.
+    /// Decides for the chunks `ids`, and for the other members of their stripes, whether they are
+    /// misplaced.
     ///
-    /// A chunk or stripe with an excess replica gets no verdict, because the trim decides where it is. A
-    /// misplaced chunk thus stays misplaced until its move is complete.
+    /// A chunk or stripe with an excess replica gets no verdict, because its final placement
+    /// depends on which replica the trim deletes. A misplaced chunk thus stays listed as misplaced
+    /// until its move is complete.
     fn judge(
         &self,
         topology: &Topology<'_>,
@@ -263,7 +274,7 @@ impl ClusterView {
                 Some(_) => continue,
                 None => vec![(id, record)],
             };
-            // Only long-lived chunks are certain to be trimmed.
+            // Only long-lived chunks, which are not about to be deleted, are certain to be trimmed.
             let awaits_trim = members.iter().any(|(_, member)| {
                 member.is_long_lived() && chunks.redundancy_of(member).is_over_replicated()
             });
@@ -349,7 +360,7 @@ impl Rebalancer {
         }
     }
 
-    /// Returns the progress of the moves within the nodes.
+    /// Returns the progress of the storage nodes in moving chunks between their own disks.
     pub(crate) fn disks(&self) -> &DiskBalanceProgress {
         &self.disks
     }
@@ -403,14 +414,15 @@ impl Rebalancer {
         })
     }
 
-    /// Runs a round of the placement audit and returns its result, which therefore covers every change of
-    /// a chunk that has been applied.
+    /// Runs a round of the placement audit and returns its result, which therefore covers every
+    /// change of a chunk that has been applied.
     pub(crate) fn misplaced(&self) -> Option<MisplacedCount> {
         allow_blocking(|| self.audit_placement());
         self.state.lock().audit.count()
     }
 
-    /// Completes the scan of the placement audit, if there is one, as fast as half of one core can.
+    /// Completes the scan of the placement audit, if one is in progress, using at most half of one
+    /// core.
     pub(crate) async fn finish_audit_scan(&self) -> Result<(), RpcError> {
         while self.is_audit_scanning() {
             let started = tokio::time::Instant::now();
@@ -439,8 +451,8 @@ impl Rebalancer {
         self.state.lock().planner.incomplete().contains(&chunk)
     }
 
-    /// Plans moves with the capacity that repair has left. A tick also continues the audit, and ends
-    /// the rebalance if nothing is left to move.
+    /// Plans moves with the capacity that repair has left. A tick also continues the audit, and
+    /// ends the rebalance if nothing is left to move.
     pub(crate) async fn run(&self, trigger: Trigger) -> Result<(), RpcError> {
         if trigger == Trigger::Wakeup {
             allow_blocking(|| self.plan(trigger));
@@ -496,9 +508,11 @@ impl Rebalancer {
         if changed.is_empty() && !audit.is_scanning() {
             return;
         }
-        // Computing the usage reads the record of every move, which is too slow for each status request
-        // and each step of a scan. That of the last tick will do, unless it has other nodes: a target
-        // that it lacks would make a misplaced chunk look spread, and nothing would judge it again.
+        // Computing the usage reads the record of every move, which is too slow for each status
+        // request and each step of a scan. The usage of the last tick is good enough, unless the
+        // set of nodes has changed. A node that is missing from the usage is not considered as a
+        // target, so a misplaced chunk could be judged well spread, and nothing would judge it
+        // again.
         let in_service = view
             .candidates
             .iter()
@@ -516,7 +530,8 @@ impl Rebalancer {
         let mut last = None;
         let records = chunks.records_after(audit.cursor()).take(AUDIT_CHUNKS);
         for (index, (chunk, record)) in records.enumerate() {
-            // The first member of a stripe stands for all.
+            // Only the first member of a stripe is tested here, because `judge` then covers all
+            // members.
             let may_be_misplaced = record.stripe.is_none_or(|stripe| stripe.index == 0)
                 && topology
                     .improving_move(&chunks.supporting_nodes(&record))
@@ -544,7 +559,8 @@ impl Rebalancer {
         let copying: HashSet<ChunkId> = table.jobs(JobKind::Move).map(Job::chunk).collect();
         let view = self.view();
         let is_repairing = table.count(JobKind::Repair) > 0;
-        // The administrator's rate is for repair first.
+        // Repairs and moves share the bandwidth limit that the administrator has set. While repairs
+        // wait for that limit, no move may use it up.
         let is_repair_throttled =
             view.report.stats().missing_replicas > 0 && table.is_throttled(JobKind::Repair);
         drop(table);
@@ -562,7 +578,7 @@ impl Rebalancer {
         };
 
         let metadata = &view.metadata;
-        // A move ends with a trim.
+        // Every move ends with a trim, so none may start while trimming is suspended.
         let may_move = !is_repair_throttled && metadata.cluster().may_trim();
         if may_move {
             self.continue_class_moves(&mut state.planner, &view, &mut usage, &copying);
@@ -574,7 +590,8 @@ impl Rebalancer {
             outcome = self.plan_moves(&mut state, &view, &mut usage);
         }
         if !is_rebalancing || is_repairing {
-            // A chunk that could not be moved may be movable in the next rebalance, or after repair.
+            // A chunk that could not be moved may be movable in the next rebalance, or after
+            // repair.
             state.planner.invalidate_scans();
             outcome = RoundOutcome::Continue;
         }
@@ -686,8 +703,9 @@ impl Rebalancer {
         }
     }
 
-    /// Plans moves for the next trash on the classes that are filling up, and then for the next chunks
-    /// that have replicas outside their storage class, which may be waiting for that room.
+    /// Plans moves for the next chunks in the trash on the storage classes that are filling up.
+    /// Then plans moves for the next chunks that have replicas outside their storage class. The
+    /// trash comes first, because those chunks may be waiting for the room that it takes.
     fn move_between_classes(
         &self,
         state: &mut RebalancerState,
@@ -705,8 +723,8 @@ impl Rebalancer {
         self.start_class_moves(planner, view, usage, misclassed, &mut state.class_cursor);
     }
 
-    /// Plans moves for the first of `chunks`. Sets `cursor` to the last one that it has examined, or
-    /// to `None` at their end.
+    /// Plans moves for a bounded number of `chunks`. Sets `cursor` to the last chunk examined, or
+    /// to `None` if the iterator is exhausted.
     fn start_class_moves(
         &self,
         planner: &mut RebalancePlanner,
@@ -738,7 +756,8 @@ impl Rebalancer {
         *cursor = None;
     }
 
-    /// Starts the first or the next move that brings `chunk` onto its class, or trash off a full one.
+    /// Starts the first or the next move that brings `chunk` onto its storage class or, if `chunk`
+    /// is in the trash, off a class that is filling up.
     fn start_class_move(
         &self,
         planner: &mut RebalancePlanner,
@@ -773,8 +792,10 @@ impl Rebalancer {
         let record = chunks.get(chunk)?;
         if earlier.is_empty() && view.classes.is_replicated_trash(chunk, &record) {
             let record = Some(record).filter(|record| view.is_movable_trash(record))?;
-            // Each move gets a trim of its own. The trimmer knows the source of only one move, and
-            // would delete the other new replicas because they are outside the class of the policy.
+            // Report that no further move follows, so that each move of trash gets a trim of its
+            // own. The trimmer knows the source of only one move per chunk. With several moves, it
+            // would delete the other new replicas, because they are outside the class that the
+            // policy names.
             return Some((self.trash_move(view, usage, &record)?, 0));
         }
         let record = Some(record).filter(|record| match earlier {
@@ -783,7 +804,8 @@ impl Rebalancer {
         })?;
         let policy = chunks.classes_of(record.subvolume);
         let now_s = self.term.now_s();
-        // A chunk that is encoded as soon as it is cold reaches the cold class that way, with less I/O.
+        // A chunk that is erasure-coded as soon as it is cold needs no move: its stripe is created
+        // on the cold class, which takes less I/O.
         let awaits_encoding = record.cold_at_s(policy).is_some_and(|cold_s| {
             (self.stripes.passed_over_until_s()..=now_s).contains(&cold_s)
                 && chunks.erasure_scheme_of(record.subvolume).is_some()
@@ -799,8 +821,9 @@ impl Rebalancer {
             outside.retain(|node| *node != replica_move.from);
             supporting.retain(|node| *node != replica_move.from);
         }
-        // The class may fill up before all replicas have moved. If the same nodes always gave theirs up first,
-        // the free space would end up on too few nodes to take all replicas of a new chunk.
+        // The target class may fill up before all replicas have moved. So move the replicas on the
+        // fullest nodes first. If the same nodes always came first, the freed space would be on too
+        // few nodes to take all replicas of a new chunk.
         usage.sort_fullest_first(&mut outside);
         let misclassed = MisclassedChunk {
             length: record.length,
@@ -840,8 +863,9 @@ impl Rebalancer {
         })
     }
 
-    /// Returns the room on the nodes once they have the `usage`. Heartbeats show the effect of a move
-    /// only after its trim, and by then far too much trash would be on its way.
+    /// Returns the free space that the nodes will have once their usage equals the projected
+    /// `usage`. The usage in heartbeats would not do: it shows the effect of a move only after its
+    /// trim, and by then far too many moves of trash would have been started.
     fn forecast(&self, view: &ClusterView, usage: &ClusterUsage) -> SpaceForecast {
         let nodes = usage.nodes().iter().filter_map(|projected| {
             let node = placement::find(&view.candidates, projected.node)?;
@@ -892,8 +916,8 @@ impl Rebalancer {
         view: &ClusterView,
         usage: &mut ClusterUsage,
     ) -> RoundOutcome {
-        // Nodes that are suspect or in maintenance are not counted. The others may be balanced or
-        // stuck without them, so the rebalance continues until they are back.
+        // The usage omits nodes that are suspect or in maintenance. The remaining nodes may look
+        // balanced or stuck without them, so the rebalance does not end until those nodes are back.
         let has_unavailable_node = view
             .candidates
             .iter()
@@ -906,8 +930,9 @@ impl Rebalancer {
                 RoundOutcome::Balanced
             };
         }
-        // Wait until excess replicas from an earlier leader are trimmed, because their move source
-        // is unknown. Do not wait while a node is unavailable, which blocks trimming.
+        // Wait until the excess replicas that an earlier leader's moves have left are trimmed. This
+        // leader does not know the sources of those moves, so it cannot project the usage after
+        // their trims. Do not wait while a node is unavailable, because that blocks trimming.
         if !has_unavailable_node && view.may_have_other_excess(&state.planner) {
             return RoundOutcome::Continue;
         }
@@ -917,7 +942,8 @@ impl Rebalancer {
         if !usage.all_balanced() {
             self.move_from_full_nodes(planner, view, usage);
         }
-        // These nodes are not used as targets, but only temporarily.
+        // A node that has failed recently or has a read-only volume is not used as a target. That
+        // is temporary, so the rebalance must not end as stuck because of it.
         let has_unusable_target = view
             .candidates
             .iter()
@@ -1061,7 +1087,8 @@ impl Rebalancer {
                 MoveAttempt::Started => {
                     topology = Topology::new(&view.candidates, usage, can_accept);
                 }
-                // A chunk that is dropped here is found again only by the next audit.
+                // Keep the chunk for the next round. If it were dropped, it would have to wait
+                // until the audit offers it again.
                 MoveAttempt::Busy => {
                     state.deferred = Some(chunk);
                     return;
@@ -1090,8 +1117,9 @@ impl Rebalancer {
         replica_move: ReplicaMove,
     ) -> MoveAttempt {
         let ReplicaMove { from, to, .. } = replica_move;
-        // A further move of a chunk ignores the limit on moves that wait for a trim. The chunks that
-        // fill the limit could all be waiting for their further moves, and none would be trimmed.
+        // A further move of a chunk that is changing its class ignores the limit on moves that wait
+        // for a trim. Such a chunk is trimmed only after its last move. If these chunks filled the
+        // limit, none of them could continue, and none would ever be trimmed.
         let is_source_ready = match planner.moved_from(chunk) {
             Some(_) => self.jobs.table().loads().can_move(from),
             None => self.can_give_up(planner, from),

@@ -8,10 +8,12 @@
 //! | [`RiskReport`] | on these nodes and on suspect ones, and those with at most two recorded replicas | the cost of the next failure, node removal |
 //! | [`ClassReport`] | all, if a policy names a storage class | moves between classes, the cost of losing a class |
 //!
-//! The second visits every chunk of a cluster with two replicas, so repair must not wait for it.
+//! With a replication factor of two, the scan for the `RiskReport` visits every chunk. It is
+//! separate so that repair does not have to wait for it.
 //!
-//! All are incremental: they start over only when the state of a node or a policy
-//! changes. Repair gets the chunks that each step has found, and does not wait for the statistics.
+//! All scans are incremental: they follow the changes of chunk records, and start over only when
+//! the state of a node or a policy changes. A large scan runs in steps. Repair can use the chunks
+//! that each step has found, and does not wait for the end of the scan.
 //!
 //! The size of a scan is known in advance. A request runs a small scan itself, and gets exact
 //! numbers. Large scans run only in the background, and a request gets the latest result.
@@ -49,23 +51,25 @@ pub(crate) use self::{
 };
 use crate::leader::{events::EventRecorder, run_scan, term::LeaderTerm};
 
-/// A request waits for a scan of up to this many chunks.
+/// Size in chunks up to which a scan counts as small, so that a request runs it and waits for the
+/// result.
 pub(crate) const SMALL_SCAN_MAX: u64 = 20_000;
 const LIMITS: ScanLimits = ScanLimits {
     whole_chunks: SMALL_SCAN_MAX,
     // About 50 ms.
     step_reads: 4096,
-    // 4 MB, and more than repair can have in progress.
+    // Such a list takes 4 MB, and has more chunks than repair can have in progress.
     candidates: 100_000,
 };
 
-/// A step of the scan by class is followed by a pause of this many times its duration. It reads every chunk,
-/// and must leave the processor to repair and to clients.
+/// A step of the scan for the `ClassReport` is followed by a pause of this many times its duration.
+/// That scan reads every chunk, and must leave CPU time for repair and for clients.
 const CLASS_SCAN_PAUSE_FACTOR: u32 = 3;
 
 /// The latest report of a kind.
 struct LatestReport<R> {
-    /// The version of the chunks and the id of the newest event in the state that it has seen last.
+    /// The report, with the version of the state that it describes: the version of the chunk
+    /// records, and the id of the newest event.
     inner: Mutex<((u64, u64), Arc<R>)>,
 }
 
@@ -80,8 +84,9 @@ impl<R> LatestReport<R> {
         Arc::clone(&self.inner.lock().1)
     }
 
-    /// Stores a report that has seen `state`, and returns the previous one. Scans may overlap, so it
-    /// returns `None` instead if that one has seen a newer state.
+    /// Stores a report that describes `state`, and returns the previous report. Scans may overlap,
+    /// so the previous report may describe a newer state. It is then kept, and the result is
+    /// `None`.
     fn replace(&self, state: &MetaState, report: &Arc<R>) -> Option<Arc<R>> {
         let chunks_version = state.chunks().summary().chunks_version();
         let version = (chunks_version, state.cluster().events().last_seq());
@@ -159,7 +164,8 @@ impl RedundancyMonitor {
         self.classes.get()
     }
 
-    /// Returns the report by class of `state` if that takes at most a small scan, else the latest one.
+    /// Returns the report by class of `state` if that takes at most a small scan, else the latest
+    /// one.
     pub(crate) async fn classes(&self, state: &MetaState) -> Result<Arc<ClassReport>, RpcError> {
         if !state.chunks().uses_classes() || ClassReport::scan_size(state) > SMALL_SCAN_MAX {
             return Ok(self.classes.get());
@@ -184,7 +190,8 @@ impl RedundancyMonitor {
 
     /// Advances the redundancy report, and waits until the next step is due.
     pub(crate) async fn refresh_redundancy(&self) -> Result<(), RpcError> {
-        // Also if nothing has changed, so that the report releases its old state.
+        // Scan even if nothing has changed. The report holds a snapshot of the metadata, which
+        // keeps the store from reusing pages until the report moves on to a newer snapshot.
         let report = self.scan_redundancy(&self.term.snapshot()).await?;
         if report.is_unfinished() {
             return Ok(());
@@ -207,7 +214,8 @@ impl RedundancyMonitor {
     /// Waits for one tick, or until `is_outdated` holds.
     async fn pause(&self, is_outdated: impl Fn(&MetaState) -> bool) -> Result<(), RpcError> {
         let deadline = Instant::now() + self.term.settings().tick;
-        // Every change of a node records an event.
+        // Every change of a node's state records an event, so waiting for events notices such a
+        // change at once.
         let mut newest_event = self.term.raft().newest_event();
         newest_event.mark_unchanged();
         while !self.term.read_local(&is_outdated) {

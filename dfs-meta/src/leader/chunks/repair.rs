@@ -1,9 +1,10 @@
-//! Re-replicates under-replicated chunks and rebuilds lost members of stripes: plans repair jobs, and
-//! records the results of copies.
+//! Re-replicates under-replicated chunks and rebuilds lost members of erasure-coded stripes: plans
+//! repair jobs, and records the results of copies.
 //!
-//! The candidates come from the latest [`RedundancyReport`], which may be outdated, so each one is
-//! checked against the current state. Heartbeats need the job table, and a check may read the disk.
-//! A round therefore locks the table for one chunk at a time.
+//! The candidates come from the latest [`RedundancyReport`], which may be outdated, so each
+//! candidate is checked against the current metadata. That check may read the disk, and heartbeats
+//! need the lock of the job table. A round of planning therefore locks the table for one chunk at a
+//! time, and examines a bounded *window* of candidates.
 
 pub(crate) mod planner;
 
@@ -43,14 +44,14 @@ use crate::{
 const WAKEUP_DELAY: Duration = Duration::from_millis(25);
 /// Maximum number of chunks on suspect nodes that are scanned in one round.
 const SUSPECT_WINDOW: usize = 4096;
-/// Minimum interval between two such scans. Rounds may be milliseconds apart, and a scan takes
-/// several milliseconds.
+/// Minimum interval between two scans of the chunks on suspect nodes. Rounds may be milliseconds
+/// apart, and a scan takes several milliseconds.
 const SUSPECT_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive chunks waiting for busy nodes after which a scan stops. The following
 /// chunks probably wait for the same nodes.
 const CONSECUTIVE_BUSY_MAX: usize = 128;
-/// Number of chunks, those with the fewest replicas, that are sampled to detect whether repair is
-/// out of space or can make progress.
+/// Number of chunks that are sampled to detect whether repair is out of space or can make progress.
+/// The sample consists of the chunks with the fewest replicas.
 const SAMPLE_CHUNKS: usize = 16;
 
 /// A position in the list of under-replicated chunks: live replicas, then chunk id.
@@ -87,8 +88,9 @@ pub(crate) struct ChunkRepairStatus {
 struct ScanCursors {
     /// The report that `obsolete_until` refers to.
     report: Weak<RedundancyReport>,
-    /// All candidates up to this position are obsolete. A large report serves many rounds, which
-    /// would otherwise spend their window on chunks that are already repaired.
+    /// All candidates up to this position are obsolete: they have been repaired or deleted since
+    /// the report. A large report serves many rounds, which would otherwise spend their window on
+    /// these chunks.
     obsolete_until: Option<QueuePosition>,
     /// Where the last round stopped among the under-replicated chunks.
     queue_cursor: Option<QueuePosition>,
@@ -97,7 +99,8 @@ struct ScanCursors {
     last_suspect_scan: Option<Instant>,
 }
 
-/// Plans all jobs that copy a replica, including the moves that a rebalance asks for.
+/// Plans all jobs that copy a replica, including the copies for the moves that the rebalancer asks
+/// for.
 pub(crate) struct RepairScheduler {
     term: Arc<LeaderTerm>,
     events: Arc<EventRecorder>,
@@ -144,14 +147,14 @@ impl RepairScheduler {
         Arc::clone(&self.wakeup)
     }
 
-    /// Returns the signal for the end of a round between two ticks. The rebalance then uses the
-    /// remaining capacity.
+    /// Returns the signal that is sent after each round that ran between two ticks. The rebalancer
+    /// waits for it, and then plans moves with the capacity that repair has left.
     pub(crate) fn replanned(&self) -> Arc<Notify> {
         Arc::clone(&self.replanned)
     }
 
-    /// Plans a round. A tick first expires the jobs of all kinds, so that repairs are replaced at
-    /// once.
+    /// Plans a round. A tick first removes the jobs of all kinds that have timed out, so that the
+    /// same round can plan their repairs again.
     pub(crate) async fn run(&self, trigger: Trigger) -> Result<(), RpcError> {
         match trigger {
             Trigger::Tick => self.jobs.expire(),
@@ -199,9 +202,9 @@ impl RepairScheduler {
         }
     }
 
-    /// Clears the backoffs of `chunks`, or of all chunks if the slice is empty. Then plans `chunks`
-    /// without a grace period, followed by those in `report`. Returns the number of backoffs
-    /// cleared.
+    /// Clears the backoffs of `chunks`, or of all chunks if the slice is empty. Then plans repairs
+    /// for `chunks`, without waiting for the late replicas of new chunks, and then for the chunks
+    /// in `report`. Returns the number of backoffs cleared.
     pub(crate) fn repair_now(&self, chunks: &[ChunkId], report: &Arc<RedundancyReport>) -> usize {
         let cleared = self.jobs.table().clear_backoffs(chunks);
         self.replicas.end_grace(chunks);
@@ -215,8 +218,9 @@ impl RepairScheduler {
         cleared
     }
 
-    /// Plans an additional replica of `chunk` on `target` for a move. Returns `false` if the
-    /// chunk cannot be copied there now. The caller wakes the heartbeats after its round.
+    /// Plans an additional replica of `chunk` on `target` for a move. Returns `false` if the chunk
+    /// cannot be copied there now. The caller must call `notify_planned` on the job dispatcher
+    /// after its round, so that waiting heartbeats pick up the new jobs.
     pub(super) fn plan_move(&self, chunk: ChunkId, target: NodeId) -> bool {
         let mut table = self.jobs.table();
         let metadata = self.term.snapshot();
@@ -269,10 +273,13 @@ impl RepairScheduler {
         }
     }
 
-    /// Handles the success of a job, also of one that this leader does not know.
+    /// Handles the success that `source` reports for a copy, even if this leader does not know the
+    /// job.
     ///
-    /// The source's word is not enough. The target has normally reported the replica by now. If it had one
-    /// already or runs an older release, the job continues until the target has read it back, or times out.
+    /// The leader does not record a replica on the word of the source. Normally the target has
+    /// reported the replica by now, and the job ends. The target does not if it had a replica
+    /// already, or runs an older release. The job then continues until the target has read its
+    /// replica back, or until the job times out.
     fn record_success(&self, source: NodeId, result: &CopyResult) {
         let CopyResult { chunk, target, .. } = *result;
         let record = self
@@ -281,7 +288,9 @@ impl RepairScheduler {
         match record {
             Some(record) if !record.replicas.contains(&target) => return,
             Some(_) => self.replicas.expect_copy(chunk, target),
-            // The chunk was overwritten. Without a job, a node could name one that is still being uploaded.
+            // The chunk was overwritten and deleted during the copy, so have the new replica
+            // deleted promptly. This requires a known job: otherwise a node could name a chunk that
+            // is still being uploaded, and get its replicas deleted.
             None if job_of(&self.jobs.table(), source, result).is_some() => {
                 self.replicas.notify_committed(vec![chunk]);
             }
@@ -293,8 +302,8 @@ impl RepairScheduler {
         if let Some(event) = progress {
             self.events.record(event);
         }
-        // Finish the job after recording its event, because finishing the last job triggers the event for
-        // the end of the repair run.
+        // Finish the job after recording its event, because finishing the last job triggers the
+        // event for the end of the repair run.
         self.finish(source, result, JobOutcome::Succeeded);
     }
 
@@ -386,8 +395,8 @@ impl RepairScheduler {
         allow_blocking(|| chunks.iter().filter_map(explain).collect())
     }
 
-    /// Returns a page of the under-replicated chunks in `report` after `after` (live replicas, chunk
-    /// id), fewest replicas first, and whether it is the last page.
+    /// Returns a page of the under-replicated chunks in `report` after `after` (live replicas,
+    /// chunk id), fewest replicas first, and whether it is the last page.
     pub(crate) fn queue(
         &self,
         report: &RedundancyReport,
@@ -437,8 +446,9 @@ impl RepairScheduler {
         self.explain(&self.still_queued(positions, SAMPLE_CHUNKS))
     }
 
-    /// Returns up to `limit` chunks that are under-replicated and still have the position that a
-    /// report lists. A client derives its next position from the replica count of the last chunk.
+    /// Returns up to `limit` of the chunks at `positions` that are still under-replicated, with the
+    /// number of live replicas that the report lists. That number must match because a client that
+    /// pages through the queue derives its next position from the replica count of the last chunk.
     fn still_queued(
         &self,
         positions: impl Iterator<Item = QueuePosition>,
@@ -505,8 +515,8 @@ impl<'a> PlanningRound<'a> {
         }
     }
 
-    /// Scans for chunks to repair. Returns the summary of the repair run if the run has just
-    /// completed.
+    /// Scans for chunks to repair. Returns the summary of the repair run, the period since repairs
+    /// became necessary, if the run has just completed.
     fn scan(&mut self, report: &RedundancyReport, cursors: &mut ScanCursors) -> Option<RunSummary> {
         let now = Instant::now();
         let suspects: Vec<NodeId> = self
@@ -524,7 +534,8 @@ impl<'a> PlanningRound<'a> {
         let head = self.skip_obsolete(report, cursors);
         if may_be_endangered && is_suspect_scan_due {
             cursors.last_suspect_scan = Some(now);
-            // Chunks with one replica come before those with one replica on a responsive node.
+            // Chunks with only one live replica come first. Then come the chunks that have more
+            // live replicas, but only one on a responsive node.
             self.scan_queue(report, head, 1);
             self.scan_suspects(&suspects, &mut cursors.suspect_cursor);
         }
@@ -589,7 +600,9 @@ impl<'a> PlanningRound<'a> {
         let window = self.window();
         let mut consecutive_busy = 0;
         let jobs = &self.scheduler.jobs;
-        // Many rounds pass while a job runs. They need its record only if it may have become urgent.
+        // Many rounds pass while a job runs. Skip a chunk that has a job without reading its
+        // record, unless the chunk is down to one live replica and its job may have to be made
+        // urgent.
         let is_planned = |(live, chunk): &QueuePosition| {
             let table = jobs.table();
             let is_urgent = table.job(*chunk).is_some_and(|job| job.spec().is_urgent());
@@ -617,8 +630,8 @@ impl<'a> PlanningRound<'a> {
         None
     }
 
-    /// Plans chunks with only one replica outside `suspects`, which must not be empty. Replicas on
-    /// suspect nodes count as live, so these chunks are not in the report.
+    /// Plans repairs for chunks with only one replica outside `suspects`, which must not be empty.
+    /// Replicas on suspect nodes count as live, so these chunks are not in the report.
     fn scan_suspects(&mut self, suspects: &[NodeId], cursor: &mut Option<(NodeId, ChunkId)>) {
         let start = cursor.filter(|(node, _)| suspects.contains(node));
         let node = start.map_or(suspects[0], |(node, _)| node);
@@ -655,7 +668,8 @@ impl<'a> PlanningRound<'a> {
     ) -> Option<Result<(), RepairWait>> {
         let scheduler = self.scheduler;
         let mut table = scheduler.jobs.table();
-        // Taken under the lock, so that it contains the replica of every finished job.
+        // The snapshot is taken while the job table is locked, so that it contains the replica of
+        // every finished job.
         let metadata = scheduler.term.snapshot();
         scheduler.redundancy.record_reads(1);
         let record = metadata.chunks().get(chunk)?;

@@ -1,33 +1,39 @@
 //! Reconciles the replicas that storage nodes report with the chunks that writers commit.
 //!
-//! A report and a commit arrive separately and in either order, so the tracker keeps whichever comes
-//! first:
+//! A writer stores its chunks on storage nodes under an *upload* id, and then commits them to a
+//! file. The nodes report their replicas separately. A report and a commit arrive in either order,
+//! so the tracker remembers whichever comes first:
 //!
 //! | first | kept as | resolution |
 //! |---|---|---|
 //! | report of a new replica | orphan | recorded after the commit, or deleted |
 //! | report of a lost replica | loss | dropped after the commit, which is rejected if no replica is left |
-//! | commit with too few replicas | grace period | repair waits for the reports of the others |
+//! | commit with too few replicas | grace period | repair waits for the remaining replicas to be reported |
 //!
-//! Most orphans are committed a moment later. The others are deleted:
+//! An *orphan* is a replica whose chunk no file references. Most orphans are committed a moment
+//! later, and the remaining ones are deleted as the next table shows. A session *pins* an upload by
+//! reporting it as in progress, and *abandons* it by reporting that it will never commit it.
 //!
 //! | orphan | deleted |
 //! |---|---|
 //! | late replica of a chunk that was committed and has been overwritten since | at once |
 //! | its upload was abandoned by a session that had pinned it | once no session pins the upload |
 //! | its upload was abandoned by another session | once the upload cannot be committed |
-//! | its upload was pinned, or an administrator has confirmed | after ten minutes, once the upload cannot be committed |
+//! | its upload was pinned, or an administrator has confirmed the deletion | after ten minutes, once the upload cannot be committed |
 //! | any other, because it may belong to a file that the metadata has lost | after `--orphan-grace`, once the upload cannot be committed |
 //!
 //! [`PinSnapshot::may_commit`] decides whether an upload can still be committed. The state machine
-//! checks every deletion again, so a commit whose pin has just been removed is safe. The chunks of a
-//! compaction or stripe job are kept for as long as the job exists.
+//! skips the deletion of a chunk that has been committed in the meantime, so a client may remove
+//! its pin right after its commit. The chunks of a compaction or stripe job are kept for as long as
+//! the job exists.
 //!
 //! A replica is considered lost only if its node reports that chunk id. Nodes repeat their reports
 //! to a new or restarted leader.
 //!
-//! A node is believed about its own replicas, but not about those that it claims to have sent to others.
-//! [`ReplicaOrigin`] decides whether a replica of a committed chunk must be read back before it counts.
+//! The leader trusts what a node says about its own replicas, but not about the replicas that it
+//! claims to have sent to others. [`ReplicaOrigin`] decides whether a replica of a committed chunk
+//! must be *read back* before it counts: its node reads it, and the leader compares the SHA-256
+//! with the chunk's record.
 
 mod commits;
 pub(crate) mod orphans;
@@ -73,7 +79,7 @@ use crate::{
     },
 };
 
-/// Maximum number of chunks in one command: about 250 KiB in the log.
+/// Maximum number of chunks in one command, which then takes about 250 KiB in the Raft log.
 const COMMAND_CHUNKS_MAX: usize = 4096;
 /// Maximum number of batches of orphans looked up in one round.
 const BATCHES_MAX: usize = 8;
@@ -81,11 +87,12 @@ const BATCHES_MAX: usize = 8;
 const RESUME_TIME: Duration = Duration::from_secs(600);
 /// Capacity of the message queue, which is drained at least once per tick.
 const MESSAGES_MAX: usize = 1 << 16;
-/// Number of chunks for which the reporter of a surplus replica is remembered.
+/// Maximum number of chunks for which the tracker remembers which replica a trim should delete.
 const SURPLUS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("not zero");
 
-/// A message from the request path. Messages are only an optimization: if one is dropped, its
-/// orphans wait for their next lookup or for the grace period.
+/// A message from a request handler to the orphan table. Messages are only an optimization: if one
+/// is dropped, the orphans concerned wait for their next lookup or for the end of their grace
+/// period.
 enum WriterMessage {
     Committed(Vec<ChunkId>),
     Abandoned(UploadId, UploadOwnership),
@@ -96,14 +103,15 @@ struct OrphanState {
     messages: mpsc::Receiver<WriterMessage>,
 }
 
-/// Orphans that are due, sorted by what to do with them.
+/// Orphans that were due for a lookup in the metadata, sorted by what to do with them.
 #[derive(Default)]
 struct LookupResult {
     /// No longer orphans.
     resolved: Vec<(ChunkId, NodeId)>,
-    /// Committed, but this replica is not recorded, or its chunk is unconfirmed.
+    /// The chunk is committed, but its record does not list this replica, or no storage node has
+    /// confirmed the chunk yet.
     unrecorded: Vec<(ChunkId, NodeId)>,
-    /// Their upload is pinned, or a job may commit them.
+    /// A session still pins the upload, or a compaction or stripe job may commit the chunk.
     pinned: Vec<(ChunkId, NodeId)>,
     deletable: BTreeMap<NodeId, Vec<DueOrphan>>,
 }
@@ -111,12 +119,14 @@ struct LookupResult {
 /// How the leader has learned of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicaOrigin {
-    /// Its node has computed the SHA-256 that the metadata records.
+    /// The replica's node has computed its SHA-256, which matches the one in the metadata.
     Checked,
-    /// An incremental chunk report. Unless it is a late replica of a new chunk, it must be read back.
+    /// From an incremental chunk report. The node must read the replica back before it is recorded,
+    /// unless it is a late replica of a chunk that has just been committed.
     Announced,
-    /// A full chunk report. Unless it was announced before, it is one that has returned with its disk or
-    /// node. Reading all of those back would take longer than repair takes to replace them.
+    /// From a full chunk report. Unless the replica already waits to be read back, it has returned
+    /// with its disk or node, and is recorded unchecked. Reading all such replicas back would take
+    /// longer than repair takes to replace them.
     Listed,
 }
 
@@ -141,13 +151,15 @@ pub(crate) struct ReplicaTracker {
     /// Commits take this lock, so no other component may be called and no record may be read while
     /// it is held.
     commits: Mutex<CommitTable>,
-    /// May be held for a scan of all orphans, so commits send `messages` instead.
+    /// This lock may be held for a scan of all orphans, so clients' commits do not take it, but
+    /// send `messages` instead.
     orphans: Mutex<OrphanState>,
     messages: mpsc::Sender<WriterMessage>,
     abandon_limiter: Mutex<AbandonLimiter>,
     verify_queue: VerifyQueue,
     unchecked: Mutex<UncheckedReplicas>,
-    /// The replica that was reported for a chunk that had enough of them, or that was found to be false.
+    /// The replica of each chunk that a trim should delete first: one that was reported when the
+    /// chunk already had enough replicas, or one whose SHA-256 is wrong.
     surplus: Mutex<LruCache<ChunkId, PreferredVictim>>,
 }
 
@@ -191,10 +203,11 @@ impl ReplicaTracker {
         self.commits.lock().lost_among(chunks)
     }
 
-    /// Returns whether a live node has reported a replica of `chunk` that is not recorded yet.
+    /// Returns whether a responsive node has reported a replica of `chunk` that is not recorded
+    /// yet.
     ///
-    /// This is the only call from a mutation that takes the lock of the orphans. It is made only when the
-    /// commit would otherwise be rejected.
+    /// This is the only function that takes the lock of the orphans on behalf of a client's
+    /// mutation. It is called only when the commit would otherwise be rejected.
     pub(crate) fn is_on_live_node(&self, chunk: ChunkId) -> bool {
         let metadata = self.term.snapshot();
         let table = self.orphans();
@@ -223,8 +236,8 @@ impl ReplicaTracker {
         }
     }
 
-    /// Starts the grace period of `chunks`, which are about to be committed with fewer replicas than
-    /// their target. Chunks that are already committed are skipped.
+    /// Starts the grace period of `chunks`, which are about to be committed with fewer replicas
+    /// than their target. Chunks that are already committed are skipped.
     pub(crate) fn start_grace(&self, mut chunks: Vec<ChunkId>) {
         self.term
             .read_local(|metadata| chunks.retain(|chunk| metadata.chunks().get(*chunk).is_none()));
@@ -249,9 +262,9 @@ impl ReplicaTracker {
         self.commits.lock().is_in_grace(chunk, Instant::now())
     }
 
-    /// Returns how many of the chunks that `includes` accepts lack replicas only because they are new. A
-    /// cluster that is being written to always has such chunks, so they must not count against its
-    /// health.
+    /// Returns how many of the chunks that `includes` accepts lack replicas only because they are
+    /// new. A cluster that is being written to always has such chunks, so they must not count
+    /// against its health.
     pub(crate) fn count_replicating(
         &self,
         metadata: &MetaState,
@@ -282,8 +295,9 @@ impl ReplicaTracker {
         }
     }
 
-    /// Reports that `session` will never commit `upload`, so that its orphans can be deleted
-    /// without a grace period. `credential` is that of the session. Never waits for a planner.
+    /// Reports that `session` will never commit `upload`, so that the upload's orphans can be
+    /// deleted without a grace period. `credential` is that of the session. Never waits for a
+    /// planner.
     pub(crate) fn notify_abandoned(
         &self,
         credential: &Credential,
@@ -291,7 +305,10 @@ impl ReplicaTracker {
         upload: UploadId,
     ) {
         let was_pinned = self.sessions.unpin_upload(session, upload);
-        // A hostile client could pin another client's upload before that client does.
+        // A pin proves that the upload is the session's own only if the client is trusted. A
+        // hostile client could pin another client's upload before that client does, and then
+        // abandon it. Clients with a restricted credential, such as one that is confined to a
+        // subtree, are not trusted.
         let is_trusted = credential.scope.is_unrestricted();
         if !is_trusted
             && !self
@@ -318,7 +335,8 @@ impl ReplicaTracker {
         chunk: ChunkId,
         reason: &str,
     ) -> Result<bool, RpcError> {
-        // An unrecorded replica was reported before, or by a client with a stale layout.
+        // Ignore a replica that is not recorded. Either an earlier report has already removed it,
+        // or the client has used outdated replica locations.
         let is_recorded = self
             .term
             .read_linearizable(|metadata| is_recorded(metadata, node, chunk))
@@ -376,7 +394,9 @@ impl ReplicaTracker {
                             .redundancy_of(&record)
                             .is_under_replicated()
                         {
-                            // An earlier replica on this node may have been false.
+                            // Clear any mark that an earlier replica on this node has left, for
+                            // example for a wrong hash. A trim would otherwise prefer to delete the
+                            // new replica.
                             self.expect_copy(chunk, node);
                         } else {
                             let victim = PreferredVictim::Unsolicited(node);
@@ -389,8 +409,9 @@ impl ReplicaTracker {
                 }
             }
         });
-        // A volume may have been repaired while the node was stopped. A rescan does not show that,
-        // because it also lists unreadable replicas.
+        // Forget earlier losses of these replicas, because their volume may have been repaired
+        // while the node was stopped. A rescan, the fast report of chunk ids only, cannot prove
+        // that, because it also lists unreadable replicas.
         self.forget_losses(replicas.iter().map(|replica| (replica.chunk, node)));
         self.insert_orphans(node, &orphans);
         unrecorded.retain(|replica| {
@@ -423,8 +444,9 @@ impl ReplicaTracker {
         }
     }
 
-    /// Records the replicas that jobs have sent to `node`, each with the SHA-256 that `node` has computed.
-    /// Returns the false ones.
+    /// Records the replicas that jobs have sent to `node`, each with the SHA-256 that `node` has
+    /// computed. Returns the chunks whose hash differs from the metadata; these replicas are not
+    /// recorded.
     pub(crate) async fn record_received(
         &self,
         node: NodeId,
@@ -449,8 +471,8 @@ impl ReplicaTracker {
         Ok(refused)
     }
 
-    /// Returns the replica of `chunk` that a trim should delete. `moved_from` is the node that the chunk is
-    /// being moved away from, if any.
+    /// Returns the replica of `chunk` that a trim should delete. `moved_from` is the node that the
+    /// chunk is being moved away from, if any.
     pub(crate) fn preferred_victim(
         &self,
         chunk: ChunkId,
@@ -459,13 +481,15 @@ impl ReplicaTracker {
         let surplus = self.surplus.lock().peek(&chunk).copied();
         match surplus {
             Some(PreferredVictim::False(_)) => surplus,
-            // The new replica of a move looks unsolicited until its job ends.
+            // The source of a move takes precedence, because the move's new replica is marked as
+            // unsolicited until the copy job ends.
             _ => moved_from.map(PreferredVictim::MoveSource).or(surplus),
         }
     }
 
-    /// Adds to the metadata the replicas that a job has created on its own node, or that a second node has
-    /// read back. Those whose chunks are no longer referenced are deleted once their nodes report them.
+    /// Adds to the metadata the replicas that a job has created on its own node, or that a second
+    /// node has read back. A replica whose chunk is no longer referenced is deleted once its node
+    /// reports it.
     pub(super) async fn record_copies(
         &self,
         replicas: Vec<(ChunkId, NodeId)>,
@@ -479,7 +503,8 @@ impl ReplicaTracker {
         Ok(())
     }
 
-    /// Records that the replica of `chunk` on `node` is wanted, although it may have looked like a surplus.
+    /// Records that the replica of `chunk` on `node` is wanted, so that a trim no longer prefers to
+    /// delete it.
     pub(super) fn expect_copy(&self, chunk: ChunkId, node: NodeId) {
         let mut surplus = self.surplus.lock();
         if surplus
@@ -490,11 +515,12 @@ impl ReplicaTracker {
         }
     }
 
-    /// Records that `node` has read `replicas` and found that they have these SHA-256 hashes. Returns
-    /// the chunks for which that is the content in the metadata.
+    /// Records that `node` has read `replicas` back, and has computed the given SHA-256 hashes.
+    /// Returns the chunks whose hash does not contradict the metadata.
     ///
-    /// A false replica is [refused](Self::refused_on). If it is recorded already, it must not justify a
-    /// trim, and becomes the preferred victim of the next one.
+    /// A replica with a wrong hash that is not recorded yet is [refused](Self::refused_on), and its
+    /// node deletes it. If it is recorded already, any trim of the chunk is cancelled, so that no
+    /// good replica is deleted in its favor, and the next trim deletes the bad replica.
     pub(crate) async fn record_verified(
         &self,
         node: NodeId,
@@ -538,7 +564,8 @@ impl ReplicaTracker {
         Ok(chunks)
     }
 
-    /// Returns false replicas that were never recorded, and that `node` should delete.
+    /// Returns the replicas with a wrong hash that were never recorded, and that `node` should
+    /// delete.
     pub(crate) fn refused_on(&self, node: NodeId) -> Vec<ChunkId> {
         self.unchecked.lock().refused_on(node).collect()
     }
@@ -551,8 +578,8 @@ impl ReplicaTracker {
         removed: &[ChunkId],
         deleted: &[ChunkId],
     ) -> Result<usize, RpcError> {
-        // Deleted replicas are included because a trimmed replica may have been recorded again
-        // before the command was executed.
+        // Deleted replicas are dropped from the metadata too, because a trimmed replica may have
+        // been recorded again before its node executed the deletion.
         let absent = [removed, deleted].concat();
         if absent.is_empty() {
             return Ok(0);
@@ -664,8 +691,8 @@ impl ReplicaTracker {
         Ok(())
     }
 
-    /// Discards the losses of a node whose volume has recovered. The node reports again the replicas
-    /// that are still lost.
+    /// Discards the losses of a node whose volume has recovered. The node reports again the
+    /// replicas that are still lost.
     pub(crate) fn volume_recovered(&self, node: NodeId) {
         self.commits.lock().forget_losses_on(node);
     }
@@ -709,7 +736,8 @@ impl ReplicaTracker {
         self.orphans().unexplained()
     }
 
-    /// Treats all tracked orphans like those of an interrupted upload, for an administrator.
+    /// Confirms, on behalf of an administrator, that all tracked orphans may be deleted. They then
+    /// get the short grace period of an interrupted upload.
     pub(crate) fn confirm_orphans(&self) {
         self.orphans().confirm_all();
     }
@@ -771,8 +799,9 @@ impl ReplicaTracker {
             tokio::task::yield_now().await;
         }
 
-        // Request at most one report per round. Otherwise a few nodes that fill the table would
-        // make all nodes of a large cluster list their volumes.
+        // If orphans have overflowed the table, a full chunk report finds them again. Request at
+        // most one report per round. Otherwise a few nodes that fill the table would make all nodes
+        // of a large cluster list their volumes.
         let reporting = self.chunk_reports.nodes_in_progress();
         let pins = self.sessions.pin_snapshot(&self.term.snapshot());
         let overflowed = self.orphans().take_overflowed_node(
@@ -800,13 +829,15 @@ impl ReplicaTracker {
                 table.restart_grace(node, chunk, now);
             }
         }
-        // The next lookup deletes the replicas of overwritten chunks.
+        // A chunk may have been overwritten and deleted since the lookup. Its replicas stay in the
+        // table, so that the next lookup deletes them.
         let overwritten = self.add_to_metadata(unrecorded.clone()).await?;
         unrecorded.retain(|(chunk, _)| !overwritten.contains(chunk));
         resolved.extend(unrecorded);
         for (node, orphans) in deletable {
             let deleted = self.delete_orphans(node, orphans).await?;
-            // An upload may be resumed just as its chunks expire. Its commit must not succeed then.
+            // A client may resume an upload just as its chunks expire and are deleted. Record them
+            // as lost, so that the client's commit does not succeed with replicas that are gone.
             let expired: Vec<ChunkId> = deleted
                 .iter()
                 .filter(|orphan| orphan.status == OrphanStatus::Expired)
@@ -823,14 +854,16 @@ impl ReplicaTracker {
     }
 
     fn look_up(&self, due: Vec<DueOrphan>) -> LookupResult {
-        // The jobs are read first. A job ends only after its command is applied, so the chunks of
-        // a successful job are either among these or in the snapshot.
+        // Read the jobs before taking the snapshot. A job ends only after its command is applied,
+        // so the new chunks of a successful job are either in `derived` or in the snapshot, and are
+        // never mistaken for garbage.
         let table = self.jobs.table();
         let derived: HashSet<ChunkId> = table.new_chunks().collect();
         drop(table);
         let metadata = self.term.snapshot();
         let pins = self.sessions.pin_snapshot(&metadata);
-        // After a restore, the orphans may be chunks that were written since the backup.
+        // Nothing is deleted while garbage collection is suspended. After a restore of the
+        // metadata, for example, the orphans may be chunks that were written since the backup.
         let may_delete = metadata.chunks().may_collect_garbage();
         let mut result = LookupResult::default();
         for orphan in due {
@@ -887,8 +920,9 @@ impl ReplicaTracker {
         Ok(orphans)
     }
 
-    /// Records replicas, except those that a trim is deleting, and so confirms their chunks. Returns the
-    /// chunks that were overwritten since the caller looked them up.
+    /// Adds replicas to the metadata, except those that a trim is deleting. That also marks their
+    /// chunks as confirmed by a storage node. Returns the chunks that were overwritten and deleted
+    /// since the caller looked them up.
     async fn add_to_metadata(
         &self,
         mut replicas: Vec<(ChunkId, NodeId)>,
@@ -930,7 +964,8 @@ impl ReplicaTracker {
 
     /// Stops relying on the replicas of `chunks` on `node`, which are gone.
     fn invalidate(&self, node: NodeId, chunks: &[ChunkId]) {
-        // Cancel the jobs first, because they may count these replicas as verified.
+        // Cancel trims and erasure coding jobs first. They may have verified these replicas, and
+        // would delete other replicas in reliance on them.
         let mut table = self.jobs.table();
         for chunk in chunks {
             table.cancel_trim(*chunk);
@@ -957,7 +992,9 @@ impl ReplicaTracker {
     /// Call this before looking up the replicas in the metadata, so that a concurrent commit either
     /// sees the entry or is visible to the lookup.
     fn remember_losses(&self, node: NodeId, chunks: &[ChunkId]) -> usize {
-        // An upload that is resumed just after the report may have found the replica before it.
+        // A client that resumes an upload just after this report may have seen the replica while it
+        // still existed. So the loss also concerns uploads that begin within one session lease from
+        // now.
         let relevant_until = Instant::now() + self.term.settings().session_lease;
         let mut uncommitted = chunks.to_vec();
         if !uncommitted.is_empty() {

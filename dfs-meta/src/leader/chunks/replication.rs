@@ -26,7 +26,8 @@ pub(crate) struct ReplicationPreview {
 /// The replicas that the chunks need after the change. Subvolumes with their own replication factor
 /// keep it.
 struct ReplicaDemand {
-    /// All chunks, as pairs of a replication factor and bytes, counting one replica.
+    /// For each group of chunks, its replication factor and the size in bytes of one replica of its
+    /// chunks.
     bytes_by_factor: Vec<(u32, u64)>,
     /// See [`ReplicationPreview::copy_bytes`].
     copy_bytes: u64,
@@ -94,7 +95,8 @@ pub(crate) async fn change(
     Ok((after, preview))
 }
 
-/// `stored_on` returns the bytes of all chunks on a node.
+/// Checks the change from `before` to `after`, and returns its effects. `stored_on` returns the
+/// bytes of all chunks on a node.
 fn preview(
     before: dfs_fsm::ClusterSettings,
     after: dfs_fsm::ClusterSettings,

@@ -1,5 +1,10 @@
-//! Erasure coding: converts cold chunks to stripes, repacks partly dead stripes, and converts stripes
-//! back when the policy changes. Repair rebuilds their lost members.
+//! Erasure coding. A *stripe* consists of K data chunks and M parity chunks, its *members*, any K
+//! of which suffice to compute the others. This module converts replicated chunks to stripes once
+//! they are old enough, *repacks* stripes with deleted members into full ones, and converts stripes
+//! back to replicas when the policy changes. Repair rebuilds lost members.
+//!
+//! A *survey* of the chunk records finds the tasks, and the planner turns each task into a job for
+//! two storage nodes, the writer and the verifier:
 //!
 //! ```text
 //!   survey ── tasks ──► planner ── job ──► writer ── hashes ──► verifier ── hashes ──► CreateStripe
@@ -7,11 +12,12 @@
 //!                              the other replicas are deleted while the stripe is intact ◄┘
 //! ```
 //!
-//! The writer computes the parity and stores it. The verifier reads the one replica of each data chunk
-//! that will remain, computes the parity again, and reads the stored parity back. Until the command is
-//! applied, the data is replicated as before and the parity is an orphan. If the leader fails after
-//! that, full chunk reports record the undeleted replicas again, and they are trimmed. Replicas that a
-//! metadata backup lists stay until its hold ends, and are trimmed then.
+//! The writer computes the parity and stores it. The verifier reads the one replica of each data
+//! chunk that will remain, computes the parity again, and reads the stored parity back. Until
+//! `CreateStripe` is applied, the data is replicated as before, and nothing references the parity.
+//! If the leader fails after the command, but before the other replicas are deleted, full chunk
+//! reports record those replicas again, and they are trimmed as excess replicas. Replicas that a
+//! metadata backup lists are kept until the backup's hold on them expires, and are trimmed then.
 //!
 //! All work is derived from the replicated state, so a new leader just surveys again.
 
@@ -62,11 +68,13 @@ use crate::{
     leader::{events::EventRecorder, run_scan, term::LeaderTerm, whole_seconds},
 };
 
-/// The pause after a survey, per record that has led to no task: several times the cost of reading it.
+/// The pause after a survey, for each chunk record that the survey has read without finding work.
+/// It is several times the cost of reading a record.
 const PAUSE_PER_RECORD: Duration = Duration::from_micros(50);
 /// The pause after a round in which jobs have failed or could not be placed, in ticks.
 const RETRY_TICKS: u32 = 6;
-/// Maximum number of tasks that one round examines, while heartbeats wait for the job table.
+/// Maximum number of tasks that one round examines. Heartbeats are blocked meanwhile, because the
+/// round holds the lock of the job table.
 const ROUND_TASKS_MAX: usize = 64;
 const DELETIONS_SUSPENDED: &str = "deletions are suspended; see `dfsctl status`";
 
@@ -74,9 +82,9 @@ const DELETIONS_SUSPENDED: &str = "deletions are suspended; see `dfsctl status`"
 #[derive(Default)]
 struct StripeBacklog {
     survey: Arc<StripeSurvey>,
-    /// Those of its tasks that are not planned yet.
+    /// The tasks of the survey that have no job yet.
     tasks: VecDeque<StripeTask>,
-    /// Why one of its tasks was dropped, or its job has failed.
+    /// Why a task of the survey was last dropped, or why its job failed.
     last_problem: Option<String>,
     /// How the next survey combines chunks.
     grouping: ChunkGrouping,
@@ -94,7 +102,8 @@ pub(crate) struct StripeManager {
     backlog: PlannerMutex<StripeBacklog>,
     /// When the next survey may start, unless a node or a setting changes.
     next_survey: Mutex<Instant>,
-    /// A cluster time in seconds. All conversions that were due by then have been tried.
+    /// All chunks that were due for erasure coding by this cluster time, in seconds, have been
+    /// considered by a survey.
     tried_until_s: AtomicU32,
 }
 
@@ -122,7 +131,9 @@ impl StripeManager {
 
     /// Surveys the chunks if the work of the last survey is done, and plans a round.
     pub(crate) async fn tick(&self) -> Result<(), RpcError> {
-        // No later job uses these ids, so unless their command was applied they are garbage.
+        // The parity chunks of jobs that have ended without success are garbage, unless the job's
+        // command was applied after all, because no later job reuses their ids. Reporting them as
+        // committed makes the replica tracker delete those that the metadata does not reference.
         let abandoned = self.jobs.table().take_abandoned_parity();
         self.replicas.notify_committed(abandoned);
         let is_idle = {
@@ -143,8 +154,9 @@ impl StripeManager {
         *self.next_survey.lock() = Instant::now();
     }
 
-    /// Returns a cluster time in seconds such that the chunks which were cold by then, and are still
-    /// replicated, will not be encoded soon. They fill no stripe, or the nodes cannot hold one.
+    /// Returns a time in seconds. A chunk that was due for erasure coding by then, and is still
+    /// replicated, will not be encoded soon: there are too few similar chunks for a stripe, or the
+    /// nodes cannot hold a stripe.
     pub(super) fn passed_over_until_s(&self) -> u32 {
         if self.term.settings().erasure_bytes_per_s == 0 {
             return u32::MAX;
@@ -199,7 +211,8 @@ impl StripeManager {
         Ok(Arc::new(survey.await?))
     }
 
-    /// Returns why no job may be planned now, apart from the limits.
+    /// Returns why no job may be planned now, apart from the limits on the number and the rate of
+    /// jobs.
     fn obstacle(&self, metadata: &MetaState) -> Option<&'static str> {
         if self.term.settings().erasure_bytes_per_s == 0 {
             Some("the metadata leader runs with `--erasure-rate 0`")
@@ -217,7 +230,8 @@ impl StripeManager {
             return;
         }
         let mut table = self.jobs.table();
-        // Taken under the lock, so that it reflects every finished job.
+        // The snapshot is taken while the job table is locked, so that it reflects every finished
+        // job.
         let metadata = self.term.snapshot();
         let mut candidates = self.placement.candidates(&metadata);
         let settings = self.term.settings();
@@ -229,7 +243,9 @@ impl StripeManager {
         table.refill_encoding(rate, now);
         allow_blocking(|| {
             for _ in 0..ROUND_TASKS_MAX {
-                // Repair comes first. One job continues, because repair may be waiting for its space.
+                // Repair comes first, so no further job starts while repairs are running. One job
+                // at a time is still allowed, because repair may be waiting for the space that
+                // erasure coding frees.
                 let yields = table.count(JobKind::Repair) > 0 && table.count(JobKind::Encoding) > 0;
                 if yields
                     || !table.has_capacity(JobKind::Encoding)
@@ -267,8 +283,9 @@ impl StripeManager {
         *next_survey = retry_at.max(*next_survey);
     }
 
-    /// Passes the result of a writer to the verifier, or commits it. A result consists of the hashes
-    /// of new parity.
+    /// Handles the result of a stripe job, which consists of the hashes of any new parity chunks.
+    /// The writer's result is passed on to the verifier, if the job has one. Otherwise the result
+    /// is committed.
     pub(crate) async fn apply_result(
         &self,
         spec: &StripeSpec,
@@ -328,15 +345,17 @@ impl StripeManager {
         Ok(NextStep::Finish)
     }
 
-    /// Records the outputs among the first `count` members. Without a verifier, the writer is believed only
-    /// about its own; the other nodes have reported theirs.
+    /// Records the new replicas that the job has written for the first `count` members of the
+    /// stripe. If the job has no verifier, only the replicas on the writer itself are recorded
+    /// here. The other nodes report their own replicas.
     async fn record_replicas(&self, spec: &StripeSpec, count: usize) -> Result<(), RpcError> {
         let outputs = spec.outputs.iter().filter(|(index, _)| *index < count);
         let (believed, others): (Vec<_>, Vec<_>) = outputs
             .map(|(index, node)| (spec.stripe.members[*index].id, *node))
             .partition(|(_, node)| spec.verifier.is_some() || *node == spec.writer);
         self.replicas.record_copies(believed).await?;
-        // If the stripe has gone in the meantime, this gets the new replicas deleted.
+        // If the stripe has been deleted in the meantime, this makes the replica tracker delete the
+        // new replicas.
         let others = others.into_iter().map(|(chunk, _)| chunk);
         self.replicas.notify_committed(others.collect());
         failpoint::hit(Failpoint::StripeReplicasRecorded);
@@ -383,8 +402,9 @@ impl StripeManager {
             });
             replicas.collect()
         });
-        // A replica is deleted only once it has left the metadata. From here on, a chunk report does
-        // not bring it back.
+        // The command removes these replicas from the metadata, and the nodes delete them only
+        // afterwards. Mark them as being deleted first, so that a chunk report in between does not
+        // record them again.
         self.jobs.table().begin_deletions(&dropped, Instant::now());
         let command = Command::CreateStripe(v1::LogCreateStripe {
             stripe: Some(stripe.into()),
@@ -411,8 +431,9 @@ impl StripeManager {
         Ok(())
     }
 
-    /// Returns why the nodes cannot hold the stripes of a policy that applies to some chunks. Repair
-    /// then puts members wherever they fit. Nodes that are expected back count.
+    /// Returns why the nodes cannot hold the stripes of a policy that applies to some chunks;
+    /// `None` if they can. In that situation, repair puts members wherever they fit. Nodes that are
+    /// suspect or in maintenance count as available.
     pub(crate) fn topology_problem(&self, metadata: &MetaState) -> Option<String> {
         let schemes: BTreeSet<ErasureScheme> = metadata
             .chunks()
@@ -434,8 +455,8 @@ impl StripeManager {
             .find_map(|scheme| check_topology(&candidates, scheme).err())
     }
 
-    /// Describes what remains to be done for the chunks that were committed before `before_ns`; `None`
-    /// if they are stored as their policies ask.
+    /// Describes what remains to be done for the chunks that were committed before `before_ns`;
+    /// `None` if they are stored as their policies ask.
     pub(crate) async fn pending(
         &self,
         metadata: &MetaState,
@@ -515,7 +536,8 @@ fn verification_of(spec: &StripeSpec, hashes: &[[u8; 32]]) -> Result<StripeSpec,
 /// Returns the sizes of the chunks in stripes, without a scan.
 pub(crate) fn totals(metadata: &MetaState) -> v1::ErasureTotals {
     let mut sums = v1::ErasureTotals::default();
-    // Each stripe has M parity chunks, and every M divides this number.
+    // Each stripe has M parity chunks, and every supported M divides 12. Counting 12 / M shares per
+    // parity chunk thus counts the stripes in integers.
     const SHARES_PER_STRIPE: u64 = 12;
     let mut shares = 0;
     for (group, _, ChunkTotals { chunks, bytes }) in metadata.chunks().summary().groups() {

@@ -1,4 +1,5 @@
-//! Trims the excess replicas of over-replicated chunks.
+//! Deletes the excess replicas of over-replicated chunks. Such a deletion, together with the
+//! verification of the remaining replicas that precedes it, is called a *trim*.
 //!
 //! ```text
 //!   over-replicated chunk whose nodes have been stable for the grace period
@@ -16,10 +17,11 @@
 //! and the next leader starts over.
 //!
 //! The candidates come from the latest redundancy report. Every step checks the chunk's current
-//! record and replica target again, so an outdated report can only delay a trim.
+//! record and replication factor again, so an outdated report can only delay a trim.
 //!
-//! The job table keeps the deletion until it is reported or abandoned, so that the command cannot
-//! hit a new replica that repair has placed on the same node.
+//! The job table remembers each deletion until the node confirms it or the leader abandons it.
+//! Meanwhile, repair places no new replica of the chunk on that node, because the pending command
+//! would delete the new replica.
 
 mod planner;
 
@@ -56,9 +58,10 @@ use crate::{
 
 /// Number of over-replicated chunks scanned in one round, for each disk of the cluster.
 const SCAN_WINDOW_PER_DISK: u64 = 256;
-/// Lowest number of them in total.
+/// Minimum number of over-replicated chunks scanned in one round.
 const SCAN_WINDOW_MIN: u64 = 512;
-/// Highest number of them in total: about as many records as the leader reads in a tick.
+/// Maximum number of over-replicated chunks scanned in one round: about as many records as the
+/// leader can read in a tick.
 const SCAN_WINDOW_MAX: u64 = 16_384;
 
 /// Plans trims, and deletes the excess replicas once the others are verified.
@@ -97,8 +100,9 @@ impl ReplicaTrimmer {
     }
 
     /// Abandons stalled deletions and plans a round. `preferred` returns the replica of a chunk
-    /// that is trimmed in preference to the others. Chunks for which `awaits_copies` holds are
-    /// left alone, so that one verification serves all their moves.
+    /// that should be deleted first. A chunk for which `awaits_copies` holds is still being moved.
+    /// It is left alone until all its copies have arrived, so that they need to be verified only
+    /// once.
     pub(crate) fn tick(
         &self,
         preferred: impl Fn(ChunkId) -> Option<PreferredVictim>,
@@ -175,7 +179,8 @@ impl ReplicaTrimmer {
             }
             let preferred = preferred(chunk);
             let mut table = self.jobs.table();
-            // Taken under the lock, so that it lacks every replica whose deletion has completed.
+            // The snapshot is taken while the job table is locked, so that it lists no replica
+            // whose deletion has completed.
             let metadata = self.term.snapshot();
             let Some(record) = metadata.chunks().get(chunk) else {
                 continue;
@@ -196,7 +201,8 @@ impl ReplicaTrimmer {
             };
             let trim = match record.stripe.zip(metadata.chunks().stripe_of(&record)) {
                 None => plan_all_excess(replicas, redundancy.wanted, &candidates, preference),
-                // Two trims could each leave a member on the same node.
+                // Trim one member of a stripe at a time. Two concurrent trims could leave both
+                // their members on the same node.
                 Some((_, stripe))
                     if stripe.members.iter().any(|member| {
                         table.job(member.id).is_some()
@@ -220,8 +226,8 @@ impl ReplicaTrimmer {
         }
     }
 
-    /// Records that `node` has verified `chunks`, and removes from the metadata the excess replicas
-    /// whose peers are now all verified.
+    /// Records that `node` has verified `chunks`. Once all remaining replicas of a chunk are
+    /// verified, its excess replicas, the *victims*, are removed from the metadata.
     pub(crate) async fn record_verified(
         &self,
         node: NodeId,
@@ -246,7 +252,8 @@ impl ReplicaTrimmer {
                 }
             }
         });
-        // Every victim is tried, because each now has a deletion that must be recorded or ended.
+        // Continue after an error. The job table now has a deletion for every victim, and each
+        // deletion must either be recorded in the metadata or be cancelled.
         let mut result = Ok(());
         for (victim, trims) in by_victim {
             let chunks = self.retain_safe(victim, trims);
@@ -257,8 +264,9 @@ impl ReplicaTrimmer {
         result
     }
 
-    /// Returns the chunks that are still safe to trim, and ends the deletion of the others. A
-    /// verified replica may have been lost while the command for an earlier victim was applied.
+    /// Returns the chunks that are still safe to trim on `victim`, and cancels the deletion of the
+    /// other chunks. A verified replica may have been lost while the command for an earlier victim
+    /// was being applied.
     fn retain_safe(&self, victim: NodeId, trims: Vec<(ChunkId, Replicas)>) -> Vec<ChunkId> {
         let mut safe = Vec::new();
         let mut kept = Vec::new();
@@ -284,7 +292,8 @@ impl ReplicaTrimmer {
         failpoint::hit(Failpoint::TrimConfirmed);
         let command = Command::ReplicasLost(v1::LogNodeChunks::new(victim, &chunks));
         if let Err(error) = self.term.apply(command).await {
-            // A replica that is still recorded is not deleted. The next round finds it again.
+            // Cancel the deletions, because a replica that may still be recorded must not be
+            // deleted. The next round finds the excess replicas again.
             self.jobs.table().end_deletions(victim, &chunks);
             return Err(error);
         }
@@ -370,8 +379,8 @@ fn is_in_service(metadata: &MetaState, node: NodeId) -> bool {
 }
 
 /// Returns whether the replica on `node` may be deleted now: either the chunk no longer exists, or
-/// this replica is unrecorded and enough others are on responsive nodes. The chunk's replica target
-/// may have been raised since the trim.
+/// this replica is unrecorded and enough others are on responsive nodes. This is checked again
+/// because the replication factor may have been raised since the trim.
 fn may_delete(metadata: &MetaState, node: NodeId, chunk: ChunkId) -> bool {
     metadata.chunks().get(chunk).is_none_or(|record| {
         let readable = metadata

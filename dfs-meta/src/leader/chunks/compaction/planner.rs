@@ -1,13 +1,16 @@
-//! Finds the windows that need compaction. Pure: the caller passes the metadata, the job table, the
-//! time and the placement, and gets the jobs that the planner wants.
+//! Finds the windows that need compaction. A window is an aligned range of a file that is as long
+//! as the chunk size. The planner has no side effects: the caller passes the metadata, the job
+//! table, the time and a placement function, and gets back the jobs to start.
 //!
-//! A *pass* examines one file from its start to its end, in as many rounds as it takes. It covers
-//! the whole file because a write to one window can make a chunk in any other window mostly dead.
-//! To keep that cheap, the delay before a pass is proportional to the file's number of extents, and
-//! a round examines a bounded number of extents.
+//! A *round* is one run of the planner. A *pass* examines one file from its start to its end, in as
+//! many rounds as it takes. It covers the whole file, because a write to one window can leave a
+//! chunk of any other window mostly dead (unreferenced). To keep passes cheap, the delay before a
+//! pass is proportional to the file's number of extents, and a round examines a bounded number of
+//! extents.
 //!
-//! Extents whose chunk follows another policy than the file are copied whatever the thresholds say. The new
-//! chunk belongs to the file's own subvolume, so it is never selected for that reason again.
+//! An extent whose chunk is stored under another policy than that of the file, as after a clone, is
+//! copied regardless of the compaction thresholds. The new chunk belongs to the file's own
+//! subvolume, so it is never selected for that reason again.
 //!
 //! A file stays queued until a pass finds nothing to do. A pass never starts while the file has
 //! jobs, so no two jobs copy the same extent.
@@ -32,17 +35,18 @@ use crate::leader::{
     settings::CompactionSettings,
 };
 
-/// Maximum number of queued files. The scan finds the others later.
+/// Maximum number of queued files. A file that does not fit is found later by the periodic scan
+/// over all files.
 pub(super) const FILES_MAX: usize = 1 << 16;
 /// Number of files that the scan queues per step.
 const SCAN_FILES: usize = 1024;
-/// Number of extents after which a round ends. Each takes a lookup of its chunk, while heartbeats
-/// wait for the job table.
+/// Number of extents after which a round ends. Each extent takes a lookup of its chunk, and
+/// heartbeats are blocked meanwhile, because the round holds the lock of the job table.
 const ROUND_EXTENTS: usize = 4096;
-/// Maximum number of extents in a job, which keeps its messages below 256 KiB. A window with more
-/// is treated as several.
+/// Maximum number of extents in a job, which keeps the job's messages below 256 KiB. A window with
+/// more extents is split into several.
 const JOB_EXTENTS_MAX: usize = 2048;
-/// Delay before a pass, per extent of the file. It limits the share of a core that one file takes.
+/// Delay before a pass, per extent of the file. It limits the CPU time that is spent on one file.
 const DELAY_PER_EXTENT: Duration = Duration::from_micros(200);
 
 /// When a file needs another pass, from least to most urgent.
@@ -54,14 +58,16 @@ enum NextPass {
 }
 
 struct QueuedFile {
-    /// When the file counts as idle.
+    /// When the file will count as idle unless it is written again. Idle files are compacted more
+    /// eagerly.
     idle_at: Instant,
     /// When the pass may start or continue.
     due_at: Instant,
     /// File offset at which the pass continues; 0 before it has started.
     cursor: u64,
     next_pass: NextPass,
-    /// Whether the last attempt to copy its data to its policy has found no nodes.
+    /// Whether the last attempt to copy the file's data to its policy found too few nodes for the
+    /// new chunk.
     lacks_placement: bool,
 }
 
@@ -77,8 +83,8 @@ impl QueuedFile {
     }
 }
 
-/// The scan over all files. It finds those that were written under an earlier leader, and those
-/// whose chunks became mostly dead when a clone was deleted.
+/// The periodic scan over all files. It finds the files that were written under an earlier leader,
+/// and those whose chunks became mostly dead when a clone was deleted.
 enum FileScan {
     Waiting { until: Instant },
     Running { after: Option<InodeId> },
@@ -97,7 +103,8 @@ enum PassStep {
 pub(super) enum CopyPurpose {
     /// To remove fragments or dead bytes.
     Compaction,
-    /// To give the data the policy of its file. The copy inherits `written_s` of its sources.
+    /// To store the data under the policy of its file. `written_s` is the latest commit time of the
+    /// source chunks, in seconds. The copy inherits that time, so that old data stays old.
     Policy { written_s: Option<u32> },
 }
 
@@ -118,7 +125,7 @@ enum Obstacle {
 
 /// The extents of a file in one window.
 struct Window {
-    /// The readable ones, clipped to the window.
+    /// The extents whose chunks have a live replica, clipped to the window.
     extents: Vec<WindowExtent>,
     /// Those of `extents` whose chunks follow another policy than the file.
     off_policy: Vec<FileExtent>,
@@ -149,7 +156,8 @@ impl CompactionPlanner {
         Self {
             files: BTreeMap::new(),
             last_examined: InodeId(0),
-            // The scan treats files as idle, so first learn which ones are being written.
+            // A file that the scan queues counts as idle. Delay the first scan, so that commits can
+            // first show this leader which files are being written.
             scan: FileScan::Waiting {
                 until: now + settings.idle_time,
             },
@@ -179,10 +187,11 @@ impl CompactionPlanner {
         }
     }
 
-    /// Queues a file with data that follows another policy. Returns whether the last attempt to copy that
-    /// data has found no nodes for it.
+    /// Queues a file with data that is stored under another policy than the file's. Returns whether
+    /// the last attempt to copy that data found too few nodes for the new chunk.
     pub(super) fn file_off_policy(&mut self, ino: InodeId, now: Instant) -> bool {
-        // Written files must not be able to keep these out.
+        // The limit is higher than in `file_written`, so that written files cannot fill the queue
+        // and keep these files out.
         if self.files.len() >= 2 * FILES_MAX && !self.files.contains_key(&ino) {
             return false;
         }
@@ -297,7 +306,8 @@ impl CompactionPlanner {
             } = window;
             round.extents_left = round.extents_left.saturating_sub(extents.len().max(1));
             let (sources, purpose) = if off_policy.is_empty() {
-                // The thresholds for busy files are stricter, so they matter only if these are met.
+                // The thresholds for busy files are stricter than those for idle files, so they
+                // need to be checked only if the idle thresholds are met.
                 let mut sources = policy::select(&extents, &self.settings.idle);
                 if !is_idle && !sources.is_empty() {
                     file.next_pass = file.next_pass.max(NextPass::WhenIdle);
@@ -314,8 +324,9 @@ impl CompactionPlanner {
             }
             let job = match plan_job(ino, sources, purpose, round, table) {
                 Ok(job) => job,
-                // This can last for days, and concerns only some policies. Ending the round would leave
-                // all other files with one turn for each round that reaches them.
+                // A lack of nodes for a policy can last for days, and does not affect other
+                // policies. So go on with the next file. If the round ended here, the files behind
+                // this one would get far fewer turns.
                 Err(Obstacle::NoPlacement) if purpose != CopyPurpose::Compaction => {
                     file.lacks_placement = true;
                     file.next_pass = NextPass::Soon;
@@ -324,7 +335,8 @@ impl CompactionPlanner {
                 Err(Obstacle::Busy | Obstacle::NoPlacement) => return PassStep::Paused,
             };
             file.lacks_placement = false;
-            // The job may fail, or leave a chunk of another window mostly dead.
+            // Another pass is needed, because the job may fail, or leave a chunk of another window
+            // mostly dead.
             file.next_pass = NextPass::Soon;
             file.cursor = end;
             return PassStep::Job(job);
@@ -348,7 +360,8 @@ impl CompactionPlanner {
     }
 }
 
-/// Returns the latest commit time of the chunks of `sources`; `None` unless all have one.
+/// Returns the latest commit time of the chunks of `sources`, in seconds; `None` if any of these
+/// chunks has no recorded time.
 fn youngest_written_s(metadata: &MetaState, sources: &[FileExtent]) -> Option<u32> {
     sources.iter().try_fold(0, |youngest_s: u32, source| {
         Some(youngest_s.max(metadata.chunks().get(source.chunk)?.written_s?))
@@ -374,7 +387,8 @@ fn plan_job(
         .map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
     let mut targets =
         (round.place)(length, NewChunk { subvolume, purpose }).ok_or(Obstacle::NoPlacement)?;
-    // While a node is briefly away or full, a copy could have fewer replicas than its sources.
+    // While a node is briefly down or full, placement may return fewer targets than the sources
+    // have replicas. Such a copy would reduce the redundancy of the data.
     let chunks = sources.iter().map(|extent| extent.chunk);
     let live = chunks
         .filter_map(|id| {
@@ -457,8 +471,8 @@ fn pass_delay(metadata: &MetaState, ino: InodeId) -> Duration {
     DELAY_PER_EXTENT * u32::try_from(metadata.namespace().extent_count(ino)).unwrap_or(u32::MAX)
 }
 
-/// Returns the first window with data at or after `offset`; `None` at the end of the file. `target` is
-/// the subvolume whose policy the data should follow.
+/// Returns the first window with data at or after `offset`; `None` at the end of the file. `target`
+/// is the subvolume whose policy the data should follow.
 fn read_window(
     metadata: &MetaState,
     ino: InodeId,

@@ -1,16 +1,18 @@
-//! The compaction policy: chooses the extents of one window to copy into a new chunk. Pure.
+//! The compaction policy: chooses the extents of one window to copy into a new chunk. A window is
+//! an aligned range of a file that is as long as the chunk size. These functions have no side
+//! effects.
 //!
 //! Two rules trigger a copy:
 //!
-//! - **Fragmentation.** A copy must remove at least one fragment per
-//!   [`CompactionThresholds::bytes_per_fragment`]. A write adds at most two fragments, so this
-//!   bounds the bytes that compaction writes per client write.
-//! - **Dead space.** The live extents of a mostly dead chunk are copied, so that the chunk can be
-//!   deleted. Dead space is a property of the chunk, so all windows that use it reach the same
-//!   verdict.
+//! - **Fragmentation.** A copy must remove at least one fragment (an extent or a chunk) per
+//!   [`CompactionThresholds::bytes_per_fragment`] bytes that it copies. A client's write adds at
+//!   most two fragments, so this bounds the bytes that compaction writes per client write.
+//! - **Dead space.** Bytes of a chunk are *dead* if no extent refers to them any more. If enough of
+//!   a chunk is dead, the chunk is *wasteful*, and its remaining extents are copied so that it can
+//!   be deleted. This depends only on the chunk, so all windows that use the chunk decide alike.
 //!
-//! The new chunk has no dead bytes and no fragments, so neither rule selects it again until the file
-//! changes.
+//! The new chunk has no dead bytes and no fragments, so neither rule selects it again until the
+//! file changes.
 
 use std::collections::BTreeMap;
 
@@ -63,15 +65,18 @@ pub(super) fn select(
     let fragments_needed = (total_bytes(&extents) / thresholds.bytes_per_fragment.get())
         .max(thresholds.fragments_min.get());
     if fragments(&extents) < fragments_needed {
-        // Copying part of a chunk that has extents elsewhere would make it wasteful in turn. In a
-        // file whose chunks straddle the windows, that would propagate through the whole file.
+        // The window is not fragmented enough, so only dead space can justify a copy. Leave out the
+        // healthy chunks that also have extents outside this window: copying a part of such a chunk
+        // would make it wasteful in turn. In a file whose chunks straddle the window boundaries,
+        // that would propagate through the whole file.
         extents.retain(|extent| {
             extent.is_wasteful(thresholds)
                 || bytes_in_window[&extent.extent.chunk] == extent.referenced_bytes
         });
         let mut wasteful = extents.clone();
         wasteful.retain(|extent| extent.is_wasteful(thresholds));
-        // The other extents are merged in only if that at most doubles the cost.
+        // The extents of healthy chunks are copied along with the wasteful ones only if that at
+        // most doubles the bytes to copy.
         if total_bytes(&wasteful) * 2 < total_bytes(&extents) {
             extents = wasteful;
         }
@@ -79,9 +84,10 @@ pub(super) fn select(
     extents.iter().map(|extent| extent.extent).collect()
 }
 
-/// Removes, largest first, each extent that is longer than all remaining ones together and is the
-/// only one of its chunk. As in size-tiered compaction of an LSM tree, the old part of a growing log
-/// is then copied only when the log has doubled, so each byte is copied O(log n) times.
+/// Removes from `extents`, largest first, each extent that is longer than all remaining ones
+/// together, is the window's only extent of its chunk, and is not wasteful. As in size-tiered
+/// compaction of an LSM tree, the old part of a file that is being appended to is then copied only
+/// when the data has doubled, so each byte is copied O(log n) times.
 fn remove_dominant(
     extents: &mut Vec<WindowExtent>,
     bytes_in_window: &BTreeMap<ChunkId, u64>,

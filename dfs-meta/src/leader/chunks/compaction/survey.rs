@@ -1,13 +1,22 @@
-//! Finds the cloned files whose data follows another policy than their directory's, and watches them until
-//! the planner has copied that data. Pure: the caller passes the metadata and the time.
+//! Finds the cloned files whose data must be copied to another policy, and tracks them until the
+//! compaction planner has copied that data.
 //!
-//! The state machine lists the cloned files in one queue for each subvolume. The survey reads each entry
-//! once, and again after a change of a policy or of the leader. A file that no longer shares a chunk leaves
-//! the list. The queues get equal shares of every step, and each has a bounded number of files under way, so
-//! one tenant's files delay no others.
+//! A clone shares the chunks of its source. If the two files are in subvolumes with different
+//! policies (replication, erasure coding, storage class), the clone's data is stored under the
+//! wrong policy until it is copied. The survey has no side effects: the caller passes the metadata
+//! and the time.
 //!
-//! A file that cannot be copied is *set aside* if others wait for its place. The survey remembers only the
-//! range of such entries, and reads that range again after a delay. New entries go first.
+//! The state machine keeps a list of cloned files, with one queue for each subvolume. The survey
+//! reads each entry once, and again after a change of a policy or of the leader. A file that no
+//! longer shares a chunk is removed from the list. If the state machine cannot tell which files a
+//! change affects, it requests a *sweep*, in which the survey reads all files and completes the
+//! list.
+//!
+//! The survey works in bounded steps. The queues get equal shares of every step, and each queue has
+//! a bounded number of files in progress, so one tenant's files do not delay those of other
+//! tenants. A file that cannot be copied is *set aside* if other files wait for its slot. The
+//! survey remembers only the range of the queue that contains such files, and reads that range
+//! again after a delay. New entries take precedence over these retries.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -22,21 +31,23 @@ use super::planner::has_live_replica;
 
 /// Number of files and extents that one step examines. Each takes a few lookups.
 const STEP_RECORDS: usize = 4096;
-/// The least share of a step that a queue gets.
+/// Minimum number of files and extents that a step examines in each queue.
 const QUEUE_RECORDS_MIN: usize = 4;
 /// Maximum number of files of one queue that are being examined or copied.
 pub(super) const QUEUE_FILES_MAX: usize = 256;
-/// Maximum number of entries that wait for their removal. Others stay until they are examined again.
+/// Maximum number of finished entries that wait to be removed from the list of cloned files.
+/// Further finished entries stay in the list until they are examined again.
 const FINISHED_MAX: usize = 4 * STEP_RECORDS;
 /// Time without progress after which the copies of a queue count as stalled.
 pub(super) const STALL_TIME: Duration = Duration::from_secs(600);
 /// Time after which the files that were set aside are tried again.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Why a file is not being copied. Of several, the status reports the last.
+/// Why a file is not being copied. If several reasons apply, the status reports the one that is
+/// declared last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum CopyProblem {
-    /// Its last job has failed.
+    /// The last job that tried to copy the file has failed.
     JobFailed,
     /// The chunk to copy has no live replica.
     SourceLost,
@@ -44,7 +55,7 @@ pub(super) enum CopyProblem {
     NoPlacement,
 }
 
-/// What the examination of a file has reached.
+/// The state of the examination of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CheckState {
     Examining,
@@ -58,7 +69,8 @@ struct FileCheck {
     file: ClonedFile,
     /// The data before this offset follows the right policy.
     offset: u64,
-    /// Whether the file must stay listed, because a later change of a policy may concern it.
+    /// Whether the file shares chunks with another subvolume. It must then stay in the list of
+    /// cloned files, because a later change of either policy may require a copy.
     shares_chunks: bool,
     /// Whether the chunk of the next extent has less redundancy than the file's policy asks for.
     is_weaker: bool,
@@ -104,7 +116,8 @@ impl FileCheck {
             if metadata.namespace().link_state(ino) == Some(LinkState::Linked) {
                 return CheckState::Examining;
             }
-            // A restore lists the file again.
+            // The file has no name any more, so its entry can go. If the file is restored from the
+            // trash, the state machine lists it again.
             self.shares_chunks = false;
             return CheckState::Finished;
         };
@@ -127,10 +140,11 @@ impl FileCheck {
 /// The part of a queue that contains files which were set aside.
 #[derive(Clone, Copy)]
 struct SetAsideRange {
-    /// It has the entries whose sequence numbers are above `after`, up to `last`.
+    /// The range contains the entries whose sequence numbers are above `after`, up to and including
+    /// `last`.
     after: u64,
     last: u64,
-    /// The number of those files. It is too high if some have been deleted since.
+    /// The number of set-aside files in the range. It is too high if some have been deleted since.
     count: u64,
     example: (CopyProblem, InodeId),
     retry_at: Instant,
@@ -151,14 +165,14 @@ struct QueueProgress {
     cursor: u64,
     /// Whether there may be entries after `cursor`.
     has_more: bool,
-    /// They take turns.
+    /// The files that are being examined or wait for a copy. They are visited round-robin.
     checks: VecDeque<FileCheck>,
-    /// The files that wait for their next attempt.
+    /// The range of the set-aside files that wait for their retry.
     set_aside: Option<SetAsideRange>,
-    /// What remains of the range whose attempt has begun.
+    /// The unread rest of the range that is being retried.
     retry: Option<SetAsideRange>,
     progressed_at: Instant,
-    /// Since when some file has always had a problem.
+    /// Since when the queue has continuously had at least one file with a problem.
     stuck_since: Option<Instant>,
 }
 
@@ -214,7 +228,8 @@ impl QueueProgress {
         range.add(file, problem);
     }
 
-    /// Starts the check of the next new entry or else of the next one to retry, if the queue has room.
+    /// Starts the check of the next new entry or, if there is none, of the next entry to retry.
+    /// Returns `None` if there is no such entry, or too many checks are in progress.
     fn admit(&mut self, id: SubvolumeId, metadata: &MetaState) -> Option<FileCheck> {
         if self.checks.len() >= QUEUE_FILES_MAX {
             return None;
@@ -241,8 +256,9 @@ impl QueueProgress {
     }
 }
 
-/// The progress of a sweep over all files, which finds those that are missing from the list, and the
-/// shared chunks that are too weak.
+/// The progress of a sweep over all files. The sweep finds the files that are missing from the list
+/// of cloned files, and the *weak* chunks: shared chunks with less redundancy than one of their
+/// files or snapshots requires.
 #[derive(Clone, Copy)]
 struct SweepCursor {
     /// The number of sweeps that had been requested when this one began.
@@ -254,9 +270,9 @@ struct SweepCursor {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct WaitingFiles {
     pub(super) subvolume: SubvolumeId,
-    /// Their number. More may follow in the queue.
+    /// The number of waiting files found so far. The unread part of the queue may contain more.
     pub(super) count: u64,
-    /// One of them, if possible one that has a problem.
+    /// One of the waiting files, if possible one that has a problem.
     pub(super) example: InodeId,
     /// Whether some have less redundancy than their policy asks for.
     pub(super) is_under_protected: bool,
@@ -269,18 +285,21 @@ pub(super) struct WaitingFiles {
 /// The leader's position in the list of cloned files.
 #[derive(Default)]
 pub(super) struct PolicySurvey {
-    /// The counters of the list as of the last step.
+    /// The value that this counter and the next one had in the header of the list of cloned files
+    /// at the last step.
     policy_changes: u64,
     last_sequence: u64,
     queues: BTreeMap<SubvolumeId, QueueProgress>,
     /// Entries to remove from the list.
     finished: Vec<ClonedFile>,
-    /// Files that were set aside, and that the planner would otherwise try for ever.
+    /// Files that were set aside. The planner must drop them, or it would retry them forever.
     released: Vec<InodeId>,
-    /// The version of the chunks at which the survey has last seen a copy complete.
+    /// The value of `chunks_version` in the metadata when the survey last saw that a copy had
+    /// completed.
     copied_at_version: u64,
     sweep: Option<SweepCursor>,
-    /// Whether the last step has found the list incomplete.
+    /// Whether the last step found that a sweep has been requested, so that the list of cloned
+    /// files may be incomplete.
     awaits_sweep: bool,
 }
 
@@ -290,7 +309,8 @@ impl PolicySurvey {
         let view = metadata.chunks().cloned_files();
         let header = view.header();
         let is_idle = header.last_sequence == 0 && !header.needs_sweep();
-        // Shared chunks are neither trimmed nor encoded until the sweep for weak chunks has ended.
+        // A sweep for weak chunks must run even if there is nothing to copy, because shared chunks
+        // are neither trimmed nor erasure-coded until that sweep has ended.
         if !header.may_have_weak_chunks() && (is_idle || !view.policies_differ()) {
             *self = Self::default();
             return;
@@ -319,7 +339,8 @@ impl PolicySurvey {
     /// Notes that any queue may have new entries.
     fn wake_queues(&mut self, metadata: &MetaState, now: Instant) {
         let ids = metadata.chunks().cloned_files().queues();
-        // A queue with checks is kept, because its last file may have been copied and then deleted.
+        // Keep the progress of a busy queue even if the metadata no longer has that queue. Its last
+        // file may have been copied and then deleted, and the check of that file has yet to notice.
         self.queues
             .retain(|id, queue| queue.is_busy() || ids.binary_search(id).is_ok());
         for id in ids {
@@ -368,7 +389,8 @@ impl PolicySurvey {
             }
             if let Some(problem) = check.problem.filter(|_| is_crowded) {
                 queue.put_aside(check.file, problem, now);
-                // The planner drops a file with a lost chunk by itself, after it has copied the other chunks.
+                // A file with a lost chunk stays with the planner, which copies the file's other
+                // chunks and then drops the file by itself.
                 if problem != CopyProblem::SourceLost {
                     self.released.push(check.file.ino);
                 }
@@ -391,13 +413,14 @@ impl PolicySurvey {
             .collect()
     }
 
-    /// Returns the files that the planner must forget. Only the problems of the last call of
-    /// [`Self::set_problems`] add to them, which bounds their number.
+    /// Returns the files that were set aside, which the planner must drop. A file is set aside only
+    /// for a problem that [`Self::set_problems`] has recorded, which bounds their number.
     pub(super) fn take_released(&mut self) -> Vec<InodeId> {
         std::mem::take(&mut self.released)
     }
 
-    /// Records the problems that the planner has with waiting files, and adds those with lost chunks.
+    /// Records the problems that the planner has with the waiting files. Also marks each waiting
+    /// file whose next chunk to copy has no live replica.
     pub(super) fn set_problems(
         &mut self,
         problems: &BTreeMap<InodeId, CopyProblem>,
@@ -416,9 +439,13 @@ impl PolicySurvey {
         }
     }
 
-    /// Whether data may need a copy that [`Self::waiting`] does not report, or has needed one in the state
-    /// with the given version of the chunks. Whoever reports on such an older state would count neither
-    /// the copy, nor the moves and stripes that its new chunk needs.
+    /// Returns whether [`Self::waiting`] may be incomplete for a status report that is based on the
+    /// metadata at `chunks_version`.
+    ///
+    /// That is the case while files have yet to be examined, and also if a copy has completed since
+    /// that version. The copy is then no longer waiting, but the older metadata lacks its new
+    /// chunk, so the report would miss the moves and the erasure coding that this chunk still
+    /// needs.
     pub(super) fn is_examining(&self, chunks_version: u64) -> bool {
         let is_open = |queue: &QueueProgress| {
             queue.has_more
@@ -472,8 +499,8 @@ impl PolicySurvey {
         self.sweep.is_some()
     }
 
-    /// Continues a pending sweep by one step, and returns the changes to the list that are due. If they are
-    /// not applied, the caller must call [`Self::restart_sweep`].
+    /// Continues a pending sweep by one step, and returns the changes to the list that are due. If
+    /// they are not applied, the caller must call [`Self::restart_sweep`].
     pub(super) fn take_update(&mut self, metadata: &MetaState) -> Option<v1::LogClonedFiles> {
         let removed = self.finished.drain(..).map(|file| v1::LogClonedFile {
             ino: file.ino.0,
@@ -484,7 +511,8 @@ impl PolicySurvey {
             ..v1::LogClonedFiles::default()
         };
         if self.awaits_sweep {
-            // A request during a sweep does not restart it, or a tenant could keep it from ever ending.
+            // A new request does not restart a sweep in progress, but is served by the next sweep.
+            // Otherwise a tenant could keep the sweep from ever ending.
             let view = metadata.chunks().cloned_files();
             let cursor = self.sweep.unwrap_or(SweepCursor {
                 requested: view.header().sweeps_requested,

@@ -1,4 +1,6 @@
-//! Watches the cluster clock for forward steps and persistent skew.
+//! Watches cluster time for forward steps, and for a persistent skew from the clocks of the storage
+//! nodes. Cluster time is the clock of all timestamps in the metadata, so garbage collection
+//! measures the age of removed files by it.
 
 use std::time::{Duration, Instant};
 
@@ -33,8 +35,9 @@ impl ClockMonitor {
         }
     }
 
-    /// Records a reading of the cluster time. After a forward step, a file that has just become
-    /// unreferenced looks old enough to release, although clients have not reported their pins yet.
+    /// Records a reading of the cluster time, and detects a forward step. After such a step, a file
+    /// that has just been unlinked looks old enough to release, although the clients have not yet
+    /// reported whether they have it open.
     pub(super) fn observe(&mut self, now_ns: i64, now: Instant) {
         let elapsed_ns = nanos(now.saturating_duration_since(self.last_observed));
         if now_ns.saturating_sub(self.last_ns) > elapsed_ns.saturating_add(STEP_MIN_NS) {

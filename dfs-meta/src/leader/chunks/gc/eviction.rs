@@ -1,11 +1,12 @@
 //! Selects the trash entries to evict when space is low. These functions read from disk.
 //!
-//! The trash of the subvolume that has recently grown most goes first, oldest entries first. Trash
-//! whose retention is set by a policy is never evicted. Neither are entries whose chunks a backup
-//! holds, because that would free nothing.
+//! The trash of the subvolume that has recently grown most is evicted first, oldest entries first.
+//! Trash whose retention is set by a subvolume's policy is never evicted. Neither is an entry whose
+//! chunks are *held*, that is, kept for a metadata backup, because evicting it would free nothing.
 //!
-//! Sizes are upper bounds, because chunks may be shared with other files or snapshots. If less space
-//! becomes free, a later round evicts more.
+//! Sizes are in *replica bytes*: the size of the data times its replication factor. They are upper
+//! bounds, because chunks may be shared with other files or snapshots. If less space becomes free
+//! than expected, a later round evicts more.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -42,11 +43,13 @@ pub(super) fn replica_bytes(metadata: &MetaState, attr: &Attr) -> u64 {
     attr.allocated_bytes.saturating_mul(replication.into())
 }
 
-/// Returns the replica bytes of a file or tree, and subtracts the inodes visited from `budget`.
+/// Returns the replica bytes of a file or tree, and subtracts the number of inodes visited from
+/// `budget`.
 ///
-/// Returns `u64::MAX` if the budget is insufficient. Eviction then waits until enough of the tree is
-/// released, instead of dropping more trash than necessary. If backups hold all of the visited
-/// files, they are assumed to hold the rest too.
+/// Returns `u64::MAX` if the budget is insufficient. The tree then counts as freeing enough space,
+/// so eviction waits until most of it is released, instead of dropping more trash than necessary.
+/// But if backups hold all of the visited files, they are assumed to hold the rest too, and the
+/// result is 0.
 fn measure(metadata: &MetaState, root: Attr, budget: &mut usize) -> u64 {
     if root.kind != FileKind::Directory {
         return replica_bytes(metadata, &root);
@@ -82,8 +85,8 @@ pub(super) fn garbage_tree_bytes(metadata: &MetaState) -> u64 {
     bytes
 }
 
-/// Returns the directories of the trees among `roots`, each before those that it contains. Visits a bounded
-/// number of inodes.
+/// Returns the directories of the trees among `roots`, each before those that it contains. Visits a
+/// bounded number of inodes.
 pub(super) fn directories(metadata: &MetaState, roots: &[InodeId]) -> Vec<InodeId> {
     let is_directory = |attr: &Attr| attr.kind == FileKind::Directory;
     roots
@@ -101,22 +104,25 @@ pub(super) fn directories(metadata: &MetaState, roots: &[InodeId]) -> Vec<InodeI
 #[derive(PartialEq, Eq, Debug, Default)]
 pub(super) struct EvictionBatch {
     pub(super) ids: Vec<InodeId>,
-    /// Their replica bytes.
+    /// The replica bytes of these entries.
     pub(super) bytes: u64,
     /// Whether more space is needed, but no other entry can be evicted.
     pub(super) is_last: bool,
 }
 
-/// How far each trash queue is known to be held by backups, so that later rounds skip that part.
+/// For each subvolume's trash queue, the entry up to which all entries are known to be held by
+/// backups. Later rounds skip that part of the queue.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HeldTrash {
-    /// The [`BackupHolds::held_generation`](dfs_fsm::BackupHolds::held_generation) for which `last_entries` is valid.
+    /// The [`BackupHolds::held_generation`](dfs_fsm::BackupHolds::held_generation) for which
+    /// `last_entries` is valid.
     generation: Option<u32>,
     last_entries: BTreeMap<SubvolumeId, (i64, InodeId)>,
 }
 
-/// Selects up to `limit` trash entries whose replicas add up to `needed_bytes`. The work is bounded,
-/// so the batch may be empty without being the last.
+/// Selects up to `limit` trash entries whose replicas add up to `needed_bytes`. The work per call
+/// is bounded, so the batch may be empty although a later call would find entries; see
+/// `EvictionBatch::is_last`.
 pub(super) fn select(
     metadata: &MetaState,
     growth: &SubvolumeGrowth,
@@ -149,7 +155,9 @@ pub(super) fn select(
                 batch.bytes = batch.bytes.saturating_add(bytes);
                 batch.ids.push(id);
             } else if batch.ids.is_empty() {
-                // Otherwise a selected entry would be skipped if its eviction fails.
+                // Advance the position only while no entry has been selected. Otherwise it would
+                // pass a selected entry, and later rounds would skip that entry if its eviction
+                // fails.
                 held.last_entries.insert(subvolume, (at_ns, id));
             }
         }

@@ -1,5 +1,5 @@
-//! Tracks which subvolumes cause the cluster to fill up. Pure: the caller passes the metadata and
-//! the time.
+//! Tracks how fast each subvolume grows. When space is low, the trash of the subvolume that has
+//! recently grown most is evicted first. The caller passes the metadata and the time.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,8 @@ struct StoredBytes {
     growth: f64,
 }
 
-/// The recent growth of each subvolume. Everything outside of subvolumes counts as one.
+/// The recent growth of each subvolume. All data outside of subvolumes counts as the one subvolume
+/// `SubvolumeId::NONE`.
 #[derive(Clone, Debug)]
 pub(super) struct SubvolumeGrowth {
     subvolumes: BTreeMap<SubvolumeId, StoredBytes>,
@@ -52,8 +53,8 @@ impl SubvolumeGrowth {
         }
     }
 
-    /// Returns the recent growth of a subvolume, in replica bytes. A removed subvolume has that of
-    /// the files outside.
+    /// Returns the recent growth of a subvolume in bytes, counting all replicas. For a subvolume
+    /// that no longer exists, returns the growth of the data outside of subvolumes.
     pub(super) fn of(&self, metadata: &MetaState, id: SubvolumeId) -> u64 {
         let id = metadata
             .namespace()

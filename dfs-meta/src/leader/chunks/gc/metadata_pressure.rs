@@ -1,12 +1,14 @@
-//! Selects the trash to evict from subvolumes that are close to their metadata limit. Without that,
-//! removed files would block new ones until their retention ends. Reads from disk.
+//! Selects the trash to evict from subvolumes that are close to their limit on metadata bytes.
+//! Files in the trash count against that limit, so without eviction they would block the creation
+//! of new files until their retention ends. These functions read from disk.
 
 use std::collections::BTreeMap;
 
 use dfs_fsm::{MetaState, Subvolume};
 use dfs_types::{InodeId, SubvolumeId};
 
-/// Maximum number of garbage inodes whose metadata counts as already freed.
+/// Maximum number of garbage inodes whose metadata counts as already freed. Garbage has left the
+/// trash, and is about to be deleted.
 const GARBAGE_SCAN_MAX: usize = 1 << 16;
 
 /// Whether a subvolume has used 7/8 of its limit.
@@ -16,14 +18,14 @@ pub(super) fn is_under_pressure(subvolume: &Subvolume) -> bool {
         .is_some_and(|limit| subvolume.metadata_bytes > limit / 8 * 7)
 }
 
-/// The bytes of metadata that each subvolume under pressure has yet to lose.
+/// The bytes of metadata that have yet to be freed in each subvolume under pressure.
 struct MetadataExcess<'a> {
     metadata: &'a MetaState,
     bytes: BTreeMap<SubvolumeId, u64>,
 }
 
 impl<'a> MetadataExcess<'a> {
-    /// Measures the distance to 3/4 of each limit.
+    /// Computes how far each subvolume under pressure is above 3/4 of its limit.
     fn new(metadata: &'a MetaState) -> Self {
         let bytes = metadata
             .namespace()

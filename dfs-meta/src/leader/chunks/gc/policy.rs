@@ -1,7 +1,11 @@
-//! Decides which trash entries have expired and which unlinked files may be released. Pure.
+//! Decides which trash entries have expired, and which garbage may be released (deleted for good).
+//! *Garbage* is an unlinked file that is not, or no longer, in the trash. These functions have no
+//! side effects.
 //!
-//! Releasing a file too early destroys data that a client is reading. A file must therefore
-//! be old enough and unpinned, and the leader must know the pins of all sessions.
+//! Releasing a file too early destroys data that a client is reading. Each client therefore reports
+//! the files that it has open, its *pins*, when it renews its session. A file is released only if
+//! it has been garbage for long enough, is not pinned, and the leader knows the pins of all
+//! sessions.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,7 +20,8 @@ pub(crate) struct GcPolicy {
     pub(crate) grace: Duration,
     /// Time since this leader's term began or the cluster clock last jumped.
     pub(crate) steady_uptime: Duration,
-    /// Minimum value of `steady_uptime`: two renewal intervals, so that all clients have sent their pins.
+    /// Minimum value of `steady_uptime`: two renewal intervals, so that all clients have sent their
+    /// pins.
     pub(crate) warm_up: Duration,
     /// Whether every live session has sent its full set of pins to this leader.
     pub(crate) all_pins_known: bool,
@@ -35,7 +40,7 @@ impl GcPolicy {
 }
 
 /// Maximum time that the response to an open request is assumed to be in flight. A session renewal
-/// sent meanwhile lacks the pin.
+/// that the client sends meanwhile does not report the file as pinned yet.
 const OPEN_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Unlinked files past their grace period that clients still have open.
@@ -58,7 +63,8 @@ impl PinnedGarbage {
     }
 }
 
-/// Cluster time, which all timestamps use, and its estimated skew.
+/// Cluster time, which all timestamps in the metadata use, and its estimated skew. The clocks of
+/// the storage nodes stand in for the true time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClusterTime {
     /// Nanoseconds since the Unix epoch.
@@ -162,8 +168,9 @@ pub(crate) fn median_skew_ns(mut node_skews_ns: Vec<i64>) -> i64 {
     }
 }
 
-/// Returns the total free-space deficit, in bytes, of the `replication` emptiest writable nodes that can
-/// share a chunk. A node needs `reserve_bytes` plus `headroom_per_mille` of its capacity.
+/// Returns how many bytes must be freed so that a new chunk fits: the total free-space deficit of
+/// the `replication` emptiest writable nodes, on distinct hosts if there are enough hosts. A node
+/// should have `reserve_bytes` plus `headroom_per_mille` of its capacity free.
 ///
 /// Having fewer than `replication` nodes adds no deficit, because evicting trash would not help.
 pub(crate) fn bytes_to_free(

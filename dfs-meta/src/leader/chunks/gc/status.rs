@@ -1,4 +1,7 @@
-//! The progress of garbage collection, as allocation and status requests see it.
+//! The progress of garbage collection, which chunk allocation and status requests read. Allocation
+//! uses it to decide whether a writer that finds no space should retry or fail.
+//!
+//! *Replica bytes* are the size of the data times its number of replicas.
 
 use std::time::{Duration, Instant};
 
@@ -50,7 +53,8 @@ impl GcStatus {
         self.evicted_at = Some(now);
     }
 
-    /// Returns whether repacking may still be freeing the space of the last eviction.
+    /// Returns whether trash was evicted so recently that its space may not be free yet.
+    /// Erasure-coded data frees its space only when its stripes are repacked.
     pub(super) fn has_evicted_recently(&self, now: Instant) -> bool {
         self.evicted_at
             .is_some_and(|at| now.saturating_duration_since(at) < FREEING_TIME_MAX)
@@ -109,7 +113,8 @@ impl GcStatus {
     }
 }
 
-/// Returns whether `replica_bytes` of freed space hold a write quorum of one chunk.
+/// Returns whether `replica_bytes` of freed space are enough for a write quorum of replicas of one
+/// full chunk.
 pub(super) fn fits_one_write(cluster: ClusterSettings, replica_bytes: u64) -> bool {
     replica_bytes >= u64::from(cluster.chunk_size) * u64::from(cluster.write_quorum)
 }

@@ -1,8 +1,12 @@
-//! Measures the unlinked open files of subvolumes with a byte quota. Reads from disk.
+//! Measures the unlinked open files of subvolumes with a byte quota. These functions read from
+//! disk.
 //!
-//! They are not part of the usage, and only the leader knows which files are open. An open file is
-//! never released, so a subvolume above its [limit](dfs_fsm::Subvolume::transient_limit), with those
-//! nested in it, gets no new data until files are closed or the sessions that have them open end.
+//! An unlinked file no longer counts towards the quota usage, and is never deleted while a client
+//! has it open. A tenant could therefore fill the cluster with such files, so they have a separate
+//! [limit](dfs_fsm::Subvolume::transient_limit). The leader enforces that limit, because the state
+//! machine does not know which files are open. In a subvolume above the limit, and in the
+//! subvolumes nested in it, new data is refused until files are closed or the sessions that have
+//! them open end.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -29,7 +33,7 @@ struct SubvolumeExcess {
 #[derive(Clone, Copy, Debug, Default)]
 struct UnlinkedTotal {
     bytes: u64,
-    /// The bytes and the number of the largest file.
+    /// The size in bytes and the inode number of the largest file.
     largest: Option<(u64, InodeId)>,
 }
 
@@ -42,8 +46,9 @@ impl UnlinkedTotal {
 
 /// Returns the bytes that the file `ino` keeps from being freed.
 ///
-/// One byte keeps its whole chunk, and unlinked files are not compacted. An extent therefore also counts
-/// with its share of the dead bytes of its chunk, and at least with the size of its record.
+/// A reference to one byte keeps a whole chunk stored, and unlinked files are not compacted. An
+/// extent therefore counts with its length plus its proportional share of the unreferenced bytes of
+/// its chunk, and at least with the size of its metadata record.
 fn retained_bytes(metadata: &MetaState, ino: InodeId) -> u64 {
     let extents = metadata.namespace().extents(ino, 0).map(|extent| {
         let length = u64::from(extent.length);
@@ -57,8 +62,9 @@ fn retained_bytes(metadata: &MetaState, ino: InodeId) -> u64 {
 }
 
 impl UnlinkedExcess {
-    /// Adds up the `open` files that have no name, and the `adopted` ones, each of which counts for the given
-    /// subvolume instead of its own. `user_of` returns a session that has a file open.
+    /// Adds up, by subvolume, the `open` files that have no name, and the `adopted` files. An
+    /// adopted file counts for the subvolume that the map gives, instead of for its own. `user_of`
+    /// returns a session that has a file open.
     pub(super) fn measure(
         metadata: &MetaState,
         open: impl Iterator<Item = InodeId>,
@@ -71,7 +77,8 @@ impl UnlinkedExcess {
         let unlinked = unlinked
             .filter(|attr| attr.nlink == 0)
             .map(|attr| (attr.ino, attr.subvolume));
-        // By depth and id, so that the last entry is never one that encloses another.
+        // Sorted by depth and id, so that `pop_last` below visits nested subvolumes before the
+        // subvolumes that enclose them.
         let mut totals: BTreeMap<(usize, SubvolumeId), UnlinkedTotal> = BTreeMap::new();
         for (ino, id) in unlinked.chain(adopted.iter().map(|(ino, id)| (*ino, *id))) {
             let lineage = || namespace.subvolumes().lineage(id);
@@ -93,8 +100,10 @@ impl UnlinkedExcess {
             if total.bytes > limit_bytes {
                 exceeded.push((subvolume, total, limit_bytes));
             }
-            // Its own limit stops a subvolume that has more. If the excess counted for the enclosing
-            // ones too, a tenant could stop all its neighbors with clones, which cost it nothing.
+            // A nested subvolume counts for the enclosing one only up to its own limit, above which
+            // it gets no new data anyway. If the excess counted too, a tenant could block writes in
+            // all neighboring subvolumes by opening and unlinking clones, which cost the tenant
+            // nothing.
             if let Some(outer) = lineage.next() {
                 let outer = totals.entry((depth - 1, outer.id)).or_default();
                 outer.add(total.bytes.min(limit_bytes), total.largest);
@@ -129,7 +138,7 @@ impl UnlinkedExcess {
         self.subvolumes.is_empty()
     }
 
-    /// Checks that a subvolume may get new data.
+    /// Returns an error if new data must be refused in the subvolume `id`.
     pub(crate) fn check(&self, id: SubvolumeId) -> Result<(), LeaderError> {
         let Some(excess) = self.subvolumes.get(&id) else {
             return Ok(());

@@ -1,8 +1,9 @@
-//! The random choice among the nodes that rank best.
+//! The weighted random choice among the nodes that placement ranks equally.
 //!
-//! Each disk has a weight: its free space, less while its queue is long. The weights are capped so that
-//! no disk is chosen more than twice as often as the average. Without the cap, an empty node among full
-//! ones would get a replica of nearly every chunk, and the cluster would write at the speed of that node.
+//! Each disk has a weight: its free space, reduced while its I/O queue is long. The weights are
+//! capped so that no disk is chosen more than twice as often as the average. Without the cap, an
+//! empty node among full ones would get a replica of nearly every chunk, and the cluster would
+//! write at the speed of that node.
 
 use std::cmp::Ordering;
 
@@ -10,12 +11,13 @@ use rand::{Rng, seq::IndexedRandom};
 
 use super::policy::Candidate;
 
-/// The most that a disk gets, as a multiple of the average.
+/// The maximum weight of a disk, as a multiple of the average weight.
 const BIAS_MAX: f64 = 2.0;
 /// The number of I/O jobs in the queue of a disk that halves its weight.
 const QUEUE_LENGTH_HALVING: f64 = 16.0;
 
-/// Disks of one node, which all have the weight of its average disk. The node itself chooses among them.
+/// Some disks of one node. All have the weight of the node's average disk, because the leader only
+/// chooses the node, and the node chooses the disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WeightedDisks {
     count: f64,
@@ -49,10 +51,12 @@ impl WeightedDisks {
     }
 }
 
-/// Collects the items with the lowest rank `K`, each of which stands for a node, and draws one of them.
+/// Collects the items with the lowest rank `K`, each of which stands for a node, and draws one of
+/// them.
 #[derive(Debug)]
 pub(super) struct WeightedChoice<K, T> {
-    /// The outstanding bytes of a disk that halve its weight.
+    /// The number of outstanding bytes that halves the weight of a disk. Outstanding bytes have
+    /// been placed on a node so recently that its heartbeats do not reflect them yet.
     burst_bytes: u64,
     rank: Option<K>,
     items: Vec<(T, WeightedDisks)>,
@@ -83,9 +87,10 @@ impl<K: Ord + Copy, T: Copy> WeightedChoice<K, T> {
                 self.items.clear();
             }
         }
-        // A heartbeat reports a queue seconds after the placements that caused it, and by then clients hold
-        // further placements. The outstanding bytes predict the queue. Squared, they hardly matter while
-        // writes are light, and keep the disks close to each other while the busiest one limits the rate.
+        // A heartbeat reports a long queue only seconds after the placements that caused it, and by
+        // then clients have been given further placements. The outstanding bytes predict the queue
+        // sooner. They enter squared, so that they hardly matter under a light load, but even out
+        // the load of the disks under a heavy one, when the busiest disk limits the write rate.
         let outstanding = node.outstanding_bytes as f64 / f64::from(node.disks.max(1));
         let burst = outstanding / self.burst_bytes.max(1) as f64;
         disks.weight /= 1.0 + burst * burst;
@@ -103,8 +108,8 @@ impl<K: Ord + Copy, T: Copy> WeightedChoice<K, T> {
     }
 }
 
-/// Returns the weight that is [`BIAS_MAX`] times the average of `groups` once all higher weights are lowered
-/// to it; infinity if none is that high.
+/// Returns the weight that is [`BIAS_MAX`] times the average of `groups` once all higher weights
+/// are lowered to it; infinity if none is that high.
 pub(super) fn weight_cap(mut groups: Vec<WeightedDisks>) -> f64 {
     groups.sort_by(|a, b| a.weight.total_cmp(&b.weight));
     let disks: f64 = groups.iter().map(|group| group.count).sum();

@@ -1,11 +1,15 @@
 //! Places new chunks without looking at every node.
 //!
-//! The nodes with room are sorted by class, recent failure and rack. Given the replicas that a chunk
-//! already has, binary searches cut that order into a few ranges, each with the best [`PlacementScore`]
-//! that a node in it can have. The next replica is drawn from a uniform sample of the disks in the best
-//! ranges. No disk is in the sample more often than another, so the cap that [`WeightedChoice`] applies
-//! within the sample also holds for the cluster. Ranges are read in full only if they are short, or if
-//! most of their disks are excluded, for example because they are on the host of another replica.
+//! The nodes with free space are sorted by storage class, by whether they have failed recently, and
+//! by rack. Given the replicas that a chunk already has, binary searches cut that order into a few
+//! ranges. Each range has a *bound*: the best [`PlacementScore`] that a node in the range can have.
+//! The node for the next replica is drawn from a uniform sample of the disks in the ranges with the
+//! best bound.
+//!
+//! [`WeightedChoice`] caps the weights within the sample, so that no disk gets far more than its
+//! share of the writes. Every disk is equally likely to be in the sample, so that cap also holds
+//! across the cluster. Ranges are read in full only if they are short, or if most of their disks
+//! are excluded, for example because they are on the host of another replica.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,18 +25,21 @@ use super::{
 };
 use crate::leader::LeaderError;
 
-/// The number of disks in a sample. The larger it is, the more exactly the choice follows the weights.
+/// The number of disks in a sample. The larger it is, the more exactly the choice follows the
+/// weights.
 const SAMPLE_DISKS: usize = 16;
-/// The most disks that are examined for a sample. Reading that many nodes in full is no slower.
+/// Maximum number of disks that are drawn to fill a sample. Ranges with at most this many nodes are
+/// read in full, which is no slower.
 const EXAMINED_MAX: usize = 4 * SAMPLE_DISKS;
-/// The outstanding chunks of a disk that halve its weight.
+/// The number of recently placed chunks per disk at which the weight of the disk is halved.
 const BURST_CHUNKS: u64 = 8;
 
-/// An index of a slice of candidates that is sorted by id. All methods must be given that slice, in which
-/// only the outstanding bytes may have changed.
+/// An index of a slice of candidates that is sorted by id. All methods must be given that same
+/// slice, in which only `outstanding_bytes` may have changed.
 #[derive(Debug)]
 pub(super) struct PlacementIndex {
-    /// Indices of the candidates that are alive and have room, by class, recent failure, rack and host.
+    /// Indices of the candidates that are alive and have room, sorted by class, recent failure,
+    /// rack and host.
     usable: Vec<usize>,
     /// The disks of each candidate, with their weight capped within its host and its rack.
     weights: Vec<WeightedDisks>,
@@ -53,9 +60,9 @@ struct ReplicaSearch<'a> {
     candidates: &'a [Candidate],
     weights: &'a [WeightedDisks],
     rules: PlacementRules<'a>,
-    /// Indices of the candidates that the chunk already has.
+    /// Indices of the candidates that have already been chosen for the chunk.
     chosen: &'a [usize],
-    /// Whether their hosts are excluded, and not only avoided.
+    /// Whether the hosts of the `chosen` candidates are excluded, and not only avoided.
     needs_own_host: bool,
 }
 
@@ -104,9 +111,11 @@ impl PlacementIndex {
         let host_of = |i: usize| (rack_of(i), candidates[i].host.as_str());
         usable.sort_by_key(|i| host_of(*i));
 
-        // The cap of each single draw is not enough. With three racks, each gets a replica of every chunk,
-        // and a full rack is usually drawn last. An empty node in it would get its double share in the
-        // first two draws, and then again double the share of a node of that rack alone.
+        // Cap the weights within each host and each rack too, because capping each draw is not
+        // enough. With three racks, each rack gets one replica of every chunk, and a rack of nearly
+        // full nodes is usually drawn last. An empty node in that rack would get twice the average
+        // share in the first two draws. In the third draw, which is among the nodes of that rack
+        // alone, it would get twice the rack's average on top.
         let mut weights: Vec<WeightedDisks> = candidates.iter().map(WeightedDisks::of).collect();
         let by_hosts = usable.chunk_by(|a, b| host_of(*a) == host_of(*b));
         let by_racks = usable.chunk_by(|a, b| rack_of(*a) == rack_of(*b));
@@ -228,7 +237,8 @@ impl PlacementIndex {
     /// Returns the index of a candidate with the lowest score; `None` if all are excluded.
     fn choose(&self, search: &ReplicaSearch<'_>, rng: &mut impl Rng) -> Option<usize> {
         let mut choice = search.new_choice();
-        // The bounds assume a remote node, so the local ones must be known beforehand.
+        // The bounds of the ranges assume a node on another host than the writer. Nodes on the
+        // writer's host can score better than their bound, so offer them first.
         if !search.rules.local_host.is_empty() {
             let local = self.on_host(search.candidates, search.rules.local_host);
             search.offer_all(local, &mut choice);
@@ -257,8 +267,8 @@ impl PlacementIndex {
         &self.by_host[start..end]
     }
 
-    /// Cuts `usable` into ranges, and groups them by the score of a node in them that shares no host with
-    /// the writer or another replica.
+    /// Cuts `usable` into ranges, and groups them by the score of a node in them that shares no
+    /// host with the writer or another replica.
     fn ranges_by_bound(
         &self,
         search: &ReplicaSearch<'_>,
@@ -295,8 +305,8 @@ impl PlacementIndex {
         groups
     }
 
-    /// Samples the disks in `ranges` whose nodes have the score `bound`. Returns `None` if the ranges
-    /// should be read in full instead.
+    /// Samples the disks in `ranges` whose nodes have the score `bound`. Returns `None` if the
+    /// ranges should be read in full instead.
     fn sample(
         &self,
         search: &ReplicaSearch<'_>,

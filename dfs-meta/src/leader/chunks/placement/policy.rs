@@ -1,10 +1,11 @@
-//! The placement policy: chooses the nodes for new replicas. Pure: the caller passes candidates and
-//! randomness.
+//! The placement policy: chooses the nodes for new replicas. These functions do no I/O: the caller
+//! passes the candidate nodes and a random number generator.
 //!
-//! The derived order of [`PlacementScore`] ranks the nodes, and [`WeightedChoice`] draws one of those with
-//! the lowest score. Failure domains rank above the storage class, so a chunk goes to another class
-//! rather than being less safe. [`OutstandingBytes`] counts bytes that were placed on a node but are not
-//! in its heartbeat yet.
+//! The derived order of [`PlacementScore`] ranks the nodes, and [`WeightedChoice`] draws one of the
+//! nodes with the lowest score. Failure domains (racks and hosts) rank above the storage class, so
+//! a replica goes to the wrong class rather than share a failure domain with another replica.
+//! [`OutstandingBytes`] counts bytes that were placed on a node, but that its heartbeats do not
+//! reflect yet.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,7 +22,8 @@ use super::{
 };
 use crate::leader::{LeaderError, LeaderSettings};
 
-/// The step of [`PlacementScore::backlog`]: enough for a group commit on a hard disk.
+/// The unit of [`PlacementScore::backlog`]: enough data for a hard disk to write efficiently in one
+/// batch with one sync.
 const BACKLOG_STEP_BYTES: u64 = 32 << 20;
 
 /// A storage node as input to placement.
@@ -31,8 +33,8 @@ pub(crate) struct Candidate {
     pub(crate) id: NodeId,
     /// Health and admin state combined.
     pub(crate) state: NodeState,
-    /// Whether it is being drained: its replicas can be read, but do not count towards the target
-    /// replication.
+    /// Whether the node is being drained: its replicas can be read, but do not count towards the
+    /// replication factor.
     pub(crate) draining: bool,
     /// Failure domain.
     pub(crate) rack: String,
@@ -44,7 +46,7 @@ pub(crate) struct Candidate {
     pub(crate) capacity_bytes: u64,
     /// Used bytes according to its last heartbeat.
     pub(crate) used_bytes: u64,
-    /// Bytes recently placed on it.
+    /// Bytes placed on the node so recently that `used_bytes` may not include them.
     pub(crate) outstanding_bytes: u64,
     /// Number of disks that take writes.
     pub(crate) disks: u32,
@@ -61,12 +63,13 @@ impl Candidate {
         usize::from(self.rack == other.rack) + usize::from(self.host == other.host)
     }
 
-    /// Returns whether a replica on this node is as well spread as one on `source`, given the `others` that
-    /// hold the chunk or its stripe.
+    /// Returns whether a replica on this node is as well spread as one on `source`, given the
+    /// `others` that hold the chunk or its stripe.
     pub(crate) fn spreads_as_well_as(&self, source: &Self, others: &[&Self]) -> bool {
         let shared_domains =
             |node: &Self| others.iter().map(|o| node.shared_domains(o)).sum::<usize>();
-        // Leaving a shared host does not make up for a rack that holds more.
+        // Check the rack separately: a move must not go to a rack with more replicas, even if it
+        // takes the replica off a shared host.
         let in_rack = |node: &Self| others.iter().filter(|o| o.rack == node.rack).count();
         shared_domains(self) <= shared_domains(source) && in_rack(self) <= in_rack(source)
     }
@@ -86,7 +89,8 @@ impl Candidate {
         self.has_space(bytes, self.headroom_bytes(settings))
     }
 
-    /// Returns the bytes that moves leave free on the node.
+    /// Returns the bytes that background moves and copies must leave free on the node, so that they
+    /// do not cause trash to be evicted.
     pub(crate) fn headroom_bytes(&self, settings: &LeaderSettings) -> u64 {
         let headroom_bytes = self.capacity_bytes / 1000 * settings.trash_headroom_per_mille;
         settings.reserve_bytes.max(headroom_bytes)
@@ -98,8 +102,8 @@ impl Candidate {
     }
 
     /// Returns whether a replica of `bytes` fits and leaves `reserve_bytes` free. Outstanding bytes
-    /// are ignored: they greatly overestimate small files, and the node itself rejects what does
-    /// not fit.
+    /// are ignored: they count a full chunk for each placement, which greatly overestimates small
+    /// files, and the node itself rejects what does not fit.
     pub(crate) fn has_space(&self, bytes: u64, reserve_bytes: u64) -> bool {
         self.capacity_bytes
             .saturating_sub(self.used_bytes)
@@ -121,17 +125,18 @@ pub(crate) fn find(candidates: &[Candidate], id: NodeId) -> Option<&Candidate> {
 pub(crate) struct PlacementScore {
     /// Failure domains shared with the other replicas, see [`Candidate::shared_domains`].
     pub(crate) shared_domains: usize,
-    /// Whether it has another storage class than the chunk should be on.
+    /// Whether the node has another storage class than the chunk should be on.
     pub(crate) off_class: bool,
     /// Whether it is on another host than the writer, if the writer's host is preferred.
     pub(crate) remote: bool,
-    /// Whether the node is busy. Failure domains and the class rank higher, so a replica waits for a
-    /// busy node that is better in those.
+    /// Whether the node cannot take the replica right now. Failure domains and the class rank
+    /// higher, so a replica waits for a busy node that is better in either of these respects.
     pub(crate) busy: bool,
     /// Whether it could not be reached recently, or is flapping.
     pub(crate) recently_failed: bool,
-    /// The copies that are queued for each of its disks, in coarse steps. If free space alone decided,
-    /// the emptier nodes would finish their repairs long after the disks of the others have become idle.
+    /// The bytes of copies that are queued for the node, per disk, in units of
+    /// `BACKLOG_STEP_BYTES`. If free space alone decided, the emptier nodes would get most repairs,
+    /// and would still be writing long after the disks of the other nodes have become idle.
     pub(crate) backlog: u64,
 }
 
@@ -178,11 +183,11 @@ pub(crate) struct TargetRules {
     pub(crate) needs_own_host: bool,
 }
 
-/// Returns whether the cluster has a host for each of `replicas`, counting those that are down.
+/// Returns whether the cluster has at least `replicas` hosts, counting those that are down.
 ///
-/// Replicas then never share a host. While one of three hosts is down, a third replica could go to the
-/// second node of another. That would hide the missing redundancy, and a write could reach its quorum on a
-/// single machine.
+/// If it has, placement keeps the replicas of a chunk on distinct hosts. Otherwise, while one of
+/// three hosts is down, the third replica could go to a second node on one of the remaining hosts.
+/// That would hide the missing redundancy, and a write could reach its quorum on a single machine.
 pub(crate) fn has_hosts_for(candidates: &[Candidate], replicas: usize) -> bool {
     let mut hosts = Vec::with_capacity(replicas);
     let mut staying = candidates.iter().filter(|node| node.is_staying());
@@ -208,10 +213,11 @@ pub(crate) fn place<R: Rng>(
     PlacementIndex::new(candidates, rules).place(candidates, rules, count, rng)
 }
 
-/// Checks that a new chunk could be granted and placed.
+/// Checks that there is space to promise to a client for a new chunk, and that the chunk could be
+/// placed.
 ///
 /// # Errors
-/// As [`place`], or there is no room for all replicas.
+/// The errors of [`place`], or `StorageExhausted` if there is no room for all replicas.
 pub(crate) fn has_space(
     candidates: &[Candidate],
     rules: PlacementRules<'_>,
@@ -223,9 +229,12 @@ pub(crate) fn has_space(
     }
 }
 
-/// Returns how many bytes of chunks have room for all their replicas, and certainly reach a write quorum
-/// whichever nodes are chosen for them. Without a quorum of working nodes, those that are down for a while
-/// count too, and with too few of them there is no limit, because writes wait out an outage.
+/// Returns how many more bytes of chunks the cluster can store. That many bytes have room for all
+/// their replicas, and reach a write quorum whichever nodes placement chooses for them.
+///
+/// If fewer nodes than the write quorum are working, the nodes that are suspect or in maintenance
+/// count too. If there are still too few, the result is `u64::MAX`: writes wait for the end of an
+/// outage, and must not fail for lack of space because of it.
 pub(crate) fn storable_bytes(candidates: &[Candidate], rules: PlacementRules<'_>) -> u64 {
     let free_bytes = |c: &Candidate| {
         let bytes = c.capacity_bytes.saturating_sub(c.used_bytes);
@@ -235,26 +244,31 @@ pub(crate) fn storable_bytes(candidates: &[Candidate], rules: PlacementRules<'_>
         .iter()
         .filter(|c| c.state == NodeState::Alive && !c.draining && c.capacity_bytes > 0);
     let mut free: Vec<u64> = working.map(free_bytes).collect();
-    // If the space of a silent node counted beside a working quorum, a write that only fits there would be
-    // accepted, and its upload would fail for lack of space when the file is closed.
+    // Unresponsive nodes count only if there is no working quorum. If they always counted, a client
+    // would accept a write that fits only on such a node, and the upload would fail for lack of
+    // space when the file is closed.
     if free.len() < rules.write_quorum {
         let live = candidates.iter().filter(|c| !c.is_gone() && !c.draining);
         free = live.map(free_bytes).collect();
     }
     free.sort_unstable_by(|a, b| b.cmp(a));
-    // Writes fail once all nodes but `write_quorum - 1` are full. Each byte takes at most one byte of a
-    // node, and at most `replication` bytes in total.
+    // Writes fail once all nodes but `write_quorum - 1` are full, so that many of the emptiest
+    // nodes are left out. One byte of data takes at most one byte on any node, and at most
+    // `replication` bytes in total. Each of these facts gives a lower bound on the data that it
+    // takes to fill the remaining nodes.
     let Some(filling @ [largest, ..]) = free.get(rules.write_quorum.saturating_sub(1)..) else {
         return u64::MAX;
     };
     let total = filling.iter().copied().fold(0, u64::saturating_add);
     let with_quorum = (total / rules.replication.max(1) as u64).max(*largest);
-    // A dead node counts here, because repair adds its replicas when it returns. Otherwise its death
-    // would stop all writes if one of the remaining hosts is full. A node without a working disk has no
-    // such prospect, and the chunks do without it.
+    // The second limit is the room for all replicas. A dead node counts here, because repair adds
+    // its replicas when it returns. Otherwise its death would stop all writes if one of the
+    // remaining hosts is full. A node without a working disk does not count, and chunks are stored
+    // without it.
     //
-    // A node that is down deletes nothing and keeps the usage that it last reported. If that usage
-    // counted, a node that was full would stop all writes until its return, whatever is deleted meanwhile.
+    // A node that is down counts as empty. It deletes nothing, and keeps the usage that it last
+    // reported. If that usage counted, a node that was full would stop all writes until its return,
+    // whatever users delete meanwhile.
     let future_bytes = |c: &Candidate| match c.state {
         NodeState::Dead | NodeState::Maintenance => {
             c.capacity_bytes.saturating_sub(rules.reserve_bytes)
@@ -269,11 +283,12 @@ pub(crate) fn storable_bytes(candidates: &[Candidate], rules: PlacementRules<'_>
     with_quorum.min(UsableSpace::of_replicas(&nodes, rules.replication).data_bytes())
 }
 
-/// Returns the bytes of data in the chunks of `chunk_bytes` that fill `disk_bytes`. `u64::MAX` stands for
-/// no limit.
+/// Returns the bytes of data in the chunks of `chunk_bytes` that fill `disk_bytes`. `u64::MAX`
+/// stands for no limit.
 ///
-/// The file of a chunk also has checksums, and ends with a partly used block. Heartbeats report that space
-/// only afterwards, so a client that fills a node between two of them would otherwise be granted too much.
+/// The file of a chunk also has checksums, and ends with a partly used block. Heartbeats report
+/// that space only afterwards, so a client that fills a node between two of them would otherwise be
+/// granted too much.
 pub(super) fn data_bytes_in(disk_bytes: u64, chunk_bytes: u64) -> u64 {
     if disk_bytes == u64::MAX {
         return disk_bytes;
@@ -282,8 +297,9 @@ pub(super) fn data_bytes_in(disk_bytes: u64, chunk_bytes: u64) -> u64 {
     disk_bytes - disk_bytes / (chunk_bytes + overhead_bytes) * overhead_bytes
 }
 
-/// Returns the best target for an additional replica of a chunk, with its availability. The first
-/// callback can exclude candidates, and the second returns the bytes that are queued for one.
+/// Returns the best target for an additional replica of a chunk, with its availability.
+/// `availability` excludes a candidate by returning `Availability::No`, and `queued_bytes` returns
+/// the bytes of the copies that are queued for a candidate.
 pub(crate) fn choose_target<'a, R: Rng>(
     candidates: &'a [Candidate],
     replicas: &[NodeId],
@@ -345,13 +361,15 @@ pub(crate) fn score<'a>(
     }
 }
 
-/// The resolution of [`OutstandingBytes`], which can forget bytes this much before their window ends.
+/// The time resolution of [`OutstandingBytes`]. Bytes may be forgotten up to this much earlier than
+/// the requested window implies.
 pub(crate) const BUCKET_TIME: Duration = Duration::from_secs(1);
 
 /// Bytes recently sent to each `K`, such as a node, that the heartbeats do not reflect yet.
 #[derive(Debug)]
 pub(crate) struct OutstandingBytes<K> {
-    /// In buckets of [`BUCKET_TIME`].
+    /// For each target, the start time and the bytes of each interval of [`BUCKET_TIME`], oldest
+    /// first.
     placed: BTreeMap<K, VecDeque<(Instant, u64)>>,
 }
 
@@ -456,7 +474,8 @@ mod tests {
         counts
     }
 
-    /// Places `count` chunks so slowly that no bytes are outstanding, and counts the replicas by node.
+    /// Places `count` chunks so slowly that no bytes are outstanding, and counts the replicas by
+    /// node.
     fn place_slowly(nodes: &mut [Candidate], replication: usize, count: usize) -> Vec<usize> {
         let rules = PlacementRules {
             replication,

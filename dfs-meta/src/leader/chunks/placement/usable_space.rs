@@ -1,22 +1,25 @@
-//! How much of the space of unequal nodes can hold chunks.
+//! Computes how much of the space of unequal nodes can hold chunks.
 //!
-//! A host takes one replica of each chunk, so a host that is much larger than the others has space that
-//! nothing can fill. Racks and classes do not limit the space, because placement gives them up when it must.
+//! A host takes at most one replica of each chunk, so a host that is much larger than the others
+//! has space that nothing can fill. Racks and storage classes do not limit the space, because
+//! placement ignores them when it must.
 
 use std::collections::BTreeMap;
 
-/// The space that chunks can fill if each of their parts needs a host or node of its own.
+/// The space that chunks can fill if each of their *parts* needs a host or node of its own. A part
+/// is a replica of a chunk, or a member of an erasure-coded stripe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct UsableSpace {
     /// In bytes, counting all parts.
     raw_bytes: u128,
-    /// The number of parts that a chunk gets, which is lower than wanted if there are too few nodes.
+    /// The number of parts that a chunk gets, which is lower than wanted if there are too few
+    /// nodes.
     parts: usize,
 }
 
 impl UsableSpace {
-    /// Returns the space for chunks with `replicas` on distinct hosts, or on distinct nodes if there are too
-    /// few hosts. `nodes` has the host and the bytes of each node.
+    /// Returns the space for chunks with `replicas` on distinct hosts, or on distinct nodes if
+    /// there are too few hosts. `nodes` has the host and the bytes of each node.
     pub(crate) fn of_replicas(nodes: &[(&str, u64)], replicas: usize) -> Self {
         let mut hosts: BTreeMap<&str, u128> = BTreeMap::new();
         for &(host, bytes) in nodes {
@@ -28,7 +31,8 @@ impl UsableSpace {
         Self::of_domains(hosts.into_values().collect(), replicas)
     }
 
-    /// Returns the space for chunks or stripes with `parts` on distinct `nodes`, whatever their hosts.
+    /// Returns the space for chunks or stripes with `parts` on distinct `nodes`, whatever their
+    /// hosts.
     pub(crate) fn on_distinct_nodes(nodes: &[(&str, u64)], parts: usize) -> Self {
         let sizes = nodes.iter().map(|(_, bytes)| u128::from(*bytes));
         Self::of_domains(sizes.collect(), parts)
@@ -39,8 +43,10 @@ impl UsableSpace {
         sizes.sort_unstable_by(|a, b| b.cmp(a));
         let mut rest: u128 = sizes.iter().sum();
         let mut parts_in_rest = parts as u128;
-        // A domain with more than its share gets a part of every chunk and still does not fill up. The
-        // other domains then decide how many chunks fit, with one part less. The last part always fits.
+        // A domain (a host or node) with more than its share of the space gets a part of every
+        // chunk, and still does not fill up. The remaining domains then decide how many chunks fit,
+        // with one part less per chunk. The loop ends at the latest when one part is left, because
+        // a single part can use any space.
         for size in sizes {
             if size * parts_in_rest <= rest {
                 break;
@@ -59,7 +65,8 @@ impl UsableSpace {
         u64::try_from(self.raw_bytes).unwrap_or(u64::MAX)
     }
 
-    /// Returns the bytes of one part of each chunk.
+    /// Returns the usable space divided by the number of parts. For replicated chunks, that is the
+    /// amount of data that fits.
     pub(super) fn data_bytes(self) -> u64 {
         u64::try_from(self.raw_bytes / self.parts as u128).unwrap_or(u64::MAX)
     }

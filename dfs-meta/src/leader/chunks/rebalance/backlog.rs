@@ -1,4 +1,5 @@
-//! Detects a backlog of moves that does not shrink. Pure: the caller passes the time.
+//! Detects that the backlog of replica moves, the bytes that wait to be moved to another node, does
+//! not shrink. The caller passes the time.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,8 @@ pub(super) struct MoveBacklog {
 }
 
 impl MoveBacklog {
-    /// Records that `bytes` wait to be moved, and that `moved_bytes` were moved since the last call.
+    /// Records that `bytes` wait to be moved, and that `moved_bytes` were moved since the last
+    /// call.
     pub(super) fn record(&mut self, bytes: u64, moved_bytes: u64, now: Instant) {
         if bytes == 0 {
             *self = Self::default();
@@ -32,7 +34,9 @@ impl MoveBacklog {
         if now.saturating_duration_since(since) < PERIOD {
             return;
         }
-        // While chunks keep arriving, moves that keep up leave a small backlog of varying size.
+        // While new chunks keep arriving, the backlog need not shrink even if the moves keep up. So
+        // a period also counts as progress if it has moved at least as many bytes as are waiting
+        // now.
         if bytes < bytes_before || bytes <= self.moved_bytes {
             self.periods_without_progress = 0;
         } else {

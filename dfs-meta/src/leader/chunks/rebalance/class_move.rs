@@ -1,7 +1,9 @@
-//! Chooses the next move that brings a chunk onto its storage class. Pure.
+//! Chooses the next move that brings a chunk onto its storage class. This module has no side
+//! effects.
 //!
-//! Each move replaces one replica outside the class by one inside, and never makes the spread over failure
-//! domains less safe. The placement audit therefore has no reason to undo it.
+//! Each move replaces one replica outside the class by one inside, and never makes the spread over
+//! failure domains less safe. The placement audit, which looks for badly spread chunks, therefore
+//! has no reason to undo the move.
 
 use dfs_types::{NodeId, class::StorageClass, erasure::ErasureScheme, node::NodeState};
 use rand::Rng;
@@ -17,13 +19,14 @@ use crate::leader::chunks::{
 /// A chunk with replicas outside its class.
 pub(super) struct MisclassedChunk<'a> {
     pub(super) length: u32,
-    /// `None` for the trash, which may go to any class.
+    /// The class to move to; `None` for a chunk in the trash, which may go to any class.
     pub(super) class: Option<StorageClass>,
-    /// The nodes of those replicas, in the order in which they should give them up.
+    /// The nodes of the replicas outside the class, in the order in which these replicas should be
+    /// moved.
     pub(super) outside: &'a [NodeId],
     /// All nodes that hold the chunk or another member of its stripe.
     pub(super) supporting: &'a [NodeId],
-    /// `None` if the chunk is replicated.
+    /// The erasure coding scheme of the chunk's stripe; `None` if the chunk is replicated.
     pub(super) scheme: Option<ErasureScheme>,
 }
 
@@ -53,7 +56,9 @@ impl MisclassedChunk<'_> {
             other_ids.retain(|id| *id != from);
             let mut others: Vec<&Candidate> = other_ids.iter().filter_map(|id| find(*id)).collect();
             others.retain(|other| other.state == NodeState::Alive);
-            // A stripe is safe within its limits. It need not spread as widely as all classes together could.
+            // For a member of a stripe, it is enough that no rack or host gets more members than
+            // the stripe can lose. The stripe need not be spread as widely as the nodes of all
+            // classes together would allow.
             let is_safe = |target: &Candidate| {
                 target.spreads_as_well_as(source, &others)
                     || limits.is_some_and(|limits| limits.allow(target, &others))

@@ -1,13 +1,15 @@
-//! Finds misplaced chunks, whose replicas share more failure domains than necessary, and the moves
-//! that fix them. Pure.
+//! Finds misplaced chunks, whose replicas share more failure domains (racks and hosts) than
+//! necessary, and the moves that fix them. This module does no I/O.
 //!
 //! New replicas are spread as well as the nodes at that time allow, but a node may be down or full,
-//! and racks may be labelled, added or replaced later. [`PlacementAudit`] therefore judges each chunk
-//! whose record changes, and scans all chunks when the nodes or the policies change. `dfsctl` shows the
-//! count, and a running rebalance moves the misplaced chunks.
+//! and racks may be labelled, added or replaced later. [`PlacementAudit`] therefore *judges* each
+//! chunk whose record changes, which means that it decides whether the chunk is misplaced. It scans
+//! all chunks when the nodes or the policies change. `dfsctl` shows the count, and a running
+//! rebalance moves the misplaced chunks.
 //!
-//! Each such move lowers the sum of [`Candidate::shared_domains`] over all pairs of replicas, and
-//! moves that balance utilization never raise it. Neither kind undoes the other, so both terminate.
+//! Each move of a misplaced chunk lowers the sum of [`Candidate::shared_domains`] over all pairs of
+//! its replicas, and moves that balance utilization never raise that sum. Neither kind of move
+//! undoes the other, so both terminate.
 
 use std::{
     cmp::Reverse,
@@ -20,7 +22,8 @@ use dfs_types::{ChunkId, NodeId, SubvolumeId, class::StorageClass, node::NodeSta
 use super::planner::ClusterUsage;
 use crate::leader::chunks::placement::policy::Candidate;
 
-/// Maximum number of misplaced chunks whose ids are kept. Only a scan counts the others.
+/// Maximum number of misplaced chunks whose ids are kept. Further misplaced chunks are only
+/// counted, by a scan.
 const LISTED_MAX: usize = 1 << 16;
 /// Maximum number of misplaced chunks that one round offers to the rebalance.
 const OFFERED_MAX: usize = 4096;
@@ -37,7 +40,7 @@ pub(crate) struct Topology<'a> {
 }
 
 impl<'a> Topology<'a> {
-    /// Builds the index. `candidates` must be sorted by id. The predicate returns whether a live
+    /// Builds the index. `candidates` must be sorted by id. `can_accept` returns whether a live
     /// node can accept a replica.
     pub(crate) fn new(
         candidates: &'a [Candidate],
@@ -115,7 +118,8 @@ impl<'a> Topology<'a> {
                 .count()
         };
         let shared_min = others_in(name);
-        // Leaving a shared host does not make up for a rack that holds more.
+        // A move must not go to a rack with more of the other replicas, even if it takes the
+        // replica off a shared host.
         if shared_min > others_in(&self.candidates[from].rack) {
             return None;
         }
@@ -174,8 +178,11 @@ struct AuditedNode {
     has_space: bool,
 }
 
-/// What verdicts depend on, apart from the chunk records and the policies whose change discards
-/// [`dfs_fsm::ChunkSummary::changed_since`].
+/// The nodes and replication factors on which verdicts depend. A change starts a new scan.
+///
+/// Verdicts also depend on the chunk records and on the other policies, but
+/// [`dfs_fsm::ChunkSummary::changed_since`] covers these: it lists the changed records, and returns
+/// `None` after such a policy has changed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct AuditBasis {
     nodes: Vec<AuditedNode>,
@@ -210,21 +217,22 @@ impl AuditBasis {
 struct AuditScan {
     /// The last chunk scanned.
     cursor: Option<ChunkId>,
-    /// Misplaced chunks that it has found and could not list.
+    /// Number of misplaced chunks that the scan has found, but for which the list had no room.
     unlisted: u64,
 }
 
-/// The misplaced chunks. Each round judges the chunks that have changed, and continues the scan if there
-/// is one.
+/// The misplaced chunks. Each round judges the chunks that have changed, and continues the scan if
+/// there is one.
 #[derive(Debug, Default)]
 pub(crate) struct PlacementAudit {
-    /// That of the last round.
+    /// The nodes and replication factors as of the last round.
     basis: AuditBasis,
     /// The version of the chunk records in the last round.
     chunks_version: Option<u64>,
     scan: Option<AuditScan>,
-    /// Whether verdicts may have changed unnoticed since the last scan began. A scan in progress is
-    /// completed first, or a large cluster, in which some node always changes, would never complete one.
+    /// Whether another scan is needed, because verdicts may have changed since the last scan began.
+    /// A scan in progress is completed first. If it were restarted, a large cluster, in which some
+    /// node is always changing, would never complete a scan.
     needs_scan: bool,
     /// Up to [`LISTED_MAX`] misplaced chunks.
     listed: BTreeSet<ChunkId>,
@@ -239,10 +247,11 @@ pub(crate) struct PlacementAudit {
 }
 
 impl PlacementAudit {
-    /// Begins a round on `chunks_version` of the records, and starts a scan if one is due. Returns the
-    /// chunks to judge for [`Self::update`].
+    /// Begins a round on `chunks_version` of the records, and starts a scan if one is due. Returns
+    /// the chunks to judge for [`Self::update`].
     ///
-    /// `changed_since` returns the chunks that have changed since a version; `None` if they are unknown.
+    /// `changed_since` returns the chunks that have changed since a version; `None` if they are
+    /// unknown.
     pub(crate) fn begin_round<I: Iterator<Item = ChunkId>>(
         &mut self,
         basis: AuditBasis,
@@ -254,7 +263,8 @@ impl PlacementAudit {
             Some(changed) => changed.collect(),
             None => {
                 self.needs_scan = true;
-                // A scan does not come across those that have been deleted.
+                // Judge all listed chunks again. The scan would not visit those that have been
+                // deleted, so they would stay listed forever.
                 self.listed.clone()
             }
         };
@@ -271,7 +281,8 @@ impl PlacementAudit {
             let next = self.listed.range((start, Bound::Unbounded));
             self.offered.extend(next.take(OFFERED_MAX));
             self.offer_cursor = self.offered.get(OFFERED_MAX - 1).copied();
-            // Which member of a stripe should move depends on how full the nodes are by now.
+            // Judge the offered chunks again: which member of a stripe should move depends on how
+            // full the nodes are by now.
             to_judge.extend(&self.offered);
         }
         to_judge
@@ -281,8 +292,9 @@ impl PlacementAudit {
     pub(crate) fn update(&mut self, verdicts: &[(ChunkId, PlacementVerdict)], now_ns: i64) {
         self.judged_ns = now_ns;
         if self.list(verdicts) > 0 {
-            // A scan may have counted these chunks already. It is enough to know that the list is
-            // incomplete, so that another scan follows when there is room.
+            // These chunks did not fit into the list, but adding their number could count them
+            // twice, because a scan may have counted them already. It is enough to record that the
+            // list is incomplete, so that another scan follows when the list has room.
             self.unlisted = self.unlisted.map(|count| count.max(1));
             if let Some(scan) = &mut self.scan {
                 scan.unlisted = scan.unlisted.max(1);
@@ -290,7 +302,8 @@ impl PlacementAudit {
         }
     }
 
-    /// Records the verdicts of a step of the scan, which continues after `last`, or ends without one.
+    /// Records the verdicts of a step of the scan. The scan continues after the chunk `last`, or
+    /// ends if `last` is `None`.
     pub(crate) fn advance_scan(
         &mut self,
         verdicts: &[(ChunkId, PlacementVerdict)],
@@ -306,7 +319,8 @@ impl PlacementAudit {
         }
     }
 
-    /// Returns the number of misplaced chunks for which the list has no room.
+    /// Adds the misplaced chunks to the list, and removes the well-spread ones. Returns the number
+    /// of misplaced chunks for which the list has no room.
     fn list(&mut self, verdicts: &[(ChunkId, PlacementVerdict)]) -> u64 {
         let mut unlisted = 0;
         for (chunk, verdict) in verdicts {
@@ -334,8 +348,8 @@ impl PlacementAudit {
         self.listed.contains(&chunk)
     }
 
-    /// Takes the next misplaced chunk for the rebalance. A later round offers it again if it is still
-    /// misplaced.
+    /// Takes the next misplaced chunk for the rebalance. A later round offers it again if it is
+    /// still misplaced.
     pub(crate) fn take_misplaced(&mut self) -> Option<ChunkId> {
         self.offered.pop_front()
     }
@@ -348,7 +362,8 @@ impl PlacementAudit {
             && self.unlisted == Some(0)
     }
 
-    /// Returns `None` while the first scan is incomplete and has found nothing.
+    /// Returns the number of misplaced chunks; `None` while the first scan is incomplete and has
+    /// found none.
     pub(crate) fn count(&self) -> Option<MisplacedCount> {
         let scanned = self.scan.map_or(0, |scan| scan.unlisted);
         let chunks = self.listed.len() as u64 + self.unlisted.unwrap_or(0).max(scanned);

@@ -1,5 +1,5 @@
-//! The rebalance planner: chooses replica moves until all nodes have about the same utilization.
-//! Pure. Moves that improve failure-domain spread are chosen by the placement audit.
+//! The rebalance planner: chooses replica moves until all nodes have about the same utilization. It
+//! does no I/O. Moves that improve failure-domain spread are chosen by the placement audit.
 //!
 //! ```text
 //!   nodes in service, their recorded bytes, moves in progress
@@ -48,8 +48,8 @@ pub(crate) struct NodeUsage {
     pub(crate) bytes: u64,
     /// Capacity in bytes.
     pub(crate) capacity_bytes: u64,
-    /// The node is balanced against those with the same value. While policies assign chunks to storage
-    /// classes, each class has its own utilization.
+    /// The node is balanced only against nodes with the same value of this field. It is `None` for
+    /// all nodes unless a policy assigns chunks to storage classes.
     pub(crate) class: Option<StorageClass>,
 }
 
@@ -103,15 +103,16 @@ impl ClusterUsage {
         bytes.saturating_mul(u128::from(node.capacity_bytes)) / capacity.max(1)
     }
 
-    /// Returns the bytes above (positive) or below the mean utilization.
+    /// Returns the bytes by which `node` is above (positive) or below (negative) the mean
+    /// utilization of its class.
     fn excess(&self, node: &NodeUsage) -> i128 {
         i128::from(node.bytes) - i128::try_from(self.fair_share_bytes(node)).unwrap_or(i128::MAX)
     }
 
     /// Whether a node is within the tolerance.
     pub(crate) fn is_balanced(&self, node: &NodeUsage) -> bool {
-        // Only whole chunks can be moved. So a node may be off by one chunk, and a larger node by
-        // the same share of its capacity.
+        // Only whole chunks can be moved. So the smallest node may always deviate by one chunk, and
+        // a larger node by the same fraction of its capacity.
         let tolerance_bytes = (self.fair_share_bytes(node) * TOLERANCE_PER_MILLE / 1000)
             .max(self.chunk_size * u128::from(node.capacity_bytes) / self.smallest_capacity);
         self.excess(node).unsigned_abs() <= tolerance_bytes
@@ -301,9 +302,9 @@ impl RebalancePlanner {
         self.incomplete.remove(&chunk);
     }
 
-    /// Counts again the replicas that each node is giving up, without the chunks that `is_blocked`
-    /// accepts. Those cannot be trimmed for now, and would otherwise keep all other chunks of their
-    /// nodes from moving.
+    /// Counts again the replicas that are being moved off each node, without the chunks for which
+    /// `is_blocked` returns true. A blocked chunk cannot be trimmed for now. If such chunks counted
+    /// against a node's limit, they could keep all other chunks of that node from moving.
     pub(crate) fn recount(&mut self, is_blocked: impl Fn(ChunkId) -> bool) {
         self.leaving.clear();
         let counted = self.moves.iter().filter(|(chunk, _)| !is_blocked(**chunk));
@@ -380,8 +381,8 @@ impl RebalancePlanner {
             .collect()
     }
 
-    /// Returns the usage of `nodes` after all moves in progress. `holds` returns whether a node has
-    /// a replica of a chunk.
+    /// Returns the usage of `nodes` after all moves in progress. `has_replica` returns whether a
+    /// node has a replica of a chunk.
     pub(crate) fn projected_usage(
         &self,
         nodes: impl Iterator<Item = NodeUsage>,
@@ -407,7 +408,8 @@ impl RebalancePlanner {
     }
 }
 
-/// Returns whether every replica is on a node that is alive, dead or decommissioned.
+/// Returns whether every replica is on a node that is alive, dead or decommissioned, and not on one
+/// that is suspect or in maintenance, for example.
 pub(crate) fn replica_states_known(replicas: &[NodeId], candidates: &[Candidate]) -> bool {
     let mut replicas = replicas
         .iter()

@@ -1,7 +1,9 @@
-//! Decides when a replica that only the trash needs leaves its node for another storage class. Pure.
+//! Decides when a replica that only the trash needs is moved to another storage class to make room.
+//! This module has no side effects.
 //!
-//! The trash belongs on no class. It stays where it is until its node fills up, and nothing moves it
-//! back. Once no class has room for it, space is low in the whole cluster and the trash is evicted.
+//! Policies assign no storage class to the trash. A replica in the trash stays where it is until
+//! its node fills up, and is never moved back. Once no class has room for the trash, space is low
+//! in the whole cluster, and garbage collection evicts the trash.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,16 +11,16 @@ use dfs_types::{NodeId, class::StorageClass};
 
 use crate::leader::{LeaderSettings, chunks::placement::policy::Candidate};
 
-/// A node gives up its trash while less than 1/N of its capacity is free. Moves are slower than
-/// writes, so they must begin well before new chunks overflow to another class.
+/// Trash is moved off a node while less than 1/N of the node's capacity is free. Moves are slower
+/// than writes, so they must begin well before new chunks overflow to another class.
 const FILLING_DIVISOR: u64 = 4;
 
 #[derive(Clone, Copy)]
 struct NodeRoom {
     class: Option<StorageClass>,
     is_filling: bool,
-    /// The free bytes beyond those that the node needs in order to count as having room for a chunk.
-    /// Negative if it is full.
+    /// The free bytes beyond the node's headroom and the size of one chunk. Negative if the node
+    /// counts as full.
     spare_bytes: i128,
 }
 
@@ -28,7 +30,8 @@ pub(super) struct SpaceForecast {
 }
 
 impl SpaceForecast {
-    /// Each of `nodes` comes with the bytes that it will use. `chunk_size` is in bytes.
+    /// Creates the forecast from pairs of a node and the bytes that it will use. `chunk_size` is in
+    /// bytes.
     pub(super) fn new<'a>(
         nodes: impl Iterator<Item = (&'a Candidate, u64)>,
         chunk_size: u32,
@@ -51,11 +54,13 @@ impl SpaceForecast {
         }
     }
 
-    /// Returns the classes with a node that should give up its trash, and for which another class has room.
+    /// Returns the classes with a node that should give up its trash, and for which another class
+    /// has room.
     pub(super) fn filling_classes(&self) -> BTreeSet<StorageClass> {
         let all: Vec<NodeId> = self.nodes.keys().copied().collect();
         let mut seen = BTreeSet::new();
-        // A target that does not relieve the fullest node of a class relieves none.
+        // Test only the fullest node of each class. If no target has enough room to take trash from
+        // that node, none has enough to take it from the other nodes of the class.
         self.sources(&all)
             .into_iter()
             .filter(|from| seen.insert(self.nodes[from].class))
@@ -64,7 +69,8 @@ impl SpaceForecast {
             .collect()
     }
 
-    /// Returns those of `holders` that should give up their trash, the one with the least room first.
+    /// Returns those of `holders` that should give up their trash, the one with the least room
+    /// first.
     pub(super) fn sources(&self, holders: &[NodeId]) -> Vec<NodeId> {
         let mut sources = holders.to_vec();
         sources.retain(|id| self.nodes.get(id).is_some_and(|node| node.is_filling));
@@ -72,10 +78,11 @@ impl SpaceForecast {
         sources
     }
 
-    /// Returns whether `to` should take `length` bytes of trash from the source `from`.
+    /// Returns whether the node `to` should take `length` bytes of trash from the node `from`.
     ///
-    /// A full source may use all the room of the target. Any other must leave the target far more room
-    /// than it has itself. Otherwise two classes that are both filling would pass the trash back and forth.
+    /// If the source is full, the move may use all the room of the target. Otherwise the target
+    /// must still have more than twice the room of the source after the move. Without that margin,
+    /// two classes that are both filling up would pass the trash back and forth.
     pub(super) fn is_relief(&self, from: NodeId, to: NodeId, length: u32) -> bool {
         let (Some(source), Some(target)) = (self.nodes.get(&from), self.nodes.get(&to)) else {
             return false;

@@ -1,7 +1,8 @@
-//! Bounded lists of the chunks that need the same kind of work.
+//! Bounded lists of the chunks that need the same kind of work, such as a repair or a trim.
 //!
-//! A scan adds chunks until the list is full. As the work is done, the list is refilled from a cursor
-//! of its own, so that it takes one more pass over the records to list them all.
+//! The scan that counts such chunks adds them to the list until the list is full. As the work is
+//! done and chunks leave the list, the list is refilled by reading the chunk records again from a
+//! separate cursor. Listing all chunks thus takes only one more pass over the records.
 
 use std::{ops::Bound, time::Duration};
 
@@ -11,10 +12,12 @@ use tokio::time::Instant;
 
 use super::scan::{ChunkVisit, GroupFilter, IncrementalScan, ScanPosition, TallyChange};
 
-/// Time without room after which a list makes way for the chunks that it omits, because there may be no
-/// way to do the work for any listed chunk. Planners examine a full list in about a minute.
+/// After a list has been full for this long while omitting chunks, it is cleared and refilled with
+/// the next chunks. Otherwise a list of chunks for which the work is impossible would block all
+/// other chunks. The planners examine a full list in about a minute.
 const ROTATION_TIME: Duration = Duration::from_secs(120);
-/// A refill reads at least 1/N of the limit, by which the list may exceed it.
+/// A refill reads at least `limit / REFILL_DIVISOR` records, even if the list has less room. The
+/// list may exceed its limit by that many chunks.
 const REFILL_DIVISOR: usize = 64;
 
 /// Some of the chunks that need the same kind of work. Cloning is O(1).
@@ -22,7 +25,7 @@ const REFILL_DIVISOR: usize = 64;
 pub(super) struct CandidateList {
     ids: OrdSet<ChunkId>,
     limit: usize,
-    /// Number of such chunks that the scan has counted, whether listed or not.
+    /// Number of chunks needing this kind of work that the scan has counted, whether listed or not.
     total: usize,
     /// The next refill continues after this position.
     cursor: ScanPosition,

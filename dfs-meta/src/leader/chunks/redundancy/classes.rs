@@ -1,9 +1,11 @@
-//! The scan for the chunks that are not on their storage class, for the trash on each class, and for the
-//! cost of losing each class.
+//! The scan over the chunks by storage class. It finds the chunks that are not on the class that
+//! their policy asks for, the trash on each class, and the data that would be unreadable if a class
+//! were lost.
 //!
-//! It runs only while a policy names a class. Chunks become cold without a change of their records, and no
-//! index orders them by age. A scan therefore judges all chunks as of the time at which it began, and
-//! starts over some time after the first one has become cold.
+//! The scan runs only while a policy names a class. A policy can move chunks to a cold class at a
+//! certain age. Such a chunk becomes *cold* without a change of its record, and no index orders the
+//! chunks by age. A scan therefore computes all ages as of the time at which it began. A new scan
+//! starts some time after the first of the remaining *warm* chunks has become cold.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -96,7 +98,8 @@ impl ClassTally {
     }
 }
 
-/// Returns the class that a chunk should move to. Chunks that are about to be deleted stay where they are.
+/// Returns the class that a chunk should move to. Chunks that are about to be deleted stay where
+/// they are.
 fn missed_class(
     visit: &ChunkVisit<'_>,
     trees: &RemovedTreeReferences,
@@ -111,7 +114,8 @@ fn missed_class(
     (!chunks.replicas_outside(chunk, class).is_empty()).then_some(class)
 }
 
-/// Returns the classes that have a replica of a chunk, if it is replicated and only the trash needs it.
+/// Returns the classes that have a replica of a chunk, if it is replicated and only the trash needs
+/// it.
 fn classes_of_trash(
     visit: &ChunkVisit<'_>,
     trees: &RemovedTreeReferences,
@@ -125,11 +129,11 @@ fn classes_of_trash(
         .collect()
 }
 
-/// What the tally depends on, apart from the records and the time.
+/// What the result of a scan depends on, apart from the chunk records and the time.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct ClassRules {
     nodes: Vec<(NodeId, Option<StorageClass>, ReplicaClass)>,
-    /// Those in effect in the cluster, and in the subvolumes that have their own.
+    /// The class policy of the cluster, and those of the subvolumes that have their own.
     policies: Vec<(SubvolumeId, ClassPolicy)>,
 }
 
@@ -153,8 +157,9 @@ impl ClassRules {
     }
 }
 
-/// Where the chunks are in relation to their storage classes. While a large scan is in progress, the
-/// numbers are those of the previous one. The default is that of a cluster which uses no classes.
+/// Where the chunks are in relation to their storage classes. While a large scan is in progress,
+/// the numbers are those of the previous scan. The default value describes a cluster that uses no
+/// classes.
 #[derive(Default)]
 pub(crate) struct ClassReport {
     rules: ClassRules,
@@ -163,22 +168,25 @@ pub(crate) struct ClassReport {
     /// The cluster time, in seconds, from which chunks that have become cold justify a new scan.
     expires_s: Option<u32>,
     totals: Arc<ClassTotals>,
-    /// Every chunk in `tally` has been judged by these.
+    /// The references from directory trees in the trash. Every chunk in `tally` has been classified
+    /// with exactly these counts, so a chunk whose count changes must be counted again.
     trees: RemovedTreeReferences,
     tally: ClassTally,
     scan: Option<IncrementalScan>,
 }
 
 impl ClassReport {
-    /// Returns the report for `state` at the cluster time `now_s`, or takes one step towards it. It reads
-    /// from the disk, so it must run on a blocking thread.
+    /// Returns the report for `state` at the cluster time `now_s`, or takes one step towards it. It
+    /// reads from the disk, so it must run on a blocking thread.
     pub(super) fn advance(&self, state: &MetaState, limits: ScanLimits, now_s: u32) -> Self {
         if !state.chunks().uses_classes() {
             return Self::default();
         }
         let mut trees = self.trees.clone();
         let changed = trees.step(state, limits.step_reads, now_s);
-        // A new leader would otherwise move the removed trees back to the class that they have left.
+        // Report nothing until the removed trees have been walked. Their chunks look like live data
+        // until then, so a new leader would move them back to the class that they were moved off as
+        // trash.
         if !trees.is_known() {
             return Self {
                 trees,
@@ -241,7 +249,8 @@ impl ClassReport {
     }
 
     fn plan(state: &MetaState) -> ScanPlan {
-        // Every entry of a stripe leads to all its members, and the parity has the fewest entries.
+        // The scan visits all members of a stripe when it finds any one of them. So it is enough to
+        // read the groups of parity chunks, which are the smallest.
         ScanPlan::new(
             state,
             |_| false,
@@ -279,7 +288,8 @@ impl ClassReport {
             || self.trees.may_include_restored(state)
     }
 
-    /// Whether a chunk is replicated, and only the trash needs it. That includes the removed trees.
+    /// Whether a chunk is replicated, and only the trash needs it. The trash includes directory
+    /// trees that were removed as a whole.
     pub(crate) fn is_replicated_trash(&self, id: ChunkId, chunk: &ChunkRecord) -> bool {
         self.trees.is_replicated_trash(id, chunk)
     }

@@ -1,5 +1,5 @@
-//! The effect of losing one node on its chunks. Replicas on other unresponsive nodes are assumed to
-//! be lost as well.
+//! Computes what the loss of one storage node would mean for its chunks, for example before the
+//! node is removed. Replicas on other unresponsive nodes are assumed to be lost as well.
 
 use dfs_fsm::{ChunkRecord, ChunkTotals, ChunkUsage, MetaState, ReplicaClass, StorageNode};
 use dfs_types::{
@@ -40,7 +40,8 @@ impl NodeImpact {
         change.apply(&mut self.spare, other.spare);
     }
 
-    /// Counts a chunk that [relies on](nodes_relied_on) `node`, and returns the effect on that chunk.
+    /// Counts a chunk that [relies on](nodes_relied_on) `node`, and returns the effect on that
+    /// chunk.
     pub(in crate::leader) fn add(
         &mut self,
         state: &MetaState,
@@ -91,8 +92,8 @@ pub(crate) enum RemovalEffect {
     Lost,
 }
 
-/// Returns the holders of `chunk`. If it can be read only through its stripe, also returns the
-/// responsive nodes of that.
+/// Returns the nodes that have a replica of `chunk`. If the chunk can be read only by decoding its
+/// stripe, also returns the responsive nodes that hold the other members of the stripe.
 pub(crate) fn nodes_relied_on(state: &MetaState, chunk: &ChunkRecord) -> Replicas {
     let is_responsive = |node: &NodeId| {
         state

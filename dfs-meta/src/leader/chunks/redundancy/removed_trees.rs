@@ -1,24 +1,28 @@
-//! Finds the chunks that only the removed trees in the trash need.
+//! Finds the chunks that only the removed directory trees in the trash need.
 //!
-//! Removing a tree takes one small command, so its files keep their names, and the chunk records count
-//! their references as linked. The leader therefore walks these trees, and counts the references that
-//! come from them. A chunk whose record has no others is trash. That comparison is made with the current
-//! record, so a clone outside the tree keeps a chunk on its class for exactly as long as the clone exists.
+//! A whole tree is moved to the trash by one small command that does not visit its files. The files
+//! keep their names within the tree, and the chunk records still count their references as coming
+//! from linked files. The leader therefore walks these trees, and counts the references that come
+//! from them. A chunk is trash if its record has no further references. That comparison uses the
+//! current record, so a clone outside the tree keeps a chunk on its storage class for exactly as
+//! long as the clone exists.
 //!
 //! The counts decide only where replicas are placed, so it does no harm that they lag. The walk is
-//! repeated when a tree is removed, restored or deleted. It is also repeated at intervals, because a file
-//! in a removed tree can still change through an open descriptor, a hard link or compaction.
+//! repeated when a tree is removed, restored or deleted. It is also repeated at intervals, because
+//! a file in a removed tree can still change through an open descriptor, a hard link or compaction.
 
 use dfs_fsm::{ChunkRecord, EventKind, LinkState, MetaState};
 use dfs_types::{ChunkId, FileKind, InodeId};
 use imbl::{OrdMap, Vector, ordmap::DiffItem};
 
-/// Maximum number of chunks that are counted, which take about 100 MB. The oldest trees come first, so
-/// that a new tree does not make the chunks of another return to their class.
+/// Maximum number of chunks that are counted; their counts take about 100 MB. The oldest trees are
+/// counted first. Otherwise a newly removed tree could displace the counts of an older one, whose
+/// chunks would then look like live data and be moved back to their storage class.
 const CHUNKS_MAX: usize = 1_000_000;
 /// Seconds after which a walk is repeated although no tree has come or gone.
 const REPEAT_INTERVAL_S: u32 = 600;
-/// Where trees come and go all the time, a walk is followed by a pause of this many times its duration.
+/// A walk is followed by a pause of at least this many times its duration, which limits the load if
+/// trees are removed and deleted all the time.
 const PAUSE_FACTOR: u32 = 3;
 /// Number of names that are read from a directory at once.
 const PAGE_NAMES: usize = 256;
@@ -138,8 +142,9 @@ impl TreeWalk {
     }
 }
 
-/// Returns whether the extents of a file are counted when the walk finds it as `name` in `dir`. A file with
-/// hard links is counted once, at its first name, and not at all while it has a name outside the trash.
+/// Returns whether the extents of a file are counted when the walk finds it as `name` in `dir`. A
+/// file with hard links is counted once, at its first name, and not at all while it has a name
+/// outside the trash.
 fn is_counted_at(state: &MetaState, ino: InodeId, dir: InodeId, name: &[u8]) -> bool {
     let namespace = state.namespace();
     namespace.sole_parent(ino).is_some()
@@ -147,7 +152,8 @@ fn is_counted_at(state: &MetaState, ino: InodeId, dir: InodeId, name: &[u8]) -> 
             && namespace.has_only_removed_names(ino))
 }
 
-/// Returns the sequence number of the newest event of a restore from the trash, or 0 if there is none.
+/// Returns the sequence number of the newest event of a restore from the trash, or 0 if there is
+/// none.
 fn last_restore(state: &MetaState) -> u64 {
     let events = state.cluster().events().after(0);
     let restores = events.filter(|event| matches!(event.kind, EventKind::TrashRestored { .. }));
@@ -167,8 +173,9 @@ struct WalkBasis {
 #[derive(Clone)]
 enum CountUpdate {
     Walking(TreeWalk),
-    /// The counts that the walk has found to differ, 0 for none. They take effect in steps, because the
-    /// scan by class must read the record of each such chunk again.
+    /// The new counts that differ from the current ones, with 0 for a chunk that is no longer
+    /// referenced. They take effect in steps, because the scan by storage class must read the
+    /// record of each such chunk again.
     Applying(Vector<(ChunkId, u32)>),
 }
 
@@ -179,7 +186,8 @@ pub(super) struct RemovedTreeReferences {
     /// The basis of the last update that is complete, and the cluster time of its end in seconds.
     completed: Option<(WalkBasis, u32)>,
     running: Option<(WalkBasis, CountUpdate)>,
-    /// The number of removed trees when the last update began; `None` once it has been seen to differ.
+    /// The number of removed trees when the last update began; `None` once it has been seen to
+    /// differ.
     tree_count: Option<u64>,
 }
 
@@ -192,8 +200,8 @@ impl RemovedTreeReferences {
                 && chunk.stripe.is_none())
     }
 
-    /// Takes a step of about `reads_max` reads if an update is running or due at the cluster time `now_s`.
-    /// Returns the chunks whose count has changed, at most `reads_max`.
+    /// Takes a step of about `reads_max` reads if an update is running or due at the cluster time
+    /// `now_s`. Returns the chunks whose count has changed, at most `reads_max`.
     pub(super) fn step(&mut self, state: &MetaState, reads_max: usize, now_s: u32) -> Vec<ChunkId> {
         let tree_count = state.namespace().removed_tree_count();
         self.tree_count.take_if(|count| *count != tree_count);

@@ -1,4 +1,11 @@
-//! The statistics and the lists of chunks that repair, trimming and drains are based on.
+//! The redundancy report: the statistics and the lists of chunks that repair, trimming and drains
+//! are based on.
+//!
+//! A replica is *recorded* if the chunk record lists it, *live* if its node is also neither dead
+//! nor removed, and *counted* if its node is not being drained either. The metadata keeps totals
+//! for each *group* of chunks, which have the same subvolume, role and number of recorded replicas.
+//! A scan therefore reads only the chunks on dead, removed or draining nodes, and the groups with
+//! too few or too many replicas.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,13 +27,13 @@ use super::{
 pub(crate) struct RedundancyStats {
     /// `full + under_replicated + missing`.
     pub(crate) chunks: u64,
-    /// Those with at least as many live replicas as their replication factor.
+    /// Chunks with at least as many live replicas as their replication factor.
     pub(crate) full: u64,
-    /// Those with at least one live replica, but fewer than their replication factor.
+    /// Chunks with at least one live replica, but fewer than their replication factor.
     pub(crate) under_replicated: u64,
     /// Those of `under_replicated` with one live replica left.
     pub(crate) endangered: u64,
-    /// Those without a live replica.
+    /// Chunks without a live replica.
     pub(crate) missing: u64,
     /// Those of `full` that need more replicas elsewhere, because some are on draining nodes.
     pub(crate) moving: u64,
@@ -37,17 +44,19 @@ pub(crate) struct RedundancyStats {
     pub(crate) missing_bytes: u64,
     /// The chunks by number of live replicas: none, one, two, three, more.
     pub(crate) by_live: [ChunkTotals; 5],
-    /// Chunks of any usage with fewer counted replicas than their replication factor.
+    /// Chunks of any usage, including the trash, with fewer counted replicas than their replication
+    /// factor.
     pub(crate) queued: u64,
-    /// Chunks of any usage with more counted replicas than their replication factor.
+    /// Chunks of any usage, including the trash, with more counted replicas than their replication
+    /// factor.
     pub(crate) over_replicated: u64,
     /// Bytes of their excess replicas.
     pub(crate) excess_bytes: u64,
     /// Like `under_replicated`, for the chunks that are kept only for the trash.
     pub(crate) trash_under_replicated: u64,
-    /// Like `endangered`, for these chunks.
+    /// Like `endangered`, for the chunks that are kept only for the trash.
     pub(crate) trash_endangered: u64,
-    /// Like `missing`, for these chunks.
+    /// Like `missing`, for the chunks that are kept only for the trash.
     pub(crate) trash_missing: u64,
 }
 
@@ -115,7 +124,8 @@ impl RedundancyStats {
 struct RedundancyHistogram(BTreeMap<(ChunkGroup, ChunkUsage, ChunkRedundancy), ChunkTotals>);
 
 impl RedundancyHistogram {
-    /// Assumes that all recorded replicas are counted, which needs no scan.
+    /// Builds the histogram from the totals in the metadata, without a scan, by assuming that all
+    /// recorded replicas are counted.
     fn from_totals(state: &MetaState) -> Self {
         let buckets = state
             .chunks()
@@ -150,7 +160,7 @@ impl RedundancyHistogram {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum ChunkNeed {
     Trim,
-    /// With the number of live replicas.
+    /// Another replica. The field is the current number of live replicas.
     Repair(u32),
 }
 
@@ -158,8 +168,9 @@ enum ChunkNeed {
 fn assess(visit: &ChunkVisit<'_>) -> (ChunkRedundancy, impl Iterator<Item = ChunkNeed> + use<>) {
     let usage = visit.chunk.usage();
     let mut redundancy = visit.state.chunks().redundancy_of(visit.chunk);
-    // An old snapshot of a mirror never gets the data that its source had lost at that time.
-    // That was reported while the snapshot was the newest, and nothing can be done about it.
+    // In a mirror, `ChunkId::LOST` stands for data that the source cluster had lost when it sent a
+    // snapshot. An old snapshot never gets that data. The loss was reported while the snapshot was
+    // the newest, and nothing can be done about it, so it no longer counts as missing.
     if visit.id == ChunkId::LOST && usage != ChunkUsage::Linked {
         redundancy = ChunkRedundancy::with_replicas(redundancy.wanted, redundancy.wanted);
     }
@@ -262,9 +273,9 @@ pub(crate) struct RedundancyReport {
 }
 
 impl RedundancyReport {
-    /// Returns the report for `state`, or takes one step towards it. It visits the chunks that may have
-    /// too few or too many counted replicas, and takes the others from the totals. It reads from the
-    /// disk, so it must run on a blocking thread.
+    /// Returns the report for `state`, or takes one step towards it. It visits the chunks that may
+    /// have too few or too many counted replicas, and takes the others from the totals. It reads
+    /// from the disk, so it must run on a blocking thread.
     pub(super) fn advance(&self, state: &MetaState, limits: ScanLimits, now: Instant) -> Self {
         let plan = Self::plan(state);
         let size = plan.size();
@@ -275,8 +286,10 @@ impl RedundancyReport {
             });
         for (need, list) in &mut tally.candidates {
             let is_of_kind = |visit: &ChunkVisit<'_>| assess(visit).1.any(|other| other == *need);
-            // The chunks that have been repaired are in a group with a replica too many, because
-            // the dead node's is still recorded. Such a group leads to no further repairs.
+            // A refill of a repair list skips the groups of replicated chunks that have enough
+            // recorded replicas. Repaired chunks collect in such a group, because the replica on
+            // the dead node is still recorded beside the new one. Reading the group would find no
+            // further repairs.
             let includes_group = |group: ChunkGroup| {
                 *need == ChunkNeed::Trim
                     || !matches!(group.role, ChunkRole::Small | ChunkRole::Large)
@@ -331,11 +344,12 @@ impl RedundancyReport {
         &self.totals.basis
     }
 
-    /// Whether the numbers may be far off: a scan has not finished, or a node has changed its replica
-    /// class or a replication factor has changed since the last one.
+    /// Whether the numbers may be far off: a scan has not finished, or a node has changed its
+    /// replica class or a replication factor has changed since the last one.
     pub(crate) fn is_outdated(&self, state: &MetaState) -> bool {
-        // A scan also starts over without such a change, if a disk loses very many replicas at once.
-        // The numbers are then those from before the loss, and would let health report OK.
+        // A scan also starts over without a change of a node or a factor, if a disk loses very many
+        // replicas at once. Until that scan ends, the numbers are those from before the loss, and
+        // the health check would report OK if it trusted them.
         self.is_counting() || self.basis().is_outdated(state)
     }
 
@@ -364,14 +378,15 @@ impl RedundancyReport {
         &self.totals.stats
     }
 
-    /// Returns the number of missing chunks, without those that may never have been stored.
+    /// Returns the number of missing chunks, without those that a client has committed but that no
+    /// storage node has ever reported. Such chunks may never have been stored.
     pub(crate) fn confirmed_missing(&self) -> u64 {
         let missing = self.totals.stats.missing;
         missing.saturating_sub(self.totals.unconfirmed_missing)
     }
 
-    /// Returns the bytes to copy until every chunk has as many live replicas as `wanted` returns for
-    /// its subvolume. Garbage, stripes and chunks without a live replica are left out.
+    /// Returns the bytes to copy until every chunk has as many live replicas as `wanted` returns
+    /// for its subvolume. Garbage, stripes and chunks without a live replica are left out.
     pub(crate) fn bytes_to_copy(&self, wanted: impl Fn(SubvolumeId) -> u32) -> u64 {
         let mut missing = ChunkTotals::default();
         for (&(group, usage, redundancy), totals) in &self.totals.histogram.0 {
@@ -386,8 +401,8 @@ impl RedundancyReport {
         missing.bytes
     }
 
-    /// Returns the numbers of under-replicated and of missing chunks among those of deleted files that a
-    /// snapshot in `state` may contain.
+    /// Returns the numbers of under-replicated and of missing chunks among those of deleted files
+    /// that a snapshot in `state` may contain.
     pub(crate) fn deleted_at_risk(&self, state: &MetaState) -> (u64, u64) {
         let mut under_replicated = 0;
         let mut missing = 0;
@@ -435,8 +450,8 @@ impl RedundancyReport {
         list.into_iter().flat_map(move |list| list.after(after))
     }
 
-    /// The chunks on a node that have too few replicas elsewhere; `None` unless the node was live
-    /// and draining.
+    /// Returns the chunks on a draining node that have too few replicas elsewhere; `None` unless
+    /// the node was live and draining at the last complete scan.
     pub(crate) fn drain_remaining(&self, node: NodeId) -> Option<ChunkTotals> {
         self.totals.drain_remaining.get(&node).copied()
     }

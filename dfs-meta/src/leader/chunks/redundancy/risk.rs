@@ -84,9 +84,9 @@ pub(crate) struct RiskReport {
 }
 
 impl RiskReport {
-    /// Returns the report for `state`, or takes one step towards it. It visits the chunks that may have
-    /// fewer than three replicas on responsive nodes in service. It reads from the disk, so it must run
-    /// on a blocking thread.
+    /// Returns the report for `state`, or takes one step towards it. It visits the chunks that may
+    /// have fewer than three replicas on responsive nodes in service. It reads from the disk, so it
+    /// must run on a blocking thread.
     pub(super) fn advance(&self, state: &MetaState, limits: ScanLimits) -> Self {
         let plan = Self::plan(state);
         let size = plan.size();
@@ -172,11 +172,13 @@ impl RiskReport {
             .then_some(self.totals.tally.deferred)
     }
 
-    /// Returns the effect of losing a node, unless it may be worse in `state`.
+    /// Returns the effect of losing a node; `None` if the report is so old that the effect may be
+    /// worse in `state`.
     ///
-    /// For a node in service, `stored`, `under_replicated` and `to_copy` are lower bounds, and
-    /// recent writes are not included, because they never stop. Only a forced removal applies to
-    /// such a node.
+    /// For a node in service, `stored`, `under_replicated` and `to_copy` are lower bounds, because
+    /// the scan skips chunks with enough replicas. Writes since the scan do not invalidate the
+    /// result for such a node, because they never stop. Only a forced removal applies to a node in
+    /// service.
     pub(crate) fn impact(&self, state: &MetaState, node: NodeId) -> Option<NodeImpact> {
         let is_valid = !self.is_outdated(state)
             && (state.cluster().nodes().replica_class(node) == ReplicaClass::Counted

@@ -1,9 +1,15 @@
-//! Keeps a tally over some of the chunks up to date, and reads each record only when it has changed.
+//! An incremental scan, which keeps a *tally* (sums and lists) over a selection of the chunks up to
+//! date. After the first pass, it reads a chunk record again only when the record has changed.
 //!
-//! A scan follows the indexes by node and by group with a cursor, in bounded steps, each on a newer
-//! state. Its tally always equals the sum over the chunks up to the cursor in the state of the last
-//! step. Before a step, the chunks that have changed since are therefore subtracted as they were, and
-//! added as they are now. That continues after the cursor has reached the end.
+//! The selection consists of the chunks on some nodes and the chunks in some *groups*. A group is
+//! the set of chunks with the same subvolume, role and number of recorded replicas. The metadata
+//! has an index of the chunks by node and one by group.
+//!
+//! A scan follows these indexes with a cursor, in bounded steps, and each step reads a newer
+//! snapshot of the metadata. The tally always equals the sum over the chunks up to the cursor in
+//! the snapshot of the last step. To keep that true, each step first subtracts the old versions of
+//! the records that have changed since, and adds their new versions. These updates continue after
+//! the cursor has reached the end.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,23 +33,26 @@ pub(super) struct ScanLimits {
     pub(super) candidates: usize,
 }
 
-/// Says whether a group can lead to chunks of interest.
+/// Returns whether a group may contain chunks that the caller is looking for.
 pub(super) type GroupFilter<'a> = dyn Fn(ChunkGroup) -> bool + 'a;
 
-/// An index that leads to chunks.
+/// An index from which a scan reads chunks: that of one node, or of one group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum ScanSource {
     Node(NodeId),
     Group(ChunkGroup),
 }
 
-/// The turn of a chunk, or of all members of a stripe. The order is that of the scan.
+/// The position in a scan at which a chunk is counted. All members of a stripe share one position.
+/// The derived order is the order of the scan.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum ScanPosition {
     Start,
-    /// The number of a slice in the [`SliceOrder`], the first source that has the chunk, and its id.
+    /// The number of a slice in the [`SliceOrder`], the first source that has the chunk, and its
+    /// id.
     Chunk(usize, ScanSource, ChunkId),
-    /// A stripe in which members share a node, and which no source leads to.
+    /// A stripe that has several members on one node, and that no source contains. Such a stripe
+    /// has less redundancy than its groups suggest, so every scan visits it.
     Crowded(StripeId),
     End,
 }
@@ -76,9 +85,10 @@ pub(super) struct ChunkVisit<'a> {
 
 /// The order in which a scan visits the ranges of chunk ids.
 ///
-/// A large scan splits the ids by their first byte, and shuffles these slices. The index of a dead node
-/// also lists the chunks that have been repaired. If every leader began at the lowest id, it would read
-/// all that its predecessor has repaired before it found any work.
+/// A large scan splits the ids into *slices* by their first byte, and shuffles the slices. The
+/// reason is that the index of a dead node still lists the chunks that have been repaired. If every
+/// leader began at the lowest id, a new leader would read all chunks that its predecessor has
+/// repaired before it found any work.
 #[derive(Debug)]
 struct SliceOrder {
     /// The lowest and the highest first byte of each slice.
@@ -110,12 +120,14 @@ impl SliceOrder {
     }
 }
 
-/// The chunks on some nodes, the chunks of some groups, and the stripes of all these, in one state. The
-/// members of a stripe have their redundancy in common.
+/// The chunks that a scan covers in one snapshot of the metadata: the chunks on some nodes, the
+/// chunks of some groups, and the other members of their stripes. Stripes are included as a whole,
+/// because the redundancy of a member depends on all other members.
 #[derive(Clone)]
 pub(super) struct ScanPlan {
     state: MetaState,
-    /// Each with what the redundancy of its chunks depends on: its class, and whether it responds.
+    /// The selected nodes, each with what the redundancy of its chunks depends on: whether its
+    /// replicas count, and whether it is responsive.
     nodes: BTreeMap<NodeId, (ReplicaClass, bool)>,
     groups: BTreeSet<ChunkGroup>,
     size: u64,
@@ -155,7 +167,8 @@ impl ScanPlan {
         self.size
     }
 
-    /// Whether every record that is the same in both states also counts the same.
+    /// Whether an unchanged chunk record contributes the same to a tally under this plan as under
+    /// `newer`.
     fn has_same_rules(&self, newer: &Self) -> bool {
         let before = self.state.chunks();
         let after = newer.state.chunks();
@@ -164,7 +177,8 @@ impl ScanPlan {
             && subvolumes.all(|id| before.replication_of(id) == after.replication_of(id))
     }
 
-    /// Returns the turn of a chunk that is in no stripe, or of the members of a stripe.
+    /// Returns the position of `unit`, which is a chunk outside any stripe, or all members of a
+    /// stripe. Returns `None` if the plan does not cover the unit.
     fn position(
         &self,
         order: &SliceOrder,
@@ -195,8 +209,9 @@ impl ScanPlan {
     }
 
     /// Returns the entries after `after` in the indexes of the nodes and of those groups that
-    /// `includes_group` accepts, each with its chunk or all members of its stripe. Several entries may
-    /// lead to the same chunks, but only one is at their position.
+    /// `includes_group` accepts. Each entry comes with its chunk, or with all members of the
+    /// chunk's stripe. Several entries may lead to the same chunks. The caller counts the chunks
+    /// only at the entry whose position equals the result of `position`.
     fn entries<'a>(
         &'a self,
         order: &'a SliceOrder,
@@ -263,8 +278,9 @@ impl ScanPlan {
     }
 }
 
-/// The progress of a scan. It holds a state, which keeps the store from reusing pages, so it must follow
-/// the current one regularly. All methods read from the disk, and must run on a blocking thread.
+/// The progress of a scan. It holds a snapshot of the metadata, which keeps the store from reusing
+/// pages, so it must be moved to the current state regularly. All methods read from the disk, and
+/// must run on a blocking thread.
 #[derive(Clone)]
 pub(super) struct IncrementalScan {
     plan: ScanPlan,
@@ -276,8 +292,8 @@ pub(super) struct IncrementalScan {
 }
 
 impl IncrementalScan {
-    /// Returns the scan and its tally in the state of `plan`. It continues `previous` if it can, and
-    /// otherwise starts over with an empty tally.
+    /// Returns the scan and its tally in the state of `plan`. It continues `previous` if it can,
+    /// and otherwise starts over with an empty tally.
     pub(super) fn resume<T: Clone + Default>(
         previous: Option<(&Self, &T)>,
         plan: ScanPlan,
@@ -318,7 +334,9 @@ impl IncrementalScan {
                 plan.visit(change, position, unit, &mut count);
             }
         };
-        // A chunk may have entered or left a stripe, and must not be removed after it was added.
+        // Collect the changes first, so that all removals precede all additions. A chunk that has
+        // entered or left a stripe is visited once alone and once with the stripe. If the addition
+        // came first, the removal would drop the chunk from the tally's lists again.
         let mut units = [Vec::new(), Vec::new()];
         let mut stripes = BTreeSet::new();
         for id in changed.collect::<BTreeSet<ChunkId>>() {
@@ -366,8 +384,8 @@ impl IncrementalScan {
         }
     }
 
-    /// Visits chunks of the tally after `after` again, with at most about `reads_max` reads. Returns
-    /// the position after which to continue, which wraps around.
+    /// Visits chunks of the tally after `after` again, with at most about `reads_max` reads.
+    /// Returns the position after which to continue, which wraps around.
     pub(super) fn revisit(
         &mut self,
         after: ScanPosition,
@@ -380,8 +398,8 @@ impl IncrementalScan {
         stop.unwrap_or(ScanPosition::Start)
     }
 
-    /// Removes a chunk from the tally and adds it again, so that `count` can judge it by a new rule. Skips
-    /// it if the tally does not have it yet, or if it is in a stripe.
+    /// Removes a chunk from the tally and adds it again, so that `count` can judge it by a new
+    /// rule. Skips it if the tally does not have it yet, or if it is in a stripe.
     pub(super) fn recount(&self, id: ChunkId, mut count: impl FnMut(&ChunkVisit<'_>)) {
         let chunk = self.plan.state.chunks().get(id);
         let Some(chunk) = chunk.filter(|chunk| chunk.stripe.is_none()) else {
@@ -425,14 +443,14 @@ impl IncrementalScan {
         self.cursor == ScanPosition::End
     }
 
-    /// The number of chunk records that were read since the scan has left its previous state.
+    /// The number of chunk records that were read since the scan moved to its current snapshot.
     pub(super) fn reads(&self) -> u64 {
         self.reads
     }
 }
 
-/// The redundancy of a chunk in `group` whose replicas are all counted, and whose stripe is otherwise
-/// intact.
+/// The redundancy of a chunk in `group` whose replicas are all counted, and whose stripe is
+/// otherwise intact.
 pub(super) fn assumed_redundancy(state: &MetaState, group: ChunkGroup) -> ChunkRedundancy {
     let replicas = u32::from(group.replicas);
     let factor = || state.chunks().replication_of(group.subvolume);
@@ -452,14 +470,17 @@ pub(super) fn assumed_redundancy(state: &MetaState, group: ChunkGroup) -> ChunkR
     }
 }
 
-/// The inputs of a scan. The default matches no state.
+/// The versions and node states on which the result of a scan is based. They tell whether that
+/// result is still valid in a later state. The default value matches no state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ScanBasis {
     /// `None` if there was no scan.
     chunks_version: Option<u64>,
-    /// The nodes whose replicas were not counted.
+    /// The nodes whose replicas did not count towards the replication factor, because they were
+    /// dead, removed or draining.
     classes: BTreeMap<NodeId, ReplicaClass>,
-    /// The dependency versions of these nodes.
+    /// The `dependency_version` of each of these nodes, which changes when a chunk comes to depend
+    /// on the node.
     versions: BTreeMap<NodeId, u64>,
     factors: Vec<(SubvolumeId, u32)>,
 }
@@ -484,7 +505,8 @@ impl ScanBasis {
         }
     }
 
-    /// Whether a replica class or a replication factor differs in `state`.
+    /// Whether a replication factor differs in `state`, or the `ReplicaClass` of a node, which says
+    /// whether its replicas count.
     pub(super) fn is_outdated(&self, state: &MetaState) -> bool {
         let classes = self.classes.iter().map(|(node, class)| (*node, *class));
         self.chunks_version.is_none()
@@ -521,7 +543,7 @@ fn uncounted_nodes(state: &MetaState) -> impl Iterator<Item = (NodeId, ReplicaCl
         .filter(|(_, class)| *class != ReplicaClass::Counted)
 }
 
-/// The factor of the cluster, and those of the subvolumes that have their own.
+/// Returns the replication factor of the cluster, and those of the subvolumes that have their own.
 pub(crate) fn replication_factors(state: &MetaState) -> impl Iterator<Item = (SubvolumeId, u32)> {
     let policies = state
         .namespace()

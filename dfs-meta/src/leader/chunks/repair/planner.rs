@@ -1,9 +1,10 @@
-//! The repair planner: chooses the source and target of a new replica. Pure: it reads the job table
-//! and the nodes, and returns the job that it wants.
+//! The repair planner: chooses the source and target of a new replica. It changes nothing: it reads
+//! the job table and the nodes, and returns the job to start.
 //!
-//! If every target in an unused failure domain is busy, repair of the chunk is deferred. It stays
-//! deferred while such a target completes jobs and has free space. Endangered chunks are never
-//! deferred.
+//! If the only targets in a failure domain without a replica are busy, the chunk waits for them
+//! instead of going to a worse node. It keeps waiting while such a target completes jobs and has
+//! free space. An *urgent* chunk, which is one failure away from being unreadable, never waits for
+//! a better target.
 
 use std::time::{Duration, Instant};
 
@@ -35,8 +36,8 @@ use crate::leader::{
 /// Fraction (1/N) of the job timeout without a completed job after which a busy target is
 /// considered stalled. Repair thus skips a stalled target long before its jobs time out.
 const TARGET_STALL_DIVISOR: u32 = 3;
-/// Duration of a repair run after which chunks no longer wait for busy targets. Redundancy matters
-/// more than spread, which a rebalance can restore.
+/// Once repair has been running for this long, chunks no longer wait for busy targets. Redundancy
+/// matters more than the spread over failure domains, which a rebalance can restore later.
 const TARGET_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// A chunk that may need another replica.
@@ -50,30 +51,31 @@ pub(crate) struct RepairRequest {
     pub(crate) replicas: Replicas,
     /// Those of `replicas` that are responsive.
     pub(crate) sources: Replicas,
-    /// Replicas on suspect nodes count, because such nodes usually return.
+    /// The redundancy of the chunk. Replicas on suspect nodes count as live, because such nodes
+    /// usually return.
     pub(crate) redundancy: ChunkRedundancy,
-    /// Whether the chunk is endangered unless the suspect nodes return.
+    /// Whether one more failure would make the chunk unreadable, unless the suspect nodes return.
     pub(crate) urgent: bool,
     /// Whether the chunk is new, so that its last replicas are probably still being written.
     pub(crate) is_new: bool,
     /// The storage class to prefer for the replica.
     pub(crate) class: Option<StorageClass>,
-    /// `None` if the chunk is replicated.
+    /// The chunk's erasure-coded stripe; `None` if the chunk is replicated.
     pub(crate) member: Option<MemberRequest>,
 }
 
 /// The stripe of a chunk that may need another replica.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberRequest {
-    /// Lists only the replicas on responsive nodes.
+    /// The stripe, in which each member lists only its replicas on responsive nodes.
     stripe: Stripe,
     /// The position of the chunk among the members.
     index: usize,
     /// The replicas on nodes that are neither dead nor removed.
     live: StripeHolders,
-    /// Those of them on nodes that are not draining.
+    /// The `live` replicas on nodes that are not draining.
     counted: StripeHolders,
-    /// The replicas of each member on unresponsive nodes as well.
+    /// All recorded replicas of each member, whatever the state of their nodes.
     recorded: StripeHolders,
     /// See [`ChunkRecord::keeps_replicas`].
     keeps_replicas: bool,
@@ -129,8 +131,10 @@ impl RepairRequest {
     /// Returns the nodes on which another replica would add no redundancy.
     pub(super) fn occupied(&self) -> Replicas {
         let mut nodes = self.replicas.clone();
-        // The data of a broken stripe is replicated like any other. So is a member that has a node of its
-        // own, and lacks only one of the replicas that it keeps for a backup.
+        // A new replica of a stripe member must also avoid the nodes of the other members, with two
+        // exceptions in which it is placed like any replica. First, the stripe has lost too many
+        // members to be decoded. Second, the member already has a node to itself, and lacks only
+        // one of the extra replicas that it keeps for a metadata backup.
         if let Some(member) = self.member.as_ref().filter(|m| m.live.is_decodable())
             && (!member.keeps_replicas || member.counted.lacks_own_node(member.index))
         {
@@ -156,7 +160,8 @@ pub(super) fn is_urgent(metadata: &MetaState, record: &ChunkRecord) -> bool {
     let readable = metadata
         .chunks()
         .redundancy_among(record, StorageNode::is_responsive);
-    // An intact member of an endangered stripe gains more from a rebuild of the others.
+    // In an endangered stripe, a member that is itself intact is not urgent. Rebuilding the lost
+    // members protects it better than copying it would.
     readable.level() == RedundancyLevel::Endangered
         && (record.stripe.is_none()
             || responsive(metadata, &record.replicas).is_empty()
@@ -193,7 +198,8 @@ pub(in crate::leader) struct RepairPlanner<'a> {
     pub(in crate::leader) settings: &'a LeaderSettings,
     pub(in crate::leader) table: &'a JobTable,
     pub(in crate::leader) candidates: &'a [Candidate],
-    /// Returns whether the metadata has a pending delete of a chunk on a node. It may read the disk.
+    /// Returns whether the metadata has a pending delete of a chunk on a node. It may read the
+    /// disk.
     pub(in crate::leader) is_pending_delete: &'a dyn Fn(NodeId, ChunkId) -> bool,
     pub(in crate::leader) now: Instant,
 }
@@ -240,9 +246,10 @@ impl RepairPlanner<'_> {
         Ok(request.copy(source, target))
     }
 
-    /// Returns the job that computes a member without a readable replica, together with all others
-    /// that are lost and have a target. The target of the first one does the work, which spreads
-    /// rebuilds over the cluster as placement spreads chunks.
+    /// Returns the job that rebuilds a stripe member without a readable replica, together with all
+    /// other lost members for which a target is found. The first of these targets that can take a
+    /// rebuild does the decoding. That spreads rebuilds over the cluster, just as placement spreads
+    /// chunks.
     fn plan_rebuild(
         &self,
         request: &RepairRequest,
@@ -255,7 +262,8 @@ impl RepairPlanner<'_> {
         }
         let readable = stripe.members.iter().map(|chunk| chunk.replicas.clone());
         let readable = StripeHolders::new(stripe.data_count(), readable);
-        // Suspect nodes usually return, so their members are rebuilt only if no failure is left.
+        // Suspect nodes usually return, so their members are rebuilt only if the stripe would not
+        // survive another failure.
         let mut holders = if request.urgent {
             readable.clone()
         } else {
@@ -302,8 +310,8 @@ impl RepairPlanner<'_> {
         })
     }
 
-    /// Returns whether the chunk has a job. The members of a stripe get one at a time, because two
-    /// jobs could choose the same target.
+    /// Returns whether the chunk or another member of its stripe has a job. A stripe gets one job
+    /// at a time, because two jobs could put their members on the same node.
     fn is_busy(&self, request: &RepairRequest) -> bool {
         let mut members = request.member.iter().flat_map(|m| &m.stripe.members);
         self.table.is_busy(request.chunk) || members.any(|other| self.table.is_busy(other.id))
@@ -326,7 +334,8 @@ impl RepairPlanner<'_> {
         occupied: &[NodeId],
         rng: &mut impl Rng,
     ) -> Result<NodeId, RepairWait> {
-        // Only the chosen target is checked for a deletion, because there may be thousands of nodes.
+        // Only the chosen target is checked for a deletion, because there may be thousands of
+        // nodes.
         let mut deleting = Vec::new();
         loop {
             let target = self.choose_target(request, occupied, &deleting, rng)?;
@@ -337,8 +346,8 @@ impl RepairPlanner<'_> {
         }
     }
 
-    /// Returns a copy of a fully replicated chunk to `target`; `None` if no source is available, the
-    /// target is busy or in backoff, or a replica of the chunk is being deleted.
+    /// Returns a copy of a fully replicated chunk to `target`; `None` if no source is available,
+    /// the target is busy or in backoff, or a replica of the chunk is being deleted.
     pub(super) fn plan_move(
         &self,
         request: &RepairRequest,
@@ -397,7 +406,7 @@ impl RepairPlanner<'_> {
             bytes: request.length.into(),
             reserve_bytes: self.settings.reserve_bytes,
             class: request.class,
-            // The last replica of a chunk gets a second one wherever it can.
+            // An urgent chunk gets its second replica wherever it fits, even on the same host.
             needs_own_host: request.member.is_none()
                 && !request.urgent
                 && placement::has_hosts_for(self.candidates, request.redundancy.wanted as usize),
@@ -420,8 +429,10 @@ impl RepairPlanner<'_> {
                 self.availability(request, node)
             }
         };
-        // Placement weighs shared racks against shared hosts. It could put one member too many into a
-        // rack to avoid a host that has room for another, and the stripe would not survive that rack.
+        // For a stripe member, first try the nodes that keep the stripe within its limits per rack
+        // and host. The placement score only adds up shared racks and shared hosts. To avoid a
+        // shared host that could still take a member, it could put one member too many into a rack,
+        // and the stripe would not survive the loss of that rack.
         let within_limits = request.member.as_ref().and_then(|member| {
             let limits = DomainLimits::new(self.candidates, member.stripe.scheme);
             let mut holders: Vec<&Candidate> = occupied
@@ -455,8 +466,9 @@ impl RepairPlanner<'_> {
         }
     }
 
-    /// Returns when `target` can accept the chunk. A busy or backed-off node is worth waiting for if
-    /// it is completing other jobs, and any backoff for this chunk is from a single recent failure.
+    /// Returns when `target` can accept the chunk. A node that is busy, or in backoff after a
+    /// failed copy of this chunk, is worth waiting for if it is completing other jobs, and if any
+    /// backoff is from a single recent failure.
     fn availability(&self, request: &RepairRequest, target: NodeId) -> Availability {
         let Self { table, now, .. } = *self;
         let backoff = table.backoffs().active(request.chunk, target, now);

@@ -1,4 +1,5 @@
-//! What the leader knows about chunks around the time of their commit. Pure.
+//! Remembers the replicas that were lost before their chunk was committed, and gives new chunks a
+//! *grace period* in which repair waits for their last replicas. This module does no I/O.
 //!
 //! The leader learns a chunk's replicas only from the writer's commit, which may come hours after
 //! the write, and which lists only a write quorum:
@@ -19,10 +20,10 @@ use std::{
 use dfs_types::{ChunkId, NodeId};
 use lru::LruCache;
 
-/// Maximum number of chunks with losses. If an entry is evicted, the next full chunk report detects
-/// the loss.
+/// Maximum number of chunks with lost replicas. If an entry is evicted, the next full chunk report
+/// of the node detects the loss.
 const LOST_MAX: NonZeroUsize = NonZeroUsize::new(1 << 14).expect("not zero");
-/// Maximum number of grace periods: a few seconds of commits on a busy cluster.
+/// Maximum number of grace periods, enough for a few seconds of commits on a busy cluster.
 const GRACE_PERIODS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("not zero");
 /// Maximum number of chunks with losses that are compared with the metadata in one round.
 const CHECK_BATCH_MAX: usize = 1000;
@@ -49,7 +50,8 @@ pub(super) struct CommitTable {
     /// Chunks in `lost` that the current pass has yet to compare with the metadata.
     unchecked: Vec<ChunkId>,
     grace: Duration,
-    /// Latest first.
+    /// The last change of each chunk's grace period, and its time. Iteration yields the latest
+    /// first.
     grace_changes: LruCache<ChunkId, (GraceChange, Instant)>,
     term_started: Instant,
 }
@@ -76,8 +78,8 @@ impl CommitTable {
         }
     }
 
-    /// Returns whether replicas of `chunk` may still be in flight. At the start of a term that holds
-    /// for any chunk, because the previous leader may have just committed it.
+    /// Returns whether replicas of `chunk` may still be in flight. At the start of a leader's term,
+    /// that holds for every chunk, because the previous leader may have just committed it.
     pub(super) fn is_in_grace(&self, chunk: ChunkId, now: Instant) -> bool {
         let latest = self.grace_changes.peek(&chunk).copied();
         let (change, at) = latest.unwrap_or((GraceChange::Started, self.term_started));

@@ -1,11 +1,16 @@
-//! The table of orphan chunks, with the time of each one's next lookup. Pure.
+//! The table of *orphans*: replicas that a storage node has reported, and whose chunk no file
+//! references. Each orphan is looked up in the metadata at growing intervals, until its chunk is
+//! committed or the replica is deleted. This module does no I/O.
 //!
-//! An orphan that is not in the table is not deleted, and stays charged to the upload limit of its
-//! subvolume. One tenant must therefore not fill the table: an owner may add an entry only while it
-//! holds fewer entries than are free. Its share is thus half of what the other owners leave. This is
-//! the dynamic threshold of Choudhury and Hahne for the shared buffer of a packet switch.
+//! The table is bounded. An orphan that does not fit is only counted as *overflow*. It is not
+//! deleted, and keeps counting against its subvolume's limit on uncommitted uploads. One tenant
+//! must therefore not be able to fill the table: an *owner* (a subvolume) may add an entry only
+//! while it holds fewer entries than are free. Its share is thus half of what the other owners
+//! leave. This is the dynamic threshold of Choudhury and Hahne for the shared buffer of a packet
+//! switch.
 //!
-//! No entry is evicted to make room, because its grace period would start again at the next report.
+//! No entry is evicted to make room, because the grace period before its deletion would start again
+//! when the replica is next reported.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -17,20 +22,23 @@ use dfs_types::{ChunkId, CredentialId, NodeId, SubvolumeId, UploadId};
 use lru::LruCache;
 
 /// Number of abandoned uploads, and of committed chunks, that are remembered. Replicas that are
-/// reported after their entry was evicted wait for the grace period, like those of a crashed writer.
+/// reported after their entry was evicted wait for the grace period, like those of a crashed
+/// writer.
 const HISTORY_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("not zero");
 
-/// Number of abandoned uploads that are accepted from one restricted credential per [`ABANDON_PERIOD`].
+/// Number of abandoned uploads that are accepted per [`ABANDON_PERIOD`] from one restricted
+/// credential, such as one that is confined to a subtree. The leader does not trust the clients of
+/// such a credential.
 const ABANDONED_PER_PERIOD_MAX: usize = HISTORY_MAX.get() / 4;
 const ABANDON_PERIOD: Duration = Duration::from_secs(60);
 
 /// Maximum number of (upload, node) pairs with their own overflow counter. Further uploads share
-/// one counter per owner and node. A faulty node can name any owner, so above twice this number they
-/// share one counter per node.
+/// one counter per owner and node. A faulty node can name any number of owners, so once there are
+/// twice this many counters, further uploads share one counter per node.
 const OVERFLOW_KEYS_MAX: usize = 1 << 14;
 
-/// No full chunk report is repeated while less than 1/N of the table is free. The node would list all
-/// its chunks for a few entries.
+/// No full chunk report is requested to find overflowed orphans while less than 1/N of the table is
+/// free. The node would list all its chunks only to add a few entries.
 const REPEAT_FREE_DIVISOR: usize = 64;
 
 /// Key of the shared overflow counter. No upload has this id.
@@ -43,9 +51,9 @@ const RECHECK_DELAY_FIRST: Duration = Duration::from_secs(1);
 /// Maximum delay between two lookups.
 const RECHECK_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// The subvolume to whose upload limit the reporting node has charged a replica. All replicas without
-/// a charge count as one owner. The owner decides only whether a replica is tracked, and never whether
-/// it may be deleted.
+/// The subvolume against whose limit on uncommitted uploads the reporting node counts a replica.
+/// All replicas that count against no limit have the owner `None`. The owner decides only whether a
+/// replica is tracked, and never whether it may be deleted.
 type OrphanOwner = Option<SubvolumeId>;
 
 #[derive(Clone, Debug)]
@@ -53,7 +61,8 @@ struct Orphan {
     owner: OrphanOwner,
     upload: UploadId,
     first_seen: Instant,
-    /// When its upload was last seen pinned. The grace period starts here.
+    /// The start of the grace period: when the replica was first reported, or when a session was
+    /// last seen to pin its upload, which marks the upload as in progress.
     grace_start: Instant,
     origin: OrphanOrigin,
     next_lookup: Instant,
@@ -85,7 +94,7 @@ struct OverflowCount {
     last_seen: Instant,
 }
 
-/// The leader's view of the session that has abandoned an upload.
+/// Whether the leader knows that an abandoned upload belonged to the session that abandoned it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UploadOwnership {
     /// The session had pinned the upload.
@@ -134,8 +143,9 @@ pub(crate) struct UncommittedReplicas {
 
 /// Limits the rate at which restricted credentials add to the history of abandoned uploads.
 ///
-/// A client can abandon any id, so one request could replace the whole history. The abandoned chunks of
-/// other tenants would then stay for the grace period, and count against their limits on uploads.
+/// A client can abandon any upload id, so one request could otherwise replace the whole history.
+/// The abandoned chunks of other tenants would then be kept for the full grace period, and count
+/// against those tenants' limits on uploads.
 #[derive(Debug)]
 pub(super) struct AbandonLimiter {
     period_end: Instant,
@@ -262,8 +272,8 @@ impl OrphanTable {
         self.replicas.contains_key(&(chunk, node))
     }
 
-    /// Returns the orphans on `node` that a commit may still reference. `may_commit` receives an
-    /// upload and a time by which it had stored the replica.
+    /// Returns the orphans on `node` that a commit may still reference. `may_commit` is given an
+    /// upload id, and a time at which that upload had already stored the replica.
     pub(crate) fn uncommitted_on(
         &self,
         node: NodeId,
@@ -301,7 +311,8 @@ impl OrphanTable {
 
     /// Records that a session has abandoned `upload`, and makes its replicas due.
     pub(crate) fn abandoned(&mut self, upload: UploadId, ownership: UploadOwnership) {
-        // A retry of the request finds the pin already removed.
+        // Never downgrade `Verified`. A retry of the client's request is unverified, because the
+        // first attempt has removed the pin.
         if self.abandoned.peek(&upload) != Some(&UploadOwnership::Verified) {
             self.abandoned.put(upload, ownership);
         }
@@ -331,9 +342,10 @@ impl OrphanTable {
     /// the table: among the eligible nodes, the one with the largest overflow. Uploads that are
     /// still in progress are ignored, because their commit records their chunks.
     ///
-    /// Only the overflow of owners that are down to half of their share counts. Overflow requires a
-    /// full share, so many orphans must be resolved between two repetitions, and long-lived orphans
-    /// cause none.
+    /// An owner's overflow counts only once the owner holds at most half of its share of the table.
+    /// Its orphans overflowed when it held its full share, so many orphans must be resolved between
+    /// two repeated reports. Orphans that stay in the table for a long time cause no repeated
+    /// reports.
     pub(crate) fn take_overflowed_node(
         &mut self,
         is_eligible: impl Fn(NodeId) -> bool,

@@ -1,7 +1,10 @@
-//! Replicas that are not recorded until their nodes have read them back. Pure.
+//! Replicas that are not added to the metadata until their nodes have read them back and computed
+//! their SHA-256. This module does no I/O.
 //!
-//! Any storage node can send another a replica with other data and matching checksums, and the receiver
-//! cannot tell it from the upload of a client. It then announces a replica that the leader does not expect.
+//! A compromised storage node can send another node a *false* replica: one with other data, but
+//! with checksums that match that data. The receiver cannot tell it from the upload of a client,
+//! and reports it to the leader. So the leader has a replica that it does not expect checked
+//! against the SHA-256 in the metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +17,8 @@ const REPLICAS_MAX: usize = 8192;
 /// Maximum number of verifications, and of deletions, in one heartbeat response.
 const COMMANDS_MAX: usize = 64;
 
-/// Progress in finding the replicas again for which there was no room.
+/// The progress in finding again the replicas that were dropped because a node's list was full.
+/// That takes a full chunk report (a *listing*) of the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Overflow {
     #[default]
@@ -63,8 +67,9 @@ impl UncheckedReplicas {
         self.nodes.get(&node)?.waiting.get(&chunk).copied()
     }
 
-    /// Returns whether the replica may have been inserted. After an overflow that holds for every replica of
-    /// the node, or a sender could hide false replicas behind a flood of genuine ones.
+    /// Returns whether the replica may have been inserted. After an overflow, that holds for every
+    /// replica of the node. Otherwise an attacker could fill the list with genuine replicas, so
+    /// that a false one is dropped, and is later accepted unchecked from a full chunk report.
     pub(super) fn may_contain(&self, node: NodeId, chunk: ChunkId) -> bool {
         let entry = self.nodes.get(&node);
         entry.is_some_and(|entry| entry.overflow != Overflow::None || entry.contains(chunk))

@@ -13,10 +13,13 @@ use std::{
 use dfs_types::{ChunkId, CredentialId, NodeId, credential::Credential};
 use parking_lot::Mutex;
 
-/// Maximum number of queued reports of all unrestricted credentials. Further reports are dropped.
+/// Maximum number of queued reports of all unrestricted credentials together. Further reports are
+/// dropped.
 const QUEUE_MAX: usize = 10_000;
 
-/// The same for each restricted credential. A report takes about 2 KiB at most.
+/// Maximum number of queued reports of each restricted credential, such as one that is confined to
+/// a subtree. The leader does not trust the clients of such a credential. A report takes at most
+/// about 2 KiB.
 const RESTRICTED_QUEUE_MAX: usize = 1024;
 
 /// Maximum number of verification requests in one heartbeat response.
@@ -95,8 +98,9 @@ impl VerifyQueue {
         true
     }
 
-    /// Returns the replicas that `node` should verify next. The reporters take turns, or one that keeps
-    /// reporting chunks with low ids would starve the others.
+    /// Returns the replicas that `node` should verify next. The reporters take turns. In the order
+    /// of chunk ids, a reporter that keeps reporting chunks with low ids would starve the other
+    /// reporters.
     pub(crate) fn requests_for(&self, node: NodeId) -> Vec<ChunkId> {
         let mut turns: BTreeMap<ReplicaReporter, usize> = BTreeMap::new();
         let mut chunks = Vec::new();

@@ -1,7 +1,8 @@
-//! The failure domains of a stripe. Pure.
+//! Limits how many members of an erasure-coded stripe one failure domain may hold.
 //!
-//! If the cluster has several racks, none should hold more than M members, so that the stripe survives
-//! the loss of a rack. The same goes for hosts.
+//! A stripe with M parity chunks survives the loss of any M members. If the cluster has several
+//! racks, none should hold more than M members, so that the stripe survives the loss of a rack. The
+//! same goes for hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,9 @@ pub(in crate::leader) struct DomainLimits {
 }
 
 impl DomainLimits {
-    /// Nodes that are down count too, so that the limits do not change when a rack fails.
+    /// Returns the limits for `scheme`. There is no limit per rack in a cluster with one rack, and
+    /// likewise for hosts. Nodes that are down count too, so that the limits do not change when a
+    /// rack fails.
     pub(in crate::leader) fn new(candidates: &[Candidate], scheme: ErasureScheme) -> Self {
         let limit = |domain: fn(&Candidate) -> &str| {
             let staying = candidates.iter().filter(|node| node.is_staying());
@@ -56,12 +59,12 @@ impl DomainLimits {
         chosen.len()
     }
 
-    /// Returns how many of the `members` of a stripe can each keep one of their replicas, on a node of
-    /// its own and within these limits.
+    /// Returns how many of the `members` of a stripe can each keep one of their replicas, on a node
+    /// of its own and within these limits.
     ///
-    /// This is a maximum flow from the members through nodes and hosts to racks, found with augmenting
-    /// paths (Ford and Fulkerson, 1956). Judging one member at a time is not enough: its best replica may
-    /// be on the only node that another member has outside a crowded rack.
+    /// This is a maximum flow from the members through nodes and hosts to racks, found with
+    /// augmenting paths (Ford and Fulkerson, 1956). Judging one member at a time is not enough: its
+    /// best replica may be on the only node that another member has outside a crowded rack.
     pub(in crate::leader) fn spread(
         self,
         holders: &StripeHolders,

@@ -1,8 +1,10 @@
-//! Chooses the nodes for a stripe, and turns a task into a job. Pure: the caller passes the metadata,
-//! the job table, the nodes and randomness.
+//! Chooses the nodes for an erasure-coded stripe, and turns a task of the survey into a job. The
+//! planner changes no shared state: the caller passes the metadata, the job table, the nodes and a
+//! random number generator.
 //!
-//! Each member gets a node of its own, within the limits of its failure domains. A stripe is created only
-//! on the storage class that its policy names. Nothing is at risk while it waits for that class.
+//! Each member (data or parity chunk) gets a node of its own, its *home*, within the limits on
+//! members per rack and host. A stripe is created only on the storage class that its policy names.
+//! While the task waits for nodes of that class, its chunks keep their current redundancy.
 
 use std::collections::BTreeMap;
 
@@ -35,24 +37,27 @@ use crate::leader::{
     settings::LeaderSettings,
 };
 
-/// Maximum number of jobs that a node writes. It runs as many at once as its memory allows.
+/// Maximum number of jobs for which one node is the writer. The node runs as many of them at once
+/// as its memory allows.
 const JOBS_PER_NODE: usize = 4;
 
-/// A conversion that frees nothing until a backup expires leaves 1/N of each node free for writes.
+/// If a metadata backup keeps the replicas that a new stripe replaces, the conversion frees nothing
+/// until the backup expires. Such a conversion must leave 1/N of each node free for writes.
 const HELD_HEADROOM_DIVISOR: u64 = 10;
 
 /// Why a task gets no job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TaskObstacle {
-    /// It has to wait for other jobs.
+    /// The task has to wait for other jobs.
     Busy,
-    /// Its chunks have changed since the survey, or have other jobs.
+    /// The task's chunks have changed since the survey, or have other jobs.
     Outdated,
     NoSpace,
 }
 
-/// Returns the candidates as if only the nodes of `class` were in service. The others still count as
-/// failure domains, so that a class cannot weaken the limits.
+/// Returns the candidates as if only the nodes of `class` were in service. The other nodes are
+/// marked as dead rather than removed, so that their racks and hosts still count. Otherwise a class
+/// within a single rack would escape the limit on members per rack.
 pub(in crate::leader) fn restrict_to(
     candidates: &[Candidate],
     class: Option<StorageClass>,
@@ -103,10 +108,12 @@ pub(in crate::leader) fn check_topology(
     ))
 }
 
-/// Returns the most data chunks that a repacked stripe can have on the nodes in service.
+/// Returns the maximum number of data chunks in a stripe that repacking can create on the nodes in
+/// service. Repacking combines the remaining chunks of partly deleted stripes into new stripes.
 ///
-/// If nodes have died and too few are left for a full stripe, deleted data must still give its space
-/// back, so the stripes become shorter. That is not worthwhile while a node is expected to return.
+/// If nodes have died and too few are left for a full stripe, deleted data must still give its
+/// space back, so the stripes become shorter. That is not worthwhile while a node is expected to
+/// return, and the result is then 0.
 pub(super) fn data_count_max(candidates: &[Candidate], scheme: ErasureScheme) -> usize {
     let width = scheme.width() as usize;
     let placeable = DomainLimits::new(candidates, scheme).placeable(candidates, width);
@@ -124,7 +131,7 @@ pub(super) struct StripePlanner<'a> {
     settings: &'a LeaderSettings,
     metadata: &'a MetaState,
     table: &'a JobTable,
-    /// Their outstanding bytes grow with each job.
+    /// The nodes. Each planned job adds to the `outstanding_bytes` of the nodes that it uses.
     candidates: &'a mut [Candidate],
 }
 
@@ -219,8 +226,8 @@ impl<'a> StripePlanner<'a> {
         };
         let reserve_bytes = self.settings.reserve_bytes;
         let has_space = |node: &Candidate| {
-            // Repacking needs no headroom, or a cluster with regular backups that has once filled up
-            // would never get the space of deleted data back.
+            // Repacking is exempt from the headroom. Otherwise a cluster with regular backups that
+            // has once filled up would never get the space of deleted data back.
             let headroom = (is_held && replaces.is_empty())
                 .then_some(node.capacity_bytes / HELD_HEADROOM_DIVISOR);
             node.has_space(length.into(), reserve_bytes + headroom.unwrap_or(0))
@@ -228,8 +235,9 @@ impl<'a> StripePlanner<'a> {
         let homes = match self.choose_homes(&stripe, class, has_space, rng) {
             Some(homes) => homes,
             None if is_held => return Err(TaskObstacle::NoSpace),
-            // A full node may take a member if the job frees another there. That borrows from its
-            // reserve, so such jobs run one at a time.
+            // A full node may take a member if the job also frees a replica on that node. Until
+            // then, the member uses the node's reserve, so such a job starts only while no other
+            // encoding job runs.
             None if self.table.count(JobKind::Encoding) > 0 => return Err(TaskObstacle::Busy),
             None => {
                 let relieved = self.relieved_nodes(&stripe, replaces);
@@ -241,7 +249,8 @@ impl<'a> StripePlanner<'a> {
         let outputs = homes.iter().copied().enumerate();
         let outputs =
             outputs.filter(|(index, home)| !stripe.members[*index].replicas.contains(home));
-        // The nodes of the parity come first, because they need not send it.
+        // Prefer the nodes that will store the parity as workers, because a parity chunk that is
+        // computed on its own node need not be sent.
         let workers: Vec<NodeId> = homes.iter().rev().copied().collect();
         let (writer, verifier) = self.choose_workers(&workers)?;
         Ok(StripeSpec {
@@ -270,8 +279,9 @@ impl<'a> StripePlanner<'a> {
         released.chain(replicas).collect()
     }
 
-    /// Chooses a node of `class` for each member. Within the best spread, a data chunk stays where it is, and
-    /// otherwise the placement policy decides among the nodes for which `has_space` holds.
+    /// Chooses a node of `class` for each member. Among the nodes that spread the stripe best over
+    /// failure domains, a data chunk stays on a node that has a replica of it. Otherwise the
+    /// placement policy decides among the nodes for which `has_space` holds.
     fn choose_homes(
         &self,
         stripe: &Stripe,
@@ -282,7 +292,8 @@ impl<'a> StripePlanner<'a> {
         let limits = DomainLimits::new(self.candidates, stripe.scheme);
         let mut chosen: Vec<&Candidate> = Vec::new();
         let mut homes = vec![None; stripe.members.len()];
-        // In the first pass, only chunks that can stay get a node, so that no other takes theirs.
+        // The first pass assigns only the chunks that can stay on one of their nodes, so that no
+        // other member takes that node first.
         for must_stay in [true, false] {
             for (member, home) in stripe.members.iter().zip(&mut homes) {
                 if home.is_some() {
@@ -310,7 +321,8 @@ impl<'a> StripePlanner<'a> {
         homes.into_iter().collect()
     }
 
-    /// Returns a writer and a verifier among `nodes`, each the first of the least loaded.
+    /// Returns the writer, which computes and stores the new chunks, and the verifier, which checks
+    /// them. Each is the least loaded of `nodes`, with ties going to the earlier one.
     fn choose_workers(&self, nodes: &[NodeId]) -> Result<(NodeId, NodeId), TaskObstacle> {
         let loads = self.table.loads();
         let writer = nodes
@@ -380,7 +392,8 @@ impl<'a> StripePlanner<'a> {
         })
     }
 
-    /// Chooses the node for another replica. It must keep the headroom below which trash is evicted.
+    /// Chooses the node for another replica. The node must keep enough space free that no trash is
+    /// evicted.
     fn choose_target(
         &self,
         chunk: ChunkId,

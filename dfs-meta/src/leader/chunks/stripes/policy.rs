@@ -1,7 +1,7 @@
 //! Changes the erasure coding settings of the cluster or of a subvolume.
 //!
-//! The state machine accepts every setting. This module rejects those that the cluster cannot satisfy
-//! in its current state.
+//! The state machine accepts every setting. This module rejects those that the cluster cannot
+//! satisfy in its current state.
 
 use dfs_fsm::{ApplyError, ChunkRole, Command, MetaState};
 use dfs_proto::{
@@ -67,7 +67,9 @@ pub(crate) async fn apply(
     erasure: ErasurePolicy,
 ) -> Result<(), RpcError> {
     if id == SubvolumeId::NONE {
-        // A subvolume may be about to get other classes as well, so `PreviewPolicy` checks its settings together.
+        // Only the cluster's setting is checked against the storage classes here. For a subvolume,
+        // the same request may also change the classes, so the `PreviewPolicy` RPC checks all new
+        // settings together.
         let metadata = leader.term.snapshot();
         PolicyChange::of_subvolume(&metadata, id, |own| own.erasure = erasure)
             .check(leader, &metadata)?;

@@ -1,12 +1,20 @@
-//! Finds the chunks that should form stripes, and the stripes that should be repacked or removed. Pure:
-//! the caller passes the metadata, the nodes and the time.
+//! Finds the work for erasure coding: the replicated chunks that should form stripes, and the
+//! stripes that should be repacked or converted back to replicas. The survey changes nothing: the
+//! caller passes the metadata, the nodes and the time.
 //!
-//! A survey reads only the groups of chunks that may need work, and stops once it has found enough.
-//! The next one continues there, so that the chunks without work are read once per pass, and work which
-//! keeps failing cannot hide the rest.
+//! A chunk is *warm* until it reaches the age at which its policy encodes it, and then *cold*. A
+//! deleted member stays in its stripe, because decoding needs it. *Repacking* frees that space by
+//! combining the *needed* members of such stripes, whose content is still referenced, into new
+//! stripes.
 //!
-//! The chunks of a stripe have one policy and about the same length, because the parity is as long
-//! as the longest. They come from one file where possible, so that they die together.
+//! The metadata indexes the chunks in *groups* by subvolume, role and number of replicas. A survey
+//! reads only the groups that may need work, and stops once it has found enough. The next survey
+//! continues there, so that the chunks without work are read once per pass, and work that keeps
+//! failing cannot hide the rest.
+//!
+//! The chunks of a stripe have one policy and about the same length, because each parity chunk is
+//! as long as the longest data chunk. They come from one file where possible, so that they are
+//! deleted together.
 
 use std::{
     cmp::Reverse,
@@ -30,12 +38,14 @@ use crate::leader::{
 /// Number of stripes to create, to repack and to convert back, at which a survey stops
 /// looking for more of that kind.
 const STRIPES_MAX: usize = 2048;
-/// Seconds for which a new chunk with too few replicas is left alone, because the last is in flight.
+/// Seconds for which a new chunk with too few replicas is not encoded, because its last replica is
+/// probably still being written.
 const REPLICATION_TIME_S: u32 = 10;
-/// Seconds for which cold chunks that do not fill a stripe wait for more, before they form a short one.
+/// Seconds for which cold chunks that do not fill a stripe wait for more chunks, before they form a
+/// short stripe.
 pub(super) const SETTLE_TIME_S: u32 = 3;
-/// A stripe is repacked once it takes 1/N more space than a full one would for its live chunks. At 4+2
-/// and 6+3, data thus takes at most 1.72 times its size.
+/// A stripe is repacked once it takes 1/N more space than its needed members would take in full
+/// stripes. With the schemes 4+2 and 6+3, data thus takes at most 1.72 times its size.
 const REPACK_DIVISOR: usize = 7;
 const SECOND_NS: i64 = 1_000_000_000;
 
@@ -52,23 +62,24 @@ pub(super) enum StripeTask {
     Replicate(StripeId),
 }
 
-/// Which chunks of a class share a stripe.
+/// How chunks of the same `ChunkClass` are combined into stripes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum ChunkGrouping {
     #[default]
     ByFile,
-    /// For a full cluster, where a stripe fits only if the replicas that it replaces are on enough
-    /// different nodes. Those of one file often are not.
+    /// At random. In a full cluster, a stripe fits only if the replicas that it replaces are on
+    /// enough different nodes, and the replicas of one file often are not.
     Random,
 }
 
-/// What chunks must have in common to share a stripe.
+/// What chunks must have in common to share a stripe. This is unrelated to storage classes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ChunkClass {
     subvolume: SubvolumeId,
     scheme: ErasureScheme,
     size: u32,
-    /// Chunks in the trash will die long before the others.
+    /// Whether a linked file or a snapshot references the chunk. Chunks in the trash get separate
+    /// stripes, because they will be deleted much sooner.
     is_retained: bool,
 }
 
@@ -91,15 +102,15 @@ fn size_class(length: u32) -> u32 {
     exponent * 4 + (last >> (exponent - 2)) % 4
 }
 
-/// The replicated chunks of one class that are in no task.
+/// The replicated chunks of one `ChunkClass` that are not in a task yet.
 #[derive(Default)]
 struct ChunkPool {
-    /// Fewer than a stripe takes.
+    /// The cold chunks, which are too few to fill a stripe.
     cold: Vec<ChunkId>,
     warm: usize,
     /// When the oldest of the warm chunks was committed and when it becomes cold, in seconds.
     oldest_warm: Option<(u32, u32)>,
-    /// The same for the newest cold chunk of the class.
+    /// When the newest cold chunk was committed and when it became cold, in seconds.
     newest_cold: (u32, u32),
 }
 
@@ -108,26 +119,29 @@ struct SparseStripe {
     id: StripeId,
     needed: Vec<ChunkId>,
     members: usize,
-    /// Whether it protects nothing, so that any replacement is better.
+    /// Whether the stripe has lost too many members to be decoded. It then protects nothing, so any
+    /// replacement is better.
     is_broken: bool,
 }
 
-/// The work that erasure coding has to do at one instant. The default is empty and matches no state.
+/// The work that erasure coding has to do at one instant. The default is empty and matches no
+/// state.
 #[derive(Debug, Default)]
 pub(super) struct StripeSurvey {
-    /// The version of the chunks and the newest event, which covers nodes and subvolumes.
+    /// The state that was surveyed: the version of the chunk records, and the id of the newest
+    /// event, which changes with the nodes and the subvolumes.
     basis: Option<(u64, u64)>,
     /// Cluster time in nanoseconds.
     started_ns: i64,
     tasks: Vec<StripeTask>,
     /// Why some chunks cannot be encoded with the nodes that are in service.
     blocked: Option<String>,
-    /// As in [`ChunkPool`], among the pools that will form a stripe.
+    /// The earliest `oldest_warm` of the [`ChunkPool`]s that have enough chunks to form a stripe.
     oldest_warm: Option<(u32, u32)>,
     /// The earliest time in seconds at which any warm chunk becomes cold.
     next_change_s: Option<u32>,
     records: u64,
-    /// Where it has stopped in each group that it has not read to the end.
+    /// Where the survey has stopped in each group that it has not read to the end.
     cursors: BTreeMap<ChunkGroup, ChunkId>,
 }
 
@@ -139,8 +153,8 @@ impl StripeSurvey {
         selected.map(|(_, _, totals)| totals.chunks).sum()
     }
 
-    /// Surveys `metadata` at the cluster time `now_ns`, from where this survey has stopped. It reads
-    /// from the disk, so it must run on a blocking thread.
+    /// Surveys `metadata` at the cluster time `now_ns`, from where this survey has stopped. It
+    /// reads from the disk, so it must run on a blocking thread.
     pub(super) fn next(
         &self,
         metadata: &MetaState,
@@ -193,12 +207,14 @@ impl StripeSurvey {
         &self.tasks
     }
 
-    /// The cluster time at which it has started, unless it has stopped before it had found all work.
+    /// Returns the cluster time at which the survey started; `None` if it stopped before it had
+    /// found all work.
     pub(super) fn complete_as_of_ns(&self) -> Option<i64> {
         (self.tasks.len() < STRIPES_MAX).then_some(self.started_ns)
     }
 
-    /// The number of records that were read, beyond what the work that was found justifies.
+    /// Returns the number of records that the survey has read, less an allowance for each task that
+    /// it has found.
     pub(super) fn idle_records(&self) -> u64 {
         let stripes = self.tasks.len() as u64;
         let per_stripe = 4 * u64::from(ErasureScheme::DATA_MAX);
@@ -214,7 +230,7 @@ impl StripeSurvey {
                 .is_none_or(|at_s| now_ns < i64::from(at_s) * SECOND_NS)
     }
 
-    /// Whether it has seen all chunks of `metadata` that were committed before `before_ns`.
+    /// Whether the survey has seen all chunks of `metadata` that were committed before `before_ns`.
     pub(super) fn covers(&self, metadata: &MetaState, before_ns: i64) -> bool {
         self.basis == Some(basis_of(metadata)) || self.started_ns >= before_ns
     }
@@ -313,7 +329,8 @@ impl Surveyor<'_> {
             return;
         }
         let mut after_s = metadata.chunks().erasure_after_s(group.subvolume);
-        // Stripes are on the cold class, so an earlier conversion would take new data off its own.
+        // Stripes are created on the cold storage class. Encoding a chunk before the policy moves
+        // it there would take new data off the hot class too early.
         let classes = metadata.chunks().classes_of(group.subvolume);
         after_s = after_s.max(classes.moves_after_s().unwrap_or(0));
         if u32::from(group.replicas) < metadata.chunks().replication_of(group.subvolume) {
@@ -384,7 +401,8 @@ impl Surveyor<'_> {
         }
     }
 
-    /// Lists a stripe for the work that it needs. Returns `false` if it needs none, or cannot get it.
+    /// Lists a stripe for the work that it needs. Returns `false` if it needs none, or cannot get
+    /// it.
     fn classify(&mut self, id: StripeId, scheme: ErasureScheme) -> bool {
         let metadata = self.metadata;
         let members = metadata.chunks().stripe_members(id);
@@ -394,7 +412,8 @@ impl Surveyor<'_> {
             .filter(|(_, chunk)| chunk.need() == MemberNeed::Content)
             .collect();
         let Some((_, longest)) = needed.iter().max_by_key(|(_, chunk)| chunk.length) else {
-            // Its last chunk has died while garbage collection was halted.
+            // No member is needed any more: the last one was deleted while garbage collection was
+            // halted. A `Replicate` task has nothing to copy then, and just removes the stripe.
             self.mismatched.push(id);
             return true;
         };
@@ -431,7 +450,8 @@ impl Surveyor<'_> {
         }
         let class = ChunkClass::new(metadata, scheme, longest);
         let of_class = self.sparse.entry(class).or_default();
-        // A short stripe leads to work only together with another.
+        // A short stripe whose members are all needed gains nothing from being repacked alone, so
+        // it counts as work only together with another stripe.
         let is_work = needed.len() < data_count || is_broken || !of_class.is_empty();
         self.sparse_count += usize::from(is_work);
         of_class.push(SparseStripe {
@@ -486,8 +506,9 @@ impl Surveyor<'_> {
                 });
             }
         }
-        // Replicas take more space than stripes. So while the scheme changes, no more stripes are
-        // taken apart than are put together.
+        // Replicas take more space than stripes, and a change of the scheme converts each stripe to
+        // replicas first. To bound the extra space, stripes are converted back only as far as the
+        // encoding tasks leave room in `STRIPES_MAX`.
         let replicated = self.mismatched.into_iter().map(StripeTask::Replicate);
         let replicated: Vec<_> = replicated
             .take(STRIPES_MAX.saturating_sub(survey.tasks.len()))
@@ -525,9 +546,10 @@ fn add_to_stripe(
     }
 }
 
-/// Packs the needed members of `stripes` into new stripes of at most `capacity` data chunks, first-fit
-/// decreasing. An old stripe moves as a whole, so that one command replaces it and every job frees space.
-/// Those that free most come first.
+/// Packs the needed members of `stripes` into new stripes of at most `capacity` data chunks, with
+/// the first-fit decreasing heuristic for bin packing. All needed members of an old stripe go into
+/// the same new stripe, so that one command replaces the old stripe, and every job frees space. The
+/// tasks that free the most come first.
 fn repack(
     scheme: ErasureScheme,
     capacity: usize,

@@ -1,4 +1,5 @@
-//! Chooses which excess replica to delete. Pure.
+//! Chooses which excess replica of a chunk to delete, the *victim*, and which replicas must be
+//! verified first. These functions have no side effects.
 
 use dfs_fsm::StripeRecord;
 use dfs_types::{
@@ -18,13 +19,14 @@ use crate::leader::chunks::{
 /// A replica that a trim should delete rather than another, and why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PreferredVictim {
-    /// The node has read the replica and found another SHA-256 than the metadata records. The replica
-    /// protects against no failure, so it is deleted wherever it is.
+    /// The node has read the replica and found another SHA-256 than the metadata records. The
+    /// replica protects against no failure, so it is deleted wherever it is.
     False(NodeId),
     /// The chunk is being moved away from the node.
     MoveSource(NodeId),
-    /// The node has reported a replica that nobody asked for. Only the node's word supports it, so it
-    /// displaces another replica only if that improves the spread, as after the return of a disk.
+    /// The node has reported a replica that nobody asked for. Only the node's word supports it, so
+    /// it displaces another replica only if that improves the spread, as after the return of a
+    /// disk.
     Unsolicited(NodeId),
 }
 
@@ -39,7 +41,8 @@ impl PreferredVictim {
 /// What decides between the replicas of a chunk, apart from the nodes.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct TrimPreference {
-    /// The replica that is deleted unless the chunk is safer with it than with another.
+    /// The replica to delete, unless deleting another one leaves the chunk better spread over
+    /// failure domains.
     pub(in crate::leader) victim: Option<PreferredVictim>,
     /// The storage class on which the chunk belongs.
     pub(in crate::leader) class: Option<StorageClass>,
@@ -52,7 +55,8 @@ struct TrimScore {
     is_false: bool,
     /// Failure domains shared with the other replicas, see [`Candidate::shared_domains`].
     shared_domains: usize,
-    /// Other replicas in the same rack. The loss of a rack takes more replicas than that of a host.
+    /// Number of other replicas in the same rack. It breaks ties in `shared_domains`, because the
+    /// loss of a rack destroys more replicas than the loss of a host.
     in_rack: usize,
     /// Whether the replica is the [`PreferredVictim`].
     is_preferred: bool,
@@ -70,8 +74,8 @@ struct TrimScore {
 /// Returns `None` unless `wanted` other replicas remain on nodes in service.
 ///
 /// Replicas on other nodes are neither counted nor chosen. A suspect or dead node cannot execute a
-/// deletion. A replica on a draining node stays readable until the node is removed, and counts again
-/// if the drain is cancelled.
+/// deletion. A replica on a draining node stays readable until the node is removed, and counts
+/// again if the drain is cancelled.
 pub(super) fn plan(
     replicas: &[NodeId],
     wanted: u32,
@@ -85,8 +89,9 @@ pub(super) fn plan(
     }
     let victim = worst_placed(&verifiers, &verifiers, candidates, preference)?;
     verifiers.retain(|id| *id != victim);
-    // The replicas that stay in the end must be the ones that are verified. If any `wanted` would do,
-    // two in one rack could justify deleting the last intact replica in another.
+    // Verify exactly the replicas that will remain after all trims. If any `wanted` replicas were
+    // enough, two verified ones in the same rack could justify deleting the last intact replica in
+    // another rack.
     if preference.victim != Some(PreferredVictim::False(victim)) {
         while verifiers.len() > wanted as usize {
             let next = worst_placed(&verifiers, &verifiers, candidates, preference)?;
@@ -101,11 +106,12 @@ pub(super) fn plan(
     })
 }
 
-/// Like [`plan`], for the member `index` of `stripe`. Returns `None` unless every member keeps a node of
-/// its own, and the stripe stays as well spread over racks and hosts as it can be now.
+/// Like [`plan`], for the member `index` of `stripe`. Returns `None` unless every member keeps a
+/// node of its own, and the stripe stays as well spread over racks and hosts as it can be now.
 ///
-/// That includes the replicas on nodes that are down. While a rack returns node by node, the trim of a
-/// replica on its first node could otherwise leave a member in a rack that has too many.
+/// The spread must also be kept if the replicas on nodes that are down are counted. Otherwise,
+/// while a rack returns node by node, a replica on its first node could be trimmed, and that could
+/// leave the member only in a rack that has too many members.
 pub(super) fn plan_member(
     stripe: &StripeRecord,
     index: usize,
@@ -131,8 +137,9 @@ pub(super) fn plan_member(
             && (is_false || (keeps_spread(&in_service) && keeps_spread(&staying)))
     });
     let victim = match preference.victim {
-        // A move to another class may bring members closer together, within the limits that decide which
-        // failures the stripe survives. Trimming the new replica instead would repeat that move for ever.
+        // Delete the source of a move even if the new replica is placed worse. A move to another
+        // storage class may bring members closer together, as long as the stripe survives the same
+        // failures. Trimming the new replica instead would repeat that move forever.
         Some(PreferredVictim::MoveSource(source)) if spare.contains(&source) => source,
         _ => worst_placed(&spare, &in_service.nodes(), candidates, preference)?,
     };
@@ -149,7 +156,8 @@ fn is_in_service(candidates: &[Candidate], id: NodeId) -> bool {
     placement::find(candidates, id).is_some_and(|node| node.state == NodeState::Alive)
 }
 
-/// Returns the one of `victims` with the highest [`TrimScore`] among `all`.
+/// Returns the node among `victims` with the highest [`TrimScore`]. `all` lists the nodes with
+/// which shared failure domains are counted.
 fn worst_placed(
     victims: &[NodeId],
     all: &[NodeId],
@@ -411,7 +419,8 @@ mod tests {
 
     #[test]
     fn one_node_displaces_no_second_member_of_a_stripe() {
-        // Node 8 has displaced the member 4 by claiming a rack of its own, and now claims the member 5.
+        // Node 8 has displaced the member 4 by claiming a rack of its own, and now claims the
+        // member 5.
         let (stripe, mut nodes) = across_racks([&[8], &[3, 8]]);
         nodes.push(node(8, Alive, "d", 0));
         let trim = plan_member(&stripe, 5, &nodes, TrimPreference::default());

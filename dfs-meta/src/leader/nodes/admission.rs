@@ -1,21 +1,28 @@
-//! Compares the leader's history with what the storage nodes have seen, and remembers the nodes
-//! that were refused.
+//! Detects that the metadata was started from old data, such as a reverted disk image, and
+//! remembers the storage nodes whose registration was refused.
 //!
-//! Every heartbeat response tells the node how far the metadata has advanced. The node saves that
-//! position and sends it back. If the leader's timeline lacks it, the metadata has gone back:
+//! The *timeline* is the history of the metadata: which leader process proposed each range of the
+//! Raft log. Every heartbeat response tells the storage node the latest *position* on the timeline.
+//! The node saves that position and sends it back, which makes the node a *witness*. If the
+//! leader's timeline lacks the position, the node has a *conflict*: it has seen changes that the
+//! leader does not have. Such a leader could delete the chunks of files that it does not know, so
+//! it reacts as follows:
 //!
 //! | nodes with a conflict | effect |
 //! |---|---|
-//! | one | that node is told to delete nothing, and health has a warning |
-//! | two, or the only one | the cluster enters safe mode |
+//! | one | that node is told to delete nothing, and the health check warns |
+//! | two, or the only node | the cluster enters safe mode: it is read-only and deletes nothing |
 //!
-//! One metadata node that has applied such a change suffices, because metadata nodes are trusted.
+//! A single metadata node that has applied an entry which the leader lacks is enough for safe mode,
+//! because metadata nodes are trusted.
 //!
-//! A node is identified by the name of its credential, so one machine is one witness.
+//! A storage node is identified by the name of its credential, so one machine cannot pose as two
+//! witnesses.
 //!
-//! A process that leads right after its start cannot know whether its data is current. It
-//! acknowledges no mutation until too few witnesses remain unheard to cause safe mode. Its followers
-//! discard no log entries until then either; see [`dfs_raft::HistoryTrust`].
+//! A process that becomes the leader right after its start cannot know whether its data is current.
+//! It acknowledges no mutation until so many witnesses have confirmed its timeline that the
+//! remaining ones could not cause safe mode. Its followers discard no log entries until then
+//! either; see [`dfs_raft::HistoryTrust`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,7 +42,8 @@ use parking_lot::Mutex;
 use super::disk_history;
 use crate::leader::{LeaderError, term::LeaderTerm};
 
-/// How long a refusal is reported. A refused node retries several times in this period.
+/// How long a refused registration appears in the status. A refused node retries several times in
+/// this period.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);
 
 /// The relation between the leader's history and what a storage node has seen.
@@ -50,15 +58,17 @@ pub(crate) enum TimelineVerdict {
 
 #[derive(Default)]
 struct AdmissionState {
-    /// The members that have reported a consistent position in this term, by name.
+    /// The names of the storage nodes that have reported a position without a conflict in this
+    /// term.
     confirmations: BTreeSet<String>,
-    /// The evidence of each node with a conflict, by name.
+    /// For each node with a conflict, by name, a description of what the node has seen.
     conflicts: BTreeMap<String, String>,
     /// The last refused registration of each name.
     refusals: BTreeMap<String, (Instant, String)>,
 }
 
-/// The objections between the leader and storage nodes.
+/// Tracks the timeline conflicts that storage nodes report, and the registrations that the leader
+/// has refused.
 pub(crate) struct AdmissionMonitor {
     term: Arc<LeaderTerm>,
     state: Mutex<AdmissionState>,
@@ -75,7 +85,8 @@ impl AdmissionMonitor {
         }
     }
 
-    /// Returns the cluster epoch for storage nodes, which increases with a restore, a rescue, and
+    /// Returns the cluster epoch that is sent to storage nodes. This fencing number increases when
+    /// the metadata is restored from a backup or rescued from one surviving node, and with
     /// [`Self::accept_timeline`].
     pub(crate) fn cluster_epoch(&self) -> u64 {
         let accepted = self
@@ -94,9 +105,10 @@ impl AdmissionMonitor {
         })
     }
 
-    /// Judges the position that the node `name` has seen, and enters safe mode if enough nodes have
-    /// a conflict. Must follow a linearizable read, because the position may come from another
-    /// leader.
+    /// Checks the position that the node `name` has seen against the timeline, and enters safe mode
+    /// if enough nodes have a conflict. The caller must first do a linearizable read. The position
+    /// may come from another leader, and would look like a conflict if this node had not yet
+    /// applied that leader's entries.
     pub(crate) async fn check(
         &self,
         name: &str,
@@ -129,8 +141,9 @@ impl AdmissionMonitor {
             if raft.timeline().contains(entry) {
                 continue;
             }
-            // A follower may merely have applied the entry sooner. Once an entry of its own is applied, the
-            // leader has applied all that were committed before.
+            // A follower may merely have applied the entry sooner than this node. So propose an
+            // empty entry: once that is applied, this node has applied all entries that were
+            // committed before it.
             let barrier = Command::RecordEvents(v1::LogEvents::default());
             self.term.apply(barrier).await?;
             let is_settled = self.term.read_local(|state| {
@@ -162,7 +175,8 @@ impl AdmissionMonitor {
                 seen.epoch
             ));
         }
-        // An administrator has decided to give up the earlier epoch.
+        // A position from an earlier epoch is no conflict, because a new epoch begins only when an
+        // administrator decides to give up the changes that the metadata lacks.
         if seen.epoch < epoch || timeline.contains(TimelineEntry { proposer, index }) {
             return None;
         }
@@ -205,8 +219,9 @@ impl AdmissionMonitor {
         self.update_trust();
     }
 
-    /// Returns whether a storage node has confirmed this leader. Until then it may be an old disk
-    /// image or a rehearsed restore, and must not change what other processes remember.
+    /// Returns whether a storage node has confirmed this leader's timeline. Until then, the leader
+    /// may be running from an old disk image, or from a restore that is only a rehearsal. It must
+    /// then not change what other processes remember, such as the addresses of the metadata nodes.
     pub(crate) fn is_confirmed(&self) -> bool {
         let has_confirmation = !self.state.lock().confirmations.is_empty();
         self.term.read_local(|metadata| {
@@ -224,8 +239,9 @@ impl AdmissionMonitor {
         }
     }
 
-    /// Fails with a retryable error while a mutation might be lost because this leader runs from old
-    /// data. In safe mode, the state machine rejects the mutation instead.
+    /// Fails with a retryable error while it is unknown whether this leader was started from old
+    /// data, in which case a mutation would be lost when the current data returns. Succeeds in safe
+    /// mode, where the state machine rejects the mutation instead.
     pub(crate) fn check_history(&self) -> Result<(), RpcError> {
         if self.update_trust()
             || self
@@ -237,7 +253,8 @@ impl AdmissionMonitor {
         Err(LeaderError::HistoryUnconfirmed.into())
     }
 
-    /// Establishes the trust in this history if the reports allow it. Returns whether it is trusted.
+    /// Marks this node's history as trusted if enough storage nodes have confirmed it. Returns
+    /// whether the history is trusted.
     fn update_trust(&self) -> bool {
         let trust = self.term.raft().history();
         if !trust.is_established() {
@@ -279,9 +296,11 @@ impl AdmissionMonitor {
         is_recorded || !self.state.lock().conflicts.is_empty()
     }
 
-    /// Gives up the changes that this history lacks, and starts a new epoch.
+    /// Accepts, on behalf of an administrator, that the changes which this history lacks are lost,
+    /// and starts a new cluster epoch.
     pub(crate) async fn accept_timeline(&self) -> Result<(), RpcError> {
-        // Derived from the clock like that of a restore, so that the later of the two wins.
+        // The epoch is derived from the clock, like the epoch of a restore, so that whichever of
+        // the two happens later has the higher epoch.
         let by_clock = u64::try_from(self.term.now_ns() / 1_000_000).unwrap_or(0);
         let command = Command::AcceptTimeline(v1::LogAcceptTimeline {
             epoch: by_clock.max(self.cluster_epoch().saturating_add(1)),
@@ -303,8 +322,9 @@ impl AdmissionMonitor {
         Ok(())
     }
 
-    /// Like [`Self::check_writable`], but admits the session that restores. A writer thus learns of safe
-    /// mode before it uploads data.
+    /// Like [`Self::check_writable`], but succeeds for the session that is restoring data, which
+    /// may write in safe mode. With this check, a writer learns of safe mode before it uploads
+    /// data.
     pub(crate) fn check_session_may_write(&self, session: SessionId) -> Result<(), RpcError> {
         if self
             .term
@@ -327,14 +347,15 @@ impl AdmissionMonitor {
         self.state.lock().refusals.remove(name);
     }
 
-    /// Drops the objections of a node that was removed.
+    /// Forgets the conflict and the refused registration of a node that was removed.
     pub(crate) fn forget(&self, name: &str) {
         let mut state = self.state.lock();
         state.conflicts.remove(name);
         state.refusals.remove(name);
     }
 
-    /// Returns the recent refusals by name, and then the fenced nodes.
+    /// Returns the recently refused registrations, sorted by name, followed by the nodes that get
+    /// no new chunks because their disks may be an old image.
     pub(crate) fn refusals(&self) -> Vec<NodeObjection> {
         let metadata = self.term.snapshot();
         let refusals = &mut self.state.lock().refusals;

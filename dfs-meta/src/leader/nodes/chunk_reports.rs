@@ -1,5 +1,6 @@
-//! Decides when storage nodes send full chunk reports, and when they are rescanned for lost
-//! replicas.
+//! Decides when storage nodes send full chunk reports, the equivalent of HDFS block reports, and
+//! when they are *rescanned*. A rescan is a fast report of chunk ids only, which finds the replicas
+//! that were lost with a volume.
 
 pub(crate) mod schedule;
 
@@ -108,8 +109,8 @@ impl ChunkReportScheduler {
         self.state.lock().schedule.nodes_in_progress().collect()
     }
 
-    /// Returns the page to request from `node`, if any, with the digest of what the metadata has
-    /// there. Also returns whether the request starts a full report.
+    /// Returns the page to request from `node`, if any, with the digest of the replicas that the
+    /// metadata records in the page's range. Also returns whether the request starts a full report.
     pub(super) fn next_request(
         &self,
         node: NodeId,
@@ -171,7 +172,7 @@ impl ChunkReportScheduler {
     }
 
     /// Schedules the first report of each node, and repeats rescans after the loss of a volume.
-    /// Every upload that began before `upload_horizon` has ended.
+    /// `upload_horizon` is a time such that every upload that began before it has ended.
     pub(crate) fn tick(&self, upload_horizon: Instant) {
         let SchedulerState { schedule, losses } = &mut *self.state.lock();
         // Read under the lock, so that a node that is just registering is included.

@@ -1,7 +1,9 @@
-//! Checks whether the storage classes can hold what the policies assign to them, and describes them.
+//! Checks whether the storage classes can hold what the policies assign to them, and describes the
+//! classes for the status.
 //!
-//! The state machine accepts every policy. The leader refuses one that the nodes cannot satisfy when it is
-//! set. If they fail or fill up later, chunks go to other classes, and the same check makes health warn.
+//! The state machine accepts every policy, so the leader refuses to set a policy that the nodes
+//! cannot satisfy. If nodes fail or fill up later, chunks go to other classes, and the same check
+//! produces a health warning.
 
 use std::{
     cmp::Reverse,
@@ -28,7 +30,7 @@ use crate::leader::{
     },
 };
 
-/// Maximum number of subvolumes that are named as depending on a class.
+/// Maximum number of subvolumes that the status lists as depending on a class.
 const DEPENDENT_PATHS_MAX: usize = 5;
 
 /// How a policy stores chunks on a class.
@@ -39,7 +41,7 @@ enum ClassLayout {
 }
 
 impl ClassLayout {
-    /// Whether `other` asks no more of a class.
+    /// Whether a class that can hold this layout can also hold `other`.
     fn covers(self, other: Self) -> bool {
         match (self, other) {
             (Self::Replicas(own), Self::Replicas(other)) => own >= other,
@@ -51,7 +53,8 @@ impl ClassLayout {
 /// What the policies ask of the classes.
 type ClassDemands = BTreeSet<(StorageClass, ClassLayout)>;
 
-/// Adds the demands of a `policy` that includes the settings of the cluster.
+/// Adds the demands of `policy`, which must be complete: the settings that it inherits, including
+/// those of the cluster, are filled in.
 fn add_demands(demands: &mut ClassDemands, policy: SubvolumePolicy) {
     let replicas = policy.replicas.map(ClassLayout::Replicas);
     let scheme = policy.erasure.mode.and_then(ErasureMode::scheme);
@@ -82,14 +85,16 @@ fn cluster_policy(state: &MetaState) -> SubvolumePolicy {
 pub(crate) struct PolicyChange {
     /// The innermost subvolume that contains the directory.
     base: SubvolumeId,
-    /// Whether the directory is the root of `base`, so that all subvolumes in that are affected.
+    /// Whether the directory is the root of `base`, so that all subvolumes nested in `base` are
+    /// affected.
     is_whole: bool,
     /// The settings in the directory after the change, including those from the cluster.
     effective: SubvolumePolicy,
 }
 
 impl PolicyChange {
-    /// Describes an `edit` of the own settings of a subvolume, or of the cluster for [`SubvolumeId::NONE`].
+    /// Describes an `edit` of the settings that a subvolume sets itself rather than inherits, or of
+    /// the cluster's settings for [`SubvolumeId::NONE`].
     pub(crate) fn of_subvolume(
         state: &MetaState,
         id: SubvolumeId,
@@ -111,7 +116,8 @@ impl PolicyChange {
         }
     }
 
-    /// Describes `policy` becoming that of `dir`, which need not be a subvolume yet.
+    /// Describes the change that sets the policy of `dir` to `policy`. `dir` need not be a
+    /// subvolume yet.
     pub(crate) fn of_directory(state: &MetaState, dir: InodeId, policy: SubvolumePolicy) -> Self {
         let subvolume = state.namespace().subvolume_of(dir);
         let base = subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
@@ -131,7 +137,8 @@ impl PolicyChange {
         self.effective
     }
 
-    /// Like [`Self::effective`], for an inode below the directory that belongs to the subvolume `id`.
+    /// Like [`Self::effective`], for an inode below the directory that belongs to the subvolume
+    /// `id`.
     pub(crate) fn effective_in(self, state: &MetaState, id: SubvolumeId) -> SubvolumePolicy {
         let lineage = state.namespace().subvolumes().lineage(id);
         lineage
@@ -154,8 +161,9 @@ impl PolicyChange {
         demands
     }
 
-    /// Checks that the nodes can satisfy what the change newly asks of them. A class that is down thus
-    /// does not keep an administrator from changing other settings, or from moving data off that class.
+    /// Checks that the nodes can satisfy the demands that the change adds. Existing demands are not
+    /// checked, so that a class that is down does not keep an administrator from changing other
+    /// settings, or from moving data off that class.
     pub(crate) fn check(self, leader: &Leader, state: &MetaState) -> Result<(), LeaderError> {
         let candidates = leader.placement.candidates(state);
         let checker = ClassChecker::new(state, &candidates, leader.term.settings());
@@ -172,7 +180,7 @@ impl PolicyChange {
     }
 }
 
-/// Judges the classes of one set of nodes.
+/// Checks whether a set of nodes can meet the demands on each class.
 struct ClassChecker<'a> {
     candidates: &'a [Candidate],
     chunk_bytes: u64,
@@ -238,8 +246,9 @@ impl<'a> ClassChecker<'a> {
     }
 }
 
-/// Returns how many failure domains the pairs among `count` replicas on `nodes` share at least. Hosts are
-/// nested in racks, so choosing the best node for one replica after another is optimal.
+/// Returns the least possible number of shared failure domains, summed over all pairs of `count`
+/// replicas on `nodes`. Hosts are nested in racks, so greedily choosing the best node for each
+/// replica is optimal.
 fn least_shared_domains(mut nodes: Vec<&Candidate>, count: usize) -> usize {
     let mut chosen: Vec<&Candidate> = Vec::new();
     let mut total = 0;
@@ -321,7 +330,8 @@ pub(crate) fn overview(
     }
 }
 
-/// Lets the planners follow a change of the storage classes of a policy at once.
+/// Makes erasure coding survey the chunks again at once, because the storage classes of a policy
+/// have changed.
 pub(crate) fn notify_changed(leader: &Leader) {
     leader.stripes.restart();
 }

@@ -1,9 +1,11 @@
-//! Determines the median clock of the metadata and storage nodes.
+//! Determines the median of the wall clocks of the metadata and storage nodes. The cluster's time
+//! follows that median, so a minority of wrong clocks does not affect it.
 //!
-//! Every node reports its wall clock when it refreshes its credentials, and has one vote. Between
-//! reports, readings and the result advance with the boot clock, so a jump of the leader's wall clock
-//! changes only the leader's vote. The responses to the refreshes distribute the result, so the next
-//! leader starts with it.
+//! Every node reports its wall clock when it refreshes its credentials, and counts once. Between
+//! reports, the readings and the median are advanced with the boot clock (the time since boot),
+//! which does not jump. A jump of the leader's wall clock therefore changes only the leader's own
+//! reading. The responses to the refreshes carry the median to all nodes, so the next leader starts
+//! with it.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -19,7 +21,8 @@ use crate::leader::term::LeaderTerm;
 
 /// How long a new leader expects a report from every node that is not dead.
 const REPORT_WAIT: Duration = Duration::from_secs(30);
-/// How long a reading counts, in nanoseconds. The boot clock drifts by less than a second meanwhile.
+/// How long a reading counts, in nanoseconds. The boot clock drifts by less than a second
+/// meanwhile.
 const READING_TTL_NS: u64 = 3600 * 1_000_000_000;
 
 #[derive(Clone, Copy)]
@@ -62,7 +65,8 @@ impl ClockTracker {
     pub(crate) fn tick(&self) {
         let raft = self.term.raft();
         let bounds = self.median_bounds();
-        // Without an earlier median, the estimate is only this node's own clock.
+        // Too few nodes have reported to determine the median, and no earlier median is known. The
+        // estimate below would be nothing but this node's own clock, so wait for more reports.
         if !bounds.is_decided && raft.credentials().synchronized_time_ns().is_none() {
             return;
         }
@@ -98,7 +102,8 @@ impl ClockTracker {
         readings.retain(|_, reading| age_ns(reading) < READING_TTL_NS);
         let mut clocks_ns = vec![unix_now_ns()];
         let mut unknown = 0;
-        // Members that share a name share a credential, and therefore a vote.
+        // Members that share a name share a credential, and therefore one reading. Remove each
+        // reading when it is used, so that it counts only once.
         let mut unused = readings.clone();
         for (node, is_expected) in nodes {
             match unused.remove(&node) {
@@ -112,8 +117,8 @@ impl ClockTracker {
     }
 }
 
-/// The range in which the median lies, whatever the unknown clocks read. With an even number of
-/// clocks, any time between the two middle ones is a median.
+/// The range in which the median lies, whatever the clocks of the nodes that have not reported yet
+/// may read. With an even number of clocks, any time between the two middle ones is a median.
 #[derive(Debug, PartialEq, Eq)]
 struct MedianBounds {
     low_ns: i64,
@@ -123,7 +128,8 @@ struct MedianBounds {
 }
 
 impl MedianBounds {
-    /// `clocks_ns` must not be empty.
+    /// Computes the range from the known clocks, which must not be empty, and the number of unknown
+    /// clocks.
     fn of(mut clocks_ns: Vec<i64>, unknown: usize) -> Self {
         clocks_ns.sort_unstable();
         let count = clocks_ns.len() + unknown;

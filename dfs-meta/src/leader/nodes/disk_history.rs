@@ -1,18 +1,23 @@
-//! Refuses storage nodes that start from an old image of their disks.
+//! Refuses storage nodes that start from an old image of their disks, such as a reverted snapshot
+//! of a virtual machine.
 //!
-//! Chunks that such a node stores would be missing once its current disks are back. Every node saves
-//! its [timeline position](super::admission) on each disk, and reports the oldest of them. The leader
-//! commits these reports, so a node that later registers with an earlier position has gone back.
-//! Neither a crash nor the loss of some of its disks can cause that.
+//! The chunks that such a node stores would be missing once its current disks are back. To detect
+//! an old image, every node saves on each disk how far the metadata had advanced at its last
+//! heartbeat, its [timeline position](super::admission), and reports the oldest of these positions.
+//! The leader commits the reports to the metadata. A node that later registers with an earlier
+//! position must have gone back in time, because neither a crash nor the loss of some of its disks
+//! can cause that.
 //!
-//! An image that is only seconds old passes that check, and shows only in the chunks that it lacks. As
-//! long as other nodes have them, repair replaces them and the image is as good as the original. Otherwise
-//! the administrator will want the original disks back, so the nodes that lack chunks are *fenced*: they
-//! serve reads, but get no new chunks, which would be lost in that exchange.
+//! An image that is only seconds old passes that check, and is recognizable only by the chunks that
+//! it lacks. If other nodes have those chunks, repair replaces them, and the image is as good as
+//! the original. Otherwise the administrator will want the original disks back, so the nodes that
+//! lack chunks are *fenced*: they serve reads, but get no new chunks, which would be lost when the
+//! disks are swapped back.
 //!
-//! An [unconfirmed](dfs_fsm::ChunkRecord::is_unconfirmed) chunk neither causes a fence nor keeps one. A tenant
-//! can commit a chunk with replicas that never existed. Every node that it names would otherwise be fenced at
-//! its next start, and a rolling restart would leave no node for the writes of the other tenants.
+//! An [unconfirmed](dfs_fsm::ChunkRecord::is_unconfirmed) chunk, which no storage node has ever
+//! reported, neither causes a fence nor keeps one. A tenant can commit a chunk with replicas that
+//! never existed. Every node that the chunk's record lists would otherwise be fenced at its next
+//! start, and a rolling restart would leave no node for the writes of the other tenants.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,28 +36,31 @@ use crate::leader::{Leader, LeaderError};
 
 /// Maximum number of nodes per command.
 const BATCH_NODES_MAX: usize = 256;
-/// How long a node that has started without some chunks is fenced along with a later one. Machines that
-/// were reverted together may boot minutes apart.
+/// How long a node that has started without some of its chunks remains under suspicion. If a second
+/// such node then turns out to lack the last replica of a chunk, both nodes are fenced. Machines
+/// that were reverted together may boot minutes apart.
 const SUSPICION_TIME: Duration = Duration::from_secs(3600);
 
 /// The positions that storage nodes have reported, until they are committed.
 #[derive(Default)]
 pub(crate) struct DiskHistory {
     state: Mutex<DiskHistoryState>,
-    /// Held from the examination of missing replicas until they are dropped. Nodes that lack the same chunk
-    /// and report at the same time would otherwise each count on the replicas of the others.
+    /// Held from the examination of missing replicas until they are dropped from the metadata.
+    /// Otherwise two nodes that lack the same chunk and report at the same time could each see the
+    /// other's replica as intact, and neither would be fenced.
     dropping: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
 struct DiskHistoryState {
     reported: BTreeMap<NodeId, SavedPosition>,
-    /// The end of the history, not counting the records of positions. Those would otherwise cause
-    /// further records in an idle cluster.
+    /// The latest timeline position, not counting the log entries that only record node positions.
+    /// If those entries counted, each would advance the positions and cause another such entry,
+    /// even in an idle cluster.
     last_change: SavedPosition,
-    /// The end of the history after the latest record.
+    /// The timeline position after the latest log entry that recorded node positions.
     last_record: SavedPosition,
-    /// The nodes whose first list of chunks since their start is not complete yet.
+    /// The nodes that have not yet completed a list of their chunks since they started.
     unlisted: BTreeSet<NodeId>,
     /// When each node was found to have started without some of its chunks.
     suspected: BTreeMap<NodeId, Instant>,
@@ -64,7 +72,8 @@ impl DiskHistory {
         self.state.lock().reported.insert(node, position.into());
     }
 
-    /// Drops the report of a node, which may be about the disks that were given up.
+    /// Forgets what is known about `node`, because an administrator has accepted its present disks.
+    /// A pending report may be about the disks that were given up.
     pub(crate) fn forget(&self, node: NodeId) {
         let mut state = self.state.lock();
         state.reported.remove(&node);
@@ -84,8 +93,8 @@ impl DiskHistory {
         state.suspected.remove(&node);
     }
 
-    /// Takes the reports that are worth a log entry. `end` is the end of the history, and `recorded`
-    /// returns the committed position of a node.
+    /// Takes the reports that are worth a log entry. `end` is the current timeline position, and
+    /// `recorded` returns the committed position of a node.
     fn take_due(
         &self,
         end: SavedPosition,
@@ -98,7 +107,8 @@ impl DiskHistory {
         std::mem::take(&mut state.reported)
             .into_iter()
             .filter(|&(node, reported)| {
-                // A node that has not listed its chunks may still turn out to be an image.
+                // A node that has not listed its chunks yet may still turn out to be running from
+                // an old image, whose positions must not be recorded.
                 !state.unlisted.contains(&node)
                     && recorded(node)
                         .is_some_and(|recorded| recorded < reported.min(state.last_change))
@@ -111,8 +121,9 @@ impl DiskHistory {
     }
 }
 
-/// Fails if `seen`, the latest position on the disks of `node`, is older than one that it has saved.
-/// Disks without a position prove nothing, because the file may be damaged.
+/// Fails if `seen`, the latest position on the disks of `node`, is older than the position that the
+/// metadata records for the node. Disks without a position prove nothing, because the file with the
+/// position may be damaged.
 pub(crate) fn check(node: &StorageNode, seen: Option<TimelinePosition>) -> Result<(), LeaderError> {
     match seen.map(SavedPosition::from) {
         Some(found) if node.is_member() && found < node.saved_position => {
@@ -126,8 +137,9 @@ pub(crate) fn check(node: &StorageNode, seen: Option<TimelinePosition>) -> Resul
     }
 }
 
-/// Drops the replicas that are `missing` from a page of the chunk report of `node`. Fences the suspected
-/// nodes first if that loses a chunk.
+/// Drops from the metadata the replicas that are `missing` from a page of the chunk report of
+/// `node`. If the node has just started and this loses a chunk, first fences all nodes that have
+/// recently started without some of their chunks.
 pub(super) async fn drop_missing(
     leader: &Leader,
     node: NodeId,
@@ -182,10 +194,13 @@ async fn fence_suspects(leader: &Leader) -> Result<(), RpcError> {
     Ok(())
 }
 
-/// Ends the fencing once no confirmed chunk is missing: the original disks are back, or the files were deleted.
+/// Ends the fencing once no confirmed chunk is missing: the original disks are back, or the files
+/// were deleted.
 pub(crate) async fn lift_fences(leader: &Leader) -> Result<(), RpcError> {
     let metadata = leader.term.snapshot();
-    // A node is fenced before the loss that it reports is recorded, perhaps by the next leader.
+    // Lift a fence only after the node has listed all its chunks to this leader. A node is fenced
+    // before the loss that it reports is recorded, which may only happen under the next leader.
+    // Until then, no chunk appears to be missing.
     let is_listed = |node: &StorageNode| {
         leader.chunk_reports.ensure_reported(node.id)
             && !leader.disk_history.state.lock().unlisted.contains(&node.id)
@@ -208,8 +223,9 @@ pub(crate) async fn lift_fences(leader: &Leader) -> Result<(), RpcError> {
     Ok(())
 }
 
-/// Returns whether missing chunks may mean that storage nodes are running from old images of their disks.
-/// Such nodes are fenced before their loss is recorded, once all metadata nodes support that.
+/// Returns whether missing chunks may mean that storage nodes are running from old images of their
+/// disks. That is the case if a node is fenced, which happens before its loss is recorded. It must
+/// also be assumed while the cluster's feature version is too old for fencing.
 pub(crate) fn may_have_old_images(metadata: &MetaState) -> bool {
     metadata.cluster().header().feature_version < RESCUE_VERSION
         || fenced(metadata).next().is_some()
@@ -232,14 +248,16 @@ pub(super) fn objections(metadata: &MetaState) -> impl Iterator<Item = NodeObjec
     })
 }
 
-/// Waits for one period, and commits the reports of all nodes together.
+/// Waits for the length of the suspect timeout, and then commits the reported positions of all
+/// nodes together.
 pub(crate) async fn record(leader: &Leader) -> Result<(), RpcError> {
     let term = &leader.term;
     tokio::time::sleep(term.settings().suspect).await;
     let end = || leader.admission.position().unwrap_or_default().into();
     let metadata = term.snapshot();
     let due = leader.disk_history.take_due(end(), |node| {
-        // The positions of an image would cause the refusal of the original disks.
+        // Skip fenced nodes. If the positions of an old image were recorded, the original disks
+        // would look older, and would be refused when they return.
         let node = metadata
             .cluster()
             .node(node)

@@ -6,9 +6,10 @@
 //!        ◄── commands: deletions, repair jobs, replicas to verify, next full report page ──────
 //! ```
 //!
-//! An incremental report is acknowledged only after its effects are committed; until then the node
-//! retransmits it. Commands are derived again for every response, so a lost response loses nothing.
-//! Only copies, compactions and stripe jobs are sent once, and planned again if they are lost.
+//! An incremental report, which lists the replicas that the node has gained or lost, is
+//! acknowledged only after its effects are committed; until then the node retransmits it. Commands
+//! are derived again for every response, so a lost response loses nothing. Only copies, compactions
+//! and stripe jobs are sent once, and planned again if they are lost.
 
 use std::time::{Duration, Instant};
 
@@ -55,7 +56,7 @@ pub(crate) struct Heartbeat {
     pub(crate) incarnation: u64,
     /// Its storage class, as in its registration.
     pub(crate) class: Option<StorageClass>,
-    /// Its space and streams.
+    /// Its space and I/O load.
     pub(crate) load: NodeLoad,
     /// Replicas stored since the last acknowledged heartbeat.
     pub(crate) added: Vec<ReportedReplica>,
@@ -88,9 +89,10 @@ pub(crate) struct Heartbeat {
     pub(crate) clock_ns: i64,
     /// Running and finished compactions and stripe jobs.
     pub(crate) derivations: DerivationReport,
-    /// How far the metadata had advanced when the node last heard from a leader.
+    /// The timeline position: how far the metadata had advanced when the node last heard from a
+    /// leader. See `admission`.
     pub(crate) seen: Option<TimelinePosition>,
-    /// A position that all disks of the node have saved.
+    /// A timeline position that the node has saved on all its disks. See `disk_history`.
     pub(crate) saved: Option<TimelinePosition>,
 }
 
@@ -111,7 +113,8 @@ pub(crate) struct NodeCommands {
     pub(crate) verify: Vec<ChunkId>,
     /// A scrub command that the node has not executed yet.
     pub(crate) scrub: Option<ScrubCommand>,
-    /// The page of the full chunk report to send next, unless it has this digest.
+    /// The page of the full chunk report to send next, and the digest of the chunks that the leader
+    /// expects on it. If its chunks match the digest, the node only confirms that.
     pub(crate) full_report: Option<(PageRequest, ChunkRangeDigest)>,
     /// Whether the node should send its next heartbeat immediately, to poll for repair jobs.
     pub(crate) more: bool,
@@ -120,9 +123,11 @@ pub(crate) struct NodeCommands {
     /// Incarnation of the leader, by which the node detects a leader that restarted within its
     /// term.
     pub(crate) leader_incarnation: u64,
-    /// The cluster epoch for storage nodes.
+    /// The cluster epoch, a fencing number that increases when the metadata is restored or its lost
+    /// changes are given up.
     pub(crate) epoch: u64,
-    /// How far the metadata has advanced; `None` if the node must keep the position that it has.
+    /// The timeline position for the node to save: how far the metadata has advanced. `None` if the
+    /// node must keep the position that it has.
     pub(crate) position: Option<TimelinePosition>,
     /// Whether the node has seen metadata that this leader lacks.
     pub(crate) timeline_conflict: bool,
@@ -166,8 +171,10 @@ pub(crate) async fn handle(
         }
     }
 
-    // The order matters: a recovered volume does not bring back quarantined replicas, and a
-    // quarantined replica may already have been replaced by a good one.
+    // The order matters. Volume events come before quarantined replicas, because a recovered volume
+    // clears the node's known losses, but does not bring back quarantined replicas. Those come
+    // before added replicas, because a quarantined replica may already have been replaced by a good
+    // one.
     apply_disk_events(leader, node, heartbeat.disk_events);
     let replicas = &leader.replicas;
     replicas
@@ -180,7 +187,8 @@ pub(crate) async fn handle(
         .record_absent(node, &heartbeat.removed, &heartbeat.deleted)
         .await?;
     if uncommitted > 0 {
-        // Usually a reader with an outdated layout has requested a chunk that was overwritten.
+        // Usually a reader with outdated replica locations has asked the node for a chunk that was
+        // overwritten and deleted.
         tracing::debug!(%node, chunks = uncommitted, "replicas of unreferenced chunks are missing");
     }
     if !heartbeat.verified.is_empty() {
@@ -225,7 +233,8 @@ fn record_status(leader: &Leader, heartbeat: &Heartbeat) {
         &heartbeat.version,
         &unreachable,
     );
-    // The previous leader may not have finished a rescan.
+    // The node has fewer replicas than the metadata records. It may have lost a volume under the
+    // previous leader, which did not finish the rescan for the lost replicas.
     if is_first && heartbeat.load.chunk_count < recorded_chunks {
         leader.chunk_reports.rescan(node);
     }
@@ -233,7 +242,8 @@ fn record_status(leader: &Leader, heartbeat: &Heartbeat) {
         tracing::warn!(%node, disk, "a volume of a storage node is read-only");
         leader.events.record(EventKind::DiskReadOnly { node, disk });
     }
-    // The failure event itself may have gone to the previous leader.
+    // Detect a failed volume from the volume status too, because the failure event may have gone to
+    // the previous leader.
     if leader.volumes.update(
         node,
         heartbeat.disks.clone(),
@@ -283,8 +293,9 @@ fn apply_disk_events(leader: &Leader, node: NodeId, events: Vec<DiskEvent>) {
     }
 }
 
-/// Passes the results of `node` to their verifiers or commits them, and fails the jobs that the node
-/// has lost.
+/// Handles the results of the compactions and stripe jobs of `node`: passes each result to the
+/// second node that verifies it, or commits it. Fails the jobs that the node should be running but
+/// no longer reports.
 async fn apply_derivations(leader: &Leader, node: NodeId, report: DerivationReport) {
     let mut kinds = Vec::new();
     for (id, result) in report.finished {
@@ -354,11 +365,12 @@ async fn apply_report_page(
     Ok(())
 }
 
-/// Returns whether `node` has jobs. Its next ones then must not wait for a regular heartbeat: a source
-/// would be idle between its repairs, and the two nodes of a compaction or stripe job take turns.
+/// Returns whether `node` has jobs, and should therefore poll for more instead of waiting for its
+/// next regular heartbeat. Otherwise a source would be idle between its repairs, and the two nodes
+/// of a compaction or stripe job, which take turns, would each add a heartbeat interval.
 ///
-/// The first job does wait, for at most one interval. If nodes polled whenever repair might begin, one
-/// suspect node would multiply the heartbeats of the whole cluster.
+/// A node's first job does wait for a regular heartbeat. If nodes polled whenever repair might
+/// begin, one suspect node would multiply the heartbeats of the whole cluster.
 fn may_get_jobs(leader: &Leader, node: NodeId) -> bool {
     let table = leader.jobs.table();
     table.loads().sending(node).chunks > 0
@@ -381,8 +393,9 @@ fn collect_deletions(leader: &Leader, node: NodeId, confirmed: usize) -> Vec<Chu
     let delete_max = leader.term.settings().delete_page;
     let first = leader.volumes.first_deletion(node);
     let metadata = leader.term.snapshot();
-    // After a restore an older backup may still be needed, and it may reference these chunks.
-    // After a refcount underflow, a file may still reference them.
+    // Delete nothing while garbage collection is suspended. After a restore, an older backup may
+    // still be needed, and it may reference these chunks. After a reference count underflow, a file
+    // may still reference them.
     let limit = if metadata.chunks().may_collect_garbage() {
         delete_max
     } else {
@@ -401,9 +414,10 @@ fn collect_deletions(leader: &Leader, node: NodeId, confirmed: usize) -> Vec<Chu
         .collect();
     let next = delete.drain(limit.min(delete.len())..).next();
     leader.volumes.set_first_deletion(node, next);
-    // A node confirms deletions with an immediate heartbeat. Responding to that with the next few
-    // would cost a Raft entry per overwritten chunk, so they wait for the regular heartbeat unless
-    // there is a backlog.
+    // A node confirms deletions with an immediate heartbeat, and each confirmation costs a Raft
+    // entry. If the response carried the next few deletions, there would be about one entry per
+    // overwritten chunk. So further deletions wait for the regular heartbeat, unless there is a
+    // backlog.
     if (1..delete_max).contains(&confirmed) && delete.len() < delete_max {
         delete.clear();
     }
@@ -416,7 +430,7 @@ fn collect_deletions(leader: &Leader, node: NodeId, confirmed: usize) -> Vec<Chu
     delete
 }
 
-/// Returns the commands that delete nothing.
+/// Returns the commands for `node`, except for deletions.
 async fn collect_commands(leader: &Leader, node: NodeId) -> Result<NodeCommands, RpcError> {
     // Subscribe before looking at the jobs, so that a job planned in between is not missed.
     let jobs_planned = leader.jobs.planned();

@@ -24,8 +24,8 @@ use crate::leader::{
     LeaderSettings, events::EventRecorder, nanos, pause::PauseDetector, term::LeaderTerm,
 };
 
-/// Utilization in percent from which a node is nearly full. The rest is needed for repairs after
-/// the loss of another node.
+/// Utilization in percent from which a node is nearly full. The remaining space is needed for
+/// repairs after the loss of another node.
 const NEARLY_FULL_PERCENT: u64 = 90;
 /// Utilization in percent below which a node is no longer nearly full. The hysteresis prevents an
 /// event with every heartbeat of a node near the limit.
@@ -56,7 +56,8 @@ pub(crate) struct NodeObservation {
     /// From the node's last report, or from the metadata if it has not reported to this leader.
     pub(crate) load: NodeLoad,
     pub(crate) last_seen: Duration,
-    /// For how much longer placement avoids the node, because it was reported unreachable or is flapping.
+    /// For how much longer placement avoids the node, because it was reported unreachable or is
+    /// flapping.
     pub(crate) avoided_for: Option<Duration>,
     /// The node's clock in nanoseconds since the Unix epoch, extrapolated from its last heartbeat.
     pub(crate) clock_ns: Option<i64>,
@@ -230,7 +231,7 @@ impl LivenessMonitor {
             ..
         } = load;
         if capacity_bytes == 0 {
-            // All its volumes have failed, which is a separate event.
+            // All volumes of the node have failed. A separate event reports that.
             return;
         }
         if state.nearly_full.contains(&node) {
@@ -300,7 +301,8 @@ impl LivenessMonitor {
         state.detector.is_responsive(node, now)
     }
 
-    /// Returns the number of heartbeats and other reports that have changed an observation.
+    /// Returns a counter that grows with each heartbeat or other report that may change the result
+    /// of `observe`. Placement uses it to tell how old its index is.
     pub(crate) fn update_count(&self) -> u64 {
         self.state.lock().update_count
     }
@@ -401,7 +403,8 @@ impl LivenessMonitor {
 
     fn drop_unregistered_nodes(&self) {
         let (mut state, _) = self.lock();
-        // Read under the lock, so that a node that is just registering is included.
+        // Read the metadata under the lock. With an earlier snapshot, a node that has just
+        // registered could be missing from it, and its state would be dropped.
         let metadata = self.term.snapshot();
         state
             .detector

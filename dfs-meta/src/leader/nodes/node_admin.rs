@@ -1,7 +1,10 @@
 //! Drain, maintenance and removal of storage nodes, with a preview of their effects.
 //!
-//! Whether chunks depend on a node is decided here, on a clone of the state. The command carries
-//! the node's [`ChunkSummary::dependency_version`](dfs_fsm::ChunkSummary::dependency_version), so it is rejected if that decision is out of date.
+//! Whether chunks depend on a node is decided here, by a scan of a snapshot of the metadata. The
+//! command for a removal carries the node's
+//! [`ChunkSummary::dependency_version`](dfs_fsm::ChunkSummary::dependency_version) from that
+//! snapshot, so the state machine rejects the command if a chunk may have come to depend on the
+//! node since.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -39,7 +42,8 @@ const ENDANGERED_PATHS_MAX: usize = 20;
 const LOST_PATHS_MAX: usize = 1000;
 /// Maximum number of chunks whose files are looked up.
 const CHUNKS_MAX: usize = 1 << 18;
-/// How often a change is checked and proposed if the state changes in between.
+/// Maximum number of attempts to check and propose a change, if the node's state keeps changing
+/// between the check and the proposal.
 const ATTEMPTS_MAX: usize = 3;
 
 /// A change that an administrator requests for a storage node.
@@ -57,8 +61,8 @@ pub(crate) enum NodeChange {
     Accept,
     /// Remove it permanently.
     Remove {
-        /// Whether to remove it even if data is endangered or, provided that the node is
-        /// unresponsive, lost.
+        /// Whether to remove the node even if that leaves chunks with a single replica. A removal
+        /// that loses chunks is forced only if the node is unresponsive.
         force: bool,
     },
 }
@@ -95,8 +99,9 @@ pub(crate) struct NodeChangePreview {
     /// Whether both file counts are lower bounds, because there are too many chunks or files to
     /// scan.
     pub(crate) more_files: bool,
-    /// Free bytes on the nodes that could accept replicas. For a drain that can finish, these are the
-    /// other nodes of the same class, if it has any and a policy names it.
+    /// Free bytes on the nodes that could accept replicas. For a drain without blockers, only the
+    /// other nodes of the same storage class count, provided that there are any and that a policy
+    /// names the class.
     pub(crate) free_bytes: u64,
     /// Number of nodes that could accept replicas.
     pub(crate) targets: usize,
@@ -199,7 +204,8 @@ async fn try_change_node(
     }
 
     if change == NodeChange::EndMaintenance {
-        // Its process may have just started and not have sent a heartbeat yet.
+        // The node's process may have just started, and not have sent a heartbeat yet. Restart its
+        // dead timeout, or it would be declared dead at once.
         leader.liveness.expect_return(id);
     }
     if change == NodeChange::Accept {
@@ -221,10 +227,12 @@ async fn try_change_node(
     Ok(preview)
 }
 
-/// Returns the corrupt replicas of `node`, if any chunk of a file is missing.
+/// Returns the totals of the corrupt replicas that `node` keeps in quarantine, if any chunk of a
+/// file is missing, and otherwise zero.
 ///
-/// A stripe is decoded from the intact blocks of such replicas, and they cannot be moved. The metadata does
-/// not record which chunks they belong to, so all of them count.
+/// The intact blocks of such replicas may be needed to decode a stripe, and the replicas cannot be
+/// moved to another node. The metadata does not record which chunks they belong to, so all of them
+/// count.
 fn needed_quarantine(leader: &Leader, node: NodeId) -> ChunkTotals {
     let stats = *leader.redundancy.latest().stats();
     let mut totals = ChunkTotals::default();
@@ -239,7 +247,8 @@ fn needed_quarantine(leader: &Leader, node: NodeId) -> ChunkTotals {
 
 /// Returns a blocker if `node` may hold chunks of files that are still being written.
 fn uncommitted_chunks_blocker(leader: &Leader, node: &StorageNode) -> Option<String> {
-    // A node whose drain is complete receives no such chunks any more.
+    // The node's uncommitted chunks are known only after a full chunk report. A node whose drain is
+    // complete needs no report, because it receives no such chunks any more.
     if node.admin == AdminState::Draining && !leader.chunk_reports.ensure_reported(node.id) {
         return Some(
             "is not drained yet: it has not sent a full chunk report since it or the metadata \
@@ -268,7 +277,7 @@ fn check_forced_removal(leader: &Leader, preview: &NodeChangePreview) -> Result<
     }
     let node = preview.node.id;
     let chunks = preview.impact.lost.chunks;
-    // Not taken from the preview, which may be seconds old.
+    // Read the node's health again, because the preview may be seconds old.
     let is_alive = leader.term.read_local(|metadata| {
         metadata
             .cluster()
@@ -322,7 +331,8 @@ fn uncommitted_chunks(leader: &Leader, node: NodeId) -> (MetaState, ChunkTotals)
 /// Marks draining nodes as drained once nothing depends on them.
 pub(crate) async fn finish_drains(leader: &Leader) -> Result<(), RpcError> {
     let term = &leader.term;
-    // Uploads to placements from before the drain may still be in progress.
+    // Wait until the placements from before the drain have expired. Until then, clients may still
+    // upload chunks to the node.
     let started_before_ns = term
         .now_ns()
         .saturating_sub(nanos(term.settings().placement_ttl));
@@ -368,11 +378,12 @@ pub(crate) async fn finish_drains(leader: &Leader) -> Result<(), RpcError> {
     Ok(())
 }
 
-/// Waits until a removed node has replicas or pending deletes, and proposes to drop some of them.
-/// Other commands are applied between two steps.
+/// Waits until the metadata lists replicas or pending deletes for a removed node, and proposes a
+/// command that drops some of them. The work is split into steps so that other commands can be
+/// applied in between.
 pub(crate) async fn forget_replicas(leader: &Leader) -> Result<(), RpcError> {
     let term = &leader.term;
-    // Every removal records an event.
+    // Every removal of a node records an event, so it is enough to check again after each event.
     let mut newest_event = term.raft().newest_event();
     newest_event.mark_unchanged();
     loop {
@@ -387,7 +398,8 @@ pub(crate) async fn forget_replicas(leader: &Leader) -> Result<(), RpcError> {
     }
 }
 
-/// `impact` and the dependency `version` of the node must come from the same state.
+/// Returns the command for `change`. `impact` and the dependency `version` of the node must come
+/// from the same state.
 fn admin_change(
     node: NodeId,
     change: NodeChange,
@@ -449,14 +461,14 @@ struct ChunkScan {
     lost: BTreeSet<ChunkId>,
     /// Some of the chunks that would be endangered.
     endangered: BTreeSet<ChunkId>,
-    /// Number of chunks whose other replicas are all on unresponsive nodes. Those replicas count
-    /// until their nodes are dead, so the risk is higher than `impact` shows.
+    /// Number of chunks whose other replicas are all on unresponsive nodes that are not dead yet.
+    /// The metadata still counts those replicas as live, but `impact` counts the chunks as lost.
     peers_unresponsive: u64,
     accuracy: ImpactAccuracy,
 }
 
-/// Scans the chunks of a node within `time_limit`. If that is too short, the counts are completed
-/// from `background`, the result of the latest risk scan.
+/// Scans the chunks of a node within `time_limit`. If the time runs out, the counts are completed
+/// from `background`, the result of the latest background scan for the cost of losing each node.
 fn scan_chunks(
     state: &MetaState,
     node: NodeId,
@@ -504,7 +516,8 @@ fn scan_chunks(
     scan
 }
 
-/// Returns a chunk on `node`, and the members of its stripe that are elsewhere but rely on that node.
+/// Returns a chunk on `node`, and the members of its stripe that are elsewhere but rely on that
+/// node.
 fn with_dependent_members(
     state: &MetaState,
     node: NodeId,
@@ -628,7 +641,9 @@ fn free_bytes_for(
     replication: usize,
     reserve_bytes: u64,
 ) -> u64 {
-    // If every other host has a replica of each chunk already, only the nodes of this host can take them.
+    // If the cluster has exactly as many hosts as a chunk has replicas, every other host has a
+    // replica of each chunk already. Only the other nodes on the same host can then take this
+    // node's replicas.
     let host = placement::find(candidates, node).map(|own| &own.host);
     let is_confined = placement::has_hosts_for(candidates, replication)
         && !placement::has_hosts_for(candidates, replication + 1)
@@ -643,8 +658,8 @@ fn free_bytes_for(
         .fold(0, u64::saturating_add)
 }
 
-/// Warns if the `bytes` of a draining node do not fit on its class. That does not block the drain, because
-/// a class is only a preference.
+/// Warns if the `bytes` of a draining node do not fit on its class. That does not block the drain,
+/// because a class is only a preference.
 fn class_space_warning(class: StorageClass, bytes: u64, free_bytes: u64) -> Option<String> {
     (bytes > free_bytes).then(|| {
         format!(
@@ -657,7 +672,8 @@ fn class_space_warning(class: StorageClass, bytes: u64, free_bytes: u64) -> Opti
     })
 }
 
-/// Warns if the members of stripes that leave `node` can only go to racks or hosts that have enough.
+/// Warns if, without `node`, some members of stripes can only go to racks or hosts that already
+/// hold as many members as the stripe can lose.
 fn domain_warning(
     state: &MetaState,
     node: NodeId,
@@ -677,8 +693,8 @@ fn domain_warning(
         .iter()
         .filter(|c| c.state == NodeState::Alive)
         .count();
-    // The limits are those from before the change, which may leave only one rack. Too few nodes are a
-    // blocker.
+    // Use the limits from before the change. The change may leave only one rack, for which there
+    // would be no limit. Having too few nodes is not reported here, but as a blocker.
     let scheme = schemes.into_iter().find(|scheme| {
         let width = scheme.width() as usize;
         let limits = DomainLimits::new(candidates, *scheme);

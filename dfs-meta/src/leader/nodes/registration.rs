@@ -29,17 +29,19 @@ pub(crate) struct NodeRegistration {
     pub(crate) rack: String,
     /// Storage class; `None` from release 0.2.0, and if it depends on a disk that is offline.
     pub(crate) class: Option<StorageClass>,
-    /// Its space; it has no streams yet.
+    /// Its space and I/O load.
     pub(crate) load: NodeLoad,
     /// Random id of this run of the node's process.
     pub(crate) incarnation: u64,
-    /// How far the metadata had advanced when the node last heard from a leader.
+    /// The timeline position: how far the metadata had advanced when the node last heard from a
+    /// leader. See `admission`.
     pub(crate) seen: Option<TimelinePosition>,
 }
 
-/// Records that a node is starting. It indexes its chunks before it registers, which takes minutes
-/// on a full volume. While it keeps announcing itself it is not declared dead, so that a restart
-/// causes no repair. `name` is that of the caller's credential, so no node speaks for another.
+/// Records that a node is starting. The node indexes its chunks before it registers, which takes
+/// minutes on a full volume. While it keeps announcing itself it is not declared dead, so that a
+/// restart causes no repair. `name` comes from the caller's credential, so that a node cannot make
+/// this announcement for another node.
 pub(crate) fn announce_startup(leader: &Leader, uuid: Uuid, name: &str) {
     if let Some(node) = find_by_uuid(leader, uuid).filter(|node| node.name == name) {
         leader.liveness.expect_return(node.id);
@@ -78,7 +80,9 @@ async fn try_register(leader: &Leader, request: NodeRegistration) -> Result<Node
         .await?;
     let previous = find_by_uuid(leader, uuid);
     let class = class.or(previous.as_ref().and_then(|node| node.class));
-    // A known node may serve reads despite a conflict. Any other would get a second id.
+    // A conflict means that the node has seen metadata which this leader lacks. A node that this
+    // metadata knows may still register and serve reads. An unknown node is refused: it has an id
+    // in the newer metadata, and would get a second one.
     let verdict = leader.admission.check(&name, seen).await?;
     if verdict == TimelineVerdict::Conflict && previous.is_none() {
         return Err(LeaderError::NodeFromOtherTimeline { name }.into());
@@ -132,10 +136,13 @@ async fn try_register(leader: &Leader, request: NodeRegistration) -> Result<Node
         leader.liveness.record_return(node);
     }
     leader.liveness.record_registration(node, load);
-    // The node's volumes may have changed, so only a full report can tell what it has. It is marked
-    // as unreported first, so that a drain does not complete while its orphans are unknown.
+    // The node's volumes may have changed, so only a full chunk report can tell what it has. Mark
+    // the node as unreported before its known orphans are discarded below. Otherwise a drain could
+    // complete in between, although the node holds uncommitted chunks.
     leader.chunk_reports.record_registration(node);
-    // After a restore or a rollback of the metadata, it is the metadata that is old.
+    // Watch for signs of an old disk image only if the node's position is on this timeline and in
+    // this epoch. After a restore or a rollback of the metadata, the node may lack recorded chunks
+    // because the metadata is old, not its disks.
     let epoch = leader.admission.cluster_epoch();
     if verdict == TimelineVerdict::Consistent && seen.is_some_and(|seen| seen.epoch == epoch) {
         leader.disk_history.record_start(node);
@@ -162,8 +169,9 @@ async fn try_register(leader: &Leader, request: NodeRegistration) -> Result<Node
     Ok(node)
 }
 
-/// Returns the class that the metadata should have for a node that reports `class`. A metadata node of
-/// release 0.2.0 would not store it, and so derive another state.
+/// Returns the class that the metadata should have for a node that reports `class`. That is `None`
+/// until all metadata nodes support storage classes: a metadata node of release 0.2.0 would not
+/// store the class, and its state would diverge from that of the other nodes.
 pub(super) fn recordable_class(
     metadata: &MetaState,
     class: Option<StorageClass>,
@@ -198,9 +206,9 @@ fn find_by_uuid(leader: &Leader, uuid: Uuid) -> Option<StorageNode> {
     })
 }
 
-/// Reports the nodes that have either the identity or the address of a rejected registration, for
-/// example the same node before it moved. If such a node has missed a heartbeat it
-/// becomes suspect at once, and the next attempt to register replaces it.
+/// Files a failure report for each node that has either the identity or the address of a rejected
+/// registration, for example the same node before it moved. If such a node has missed a heartbeat,
+/// it becomes suspect at once, and the next attempt to register replaces it.
 fn report_conflict(leader: &Leader, uuid: Uuid, address: &str) {
     for node in leader.term.snapshot().cluster().nodes().iter() {
         if (node.uuid == uuid) != (node.address == address) {

@@ -78,7 +78,8 @@ impl VolumeTable {
             });
         entry.reports = reports;
         entry.executed_command = executed_command;
-        // No leader issues larger ids, and adopting one would make the next id overflow.
+        // Keep new ids above the one that the node reports, unless that exceeds `i64::MAX`. No
+        // leader issues such an id, and adopting it could make the next id overflow.
         if i64::try_from(executed_command).is_ok() {
             self.last_command = self.last_command.max(executed_command);
         }
@@ -109,7 +110,8 @@ impl VolumeTable {
             if entry.contains(&event) {
                 continue;
             }
-            // Every failure and recovery of a flapping volume is a new event.
+            // Forget the volume's earlier failures and recoveries. A flapping volume can repeat an
+            // identical event, which must not be mistaken for a retransmission.
             if !matches!(event.kind, DiskEventKind::Pass(_)) {
                 entry
                     .retain(|old| old.id != event.id || matches!(old.kind, DiskEventKind::Pass(_)));
@@ -138,8 +140,9 @@ impl VolumeTable {
             .collect()
     }
 
-    /// Returns whether no volume of `node` is read-only or has recovered within `grace`. Neither
-    /// kind may cause replicas elsewhere to be trimmed, and a read-only one cannot delete its own.
+    /// Returns whether no volume of `node` is read-only or has recovered within `grace`. Replicas
+    /// on such a volume may soon be lost, so they must not cause replicas elsewhere to be trimmed.
+    /// A read-only volume cannot delete its own excess replicas either.
     fn is_stable(&self, node: NodeId, grace: Duration, now: Instant) -> bool {
         let recovered = self.nodes.get(&node).and_then(|entry| entry.recovered_at);
         recovered.is_none_or(|at| now.saturating_duration_since(at) >= grace)
@@ -196,8 +199,9 @@ impl VolumeMonitor {
         self.table.lock().newly_read_only(node, reports)
     }
 
-    /// Returns where the next page of pending deletes for `node` starts. Deletions on a read-only
-    /// volume stay pending. If every page began with them, they would starve the deletions on the
+    /// Returns the chunk id at which the next page of pending deletes for `node` starts. Deletions
+    /// on a read-only volume stay pending, so the pages of a node with such a volume rotate. If
+    /// every page began with the same stuck deletions, they would starve the deletions on the
     /// node's other volumes.
     pub(super) fn first_deletion(&self, node: NodeId) -> ChunkId {
         let table = self.table.lock();

@@ -1,18 +1,18 @@
-//! Schedules full chunk reports, which are fetched in pages and compared with the metadata. Pure.
+//! Schedules full chunk reports, which are fetched in pages and compared with the metadata. This
+//! module does no I/O.
 //!
 //! A page may be older than the metadata it is compared with, so that a chunk stored after the node
 //! listed its volumes would look lost. Each request therefore has an id, and the replicas recorded
-//! for its range are captured *before* the request is first sent. Only those can be found missing,
-//! because they were durable before the node began to list.
+//! for its range are captured *before* the request is first sent. Only the captured replicas can be
+//! found missing, because they were durable before the node began to list.
 //!
-//! A request carries a digest of the captured replicas. A node that has exactly those says so,
-//! instead of sending the page.
+//! A request carries a digest of the captured replicas. A node that has exactly these replicas says
+//! so, instead of sending the page.
 //!
 //! A node that has lost a volume is first *rescanned* for chunk ids only. This finds the lost
-//! replicas within minutes, whereas a full report reads the footers of each page that differs,
-//! and may take hours.
-//! The first report of each node under a leader also starts with a rescan, in case the previous
-//! leader did not finish one.
+//! replicas within minutes, whereas a full report reads the footer of every replica on each page
+//! that differs, and may take hours. The first report of each node under a leader also starts with
+//! a rescan, in case the previous leader did not finish one.
 //!
 //! ```text
 //!   leader: capture replicas in (after, ...]  ── request(after, id) ──►  node: list chunks
@@ -32,7 +32,7 @@ use crate::leader::LeaderError;
 const ID_PAGE_FACTOR: u32 = 8;
 
 /// Minimum average interval between page requests over all nodes, which bounds the leader's CPU
-/// use. It does not slow down four nodes, because each sends at most one page per 20 ms.
+/// use. A node sends at most one page per 20 ms, so up to four nodes are not slowed down.
 const PAGE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Like [`PAGE_INTERVAL`], but for the larger ids-only pages. A single node is not slowed down.
@@ -50,7 +50,8 @@ pub(crate) struct PageRequest {
     pub(crate) limit: u32,
     /// Request id, which the page echoes.
     pub(crate) id: u64,
-    /// Whether to list only chunk ids, without reading footers.
+    /// Whether to list only chunk ids, without reading each replica's footer, which has its length
+    /// and upload id.
     pub(crate) ids_only: bool,
 }
 
@@ -73,7 +74,7 @@ pub(crate) struct ReportedReplica {
     pub(crate) file: UploadId,
     /// Its length in bytes.
     pub(crate) length: u32,
-    /// The subvolume to whose upload limit the node has charged the replica.
+    /// The subvolume against whose limit on uncommitted uploads the node counts the replica.
     pub(crate) charged_to: Option<SubvolumeId>,
 }
 
@@ -142,7 +143,8 @@ struct OutstandingRequest {
 #[derive(Debug)]
 struct CapturedReplicas {
     expected: BTreeSet<ChunkId>,
-    /// Its range has an end if the metadata may have more replicas after `expected`.
+    /// The digest of `expected`. Its range has an end only if the metadata may have more replicas
+    /// after `expected`.
     digest: ChunkRangeDigest,
 }
 
@@ -158,7 +160,8 @@ pub(crate) struct ReportSchedule {
     rescan_pending: HashSet<NodeId>,
     /// Nodes that have completed a full report since they registered.
     completed: HashSet<NodeId>,
-    /// Theoretical arrival time of the next page request (the rate limiter's state).
+    /// The state of the rate limiter: the time at which the next page request would be due if
+    /// requests were evenly spaced.
     next_page_at: Option<Instant>,
 }
 
@@ -191,8 +194,9 @@ impl ReportSchedule {
     pub(crate) fn rescan(&mut self, node: NodeId) {
         self.in_progress
             .insert((node, ReportPurpose::Rescan), ReportProgress::default());
-        // The page that the node is preparing may list replicas that it deletes before the full
-        // report resumes.
+        // Discard the outstanding request of the full report. The node may have prepared that page
+        // already, and the page may list replicas that are gone by the time the full report
+        // resumes.
         if let Some(full) = self.in_progress.get_mut(&(node, ReportPurpose::Full)) {
             full.outstanding = None;
         }
@@ -336,8 +340,8 @@ impl ReportSchedule {
         }
     }
 
-    /// Returns the digest of the replicas that were captured for a request, or `None` if the request
-    /// was superseded.
+    /// Returns the digest of the replicas that were captured for a request, or `None` if the
+    /// request was superseded.
     pub(crate) fn digest(&self, node: NodeId, request_id: u64) -> Option<ChunkRangeDigest> {
         let purpose = self.purpose(node, request_id)?;
         let run = self.in_progress.get(&(node, purpose))?;
@@ -419,8 +423,8 @@ impl ReportSchedule {
             expected.remove(&replica.chunk);
         }
         let missing = expected.into_iter().filter(is_in_range).collect();
-        // Unrecorded replicas cannot be classified without their footers. The full report does
-        // that.
+        // A rescan reports no replicas as present. Recording an unknown replica takes its length
+        // and upload id, which only the full report lists.
         let present = if purpose == ReportPurpose::Full {
             present
         } else {

@@ -1,5 +1,5 @@
-//! The failure detector: classifies storage nodes as alive, suspect or dead. Pure: the caller
-//! passes the time.
+//! The failure detector: classifies storage nodes as alive, suspect or dead. It does no I/O, and
+//! the caller passes the time.
 //!
 //! ```text
 //!            suspect timeout, or failure reports         dead timeout
@@ -35,8 +35,8 @@ use dfs_types::{NodeId, node::NodeLiveness};
 /// Maximum number of failure reporters kept per node. Two make a node suspect.
 const REPORTERS_MAX: usize = 8;
 
-/// Number of returns within [`FLAP_RESET_TIME`] that cause no hold-down, such as a restart for an
-/// upgrade.
+/// Number of returns within [`FLAP_RESET_TIME`] that cause no hold-down, so that a single restart,
+/// as for an upgrade, is not penalized.
 const FLAPS_TOLERATED: u32 = 1;
 /// Length of the first hold-down, as a multiple of [`DetectorTimeouts::suspect`]. It doubles with
 /// each further return.
@@ -64,7 +64,8 @@ pub(crate) enum FailureReporter {
     Node(NodeId),
     /// Any client.
     Client,
-    /// A node that tried to register with the same address, on which only one process can listen.
+    /// A node that tried to register with the same address or the same identity, which suggests
+    /// that the earlier process is gone.
     Successor,
 }
 
@@ -216,8 +217,8 @@ impl FailureDetector {
             .is_some_and(|until| now < until)
     }
 
-    /// Returns for how much longer placement prefers other nodes, because `node` was reported unreachable
-    /// or is flapping; `None` if it does not.
+    /// Returns for how much longer placement prefers other nodes, because `node` was reported
+    /// unreachable or is flapping; `None` if it does not.
     pub(crate) fn avoided_for(&self, node: NodeId, now: Instant) -> Option<Duration> {
         let history = self.nodes.get(&node)?;
         let after_report = history
@@ -305,8 +306,9 @@ impl FailureDetector {
         self.nodes.retain(|node, _| keep(*node));
     }
 
-    /// Returns whether a flapping node was reported unreachable after its last return. Only recent
-    /// reports count, because the node may be the only one left.
+    /// Returns whether a flapping node was reported unreachable after its last return, which keeps
+    /// it suspect. Only recent reports count, so that the node is not kept suspect for its whole
+    /// hold-down period: it may be the only node left.
     fn is_unreachable(&self, node: NodeId, now: Instant) -> bool {
         let is_reported_since_return = self
             .nodes
@@ -337,8 +339,9 @@ impl FailureDetector {
                 .iter()
                 .filter(|reporter| match reporter {
                     FailureReporter::Node(by) => !self.is_partitioned(*by),
-                    // A node that has made one report could add a second report by trying to
-                    // register with the address.
+                    // These do not count towards the two reporters. For `Successor`, the reason is
+                    // that one node could otherwise supply both reports: one as itself, and one by
+                    // trying to register with the other node's address.
                     FailureReporter::Successor | FailureReporter::Client => false,
                 })
                 .count()

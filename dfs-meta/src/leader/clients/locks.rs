@@ -1,19 +1,22 @@
 //! File locks (`flock` and `fcntl`).
 //!
 //! Locks are not replicated. After a failover, each client reports its locks with its next full
-//! renewal. No lock is granted until every earlier session that may hold one has reported or ended,
-//! because another client may already hold the lock. Unlocks during that time are kept and replayed,
-//! because the session's report may predate them.
+//! session renewal. No lock is granted until every earlier session that may hold a lock has
+//! reported or ended, because such a session may already hold the requested lock. A session's
+//! unlocks during that time are kept and replayed after its report, because the report may have
+//! been built before them.
 //!
-//! A report must not miss a lock that the previous leader has granted, or two clients would hold it.
-//! The leader therefore accepts only a report that the client has built after hearing from this
-//! leader, when no earlier leader could grant locks any more. If the response with such a grant is
-//! still on its way at that time, the client repeats the lock request.
+//! A report must not miss a lock that the previous leader has granted, or two clients could hold
+//! that lock. The leader therefore accepts only a report that the client has built after hearing
+//! from this leader, when no earlier leader could grant locks any more. If a response from the
+//! previous leader with a grant is still on its way at that time, the client repeats the lock
+//! request.
 //!
-//! Most sessions never take a lock, and one of them that has died with the old leader must not stop
-//! all locks until it expires. The log therefore *marks* a session before its first lock is granted, and
-//! a new leader waits only for marked sessions. The mark is cleared once the session has been without
-//! locks for as long as a session lease, so a job that keeps locking causes no further entries.
+//! Most sessions never take a lock. If such a session dies together with the old leader, it must
+//! not block all locking until it expires. The leader therefore *marks* a session in the Raft log
+//! before granting its first lock, and a new leader waits only for the marked sessions. The mark is
+//! cleared once the session has been without locks for the length of a session lease, so a job that
+//! keeps locking and unlocking causes no further log entries.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -39,13 +42,16 @@ use crate::leader::{LeaderError, term::LeaderTerm};
 
 /// Maximum number of locks over all sessions. A lock takes about 100 bytes.
 const LOCKS_MAX: usize = 1 << 20;
-/// Maximum number of locks over all sessions of a restricted credential. Unlocks that split a lock
-/// may exceed it by as many again.
+/// Maximum number of locks over all sessions of a restricted credential, such as one that is
+/// confined to a subtree, whose clients the leader does not trust. Unlocks that split a lock in two
+/// may raise the number up to twice this limit.
 const RESTRICTED_LOCKS_MAX: usize = 1 << 14;
-/// Number of locks that a session, or a restricted credential, gets even if others have filled the table.
+/// Number of locks that a session gets even if other sessions have filled the table. The sessions
+/// of a restricted credential share this number.
 const GUARANTEED_LOCKS: usize = 256;
-/// Maximum number of unlocks that are kept for a session, or a restricted credential, until it has
-/// reported its locks. The client retries further ones.
+/// Maximum number of unlocks that are kept for a session until it has reported its locks. The
+/// sessions of a restricted credential share this number. Further unlocks fail, and the client
+/// retries them.
 const EARLY_UNLOCKS_MAX: usize = 1024;
 /// How long a request waits for the reports of other sessions before the client must retry. Clients
 /// report as soon as they find the new leader, which is about when the first request arrives.
@@ -85,8 +91,8 @@ struct LockState {
     table: LockTable,
     /// Sessions that have reported their locks to this leader, or were known to have none.
     recovered: HashSet<SessionId>,
-    /// The sessions that the log has certainly marked, each with the last time at which it held or
-    /// requested a lock. Only these are granted locks.
+    /// The sessions that are certainly marked in the Raft log, each with the last time at which it
+    /// held or requested a lock. Only these sessions are granted locks.
     marked: HashMap<SessionId, Instant>,
     /// Unlocks by sessions that have not reported their locks yet.
     early_unlocks: HashMap<SessionId, Vec<(InodeId, Lock)>>,
@@ -97,11 +103,13 @@ struct LockState {
 
 impl LockState {
     /// Adds the locks that a session reports, and returns those that conflict with the locks of
-    /// another session. Only the first report counts, because this leader has seen every change since.
+    /// another session. Only the first report counts, because this leader has seen every change
+    /// since.
     ///
-    /// Conflicting locks are kept too. Suppose that client A has turned an exclusive lock into a shared
-    /// one, and B has then been granted a shared lock. If A never got its response, it still reports
-    /// the exclusive lock, and corrects that with its retry. B's lock must survive in the meantime.
+    /// Conflicting locks are kept too. Suppose that client A has turned an exclusive lock into a
+    /// shared one, and B has then been granted a shared lock. If A never got its response, it still
+    /// reports the exclusive lock, and corrects that with its retry. B's lock must survive in the
+    /// meantime.
     fn recover(
         &mut self,
         session: SessionId,
@@ -122,7 +130,8 @@ impl LockState {
         locks
     }
 
-    /// Fails without an effect if the unlock would have to be kept, and there is no room for it.
+    /// Releases the range of `lock`. If the session has not reported its locks yet, also keeps the
+    /// unlock for replay after the report. Fails without any effect if there is no room to keep it.
     fn unlock(
         &mut self,
         metadata: &MetaState,
@@ -153,8 +162,8 @@ impl LockState {
         self.table.remove_session(session)
     }
 
-    /// Returns whether the mark of `session` is to be cleared, because it has had no lock for `idle_time`.
-    /// From then on it is granted none until it is marked again.
+    /// Returns whether the mark of `session` is to be cleared, because the session has had no lock
+    /// for `idle_time`. From then on, the session is granted no lock until it is marked again.
     fn expire_mark(&mut self, session: SessionId, idle_time: Duration, now: Instant) -> bool {
         if !self.recovered.contains(&session) || self.table.len_of(session) > 0 {
             self.marked.entry(session).and_modify(|used| *used = now);
@@ -181,15 +190,17 @@ impl LockState {
 /// The file locks of all sessions.
 pub(crate) struct LockManager {
     term: Arc<LeaderTerm>,
-    /// The sessions that were marked when the term began. No other can hold an unknown lock.
+    /// The sessions that were marked when the term began. No other session can hold a lock that
+    /// this leader does not know.
     inherited: Vec<SessionId>,
     state: Mutex<LockState>,
     waiters: WaitQueues,
     /// Notified when a session has reported its locks.
     reported: Notify,
-    /// Shared while a mark is being set, and exclusive while marks are being cleared. Otherwise the entry
-    /// that clears a mark could follow the one that sets it again, and the session would hold a lock
-    /// of which the next leader knows nothing.
+    /// Held shared while a mark is being set, and exclusively while marks are being cleared.
+    /// Otherwise the log entry that clears a mark could be applied after the entry that sets it
+    /// again. The session would then hold a lock without a mark, and the next leader would not wait
+    /// for its report.
     marking: RwLock<()>,
 }
 
@@ -204,7 +215,8 @@ impl LockManager {
                     inherited.push(session.id);
                     state.marked.insert(session.id, now);
                 } else {
-                    // Its report is ignored: it could be older than the locks that it gets from this leader.
+                    // An unmarked session holds no locks, so ignore its report. The report could be
+                    // older than the locks that the session gets from this leader.
                     state.recovered.insert(session.id);
                 }
             }
@@ -219,17 +231,18 @@ impl LockManager {
         }
     }
 
-    /// Returns whether `session` is marked. If so, it stays marked long enough to request a lock.
+    /// Returns whether `session` is marked. If so, restarts its idle time, so that the mark is not
+    /// cleared before the session's lock request is handled.
     pub(crate) fn renew_mark(&self, session: SessionId) -> bool {
         let mut state = self.state.lock();
         let used = state.marked.get_mut(&session);
         used.map(|used| *used = Instant::now()).is_some()
     }
 
-    /// Records in the log that `session` may hold locks.
+    /// Marks `session`: records in the Raft log that it may hold locks.
     pub(crate) async fn mark(&self, session: SessionId) -> Result<(), RpcError> {
         let _marking = self.marking.read().await;
-        // Before that, all sessions count as marked.
+        // Until the cluster's feature version supports marks, all sessions count as marked.
         if self.are_marks_enabled() {
             self.propose_marks(vec![session.0], Vec::new()).await?;
         }
@@ -245,7 +258,8 @@ impl LockManager {
         if !self.are_marks_enabled() {
             return Ok(());
         }
-        // From the metadata, because a proposal that seems to have failed may have left a mark.
+        // Take the marked sessions from the metadata and not from `marked`, because a proposal that
+        // seemed to fail may have set a mark after all.
         let mut idle: Vec<_> = self.term.read_local(|metadata| {
             let sessions = metadata.cluster().sessions().iter();
             let marked = sessions.filter(|session| session.may_hold_locks);
@@ -289,8 +303,8 @@ impl LockManager {
         counts
     }
 
-    /// Acquires a lock, waiting up to `timeout`. Returns the conflicting lock if that fails. The session
-    /// must be marked.
+    /// Acquires a lock, waiting up to `timeout`. Returns the conflicting lock if that fails. The
+    /// session must be marked.
     pub(crate) async fn lock(
         &self,
         ino: InodeId,
@@ -315,7 +329,8 @@ impl LockManager {
 
     fn try_lock(&self, ino: InodeId, request: Lock) -> Result<Option<Lock>, LeaderError> {
         let mut state = self.recovered_state()?;
-        // This process may have been suspended since the session was marked. The retry marks it again.
+        // The mark may have been cleared again if this process was suspended after setting it. The
+        // client's retry marks the session again.
         if !state.marked.contains_key(&request.owner.session) {
             return Err(LeaderError::LocksNotRecovered);
         }
@@ -472,7 +487,8 @@ impl LockManager {
     /// Releases the locks of sessions that are no longer in the metadata.
     pub(crate) fn tick(&self) {
         let mut state = self.state.lock();
-        // Read under the lock, so that a session that was just opened is included.
+        // Read the metadata under the lock. With an earlier snapshot, a session that has just been
+        // opened could be missing from it, and its state would be dropped.
         let metadata = self.term.snapshot();
         if state.retain_sessions(|session| metadata.cluster().session(session).is_some()) {
             self.waiters.wake_all();

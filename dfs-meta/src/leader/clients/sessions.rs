@@ -1,8 +1,11 @@
-//! Renews and expires client sessions, and tracks their pins.
+//! Renews and expires client sessions, and tracks their *pins*. A pin is a session's report that it
+//! has a file open, or has an upload whose chunks are not committed yet. Garbage collection leaves
+//! pinned files and uploads alone. Clients report their pins with each renewal.
 //!
-//! Garbage collection waits for the pins of a session only if a client may be using it: the session
-//! is from an earlier term, or its `OpenSession` has succeeded. A request that fails or is cancelled
-//! after its session was replicated therefore delays nothing.
+//! Garbage collection waits for the pins of a session only if the session is *established*, which
+//! means that a client may be using it: the session is from an earlier term, or its `OpenSession`
+//! request has succeeded. A request that fails or is cancelled after its session was replicated
+//! therefore delays nothing.
 
 pub mod table;
 
@@ -23,8 +26,9 @@ use crate::{
     leader::{LeaderError, pause::PauseDetector, term::LeaderTerm},
 };
 
-/// Number of unverified pins that a session may have beyond those of its reservations. Each renewal
-/// checks all of them again, so a small request must not be able to keep many.
+/// Number of unverified pins (see `verify_pins`) that a session may have, in addition to one for
+/// each of its name reservations. Each renewal checks all of them again, so without a limit a small
+/// request could cause a lot of work.
 const UNVERIFIED_PINS_MAX: usize = 128;
 
 struct SessionState {
@@ -32,14 +36,15 @@ struct SessionState {
     pauses: PauseDetector,
 }
 
-/// The leases and pins of all sessions.
+/// The session leases and the pins of all sessions.
 pub(crate) struct SessionManager {
     term: Arc<LeaderTerm>,
     locks: Arc<LockManager>,
     reservations: Arc<ReservationManager>,
     /// The sessions that existed when the term began.
     inherited: HashSet<SessionId>,
-    /// A large report holds it for a while.
+    /// A large pin report holds this lock for a while. Waiting for a `PlannerMutex` does not block
+    /// other tasks.
     state: PlannerMutex<SessionState>,
 }
 
@@ -120,7 +125,7 @@ impl SessionManager {
     }
 
     /// Records that a new client process has resumed `session`. The uncommitted files of the
-    /// previous process are lost, so their reservations end.
+    /// previous process are lost, so the reservations of their names end.
     fn resumed(&self, session: SessionId) {
         let (mut state, now) = self.lock();
         state.table.resumed(session, now);
@@ -151,7 +156,8 @@ impl SessionManager {
         let (mut state, now) = self.lock();
         let captured = report.captured(now);
         let need_full = state.table.renew(session, report, now)?;
-        // Under the lock, so that the pins and the locks are recovered from the same renewal.
+        // Recover the file locks before releasing `state`, so that the pins and the file locks come
+        // from the same renewal even if two renewals run concurrently.
         if is_full {
             self.locks.recover(session, locks);
         }
@@ -161,8 +167,14 @@ impl SessionManager {
         Ok(need_full || is_awaited)
     }
 
-    /// Keeps the report of a restricted credential from affecting other clients. Garbage collection
-    /// and the recovery of locks wait for complete and recent reports of all sessions.
+    /// Limits the pin report of a session with a restricted credential, such as one that is
+    /// confined to a subtree. The leader does not trust such a client. Reports of other sessions
+    /// are left unchanged.
+    ///
+    /// Garbage collection and the recovery of file locks wait for complete and recent reports of
+    /// all sessions, so an untrusted client could stall them for everyone. This function therefore
+    /// rejects a session that withholds its full report, caps the reported age and the number of
+    /// pins, and drops the pins on files that the credential cannot access.
     fn apply_scope(
         &self,
         session: SessionId,
@@ -220,19 +232,22 @@ impl SessionManager {
                 MutexGuard::unlock_fair(state);
             }
             if !report.full {
-                // The table would count them twice against its limit. It must still date uploads.
+                // `pin_ahead` has added these pins already, and `renew` would count them a second
+                // time against the limit. Keep only the uploads, whose start times `renew` must
+                // still record.
                 report.pins.retain(|pin| matches!(pin, Pin::Upload(_)));
             }
         }
         Ok(())
     }
 
-    /// Reduces the pins of `report` to the files that its credential could have opened.
+    /// Reduces the pins of `report` to the files that the session's credential could have opened.
     ///
-    /// A pin on a number that does not exist yet would apply to whichever file gets that number, and
-    /// would keep another tenant's file from being freed. It cannot simply be dropped either: the file
-    /// may be an uncommitted one whose reservation the session shares with another credential, and a
-    /// client reports each pin only once. Such a pin therefore waits until its file exists.
+    /// A pin on an inode number that does not exist yet would apply to whichever file gets that
+    /// number, and could keep another tenant's file from being freed. Such a pin cannot simply be
+    /// dropped either. It may be for an uncommitted file whose name reservation the session shares
+    /// with another credential, and a client reports each pin only once. The pin is therefore kept
+    /// aside as *unverified*, and is checked again at each renewal until its file exists.
     fn verify_pins(
         &self,
         session: SessionId,
@@ -287,8 +302,9 @@ impl SessionManager {
         self.state.lock().table.unpin(session, Pin::Upload(upload))
     }
 
-    /// Returns whether `session`, whose credential has an identity mapping, has opened a file that it may
-    /// write in `subvolume`, or has reserved a name there.
+    /// Returns whether `session` has opened a file that it may write in `subvolume`, or has
+    /// reserved a name in a directory there that it may write. This is tracked only for credentials
+    /// whose user ids the leader maps instead of trusting them.
     pub(crate) fn has_writable_file_in(&self, session: SessionId, subvolume: SubvolumeId) -> bool {
         self.state.lock().table.is_writable(session, subvolume)
     }
@@ -337,7 +353,8 @@ impl SessionManager {
         self.release_dropped_pins();
         let (metadata, expired) = {
             let (mut state, now) = self.lock();
-            // Read under the lock, so that a session that was just opened is included.
+            // Read the metadata under the lock. With an earlier snapshot, a session that has just
+            // been opened could be missing from it, and its state would be dropped.
             let metadata = self.term.snapshot();
             state
                 .table

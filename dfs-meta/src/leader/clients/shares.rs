@@ -1,8 +1,10 @@
-//! How the leader divides a table among clients.
+//! How the leader divides the capacity of an in-memory table, such as that of the file locks, among
+//! clients.
 //!
-//! The sessions of a restricted credential have one *share* together, because a tenant can open many
-//! of them. An unrestricted credential may serve thousands of machines, so each of its sessions has
-//! a share of its own.
+//! Limits apply per *share*. A restricted credential, such as one that is confined to a subtree,
+//! belongs to an untrusted tenant, who could evade a limit per session by opening many sessions.
+//! All its sessions therefore have one share together. An unrestricted credential may serve
+//! thousands of machines, so each of its sessions has a share of its own.
 
 use dfs_fsm::MetaState;
 use dfs_types::SessionId;

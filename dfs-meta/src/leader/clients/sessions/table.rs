@@ -1,8 +1,9 @@
-//! Renewal times and pins (open files and uncommitted uploads) of client sessions. Pure.
+//! Renewal times and *pins* (open files and uncommitted uploads) of client sessions. The table does
+//! no I/O, and the caller passes the time.
 //!
-//! Pins are not replicated. After a failover, each client sends its full set with its next renewal
-//! (`need_full`). Until every live session has done so, the leader does not know what is in use
-//! and deletes nothing.
+//! Pins are not replicated. After a failover, the leader asks each client to send its full set of
+//! pins with its next renewal (`need_full`). Until every live session has done so, the leader does
+//! not know what is in use, and deletes nothing.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -14,11 +15,12 @@ use dfs_types::{InodeId, SessionId, SubvolumeId, UploadId, id::Pin};
 
 use crate::leader::LeaderError;
 
-/// Maximum number of pins per session, and over all sessions of a restricted credential. A mount
-/// has about one per open file.
+/// Maximum number of pins per session. The limit also applies to all sessions of a restricted
+/// (untrusted) credential together. A mount has about one pin per open file.
 pub(super) const PINS_MAX: usize = 1 << 20;
 
-/// Number of pins that are counted or released while the table is locked once: a few milliseconds.
+/// Number of pins that are added or released while the table is locked once. That takes a few
+/// milliseconds.
 pub(super) const PINS_PER_STEP: usize = 4096;
 
 /// Whether this leader has received a session's full report, which lists all its pins and locks.
@@ -37,17 +39,19 @@ struct SessionEntry {
     /// When the client captured its last pin report.
     reported_at: Instant,
     full_report: FullReport,
-    /// Whether it was resumed after its last report.
+    /// Whether a new client process has resumed the session since its last report.
     was_resumed: bool,
     pins: HashSet<Pin>,
     /// The uploads among `pins`, each with the time of the last report that lacked it. The upload
     /// began after that time.
     uploads: HashMap<UploadId, Instant>,
-    /// Reported as open, but neither committed nor numbered by the session's credential. They pin
-    /// nothing until the leader can check the access to them.
+    /// Files that the session has reported as open, but that do not exist yet, and whose inode
+    /// numbers were not handed out to the session's credential. They are not pinned until they
+    /// exist and the leader can check the access to them.
     unverified: Vec<InodeId>,
-    /// For a credential with an identity mapping: the subvolumes in which the session has reported a
-    /// file that it may write, since its last full report.
+    /// The subvolumes in which the session has reported a file that it may write, since its last
+    /// full report. Tracked only for credentials whose user ids the leader maps instead of trusting
+    /// them.
     writable: HashSet<SubvolumeId>,
 }
 
@@ -93,8 +97,8 @@ pub struct PinReport {
 }
 
 impl PinReport {
-    /// Returns when the client captured the report, if it arrives at `now`. The result is too late
-    /// by the transit time.
+    /// Returns when the client captured the report, if the report arrives at `now`. The result is
+    /// later than the true time by the transit time of the request.
     #[must_use]
     pub fn captured(&self, now: Instant) -> Instant {
         now.checked_sub(self.age).unwrap_or(now)
@@ -143,8 +147,9 @@ impl PinSnapshot {
         self.taken.saturating_duration_since(self.oldest_report)
     }
 
-    /// Returns whether an upload that had stored a chunk by `stored_by` may still be committed. A
-    /// pin arrives up to one renewal late, so this holds until every session has reported since.
+    /// Returns whether `upload`, which had stored a chunk by the time `stored_by`, may still be
+    /// committed. The pin of a new upload arrives only with its client's next renewal, so the
+    /// upload counts as in progress until every session has reported after that time.
     #[must_use]
     pub fn may_commit(&self, upload: UploadId, stored_by: Instant) -> bool {
         self.is_pinned(Pin::Upload(upload))
@@ -157,12 +162,14 @@ impl PinSnapshot {
 #[derive(Debug)]
 pub struct SessionTable {
     term_start: Instant,
-    /// No lease is counted from before this time.
+    /// No session lease counts from before this time: the start of the term, or the end of the last
+    /// suspension of this process.
     leader_since: Instant,
     lease: Duration,
     sessions: HashMap<SessionId, SessionEntry>,
     pinned: PinCounts,
-    /// Pins that sessions have dropped, and that `pinned` still counts. Extra pins are safe.
+    /// Pins that sessions have dropped, but that `pinned` still counts until `release_step` gets to
+    /// them. An extra pin is safe, because it only delays garbage collection.
     dropped: Vec<Pin>,
 }
 
@@ -213,9 +220,11 @@ impl SessionTable {
     }
 
     /// Renews a session that a new client process has resumed, but only if the session's pins are
-    /// known. Garbage collection and locking wait for the pin report, so a session whose processes
-    /// all crash before reporting must expire. For the same reason, only the first resumption after
-    /// a report counts.
+    /// known, and only for the first resumption after a report.
+    ///
+    /// Garbage collection and locking wait for the session's pin report. If every resumption
+    /// renewed the session, a client that keeps crashing before it reports would block them
+    /// forever.
     pub fn resumed(&mut self, session: SessionId, now: Instant) {
         if let Some(entry) = self
             .sessions
@@ -245,8 +254,10 @@ impl SessionTable {
         if retained_pins + report.pins.len() > PINS_MAX {
             return Err(LeaderError::TooManyPins { limit: PINS_MAX });
         }
-        // A new leader grants no file locks and deletes no files until the sessions have sent their full
-        // reports. A hostile client could stop both forever if it could stay alive without sending one.
+        // Once the full report has been requested, only a full report renews the lease. A new
+        // leader grants no file locks and deletes no files until the sessions have sent their full
+        // reports, so a hostile client could stop both forever if it could stay alive without
+        // sending one.
         if report.full || entry.full_report != FullReport::Requested {
             entry.renewed_at = now;
         }
@@ -283,7 +294,8 @@ impl SessionTable {
         Ok(need_full)
     }
 
-    /// Adds some pins of a large report before [`Self::renew`], which then has little left to do.
+    /// Adds some pins of a large report ahead of [`Self::renew`]. The caller can thus release the
+    /// table's lock between steps, and `renew` has little left to do.
     pub(super) fn pin_ahead(&mut self, session: SessionId, pins: &[Pin], now: Instant) {
         let entry = self
             .sessions
@@ -302,8 +314,8 @@ impl SessionTable {
         entry.map_or_else(Vec::new, |entry| entry.unverified.clone())
     }
 
-    /// Replaces `previous`, an earlier result of [`Self::unverified`], with `remaining`. Files that a
-    /// concurrent renewal has added in the meantime stay, as far as they are within `limit`.
+    /// Replaces `previous`, an earlier result of [`Self::unverified`], with `remaining`. Files that
+    /// a concurrent renewal has added in the meantime stay, as far as they are within `limit`.
     pub(super) fn replace_unverified(
         &mut self,
         session: SessionId,

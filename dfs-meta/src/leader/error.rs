@@ -43,10 +43,11 @@ pub enum LeaderError {
     /// The reservation table, or the share of one session, is full.
     #[error("cannot reserve the name: too many new files are open; close some and try again")]
     TooManyReservations,
-    /// An earlier change of the same name is still undecided.
+    /// An earlier change of the same name has been proposed, and its outcome is not known yet.
     #[error("cannot check the name yet: an earlier change is still waiting to be committed")]
     NameBusy,
-    /// The leader has stopped sending recalls to a client, which has to register again.
+    /// The leader no longer grants cache leases to this client process, nor sends it recalls. The
+    /// client has to register for leases again.
     #[error("cannot renew the cache leases: they have ended; register again")]
     HolderRetired,
     /// The storage nodes cannot hold what an erasure coding policy asks for.
@@ -106,25 +107,28 @@ pub enum LeaderError {
         /// Replicas that a write needs.
         write_quorum: usize,
     },
-    /// The free space of the storage nodes is used up or granted.
+    /// The free space of the storage nodes is used up, or is promised to sessions for the files
+    /// that they are writing.
     #[error(
         "the storage nodes have no free space for all replicas of a chunk, apart from what files \
          that are being written need; delete files or add storage nodes"
     )]
     StorageExhausted,
-    /// The sessions of a restricted credential have been granted its share of the free space.
+    /// The sessions of a restricted credential, such as one that is confined to a subtree, have
+    /// been promised the credential's whole share of the free space.
     #[error(
         "the files that are being written with this credential need more than half of the free space \
          of the storage nodes; close some of them, delete files or add storage nodes"
     )]
     StorageShareExhausted,
-    /// The sessions of a credential have been granted all the storage that its quota allows them.
+    /// The sessions of a credential have been promised all the storage that its quota allows them.
     #[error(
         "the files that are being written with this credential exceed what its quota allows; close \
          some of them or raise the quota"
     )]
     TooManyUploads,
-    /// A mutation needs quota that is granted to sessions, which may be about to return it.
+    /// A mutation needs quota that is promised to sessions in space grants. The sessions may be
+    /// about to return that quota, so the client should retry.
     #[error("the rest of the quota is reserved for files that are being written")]
     QuotaContended,
     /// There is no space now, but garbage collection is about to free some.
@@ -160,9 +164,9 @@ pub enum LeaderError {
     OldDiskImage {
         /// Name of the node.
         name: String,
-        /// Log index of the position on the disks.
+        /// The last Raft log index that the disks have a record of.
         found: u64,
-        /// Log index of the position that the metadata records.
+        /// The Raft log index that the node had saved on its disks, according to the metadata.
         expected: u64,
     },
     /// No storage node has this id.
@@ -278,7 +282,7 @@ impl LeaderError {
                 ErrorCode::NoSpace
             }
             Self::NoSpaceYet { .. } => ErrorCode::NoSpaceYet,
-            // Makes the node try the other metadata nodes.
+            // `Unavailable` makes the storage node try the other metadata nodes.
             Self::NodeFromOtherTimeline { .. } => ErrorCode::Unavailable,
             Self::HistoryUnconfirmed => ErrorCode::Overloaded,
             Self::MalformedReportPage { .. } => ErrorCode::InvalidArgument,
@@ -307,7 +311,8 @@ impl From<LeaderError> for RpcError {
 pub enum ReplicaPolicySource {
     /// The default of the cluster.
     Cluster,
-    /// That of a directory. Errors do not name it, because it may be outside of the client's subtree.
+    /// The policy of a directory. Errors do not name the directory, because it may be outside the
+    /// client's subtree.
     Directory,
 }
 

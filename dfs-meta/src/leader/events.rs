@@ -24,13 +24,13 @@ use super::term::LeaderTerm;
 const ENTRY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of distinct queued events. Further events are only counted.
 const QUEUE_MAX: usize = 256;
-/// Maximum number of those that clients have caused.
+/// Maximum number of queued events that clients have caused.
 const CLIENT_EVENTS_MAX: usize = 8;
 /// Aggregated progress is reported after this long without an update.
 const PROGRESS_IDLE: Duration = Duration::from_secs(1);
 /// Aggregated progress is reported at the latest this long after its first update.
 const PROGRESS_SPAN: Duration = Duration::from_secs(10);
-/// Minimum interval between two recurring events of the same kind.
+/// Minimum interval between two events of the same kind, for the kinds that `is_recurring` accepts.
 const RECURRING_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl QueuedEvent {
     }
 }
 
-/// Queues and merges events. Pure: the caller passes the time.
+/// Queues and merges events. The caller passes the time.
 #[derive(Debug, Default)]
 struct EventBatcher {
     queue: Vec<QueuedEvent>,

@@ -1,20 +1,23 @@
-//! Expiry: moves the files that have not changed for the time of their policy to the trash, and removes the
-//! empty directories that have not changed for as long.
+//! Expiry: moves files to the trash once they have been unchanged for as long as their subvolume's
+//! policy says, and removes empty directories that have been unchanged for as long.
 //!
-//! Each subvolume with a policy is traversed by a pass of its own, and the passes take turns. They hold only a
-//! position, so a new leader starts them over. A removal goes through the same name locks and recalls as an
-//! `unlink` of a client, and the state machine decides whether the file has expired.
+//! Each subvolume with such a policy is traversed by a *pass* of its own, and the passes take turns
+//! in bounded steps. Their positions are not replicated, so a new leader starts them over. A
+//! removal locks the name and recalls the clients' cache leases just as a client's `unlink` does,
+//! and the state machine checks again that the file has expired.
 //!
-//! Open files must stay, or their writers would write to a deleted file without noticing. But a client opens a
-//! cached file without a request, and reports it only with the next renewal of its session. A pass therefore
-//! only *nominates* a file, which is removed after three steps:
+//! Open files must stay, or their writers would write to a deleted file without noticing. But a
+//! client opens a cached file without a request, and reports it as open only with the next renewal
+//! of its session. A pass therefore only *nominates* a file, which is removed after three steps:
 //!
-//! 1. Its leases are recalled, and it gets no new ones. From then on, opening it takes a request for its layout,
-//!    which withdraws the nomination.
-//! 2. Every client reports its open files once more. That reveals those opened before the recall.
-//! 3. The removal is proposed. Requests for the layout wait until it is applied.
+//! 1. The cache leases on the file are recalled, and no new ones are granted. From then on, a
+//!    client that opens the file must request its layout (its extents and their locations), and
+//!    that request withdraws the nomination.
+//! 2. Every client reports its open files once more. That reveals the files that were opened before
+//!    the recall.
+//! 3. The removal is proposed. Requests for the file's layout wait until the removal is applied.
 //!
-//! Directories take the same steps, which reveal those that have just become the root of a mount.
+//! Directories take the same steps, which reveal whether one has just become the root of a mount.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -51,14 +54,16 @@ use super::{
 };
 use crate::tree_walker::TreeCursor;
 
-/// Number of entries and directories after which a step ends: about 40 ms.
+/// Number of entries and directories after which a step ends. Such a step takes about 40 ms.
 const STEP_ENTRIES: usize = 4096;
-/// Number of expired files and directories after which a step ends. All other mutations wait while they are removed.
+/// Number of expired files and directories after which a step ends. All other mutations wait while
+/// they are removed.
 const STEP_FILES: usize = 256;
-/// Number of steps whose files may wait for the reports of the clients. They hold up to 10 MB of names.
+/// Maximum number of nominations, one per step, that wait for the reports of the clients. Together
+/// they hold up to 10 MB of names.
 const NOMINATIONS_MAX: usize = 128;
 
-/// The leader as the origin of a change.
+/// Identifies the leader as the origin of a change when leases are recalled.
 const ORIGIN: ChangeOrigin = ChangeOrigin {
     session: LEADER_SESSION,
     credential: CredentialId([0; 16]),
@@ -95,7 +100,8 @@ fn entries_of(expired: &v1::LogExpiry) -> impl Iterator<Item = &v1::LogDentry> {
     expired.files.iter().chain(&expired.directories)
 }
 
-/// The expired files and directories that one step has found. They are among the nominees until it is dropped.
+/// The expired files and directories that one step has found. They stay in the table of nominees
+/// until this value is dropped.
 struct Nomination<'a> {
     subvolume: SubvolumeId,
     expired: v1::LogExpiry,
@@ -111,7 +117,8 @@ impl Drop for Nomination<'_> {
     }
 }
 
-/// A nomination whose files no client has had in its cache since `recalled_at`.
+/// A nomination whose cache leases have been recalled. No client has had its files in its cache
+/// since `recalled_at`.
 struct RecalledNomination<'a> {
     nomination: Nomination<'a>,
     recall: RecalledChange<'a>,
@@ -125,10 +132,12 @@ pub(crate) struct FileExpirer {
     reservations: Arc<ReservationManager>,
     sessions: Arc<SessionManager>,
     leases: Arc<LeaseManager>,
-    /// Only the task of this component uses it.
+    /// Only `tick` takes this lock.
     passes: tokio::sync::Mutex<BTreeMap<SubvolumeId, ExpiryPass>>,
     nominees: Nominees,
-    /// Held from the last look at the nominees until their removal is applied.
+    /// Held from the final check that the nominees are unused until their removal is applied.
+    /// `withdraw_nomination` waits for it, so no client can open a file between the check and the
+    /// removal.
     removal: tokio::sync::Mutex<()>,
     expired_files: AtomicU64,
 }
@@ -164,9 +173,9 @@ impl FileExpirer {
         self.nominees.lock().contains_key(&ino)
     }
 
-    /// Keeps `ino` from expiring in this pass, because a client may be opening it. Call it before reading the
-    /// file's layout. If the removal has been proposed already, waits for it, so that the client finds the file
-    /// unlinked.
+    /// Keeps `ino` from expiring in this pass, because a client may be opening it. Call it before
+    /// reading the file's layout. If the removal has been proposed already, waits for it, so that
+    /// the client finds the file unlinked.
     pub(crate) async fn withdraw_nomination(&self, ino: InodeId) {
         let _removal = self.removal.lock().await;
         if let Some(state) = self.nominees.lock().get_mut(&ino) {
@@ -174,8 +183,9 @@ impl FileExpirer {
         }
     }
 
-    /// Advances the passes in turn until none is traversing and no file is waiting. Each step and each removal
-    /// is followed by a pause of the same length, which leaves at least half of the time to clients.
+    /// Advances the passes in turn until none is traversing and no file is waiting. Each step and
+    /// each removal is followed by a pause of the same length, which leaves at least half of the
+    /// time to clients.
     pub(super) async fn tick(&self) -> Result<(), RpcError> {
         let mut passes = self.passes.lock().await;
         let mut waiting = VecDeque::new();
@@ -207,7 +217,8 @@ impl FileExpirer {
         }
     }
 
-    /// Completes the nominations for which every client has reported. Waits for that while there are too many.
+    /// Removes the files of the nominations for which every client has reported its open files.
+    /// While `NOMINATIONS_MAX` nominations are waiting, waits for further reports.
     async fn remove_reported(
         &self,
         waiting: &mut VecDeque<RecalledNomination<'_>>,
@@ -226,7 +237,8 @@ impl FileExpirer {
         }
     }
 
-    /// Continues the pass of a subvolume or begins one. Returns the expired entries that the step has found.
+    /// Continues the pass of a subvolume or begins one. Returns the expired entries that the step
+    /// has found.
     async fn step(
         &self,
         subvolume: SubvolumeId,
@@ -268,8 +280,8 @@ impl FileExpirer {
         mut expired: v1::LogExpiry,
     ) -> Result<Option<RecalledNomination<'_>>, RpcError> {
         {
-            // A file may be waiting already, under another name or from the previous pass. Nominating it again
-            // would forget that it has been opened.
+            // A file may be nominated already, under another hard link or by the previous pass.
+            // Nominating it again would reset its state, and forget that it has been opened.
             let mut nominees = self.nominees.lock();
             for entries in [&mut expired.files, &mut expired.directories] {
                 entries.retain(|entry| !nominees.contains_key(&InodeId(entry.ino)));
@@ -311,7 +323,8 @@ impl FileExpirer {
             return Ok(());
         }
         let mut removals = nomination.expired.clone();
-        // A directory may have become the top of a credential since the nomination.
+        // Since the nomination, a credential may have been issued that is confined to one of the
+        // directories.
         let mut removals = run_scan(move || {
             removals
                 .directories
@@ -360,8 +373,9 @@ fn active_policies(metadata: &MetaState) -> BTreeMap<SubvolumeId, Expiry> {
         .collect()
 }
 
-/// Returns the setting of a subvolume if its files may expire now. None may while nothing is deleted: in safe
-/// mode, and after a restore, when the files look older than they were.
+/// Returns the expiry setting of a subvolume if its files may expire now. Among other cases, no
+/// file expires while garbage collection is suspended: in safe mode, and after a restore of the
+/// metadata, which lacks the latest changes and so makes files look older than they are.
 fn active_policy(metadata: &MetaState, id: SubvolumeId) -> Option<Expiry> {
     let namespace = metadata.namespace();
     let subvolume = namespace.subvolume(id)?;
@@ -377,7 +391,8 @@ fn active_policy(metadata: &MetaState, id: SubvolumeId) -> Option<Expiry> {
     is_active.then_some(expiry)
 }
 
-/// Finds what to remove from a subvolume. It reads from the disk, so it must run on a blocking thread.
+/// Finds what to remove from a subvolume. It reads from the disk, so it must run on a blocking
+/// thread.
 struct ExpiryScanner {
     metadata: MetaState,
     pins: PinSnapshot,
@@ -385,13 +400,14 @@ struct ExpiryScanner {
 }
 
 impl ExpiryScanner {
-    /// Returns `None` if the subvolume has been deleted.
+    /// Returns the position at which a pass starts; `None` if the subvolume has been deleted.
     fn first_position(&self) -> Option<TreeCursor> {
         let subvolume = self.metadata.namespace().subvolume(self.subvolume)?;
         Some(TreeCursor::new(subvolume.root))
     }
 
-    /// Returns the entries that one step finds, and the position of the next step unless the pass has ended.
+    /// Returns the entries that one step finds, and the position of the next step unless the pass
+    /// has ended.
     fn find_expired(
         &self,
         mut cursor: TreeCursor,
@@ -440,8 +456,9 @@ impl ExpiryScanner {
         (expired, (!has_ended).then_some(cursor))
     }
 
-    /// Whether `dir` is the root of a mount, or of the subtree of a credential. Its users
-    /// could not create it again.
+    /// Whether `dir` is the root of a mount, or of the subtree to which a credential is confined.
+    /// Such a directory must not expire, because its users have no access to its parent and could
+    /// not create it again.
     fn must_stay(&self, dir: InodeId) -> bool {
         let namespace = self.metadata.namespace();
         let security = self.metadata.cluster().security();

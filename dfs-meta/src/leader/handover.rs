@@ -1,8 +1,10 @@
 //! Transfers the leadership if most storage nodes cannot reach this node, but can reach a follower.
 //!
-//! Silence does not tell a broken link from a node that is down, so only nodes that a follower still
-//! hears from count. They must outnumber those that reach the leader. The successor then reaches most
-//! of the running nodes, so the leadership does not move back, and one node cannot outvote another.
+//! A storage node that the leader does not hear from may be down, or only cut off from the leader.
+//! It counts as cut off if a follower still hears from it. The leadership is transferred to that
+//! follower only if the cut-off nodes outnumber those that reach the leader. The new leader then
+//! reaches most of the running nodes, so the leadership does not move back, and a single cut-off
+//! node cannot outweigh a single connected one.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,7 +16,8 @@ use super::term::LeaderTerm;
 pub(super) async fn run(term: &LeaderTerm) -> Result<(), RpcError> {
     let interval = term.settings().heartbeat;
     tokio::time::sleep(interval).await;
-    // A node that is just starting may have reached a follower first.
+    // Check twice, because a storage node that is just starting may have reached a follower before
+    // the leader.
     if find_successor(term).await.is_none() {
         return Ok(());
     }
@@ -55,8 +58,9 @@ async fn find_successor(term: &LeaderTerm) -> Option<String> {
     choose_successor(&members, &own, &followers, timeout).cloned()
 }
 
-/// Returns the follower that hears from the most `members` that the leader has not heard from for
-/// `timeout`, if these are more than the leader hears from.
+/// Returns the follower that hears from the most storage nodes (`members`) that the leader has not
+/// heard from for `timeout`. Returns `None` unless those nodes outnumber the nodes that the leader
+/// does hear from. `own` lists the leader's contacts.
 fn choose_successor<'a>(
     members: &BTreeSet<String>,
     own: &[StorageContact],
@@ -65,7 +69,8 @@ fn choose_successor<'a>(
 ) -> Option<&'a String> {
     let reached = heard_within(members, own, timeout);
     let candidates = followers.iter().map(|(name, contacts)| {
-        // A shorter period, so that the last request of a node that has stopped does not count.
+        // Use a shorter period for the followers. Otherwise the last request of a node that has
+        // since stopped could make the node look cut off from the leader.
         let heard = heard_within(members, contacts, timeout / 2);
         (heard.difference(&reached).count(), name)
     });

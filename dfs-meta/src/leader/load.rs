@@ -1,9 +1,9 @@
 //! The load of clients, directories and storage nodes, for `dfsctl top` and the web console.
 //!
-//! The current load of a source is its last measurement, which stays in effect until the next one
-//! arrives or is overdue. Rates are therefore constant between reports, and become zero when the
-//! reports stop. No decision depends on these values, and only load reports, heartbeats and
-//! `GetLoad` take the lock. See `docs/adr/0029-load-reporting.md`.
+//! The current load of a client or node is its last measurement, which stays in effect until the
+//! next one arrives or is overdue. Rates are therefore constant between reports, and become zero
+//! when the reports stop. No decision of the leader depends on these values, and only load reports,
+//! heartbeats and the `GetLoad` RPC take the monitor's lock. See `docs/adr/0029-load-reporting.md`.
 
 mod history;
 mod rates;
@@ -31,16 +31,16 @@ use self::{
     snapshot::ClientMeasurements,
 };
 
-/// Maximum number of active clients; each takes about 5 KiB at most. Further clients count only in the
-/// history.
+/// Maximum number of active clients; each takes about 5 KiB at most. Further clients count only in
+/// the history.
 const CLIENTS_MAX: usize = 16_384;
-/// The report interval grows by [`REPORT_INTERVAL`] for this many active clients, which limits the
-/// reports to about this number per second.
+/// The interval between a client's reports grows by [`REPORT_INTERVAL`] for every this many active
+/// clients. That limits the leader to about this many reports per `REPORT_INTERVAL`.
 const CLIENTS_PER_INTERVAL: usize = 1000;
 /// A node's load is unknown, and shown as zero, after this many heartbeat intervals.
 const NODE_EXPIRY_HEARTBEATS: u32 = 3;
-/// Shortest measurement of a node. A node sends heartbeats in quick succession while it has repair
-/// jobs or changes to report.
+/// Minimum duration of one measurement of a node. Shorter intervals occur because a node sends
+/// heartbeats in quick succession while it has repair jobs or changes to report.
 const NODE_MEASUREMENT_MIN: Duration = Duration::from_secs(1);
 
 /// The cumulative counters in a heartbeat.
@@ -59,7 +59,7 @@ struct ActiveClient {
 }
 
 struct ReportingNode {
-    /// The start of the next measurement.
+    /// The counters at the start of the next measurement.
     baseline: NodeCounters,
     /// `None` until the second heartbeat.
     measurement: Option<Arc<LoadMeasurement>>,
@@ -91,11 +91,13 @@ impl LoadMonitor {
         }
     }
 
-    /// Records a report whose duration is not zero, and returns the time until the client's next
-    /// report.
+    /// Records a client's report, whose duration must not be zero, and returns the time until the
+    /// client's next report.
     ///
-    /// `directory_of` returns the directory of an inode of the report's sample, and `is_reachable`
-    /// whether the client may report for a directory. Both are called without the lock.
+    /// For the load that the client could not attribute to a directory, the report has a sample of
+    /// inodes, among whose directories that load is divided equally. `directory_of` returns the
+    /// directory of such an inode, and `is_reachable` returns whether the client may report load
+    /// for a directory. Both are called without the lock.
     pub(crate) fn record_client(
         &self,
         session: SessionId,
@@ -108,7 +110,8 @@ impl LoadMonitor {
         for (dir, counters) in report.directories {
             directories.push((dir, LoadMeasurement::new(counters, report.duration)));
         }
-        // Dividing the counters by the size of the sample is the same as multiplying the duration.
+        // Each sampled inode stands for an equal share of the unattributed load. Multiplying the
+        // duration by the size of the sample gives the same rates as dividing the counters by it.
         let share_duration = report.duration * report.unattributed_sample.len() as u32;
         for dir in report
             .unattributed_sample
@@ -162,7 +165,7 @@ impl LoadMonitor {
             tables.nodes.insert(node, first);
             return;
         };
-        // This also ignores a heartbeat that a newer one has overtaken.
+        // A heartbeat that arrives after a newer one has a duration of zero, so it is ignored too.
         let duration = reading.uptime.saturating_sub(known.baseline.uptime);
         if duration < NODE_MEASUREMENT_MIN {
             return;
@@ -177,7 +180,9 @@ impl LoadMonitor {
         };
     }
 
-    /// Drops overdue measurements and completes samples. `now_ns` is the cluster time at `now`.
+    /// Drops overdue measurements, and completes the samples of the history that have ended.
+    /// `now_ns` is the same instant as `now` on the cluster's wall clock, in nanoseconds since the
+    /// Unix epoch.
     pub(super) fn tick(&self, now: Instant, now_ns: i64) {
         let mut tables = self.tables.lock();
         tables.clients.retain(|_, client| now < client.expires);
@@ -203,7 +208,8 @@ impl LoadMonitor {
         LoadSnapshot::new(clients, nodes)
     }
 
-    /// Returns the samples of the last hour that end after the cluster time `after_ns`.
+    /// Returns the samples of the last hour that end after `after_ns`, in nanoseconds since the
+    /// Unix epoch.
     pub(crate) fn history(&self, after_ns: i64) -> Vec<v1::LoadSample> {
         self.tables.lock().history.samples_after(after_ns)
     }

@@ -11,7 +11,8 @@ use super::LeaderSettings;
 /// A gap of this length always counts as a pause.
 const THRESHOLD_MAX: Duration = Duration::from_secs(3);
 
-/// Measures the gaps between uses of a component whose task runs once per tick.
+/// Detects a suspension from the gaps between the uses of a component. The component's background
+/// task uses it once per tick, so a much longer gap means that the process did not run.
 #[derive(Debug)]
 pub(crate) struct PauseDetector {
     last_use: Instant,
@@ -20,7 +21,8 @@ pub(crate) struct PauseDetector {
 
 impl PauseDetector {
     pub(super) fn new(settings: &LeaderSettings, now: Instant) -> Self {
-        // A shorter pause cannot make a node suspect whose heartbeats are on time.
+        // A shorter pause needs no detection, because it cannot make a node suspect whose
+        // heartbeats are on time.
         let tolerated_pause = settings.suspect.saturating_sub(settings.heartbeat);
         Self {
             last_use: now,

@@ -1,5 +1,6 @@
-//! Maintains the replicated security state, and remembers from where credentials and sessions were
-//! last seen.
+//! Maintains the replicated security state: seeds it, rotates the keys that sign chunk access
+//! tokens, and prunes expired tokens and credentials. Also remembers the addresses from which
+//! credentials and sessions were last used.
 
 use std::{
     collections::HashMap,
@@ -19,9 +20,10 @@ use super::{nanos, term::LeaderTerm};
 
 /// How long expired tokens and credentials are kept, so that errors and listings can name them.
 const EXPIRED_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-/// A running process refreshes several times within this period.
+/// A running process calls the `Refresh` RPC several times within this period.
 const REFRESH_GAP_MAX: Duration = Duration::from_secs(10);
-/// Concurrent connections to joining machines. Each may occupy a blocking thread with a DNS query.
+/// Maximum number of concurrent connections that the leader opens to machines that are joining the
+/// cluster. Each may occupy a blocking thread with a DNS query.
 const PROBES_MAX: usize = 16;
 
 /// The last `Refresh` of a credential.
@@ -98,8 +100,8 @@ impl SecurityManager {
         self.refreshes.lock().get(&id).copied()
     }
 
-    /// Returns whether a process with this credential may be running: it has refreshed recently, or
-    /// the term is too young to tell.
+    /// Returns whether a process with this credential may be running: it has refreshed its
+    /// credential recently, or this leader has not been in office for long enough to tell.
     pub(crate) fn may_be_running(&self, id: CredentialId) -> bool {
         let last_refresh = self.last_refresh(id);
         let since = last_refresh.map_or(self.term.started(), |refresh| refresh.at);
@@ -158,14 +160,17 @@ impl SecurityManager {
 
     fn forget_ended_sessions(&self) {
         let mut addresses = self.session_addresses.lock();
-        // Read under the lock, so that a session that was just opened is included.
+        // Read the metadata under the lock. With an earlier snapshot, a session that has just been
+        // opened could be missing from it, and its address would be dropped.
         let state = self.term.snapshot();
         addresses.retain(|session, _| state.cluster().session(*session).is_some());
     }
 }
 
-/// Returns whether expired certificates can be renewed, or will have to be because the cluster was
-/// off for too long. An administrator must then be able to list and revoke their credentials.
+/// Returns whether expired credentials must not be pruned yet. That is the case while expired
+/// certificates can be renewed, and if the certificates of all storage nodes have expired, because
+/// the cluster was off for too long. Expired credentials may then come back into use, so an
+/// administrator must be able to list and revoke them.
 fn awaits_renewal(security: &SecurityState, now_ns: i64) -> bool {
     let storage = security
         .credentials()

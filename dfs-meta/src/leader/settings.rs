@@ -16,22 +16,25 @@ pub struct LeaderSettings {
     pub dead: Duration,
     /// Time without a renewal after which a session expires.
     pub session_lease: Duration,
-    /// Maximum number of sessions of an unrestricted credential. Concurrent requests can exceed it
-    /// by their number.
+    /// Maximum number of sessions of an unrestricted credential. Requests that open sessions
+    /// concurrently can each exceed the limit by one.
     pub sessions_max: usize,
     /// Session renewal interval. After a failover, garbage collection waits for two intervals.
     pub renewal: Duration,
-    /// Maximum time for which a new leader waits for sessions to report their name reservations.
+    /// Maximum time for which a new leader waits for sessions to report their name reservations:
+    /// the names of files that they have created but not committed yet.
     pub reservation_recovery: Duration,
-    /// How long after its last confirmation a reservation survives renewals that do not list it.
+    /// How long a name reservation is kept after its last confirmation, even if the session's
+    /// renewals do not list it.
     pub reservation_grace: Duration,
-    /// Age at which an unlinked file that is not in the trash is released.
+    /// Age at which an unlinked file that is neither in the trash nor open is deleted for good.
     pub gc_grace: Duration,
-    /// Age at which an orphan chunk of unknown origin is deleted. Longer than the session lease, so
-    /// that its writer's session has expired by then.
+    /// Age at which an orphan chunk, which no file references, is deleted if its origin is unknown.
+    /// Longer than the session lease, so that its writer's session has expired by then.
     pub orphan_grace: Duration,
-    /// Maximum number of tracked orphan replicas; about 50 MB by default. One subvolume gets at most
-    /// half of them. Full chunk reports find the others again.
+    /// Maximum number of orphan replicas that the leader tracks; the default takes about 50 MB. One
+    /// subvolume gets at most half of this number. Orphans that do not fit are found again by full
+    /// chunk reports.
     pub orphans_max: usize,
     /// Interval between regular full chunk reports of a node.
     pub full_report_interval: Duration,
@@ -42,14 +45,15 @@ pub struct LeaderSettings {
     pub full_report_page: u32,
     /// Maximum number of deletions in one heartbeat response.
     pub delete_page: usize,
-    /// Maximum number of files released by one command.
+    /// Maximum number of unlinked files that one command deletes.
     pub release_batch: usize,
-    /// Maximum number of records in a page of the snapshot stream, at least 1.
+    /// Maximum number of records in a page of a snapshot stream, the difference between two
+    /// snapshots that mirrors and backups transfer. At least 1.
     pub stream_page_records: u32,
     /// Fraction of capacity, in thousandths, that must stay free on as many nodes as the
     /// replication factor. Below that, the oldest trash is evicted early.
     pub trash_headroom_per_mille: u64,
-    /// How long a placement may be used.
+    /// How long a client may use a placement, the nodes that the leader has chosen for a new chunk.
     pub placement_ttl: Duration,
     /// Bytes of a storage node that placement leaves free, in addition to what the node itself
     /// reserves.
@@ -59,8 +63,8 @@ pub struct LeaderSettings {
     pub trim_grace: Duration,
     /// If set, the leader makes this the lifetime of the cluster's certificates.
     pub certificate_lifetime: Option<Duration>,
-    /// Bytes of data per second and storage node that are converted to stripes or back; 0 stops the
-    /// conversion.
+    /// Bytes of data per second and storage node that are converted to erasure-coded stripes or
+    /// back; 0 stops the conversion.
     pub erasure_bytes_per_s: u64,
     /// Limits of repair.
     pub repair: RepairSettings,
@@ -71,11 +75,12 @@ pub struct LeaderSettings {
 /// Limits of repair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RepairSettings {
-    /// Maximum number of running and queued jobs per source and priority. Large enough that a
-    /// source with small chunks does not run dry between two heartbeats. The stream limits bound
-    /// how many run concurrently.
+    /// Maximum number of running and queued jobs per source node and priority. Large enough that a
+    /// source with small chunks does not run out of jobs between two heartbeats. Separate limits on
+    /// streams bound how many of the jobs run concurrently.
     pub queue_jobs: usize,
-    /// Maximum total size of these jobs in bytes, for each disk of the source.
+    /// Maximum total size in bytes of the running and queued jobs of a source node, for each of its
+    /// disks.
     pub queue_bytes: u64,
     /// Maximum number of jobs in total, which bounds the leader's memory.
     pub jobs_max: usize,
@@ -155,8 +160,8 @@ impl Default for LeaderSettings {
 }
 
 impl LeaderSettings {
-    /// Raises the limit of sessions to what takes a quarter of `memory_bytes`. A session takes about
-    /// 64 KiB with its connection.
+    /// Raises the limit on sessions to the number that takes a quarter of `memory_bytes`. A session
+    /// takes about 64 KiB with its connection.
     #[must_use]
     pub fn with_memory(mut self, memory_bytes: u64) -> Self {
         let sessions = usize::try_from(memory_bytes / 4 / (64 << 10)).unwrap_or(usize::MAX);
@@ -175,16 +180,18 @@ impl LeaderSettings {
     }
 }
 
-/// When a window is compacted.
+/// The thresholds at which a window is compacted. A window is an aligned range of a file that is as
+/// long as the chunk size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CompactionThresholds {
     /// Minimum number of fragments (extents or chunks) that a job must remove.
     pub fragments_min: NonZeroU64,
     /// Maximum number of bytes that a job may copy per fragment that it removes.
     pub bytes_per_fragment: NonZeroU64,
-    /// A chunk is evacuated if more than this percentage of it is dead.
+    /// If more than this percentage of a chunk is dead (no longer referenced by any extent), its
+    /// live extents are copied so that the chunk can be deleted.
     pub dead_percent: u64,
-    /// A chunk with fewer dead bytes is never evacuated.
+    /// A chunk with fewer dead bytes than this is never copied because of its dead bytes.
     pub dead_bytes_min: u64,
 }
 
@@ -240,8 +247,8 @@ impl Default for CompactionSettings {
         Self {
             bytes_per_s: None,
             idle_time: Duration::from_secs(10),
-            // Random 4 KiB overwrites reach this after about 355 writes to a 4 MiB window, so
-            // compaction writes about three times as much as the client.
+            // Random 4 KiB overwrites reach these thresholds after about 355 writes to a 4 MiB
+            // window, so compaction writes about three times as much as the client.
             busy: CompactionThresholds {
                 fragments_min: NonZeroU64::new(64).expect("not zero"),
                 bytes_per_fragment: NonZeroU64::new(8 << 10).expect("not zero"),

@@ -8,12 +8,13 @@ use dfs_types::{SessionId, node::NodeState};
 
 use super::{Leader, chunks::gc::policy::PinnedGarbage, nanos};
 
-/// Space that no file uses but that is not free yet, beyond what the metadata shows.
+/// Space that no linked file uses but that is not free yet, as far as only the leader knows of it.
+/// The replicated metadata has the remaining numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReclaimableSpace {
     /// Unlinked files that clients still have open.
     pub(crate) pinned: PinnedGarbage,
-    /// A session that has the oldest pinned file open.
+    /// A session that has the oldest of these files open.
     pub(crate) holder: Option<SessionId>,
     /// Number of orphan replicas.
     pub(crate) orphans: u64,
@@ -36,7 +37,8 @@ pub(crate) struct NodeStats {
     pub(crate) rescan_pending: bool,
     /// Milliseconds by which the node's clock is ahead of the leader's wall clock; 0 if unknown.
     pub(crate) clock_offset_ms: i64,
-    /// Cluster time until which placement avoids the node although it is alive; 0 if it does not.
+    /// The time, in nanoseconds since the Unix epoch, until which placement avoids the node
+    /// although it is alive; 0 if it does not.
     pub(crate) avoided_until_ns: i64,
     /// For how long uploads have had to wait for the node's memory.
     pub(crate) overloaded_ms: u64,

@@ -1,9 +1,14 @@
-//! Background work for subvolumes: converts directories, frees the space of deleted snapshots, runs
-//! snapshot schedules, and finishes the transfers to mirrors.
+//! Background work for subvolumes, the directory trees with their own snapshots, quota and policy:
+//!
+//! - *Conversion* assigns the existing inodes of a directory to its new subvolume.
+//! - *Reclamation* frees the space of deleted snapshots.
+//! - Snapshot schedules take and delete snapshots.
+//! - The *target* of a mirror, a read-only copy of a subvolume from another cluster, needs steps to
+//!   finish a transfer.
 //!
 //! All progress is in the replicated state, so a new leader continues where the previous one has
-//! stopped. Conversion and reclamation proceed in bounded steps. Each step is followed by a pause of
-//! the same length, which leaves at least half of the time to client mutations.
+//! stopped. Conversion and reclamation proceed in bounded steps. Each step is followed by a pause
+//! of the same length, which leaves at least half of the time to client mutations.
 
 mod schedule;
 
@@ -27,12 +32,15 @@ use tokio::time::{Instant, sleep};
 use self::schedule::{ExistingSnapshot, ScheduleAction};
 use super::{LeaderError, term::LeaderTerm};
 
-/// Number of ticks before a rejected step is proposed again. Every attempt is a log entry.
+/// Number of ticks before a rejected step is proposed again. Retries are spaced out because every
+/// attempt costs a Raft log entry.
 const RETRY_TICKS: u32 = 10;
-/// The token of all scheduled snapshots, which makes their creation idempotent across leaders.
+/// The idempotency token of all scheduled snapshots. If a new leader creates the same snapshot
+/// again, the equal token marks that as a retry.
 pub(crate) const SCHEDULE_TOKEN: u64 = 0;
 
-/// The time after which a request that waits for a mirror's target gets a response in any case.
+/// Maximum time that a request spends on the pending steps of a mirror's target before it gets a
+/// response.
 const SETTLE_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// A conversion that cannot proceed until a user resolves a conflict.
@@ -47,7 +55,8 @@ pub(crate) struct SubvolumeManager {
     blocked: Mutex<BTreeMap<SubvolumeId, BlockedConversion>>,
     /// Held from reading a subvolume's settings until their replacement is applied.
     update_lock: tokio::sync::Mutex<()>,
-    /// Held during a step of a mirror's target, until the recalls that it causes are queued.
+    /// Held during a step of a mirror's target, until the recalls of clients' cache leases that the
+    /// step causes are queued.
     mirror_lock: tokio::sync::Mutex<()>,
 }
 
@@ -116,7 +125,8 @@ impl SubvolumeManager {
     fn runnable_conversions(&self) -> Vec<SubvolumeId> {
         let mut converting: Vec<SubvolumeId> = self.term.read_local(|state| {
             let namespace = state.namespace();
-            // A promotion converts the subvolumes in its target itself, and resolves their conflicts.
+            // Skip the subvolumes within a mirror's target. The promotion that makes the target
+            // writable converts them itself, and resolves their conflicts.
             let is_in_target = |id| {
                 let mut lineage = namespace.subvolumes().lineage(id);
                 lineage.any(|outer| namespace.mirror_target(outer).is_some())
@@ -178,8 +188,8 @@ impl SubvolumeManager {
         result
     }
 
-    /// Works on all busy targets of mirrors in turn. Tries all of them even if one fails, and returns
-    /// the first error.
+    /// Runs the pending steps of all mirror targets in turn. Tries all targets even if one fails,
+    /// and returns the first error.
     pub(super) async fn advance_mirrors(&self) -> Result<(), RpcError> {
         loop {
             let busy: Vec<SubvolumeId> = self.term.read_local(|state| {
@@ -204,8 +214,9 @@ impl SubvolumeManager {
         }
     }
 
-    /// Works on the target `id` for a short time, so that a waiting request need not wait for a tick.
-    /// Returns the state afterwards, whose recalls are queued.
+    /// Runs the pending steps of the mirror target `id` for a short time, so that a request need
+    /// not wait for the next tick. Returns the state afterwards. The lease recalls for all steps in
+    /// that state have been queued.
     pub(crate) async fn settle_mirror(&self, id: SubvolumeId) -> Result<MetaState, RpcError> {
         let deadline = Instant::now() + SETTLE_TIME_MAX;
         while self.advance_mirror(id).await? && Instant::now() < deadline {}
@@ -213,7 +224,8 @@ impl SubvolumeManager {
         self.term.read_linearizable(MetaState::clone).await
     }
 
-    /// Runs one step, and returns whether the target was busy.
+    /// Runs one step of the mirror target `id` if one is pending, and returns whether there was
+    /// one.
     async fn advance_mirror(&self, id: SubvolumeId) -> Result<bool, RpcError> {
         let _guard = self.mirror_lock.lock().await;
         if !self.term.read_local(|state| is_busy(state, id)) {
@@ -238,7 +250,8 @@ impl SubvolumeManager {
     }
 }
 
-/// Whether the subvolume `id` is the target of a mirror, and needs the leader's work.
+/// Whether the subvolume `id` is the target of a mirror, and has steps pending that the leader must
+/// propose.
 pub(crate) fn is_busy(state: &MetaState, id: SubvolumeId) -> bool {
     let target = state
         .namespace()
@@ -257,7 +270,8 @@ fn due_changes(state: &MetaState, now_ns: i64) -> Vec<v1::LogSubvolume> {
         if subvolume.schedule == SnapshotSchedule::default() || subvolume.is_converting() {
             continue;
         }
-        // The snapshots are taken as soon as the transfer has ended.
+        // No scheduled snapshot is taken while a mirror's transfer is changing the subvolume. The
+        // snapshots that are due are taken as soon as the transfer has ended.
         if state
             .namespace()
             .mirror_target(subvolume)

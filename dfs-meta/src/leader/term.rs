@@ -54,8 +54,8 @@ impl LeaderTerm {
     }
 
     /// Returns an id that, unlike the Raft term, also changes when the leader restarts within its
-    /// term. It is the start time in nanoseconds, so the ids of jobs, commands and requests count
-    /// up from it and are never reused by a later leader.
+    /// term. The id is the start time of this `LeaderTerm` in nanoseconds. The ids of jobs,
+    /// commands and requests count up from it, so a later leader never reuses them.
     pub(super) fn incarnation(&self) -> u64 {
         self.started_ns.unsigned_abs()
     }
@@ -64,7 +64,8 @@ impl LeaderTerm {
         self.started
     }
 
-    /// Returns the cluster time in nanoseconds since the Unix epoch.
+    /// Returns the cluster time in nanoseconds since the Unix epoch. It follows the median of the
+    /// nodes' clocks, but is never earlier than the last Raft log entry.
     pub(super) fn now_ns(&self) -> i64 {
         self.raft.now_ns()
     }

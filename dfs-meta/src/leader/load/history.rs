@@ -1,8 +1,9 @@
 //! The total load of the last hour, in samples of fixed length.
 //!
-//! A measurement is spread over the time that follows its arrival, for as long as it lasted. The
-//! history therefore lags by one report, but it conserves the totals, a completed sample never
-//! changes, and a constant load gives constant samples although reports are not aligned with them.
+//! A measurement that covers N seconds is spread over the N seconds that follow its arrival. The
+//! history therefore lags by one report. In return, it preserves the totals, a completed sample
+//! never changes, and a constant load gives constant samples although the reports are not aligned
+//! with the samples.
 
 use std::{
     collections::VecDeque,
@@ -18,7 +19,8 @@ use crate::leader::nanos;
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of completed samples that are kept: one hour.
 const SAMPLES_MAX: usize = 360;
-/// A longer measurement is spread over this time, which bounds the number of open samples.
+/// A measurement that covers more than this time is spread over only this time, which bounds the
+/// number of open samples.
 const SPREAD_MAX: Duration = Duration::from_secs(60);
 
 /// The kind of process that has made a measurement.
@@ -54,7 +56,8 @@ impl LoadHistory {
     pub(super) fn record(&mut self, source: LoadSource, measured: &LoadMeasurement, now: Instant) {
         let spread = measured.duration().min(SPREAD_MAX);
         let start = now.saturating_duration_since(self.open_since);
-        // The offset exceeds one sample only while `advance` is overdue.
+        // `start` lies beyond the first open sample only if `advance` has not been called in time.
+        // Clamp it, so that the number of open samples stays bounded even then.
         let start = start.min(SPREAD_MAX);
         let end = start + spread;
         let mut index = 0;
@@ -76,7 +79,9 @@ impl LoadHistory {
         }
     }
 
-    /// Completes the samples that have ended by `now`, whose cluster time is `now_ns`.
+    /// Completes the samples that have ended by `now`. `now_ns` is the same instant on the
+    /// cluster's wall clock, in nanoseconds since the Unix epoch, and is used for the timestamps of
+    /// the samples.
     pub(super) fn advance(&mut self, now: Instant, now_ns: i64) {
         while self.open_since + SAMPLE_INTERVAL <= now {
             self.open_since += SAMPLE_INTERVAL;
@@ -92,7 +97,8 @@ impl LoadHistory {
         }
     }
 
-    /// Returns the completed samples that end after the cluster time `after_ns`, oldest first.
+    /// Returns the completed samples that end after `after_ns`, in nanoseconds since the Unix
+    /// epoch, oldest first.
     pub(super) fn samples_after(&self, after_ns: i64) -> Vec<v1::LoadSample> {
         let samples = self.completed.iter().copied();
         samples.filter(|sample| sample.end_ns > after_ns).collect()

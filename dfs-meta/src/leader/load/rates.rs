@@ -63,6 +63,7 @@ impl LoadRates {
         load
     }
 
+    /// Returns the latency in microseconds below which `rank` operations per second lie.
     /// Interpolates linearly within a bucket, like Prometheus's `histogram_quantile`.
     fn latency_at_rank(&self, mut rank: f64) -> f64 {
         for (bucket, count) in self.latency_buckets.into_iter().enumerate() {

@@ -1,8 +1,10 @@
-//! Decides which scheduled snapshots to take and which to delete. Pure.
+//! Decides which scheduled snapshots to take and which to delete. These functions have no side
+//! effects.
 //!
-//! The name of a scheduled snapshot identifies its period, so any leader can tell from the existing
-//! names whether a snapshot is due. Missed periods are skipped. Retention counts snapshots and
-//! ignores their age, so a clock jump or an outage replaces at most one snapshot per period.
+//! The name of a scheduled snapshot identifies its period (its hour, day or week), so any leader
+//! can tell from the existing names whether a snapshot is due. Missed periods are skipped.
+//! Retention keeps a number of snapshots regardless of their age, so a clock jump or an outage
+//! replaces at most one snapshot of each kind, instead of expiring them all.
 
 use dfs_types::{
     SnapshotId,
@@ -28,10 +30,11 @@ pub(super) enum ScheduleAction {
     Delete(SnapshotId),
 }
 
-/// Returns the actions that are due at cluster time `now_ns`. `snapshots` is sorted oldest first.
+/// Returns the actions that are due at `now_ns`, in nanoseconds since the Unix epoch. `snapshots`
+/// is sorted oldest first.
 ///
-/// A snapshot is deleted only if enough newer ones exist already, so a failed creation never reduces
-/// their number.
+/// A snapshot is deleted only if enough newer ones exist already, so a failed creation never
+/// reduces their number.
 pub(super) fn plan(
     schedule: SnapshotSchedule,
     snapshots: &[ExistingSnapshot<'_>],
@@ -60,7 +63,8 @@ pub(super) fn plan(
     actions
 }
 
-/// Returns the name for the period that contains `now_ns`, which includes its start in UTC.
+/// Returns the snapshot name for the period that contains `now_ns`. The name includes the start of
+/// the period in UTC.
 fn snapshot_name(period: SnapshotPeriod, now_ns: i64) -> String {
     let now = Timestamp::from_nanosecond(now_ns.into()).expect("every i64 is within the range");
     let now = Offset::UTC.to_datetime(now);

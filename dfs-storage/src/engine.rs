@@ -1,8 +1,12 @@
-//! The storage engine: the chunks of one volume.
+//! The storage engine, which stores the chunks of one volume. A volume is one data directory of a
+//! storage node, normally on its own disk.
+//!
+//! [`VolumeEngine`] packs small chunks into shared append-only files, called *segments*, and gives
+//! each other chunk a *chunk file* of its own. [`crate::volume::set::VolumeSet`] combines the
+//! volumes of a node.
 //!
 //! All calls are synchronous and may block for as long as the disk does, so callers run them on an
-//! I/O queue, never on a runtime thread. [`VolumeEngine`] stores the chunks of one volume, in
-//! segments and chunk files; [`crate::volume::set::VolumeSet`] combines the volumes of a node.
+//! I/O queue, never on a runtime thread.
 //!
 //! Invariants: the data stored under an id never changes; a chunk is visible only when it is
 //! complete and durable; a chunk with an invalid footer is reported as corrupt and never served.

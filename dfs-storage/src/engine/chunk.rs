@@ -1,4 +1,5 @@
-//! Chunks in memory and in listings, and the outcomes of writing and verifying them.
+//! The types that the engine takes and returns: chunks in memory, pages of chunk listings, and the
+//! outcomes of writing and verifying a chunk.
 
 use std::sync::Arc;
 
@@ -107,7 +108,8 @@ impl WholeChunk {
     }
 }
 
-/// An entry of a chunk report.
+/// An entry of a chunk report, the list of replicas that a storage node sends to the metadata
+/// leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChunkEntry {
     /// Chunk id.
@@ -143,7 +145,8 @@ pub struct ChunkPage {
 /// Maximum number of damaged chunks per page. Further damaged chunks appear in a later report,
 /// after the listed chunks are quarantined.
 const DAMAGED_MAX: usize = 1024;
-/// A page that is too short is extended by at least 1/N of its limit at a time.
+/// When `ChunkPage::fill` extends a page that is too short, each further listing asks for at least
+/// the page's limit divided by this number.
 const FILL_DIVISOR: usize = 8;
 
 impl ChunkPage {
@@ -155,15 +158,18 @@ impl ChunkPage {
         }
     }
 
-    /// Returns whether the page covers the range of `digest`, and has the same chunks in it.
+    /// Returns whether the page matches `digest`, the metadata leader's hash of the chunk ids that
+    /// it expects in a range. The page must cover the whole range.
     pub(crate) fn has_digest(&self, digest: ChunkRangeDigest) -> bool {
         let ids = self.chunks.iter().map(|entry| entry.id);
-        // The end of a range is one of its chunks, so a page that stops earlier has another digest.
+        // A range that has an end includes the chunk with that id. A page that stops before the end
+        // lacks that chunk, and so has a different digest. For a range without an end, only `last`
+        // shows that the page is complete.
         (self.last || digest.end.is_some()) && ChunkRangeDigest::new(ids, digest.end) == digest
     }
 
-    /// Concatenates the pages that `list` returns for a cursor and a limit, from `after` until they have `limit`
-    /// chunks or end.
+    /// Calls `list` repeatedly, starting after the id `after`, and concatenates the pages until
+    /// they have `limit` chunks or the listing ends. `list` takes a cursor and a limit.
     pub(crate) async fn fill<F: Future<Output = Result<ChunkPage, EngineError>>>(
         mut after: Option<ChunkId>,
         limit: usize,
@@ -184,8 +190,8 @@ impl ChunkPage {
         Ok(Self::merge(vec![filled], limit))
     }
 
-    /// Merges pages of the same id range from several stores. The result ends where the first
-    /// incomplete page ends.
+    /// Merges pages of the same id range from several stores. The result ends at the lowest id at
+    /// which any store's page was cut short, because that store's later chunks are not known yet.
     pub(crate) fn merge(pages: Vec<ChunkPage>, limit: usize) -> ChunkPage {
         let end = pages
             .iter()

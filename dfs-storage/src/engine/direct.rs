@@ -1,9 +1,10 @@
 //! Direct I/O for chunk writes.
 //!
-//! Large chunks are written with `O_DIRECT`. The writing client caches new chunks, so the page
-//! cache would rarely be hit. Page allocation, write-back and eviction took a third of the CPU time
-//! of a write, more than the copy into an aligned buffer. The unaligned end of the data and the
-//! footer are written through the page cache.
+//! Large chunks are written with `O_DIRECT`. The client that writes a chunk also caches it, so
+//! reads would rarely hit the storage node's page cache. With buffered writes, page allocation,
+//! write-back and eviction took a third of the CPU time of a write, which is more than the copy
+//! into an aligned buffer costs. The unaligned end of the data and the footer are still written
+//! through the page cache.
 
 use std::{
     fs::{File, OpenOptions},
@@ -19,7 +20,8 @@ use bytes::Bytes;
 use memmap2::{Advice, MmapMut};
 use parking_lot::{Condvar, Mutex};
 
-/// Alignment of addresses, offsets and lengths; a multiple of every common logical block size.
+/// The alignment that direct I/O needs for addresses, offsets and lengths. It is a multiple of
+/// every common logical block size.
 const ALIGN: usize = 4096;
 /// Maximum size of one write. Small writes reach only half of a disk's throughput.
 const BUFFER_BYTES: usize = 4 << 20;

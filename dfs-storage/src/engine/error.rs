@@ -86,7 +86,8 @@ pub enum EngineError {
         /// Bytes received.
         found: u64,
     },
-    /// The chunk cannot be written or deleted for a moment.
+    /// The chunk cannot be written or deleted for a moment, because it is being moved to another
+    /// volume of this node.
     #[error("chunk {0} is being moved to another disk of this node; try again")]
     Moving(ChunkId),
     /// Different content is stored under this id.

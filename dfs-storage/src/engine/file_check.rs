@@ -1,15 +1,17 @@
-//! Finds chunk files that were truncated, extended or made inaccessible, from their inodes.
+//! Finds chunk files that were truncated, extended or made inaccessible, by reading only their
+//! inodes.
 //!
-//! A chunk report that matches the metadata sees only the names of the files, and reading every
-//! footer would cost a hard disk a seek per file. So each file carries a *size stamp*: the digits of
-//! its mtime below a millisecond are derived from the size that the file must have. A write or
-//! `truncate` replaces the mtime, and `fsck` or a lost write changes the size without the mtime.
-//! Either way the two no longer agree, except by a chance of one in a million. No clock is compared,
-//! and nothing else is saved.
+//! A full chunk report does not find such files: as long as the chunk ids match those that the
+//! metadata leader expects, the report looks only at file names. Reading every footer would find
+//! them, but would cost a hard disk a seek per file. So each file carries a *size stamp*: the
+//! digits of its mtime below a millisecond are derived from the size that the file must have. A
+//! write or `truncate` replaces the mtime, and `fsck` or a lost write changes the size but not the
+//! mtime. Either way the stamp no longer matches the size, except by a chance of one in a million.
+//! The check does not depend on any clock, and stores nothing but the mtime.
 //!
-//! The stamp is only a hint. A file without it is *suspect*: its footer is read, and if the footer
-//! is valid, the file is stamped. A file of an earlier release, or one that was copied without its
-//! times, is therefore read once.
+//! The stamp is only a hint. A file without a matching stamp is *suspect*: its footer is read, and
+//! if the footer is valid, the file is stamped. The footer of a file that an earlier release wrote,
+//! or that was copied without its timestamps, is therefore read once.
 
 use std::{
     fs::{self, File},
@@ -27,7 +29,8 @@ use crate::io_queue::IoSlot;
 
 /// Time from the end of one pass over the files to the start of the next.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3600);
-/// Files per step. On a busy hard disk, deletions wait for a step.
+/// Number of files that one step checks. A step is one background I/O job, so on a busy hard disk,
+/// other background jobs such as deletions wait until it ends.
 const FILES_PER_STEP: usize = 4096;
 const NANOS_PER_MILLI: u64 = 1_000_000;
 /// The largest prime below [`NANOS_PER_MILLI`]. With a prime, the loss of whole blocks is no more
@@ -40,7 +43,8 @@ enum CheckProgress {
     Waiting { until: Instant },
 }
 
-/// The passes over the chunk files of one volume. The first is due when the volume is opened.
+/// Tracks the periodic passes over the chunk files of one volume. The first pass is due when the
+/// volume is opened.
 #[derive(Debug)]
 pub(super) struct FileChecker {
     progress: Mutex<CheckProgress>,
@@ -61,8 +65,9 @@ impl FileChecker {
         }
     }
 
-    /// Returns the suspects among the next files under `root`, in id order. `list_ids` returns at
-    /// most the given number of ids after the given one. Calls must not overlap.
+    /// Checks the next files under `root`, in id order, and returns the chunks whose files are
+    /// suspect. `list_ids(after, limit)` must return at most `limit` ids above `after`. Calls must
+    /// not overlap.
     pub(super) fn step(
         &self,
         root: &Path,
@@ -92,7 +97,8 @@ impl FileChecker {
             }
             match metadata {
                 Ok(metadata) => !is_stamped(&metadata) || may_be_inaccessible(&metadata, user),
-                // Opening the file tells whether the error is the file's or the volume's.
+                // Treat the file as suspect. The caller then opens it, which shows whether the
+                // error affects only this file or the whole volume.
                 Err(error) => error.kind() != io::ErrorKind::NotFound,
             }
         });
@@ -100,8 +106,8 @@ impl FileChecker {
     }
 }
 
-/// Stamps the complete file of a chunk, which moves its mtime by less than a millisecond. After a
-/// failure, as on a read-only disk, the next pass reads the footer.
+/// Sets the size stamp of a complete chunk file, which moves its mtime by less than a millisecond.
+/// If that fails, as on a read-only disk, the next pass reads the file's footer.
 ///
 /// The size comes from `info`, not from the inode. Otherwise a file that was truncated just after
 /// its footer was read would be stamped as intact.
@@ -116,7 +122,8 @@ pub(super) fn stamp(file: &File, info: &ChunkInfo) {
     }
 }
 
-/// Never zero, which is what a file system or a copy with coarse timestamps leaves.
+/// Returns the size stamp for a file of `file_bytes`. It is never zero, because zero is what a file
+/// system or a copy with coarse timestamps leaves in these digits.
 fn stamp_for(file_bytes: u64) -> u64 {
     file_bytes % STAMP_MODULUS + 1
 }
@@ -129,7 +136,8 @@ fn is_stamped(metadata: &fs::Metadata) -> bool {
     stamp_of(metadata) == stamp_for(metadata.len())
 }
 
-/// Returns whether `user` may lack the permission to read a file. Ignores groups and capabilities.
+/// Returns whether `user` may lack the permission to read a file. Ignores groups and Linux
+/// capabilities.
 fn may_be_inaccessible(metadata: &fs::Metadata, user: u32) -> bool {
     let read_bit = if metadata.uid() == user { 0o400 } else { 0o004 };
     metadata.mode() & read_bit == 0

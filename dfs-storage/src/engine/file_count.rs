@@ -1,8 +1,13 @@
-//! The number and the size of a volume's chunk files.
+//! Tracks the number and the total size of a volume's chunk files, for space accounting.
 //!
-//! Counting millions of files takes minutes, so a large volume starts with the totals that it has
-//! saved in `chunks/USAGE`, and is counted in the background, one directory at a time. A change
-//! always updates that estimate. It updates the count only if its directory has been counted.
+//! Counting millions of files takes minutes. A large volume therefore starts with the totals that
+//! it has saved in `chunks/USAGE` as an *estimate*, and counts its files in the background, one
+//! directory at a time. Creating or removing a file always updates the estimate. It updates the
+//! *count* only if the file's directory has already been counted, because the file would otherwise
+//! be counted twice.
+//!
+//! Chunk files are stored in two levels of directories. The code calls a first-level directory a
+//! *top*, and a second-level directory a *leaf*.
 
 use std::{
     fs, io,
@@ -25,11 +30,14 @@ use crate::io_queue::IoSlot;
 
 /// Name of the file with the saved totals, in the directory of chunks.
 const USAGE_FILE: &str = "USAGE";
-/// A start counts about this many files. A volume with fewer saves no totals.
+/// Approximate number of files that are counted while a volume is being opened. A volume with fewer
+/// files is counted completely at that time, and so does not save its totals.
 const FILES_AT_START: u64 = 2048;
-/// A background step counts about this many files. On a busy hard disk, deletions wait for it.
+/// Approximate number of files that one background step counts. On a busy hard disk, other
+/// background jobs such as deletions wait until the step ends.
 const FILES_PER_STEP: u64 = 4096;
-/// The totals are saved when they have changed by 1/N.
+/// The totals are saved again when they differ from the saved totals by more than those divided by
+/// this number.
 const SAVE_DIVISOR: u64 = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -44,7 +52,8 @@ impl FileTotals {
         self.bytes = self.bytes.saturating_add(other.bytes);
     }
 
-    /// Files that were added externally have not been counted, so the totals saturate at zero.
+    /// Subtracts `other`, saturating at zero. A file that an administrator has copied in can be
+    /// removed without ever having been counted.
     fn subtract(&mut self, other: Self) {
         self.chunks = self.chunks.saturating_sub(other.chunks);
         self.bytes = self.bytes.saturating_sub(other.bytes);
@@ -71,7 +80,7 @@ struct CountState {
     /// The files in the directories that have been counted.
     counted: FileTotals,
     progress: CountProgress,
-    /// The totals that were last written, or were to be.
+    /// The totals that were last written to the usage file, even if that write failed.
     saved: FileTotals,
 }
 
@@ -105,14 +114,17 @@ pub(super) struct FileCounter {
     root: PathBuf,
     space: Arc<SpaceTracker>,
     lister: DirLister,
-    /// For each second-level directory. Changes share the lock, and the count excludes them.
+    /// The state of each second-level directory. Creating or removing a file takes the read lock,
+    /// and counting the directory takes the write lock.
     leaves: Vec<RwLock<LeafState>>,
     state: Mutex<CountState>,
 }
 
 impl FileCounter {
-    /// Counts the files of a small volume, or loads the saved totals of a large one. The caller
-    /// has synced the file system, and has written nothing since.
+    /// Counts the files of a small volume, or loads the saved totals of a large one.
+    ///
+    /// The caller must have synced the file system and written nothing since, because the
+    /// directories that this function finds are marked as durable in `shards`.
     pub(super) fn open(shards: &ShardTree, space: Arc<SpaceTracker>) -> Result<Self, EngineError> {
         let root = shards.root();
         let tops = shard::subdirs(root).map_err(|e| EngineError::io("list", root, e))?;
@@ -154,7 +166,8 @@ impl FileCounter {
         self.space.set_files(totals.bytes, totals.chunks);
     }
 
-    /// Must precede the creation or removal of the file of a chunk.
+    /// Keeps the directory of chunk `id` from being counted until the result is dropped. Must be
+    /// called before the chunk's file is created or removed.
     pub(super) fn begin_change(&self, id: ChunkId) -> CountedChange<'_> {
         CountedChange {
             counter: self,
@@ -175,7 +188,8 @@ impl FileCounter {
         if !state.is_save_due() {
             return Ok(());
         }
-        // A failed write is repeated only after further changes.
+        // Record the totals as saved before writing them, so that a failed write is retried only
+        // after the totals have changed further.
         state.saved = state.counted;
         let text = toml::to_string(&state.saved);
         drop(state);
@@ -183,14 +197,14 @@ impl FileCounter {
         text.map_err(io::Error::other)
             .and_then(|text| atomic_file::write_file(&path, text.as_bytes()))
             .or_else(|error| {
-                // A read-only volume keeps the totals that it has.
+                // A read-only volume cannot update its usage file, which is not an error.
                 atomic_file::is_read_only(&error).then_some(()).ok_or(error)
             })
             .map_err(|error| EngineError::io("write", path, error))
     }
 
-    /// Counts directories until they had more than `limit` files. Calls `on_found` with each
-    /// second-level directory that exists.
+    /// Counts further directories, and stops once it has counted more than `limit` files. Calls
+    /// `on_found` with each second-level directory that exists.
     fn count_up_to(&self, limit: u64, on_found: impl Fn(u8, u8)) -> Result<(), EngineError> {
         let mut files = 0;
         loop {
@@ -209,7 +223,9 @@ impl FileCounter {
         Ok(())
     }
 
-    /// Returns the number of files that it has counted. If that exceeds `limit`, some may be left.
+    /// Counts the uncounted subdirectories of the first-level directory `top`, and returns the
+    /// number of files found. If that number exceeds `limit`, some subdirectories may still be
+    /// uncounted.
     fn count_top(
         &self,
         top: u8,
@@ -229,8 +245,9 @@ impl FileCounter {
         for leaf in uncounted {
             let dir = shard::leaf_dir(&self.root, top, leaf);
             let mut first_pass = FileTotals::default();
-            // The first pass waits for the disk and retries errors without blocking writers. The
-            // second finds everything in the cache.
+            // Read the directory twice. The first pass holds no lock, so writers are not blocked
+            // while it waits for the disk and retries errors. The second pass holds the lock, and
+            // is fast because the kernel has cached the entries and inodes.
             if listed.contains(&leaf) {
                 first_pass = self.lister.list(&dir, |dir| count_leaf(dir, top, leaf))?;
                 on_found(top, leaf);
@@ -249,7 +266,8 @@ impl FileCounter {
     }
 }
 
-/// Keeps the directory of a chunk from being counted while its file changes.
+/// A guard that keeps the directory of a chunk from being counted while the chunk's file is created
+/// or removed.
 pub(super) struct CountedChange<'a> {
     counter: &'a FileCounter,
     leaf: RwLockReadGuard<'a, LeafState>,

@@ -1,4 +1,5 @@
-//! Stores each chunk in its own file.
+//! Stores each chunk in its own file. `VolumeEngine` uses this store for the chunks that it does
+//! not pack into segments.
 //!
 //! ```text
 //! DIR/chunks/xx/0y/<id>.chunk    complete, durable chunks
@@ -6,11 +7,14 @@
 //! DIR/quarantine/                corrupt replicas, see engine::quarantine
 //! ```
 //!
-//! Lock order: the counter's lock of the directory, the chunk's lock stripe, then the open-chunk
-//! cache. The stripe is held across check
-//! and rename, across unlink and cache invalidation, and across open and cache insertion, so a
-//! chunk is never counted twice and never stays cached after its deletion. Stripes are not held
-//! during data I/O.
+//! A fixed array of mutexes, the *lock stripes*, serializes the operations on a chunk; the chunk id
+//! selects the stripe. The stripe is held from the check for an existing file to the rename of a
+//! new one, from an unlink to the invalidation of the open-chunk cache, and from an open to the
+//! insertion into that cache. A chunk is therefore never counted twice, and never stays cached
+//! after its deletion. Stripes are not held during data I/O.
+//!
+//! Lock order: the `FileCounter`'s lock on the chunk's directory, the chunk's lock stripe, then the
+//! open-chunk cache.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -173,8 +177,9 @@ impl FileStore {
             .step(self.shards.root(), |after, limit| self.ids(after, limit))
     }
 
-    /// Verifies the footer of a chunk file, and stamps the file. Bypasses the open-chunk cache,
-    /// which may have the footer from before the damage.
+    /// Verifies the footer of a chunk file, and then sets the file's size stamp (see the module
+    /// `file_check`). Bypasses the open-chunk cache, which may have the footer from before the
+    /// damage.
     pub(super) fn check_footer(&self, id: ChunkId) -> Result<(), EngineError> {
         let (file, info) = StoredChunk::open_file(&self.shards.file(id), id)?.into_parts();
         file_check::stamp(&file, &info);
@@ -197,7 +202,8 @@ impl FileStore {
     }
 
     /// Records the error if a listing failed because several subdirectories are unreadable despite
-    /// retries. Errors on the root directory are not recorded, because every probe checks the root.
+    /// retries. Errors on the root directory are not recorded, because every health probe checks
+    /// the root.
     fn record_unreadable<T>(&self, listed: Result<T, EngineError>) -> Result<T, EngineError> {
         if let Err(
             error @ EngineError::Io {
@@ -229,8 +235,9 @@ impl FileStore {
         }
     }
 
-    /// Opens a chunk file read-only for another process. Bypasses the open-chunk cache, because the
-    /// receiver can change the flags of the open file description.
+    /// Opens a chunk file read-only, so that its descriptor can be passed to another process.
+    /// Bypasses the open-chunk cache: the other process can change the flags of the open file
+    /// description, which would affect this node's own reads if they shared it.
     pub(super) fn export_file(&self, id: ChunkId) -> Result<(File, ChunkInfo), EngineError> {
         StoredChunk::open_file(&self.shards.file(id), id).map(StoredChunk::into_parts)
     }
@@ -274,7 +281,8 @@ impl FileStore {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(VerifyOutcome::Missing),
                 Err(e) => return Err(EngineError::io("stat", &path, e)),
             };
-            // The second read distinguishes corruption on disk from corruption in transfer.
+            // Read again after a failure. If the second read succeeds, the data was corrupted on
+            // its way from the disk, and the stored replica is intact.
             let reason = match self.verify(id).or_else(|_| self.verify(id)) {
                 Ok(info) => return Ok(VerifyOutcome::Intact(info)),
                 Err(EngineError::Missing(_)) => return Ok(VerifyOutcome::Missing),
@@ -305,7 +313,7 @@ impl FileStore {
         })
     }
 
-    /// Calls `inspect`, which must not block, with the file of a chunk if that is open.
+    /// If the chunk is in the open-chunk cache, calls `inspect` with it. `inspect` must not block.
     pub(super) fn if_open<T>(
         &self,
         id: ChunkId,
@@ -313,7 +321,8 @@ impl FileStore {
     ) -> Option<T> {
         let chunk = self.open_chunks.lock().get(&id)?.clone();
         let result = inspect(&chunk);
-        // The chunk may have been deleted meanwhile, and closing its file then frees its blocks.
+        // If the chunk was deleted meanwhile, this is the last reference to its file. Closing the
+        // file then frees its blocks, which is disk I/O and must not run on this thread.
         if let Some(last) = Arc::into_inner(chunk) {
             drop(dfs_rpc::sim_hooks::spawn_blocking(move || drop(last)));
         }
@@ -364,15 +373,16 @@ impl FileStore {
         self.stripes[stripe_of(id)].lock()
     }
 
-    /// Durably renames the temporary files that were synced into place, and passes the errors of the
-    /// others on.
+    /// Renames synced temporary files into place, and syncs their directories. Returns one result
+    /// for each element of `files`; an element that is already an error is returned unchanged.
     pub(super) fn commit(
         &self,
         files: Vec<Result<(&Path, &ChunkInfo), EngineError>>,
     ) -> Vec<Result<WriteOutcome, EngineError>> {
-        // The locks are held until the directories are synced. Another write of the same chunk could
-        // otherwise acknowledge a file that a failed sync then removes. Each lock is taken once, and
-        // in ascending order.
+        // The locks are held until the directories are synced. Otherwise another write of the same
+        // chunk could find the renamed file and acknowledge the chunk, and a failed sync here would
+        // then remove that file. To avoid deadlocks, each lock is taken once, and in ascending
+        // order.
         let ids = || files.iter().flatten().map(|(_, info)| info.id);
         let dirs: BTreeMap<_, _> = ids().map(|id| (shard::index_of(id), id)).collect();
         let changes: BTreeMap<_, _> = dirs
@@ -396,7 +406,8 @@ impl FileStore {
         let sync = |renamed: Result<(&ChunkInfo, WriteOutcome), EngineError>| {
             let (info, outcome) = renamed?;
             let dir = shard::index_of(info.id);
-            // Also for an existing file, whose writer may have crashed between rename and fsync.
+            // Sync the directory even if the file already existed, because its writer may have
+            // crashed between the rename and the sync.
             let Err(error) = syncs
                 .entry(dir)
                 .or_insert_with(|| self.shards.sync(info.id))
@@ -421,7 +432,7 @@ impl FileStore {
     }
 
     /// Renames a synced temporary file into place, unless an identical chunk exists that is not
-    /// known to be corrupt. The caller holds the stripe.
+    /// known to be corrupt. The caller holds the chunk's lock stripe.
     fn rename(
         &self,
         change: &CountedChange<'_>,
@@ -476,7 +487,7 @@ impl FileStore {
         Ok(Some(size))
     }
 
-    /// Moves a chunk file to quarantine. The caller holds the stripe.
+    /// Moves a chunk file to quarantine. The caller holds the chunk's lock stripe.
     fn move_to_quarantine(
         &self,
         change: &CountedChange<'_>,
@@ -521,7 +532,8 @@ impl FileStore {
         {
             return Ok(false);
         }
-        // An administrator may have just repaired the file.
+        // Sync the file first, because an administrator may have just repaired it, and the repair
+        // may not be durable yet.
         let synced = File::open(replica.path()).and_then(|file| file.sync_all());
         synced
             .and_then(|()| self.shards.rename_into_place(replica.path(), replica.id))

@@ -1,16 +1,21 @@
-//! Tells without I/O which chunks a volume does not have, so that a node with many disks asks only
-//! one of them for a chunk.
+//! An in-memory filter that tells which chunks a volume does not have. With it, a node with many
+//! disks usually asks only one disk for a chunk.
 //!
-//! The filter has a 32-bit fingerprint of each chunk id. It is loaded in the background, in id
-//! order, and rules out nothing in the range that it has not reached.
+//! The filter stores a 32-bit hash, the *fingerprint*, of each chunk id. It is loaded in the
+//! background, in id order. For ids that the load has not reached yet, it answers that the volume
+//! may have the chunk.
 //!
-//! It is a hint. It lacks a file that an administrator has copied in, until the next chunk report or
-//! scrub pass lists that file, and it lacks a chunk that shared its fingerprint with a deleted one. A
-//! search that finds nothing must therefore ask the other volumes too before it calls a chunk missing.
+//! The filter is only a hint, because it can lack a chunk that exists. It lacks a file that an
+//! administrator has copied in, until the next chunk report or scrub pass lists that file. It also
+//! lacks a chunk that shared its fingerprint with a chunk that has been deleted. A search that
+//! finds nothing on the volumes that the filters suggest must therefore ask the other volumes too,
+//! before it reports the chunk as missing.
 //!
-//! A chunk is inserted *after* it has become visible, and removed *before* it is deleted. In the other
-//! order, a write could be missed by both the load and the insertion, and a deletion could remove the
-//! fingerprint of a write that followed it. In this order, a race leaves at worst an excess fingerprint.
+//! A fingerprint is inserted *after* its chunk has become visible. An earlier insertion could be
+//! ignored because the load has not started, and the load could then list the directory before the
+//! chunk appears. A fingerprint is removed *before* its chunk is deleted. A later removal could
+//! erase the fingerprint of a chunk that has just been written again. With this order, a race
+//! leaves at worst a fingerprint without a chunk.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -24,7 +29,8 @@ use super::{
 
 /// Number of chunks that one step loads. Other background work on the disk waits for a step.
 const CHUNKS_PER_STEP: usize = 4096;
-/// A full bucket grows by 1/N. Doubling would leave up to half of the memory unused.
+/// A full bucket grows by its length divided by this number. Doubling would leave up to half of the
+/// memory unused.
 const GROWTH_DIVISOR: usize = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -40,7 +46,8 @@ enum LoadProgress {
 #[derive(Debug, Default)]
 struct FilterState {
     progress: LoadProgress,
-    /// The sorted fingerprints for each [`shard::index_of`]; no buckets before the load starts.
+    /// One sorted bucket of fingerprints for each chunk directory, indexed by [`shard::index_of`].
+    /// There are no buckets before the load starts.
     buckets: Vec<Vec<u32>>,
 }
 
@@ -101,8 +108,8 @@ impl ChunkFilter {
         self.state.lock().progress == LoadProgress::Complete
     }
 
-    /// Loads more chunks. `list` returns the first ids above a cursor, in order, up to a limit. Calls
-    /// must not overlap.
+    /// Loads more chunks. `list` returns the first ids above a cursor, in order, up to a limit.
+    /// Calls must not overlap.
     pub(super) fn load_step(
         &self,
         list: impl FnOnce(Option<ChunkId>, usize) -> Result<Vec<ChunkId>, EngineError>,

@@ -61,7 +61,8 @@ pub fn replicas(dir: &Path) -> io::Result<Vec<ReplicaLocation>> {
             found.insert(id, location);
         }
     }
-    // A rewrite moves records to a segment that may have been read already or not listed yet.
+    // While the segments are being read, the node may copy the live records of one segment to
+    // another and remove the first. The copies could be missed, so start over if a segment changes.
     let segments = dir.join(SEGMENTS_DIR);
     loop {
         match packed_replicas(&segments) {

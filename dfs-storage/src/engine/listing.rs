@@ -1,4 +1,5 @@
-//! Scans the chunk directories: lists pages for full chunk reports.
+//! Lists the chunk files of a volume in id order, a page at a time. Full chunk reports, in which a
+//! node sends all its replicas to the metadata leader, and the scrub use these listings.
 
 use std::{
     io,
@@ -26,7 +27,7 @@ const FILES_PER_THREAD_MIN: usize = 16;
 const LIST_ATTEMPTS: u32 = 15;
 const LIST_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time limit for all attempts to list one directory. A bad sector can take seconds per read, and a
-/// call that takes minutes is considered hung.
+/// volume is taken offline as hung if an operation makes no progress for minutes.
 const LIST_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of unreadable directories that one listing may skip.
 const UNREADABLE_MAX: usize = 2;
@@ -36,7 +37,8 @@ const PERMISSION_ERRORS_MAX: usize = 16;
 /// Attempts before a footer counts as unreadable.
 const OPEN_ATTEMPTS: usize = 4;
 
-/// Progress counter of the startup scan: directories scanned or retried by this process.
+/// Counts the progress of opening volumes in this process, such as each directory that was scanned
+/// or retried. Startup watches it to tell a slow disk from a hung one.
 static SCAN_PROGRESS: AtomicU64 = AtomicU64::new(0);
 
 /// Returns a counter that increases while a startup scan makes progress.
@@ -210,7 +212,7 @@ fn open(
 ) -> Result<OpenOutcome, EngineError> {
     let path = shard::chunk_path(root, id);
     let open = || StoredChunk::open_file(&path, id);
-    // A chunk that is omitted from the page counts as lost, so retry transient errors.
+    // The leader considers a replica lost if the page omits it, so retry transient errors.
     let opened = (1..OPEN_ATTEMPTS).fold(open(), |opened, _| match opened {
         Err(EngineError::Io { .. }) => open(),
         done => done,
@@ -224,8 +226,8 @@ fn open(
         Err(EngineError::Io { source, .. }) if is_file_error(&source) => {
             Ok(OpenOutcome::Damaged(id))
         }
-        // The file may have been restored with the wrong owner. The replica is reported again by a
-        // report that can read it.
+        // The file may have been restored from a backup with the wrong owner. Once that is
+        // corrected, the next full chunk report lists the replica again.
         Err(EngineError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
             if permission_errors.fetch_add(1, Ordering::Relaxed) >= PERMISSION_ERRORS_MAX {
                 let cause = io::Error::other("permission denied for many chunk files");

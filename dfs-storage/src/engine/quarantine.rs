@@ -5,10 +5,11 @@
 //! DIR/quarantine/<id>-<milliseconds since the Unix epoch>-<salt>-<offset>-<length>.bad  record
 //! ```
 //!
-//! A chunk file is moved here by a rename. For a record, the whole segment is hard-linked here.
-//! Neither needs extra space or reads the replica, so one that is only temporarily unreadable stays
-//! restorable. A quarantined replica is no longer served or reported, and an intact replica can
-//! replace it immediately.
+//! A chunk file is moved here by a rename. A small chunk is a *record* in a segment file that it
+//! shares with other chunks, so the whole segment is hard-linked here, and the name of the link
+//! locates the record. Neither way needs extra space or reads the replica, so a replica that is
+//! only temporarily unreadable can be restored later. A quarantined replica is no longer served or
+//! reported, and an intact replica can replace it immediately.
 
 use std::{
     ffi::OsStr,
@@ -51,7 +52,8 @@ impl QuarantinedFile {
         &self.path
     }
 
-    /// Returns the address of the replica in the file, or `None` if that is a chunk file.
+    /// Returns the address of the replica within its segment, or `None` if the replica is a chunk
+    /// file.
     pub(super) fn record(&self) -> Option<RecordAddress> {
         self.record
     }

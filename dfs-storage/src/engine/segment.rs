@@ -1,4 +1,15 @@
-//! Small chunks, packed as records into append-only segment files.
+//! Stores small chunks by packing them as *records* into append-only files, called *segments*.
+//! Chunks that are written together share one write and one sync.
+//!
+//! An *index* maps each chunk to its record. It consists of an index file, and of an in-memory
+//! *overlay* with the changes since the last *checkpoint* wrote that file. Deleting a chunk removes
+//! it from the index and sets a *deletion mark* in the segment. When enough of a segment's records
+//! are deleted, the segment is *reclaimed*, or rewritten: its live records are copied to the active
+//! segment, and its file is removed. A background task does such work in *maintenance rounds*.
+//!
+//! The segments are numbered, and each *group* of 1,024 consecutive numbers has a subdirectory.
+//! Each health probe of the volume runs an *audit*, which compares one group with the index to find
+//! files that were removed or put back from outside.
 //!
 //! ```text
 //! DIR/segments/<group>/<number>-<salt>.seg
@@ -17,8 +28,8 @@
 //!   in the last batch of its segment.
 //! - A segment is removed only when the copies of its live records are durable. If a crash leaves
 //!   two records of a chunk, the newer one wins.
-//! - A record leaves the index without a deletion only together with its whole segment, which the
-//!   audit adopts again if the file returns.
+//! - A record that was not deleted leaves the index only if its whole segment file is missing. If
+//!   the file returns, the audit finds it, and the segment is *adopted*: added to the index again.
 //!
 //! Lock order: `maintenance`, `appender`, the overlay of the index.
 
@@ -71,7 +82,8 @@ use crate::io_queue::IoSlot;
 
 /// Name of the directory of segments within a data directory.
 pub(super) const SEGMENTS_DIR: &str = "segments";
-/// Maximum bytes of records per write. New chunks wait for at most one such write of a rewrite.
+/// Maximum bytes of records per write. While a segment is being rewritten, new chunks wait for at
+/// most one such write.
 const BATCH_BYTES_MAX: u32 = 2 << 20;
 
 /// A record, and the result of reading it.
@@ -84,21 +96,24 @@ pub(super) struct SegmentStore {
     space: Arc<SpaceTracker>,
     quarantine: Arc<Quarantine>,
     counters: Arc<IoCounters>,
-    /// Serializes everything that deletes or moves records, writes a footer or the index file.
+    /// Serializes all operations that delete or move records, write a footer, or write the index
+    /// file.
     maintenance: Mutex<()>,
     /// The segment that receives new records.
     appender: Mutex<Option<ActiveSegment>>,
     index: SegmentIndex,
-    /// The next audit checks the first group from this one.
+    /// The next audit checks the first existing group whose number is at least this.
     audit_group: AtomicU32,
-    /// Whether segments have disappeared or returned without the store's doing.
+    /// Whether segment files have been removed or put back by something other than this store.
     has_external_changes: AtomicBool,
 }
 
 impl SegmentStore {
-    /// Opens the segments in `dir`, and reads those that the index file lacks. The caller must have
-    /// synced the file system, because an earlier process may have been killed between a write and
-    /// its sync.
+    /// Opens the store in `dir`, and reads the segments that the index file lacks.
+    ///
+    /// The caller must have synced the file system. An earlier process may have been killed between
+    /// a write and its sync, and the records of that write must not enter the index before they are
+    /// durable.
     pub(super) fn open(
         dir: &Path,
         space: &Arc<SpaceTracker>,
@@ -138,7 +153,8 @@ impl SegmentStore {
         }
     }
 
-    /// Adds the segments to the index that its file lacks according to `header`.
+    /// Reads into the index the segments that the index file lacks, according to the file's
+    /// `header`.
     fn recover(&self, header: IndexHeader) -> Result<(), EngineError> {
         let newer = read::list_segments(&self.dir, header.next_number)
             .map_err(|error| EngineError::io("list", &self.dir, error))?;
@@ -149,7 +165,9 @@ impl SegmentStore {
             );
             return Err(EngineError::io("load", other.path(&self.dir), cause));
         }
-        // A checkpoint would forget those that are not added yet.
+        // This loop does not call `limit_memory`, which may write a checkpoint. The new header
+        // would list only the unsealed segments that have been added so far, so the next start
+        // would not read the remaining ones.
         for name in header.unsealed {
             self.add_segment(name)?;
             listing::record_scan_progress();
@@ -171,7 +189,8 @@ impl SegmentStore {
         for task in adoptions {
             self.maintain(task)?;
         }
-        // A volume is reported in full whenever it has been opened.
+        // Discard the flag, which would request a full chunk report. The node sends one anyway
+        // whenever a volume has been opened.
         self.take_external_changes();
         Ok(())
     }
@@ -222,7 +241,8 @@ impl SegmentStore {
         self.index.failure()
     }
 
-    /// Returns the index entry of a chunk, if its segment exists. Must not be called with a lock.
+    /// Returns the index entry of a chunk, if its segment file exists. This may take any lock of
+    /// the store, so the caller must hold none.
     pub(super) fn entry(&self, id: ChunkId) -> Result<Option<RecordEntry>, EngineError> {
         Ok(self.find(id)?.map(|record| record.entry))
     }
@@ -232,7 +252,8 @@ impl SegmentStore {
             Some(record) if self.is_missing(record.segment) => {}
             found => return Ok(found),
         }
-        // The segment may have been reclaimed after the lookup.
+        // The segment file is missing, but it may have been reclaimed after the lookup, and the
+        // record then has a new place. Look again under the lock, which excludes reclaims.
         let _maintenance = self.maintenance.lock();
         match self.index.get(id)? {
             Some(record) if self.remove_if_missing(record.segment)? => {
@@ -256,7 +277,8 @@ impl SegmentStore {
         if !self.is_missing(name) {
             return Ok(false);
         }
-        // The segments of a disk that is unmounted for a moment must stay in the index.
+        // If the whole directory is missing, the disk may only be unmounted for a moment. Fail in
+        // that case, so that its segments stay in the index.
         read::check_exists(&self.dir).map_err(|e| EngineError::io("find", &self.dir, e))?;
         self.close(name.number);
         let summary = self.index.segment(name.number)?;
@@ -267,7 +289,7 @@ impl SegmentStore {
         Ok(true)
     }
 
-    /// Returns whether `record` is still the record of its chunk.
+    /// Returns whether the index still maps the chunk of `record` to that record.
     fn is_current(&self, record: &IndexedRecord) -> Result<bool, EngineError> {
         let current = self.index.get(record.entry.id)?;
         Ok(current.is_some_and(|current| current.is_same(record)))
@@ -407,9 +429,12 @@ impl SegmentStore {
         Ok(Some(content.chunk.info().clone()))
     }
 
-    /// Clears the deletion mark of a record that has been verified, because others rely on it now.
-    /// A crash before a checkpoint undoes a deletion in the index but leaves the mark, by which a
-    /// rebuild would drop the record.
+    /// Clears the deletion mark, if any, of a record that has just been verified.
+    ///
+    /// A record that is in the index can have a mark: a deletion writes the mark at once, but
+    /// reaches the index file only with the next checkpoint, so a crash in between brings the chunk
+    /// back. The cluster may rely on the replica after this verification, and a rebuild of the
+    /// index would drop the record if the mark stayed.
     fn confirm_live(&self, record: &IndexedRecord) {
         if let Err(error) = self.clear_mark(record) {
             tracing::debug!(chunk = %record.entry.id, %error, "cannot check the deletion mark of a record");
@@ -446,7 +471,8 @@ impl SegmentStore {
         id: ChunkId,
         on_unreadable: OnUnreadable,
     ) -> Result<VerifyOutcome, EngineError> {
-        // The second read distinguishes corruption on disk from corruption in transfer.
+        // Read again after a failure. If the second read succeeds, the data was corrupted on its
+        // way from the disk, and the stored replica is intact.
         while let Some((record, verified)) =
             self.with_record(id, |file| file.verify().or_else(|_| file.verify()))?
         {
@@ -546,8 +572,9 @@ impl SegmentStore {
         Ok(appended)
     }
 
-    /// Appends one of the [`batches`] and indexes it. `stored` has the records of the same chunks in
-    /// the index file. Returns the marks of the records that the new ones supersede.
+    /// Appends one of the [`batches`] to the active segment, and adds its records to the index.
+    /// `stored` has the older records of the same chunks that are in the index file. Returns the
+    /// deletion marks that the caller must write for the superseded records.
     fn append_batch(
         &self,
         appender: &mut Option<ActiveSegment>,
@@ -603,7 +630,8 @@ impl SegmentStore {
     /// Deletes a chunk and returns whether it existed. A crash before [`Self::persist_deletions`],
     /// or a power failure, may undo the deletion.
     pub(super) fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
-        // Deletions of chunk files must not wait for a rewrite.
+        // Check before taking the lock, which a rewrite of a segment holds for a long time. Every
+        // deletion comes through here, and that of a chunk file must not wait for a rewrite.
         if self.index.get(id)?.is_none() {
             return Ok(false);
         }
@@ -621,8 +649,9 @@ impl SegmentStore {
         Ok(true)
     }
 
-    /// Writes the deletions to the index file, if it has any of the deleted chunks. A failure is
-    /// left to the maintenance rounds, because a full disk must be able to delete.
+    /// Writes a checkpoint if the index file still has records of deleted chunks. A failure is not
+    /// returned, because deletions must succeed on a full disk; a later maintenance round retries
+    /// the checkpoint.
     pub(super) fn persist_deletions(&self) {
         if self.index.overlay().has_deletions() {
             let _maintenance = self.maintenance.lock();
@@ -636,7 +665,8 @@ impl SegmentStore {
         }
     }
 
-    /// Seals segments and writes a checkpoint if the maintenance rounds have fallen behind.
+    /// Seals segments and writes a checkpoint if the overlay has grown too large, which happens
+    /// when the maintenance rounds have fallen behind.
     fn limit_memory(&self) {
         if !self.index.overlay().urgent_tasks().is_empty() {
             let _maintenance = self.maintenance.lock();
@@ -651,19 +681,21 @@ impl SegmentStore {
         }
     }
 
-    /// Runs a task whose failure must not fail the caller. A maintenance round repeats and reports
-    /// it.
+    /// Runs a task whose failure must not fail the caller. If the task fails, a later maintenance
+    /// round retries it and reports the error.
     fn run_or_postpone(&self, task: SegmentTask) {
         if let Err(error) = self.run(task) {
             tracing::debug!(?task, %error, "segment maintenance is postponed");
         }
     }
 
-    /// Persists deletions, without a sync. The caller holds the maintenance lock.
+    /// Writes deletion marks to their segment files, without a sync. The caller holds the
+    /// maintenance lock.
     ///
     /// A failure does not fail the deletion, because a full copy-on-write file system rejects even
-    /// an overwrite, and only deletions can free space there. The next footer includes the marks, and
-    /// a segment in the index file needs them only for a rebuild.
+    /// an overwrite, and only deletions can free space there. If the segment is not in the index
+    /// file yet, it becomes `Closed`, so that it is sealed again with a footer that includes the
+    /// marks. If it is in the index file, its marks matter only when the index is rebuilt.
     fn write_marks(&self, marks: &[PendingMark]) {
         for marks in marks.chunk_by(|a, b| a.segment == b.segment) {
             let name = marks[0].segment;
@@ -746,7 +778,9 @@ impl SegmentStore {
             file.sync_data()
         });
         if let Err(error) = sealed {
-            // Later deletions are marked in the record headers, which a valid footer would hide.
+            // Cut off the footer. The segment stays unsealed, so later deletions are marked in the
+            // record headers. If the footer turned out to be valid, the next start would read it
+            // instead of the headers, and miss those deletions.
             if let Err(error) = file.set_len(offset) {
                 tracing::warn!(path = %path.display(), %error, "cannot discard an incomplete segment footer");
             }
@@ -759,7 +793,7 @@ impl SegmentStore {
         Ok(())
     }
 
-    /// Returns the records of a segment that are the current ones of their chunks.
+    /// Returns the records of a segment to which the index still refers.
     fn live_records(&self, segment: SegmentName) -> Result<Vec<IndexedRecord>, EngineError> {
         let in_memory = self.index.overlay().records_of(segment.number);
         let entries = match in_memory {
@@ -767,7 +801,8 @@ impl SegmentStore {
             None => self.load(segment)?.map_or(Vec::new(), |file| file.records),
         };
         let mut records = Vec::new();
-        // The marks are ignored, because a crash may have undone a deletion only in the index.
+        // Ask the index rather than the deletion marks. A crash can undo a deletion in the index
+        // and leave its mark, and such a record is live.
         for entry in entries {
             let current = self.index.get(entry.id)?;
             records.extend(current.filter(|record| record.is_at(segment, entry.offset)));
@@ -775,7 +810,8 @@ impl SegmentStore {
         Ok(records)
     }
 
-    /// Copies the intact records of a segment, and removes it if no damaged ones remain.
+    /// Copies the intact live records of a segment to the active segment, and removes the file
+    /// unless damaged records remain in it. Returns the chunks that were newly found damaged.
     fn reclaim(&self, number: u32) -> Result<Vec<ChunkId>, EngineError> {
         self.close(number);
         let Some(segment) = self.index.segment(number)?.map(|summary| summary.name) else {
@@ -816,7 +852,8 @@ impl SegmentStore {
                 atomic_file::remove_file(&path).map_err(|e| EngineError::io("remove", path, e))?;
                 self.index.update(|overlay| overlay.remove_segment(summary));
             }
-            // The file no longer lists all of its records. Scrub will quarantine the others.
+            // The index has live records of this segment that could not be found in the file. Keep
+            // the segment until the scrub has quarantined those records.
             _ => self.index.overlay().postpone(SegmentTask::Reclaim(number)),
         }
         Ok(damaged)
@@ -834,8 +871,9 @@ impl SegmentStore {
         Ok(())
     }
 
-    /// Compares the next group with the index: drops the segments whose files were removed
-    /// externally, and plans the adoption of those that have returned.
+    /// Compares the directory of the next group with the index. Drops from the index the segments
+    /// whose files were removed externally, and schedules a task to adopt each segment file that
+    /// the index lacks.
     pub(super) fn audit(&self) -> Result<(), EngineError> {
         let list_error = |error| EngineError::io("list", &self.dir, error);
         let groups = read::list_groups(&self.dir).map_err(list_error)?;
@@ -870,7 +908,8 @@ impl SegmentStore {
         Ok(())
     }
 
-    /// Returns the first group from `first` that is among `groups` or in the index.
+    /// Returns the lowest group number from `first` on that is in `groups` or has a segment in the
+    /// index.
     fn first_group_from(&self, first: u32, groups: &[u32]) -> Result<Option<u32>, EngineError> {
         let Some(number) = first.checked_mul(GROUP_SEGMENTS) else {
             return Ok(None);

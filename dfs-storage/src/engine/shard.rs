@@ -1,9 +1,10 @@
 //! The directory layout of chunk files: `chunks/xx/0y/<chunk id>.chunk`.
 //!
-//! The first three digits of the id select one of 256 * 16 directories, so ten million chunks are
-//! 2,500 per directory on average. Chunks that are written together usually share these digits (see
-//! [`ChunkId`]), so a small cluster uses few directories. The first chunk in a directory costs a
-//! mkdir and two extra fsyncs.
+//! The first three hex digits of the id select one of 256 first-level directories (a *top*) and one
+//! of its 16 second-level directories (a *leaf*), so ten million chunks are 2,500 per directory on
+//! average. Chunks that are written together usually share these digits (see [`ChunkId`]), so a
+//! small cluster uses few directories. The first chunk in a directory costs a mkdir and two extra
+//! fsyncs.
 //!
 //! Directories are created on demand. A chunk is durable only if all directories on its path are. A
 //! bitmap records which directories are known to be durable, so their parents are synced once
@@ -35,7 +36,7 @@ pub(super) struct ShardTree {
     /// For each second-level directory: whether its entry in the parent, and the parent's entry in
     /// the root, are durable.
     durable: Vec<AtomicBool>,
-    /// For each first byte: whether the directory's entry in the root is durable.
+    /// For each first-level directory: whether its entry in the root is durable.
     durable_tops: Vec<AtomicBool>,
     /// Whether directories that contained chunks were found removed.
     dirs_removed: AtomicBool,
@@ -96,7 +97,8 @@ impl ShardTree {
         leaf_dir(&self.root, id.0[0], leaf_of(id))
     }
 
-    /// Marks a first-level directory as durable. Only valid after `syncfs` and before any write.
+    /// Marks an existing first-level directory as durable. This is valid only after a `syncfs` and
+    /// before any write, when every directory that exists is known to be durable.
     pub(super) fn mark_top_durable(&self, top: u8) {
         self.durable_tops[usize::from(top)].store(true, Ordering::Release);
     }

@@ -1,8 +1,10 @@
 //! Space accounting for a volume.
 //!
-//! Used bytes and chunks are maintained in memory by the two stores, so a query costs one
-//! `statvfs`. Writes reserve their space in advance, so concurrent writers cannot exceed the limit
-//! together.
+//! The chunk file store and the segment store keep their used bytes and chunk counts in memory, so
+//! a query costs only one `statvfs`. Writes take a `Reservation` for their space in advance, so
+//! concurrent writers cannot exceed the limit together.
+//!
+//! *The reserve* is something else: the space that ordinary writes leave free (`--reserve`).
 
 use std::{
     path::PathBuf,
@@ -22,8 +24,9 @@ const RESERVE_MAX: u64 = 1 << 30;
 /// Maximum bytes of zeros that are written ahead of the records of the active segment.
 pub(super) const PREALLOCATION_MAX: u64 = 256 << 10;
 
-/// Space is low below this percentage of the capacity plus two segments. That is above the level at
-/// which the leader evicts trash.
+/// Space is low when the free space is less than this percentage of the capacity, plus the size of
+/// two segments. Segments are then rewritten more eagerly. This happens before the cluster is so
+/// full that the metadata leader evicts files from the trash.
 const LOW_PERCENT: u64 = 10;
 
 /// Number of chunks by which [`SpaceClass::Reclaiming`] may exceed the limits.
@@ -39,10 +42,11 @@ pub(super) enum SpaceLevel {
 /// How full a write may make a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SpaceClass {
-    /// It leaves the reserve free.
+    /// The write leaves the reserve free.
     Regular,
-    /// It may use a part of the reserve, because it is needed to free more space than it takes.
-    /// Otherwise a full cluster could neither encode its chunks nor repack its stripes.
+    /// The write may use a part of the reserve, because it belongs to a job that frees more space
+    /// than it takes. Otherwise a full cluster could neither replace replicas by erasure-coded
+    /// stripes, nor rewrite stripes that contain deleted chunks.
     Reclaiming,
 }
 
@@ -78,7 +82,7 @@ pub(super) struct SpaceTracker {
     reserved: AtomicU64,
     /// Bytes of zeros in the active segment.
     preallocated: AtomicU64,
-    /// As of the last query.
+    /// Whether space was low at the last call of `usage`.
     is_low: AtomicBool,
 }
 
@@ -117,9 +121,12 @@ impl SpaceTracker {
         self.packed_chunks.store(chunks, Ordering::Relaxed);
     }
 
-    /// Sets the bytes of zeros in the active segment. They come out of the reserve. If they counted
-    /// as used, they would take space that the leader has granted to clients, which would then find
-    /// no node for data that they have accepted.
+    /// Sets the number of bytes that are preallocated with zeros in the active segment.
+    ///
+    /// These bytes are taken from the reserve, and do not reduce the reported free space. The
+    /// metadata leader promises free space to clients in advance, and clients accept writes against
+    /// that promise. If preallocation used up promised space, a client could find no node with room
+    /// for data that it has already accepted.
     pub(super) fn set_preallocated(&self, bytes: u64) {
         self.preallocated.store(bytes, Ordering::Relaxed);
     }
@@ -168,7 +175,8 @@ impl SpaceTracker {
             .min(inodes.usable_bytes(total, average_file_bytes));
         let capacity = self.capacity.unwrap_or(total);
         let reserve = self.reserve.unwrap_or(RESERVE_MAX.min(capacity / 100));
-        // A rewrite of a segment needs space on the file system before it frees any.
+        // Rewriting a segment copies its live records before it removes the old file, so the
+        // default reserve leaves room for one segment on the file system.
         let rewrite_bytes = u64::from(SEGMENT_BYTES).min(total / 8);
         let file_system_reserve = self.reserve.unwrap_or(reserve.max(rewrite_bytes));
         let file_system_reserve = file_system_reserve.max(PREALLOCATION_MAX);

@@ -1,4 +1,5 @@
-//! Reads the data of a replica, which is a range of a chunk file or of a segment.
+//! Reads the data of a replica. A large chunk has a file of its own, and a small chunk is a range
+//! of a segment file that it shares with other chunks.
 
 use std::{
     fs::File,
@@ -21,11 +22,12 @@ use super::{
 const TAIL_BYTES: usize = 4 * 1024 + footer::TRAILER_BYTES;
 /// Read size when verifying a whole chunk.
 const VERIFY_BYTES: usize = 1 << 20;
-/// Bytes per request for read-ahead. The kernel ignores the rest of one that exceeds a limit of the
-/// device, which is rarely lower than this.
+/// Bytes per `POSIX_FADV_WILLNEED` call. The kernel silently truncates a request to the read-ahead
+/// limit of the device, which is rarely lower than this.
 const ADVICE_BYTES: u64 = 512 << 10;
 
-/// An open file that holds a replica of one chunk, and possibly those of others.
+/// An open file that holds the replica of chunk `id`: a chunk file, or a segment that also holds
+/// other chunks.
 #[derive(Debug)]
 pub(super) struct ReplicaFile {
     file: File,
@@ -70,8 +72,9 @@ impl ReplicaFile {
         Ok(metadata.len())
     }
 
-    /// Loads `range` of the file into the page cache in one pass, and waits for its end. Errors are
-    /// left to the read that follows.
+    /// Loads `range` of the file into the page cache in one sequential pass, and waits until the
+    /// last byte has been read. Errors are ignored here, because the read that follows reports
+    /// them.
     pub(super) fn prefetch(&self, range: Range<u64>) {
         for offset in range.clone().step_by(ADVICE_BYTES as usize) {
             let length = ADVICE_BYTES.min(range.end - offset);
@@ -128,7 +131,8 @@ impl StoredChunk {
     pub(super) fn verify_file(path: &Path, id: ChunkId) -> Result<ChunkInfo, EngineError> {
         let source = ReplicaFile::open(path.to_owned(), id)?;
         advise(&source.file, 0, 0, libc::POSIX_FADV_DONTNEED);
-        // Reading the footer first would cost a hard disk a second seek.
+        // Load the whole file in one pass. Reading the footer first and then the data would cost a
+        // hard disk a second seek.
         source.prefetch(0..source.size()?.min(footer::file_bytes(CHUNK_SIZE_MAX)));
         let info = source.read_footer()?;
         let chunk = Self::new(source, 0, info);
@@ -164,7 +168,8 @@ impl StoredChunk {
     /// The range exceeds the chunk, the file is truncated ([`EngineError::Corrupt`]), or an I/O
     /// error occurred.
     pub fn read_at(&self, buffer: &mut [u8], offset: u32) -> Result<(), EngineError> {
-        // In a segment, the bytes that follow belong to another chunk.
+        // Check the range explicitly. In a segment, a read past the end of the chunk would succeed,
+        // and return bytes of another chunk.
         let end = u64::from(offset) + buffer.len() as u64;
         if end > self.info.length.into() {
             return Err(EngineError::Length {
@@ -198,8 +203,9 @@ impl StoredChunk {
         )
     }
 
-    /// Fills `buffer` from `offset` if that range is in the page cache. Never blocks. The caller
-    /// must check the range against the returned length.
+    /// Fills `buffer` from `offset` if that range is in the page cache. Never blocks. The range is
+    /// not checked against the end of the chunk, so the caller must check it against the length in
+    /// the returned `ChunkInfo`.
     pub(super) fn read_cached(&self, buffer: &mut [u8], offset: u32) -> Option<Arc<ChunkInfo>> {
         let position = self.data_offset + u64::from(offset);
         dfs_os::page_cache::read_exact_at(&self.source.file, buffer, position)

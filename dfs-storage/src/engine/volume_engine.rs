@@ -1,7 +1,10 @@
-//! The chunks of one volume: small ones in segments, and the others in chunk files.
+//! Stores the chunks of one volume (one data directory) by combining two stores. The segment store
+//! packs small chunks as *records* into shared append-only files, called *segments*. The file store
+//! gives every other chunk a *chunk file* of its own.
 //!
 //! A chunk is normally in only one of the two stores. A write that falls back to a file, for
-//! example after a failed lookup, can put it into both, so lookups try the segments first and deletions cover both.
+//! example after a failed lookup, can put it into both, so lookups try the segments first and
+//! deletions cover both.
 
 use std::{io, ops::Range, path::Path, sync::Arc};
 
@@ -108,8 +111,9 @@ impl VolumeEngine {
         }
     }
 
-    /// Stores `chunks` in a segment with one group commit, and returns an outcome for each. A
-    /// corrupt record of one of the chunks is quarantined and replaced.
+    /// Stores `chunks` in a segment with one group commit, which shares a write and a sync among
+    /// them, and returns an outcome for each. A corrupt record of one of the chunks is quarantined
+    /// and replaced.
     ///
     /// # Errors
     /// [`EngineError::NoSpace`] or an I/O error. None of the chunks may be acknowledged then.
@@ -124,7 +128,9 @@ impl VolumeEngine {
                 if let Some(outcome) = self.compare_with_record(info)? {
                     outcomes[position] = outcome;
                 } else if format::is_valid_length(info.length)
-                    // An error must fail only this chunk, so it is left to the write of the file.
+                    // If this lookup fails, the outcome stays `NeedsFile`. The caller's write of
+                    // the chunk file then reports the error for this chunk alone, rather than for
+                    // the whole batch.
                     && matches!(self.files.contains(info.id), Ok(false))
                 {
                     new.push(position);
@@ -132,7 +138,8 @@ impl VolumeEngine {
             }
             let batch: Vec<&WholeChunk> = new.iter().map(|position| chunks[*position]).collect();
             let appended = self.segments.append_new(&batch);
-            // Some of the chunks may be stored despite an error.
+            // Update the filter before checking the result, because some of the chunks may have
+            // been stored even if the append failed.
             for chunk in &batch {
                 self.filter.insert(chunk.info().id);
             }
@@ -147,8 +154,9 @@ impl VolumeEngine {
         Ok(outcomes)
     }
 
-    /// Compares a chunk with its existing record. Returns `None` if there is no intact record, and
-    /// then leaves none in the index.
+    /// Compares a chunk that is being written with its existing record in a segment. Returns `None`
+    /// if there is no intact record. A corrupt record is removed from the index, so that the new
+    /// chunk can replace it.
     fn compare_with_record(&self, info: &ChunkInfo) -> Result<Option<PackOutcome>, EngineError> {
         match self
             .segments
@@ -177,8 +185,9 @@ impl VolumeEngine {
         self.segments.plan_maintenance()
     }
 
-    /// Runs a task from [`Self::plan_maintenance`]. Returns the chunks that could not be copied,
-    /// which must be verified; their segment stays until they are quarantined.
+    /// Runs a task from [`Self::plan_maintenance`]. Returns the chunks that a rewrite of a segment
+    /// could not copy because they are damaged. The caller must have them verified, because their
+    /// segment is kept until they are quarantined.
     ///
     /// # Errors
     /// An I/O error or a full disk. A later round plans the task again.
@@ -213,8 +222,8 @@ impl VolumeEngine {
         }
     }
 
-    /// Returns whether chunk directories or segments were found externally removed, or segments have
-    /// returned, since the last call.
+    /// Returns whether chunk directories or segments were found externally removed, or segments
+    /// have returned, since the last call.
     pub fn take_dirs_removed(&self) -> bool {
         self.files.take_dirs_removed() | self.segments.take_external_changes()
     }
@@ -254,7 +263,8 @@ impl VolumeEngine {
         self.files.find_suspects()
     }
 
-    /// Verifies the footer of a chunk file. If it is valid, later passes trust the size of the file.
+    /// Verifies the footer of a chunk file. If the footer is valid, marks the file so that
+    /// `find_suspect_files` does not return it again unless it changes.
     ///
     /// # Errors
     /// The file is missing, its footer is invalid, or an I/O error occurred.
@@ -262,8 +272,8 @@ impl VolumeEngine {
         self.files.check_footer(id)
     }
 
-    /// Returns `false` if the volume is known not to have the chunk, without I/O. The answer is wrong
-    /// for a file that was added externally and has not been listed since.
+    /// Returns `false` if the volume is known not to have the chunk, without I/O. The answer is
+    /// wrong for a file that was added externally and has not been listed since.
     #[must_use]
     pub fn may_contain(&self, id: ChunkId) -> bool {
         self.filter.may_contain(id)
@@ -275,7 +285,8 @@ impl VolumeEngine {
         self.filter.is_loaded()
     }
 
-    /// Lists some more chunks for [`Self::may_contain`]. Calls must not overlap.
+    /// Loads the next chunk ids into the in-memory filter that [`Self::may_contain`] uses. Calls
+    /// must not overlap.
     ///
     /// # Errors
     /// An I/O error.
@@ -305,7 +316,7 @@ impl VolumeEngine {
         ids.sort_unstable();
         ids.dedup();
         ids.truncate(limit);
-        // Chunks may have been added externally.
+        // An administrator may have copied in chunk files, which the filter does not know yet.
         for id in &ids {
             self.filter.insert(*id);
         }
@@ -370,7 +381,7 @@ impl VolumeEngine {
     }
 
     /// Reads from a chunk file that is open, if that needs no disk I/O. Never blocks. The caller
-    /// must check the range against the returned length.
+    /// must check the range against the length in the returned `ChunkInfo`.
     pub fn read_cached(
         &self,
         id: ChunkId,
@@ -438,8 +449,8 @@ impl VolumeEngine {
         ChunkFileWriter::create(self.files.clone(), &self.space, info, class)
     }
 
-    /// Loads `range` of a chunk into the page cache, together with its checksums if that saves a hard
-    /// disk a seek. The range may exceed the chunk.
+    /// Loads `range` of a chunk into the page cache, together with its checksums if that saves a
+    /// hard disk a seek. The range may exceed the chunk.
     ///
     /// # Errors
     /// The chunk is missing, or its file cannot be opened.
@@ -481,7 +492,8 @@ impl VolumeEngine {
         self.filter.remove(id);
         let packed = self.segments.delete(id);
         let deleted = packed.and_then(|was_packed| Ok(was_packed | self.files.delete(id)?));
-        // The next attempt must find the chunk again.
+        // If the deletion has failed, put the chunk back into the filter. Otherwise the next
+        // attempt would skip this volume.
         deleted.inspect_err(|_| self.filter.insert(id))
     }
 
@@ -525,8 +537,10 @@ impl VolumeEngine {
             last: ids.len() < limit,
         };
         let page = ChunkPage::merge(vec![files, self.segments.list(after, limit)?], limit);
-        // Chunks may have been added externally. Every page of a report is listed here first, so
-        // the filter has each chunk that the leader may want deleted.
+        // An administrator may have copied in chunk files, which the filter does not know yet.
+        // Every page of a full chunk report is first listed by this function. The filter therefore
+        // has each chunk that the leader learns of, and a command to delete the chunk finds this
+        // volume.
         for entry in &page.chunks {
             self.filter.insert(entry.id);
         }

@@ -2,8 +2,9 @@
 //! fdatasync, rename, fsync the directory. Large chunks bypass the page cache (see
 //! [`super::direct`]).
 //!
-//! A group of files takes each of the last three steps together, so that the file system commits its
-//! journal twice for the group rather than for each file.
+//! Several files can be *committed* together: all are synced, then all are renamed, and then their
+//! directories are synced. The file system then commits its journal twice for the whole group,
+//! rather than twice for each file.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -94,11 +95,12 @@ impl ChunkFileWriter {
     }
 
     /// Asks the file system to allocate the whole file now. It would otherwise allocate the footer
-    /// separately, and leave gaps between consecutive files, each of which costs a hard disk a seek.
+    /// separately, and leave gaps between consecutive files, each of which costs a hard disk a
+    /// seek.
     pub(crate) fn preallocate(&self) {
         let length = footer::file_bytes(self.info.length) as libc::off_t;
-        // SAFETY: the descriptor is open for the whole call, which accesses no memory. A failure
-        // that matters is repeated by the write.
+        // SAFETY: the descriptor is open for the whole call, which accesses no memory. The result
+        // is ignored: if the cause matters, as with a full disk, the write fails too.
         unsafe { libc::fallocate(self.file.as_raw_fd(), libc::FALLOC_FL_KEEP_SIZE, 0, length) };
     }
 
@@ -202,11 +204,17 @@ pub struct UnsyncedChunkFile {
 }
 
 impl UnsyncedChunkFile {
-    /// Starts to write the part that is in the page cache, while the head of a hard disk is still at
-    /// the end of the data. This makes nothing durable.
+    /// Starts the write-back of the file's dirty pages, without waiting. This makes nothing
+    /// durable.
+    ///
+    /// With direct I/O, the data is already on the disk, except for its unaligned end and the
+    /// footer, which went through the page cache. Right after the data has been written, the head
+    /// of a hard disk is still near the end of the file, so writing that tail now saves a seek at
+    /// the later sync.
     pub(crate) fn write_back(&self) {
-        // SAFETY: the descriptor is open for the whole call, which accesses no memory. The call does
-        // not wait, because that would consume an error that `fdatasync` has to report.
+        // SAFETY: the descriptor is open for the whole call, which accesses no memory. The flags do
+        // not ask to wait: a waiting call would receive any write-back error, and the later
+        // `fdatasync` would no longer report it.
         unsafe { libc::sync_file_range(self.file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
     }
 
@@ -219,14 +227,15 @@ impl UnsyncedChunkFile {
         Ok(())
     }
 
-    /// Makes files of one volume durable and visible, and returns the outcome of each. A file fails,
-    /// and stays invisible, if its id exists with different content or after an I/O error.
+    /// Makes files of one volume durable and visible, and returns the outcome of each. A file
+    /// fails, and stays invisible, if its id exists with different content or after an I/O error.
     #[must_use]
     pub fn commit_all(mut files: Vec<Self>) -> Vec<Result<WriteOutcome, EngineError>> {
         let Some(store) = files.first().map(|file| file.store.clone()) else {
             return Vec::new();
         };
-        // Concurrent syncs share one flush of the disk's cache, whereas each later one needs its own.
+        // Sync the files concurrently, so that they share one flush of the disk's write cache.
+        // Sequential syncs would need one flush each.
         let synced = sim_hooks::map_concurrently(&files, |file| {
             file.sync()?;
             Ok((file.tmp.path.as_path(), &file.info))

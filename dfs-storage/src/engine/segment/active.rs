@@ -1,4 +1,5 @@
-//! Appends records to the active segment.
+//! Appends records to the active segment. A segment is an append-only file of small chunks, each
+//! stored as one record, and the active one receives all new records of its volume.
 
 use std::{
     fs::{self, File},
@@ -24,16 +25,19 @@ use crate::engine::{
     space::{PREALLOCATION_MAX, Reservation, SpaceClass, SpaceTracker},
 };
 
-/// Largest batch that preallocates. For larger batches, writing every byte twice costs more than
-/// the journal commit that preallocation saves.
+/// Size of the largest batch of records that is followed by preallocated zeros (see
+/// `ActiveSegment::reserve`). Preallocated bytes are written twice, first as zeros and then as
+/// data. For larger batches, that costs more than the commit of the file system's journal that it
+/// saves.
 const PREALLOCATING_BATCH_MAX: u64 = 64 << 10;
 
 /// Which space an append may use.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SpacePolicy {
-    /// Only the available space, for new chunks.
+    /// Only the available space. New chunks use this policy.
     Available,
-    /// Also the reserve, for copies that free more space than they take.
+    /// Also the space that the volume keeps in reserve. Rewrites of segments use this policy,
+    /// because they free more space than they take, and so do restores from quarantine.
     IncludeReserve,
 }
 
@@ -56,7 +60,8 @@ impl ActiveSegment {
         number: u32,
         counters: &IoCounters,
     ) -> Result<Self, EngineError> {
-        // The low bit keeps the first byte of a record distinct from the preallocated zeros.
+        // Every record starts with the salt. Setting the low bit makes the first byte of a record
+        // nonzero, so that a scan for records can skip the preallocated zeros.
         let salt = rand::random::<u64>() | 1;
         let name = SegmentName { number, salt };
         let path = name.path(dir);
@@ -90,15 +95,16 @@ impl ActiveSegment {
         self.name
     }
 
-    /// Returns whether that many `records` of `bytes` in total fit.
+    /// Returns whether the segment has room for `records` more records, of `bytes` in total.
     pub(super) fn has_room(&self, records: usize, bytes: u32) -> bool {
         self.records + records <= SEGMENT_RECORDS && self.end + bytes <= SEGMENT_BYTES
     }
 
     /// Returns the size of the file after an append of `bytes`, and reserves the growth.
     ///
-    /// The file grows in steps that are filled with zeros. An `fdatasync` within those zeros
-    /// changes no file system metadata, unlike one within space from `fallocate`.
+    /// The file grows in steps that are preallocated by writing zeros. Records that overwrite those
+    /// zeros change no file system metadata, so their `fdatasync` needs no journal commit. With
+    /// `fallocate`, each sync would still have to record that more of the extent has been written.
     pub(super) fn reserve(
         active: Option<&Self>,
         bytes: u32,
@@ -183,8 +189,8 @@ impl ActiveSegment {
 
     /// Cuts off everything after the durable records, and removes the file if there are none.
     ///
-    /// If that fails too, unacknowledged records may be found at the next start. They are verified
-    /// then, and are ordinary replicas if they are intact.
+    /// If this cleanup fails too, the next start may find records that were never acknowledged. It
+    /// verifies them, and treats the intact ones as ordinary replicas.
     pub(super) fn discard_unsynced(self) {
         let discarded = match self.end {
             0 => fs::remove_file(&self.path),
@@ -196,14 +202,16 @@ impl ActiveSegment {
     }
 }
 
-/// Durably creates the directory of a group unless it exists, but never its parent, which is missing
-/// if the disk was unmounted.
+/// Durably creates the directory of a group of segments, unless it exists. Never creates the parent
+/// directory: if that is missing, the disk was unmounted, and segments would be written to the
+/// wrong file system.
 fn create_group(group: &Path, counters: &IoCounters) -> io::Result<()> {
     match fs::create_dir(group) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         created => created?,
     }
-    // An earlier attempt may have failed between the two steps.
+    // Sync even if the directory existed, because an earlier attempt may have created it and then
+    // failed to sync.
     counters.record_metadata_sync();
     atomic_file::sync_parent(group)
 }

@@ -1,4 +1,6 @@
-//! The format of a segment file.
+//! The format of a segment: an append-only file that stores many small chunks, each as one
+//! *record*. Records are appended in batches, with one write and one sync for each batch (a *group
+//! commit*). A segment that receives no more records is *sealed* with a footer that lists them.
 //!
 //! ```text
 //! unsealed: | record | record | ... | zeros |
@@ -14,12 +16,13 @@
 //! All integers are little endian, and nothing is aligned.
 //!
 //! - The *salt* is random and part of the file name. The header CRC covers the record's offset and
-//!   the fields that follow the CRC. Chunk data therefore cannot pass for a header or a footer, even
-//!   if it is a copy of the same segment.
+//!   the fields that follow the CRC. Chunk data therefore cannot pass for a header or a footer,
+//!   even if it is a copy of the same segment.
 //! - The *batch offset* is where the record's group commit starts. Everything before that offset
 //!   was durable when the record was written, which distinguishes corruption from a torn write.
-//! - The *mark* is the only field that is ever overwritten, so no checksum covers it. Any value
-//!   other than [`DELETED_MARK`] means that the record is live: corruption cannot delete a record.
+//! - The *mark* says whether the record is deleted. It is the only field that is ever overwritten,
+//!   so no checksum covers it. Any value other than [`DELETED_MARK`] means that the record is live:
+//!   corruption cannot delete a record.
 
 use std::{
     ffi::OsStr,
@@ -31,9 +34,11 @@ use dfs_types::{ChunkId, UploadId, checksum, layout::PACKED_BYTES_LIMIT};
 
 use crate::engine::chunk::ChunkInfo;
 
-/// Maximum bytes of records in a segment. A rewrite copies at most half of that.
+/// Maximum bytes of records in a segment. Rewriting a segment to reclaim space normally copies at
+/// most half of that.
 pub(in crate::engine) const SEGMENT_BYTES: u32 = 8 << 20;
-/// Maximum number of records that are appended to a segment, which limits its index in memory.
+/// Maximum number of records in a segment. The index entries of the active segment are all in
+/// memory, so this limits their size.
 pub(super) const SEGMENT_RECORDS: usize = 8192;
 /// Number of consecutive segment numbers that share a directory, called a *group*.
 pub(super) const GROUP_SEGMENTS: u32 = 1024;
@@ -97,7 +102,7 @@ pub(super) fn parse_group(file_name: &OsStr) -> Option<u32> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) enum RecordState {
     Live,
-    /// Live, but a scan has found it corrupt. Not persisted.
+    /// Not deleted, but `scan` has found the data corrupt. This state is not persisted.
     Damaged,
     Deleted,
 }
@@ -278,8 +283,8 @@ pub(super) fn decode_header(bytes: &[u8], salt: u64, offset: u32) -> Option<Reco
 /// Finds the records in the content of a segment, without using its footer.
 ///
 /// After an invalid header, the search continues byte by byte. A record with invalid data is
-/// [`RecordState::Damaged`] if a later batch proves that it was durable. Otherwise it is taken for
-/// a torn write and omitted.
+/// [`RecordState::Damaged`] if a later batch follows it, because a batch is written only after the
+/// previous one is durable. In the last batch, such a record is taken for a torn write and omitted.
 pub(super) fn scan(content: &[u8], salt: u64) -> Vec<RecordEntry> {
     let first_byte = salt.to_le_bytes()[0];
     let mut records = Vec::new();
@@ -368,7 +373,8 @@ pub(super) fn decode_footer(footer: &[u8], offset: u64) -> Option<Vec<RecordEntr
     let is_in_range = records
         .iter()
         .all(|record| is_valid_length(record.length) && record.offset < SEGMENT_BYTES);
-    // The sizes of overlapping records could add up to more than a `u32`.
+    // Reject overlapping records, because the sum of their sizes could overflow the `u32` in which
+    // the index counts a segment's live bytes.
     let is_valid = is_in_range
         && records
             .windows(2)

@@ -1,15 +1,17 @@
-//! The index of a volume's segments: where the record of each chunk is, and how much of each segment
-//! is live.
+//! The index of a volume's segments, the append-only files that store small chunks as records. It
+//! says where the record of each chunk is, and how much of each segment is live (not deleted).
 //!
-//! The index [`file`] has the sealed segments as of the last *checkpoint*. The [`overlay`] in memory
-//! has the other segments and the later deletions. Neither the memory nor the time of a start
-//! therefore depends on the number of chunks, and an append does not write to the file.
+//! The index has two parts. The [`file`] has the sealed segments, which are complete and have a
+//! footer. The [`overlay`] in memory has the other segments, and all changes since the last
+//! *checkpoint*, which moves changes from the overlay to the file. Neither the memory use nor the
+//! startup time therefore depends on the number of chunks, and an append does not write to the
+//! index file.
 //!
 //! The file is derived from the segments, and is rebuilt if it is missing or corrupt. It may have
 //! records of a segment that no longer exists, so a record counts only if its segment file exists.
 //!
-//! The lock of the overlay is never held during I/O. The caller serializes checkpoints and all
-//! changes other than appends of new chunks.
+//! The lock of the overlay is never held during I/O. The caller must not run checkpoints or changes
+//! concurrently with each other, except that new chunks may be appended at any time.
 
 mod file;
 mod overlay;
@@ -46,7 +48,8 @@ pub enum SegmentTask {
     Seal(u32),
     /// Copy the live records of the segment to the active segment and remove the file.
     Reclaim(u32),
-    /// Add a segment to the index that was missing and has returned.
+    /// Add the segment with this number to the index again, because its file was missing and has
+    /// returned.
     Adopt(u32),
     /// Write the sealed segments and the deletions to the index file.
     Checkpoint,
@@ -56,13 +59,13 @@ pub enum SegmentTask {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IndexedRecord {
     pub(super) segment: SegmentName,
-    /// The number of records before it in the segment.
+    /// The position of the record in its segment, counted in records from 0.
     slot: u32,
     pub(super) entry: RecordEntry,
 }
 
 impl IndexedRecord {
-    /// Returns whether both describe the same bytes on disk.
+    /// Returns whether `self` and `other` describe the same bytes on disk.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.is_at(other.segment, other.entry.offset)
     }
@@ -87,7 +90,8 @@ pub(super) struct StoredRecord {
     is_missing: bool,
 }
 
-/// The place where the deletion of a record must be persisted.
+/// The place in a segment file at which a deletion mark must be written to persist the deletion of
+/// a record.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingMark {
     pub(super) segment: SegmentName,
@@ -119,13 +123,14 @@ impl SegmentSummary {
         }
     }
 
-    /// Returns the offset of the mark of one of its records, if the segment is sealed.
+    /// Returns the file offset of the deletion mark of `record` in the footer. The segment must be
+    /// sealed.
     fn footer_mark_offset(&self, record: &IndexedRecord) -> u64 {
         u64::from(self.records_end) + format::footer_mark_offset(self.records as usize, record.slot)
     }
 }
 
-/// The sum of several segments.
+/// The number of live chunks and the file size, summed over several segments.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SegmentTotals {
     pub(super) chunks: u64,
@@ -159,7 +164,8 @@ impl SegmentIndex {
         }
     }
 
-    /// Opens the index file, if there is one. The header says which segments it lacks.
+    /// Opens the index file, if there is one, and returns its header, which says which segments the
+    /// file lacks.
     pub(super) fn open_file(&self) -> Result<IndexHeader, EngineError> {
         let (view, header) = self.file.open()?;
         self.update(|overlay| *overlay = IndexOverlay::new(view, &header));
@@ -171,12 +177,12 @@ impl SegmentIndex {
         self.file.failure()
     }
 
-    /// Locks the part in memory, for operations that change no totals.
+    /// Locks the overlay. Operations that change the `SegmentTotals` must use `update` instead.
     pub(super) fn overlay(&self) -> MutexGuard<'_, IndexOverlay> {
         self.overlay.lock()
     }
 
-    /// Changes the part in memory and updates the space accounting.
+    /// Applies `change` to the overlay, and passes the new totals to the volume's space accounting.
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut IndexOverlay) -> T) -> T {
         let mut overlay = self.overlay();
         let result = change(&mut overlay);
@@ -197,8 +203,9 @@ impl SegmentIndex {
         }
     }
 
-    /// Returns the next records above `after` in id order, and the id up to which they are
-    /// complete, or `None` if no more follow.
+    /// Returns the next records with ids above `after`, in id order, and the cursor for the next
+    /// step. The result has all records up to that cursor, which is `None` if no more records
+    /// follow.
     pub(super) fn step(
         &self,
         after: Option<ChunkId>,
@@ -239,7 +246,8 @@ impl SegmentIndex {
         Ok(found)
     }
 
-    /// Deletes the current record of a chunk. Returns the mark to write, if any.
+    /// Deletes the current record of a chunk. Returns the deletion mark that the caller must write
+    /// to the segment, if any.
     pub(super) fn delete(
         &self,
         record: &IndexedRecord,
@@ -258,7 +266,8 @@ impl SegmentIndex {
         }
     }
 
-    /// Returns the offset of the mark of a record, if the file has its segment.
+    /// Returns the offset of a record's deletion mark in the footer of its segment, or `None` if
+    /// the index file does not have that segment.
     pub(super) fn footer_mark_offset(
         &self,
         record: &IndexedRecord,
@@ -270,8 +279,8 @@ impl SegmentIndex {
         Ok(stored.map(|summary| summary.footer_mark_offset(record)))
     }
 
-    /// Returns the lowest number of a segment that is at least `first`. It may just have been
-    /// removed.
+    /// Returns the lowest segment number that is at least `first`. That segment may have been
+    /// removed since the last checkpoint.
     pub(super) fn first_segment_from(&self, first: u32) -> Result<Option<u32>, EngineError> {
         let view = self.overlay().view();
         let stored = self.check(view.segments(first..=u32::MAX, 1))?;
@@ -279,8 +288,9 @@ impl SegmentIndex {
         Ok(stored.chain(self.overlay().first_segment_from(first)).min())
     }
 
-    /// Returns the segments with the given numbers, and lets the next rounds consider them for a
-    /// rewrite. Concurrent changes may be missing.
+    /// Returns the segments with the given numbers; concurrent changes may be missing. Also loads
+    /// the summaries of those with many deleted records into the overlay, so that the next
+    /// maintenance rounds consider reclaiming them.
     pub(super) fn visit_segments(
         &self,
         numbers: RangeInclusive<u32>,

@@ -1,4 +1,7 @@
-//! Reads segment files: their lists of records, and single records.
+//! Reads segments, the append-only files that store small chunks as records: lists the segment
+//! files, lists the records in a segment, and reads single records.
+//!
+//! Segments are numbered. Each *group* of 1,024 consecutive numbers has its own subdirectory.
 
 use std::{
     ffi::CString,
@@ -54,7 +57,8 @@ pub(in crate::engine) fn list_segments(dir: &Path, first: u32) -> io::Result<Vec
     Ok(names)
 }
 
-/// Lists the groups in `dir`, in order. Skips foreign files.
+/// Lists the numbers of the groups that have a subdirectory in `dir`, in ascending order. Skips
+/// files with other names.
 pub(super) fn list_groups(dir: &Path) -> io::Result<Vec<u32>> {
     let mut groups = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -64,7 +68,7 @@ pub(super) fn list_groups(dir: &Path) -> io::Result<Vec<u32>> {
     Ok(groups)
 }
 
-/// Lists the segments of a group, oldest first. Skips foreign files.
+/// Lists the segments of a group, oldest first. Skips files with other names.
 pub(super) fn list_group(dir: &Path, group: u32) -> io::Result<Vec<SegmentName>> {
     let mut names = Vec::new();
     let entries = shard::read_dir(&format::group_dir(dir, group))?;
@@ -76,8 +80,11 @@ pub(super) fn list_group(dir: &Path, group: u32) -> io::Result<Vec<SegmentName>>
     Ok(names)
 }
 
-/// Checks that `path` exists. Unlike `stat`, `access` does not read the timestamps, which would
-/// make recent kernels update the inode at every write.
+/// Checks that `path` exists.
+///
+/// This uses `access`, because `stat` reads the timestamps. With multigrain timestamps (Linux 6.13
+/// and later), the first write after such a read gets a new fine-grained mtime. The active segment
+/// is checked after every append, so every append would update its inode.
 pub(super) fn check_exists(path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)?;
     // SAFETY: `path` is NUL-terminated and outlives the call.
@@ -154,8 +161,9 @@ pub(super) struct RecordContent {
     pub(super) stored_ns: i64,
 }
 
-/// The open file of one record. It stays readable after the segment has been reclaimed, because
-/// the bytes of a record are never overwritten.
+/// A segment file that is open for reading one record. The record stays readable even if the
+/// segment is removed meanwhile, because the descriptor stays valid and the bytes of a record are
+/// never overwritten.
 #[derive(Debug)]
 pub(super) struct RecordFile {
     source: ReplicaFile,
@@ -213,7 +221,8 @@ impl RecordFile {
         let start = u64::from(self.address.offset) / PAGE_BYTES * PAGE_BYTES;
         let end = self.address.data_offset() + u64::from(self.address.length);
         let length = end.next_multiple_of(PAGE_BYTES) - start;
-        // Scrub proceeds in id order, so read-ahead would fetch unrelated records.
+        // Disable read-ahead. The scrub reads chunks in id order, not in file order, so read-ahead
+        // would fetch records that it does not need next.
         advise(self.source.file(), 0, 0, libc::POSIX_FADV_RANDOM);
         advise(self.source.file(), start, length, libc::POSIX_FADV_DONTNEED);
         let content = self.read()?;

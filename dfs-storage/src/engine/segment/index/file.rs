@@ -1,4 +1,6 @@
-//! The index file: the sealed segments of a volume and their records, in redb.
+//! The on-disk part of the segment index: a redb database with the sealed segments of a volume, and
+//! the place of each chunk's record in them. Changes collect in memory, and a *checkpoint* writes
+//! them to this file in one transaction.
 //!
 //! ```text
 //! records:  chunk id -> segment number u32 | salt u64 | slot u32 | offset u32 | length u32
@@ -29,7 +31,7 @@ use crate::engine::{
     segment::format::{RecordEntry, RecordState, SegmentName, take_array},
 };
 
-/// The pages that redb keeps in memory. The page cache of the kernel holds more.
+/// Size of redb's own page cache. It can be small, because the kernel caches the file too.
 const CACHE_BYTES: usize = 2 << 20;
 
 type ChunkKey = &'static [u8; ChunkId::LEN];
@@ -40,14 +42,15 @@ const RECORDS: TableDefinition<'static, ChunkKey, &RecordRow> = TableDefinition:
 const SEGMENTS: TableDefinition<'static, u32, &SegmentRow> = TableDefinition::new("segments");
 const HEADER: TableDefinition<'static, (), &[u8]> = TableDefinition::new("header");
 
-/// What a start needs to know about the index file.
+/// The header of the index file. At startup, it tells which segments the file lacks, which must be
+/// read into memory.
 #[derive(Debug, Default)]
 pub(in crate::engine::segment) struct IndexHeader {
     /// No segment with this or a higher number is in the file.
     pub(in crate::engine::segment) next_number: u32,
     /// The segments with lower numbers that are not in the file either, in order.
     pub(in crate::engine::segment) unsealed: Vec<SegmentName>,
-    /// The sum of the segments that are in the file.
+    /// The totals of the segments that are in the file.
     pub(super) totals: SegmentTotals,
 }
 
@@ -71,7 +74,8 @@ pub(super) struct IndexFile {
 }
 
 impl IndexFile {
-    /// Starts without a file. One that exists at `path` will be replaced.
+    /// Creates the state for an index that has no file yet. If a file exists at `path`, the first
+    /// checkpoint replaces it.
     pub(super) fn empty(path: PathBuf) -> Self {
         Self {
             path,
@@ -92,7 +96,9 @@ impl IndexFile {
         let database = self.database.get_or_init(|| Arc::new(database));
         let opened = IndexView::open(database);
         let (view, header) = opened.map_err(|error| self.fail(database.pages().error(error)))?;
-        // The file cannot be removed, so damage that is found later would be found at every start.
+        // Check every page now, while a failure still makes the caller rebuild the index in memory.
+        // Damage that is found later takes the volume offline, and a read-only file cannot be
+        // removed, so the same would happen after every reopening.
         if access == Access::ReadOnly {
             view.read_all().map_err(|error| self.fail(error))?;
         }
@@ -116,7 +122,8 @@ impl IndexFile {
         Ok(view)
     }
 
-    /// Writes what a full disk has held back.
+    /// Writes the pages that are being kept in memory because the disk was full when redb wrote
+    /// them.
     pub(super) fn flush(&self) -> Result<(), EngineError> {
         let Some(database) = self.database.get() else {
             return Ok(());
@@ -127,7 +134,8 @@ impl IndexFile {
 
     fn writable_database(&self) -> Result<&Arc<OpenDatabase>, EngineError> {
         let Some(database) = self.database.get() else {
-            // A crash must not mix the pages of a previous file with the new ones.
+            // Remove any previous file first, so that a crash cannot leave a mix of old and new
+            // pages.
             atomic_file::remove_file(&self.path)
                 .map_err(|error| EngineError::io("remove", &self.path, error))?;
             let created = OpenDatabase::create(&self.path, CACHE_BYTES).map_err(|error| {
@@ -140,7 +148,8 @@ impl IndexFile {
             })?;
             return Ok(self.database.get_or_init(|| Arc::new(created)));
         };
-        // After a rejected write, redb would not serve the lookups of a read-only volume.
+        // Check for a read-only file system before redb writes. After a rejected write, redb would
+        // also fail lookups, which a read-only volume must still serve.
         match check_writable(&self.path) {
             Err(error) if atomic_file::is_read_only(&error) => {
                 Err(EngineError::io("write", &self.path, error))
@@ -149,8 +158,9 @@ impl IndexFile {
         }
     }
 
-    /// Converts an error. Unless the disk is merely full, the index is unusable until the volume is
-    /// opened again. A damaged file is removed, so that it is rebuilt then.
+    /// Converts a database error into an engine error. Unless the disk is merely full, also marks
+    /// the index as unusable until the volume is opened again. A damaged file is removed, so that
+    /// the index is rebuilt at that time.
     pub(super) fn fail(&self, error: DatabaseError) -> EngineError {
         if let DatabaseError::DiskFull { .. } = error {
             return EngineError::io("write", &self.path, io::ErrorKind::StorageFull.into());

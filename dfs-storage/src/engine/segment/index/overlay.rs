@@ -1,8 +1,16 @@
-//! The part of the segment index that is in memory, and the policy for sealing, reclaiming and
-//! checkpoints. Does no I/O.
+//! The in-memory part of the segment index, and the policy for segment maintenance. Does no I/O.
 //!
-//! Invariant: `chunks` refers to exactly the records in memory that are not deleted, at most one per
-//! chunk. If the file also has a record of such a chunk, the chunk is in `removed_chunks`.
+//! A segment is an append-only file that stores small chunks as records. The index maps each chunk
+//! to its record. Most of it is in the *index file*, which the comments here call "the file". The
+//! *overlay* has all changes since the last *checkpoint*, which writes changes to that file.
+//!
+//! A background task starts a *maintenance round* about once per second, and the overlay decides
+//! what the round does: *seal* a closed segment by writing its footer, *reclaim* (rewrite) a
+//! segment by copying its live records and removing it, or write a checkpoint. Separately, a
+//! periodic *audit* compares the segment directories with the index.
+//!
+//! Invariant: `chunks` refers to exactly the records in memory that are not deleted, at most one
+//! per chunk. If the file also has a record of such a chunk, the chunk is in `removed_chunks`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,19 +31,21 @@ use crate::engine::{
     space::SpaceLevel,
 };
 
-/// Full maintenance rounds without a deletion before a segment is rewritten. Records tend to die in
-/// bursts, and copying records that are about to die is wasted work.
+/// A segment is rewritten only after this many full maintenance rounds without a deletion in it.
+/// Records tend to be deleted in bursts, and copying records that are about to be deleted is wasted
+/// work.
 const QUIET_ROUNDS: u64 = 2;
 /// Maintenance rounds before a failed task is retried. Frequent errors would take the volume
 /// offline because of one bad file.
 const RETRY_ROUNDS: u64 = 60;
-/// Records and removals in memory above which a checkpoint does not wait for the next round. They
-/// take about 5 MB.
+/// If the overlay has more records and removals than this, a checkpoint is written at once rather
+/// than in the next round. That many take about 5 MB.
 const BACKLOG_MAX: usize = 4 * SEGMENT_RECORDS;
-/// Records in memory above which a rebuild gives up if it cannot write the file.
+/// Maximum number of records in memory during a rebuild of the index. If checkpoints fail and the
+/// number is exceeded, the rebuild gives up.
 const UNWRITTEN_MAX: usize = 3 * BACKLOG_MAX;
-/// Number of segments in memory above which those that the file has are forgotten. The audit finds
-/// them again.
+/// If the overlay has more segments than this, it drops those whose summary is up to date in the
+/// file. The audit loads them again if they are worth a rewrite.
 const SEGMENTS_MAX: usize = 4096;
 
 /// The position of a record in memory.
@@ -45,7 +55,7 @@ struct Slot {
     record: u32,
 }
 
-/// Where the index has the records of a segment.
+/// Where the index keeps the records of a segment.
 #[derive(Debug)]
 enum Residence {
     Memory {
@@ -53,9 +63,10 @@ enum Residence {
         /// All records in file order, including deleted ones.
         records: Vec<RecordEntry>,
     },
-    /// In the file, and so is the current summary.
+    /// The records are in the file, and the file's summary of the segment is up to date.
     File,
-    /// In the file, whose summary is outdated.
+    /// The records are in the file, but some were deleted since the last checkpoint, so the file's
+    /// summary of the segment is outdated.
     FileChanged,
 }
 
@@ -113,7 +124,8 @@ impl Segment {
         if summary.live_records == 0 && (is_quiet || self.state() != SegmentState::Active) {
             return reclaim;
         }
-        // Damaged records cannot be copied and wait for quarantine.
+        // Damaged records cannot be copied, and stay until they are quarantined. A rewrite is
+        // therefore useless if all live records are damaged.
         if is_quiet && is_worth_rewriting(summary, space) && summary.live_records as usize > damaged
         {
             return reclaim;
@@ -127,7 +139,8 @@ impl Segment {
     }
 }
 
-/// A rewrite copies at most one byte for each byte it frees, or nine if the space is needed.
+/// Returns whether enough of a segment is deleted to rewrite it. A rewrite may copy at most one
+/// byte for each byte that it frees, or nine bytes if the volume is low on space.
 fn is_worth_rewriting(summary: &SegmentSummary, space: SpaceLevel) -> bool {
     let live_bytes_max = match space {
         SpaceLevel::Ample => summary.records_end / 2,
@@ -139,7 +152,7 @@ fn is_worth_rewriting(summary: &SegmentSummary, space: SpaceLevel) -> bool {
 /// What the overlay knows about a chunk or a segment.
 pub(super) enum OverlayLookup<T> {
     Known(Option<T>),
-    /// The file decides.
+    /// The overlay has no change for it, so the caller must look it up in this view of the file.
     Unchanged(IndexView),
 }
 
@@ -154,19 +167,22 @@ pub(super) struct OverlayPage {
 #[derive(Debug, Default)]
 pub(in crate::engine::segment) struct IndexOverlay {
     view: IndexView,
-    /// The segments that are not in the file, and those that have changed or may be worth a rewrite.
+    /// The segments that are not in the file, have changed since the last checkpoint, or may be
+    /// worth a rewrite, by number.
     segments: BTreeMap<u32, Segment>,
     chunks: BTreeMap<ChunkId, Slot>,
     removed_segments: BTreeSet<u32>,
     removed_chunks: BTreeSet<ChunkId>,
     /// Segment number and offset of the records whose last read has failed.
     damaged: BTreeSet<(u32, u32)>,
-    /// Segment files that the audit has found, but the index lacks.
+    /// Segment files that the audit has found on disk, but that the index lacks. They wait for a
+    /// `SegmentTask::Adopt`.
     strays: BTreeMap<u32, SegmentName>,
     /// Number of records in memory, including deleted ones.
     records: usize,
     totals: SegmentTotals,
-    /// Above the number of every segment that has been in the index.
+    /// The number for the next new segment, which is higher than that of every segment that has
+    /// been in the index.
     next_number: u32,
     /// Number of maintenance rounds so far.
     round: u64,
@@ -245,11 +261,11 @@ impl IndexOverlay {
         self.damaged.remove(&record.position());
     }
 
-    /// Adds `contents` to the end of a segment, which is created if it is new. `stored` has the
-    /// records of the same chunks that are in the file.
+    /// Appends the records in `contents` to the segment `name`, which is added to the overlay if it
+    /// is new. `stored` has the records of the same chunks that are in the file.
     ///
-    /// Of two records of a chunk, the newer one is kept, unless only the older one is intact.
-    /// Returns the marks of the others.
+    /// If a chunk then has two records, the newer one is kept, unless only the older one is intact.
+    /// Returns the deletion marks to write for the records that were not kept.
     pub(in crate::engine::segment) fn extend(
         &mut self,
         name: SegmentName,
@@ -294,14 +310,16 @@ impl IndexOverlay {
         marks
     }
 
-    /// Makes a record that has been added to its segment compete for its chunk.
+    /// Makes `new`, which has just been added to its segment, the current record of its chunk,
+    /// unless the chunk has a better record. Returns the deletion mark for the record that loses.
     fn insert(
         &mut self,
         new: &IndexedRecord,
         stored: Option<&StoredRecord>,
     ) -> Option<PendingMark> {
         let id = new.entry.id;
-        // The file can still have the records of a segment that was missing for a while.
+        // This segment was missing for a while, and is being added again. The file can still have
+        // its old entries, which must not count as competing records.
         if stored.is_some_and(|stored| stored.record.segment == new.segment) {
             self.removed_chunks.insert(id);
         }
@@ -334,8 +352,8 @@ impl IndexOverlay {
         mark
     }
 
-    /// Deletes the current record of a chunk. `stored` is the summary of its segment in the file.
-    /// Returns the mark to write, unless the index no longer has that segment.
+    /// Deletes the current record of a chunk. `stored` is the summary of the record's segment in
+    /// the file. Returns the deletion mark to write, unless the index no longer has that segment.
     pub(super) fn delete(
         &mut self,
         record: &IndexedRecord,
@@ -367,14 +385,17 @@ impl IndexOverlay {
             residence => *residence = Residence::FileChanged,
         }
         let summary = &mut segment.summary;
-        // A segment that has returned damaged may count fewer records than the file has of it.
+        // The count can already be zero. If a segment file disappeared and came back damaged, its
+        // new summary counts fewer records than the index file still has for it.
         if let Some(live_records) = summary.live_records.checked_sub(1) {
             let bytes = format::record_bytes(record.entry.length);
             summary.live_records = live_records;
             summary.live_bytes = summary.live_bytes.saturating_sub(bytes);
             self.totals.chunks -= 1;
         }
-        // Removing a file also works on a full disk, where the last task may have failed.
+        // An empty segment is reclaimed by just removing its file, which works even on a full disk.
+        // So do not wait out the retry delay of an earlier task that may have failed for lack of
+        // space.
         if summary.live_records == 0 {
             segment.retry_round = 0;
         }
@@ -412,8 +433,9 @@ impl IndexOverlay {
             .map(|segment| &segment.summary)
     }
 
-    /// Returns the segments with the given numbers, of which `view` has `stored`. Keeps those in
-    /// memory that may be worth a rewrite.
+    /// Returns the names of all segments whose numbers are in `numbers`. `stored` are the summaries
+    /// that the caller has read from `view` for that range. The summaries that may be worth a
+    /// rewrite are kept in the overlay, so that the maintenance rounds see them.
     pub(super) fn merge_segments(
         &mut self,
         numbers: RangeInclusive<u32>,
@@ -443,7 +465,8 @@ impl IndexOverlay {
             .next()
     }
 
-    /// Keeps a summary from the file in memory, unless it is outdated.
+    /// Keeps a summary from the file in memory, unless the overlay already has the segment or has
+    /// removed it.
     fn remember(&mut self, summary: SegmentSummary) {
         let number = summary.name.number;
         if !self.removed_segments.contains(&number) {
@@ -453,7 +476,7 @@ impl IndexOverlay {
         }
     }
 
-    /// Changes the state of a segment that is not in the file, if it is `from`.
+    /// Changes the state of a segment to `to`, if its state is `from` and it is not in the file.
     pub(in crate::engine::segment) fn transition(
         &mut self,
         number: u32,
@@ -476,8 +499,8 @@ impl IndexOverlay {
         }
     }
 
-    /// Removes a segment, given its current summary. The records that the file has of it stay until
-    /// a lookup or a listing finds that their segment is missing.
+    /// Removes a segment, given its current summary. The segment's records stay in the file until a
+    /// lookup or a listing finds that their segment is missing.
     pub(in crate::engine::segment) fn remove_segment(&mut self, summary: SegmentSummary) {
         let number = summary.name.number;
         match self
@@ -558,7 +581,8 @@ impl IndexOverlay {
         }
     }
 
-    /// Drops the changes, which `view` now has. Returns the previous view.
+    /// Drops the changes that a checkpoint has written, and switches to `view`, the new content of
+    /// the file. Returns the previous view.
     pub(super) fn complete_checkpoint(&mut self, view: IndexView) -> IndexView {
         let mut written = Vec::new();
         for segment in self.segments.values_mut() {
@@ -579,7 +603,7 @@ impl IndexOverlay {
         std::mem::replace(&mut self.view, view)
     }
 
-    /// Forgets the segments that match `filter`, if the file has them.
+    /// Drops from memory the segments that match `filter` and are up to date in the file.
     fn forget_segments(&mut self, filter: impl Fn(&Segment) -> bool) {
         self.segments
             .retain(|_, segment| !matches!(segment.residence, Residence::File) || !filter(segment));
@@ -625,7 +649,8 @@ impl IndexOverlay {
     }
 
     /// Starts a maintenance round and returns its tasks. Segments with the least live data come
-    /// first, because they free space for the others.
+    /// first, because reclaiming them needs the least free space, and makes room for copying the
+    /// fuller segments.
     pub(in crate::engine::segment) fn next_round(&mut self, space: SpaceLevel) -> Vec<SegmentTask> {
         self.round += 1;
         let mut ranked = Vec::new();

@@ -1,8 +1,12 @@
 //! Volumes: the data directories of a storage node, normally one per disk.
 //!
-//! A [`Volume`] is either online or offline. I/O errors and periodic probes move it between the two
-//! states, and an offline volume never blocks I/O on the others. [`set::VolumeSet`] presents the
-//! online volumes as one chunk store.
+//! A [`Volume`] is either online or offline. I/O errors and periodic health checks, called
+//! *probes*, move it between the two states, and an offline volume never blocks I/O on the others.
+//! [`set::VolumeSet`] presents the online volumes as one chunk store.
+//!
+//! Each operation on a volume's engine is registered as a *call* while it runs, normally in a job
+//! of the volume's I/O queue. This lets the volume notice calls that hang, and fail their callers
+//! when it goes offline.
 //!
 //! An online volume becomes read-only when its file system does. It then serves reads, and rejects
 //! writes and deletions until it is opened again.
@@ -69,7 +73,8 @@ use crate::{
 /// disk, such as one device of a logical volume, can stop responding. A busy disk takes only
 /// seconds per file.
 const HUNG_CALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time without progress of a call after which requests avoid the volume if the node has others.
+/// If a call has made no progress for this long, the volume is *stalled*, and requests avoid it if
+/// the node has other volumes.
 pub(crate) const STALL_TIME: Duration = Duration::from_secs(2);
 
 /// The reason that a volume cannot be brought online.
@@ -97,9 +102,9 @@ pub struct Volume {
     /// The configured kind; `None` to detect it.
     kind: Option<DiskKind>,
     queue: IoQueue,
-    /// By I/O class.
+    /// The chunk files that wait to be made durable together, for each I/O class.
     commit_groups: [watch::Sender<CommitGroup>; 4],
-    /// Each [`PendingWrite`] has a clone.
+    /// Each [`PendingWrite`] holds a clone, so the reference count tells how many there are.
     writers: Arc<()>,
     state: RwLock<VolumeState>,
     health: Mutex<VolumeHealth>,
@@ -136,12 +141,14 @@ struct VolumeState {
     lost_chunks: u64,
 }
 
-/// State of an online volume. Results obtained from it are discarded once the volume goes offline.
+/// The state of a volume for one period during which it is online. Once the volume goes offline,
+/// the results of calls that used this state are discarded.
 #[derive(Debug)]
 struct OnlineVolume {
     dir: Mutex<VolumeDir>,
     engine: VolumeEngine,
-    /// Never reset: the engine may have skipped a sync on which later writes would depend.
+    /// Never reset while this engine is open. On a read-only file system, the engine may have
+    /// skipped the sync at startup, on which the durability of later writes depends.
     is_read_only: AtomicBool,
 }
 
@@ -218,7 +225,8 @@ impl Volume {
             Instant::now(),
         ));
 
-        // The disk of an offline volume may hang, or may not be mounted yet.
+        // Do not detect the kind of an offline volume's disk, which may hang, or may not be mounted
+        // yet.
         let detected = || state.online.is_ok().then(|| DiskKind::detect(&path));
         let queue = IoQueue::new(kind.or_else(detected).unwrap_or(DiskKind::Ssd));
 
@@ -274,9 +282,10 @@ impl Volume {
         CallGuard(self, slot)
     }
 
-    /// Runs `work` on the volume. If the volume goes offline meanwhile, the waiting caller fails
-    /// immediately. The result is discarded, because no chunk report would include a chunk written
-    /// after that point.
+    /// Runs `work` as a call on this volume. If the volume goes offline meanwhile, the task that
+    /// awaits the I/O job fails immediately, and the result of `work` is discarded. A write must
+    /// not be acknowledged at that point, because chunk reports leave out offline volumes, so the
+    /// leader would not see the chunk.
     fn call<T>(
         &self,
         online: &Arc<OnlineVolume>,
@@ -389,12 +398,14 @@ impl Volume {
         &self.queue
     }
 
-    /// Returns the number of chunk files whose first job has not entered the queue yet.
+    /// Returns the number of chunk files that have been assigned to this volume, but have no job in
+    /// its I/O queue yet.
     fn open_writers(&self) -> usize {
         Arc::strong_count(&self.writers) - 1
     }
 
-    /// Counts a write against this volume, so that the next draws take it into account.
+    /// Counts a new write as load of this volume, so that the choice of a volume for the next
+    /// chunks takes it into account.
     fn announce_write(&self) -> PendingWrite {
         PendingWrite {
             _counted: self.writers.clone(),
@@ -448,7 +459,7 @@ impl Volume {
         self.io_error.notified().await;
     }
 
-    /// Stores small chunks with one group commit.
+    /// Stores small chunks in a segment, with one write and one sync.
     ///
     /// # Errors
     /// See [`VolumeEngine::pack`].
@@ -477,7 +488,7 @@ impl Volume {
         self.begin_announced(self.announce_write(), info, class)
     }
 
-    /// Like [`Self::begin`], for a write that was announced to this volume.
+    /// Like [`Self::begin`], for a write that `announce_write` has already counted.
     fn begin_announced(
         self: &Arc<Self>,
         pending: PendingWrite,
@@ -512,8 +523,9 @@ impl Volume {
             self.check_online(&chunk.0.online)?;
         }
         let started = Instant::now();
-        // The files are taken only if the volume is online. Otherwise they are cleaned up like
-        // aborted writes.
+        // Take the files out of their handles only inside the call, when the volume is known to be
+        // online. If it is offline, the handles drop the files like those of aborted writes,
+        // without blocking on the disk.
         let outcomes = self.call(&online, || {
             let files = chunks.iter_mut().map(|chunk| chunk.0.take());
             Ok(UnsyncedChunkFile::commit_all(files.collect()))
@@ -531,7 +543,8 @@ impl Volume {
     /// # Errors
     /// An I/O error, or [`EngineError::VolumeReadOnly`] if a read-only volume has the chunk.
     pub(super) fn delete(&self, id: ChunkId) -> Result<bool, EngineError> {
-        // The engine would drop a packed chunk from its index, although the record stays on disk.
+        // Do not let the engine of a read-only volume try the deletion. It would drop a chunk in a
+        // segment from its in-memory index and report success, although the record stays on disk.
         if let Err(error) = self.check_not_read_only() {
             let exists = self.with_engine(|engine| engine.contains(id))?;
             return if exists { Err(error) } else { Ok(false) };
@@ -539,7 +552,8 @@ impl Volume {
         self.with_engine(|engine| engine.delete(id))
     }
 
-    /// Opens a chunk to read `range`, which a hard disk loads at once.
+    /// Opens a chunk to read `range`. On a hard disk, also loads the whole range into the page
+    /// cache now, so that the later reads need no further seeks.
     ///
     /// # Errors
     /// See [`VolumeEngine::open_chunk`].
@@ -560,8 +574,8 @@ impl Volume {
         ))))
     }
 
-    /// Returns whether the volume is online and [may have](VolumeEngine::may_contain) a chunk. Never
-    /// blocks.
+    /// Returns whether the volume is online and [may have](VolumeEngine::may_contain) a chunk.
+    /// Never blocks.
     pub(super) fn may_contain(&self, id: ChunkId) -> bool {
         let may_contain = |online: &Arc<OnlineVolume>| online.engine.may_contain(id);
         self.state.read().online.as_ref().is_ok_and(may_contain)
@@ -580,7 +594,8 @@ impl Volume {
         online.engine.read_cached(id, buffer, offset)
     }
 
-    /// Returns whether this is a hard disk whose `range` of a chunk is in the page cache. Never blocks.
+    /// Returns whether the volume is on a hard disk, and `range` of the chunk is already in the
+    /// page cache. Never blocks.
     pub(crate) fn has_prefetched(&self, id: ChunkId, range: &Range<u32>) -> bool {
         let is_cached = |online: &Arc<OnlineVolume>| online.engine.is_cached(id, range);
         self.is_rotating() && self.state.read().online.as_ref().is_ok_and(is_cached)
@@ -593,8 +608,10 @@ impl Volume {
     pub fn probe(&self, node: Uuid, kind: ProbeKind) -> Result<(), ProbeError> {
         match self.online() {
             Ok(online) => {
-                // Checked first, because a full disk passes the other tests. Taking this volume
-                // offline lets the node list the chunks of the others.
+                // Checked first, because the tests below would miss it: on a full disk, their error
+                // counts as success. A listing of the node's chunks fails while this volume is
+                // online, so taking it offline lets the node report the chunks of its other
+                // volumes.
                 if let Some(cause) = online.engine.unreadable() {
                     return Err(ProbeError::UnreadableDirs {
                         cause: cause.to_owned(),
@@ -622,9 +639,10 @@ impl Volume {
                 }
                 Ok(())
             }
-            // Verify the identity of an offline volume before writing to it. The write test must
-            // not fail either, because bringing a writable volume online writes, and each failed
-            // attempt delays the next.
+            // Verify the identity of an offline volume before writing to it, because another disk
+            // may be mounted in its place. Then run the write test too, if requested. Bringing a
+            // writable volume online writes to it, and each failed attempt delays the next, so the
+            // volume must not look healthy while writes fail.
             Err(_) => {
                 evict_page_cache(&self.path.join(data_dir::IDENTITY_FILE));
                 probe_dir(&self.path, self.check_identity(node)?, kind).map(drop)
@@ -653,8 +671,8 @@ impl Volume {
 
     /// Checks that the directory still contains this volume. Blocks.
     ///
-    /// An unmounted disk leaves an empty mount point, where nothing may be written and no chunk may
-    /// be reported missing.
+    /// An unmounted disk leaves an empty mount point. Callers use this check so that they neither
+    /// write to that directory, nor conclude from it that chunks are missing.
     ///
     /// # Errors
     /// [`EngineError::VolumeOffline`] with the reason.
@@ -693,9 +711,11 @@ impl Volume {
 
     /// Returns the longest time for which a call has made no progress.
     pub(crate) fn stall_duration(&self, now: Instant) -> Duration {
-        // Measure from the start of the call at the earliest, because the job may have waited for
-        // another volume first. A job on several volumes records progress for all of them, but it
-        // is soon blocked on the hung volume alone.
+        // An I/O job can visit several volumes, and has one progress time for all of them. Measure
+        // from the start of the call at the earliest, so that this volume is not blamed for the
+        // time that the job waited for another volume. Conversely, the job's progress on another
+        // volume can hide a hang here, but only briefly, because the job is soon blocked on the
+        // hung volume alone.
         let calls = self.calls.lock();
         let progress = calls
             .iter()
@@ -703,7 +723,8 @@ impl Volume {
         now.saturating_duration_since(progress.min().unwrap_or(now))
     }
 
-    /// Returns whether the disk may be hung. It takes the probes half a minute to decide that.
+    /// Returns whether the disk may be hung. This is an early sign; the probes need half a minute
+    /// to take a hung volume offline.
     pub(crate) fn is_stalled(&self) -> bool {
         self.stall_duration(Instant::now()) >= STALL_TIME
     }
@@ -735,8 +756,9 @@ impl Volume {
     ) -> Result<(), VolumeError> {
         self.check_identity(node)?;
         let locked = LockedDir::open(&self.path).map_err(|error| match error {
-            // A hung call keeps the directory locked, which prevents a partially hung disk from
-            // flapping.
+            // A call that is still hung from before keeps the old state alive, and with it the lock
+            // on the directory. A partially hung disk therefore stays offline, instead of going
+            // online and offline repeatedly.
             DataDirError::Locked { .. } => VolumeError::Busy,
             error => VolumeError::Dir(error.into()),
         })?;
@@ -774,14 +796,17 @@ impl Volume {
     /// The file cannot be written.
     pub fn save_meta_addresses(&self, addresses: &[String]) -> Result<(), DataDirError> {
         let _call = self.enter();
-        // The addresses are only a hint, and the volume monitor handles missing disks.
+        // Skipping the write is not an error: the addresses are only a hint, and the volume monitor
+        // handles missing disks.
         if self.is_read_only() || self.check_mounted().is_err() {
             return Ok(());
         }
         dir::save_meta_addresses(&self.path, addresses)
     }
 
-    /// Saves how far the metadata has advanced, and returns whether the volume is writable. Blocks.
+    /// Saves the latest position in the metadata's Raft log that this node has seen, with which a
+    /// leader that was started from old data can be detected. Returns `false` without saving if the
+    /// volume is read-only or not mounted. Blocks.
     pub(crate) fn save_timeline_position(
         &self,
         position: TimelinePosition,
@@ -869,8 +894,9 @@ impl ChunkWriter {
     pub(crate) fn complete(mut self) -> Result<UnsyncedChunk, EngineError> {
         let volume = self.handle.volume.clone();
         let online = self.handle.online.clone();
-        // `inner` is taken only if the volume is online. Otherwise it is cleaned up like an aborted
-        // write.
+        // Take the writer out of its handle only inside the call, when the volume is known to be
+        // online. If it is offline, the handle drops the writer like that of an aborted write,
+        // without blocking on the disk.
         let file = volume.call(&online, || {
             let file = self.handle.take().complete()?;
             if volume.is_rotating() {
@@ -886,7 +912,8 @@ impl ChunkWriter {
 pub(crate) struct UnsyncedChunk(MonitoredHandle<UnsyncedChunkFile>);
 
 impl UnsyncedChunk {
-    /// Makes the chunk durable and visible by itself. Blocks.
+    /// Makes the chunk durable and visible, without waiting to share the syncs with other chunks.
+    /// Blocks.
     pub(crate) fn commit(self) -> Result<WriteOutcome, EngineError> {
         let volume = self.0.volume.clone();
         volume.commit(vec![self])?.remove(0)
@@ -897,7 +924,7 @@ impl UnsyncedChunk {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReadVerification {
     Verify,
-    /// Leave it to the receiver of the data.
+    /// The receiver of the data verifies the checksums.
     Skip,
 }
 

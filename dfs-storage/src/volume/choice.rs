@@ -1,15 +1,18 @@
-//! The choice of a disk for a new chunk. Pure: the caller passes the state of the disks.
+//! Chooses the disk for a new chunk. This module does no I/O: the caller passes the state of the
+//! disks.
 //!
 //! Each disk gets a share of the writes in proportion to its free space, but at most twice the
 //! average. Without that cap, an empty disk among full ones would get nearly all writes, and the
-//! node would write at the speed of one disk. A disk whose queue is longer than the others' gets less.
+//! node would write at the speed of one disk. A disk whose I/O queue is longer than the shortest
+//! one gets a much smaller share.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Maximum share of the writes, as a multiple of the average.
+/// Maximum share of the writes for one disk, as a multiple of the average share.
 const BIAS_MAX: f64 = 2.0;
-/// Divides the weight of a disk for each job by which its queue exceeds the shortest one. It is large
-/// because a write that waits for one disk while another is idle wastes the time of a whole transfer.
+/// Divides the weight of a disk for each job by which its queue exceeds the shortest one. It is
+/// large because a write that waits for one disk while another is idle wastes the time of a whole
+/// transfer.
 const QUEUE_PENALTY: f64 = 256.0;
 /// Limits the exponent of [`QUEUE_PENALTY`], so that no weight is rounded to 0.
 const EXCESS_JOBS_MAX: usize = 64;
@@ -35,7 +38,8 @@ pub(super) fn weights(disks: &[DiskCandidate]) -> Vec<f64> {
     let mut space_left: u128 = by_space.iter().map(space_of).sum();
     let mut share_left = 1.0;
     let mut weights = vec![0.0; disks.len()];
-    // The emptiest disks come first, so that the others divide what the cap takes from them.
+    // Start with the emptiest disk. If its share is capped, the excess is then divided among the
+    // remaining disks.
     for at in by_space.iter().rev() {
         let fraction = space_of(at) as f64 / space_left as f64;
         let share = f64::min(share_left * fraction, share_max).max(f64::EPSILON);

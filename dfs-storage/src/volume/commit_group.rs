@@ -1,9 +1,11 @@
-//! Group commit of chunk files on a hard disk.
+//! Group commit of chunk files on a hard disk. To *commit* a chunk file is to make it durable and
+//! visible: sync it, rename it into place, and sync its directory.
 //!
-//! A commit of the file system's journal costs more than the transfer of a chunk, and each chunk file
-//! needs two. A writer therefore adds its file to a group, and waits while other writes are queued for
-//! the disk. Then one of the writers queues a job, which commits the whole group. A lone writer never
-//! waits.
+//! Each of the two syncs makes the file system commit its journal, which takes longer than writing
+//! the data of a chunk. Files that are committed together share those journal commits. A writer
+//! therefore adds its complete file to a group, and waits while other writes are queued for the
+//! disk. Then one of the writers queues an I/O job that commits the whole group. A lone writer
+//! never waits.
 
 use std::{
     sync::{Arc, Weak},
@@ -23,14 +25,15 @@ use crate::{
     io_queue::{IoQueueError, IoSize},
 };
 
-/// Number of files below which a group waits for every write that is queued.
+/// A group with fewer files than this keeps waiting as long as any other write is queued.
 const FILES_MIN: usize = 8;
 /// Number of files at which a group stops waiting, however many writes are queued.
 const FILES_MAX: usize = 32;
-/// Maximum time that a file waits for others, whose writes may be queued behind many reads.
+/// Maximum time that a file waits for other files to join its group. Their writes may be queued
+/// behind many reads.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// A file and the channel for its result, until a job takes them.
+/// A file and the channel for its result, until the I/O job that commits the group takes them.
 type GroupMember = Mutex<
     Option<(
         UnsyncedChunk,
@@ -38,25 +41,30 @@ type GroupMember = Mutex<
     )>,
 >;
 
-/// The files of one volume and I/O class that will be committed together. Each class has its own, so
-/// that a client never waits for the turn of a lower one.
+/// The files of one volume and I/O class (priority) that will be committed together. Each class has
+/// its own group, so that a client's write never waits for a job of a lower priority to be
+/// scheduled.
 #[derive(Debug, Default)]
 pub(super) struct CommitGroup {
     /// The writers own the members, so the file of a cancelled write is discarded.
     members: Vec<Weak<GroupMember>>,
     /// Number of [`GroupCommit`]s whose file is not complete yet.
     expected: usize,
-    /// Held by the writer whose job is queued. With a job for each file, a disk that has only a commit
-    /// left would look heavily loaded, get no new chunks, and be idle afterwards.
+    /// Held by the writer that has queued the commit job, so that a group has only one job in the
+    /// queue. New chunks go to the disks with the shortest queues. With one job for each file, a
+    /// disk that has only a single commit left to do would look heavily loaded, get no new chunks,
+    /// and be idle afterwards.
     job_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl CommitGroup {
     /// Returns whether the group should stop waiting for more files.
     ///
-    /// A commit costs the same for any number of files, so a long queue gets large groups. But writers
-    /// send more only after a commit, so the last third of the files is left to keep the disk busy
-    /// until their next chunks arrive.
+    /// A commit costs the same for any number of files, so a long queue gets large groups. But a
+    /// writer sends its next chunk only after the previous one is committed, so a group that took
+    /// all files would leave the disk idle. The group therefore stops waiting once it has two
+    /// thirds of the files. The writes of the last third keep the disk busy until the next chunks
+    /// arrive.
     fn is_ready(&self) -> bool {
         self.expected == 0 || self.members.len() >= (2 * self.expected).clamp(FILES_MIN, FILES_MAX)
     }
@@ -77,7 +85,7 @@ impl GroupCommit {
         }
     }
 
-    /// Makes `chunk` durable and visible, together with the others of its group.
+    /// Makes `chunk` durable and visible, together with the other files of its group.
     pub(crate) async fn commit(self, chunk: UnsyncedChunk) -> Result<WriteOutcome, EngineError> {
         let volume = self.volume.clone();
         let class = self.class;
@@ -102,8 +110,8 @@ impl GroupCommit {
                 result.try_recv().ok()
             }
         };
-        // Commits run one at a time. If there is no result by now, an earlier job has taken the
-        // file, and its volume has gone offline.
+        // Commit jobs run one at a time, so the job that took this file has ended. If it sent no
+        // result, the volume has gone offline.
         outcome.unwrap_or(Err(IoQueueError::Abandoned.into()))
     }
 }
@@ -125,7 +133,8 @@ fn commit_members(volume: &Volume, class: IoClass) {
         .iter()
         .filter_map(|member| member.upgrade()?.lock().take())
         .unzip();
-    // The writers find out from their closed channels that the volume is offline.
+    // This fails only if the volume is or was offline. The senders are then dropped, which the
+    // writers treat as an error.
     let outcomes = volume.commit(chunks).unwrap_or_default();
     for (sender, outcome) in senders.into_iter().zip(outcomes) {
         // If the writer was cancelled meanwhile, a full chunk report finds the replica.

@@ -11,6 +11,9 @@
 //! DIR/segments   see engine::segment
 //! ```
 //!
+//! The `TIMELINE` file has the latest position in the metadata's Raft log that the node has seen. A
+//! metadata leader that does not know this position was started from old data.
+//!
 //! The node uuid is written before the first registration. A node that crashes after registering
 //! but before saving its id therefore registers again with the same uuid and receives the same id.
 
@@ -202,7 +205,8 @@ impl data_dir::Identity for VolumeIdentity {
     const FORMAT: u32 = 6;
     const RECOVERY_HINT: &'static str =
         "restore it from a backup, or remove the directory and let repair refill the node";
-    // These may be written to the bare mount point while the disk is being unmounted.
+    // Files that a directory without an identity file may contain and still count as empty. The
+    // node may write them to the bare mount point while the disk is being unmounted.
     const ALLOWED_FILES: &'static [&'static str] = &[METADATA, TIMELINE, "SCRUB"];
 }
 
@@ -237,7 +241,7 @@ impl VolumeIdentity {
 pub(crate) struct LockedDir {
     dir: DataDir<VolumeIdentity>,
     identity: Option<VolumeIdentity>,
-    /// Replaces the recorded mount points, if set.
+    /// If set, replaces the mount points in the identity file.
     mounts: Option<MountPoints>,
 }
 
@@ -411,8 +415,8 @@ pub fn save_meta_addresses(dir: &Path, addresses: &[String]) -> Result<(), DataD
         .map_err(|source| DataDirError::io("write", &dir.join(METADATA), source))
 }
 
-/// Reads the timeline position that was last saved in `dir`. Returns `None` if there is none. A
-/// damaged file is logged and ignored, because other volumes and nodes have the same evidence.
+/// Reads the position in the `TIMELINE` file of `dir`. Returns `None` if there is no such file. A
+/// damaged file is logged and ignored, because the other volumes and nodes save the position too.
 pub(crate) fn load_timeline_position(dir: &Path) -> Option<TimelinePosition> {
     let path = dir.join(TIMELINE);
     let text = match fs::read_to_string(&path) {

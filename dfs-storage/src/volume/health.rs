@@ -1,4 +1,6 @@
-//! The health state machine of a volume. Pure: the caller passes the time.
+//! Decides when a volume goes offline and when it comes back online, from the results of its
+//! periodic health checks (*probes*) and from its I/O errors. This module does no I/O, and the
+//! caller passes the time.
 //!
 //! ```text
 //!            missing or replaced in two consecutive probes
@@ -7,8 +9,10 @@
 //!     └───── probes succeed for one interval, after the hold-down ────────┘
 //! ```
 //!
-//! A loose cable, a path failover or a full queue cause transient errors, so a single error is
-//! tolerated. Permanent conditions are acted on sooner. The hold-down time starts at one probe
+//! A loose cable, a multipath failover or a full device queue cause transient errors, so a single
+//! error is tolerated. Permanent conditions, such as a missing directory, are acted on sooner.
+//!
+//! The *hold-down time* is the minimum time that a volume stays offline. It starts at one probe
 //! interval, and doubles each time the volume fails.
 
 use std::{collections::VecDeque, time::Duration};
@@ -17,12 +21,13 @@ use tokio::time::Instant;
 
 use super::probe::{ProbeError, Severity};
 
-/// Consecutive probes that must report a permanent failure.
+/// Number of consecutive probes with a permanent failure that take a volume offline.
 const PERMANENT_PROBES: u32 = 2;
-/// Probe intervals during which all probes must fail. With the default interval, that is longer
-/// than a path failover and than the disk faults that the simulation injects.
+/// Number of probe intervals during which all probes must fail before transient errors take a
+/// volume offline. With the default interval, that is longer than a multipath failover, and longer
+/// than the disk faults that the simulation tests inject.
 const TOLERATED_INTERVALS: u32 = 2;
-/// Minimum number of failed probes during that time.
+/// Minimum number of failed probes during the `TOLERATED_INTERVALS`.
 const FAILED_PROBES: u32 = 5;
 /// Errors are counted in windows of this length.
 const WINDOW: Duration = Duration::from_secs(10);

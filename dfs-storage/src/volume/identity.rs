@@ -45,8 +45,9 @@ impl NodeIdentity {
         self.membership
     }
 
-    /// Saves the membership that a registration returned on every online volume. At least one must
-    /// succeed; the others are updated when they come back online.
+    /// Saves the membership (cluster id, node id and epoch) that a registration returned on every
+    /// online volume. The write must succeed on at least one volume. Offline volumes are updated
+    /// when they come back online.
     ///
     /// # Errors
     /// The membership conflicts with an identity file, or no identity file can be written.

@@ -1,15 +1,20 @@
 //! Hides the moves of chunks between the volumes of a node from all other operations.
 //!
-//! A move stores the chunk on its target, and then deletes it from its source. The chunk is always on
-//! one of them, but an operation that visits one volume after another could still go wrong:
+//! A move stores the chunk on its target, and then deletes it from its source. The chunk is always
+//! on one of them, but an operation that visits one volume after another could still go wrong:
 //!
 //! - A lookup or listing that visits the target before the move and the source after it would miss
 //!   the chunk, and the leader would take the replica for lost.
-//! - A deletion that visits the volumes in that order would leave the new copy behind.
-//! - A write that chose the source would create the chunk there again. If its upload then failed, it
-//!   would delete what it takes for its own replica from all volumes, including the acknowledged one.
+//! - A deletion that visits the target before the move and the source after it would leave the new
+//!   copy behind.
+//! - A repeated write of the chunk that chose the source would create the chunk there again, and so
+//!   believe that it had created the node's only replica. If its upload then failed, its cleanup
+//!   would delete the chunk from all volumes, including the moved replica, which was acknowledged
+//!   long ago.
 //!
-//! No I/O job ever waits for a move, because the move may be waiting for that job's disk.
+//! An I/O job never waits for a move, because the move may in turn be waiting for the disk that the
+//! job occupies. Writes and deletions of a chunk that is being moved fail instead, and lookups are
+//! repeated.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -38,7 +43,8 @@ pub(crate) struct MoveGuard {
     chunks: Mutex<BTreeMap<ChunkId, LockState>>,
     /// Number of calls of [`Self::publish`].
     generation: AtomicU64,
-    /// Listings hold it for reading.
+    /// Each listing holds a read lock while it runs. `publish` takes the write lock to wait for
+    /// them.
     listings: RwLock<()>,
 }
 
@@ -89,13 +95,16 @@ impl MoveGuard {
         }
     }
 
-    /// While the result is held, no move deletes a chunk that reached its target after this call.
+    /// Registers a listing until the result is dropped. A chunk that reaches its target after this
+    /// call stays on its source for that long, so the listing finds the chunk on at least one
+    /// volume.
     pub(super) async fn begin_listing(&self) -> RwLockReadGuard<'_, ()> {
         self.listings.read().await
     }
 
-    /// Must be called after chunks are stored on their target, and before they are deleted from their
-    /// source. Waits for the listings that may have missed them on the target.
+    /// Must be called after chunks are stored on their target, and before they are deleted from
+    /// their source. Makes running lookups repeat a miss, and waits for the running listings, which
+    /// may have visited the target before the chunks arrived.
     pub(crate) async fn publish(&self) {
         self.generation.fetch_add(1, Ordering::SeqCst);
         drop(self.listings.write().await);

@@ -47,9 +47,11 @@ impl NodeDirs {
             .unwrap_or_default()
     }
 
-    /// Returns the latest timeline position that any directory has.
+    /// Returns the latest position in the metadata's Raft log that is saved in any of the
+    /// directories.
     pub(crate) fn timeline_position(&self) -> Option<TimelinePosition> {
-        // A new node may find the file that its predecessor wrote to a bare mount point.
+        // A node that has never registered has saved no position. It may still find a file that a
+        // previous node wrote to the bare mount point, which must be ignored.
         self.membership?;
         let usable = self.dirs.iter().filter(|(_, dir)| dir.is_ok());
         usable
@@ -70,7 +72,8 @@ impl NodeDirs {
         paths: &[PathBuf],
         name: &str,
     ) -> Result<Self, VolumeDirError> {
-        // An error that aborts startup does not need to wait for a hung disk either.
+        // Once a directory has been locked, or has an error that aborts startup, the remaining
+        // directories get a time limit. In either case, startup need not wait for a hung disk.
 
         let probed = parallel::map_with_timeout(
             paths.to_vec(),
@@ -372,8 +375,9 @@ fn common_identity(
                     theirs: known.node,
                 });
             }
-            // A volume that was offline during a restore has the old node id. Its identity file is
-            // rewritten.
+            // A volume that was offline while the metadata was restored has the old epoch, and
+            // possibly an old node id. Keep the newer membership; the volume's identity file is
+            // rewritten with it.
             (Some((known, _)), Some(new)) if known.epoch >= new.epoch => {}
             (_, Some(new)) => membership = Some((new, path)),
             (_, None) => {}

@@ -22,7 +22,8 @@ pub enum ProbeKind {
     Write,
 }
 
-/// The reason that a probe failed. The message completes "disk PATH has failed: ".
+/// The reason that a probe failed. The message is written to follow the prefix "disk PATH has
+/// failed: ".
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeError {
     /// The identity file of an online volume has disappeared.
@@ -55,7 +56,7 @@ pub enum ProbeError {
         /// Message of the first error.
         cause: String,
     },
-    /// The probe succeeded, but another call has been blocked for this long.
+    /// The probe succeeded, but another operation on the volume has been blocked for this long.
     #[error("part of it has not responded for {} s", .0.as_secs())]
     CallHung(Duration),
     /// The probe has been blocked for this long.
@@ -141,8 +142,8 @@ pub(super) fn probe_dir(
 }
 
 fn write_probe_file(dir: &Path, volume_id: Uuid) -> io::Result<()> {
-    // Write and sync through one descriptor, because another thread may delete the file to free
-    // space.
+    // Write and sync through one descriptor, rather than opening the file again. On a full disk,
+    // another thread may delete the probe file at any time to make room for a more important file.
     let mut file = fs::File::create(dir.join(PROBE_FILE))?;
     file.write_all(volume_id.to_string().as_bytes())?;
     file.sync_all()

@@ -1,11 +1,15 @@
-//! All volumes of a node as one chunk store.
+//! Presents all volumes of a node as one chunk store. A volume is one data directory, normally on
+//! its own disk.
 //!
-//! A new chunk is written to a volume that is drawn by free space and queue length; see the module
-//! `choice`.
+//! The volume for a new chunk is *drawn*: chosen at random, with weights that depend on free space
+//! and queue length (see the module `choice`). A volume is *stalled* while one of its operations
+//! has made no progress for seconds, and new chunks avoid it.
 //!
-//! Each volume knows in memory which chunks it [may have](VolumeEngine::may_contain). Writes and
-//! deletions ask only those volumes: if that is wrong, the result is a duplicate or an orphan, which
-//! only costs space. A read asks them first, and all others before it reports a chunk as missing.
+//! Each volume has an in-memory filter that says which chunks it [may
+//! have](VolumeEngine::may_contain). Writes and deletions ask only the volumes whose filter
+//! matches. If a filter misses a chunk, a write stores a duplicate, or a deletion leaves an orphan,
+//! which only costs space. A read asks the matching volumes first, and then all other volumes
+//! before it reports a chunk as missing.
 //!
 //! All operations, including listings, cover only the volumes that are online. Read-only volumes
 //! receive no chunks.
@@ -44,8 +48,8 @@ pub struct VolumeSet {
     dedup_lock: Arc<tokio::sync::Mutex<()>>,
     sampler: Arc<DiskSampler>,
     /// Held from reading the loads of the volumes until the new write counts in one of them.
-    /// Otherwise concurrent writes would all see the same shortest queue, and all join it. Never held
-    /// during I/O.
+    /// Otherwise concurrent writes would all see the same shortest queue, and all join it. Never
+    /// held during I/O.
     draw_lock: Arc<parking_lot::Mutex<()>>,
     moves: Arc<MoveGuard>,
 }
@@ -80,18 +84,21 @@ impl VolumeSet {
         })
     }
 
-    /// Acquires the lock that serializes the deletion of duplicate replicas.
+    /// Acquires the lock that serializes the deletion of duplicates, which are replicas of one
+    /// chunk on several volumes of this node.
     pub(crate) async fn lock_dedup(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.dedup_lock.lock().await
     }
 
-    /// Returns the coordination of moves between these volumes.
+    /// Returns the guard that coordinates the moves of chunks between these volumes with other
+    /// operations.
     pub(crate) fn moves(&self) -> &Arc<MoveGuard> {
         &self.moves
     }
 
-    /// Runs `work` on the volume that stores a chunk. If `work` does not find the chunk there and
-    /// returns `None`, follows the chunk to the volume that it has been moved to.
+    /// Runs `work` on the volume that stores a chunk. `work` returns `None` if it does not find the
+    /// chunk there. The chunk may then have just been moved to another volume, so it is located
+    /// again and `work` is repeated on the new volume.
     pub(crate) fn with_holder<T>(
         &self,
         id: ChunkId,
@@ -120,7 +127,8 @@ impl VolumeSet {
             .filter(|volume| volume.offline_reason().is_none())
     }
 
-    /// Returns the online volume if there is exactly one, which then needs no lookup.
+    /// Returns the online volume if there is exactly one. The caller then need not look up which
+    /// volume has a chunk.
     pub(crate) fn sole_online(&self) -> Option<&Arc<Volume>> {
         let mut online = self.online();
         online.next().filter(|_| online.next().is_none())
@@ -146,8 +154,8 @@ impl VolumeSet {
         })
     }
 
-    /// Like [`Self::locate`], but asks only the volumes that may have the chunk and are not stalled.
-    /// A write may then create a duplicate, which only costs space.
+    /// Like [`Self::locate`], but asks only the volumes that may have the chunk and are not
+    /// stalled. A write may then create a duplicate, which only costs space.
     fn locate_promptly(&self, id: ChunkId) -> Result<Option<&Arc<Volume>>, EngineError> {
         self.find_map(id, |volume| {
             let is_found = volume.may_contain(id)
@@ -186,8 +194,8 @@ impl VolumeSet {
         volumes
     }
 
-    /// Returns the first `Some` result of any online volume, in the search order of chunk `id`. Fails
-    /// only if no volume returns `Some` and at least one volume failed.
+    /// Returns the first `Some` result of any online volume, in the search order of chunk `id`.
+    /// Fails only if no volume returns `Some` and at least one volume failed.
     fn find_map<'a, T>(
         &'a self,
         id: ChunkId,
@@ -210,8 +218,9 @@ impl VolumeSet {
         }
     }
 
-    /// Calls [`VolumeEngine::export_file`] on the volume that stores the chunk. Returns `None` for a
-    /// hard disk as well, because the reads of another process would bypass its queue.
+    /// Calls [`VolumeEngine::export_file`] on the volume that stores the chunk. Returns `None` for
+    /// a hard disk as well, because the process that receives the descriptor would read without
+    /// going through the disk's I/O queue.
     pub(crate) fn export_file(
         &self,
         id: ChunkId,
@@ -255,13 +264,14 @@ impl VolumeSet {
         try_join_all(jobs).await
     }
 
-    /// Returns each volume's share of a page of `limit` chunks. Ids are uniformly distributed.
+    /// Returns how many chunks each volume lists for a page of `limit` chunks. Chunk ids are spread
+    /// uniformly over the volumes, so equal shares cover about the same range of ids.
     fn page_share(&self, limit: usize) -> usize {
         limit.div_ceil(self.online().count().max(1))
     }
 
-    /// Returns about `limit` chunk ids above `after`, in order, and whether they are the last ones.
-    /// An id appears once per volume that stores it. Opens no chunk file.
+    /// Returns about `limit` chunk ids above `after`, in order, and whether the listing is
+    /// complete. An id appears once per volume that stores it. Opens no chunk file.
     ///
     /// # Errors
     /// A volume failed.
@@ -300,8 +310,8 @@ impl VolumeSet {
         Ok(ChunkPage::merge(pages.await?, limit))
     }
 
-    /// Draws the volume that should get the next chunks. Returns `None` if all that come into question
-    /// are `busy`. Blocks.
+    /// Draws the volume that should get the next chunks, leaving out the volumes in `busy`. Returns
+    /// `None` if all suitable volumes are in `busy`. Blocks.
     ///
     /// # Errors
     /// No volume is writable.
@@ -321,8 +331,8 @@ impl VolumeSet {
         Ok(self.draw(&weighted).cloned())
     }
 
-    /// Stores small chunks with one group commit on `preferred`, and returns an outcome for each.
-    /// Falls back to the other volumes on failure.
+    /// Stores small chunks in a segment of the volume `preferred`, with one write and one sync, and
+    /// returns an outcome for each. Falls back to the other volumes on failure.
     ///
     /// # Errors
     /// See [`VolumeEngine::pack`].
@@ -339,7 +349,8 @@ impl VolumeSet {
         for (position, chunk) in chunks.iter().enumerate() {
             // Reuse the volume that already has the chunk, to avoid a duplicate replica.
             match self.locate_promptly(chunk.info().id) {
-                // An error must fail only this chunk, so it is left to the write of the file.
+                // The outcome stays `NeedsFile`. The caller's write of the chunk file then reports
+                // the error for this chunk alone, rather than for the whole batch.
                 Ok(Some(volume)) if volume.is_read_only() => {}
                 Ok(Some(volume)) => outcomes[position] = volume.pack(&[chunk])?[0],
                 Ok(None) => new.push(position),
@@ -351,7 +362,8 @@ impl VolumeSet {
         }
         let batch: Vec<&WholeChunk> = new.iter().map(|position| &chunks[*position]).collect();
         let packed = self.on_best(&Arc::new(preferred.into()), |volume, pending| {
-            // The job that runs this commit already counts in the queue.
+            // The I/O job that runs this code already counts as load of the volume, so do not count
+            // the write twice.
             drop(pending);
             volume.pack(&batch)
         })?;
@@ -381,8 +393,8 @@ impl VolumeSet {
         })
     }
 
-    /// Returns the writable volumes with their available bytes, which are 0 if a volume is stalled or
-    /// failing. Blocks.
+    /// Returns the writable volumes with their available bytes, which are 0 if a volume is stalled
+    /// or failing. Blocks.
     fn available_space(&self) -> Vec<(&Arc<Volume>, u64)> {
         let writable = self.iter().filter(|volume| volume.is_writable());
         writable
@@ -390,8 +402,9 @@ impl VolumeSet {
             .collect()
     }
 
-    /// Draws one of the `weighted` volumes. If all have the weight 0, returns one nevertheless, because
-    /// some writes may use the reserve, and the others need its error.
+    /// Draws one of the `weighted` volumes. If all have the weight 0, still returns a volume,
+    /// preferably one that is not stalled. Some writes may use the space that a full volume keeps
+    /// in reserve, and any other write gets the proper error from that volume.
     fn draw<'a>(&self, weighted: &[(&'a Arc<Volume>, f64)]) -> Option<&'a Arc<Volume>> {
         let weights: Vec<f64> = weighted.iter().map(|(_, weight)| *weight).collect();
         let drawn = match self.sampler.draw(&weights) {
@@ -410,8 +423,8 @@ impl VolumeSet {
         read_only.unwrap_or(EngineError::AllVolumesOffline)
     }
 
-    /// Runs `write` on the shared volume, drawing one if none is selected yet. Falls back to the
-    /// other volumes on failure.
+    /// Runs `write` on the volume in `placement`, and first draws that volume if no write has
+    /// selected it yet. Falls back to the other volumes on failure.
     fn on_best<T>(
         &self,
         placement: &SharedPlacement,
@@ -466,7 +479,8 @@ impl VolumeSet {
         let mut existed = false;
         let mut failure = None;
         // The chunk may be on two volumes if one of them failed during concurrent writes, so do not
-        // stop at the first. An unreadable directory on one volume must not block deletion on another.
+        // stop at the first. An unreadable directory on one volume must not block deletion on
+        // another.
         for volume in self.iter().filter(|volume| volume.may_contain(id)) {
             match volume.delete(id) {
                 Ok(found) => existed |= found,
@@ -516,8 +530,9 @@ impl VolumeSet {
         self.online()
             .try_fold(SpaceUsage::default(), |sum, volume| {
                 let mut usage = volume.with_engine(VolumeEngine::usage)?;
-                // Reporting the volume as full instead would make the leader evict trash, which
-                // frees no space here.
+                // Leave a read-only volume out of the capacity and the usage. Reporting it as full
+                // would make the leader evict files from the trash, although a read-only volume
+                // cannot delete their chunks.
                 if volume.is_read_only() {
                     usage = SpaceUsage {
                         chunks: usage.chunks,
@@ -536,7 +551,8 @@ impl VolumeSet {
 
 /// Returns the bytes that a volume has for new chunks, or 0 if it is stalled or failing. Blocks.
 fn available_bytes(volume: &Volume) -> u64 {
-    // The volume counts an error against its health.
+    // An error can be ignored here, because `with_engine` has counted it against the volume's
+    // health.
     let usage = (!volume.is_stalled()).then(|| volume.with_engine(VolumeEngine::usage));
     usage
         .and_then(Result::ok)
@@ -559,8 +575,9 @@ fn candidate(volume: &Volume, available_bytes: u64) -> DiskCandidate {
     let queued: usize = foreground.map(|class| volume.queue().len(class)).sum();
     DiskCandidate {
         available_bytes,
-        // A write enters the queue only when its data has arrived. If just the queue counted, the
-        // uploads that begin until then would not avoid each other.
+        // A write enters the I/O queue only when its data has arrived. If only the queue counted,
+        // all uploads that begin before then would see the same short queue and choose the same
+        // volume.
         jobs: queued + volume.open_writers(),
     }
 }

@@ -1,4 +1,5 @@
-//! Background tasks: commands from heartbeat responses, and local maintenance.
+//! The background tasks of a storage node. They execute the commands that the metadata leader sends
+//! in heartbeat responses, and maintain the local volumes.
 //!
 //! All queues are bounded. The leader repeats commands that were dropped.
 

@@ -1,12 +1,14 @@
-//! Executes compaction jobs: concatenates slices of existing chunks into a new chunk.
+//! Executes compaction jobs. A compaction defragments a range of a file: it concatenates the slices
+//! of existing chunks that the range uses into one new chunk.
 //!
-//! A job reads the source chunks, from this node if possible, and uploads the new chunk with this
-//! node as the primary. The leader then sends the job to a second node for verification: that node
-//! derives the chunk again and compares it with the stored replicas.
+//! The node that gets the job, the *writer*, reads the source chunks, locally if possible. It
+//! stores the new chunk and forwards it to the other target nodes. The metadata leader then sends
+//! the job to a second node, the *verifier*, which builds the chunk again and compares it with the
+//! stored replicas.
 //!
-//! A node can forge the block checksums that it sends, and could mislead both the writer and the
-//! verifier. Data from another node is therefore used only if it matches the SHA-256 in the
-//! metadata, or if two nodes return the same bytes.
+//! A malicious node can forge the block checksums that it sends with its data, and could mislead
+//! both the writer and the verifier. Data from another node is therefore used only if the whole
+//! chunk matches its SHA-256 in the metadata, or if two nodes return the same bytes.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -79,7 +81,7 @@ impl SourceRead {
     }
 }
 
-/// What a job does with the chunk that it has derived.
+/// What a job does with the new chunk after building it in memory.
 #[derive(Clone, Copy)]
 enum CompactionAction {
     Upload,
@@ -142,7 +144,8 @@ impl CompactionTask {
 
     async fn run(&self, writes: &WritePath) -> Result<ChunkRef, RpcError> {
         let node = writes.node();
-        // One reservation covers the result and the reads, so that jobs cannot deadlock.
+        // Acquire the memory for the result and for the reads at once. Jobs that each held one part
+        // and waited for the other could deadlock.
         let read_bytes = self
             .reads
             .iter()
@@ -201,7 +204,8 @@ impl CompactionTask {
         Ok(())
     }
 
-    /// Returns `read.range` of a source, without relying on any one other node.
+    /// Returns `read.range` of a source chunk. Data from a single other node is accepted only if it
+    /// is the whole chunk, whose SHA-256 the reader checks.
     async fn read_source(
         &self,
         node: &Arc<StorageNode>,
@@ -228,7 +232,8 @@ impl CompactionTask {
                 Err(error) => last_error = error,
             }
         }
-        // Reading a whole chunk for a small slice is expensive, so it is the last resort.
+        // No two nodes have returned the same bytes, so read the whole chunk, which can be checked
+        // against its SHA-256. That is expensive for a small slice, so it is the last resort.
         for (replica, _) in unconfirmed {
             match self.reader.read(chunk, replica, &whole, range).await {
                 Ok(data) => return Ok(data),
@@ -238,8 +243,9 @@ impl CompactionTask {
         Err(last_error)
     }
 
-    /// Checks that every target except the writer has stored `data`. The writer could serve other
-    /// bytes later in any case.
+    /// Checks that every target except the first, which is the writer, has stored `data`. Checking
+    /// the writer's own replica would prove nothing, because a malicious writer could serve other
+    /// bytes later.
     async fn verify(&self, node: &Arc<StorageNode>, data: Bytes) -> Result<ChunkRef, RpcError> {
         let chunk = ChunkRef {
             id: ChunkId::of_compaction(self.upload_id),

@@ -3,7 +3,7 @@
 //! The leader repeats unconfirmed commands, so the queue is deduplicated. A failed deletion is not
 //! retried for `RETRY_DELAY`: its inode may be bad, and the same error on every heartbeat would
 //! look like a failing disk. A command expires after `COMMAND_TTL` or on a leader change, because
-//! the cluster may rely on the replica again by then.
+//! the leader may by then count the replica as one of the chunk's copies again.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -118,7 +118,7 @@ impl DeleteQueue {
         mut commands: Vec<DeleteCommand>,
         node: &StorageNode,
     ) -> Result<(Vec<ChunkId>, Vec<ChunkId>), IoQueueError> {
-        // Neighbors in this order share a directory or a segment.
+        // Sort by id, because chunks with adjacent ids tend to share a directory or a segment.
         commands.sort_unstable_by_key(|command| command.id);
         let groups = node.group_by_disk(commands, |command| command.id).await?;
         let jobs = groups.into_iter().map(|(disk, commands)| {
@@ -128,9 +128,12 @@ impl DeleteQueue {
                 delete_all(volumes, &commands, &deletes, &stop)
             })
         });
-        // No job may outlive the batch, even if another one fails.
+        // Wait for all I/O jobs even if one fails, so that none is still deleting after the batch
+        // has ended.
         let outcomes: Result<Vec<_>, _> = join_all(jobs).await.into_iter().collect();
-        // A chunk that returned after its deletion was confirmed would be kept as an unexplained orphan.
+        // Persist the deletions before they are confirmed. Otherwise a crash could bring back a
+        // chunk that the leader believes deleted, and the leader would keep that replica as an
+        // orphan whose origin it cannot explain.
         node.volumes().persist_deletions().await;
         let (deleted, failed): (Vec<_>, Vec<_>) = outcomes?.into_iter().unzip();
         Ok((deleted.concat(), failed.concat()))
@@ -143,7 +146,9 @@ impl DeleteQueue {
             match self.execute(std::mem::take(&mut commands), &node).await {
                 Ok((deleted, failed)) => {
                     failpoint::hit(Failpoint::ChunksDeleted);
-                    // An immediate heartbeat after only failures would fetch more of them.
+                    // `record_deleted` triggers an immediate heartbeat, whose response brings more
+                    // commands. Skip it if nothing was deleted, because those commands would
+                    // probably fail too.
                     if !deleted.is_empty() {
                         node.changes().record_deleted(&deleted);
                     }
@@ -188,7 +193,7 @@ fn delete_all(
             Err(error) if stop.is_cancelled() => {
                 tracing::debug!(chunk = %id, %error, "chunk deletion was interrupted by shutdown");
             }
-            // The volume has logged its state, which affects every deletion.
+            // Do not log each failure. The volume has already logged that it is read-only.
             Err(error) if error.is_read_only() => failed.push(id),
             Err(error) => {
                 tracing::warn!(chunk = %id, %error, "cannot delete a chunk; retrying in {RETRY_DELAY:?}");

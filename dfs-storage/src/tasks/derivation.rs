@@ -1,7 +1,8 @@
-//! Runs the jobs that derive chunks from other chunks: compactions and stripe jobs.
+//! Runs the jobs in which the metadata leader has this node compute new chunks from existing ones:
+//! compactions, which defragment a range of a file, and stripe jobs, which do erasure coding.
 //!
-//! Heartbeats carry the results. Nothing is persisted: if a result is lost, the new chunks are orphans
-//! and the leader plans the job again.
+//! The results go to the leader in heartbeats. Nothing is persisted: if a result is lost, no file
+//! references the new chunks, and the leader plans the job again.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -26,8 +27,9 @@ enum DerivationState {
     Finished(Outcome),
 }
 
-/// Runs the jobs, and keeps their results until a heartbeat has delivered them. The leader cancels
-/// jobs that do not fit, because no heartbeat lists them.
+/// Runs the jobs, and keeps their results until a heartbeat has delivered them. A job beyond
+/// `JOBS_MAX` is silently dropped. The leader notices that the heartbeats do not list that job, and
+/// cancels it.
 pub(crate) struct DerivationRunner {
     writes: Arc<WritePath>,
     meta: Arc<LeaderClient>,

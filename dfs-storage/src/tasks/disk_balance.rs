@@ -1,13 +1,14 @@
-//! Evens out the disks of this node while the cluster is rebalancing.
+//! Moves chunks between the disks of this node until they are about equally full. This runs while
+//! the metadata leader is rebalancing the cluster.
 //!
-//! The node plans once per rebalance how many bytes to move from which disk to which, so the work ends
-//! even if the usage keeps changing. All I/O has the background class, and only the queues of the disks
-//! limit it.
+//! The node plans once per rebalance how many bytes to move from which disk to which, so the work
+//! ends even if the usage keeps changing. All I/O has the background priority class, and only the
+//! I/O queues of the disks limit its rate.
 //!
-//! A move verifies the chunk, stores it on the target, reads it back, and only then deletes it from the
-//! source. An interrupted move leaves a duplicate, which is deleted at the next start or when the failed
-//! disk returns. The leader knows replicas only by node, so a move is not reported.
-//! [`crate::volume::move_guard`] hides it from concurrent operations.
+//! A move verifies the chunk, stores it on the target, reads it back, and only then deletes it from
+//! the source. An interrupted move leaves a duplicate, which is deleted at the next start or when
+//! the failed disk returns. The leader knows replicas only by node, so a move is not reported.
+//! [`crate::volume::move_guard`] hides the move from concurrent operations.
 
 use std::sync::{
     Arc,
@@ -30,17 +31,20 @@ use crate::{
     volume::{ChunkReader, ReadVerification, Volume, move_guard::ChunkLock},
 };
 
-/// The disks are even if each is within 1/N of the mean utilization, as for nodes.
+/// The disks count as even if the used bytes of each differ from its fair share by at most that
+/// share divided by this number. The leader uses the same tolerance between nodes.
 const TOLERANCE_DIVISOR: u64 = 10;
 /// Number of ids per listing.
 const IDS_PER_LISTING: usize = 4096;
 /// Bytes and number of chunks after which a batch is complete. Its small chunks share one sync.
 const BATCH_BYTES: u64 = 4 << 20;
 const BATCH_CHUNKS: usize = 32;
-/// Factor by which the first pass selects more chunks than it needs on average.
+/// The first pass selects a sample of the source's chunks. The sample is larger by this factor than
+/// what is needed on average, so that a second pass is rarely necessary.
 const OVERSAMPLING: f64 = 1.1;
 
-/// Follows the leader's rebalances, each of which is identified by its start time.
+/// Starts and stops the moves between disks as the leader's rebalances start and stop. A rebalance
+/// is identified by its start time.
 #[derive(Debug)]
 pub(crate) struct DiskBalancer {
     /// The rebalance that is running; 0 for none.
@@ -92,8 +96,8 @@ fn is_stopped(running: &watch::Receiver<i64>) -> bool {
 }
 
 async fn even_out(node: &StorageNode, running: &watch::Receiver<i64>) {
-    // A chunk is a duplicate during its move. The cleanup of duplicates could delete the copy that the
-    // move keeps.
+    // During its move, a chunk is on two disks. Lock out the task that deletes duplicates: it could
+    // delete the copy on the target while the move deletes the copy on the source.
     let _dedup = node.volumes().lock_dedup().await;
     let mut volumes = Vec::new();
     let mut usages = Vec::new();
@@ -177,8 +181,9 @@ impl DiskTransfer<'_> {
         let to = self.target.path().display().to_string();
         tracing::info!(from, to, bytes, "moving chunks between disks");
         let mut remaining = bytes;
-        // Listings and the scrub expect the ids on a disk to be distributed uniformly, so the first pass
-        // takes a sample instead of the lowest ids. The second makes up for what it lacks.
+        // Listings and the scrub expect the ids on a disk to be distributed uniformly, so the first
+        // pass takes a sample instead of the lowest ids. If the sample has too few bytes, the
+        // second pass moves every chunk until the rest is reached.
         let first_fraction = OVERSAMPLING * bytes as f64 / used_bytes as f64;
         for fraction in [first_fraction, 1.0] {
             if let Err(error) = self.pass(fraction, &mut remaining, running).await {
@@ -189,8 +194,8 @@ impl DiskTransfer<'_> {
         tracing::info!(from, to, "the moves between two disks have ended");
     }
 
-    /// Moves about `fraction` of the source's chunks. Sets `remaining` to 0 at the first chunk that
-    /// exceeds it.
+    /// Moves about `fraction` of the source's chunks, and subtracts their bytes from `remaining`.
+    /// At the first chunk that is larger than `remaining`, sets `remaining` to 0 and stops.
     async fn pass(
         &self,
         fraction: f64,
@@ -297,7 +302,8 @@ impl DiskTransfer<'_> {
         drop(memory);
         failpoint::hit(Failpoint::ChunksCopiedToDisk);
 
-        // The chunks that were copied must leave the source even if the target has failed for another.
+        // Even if the target has failed to store one chunk, the chunks that it did store must be
+        // deleted from the source. So the error is returned only afterwards.
         let mut copied = Vec::new();
         let mut failure = None;
         for (id, result) in stored {
@@ -335,9 +341,11 @@ impl DiskTransfer<'_> {
         let deleted = queue.run(IoClass::Background, IoSize::Small, delete).await;
         let deleted = deleted.unwrap_or_else(|error| Err(error.into()));
 
-        // The target may have failed, or the scrub may have quarantined one of the two copies. What the
-        // node has reported about that depended on the other copy at that moment, and may now be wrong
-        // in either direction. A verification reports whether the node still has the chunk.
+        // Check that each chunk has left the source and is still on the target. During the move,
+        // the target may have failed, or the scrub may have quarantined one of the two copies. The
+        // node then told the leader whether it still had the chunk, depending on whether the other
+        // copy existed at that moment. That report may now be wrong in either direction. Queueing
+        // the chunk for verification makes the node report its actual state.
         let candidates = deleted.as_ref().ok().cloned().unwrap_or_default();
         let check = self.target.run_in_background(move |engine| {
             let mut moved = Vec::new();
@@ -373,7 +381,7 @@ fn read_verified(reader: &ChunkReader) -> Result<WholeChunk, EngineError> {
     WholeChunk::new(info.clone(), data.into())
 }
 
-/// What was read back of a chunk after it was stored.
+/// A chunk id, and the result of storing the chunk on the target and reading it back.
 type StoredCopy = (ChunkId, Result<VerifyOutcome, EngineError>);
 
 fn store_all(target: &Arc<Volume>, chunks: &[WholeChunk]) -> Result<Vec<StoredCopy>, EngineError> {

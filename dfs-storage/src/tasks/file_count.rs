@@ -1,6 +1,9 @@
-//! Counts the chunk files of each volume after it was opened, and saves the totals for the next
-//! start. On a node with several volumes, also loads the filters that direct lookups to one of them.
-//! Then, and periodically, checks the files and reports those that are resized or inaccessible.
+//! The background task that scans the chunks of each volume.
+//!
+//! After a volume is opened, the task counts its chunk files, and saves the totals for the next
+//! start. On a node with several volumes, it also loads the volume's in-memory filter, which tells
+//! lookups whether the volume may have a chunk. After that, and then periodically, it checks the
+//! inodes of the chunk files, and reports the files that are resized or inaccessible.
 
 use std::{sync::Arc, time::Duration};
 
@@ -54,8 +57,9 @@ async fn run(node: Arc<StorageNode>, volume: Arc<Volume>) {
     }
 }
 
-/// Checks the next files, and reads the footers of those that look damaged. Otherwise the leader
-/// would rely on such a replica until the scrub reaches it.
+/// Checks the inodes of the next chunk files, and reads the footers of the files that look damaged.
+/// Without this check, the leader would count a damaged replica as intact until the scrub reaches
+/// it.
 async fn check_files(node: &StorageNode, volume: &Arc<Volume>) -> Result<(), EngineError> {
     let suspects = volume.run_in_background(VolumeEngine::find_suspect_files);
     for id in suspects.await? {
@@ -64,8 +68,9 @@ async fn check_files(node: &StorageNode, volume: &Arc<Volume>) -> Result<(), Eng
             Ok(()) | Err(EngineError::Missing(_)) => continue,
             Err(error) => error,
         };
-        // The verification queue drops what does not fit, and a whole disk may be damaged, so the
-        // loss is reported here. The verification reports the chunk again if another disk has it.
+        // Report the loss now, rather than leaving it to the verification. A whole disk may be
+        // damaged, and the verification queue drops chunks when it is full. If another disk of this
+        // node has an intact replica, the verification reports the chunk as present again.
         if error.is_replica_damage() || error.is_permission_denied() {
             tracing::warn!(chunk = %id, %error, "cannot open a replica; reporting it as lost");
             node.changes().record_removed(id);

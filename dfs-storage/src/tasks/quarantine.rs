@@ -1,15 +1,18 @@
-//! Quarantine maintenance: restores replicas that have become readable, and enforces the retention
-//! and size limits.
+//! Maintains the quarantine, the directory in which each volume keeps its corrupt replicas.
+//! Restores replicas that have become readable, and enforces the retention and size limits.
 //!
-//! A replica that is unreadable for half a minute is quarantined even if it is the last one. The
-//! cause may be transient (a cable, a controller reset), so quarantined replicas are re-verified
-//! periodically while the chunk has no live replica.
+//! A replica that is unreadable for half a minute is quarantined even if it is the last replica of
+//! its chunk. The cause may be transient (a cable, a controller reset), so quarantined replicas are
+//! re-verified periodically while the chunk has no live replica.
 //!
 //! A corrupt replica may be the best data left: three replicas that are corrupt in different places
 //! can be merged by hand. A quarantined replica is therefore deleted only if the chunk is
 //! unreferenced or another node has just verified an intact replica. Otherwise it is kept
-//! regardless of the limits. The members of a stripe are merged automatically, once too few are intact for
-//! the leader to rebuild them.
+//! regardless of the limits.
+//!
+//! For an erasure-coded stripe, this merging is automatic. When the stripe has too few intact
+//! chunks (*members*) for a normal rebuild, this task decodes a quarantined member block by block,
+//! from the blocks that are still intact.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -37,7 +40,8 @@ use crate::{
 
 /// Interval between maintenance rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(600);
-/// Minimum interval between the starts of two rounds. A failing disk quarantines one replica after another.
+/// Minimum interval between the starts of two rounds. Each quarantined replica triggers a round,
+/// and a failing disk quarantines one replica after another.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_secs(3);
 /// Maximum number of replicas purged per round. Each requires a full read of another replica.
 const PURGE_BATCH_MAX: usize = 128;
@@ -237,8 +241,9 @@ async fn purge(
     Ok(())
 }
 
-/// Selects the oldest replicas of `excess` that are not in `retained`. Once every candidate is in
-/// `retained`, clears those entries so that they are checked again.
+/// Selects the next replicas to purge: the oldest in `excess` whose chunks are not in `retained`,
+/// the set of chunks that had no intact replica at their last check. Once all of `excess` is in
+/// `retained`, removes those chunks from the set, so that they are checked again.
 fn select_purge_batch(
     mut excess: Vec<QuarantinedFile>,
     retained: &mut HashSet<ChunkId>,

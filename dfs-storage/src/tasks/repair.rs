@@ -1,13 +1,15 @@
 //! Executes repair jobs: sends local replicas to other nodes on the leader's command.
 //!
-//! A job is dropped when its job timeout expires, because the leader then reassigns it. Concurrency is
-//! limited to bound memory and network traffic; the queues of the disks protect client I/O. Urgent jobs (chunks with one replica left) have their own
-//! capacity and never wait behind normal jobs.
+//! A job is dropped when its job timeout expires, because the leader then reassigns it. Concurrency
+//! is limited to bound memory and network traffic; the I/O queues of the disks give client I/O
+//! priority over repair. Urgent jobs (chunks with one replica left) have their own capacity and
+//! never wait behind normal jobs.
 //!
-//! The leader sets the number of streams in every heartbeat response and assigns more jobs than can
-//! run at once, so that no stream is idle until the next heartbeat. A stream also moves on while a
-//! slow target syncs. Small chunks share a stream, because their time is dominated by syncs rather
-//! than transfer.
+//! Concurrency is counted in *streams*. A stream is the capacity to send one large chunk, or
+//! several small ones, whose time is dominated by syncs rather than by the transfer. The leader
+//! sets the number of streams in every heartbeat response. It assigns more jobs than can run at
+//! once, so that no stream is idle until the next heartbeat. If a target has received all data but
+//! is slow to sync it, the stream starts the next job meanwhile.
 //!
 //! A result is dropped if the queue of results is full or the leader stays unreachable. That is
 //! safe, because repair jobs time out.
@@ -55,8 +57,8 @@ use crate::{
 /// Maximum number of running and queued jobs. The leader assigns at most 512 normal and 512 urgent
 /// ones.
 const JOBS_MAX: usize = 2048;
-/// Capacity of a stream, in parts. A 4 MiB chunk takes all of them; a chunk of up to 256 KiB takes
-/// one.
+/// Capacity of a stream, in units called *parts*. A 4 MiB chunk takes all parts of a stream; a
+/// chunk of up to 256 KiB takes one.
 const STREAM_PARTS: u32 = 16;
 /// Bytes per part.
 const PART_BYTES: u32 = 256 << 10;
@@ -64,10 +66,10 @@ const PART_BYTES: u32 = 256 << 10;
 /// than [`SYNC_OVERLAP_DELAY`].
 const JOBS_PER_STREAM: u32 = 3;
 /// How long a target may sync before the stream starts the next job. Without overlap, repair to
-/// slow disks would be limited by sync latency. On fast disks, overlap gains nothing and makes
-/// results burstier.
+/// slow disks would be limited by sync latency. On fast disks, overlap gains nothing and makes the
+/// jobs finish in bursts.
 const SYNC_OVERLAP_DELAY: Duration = Duration::from_millis(30);
-/// Number of pieces of read-ahead.
+/// Number of buffers that a job may read from the disk ahead of sending them.
 const READ_AHEAD: usize = 2;
 /// Number of streams per priority until the leader sets it.
 const STREAMS_DEFAULT: u32 = 4;
@@ -77,7 +79,7 @@ const STREAMS_MAX: u32 = 64;
 const RESULTS_QUEUED_MAX: usize = 4096;
 /// Maximum number of results per request to the leader.
 const RESULTS_PER_REQUEST: usize = 512;
-/// How long such a request is retried.
+/// How long a request that reports results to the leader is retried.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Schedules and executes repair jobs.
@@ -312,8 +314,9 @@ impl RepairRunner {
             tracing::info!(%error, "repair failed");
             if error.code == ErrorCode::Indeterminate {
                 self.node.changes().record_unreachable(job.target);
-                // Each queued job for this target would occupy a stream until its connection times
-                // out. The leader picks other targets for them.
+                // The target is unreachable, so fail its queued jobs too. Each would otherwise
+                // occupy a stream until its connection timed out. The leader picks other targets
+                // for those chunks.
                 let cancelled = self.queue().cancel_target(job.target);
                 cancelled
                     .iter()

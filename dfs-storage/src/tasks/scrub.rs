@@ -1,5 +1,6 @@
-//! The scrub loop of a volume. Corrupt replicas are quarantined by the engine and reported by the
-//! node.
+//! The scrub loop of a volume, which periodically reads and verifies every chunk. One traversal of
+//! all chunks is a *pass*, and its progress is saved in a *checkpoint* file. The engine quarantines
+//! the corrupt replicas that a pass finds, and the node reports them to the metadata leader.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -31,8 +32,9 @@ const SAVE_AFTER: Duration = Duration::from_secs(10);
 const IDS_PER_LISTING: usize = 512;
 /// Retry delay after the volume could not be listed.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Retry delay after a failed checkpoint write. It spans several health windows, so that one bad
-/// file does not take the volume offline. A full disk may also stay full for a long time.
+/// Retry delay after a failed checkpoint write. A volume goes offline if it has I/O errors in too
+/// many 10 s windows, so frequent retries of one bad file could take it offline. A full disk may
+/// also stay full for a long time.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Ids prefetched for the current pass.
@@ -104,8 +106,8 @@ async fn run(scrubber: &Arc<Scrubber>, node: &Arc<StorageNode>) {
         // Yields to other tasks even if the delay is zero.
         tokio::select! {
             () = sleep(delay) => {}
-            // Retry the save immediately after a command, because the leader waits until the
-            // command is persisted.
+            // A scrub command from the leader, such as a pause, wakes this task. Retry a failed
+            // save at once, because the leader waits until the command is persisted.
             () = scrubber.wait_for_wake() => failed = None,
         }
     }
@@ -140,7 +142,8 @@ async fn save(scrubber: &Arc<Scrubber>, node: &StorageNode) -> Result<(), Engine
     .await
     .inspect_err(|_| scrubber.save_failed())?;
     if scrubber.save_succeeded(&checkpoint) {
-        // The leader waits until the command is persisted.
+        // The checkpoint includes a new scrub command. Send a heartbeat now, because the leader is
+        // waiting to hear that the command is persisted.
         node.changes().wake();
     }
     Ok(())
@@ -230,7 +233,9 @@ fn report_pass(node: &StorageNode, volume: &Volume, pass: ScrubPass) {
     );
     node.changes()
         .record_event(volume.event(DiskEventKind::Pass(pass)));
-    // A pass reads only the files that exist, and nobody else would miss a parity chunk.
+    // A pass reads only the files that exist, so request a full chunk report to reveal files that
+    // have disappeared. For a parity chunk, which clients do not normally read, nothing else would
+    // notice the loss.
     node.changes().request_full_report();
 }
 

@@ -1,5 +1,6 @@
-//! Segment maintenance: seals full segments, writes them to the index file, and reclaims the space
-//! of deleted records.
+//! The background task that maintains segments, the append-only files in which a volume packs small
+//! chunks. It seals full segments with a footer, adds them to the index file, and reclaims the
+//! space of deleted chunks.
 //!
 //! Each volume runs one task at a time. A round without work does no I/O.
 
@@ -52,8 +53,8 @@ async fn run(node: Arc<StorageNode>, volume: Arc<Volume>) {
     }
 }
 
-/// Seals the segments of all writable volumes at shutdown. Segments that stay unsealed are scanned at
-/// the next start.
+/// Seals the segments of all writable volumes at shutdown. Segments that stay unsealed are scanned
+/// at the next start.
 pub(crate) async fn seal_all(node: &StorageNode) {
     let writable = node.volumes().iter().filter(|volume| volume.is_writable());
     let jobs = writable.map(|volume| async move {

@@ -1,9 +1,11 @@
-//! Executes stripe jobs: computes parity, rebuilds lost members, copies members, and verifies what
-//! another node has written.
+//! Executes stripe jobs, which do the work of erasure coding. A *stripe* consists of K data chunks
+//! and M parity chunks, its *members*, and any K members suffice to compute the others. A job
+//! computes parity, rebuilds lost members, copies members, or verifies what another node, the
+//! *writer*, has stored. The *outputs* of a job say which member goes to which node.
 //!
-//! Every source is read whole and checked against the SHA-256 in the metadata, and so is every member
-//! that is computed, except new parity. That has no SHA-256 yet, so the leader has a second node
-//! compute it again.
+//! Every member that a job reads is read whole, and checked against its SHA-256 in the metadata. So
+//! is every member that a job rebuilds. New parity has no SHA-256 in the metadata yet, so the
+//! leader has a second node compute it again.
 
 use std::sync::Arc;
 
@@ -90,14 +92,16 @@ struct MemberData {
 struct StripeTask<'a> {
     writes: &'a WritePath,
     reader: ReplicaReader,
-    /// A member loses its replicas here once they have all failed.
+    /// The job's copy of the stripe. When all replicas of a member have failed to be read, the
+    /// member's list of replicas is cleared, so that it is no longer used as a source.
     stripe: Stripe,
     /// Pairs of a member's index and the node that gets a replica of it.
     outputs: Vec<(usize, NodeId)>,
 }
 
 impl StripeTask<'_> {
-    /// Stores the data chunks without a replica, which the stripe that is being replaced still has.
+    /// Decodes and stores the data chunks of the new stripe that have no replica. Such a chunk is
+    /// still a member of the old stripe that the new one replaces, and is decoded from that stripe.
     async fn decode_lost_data(&mut self, decoder: &ChunkDecoder) -> Result<(), RpcError> {
         for (index, home) in self.outputs.clone() {
             let chunk = &self.stripe.members[index];
@@ -112,7 +116,8 @@ impl StripeTask<'_> {
         Ok(())
     }
 
-    /// Stores the parity and the data chunks that move. Returns the SHA-256 of each parity chunk.
+    /// Computes and stores the parity, and copies each data chunk to its output node unless that
+    /// node has it already. Returns the SHA-256 of each parity chunk.
     async fn encode(&mut self) -> Result<Vec<[u8; 32]>, RpcError> {
         let _memory = self.reserve_memory(self.stripe.parity().len()).await;
         let parity = self.compute_members(&self.parity_indexes()).await?;
@@ -129,8 +134,8 @@ impl StripeTask<'_> {
         Ok(hashes)
     }
 
-    /// Returns the SHA-256 that each parity chunk must have. If the writer has reported the same, also
-    /// checks that the nodes have those bytes.
+    /// Computes the parity again, and returns the SHA-256 of each parity chunk. If the writer has
+    /// reported the same hashes, also checks that the output nodes have stored the right bytes.
     async fn verify_parity(&mut self) -> Result<Vec<[u8; 32]>, RpcError> {
         let memory = self.reserve_memory(self.stripe.parity().len()).await;
         let parity = self.compute(&self.parity_indexes()).await?;
@@ -144,7 +149,8 @@ impl StripeTask<'_> {
         Ok(hashes)
     }
 
-    /// Stores the outputs. All that have no replica are computed together, from one read of K members.
+    /// Stores the outputs. The members without a replica are rebuilt together, from one read of K
+    /// other members. The members that still have a replica are copied.
     async fn restore(&mut self) -> Result<(), RpcError> {
         let (lost, present): (Vec<usize>, Vec<usize>) = self
             .output_members()
@@ -186,7 +192,8 @@ impl StripeTask<'_> {
         (0..self.stripe.members.len()).filter(is_output).collect()
     }
 
-    /// One reservation covers the outputs and the reads, so that jobs cannot deadlock.
+    /// Acquires the memory for `computed` members and for the reads at once. Jobs that each held
+    /// one part and waited for the other could deadlock.
     async fn reserve_memory(&self, computed: usize) -> impl Sized + use<> {
         let bytes = (computed + READS_MAX) as u64 * u64::from(self.stripe.member_length());
         let budget = self.writes.node().budgets().jobs(self.reader.class());
@@ -199,7 +206,8 @@ impl StripeTask<'_> {
         try_join_all(members.map(|(index, data)| self.describe(*index, data, None))).await
     }
 
-    /// Computes the members `wanted` from K others. If one of those fails, starts over without it.
+    /// Computes the members `wanted` from K other members. If one of those sources cannot be read,
+    /// starts over without it.
     async fn compute(&mut self, wanted: &[usize]) -> Result<Vec<Vec<u8>>, RpcError> {
         let mut last_error = None;
         loop {
@@ -216,7 +224,8 @@ impl StripeTask<'_> {
             match self.combine(&sources, wanted).await? {
                 Ok(mut outputs) => {
                     for (index, data) in wanted.iter().zip(&mut outputs) {
-                        // Removes the padding.
+                        // The code pads all members to the length of the longest. Remove that
+                        // padding.
                         data.truncate(self.stripe.members[*index].length as usize);
                     }
                     return Ok(outputs);
@@ -229,7 +238,8 @@ impl StripeTask<'_> {
         }
     }
 
-    /// The inner error names the source that could not be read.
+    /// Reads the members `sources` and computes the members `wanted` from them. The inner error has
+    /// the index of a source that could not be read.
     async fn combine(
         &self,
         sources: &[usize],
@@ -272,7 +282,8 @@ impl StripeTask<'_> {
         Err(last_error)
     }
 
-    /// Computes the checksums of a member. `verified` is its SHA-256, if a read has just checked it.
+    /// Computes the checksums of a member. `verified` is its SHA-256, if a read has just checked
+    /// it.
     async fn describe(
         &self,
         index: usize,

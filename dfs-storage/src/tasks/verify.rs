@@ -12,8 +12,9 @@
 //! is quarantined only after a full read confirms the problem, and I/O errors are retried because
 //! they may be transient.
 //!
-//! A node verifies as many replicas at a time as it has disks. Moves wait for the results, and the
-//! queues of the disks protect client I/O.
+//! A node verifies as many replicas at a time as it has disks. There is no further throttling,
+//! because moves of replicas between nodes wait for the results, and the I/O queues of the disks
+//! give client I/O priority.
 
 use std::{sync::Arc, time::Duration};
 
@@ -79,7 +80,8 @@ async fn verify(node: &StorageNode, id: ChunkId, task: VerifyTask) -> Option<[u8
     } else {
         OnUnreadable::Fail
     };
-    // A replica that has failed a read is not repaired until it has been verified.
+    // A replica that has failed a read gets the priority of repair, because the leader does not
+    // re-replicate its chunk until this verification has confirmed the damage.
     let class = if task.is_suspect() {
         IoClass::Repair
     } else {
@@ -90,7 +92,8 @@ async fn verify(node: &StorageNode, id: ChunkId, task: VerifyTask) -> Option<[u8
     });
     match outcome.await {
         Ok((_, VerifyOutcome::Intact(info))) => {
-            // After a failed read, the leader may consider the replica lost.
+            // After a failed read, the leader may consider the replica lost, so report it as
+            // present again.
             if queue.finish_intact(id) {
                 node.changes().record_added(info.entry());
             }

@@ -1,8 +1,9 @@
 //! The volume monitor: takes failed volumes offline and brings recovered ones back online.
 //!
-//! Each volume is probed every few seconds, and immediately after an I/O error. Probes bypass the
-//! I/O queue, because its jobs may be blocked on the disk being probed. [`crate::volume`]
-//! evaluates the results.
+//! A *probe* is a health check that reads, and sometimes writes, a small file. Each volume is
+//! probed every few seconds, and immediately after an I/O error. Probes bypass the I/O queue,
+//! because its jobs may be blocked on the disk being probed. [`crate::volume`] evaluates the
+//! results.
 
 use std::{cmp::Reverse, sync::Arc, time::Duration};
 
@@ -40,7 +41,8 @@ pub(crate) fn start(node: &Arc<StorageNode>, uuid: Uuid, interval: Duration) {
             monitor(node.clone(), scrubber.clone(), uuid, interval),
         );
     }
-    // A volume may have recovered while the node was stopped.
+    // Look for duplicate replicas now, because an offline volume may have recovered while the node
+    // was stopped, and repair may have copied its chunks to another volume.
     start_dedup(node, None);
 }
 
@@ -132,8 +134,11 @@ fn take_offline(node: &Arc<StorageNode>, volume: &Volume, reason: &str) {
     report_missing(node, node.changes().recent_chunks());
 }
 
-/// Checks `ids` in the background and reports the missing chunks. A full chunk report cannot reveal
-/// lost chunks of uncommitted files, because the leader has no replica list to compare it with.
+/// Checks in the background whether the chunks `ids` still exist, and reports the missing ones.
+///
+/// A full chunk report does not reveal the loss of a chunk whose file a client has not committed
+/// yet, because the metadata does not list that chunk's replicas. Callers therefore pass the chunks
+/// that were stored recently.
 pub(crate) fn report_missing(node: &Arc<StorageNode>, ids: Vec<ChunkId>) {
     if ids.is_empty() {
         return;
@@ -143,8 +148,8 @@ pub(crate) fn report_missing(node: &Arc<StorageNode>, ids: Vec<ChunkId>) {
     node.tasks().spawn_job(span, async move {
         let checker = worker.clone();
         let check = move || {
-            // Report each chunk right after its check, so that the report of a concurrent write
-            // comes later.
+            // Report each chunk right after its check. If a concurrent write stores the chunk
+            // again, the write's report then comes later, and overrides the loss.
             for id in ids {
                 if let Ok(None) | Err(EngineError::AllVolumesOffline) = checker.volumes().locate(id) {
                     checker.changes().record_removed(id);
@@ -174,9 +179,10 @@ async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: U
         Ok(Ok(())) => {
             tracing::warn!("a disk is back online; its chunks are available again");
             catch_up(node.scrubbers());
-            // The event below makes the leader forget which replicas the node has lost. Drop stale
-            // loss reports, so that none is sent after the event. Chunks that are still missing are
-            // then reported again.
+            // The `Recovered` event makes the leader forget which replicas this node has lost. Drop
+            // the loss reports that have not been sent yet: they may be outdated now, and would
+            // reach the leader after the event. `report_missing` then reports the chunks that are
+            // still missing.
             node.changes().discard_unsent_losses();
             node.changes()
                 .record_event(volume.event(DiskEventKind::Recovered));
@@ -240,7 +246,8 @@ async fn delete_duplicates(node: Arc<StorageNode>, recovered_volume: Option<Uuid
 
 fn log_dedup_error(chunk: Option<ChunkId>, error: &EngineError) {
     let chunk = chunk.map(tracing::field::display);
-    // A queue fails at shutdown, and for a volume whose failure has been logged.
+    // The I/O queue fails a job only at shutdown, or when its volume goes offline, which has
+    // already been logged. Neither deserves a warning.
     if matches!(error, EngineError::Queue(_)) {
         tracing::debug!(chunk, %error, "cannot delete duplicate replicas");
     } else {

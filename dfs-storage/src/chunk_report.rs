@@ -1,4 +1,5 @@
-//! Incremental chunk reports: local changes that the metadata leader has not acknowledged yet.
+//! Incremental chunk reports. Each heartbeat tells the metadata leader which replicas this node has
+//! gained and lost. This module keeps those changes until the leader has acknowledged them.
 //!
 //! ```text
 //! pending ──next_report──► sent (seq n) ──acknowledge(n)──► dropped
@@ -7,8 +8,9 @@
 //! ```
 //!
 //! The number of pending changes is bounded. On overflow, all of them are dropped and the node
-//! registers again with a new incarnation, which makes the leader request a full chunk report. The
-//! volumes are the source of truth; nothing here is persistent.
+//! registers again with a new incarnation id, as if it had restarted. The leader then requests a
+//! full chunk report, which lists all replicas, one page per heartbeat. The volumes are the source
+//! of truth; nothing here is persistent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -104,8 +106,9 @@ impl IncrementalReport {
     }
 }
 
-/// Recently stored or lost chunks, and whether each is present. They may belong to uncommitted file
-/// versions.
+/// Recently stored or lost chunks, and whether each is present. Their files may not be committed
+/// yet, so the metadata does not list them, and a full chunk report cannot reveal their loss. After
+/// a disk failure, the node checks these chunks individually.
 #[derive(Debug)]
 struct RecentChunks(LruCache<ChunkId, bool>);
 
@@ -346,7 +349,8 @@ impl ReportTracker {
         }
     }
 
-    /// Waits until the leader has processed the report of a quarantined replica, and so no longer lists it.
+    /// Waits until the leader has processed the report of a quarantined replica, and so no longer
+    /// lists this node as a location of the chunk.
     pub async fn wait_for_reported_quarantine(&self) {
         self.quarantine_reported.notified().await;
     }
@@ -363,8 +367,8 @@ impl ReportTracker {
 
     /// Applies the changes made since [`ReportTracker::start_page`] to `page`.
     ///
-    /// Call this after taking the incremental report of the same heartbeat, so that the leader can
-    /// apply the two in either order.
+    /// Call this after taking the incremental report of the same heartbeat. The page then reflects
+    /// every change in that report, so the leader can apply the two in either order.
     pub fn update_page(&self, page: &mut ChunkPage, after: Option<ChunkId>) {
         let state = self.state.lock();
         let Some(page_changes) = &state.page_changes else {

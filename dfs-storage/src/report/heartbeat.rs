@@ -1,7 +1,9 @@
-//! Registration and heartbeats.
+//! Registers the node with the metadata leader, sends its heartbeats, and dispatches the commands
+//! in their responses.
 //!
 //! The node registers, then sends a heartbeat at the interval set by the metadata leader, and
-//! immediately when it has results that the leader is waiting for.
+//! immediately when it has results that the leader is waiting for. Each registration has a new
+//! random *incarnation* id, by which the leader knows that it must request a full chunk report.
 //!
 //! ```text
 //!            ┌─────────────┐  node id and interval  ┌───────────────────────────────┐
@@ -14,7 +16,7 @@
 //!
 //! A heartbeat never waits for disk I/O or repairs. Commands go to bounded queues, and pages of a
 //! full chunk report are listed in the background and sent when ready. Responses from a deposed
-//! leader (a lower term than one seen before) are ignored.
+//! leader (one whose Raft term is lower than a term seen before) are ignored.
 
 use std::{sync::Arc, time::Duration};
 
@@ -91,7 +93,8 @@ pub enum FatalError {
     Rejected(RpcError),
 }
 
-/// Sees and may change the heartbeats of a node, so that a test can make the node report falsely.
+/// A hook that sees and may change the heartbeats of a node, so that a test can make the node send
+/// false reports.
 pub trait HeartbeatInterceptor: Send + Sync {
     /// Called before `request` is sent.
     fn on_request(&self, request: &mut v1::HeartbeatRequest);
@@ -107,8 +110,9 @@ pub(crate) struct Registration {
     pub(crate) address: String,
     /// Failure domain; may be empty.
     pub(crate) rack: String,
-    /// Storage class. Heartbeats repeat it, so that a leader that could not record it asks again.
-    /// `None` if it is unknown, so that the node keeps the class that the metadata has.
+    /// The storage class of the node. `None` if it is unknown, so that the node keeps the class
+    /// that the metadata has. Heartbeats repeat the class, so that a leader that could not record
+    /// it can ask the node to register again.
     pub(crate) class: Option<StorageClass>,
 }
 
@@ -127,9 +131,10 @@ pub(crate) struct HeartbeatTask {
     /// `None` if the node has one disk.
     disk_balancer: Option<DiskBalancer>,
     interval: Duration,
-    /// Highest (cluster epoch, leader term) seen in a response.
+    /// The highest pair of cluster epoch and Raft term seen in a response. The epoch increases when
+    /// the metadata is restored or rescued.
     term: (u64, u64),
-    /// Incarnation of the leader that sent the last response.
+    /// The random id of the leader process that sent the last response.
     leader_incarnation: u64,
     usage: SpaceUsage,
     /// The volume stats query that is still running.
@@ -142,7 +147,8 @@ pub(crate) struct HeartbeatTask {
     requested_page: Option<(u64, Option<ChunkId>)>,
     page: Option<ListedPage>,
     failing: bool,
-    /// Whether the last response reported a timeline conflict.
+    /// Whether the last response reported a timeline conflict: the leader lacks metadata changes
+    /// that this node has seen.
     has_conflict: bool,
     /// Whether this process has registered at least once.
     has_registered: bool,
@@ -215,8 +221,8 @@ impl HeartbeatTask {
         }
     }
 
-    /// Reports recently lost chunks again. The leader tracks lost replicas of uncommitted files
-    /// only in memory, and forgets them on a leader change or a new registration.
+    /// Reports recently lost chunks again. If a chunk's file has not been committed yet, the leader
+    /// records the loss only in memory, and forgets it on a leader change or a new registration.
     fn resend_losses(&self) {
         report_missing(&self.node, self.node.changes().recently_lost());
     }
@@ -251,8 +257,9 @@ impl HeartbeatTask {
                     joined => return joined,
                 },
                 Err(error) if is_permanent(error.code) => return Err(FatalError::Rejected(error)),
-                // Later, the node keeps running until `dfsctl join` has replaced its credentials.
-                // An expired certificate may be renewed, or the leader's clock may be wrong.
+                // Invalid credentials are fatal only before the first registration. After that, the
+                // node keeps running until `dfsctl join` has replaced them. An expired certificate
+                // is never fatal, because it may be renewed, or the leader's clock may be wrong.
                 Err(error)
                     if error.code == ErrorCode::Unauthenticated
                         && !self.has_registered
@@ -261,7 +268,8 @@ impl HeartbeatTask {
                     return Err(FatalError::Unauthenticated(error));
                 }
                 Err(error) => {
-                    // Unlike a missing leader, this may require an administrator.
+                    // Log a refusal separately, because unlike a missing leader, it may need an
+                    // administrator.
                     let is_refusal = matches!(
                         error.code,
                         ErrorCode::AlreadyExists | ErrorCode::NodeStateConflict
@@ -380,7 +388,8 @@ impl HeartbeatTask {
         request.verified = confirmed;
         request.disks = self.disks.iter().map(Into::into).collect();
         let (applied, saved) = &mut self.scrub_seq;
-        // The leader repeats a command until the node reports that it is persisted.
+        // The leader repeats a scrub command until the node reports that it has persisted the
+        // command.
         if self
             .node
             .scrubbers()
@@ -415,7 +424,8 @@ impl HeartbeatTask {
             interceptor.on_response(response);
         }
         if response.is_err() {
-            // Confirmations need not be restored: the leader requests them again.
+            // Put back what this heartbeat carried, for the next one. The confirmations of verified
+            // replicas are not put back, because the leader requests those verifications again.
             unreachable
                 .into_iter()
                 .for_each(|peer| self.node.changes().restore_unreachable(peer));
@@ -439,7 +449,8 @@ impl HeartbeatTask {
         if self.check_stale_epoch(response.epoch) {
             return true;
         }
-        // The terms of two histories cannot be compared.
+        // In a timeline conflict, the leader's Raft history has diverged from the one that this
+        // node has seen, so their terms cannot be compared.
         if self.check_timeline_conflict(response) {
             return false;
         }
@@ -448,7 +459,8 @@ impl HeartbeatTask {
             tracing::debug!(?term, seen = ?self.term, "ignoring a response from a deposed leader");
             return true;
         }
-        // A leader that restarted within its term has also forgotten the lost replicas.
+        // A new leader does not know which replicas of uncommitted files this node has lost.
+        // Neither does a leader process that has restarted, even if its term is the same.
         if term > self.term || response.leader_incarnation != self.leader_incarnation {
             self.term = term;
             self.leader_incarnation = response.leader_incarnation;
@@ -457,8 +469,9 @@ impl HeartbeatTask {
         false
     }
 
-    /// Returns whether the leader lacks metadata that this node has seen. If so, the next request
-    /// looks for another leader.
+    /// Returns whether the response reports a timeline conflict: the leader lacks metadata changes
+    /// that this node has seen, because it was started from old data. If so, the next request tries
+    /// another metadata node.
     fn check_timeline_conflict(&mut self, response: &HeartbeatResponse) -> bool {
         let had_conflict = std::mem::replace(&mut self.has_conflict, response.timeline_conflict);
         if self.has_conflict {
@@ -475,7 +488,7 @@ impl HeartbeatTask {
 
     /// Returns whether a response comes from metadata nodes that a restore or rescue has replaced.
     /// If so, switches to another metadata node. Commands from replaced nodes must be ignored,
-    /// because they would delete newer data.
+    /// because those nodes do not know the chunks written since, and would have them deleted.
     fn check_stale_epoch(&mut self, epoch: u64) -> bool {
         let seen = self.identity.membership().map_or(0, |member| member.epoch);
         if epoch >= seen {
@@ -600,7 +613,9 @@ impl HeartbeatTask {
         self.page = None;
         self.requested_page = Some((report_id, after));
         self.node.changes().start_page();
-        // Without a valid digest, the page is sent in full.
+        // `recorded` is a digest of the chunk ids that the leader expects in the page. If the
+        // volumes have the same ids, the heartbeat only says so. Without a valid digest, the page
+        // is sent in full.
         let recorded = request.recorded.as_ref();
         let recorded = recorded.and_then(|digest| digest.try_into().ok());
         let node = self.node.clone();

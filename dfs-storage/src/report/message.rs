@@ -1,4 +1,5 @@
-//! Builds the heartbeat request.
+//! Builds the heartbeat request, including the pages of a full chunk report, in which the node
+//! lists all its replicas for the metadata leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,8 +20,9 @@ use crate::{
     scrub::Scrubber,
 };
 
-/// Time without progress from which a call counts as the latency of its disk. The median of the completed
-/// syncs would let a hung disk look healthy.
+/// If an operation on a disk has made no progress for this long, its waiting time is reported as
+/// the disk's latency. Otherwise the latency is the median of the completed syncs, by which a hung
+/// disk would look healthy.
 const REPORTED_STALL_MIN: Duration = Duration::from_secs(10);
 
 /// Maximum number of chunks per full-report page, regardless of the leader's request.
@@ -31,7 +33,7 @@ const PAGE_MAX: u32 = 8192;
 pub(super) struct ListedPage {
     pub(super) report_id: u64,
     pub(super) after: Option<ChunkId>,
-    /// The digest of the chunks that the leader expects.
+    /// The digest of the chunk ids that the leader expects in this page.
     pub(super) recorded: Option<ChunkRangeDigest>,
     pub(super) page: Result<PageListing, RpcError>,
 }
@@ -58,7 +60,8 @@ pub(super) async fn list_page(
 ) -> Result<PageListing, EngineError> {
     let volumes = node.volumes();
     let limit = request.limit.clamp(1, PAGE_MAX) as usize;
-    // A page of several volumes may end before the range of the digest does.
+    // A merged listing of several volumes may have fewer than `limit` chunks, and end before the
+    // range that the leader's digest covers. `fill` continues the listing until the page is full.
     let list_ids = |after, limit| volumes.list_ids_only(after, limit);
     let mut page = ChunkPage::fill(after, limit, list_ids).await?;
     let matches = recorded.is_some_and(|recorded| page.has_digest(recorded));
@@ -92,8 +95,9 @@ impl ListedPage {
             matches: true,
             ..ChunkReportPage::default()
         };
-        // The leader changes no replica for a page that matches, so such a page cannot undo the
-        // incremental report of a later change.
+        // A page that matches needs no update with recent changes. The leader changes none of its
+        // records for such a page, so the page cannot undo a newer change in the incremental
+        // report.
         let PageListing::Differs(page) = self.page.as_ref().ok()? else {
             return Some(wire);
         };

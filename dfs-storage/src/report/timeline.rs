@@ -1,8 +1,13 @@
-//! Remembers how far the metadata had advanced when this node last heard from a leader.
+//! Remembers the latest position in the metadata's Raft log that this node has heard of, and saves
+//! it on the volumes. The position names a log index and the leader process that proposed the
+//! entry. The history of such positions is the metadata's *timeline*.
 //!
-//! The node sends the position with every registration and heartbeat. A leader that lacks it was
-//! started from old data, and must not delete the chunks that it does not know. Conversely, the
-//! leader refuses this node if its disks lack a position that it has reported as saved.
+//! The node sends the position with every registration and heartbeat. A leader whose timeline lacks
+//! the position was started from old data. It does not know the newer files, and so must not delete
+//! the chunks that it does not know.
+//!
+//! The position also reveals old data on this node. Heartbeats report a position that all volumes
+//! have saved, and the leader refuses the node if it later registers with an older one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -38,20 +43,22 @@ impl TimelineWitness {
         *self.position.borrow()
     }
 
-    /// Returns a position that every volume has reached, including those that are offline.
+    /// Returns the oldest of the positions that this process has saved on the volumes, including
+    /// those that are offline. Returns `None` until it has saved a position on every volume.
     pub(super) fn oldest_saved(&self) -> Option<TimelinePosition> {
         *self.oldest_saved.borrow()
     }
 
-    /// Adopts the position of a leader whose history contains the current one.
+    /// Replaces the position by that from a heartbeat response. The leader's timeline must contain
+    /// the current position.
     pub(super) fn advance(&self, position: TimelinePosition) {
         self.position
             .send_if_modified(|current| current.replace(position) != Some(position));
     }
 }
 
-/// Saves the position on one volume at a time. The volumes take turns, so that all have a recent
-/// one, but a node with many disks does not sync all of them every few seconds.
+/// Saves the position on one volume at a time. The volumes take turns, so that each has a recent
+/// position, but a node with many disks does not sync all of them every few seconds.
 async fn save_changes(
     node: Arc<StorageNode>,
     mut changes: watch::Receiver<Option<TimelinePosition>>,
@@ -89,7 +96,8 @@ async fn save_changes(
 async fn save(node: &StorageNode, volume: &Arc<Volume>, position: TimelinePosition) -> bool {
     let volume = volume.clone();
     let saved = node.run_blocking(move || volume.save_timeline_position(position));
-    // The volume monitor reports failed and full disks.
+    // A failure is logged only at debug level, because the volume monitor reports failed and full
+    // disks.
     let error = match saved.await {
         Ok(Ok(is_saved)) => return is_saved,
         Ok(Err(error)) => error.to_string(),

@@ -1,4 +1,4 @@
-//! The services of a storage node, and the upload pipeline behind them.
+//! The RPC services of a storage node, and the pipeline that stores and replicates uploads.
 //!
 //! RPCs that carry chunk data are handled on raw HTTP bodies, because decoding and encoding their
 //! messages with prost would copy the data. The wire protocol is the same.
@@ -48,7 +48,8 @@ pub(crate) struct StorageServices {
 }
 
 impl StorageServices {
-    /// Creates the services. Without `descriptors`, they refuse short-circuit reads.
+    /// Creates the services. Without `descriptors`, they refuse short-circuit reads, in which a
+    /// client on the same host gets the descriptor of a chunk file.
     pub(crate) fn new(
         writes: Arc<WritePath>,
         meta: Arc<LeaderClient>,

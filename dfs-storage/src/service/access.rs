@@ -1,8 +1,10 @@
 //! Authorization of chunk requests.
 //!
-//! The RPC table has already admitted the caller. Clients and administrators must also present
-//! [capabilities](dfs_rpc::security::CapabilityKeys), which this node verifies without asking the
-//! leader.
+//! The transport has already authenticated the caller, and checked that its role may call the
+//! method. Clients and administrators must also present
+//! [capabilities](dfs_rpc::security::CapabilityKeys): signed tokens that allow reading one chunk or
+//! writing to one node, like HDFS block access tokens. This node verifies them without asking the
+//! metadata leader.
 
 use std::borrow::Borrow;
 
@@ -48,8 +50,9 @@ impl Requester {
         Caller::of(extensions).map(Self::from)
     }
 
-    /// Returns the I/O class of a request that asks for `requested`. A client could otherwise take the
-    /// guaranteed share of repair.
+    /// Returns the I/O class (priority) of a request that asks for `requested`. Only storage nodes
+    /// may choose their class. A client could otherwise take the share of disk time that is
+    /// guaranteed to repair.
     pub(super) fn io_class(&self, requested: IoClass) -> IoClass {
         match self {
             Self::StorageNode => requested,
@@ -57,7 +60,7 @@ impl Requester {
         }
     }
 
-    /// Returns whose share of the upload queue the sender uses.
+    /// Returns the id under which the upload queue accounts for the sender's memory.
     pub(super) fn uploader_id(&self) -> UploaderId {
         match self {
             Self::StorageNode => None,
@@ -90,8 +93,8 @@ impl Requester {
         })
     }
 
-    /// Checks that the sender of the RPC `method` may store the validated `chunks` of `upload` under
-    /// their ids, on this node and on every forwarding target.
+    /// Checks that the sender of the RPC `method` may store the validated `chunks` of `upload`
+    /// under their ids, on this node and on every forwarding target.
     pub(super) fn check_write(
         &self,
         node: &StorageNode,
@@ -118,7 +121,10 @@ impl Requester {
                 audited(caller, method, error)
             })?;
         }
-        // The receipt allows reading the chunk, so knowing a chunk id must not suffice to write it.
+        // After a write, the client gets a capability to read the chunk (see `receipt`). If knowing
+        // a chunk id were enough to write it, a client could gain read access to another client's
+        // chunk that way. So the client must present the inputs from which the id is hashed. They
+        // include a random number (`attempt`), which only the client that chose the id knows.
         for (info, wire) in chunks.iter().zip(&upload.chunks) {
             if info.id != ChunkId::derive(info.upload_id, wire.index, wire.attempt) {
                 let message = format!(
@@ -132,8 +138,9 @@ impl Requester {
         Ok(())
     }
 
-    /// Returns the capability for a chunk that the sender has stored. It has no expiry, because a
-    /// commit may follow much later and the leader cannot renew it before then.
+    /// Returns the *receipt*: a capability to read a chunk that the sender has stored. It has no
+    /// expiry time of its own. The client may commit the chunk to a file much later, and until then
+    /// the leader does not know the chunk and cannot issue a new capability.
     pub(super) fn receipt(&self, node: &StorageNode, chunk: ChunkId) -> Capability {
         let Self::User(caller) = self else {
             return Capability::NONE;
@@ -143,15 +150,17 @@ impl Requester {
     }
 }
 
-/// The acknowledgement that this node owes the writer of an upload.
+/// The acknowledgement that this node will return for an upload once it has stored the chunks. It
+/// is a MAC of their ids and checksums, by which the client can check that this node has a replica
+/// without trusting the node that forwarded the data.
 pub(super) struct PendingAcknowledgement {
     key: AcknowledgementKey,
     digest: UploadDigest,
 }
 
 impl PendingAcknowledgement {
-    /// Returns `None` unless `upload` has a capability under a known key. Repairs and other jobs have
-    /// none.
+    /// Returns `None` unless `upload` has a capability that was signed with a known key. Repairs
+    /// and other jobs have no capability, and get no acknowledgement.
     pub(super) fn of(node: &StorageNode, upload: &PutBatchRequest) -> Option<Self> {
         let keys = node.credentials().capability_keys();
         Some(Self {
@@ -160,7 +169,8 @@ impl PendingAcknowledgement {
         })
     }
 
-    /// Adds the hash of each chunk as a secondary has received it.
+    /// Makes the acknowledgement also cover a hash of the data of each chunk. A secondary does
+    /// this, so that the client can detect a primary that has forwarded different data.
     pub(super) fn with_content(self, content: impl IntoIterator<Item = ContentHash>) -> Self {
         Self {
             digest: self.digest.with_content(content),
@@ -168,8 +178,9 @@ impl PendingAcknowledgement {
         }
     }
 
-    /// Returns the acknowledgement, after the writes of `guards` are durable. It is empty if another
-    /// request has written one of the chunks too.
+    /// Returns the acknowledgement. Call this after the writes of `guards` are durable. The result
+    /// is empty if another request has also written one of the chunks, because the stored data may
+    /// then be that request's.
     pub(super) fn issue(self, guards: &[impl Borrow<WriteGuard>]) -> Bytes {
         if guards.iter().all(|guard| guard.borrow().is_sole_creator()) {
             self.key.acknowledge(self.digest)

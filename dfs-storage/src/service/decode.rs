@@ -1,7 +1,10 @@
-//! `DecodeChunk`: computes a range of a chunk from the other members of its stripe.
+//! `DecodeChunk`: serves a degraded read of an erasure-coded chunk. The chunk belongs to a *stripe*
+//! of K data chunks and M parity chunks, its *members*, and a range of it is computed from the same
+//! range of K other members.
 //!
-//! The other members may belong to files that the caller cannot read. That is why a storage node
-//! decodes, and why neither the response nor an error tells anything about them.
+//! The other members may belong to files that the caller is not allowed to read. That is why a
+//! storage node decodes rather than the client, and why neither the response nor an error reveals
+//! anything about those members.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -28,18 +31,20 @@ use crate::{budget::WAIT_LIMIT, erasure::StripeCode, node::StorageNode};
 
 /// Number of chunks whose stripes are cached: a few MB.
 const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
-/// How long a stripe is cached, and how long a node that has failed is tried last.
+/// How long a stripe stays cached, and how long after a failed read a node is ranked behind the
+/// other sources.
 const MEMORY_TIME: Duration = Duration::from_secs(10);
-/// Time without any completed read after which another member is read as well.
+/// If no read completes for this long, additional members are read, in case the pending reads are
+/// stuck.
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
-/// How long the leader is asked for a stripe.
+/// How long the request to the leader for the locations of a stripe is retried.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A stripe, and the means to read it.
+/// A stripe, and a reader for the nodes that store its members.
 #[derive(Debug)]
 struct LocatedStripe {
     stripe: Stripe,
-    /// The index of the chunk by which it was looked up.
+    /// The index in the stripe of the chunk that is to be decoded.
     index: usize,
     reader: ReplicaReader,
     located_at: Instant,
@@ -80,7 +85,8 @@ impl ChunkDecoder {
         requester.check_read(node, "DecodeChunk", id, &range.capability)?;
         let range = range.offset..range.offset.saturating_add(range.length);
         let cached = self.stripes.lock().get(&id).cloned();
-        // If the cached stripe fails, its members may have moved.
+        // If decoding with the cached locations fails, the members may have moved, so ask the
+        // leader again.
         if let Some(cached) = cached.filter(|cached| cached.located_at.elapsed() < MEMORY_TIME)
             && let Ok(response) = self.decode(&cached, range.clone()).await
         {
@@ -91,11 +97,11 @@ impl ChunkDecoder {
         self.decode(&located, range).await
     }
 
-    /// Returns the member `id` of a stripe, verified against its SHA-256. The caller accounts for the memory
-    /// of the result.
+    /// Returns the member `id` of a stripe, verified against its SHA-256. The caller accounts for
+    /// the memory of the result.
     ///
     /// # Errors
-    /// `NotFound` if the chunk is in no stripe, or as `DecodeChunk`.
+    /// `NotFound` if the chunk is in no stripe, or any error of `DecodeChunk`.
     pub(crate) async fn decode_whole(&self, id: ChunkId) -> Result<Vec<u8>, RpcError> {
         let located = self.locate(id).await?;
         let chunk = &located.stripe.members[located.index];
@@ -143,10 +149,12 @@ impl ChunkDecoder {
         let chunk = &stripe.members[*index];
         check_range(chunk, &range)?;
         let length = range.len();
-        // The sources, and as many decoded and encoded ranges as there are parity chunks.
+        // Memory for the ranges of the source members, and for up to M decoded and M re-encoded
+        // ranges, where M is the number of parity chunks.
         let bytes = (stripe.members.len() + stripe.parity().len()) * length;
         let budget = self.node.budgets().decodes();
-        // The size of the reservation would reveal the number of members.
+        // Replace the budget's error, because the number of bytes in its message would reveal the
+        // number of members.
         let _memory = budget
             .acquire_within(bytes as u64, WAIT_LIMIT)
             .await
@@ -181,8 +189,8 @@ impl ChunkDecoder {
         })
     }
 
-    /// Returns `range` of K other members, each with its index. Reads no more unless one fails or is
-    /// slow.
+    /// Returns `range` of K other members, each with its index. Reads further members only if a
+    /// read fails or is slow.
     async fn read_sources(
         &self,
         located: &LocatedStripe,
@@ -190,7 +198,8 @@ impl ChunkDecoder {
     ) -> Result<Vec<(usize, Vec<u8>)>, RpcError> {
         let stripe = &located.stripe;
         let needed = stripe.data_count();
-        // The range of a member that ends before it consists of padding.
+        // A member that ends before `range` starts counts as all zeros there, so it is a source
+        // that needs no read.
         let mut sources: Vec<(usize, Vec<u8>)> = (0..stripe.members.len())
             .filter(|index| stripe.members[*index].length <= range.start)
             .map(|index| (index, Vec::new()))

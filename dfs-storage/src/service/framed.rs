@@ -1,7 +1,11 @@
-//! Serves a [framed connection](FramedConnection): `ReadBlocks`, `PutBatch` and `ReplicateBatch`.
+//! Serves a [framed connection](FramedConnection), which carries `ReadBlocks`, `PutBatch` and
+//! `ReplicateBatch`. This protocol is a cheaper alternative to gRPC for small reads and writes.
+//! Each frame is a length-prefixed message followed by raw data, and a connection carries one
+//! request at a time.
 //!
-//! The task of the connection runs each request itself. The data of a write is read only after the
-//! request has passed the RPC table and has its memory; the data of a rejected one is discarded.
+//! The task of the connection runs each request itself. It reads the data of a write only after the
+//! caller has been authorized for the method and the request has acquired its memory. The data of a
+//! rejected request is discarded.
 
 use std::{io, pin::pin, sync::Arc, time::Duration};
 
@@ -50,8 +54,8 @@ enum RequestError {
     Connection(#[from] io::Error),
 }
 
-/// Serves the requests of one connection until it is closed or the node stops. A request in progress
-/// may finish during the shutdown grace period.
+/// Serves the requests of one connection until it is closed or the node stops. A request in
+/// progress may finish during the shutdown grace period.
 pub(crate) async fn serve(
     writes: Arc<WritePath>,
     meta: Arc<LeaderClient>,
@@ -96,7 +100,8 @@ struct FramedServer {
 }
 
 impl FramedServer {
-    /// Responds to a request whose data is pending. After an error, the connection must be closed.
+    /// Responds to a request whose data has not been read yet. After an error, the connection must
+    /// be closed.
     async fn serve_request(&mut self, id: RequestId, request: FramedRequest) -> io::Result<()> {
         let Some(method) = request.method else {
             let error = RpcError::new(ErrorCode::Incompatible, "the request has no known method");
@@ -110,7 +115,8 @@ impl FramedServer {
         let name = path.trim_start_matches("/dfs.v1.");
         let mut call = self.metrics.start(name);
         let span = tracing::info_span!(parent: None, "rpc", method = %name, request_id = %id);
-        // With the target of the same line for gRPC requests, so that one filter shows both.
+        // Use the same log target as the corresponding line for gRPC requests, so that one log
+        // filter shows both.
         tracing::trace!(target: "dfs_rpc::request_id", parent: &span, "request received");
         let requester = match self.connection.authorize(path) {
             Ok(caller) => Requester::from(caller),
@@ -163,8 +169,11 @@ impl FramedServer {
             }
             Method::ReplicateBatch(request) => {
                 let budget = node.budgets().replicas(batch_class(&request.uploads));
-                // The sender reads a progress frame only after it has written all data, and then
-                // frees that data. Without one, it would give up after a short wait for memory.
+                // Send progress frames while waiting for memory, because the sender would otherwise
+                // give up after a short time. The sender takes a progress frame to mean that it can
+                // free the data. That is safe even though the data has not been read here yet,
+                // because the sender reads frames only after it has written all data to the
+                // connection.
                 let admission = IncomingReplicas::admit(&writes, request, data_bytes);
                 let replicas = self.report_progress(admission).await??;
                 let data = ingest::receive_frame_data(node, budget, &mut self.connection).await?;
@@ -183,7 +192,9 @@ impl FramedServer {
             if let Ok(outcome) = timeout(PROGRESS_INTERVAL, &mut write).await {
                 return Ok(outcome);
             }
-            // The write continues meanwhile: other uploads may share its requests to other nodes.
+            // Keep polling the write while the frame is being sent. The write may be sending a
+            // batch to another node that also carries other clients' uploads, and those must not
+            // wait for this client.
             let send = pin!(self.send(Reply::InProgress(WriteInProgress {}), &[]));
             match select(send, &mut write).await {
                 Either::Left((sent, _)) => sent?,
@@ -192,7 +203,7 @@ impl FramedServer {
         }
     }
 
-    /// Sends a refusal and returns it as an error.
+    /// Sends `error` as a refusal, and also returns it, so that the caller closes the connection.
     async fn refuse(&mut self, error: RpcError) -> io::Result<()> {
         self.reject(Reply::Refusal(error.clone().into())).await?;
         Err(io::Error::other(error))

@@ -34,8 +34,8 @@ use crate::{
 const SMALL_BYTES: u32 = 128 << 10;
 /// Maximum number of queued body frames. A message takes two, so four messages are read ahead.
 const FRAMES: usize = 8;
-/// The stall timeout for readers, as a multiple of that for writers. A reader may be waiting for
-/// its own consumer.
+/// The stall timeout for a client that reads, as a multiple of that for a client that writes. A
+/// reading client may stop accepting data because its application is not consuming it.
 pub(super) const READER_STALL_FACTOR: u32 = 6;
 /// Size of the buffer that each stream has outside the memory budget; a multiple of the block size.
 pub(super) const RESERVED_BYTES: u32 = 64 << 10;
@@ -261,8 +261,8 @@ async fn send_range(
 /// Allocates memory for the messages of one stream.
 struct StreamMemory<'a> {
     shared: &'a MemoryBudget,
-    /// One buffer reserved for this stream, so that stalled readers cannot starve it. Used when the
-    /// shared budget is exhausted and no message is in flight.
+    /// Memory for one buffer that only this stream uses, so that other streams with stalled clients
+    /// cannot starve it. Used when the shared budget is exhausted and no message is in flight.
     reserved: MemoryBudget,
     /// A request for shared memory that is still waiting. It keeps its queue position, so that the
     /// stream eventually returns to full-size messages.

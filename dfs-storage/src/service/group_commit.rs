@@ -1,12 +1,14 @@
-//! Group commit of small chunks.
+//! Group commit of small chunks: the chunks of concurrent writers are appended to a segment file
+//! together, with one write and one sync.
 //!
-//! Writers add their chunks to the queue of their I/O class. A single task waits for a disk that is not
-//! committing chunks of that class, hands it everything that is queued as one I/O job, and repeats until
-//! the queue is empty. The disks therefore commit independently, and a slow one takes fewer batches. A
-//! lone writer never waits for others, and the writers that arrive while all disks are syncing share the
-//! next sync. No I/O thread waits for another job.
+//! Writers add their chunks to the queue of their I/O class (priority). A single task waits for a
+//! disk that is not committing chunks of that class, hands it everything that is queued as one I/O
+//! job, and repeats until the queue is empty. The disks therefore commit independently, and a slow
+//! one takes fewer batches. A lone writer never waits for others, and the writers that arrive while
+//! all disks are syncing share the next sync. No I/O thread waits for another job.
 //!
-//! The memory permits of the queued chunks bound the queue.
+//! The queue needs no limit of its own, because each queued chunk holds a permit from a memory
+//! budget.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -35,7 +37,8 @@ const BATCH_BYTES: u64 = 1 << 20;
 struct QueuedWrite {
     chunk: WholeChunk,
     guard: Arc<WriteGuard>,
-    /// Stays outside the I/O job, which never drops its captures if the disk hangs.
+    /// Kept here rather than moved into the I/O job. A job on a hung disk never returns, so it
+    /// would never release the permit.
     _memory: Arc<MemoryPermit>,
     result: oneshot::Sender<Result<(), RpcError>>,
 }
@@ -44,7 +47,8 @@ impl QueuedWrite {
     fn complete(self, result: Result<WriteOutcome, RpcError>) {
         let entry = self.chunk.info().entry();
         let result = result.map(|outcome| self.guard.record_stored(entry, outcome));
-        // The replica is reported even if the writer is no longer waiting.
+        // The writer may no longer be waiting. The replica has been recorded for the chunk report
+        // anyway.
         let _ = self.result.send(result);
     }
 }
@@ -157,7 +161,8 @@ impl CommitQueue {
                     volume,
                 });
             }
-            // The busy disk may hang, and another one may become usable without ending a turn.
+            // Wait with a timeout rather than only for a commit to end. The busy disk may hang, and
+            // another disk may become usable without any notification.
             let _ = timeout(STALL_TIME, self.turn_ended.notified()).await;
         }
     }
@@ -221,8 +226,8 @@ fn fail_batch(node: &StorageNode, batch: Vec<QueuedWrite>, error: EngineError) {
 }
 
 async fn commit_batch(turn: CommitTurn, batch: Vec<QueuedWrite>) {
-    // Another disk may be committing one of the chunks right now. This write follows it there, or
-    // the node would get two replicas, which could even differ.
+    // A concurrent write of one of the chunks may already have chosen another disk. Store the chunk
+    // on that disk too. Otherwise the node would get two replicas, which could even differ.
     let mut groups: Vec<(Arc<Volume>, Vec<QueuedWrite>)> = Vec::new();
     for write in batch {
         let shared = write.guard.placement().get_or_init(|| turn.volume.clone());
@@ -260,7 +265,8 @@ async fn commit_on(queue: &CommitQueue, volume: Arc<Volume>, batch: Vec<QueuedWr
                 let error = node.to_rpc_error(EngineError::Conflict(write.chunk.info().id));
                 write.complete(Err(error));
             }
-            // Each file needs its own syncs, which must not delay the next batch.
+            // Write the chunk file in a separate task. It needs its own syncs, which must not delay
+            // the next batch.
             PackOutcome::NeedsFile => node.tasks().spawn(write_file(node.clone(), write)),
         }
     }

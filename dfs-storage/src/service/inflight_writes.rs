@@ -1,12 +1,14 @@
 //! Tracks in-flight writes by chunk, to decide whether a new replica is kept.
 //!
-//! The replica of a failed upload is deleted, but an acknowledged replica never is. The same chunk
-//! can arrive concurrently as an upload and as a replica, or may already exist. The last write of a
-//! chunk to finish therefore decides: the replica is deleted if these writes created it and none of
-//! them was acknowledged.
+//! The replica of a failed upload is deleted, but a replica that was acknowledged to a sender never
+//! is. One failed write is not enough to decide that, because the same chunk can arrive
+//! concurrently from a client and from another node, or may already exist. The last concurrent
+//! write of a chunk to finish therefore decides: the replica is deleted if one of these writes
+//! created it and none of them was acknowledged.
 //!
 //! Writers never wait for each other, because two nodes that forward the same chunk to each other
-//! would deadlock. They share one volume, so that only one replica results.
+//! would deadlock. Concurrent writes of a chunk use the same volume, so that only one replica
+//! results.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -24,12 +26,13 @@ use crate::{
 #[derive(Debug, Default)]
 struct InflightChunk {
     guards: usize,
-    /// Whether there has been more than one guard.
+    /// Whether the chunk has had more than one concurrent write.
     shared: bool,
     created: bool,
     acknowledged: bool,
     removing: bool,
-    /// Keeps the chunk on its volume until the writes and their cleanup have ended.
+    /// Keeps the chunk from being moved to another volume until the writes and their cleanup have
+    /// ended.
     lock: Option<ChunkLock>,
     placement: SharedPlacement,
 }
@@ -112,8 +115,9 @@ impl WriteGuard {
         node.changes().record_added(chunk);
     }
 
-    /// Returns whether the local replica has the data of this write. That of an earlier or concurrent
-    /// write may differ even though its CRCs are the same.
+    /// Returns whether this write alone created the local replica, which therefore has this write's
+    /// data. The data of an earlier or concurrent write may differ, even though its CRCs are the
+    /// same.
     pub(super) fn is_sole_creator(&self) -> bool {
         let entry = &self.writes.entries.lock()[&self.id];
         entry.created && !entry.shared

@@ -6,14 +6,15 @@
 //!                                          └─► queue ─► replicate::send (node 3)
 //! ```
 //!
-//! A batch holds references to the received buffers, so nothing is copied. Each queue holds at most
-//! one chunk, whose memory is acquired from the budget before the first byte is read. A slow
-//! consumer therefore neither blocks the others within a chunk nor holds more than one chunk. Only
-//! [`SlowSenderLimiter`] releases memory early. If a queue closes before the declared length, the
-//! sender has aborted and the consumers discard their data.
+//! A *batch* here is a run of consecutive pieces of one chunk. It holds references to the received
+//! buffers, so nothing is copied. Each queue holds at most one chunk, whose memory is acquired from
+//! the budget before the first byte is read. A slow consumer therefore neither blocks the others
+//! within a chunk nor holds more than one chunk. Only [`SlowSenderLimiter`] releases memory early.
+//! If a queue closes before the declared length, the sender has aborted and the consumers discard
+//! their data.
 //!
-//! Small chunks bypass this pipeline: they arrive whole in a frame and are stored by
-//! [`group_commit`](super::group_commit).
+//! Small chunks bypass this pipeline. They arrive whole in one message (a *frame*), several at a
+//! time, and are stored by [`group_commit`](super::group_commit).
 
 use std::{io, mem, pin::pin, sync::Arc, time::Duration};
 
@@ -45,7 +46,7 @@ use crate::{
 };
 
 /// Target batch size: large enough to amortize a thread switch, and small enough that replication
-/// starts before the primary has half of the chunk.
+/// starts before the node that the client sends to has received half of the chunk.
 pub(crate) const BATCH_BYTES: usize = 256 << 10;
 /// Size below which pieces are coalesced. This bounds the per-piece overhead that a sender can
 /// cause.
@@ -59,16 +60,18 @@ pub(crate) const WRITE_BYTES_MAX: usize = 4 << 20;
 /// How long a write waits for more data, and how often a transfer checks for memory contention.
 const BATCH_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// How often a waiting sender is told that its queue has advanced: several times within the shortest
-/// stall timeout of a sender.
+/// How often a sender that waits for memory is told that the queue of waiting senders has advanced.
+/// This must be several times within the shortest stall timeout of a sender.
 const QUEUE_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time after which a sender that has not completed its chunk is considered slow.
 const SLOW_SENDER_TIME: Duration = Duration::from_secs(2);
-/// Memory that a slow sender keeps once the budget is contended.
+/// Memory that a slow sender may keep once the budget is contended, which means that other requests
+/// are waiting for memory.
 const SLOW_SENDER_BYTES: u64 = 1 << 20;
-/// Time that one batch may take while the budget is contended, as a multiple of the stall timeout.
-/// Otherwise a sender could keep its memory forever by sending a byte before each stall timeout.
+/// Time that one batch may take to arrive while the budget is contended, as a multiple of the stall
+/// timeout. Otherwise a sender could keep its memory forever by sending a byte before each stall
+/// timeout.
 const CONTENDED_BATCH_FACTOR: u32 = 6;
 const TOO_SLOW: &str = "the sender is too slow, and other uploads need its memory";
 
@@ -123,8 +126,9 @@ impl Batcher {
     }
 }
 
-/// Waits for the next `part` of an incoming chunk, with a stall timeout of `stall`. Time during
-/// which the connection (measured by `traffic`) carries other chunks does not count.
+/// Waits for the next `part` of an incoming chunk, and fails if the sender makes no progress for
+/// `stall`. Time during which the connection carries other chunks, as measured by `traffic`, does
+/// not count.
 ///
 /// # Errors
 /// The wait timed out, or the part could not be read.
@@ -208,8 +212,9 @@ impl<'a> ChunkReceiver<'a> {
     }
 }
 
-/// Awaits `admission`, and sends `report` now and then if the counter that `advances` returns has
-/// changed. A queue that is stuck stays silent, so that the sender times out.
+/// Awaits `admission`, which is a sender's wait for memory. Meanwhile, periodically sends `report`
+/// to the sender if the counter that `advances` returns has changed, so that the sender keeps
+/// waiting. If the queue is stuck, nothing is sent, and the sender times out.
 ///
 /// # Errors
 /// The sender has disconnected.
@@ -238,10 +243,10 @@ pub(super) async fn wait_in_queue<T>(
     }
 }
 
-/// Acquires the memory for a batch of `chunks` chunks with `data_bytes` of data.
+/// Acquires the memory for a request with `chunks` small chunks and `data_bytes` of data.
 ///
 /// # Errors
-/// `Overloaded`.
+/// `Overloaded` if too many requests are waiting, or no memory becomes available in time.
 pub(super) async fn acquire_batch_memory(
     budget: &MemoryBudget,
     chunks: usize,
@@ -338,15 +343,17 @@ impl<'a> SlowSenderLimiter<'a> {
                 Err(_) if Instant::now() >= deadline && self.budget.is_contended() => {
                     return Err(RpcError::new(ErrorCode::TimedOut, TOO_SLOW));
                 }
-                // A request that is waiting for memory may be blocking the next batch, because both
-                // share a connection.
+                // Another request that is waiting for memory may be blocking this chunk's next
+                // batch, because both share a connection. Giving up memory lets that request
+                // proceed.
                 Err(_) => self.shrink_if_contended(queues).await,
             }
         }
     }
 
     /// Releases most of the permit if the sender is slow and the budget is contended. From then on,
-    /// waits for the consumers to drain their queues before each read.
+    /// waits for the consumers to drain their queues before each read, so that the buffered data
+    /// stays within the smaller permit.
     async fn shrink_if_contended(&mut self, queues: &[mpsc::Sender<Batch>]) {
         if !self.shrunk
             && (self.started_at.elapsed() < SLOW_SENDER_TIME || !self.budget.is_contended())
@@ -359,8 +366,8 @@ impl<'a> SlowSenderLimiter<'a> {
                 drop(queue.reserve_many(queue.max_capacity()).await);
             }
         };
-        // Wait only briefly: a hung consumer has its own timeout, and a slow link delivers little
-        // meanwhile.
+        // Wait only briefly. A consumer that hangs is ended by its own timeout, and until then, a
+        // slow sender adds little data to its queue.
         let drained = timeout(BATCH_WAIT_MAX, drained).await.is_ok();
         if drained && !self.shrunk {
             self.shrunk = true;
@@ -373,7 +380,7 @@ impl<'a> SlowSenderLimiter<'a> {
 struct WriteBatcher {
     queue: mpsc::Receiver<Batch>,
     remaining: usize,
-    /// The size for which a write waits.
+    /// The number of bytes that a write waits for, for at most `BATCH_WAIT_MAX`.
     bytes_min: usize,
 }
 
@@ -412,18 +419,19 @@ enum WriteState {
 /// How far an I/O job has taken a local write.
 enum WriteProgress {
     Partial(Box<ChunkWriter>),
-    /// The file waits for a group commit.
+    /// The file is complete, and waits to be synced together with other files.
     Unsynced(Box<UnsyncedChunk>),
     Durable(WriteOutcome),
 }
 
-/// Releases a permit that blocked disk or network I/O may still reference.
+/// Drops this reference to a memory permit, even if blocked disk or network I/O still shares the
+/// mutex that holds it.
 pub(crate) fn release_memory(memory: &Mutex<Option<Arc<MemoryPermit>>>) {
     drop(memory.lock().take());
 }
 
-/// Writes a chunk file on a local volume as it arrives in `queue`, and records it for the next chunk
-/// report. Releases `memory` after the last write, before the sync.
+/// Writes a chunk file on a local volume as it arrives in `queue`, and records it for the next
+/// chunk report. Releases `memory` after the last write, before the sync.
 ///
 /// # Errors
 /// The engine failed or the sender aborted. No file is left behind.
@@ -436,8 +444,8 @@ pub(crate) async fn write_local(
     guard: &WriteGuard,
     memory: Arc<MemoryPermit>,
 ) -> Result<(), RpcError> {
-    // A job on a hung disk never drops its captures, so the mutex allows releasing the permit from
-    // outside.
+    // An I/O job on a hung disk never returns, and so never drops what it has captured. The mutex
+    // lets this task release the permit anyway.
     let memory = Arc::new(Mutex::new(Some(memory)));
     let entry = info.entry();
     let remaining = info.length as usize;
@@ -469,7 +477,8 @@ pub(crate) async fn write_local(
             }
         };
         let is_last = incoming.remaining == 0;
-        // Flash syncs many files concurrently, so a group would only add latency.
+        // Only hard disks sync files in groups. Flash syncs many files concurrently, so waiting for
+        // a group would only add latency.
         let is_grouped = is_last && kind == DiskKind::Hdd;
         let group = is_grouped.then(|| GroupCommit::announce(&volume, class));
         if let WriteState::Started(writer) = &mut state {

@@ -1,25 +1,31 @@
-//! `QueueUpload`, `PutChunk` and `PutBatch`: receive an upload as its primary.
+//! `QueueUpload`, `PutChunk` and `PutBatch`: receive an upload from a client. This node is the
+//! upload's *primary*: it stores one replica, and forwards the data to the other nodes. The upload
+//! succeeds once enough replicas, the *write quorum*, are durable. `PutChunk` streams one chunk,
+//! and `PutBatch` carries several small chunks in one message.
 //!
-//! An upload first gets its memory from the [`UploadQueue`](crate::upload_queue::UploadQueue). Then:
+//! An upload first gets its memory from the [`UploadQueue`](crate::upload_queue::UploadQueue).
+//! Then:
 //!
 //! 1. Receive: data streams to the local volume and to all other replicas as it arrives. If the
 //!    client disconnects or the data is corrupt, every consumer discards it.
 //! 2. Collect: wait until a write quorum is durable, then briefly for the remaining replicas. If
 //!    the quorum becomes unreachable or times out, the local replica is deleted and the response
 //!    lists every failed node.
-//! 3. Respond, with the acknowledgement of each node and a capability for the chunk as the receipt.
-//!    A replica that becomes durable later is reported in its own node's heartbeat.
+//! 3. Respond. The response has each node's authenticated acknowledgement, and a *receipt*: a token
+//!    that lets the client read the chunk and commit it to a file. A replica that becomes durable
+//!    later is reported in its own node's heartbeat.
 //!
-//! The consumers of a stream (the local write and each replica) are separate tasks, so a client that
-//! disconnects after its last byte does not cancel them.
+//! The consumers of a stream (the local write and each replica) are separate tasks, so a client
+//! that disconnects after its last byte does not cancel them.
 //!
 //! A batch of small chunks is received whole and verified first. It then goes to the local group
-//! commit, and to each other node in one request, which the task of the upload sends itself. Only
-//! replicas that are still pending after the response move to another task. A node counts towards
-//! the quorum once it has stored all chunks of the batch.
+//! commit, which stores it together with other small chunks. The task of the upload also sends it
+//! to each other node, in one request per node. Only replicas that are still pending after the
+//! response move to another task. A node counts towards the quorum once it has stored all chunks of
+//! the batch.
 //!
-//! Remote replicas of a failed upload are orphan chunks, which are deleted after the next full chunk
-//! report.
+//! The replicas that a failed upload leaves on other nodes belong to no file. They are deleted as
+//! orphans after the next full chunk report.
 
 use std::{collections::BTreeSet, fmt::Write as _, slice, sync::Arc, time::Duration};
 
@@ -69,26 +75,30 @@ use crate::{
     upload_queue::QueuedUpload,
 };
 
-/// Bounds for how long the response waits for replicas beyond the quorum. Within them, it waits for
-/// as long as reaching the quorum took. A late replica costs a Raft log entry, and the chunk appears
-/// under-replicated until the next heartbeat.
+/// Bounds for how long the response waits for the remaining replicas after the quorum is reached.
+/// Within these bounds, it waits for as long as reaching the quorum took. Waiting is worthwhile
+/// because a replica that misses the response is recorded only after its node's next heartbeat.
+/// That costs an extra Raft log entry, and the chunk appears under-replicated until then.
 const STRAGGLER_MIN: Duration = Duration::from_millis(2);
 const STRAGGLER_MAX: Duration = Duration::from_millis(20);
 /// Maximum time from the last byte of an upload to its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// While other uploads wait for memory, the stall timeout of a replica is divided by this.
+/// While other uploads wait for memory, the stall timeout for forwarding a replica is divided by
+/// this number, so that a slow node holds this node's memory for less time.
 const CONTENDED_STALL_DIVISOR: u32 = 5;
-/// Reserved memory waits for its upload for the stall timeout divided by this. An upload that comes later
-/// is treated like one that has not queued.
+/// The memory for a queued upload stays reserved for the stall timeout divided by this number. An
+/// upload whose data arrives later is treated as if it had not queued.
 const RESERVATION_STALL_DIVISOR: u32 = 2;
 
-/// Queues an upload. The response reports the progress of the queue, and ends with the upload's turn.
+/// Handles `QueueUpload`, with which a client waits for memory before it sends any data. The
+/// response stream reports the progress of the queue, and ends when the upload is admitted.
 pub(super) async fn queue_upload(
     node: &StorageNode,
     request: Request<Body>,
 ) -> Result<Response<Body>, RpcError> {
     let requester = Requester::of(request.extensions())?;
-    // Not one of the credential's request slots: its reads must not be refused during a burst.
+    // A queued upload does not count against the credential's limit on concurrent requests.
+    // Otherwise a burst of uploads would cause the same client's reads to be refused.
     let place = node.budgets().uploads().enter(requester.uploader_id())?;
     let traffic = super::traffic(&request);
     let stall = node.transfers().stall;
@@ -181,8 +191,9 @@ async fn handle(
     let budget = node.budgets().uploads().budget();
     let permit = match checked.class {
         IoClass::Client => checked.acquire_memory(node, requester).await?,
-        // A job has reserved the memory of its chunk. It may wait long for the disk, and would keep
-        // that of clients meanwhile.
+        // The upload comes from a background job, which has already reserved memory for its chunk.
+        // It takes none from the upload budget, because it may wait long for the disk, and clients
+        // would lack that memory meanwhile.
         _ => budget.force(0),
     };
     let limiter = SlowSenderLimiter::new(node, budget, permit.downgrade());
@@ -209,7 +220,8 @@ pub(crate) async fn put_own_chunk(
     handle(writes, requester, body, &traffic).await
 }
 
-/// An upload that is valid, authorized and charged to its limit.
+/// An upload that is valid and authorized, and has been counted against its subvolume's limit on
+/// uncommitted data.
 struct CheckedUpload {
     chunks: Vec<ChunkInfo>,
     quorum: usize,
@@ -297,7 +309,7 @@ impl<'a> BatchUpload<'a> {
 /// Result of storing the chunks of an upload on one node.
 struct ReplicaOutcome {
     node: NodeId,
-    /// The acknowledgement for the writer.
+    /// On success, the node's acknowledgement for the client.
     result: Result<Bytes, RpcError>,
 }
 
@@ -359,7 +371,8 @@ impl PrimaryUpload {
             let target = NodeId(to.node_id);
             let limit = request.upload_limit;
             let request = PutBatchRequest {
-                // The original would keep the buffer of the request alive.
+                // Copy the capability, because the original is a slice of the request's buffer and
+                // would keep the whole buffer alive.
                 capability: Bytes::copy_from_slice(&to.capability),
                 ..replicate_batch::request(member.cluster, target, class, limit, &self.chunks)
             };
@@ -422,7 +435,8 @@ impl PrimaryUpload {
         Ok(queues)
     }
 
-    /// Adds the future that stores the replicas on `node`. It runs while the upload waits.
+    /// Adds the future that stores the replicas on `node`. The future is not spawned, so it makes
+    /// progress only while the upload polls for outcomes.
     fn add_replica(
         &mut self,
         node: NodeId,
@@ -442,7 +456,8 @@ impl PrimaryUpload {
         let (sender, result) = oneshot::channel();
         let stream = self.stream.clone();
         self.node.tasks().spawn(request_id::propagate(async move {
-            // The upload is gone if it has failed or the client has disconnected.
+            // Sending fails if the upload has failed or the client has disconnected, and nobody
+            // needs the result then.
             let _ = sender.send(store.await);
             drop(stream);
         }));
@@ -546,8 +561,9 @@ impl PrimaryUpload {
     }
 
     /// Builds the response for a failed quorum. The response lists the failed nodes, so that the
-    /// client's retry avoids those nodes rather than the primary. Returns an error if every failed
-    /// node rejected the data as corrupt or conflicting.
+    /// client's retry avoids those nodes rather than the primary. Returns an error instead if every
+    /// failed node rejected the data as corrupt, or every one as conflicting with an existing
+    /// chunk.
     fn quorum_failure_response(self) -> Result<PutChunkResponse, RpcError> {
         let mut message = format!(
             "stored only {} of {} required replicas of chunk {}",

@@ -1,7 +1,8 @@
 //! Reads a range of a local replica piece by piece.
 //!
-//! A hard disk must not wait for the network between two pieces, nor seek to other chunks. It
-//! therefore loads [`PREFETCH_BYTES`] at a time into the page cache, from which the pieces are copied.
+//! Reading each piece from a hard disk only when the network is ready for it would be slow, because
+//! the disk would seek to other chunks in between. A hard disk therefore loads [`PREFETCH_BYTES`]
+//! at a time into the page cache, from which the pieces are copied.
 
 use std::ops::Range;
 
@@ -17,7 +18,7 @@ use crate::{
     volume::{ChunkReader, ReadVerification, set::VolumeSet},
 };
 
-/// Bytes that a hard disk reads in one turn: a whole chunk of the default size.
+/// Bytes that a hard disk reads in one I/O job: a whole chunk of the default size.
 const PREFETCH_BYTES: u32 = 4 << 20;
 
 /// A replica that is open for sequential reads.
@@ -29,7 +30,8 @@ pub(crate) struct RangeReader {
 }
 
 impl RangeReader {
-    /// Opens a replica to read `range`, which may exceed it, and calls `then` in the same I/O job.
+    /// Opens a replica to read `range`, which may extend past its end, and calls `then` in the same
+    /// I/O job.
     ///
     /// # Errors
     /// See [`VolumeEngine::open_chunk`](crate::engine::VolumeEngine::open_chunk).
@@ -51,7 +53,8 @@ impl RangeReader {
                 unfetched: range,
             })
         };
-        // A range in the page cache need not wait for the transfers of others.
+        // A range that is in the page cache bypasses the disk's I/O queue, so that it does not wait
+        // for other transfers.
         if cached.is_some() {
             let volumes = node.volumes().starting_with(cached);
             return node.run_blocking(move || open(&volumes)).await?;
@@ -93,14 +96,15 @@ impl RangeReader {
             let prefetch = volume.run(self.class, IoSize::Large, move |engine| {
                 engine.prefetch(id, next)
             });
-            // The open file stays readable if the replica has been deleted.
+            // Ignore an error. The prefetch fails if the replica has been deleted, but the open
+            // file stays readable.
             let _: Result<(), EngineError> = prefetch.await;
         }
         node.run_blocking(read).await?
     }
 }
 
-/// Removes and returns the start of `range`.
+/// Removes the first `PREFETCH_BYTES` from `range`, and returns them as a range.
 fn take_prefetch(range: &mut Range<u32>) -> Range<u32> {
     let end = range.end.min(range.start.saturating_add(PREFETCH_BYTES));
     std::mem::replace(&mut range.start, end)..end

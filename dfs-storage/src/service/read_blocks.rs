@@ -1,9 +1,11 @@
-//! `ReadBlocks`: serves small ranges, singly or in batches, on a
-//! [framed connection](dfs_rpc::transport::FramedConnection).
+//! `ReadBlocks`: serves small ranges, singly or in batches, on a [framed
+//! connection](dfs_rpc::transport::FramedConnection), which is a cheaper alternative to gRPC for
+//! small requests.
 //!
 //! A range of an open chunk file whose data is in the page cache is read on the thread that
-//! received the request. The other ranges of a request are read by one I/O job per disk. On a
-//! hard disk each has a job of its own, so that the disk can sort the seeks and others get a turn.
+//! received the request. The other ranges of a request are read by one I/O job per disk. On a hard
+//! disk, each range has a job of its own, so that the disk can sort the seeks, and other requests
+//! can run in between.
 
 use std::sync::Arc;
 
@@ -136,8 +138,9 @@ pub(super) async fn handle(
     })
 }
 
-/// Checks the size of a request, and charges it to the memory budget. It does not wait for memory:
-/// the client falls back to `GetChunk`, which makes progress even if the budget is exhausted.
+/// Checks the size of a request, and acquires memory for it from the read budget. It does not wait
+/// for memory: the client falls back to `GetChunk`, which makes progress even if the budget is
+/// exhausted.
 fn acquire_memory(
     node: &StorageNode,
     request: &ReadBlocksRequest,
@@ -183,7 +186,8 @@ fn buffer_for(node: &StorageNode, slot: &Arc<RequestSlot>, range: BlockRange) ->
     node.buffers().acquire(range.length as usize, guard)
 }
 
-/// Reads a range without blocking. Any failure is left to [`read_from_disk`] to repeat and report.
+/// Reads a range from the page cache, without blocking. Returns `None` on any failure;
+/// [`read_from_disk`] then repeats the read and reports the error.
 fn read_cached(
     node: &StorageNode,
     GrantedRange { id, range }: GrantedRange,

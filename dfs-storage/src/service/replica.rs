@@ -1,12 +1,18 @@
 //! `ReplicateChunk` and `ReplicateBatch`: receive replicas from another storage node.
 //!
-//! A large chunk is streamed to its file and acknowledged as it arrives. Small chunks arrive whole
-//! and go to the group commit.
+//! A large chunk is streamed to its file, and progress acks are sent as it arrives. Small chunks
+//! arrive whole and go to the group commit, which stores several with one sync.
 //!
-//! A forwarded upload is checked by its writer, through the acknowledgement. Any other replica comes from
-//! a job. This node computes its SHA-256 and reports it to the leader, which records the replica if that is
-//! the hash in the metadata. A sender gains nothing by passing a false replica off as an upload, because
-//! the leader has a replica read back before it records one that it did not expect.
+//! The sending node is not trusted, so the data of a replica is checked in one of two ways:
+//!
+//! - If the sender forwards a client's upload, this node returns an authenticated *acknowledgement*
+//!   that covers a hash of the received data. The client, which wrote the data, checks it.
+//! - Any other replica comes from a *job*, such as a repair. This node computes the SHA-256 and
+//!   reports it to the metadata leader, which records the replica only if the metadata has the same
+//!   hash.
+//!
+//! A sender gains nothing by passing a forged replica off as an upload. The leader does not expect
+//! that replica, and has it read back and verified before recording it.
 
 use std::{slice, sync::Arc, time::Duration};
 
@@ -70,11 +76,12 @@ const SENDER_STALL_FACTOR: u32 = 12;
 /// Capacity of the response queue: enough for all acks of a 64 MiB chunk on a fast link, so that
 /// acknowledging never blocks.
 const RESPONSE_QUEUE: usize = 72;
-/// How long the replicas of jobs are reported to the leader.
+/// How long the request that reports the replicas of jobs to the leader is retried.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reports replicas that jobs have created, and whose data has the SHA-256 in their `ChunkInfo`. Deletes and
-/// returns those that the leader finds false.
+/// Reports to the leader the `replicas` that jobs have created on this node. The caller has checked
+/// that their data has the SHA-256 in their `ChunkInfo`. Deletes the replicas whose SHA-256 the
+/// leader rejects, and returns their ids.
 async fn report_received(
     node: &StorageNode,
     meta: &LeaderClient,
@@ -94,7 +101,8 @@ async fn report_received(
         received: received.collect(),
     };
     let response = Box::pin(meta.send_within(REPORT_TIMEOUT, &request)).await;
-    // The sender would take the leader's error for one of this node.
+    // Replace the error code. The sender would otherwise take an error of the leader, such as a
+    // failed connection, for a failure of this node.
     let response = response.map_err(|error| {
         let message = format!("cannot report a new replica to the leader: {error}");
         RpcError::new(ErrorCode::Overloaded, message)
@@ -108,7 +116,8 @@ async fn report_received(
     Ok(refused)
 }
 
-/// Returns whether `upload` comes from a client. Jobs have no capability.
+/// Returns whether `upload` is forwarded for a client. A client's upload carries a capability (an
+/// access token), and the replica of a job does not.
 fn is_forwarded(upload: &PutBatchRequest) -> bool {
     !upload.capability.is_empty()
 }
@@ -133,8 +142,9 @@ pub(super) async fn replicate_chunk(
         })
 }
 
-/// Returns the stall timeout for the sending node. The primary forwards a client's data and applies
-/// its own timeout to that client. A dead primary is detected sooner, by the connection.
+/// Returns the stall timeout for the sending node. It is long, because the sender may be forwarding
+/// the data of a slow client, and applies its own timeout to that client. A dead sender is detected
+/// sooner, when the connection fails.
 fn sender_stall(node: &StorageNode) -> Duration {
     node.transfers().stall * SENDER_STALL_FACTOR
 }
@@ -196,7 +206,7 @@ async fn handle(
     Ok(response)
 }
 
-/// Acquires the memory of a queued replica, and keeps its sender informed.
+/// Waits for the memory of a replica, and meanwhile tells its sender whenever the queue advances.
 async fn wait_for_memory(
     budget: &MemoryBudget,
     bytes: u64,
@@ -208,12 +218,13 @@ async fn wait_for_memory(
         ..progress(0)
     };
     let permit = ingest::wait_in_queue(admission, || budget.grants(), responses, &report).await??;
-    // If the sender has disconnected, reading its data fails.
+    // Tell the sender that the replica is admitted. An error can be ignored: if the sender has
+    // disconnected, reading its data fails next.
     let _ = responses.send_message(&progress(0)).await;
     Ok(permit)
 }
 
-/// Stores a large chunk that this node has produced in a file of its own.
+/// Stores a large chunk that this node has computed itself, as a chunk file.
 ///
 /// # Errors
 /// The engine failed.
@@ -228,7 +239,7 @@ pub(crate) async fn store_local(
     let guard = writes.inflight().begin(info.id)?;
     let (queue, incoming) = mpsc::channel(1);
     queue.try_send(vec![data]).expect("the queue is empty");
-    // The caller has accounted for the data.
+    // The caller has already reserved memory for the data, so an empty permit is enough.
     let memory = Arc::new(node.budgets().replicas(class).force(0));
     ingest::write_local(node, info, space, class, incoming, &guard, memory).await?;
     guard.mark_acknowledged();
@@ -272,11 +283,11 @@ struct StreamedReplica {
     space: SpaceClass,
     class: IoClass,
     acknowledgement: Option<PendingAcknowledgement>,
-    /// The leader, if the replica comes from a job.
+    /// If the replica comes from a job, the leader to which it must be reported.
     report_to: Option<Arc<LeaderClient>>,
 }
 
-/// What is computed over the data of a stream.
+/// The hash that is computed over the data of a stream.
 enum StreamHasher {
     /// For the acknowledgement of a forwarded upload.
     Content(ContentHasher),
@@ -294,7 +305,8 @@ impl StreamHasher {
         }
     }
 
-    /// Must precede the write of the last batch, which completes the replica.
+    /// Checks that the data of a job's replica has the claimed SHA-256. Must be called before the
+    /// last batch is written, because that write makes the replica visible.
     fn check(&mut self) -> Result<(), RpcError> {
         if let Self::Claimed(id, hasher, expected) = self
             && std::mem::take(&mut **hasher).finish() != *expected
@@ -305,7 +317,8 @@ impl StreamHasher {
     }
 }
 
-/// Stores the replica, and returns the acknowledgement for its writer.
+/// Stores the replica, and returns the acknowledgement for the client that uploaded it, which is
+/// empty for the replica of a job.
 async fn receive_stream(
     writes: &WritePath,
     mut reader: ChunkStreamReader<PutChunkHeader>,
@@ -352,8 +365,8 @@ async fn receive_stream(
     };
     let (written, receive_result) = tokio::join!(write, receiver);
     match (written, receive_result) {
-        // The replica is complete and durable even if the sender has failed since. It may be the
-        // only one left.
+        // The replica is complete and durable even if the sender has failed since. Keep it, because
+        // it may be the chunk's only remaining replica.
         (Ok(()), _) => {}
         // Return the root cause. A failed write stops the receiver without an error. A failed
         // receiver makes the write report only that the sender aborted.
@@ -411,7 +424,8 @@ async fn receive_data(
     Ok(())
 }
 
-/// Returns the I/O class of the uploads of a `ReplicateBatch` request, which their sender keeps equal.
+/// Returns the I/O class of a `ReplicateBatch` request. The sender puts only uploads of the same
+/// class into one request.
 pub(super) fn batch_class(uploads: &[PutBatchRequest]) -> IoClass {
     uploads
         .first()
@@ -498,7 +512,7 @@ impl<'a> IncomingReplicas<'a> {
         }
         let guards = self.writes.begin(&chunks)?;
         // Keep the replicas even if the sender disconnects during the write. They may be the only
-        // ones left.
+        // remaining replicas of their chunks.
         guards.iter().for_each(|guard| guard.mark_acknowledged());
         let content = verified.iter().map(|chunk| ContentHash::of(chunk.data()));
         let acknowledgement =
@@ -524,12 +538,13 @@ impl<'a> IncomingReplicas<'a> {
 /// An upload of a batch whose chunks are durable.
 struct StoredUpload {
     acknowledgement: Bytes,
-    /// The replicas that a job has created.
+    /// The replicas that a job has created, which must be reported to the leader.
     unreported: Vec<ChunkInfo>,
 }
 
 impl StoredUpload {
-    /// `refused` is the result of [`report_received`] for the batch.
+    /// Returns the acknowledgement, unless the report of this upload's replicas to the leader
+    /// failed or was rejected. `refused` is the result of [`report_received`] for the whole batch.
     fn into_acknowledgement(
         self,
         refused: &Result<Vec<ChunkId>, RpcError>,

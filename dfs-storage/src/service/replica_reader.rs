@@ -1,7 +1,8 @@
-//! Reads replicas from this node or from others, for background jobs and degraded reads.
+//! Reads replicas from this node or from others, for background jobs and for degraded reads, which
+//! decode an erasure-coded chunk from other chunks.
 //!
-//! A local read calls the RPC handler directly, so it is checked, limited and reported like that of a
-//! client.
+//! A local read calls the RPC handler directly, so it is checked, limited and reported like a read
+//! that arrives over the network.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
@@ -72,7 +73,8 @@ impl ReplicaReader {
         self.nodes.keys().copied()
     }
 
-    /// Returns whether the leader was receiving heartbeats from `node`.
+    /// Returns whether the leader was receiving heartbeats from `node` when it sent the list of
+    /// nodes.
     pub(crate) fn is_responsive(&self, node: NodeId) -> bool {
         use v1::NodeState::{Alive, Draining, Maintenance};
         let state = self.nodes.get(&node).map(v1::NodeAddress::state);
@@ -95,8 +97,8 @@ impl ReplicaReader {
         read.map(drop)
     }
 
-    /// Like [`Self::fetch`], with a timeout and an error that names the replica. A corrupt replica is
-    /// reported, because nobody else may ever read it.
+    /// Like [`Self::fetch`], with a timeout and an error that names the replica. A corrupt replica
+    /// is reported, because nobody else may ever read it.
     pub(crate) async fn read(
         &self,
         chunk: &ChunkRef,

@@ -1,4 +1,5 @@
-//! Streams a large chunk to another storage node, for uploads (as the data arrives) and for repairs.
+//! Streams a large chunk to another storage node, for uploads (as the data arrives) and for
+//! repairs.
 //!
 //! ```text
 //! sender                             receiver
@@ -11,11 +12,13 @@
 //!
 //! The stall timeout runs only while the sender waits for the receiver: when the connection applies
 //! backpressure, and after all data was sent. Time spent waiting for the data source does not
-//! count. A receiver without free memory queues the replica, and each report that its queue has
-//! advanced is progress.
+//! count. A receiver without free memory queues the replica, and reports whenever its queue
+//! advances. Each such report counts as progress.
 //!
-//! The sender does not wait to be admitted while the connection has room for data that the receiver
-//! may leave unread; see [`Channel::reserve_unread`]. Otherwise it sends only the header first.
+//! The receiver *admits* a replica once it has memory for it, and reads no data before that. Unread
+//! data occupies the flow control window of the connection, which other replicas share, so only a
+//! limited amount is allowed; see [`Channel::reserve_unread`]. Within that limit, the sender sends
+//! its data without waiting to be admitted. Beyond the limit, it first sends only the header.
 
 use std::{
     convert::Infallible,
@@ -51,7 +54,8 @@ use crate::engine::ChunkInfo;
 
 /// gRPC path of the call.
 const PATH: &str = "/dfs.v1.ReplicationService/ReplicateChunk";
-/// The response header with which a receiver says that the replica has no memory yet.
+/// The response header with which a receiver says that it has queued the replica, because it has no
+/// memory for it yet.
 pub(super) const QUEUED_HEADER: &str = "dfs-queued";
 /// Maximum number of body frames queued for the connection. The HTTP/2 stream window bounds the
 /// rest.
@@ -65,8 +69,9 @@ const TOTAL_WAIT_MAX: Duration = Duration::from_secs(120);
 pub struct ReceiverTimeouts<'a> {
     /// Maximum time without progress.
     pub timeout: Duration,
-    /// A shorter timeout that applies while this budget is contended and the receiver does not have
-    /// all data yet. A receiver that has all data holds no memory here, and its sync may be slow.
+    /// A shorter timeout that applies while other requests wait for this memory budget, and the
+    /// receiver does not have all data yet. Once the receiver has all data, the sender has freed
+    /// its memory, and can afford to wait for a slow sync.
     pub contended: Option<(&'a MemoryBudget, Duration)>,
 }
 
@@ -120,8 +125,9 @@ impl ReplicaProgress {
     }
 }
 
-/// Sends the chunk described by `header`, whose data arrives in `queue`, and returns the
-/// receiver's acknowledgement for the writer once the chunk is durable there.
+/// Sends the chunk described by `header`, whose data arrives in `queue`. Returns once the chunk is
+/// durable on the receiver. The result is the receiver's authenticated acknowledgement, which the
+/// caller passes on to the client that uploaded the chunk.
 ///
 /// `on_progress` is called with the total bytes received each time the receiver reports them. A
 /// chunk that arrives in one batch produces no progress reports.
@@ -197,7 +203,8 @@ pub(crate) fn header(
 }
 
 /// Awaits `exchange`, which sends data that is complete in memory, with the timeouts of [`send`].
-/// `on_received` is called if `received` resolves first, which means that the receiver has all data.
+/// `on_received` is called if `received` resolves first, which means that the receiver has all
+/// data.
 pub(super) async fn await_receiver(
     exchange: impl Future<Output = Result<Bytes, RpcError>>,
     received: oneshot::Receiver<()>,
@@ -226,7 +233,8 @@ pub(super) async fn await_receiver(
 #[derive(Default)]
 struct ReplicaAdmission {
     admitted: CancellationToken,
-    /// Covers the data that is sent before the admission.
+    /// The connection's allowance for the data that is sent before the receiver has admitted the
+    /// replica.
     unread: Mutex<Option<OwnedSemaphorePermit>>,
 }
 

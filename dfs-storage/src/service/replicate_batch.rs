@@ -74,7 +74,8 @@ pub(crate) fn request(
     }
 }
 
-/// The framed connections to other storage nodes.
+/// The connections to other storage nodes for `ReplicateBatch`. They are *framed connections*,
+/// which carry one length-prefixed request at a time instead of gRPC.
 #[derive(Debug)]
 pub(crate) struct BatchReplicator {
     dialer: Dialer,
@@ -92,9 +93,10 @@ impl BatchReplicator {
         }
     }
 
-    /// Sends the chunks of `request`, concatenated in `data`, and returns the acknowledgement for
-    /// their writer once they are durable on the node at `address`. If that is slow, `on_received` is
-    /// called once the node has all data.
+    /// Sends the chunks of `request`, concatenated in `data`, to the node at `address`. Returns
+    /// once they are durable there, with that node's authenticated acknowledgement for the client
+    /// that uploaded them. If the node is slow to store them, `on_received` is called as soon as it
+    /// has all data.
     ///
     /// # Errors
     /// The receiver's error; [`ErrorCode::Indeterminate`] if the connection failed;
@@ -120,7 +122,8 @@ impl BatchReplicator {
         });
         let result = replicate::await_receiver(exchange, received, policy, on_received).await;
         result.inspect_err(|error| {
-            // Idle connections are not pinged, so each dead one would cost another timeout.
+            // After a timeout, the other connections to this node are probably dead too. Idle
+            // connections are not pinged, so each of them would cost another timeout.
             if error.code == ErrorCode::TimedOut {
                 peer.connections.close_all();
             }
@@ -164,8 +167,10 @@ struct ReplicationPeer {
     dialer: Dialer,
     connect_timeout: Duration,
     connections: FramedPool,
-    /// Keeps the replicas of jobs apart from forwarded uploads, because their receiver waits for the leader.
-    /// Also keeps the I/O classes apart, because the response waits for the slowest.
+    /// Combines waiting uploads that have the same key: whether the replica comes from a job such
+    /// as a repair, and its I/O class. A response waits for the slowest upload of its request. The
+    /// receiver reports the replicas of jobs to the leader before it responds, and lower classes
+    /// wait longer for the disk, so neither may share a request with client uploads.
     batcher: WriteBatcher<(bool, IoClass), QueuedUpload, Result<Bytes, RpcError>>,
 }
 
@@ -187,7 +192,7 @@ impl ReplicationPeer {
         let count = acks.len();
         let on_progress = || {
             for ack in acks.drain(..) {
-                // The upload is gone if it has timed out.
+                // Sending fails if the upload has timed out, and nobody is waiting then.
                 let _ = ack.send(());
             }
         };

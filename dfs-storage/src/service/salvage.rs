@@ -1,9 +1,11 @@
-//! Recovers a member of a stripe block by block, once too many members are damaged to use any K of them
-//! whole.
+//! Recovers an erasure-coded chunk block by block, as a last resort. A *stripe* has K data chunks
+//! and M parity chunks, its *members*, and any K intact members suffice to decode another. This
+//! module is used when too many members are damaged for that.
 //!
-//! The blocks at one offset of all members form a *column*, and each column is a code word by itself. A
-//! block is therefore lost only if more than M blocks of its column are. A damaged member has usually been
-//! quarantined, and the metadata no longer says where, so all nodes are asked for it.
+//! The 4 KiB blocks at one offset of all members form a *column*, and each column can be decoded by
+//! itself. A block is therefore lost only if more than M blocks of its column are damaged. A
+//! damaged member has usually been quarantined, and the metadata then no longer says which node has
+//! it, so all nodes are asked for its intact blocks.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -27,9 +29,9 @@ use crate::{
     volume::ReadVerification,
 };
 
-/// Number of requests for blocks that are in flight.
+/// Maximum number of concurrent requests for blocks.
 const REQUESTS_MAX: usize = 16;
-/// Timeout of each. A client may be waiting.
+/// Timeout of each request for blocks. It is short because a client may be waiting.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The blocks of a range of one member. `None` stands for a damaged one.
@@ -66,7 +68,8 @@ pub(super) async fn salvage_blocks(
     })
 }
 
-/// Merges the intact blocks of all local replicas. An error only means that blocks are missing.
+/// Merges the intact blocks of all local replicas of a chunk, including quarantined ones. A block
+/// that cannot be read is left as `None`.
 fn read_local(
     node: &StorageNode,
     id: ChunkId,
@@ -107,8 +110,8 @@ fn read_block(info: &ChunkInfo, read: &BlockReader<'_>, column: usize) -> Option
     read(&mut block, offset as u32).ok().map(|()| block.into())
 }
 
-/// Returns whether a replica was quarantined for its SHA-256 although all its blocks pass. Nothing then
-/// tells which of them is wrong.
+/// Returns whether all blocks of a replica match their CRCs, although the whole does not match its
+/// SHA-256. Such a replica is useless, because nothing tells which block is wrong.
 fn has_false_checksums(info: &ChunkInfo, read: &BlockReader<'_>) -> bool {
     let mut sha256 = Sha256::default();
     for column in 0..info.block_crcs.len() {
@@ -120,8 +123,8 @@ fn has_false_checksums(info: &ChunkInfo, read: &BlockReader<'_>) -> bool {
     sha256.finish() != info.sha256
 }
 
-/// Returns `range` of the member `wanted`, or `None` if one of its columns cannot be decoded. Asks the
-/// responsive nodes of `reader`.
+/// Returns `range` of the member `wanted`, or `None` if one of its columns cannot be decoded. Asks
+/// the responsive nodes of `reader`.
 pub(super) async fn recover(
     node: &Arc<StorageNode>,
     reader: &ReplicaReader,
@@ -144,7 +147,7 @@ pub(super) async fn recover(
         vec![vec![None; range.len().div_ceil(BLOCK_BYTES)]; stripe.members.len()];
     let mut responses = stream::iter(requests).buffer_unordered(REQUESTS_MAX);
     while let Some((index, response)) = responses.next().await {
-        // Most nodes have nothing of a member.
+        // Errors are ignored, because most of the nodes that were asked do not have the member.
         for (known, block) in members[index]
             .iter_mut()
             .zip(response.into_iter().flatten())

@@ -1,8 +1,10 @@
-//! `OpenChunk`: passes a read-only descriptor of a chunk file to a client on the same host.
+//! `OpenChunk`: passes a read-only descriptor of a chunk file to a client on the same host, like a
+//! short-circuit read in HDFS.
 //!
-//! The RPC checks the capability, opens the file and issues a ticket, which the client redeems once
-//! on the node's [Unix socket](dfs_rpc::short_circuit). Segments are never passed, because they
-//! contain other files' data.
+//! The RPC checks that the client may read the chunk, opens the file, and returns a random
+//! *ticket*. The client sends the ticket to the node's [Unix socket](dfs_rpc::short_circuit), once,
+//! and receives the descriptor there. Segment files, in which small chunks are packed, are never
+//! passed, because they also contain other files' data.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -151,7 +153,8 @@ impl DescriptorServer {
                     }
                     let task = tokio::spawn(self.clone().serve_connection(stream));
                     connections.push_back(AbortOnDropHandle::new(task));
-                    // An evicted connection releases its descriptor only when its task runs.
+                    // Let the aborted task of an evicted connection run, because only then does it
+                    // close its socket.
                     tokio::task::yield_now().await;
                 }
                 Err(error) => {

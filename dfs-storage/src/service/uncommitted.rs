@@ -1,13 +1,19 @@
-//! Bounds the uncommitted chunks that the clients of a subvolume with a quota keep on this node.
+//! Limits the data that clients have uploaded to this node but not yet committed to a file. Quotas
+//! count only committed data, so without this limit, the clients of a subvolume (a directory tree)
+//! with a quota could fill the disks with uploads that they never commit.
 //!
-//! The limit comes with the write capability. Every replica of such an upload is charged before it
-//! is received, and credited once the leader lists it or it has left the disks. The node checks that
-//! in the background, when half of the limit is in use, so no upload waits for the leader.
+//! The limit is part of the signed token that allows the client to write to this node. Before a
+//! replica is received, its size is *charged*: added to the total of its subvolume. The charge is
+//! *credited*, or subtracted again, once the metadata leader lists the replica, or the replica has
+//! been deleted. A background task checks for that in *rounds*. A round starts when half of a limit
+//! is in use, so that no upload has to wait for the leader.
 //!
-//! Chunk reports name the charged subvolume, so that the leader can give each one a share of its table
-//! of orphans.
+//! Chunk reports name the subvolume to which a replica is charged. The leader keeps the replicas
+//! that no file references in a table of limited size, and can thus give each subvolume a share of
+//! that table.
 //!
-//! The charges are in memory. After a restart, a subvolume can use its limit once more.
+//! The charges are only in memory. After a restart, the totals are zero, so a subvolume can upload
+//! up to its limit once more.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque, hash_map::Entry},
@@ -31,12 +37,13 @@ use tokio::{
 use super::write_path::WritePath;
 use crate::engine::ChunkInfo;
 
-/// Maximum number of charges per subvolume, which bounds their memory. A chunk counts at least this
-/// fraction of the limit.
+/// Maximum number of charges per subvolume, which bounds their memory. To enforce it, each chunk is
+/// charged at least the limit divided by this number.
 const CHARGES_MAX: u64 = 1 << 20;
-/// The least that a chunk counts, in bytes.
+/// Minimum charge for a chunk, in bytes.
 const CHARGE_BYTES_MIN: u64 = 4096;
-/// Number of chunks per request to the leader, and of new charges that start a round.
+/// Number of chunks per request to the leader. At least this many new charges also start a round,
+/// even if no limit is close.
 const BATCH_CHUNKS: usize = 4096;
 /// Minimum pause between two rounds.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -93,7 +100,8 @@ struct Charge {
 }
 
 /// Keeps the charge of a request from being credited. Drop it only after the write has begun or
-/// failed.
+/// failed. Otherwise a round would find the chunk neither being written nor on a disk, and would
+/// credit it too early.
 #[derive(Debug)]
 pub(super) struct ChargeGuard {
     uploads: Arc<UncommittedUploads>,
@@ -159,7 +167,8 @@ impl UncommittedUploads {
         }
     }
 
-    /// Examines every charge whose request has ended, and credits those that no longer apply.
+    /// Runs one round: examines every charge whose request has ended, and credits those whose
+    /// chunks have been committed or deleted.
     async fn settle(&self, writes: &WritePath, meta: &LeaderClient) -> Result<(), RpcError> {
         let count = self.state.lock().ended.len();
         for start in (0..count).step_by(BATCH_CHUNKS) {
@@ -230,13 +239,16 @@ async fn uncommitted_among(
         ..v1::GetChunkLocationsRequest::default()
     };
     let response = meta.send_within(REQUEST_TIMEOUT, &request).await?;
-    // A client can commit a chunk with a false length or replica list.
+    // Count a chunk as committed only if the metadata has its real length and lists this node. A
+    // malicious client can commit a chunk with a false length or replica list, which its quota
+    // would not fully count.
     let recorded = response.chunks.iter();
     let committed: HashSet<(&[u8], u32)> = recorded
         .filter(|chunk| chunk.replicas.contains(&me))
         .map(|chunk| (&chunk.chunk_id[..], chunk.length))
         .collect();
-    // Writes are checked before the disks, so that one that finishes in between is found.
+    // Check the writes in progress before the disks. A write that finishes between the two checks
+    // is then found by the first; in the other order, both would miss it.
     let (mut uncommitted, finished): (HashSet<_>, HashSet<_>) = charges
         .iter()
         .filter(|charge| !committed.contains(&(charge.chunk.as_bytes(), charge.length)))

@@ -1,4 +1,5 @@
-//! The state that uploads and incoming replicas share.
+//! The state that is shared by all writes on a node: uploads from clients, and replicas from other
+//! nodes.
 
 use std::sync::Arc;
 
@@ -14,12 +15,13 @@ use super::{
 };
 use crate::{engine::ChunkInfo, io_queue::IO_CLASSES, node::StorageNode};
 
-/// The writes of a node's local replicas.
+/// Tracks the writes of a node's local replicas: those in progress, the small chunks that wait for
+/// a shared sync, and the data that clients have not committed to a file yet.
 #[derive(Debug)]
 pub(crate) struct WritePath {
     node: Arc<StorageNode>,
     inflight: Arc<InflightWrites>,
-    /// By I/O class.
+    /// The queue of small chunks to store, for each I/O class.
     commits: [Arc<CommitQueue>; 4],
     uncommitted: Arc<UncommittedUploads>,
 }
@@ -50,7 +52,8 @@ impl WritePath {
         &self.commits[class as usize]
     }
 
-    /// Charges `chunks` to the limit of their upload; see [`UncommittedUploads::charge`].
+    /// Counts `chunks` against their subvolume's `limit` on uncommitted data; see
+    /// [`UncommittedUploads::charge`].
     pub(super) fn charge(
         &self,
         limit: Option<UploadLimit>,
@@ -60,7 +63,8 @@ impl WritePath {
         chunks.iter().filter_map(charge).collect()
     }
 
-    /// Sets the charged subvolume of every replica that `request` reports.
+    /// Labels each replica that `request` reports with the subvolume whose limit on uncommitted
+    /// data it counts against.
     pub(crate) fn label_charges(&self, request: &mut HeartbeatRequest) {
         self.uncommitted.label(&mut request.added);
         if let Some(page) = &mut request.full_report {

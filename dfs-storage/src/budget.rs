@@ -1,13 +1,17 @@
 //! Memory budgets for chunk data in flight: uploads, incoming replicas and reads.
 //!
-//! Uploads and incoming replicas have separate budgets because an upload on this node waits for
-//! replicas on other nodes, so a shared budget could deadlock two nodes. An incoming replica waits
-//! only for the local disk and therefore always completes.
+//! An *upload* is a chunk that a client sends to this node, and an *incoming replica* is a chunk
+//! that another storage node sends. They have separate budgets, because an upload holds its memory
+//! until other nodes have received their replicas. With a shared budget, two nodes that are full of
+//! uploads could wait for each other forever. An incoming replica waits only for the local disk,
+//! and therefore always completes.
 //!
-//! Jobs and degraded reads hold memory while they read from other nodes, so each has a budget of its
-//! own too. So have the replicas that jobs send: they wait longer for the disk than those of clients,
-//! whose budget they would fill. For the same reason, repair shares no budget with background jobs.
-//! These budgets come on top of the configured total, which most nodes never exceed.
+//! Compaction and erasure coding jobs hold memory while they read from other nodes, and so do
+//! degraded reads, which decode a lost chunk from its stripe. Each therefore has its own budget
+//! too. Incoming replicas have a budget for each priority: those of repair and background jobs wait
+//! longer for the disk, and would fill a budget that they shared with the replicas of client
+//! writes. For the same reason, repair shares no budget with background jobs. These extra budgets
+//! come on top of the configured total, but most nodes never use enough of them to exceed it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,8 +20,8 @@ use dfs_rpc::memory_budget::{MemoryBudget, WaitLimit};
 
 use crate::upload_queue::UploadQueue;
 
-/// When a request that is waiting for memory is rejected. The number of waiters also bounds the
-/// data that the transport has buffered for them.
+/// The limits beyond which a request that waits for memory is rejected. The number of waiters also
+/// bounds the data that the transport has buffered for them.
 pub(crate) const WAIT_LIMIT: WaitLimit = WaitLimit {
     timeout: Duration::from_secs(10),
     waiters: 64,
@@ -26,10 +30,13 @@ pub(crate) const WAIT_LIMIT: WaitLimit = WaitLimit {
 /// Maximum number of streamed replicas that wait for one budget, however small they are.
 const WAITING_REPLICAS_MAX: u64 = 4096;
 
-/// Returns when a streamed replica of `bytes` that is waiting for `budget` is rejected.
+/// Returns the limits beyond which a streamed replica of `bytes` that waits for `budget` is
+/// rejected.
 ///
-/// Each upload has several replicas, so in a busy cluster a few times the budget wait on every node.
-/// Only a node that is slower than the others has more, and its replicas are better stored elsewhere.
+/// Every node admits a budget's worth of uploads, and each upload sends several replicas. In a busy
+/// cluster, it is therefore normal that the replicas waiting on a node add up to a few times its
+/// budget. More wait only on a node that is slower than the others, and those replicas are better
+/// stored elsewhere.
 pub(crate) fn replica_wait_limit(budget: &MemoryBudget, bytes: u64) -> WaitLimit {
     let waiters = (4 * budget.capacity() / bytes.max(1)).min(WAITING_REPLICAS_MAX);
     WaitLimit {
@@ -53,8 +60,9 @@ pub(crate) struct NodeBudgets {
 
 impl NodeBudgets {
     /// Splits `total` bytes: 3/8 each for uploads and incoming replicas, the rest for reads. Each
-    /// of the other budgets is a further quarter. Uploads have a further eighth, which only a second
-    /// credential can use.
+    /// of the other budgets is a quarter of `total`, on top of it. Uploads get an extra eighth, but
+    /// the uploads of one client credential never take more than 3/8, so that one client cannot
+    /// block all others.
     pub(crate) fn new(total: u64) -> Self {
         let write_budget_bytes = total / 8 * 3;
         Self {

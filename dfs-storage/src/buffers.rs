@@ -31,7 +31,8 @@ pub(crate) struct ReadBuffer {
 /// Resources that are released when a buffer is dropped.
 #[derive(Debug)]
 pub(crate) struct BufferGuard {
-    /// Memory charged to a budget; `None` if the caller bounds its memory in another way.
+    /// The buffer's share of a memory budget; `None` if the caller bounds its memory in another
+    /// way.
     pub(crate) permit: Option<MemoryPermit>,
     /// Shared by all buffers of a stream, so its refcount is the number of buffers in flight. The
     /// request counts as in progress until the transport has dropped the last one.

@@ -17,11 +17,13 @@ use crate::io_queue::DiskKind;
 
 /// Maximum number of data directories per node.
 const DATA_DIRS_MAX: usize = 128;
-/// The default of `--memory`. A disk of any kind is fast only with several chunks in flight, so a node
-/// that had this much in total could keep only one of its disks busy.
+/// The default of `--memory`, for each data directory. A disk of any kind is fast only with several
+/// chunks in flight, so a node that had only this much in total could keep only one of its disks
+/// busy.
 const MEMORY_BYTES_PER_DISK: u64 = 128 << 20;
-/// The default of `--memory` is at most the usable memory divided by this. With the budgets that come on
-/// top of it, chunk data then takes less than a third, and leaves the rest to indexes and the page cache.
+/// The default of `--memory` is at most the usable memory divided by this. With the budgets that
+/// come on top of it, chunk data then takes less than a third, and leaves the rest to indexes and
+/// the page cache.
 const USABLE_MEMORY_DIVISOR: u64 = 8;
 const MEMORY_BYTES_MIN: u64 = 16 << 20;
 /// Minimum scrub interval. Without it, the scrub of an empty volume would run in a tight loop.
@@ -101,8 +103,8 @@ pub struct Config {
     /// intact replica
     #[arg(long, default_value = "4G", value_name = "SIZE")]
     pub quarantine_size: ByteSize,
-    /// The memory that the process may use in bytes, if it is known. Not an option: the program sets
-    /// it, so that a node in a test does not depend on the machine.
+    /// The memory that the process may use in bytes, if it is known. Not an option: the program
+    /// sets it, so that a node in a test does not depend on the machine.
     #[arg(skip)]
     pub usable_memory_bytes: Option<u64>,
     /// Options that every server has
@@ -115,8 +117,8 @@ pub const DAEMON: Daemon = Daemon {
     name: "dfs-storage",
     default_port: dfs_types::ports::STORAGE,
     quiet_crates: &[],
-    // The queues limit their threads. With a low limit here, threads that hang on a dead disk would
-    // starve the other disks for good.
+    // The I/O queue of each disk limits its own threads. With a low limit for the whole process,
+    // threads that hang on a dead disk would permanently leave none for the other disks.
     max_blocking_threads: None,
     default_worker_threads: dfs_process::runtime::data_path_threads,
     single_worker_scheduler: dfs_process::runtime::SingleWorkerScheduler::CurrentThread,
@@ -149,8 +151,8 @@ impl Config {
         self.memory.map_or(default, |memory| memory.0)
     }
 
-    /// Returns the class of a node whose volumes are on disks of these `kinds`, where `None` is a disk
-    /// of unknown kind. Returns `None` if the class depends on such a disk.
+    /// Returns the storage class of a node whose volumes are on disks of these `kinds`, where
+    /// `None` is a disk of unknown kind. Returns `None` if the class depends on such a disk.
     pub(crate) fn storage_class(&self, kinds: &[Option<DiskKind>]) -> Option<StorageClass> {
         if self.class.is_some() {
             return self.class;

@@ -1,7 +1,8 @@
 //! The Reed-Solomon code of stripes. No other module uses the library that implements it.
 //!
-//! Every member of a stripe is a linear combination of any K others, so encoding and decoding are one
-//! operation. It adds the sources one at a time, and keeps only its outputs in memory.
+//! A stripe consists of K data chunks and M parity chunks, called its *members*. Every member is a
+//! linear combination of any K other members, so encoding and decoding are the same operation. That
+//! operation takes its K source members one at a time, and keeps only its outputs in memory.
 
 use dfs_proto::status::RpcError;
 use dfs_types::{
@@ -45,8 +46,8 @@ impl StripeCode {
         }
     }
 
-    /// Starts to compute `length` bytes of each of the members `wanted` from the same range of the K
-    /// members `sources`.
+    /// Starts to compute `length` bytes of each of the members `wanted` from the same range of the
+    /// K members `sources`.
     pub(crate) fn combine(
         self,
         sources: &[usize],
@@ -61,7 +62,9 @@ impl StripeCode {
         let coefficients = generator
             .select_rows(wanted)?
             .multiply(&data_from_sources)?;
-        // The library computes the rows that follow an identity matrix.
+        // The library only encodes: it expects a matrix that starts with a K by K identity matrix,
+        // and computes one output for each further row. So put the coefficients after the identity
+        // rows of the generator.
         let mut rows = generator.as_bytes()[..count * count].to_vec();
         rows.extend_from_slice(coefficients.as_bytes());
         let matrix = Matrix::from_bytes(count + wanted.len(), count, rows)?;
@@ -71,8 +74,9 @@ impl StripeCode {
         })
     }
 
-    /// Like [`Self::decode_verified`], for any member. Parity is only computed whole, and is then checked
-    /// against its SHA-256.
+    /// Like [`Self::decode_verified`], but `wanted` may also be a parity chunk. Parity is not
+    /// verified here, because it is only ever computed whole, and the caller checks it against its
+    /// SHA-256.
     pub(crate) fn decode(
         self,
         sources: &[(usize, Vec<u8>)],
@@ -93,8 +97,9 @@ impl StripeCode {
     /// Returns `length` bytes of the data chunk `wanted`, from the same range of the K members in
     /// `sources`. A source that ends earlier counts as padded with zeros.
     ///
-    /// No checksum of a range survives the loss of its chunk. So the result is encoded again, and
-    /// must reproduce every parity chunk among the sources, which only the original data does.
+    /// The block checksums of a chunk are lost together with the chunk, so nothing exists to check
+    /// a decoded range against. Instead, the result is encoded again, and must reproduce every
+    /// parity chunk among the sources. Only the original data does that.
     fn decode_verified(
         self,
         sources: &[(usize, Vec<u8>)],

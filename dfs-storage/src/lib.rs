@@ -1,7 +1,7 @@
 //! The dfs storage node: stores chunks on local disks, forwards uploads to the other replicas as
 //! they arrive, serves reads, and reports its chunks to the metadata leader.
 //!
-//! Each layer uses only those above it:
+//! Each module uses only the modules above it in this table:
 //!
 //! | module | responsibility |
 //! |---|---|

@@ -66,12 +66,13 @@ impl PeerConnections {
     }
 }
 
-/// The disk on which a chunk was found.
+/// The disk on which a chunk was found, on whose I/O queue a job for that chunk can run.
 #[derive(Clone, Debug)]
 pub(crate) struct ChunkDisk {
     queue: IoQueue,
-    /// All volumes, because the replica may have been a duplicate that is gone when the job starts.
-    /// That of the chunk is the first: a job that waited for another disk would hold up this one.
+    /// All volumes of the node, because the replica that was found may be a duplicate that is
+    /// deleted before the job starts. The volume that had the chunk is searched first: the job runs
+    /// in this disk's queue, and would hold that queue up if it waited for another disk.
     volumes: Arc<VolumeSet>,
 }
 
@@ -109,8 +110,9 @@ pub struct StorageNode {
     request_limiter: RequestLimiter,
     buffers: Arc<BufferPool>,
     client_peers: PeerConnections,
-    /// The requests of jobs may wait long for their turn on the other node. On a shared connection,
-    /// their data would fill its window and hold up that of clients.
+    /// Connections for repair and background jobs. Their requests have a low priority, and may wait
+    /// long on the other node. On a connection shared with client writes, their unread data would
+    /// fill the flow control window, and hold up the data of clients.
     job_peers: PeerConnections,
     changes: ReportTracker,
     last_heartbeat: Mutex<(Vec<DiskReport>, Option<Instant>)>,
@@ -245,7 +247,8 @@ impl StorageNode {
         *self.membership.get_or_init(|| membership)
     }
 
-    /// Returns the incarnation of the current registration; 0 before the first.
+    /// Returns the incarnation, a random id that is chosen anew for each registration with the
+    /// leader; 0 before the first.
     pub(crate) fn incarnation(&self) -> u64 {
         self.incarnation.load(Ordering::Relaxed)
     }
@@ -294,7 +297,7 @@ impl StorageNode {
         })
     }
 
-    /// Runs `work` on a blocking thread, outside the queues of the disks.
+    /// Runs `work` on a blocking thread, outside the I/O queues of the disks.
     pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -312,9 +315,12 @@ impl StorageNode {
         self.run_blocking(move || work(&volumes)).await?
     }
 
-    /// Like [`Self::run_io`], for work that asks one volume after another but not the stalled ones, and
-    /// that has no effect if its result is dropped. It starts over if it gets stuck: otherwise, one hung
-    /// disk would soon hold all threads and memory of the node.
+    /// Like [`Self::run_io`], for work that asks one volume after another. If the work gets stuck
+    /// on a hung disk, it is abandoned and started again, because such work would otherwise soon
+    /// hold all threads and memory of the node.
+    ///
+    /// `work` must skip stalled volumes, so that the next attempt avoids the hung disk, and must
+    /// have no effect if its result is dropped.
     pub(crate) async fn search<T: Send + 'static>(
         &self,
         work: impl FnOnce(&VolumeSet) -> T + Clone + Send + 'static,
@@ -334,8 +340,8 @@ impl StorageNode {
         self.run_blocking(job).await
     }
 
-    /// Sorts `items` by the volume that stores their chunk. The items whose chunk is not found form a
-    /// group too, because the job on them reports the reason.
+    /// Groups `items` by the volume that stores their chunk. The items whose chunk is not found
+    /// form a group too, so that the caller's job runs for them and gets the proper error.
     pub(crate) async fn group_by_disk<T>(
         &self,
         items: Vec<T>,
@@ -381,7 +387,7 @@ impl StorageNode {
         self.disk_of(id).await?.run(class, size, work).await?
     }
 
-    /// Like `run_io`, for a request.
+    /// Like `run_io`, but returns an RPC error, for use in request handlers.
     ///
     /// # Errors
     /// The engine or queue error, converted by [`Self::to_rpc_error`].
@@ -414,7 +420,7 @@ impl StorageNode {
         self.volumes.with_holder(id, |volume| {
             let scrubber = self.scrubber_of(volume);
             let verified_ns = scrubber.map_or(0, |scrubber| scrubber.verified_ns(id));
-            // A pass that started before the chunk was stored may not have verified it.
+            // A scrub pass that started before the chunk was stored may not have verified it.
             let stored_ns = volume.with_engine(|engine| engine.stored_ns(id))?;
             Ok(stored_ns.map(|stored_ns| {
                 if verified_ns > stored_ns {

@@ -1,4 +1,5 @@
-//! The limits on one credential's concurrent requests.
+//! Limits the concurrent requests of each credential, the identity with which clients authenticate,
+//! so that one client cannot take all resources of a storage node.
 
 use std::{
     collections::HashMap,
@@ -15,29 +16,33 @@ use crate::io_queue::{DiskKind, IoQueue};
 /// Maximum number of concurrent uploads and reads per credential. Outside the memory budgets, each
 /// may hold a header, a 64 KiB buffer and a file descriptor.
 const REQUESTS_PER_CREDENTIAL: usize = 1024;
-/// Maximum number of reads of one credential in the queue of a hard disk: enough to keep it busy, and
-/// at most half a second of work. If all its requests were queued, those of other credentials would time
-/// out behind them.
+/// Maximum number of reads of one credential in the I/O queue of a hard disk: enough to keep the
+/// disk busy, and at most half a second of work. If all requests of a credential were queued, those
+/// of other credentials would time out behind them.
 const READS_PER_HARD_DISK: usize = 16;
 
-/// The places of one credential in the queue of each hard disk that it has used.
+/// For each hard disk that a credential has used: the disk's I/O queue, and a semaphore that limits
+/// the credential's reads in that queue.
 type DiskPlaces = Mutex<Vec<(IoQueue, Arc<Semaphore>)>>;
 
 /// Limits the concurrent requests of each credential.
 #[derive(Debug, Default)]
 pub(crate) struct RequestLimiter {
-    /// The strong count is the number of requests in progress.
+    /// Each request in progress holds a strong reference to its credential's entry, so the strong
+    /// count is the number of those requests.
     credentials: Mutex<HashMap<CredentialId, Weak<DiskPlaces>>>,
 }
 
-/// Counts a request as in progress until dropped. The default counts against no limit.
+/// Counts a request as in progress until dropped. The `Default` value does not count against any
+/// limit.
 #[derive(Debug, Default)]
 pub(crate) struct RequestSlot {
     places: Option<Arc<DiskPlaces>>,
 }
 
 impl RequestSlot {
-    /// Waits until the credential may add a read to `queue`, which it may while it has the permit.
+    /// Waits until the credential may add a read to `queue`. The caller must hold the permit until
+    /// the read has ended. Returns `None` at once if no limit applies, as on flash.
     pub(crate) async fn wait_for_place(&self, queue: &IoQueue) -> Option<OwnedSemaphorePermit> {
         let places = self
             .places
@@ -59,7 +64,8 @@ impl RequestSlot {
 impl RequestLimiter {
     pub(crate) fn admit(&self, credential: CredentialId) -> Result<RequestSlot, RpcError> {
         let mut credentials = self.credentials.lock();
-        // Pruning only before the table grows takes amortized constant time.
+        // Remove unused entries only when the table is about to grow, which takes amortized
+        // constant time.
         if credentials.len() == credentials.capacity() {
             credentials.retain(|_, requests| requests.strong_count() > 0);
         }

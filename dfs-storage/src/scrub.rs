@@ -1,4 +1,5 @@
-//! The schedule and progress of the scrub, which periodically verifies every chunk of a volume.
+//! The schedule and progress of the scrub, which periodically verifies every chunk of a volume. One
+//! traversal of all chunks is a *pass*.
 //!
 //! ```text
 //!   Waiting ──interval elapsed, or `start`──► Running (in id order) ──end──► Waiting
@@ -7,10 +8,13 @@
 //! ```
 //!
 //! Progress is saved in the volume's `SCRUB` file (see [`checkpoint`]), so a restart rereads only a
-//! few chunks. The `pace` module computes the delay between chunks, and `tasks::scrub` reads them.
+//! few chunks. The `pace` module computes the delay between chunks, and `tasks::scrub` reads the
+//! chunks.
 //!
-//! A command applies to all volumes of a node. Each volume persists the sequence numbers of the
-//! last commands, so a volume that was offline catches up from the others, even after a restart.
+//! An administrator's command (start, pause or resume) arrives from the metadata leader with a
+//! sequence number, and applies to all volumes of a node. Each volume persists the sequence numbers
+//! of the last commands. A volume that was offline can therefore find the commands that it missed
+//! from the other volumes, even after a restart.
 
 pub mod checkpoint;
 mod pace;
@@ -279,7 +283,8 @@ impl Scrubber {
         state.checkpoint
     }
 
-    /// Records that `checkpoint` is saved, and returns whether that has persisted a new command.
+    /// Records that `checkpoint` has been saved. Returns whether it contains a command that was not
+    /// saved before.
     pub(crate) fn save_succeeded(&self, checkpoint: &ScrubCheckpoint) -> bool {
         let command = checkpoint.last_command;
         std::mem::replace(&mut self.state().saved_command, command) != command
@@ -383,7 +388,8 @@ fn load(volume: &Volume, settings: ScrubSettings) -> (ScrubCheckpoint, bool) {
 }
 
 impl ScrubberState {
-    /// Applies the commands in `latest` that this volume missed. A new volume needs no pass.
+    /// Applies the commands in `latest` that this volume missed. A missed start command is skipped
+    /// on a new volume, whose replicas were verified when they were written.
     fn catch_up(&mut self, latest: &ScrubCheckpoint) {
         let applied = self.checkpoint.last_command;
         if latest.last_command <= applied {

@@ -110,8 +110,9 @@ pub enum ServerError {
 }
 
 impl ServerError {
-    /// Replaces an "in use" error if a zombie process is the likely cause, because the usual advice
-    /// would be wrong. Blocks.
+    /// Replaces an "in use" error if the likely cause is a killed process whose threads are stuck
+    /// on a hung disk. The usual advice, such as to choose another address, would then be wrong.
+    /// Blocks.
     fn blame_zombie(self) -> Self {
         let what = match &self {
             Self::Listen { address, source } if source.kind() == io::ErrorKind::AddrInUse => {
@@ -138,8 +139,8 @@ pub struct StorageServer {
 
 impl StorageServer {
     /// Starts a node: binds its address, opens its volumes, counts its chunks (which may take
-    /// minutes), listens, and starts registering with the metadata leader. The node keeps
-    /// `credentials`, which must have the storage role, current.
+    /// minutes), listens, and starts registering with the metadata leader. `credentials` must have
+    /// the storage role. The node refreshes them in the background.
     ///
     /// # Errors
     /// See [`ServerError`].
@@ -177,7 +178,8 @@ impl StorageServer {
             source,
         };
         // Bind first, so that a second process with the same configuration fails before it touches
-        // anything. Listen only after the chunk scan, so that clients do not wait for it.
+        // anything. Listen only after the chunk scan, so that clients are refused at once rather
+        // than left waiting for the scan.
         let bound_socket = transport::bind(config.daemon.listen).map_err(listen_error)?;
         let (saved_addresses, saved_position, dirs) = {
             let config = config.clone();
@@ -191,8 +193,10 @@ impl StorageServer {
         };
         let uuid = dirs.uuid;
         let membership = dirs.membership;
-        // `--meta` may name only nodes that have been replaced since. Either of these lists can be the newer
-        // one: new disks have no addresses, and `dfsctl join` updates only the credentials.
+        // `--meta` may name only metadata nodes that have been replaced since, so also use the
+        // addresses that are saved on the disks and those in the credentials file. Either list can
+        // be the newer one: new disks have no addresses, and `dfsctl join` updates only the
+        // credentials.
         let mut addresses = credentials.meta_addresses();
         addresses.retain(|address| !saved_addresses.contains(address));
         meta.update_voters(&[saved_addresses, addresses].concat());
@@ -215,8 +219,10 @@ impl StorageServer {
                 ReadVerification::Skip
             },
         };
-        // The kind of an offline disk is unknown, and must not change the class of the node. A new node
-        // has no class to keep, and goes by its other disks.
+        // The storage class of the node follows from the kinds of its disks (flash or hard disk).
+        // The kind of an offline disk is unknown, and must not change the class that the node
+        // already has. A node that has never registered has no class yet, so its offline disks are
+        // ignored.
         let kinds: Vec<Option<DiskKind>> = scrubbers
             .iter()
             .map(|scrubber| scrubber.volume())
@@ -374,7 +380,7 @@ impl StorageServer {
 }
 
 /// Unlocks data directories at shutdown. Otherwise a thread blocked on one hung disk would keep all
-/// of them locked after the process has exited.
+/// directories locked after the process has exited.
 pub async fn release(dirs: impl IntoIterator<Item = PathBuf>) {
     let unlock = |dir: PathBuf| {
         dfs_rpc::sim_hooks::spawn_blocking(move || {
@@ -504,7 +510,9 @@ fn serve(
     tokio::spawn(server.serve_with_incoming_shutdown(router, incoming, stop.cancelled_owned()))
 }
 
-/// Starts serving short-circuit reads unless they are disabled. The node also works without them.
+/// Starts serving short-circuit reads, in which a client on the same host gets the descriptor of a
+/// chunk file, unless they are disabled. A failure is only logged, because the node works without
+/// them.
 fn start_descriptor_server(node: &StorageNode, config: &Config) -> Option<Arc<DescriptorServer>> {
     if config.no_short_circuit {
         return None;

@@ -39,7 +39,8 @@ impl ChunkTransferStats {
         self.bytes_read.load(Ordering::Relaxed)
     }
 
-    /// Returns the part of [`ChunkTransferStats::bytes_read`] that was sent to repair or move replicas.
+    /// Returns the part of [`ChunkTransferStats::bytes_read`] that was sent to repair or move
+    /// replicas.
     #[must_use]
     pub fn repair_bytes(&self) -> u64 {
         self.repair_bytes.load(Ordering::Relaxed)
@@ -136,7 +137,8 @@ impl Default for RequestCounters {
 
 impl RpcObserver for RequestCounters {
     fn record_rpc(&self, latency: Duration, code: Code) {
-        // The other codes are caused by the caller, for example by cancelling a hedged read.
+        // Only these codes count as failures of the node. The other codes are caused by the caller,
+        // for example by cancelling a read after another replica has answered first.
         let is_failure = matches!(
             code,
             Code::Unknown

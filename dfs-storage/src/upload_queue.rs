@@ -1,17 +1,24 @@
-//! Admits the uploads of which this node is the primary, by granting their memory.
+//! Admission control for uploads. A client sends each chunk to one storage node, its *primary*,
+//! which forwards the chunk to the other replicas. The primary admits an upload by granting it
+//! memory from a budget, after these steps:
 //!
 //! ```text
 //! direct upload ─► lane of its credential ─► share of its credential ──────────► budget
 //! queued upload ─► lane of its credential ─► share of its credential ─► front ─► budget
 //! ```
 //!
-//! A *direct* upload has sent its data already, which the transport buffers outside the budget. Only a
-//! few may therefore wait, and not for long. A *queued* upload has only announced itself with
-//! `QueueUpload`, and waits for as long as it takes. Its memory is then reserved until it arrives.
+//! A *direct* upload has sent its data already, which the transport buffers outside the budget.
+//! Only a few direct uploads may therefore wait, and not for long. A *queued* upload has only
+//! announced itself with the `QueueUpload` RPC, and waits for as long as it takes. When its turn
+//! comes, its memory is reserved until its data arrives.
 //!
-//! Every step is first come, first served, and a lane lets one upload through at a time. Credentials thus
-//! take turns, however many uploads each has. A share is smaller than the budget, so that a client which
-//! holds its memory without sending leaves some for the others.
+//! Every step is first come, first served:
+//!
+//! - A *lane* is a mutex that lets only one upload of a client credential wait for the next steps.
+//!   Credentials thus take turns, however many uploads each has.
+//! - A *share* is the memory that one credential may hold. It is smaller than the budget, so that a
+//!   client which holds its memory without sending leaves some for other clients.
+//! - The *front* limits how many queued uploads compete with direct uploads for the budget.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -33,8 +40,9 @@ use tokio::{
 
 /// Maximum number of queued uploads per credential. Each holds a task and an HTTP/2 stream.
 const QUEUED_PER_CREDENTIAL: usize = 1024;
-/// Number of queued uploads that wait for the budget itself. If those of a thousand hosts did, every
-/// direct upload would time out behind them, and a client that cannot queue would never be served.
+/// Maximum number of queued uploads that wait for the budget itself. If the uploads of a thousand
+/// hosts all waited there, every direct upload would time out behind them, and an older client that
+/// does not support `QueueUpload` would never be served.
 const FRONT_UPLOADS_MAX: usize = 8;
 
 /// An overload has ended when no upload has been seen waiting for this long.
@@ -57,7 +65,8 @@ struct Uploader {
 struct ReservedMemory {
     bytes: u64,
     permit: MemoryPermit,
-    /// Dropping it wakes the [`QueuedUpload`].
+    /// Dropped when the upload arrives and takes the memory, which wakes
+    /// `UploadReservation::wait_until_claimed`.
     _claimed: oneshot::Sender<()>,
 }
 
@@ -105,11 +114,13 @@ impl UploadQueue {
         &self.budget
     }
 
-    /// Returns the memory for an upload whose data is arriving: that which is reserved for
-    /// `first_chunk`, or else that of a direct upload.
+    /// Returns the memory for an upload whose data is arriving. If the upload has queued before,
+    /// this is the memory reserved under its `first_chunk`. Otherwise the upload waits for memory
+    /// as a direct upload.
     ///
     /// # Errors
-    /// `Overloaded` if the upload should queue, and `TimedOut` if the node is stuck rather than busy.
+    /// `Overloaded` if the client should retry with `QueueUpload`. `TimedOut` if no other upload
+    /// was stored during the wait, which means that the node is stuck rather than busy.
     pub(crate) async fn admit(
         &self,
         id: UploaderId,
@@ -146,10 +157,10 @@ impl UploadQueue {
         })
     }
 
-    /// Takes a place for a queued upload.
+    /// Adds a queued upload of the uploader `id` to the queue.
     ///
     /// # Errors
-    /// `Overloaded` if the credential has too many.
+    /// `Overloaded` if the credential has too many queued uploads.
     pub(crate) fn enter(self: &Arc<Self>, id: UploaderId) -> Result<QueuedUpload, RpcError> {
         let uploader = self.uploader(id);
         let Ok(place) = uploader.queued_places.clone().try_acquire_owned() else {
@@ -169,8 +180,10 @@ impl UploadQueue {
         self.stored.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the number of uploads that have reached their write quorum. Only these count as progress
-    /// of the queue: failed uploads also make room, but they come back, and clients would wait forever.
+    /// Returns the number of uploads that have reached their write quorum. Clients keep waiting in
+    /// the queue while this number grows. Failed uploads also free memory, but do not count as
+    /// progress: they are retried, so on a node where every upload fails, clients would wait
+    /// forever.
     pub(crate) fn stored(&self) -> u64 {
         self.stored.load(Ordering::Relaxed)
     }
@@ -191,8 +204,8 @@ impl UploadQueue {
         (direct + queued) as u64
     }
 
-    /// Records whether uploads are waiting for memory at `now`, and returns for how long the samples have
-    /// found that, apart from short gaps.
+    /// Records whether uploads are waiting for memory at `now`. Returns how long the node has been
+    /// overloaded, which is how long these samples have found waiting uploads, ignoring short gaps.
     pub(crate) fn sample_overload(&self, now: Instant) -> Duration {
         let mut overload = self.overload.lock();
         if self.budget.is_contended() {
@@ -214,7 +227,8 @@ impl UploadQueue {
         if let Some(uploader) = uploaders.get(&id) {
             return uploader.clone();
         }
-        // Pruning only before the table grows takes amortized constant time.
+        // Remove unused entries only when the table is about to grow, which takes amortized
+        // constant time.
         if uploaders.len() == uploaders.capacity() {
             uploaders
                 .retain(|_, uploader| Arc::strong_count(uploader) > 1 || uploader.share.used() > 0);
@@ -244,7 +258,8 @@ impl QueuedUpload {
         &self.queue
     }
 
-    /// Waits for the turn of the upload, and reserves `bytes` for the one that starts with `first_chunk`.
+    /// Waits for the turn of this upload, and reserves `bytes` of memory for it. When the data
+    /// arrives, `UploadQueue::admit` finds the reservation by `first_chunk`.
     pub(crate) async fn reserve(&self, first_chunk: ChunkId, bytes: u64) -> UploadReservation<'_> {
         let queue = &*self.queue;
         let granted_bytes = bytes.min(queue.share_bytes);
@@ -287,7 +302,9 @@ impl UploadReservation<'_> {
 impl Drop for UploadReservation<'_> {
     fn drop(&mut self) {
         let mut reserved = self.queue.reserved.lock();
-        // If the channel is closed, an entry under the key belongs to a later request for the same chunk.
+        // If the channel is closed, this reservation's entry was already taken or replaced. An
+        // entry under the same key then belongs to a later request for the same chunk, and must
+        // stay.
         if self.claimed.try_recv() == Err(oneshot::error::TryRecvError::Empty) {
             reserved.remove(&self.key);
         }

@@ -1,5 +1,6 @@
-//! The queue of replicas to verify, with their retries. It is not persistent; the leader repeats
-//! its requests.
+//! The queue of local replicas to verify, with their retries. A replica is queued because the
+//! metadata leader has requested its verification, or because a read of it has failed. The queue is
+//! not persistent; the leader repeats its requests.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -55,8 +56,9 @@ struct VerifyState {
     tasks: HashMap<ChunkId, VerifyTask>,
     ready: VecDeque<ChunkId>,
     delayed: Vec<(Instant, ChunkId)>,
-    /// The replicas that were found intact, until a heartbeat carries their confirmation. The
-    /// responses to earlier heartbeats still request them, and would have them read a second time.
+    /// The replicas that were found intact, but whose confirmation no heartbeat has carried yet.
+    /// Until then, the leader's responses still request them. Those requests are ignored, so that
+    /// the replicas are not read a second time.
     unreported: HashSet<ChunkId>,
 }
 
@@ -164,7 +166,8 @@ impl VerifyQueue {
             let next = self.queue.lock().next(Instant::now());
             match next {
                 Ok(next) => {
-                    // A batch of requests wakes one worker, which wakes the next.
+                    // `submit` wakes only one worker for a whole batch of requests, so each worker
+                    // that gets a replica wakes the next worker.
                     self.pushed.notify_one();
                     return next;
                 }
@@ -190,7 +193,8 @@ impl VerifyQueue {
         self.finish(id)
     }
 
-    /// Records that the next heartbeat confirms `ids`, so that a request in its response is new.
+    /// Records that the next heartbeat confirms `ids`. If the leader requests one of them again
+    /// from now on, that is a new request, and is no longer ignored.
     pub(crate) fn mark_reported(&self, ids: impl IntoIterator<Item = ChunkId>) {
         let mut queue = self.queue.lock();
         for id in ids {
@@ -209,7 +213,8 @@ impl VerifyQueue {
     pub(crate) fn retry_lost(&self, id: ChunkId) {
         let mut queue = self.queue.lock();
         queue.schedule_retry(id, true, Instant::now());
-        // If the replica is later found intact, it must be reported again.
+        // Mark it as suspect, so that the replica is reported as present again if it is later found
+        // intact.
         queue.tasks.entry(id).or_default().suspect = true;
     }
 }

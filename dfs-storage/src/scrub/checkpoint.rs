@@ -52,7 +52,8 @@ impl PassProgress {
     }
 
     /// Estimates the completed fraction, 0 to 1, on a volume with `stored_chunks` chunks. The
-    /// cursor's position in the id space is no measure, because ids are clustered.
+    /// position of the cursor in the range of all ids would be a poor estimate, because chunk ids
+    /// are not evenly distributed.
     #[must_use]
     pub fn done_fraction(&self, stored_chunks: u64) -> f64 {
         self.chunks as f64 / stored_chunks.max(self.chunks).max(1) as f64

@@ -1,8 +1,11 @@
-//! Scrub throttling and rate measurement. Pure: the caller passes the time.
+//! Throttles the scrub and measures its rate. This module does no I/O, and the caller passes the
+//! time.
 //!
-//! Source: Garage's tranquilizer. The delay is a multiple of the average step time, so the scrub
-//! uses a fixed share of an idle disk's time. The delay shrinks to zero if the pass would otherwise
-//! miss its deadline. On a busy disk, the I/O queue limits the scrub further.
+//! The method is that of the "tranquilizer" in the Garage object store. A *step* verifies one
+//! chunk, and the delay after it is a multiple (the *tranquility*) of the average step time. The
+//! scrub therefore uses a fixed share of an idle disk's time. The delay shrinks, down to zero, if
+//! the pass over all chunks would otherwise miss its deadline. On a busy disk, the I/O queue limits
+//! the scrub further.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -12,7 +15,8 @@ use tokio::time::Instant;
 const AVERAGE_WEIGHT: f64 = 0.125;
 /// Fraction of the remaining time to plan for. The rest is a margin for interruptions.
 const PLANNED_TIME_FRACTION: f64 = 0.8;
-/// Maximum delay, which bounds the age of the reported progress.
+/// Maximum delay between two steps. Progress is updated only by a step, so this bounds the age of
+/// the reported progress.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Window over which the rate is measured.
 const RATE_SPAN: Duration = Duration::from_secs(60);

@@ -1,4 +1,8 @@
-//! The key-value seam between the state machine and its store.
+//! The key-value interface between the state machine and its store on disk.
+//!
+//! Commands never write to the store. Their changes collect in in-memory *overlays*, and from time
+//! to time a *checkpoint* writes them to the store in one transaction. A read searches these layers
+//! from the top:
 //!
 //! ```text
 //!   Tables = pending        changes of the current or last batch
@@ -12,12 +16,14 @@
 //!
 //! # Store faults
 //!
-//! A read from the store can fail, and neither a command nor a planner can continue without the
-//! record. A failed read therefore never returns. It reports the fault to the store, which stops
-//! the node, and unwinds to the nearest [`catch_fault`], without invoking the panic hook.
+//! A read from the store can fail, and neither a command nor the leader's background work can
+//! continue without the record. A failed read therefore never returns. It reports the fault to the
+//! store, which stops the node, and unwinds to the nearest [`catch_fault`], without invoking the
+//! panic hook.
 
-// A store fault and the end of a command's work budget both unwind. With `panic = "abort"`, a command
-// that exceeds its budget would kill every metadata node, and again each time that the log is replayed.
+// A store fault and the end of a command's work budget both unwind. With `panic = "abort"`, a
+// command that exceeds its budget would kill every metadata node, and again each time that the log
+// is replayed.
 #[cfg(not(panic = "unwind"))]
 compile_error!(
     "dfs-fsm uses unwinding for control flow; remove `panic = \"abort\"` from the profile"

@@ -1,9 +1,11 @@
 //! Counts the records that a command reads and writes, and interrupts it at its limit.
 //!
-//! All nodes must interrupt a command at the same point, so the count depends only on the log. In
-//! particular it excludes the tombstones of earlier batches, because every node drops those at its
-//! own checkpoints. Instead, the scans of a batch share the runs of tombstones that they have
-//! found, and pass over each run only once.
+//! All metadata nodes must interrupt a command at the same point, so the count may depend only on
+//! the Raft log. In particular, it excludes the tombstones (in-memory markers of deleted records)
+//! of earlier batches, because each node drops these whenever it happens to write its changes to
+//! its store. Skipping such tombstones is therefore work that no limit bounds. To keep that work
+//! small, the scans of a batch share the runs of tombstones that they have found, and pass over
+//! each run only once.
 
 use std::{
     collections::BTreeMap,
@@ -16,11 +18,11 @@ use std::{
 
 use super::{store::RawBytes, table::TableId};
 
-/// A record counts once more for each multiple of this size.
+/// An access counts as one record, plus one for each multiple of this size that the record has.
 const BYTES_PER_RECORD: usize = 1024;
 
-/// The work of the current command of a batch. All clones of the tables share it, so a rollback
-/// refunds nothing.
+/// The work of the current command of a batch. All clones of the tables share one meter, so work
+/// that is rolled back still counts.
 #[derive(Debug, Default)]
 pub(super) struct WorkMeter {
     records: AtomicU64,

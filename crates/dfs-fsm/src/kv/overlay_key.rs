@@ -1,4 +1,5 @@
-//! The keys of the changes that are kept in memory.
+//! The keys of the overlays: the in-memory B-trees of the changes that have not been written to the
+//! store yet.
 
 use std::{borrow::Borrow, cmp::Ordering, ops::Deref, sync::Arc};
 
@@ -9,8 +10,9 @@ const INLINE_BYTES_MAX: usize = 30;
 
 /// The id of a table, followed by an encoded key. It compares like these bytes.
 ///
-/// Every log entry copies the tree nodes that it changes, and every read searches some. Short keys are stored
-/// in the nodes, because following a pointer to each of them would miss the processor's cache.
+/// Applying a Raft log entry copies the B-tree nodes that it changes, and every read searches
+/// several nodes. Short keys are stored inline in the nodes, because following a pointer to each
+/// key would miss the processor's cache.
 #[derive(Clone)]
 pub(super) enum OverlayKey {
     Inline(u8, [u8; INLINE_BYTES_MAX]),
@@ -66,8 +68,8 @@ impl Ord for OverlayKey {
     fn cmp(&self, other: &Self) -> Ordering {
         match (self, other) {
             // A search compares dozens of keys, and a call of `memcmp` would cost more than the
-            // comparison. The unused bytes are zero, so only the length tells a key from the same key
-            // followed by zeros.
+            // comparison. The unused bytes are zero, so a key and the same key followed by zeros
+            // differ only in their length.
             (Self::Inline(length, bytes), Self::Inline(other_length, other_bytes)) => {
                 let order = as_numbers(bytes).cmp(&as_numbers(other_bytes));
                 order.then(length.cmp(other_length))
@@ -77,7 +79,8 @@ impl Ord for OverlayKey {
     }
 }
 
-/// Returns two numbers that sort like `bytes`. They overlap, which does not affect the order.
+/// Returns the first and the last 16 bytes as numbers, so that the pair sorts like `bytes`. The two
+/// parts overlap, which does not affect the order.
 fn as_numbers(bytes: &[u8; INLINE_BYTES_MAX]) -> (u128, u128) {
     let head = bytes.first_chunk().expect("more than 16 bytes");
     let tail = bytes.last_chunk().expect("more than 16 bytes");

@@ -117,8 +117,9 @@ impl<K, V> Clone for TableSchema<K, V> {
 
 impl<K, V> Copy for TableSchema<K, V> {}
 
-/// A stored value: a protobuf message, so that fields can be added. Fields 15 and 31 are reserved
-/// for the history of versioned records.
+/// A stored value: a protobuf message, so that fields can be added. In the records that snapshots
+/// preserve (inodes, directory entries, links and extents), fields 15 and 31 are reserved for
+/// `query::history`.
 pub(crate) trait TableValue: Sized {
     fn encode(&self) -> Vec<u8>;
     /// Returns `None` if the bytes are not a valid record.

@@ -1,4 +1,15 @@
-//! Typed access to the tables, through the overlays.
+//! Typed access to the key-value tables of the state machine.
+//!
+//! Changes stay in memory until a *checkpoint* writes them to the store on disk. A read therefore
+//! searches four layers, newest first: `pending`, `overlay` and `frozen`, which are persistent
+//! B-trees in memory, and `base`, which is the store. In the in-memory layers, a deleted record is
+//! a *tombstone*, which hides the key in the older layers.
+//!
+//! A checkpoint begins with [`Tables::freeze`], which moves the changes to `frozen`. The caller
+//! writes them to the store while commands continue, and then calls [`Tables::rebase`].
+//!
+//! While a batch of commands is applied, every access is also *metered*: counted against the work
+//! budget of the current command.
 
 use std::{cmp::Ordering, collections::VecDeque, ops::Bound, sync::Arc};
 
@@ -17,13 +28,15 @@ use super::{
 const FETCH_MIN: usize = 2;
 /// Each further fetch is larger, up to this many records.
 const FETCH_MAX: usize = 256;
-/// Shorter runs of tombstones are not worth remembering.
+/// A scan tells the meter about each run of at least this many consecutive tombstones, so that
+/// later scans of the batch can jump over the run. Shorter runs are not worth remembering.
 const TOMBSTONE_RUN_MIN: usize = 8;
 
 /// All tables as of one instant. Cloning is O(1), and a change does not affect other clones.
 #[derive(Clone, Debug)]
 pub(crate) struct Tables {
-    /// Exists while a batch is being applied, and in the clone that a metered read uses.
+    /// Counts the accessed records. It exists while a batch is being applied, and in the clones on
+    /// which `MetaState::read_metered` and `MetaState::prefetch` work.
     meter: Option<Arc<WorkMeter>>,
     pending: WriteBatch,
     overlay: WriteBatch,
@@ -44,7 +57,8 @@ impl Tables {
 
     // Metering
 
-    /// Starts metering. Changes are collected in a layer of their own until [`Tables::merge_pending`].
+    /// Starts metering. While metering is on, changes go to the `pending` layer, where they stay
+    /// until [`Tables::merge_pending`].
     pub(crate) fn begin_batch(&mut self) {
         self.meter = Some(Arc::default());
     }
@@ -65,7 +79,8 @@ impl Tables {
         self.meter = None;
     }
 
-    /// Moves the changes of the last batch into the overlay. This copies the nodes that clones share.
+    /// Moves the changes of the last batch from `pending` into `overlay`. The B-tree nodes of
+    /// `overlay` that other clones of the tables share are copied before they are changed.
     pub(crate) fn merge_pending(&mut self) {
         for (key, value) in std::mem::take(&mut self.pending).changes {
             self.overlay.insert(key, value);
@@ -111,9 +126,9 @@ impl Tables {
         self.set_raw(table.id(), &encode_key(key), None);
     }
 
-    /// The records whose key starts with `prefix` and is within `start`, in ascending order. The
-    /// prefix is the first components of the key, or `()`. The iterator is not affected by later
-    /// changes.
+    /// The records whose key starts with `prefix` and does not precede the bound `start`, in
+    /// ascending order. The prefix is the first components of the key, or `()`. The iterator is not
+    /// affected by later changes.
     pub(crate) fn scan<K: Key, V: TableValue>(
         &self,
         table: TableSchema<K, V>,
@@ -199,7 +214,7 @@ impl Tables {
         let layer = match self.meter {
             Some(_) => &mut self.pending,
             None => {
-                // An older change of the key in the upper layer would hide this one.
+                // An older change of the key in `pending` would hide the new change in `overlay`.
                 self.merge_pending();
                 &mut self.overlay
             }
@@ -243,7 +258,9 @@ impl Tables {
     }
 
     /// Raises a fault because the content of a table is invalid. The store has verified its
-    /// checksums, so all replicas probably have the same defect, and none must discard its store.
+    /// checksums, so the disk is not to blame, and all metadata nodes probably have the same
+    /// defect. The fault is therefore `Unavailable` and not `Corrupt`: a node sets a corrupt store
+    /// aside, and if all nodes did that, none would have a store left.
     pub(crate) fn invalid(&self, table: TableId, problem: &str) -> ! {
         let table = table.name();
         self.fail(StoreFault::Unavailable(format!("table {table}: {problem}")))
@@ -256,7 +273,8 @@ impl Tables {
 
     // Checkpoints
 
-    /// Estimates the memory of the changes since the last checkpoint began, in bytes.
+    /// Estimates the memory, in bytes, of the changes that were made since the last
+    /// [`Tables::freeze`].
     pub(crate) fn overlay_bytes(&self) -> usize {
         self.pending.memory_bytes() + self.overlay.memory_bytes()
     }
@@ -269,7 +287,8 @@ impl Tables {
         merged.overlay
     }
 
-    /// Returns all changes that the base lacks, and starts a new overlay.
+    /// Begins a checkpoint: moves all in-memory changes to `frozen`, and returns them for the
+    /// caller to write to the store.
     pub(crate) fn freeze(&mut self) -> WriteBatch {
         self.merge_pending();
         let overlay = std::mem::take(&mut self.overlay);
@@ -283,7 +302,8 @@ impl Tables {
         self.frozen.clone()
     }
 
-    /// Switches to a base that contains the result of the last [`Tables::freeze`].
+    /// Finishes a checkpoint: switches to a view of the store that contains the result of the last
+    /// [`Tables::freeze`], and drops `frozen`.
     pub(crate) fn rebase(&mut self, base: Arc<dyn StoreView>) {
         self.frozen = WriteBatch::default();
         self.base = base;
@@ -304,7 +324,7 @@ fn with_table(table: TableId, key: &[u8]) -> KeyBuffer {
     out
 }
 
-/// The range of the encoded keys that start with `prefix` and are within `start`.
+/// The range of the encoded keys that start with `prefix` and do not precede the bound `start`.
 pub(crate) fn prefix_range(
     prefix: &[u8],
     start: Bound<KeyBuffer>,
@@ -437,7 +457,7 @@ impl RawScan {
             .cursors
             .iter()
             .filter_map(|cursor| cursor.fetched.front());
-        // Of equal keys, `min_by` returns the first, which is that of the newest layer.
+        // Of equal keys, `min_by` returns the first, which comes from the newest layer.
         let (key, value) = heads
             .min_by(|(a, _), (b, _)| scan_order(self.direction, a, b))?
             .clone();

@@ -1,10 +1,12 @@
-//! The changes of each subvolume by epoch, so that comparing and deleting snapshots costs
-//! O(changes).
+//! The change index: the changes of each subvolume by snapshot epoch (the period between two
+//! snapshots), so that comparing and deleting snapshots costs O(changes).
 //!
-//! A subvolume has an entry for every record in the history that its snapshots contain. It also has
-//! one for every directory entry that was added after a snapshot, for as long as the entry and an
-//! older snapshot exist. The changes in nested subvolumes are included, so one change can have an
-//! entry at each level, and a scan never depends on the number of subvolumes.
+//! The *history* holds the old versions of records that snapshots still need; see `query::history`.
+//! A subvolume has a `Retired` entry in this index for every version in the history that its
+//! snapshots contain. It also has an `Added` entry for every directory entry that was added after a
+//! snapshot, for as long as that directory entry and an older snapshot exist. The changes in nested
+//! subvolumes are included, so one change can have an entry for each enclosing subvolume, and a
+//! scan never depends on the number of subvolumes.
 
 use std::ops::Bound;
 
@@ -23,7 +25,7 @@ pub(crate) const CHANGE_INDEX: TableSchema<ChangeKey, u32> = TableSchema::new(Ta
 #[repr(u8)]
 pub(crate) enum ChangeEvent {
     Added = 0,
-    /// It was replaced or deleted, and is in the history.
+    /// The version was replaced or deleted, and is in the history.
     Retired = 1,
 }
 
@@ -124,7 +126,8 @@ pub(crate) fn scan(
         .map(|(change, written_in)| (change, SnapshotId(written_in)))
 }
 
-/// Deleted snapshot -> the progress of its reclaim.
+/// Deleted snapshot -> the progress of its *reclaim*, the scan that frees the versions which only
+/// that snapshot needed.
 pub(crate) const RECLAIM_QUEUE: TableSchema<SnapshotId, ReclaimTask> =
     TableSchema::new(TableId::ReclaimQueue);
 

@@ -1,5 +1,7 @@
-//! The chunk table: one record for each chunk that is referenced, that a backup holds, or that is
-//! in a stripe.
+//! The chunk table: one record for each chunk that a file references, that a metadata backup holds
+//! (keeps from being deleted), or that is in an erasure-coded stripe.
+//!
+//! *Cluster time* is the clock that stamps the Raft log.
 
 use std::ops::{Bound, Deref};
 
@@ -18,8 +20,9 @@ use crate::kv::{TableId, TableSchema, TableValue, Tables};
 /// Chunk records by id. Only `chunk_store::store` writes it.
 pub(crate) const CHUNKS: TableSchema<ChunkId, ChunkRecord> = TableSchema::new(TableId::Chunks);
 
-/// The part of a chunk id that the indexes store: the locality prefix and four bytes of the hash.
-/// Prefixes sort like ids. Chunks with the same prefix, which are rare, share an index entry.
+/// The part of a chunk id that the indexes store: its first eight bytes, which keep the chunks of
+/// neighboring inodes together, and four bytes of the hash. Prefixes sort like ids. Chunks with the
+/// same prefix, which are rare, share an index entry.
 pub(super) type IdPrefix = [u8; 12];
 
 pub(crate) fn prefix_of(id: ChunkId) -> IdPrefix {
@@ -50,7 +53,7 @@ pub enum LinkState {
     Linked,
     /// A trash entry.
     Trashed,
-    /// A file that is deleted once no session has it open.
+    /// An unlinked file that is not in the trash. It is deleted once no session has it open.
     Garbage,
     /// An earlier version of a file, which a snapshot contains.
     Snapshot,
@@ -123,17 +126,19 @@ impl<'a> IntoIterator for &'a ReplicaSet {
     }
 }
 
-/// Replicas that only a metadata backup relies on. It has an earlier layout of the chunk's stripe, or none,
-/// so after its restore the present parity would protect nothing.
+/// Replicas that only a metadata backup relies on. The backup was taken before the chunk joined its
+/// stripe, or before the stripe was replaced. A cluster that is restored from the backup would not
+/// know the present parity, so these replicas must stay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EarlierLayout {
-    /// The chunk is in a stripe, but keeps its replicas until this time of the hold clock.
+    /// The chunk is in a stripe, but keeps its replicas until `until_s`, in seconds of the clock
+    /// that `components::backup_holds` describes.
     Replicated {
         /// The end of the hold of the last backup without the stripe.
         until_s: i64,
     },
-    /// The chunk was parity or deleted data of a stripe that has been repacked. It keeps its one replica
-    /// for as long as it is held.
+    /// The chunk was parity or deleted data of a stripe that has been replaced by a fuller one. The
+    /// chunk keeps its one replica for as long as a backup holds it.
     FormerMember,
 }
 
@@ -146,18 +151,20 @@ pub struct ChunkRecord {
     pub sha256: [u8; 32],
     /// All nodes that hold it, whatever their state.
     pub replicas: ReplicaSet,
-    /// The argument of [`ChunkView::replication_of`](crate::ChunkView::replication_of): the id of a
-    /// subvolume, which may no longer exist, with a flag if clones outside share the chunk.
+    /// The subvolume whose policy the chunk follows, as the argument of
+    /// [`ChunkView::replication_of`](crate::ChunkView::replication_of). The subvolume may no longer
+    /// exist. The top bits are flags, which are set if files in other subvolumes share the chunk.
     pub subvolume: SubvolumeId,
     /// The cluster time of its commit, in seconds. Only a data chunk that is large enough to be
-    /// encoded has one.
+    /// erasure coded has this time.
     pub written_s: Option<u32>,
     /// Its place in a stripe; `None` if it is replicated.
     pub stripe: Option<StripeMembership>,
-    /// `None` unless a backup needs more of it than the present state does.
+    /// Set if a metadata backup needs replicas of the chunk that the present state does not need.
     pub earlier_layout: Option<EarlierLayout>,
-    /// Whether only the word of a restricted credential or a mirror says that the chunk was ever stored. The
-    /// first replica that a storage node reports ends that.
+    /// Whether the chunk was committed by an untrusted client (one whose credential is confined to
+    /// a subtree or mapped to another user, or the source of a mirror), and no storage node has
+    /// confirmed that it exists. The first replica that a storage node reports clears the flag.
     pub is_unconfirmed: bool,
     /// Number of extents that reference it, indexed by [`LinkState`].
     pub(crate) refs: [u32; 4],
@@ -229,7 +236,7 @@ impl ChunkRecord {
             .map_or(without_reference, |(_, usage)| usage)
     }
 
-    /// Whether a file that has a name or a snapshot references it.
+    /// Whether a file with a name, or a snapshot, references the chunk.
     #[must_use]
     pub fn is_retained(&self) -> bool {
         self.usage().is_retained()
@@ -241,13 +248,15 @@ impl ChunkRecord {
         self.is_retained() || self.usage() == ChunkUsage::Stripe
     }
 
-    /// Whether only the trash needs it and it is in no stripe, so that it may leave a full storage class.
+    /// Whether only the trash needs it and it is in no stripe, so that it may leave a full storage
+    /// class.
     #[must_use]
     pub fn is_replicated_trash(&self) -> bool {
         self.usage() == ChunkUsage::Trash && self.stripe.is_none()
     }
 
-    /// Whether anything but its stripe needs it.
+    /// Whether anything needs the content of the chunk, or the chunk only serves to decode the
+    /// other members of its stripe.
     #[must_use]
     pub fn need(&self) -> MemberNeed {
         match self.usage() {
@@ -256,8 +265,8 @@ impl ChunkRecord {
         }
     }
 
-    /// The cluster time in seconds at which `policy` moves it to the cold class; `None` if its class
-    /// does not depend on its age.
+    /// The cluster time in seconds at which `policy` moves it to the cold class; `None` if its
+    /// class does not depend on its age.
     #[must_use]
     pub fn cold_at_s(&self, policy: ClassPolicy) -> Option<u32> {
         let written_s = self.written_s.filter(|_| self.stripe.is_none())?;
@@ -275,7 +284,7 @@ impl ChunkRecord {
         }
     }
 
-    /// Whether it is in a stripe, and keeps its replicas nevertheless.
+    /// Whether the chunk is in a stripe, but still keeps its replicas for a metadata backup.
     #[must_use]
     pub fn keeps_replicas(&self) -> bool {
         self.replicated_until_s().is_some()
@@ -288,7 +297,8 @@ impl ChunkRecord {
         }
     }
 
-    /// The times of the hold clock at which the record changes.
+    /// The deadlines at which the holds of metadata backups on this chunk end, so that the record
+    /// must be changed.
     pub(crate) fn deadlines_s(&self) -> impl Iterator<Item = i64> + use<> {
         self.held_until_s
             .into_iter()

@@ -1,4 +1,5 @@
-//! The indexes of the chunk table, and the pending deletes.
+//! The indexes of the chunk table, and the *pending deletes*: the replicas that storage nodes have
+//! to delete.
 //!
 //! | table | key | value |
 //! |---|---|---|
@@ -7,13 +8,14 @@
 //! | [`HELD_CHUNKS`] | deadline, chunk id | |
 //! | [`PENDING_DELETES`] | node, chunk id | length |
 //!
-//! The index by node has an entry per replica, so both indexes store only a prefix of each id. An
-//! entry exists while the node or group has any chunk with that prefix. All chunks of a group have
-//! the same replication factor, so the leader finds those with too few or too many replicas without
-//! visiting the others.
+//! The index by node has an entry per replica, so it is large. To save space, the indexes by node
+//! and by group store only a prefix of each chunk id. An entry exists while the node or group has
+//! any chunk with that prefix. A *group* is the chunks with the same subvolume, number of replicas
+//! and role in erasure coding. They all have the same replication factor, so the leader finds the
+//! chunks with too few or too many replicas without visiting any other chunk.
 //!
-//! None of these facts depends on the state of a node or on a replication factor, so a node failure
-//! or a new setting changes no record. The leader derives the redundancy by scanning the indexes.
+//! No key depends on the state of a node or on a replication factor, so a node failure or a new
+//! setting changes no record. The leader derives the redundancy by scanning the indexes.
 //!
 //! A pending delete is removed only when its node acknowledges the deletion or leaves the cluster.
 
@@ -42,25 +44,28 @@ pub(crate) fn records_on(
         .filter(move |(id, chunk)| Some(*id) > after && chunk.replicas.contains(&node))
 }
 
-/// The part that a chunk has in erasure coding.
+/// The role of a chunk in erasure coding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ChunkRole {
-    /// It is replicated, and too small to be encoded.
+    /// It is replicated, and too small to be erasure coded.
     Small,
-    /// It is replicated, and can be encoded.
+    /// It is replicated, and large enough to be erasure coded.
     Large,
     /// It is a data chunk of a stripe.
     Data(ErasureScheme),
-    /// It is a data chunk that only its stripe still needs.
+    /// It is a data chunk that no file references any more, but that its stripe needs to decode the
+    /// other members.
     Dead(ErasureScheme),
     /// It is parity.
     Parity(ErasureScheme),
     /// It is parity of a stripe with at most half the data chunks of its scheme, so that two such
     /// stripes can be merged.
     ShortParity(ErasureScheme),
-    /// It is a data chunk of a stripe with [`EarlierLayout::Replicated`].
+    /// It is a data chunk of a stripe, and also keeps its replicas for a metadata backup
+    /// ([`EarlierLayout::Replicated`]).
     ReplicatedData(ErasureScheme),
-    /// It is in no stripe, and has [`EarlierLayout::FormerMember`].
+    /// It belonged to a stripe that was replaced, and is kept for a metadata backup
+    /// ([`EarlierLayout::FormerMember`]).
     FormerMember,
 }
 
@@ -98,7 +103,7 @@ impl ChunkRole {
     }
 }
 
-/// One byte for the variant, followed by K and M if it has a scheme.
+/// One byte for the variant, followed by the numbers of data and parity chunks if it has a scheme.
 impl Key for ChunkRole {
     fn encode(&self, out: &mut KeyBuffer) {
         out.push(match self {
@@ -189,7 +194,8 @@ pub(crate) fn records_in(
         .filter(move |(id, chunk)| *id >= first && ChunkGroup::of(chunk) == group)
 }
 
-/// The chunks that only backups hold, or that keep replicas for them, by the end of that hold.
+/// The chunks that are kept only for metadata backups, or that keep extra replicas for them, sorted
+/// by the deadline until which they must be kept.
 pub(crate) const HELD_CHUNKS: TableSchema<(i64, ChunkId), ()> =
     TableSchema::new(TableId::HeldChunks);
 

@@ -1,21 +1,28 @@
-//! The part of a directory's inode that decides whether a client's logged changes can be applied.
+//! The part of a directory's inode that decides whether a client's write-behind changes can be
+//! applied.
 //!
-//! A client logs changes under a [`DirectoryClaim`], which ends when another session changes the
-//! directory. That normally happens after the client has delivered its log. If the client is frozen or
-//! cut off, it happens before. The directory therefore remembers what other sessions have changed
-//! since, and a logged change fails only if it uses one of those names or inodes. Comparing the
-//! current entries would not suffice: a lock file may have been taken and removed in between.
+//! A client that *writes behind* completes changes locally under an exclusive lease, queues them in
+//! its *log*, and delivers them to the leader later, in batches. Each *logged change* carries a
+//! [`DirectoryClaim`], a fencing token: the session that has changed a name in the directory last,
+//! and an *epoch* that grows whenever the claim passes to another session.
+//!
+//! A claim ends when another session changes the directory. That normally happens after the client
+//! has delivered its log, but if the client is frozen or cut off, it happens before. The directory
+//! therefore remembers what other sessions have changed since, and a logged change fails only if it
+//! uses one of those names or inodes. Comparing the current entries would not suffice: a lock file
+//! may have been taken and removed in between.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_types::{InodeId, SessionId, checksum::sha256, commit::DirectoryClaim};
 use prost::{Message, bytes::Bytes};
 
-/// Maximum number of changes that a directory remembers. One takes [`CHANGE_BYTES`].
+/// Maximum number of changes that a directory remembers. Each takes [`CHANGE_BYTES`].
 const CHANGES_MAX: usize = 1024;
 const CHANGE_BYTES: usize = 24;
 
-/// Owns the remembered ids of batches, and changes whose session is forgotten. No session has this id.
+/// The session that is recorded with the ids of applied batches, and with an entry into which the
+/// changes of several sessions were merged. No real session has this id.
 const NO_SESSION: u64 = 0;
 
 /// Something in a directory that a session has changed, or on which a logged change depends.
@@ -23,13 +30,15 @@ const NO_SESSION: u64 = 0;
 pub(crate) enum ClaimKey {
     /// What a name refers to.
     Name(Arc<[u8]>),
-    /// The attributes or the content of a file in the directory, or the attributes of the directory.
+    /// The attributes or the content of a file in the directory, or the attributes of the
+    /// directory.
     Inode(InodeId),
-    /// No change, but the fact that the batch with this id has been applied.
+    /// Not a change, but a note that the batch with this id has been applied.
     Batch(u64),
-    /// No change, but the fact that a batch of the session has failed.
+    /// Not a change, but a note that a batch of the session has failed, so that all its other
+    /// logged changes must fail too.
     Revocation,
-    /// Anything.
+    /// Anything in the directory. It conflicts with every name and inode.
     All,
 }
 
@@ -39,7 +48,8 @@ impl ClaimKey {
     /// The hash of [`ClaimKey::Revocation`].
     const REVOCATION: u64 = 1;
 
-    /// A collision can only fail a change that could have been applied.
+    /// The hash under which the key is remembered. A collision is safe: at worst it fails a change
+    /// that could have been applied.
     fn hash(&self) -> u64 {
         let tagged = match self {
             Self::Name(name) => [b"n", &name[..]].concat(),
@@ -56,14 +66,17 @@ impl ClaimKey {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Claimant {
     pub(crate) session: SessionId,
-    /// Whether it may log changes under its claim, which must then outlast those of other sessions.
+    /// Whether the session may have logged changes under its claim. If so, the directory must
+    /// remember what other sessions change after that claim has ended.
     pub(crate) writes_behind: bool,
 }
 
 /// The session that has changed a directory last.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct DirectoryWriter {
-    /// `None` once another session has changed the attributes or a file of the directory.
+    /// The session that holds the claim. It is `None` if the claim has ended without passing to
+    /// another session, for example because another session has changed the attributes or a file of
+    /// the directory.
     #[prost(uint64, optional, tag = "1")]
     session: Option<u64>,
     #[prost(uint64, tag = "2")]
@@ -87,8 +100,8 @@ impl DirectoryWriter {
         })
     }
 
-    /// Whether no other session has changed any of `keys` since `claim` was current. `keys` is called
-    /// only if the claim has ended.
+    /// Whether no other session has changed any of `keys` since `claim` was current. `keys` is
+    /// called only if the claim has ended.
     pub(crate) fn allows(
         &self,
         claim: DirectoryClaim,
@@ -116,13 +129,14 @@ impl DirectoryWriter {
             .map_or(0, |history| history.changes.len() as u64)
     }
 
-    /// Records that `claimant` has changed `keys`, and makes it the writer.
+    /// Records that `claimant` has changed `keys`, and gives the claim to `claimant`.
     pub(crate) fn claim_for(&mut self, claimant: Claimant, keys: &[ClaimKey]) {
         self.touch(claimant.session, keys);
         self.epoch += u64::from(self.session.is_none());
         self.session = Some(claimant.session.0);
         self.writes_behind = claimant.writes_behind;
-        // The history would enlarge every later change of the directory.
+        // Drop a history that can no longer allow any logged change. It would only enlarge the
+        // inode, which every later change of the directory rewrites.
         self.history
             .take_if(|history| !claimant.writes_behind && history.fails_all_logs(claimant.session));
     }
@@ -143,7 +157,7 @@ impl DirectoryWriter {
         }
     }
 
-    /// Makes every change fail that `session` has logged.
+    /// Makes all changes fail that `session` has logged in this directory.
     pub(crate) fn revoke(&mut self, session: SessionId) {
         if self.session == Some(session.0) {
             self.end_claim();
@@ -154,8 +168,10 @@ impl DirectoryWriter {
     fn end_claim(&mut self) {
         self.session = None;
         let was_logging = std::mem::take(&mut self.writes_behind);
-        // Also for a session that does not write behind. The history covers its epoch once a later claim
-        // has ended, and would then take the changes since for older than its claim.
+        // Advance `last_epoch` even if the session does not write behind. Later changes are
+        // recorded with `last_epoch`, and conflict only with the claims up to that epoch. With an
+        // older value, they would seem to precede this claim, and `allows` would ignore them once
+        // the end of a later claim has brought this epoch into the history's range.
         if let Some(history) = &mut self.history {
             history.last_epoch = self.epoch;
             if was_logging {
@@ -166,8 +182,9 @@ impl DirectoryWriter {
 
     /// Records that the batch `id` has been applied completely.
     pub(crate) fn record_batch(&mut self, id: u64) {
-        // The sender of the previous batch may have lost the response with its session. If its claim
-        // still allowed the changes, they would be applied a second time.
+        // Remember the id of the previous batch too. Its sender may have lost both the response and
+        // its session, and may send the batch again. If its claim still allowed the changes, they
+        // would be applied a second time.
         let previous = std::mem::replace(&mut self.batch, id);
         self.remember(NO_SESSION, &ClaimKey::Batch(previous));
     }
@@ -179,20 +196,21 @@ impl DirectoryWriter {
     }
 }
 
-/// What sessions have changed since the claim of a session that writes behind has first ended.
+/// The changes to a directory since the first time that the claim of a write-behind session has
+/// ended there.
 #[derive(Clone, PartialEq, Eq, Message)]
 struct ClaimHistory {
-    /// The epoch of that claim.
+    /// The epoch of that first claim.
     #[prost(uint64, tag = "1")]
     first_epoch: u64,
     /// The epoch of the claim that has ended last.
     #[prost(uint64, tag = "2")]
     last_epoch: u64,
-    /// [`RememberedChange`]s, oldest first. They are not messages, because every read of the directory
-    /// would have to decode them.
+    /// Encoded [`RememberedChange`]s, oldest first. They are raw bytes and not protobuf messages,
+    /// because every read of the directory's inode would have to decode messages.
     #[prost(bytes = "bytes", tag = "3")]
     changes: Bytes,
-    /// The epoch of the last claim of a session that writes behind that has ended.
+    /// The epoch of the most recently ended claim of a session that writes behind.
     #[prost(uint64, tag = "4")]
     last_logging_epoch: u64,
 }
@@ -200,7 +218,8 @@ struct ClaimHistory {
 #[derive(Clone, Copy)]
 struct RememberedChange {
     session: u64,
-    /// The change concerns the claims up to this epoch.
+    /// The change was made after the claim with this epoch had ended, so it can conflict with the
+    /// claims up to this epoch.
     epoch: u64,
     /// See [`ClaimKey::hash`].
     key: u64,
@@ -254,8 +273,10 @@ impl ClaimHistory {
                 })
     }
 
-    /// Whether every logged change conflicts, because the history has overflowed since its claim.
-    /// `direct` is a session that does not write behind.
+    /// Whether every logged change is going to conflict, because a change of everything has been
+    /// recorded since the last claim of a write-behind session, as happens when the history
+    /// overflows. `direct` is a session that does not write behind, and so has no logged changes of
+    /// its own.
     fn fails_all_logs(&self, direct: SessionId) -> bool {
         self.changes().any(|change| {
             change.key == ClaimKey::ALL
@@ -290,10 +311,13 @@ impl ClaimHistory {
     }
 }
 
-/// Replaces a quarter of `changes` with one change of everything, which fails the claims that are as old.
+/// Makes room by replacing the oldest quarter of `changes` with one entry for [`ClaimKey::All`].
+/// Every logged change whose claim is at least as old as that entry then fails.
 ///
-/// If one session has made half of the changes, only its own are merged. Otherwise a client would fail its
-/// own log by delivering a long one: a session never conflicts with itself, whatever it has changed.
+/// If one session has made half of the changes, only that session's changes are merged, and the
+/// merged entry keeps the session. A session never conflicts with its own entries. Without this
+/// rule, a client that delivers a long log would overflow the history, and so fail the rest of its
+/// own log.
 fn merge_oldest(changes: &mut Vec<RememberedChange>) {
     let mut counts = BTreeMap::<u64, usize>::new();
     for change in changes
@@ -313,7 +337,7 @@ fn merge_oldest(changes: &mut Vec<RememberedChange>) {
             return true;
         }
         remaining -= 1;
-        // The newest one stands for all of them.
+        // Of the merged changes, only the newest is kept, and stands for all of them.
         change.session = busy.unwrap_or(NO_SESSION);
         change.key = ClaimKey::ALL;
         remaining == 0

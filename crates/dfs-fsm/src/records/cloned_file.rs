@@ -1,5 +1,9 @@
-//! The list of cloned files: those that may reference a chunk which follows another policy than that of
-//! their subvolume. `update::cloned_files` maintains it.
+//! The list of cloned files. A clone in another subvolume shares the chunks of the original, so a
+//! file may reference chunks that follow another storage policy than that of its own subvolume. The
+//! leader works through this list, and copies such data into chunks with the right policy.
+//! `update::cloned_files` maintains the list.
+//!
+//! If the list may be incomplete, the leader *sweeps*: it scans all files for missing entries.
 
 use std::ops::Bound;
 
@@ -15,8 +19,8 @@ pub(crate) const CLONED_FILE_HEADER: TableSchema<(), ClonedFileHeader> =
 pub(crate) const CLONED_FILES: TableSchema<InodeId, QueuePosition> =
     TableSchema::new(TableId::ClonedFiles);
 
-/// (subvolume, sequence number) -> inode number. Each subvolume has its own queue, so that the files of
-/// one tenant do not delay those of another.
+/// (subvolume, sequence number) -> inode number. Each subvolume has its own queue, so that the
+/// files of one tenant do not delay those of another.
 pub(crate) const CLONED_FILE_QUEUES: TableSchema<(SubvolumeId, u64), u64> =
     TableSchema::new(TableId::ClonedFileQueues);
 
@@ -35,12 +39,12 @@ pub struct ClonedFileHeader {
     /// The value of `sweeps_requested` when the last complete sweep began.
     #[prost(uint64, tag = "4")]
     pub sweeps_done: u64,
-    /// Whether the list may lack files whose shared chunks have a policy equal to theirs. They need no
-    /// copy, so their sweep is requested only at the next change of a policy.
+    /// Whether the list may lack files whose shared chunks have a policy equal to theirs. These
+    /// files need no copy, so a sweep for them is requested only at the next change of a policy.
     #[prost(bool, tag = "5")]
     pub has_deferred_sweep: bool,
-    /// The value of `sweeps_requested` after the last change of a policy that may have left a shared chunk with
-    /// less redundancy than one of its files requires.
+    /// The value of `sweeps_requested` after the last change of a policy that may have left a
+    /// shared chunk with less redundancy than one of its files requires.
     #[prost(uint64, tag = "6")]
     pub redundancy_sweep: u64,
 }
@@ -94,7 +98,8 @@ pub(crate) fn header(tables: &Tables) -> ClonedFileHeader {
     tables.get(CLONED_FILE_HEADER, &()).unwrap_or_default()
 }
 
-/// Whether `file` is the present entry of its file.
+/// Whether `file` is still the entry of its inode in the list, and has been neither removed nor
+/// replaced.
 pub(crate) fn is_current(tables: &Tables, file: ClonedFile) -> bool {
     let position = tables.get(CLONED_FILES, &file.ino);
     position.is_some_and(|position| position.sequence == file.sequence)

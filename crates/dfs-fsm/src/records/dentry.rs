@@ -1,6 +1,8 @@
-//! The tables of directory entries and of their reverse, the links.
+//! The tables of directory entries and of their reverse, the links. Both are *versioned*: their old
+//! records are preserved for snapshots, as `query::history` describes.
 //!
-//! The first name of an inode is in the inode. The links are only the further names of hard links.
+//! The first name of an inode is stored in the inode itself. The table of links has only the
+//! further names of a file with several hard links.
 
 use dfs_types::{FileKind, InodeId};
 use prost::Message;
@@ -11,8 +13,8 @@ use crate::kv::{Key, KeyBuffer, TableId, TableSchema, TableValue};
 /// (directory, name) -> inode. Versioned.
 pub(crate) const DENTRIES: TableSchema<DentryKey, Dentry> = TableSchema::new(TableId::Dentries);
 
-/// What a name refers to. It repeats the type, which never changes, so that a listing of names reads
-/// no inodes.
+/// What a name refers to. It repeats the inode's file type, which never changes, so that a listing
+/// of names reads no inodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Dentry {
     /// The number of the inode.
@@ -78,7 +80,7 @@ impl Key for DentryKey {
 /// (inode number, directory, name). Versioned.
 pub(crate) const LINKS: TableSchema<(InodeId, DentryKey), ()> = TableSchema::new(TableId::Links);
 
-/// Directory -> an upper bound on the number of levels of directories below it, which is 0 without a
-/// record. See `query::depth`.
+/// Directory -> an upper bound on the number of levels of directories below it, which is 0 without
+/// a record. See `query::depth`.
 pub(crate) const DIRECTORY_HEIGHTS: TableSchema<InodeId, u64> =
     TableSchema::new(TableId::DirectoryHeights);

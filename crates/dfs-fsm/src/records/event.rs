@@ -1,9 +1,9 @@
 //! The cluster event log.
 //!
 //! The log is part of the replicated state and retains the newest [`EVENTS_MAX`] events, up to
-//! [`EVENT_BYTES_MAX`] bytes, and as many audit events. Sequence numbers start at 1 and are never reused.
-//! Timestamps are cluster time and never decrease. An event stores an [`EventKind`] with typed
-//! fields; its text is generated on display.
+//! [`EVENT_BYTES_MAX`] bytes, and separately as many audit events. Sequence numbers start at 1 and
+//! are never reused. Timestamps are those of the Raft log entries, and never decrease. An event
+//! stores an [`EventKind`] with typed fields; its text is generated on display.
 //!
 //! Commands record their own effects while they are applied. Events that only the leader observes,
 //! such as repairs and scrub passes, are merged and proposed at most once per second.
@@ -21,7 +21,8 @@ use super::event_field::{FieldValue, NodeNameLookup, decode_field, event_field, 
 /// Maximum number of events kept: enough for days in a quiet cluster, and for hours during a
 /// repair.
 pub const EVENTS_MAX: usize = 4096;
-/// Maximum number of encoded bytes of the events kept. It only limits events with long texts.
+/// Maximum number of encoded bytes of the events kept. This limit is reached before the count only
+/// if the events have long texts.
 pub const EVENT_BYTES_MAX: u64 = 1 << 20;
 
 /// Defines [`EventKind`] with the name and the fields of each variant.
@@ -319,8 +320,9 @@ impl EventKind {
                     failures: more,
                     ..
                 },
-                // On a full cluster, all nodes fail for all others. The kind of the error comes
-                // first in the reason.
+                // Merge the failures with the same kind of error, whatever their nodes, because on
+                // a full cluster the copies between all pairs of nodes fail. The kind of the error
+                // is the part of the reason before the first colon.
             ) if reason.split(':').next() == why.split(':').next() => {
                 *failures += more;
             }
@@ -410,7 +412,7 @@ impl EventKind {
 /// An entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
-    /// 1, 2, 3 ...
+    /// The sequence number, starting at 1.
     pub seq: u64,
     /// The leader's clock, nanoseconds since the Unix epoch.
     pub at_ns: i64,

@@ -9,7 +9,8 @@ use prost::{Message, bytes::Bytes};
 
 use crate::kv::{Key, KeyBuffer, TableId, TableSchema, TableValue};
 
-/// (extent map, file offset) -> slice of a chunk. Versioned.
+/// (extent map, file offset) -> slice of a chunk. Old versions are preserved for snapshots; see
+/// `query::history`.
 pub(crate) const EXTENTS: TableSchema<(ExtentMapId, u64), ExtentData> =
     TableSchema::new(TableId::Extents);
 

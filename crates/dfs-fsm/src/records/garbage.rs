@@ -1,4 +1,5 @@
-//! Garbage: unlinked files and removed trees that are not in the trash.
+//! Garbage: unlinked files and removed trees that are not in the trash. They are deleted once no
+//! session has them open.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -37,7 +38,8 @@ impl GarbageEntry {
     }
 }
 
-/// Determines which restricted credentials can still use an unlinked file.
+/// Where an unlinked file came from. For a client whose credential is confined to a subtree or
+/// mapped to another user, this determines whether it can still use the file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum GarbageOrigin {
     /// The location of its last name, as in [`TrashEntry`].
@@ -46,7 +48,7 @@ pub(crate) enum GarbageOrigin {
         path: Arc<[u8]>,
         ancestors: Vec<FormerAncestor>,
     },
-    /// It never had a name.
+    /// The file never had a name. The value is the credential that has created it.
     CreatedBy(CredentialId),
 }
 

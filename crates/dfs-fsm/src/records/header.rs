@@ -31,12 +31,14 @@ pub struct ClusterHeader {
     pub(crate) next_node: u32,
     /// The running rebalance, or the last one.
     pub rebalance: RebalanceState,
-    /// Set from a restore or rescue until an administrator finishes it.
+    /// Set after the metadata has been restored from a backup or rescued from a surviving node,
+    /// until an administrator declares the restore finished.
     pub restored: Option<RestoreInfo>,
     /// Why the cluster is in safe mode; `None` if it is not.
     pub safe_mode: Option<v1::SafeModeState>,
-    /// The epoch in which an administrator last accepted this history despite a timeline conflict;
-    /// 0 if none has.
+    /// The cluster epoch in which an administrator has last accepted this metadata despite a
+    /// timeline conflict, in which storage nodes had seen newer metadata; 0 if that has never
+    /// happened.
     pub accepted_epoch: u64,
 }
 

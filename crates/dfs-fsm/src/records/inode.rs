@@ -38,7 +38,7 @@ const STORED_KINDS: [FileKind; 7] = [
 /// The set-group-id permission bit.
 pub(crate) const S_ISGID: u32 = 0o2000;
 
-/// Inode number -> inode. Versioned.
+/// Inode number -> inode. Old versions are preserved for snapshots; see `query::history`.
 pub(crate) const INODES: TableSchema<InodeId, Inode> = TableSchema::new(TableId::Inodes);
 
 /// The kind of an inode, with the data that only this kind has.
@@ -101,7 +101,8 @@ pub(crate) struct FileContent {
     /// See [`Attr::data_version`].
     #[prost(uint64, tag = "2")]
     pub(crate) data_version: u64,
-    /// When the file was created, replaced or restored, in seconds of cluster time.
+    /// When the file was created, replaced or restored, in seconds since the Unix epoch, by the
+    /// timestamps of the Raft log.
     #[prost(fixed32, tag = "3")]
     pub(crate) created_s: u32,
     /// The number of extents.
@@ -119,8 +120,8 @@ pub(crate) struct FileContent {
     /// See [`FileContent::map`].
     #[prost(uint64, tag = "8")]
     pub(crate) map_id: u64,
-    /// The other file from which content was last cloned, or 0. A snapshot stream looks there for
-    /// data that its receiver has already.
+    /// The other file from which content was last cloned, or 0. When a mirror or a backup sends
+    /// this file, it looks in that file for data that the receiver has already.
     #[prost(uint64, tag = "9")]
     pub(crate) clone_source: u64,
 }
@@ -139,7 +140,7 @@ impl FileContent {
         self.extents * EXTENT_METADATA_BYTES
     }
 
-    /// The key of its extents.
+    /// The id under which the table of extents has the extents of this file.
     pub(crate) fn map(&self) -> ExtentMapId {
         ExtentMapId(self.map_id)
     }
@@ -171,7 +172,8 @@ pub(crate) struct Inode {
     pub(crate) mode: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    /// Number of names; 1 for the root. An inode with none is a trash entry or garbage.
+    /// Number of names; 1 for the root. An inode with none is a trash entry or garbage that awaits
+    /// deletion.
     pub(crate) nlink: u32,
     pub(crate) atime: Timestamp,
     pub(crate) mtime: Timestamp,
@@ -181,12 +183,14 @@ pub(crate) struct Inode {
     pub(crate) xattrs: ExtendedAttributes,
     /// Its first name. Further ones are in the table of links.
     pub(crate) name: Option<DentryKey>,
-    /// The innermost subvolume. The id of one that was removed stands for the one that enclosed it.
+    /// The innermost subvolume. The id of a removed subvolume stands for the subvolume that
+    /// enclosed it.
     pub(crate) subvolume: SubvolumeId,
-    /// The first epoch in which the inode was unreachable. Snapshots from then on do not need its
-    /// records.
+    /// The first snapshot epoch in which the inode could not be reached by a path. Snapshots from
+    /// then on do not need its records.
     pub(crate) unlinked_in: Option<SnapshotId>,
-    /// Only of a directory. It is not an attribute, so changing it needs no new generation.
+    /// For a directory, the session that has changed it last; see `records::claim`. This is not an
+    /// attribute, so changing it does not increment `generation`.
     pub(crate) writer: DirectoryWriter,
 }
 
@@ -257,7 +261,8 @@ impl Inode {
         }
     }
 
-    /// Estimates the size of its records, which counts whether or not the inode has a name.
+    /// Estimates the size of the inode's records, for the metadata limit of its subvolume. Unlike
+    /// [`Inode::usage`], this counts whether or not the inode has a name.
     pub(crate) fn metadata_bytes(&self) -> u64 {
         let xattr_bytes = self.xattrs.content_bytes();
         let link_bytes = u64::from(self.nlink.saturating_sub(1)) * LINK_METADATA_BYTES;
@@ -348,14 +353,16 @@ impl Inode {
         self.gid = attrs.gid.unwrap_or(self.gid);
         self.atime = attrs.atime.map_or(self.atime, |time| time.at(now));
         self.mtime = attrs.mtime.map_or(self.mtime, |time| time.at(now));
-        // An observed ctime that is not newer than the inode's has been superseded.
+        // Keep the ctime that applications on the client have already seen, unless another change
+        // has given the inode the same or a later ctime meanwhile.
         let observed = observed_ctime(now, attrs).filter(|ctime| *ctime > self.ctime);
         self.ctime = observed.unwrap_or(now);
     }
 }
 
 /// The stored form of an inode. prost writes it, but [`Inode::decode`] reads it by hand: a single
-/// change reads more than a dozen inodes, and prost needs several times as many instructions for one.
+/// change reads more than a dozen inodes, and prost needs several times as many instructions for
+/// one.
 #[derive(Message)]
 struct StoredInode {
     #[prost(uint32, tag = "1")]
@@ -455,7 +462,8 @@ impl TableValue for Inode {
                     stored.content = Some(Message::decode(content).ok()?);
                 }
                 (12, Varint(subdirs)) => stored.subdirs = subdirs as u32,
-                // This consumes all attributes, because they are stored together.
+                // This consumes the fields of all extended attributes, which are stored
+                // consecutively.
                 (xattr::INODE_FIELD, LengthDelimited(_)) if xattrs.is_empty() => {
                     bytes = from_field;
                     xattrs = ExtendedAttributes::take(&mut bytes).filter(|all| !all.is_empty())?;
@@ -537,9 +545,9 @@ fn decode_times(mut packed: &[u8]) -> Option<[Timestamp; 4]> {
 /// The snapshots that may need the records of an inode.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HistoryScope {
-    /// Those of this subvolume and of all that enclose it.
+    /// The snapshots of this subvolume, and of all subvolumes that enclose it.
     pub(crate) subvolume: SubvolumeId,
-    /// Snapshots from this epoch on do not need them.
+    /// The snapshots from this epoch on do not need the records.
     pub(crate) until: Option<SnapshotId>,
 }
 

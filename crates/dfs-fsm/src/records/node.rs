@@ -29,7 +29,8 @@ pub struct StorageNode {
     pub class: Option<StorageClass>,
     /// Bytes it may use, as reported when it registered.
     pub capacity_bytes: u64,
-    /// Identifies the run of its process, together with the credential that has registered it.
+    /// Identifies one run of the node's process. It also depends on the credential with which that
+    /// process has registered.
     pub incarnation: u64,
     /// Its health according to the failure detector.
     pub health: NodeLiveness,
@@ -37,19 +38,22 @@ pub struct StorageNode {
     pub since_ns: i64,
     /// Its administrative state.
     pub admin: AdminState,
-    /// A position that all of its disks have saved. Disks with an earlier one are an old image.
+    /// A position in the Raft log that all disks of the node have saved. If the node starts with an
+    /// earlier position, its disks have been rolled back to an old image.
     pub saved_position: SavedPosition,
-    /// Whether it gets no new chunks, because it has started without some that exist nowhere else.
+    /// Whether the node gets no new chunks, because it may run from an old image of its disks: it
+    /// has started without some chunks that exist nowhere else.
     pub is_fenced: bool,
 }
 
-/// How far the metadata history had advanced when a storage node saved its position. The default
-/// precedes every position.
+/// How far the Raft log had advanced when a storage node last saved that progress on its disks. The
+/// default precedes every position.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct SavedPosition {
-    /// The cluster epoch for storage nodes.
+    /// The cluster epoch, as storage nodes know it. It increases when the metadata is restored or
+    /// rescued.
     pub epoch: u64,
-    /// A log index in that epoch.
+    /// An index of the Raft log in that epoch.
     pub index: u64,
 }
 

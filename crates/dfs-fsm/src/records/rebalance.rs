@@ -1,5 +1,5 @@
-//! The replicated state of the rebalancer, which lets a new leader resume it. The choice of chunks
-//! is soft state of the leader.
+//! The replicated state of the rebalancer, which lets a new leader resume it. Which chunks are
+//! being moved is known only in the leader's memory.
 
 use super::event::EventKind;
 
@@ -38,8 +38,8 @@ impl RebalanceState {
         Some(EventKind::RebalanceStarted {})
     }
 
-    /// Ends the rebalance, if one is running. `reason` is empty if it is complete. Returns the event
-    /// to record.
+    /// Ends the rebalance, if one is running. `reason` is empty if it is complete. Returns the
+    /// event to record.
     pub(crate) fn end(&mut self, now_ns: i64, reason: &str) -> Option<EventKind> {
         if !self.running {
             return None;

@@ -1,4 +1,8 @@
-//! The progress of changes that affect all chunks of a file, if they take more than one step.
+//! The progress of changes that affect all chunks of a file, if they take more than one command.
+//!
+//! A chunk counts its references separately for each `LinkState` (files with a name, the trash, and
+//! so on), and records the subvolume whose policy it follows. When a large file goes to the trash
+//! or joins a subvolume, one command cannot update all of its chunks, and later commands continue.
 
 use dfs_types::SubvolumeId;
 use prost::Message;
@@ -14,12 +18,13 @@ pub(crate) const RECOUNTS: TableSchema<ExtentMapId, ReferenceStates> =
 pub(crate) const ADOPTIONS: TableSchema<ExtentMapId, Adoption> =
     TableSchema::new(TableId::Adoptions);
 
-/// The states under which the extents of one file are counted in their chunks.
+/// The [`LinkState`] under which the chunks currently count each extent of one file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ReferenceStates {
     /// The state of the file, which applies before the first outdated range.
     current: LinkState,
-    /// Each state applies from its file offset up to the next one. The offsets ascend.
+    /// The ranges that are still counted under an earlier state. Each state applies from its file
+    /// offset up to the next offset. The offsets ascend.
     outdated: Vec<(u64, LinkState)>,
 }
 
@@ -55,7 +60,8 @@ impl ReferenceStates {
         self.current = state;
     }
 
-    /// The offset before which all extents are counted under the current state, unless all are.
+    /// The offset before which all extents are counted under the current state; `None` if the whole
+    /// file is.
     pub(crate) fn first_outdated(&self) -> Option<u64> {
         self.outdated.first().map(|(start, _)| *start)
     }

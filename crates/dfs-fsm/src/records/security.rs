@@ -1,4 +1,5 @@
-//! The records of keys, tokens and credentials. They are stored as the messages of the Raft log.
+//! The records of keys, tokens and credentials. They are stored in the same protobuf messages that
+//! the Raft log uses for them.
 
 use std::{fmt, sync::Arc};
 
@@ -20,7 +21,8 @@ use prost::bytes::Bytes;
 
 use crate::kv::{TableId, TableSchema, TableValue};
 
-/// Number of capability keys that are kept, so each lasts for at least 30 days. Keys are dropped by
+/// Number of capability keys that are kept. These keys sign the tokens with which clients access
+/// chunks. At most one is added per day, so each lasts for at least 30 days. Keys are dropped by
 /// count and not by age, so that a clock jump cannot drop a key that is in use.
 pub(crate) const CAPABILITY_KEYS_MAX: usize = 30;
 /// There are two authorities during a rotation.
@@ -66,7 +68,8 @@ pub struct TokenRecord {
     pub revoked: bool,
 }
 
-/// A credential that has joined or refreshed. Times are nanoseconds since the Unix epoch.
+/// A credential that has joined the cluster or renewed its certificate. Times are nanoseconds since
+/// the Unix epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CredentialRecord {
     /// The subject of its certificates.
@@ -201,7 +204,7 @@ impl TryFrom<v1::LogCredential> for CredentialRecord {
     }
 }
 
-/// Has one record once the state is seeded.
+/// Has one record once the cluster has its first keys.
 pub(crate) const CLUSTER_KEYS: TableSchema<(), Arc<ClusterKeys>> =
     TableSchema::new(TableId::ClusterKeys);
 

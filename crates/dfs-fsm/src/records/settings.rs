@@ -19,8 +19,8 @@ impl ClusterSettings {
     /// Maximum replication factor.
     pub const REPLICATION_MAX: u32 = 16;
 
-    /// The length in bytes from which a chunk can be encoded. For shorter ones, the records and
-    /// requests of a stripe would cost more than the space is worth.
+    /// The length in bytes from which a chunk can be erasure coded. For shorter chunks, the records
+    /// and requests of a stripe would cost more than the space is worth.
     #[must_use]
     pub fn encoded_bytes_min(self) -> u32 {
         self.chunk_size.min(PACKED_BYTES_LIMIT)
@@ -55,7 +55,8 @@ impl Default for ClusterSettings {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RepairLimits {
     /// Concurrent 4 MiB transfers per source node, or per hard disk of it; smaller chunks share a
-    /// stream. Endangered chunks have a separate allowance of the same size.
+    /// stream. Endangered chunks, which have only one live replica, have a separate allowance of
+    /// the same size.
     pub streams_per_node: u32,
     /// Concurrent transfers in the whole cluster; see [`Self::cluster_streams`].
     pub streams_total: u32,
@@ -73,7 +74,8 @@ impl RepairLimits {
     /// Returns the limit on concurrent transfers in the whole cluster that is in effect.
     ///
     /// Every cluster stores the default of `streams_total`, and all releases must compute the same
-    /// state, so that value cannot change. It means that no administrator has set a limit.
+    /// state, so that value cannot change. The default is therefore taken to mean that no
+    /// administrator has set a limit.
     #[must_use]
     pub fn cluster_streams(self) -> u32 {
         if self.streams_total == Self::default().streams_total {

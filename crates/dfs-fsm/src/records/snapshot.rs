@@ -23,7 +23,7 @@ pub struct SnapshotRecord {
     pub subvolume: SubvolumeId,
     /// Its name in the `.snapshot` directory. It is empty for a snapshot that only a mirror uses.
     pub name: String,
-    /// When it was taken, in nanoseconds of cluster time.
+    /// When it was taken, in nanoseconds since the Unix epoch.
     pub created_ns: i64,
     /// The schedule that has taken it, if any.
     pub period: Option<SnapshotPeriod>,
@@ -32,7 +32,7 @@ pub struct SnapshotRecord {
     /// Identifies the request that has created it. Its copies on mirrors have the same token.
     pub token: u64,
     pub(crate) origin: SnapshotOrigin,
-    /// Sorted by subvolume.
+    /// The targets of mirrors within the subvolume, sorted by their subvolume ids.
     pub(crate) nested_targets: Vec<NestedTarget>,
 }
 
@@ -50,13 +50,15 @@ impl SnapshotRecord {
     }
 }
 
-/// The target of a mirror within a snapshot of an enclosing subvolume. The snapshot shows what readers
-/// of the target saw, because the working tree may have been in the middle of a transfer.
+/// The target of a mirror within a snapshot of an enclosing subvolume. The snapshot shows what
+/// readers of the target saw, which is the last snapshot that the target had received, because the
+/// target's live tree may have been in the middle of a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct NestedTarget {
     pub(crate) subvolume: SubvolumeId,
     pub(crate) root: InodeId,
-    /// It cannot be deleted before the enclosing snapshot. Without one, the target was empty.
+    /// The last snapshot that the target had received. It cannot be deleted before the enclosing
+    /// snapshot. `None` if the target was still empty.
     pub(crate) published: Option<SnapshotId>,
 }
 

@@ -1,8 +1,9 @@
-//! The stripe table.
+//! The table of erasure-coded stripes. The data chunks and the parity chunks of a stripe are its
+//! *members*.
 //!
 //! Every member of a stripe, including its parity, has a [`ChunkRecord`](super::ChunkRecord), so
-//! chunk reports, scrub, drains and deletions need not know about stripes. The stripe's record repeats
-//! the replicas of its members, so that one read gives the redundancy of each.
+//! chunk reports, scrub, drains and deletions need not know about stripes. The stripe's record
+//! repeats the replicas of its members, so that one read gives the redundancy of each member.
 
 use dfs_proto::{convert, v1};
 use dfs_types::{
@@ -18,8 +19,8 @@ use crate::kv::{TableId, TableSchema, TableValue};
 /// Only `stripe_store::store` writes it.
 pub(crate) const STRIPES: TableSchema<StripeId, StripeRecord> = TableSchema::new(TableId::Stripes);
 
-/// The stripes for which [`StripeRecord::is_crowded`] holds. No other index shows that they need
-/// repair.
+/// The stripes in which members share a node ([`StripeRecord::is_crowded`]). Each member has its
+/// one replica, so no other index shows that these stripes need repair.
 pub(crate) const CROWDED_STRIPES: TableSchema<StripeId, ()> =
     TableSchema::new(TableId::CrowdedStripes);
 
@@ -40,7 +41,8 @@ pub struct StripeMembership {
 pub(super) struct StoredMembership {
     #[prost(bytes = "vec", tag = "1")]
     id: Vec<u8>,
-    /// K, M, the number of data chunks and the index, one byte each.
+    /// One byte each for the scheme's numbers of data and parity chunks, the stripe's actual number
+    /// of data chunks, and the index.
     #[prost(fixed32, tag = "2")]
     position: u32,
 }
@@ -83,7 +85,7 @@ pub struct StripeMember {
 /// The record of a stripe.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StripeRecord {
-    /// The code of the parity.
+    /// The erasure code with which the parity was computed.
     pub codec: ErasureCodec,
     /// The scheme under which it was encoded.
     pub scheme: ErasureScheme,

@@ -12,15 +12,16 @@ use crate::{
     limits::{METADATA_BYTES_MIN, QUOTA_BYTES_PER_METADATA_BYTE, TRANSIENT_BYTES_MIN},
 };
 
-/// (subvolume, directory) -> the last name that was visited.
+/// The directories that the *conversion* of a new subvolume, which assigns the existing inodes to
+/// it, has yet to finish: (subvolume, directory) -> the last name that was visited.
 pub(crate) const CONVERSION_QUEUE: TableSchema<(SubvolumeId, InodeId), Vec<u8>> =
     TableSchema::new(TableId::ConversionQueue);
 
 pub(crate) const SUBVOLUMES: TableSchema<SubvolumeId, Subvolume> =
     TableSchema::new(TableId::Subvolumes);
 
-/// Removed subvolume -> the id of the existing one that has taken over its inodes and chunks. A
-/// subvolume that was not nested has no record.
+/// Removed subvolume -> the id of the existing subvolume that has taken over its inodes and chunks.
+/// A subvolume that was not nested has no record.
 pub(crate) const REMOVED_SUBVOLUMES: TableSchema<SubvolumeId, u32> =
     TableSchema::new(TableId::RemovedSubvolumes);
 
@@ -33,10 +34,11 @@ pub struct Subvolume {
     pub root: InodeId,
     /// The innermost subvolume that encloses it, or [`SubvolumeId::NONE`].
     pub parent: SubvolumeId,
-    /// The sum over its named inodes and those of nested subvolumes. Incomplete during the
-    /// conversion.
+    /// The sum over its inodes that have a name, including those of nested subvolumes. It is
+    /// incomplete while the subvolume [is converting](Self::is_converting).
     pub usage: Usage,
-    /// The estimated size of the records of the same inodes, and of the trash and garbage.
+    /// The estimated size in bytes of the records of the same inodes, and of the subvolume's
+    /// unlinked inodes, in the trash or not.
     pub metadata_bytes: u64,
     /// The limits on `usage`.
     pub quota: Quota,
@@ -44,14 +46,15 @@ pub struct Subvolume {
     pub policy: SubvolumePolicy,
     /// The snapshots that the leader takes by itself.
     pub schedule: SnapshotSchedule,
-    /// The bucket whose S3 lifecycle rule has created it; `None` if it belongs to the administrators.
+    /// The bucket whose S3 lifecycle rule has created it; `None` if it belongs to the
+    /// administrators.
     pub rule_bucket: Option<InodeId>,
     pub(crate) is_converting: bool,
     /// See [`SubvolumeTable::is_expiry_suspended`](crate::SubvolumeTable::is_expiry_suspended).
     pub(crate) is_expiry_suspended: bool,
     /// The generation of its `.snapshot` directory.
     pub(crate) snapshots_generation: u64,
-    /// The modification time of that directory, in nanoseconds.
+    /// The modification time of its `.snapshot` directory, in nanoseconds.
     pub(crate) snapshots_changed_ns: i64,
 }
 
@@ -62,9 +65,9 @@ impl Subvolume {
         Some(METADATA_BYTES_MIN + self.quota.bytes? / QUOTA_BYTES_PER_METADATA_BYTE)
     }
 
-    /// The limit in bytes on each kind of data that has no name and cannot be evicted: uncommitted
-    /// uploads, and unlinked open files. Twice the byte quota leaves room for an old and a new
-    /// version of every file.
+    /// The limit in bytes on each kind of data that has no name, and that the cluster cannot delete
+    /// early to make room: uncommitted uploads, and unlinked open files. Twice the byte quota
+    /// leaves room for an old and a new version of every file.
     #[must_use]
     pub fn transient_limit(&self) -> Option<u64> {
         let versions = self.quota.bytes?.saturating_mul(2);

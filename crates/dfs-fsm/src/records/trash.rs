@@ -7,7 +7,7 @@ use prost::Message;
 
 use crate::kv::{Key, KeyBuffer, TableId, TableSchema, TableValue, Tables};
 
-/// The number of the unlinked inode, which is the id of the entry -> entry.
+/// Entry id -> entry. The id is the number of the unlinked inode.
 pub(crate) const TRASH: TableSchema<InodeId, TrashEntry> = TableSchema::new(TableId::Trash);
 
 /// Why content is in the trash.
@@ -20,18 +20,20 @@ pub enum TrashReason {
     Replaced,
     /// An expiry policy removed its last name.
     Expired,
-    /// It never had its name: a client saved data that it could not commit to a file.
+    /// A client could not commit the data to its file, and has saved it in the trash instead. The
+    /// content never had the name under which it is listed.
     Salvaged,
 }
 
-/// A directory above a removed name, with its permissions at the time of the removal. They continue
-/// to protect the content after the directory has been deleted.
+/// A directory above a removed name, with its permissions at the time of the removal. These
+/// permissions continue to protect the content after the directory has been deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct FormerAncestor {
     /// Inode number of the directory.
     #[prost(uint64, tag = "1")]
     pub ino: u64,
-    /// Permission bits. An ACL is not recorded, so a directory with one is private to its owner.
+    /// Permission bits. An ACL is not recorded, so a directory with an ACL is recorded as private
+    /// to its owner.
     #[prost(uint32, tag = "2")]
     pub mode: u32,
     /// Owner.
@@ -46,7 +48,8 @@ pub struct FormerAncestor {
 /// of an unlinked inode, whose number is the id of the entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TrashEntry {
-    /// The inode that had the path. It differs from the id if the content was replaced.
+    /// The inode that had the path. It differs from the entry's id if the file was overwritten in
+    /// place, in which case the old content moved to a new inode.
     pub ino: InodeId,
     /// Directory it was in.
     pub parent: InodeId,

@@ -1,5 +1,6 @@
-//! Reads the protobuf wire format, for the one record that is too hot to be decoded by prost: the
-//! inode. Each function consumes the start of `input`, and returns `None` if that is malformed.
+//! Reads the protobuf wire format, for the one record that is read too often to be decoded by
+//! prost: the inode. Each function consumes the start of `input`, and returns `None` if that is
+//! malformed.
 //!
 //! Source: <https://protobuf.dev/programming-guides/encoding/>.
 
@@ -18,7 +19,8 @@ pub(super) enum FieldValue<'a> {
 }
 
 /// Returns the number and the value of a field.
-// The compiler ignores a mere hint, and the call then costs as much as decoding the field.
+// The compiler ignores a plain `#[inline]` here, and the call then costs as much as decoding the
+// field.
 #[inline(always)]
 pub(super) fn take_field<'a>(input: &mut &'a [u8]) -> Option<(u64, FieldValue<'a>)> {
     let key = take_varint(input)?;

@@ -1,9 +1,10 @@
 //! The extended attributes of an inode, which stay in their stored encoding.
 //!
-//! The work budget charges for a record by its bytes, and nearly every request reads some inodes
-//! several times. An inode can have 20,000 tiny attributes. Decoding each into a map would make such a
-//! record dozens of times as expensive as its size suggests, for requests that do not even look at the
-//! attributes. Here, reading them is one pass and one copy, and writing them is one copy.
+//! The limit on the work of one command counts a record by its size in bytes, and nearly every
+//! request reads some inodes several times. An inode can have 20,000 tiny attributes. Decoding each
+//! into a map would make such a record dozens of times as expensive as its size suggests, for
+//! requests that do not even look at the attributes. Here, reading them is one pass and one copy,
+//! and writing them is one copy.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -173,8 +174,8 @@ fn encode_entry(name: &[u8], value: &[u8]) -> Vec<u8> {
     entry
 }
 
-/// Splits an encoded inode where its attributes are, or would be. prost writes fields in the order of
-/// their numbers.
+/// Splits an encoded inode where its attributes are, or would be. prost writes fields in the order
+/// of their numbers.
 fn split_at_xattrs(record: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut rest = record;
     while !rest.is_empty() {

@@ -1,8 +1,9 @@
 //! The parts of the state that are kept in memory, because they are small and almost every request
 //! reads them.
 //!
-//! Each component has private fields and maintains its own invariants. It reaches its tables only at
-//! a checkpoint, as the difference to its state at the previous checkpoint.
+//! Each component has private fields and maintains its own invariants. It is written to its tables
+//! only at a checkpoint, when the metadata node saves its applied state to the store. A checkpoint
+//! writes what has changed since the previous checkpoint.
 
 mod backup_holds;
 mod chunk_summary;

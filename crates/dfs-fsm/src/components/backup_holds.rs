@@ -1,14 +1,18 @@
-//! Decides which chunks metadata backups still need, and until when.
+//! Decides which chunks metadata backups still need, and until when. A metadata backup contains no
+//! file data, so the chunks that it refers to must not be deleted while it may still be restored.
+//! Such a protection is a *hold*.
 //!
 //! Each chunk records the **generation** in which it was committed. A backup holds all chunks up to
 //! the current generation until a deadline, and ends that generation. Data that is written and
 //! deleted between two backups is therefore never held.
 //!
-//! A generation ends a second after a backup has begun, because the leader copies the state while
-//! further commands are applied, and must do so within the generation that the backup holds.
+//! A generation ends not at once, but one second after a backup has begun. Further commands are
+//! applied between the start of the hold and the moment when the leader copies the state, and the
+//! chunks that they commit must be in the held generation too.
 //!
-//! Deadlines are seconds of the **hold clock**: cluster time without its jumps, so that neither a
-//! wrong clock nor downtime ends a hold. Releasing all holds advances that clock past them.
+//! Deadlines are seconds of the **hold clock**: cluster time (the timestamps of the Raft log) minus
+//! the clock jumps that were detected in it, so that neither a wrong clock nor downtime ends a
+//! hold. Releasing all holds advances that clock past them.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -44,8 +48,8 @@ struct StoredBackupHolds {
     /// The cluster time at which the generation of the last backup ends; 0 without a backup.
     #[prost(int64, tag = "3")]
     generation_end_ns: i64,
-    /// Last generation held -> deadline. The deadlines descend, because a hold is dropped when a
-    /// newer one outlasts it.
+    /// Maps the last generation that a hold covers to the hold's deadline. Later generations have
+    /// earlier deadlines, because a hold is dropped when a newer hold outlasts it.
     #[prost(btree_map = "uint32, int64", tag = "4")]
     deadlines: BTreeMap<u32, i64>,
     /// The hold clock minus cluster time.
@@ -70,8 +74,9 @@ impl BackupHolds {
         }
     }
 
-    /// The generation of new chunks. [`Command::BeginBackupHoldS`](crate::Command::BeginBackupHoldS) holds all
-    /// chunks of every state that has the generation in which it was applied.
+    /// The generation of new chunks. A backup may copy any state that still has the generation in
+    /// which its [`Command::BeginBackupHoldS`](crate::Command::BeginBackupHoldS) was applied,
+    /// because the hold covers all chunks of such a state.
     #[must_use]
     pub fn generation(&self) -> u32 {
         self.0.generation
@@ -83,7 +88,8 @@ impl BackupHolds {
         self.0.generation_end_ns
     }
 
-    /// The last backup with a hold that was stored completely, unless the holds were released since.
+    /// The last backup that had a hold and was stored completely, unless all holds were released
+    /// since.
     #[must_use]
     pub fn last_finished(&self) -> Option<FinishedBackup> {
         self.0.last_finished
@@ -112,7 +118,8 @@ impl BackupHolds {
     }
 
     pub(crate) fn begin(&mut self, now_ns: i64, hold_s: u32) {
-        // The clock is rounded down, and the backup includes the rest of the generation.
+        // One extra second because `clock_s` rounds down, and one because the backup may copy the
+        // state until the generation ends.
         let deadline_s = self.clock_s(now_ns) + i64::from(hold_s) + 2;
         let stored = Arc::make_mut(&mut self.0);
         stored.is_ending = true;
@@ -128,7 +135,8 @@ impl BackupHolds {
 
     pub(crate) fn finish(&mut self, at_ns: i64, hold_s: u32) {
         if hold_s > 0 {
-            // An extra backup with a short hold does not make the next regular one due earlier.
+            // Keep what remains of the previous hold, so that an extra backup with a short hold
+            // does not make the next regular backup due earlier.
             let remaining_s = self.0.last_finished.map_or(0, |last| {
                 i64::from(last.hold_s) - at_ns.saturating_sub(last.at_ns) / SECOND_NS
             });

@@ -1,5 +1,5 @@
-//! The part of the chunk state that is kept in memory: sums over the tables, version counters and
-//! the halt of garbage collection.
+//! The part of the chunk state that is kept in memory: totals over the chunk tables, counters that
+//! tell the leader whether chunks have changed, and whether garbage collection is halted.
 
 use std::ops::{AddAssign, SubAssign};
 
@@ -14,7 +14,8 @@ use crate::{
     records::{ChunkGroup, ChunkRecord, ChunkUsage, chunk::holders_only_of},
 };
 
-/// Number of changes of chunk records whose ids are kept: 5 MB, and seconds at the highest rates.
+/// Number of recent changes of chunk records for which the chunk id is remembered. The ids take 5
+/// MB, and cover a few seconds at the highest rate of changes.
 const RECENT_CHANGES_MAX: usize = 1 << 17;
 
 /// A number of chunks and their bytes. The arithmetic saturates, because no decision to delete data
@@ -86,45 +87,45 @@ pub struct ClusterCounters {
     pub inodes: u64,
     /// Sessions.
     pub sessions: u64,
-    /// Chunks that linked files reference.
+    /// Chunks that files with a name reference.
     pub chunks: u64,
-    /// Bytes of these, counting one replica.
+    /// Bytes of `chunks`, counting one replica.
     pub file_bytes: u64,
     /// Chunks that snapshots reference, but no linked file.
     pub snapshot_chunks: u64,
-    /// Bytes of these, counting one replica.
+    /// Bytes of `snapshot_chunks`, counting one replica.
     pub snapshot_bytes: u64,
-    /// Replicas of these.
+    /// Replicas of `snapshot_chunks`.
     pub snapshot_replicas: u64,
-    /// Bytes of all these replicas.
+    /// Bytes of `snapshot_replicas`.
     pub snapshot_replica_bytes: u64,
     /// Trash entries.
     pub trash_files: u64,
     /// Chunks that are kept only for the trash.
     pub trash_chunks: u64,
-    /// Bytes of these, counting one replica.
+    /// Bytes of `trash_chunks`, counting one replica.
     pub trash_bytes: u64,
-    /// Replicas of these.
+    /// Replicas of `trash_chunks`.
     pub trash_replicas: u64,
-    /// Bytes of all these replicas.
+    /// Bytes of `trash_replicas`.
     pub trash_replica_bytes: u64,
     /// Unlinked files that are not in the trash and have not been released.
     pub garbage_files: u64,
-    /// Chunks that only garbage references.
+    /// Chunks that only `garbage_files` reference.
     pub garbage_chunks: u64,
-    /// Bytes of these, counting one replica.
+    /// Bytes of `garbage_chunks`, counting one replica.
     pub garbage_bytes: u64,
-    /// Replicas of these.
+    /// Replicas of `garbage_chunks`.
     pub garbage_replicas: u64,
-    /// Bytes of all these replicas.
+    /// Bytes of `garbage_replicas`.
     pub garbage_replica_bytes: u64,
     /// Chunks that only metadata backups hold.
     pub backup_chunks: u64,
-    /// Bytes of these, counting one replica.
+    /// Bytes of `backup_chunks`, counting one replica.
     pub backup_bytes: u64,
-    /// Replicas of these.
+    /// Replicas of `backup_chunks`.
     pub backup_replicas: u64,
-    /// Bytes of all these replicas.
+    /// Bytes of `backup_replicas`.
     pub backup_replica_bytes: u64,
     /// Replicas that are waiting to be deleted.
     pub pending_deletes: u64,
@@ -141,8 +142,8 @@ pub struct ChunkSummary {
     by_usage: [UsageTotals; 7],
     /// Sum over `nodes`.
     pending_deletes: u64,
-    /// The chunk that each of the latest versions has changed. It is not stored, and differs between
-    /// nodes, so no command may depend on it.
+    /// For each of the latest increments of `chunks_version`, the chunk that has changed. This list
+    /// is not stored and differs between metadata nodes, so no command may depend on it.
     recent_changes: Vector<ChunkId>,
 }
 
@@ -150,11 +151,12 @@ pub struct ChunkSummary {
 struct SummaryHeader {
     /// See [`ChunkSummary::chunks_version`](crate::ChunkSummary::chunks_version).
     chunks_version: u64,
-    /// The part of [`ChunkSummary::dependency_version`](crate::ChunkSummary::dependency_version) that all nodes share.
+    /// The part of [`ChunkSummary::dependency_version`](crate::ChunkSummary::dependency_version)
+    /// that all nodes share.
     cluster_version: u64,
     /// Set by the first reference count underflow; see `update::refcount`.
     gc_halt: Option<RefcountUnderflow>,
-    /// Number of entries in the table of crowded stripes.
+    /// Number of erasure-coded stripes in which several members are on the same node.
     crowded_stripes: u64,
 }
 
@@ -162,7 +164,8 @@ struct SummaryHeader {
 struct NodeSummary {
     replicas: ChunkTotals,
     pending_deletes: ChunkTotals,
-    /// The node's own part of [`ChunkSummary::dependency_version`](crate::ChunkSummary::dependency_version).
+    /// The node's own part of
+    /// [`ChunkSummary::dependency_version`](crate::ChunkSummary::dependency_version).
     version: u64,
 }
 
@@ -187,9 +190,10 @@ impl ChunkSummary {
         summary
     }
 
-    /// Writes the differences to `saved`, which the tables contain.
+    /// Writes what has changed since `saved`, which is the summary that the tables contain.
     pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
-        // The versions never return to 0, so equal states have equal records.
+        // The header is not written while it has its default value. Its versions never return to 0,
+        // so a written header never has to be deleted for equal states to have equal records.
         if self.header != saved.header {
             tables.put(CHUNK_HEADER, &(), &self.header);
         }
@@ -197,7 +201,7 @@ impl ChunkSummary {
         tables.save_map(CHUNK_GROUP_TOTALS, &saved.groups, &self.groups);
     }
 
-    /// The counters of chunks and replicas. The others are 0.
+    /// Returns the counters of chunks and replicas. The other fields of the result are 0.
     pub(crate) fn counters(&self) -> ClusterCounters {
         let [
             linked,
@@ -254,7 +258,8 @@ impl ChunkSummary {
             .filter(|(_, stats)| stats.replicas > 0)
     }
 
-    /// The totals of all chunks by group and usage, sorted, without a scan. None is empty.
+    /// The totals of all chunks by group and usage, sorted, without a scan. Combinations without
+    /// chunks are left out.
     pub fn groups(&self) -> impl Iterator<Item = (ChunkGroup, ChunkUsage, ChunkTotals)> + '_ {
         self.groups
             .iter()
@@ -279,8 +284,12 @@ impl ChunkSummary {
 
     /// A counter that advances whenever a chunk may have come to depend on a dead or draining node:
     /// the node gains a replica, one of its chunks loses a replica or changes its subvolume and is
-    /// then under-replicated, any node changes its `ReplicaClass`, or a replication factor
-    /// changes. Writes to other nodes and deletions do not advance it.
+    /// then under-replicated, any node changes its `ReplicaClass`, or a replication factor changes.
+    /// Writes to other nodes and deletions do not advance it.
+    ///
+    /// Before the leader finishes a drain or removes a node, it scans the node's chunks to see
+    /// whether any still depends on the node. An unchanged counter shows that the result of that
+    /// scan is still valid.
     #[must_use]
     pub fn dependency_version(&self, node: NodeId) -> u64 {
         self.header.cluster_version + self.node(node).version
@@ -297,13 +306,15 @@ impl ChunkSummary {
         self.node_mut(node).version += 1;
     }
 
-    /// Advances the version of the chunks, because a policy of erasure coding or of classes has changed.
+    /// Advances the version of the chunks, because a policy of erasure coding or of classes has
+    /// changed.
     pub(crate) fn note_policy_change(&mut self) {
         self.header.chunks_version += 1;
         self.recent_changes.clear();
     }
 
-    /// The number of [`ChunkView::crowded_stripes`](crate::ChunkView::crowded_stripes), without a scan.
+    /// The number of [`ChunkView::crowded_stripes`](crate::ChunkView::crowded_stripes), without a
+    /// scan.
     #[must_use]
     pub fn crowded_stripes(&self) -> u64 {
         self.header.crowded_stripes

@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-/// The resident state of the cluster. Cloning increments six reference counts.
+/// The state of the cluster, which is kept in memory. Cloning only increments reference counts.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterState {
     header: Arc<ClusterHeader>,
@@ -47,7 +47,7 @@ impl ClusterState {
         }
     }
 
-    /// Writes the difference to `saved`, which the tables contain.
+    /// Writes what has changed since `saved`, which is the state that the tables contain.
     pub(crate) fn save(&self, saved: &Self, tables: &mut Tables) {
         self.header.save(&saved.header, tables);
         self.nodes.save(&saved.nodes, tables);
@@ -93,7 +93,8 @@ impl ClusterState {
     }
 
     /// Returns whether excess replicas may be deleted: false while a restore is unfinished or the
-    /// cluster is in safe mode, because a later state may have had a higher replication factor.
+    /// cluster is in safe mode, because this metadata may then be outdated, and the current
+    /// replication factor may be higher.
     #[must_use]
     pub fn may_trim(&self) -> bool {
         self.header.restored.is_none() && self.header.safe_mode.is_none()
@@ -239,7 +240,8 @@ impl ClusterState {
             };
             self.record_event(now_ns, event);
         }
-        // Repair replaces the replicas of a dead node, which maintenance is meant to prevent.
+        // The replicas of a dead node are re-replicated. Maintenance only serves to prevent that,
+        // so it has no purpose any more.
         if health == NodeLiveness::Dead && is_in_maintenance {
             self.end_maintenance(now_ns, id, "the node is dead");
         }
@@ -250,7 +252,8 @@ impl ClusterState {
         self.nodes.update(now_ns, id, |node| node.admin = admin);
     }
 
-    /// Records the position that the disks of a node have saved, if the node exists.
+    /// Records the position in the Raft log that all disks of a storage node have saved, if the
+    /// node exists.
     pub(crate) fn set_saved_position(&mut self, now_ns: i64, id: NodeId, position: SavedPosition) {
         self.nodes
             .update(now_ns, id, |node| node.saved_position = position);
@@ -310,7 +313,8 @@ impl ClusterState {
         let session = SessionId(self.header.next_session);
         self.sessions
             .open(now_ns, session, client_id, description, credential);
-        // From this version on, the leader marks a session before it grants its first lock.
+        // From this feature version on, the leader records in the Raft log that a session may hold
+        // file locks before it grants the session's first lock. A new session thus has none.
         if self.header.feature_version >= SESSION_MARKS_VERSION {
             self.sessions.note_lock_free(session);
         }
@@ -326,7 +330,8 @@ impl ClusterState {
         &self.security
     }
 
-    /// Initializes the security state, unless that has happened already.
+    /// Installs the cluster's first keys and tokens from `bundle` (*seeds* the security state),
+    /// unless that has happened already.
     pub(crate) fn seed_security(
         &mut self,
         now_ns: i64,
@@ -406,14 +411,16 @@ impl ClusterState {
 
     // Safe mode
 
-    /// Whether snapshots and backups can be taken, which an earlier feature version refuses in safe mode.
+    /// Whether snapshots and backups can be taken now. Before `RESCUE_VERSION`, safe mode refuses
+    /// them.
     #[must_use]
     pub fn allows_rescue(&self) -> bool {
         self.header.safe_mode.is_none()
             || self.header.feature_version >= crate::command::RESCUE_VERSION
     }
 
-    /// Whether safe mode is off, or has admitted `session` for a restore.
+    /// Whether `session` may change files: either safe mode is off, or an administrator has
+    /// exempted this session from safe mode so that it can restore data.
     #[must_use]
     pub fn may_write(&self, session: SessionId) -> bool {
         let safe_mode = self.header.safe_mode.as_ref();
@@ -444,7 +451,8 @@ impl ClusterState {
 
     // Restore
 
-    /// Ends all sessions, skips that many session and node ids, and marks the cluster as restored.
+    /// Ends all sessions, skips `sessions` session ids and `nodes` node ids, and marks the cluster
+    /// as restored.
     pub(crate) fn begin_restore(&mut self, restored: RestoreInfo, sessions: u64, nodes: u32) {
         self.sessions = SessionRegistry::default();
         let header = self.header_mut();

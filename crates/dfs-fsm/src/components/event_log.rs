@@ -15,10 +15,11 @@ use crate::{
 /// The events by sequence number.
 const EVENTS: TableSchema<u64, Arc<Event>> = TableSchema::new(TableId::Events);
 
-/// The beginning of the action in the audit event of a join.
+/// The prefix of `action` in the audit event that records a machine joining the cluster.
 pub const JOIN_ACTION: &str = "joined with token";
-/// The beginning of the action in the audit event of an S3 lifecycle rule. Tenants cause these events, so
-/// they count as ordinary ones.
+/// The prefix of `action` in the audit event that records a change of an S3 lifecycle rule. Any
+/// tenant can cause these events, so they count towards the limits of ordinary events, and not
+/// towards those of audit events.
 pub const LIFECYCLE_ACTION: &str = "lifecycle rule for";
 
 /// The events that share one set of limits.
@@ -29,11 +30,13 @@ struct EventClass {
     bytes: u64,
 }
 
-/// The newest events. Texts are clipped, so the newest event always fits and is never dropped.
+/// The newest events. Long texts are truncated, so the newest event always fits and is never
+/// dropped.
 ///
-/// Any client can cause events, for example by restoring from the trash. Audit events therefore have limits
-/// of their own, or a tenant could erase the record of what an administrator has done. So do the joins,
-/// which the holder of a token can repeat at will.
+/// Any client can cause events, for example by restoring from the trash. Audit events therefore
+/// have limits of their own, or a tenant could erase the record of what an administrator has done.
+/// The audit events of joins have separate limits again, because the holder of a token can join as
+/// often as it likes.
 #[derive(Clone, Debug, Default)]
 pub struct EventLog {
     events: OrdMap<u64, Arc<Event>>,
@@ -62,7 +65,8 @@ impl EventLog {
             .map(|(_, event)| event.as_ref())
     }
 
-    /// Returns the sequence number before which only audit events remain, or 0 if there is no other event.
+    /// Returns the sequence number before which only audit events remain, or 0 if there is no other
+    /// event.
     #[must_use]
     pub fn first_seq(&self) -> u64 {
         self.others.seqs.get_min().copied().unwrap_or(0)

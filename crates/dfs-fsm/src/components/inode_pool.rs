@@ -1,9 +1,12 @@
-//! The inode numbers of restricted credentials.
+//! The inode numbers of restricted credentials, which are confined to a subtree, read-only, or
+//! mapped to another user, and whose clients are not trusted.
 //!
-//! A commit that creates an existing inode is merged into it. A client that could create an inode
-//! with another client's number would therefore receive that client's data. To prevent this, the
-//! numbers of each restricted credential come from its own pool. The pool outlives sessions, and
-//! stays small because each of its blocks is twice as large as the previous one.
+//! Clients choose the numbers of their new files from ranges that they have leased. If a commit
+//! creates a file whose inode exists already, the commit is applied to that inode. A client that
+//! could create an inode with another client's number would therefore receive that client's data.
+//! To prevent this, the numbers of each restricted credential come from its own pool. The pool
+//! outlives sessions. Its record stays small, because each block of numbers is at least twice as
+//! large as the previous block.
 
 use dfs_types::{CredentialId, InodeId};
 use prost::Message;
@@ -14,9 +17,9 @@ use crate::{
 };
 
 /// A restricted credential gets 100,000 numbers per second, so it needs over five years to use up
-/// those of a metadata group.
+/// the inode numbers of a metadata Raft group.
 const NS_PER_NUMBER: i64 = 10_000;
-/// How far a credential may be ahead of that rate: six million numbers.
+/// The burst that the rate limit allows, as time at the regular rate: six million numbers.
 const BURST_NS: i64 = 60_000_000_000;
 
 pub(super) const INODE_POOLS: TableSchema<CredentialId, InodePool> =
@@ -30,7 +33,8 @@ pub(super) struct InodePool {
     /// How many numbers at the end of the last block have not been leased.
     #[prost(uint32, tag = "2")]
     unused: u32,
-    /// The time by which the rate limit allows all numbers leased so far, in nanoseconds.
+    /// The state of the rate limiter: the time, in nanoseconds, at which a credential that leases
+    /// at exactly the allowed rate would have leased all numbers so far.
     #[prost(int64, tag = "3")]
     due_ns: i64,
 }

@@ -1,4 +1,8 @@
 //! The sources and targets of mirrors, which are kept in memory.
+//!
+//! A *mirror* copies the snapshots of a subvolume, the *source*, to a read-only subvolume in
+//! another cluster, the *target*. A data backup has a source record too, but sends the snapshots to
+//! a repository.
 
 use std::sync::Arc;
 
@@ -10,7 +14,8 @@ use crate::kv::{TableId, TableSchema, Tables, protobuf_record};
 
 protobuf_record!(MirrorSource, MirrorCredentials, MirrorTarget);
 
-/// The root of a subvolume, and the URL of a backup or nothing for its mirror.
+/// The root directory of the source subvolume, and the URL of a backup's repository. The URL is
+/// empty for the subvolume's mirror.
 type SourceKey = (InodeId, Vec<u8>);
 
 const SOURCES: TableSchema<SourceKey, Arc<MirrorSource>> = TableSchema::new(TableId::MirrorSources);
@@ -27,7 +32,7 @@ pub(crate) struct MirrorTable {
     targets: OrdMap<InodeId, Arc<MirrorTarget>>,
 }
 
-/// Converts the id of a snapshot in a mirror's record.
+/// Converts a snapshot id in a mirror's record, where 0 means no snapshot.
 pub(crate) fn optional_snapshot(id: u32) -> Option<SnapshotId> {
     (id != 0).then_some(SnapshotId(id))
 }
@@ -53,7 +58,8 @@ impl MirrorTable {
         sources.chain(self.targets.keys()).copied()
     }
 
-    /// The snapshots that the mirrors of a subvolume need.
+    /// The snapshots that the mirror, the backups and the target record of a subvolume need, and
+    /// that therefore must not be deleted.
     pub(crate) fn held_snapshots(&self, root: InodeId) -> Vec<SnapshotId> {
         let mut ids = Vec::new();
         for (_, source) in self.sources(root) {
@@ -70,12 +76,13 @@ impl MirrorTable {
         ids.into_iter().filter_map(optional_snapshot).collect()
     }
 
-    /// Whether a subvolume has any record.
+    /// Whether a subvolume is the source of a mirror or a backup, or the target of a mirror.
     pub(crate) fn contains(&self, root: InodeId) -> bool {
         self.sources(root).next().is_some() || self.targets.contains_key(&root)
     }
 
-    /// The mirror from a subvolume with an empty key, and then its backups with their URLs.
+    /// The source records of a subvolume with the URLs of their repositories. The mirror, whose URL
+    /// is empty, comes first, and then the backups.
     pub(crate) fn sources(&self, root: InodeId) -> impl Iterator<Item = (&[u8], &MirrorSource)> {
         let sources = self.sources.range((root, Vec::new())..);
         let own = sources.take_while(move |((other, _), _)| *other == root);
@@ -138,7 +145,8 @@ impl MirrorTable {
         self.targets.insert(root, Arc::new(target));
     }
 
-    /// Removes a target. Its working tree is then visible and writable.
+    /// Removes the record of a target. Clients then see the subvolume's live tree instead of its
+    /// last received snapshot, and can change it.
     pub(crate) fn take_target(&mut self, root: InodeId) -> Option<MirrorTarget> {
         self.targets.remove(&root).map(Arc::unwrap_or_clone)
     }

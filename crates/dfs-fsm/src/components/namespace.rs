@@ -1,4 +1,6 @@
-//! The allocation of inode numbers.
+//! The allocation of inode numbers. Clients lease ranges of numbers for their new files. A
+//! *restricted* credential (confined to a subtree, read-only, or mapped to another user) is not
+//! trusted, and leases from a pool of its own.
 
 use dfs_types::{CredentialId, InodeId, MetaGroupId};
 use imbl::OrdMap;
@@ -11,7 +13,8 @@ use crate::{
     records::ExtentMapId,
 };
 
-/// The first inode number that belongs to another metadata group.
+/// The end of the range of inode numbers that this metadata Raft group may assign. The higher
+/// numbers are reserved for other groups.
 const INODES_END: InodeId = MetaGroupId::ROOT.inodes().end;
 
 /// The allocation of inode numbers, and the number of inodes.
@@ -87,8 +90,8 @@ impl NamespaceState {
         ExtentMapId(self.totals.last_extent_map)
     }
 
-    /// Skips numbers that may be in use although this state has not assigned them, and ends all
-    /// leases.
+    /// After a restore of the metadata, skips the inode numbers that the lost, later state may have
+    /// assigned. Also forgets which numbers were leased to restricted credentials.
     pub(crate) fn skip_inodes(&mut self, count: u64) {
         self.totals.next_ino = self.totals.next_ino.saturating_add(count).min(INODES_END.0);
         self.pools.clear();
@@ -106,7 +109,7 @@ impl NamespaceState {
         pools.all(|pool| pool.is_below(self.next_ino()))
     }
 
-    /// Leases `count` numbers to a restricted credential.
+    /// Leases `count` inode numbers to a restricted credential from its own pool; see `inode_pool`.
     pub(crate) fn lease_from_pool(
         &mut self,
         now_ns: i64,

@@ -42,7 +42,8 @@ impl NodeTable {
         self.nodes.values().map(Arc::as_ref)
     }
 
-    /// Returns whether `other` is a clone of this table and neither has changed since. Takes constant time.
+    /// Returns whether `other` is a clone of this table and neither has changed since. Takes
+    /// constant time.
     #[must_use]
     pub fn is_same_version(&self, other: &Self) -> bool {
         self.nodes.ptr_eq(&other.nodes)
@@ -53,7 +54,8 @@ impl NodeTable {
         self.get(id).is_some_and(StorageNode::is_member)
     }
 
-    /// How the replicas on a node count. Those on an unknown node are lost.
+    /// Returns how the replicas on a node count towards redundancy. The replicas on an unknown node
+    /// count as lost.
     #[must_use]
     pub fn replica_class(&self, id: NodeId) -> ReplicaClass {
         self.get(id)
@@ -76,7 +78,8 @@ impl NodeTable {
         Ok(node)
     }
 
-    /// Adds a dead node, or replaces the reported properties of an existing one.
+    /// Adds a node, which starts as dead, or updates an existing node with the properties in its
+    /// registration request.
     pub(crate) fn register(&mut self, now_ns: i64, id: NodeId, request: &RegistrationRequest<'_>) {
         let previous = self.get(id);
         let node = StorageNode {

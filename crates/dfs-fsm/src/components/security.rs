@@ -1,12 +1,15 @@
 //! The replicated security state: certificate authorities, capability keys, join tokens, S3
 //! access keys, the registry of credentials, and revocations.
 //!
-//! Certificates are self-contained, so the registry grants nothing: it serves listings and the
-//! checks before an authority is retired. The state machine does not parse keys or certificates;
-//! the leader validates them before it proposes a change.
+//! Certificates are self-contained, so the registry of credentials grants no access. It is only
+//! used to list credentials, and to check which still need an old authority before that authority
+//! is retired. The state machine does not parse keys or certificates; the leader validates them
+//! before it proposes a change.
 //!
-//! Tokens and certificates expire by the median clock of the nodes and not in cluster time, which
-//! can stay ahead for long after a clock error. Their times are therefore part of the commands.
+//! Tokens and certificates expire by the median of the nodes' clocks. *Cluster time*, the clock
+//! that stamps the Raft log, is not suitable: it never decreases, so it can stay ahead for long
+//! after a clock error. The commands therefore carry the times of tokens and certificates
+//! explicitly.
 
 use std::sync::Arc;
 
@@ -34,11 +37,11 @@ const CAPABILITY_KEY_INTERVAL_NS: i64 = 24 * 3600 * 1_000_000_000;
 /// The security state. Cloning is O(1).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SecurityState {
-    /// Empty until the state is seeded.
+    /// Empty until the state is *seeded* with the cluster's first keys.
     keys: Arc<ClusterKeys>,
     tokens: OrdMap<Sha256Digest, Arc<TokenRecord>>,
     credentials: OrdMap<CredentialId, Arc<CredentialRecord>>,
-    /// Has no revoked credential.
+    /// The access key of a credential is removed when the credential is revoked.
     access_keys: OrdMap<CredentialId, Arc<AccessKeyRecord>>,
     /// Never pruned, because a revoked metadata node could renew its own certificate.
     revoked: OrdMap<CredentialId, ()>,
@@ -116,7 +119,8 @@ impl SecurityState {
         self.revoked.contains_key(&id)
     }
 
-    /// Returns the earliest expiry of a certificate that may be renewed at `now_ns`. Both are
+    /// Returns how early a certificate may have expired and still be renewed at `now_ns`. That is
+    /// `now_ns` itself, unless a renewal window for expired certificates is open. Both times are
     /// nanoseconds since the Unix epoch.
     #[must_use]
     pub fn renewal_cutoff_ns(&self, now_ns: i64) -> i64 {

@@ -3,8 +3,12 @@
 //! A session caches the outcome of each mutation until the client acknowledges it, and answers a
 //! retry from that cache.
 //!
-//! The outcomes of all sessions of a credential share a budget. Each session also has a small
-//! allowance of its own, so idle or hostile sessions cannot stop the others.
+//! The cached outcomes of all sessions of a credential share a memory budget. Each session may also
+//! keep a small amount when that budget is used up, so that idle or hostile sessions cannot block
+//! the other sessions of their credential.
+//!
+//! A *restricted* credential is confined to a subtree, read-only, or mapped to another user. Its
+//! clients are not trusted, and have lower limits.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,14 +24,14 @@ use crate::{
     limits::OUTCOMES_MAX,
 };
 
-/// Maximum number of sessions of an unrestricted credential, which many machines may share, before the
-/// feature version from which the leader sets that limit.
+/// Maximum number of sessions of an unrestricted credential, which many machines may share. From
+/// `LEADER_SESSION_LIMIT_VERSION` on, the leader enforces a limit of its own instead.
 pub(super) const SESSIONS_MAX: usize = 16_384;
 /// Maximum number of sessions of a restricted credential.
 const RESTRICTED_SESSIONS_MAX: usize = 1024;
-/// Bytes of outcomes of an unrestricted credential.
+/// The budget for the cached outcomes of an unrestricted credential, in bytes.
 const OUTCOME_BYTES_MAX: u64 = 256 << 20;
-/// Bytes of outcomes of a restricted credential.
+/// The budget for the cached outcomes of a restricted credential, in bytes.
 const RESTRICTED_OUTCOME_BYTES_MAX: u64 = 32 << 20;
 /// Bytes of outcomes that a session may keep even if the budget of its credential is used up.
 const SESSION_OUTCOME_BYTES: u64 = 16 << 10;
@@ -51,18 +55,22 @@ pub struct SessionRecord {
     pub opened_ns: i64,
     /// The client has received all responses up to this sequence number and will not retry them.
     pub acked: u64,
-    /// Whether it has ever leased inode numbers. Only such a session can hold name reservations.
+    /// Whether the session has ever leased inode numbers. Only such a session can have reserved
+    /// names for files that it has not committed yet.
     pub has_leased_inodes: bool,
-    /// Whether it has ever sent a batch. Only such a session can have changes that it has not sent.
+    /// Whether the session has ever sent a batch of write-behind changes. Only such a session can
+    /// have changes that its client has completed locally, but not sent yet.
     pub writes_behind: bool,
-    /// How often a leader has stopped waiting for the recall of its exclusive leases.
+    /// How often the session has lost its exclusive leases because it did not answer a recall in
+    /// time.
     pub lease_lapses: u32,
-    /// Whether a leader has stopped waiting for the list of its name reservations, and none has settled
-    /// them since.
+    /// Whether the session has failed to report its name reservations to a new leader in time, and
+    /// no leader has since decided which of these reservations are still valid.
     pub is_overdue: bool,
-    /// Whether it may hold file locks, which a new leader must learn before it grants any.
+    /// Whether the session may hold file locks. A new leader must learn the locks of such sessions
+    /// before it grants any lock.
     pub may_hold_locks: bool,
-    /// The lowest write quorum that was raised during the session.
+    /// If the write quorum was raised during the session, the lowest quorum that applied before.
     earlier_write_quorum: Option<u32>,
     /// The results of the mutations above `acked`.
     outcomes: OrdMap<u64, Arc<ApplyResult>>,
@@ -132,7 +140,7 @@ const OUTCOMES: TableSchema<(SessionId, u64), Arc<ApplyResult>> =
 #[derive(Clone, Debug, Default)]
 pub struct SessionRegistry {
     sessions: OrdMap<SessionId, Arc<SessionRecord>>,
-    /// Index of `sessions`, which is not stored.
+    /// Index of `sessions` by credential and client id. The index is not stored.
     by_client: OrdMap<(CredentialId, Uuid), SessionId>,
     /// The nonzero sums of [`outcome_bytes`] by credential, which are not stored.
     outcome_bytes: OrdMap<CredentialId, u64>,
@@ -208,8 +216,8 @@ impl SessionRegistry {
         self.by_client.get(&(credential, client_id)).copied()
     }
 
-    /// Checks that the client `client_id` has a session or may open one, if an unrestricted credential
-    /// may have `unrestricted_max`.
+    /// Checks that the client `client_id` has a session or may open one. `unrestricted_max` is the
+    /// limit on the sessions of an unrestricted credential.
     ///
     /// # Errors
     /// [`ApplyError::TooManySessions`].
@@ -286,8 +294,8 @@ impl SessionRegistry {
         }
     }
 
-    /// Drops the outcomes of a session up to `acked`, and returns that of `seq` if the request is a
-    /// retry.
+    /// Drops the outcomes of a session up to `acked`, and returns the cached outcome of `seq` if
+    /// the request is a retry.
     ///
     /// # Errors
     /// The request must not run, because its session has ended, it is a delayed duplicate, or its
@@ -317,7 +325,8 @@ impl SessionRegistry {
                 acked,
             });
         }
-        // The client can acknowledge nothing until its oldest request has been answered.
+        // The oldest unacknowledged request is exempt from the budget. Until it has been answered,
+        // the client can acknowledge nothing, and so cannot free any memory.
         let lacks_memory = seq > acked + 1 && self.exceeds_outcome_budget(id);
         if outcome.is_none() && (count >= OUTCOMES_MAX || lacks_memory) {
             return Err(ApplyError::TooManyUnacknowledged { session: id });
@@ -337,7 +346,8 @@ impl SessionRegistry {
         *self.outcome_bytes.entry(credential).or_default() += bytes;
     }
 
-    /// Whether both the allowance of a session and the budget of its credential are exceeded.
+    /// Whether the cached outcomes exceed both the session's own allowance and the budget of its
+    /// credential.
     pub(crate) fn exceeds_outcome_budget(&self, id: SessionId) -> bool {
         self.get(id).is_some_and(|session| {
             let limit = if session.credential.scope.is_unrestricted() {
@@ -402,8 +412,8 @@ impl SessionRegistry {
         }
     }
 
-    /// Returns the number of replicas that a new chunk needs in a commit of the session `id`, where
-    /// other sessions need `current`.
+    /// Returns the number of replicas that a new chunk needs in a commit of the session `id`. That
+    /// is the `current` write quorum, unless the quorum was lower earlier in the session.
     pub(crate) fn write_quorum_of(&self, id: SessionId, current: u32) -> u32 {
         self.get(id)
             .and_then(|session| session.earlier_write_quorum)
@@ -461,7 +471,8 @@ impl SessionRegistry {
     }
 }
 
-/// Outcomes never change, so their sequence numbers determine the difference.
+/// Writes the difference between the `saved` and the `current` outcomes of a session. Outcomes
+/// never change, so comparing their sequence numbers is enough.
 fn save_outcomes(
     id: SessionId,
     saved: &OrdMap<u64, Arc<ApplyResult>>,

@@ -1,4 +1,10 @@
 //! The subvolumes and snapshots of the cluster, which are kept in memory.
+//!
+//! A subvolume is a directory tree with its own snapshots, quota and policy. Subvolumes nest. A new
+//! subvolume is *converting* until all existing inodes of its tree have been assigned to it. After
+//! a snapshot is deleted, a *reclaim* frees the records and chunks that only that snapshot needed.
+//! An S3 lifecycle rule creates a subvolume for its prefix, because expiry is a policy of
+//! subvolumes.
 
 use std::{iter, ops::Range, sync::Arc};
 
@@ -22,11 +28,13 @@ use crate::{
 pub struct SubvolumeTable {
     header: StoredSubvolumeHeader,
     subvolumes: OrdMap<SubvolumeId, Subvolume>,
-    /// Index of `subvolumes`: the parent and the id of those that are being converted.
+    /// Index of `subvolumes`: the parent's id and the own id of each subvolume that is being
+    /// converted.
     converting: OrdSet<(SubvolumeId, SubvolumeId)>,
     removed: OrdMap<SubvolumeId, u32>,
     snapshots: OrdMap<(SubvolumeId, SnapshotId), Arc<SnapshotRecord>>,
-    /// Index of `snapshots`.
+    /// Index of `snapshots` by slot: the short number that identifies a snapshot in the inode
+    /// numbers of its files.
     by_slot: OrdMap<u16, Arc<SnapshotRecord>>,
     reclaims: OrdMap<SnapshotId, ReclaimTask>,
 }
@@ -38,8 +46,8 @@ struct StoredSubvolumeHeader {
     /// See [`SubvolumeTable::snapshot_epoch`].
     #[prost(uint32, tag = "2")]
     epoch: u32,
-    /// The highest generation of any `.snapshot` directory. One counter serves all of them, because
-    /// a directory can become a subvolume more than once.
+    /// The highest inode generation of any `.snapshot` directory. One counter serves all of them,
+    /// so that the generation still grows if a directory's subvolume is removed and created again.
     #[prost(uint64, tag = "3")]
     snapshots_generation: u64,
     #[prost(uint64, tag = "4")]
@@ -80,7 +88,8 @@ impl SubvolumeTable {
         tables.save_map(RECLAIM_QUEUE, &saved.reclaims, &self.reclaims);
     }
 
-    /// Skips ids and generations that may be in use although this state has not assigned them.
+    /// After a restore of the metadata, skips the ids and generations that the lost, later state
+    /// may have assigned.
     pub(crate) fn skip_ids(&mut self, count: u32) {
         let header = &mut self.header;
         header.last_subvolume = header.last_subvolume.saturating_add(count);
@@ -96,8 +105,9 @@ impl SubvolumeTable {
         self.subvolumes.get(&id)
     }
 
-    /// The existing subvolume that the id in an inode or a chunk stands for, or
-    /// [`SubvolumeId::NONE`].
+    /// Resolves the subvolume id in an inode or a chunk to an existing subvolume, or to
+    /// [`SubvolumeId::NONE`]. The id of a removed subvolume stands for the subvolume that enclosed
+    /// it.
     pub(crate) fn resolve(&self, id: SubvolumeId) -> SubvolumeId {
         let subvolume = self.lineage(id).next();
         subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id)
@@ -112,7 +122,8 @@ impl SubvolumeTable {
         iter::successors(innermost, |subvolume| self.get(subvolume.parent))
     }
 
-    /// Whether `id` stands for `outer` or for a subvolume in it. [`SubvolumeId::NONE`] encloses all.
+    /// Whether `id` stands for `outer` or for a subvolume in it. [`SubvolumeId::NONE`] encloses
+    /// all.
     #[must_use]
     pub fn is_within(&self, id: SubvolumeId, outer: SubvolumeId) -> bool {
         outer == SubvolumeId::NONE || self.lineage(id).any(|subvolume| subvolume.id == outer)
@@ -124,23 +135,26 @@ impl SubvolumeTable {
             .filter(move |subvolume| subvolume.parent == parent)
     }
 
-    /// Whether an S3 lifecycle rule has created a subvolume directly in `parent`. It costs O(subvolumes).
+    /// Whether an S3 lifecycle rule has created a subvolume directly in `parent`. It costs
+    /// O(subvolumes).
     #[must_use]
     pub fn has_rule_child(&self, parent: SubvolumeId) -> bool {
         self.children(parent)
             .any(|child| child.rule_bucket.is_some())
     }
 
-    /// Whether a subvolume that an S3 lifecycle rule has created is needed even without that rule. It costs
-    /// O(subvolumes).
+    /// Whether a subvolume that an S3 lifecycle rule has created is needed even without that rule.
+    /// It costs O(subvolumes).
     #[must_use]
     pub fn outlasts_its_rule(&self, subvolume: &Subvolume) -> bool {
-        // The subvolume of a bucket keeps those of its rules apart from the subvolumes of other tenants.
+        // The subvolume of a bucket encloses the subvolumes of the bucket's rules, and so keeps
+        // them apart from the subvolumes of other tenants.
         let encloses_rules =
             subvolume.rule_bucket == Some(subvolume.root) && self.has_rule_child(subvolume.id);
-        // Without the record of its suspension, a tenant could add the rule again, and the files would expire
-        // unconfirmed. The parent cannot take the suspension over, because that would let a tenant stop the
-        // expiry of other files.
+        // The subvolume also stays while it records that expiry is suspended. Otherwise a tenant
+        // could remove the rule and add it again, and the files would expire without an
+        // administrator's confirmation. The suspension cannot move to the parent, because a tenant
+        // could then stop the expiry of other files.
         let is_parent_suspended = self
             .get(subvolume.parent)
             .is_some_and(|parent| parent.is_expiry_suspended);
@@ -155,8 +169,10 @@ impl SubvolumeTable {
             .fold(SubvolumePolicy::default(), SubvolumePolicy::inheriting)
     }
 
-    /// Whether files would expire in a subvolume, but wait until an administrator has confirmed that. After a
-    /// promotion or a restore, they have their old ages, and an exemption that protected them may be missing.
+    /// Whether a subvolume has an expiry policy that is suspended until an administrator confirms
+    /// it. Expiry is suspended after the target of a mirror is made writable or data is restored:
+    /// the files still have their old ages, but an exemption that used to protect them may be
+    /// missing.
     #[must_use]
     pub fn is_expiry_suspended(&self, id: SubvolumeId) -> bool {
         self.get(id).is_some_and(|found| found.is_expiry_suspended) && self.has_expiry(id)
@@ -169,14 +185,16 @@ impl SubvolumeTable {
             .is_some()
     }
 
-    /// Suspends expiry wherever it applies [within](Self::is_within) `outer`. It costs O(subvolumes).
+    /// Suspends expiry wherever it applies [within](Self::is_within) `outer`. It costs
+    /// O(subvolumes).
     pub(crate) fn suspend_expiry(&mut self, outer: SubvolumeId) {
         for id in self.ids_within(outer) {
             self.suspend_own_expiry(id);
         }
     }
 
-    /// Suspends the expiry of the files in `id`, if there is one, but not of those in nested subvolumes.
+    /// Suspends the expiry of the files in `id`, if an expiry policy applies to them. Nested
+    /// subvolumes are not affected.
     pub(crate) fn suspend_own_expiry(&mut self, id: SubvolumeId) {
         if self.has_expiry(id) {
             self.update(id, |subvolume| subvolume.is_expiry_suspended = true);
@@ -195,7 +213,8 @@ impl SubvolumeTable {
         ids.filter(|id| self.is_within(*id, outer)).collect()
     }
 
-    /// The former id and the present one of every subvolume that was removed from another.
+    /// For every removed subvolume that was nested, its id and the id of the existing subvolume
+    /// that has taken over its inodes.
     pub(crate) fn removed(&self) -> impl Iterator<Item = (SubvolumeId, SubvolumeId)> {
         let removed = self.removed.iter();
         removed.map(|(id, heir)| (*id, SubvolumeId(*heir)))
@@ -223,7 +242,8 @@ impl SubvolumeTable {
         self.header.policy_generation
     }
 
-    /// Adds a subvolume that is being converted, between `parent` and some of its `children`.
+    /// Adds a subvolume in `parent`, in the converting state. `children` are the existing
+    /// subvolumes below `root`, which get the new subvolume as their parent.
     pub(crate) fn create(
         &mut self,
         now_ns: i64,
@@ -244,7 +264,8 @@ impl SubvolumeTable {
             schedule: SnapshotSchedule::default(),
             rule_bucket: None,
             is_converting: true,
-            // Otherwise a tenant's lifecycle rule would end the suspension for its directory.
+            // Otherwise a tenant could end the suspension for a directory by adding a lifecycle
+            // rule, which creates a subvolume there.
             is_expiry_suspended: self
                 .get(parent)
                 .is_some_and(|outer| outer.is_expiry_suspended),
@@ -275,7 +296,8 @@ impl SubvolumeTable {
         self.header.policy_generation += 1;
     }
 
-    /// Removes a subvolume. Its parent takes over its children, and everything that carries its id.
+    /// Removes a subvolume. Its parent takes over its child subvolumes, and the inodes and chunks
+    /// that carry its id.
     pub(crate) fn remove(&mut self, id: SubvolumeId) {
         let Some(Subvolume { parent, .. }) = self.subvolumes.remove(&id) else {
             return;
@@ -348,7 +370,8 @@ impl SubvolumeTable {
     }
 
     fn update(&mut self, id: SubvolumeId, change: impl FnOnce(&mut Subvolume)) {
-        // A mutable lookup copies shared tree nodes even if the key is missing.
+        // Check first, because `get_mut` copies the B-tree nodes that clones share even if the key
+        // is missing.
         if self.subvolumes.contains_key(&id)
             && let Some(subvolume) = self.subvolumes.get_mut(&id)
         {
@@ -358,8 +381,8 @@ impl SubvolumeTable {
 
     // Snapshots
 
-    /// The current snapshot epoch. A snapshot contains the records written in the epochs up to its id, and
-    /// taking it starts a new epoch.
+    /// The current snapshot epoch. A snapshot contains the records written in the epochs up to its
+    /// id, and taking it starts a new epoch.
     pub(crate) fn snapshot_epoch(&self) -> SnapshotId {
         SnapshotId(self.header.epoch)
     }
@@ -418,7 +441,8 @@ impl SubvolumeTable {
         snapshots.find(|snapshot| snapshot.name.as_bytes() == name)
     }
 
-    /// Takes a snapshot of an existing subvolume. A slot must be free.
+    /// Takes a snapshot of an existing subvolume. The caller has checked the limit on snapshots, so
+    /// that a slot is free.
     pub(crate) fn create_snapshot(
         &mut self,
         now_ns: i64,
@@ -450,7 +474,9 @@ impl SubvolumeTable {
         id
     }
 
-    /// The usage of a subvolume, with what its targets have published in place of their working trees.
+    /// The usage that a snapshot of the subvolume `id` shows. For each nested target of a mirror,
+    /// the snapshot shows the target's last complete snapshot, so that snapshot's usage replaces
+    /// the usage of the target's live tree.
     fn visible_usage(&self, id: SubvolumeId, nested_targets: &[NestedTarget]) -> Usage {
         let usage_of = |id| self.get(id).map(|found| found.usage).unwrap_or_default();
         let empty_directory = Usage {
@@ -474,7 +500,8 @@ impl SubvolumeTable {
         })
     }
 
-    /// The snapshots of a subvolume that those of enclosing subvolumes show.
+    /// The snapshots of the mirror target `id` that are visible inside snapshots of enclosing
+    /// subvolumes.
     pub(crate) fn shown_snapshots(&self, id: SubvolumeId) -> impl Iterator<Item = SnapshotId> {
         let enclosing = self.lineage(id).skip(1);
         enclosing

@@ -1,4 +1,5 @@
-//! The settings and totals of the trash and of garbage.
+//! The settings and totals of the trash and of garbage. *Garbage* is the unlinked files and removed
+//! trees that are not in the trash, and are waiting to be deleted.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
@@ -19,14 +20,16 @@ struct StoredTrashHeader {
     /// How long content stays in the trash; 0 if nothing is kept.
     #[prost(int64, tag = "1")]
     retention_ns: i64,
-    /// The cluster time after each clock jump, and the length of the jump.
+    /// Maps the cluster time (the clock that stamps the Raft log) after each clock jump to the
+    /// length of the jump, in nanoseconds. Jumps do not count towards ages; see
+    /// `MetaState::advance_clock`.
     #[prost(btree_map = "int64, int64", tag = "3")]
     clock_jumps: BTreeMap<i64, i64>,
     #[prost(uint64, tag = "4")]
     trash_entries: u64,
     #[prost(uint64, tag = "5")]
     garbage_entries: u64,
-    /// How many of both are directories.
+    /// How many of the trash entries and garbage entries are directories.
     #[prost(uint64, tag = "6")]
     trees: u64,
 }
@@ -56,8 +59,9 @@ impl TrashState {
         Ok(())
     }
 
-    /// Records a jump by `by_ns` to `to_ns`, and drops the jumps that no longer affect any age
-    /// because they precede the oldest removal. Each outage of the whole cluster leaves an entry of 20 bytes.
+    /// Records that the clock has jumped by `by_ns` to `to_ns`. Drops the jumps up to `oldest_ns`,
+    /// the earliest time from which an age is still measured, or all jumps if that is `None`. Each
+    /// outage of the whole cluster leaves an entry of 20 bytes.
     pub(crate) fn record_clock_jump(&mut self, to_ns: i64, by_ns: i64, oldest_ns: Option<i64>) {
         let jumps = &mut Arc::make_mut(&mut self.0).clock_jumps;
         jumps.insert(to_ns, by_ns);

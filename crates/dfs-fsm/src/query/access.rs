@@ -1,22 +1,25 @@
-//! Access control: the rules that a credential's [`AccessScope`] imposes on the namespace.
+//! Access control: the rules that a credential's [`AccessScope`] imposes on the namespace. The
+//! scope can confine a client to a subtree, make it read-only, and map its user ids (root squash,
+//! or one fixed user). A credential with any of these limits is *restricted*.
 //!
-//! Mutations are checked when they are applied, and reads in the state that they return, so no
-//! rename can come between a check and its use.
+//! A mutation is checked when it is applied, and a read is checked in the same state from which it
+//! is answered. No rename can therefore come between a check and the access.
 //!
 //! **Subtree.** The scope's path is resolved for every request, without following symbolic links.
 //! An inode is inside if one of its names is. A file without a name is inside if its last path was,
-//! and one that never had a name belongs to the credential that created it. An inode that is
+//! and a file that never had a name belongs to the credential that created it. An inode that is
 //! outside is indistinguishable from one that does not exist. The ancestors of the subtree are the
 //! exception: they have constant attributes, and only the next component can be looked up in them.
 //!
 //! **Identity mapping.** The POSIX permission checks apply, including search permission on all
-//! directories from the root of the subtree down, because clients can guess inode numbers. The owner
-//! of an inode passes them regardless of its mode: the leader does not know with which mode a file
-//! was opened, and the owner could change the mode anyway. A file without a name stays protected by
-//! the directories of its last path; those that were deleted have the permissions recorded with it.
+//! directories from the root of the subtree down, because clients can guess inode numbers. The
+//! owner of an inode passes the checks regardless of its mode: the leader does not know with which
+//! mode a file was opened, and the owner could change the mode anyway. A file without a name stays
+//! protected by the directories of its last path; for the directories that were deleted since, the
+//! permissions that were recorded with the file apply.
 //!
-//! **Snapshots** are ordinary directories below `.snapshot`, with the permissions that they had when
-//! they were taken.
+//! **Snapshots** are ordinary directories below `.snapshot`, with the permissions that they had
+//! when they were taken.
 //!
 //! [`AccessScope`]: dfs_types::credential::AccessScope
 
@@ -54,7 +57,8 @@ const SET_ID_BITS: u32 = 0o6000;
 /// The sticky bit.
 const S_ISVTX: u32 = 0o1000;
 
-/// Whether a credential can reach an inode. Of several names, the greatest value counts.
+/// Whether a credential can reach an inode. If the inode has several names, the most permissive
+/// result counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Reach {
     Outside,
@@ -196,8 +200,9 @@ impl<'a> AccessChecker<'a> {
         if is_blocked { Reach::Blocked } else { reach }
     }
 
-    /// Returns the reach of the top of a removed tree, for the inodes below it. Its former ancestors
-    /// are not consulted, so an identity mapping blocks it.
+    /// Returns the reach of the top of a removed tree, for the inodes below it. The permissions of
+    /// the tree's former ancestors are not checked, so a credential with an identity mapping is
+    /// always blocked.
     fn reach_of_removed_tree(&self, top: InodeId) -> Reach {
         let path = self.origin(top).and_then(GarbageOrigin::into_path);
         if !path.is_some_and(|path| self.credential.scope.path.contains(&path)) {
@@ -381,8 +386,8 @@ impl<'a> AccessChecker<'a> {
         self.check(dir, MAY_WRITE | MAY_SEARCH)
     }
 
-    /// Checks that the credential may hold a lock on a file. An uncommitted file is its own if the
-    /// number is leased to it.
+    /// Checks that the credential may hold a lock on a file. A file that is not committed yet has
+    /// no inode, and may be locked if its number is leased to the credential.
     ///
     /// # Errors
     /// See [`AccessChecker`].
@@ -397,8 +402,8 @@ impl<'a> AccessChecker<'a> {
         })
     }
 
-    /// Returns whether the credential could have opened `ino`, which may be one of its own uncommitted
-    /// files.
+    /// Returns whether the credential could have opened `ino`, which may be one of its own
+    /// uncommitted files.
     #[must_use]
     pub fn may_open(&self, ino: InodeId) -> bool {
         self.check_lock(ino, LockMode::Shared).is_ok()
@@ -407,8 +412,8 @@ impl<'a> AccessChecker<'a> {
                 .is_ok_and(|inode| inode.is_directory())
     }
 
-    /// Returns the subvolume whose quota the credential can use through `ino`, or `None` if that is not
-    /// a file or directory that it may write.
+    /// Returns the subvolume whose quota the credential can use through `ino`, or `None` if that is
+    /// not a file or directory that it may write.
     #[must_use]
     pub fn writable_subvolume(&self, ino: InodeId) -> Option<SubvolumeId> {
         let inode = inode::get(self.state, ino).filter(|_| !ino.is_snapshot())?;
@@ -422,8 +427,9 @@ impl<'a> AccessChecker<'a> {
         Some(subvolume::containing(self.state, &inode))
     }
 
-    /// Returns whether the credential can have an upload for `ino`. A file that does not exist may be an
-    /// uncommitted one. The id of an upload has a random part, so it is not that of another client's.
+    /// Returns whether the credential may have uncommitted chunks (an upload) for `ino`. If the
+    /// inode does not exist, it may be a file that is not committed yet, so the answer is yes. That
+    /// does not expose the uploads of other clients, because the id of an upload has a random part.
     #[must_use]
     pub fn may_upload(&self, ino: InodeId) -> bool {
         self.check_not_read_only().is_ok()
@@ -437,7 +443,8 @@ impl<'a> AccessChecker<'a> {
         !self.is_restricted || self.inside(id).is_ok_and(|inode| self.owns(&inode))
     }
 
-    /// Like [`NamespaceView::getattr`](crate::NamespaceView::getattr), as the credential sees the inode.
+    /// Like [`NamespaceView::getattr`](crate::NamespaceView::getattr), as the credential sees the
+    /// inode.
     ///
     /// # Errors
     /// See [`AccessChecker`].
@@ -449,7 +456,8 @@ impl<'a> AccessChecker<'a> {
         Ok(self.state.attr_of(ino, &inode::require(self.state, ino)?))
     }
 
-    /// Like [`NamespaceView::lookup`](crate::NamespaceView::lookup), as the credential sees the directory.
+    /// Like [`NamespaceView::lookup`](crate::NamespaceView::lookup), as the credential sees the
+    /// directory.
     ///
     /// # Errors
     /// Those of [`NamespaceView::lookup`](crate::NamespaceView::lookup) and of [`AccessChecker`].
@@ -471,10 +479,12 @@ impl<'a> AccessChecker<'a> {
             .map_err(|_| error(ErrorCode::NotFound))
     }
 
-    /// Like [`NamespaceView::getxattr`](crate::NamespaceView::getxattr), as the credential sees the inode.
+    /// Like [`NamespaceView::getxattr`](crate::NamespaceView::getxattr), as the credential sees the
+    /// inode.
     ///
     /// # Errors
-    /// Those of [`NamespaceView::getxattr`](crate::NamespaceView::getxattr) and of [`AccessChecker`].
+    /// Those of [`NamespaceView::getxattr`](crate::NamespaceView::getxattr) and of
+    /// [`AccessChecker`].
     pub fn getxattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>, ApplyError> {
         if name.starts_with(b"user.") {
             self.check_readable(ino)?;
@@ -489,7 +499,8 @@ impl<'a> AccessChecker<'a> {
         value.map_err(|code| ApplyError::inode(code, ino))
     }
 
-    /// Like [`NamespaceView::listxattr`](crate::NamespaceView::listxattr), as the credential sees the inode.
+    /// Like [`NamespaceView::listxattr`](crate::NamespaceView::listxattr), as the credential sees
+    /// the inode.
     ///
     /// # Errors
     /// See [`AccessChecker`].
@@ -534,14 +545,16 @@ impl<'a> AccessChecker<'a> {
 
     // Mutations
 
-    /// Returns the part of a footprint that the credential may change, and that has valid names.
+    /// Returns the part of a mutation's footprint (the names and inodes that it uses) that the
+    /// credential may change, and that has valid names.
     ///
-    /// The leader locks and recalls only this part. A request that is going to be denied thus neither
-    /// delays other clients nor learns anything from them.
+    /// The leader takes locks and recalls the leases of other clients only for this part. A request
+    /// that is going to be denied thus neither delays other clients nor learns anything from them.
     ///
-    /// A number without an inode counts only if the credential could create it: the number is leased to
-    /// the credential, or `is_reserved` says that the session shares its reservation. The response lists
-    /// the inodes of this part, and would otherwise tell unused numbers from the files of other tenants.
+    /// An inode number without an inode is included only if the credential could create the inode:
+    /// the number is leased to the credential, or `is_reserved` says that the session shares the
+    /// name reservation of that new file. The response lists the inodes of this part. If all unused
+    /// numbers were included, a client could tell them from the numbers of other tenants' files.
     #[must_use]
     pub fn permitted_part(
         &self,
@@ -557,9 +570,10 @@ impl<'a> AccessChecker<'a> {
                 && (self.state.namespace().is_leased_to(self.credential.id, ino)
                     || is_reserved(ino))
         };
-        // Once for each directory, whose inode may be large, and not for each of its names.
+        // Check each directory once, and not once for each of its names, because its inode may be
+        // large.
         let mut dirs = BTreeSet::from_iter(footprint.names().iter().map(|name| name.entry.dir));
-        // A batch can create the directories of its names.
+        // A write-behind batch may itself create the directories in which it changes names.
         dirs.retain(|dir| {
             self.check_writable_directory(*dir).is_ok() || (is_batch && may_create(*dir))
         });
@@ -578,8 +592,9 @@ impl<'a> AccessChecker<'a> {
         )
     }
 
-    /// Returns the part of the `footprint` of `op` for which the leader may disturb other clients. That
-    /// is [`Self::permitted_part`], without what a further rule such as the sticky bit is going to deny.
+    /// Returns the part of the `footprint` of `op` for which the leader may recall the leases of
+    /// other clients. That is [`Self::permitted_part`], without what a further rule such as the
+    /// sticky bit is going to deny.
     #[must_use]
     pub fn recalled_part(
         &self,
@@ -587,7 +602,8 @@ impl<'a> AccessChecker<'a> {
         footprint: &Footprint,
         is_reserved: impl Fn(InodeId) -> bool,
     ) -> Footprint {
-        // The leader reduces a claim to the directories of this part.
+        // `ClaimDirectories` is not denied as a whole. The leader reduces it to the directories in
+        // the returned part.
         if !matches!(op, Op::ClaimDirectories(_)) && self.authorize(op).is_err() {
             return Footprint::default();
         }
@@ -611,7 +627,8 @@ impl<'a> AccessChecker<'a> {
     /// See [`AccessChecker`].
     pub fn authorize<'op>(&self, op: &'op Op) -> Result<Cow<'op, Op>, ApplyError> {
         self.check_not_read_only()?;
-        // A batch bypasses the reservations of names, which protect the users of a shared directory.
+        // Write-behind batches are denied to credentials with an identity mapping. A batch bypasses
+        // the name reservations that protect other users' new files in a shared directory.
         if matches!(op, Op::Batch(_)) && self.identity() != IdentityMapping::Trusted {
             return Err(not_permitted(InodeId::ROOT));
         }
@@ -653,7 +670,8 @@ impl<'a> AccessChecker<'a> {
                 *op = convert::set_attr_to_wire(ino, &attrs);
             }
             Op::RemoveXattr(op) if op.name == CAPABILITY_XATTR => {
-                // The kernel does this before a write.
+                // The kernel removes the file capabilities before a write, so every writer may do
+                // so.
                 self.check(InodeId(op.ino), MAY_WRITE)?;
             }
             Op::SetXattr(v1::SetXattr { ino, name, .. })
@@ -666,7 +684,7 @@ impl<'a> AccessChecker<'a> {
                     return Err(not_permitted(id));
                 }
             }
-            // It only gives up a right of the session.
+            // `Seal` only gives up the session's own right to modify its write-once files.
             Op::Seal(_) => {}
             // An operation without a rule of its own needs the ordinary permissions.
             _ => {
@@ -694,7 +712,8 @@ impl<'a> AccessChecker<'a> {
             }
             let found = self.check_removal(entry.dir, &entry.name)?;
             moved.extend(found.filter(|_| *old == OldEntry::Moved));
-            // The permissions of the directories below cannot be checked in constant time.
+            // Removing a whole tree would require checking the permissions of all directories in
+            // it, which cannot be done in constant time.
             if *old == OldEntry::Detached && self.identity() != IdentityMapping::Trusted {
                 return Err(not_permitted(entry.dir));
             }
@@ -714,7 +733,8 @@ impl<'a> AccessChecker<'a> {
     }
 
     /// Checks a name reservation, except for its inode number, and returns it with the owner and
-    /// mode that the identity mapping imposes. Other clients may create the file from it.
+    /// mode that the identity mapping imposes. These must be right already, because another client
+    /// that opens the reserved name may create the file from the reservation.
     ///
     /// # Errors
     /// See [`AccessChecker`]. `InvalidArgument` if its ACL is invalid.
@@ -736,8 +756,8 @@ impl<'a> AccessChecker<'a> {
         })
     }
 
-    /// Like [`Self::authorize`], for one file of a commit, which it changes in place. The leader has
-    /// checked the number of a new inode, because only the leader knows the reservations that
+    /// Like [`Self::authorize`], for one file of a commit, which it changes in place. The leader
+    /// has checked the number of a new inode, because only the leader knows the reservations that
     /// sessions share.
     pub(crate) fn authorize_file(&self, commit: &mut FileCommit) -> Result<(), ApplyError> {
         let ino = commit.ino;
@@ -763,7 +783,9 @@ impl<'a> AccessChecker<'a> {
                 attrs = self.authorize_attrs(ino, &inode, attrs)?;
                 if let Some((overwritten, _)) = namespace::overwritten_by(self.state, new) {
                     self.check(overwritten, MAY_WRITE)?;
-                    // The file may belong to another user, whose set-user-id program it must not become.
+                    // The new file inherits the owner and mode of the overwritten file, which may
+                    // belong to another user. Changing them could turn the new content into a
+                    // set-user-id program of that user.
                     attrs.mode = None;
                     attrs.uid = None;
                     attrs.gid = None;
@@ -772,14 +794,16 @@ impl<'a> AccessChecker<'a> {
             Some(_) | None => {
                 let inode = &self.require(ino, MAY_WRITE)?;
                 if !self.owns(inode) {
-                    // A commit carries the times at which its changes were made.
+                    // A commit carries the times at which the client made its changes, but only the
+                    // owner may set explicit times. For other users, use the current time.
                     attrs.atime = attrs.atime.and(Some(SetTime::Now));
                     attrs.mtime = attrs.mtime.and(Some(SetTime::Now));
                 }
                 attrs = self.authorize_attrs(ino, inode, attrs)?;
                 let is_modified =
                     commit.replace || !commit.edits.is_empty() || commit.move_from.is_some();
-                // An owner's mode change may have followed the write.
+                // A write clears the set-id bits. If the owner sets a mode in the same commit, that
+                // mode wins, because the chmod may have followed the write.
                 let is_owners_mode = attrs.mode.is_some() && self.owns(inode);
                 if is_modified
                     && self.identity() != IdentityMapping::Trusted
@@ -810,7 +834,8 @@ impl<'a> AccessChecker<'a> {
             Err(error) if new.link != NewLink::None => return Err(error),
             Ok(()) | Err(_) => {
                 new.name.clear();
-                // The parent still determines the subvolume.
+                // The file gets no name, but its parent still determines its subvolume, and so must
+                // be a directory that the credential can reach.
                 if self.inside(new.parent).is_err() {
                     new.parent = self.cache.borrow().root.unwrap_or(InodeId::ROOT);
                 }
@@ -835,7 +860,8 @@ impl<'a> AccessChecker<'a> {
         Ok(())
     }
 
-    /// Returns the uid and gid of a new inode in `parent`, for a client that has requested these.
+    /// Returns the uid and gid of a new inode in `parent`, for a client that has requested `uid`
+    /// and `gid`.
     fn new_owner(&self, parent: Option<InodeId>, uid: u32, gid: u32) -> (u32, u32) {
         let (mapped_uid, mapped_gid) = self.identity().map(uid, gid);
         match parent.and_then(|parent| inode::get(self.state, parent)) {

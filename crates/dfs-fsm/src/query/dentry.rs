@@ -1,6 +1,7 @@
 //! Reads directory entries and the names of inodes, also in snapshots.
 //!
-//! The top directory of a mirror's target has the entries of its published snapshot.
+//! The top directory of a mirror's target shows the entries of the last snapshot that the target
+//! has received completely (its *published* snapshot), and not those of its live tree.
 
 use std::ops::Bound;
 

@@ -1,19 +1,20 @@
 //! Limits how deep directories are nested.
 //!
-//! Every page of the snapshot stream lists all ancestors of its records. Without a limit, one client
-//! could build a path that fits into no message, and so stop the mirrors and backups of everything that
-//! encloses its tree.
+//! Mirrors and backups transfer snapshots as a stream of pages, and every page lists all ancestors
+//! of the files that it describes. Without a limit, one client could build a path that fits into no
+//! message, and so stop the mirrors and backups of everything that encloses its tree.
 //!
-//! The *depth* of a directory is the number of its ancestors, and its *height* is the number of levels of
-//! directories below it. Checking the depth of new directories is not enough, because a client can
-//! move one tree to the bottom of another. A move therefore needs the height of its tree, and must not
-//! traverse a large tree to find it. [`DIRECTORY_HEIGHTS`] has an upper bound, which `update::height`
-//! raises. Nothing lowers it, so a move that seems too deep is refused only after a search has found the
-//! directory that would be.
+//! The *depth* of a directory is the number of its ancestors, and its *height* is the number of
+//! levels of directories below it. Checking the depth of new directories is not enough, because a
+//! client can move one tree to the bottom of another. A move therefore needs the height of its
+//! tree, and must not traverse a large tree to find it. [`DIRECTORY_HEIGHTS`] has an upper bound,
+//! which `update::height` raises. Nothing lowers the bound, so it can be too high. If the bound
+//! says that a move is too deep, the move is refused only after a search has found a directory that
+//! would really exceed the limit.
 //!
-//! Directories from before [`MIRROR_ISOLATION_VERSION`] do not count towards the heights until they are
-//! moved, or something is created below them. A path can therefore exceed the limit by the height that
-//! one tree had then, but not by more.
+//! Directories from before [`MIRROR_ISOLATION_VERSION`] do not count towards the heights until they
+//! are moved, or something is created below them. A path can therefore exceed the limit by the
+//! height that one tree had when that feature version was activated, but not by more.
 
 use std::ops::Bound;
 
@@ -37,7 +38,7 @@ pub(crate) fn height_of(state: &CoreState, dir: InodeId) -> u64 {
     state.tables().get(DIRECTORY_HEIGHTS, &dir).unwrap_or(0)
 }
 
-/// Whether a directory has at least `depth` ancestors. It reads no more than these.
+/// Whether a directory has at least `depth` ancestors. It stops reading ancestors at that number.
 pub(crate) fn is_at_least(state: &CoreState, dir: InodeId, depth: usize) -> bool {
     path::ancestry(state, dir).nth(depth).is_some()
 }
@@ -75,8 +76,8 @@ pub(crate) fn check_move(
     }
 }
 
-/// Whether the height of `top` exceeds `levels`. It lists only the directories whose bound is too high,
-/// which usually are none.
+/// Whether the height of `top` exceeds `levels`. The search descends only into directories whose
+/// recorded bound exceeds the remaining levels, and usually there are none.
 fn is_higher_than(state: &CoreState, top: InodeId, levels: u64) -> bool {
     let mut pending = vec![(top, levels)];
     while let Some((dir, room)) = pending.pop() {

@@ -1,6 +1,7 @@
 //! Compares two versions of a subvolume by scanning the changes between them.
 //!
-//! The content of a mirror's target in that subvolume is left out. Its own snapshots can be compared.
+//! If the subvolume contains the target of a mirror, the content of that target is left out. It can
+//! be compared through the target's own snapshots.
 
 use std::collections::BTreeSet;
 
@@ -31,10 +32,10 @@ pub enum ChangeKind {
 pub struct SnapshotChange {
     /// The kind of the change.
     pub kind: ChangeKind,
-    /// The path relative to the root of the subvolume, which is itself the empty path. It is that in
-    /// the older version for a removal, and otherwise that in the newer one.
+    /// The path relative to the root of the subvolume, which is itself the empty path. For a
+    /// removal, this is the path in the older version, and otherwise the path in the newer version.
     pub path: Vec<u8>,
-    /// The attributes in the same version.
+    /// The attributes of the inode, in the same version as `path`.
     pub attr: Attr,
 }
 
@@ -100,8 +101,8 @@ impl SnapshotComparison {
         })
     }
 
-    /// The relative path of a name in a directory of `version`; `None` if the directory is not below
-    /// the root, or is in a target.
+    /// The relative path of a name in a directory of `version`; `None` if the directory is not
+    /// below the root, or is in the target of a mirror.
     fn path(&self, version: TreeVersion, dir: InodeId, name: &[u8]) -> Option<Vec<u8>> {
         let mut parts = vec![name.to_vec()];
         for (ino, ancestor) in path::ancestry(&self.state, dir) {
@@ -131,8 +132,9 @@ impl SnapshotComparison {
         })
     }
 
-    /// Returns the difference that a change accounts for. A record may have changed several times,
-    /// so only its version on each side counts.
+    /// Returns the difference that an entry of the change index stands for, if any. A record may
+    /// have changed several times between the two sides of the comparison. Only the changes that
+    /// concern its version on either side count.
     fn difference(&self, change: &ChangeKey, written_in: SnapshotId) -> Option<SnapshotChange> {
         match (change.event, change.table) {
             (ChangeEvent::Added, _) => self.addition(change),

@@ -1,7 +1,8 @@
 //! The directories of a snapshot that are exempt from expiry, as mirrors and backups carry them.
 //!
-//! An exemption is a policy, which only an administrator can set. The policy names an inode, and the path of that
-//! inode is read from the snapshot. A user who renames directories during a transfer therefore cannot move an
+//! An exemption is the policy `Expiry::Never` of a subvolume, which only an administrator can set.
+//! The policy belongs to the inode of the subvolume's root, and the path of that inode is read from
+//! the snapshot. A user who renames directories during a transfer therefore cannot move an
 //! exemption to another directory.
 
 use dfs_proto::v1;
@@ -11,12 +12,15 @@ use prost::bytes::Bytes;
 use super::inode;
 use crate::{core_state::CoreState, records::Subvolume};
 
-/// Maximum number of exemptions of one snapshot. A promotion creates a subvolume for each.
+/// Maximum number of exemptions of one snapshot. When the target of a mirror is promoted to a
+/// writable tree, each exemption becomes a subvolume.
 const PATHS_MAX: usize = 1024;
-/// Maximum total length of their paths. Every page of a transfer rewrites the record that has them.
+/// Maximum total length of the exempt paths, in bytes. The record of the target contains them, and
+/// every page of a transfer rewrites that record.
 const BYTES_MAX: usize = 64 << 10;
 
-/// Lists the exempt directories of `snapshot`, which is one of `top`, by the policies that are in effect now.
+/// Lists the exempt directories of `snapshot`, which is a snapshot of the subvolume `top`, by the
+/// policies that are in effect now.
 pub(crate) fn of_snapshot(
     state: &CoreState,
     top: &Subvolume,
@@ -29,7 +33,8 @@ pub(crate) fn of_snapshot(
     }
     for nested in subvolumes.iter() {
         let is_exempt = nested.policy.expiry == Some(Expiry::Never);
-        // A target has no nested subvolumes, and passes on the exemptions that it has received.
+        // The target of a mirror has no nested subvolumes that could carry exemptions. It passes on
+        // the exempt paths that it has received from its own source.
         let target = state.mirrors().target(nested.root);
         if (is_exempt || target.is_some())
             && subvolumes.is_within(nested.id, top.id)
@@ -40,13 +45,14 @@ pub(crate) fn of_snapshot(
             paths.extend(is_exempt.then_some(path));
         }
     }
-    // The longest paths are dropped first, so a tenant that makes its own paths long displaces no others.
+    // The longest paths are dropped first, so a tenant that makes its own paths long cannot
+    // displace the exemptions of other tenants.
     paths.sort_unstable_by(|a, b| (a.len(), a).cmp(&(b.len(), b)));
     paths.dedup();
     within_limits(&paths)
 }
 
-/// Copies as many of the first `paths` as a record may have.
+/// Copies the first `paths`, as many as fit within [`PATHS_MAX`] and [`BYTES_MAX`].
 pub(crate) fn within_limits(paths: &[impl AsRef<[u8]>]) -> v1::ExpiryExemptions {
     let mut bytes = 0;
     let paths = paths.iter().take(PATHS_MAX).map_while(|path| {
@@ -59,7 +65,8 @@ pub(crate) fn within_limits(paths: &[impl AsRef<[u8]>]) -> v1::ExpiryExemptions 
     }
 }
 
-/// Returns the path from `top` to `dir`; `None` if `snapshot` has none, or if it is longer than [`PATH_MAX`].
+/// Returns the path from `top` to `dir`; `None` if `snapshot` has none, or if it is longer than
+/// [`PATH_MAX`].
 fn path_in(
     state: &CoreState,
     snapshot: SnapshotId,

@@ -1,7 +1,11 @@
-//! Decides which expiry applies, and which directories expire.
+//! Decides which expiry policy applies to a file, and which empty directories expire. An expiry
+//! policy moves files to the trash once they have not changed for a given time. `Expiry::Never`
+//! *exempts* a subvolume from that.
 //!
-//! The trash does not keep directories, and a program that misses one creates it again with the default
-//! permissions, if it may at all. A directory therefore stays if anything suggests that it was set up on purpose.
+//! The trash does not keep empty directories, so their removal cannot be undone. A program that
+//! needs such a directory creates it again with the default permissions, if it has the right to
+//! create it at all. A directory therefore stays if anything suggests that it was set up on
+//! purpose.
 
 use dfs_types::{
     InodeId, SubvolumeId,
@@ -26,9 +30,9 @@ pub(crate) fn is_conservative(state: &CoreState) -> bool {
 
 /// Whether the subvolume `id` must keep its files for now, because an exemption may be missing.
 ///
-/// A promotion creates nested subvolumes and exemptions in many steps, and suspends expiry only in the last one.
-/// A nested subvolume is writable as soon as it exists, and would meanwhile lose the files that are about to be
-/// exempted.
+/// When the target of a mirror is promoted to a writable tree, its nested subvolumes and exemptions
+/// are created in many steps, and expiry is suspended only in the last step. A nested subvolume is
+/// writable as soon as it exists, and would meanwhile lose the files that are about to be exempted.
 pub(crate) fn is_withheld(state: &CoreState, id: SubvolumeId) -> bool {
     let subvolumes = state.subvolumes();
     let mut lineage = subvolumes.lineage(id);
@@ -43,7 +47,8 @@ pub(crate) fn of_files_in(state: &CoreState, id: SubvolumeId) -> Option<Expiry> 
     if expiry != Expiry::Never || is_conservative(state) {
         return Some(expiry);
     }
-    // The logs of earlier feature versions expire files by the shortest rule below an exemption.
+    // In earlier feature versions, an exemption does not override the S3 lifecycle rules below it,
+    // and the shortest of these rules applies.
     let lineage = state.subvolumes().lineage(id);
     lineage
         .filter_map(|subvolume| subvolume.policy.expiry)
@@ -51,7 +56,8 @@ pub(crate) fn of_files_in(state: &CoreState, id: SubvolumeId) -> Option<Expiry> 
         .min_by_key(|rule| rule.after_s())
 }
 
-/// Whether `dir`, which has the number `ino`, is an empty directory that its policy removes at `now_ns`.
+/// Whether `dir`, which has the number `ino`, is an empty directory that its policy removes at
+/// `now_ns`.
 pub(crate) fn has_directory_expired(
     state: &CoreState,
     ino: InodeId,
@@ -68,7 +74,8 @@ pub(crate) fn has_directory_expired(
     else {
         return false;
     };
-    // The first level is the layout that an administrator has made, such as `/scratch/USER`.
+    // The directories directly below the subvolume that sets the policy never expire. They are the
+    // layout that an administrator has made, such as `/scratch/USER`.
     let is_first_level = subvolume.root == parent && subvolume.policy.expiry.is_some();
     subvolume.root != ino
         && !is_first_level
@@ -86,8 +93,9 @@ fn has_user_xattr(dir: &Inode) -> bool {
 fn has_own_permissions(dir: &Inode, parent: &Inode) -> bool {
     let is_stricter =
         parent.mode & !dir.mode & 0o777 != 0 || dir.mode & !parent.mode & S_ISVTX != 0;
-    // A mode such as 0711 hides the names in a directory. The same mode on the parent lets everyone through,
-    // and so would not protect a directory that is created again with 0755.
+    // A mode such as 0711 hides the names in a directory, and counts even if the parent has the
+    // same mode. The parent lets everyone pass through, and so would not protect a directory that
+    // is created again with 0755.
     let hides_names = ((dir.mode & 0o011) << 2) & !dir.mode != 0;
     let has_other_acl = [ACCESS_ACL_XATTR, DEFAULT_ACL_XATTR]
         .into_iter()

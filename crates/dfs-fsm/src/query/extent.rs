@@ -16,8 +16,9 @@ use crate::{
     },
 };
 
-/// The state under which the references of an inode's extents are counted. Those of a large file
-/// follow a change in steps; see [`ReferenceStates`].
+/// Returns under which [`LinkState`] the chunks count the references of an inode's extents. When
+/// the state of a large file changes, its references are moved to the new state in several steps;
+/// see [`ReferenceStates`].
 pub(crate) fn state_of(state: &CoreState, ino: InodeId, inode: &Inode) -> LinkState {
     if ino.is_snapshot() {
         LinkState::Snapshot
@@ -30,7 +31,8 @@ pub(crate) fn state_of(state: &CoreState, ino: InodeId, inode: &Inode) -> LinkSt
     }
 }
 
-/// Streams every reference to a chunk: the extents of all files, then those in the history.
+/// Streams every reference to a chunk: the extents of all files, then the old extents that only
+/// snapshots contain.
 pub(crate) fn references(
     state: &CoreState,
 ) -> impl Iterator<Item = (FileExtent, LinkState)> + use<> {
@@ -77,8 +79,8 @@ pub(crate) fn extents_of(
     overlapping(state, ino, &content.unwrap_or_default(), offset, u64::MAX)
 }
 
-/// The extents of the file `ino` with `content` that overlap `start..end`, unclipped and in ascending
-/// order.
+/// The extents of the file `ino` with `content` that overlap `start..end`, unclipped and in
+/// ascending order.
 pub(crate) fn overlapping(
     state: &CoreState,
     ino: InodeId,
@@ -91,7 +93,8 @@ pub(crate) fn overlapping(
     if start >= end {
         return Box::new(std::iter::empty());
     }
-    // No extent is longer than a chunk.
+    // No extent is longer than a chunk, so an extent that overlaps `start` cannot begin before
+    // this.
     let earliest = start.saturating_sub(state.cluster().settings().chunk_size.into());
     let tables = state.tables();
     if let Some(InodeOrigin::Snapshot { snapshot, original }) = InodeOrigin::of(state, ino) {

@@ -1,7 +1,9 @@
 //! Versioned records: inodes, directory entries, links and extents.
 //!
-//! The tables hold only the current version of each record, with the epoch in which it was written.
-//! Before a record is changed or deleted, it is copied to the history if a snapshot contains it:
+//! An *epoch* is the period between two consecutive snapshots in the cluster. The id of a snapshot
+//! is the epoch that it ends. The tables hold only the current version of each record, with the
+//! epoch in which it was written. Before a record is changed or deleted, it is *retired*: copied to
+//! the `History` table, if a snapshot contains it:
 //!
 //! ```text
 //!   epoch        1     2     3     4     5
@@ -11,7 +13,8 @@
 //! ```
 //!
 //! Taking a snapshot therefore only starts a new epoch, and reading the current tree never involves
-//! the history. The birth and death epochs are those of ZFS's block pointers and deadlists.
+//! the history. The epochs in which a version was written and retired work like the birth times in
+//! the block pointers of ZFS, and like its deadlists.
 
 use std::{
     cmp::Ordering,
@@ -37,8 +40,8 @@ pub(crate) struct SnapshotEpochField {
     pub(crate) written_in: u32,
 }
 
-/// The field that is appended to a version in the history, again with each change. The last one
-/// counts.
+/// The protobuf field that holds the reference count of a version in the history. It is appended to
+/// the stored bytes again whenever the count changes, and decoding uses its last occurrence.
 #[derive(Message)]
 pub(crate) struct ReferencesField {
     /// The number of entries that the version has in the change index, if that is not 1.
@@ -110,7 +113,8 @@ pub(crate) fn references_of(tables: &Tables, value: &[u8]) -> u32 {
 }
 
 /// The version of a record at the end of `epoch`, and the epoch in which it was written. The result
-/// is only meaningful if a snapshot with that id covers the record, or if `epoch` is the current one.
+/// is only meaningful if the snapshot with the id `epoch` exists and covers the record's subvolume,
+/// or if `epoch` is the current one.
 pub(super) fn version_at<K: Key, V: TableValue>(
     tables: &Tables,
     table: TableSchema<K, V>,
@@ -141,7 +145,8 @@ pub(super) fn get_at<K: Key, V: TableValue>(
     version_at(tables, table, snapshot, key).map(|(value, _)| value)
 }
 
-/// The version of a record that a snapshot contains, or else the last one before it that is kept.
+/// The version of a record that a snapshot contains, or else the last earlier version that the
+/// history still has.
 pub(super) fn last_until<K: Key, V: TableValue>(
     tables: &Tables,
     table: TableSchema<K, V>,
@@ -157,8 +162,8 @@ pub(super) fn last_until<K: Key, V: TableValue>(
     })
 }
 
-/// The records of a snapshot whose keys start with `prefix`, from `start` (inclusive) on. It also
-/// visits the other versions in that range.
+/// The records of a snapshot whose keys start with `prefix`, from `start` (inclusive) on. The scan
+/// has to pass over all other versions in that range too.
 pub(super) fn scan_at<K: Key + Ord + Send, V: TableValue + Send, P: Key>(
     tables: &Tables,
     table: TableSchema<K, V>,
@@ -186,7 +191,7 @@ pub(super) fn scan_at<K: Key + Ord + Send, V: TableValue + Send, P: Key>(
             })
         })
         .peekable();
-    // The epochs of the versions of one key are disjoint, so no key is in both.
+    // The epochs of the versions of one key are disjoint, so no key is in both iterators.
     std::iter::from_fn(move || match (current.peek(), historic.peek()) {
         (Some((a, _)), Some((b, _))) if a.cmp(b) == Ordering::Greater => historic.next(),
         (Some(_), _) => current.next(),
@@ -202,7 +207,8 @@ pub(crate) fn all<K: Key, V: TableValue>(
     scan(tables, table, &[], Bound::Unbounded)
 }
 
-/// The history of the keys that start with `prefix`, from the version of `key` on that was retired in `until`.
+/// The history of the keys that start with `prefix`. It begins at the version of `key` that was
+/// retired in the epoch `until`.
 pub(crate) fn starting_from<K: Key, V: TableValue, P: Key>(
     tables: &Tables,
     table: TableSchema<K, V>,

@@ -1,7 +1,11 @@
 //! Reads inodes, and presents snapshots as read-only directories below `.snapshot`.
 //!
-//! The number of an inode in a snapshot combines the slot of the snapshot with the number of the
-//! original, so nothing is stored for it.
+//! The number of an inode in a snapshot combines the snapshot's *slot* (a 15-bit part of its id)
+//! with the number of the original inode, so no separate inode is stored for it.
+//!
+//! The target of a mirror is special. Readers do not see its live *working tree*, which transfers
+//! change, but the last snapshot that it has received completely, its *published* snapshot. A
+//! snapshot of an enclosing subvolume likewise shows what the target had published at that time.
 
 use std::{iter, ops::Bound};
 
@@ -47,7 +51,8 @@ impl<'a> InodeOrigin<'a> {
     }
 }
 
-/// The target of a mirror that contains an inode of `snapshot`, or has it as its top directory.
+/// Returns the target of a mirror that contains the inode `original` in `snapshot`, or whose top
+/// directory that inode is.
 pub(super) fn nested_target_of(
     state: &CoreState,
     snapshot: &SnapshotRecord,
@@ -56,7 +61,8 @@ pub(super) fn nested_target_of(
     if snapshot.nested_targets.is_empty() {
         return None;
     }
-    // A transfer may have deleted the inode from the working tree.
+    // A transfer may have deleted the inode from the working tree while the published snapshot
+    // still showed it, so fall back to its last version before `snapshot`.
     let id = history::last_until(state.tables(), INODES, snapshot.id, &original)?.subvolume;
     let lineage = state.subvolumes().lineage(id).map(|subvolume| subvolume.id);
     // The id itself is not in the lineage if the subvolume has been removed since.
@@ -65,8 +71,9 @@ pub(super) fn nested_target_of(
         .find_map(|id| snapshot.nested_target(id))
 }
 
-/// The epoch at whose end `snapshot` shows the entries, names and extents of an inode; `None` if it
-/// has none.
+/// The snapshot epoch from which `snapshot` takes the entries, names and extents of an inode. That
+/// is the snapshot's own id or, within the target of a mirror, the id of the published snapshot. It
+/// is `None` if that target had not published anything.
 pub(super) fn epoch_in(
     state: &CoreState,
     snapshot: &SnapshotRecord,
@@ -76,7 +83,7 @@ pub(super) fn epoch_in(
 }
 
 /// The top directory of a mirror's target has the attributes of its published snapshot. Before the
-/// first one, it is empty.
+/// first snapshot is published, the directory is empty.
 fn published_root(
     state: &CoreState,
     ino: InodeId,
@@ -150,7 +157,8 @@ fn inode_in_snapshot(
         }
         Some(target) => version_at(target.published?)?,
     };
-    // Epochs are shared by all subvolumes, and clients can guess numbers.
+    // A client can guess a number that combines this snapshot with an inode of another subvolume.
+    // The history would have a version of that inode, because all subvolumes share the same epochs.
     let is_covered = state
         .subvolumes()
         .is_within(inode.subvolume, snapshot.subvolume);
@@ -215,8 +223,9 @@ pub(crate) fn rooted_at(state: &CoreState, dir: InodeId) -> Option<&Subvolume> {
     subvolume.filter(|subvolume| subvolume.root == dir)
 }
 
-/// Whether `inode` is a regular file that has not changed for the time of `expiry`, not counting clock
-/// jumps. Symbolic links and special files never expire, because the trash could not keep them.
+/// Whether `inode` is a regular file that has not changed for the time of `expiry`, not counting
+/// clock jumps. Symbolic links and special files never expire, because the trash could not keep
+/// them.
 pub(crate) fn has_expired(state: &CoreState, inode: &Inode, expiry: Expiry, now_ns: i64) -> bool {
     let Some(content) = inode.content() else {
         return false;
@@ -227,7 +236,8 @@ pub(crate) fn has_expired(state: &CoreState, inode: &Inode, expiry: Expiry, now_
     is_older_than(state, changed_ns, expiry, now_ns)
 }
 
-/// Whether the time of `expiry` has passed between `changed_ns` and `now_ns`, not counting clock jumps.
+/// Whether the time of `expiry` has passed between `changed_ns` and `now_ns`, not counting clock
+/// jumps.
 pub(super) fn is_older_than(
     state: &CoreState,
     changed_ns: i64,

@@ -1,7 +1,9 @@
-//! An upper bound of what an operation adds to the metadata that a quota limits.
+//! An upper bound on how much metadata an operation adds. A subvolume with a byte quota also has a
+//! limit on its metadata.
 //!
-//! The leader uses it to keep a mutation out of the space that it has granted to sessions, without
-//! applying the mutation twice. No command depends on it.
+//! The leader promises parts of that limit to sessions in advance (*space grants*). It uses this
+//! bound to check that a mutation does not use up what it has promised to others, without a trial
+//! run of the mutation. No command depends on the bound.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +16,13 @@ use crate::{
     limits::{EXTENT_METADATA_BYTES, INODE_METADATA_BYTES, LINK_METADATA_BYTES},
 };
 
-/// The metadata of a new inode that inherits an access ACL and a default ACL, each of less than 4 KiB.
+/// The metadata of a new inode that inherits an access ACL and a default ACL, each of less than
+/// 4 KiB.
 const NEW_INODE_BYTES_MAX: u64 = INODE_METADATA_BYTES + 2 * 4096;
 
-/// Returns the bound in bytes, or `u64::MAX` if only applying `op` would tell. It leaves out the
-/// changes that a directory remembers for its claims, for which no operation is refused.
+/// Returns the bound in bytes, or `u64::MAX` if only applying `op` would tell. The bound leaves out
+/// the history of recent changes in a directory's inode (see `records::claim`), because no
+/// operation is refused for growing that history.
 pub(crate) fn bytes_max(state: &CoreState, op: &Op) -> u64 {
     match op {
         Op::Mkdir(_) | Op::Mknod(_) => NEW_INODE_BYTES_MAX,
@@ -45,7 +49,8 @@ pub(crate) fn bytes_max(state: &CoreState, op: &Op) -> u64 {
 }
 
 fn files_bytes_max(state: &CoreState, files: &[v1::FileCommit]) -> u64 {
-    // `state` does not show what the second commit of a file would copy to the trash.
+    // If a file is committed twice, the second commit may copy to the trash what the first has
+    // added, and `state` does not show that yet.
     let inodes: BTreeSet<_> = files.iter().map(|file| file.ino).collect();
     if inodes.len() < files.len() {
         return u64::MAX;

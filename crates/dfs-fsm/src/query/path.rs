@@ -10,14 +10,14 @@ use crate::{
     records::{FormerAncestor, Inode, garbage, trash},
 };
 
-/// Longest path in bytes. Renames can make a tree deeper than any path that a program can pass. Of
-/// such a path, only the end is kept.
+/// Longest path in bytes. Renames can make a tree deeper than any path that a program can pass.
+/// Only the end of a longer path is kept.
 const PATH_MAX: usize = 4 * dfs_types::name::PATH_MAX;
 /// Maximum number of directories whose permissions are recorded with a removed name.
 const FORMER_ANCESTORS_MAX: usize = 32;
 
-/// Returns `ino` and its ancestors, by first names. The last one is the root, or the top of a
-/// removed tree.
+/// Returns `ino` and its ancestors, following the first name of a file with several hard links. The
+/// last one is the root, or the top of a removed tree.
 pub(crate) fn ancestry(state: &CoreState, ino: InodeId) -> impl Iterator<Item = (InodeId, Inode)> {
     let mut next = Some(ino);
     std::iter::from_fn(move || {
@@ -63,7 +63,8 @@ pub(crate) fn of_entry(state: &CoreState, parent: InodeId, name: &[u8]) -> Arc<[
     parts.join(&b'/').into()
 }
 
-/// The permissions to record with a name that is removed from `parent`.
+/// The owners and modes of `parent` and its nearest ancestors, to be recorded with a name that is
+/// removed from `parent`. They still protect the unlinked file after these directories are deleted.
 pub(crate) fn former_ancestors(state: &CoreState, parent: InodeId) -> Vec<FormerAncestor> {
     ancestry(state, parent)
         .take(FORMER_ANCESTORS_MAX)
@@ -91,7 +92,8 @@ fn last_path(state: &CoreState, ino: InodeId) -> Option<Arc<[u8]>> {
     trashed.or_else(|| garbage::get(state.tables(), ino)?.origin.into_path())
 }
 
-/// The path of an inode by its first name; `None` without one.
+/// The path of an inode, using the first name of a file with several hard links; `None` if the
+/// inode has no name.
 pub(crate) fn of_inode(state: &CoreState, ino: InodeId) -> Option<Arc<[u8]>> {
     let entry = inode::get(state, ino)?.name?;
     Some(of_entry(state, entry.parent, &entry.name))

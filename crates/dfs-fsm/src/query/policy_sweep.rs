@@ -1,10 +1,16 @@
-//! The sweep over all versions of all files, which finds what the state machine cannot, because a chunk has no
-//! index of its files: the files that are missing from the list of cloned files, and the shared chunks that a
-//! change of a policy has left weaker than one of their files requires.
+//! The *sweep*: a scan by the leader over all versions of all files, for chunks that do not follow
+//! the storage policy of their file's subvolume.
 //!
-//! The sweep takes many steps, and the files change meanwhile. A record only ever moves from its table to the
-//! history, so the sweep reads the current inodes before the old ones, and the current extents of each file
-//! before the old ones. In the other order, it would miss a record that a snapshot takes over between two steps.
+//! Clones let files in different subvolumes share a chunk, and a chunk has no index of its files.
+//! When the policy of a shared chunk changes, the state machine therefore cannot tell which files
+//! are affected. The sweep finds the files that are missing from the list of cloned files (see
+//! `update::cloned_files`), and the *weak* chunks: shared chunks with less redundancy than one of
+//! their files requires.
+//!
+//! The sweep takes many steps, and the files change meanwhile. A record only ever moves from its
+//! table to the history (the old versions that snapshots need), so the sweep reads the current
+//! inodes before the old ones, and the current extents of each file before the old ones. In the
+//! other order, it would miss a record that moves to the history between two steps.
 
 use std::ops::Bound;
 
@@ -20,14 +26,15 @@ use crate::{
     records::{ADOPTIONS, EXTENTS, ExtentMapId, INODES, Inode},
 };
 
-/// Maximum number of chunks that one command strengthens. Each changes a record and its indexes.
+/// Maximum number of weak chunks that one command gives a stronger policy. Each changes a record
+/// and its indexes.
 const WEAK_CHUNKS_MAX: usize = 512;
 
 /// A record in its table, or one of its versions in the history. The order is that of the sweep.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum RecordVersion<K> {
     Current(K),
-    /// With the epoch in which the version was retired.
+    /// A version in the history, with the snapshot epoch in which it was replaced or deleted.
     Old(K, SnapshotId),
 }
 
@@ -35,7 +42,8 @@ enum RecordVersion<K> {
 #[derive(Clone, Copy, Debug)]
 pub struct SweepPosition {
     inode: RecordVersion<InodeId>,
-    /// The extent map of that inode and an offset in it, if the sweep has begun to read its extents.
+    /// The extent map of that inode and an offset in it, if the sweep has begun to read its
+    /// extents.
     extent: Option<(ExtentMapId, RecordVersion<u64>)>,
 }
 
@@ -48,8 +56,8 @@ impl Default for SweepPosition {
     }
 }
 
-/// Reads about `budget` records from `start` on, and adds the findings to `update`. Returns where to continue;
-/// `None` at the end.
+/// Reads about `budget` records from `start` on, and adds the findings to `update`. Returns where
+/// to continue; `None` at the end.
 pub(crate) fn step(
     state: &CoreState,
     start: SweepPosition,
@@ -77,7 +85,8 @@ pub(crate) fn step(
             RecordVersion::Old(..) if is_repeated => continue,
             RecordVersion::Old(..) => None,
         };
-        // The chunks of such a file are being assigned to a subvolume, so only a later check can judge it.
+        // The chunks of this file are still being assigned to a new subvolume, so their policies
+        // cannot be judged yet. List the file, so that the leader examines it later.
         if state.tables().contains(ADOPTIONS, &map) {
             list_once(update, linked);
         }
@@ -97,7 +106,8 @@ pub(crate) fn step(
                     });
                 }
             }
-            // The next step reads this extent again. Every step still advances, since it reads at least two.
+            // The next step reads this extent again. The sweep still advances, because
+            // `offset > first` lets a step end only after its first extent.
             if (budget == 0 || update.weak_chunks.len() >= WEAK_CHUNKS_MAX) && offset > first {
                 return Some(position(Some((map, offset))));
             }

@@ -11,13 +11,14 @@ use crate::{
     records::PENDING_DELETES,
 };
 
-/// Whether a node may be recorded as a holder: it exists and is not about to delete its replica.
+/// Whether a node may be recorded as holding a replica of the chunk `id`: the node belongs to the
+/// cluster, and is not about to delete that replica.
 pub(crate) fn may_hold(state: &CoreState, node: NodeId, id: ChunkId) -> bool {
     state.cluster().nodes().is_member(node) && !is_pending_delete(state, node, id)
 }
 
-/// Fails with `ChunkMissing` if the removal of storage nodes has left a new chunk of the file `ino` with
-/// less than `write_quorum` of its `replicas`. The client can then store the chunk again.
+/// Fails with `ChunkMissing` if the removal of storage nodes has left a new chunk of the file `ino`
+/// with less than `write_quorum` of its `replicas`. The client can then store the chunk again.
 pub(crate) fn check_removed_nodes(
     state: &CoreState,
     ino: InodeId,
@@ -87,7 +88,8 @@ fn validate_new_chunk(
 }
 
 pub(crate) fn is_pending_delete(state: &CoreState, node: NodeId, id: ChunkId) -> bool {
-    // Every commit checks each new replica, and the totals usually save the lookup.
+    // Every commit checks each new replica. Most nodes have no pending deletes at all, which the
+    // in-memory totals show without a lookup in the table.
     state.chunks().pending_deletes_on(node).replicas > 0
         && state.tables().contains(PENDING_DELETES, &(node, id))
 }

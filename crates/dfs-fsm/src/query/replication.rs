@@ -1,4 +1,8 @@
 //! The replication factor, the erasure coding scheme and the redundancy of a chunk.
+//!
+//! These follow from the policy of the subvolume whose id is in the chunk's record. Clones let
+//! files in different subvolumes share a chunk, so the two top bits of that id are flags, which say
+//! how a shared chunk derives its policy.
 
 use dfs_types::{
     ChunkId, NodeId, SubvolumeId,
@@ -31,7 +35,8 @@ pub(crate) fn redundancy_among(
     if let Some(membership) = chunk.stripe
         && let Some(mut stripe) = state.stripe(membership.id)
     {
-        // The record may be an earlier version than the one that the stripe repeats.
+        // The caller may pass an earlier version of the chunk's record, whereas the stripe's record
+        // lists the current replicas. Use the replicas of the given record.
         stripe.members[membership.index].replicas = chunk.replicas[..].into();
         let live = stripe.holders(is_live);
         let counted = stripe.holders(is_counted);
@@ -65,26 +70,29 @@ pub(crate) fn supporting_nodes(state: &CoreState, chunk: &ChunkRecord) -> Replic
     }
 }
 
-/// Set in the subvolume id of a chunk that files in several subvolumes may reference. Its
-/// redundancy is at least that of the cluster and of every enclosing subvolume, so that a policy
-/// cannot endanger the files outside.
+/// Set in the subvolume id of a chunk that files in several subvolumes may reference. The chunk's
+/// redundancy is at least that of the cluster and of every enclosing subvolume, so that a weak
+/// policy of one subvolume cannot endanger the files outside of that subvolume.
 const SHARED_FLAG: u32 = 1 << 31;
 
-/// Set together with [`SHARED_FLAG`] if the chunk was shared only between equal policies, and these are
-/// weaker than that flag demands. Such a *lent* chunk follows the policy of its subvolume as it is.
+/// Set together with [`SHARED_FLAG`] if the chunk was shared only between subvolumes with equal
+/// policies, and that flag alone would raise the chunk's redundancy above these policies. Such a
+/// *lent* chunk follows the policy of its subvolume unchanged.
 const LENT_FLAG: u32 = 1 << 30;
 
-/// The id of the chunks that the subvolume `id` has lent.
+/// The subvolume id, with flags, in the record of a lent chunk of the subvolume `id`.
 fn lent_id(id: SubvolumeId) -> SubvolumeId {
     SubvolumeId(id.0 | SHARED_FLAG | LENT_FLAG)
 }
 
-/// The id of the chunks of the subvolume `id` that are shared, and not lent.
+/// The subvolume id, with flags, in the record of a chunk of the subvolume `id` that is shared, and
+/// not lent.
 fn shared_id(id: SubvolumeId) -> SubvolumeId {
     SubvolumeId(without_flag(id).0 | SHARED_FLAG)
 }
 
-/// Whether the chunks with this id have at least the redundancy of the cluster and of every enclosing subvolume.
+/// Whether the chunks with this id have at least the redundancy of the cluster and of every
+/// enclosing subvolume.
 fn has_enclosing_redundancy(id: SubvolumeId) -> bool {
     id.0 & (SHARED_FLAG | LENT_FLAG) == SHARED_FLAG
 }
@@ -98,12 +106,14 @@ fn without_flag(id: SubvolumeId) -> SubvolumeId {
     SubvolumeId(id.0 & !(SHARED_FLAG | LENT_FLAG))
 }
 
-/// The id that a chunk with `id` in `subvolume` would have in the enclosing subvolume.
+/// Replaces the subvolume in a chunk's subvolume id `id` by the parent of `subvolume`, and keeps
+/// the flags.
 fn in_parent(subvolume: &Subvolume, id: SubvolumeId) -> SubvolumeId {
     SubvolumeId(subvolume.parent.0 | id.0 & (SHARED_FLAG | LENT_FLAG))
 }
 
-/// The replication factor for the id of a subvolume, or for the one in a chunk record.
+/// The replication factor for `id`, which is the id of a subvolume, or the id with flags from a
+/// chunk record.
 pub(crate) fn factor_of(state: &CoreState, id: SubvolumeId) -> u32 {
     let cluster = state.cluster().settings().replication;
     factor_with(state, id, cluster)
@@ -157,13 +167,14 @@ pub(crate) fn classes_of(state: &CoreState, id: SubvolumeId) -> ClassPolicy {
     policy.classes.inheriting(state.cluster().header().classes)
 }
 
-/// The number of replicas that a chunk is worth at least, before and after it is encoded.
+/// The redundancy that a chunk has both while it is replicated and after it is erasure coded, as an
+/// equivalent number of replicas.
 fn assured_replicas(factor: u32, scheme: Option<ErasureScheme>) -> u32 {
     scheme.map_or(factor, |scheme| factor.min(scheme.equivalent_replicas()))
 }
 
-/// Everything that a policy determines about the storage of a chunk. Settings without an effect are left
-/// out, so that they cause no copy.
+/// Everything that a policy determines about the storage of a chunk. Settings without an effect are
+/// left out, so that a difference in them does not make the leader copy a file's data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StoragePolicy {
     factor: u32,
@@ -189,7 +200,8 @@ impl StoragePolicy {
         }
     }
 
-    /// The assured number of replicas, and the replication factor.
+    /// A key for comparing the redundancy of policies: the result of [`assured_replicas`], and then
+    /// the replication factor.
     pub(crate) fn strength(self) -> (u32, u32) {
         (assured_replicas(self.factor, self.scheme), self.factor)
     }
@@ -238,16 +250,18 @@ pub(crate) fn fit(
     }
 }
 
-/// Whether `chunk` is shared, and has less redundancy than a file in `subvolume` requires. A chunk that is not
-/// shared follows its file into a new subvolume, and so do the versions of that file in earlier snapshots.
+/// Whether `chunk` is shared, and has less redundancy than a file in `subvolume` requires. A chunk
+/// that is not shared never counts as too weak. When its file joins a new subvolume, the chunk
+/// takes that subvolume's policy, also for the versions of the file in earlier snapshots.
 pub(crate) fn is_too_weak(state: &CoreState, chunk: &ChunkRecord, subvolume: SubvolumeId) -> bool {
     let strength = |id| StoragePolicy::of(state, id).strength();
     is_shared(chunk.subvolume) && strength(chunk.subvolume) < strength(subvolume)
 }
 
-/// Whether the chunks with this id may be [too weak](is_too_weak) for one of their files, because a policy has
-/// changed and the sweep has not ended. Until then they must keep the redundancy that they have: after
-/// `mv /a/f /b`, lowering the policy of `/a` would otherwise delete replicas that `/b` still requires.
+/// Whether the chunks with this id may be [too weak](is_too_weak) for one of their files, because a
+/// policy has changed and the leader's sweep over all files (see `query::policy_sweep`) has not
+/// ended. Until then they must keep the redundancy that they have: after `mv /a/f /b`, lowering the
+/// policy of `/a` would otherwise delete replicas that `/b` still requires.
 pub(crate) fn is_policy_in_doubt(state: &CoreState, id: SubvolumeId) -> bool {
     is_shared(id) && cloned_file::header(state.tables()).may_have_weak_chunks()
 }
@@ -262,13 +276,14 @@ fn is_own(state: &CoreState, chunk: SubvolumeId, file: SubvolumeId) -> bool {
     !is_shared(chunk) && subvolumes.resolve(chunk) == subvolumes.resolve(file)
 }
 
-/// Whether the state machine maintains the list of cloned files.
+/// Whether the state machine maintains the list of cloned files; see `update::cloned_files`.
 pub(crate) fn lists_cloned_files(state: &CoreState) -> bool {
     state.cluster().header().feature_version >= CLONED_FILES_VERSION
 }
 
-/// Whether the files in `current` and in `joining` have the same policy, but the flag would give their
-/// chunk a stronger one. Both files would then have to be copied.
+/// Whether the files in `current` and in `joining` have the same policy, but [`SHARED_FLAG`] would
+/// give their shared chunk a stronger policy. The chunk would then fit neither file, and the data
+/// of both would have to be copied.
 fn is_equal_only_without_flag(
     state: &CoreState,
     current: SubvolumeId,
@@ -279,8 +294,10 @@ fn is_equal_only_without_flag(
         && policy != StoragePolicy::of(state, shared_id(current))
 }
 
-/// The id for a chunk of `current` that a file in `joining` also references. The chunk follows the
-/// policy that tolerates more failures, which is that of a nested subvolume if it is shared.
+/// Returns the new subvolume id for a chunk with the id `current`, when a file in the subvolume
+/// `joining` references the chunk too. The chunk follows the policy that tolerates more failures.
+/// If `joining` is nested in `current`, that is `joining`, because a shared chunk also has the
+/// redundancy of all enclosing subvolumes.
 pub(crate) fn share(state: &CoreState, current: SubvolumeId, joining: SubvolumeId) -> SubvolumeId {
     if lists_cloned_files(state) {
         if is_own(state, current, joining) {

@@ -1,22 +1,30 @@
-//! Reads the snapshot stream, whose format `stream.proto` describes.
+//! Produces the snapshot stream, with which mirrors and backups transfer a snapshot. The stream
+//! lists the differences between a *base* snapshot, which the receiver has, and a *goal* snapshot.
+//! It is cut into pages, and a cursor says where the next page starts. `stream.proto` describes the
+//! format.
 //!
-//! The change index names the entries and inodes that may differ between two snapshots, in either
-//! order. Each part of the stream scans it once. A directory that the base lacks is traversed
-//! instead, because a tree can return from the trash with a single change.
+//! The change index (`records::change_index`) lists the directory entries and inodes that may
+//! differ between two snapshots, whichever of them is older. The stream has three *parts*:
+//! removals, additions and modifications. Each part scans the index once. A directory that the base
+//! lacks is traversed instead, because a whole tree can return from the trash with a single entry
+//! in the index.
 //!
-//! A snapshot also has the records of trees that were in the trash. The stream ignores them: an inode
-//! is *present* only if it has a path from the top directory.
+//! A snapshot also has the records of trees that were in the trash. The stream ignores them: an
+//! inode is *present* only if it has a path from the top directory.
 //!
-//! A nested target of a mirror appears as the snapshot that it had published, so its differences are in
-//! its own change index. If only one side has such a snapshot, as after a promotion, nothing lists
-//! them, and the stream *replaces* the content: it empties the directory, and traverses it.
+//! If the subvolume contains the target of another mirror, a snapshot shows that target as the last
+//! snapshot that the target had received (*published*). The differences within the target are
+//! therefore in the target's own change index. If only the base or only the goal shows a published
+//! snapshot there, for example because the target has been made writable, no index lists the
+//! differences. The stream then *replaces* the content: it empties the directory, and traverses it.
 //!
-//! Pages depend only on the two snapshots and the cursor, so any metadata node can continue a stream.
-//! The cursor has passed through the receiver, and is validated.
+//! Pages depend only on the two snapshots and the cursor, so any metadata node can continue a
+//! stream. The cursor comes back from the receiver, which is not trusted, and so is validated.
 //!
-//! Every page lists the ancestors of its records again, and a tree can be thousands of levels deep. The
-//! longest path of a page therefore does not count towards its size. If it did, each page in a deep
-//! tree would be full before its first record, and the stream would take quadratic time. The limit of
+//! A page identifies an inode by a *locator*: its directory and its name. Every page therefore
+//! lists the ancestors of its inodes again, and a tree can be thousands of levels deep. The longest
+//! path of a page therefore does not count towards its size. If it did, each page in a deep tree
+//! would be full before its first record, and the stream would take quadratic time. The limit of
 //! `query::depth` keeps such a page within one message.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,20 +60,25 @@ use crate::{
 
 /// A page ends once its records take this many bytes.
 const RECORD_BYTES_MAX: usize = 1 << 20;
-/// A page ends once its inodes take this many bytes, apart from its longest path. The limit is high
-/// because the changes of several deep trees can alternate in the change index.
+/// A page ends once its locators take this many bytes, apart from its longest path. The limit is
+/// high because the changes of several deep trees can alternate in the change index.
 const LOCATOR_BYTES_MAX: usize = 6 << 20;
-/// The encoded locators of a file in the deepest directory. Each has up to 12 bytes besides its name.
+/// The encoded locators of a file in the deepest directory. Each locator has up to 12 bytes besides
+/// its name.
 const PATH_BYTES_MAX: usize = (DIRECTORY_DEPTH_MAX + LOGGED_LEVELS_MAX + 1) * (NAME_MAX + 12);
-// A response has at most 16 MiB, of which the records and chunks need less than 3. A new inode is located
-// through new directories below one of the base, so its path can have twice the maximum. That applies to
-// the longest path of a page and to that of the last record, which can also name an inode of the base.
+// A response has at most 16 MiB, of which the records and chunks need less than 3 MiB. The locators
+// can exceed their limit by five paths of maximum length. The path of a new inode leads through new
+// directories below a directory of the base, so it can have twice the maximum length. That applies
+// to the longest path of the page (two) and to the path of the last record (two more), and that
+// record can also name an inode of the base (one more).
 const _: () = assert!(LOCATOR_BYTES_MAX + 5 * PATH_BYTES_MAX <= 13 << 20);
-/// Decoding this many bytes of extended attributes counts as one visit.
+/// Decoding this many bytes of extended attributes counts as one *visit*, the unit in which the
+/// work for a page is measured.
 const XATTR_BYTES_PER_VISIT: usize = 1024;
 /// A page ends once it has examined this many changes and extents for each record that it may have.
 const VISITS_PER_RECORD: usize = 32;
-/// A page ends once it moves this many directories. For each, the receiver visits all its ancestors.
+/// A page ends once it moves this many directories. For each, the receiver visits all its
+/// ancestors.
 const DIRECTORY_MOVES_MAX: usize = 32;
 
 /// The size at which a page of the snapshot stream ends. It can exceed each limit by one entry.
@@ -94,23 +107,25 @@ struct ChangeRange {
     goal: SnapshotId,
 }
 
-/// The rules by which a page ends. A rewind reads its pages in the state machine, so all nodes must end
-/// them at the same record, whatever their release.
+/// The rules by which a page ends. When the target of a mirror rewinds to an earlier snapshot, the
+/// state machine itself reads pages, so all metadata nodes must end a page at the same record,
+/// whatever their release.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PagingRules {
     /// Before [`MIRROR_ISOLATION_VERSION`]: all ancestors count towards the limits of the records.
     Original,
-    /// The longest path is free, and each name is looked up only once.
+    /// The longest path does not count towards the limits, and the name of each inode is looked up
+    /// only once.
     Amortized,
 }
 
-/// Produces one page. `None` stands for an empty tree on either side.
+/// Produces one page. A `base` or `goal` of `None` stands for an empty tree.
 pub(crate) struct StreamReader<'a> {
     state: &'a CoreState,
     root: InodeId,
     base: Option<SnapshotId>,
     goal: Option<SnapshotId>,
-    /// One for the subvolume, and one for each nested target that has changed.
+    /// The ranges to scan: one for the subvolume, and one for each nested target that has changed.
     ranges: Vec<ChangeRange>,
     /// The top directories of the targets whose content is replaced.
     replaced: BTreeSet<InodeId>,
@@ -246,7 +261,7 @@ impl<'a> StreamReader<'a> {
             || self.data_bytes >= self.limits.data_bytes
     }
 
-    /// Counts work that the original rules ignore.
+    /// Adds `visits` to the work of the page, except under [`PagingRules::Original`].
     fn charge(&mut self, visits: usize) {
         if self.rules == PagingRules::Amortized {
             self.visits += visits;
@@ -262,7 +277,8 @@ impl<'a> StreamReader<'a> {
 
     // Finding the differences
 
-    /// Continues the current part in its current scope, and begins the next part after the last scope.
+    /// Continues the current part in its current scope, and begins the next part after the last
+    /// scope. The *scopes* are the elements of `ranges`, followed by those of `replaced`.
     fn continue_part(&mut self) -> Result<(), ApplyError> {
         let scope = self.cursor.scope as usize;
         let part = self.cursor.part();
@@ -303,7 +319,9 @@ impl<'a> StreamReader<'a> {
         let tables = self.state.tables();
         for (change, written_in) in change_index::scan(tables, &position, newer) {
             self.visits += 1;
-            // A record may have changed several times. One change accounts for each side's version.
+            // A record may have changed several times between the two snapshots. Only two changes
+            // can matter: the one that retired the version in the older snapshot, and the one that
+            // added the version in the newer snapshot.
             let side = match change.event {
                 ChangeEvent::Added => Some(newer),
                 ChangeEvent::Retired => (written_in <= older).then_some(older),
@@ -339,8 +357,9 @@ impl<'a> StreamReader<'a> {
         Ok(())
     }
 
-    /// Whether `range` lists the differences of an inode. That of the subvolume also has the changes
-    /// of working trees.
+    /// Whether `range` is the one that lists the differences of an inode. The range of the outer
+    /// subvolume also contains the changes to the live trees of nested targets, which the snapshots
+    /// do not show, and which must be skipped.
     fn is_covered(&self, range: ChangeRange, ino: InodeId) -> bool {
         let epoch_in = |snapshot: Option<SnapshotId>| {
             inode::epoch_in(
@@ -352,8 +371,9 @@ impl<'a> StreamReader<'a> {
         epoch_in(self.base) == Some(range.base) && epoch_in(self.goal) == Some(range.goal)
     }
 
-    /// Returns the entry of `change` and its inode, if `side` of `range` has that version, the other
-    /// side has no such entry, and the directory is present in the base.
+    /// Returns the directory entry that `change` is about, and its inode, if the entry exists only
+    /// in the snapshot `side` of `range`. `side` must have the version that was written in
+    /// `written_in`, and the directory must be present in the base.
     fn only_in(
         &mut self,
         side: SnapshotId,
@@ -421,7 +441,8 @@ impl<'a> StreamReader<'a> {
         inode::get(self.state, ino.in_snapshot(snapshot?))
     }
 
-    /// Like [`Self::inode_in`], for an inode that every record of a page may decode again.
+    /// Like [`Self::inode_in`], but counts the size of the extended attributes as work. It is for
+    /// inodes that every record of a page may decode again.
     fn charged_inode_in(&mut self, snapshot: Option<SnapshotId>, ino: InodeId) -> Option<Inode> {
         let inode = self.inode_in(snapshot, ino)?;
         self.charge(inode.xattrs.content_bytes() / XATTR_BYTES_PER_VISIT);
@@ -499,8 +520,9 @@ impl<'a> StreamReader<'a> {
             })
     }
 
-    /// Whether `snapshot` is the base, and counts as lacking `ino` in `dir`, because one side has the
-    /// inode in a target whose content is replaced.
+    /// Whether the inode `ino` in `dir` counts as absent from `snapshot`, although it exists there.
+    /// That is so if `snapshot` is the base, and either snapshot has the inode within a target
+    /// whose content is replaced. The stream then sends the inode as a new one.
     fn is_replaced(&self, snapshot: SnapshotId, ino: InodeId, dir: InodeId) -> bool {
         if Some(snapshot) != self.base || self.replaced.is_empty() {
             return false;
@@ -566,8 +588,8 @@ impl<'a> StreamReader<'a> {
         Ok(())
     }
 
-    /// Sends a new name, and its inode unless the base has that. The stream continues in a new
-    /// directory.
+    /// Sends a new name, and also its inode unless the base has that inode. If the inode is a new
+    /// directory, the stream continues with the entries of that directory.
     fn send_addition(&mut self, entry: &DentryKey, ino: InodeId) -> Result<(), ApplyError> {
         let mut addition = v1::StreamAddition {
             directory: self.locate(entry.parent)?,
@@ -578,7 +600,8 @@ impl<'a> StreamReader<'a> {
         if self.is_present(self.base, ino) {
             if inode.is_some_and(|inode| inode.is_directory()) {
                 self.directory_moves += 1;
-                // The receiver walks up from the new name, which must not exceed its work budget.
+                // For a moved directory, the receiver walks up from the new name to the root. Count
+                // that work, so that the page stays within what one command of the receiver may do.
                 self.charge(self.longest_walk);
             }
             addition.inode = Some(stream_addition::Inode::Existing(self.locate(ino)?));
@@ -623,7 +646,8 @@ impl<'a> StreamReader<'a> {
         if attributes_of(&old) != attributes_of(&new) {
             self.send_attributes(ino)?;
         }
-        // A compaction changes the extents, but not the version.
+        // Compare the data versions and not the extents, because a compaction changes the extents
+        // without changing the content.
         let version_of = |inode: &Inode| inode.content().map(|content| content.data_version);
         if version_of(&old) != version_of(&new) {
             self.send_content(ino, 0)?;
@@ -642,8 +666,9 @@ impl<'a> StreamReader<'a> {
         Ok(())
     }
 
-    /// Sends the ranges from `offset` on whose extents differ, as far as they fit into the page, and
-    /// then the size. No range spans two extents of either side, which bounds the receiver's work.
+    /// Sends the ranges from `offset` on whose extents differ, as far as they fit into the page,
+    /// and then the size. No range spans two extents of the base or of the goal, which bounds the
+    /// receiver's work.
     fn send_content(&mut self, ino: InodeId, mut offset: u64) -> Result<(), ApplyError> {
         let new = self
             .inode_in(self.goal, ino)
@@ -670,8 +695,8 @@ impl<'a> StreamReader<'a> {
             let Some(start) = next.iter().flatten().map(|extent| extent.offset).min() else {
                 break;
             };
-            // Finding the file may have filled the page. If the page ended there, the next one would
-            // start from the same cursor, and the stream would never end.
+            // Finding the file may have filled the page. If the page ended there, the next one
+            // would start from the same cursor, and the stream would never end.
             let must_advance = self.rules == PagingRules::Amortized
                 && self.page.message.records.is_empty()
                 && offset == first_offset;
@@ -716,8 +741,9 @@ impl<'a> StreamReader<'a> {
         Ok(())
     }
 
-    /// Describes the content of `part`, as a clone if the base has it in a file from which it may have
-    /// come.
+    /// Describes the content of the extent `part`. If a file of the base has the same data at the
+    /// same offset, the range is sent as a clone of that file, without data. Two files are tried:
+    /// `clone_source`, and the file for which the chunk was written.
     fn range_of(
         &mut self,
         part: FileExtent,
@@ -778,7 +804,8 @@ impl<'a> StreamReader<'a> {
     }
 }
 
-/// Cursors are stored outside the cluster. Ignoring a part of one could skip or repeat records.
+/// Decodes a cursor, and rejects one with unknown fields. Cursors are stored outside the cluster,
+/// and may come from a later release. Ignoring a part of a cursor could skip or repeat records.
 fn decode_cursor(bytes: &[u8]) -> Result<v1::StreamCursor, ApplyError> {
     let cursor = v1::StreamCursor::decode(bytes).map_err(|_| invalid_cursor())?;
     if had_unknown_fields(&cursor, bytes.len()) || Part::try_from(cursor.part).is_err() {

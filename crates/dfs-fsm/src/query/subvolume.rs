@@ -1,11 +1,14 @@
 //! Subvolumes: directory trees with their own snapshots, quota and policy.
 //!
-//! Every inode carries the id of its innermost subvolume, and names cannot be moved or linked across
-//! a boundary. An operation therefore finds the rules that apply to it by following a few parent ids
-//! in memory, without walking up the tree, and the usage is a sum that each change of an inode
-//! updates. All names of an inode are in its subvolume, except that of a subvolume's root.
+//! Every inode carries the id of its innermost subvolume, and names cannot be moved or linked
+//! across a boundary. An operation therefore finds the rules that apply to it by following a few
+//! parent ids in memory, without walking up the tree, and the usage is a sum that each change of an
+//! inode updates. All names of an inode are in its subvolume, except that the name of a subvolume's
+//! root is in the enclosing subvolume.
 //!
-//! An inode that a conversion has yet to reach belongs to the parent of the converting subvolume.
+//! A new subvolume is *converted* in the background, which assigns the existing inodes of its tree
+//! to it. Until the conversion reaches an inode, the inode still carries the id of the enclosing
+//! subvolume.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +26,8 @@ use crate::{
     records::{DentryKey, Inode, Subvolume},
 };
 
-/// The existing subvolume that the id in an inode stands for, or [`SubvolumeId::NONE`].
+/// The existing subvolume that an inode is assigned to, or [`SubvolumeId::NONE`]. The id of a
+/// removed subvolume stands for the subvolume that enclosed it.
 pub(crate) fn assigned(state: &CoreState, inode: &Inode) -> SubvolumeId {
     state.subvolumes().resolve(inode.subvolume)
 }
@@ -41,17 +45,17 @@ pub(crate) fn containing(state: &CoreState, inode: &Inode) -> SubvolumeId {
     }
 }
 
-/// Whether the creation and the removal of the subvolume `id` invalidate exactly its inodes, instead of
-/// emptying the caches of all clients. Tenants create and remove the subvolumes of lifecycle rules, and
-/// must not be able to slow down other clients that way.
+/// Whether the creation and the removal of the subvolume `id` invalidate exactly its inodes,
+/// instead of emptying the caches of all clients. Tenants create and remove the subvolumes of S3
+/// lifecycle rules, and must not be able to slow down other clients that way.
 pub(crate) fn invalidates_own_inodes(state: &CoreState, id: SubvolumeId) -> bool {
     let subvolume = state.subvolumes().get(id);
     state.cluster().header().feature_version >= RULE_SUBVOLUMES_VERSION
         && subvolume.is_some_and(|subvolume| subvolume.rule_bucket.is_some())
 }
 
-/// The outermost subvolumes below `dir`, which is in `subvolume`. It costs a walk for each child of
-/// `subvolume`.
+/// The outermost subvolumes below `dir`, which is in `subvolume`. It costs a walk towards the root
+/// for each child of `subvolume`.
 pub(crate) fn nested_below(
     state: &CoreState,
     dir: InodeId,
@@ -61,7 +65,8 @@ pub(crate) fn nested_below(
     children.filter(move |child| path::is_within(state, child.root, dir))
 }
 
-/// Checks that a subvolume and all that enclose it may grow by `additional`. 0 always passes.
+/// Checks that a subvolume and all that enclose it may grow by `additional`. A growth of 0 always
+/// passes, even above the quota.
 pub(crate) fn check_quota(
     state: &CoreState,
     id: SubvolumeId,
@@ -144,8 +149,8 @@ pub(crate) fn check_writable(state: &CoreState, inode: &Inode) -> Result<(), App
     Ok(())
 }
 
-/// Whether a subvolume exists only for S3 lifecycle rules: a rule has created it, and no administrator has
-/// used it for anything since.
+/// Whether a subvolume exists only for S3 lifecycle rules: a rule has created it, and no
+/// administrator has used it for anything since.
 pub(crate) fn exists_only_for_rule(state: &CoreState, subvolume: &Subvolume) -> bool {
     let mut policy = subvolume.policy;
     policy.expiry = policy
@@ -159,14 +164,17 @@ pub(crate) fn exists_only_for_rule(state: &CoreState, subvolume: &Subvolume) -> 
         && !state.mirrors().contains(subvolume.root)
 }
 
-/// Checks that `subvolume` may end because `session` removes its directory.
+/// Checks that `subvolume` may be removed because `session` removes its directory. That is allowed
+/// only for a subvolume that exists just for an S3 lifecycle rule.
 fn check_removable(
     state: &CoreState,
     session: SessionId,
     subvolume: &Subvolume,
 ) -> Result<SubvolumeId, ApplyError> {
-    // Changing the rules of a bucket takes a credential for all of it, without an identity mapping. Buckets are
-    // the top-level directories, and the session can reach a directory in this one.
+    // Removing the subvolume ends its rule. Changing the rules of a bucket requires a credential
+    // for the whole bucket, without an identity mapping. Buckets are the top-level directories, and
+    // the session can reach a directory in this bucket. A subtree with at most one path component
+    // therefore includes the whole bucket.
     let restricted = state.cluster().sessions().restricted_credential(session);
     let may_change_rules = restricted.is_none_or(|credential| {
         let scope = &credential.scope;
@@ -182,8 +190,9 @@ fn check_removable(
     Err(ApplyError::TreeContainsSubvolume { path })
 }
 
-/// Checks that detaching the directory `ino` leaves the subvolumes of administrators intact, and the lifecycle
-/// rules that `session` may not change. Returns the subvolumes of rules in the tree, which end with it.
+/// Checks that `session` may remove the whole tree of the directory `ino`. The tree must contain
+/// neither a subvolume that an administrator uses, nor a lifecycle rule that `session` may not
+/// change. Returns the subvolumes of the rules in the tree, which are removed with the tree.
 pub(crate) fn check_tree_removal(
     state: &CoreState,
     session: SessionId,
@@ -219,7 +228,8 @@ pub(crate) fn check_tree_removal(
     contained.map(check_removable).collect()
 }
 
-/// Like [`check_tree_removal`], in constant time, for the root of `subvolume` if that is empty.
+/// Like [`check_tree_removal`], in constant time, for removing the empty root directory of
+/// `subvolume`.
 pub(crate) fn check_root_removal(
     state: &CoreState,
     session: SessionId,
@@ -248,9 +258,10 @@ pub(crate) fn trash_retention_of(state: &CoreState, id: SubvolumeId) -> i64 {
         .unwrap_or(state.trash().retention_ns())
 }
 
-/// A hard link that keeps an inode from joining `subvolume`, which is being converted: the rules of
-/// the subvolume would apply to a file outside of it. A name in a removed tree counts too, because
-/// the tree can be restored.
+/// Returns a hard link of the inode that lies outside of `subvolume`, if the inode is not assigned
+/// to that subvolume yet. Such a link keeps the inode from joining the subvolume, because the rules
+/// of the subvolume would apply to a file outside of it. A name in a removed tree counts too,
+/// because the tree can be restored.
 pub(crate) fn link_outside(
     state: &CoreState,
     ino: InodeId,

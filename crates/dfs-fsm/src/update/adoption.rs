@@ -1,4 +1,5 @@
-//! Assigns an inode and its chunks to a subvolume.
+//! Adoption: assigns an inode and its chunks to the subvolume that the inode joins, so that the
+//! chunks follow that subvolume's policy.
 
 use std::collections::BTreeMap;
 
@@ -15,19 +16,22 @@ use crate::{
     records::{ADOPTIONS, Adoption, CONVERSION_QUEUE, ExtentMapId, LinkState},
 };
 
-/// What the adoption of chunks means for the list of cloned files, from least to most.
+/// What the adoption of a file's chunks means for the list of cloned files (see
+/// `update::cloned_files`). The variants are ordered by how much work they cause.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum AdoptionOutcome {
     /// The chunks belong to the file's subvolume alone.
     Owned,
-    /// Some chunks are shared, or have not been visited yet. The value is what their other files need,
-    /// which are not known.
+    /// Some chunks are shared, or have not been visited yet, so the file must be listed. The other
+    /// files that share these chunks are not known, and the value says when the leader must scan
+    /// for them.
     Foreign(SweepNeed),
 }
 
-/// Whether a snapshot may show a file that joins `subvolume` at a path outside of it. A conversion leaves
-/// the paths as they are, but a file can also be restored from the trash of an enclosing subvolume. Its
-/// extents do not change, so the references of its chunks do not reveal such a snapshot.
+/// Whether a snapshot may show a file that joins `subvolume` at a path outside of it. That does not
+/// happen when a directory is converted to a subvolume, because the paths stay as they are. But a
+/// file can also join by being restored from the trash of an enclosing subvolume. Its extents do
+/// not change then, so the reference counts of its chunks do not reveal such a snapshot.
 fn is_needed_outside(state: &CoreState, subvolume: SubvolumeId) -> bool {
     let subvolumes = state.subvolumes();
     replication::lists_cloned_files(state)
@@ -36,7 +40,8 @@ fn is_needed_outside(state: &CoreState, subvolume: SubvolumeId) -> bool {
         })
 }
 
-/// Assigns a chunk to `subvolume`, because a file with `references` to it has joined that.
+/// Assigns a chunk to `subvolume`, which a file with `references` extents in the chunk has joined.
+/// If anything else references the chunk, it becomes shared instead.
 fn adopt_chunk(
     state: &mut CoreState,
     id: ChunkId,
@@ -61,8 +66,9 @@ fn adopt_chunk(
     outcome
 }
 
-/// Assigns an inode and its chunks to `subvolume`, unless it already belongs to that or to one nested
-/// in it. Otherwise it must belong to one that encloses `subvolume`, or to none.
+/// Assigns an inode and its chunks to `subvolume`, unless the inode already belongs to that
+/// subvolume or to a subvolume nested in it. Otherwise the inode must belong to a subvolume that
+/// encloses `subvolume`, or to none.
 pub(crate) fn adopt(state: &mut CoreState, inode: &mut InodeUpdate, subvolume: SubvolumeId) {
     if state.subvolumes().is_within(inode.subvolume, subvolume) {
         return;
@@ -82,8 +88,9 @@ pub(crate) fn adopt(state: &mut CoreState, inode: &mut InodeUpdate, subvolume: S
     }
 }
 
-/// Assigns the chunks of one step of extents, and adds the file to [`ADOPTIONS`] if it has more. A
-/// chunk whose extents fall into different steps counts as shared.
+/// Assigns the chunks of as many extents as the current command may process, and adds the file to
+/// [`ADOPTIONS`] if it has more. A chunk whose extents fall into different commands counts as
+/// shared.
 pub(crate) fn adopt_chunks(
     state: &mut CoreState,
     map: ExtentMapId,

@@ -1,7 +1,9 @@
-//! Creation, change and removal of chunk records and pending deletes.
+//! Creation, change and removal of chunk records and of pending deletes, the replicas that storage
+//! nodes have to delete.
 //!
-//! A chunk has a record exactly as long as it is referenced, a backup holds it, or it is in a stripe.
-//! Every change goes through [`store`], which maintains the indexes, the summary and the stripe.
+//! A chunk has a record exactly as long as it is referenced, a backup holds it, or it is in a
+//! stripe. Every change goes through [`store`], which maintains the indexes, the summary and the
+//! stripe.
 
 use dfs_types::{ChunkId, NodeId};
 
@@ -105,8 +107,9 @@ fn unindex(tables: &mut Tables, id: ChunkId, before: &ChunkRecord, after: Option
     }
 }
 
-/// Whether a change may prevent the removal of a dead or draining node that holds the chunk. A chunk
-/// that keeps enough counted replicas does not, so trimming and rebalancing delay no removal.
+/// Whether a change may prevent the removal of a dead or draining node that holds the chunk. It
+/// does not if the chunk still has enough replicas on other nodes, so trimming and rebalancing
+/// never delay the removal of a node.
 fn has_become_more_dependent(state: &CoreState, before: &ChunkRecord, after: &ChunkRecord) -> bool {
     if before.subvolume == after.subvolume && holders_only_of(before, Some(after)).next().is_none()
     {

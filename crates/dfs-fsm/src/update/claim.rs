@@ -1,8 +1,10 @@
 //! Records which session has changed a directory last, and what it has changed.
 //!
-//! Exclusive leases exist only in the leader's memory, and can lapse. A change that a client has
-//! decided under one therefore names the [claim](dfs_types::commit::DirectoryClaim) that came with
-//! the lease, and is applied only if no other session has interfered with it since.
+//! An exclusive lease on a directory lets a client decide changes there without asking the leader.
+//! Such leases exist only in the leader's memory, and can time out. A change that a client has
+//! decided under an exclusive lease therefore carries a fencing token, the
+//! [claim](dfs_types::commit::DirectoryClaim) that came with the lease. The change is applied only
+//! if no other session has interfered with it since. `records::claim` has the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +18,8 @@ use crate::{
     records::{ClaimKey, Claimant, DirectoryWriter},
 };
 
-/// The writer of the changes that the leader makes by itself. Session ids start at 1.
+/// The session id that is recorded for the changes that the leader makes by itself. Real session
+/// ids start at 1.
 pub const LEADER_SESSION: SessionId = SessionId(0);
 
 /// Changes the writer of `dir`, if that is a directory.
@@ -36,7 +39,8 @@ pub(crate) fn update(
     }
 }
 
-/// Describes the session `writer`. If it has expired, it acts through a batch of a later one.
+/// Describes the session `writer`. A session that has expired counts as writing behind, because it
+/// can only act through a write-behind batch that its client sends with a later session.
 pub(crate) fn claimant(state: &CoreState, writer: SessionId) -> Claimant {
     let cluster = state.cluster();
     let writes_behind = cluster.header().feature_version >= CLAIM_HISTORY_VERSION
@@ -50,8 +54,8 @@ pub(crate) fn claimant(state: &CoreState, writer: SessionId) -> Claimant {
     }
 }
 
-/// Makes `session` the writer of `dirs`. Nothing else changes, so whatever their previous writers have logged can
-/// still be applied.
+/// Makes `session` the writer of `dirs`. No name or inode changes, so the write-behind changes that
+/// their previous writers have queued can still be applied.
 pub(crate) fn take_over(state: &mut CoreState, session: SessionId, dirs: &[u64]) {
     let claimant = claimant(state, session);
     for dir in dirs {
@@ -59,8 +63,9 @@ pub(crate) fn take_over(state: &mut CoreState, session: SessionId, dirs: &[u64])
     }
 }
 
-/// Runs `operation` on behalf of `writer`, which claims the directories whose names change. Any
-/// other change ends the claims of other sessions.
+/// Runs `operation` on behalf of the session `writer`, and derives from the invalidations what has
+/// changed. `writer` gets the claim on each directory whose names change. A change to a directory's
+/// attributes or to a file in it only ends the claim of another session.
 pub(crate) fn track<R>(
     state: &mut CoreState,
     writer: SessionId,
@@ -74,7 +79,7 @@ pub(crate) fn track<R>(
             Invalidation::Entry { parent, name } => (*parent, ClaimKey::Name(name.clone())),
             Invalidation::Directory { dir } => (*dir, ClaimKey::All),
             Invalidation::Inode { ino, parent } => (parent.unwrap_or(*ino), ClaimKey::Inode(*ino)),
-            // No logged change conflicts with the end of a boundary.
+            // The removal of a subvolume conflicts with no write-behind change.
             Invalidation::Subvolume { .. } => continue,
         };
         if !matches!(key, ClaimKey::Inode(_)) {
@@ -85,7 +90,8 @@ pub(crate) fn track<R>(
     let claimant = claimant(state, writer);
     for dir in claimed {
         let mut keys = changed.remove(&dir).unwrap_or_default();
-        // The new times of the directory do not conflict with a logged change of its attributes.
+        // Changing a name also updates the times of the directory. That must not count as a
+        // conflict with another session's write-behind change of the directory's attributes.
         keys.retain(|key| *key != ClaimKey::Inode(dir));
         update(state, dir, |known| known.claim_for(claimant, &keys));
     }

@@ -1,20 +1,30 @@
-//! Maintains the list of cloned files, from which the leader finds the data to copy to another policy.
+//! Maintains the list of cloned files, from which the leader finds the data to copy to another
+//! policy.
 //!
-//! **Invariant.** Unless a sweep is pending, every file with a name that references a chunk which is not
-//! its [own](crate::PolicyFit::Own) is listed. A file gets a new entry whenever it gains such a chunk.
+//! A chunk follows the storage policy (replicas, erasure coding, storage classes) of one subvolume,
+//! but a clone lets files in other subvolumes share the chunk. The leader copies the data of such
+//! files into chunks that follow their own subvolume's policy.
 //!
-//! A clone can also change the policy of the chunk, and with it that of the other files which reference it.
-//! The source of the clone is known, and is listed too. Chunks have no index of their files, so if the
-//! reference counts show further files, the leader has to find them in a *sweep* over all files.
+//! **Invariant.** Unless a sweep is pending, every file with a name that references a chunk which
+//! is not its [own](crate::PolicyFit::Own) is listed. A file gets a new entry whenever it gains
+//! such a chunk.
 //!
-//! If the chunk keeps an equal policy, these files need no copy, and the sweep is *deferred* until a policy
-//! changes. Until then the invariant holds only for the chunks that need a copy. Otherwise every tenant could
-//! cause sweeps at will, by cloning a file twice or by adding a lifecycle rule above a clone.
+//! A clone can also change the policy of the chunk, which affects the other files that reference
+//! the chunk. The source of the clone is known, and is listed too. Chunks have no index of their
+//! files, so if the reference counts show further files, the leader has to find them in a *sweep*
+//! over all files.
 //!
-//! **Invariant.** Unless [`ClonedFileHeader::may_have_weak_chunks`], no shared chunk has less redundancy than a file
-//! or snapshot that references it requires. A clone keeps this by choosing the stronger policy. A later change of
-//! either policy can break it, and copies cannot restore it, because a snapshot keeps its chunks. Such a change
-//! therefore requests a sweep, in which each chunk that is too weak takes the stronger policy.
+//! If the chunk keeps an equal policy, these files need no copy, and the sweep is *deferred* until
+//! a policy changes. Until then the invariant holds only for the chunks that need a copy. Without
+//! the deferral, every tenant could cause sweeps at will, by cloning a file twice or by adding a
+//! lifecycle rule above a clone.
+//!
+//! **Invariant.** Unless [`ClonedFileHeader::may_have_weak_chunks`], no shared chunk has less
+//! redundancy than a file or snapshot that references it requires. A clone keeps this invariant by
+//! giving the chunk the stronger of the two policies. A later change of either policy can break the
+//! invariant, and copying the data of files cannot restore it, because a snapshot keeps its chunks.
+//! Such a change therefore requests a sweep, in which each chunk that is too weak takes the
+//! stronger policy.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -77,15 +87,17 @@ pub(crate) fn unlist(state: &mut CoreState, ino: InodeId) {
 pub(crate) enum SweepNeed {
     #[default]
     Never,
-    /// Their chunk has become shared, under the policy that it had before.
+    /// A chunk of these files has become shared, but has kept its policy. The sweep can wait until
+    /// a policy changes.
     AfterPolicyChange,
-    /// Their chunk follows another policy.
+    /// A chunk of these files now follows another policy.
     Now,
 }
 
 impl SweepNeed {
-    /// What the other files of a chunk need if its id changes from `before` to `after`. Those of a shared
-    /// chunk are listed already or await a sweep, so only another policy matters to them.
+    /// Returns when the leader must look for the other files of a chunk whose subvolume id changes
+    /// from `before` to `after`. If the chunk was shared before, these files are listed already or
+    /// await a sweep, so only a change of its policy matters.
     pub(crate) fn of_change(state: &CoreState, before: SubvolumeId, after: SubvolumeId) -> Self {
         if before == after {
             Self::Never
@@ -120,9 +132,10 @@ pub(crate) fn begin_listing(state: &mut CoreState) {
     }
 }
 
-/// Requests a sweep if the replicas or the erasure coding of `scope`, which have just changed, may have left a shared
-/// chunk too weak: one that follows a policy within `scope`, or one that a file within it references.
-/// [`SubvolumeId::NONE`] stands for the defaults of the cluster. It costs O(subvolumes).
+/// Requests a sweep if the replicas or the erasure coding of `scope`, which have just changed, may
+/// have left a shared chunk with too little redundancy. That can be a chunk that follows a policy
+/// within `scope`, or a chunk that a file within `scope` references. [`SubvolumeId::NONE`] stands
+/// for the defaults of the cluster. It costs O(subvolumes).
 pub(crate) fn note_redundancy_change(state: &mut CoreState, scope: SubvolumeId) {
     if !lists_cloned_files(state) {
         return;
@@ -148,7 +161,8 @@ pub(crate) fn note_redundancy_change(state: &mut CoreState, scope: SubvolumeId) 
         .filter(is_in_scope)
         .map(|id| strength(&id))
         .min();
-    // Only files that exist count, or a stream of new volumes would cause one sweep after another.
+    // A subvolume without files requires nothing. Otherwise creating many new, empty subvolumes
+    // with their own policies would cause one sweep after another.
     let may_be_too_weak = of_files().any(|id| {
         let required = strength(&id);
         weakest_in_scope.is_some_and(|weakest| weakest < required)
@@ -165,8 +179,9 @@ pub(crate) fn note_redundancy_change(state: &mut CoreState, scope: SubvolumeId) 
 /// Whether a subvolume may have files, also in the trash or in a snapshot.
 fn may_have_files(state: &CoreState, id: SubvolumeId) -> bool {
     state.subvolumes().get(id).is_none_or(|subvolume| {
-        // The root counts as one inode. The removal of its last entry changes it, so a snapshot that
-        // contains an entry also contains an old version of the root.
+        // The root directory counts as one inode, so more inodes mean entries. Removing the last
+        // entry changes the root, so if only a snapshot still contains entries, the history has an
+        // old version of the root.
         let mut trash = state.tables().scan(TRASH_BY_AGE, &id, Bound::Unbounded);
         subvolume.usage.inodes > 1
             || history::has_old_version(state, INODES, &subvolume.root)
@@ -174,7 +189,8 @@ fn may_have_files(state: &CoreState, id: SubvolumeId) -> bool {
     })
 }
 
-/// Makes the leader examine all listed files again, and look for those whose sweep was deferred.
+/// Makes the leader examine all listed files again, and requests the sweep that was deferred, if
+/// there is one.
 pub(crate) fn note_policy_change(state: &mut CoreState) {
     if lists_cloned_files(state) && cloned_file::header(state.tables()).last_sequence > 0 {
         let header = update_header(state, |header| header.policy_changes += 1);
@@ -184,9 +200,9 @@ pub(crate) fn note_policy_change(state: &mut CoreState) {
     }
 }
 
-/// Like [`note_policy_change`], before `new` replaces the policy of a subvolume. Changes that cannot concern
-/// a file are ignored: a tenant's lifecycle rules, or a stream of new volumes, would otherwise keep the leader
-/// from ever reaching the end of the list.
+/// Like [`note_policy_change`], before `new` replaces the policy of a subvolume. Changes that
+/// cannot concern a file are ignored: a tenant's lifecycle rules, or the creation of many new
+/// subvolumes, would otherwise keep the leader from ever reaching the end of the list.
 pub(crate) fn note_new_policy(state: &mut CoreState, id: SubvolumeId, new: SubvolumePolicy) {
     let subvolumes = state.subvolumes();
     let Some(subvolume) = subvolumes.get(id) else {
@@ -234,11 +250,13 @@ pub(crate) fn apply(state: &mut CoreState, command: &v1::LogClonedFiles) -> Resu
         let may_have_strengthened = cloned_file::header(state.tables()).may_have_weak_chunks();
         update_header(state, |header| {
             header.sweeps_done = header.sweeps_done.max(command.swept);
-            // The other files of a strengthened chunk now need a copy.
+            // The sweep may have given chunks a stronger policy. The other files of such a chunk
+            // now need a copy, so the leader must examine the list again.
             header.policy_changes += u64::from(may_have_strengthened);
         });
         if may_have_strengthened {
-            // Erasure coding has left the shared chunks alone, and must look at them again.
+            // Erasure coding has skipped the shared chunks during the sweep, and must look at them
+            // again.
             state.chunks_mut().note_policy_change();
         }
     }
@@ -259,17 +277,20 @@ pub(crate) type SourceExtent = (InodeId, u64);
 #[derive(Default)]
 pub(crate) struct SharingEffects {
     has_foreign_chunk: bool,
-    /// The sources of the chunks whose id has changed, with the result of [`subvolume_of_linked`].
+    /// The files from which chunks were cloned whose subvolume id has changed as a result, each
+    /// with the result of [`subvolume_of_linked`].
     sources: BTreeMap<InodeId, Option<SubvolumeId>>,
-    /// What the files need that share these chunks, and are not among `sources`.
+    /// When the leader must look for the files that share these chunks, and are not among
+    /// `sources`.
     sweep: SweepNeed,
-    /// Whether some references are counted under an outdated state; `None` until it matters.
+    /// Whether the references of some large file are still counted under a [`LinkState`] that the
+    /// file has left; `None` until that has been looked up.
     is_recounting: Option<bool>,
 }
 
 impl SharingEffects {
-    /// Notes that a file in `subvolume` has gained references to a chunk, by cloning `sources` from other
-    /// files. The chunk's record changes from `before` to `after`.
+    /// Notes that a file in `subvolume` has gained references to a chunk, by cloning `sources` from
+    /// other files. The chunk's record changes from `before` to `after`.
     pub(crate) fn observe(
         &mut self,
         state: &CoreState,
@@ -308,7 +329,8 @@ impl SharingEffects {
         }
     }
 
-    /// Lists the file `ino` in `subvolume`, which has gained the references, and its sources as necessary.
+    /// Lists the file `ino` in `subvolume`, which has gained the references, and its sources as
+    /// necessary.
     pub(crate) fn record(self, state: &mut CoreState, ino: InodeId, subvolume: SubvolumeId) {
         if self.has_foreign_chunk {
             list(state, ino, subvolume);

@@ -1,7 +1,7 @@
 //! Edits the extents of a file and collects the resulting reference count changes.
 //!
-//! The editor changes only the tables and allocates ids, so the caller can roll back a failed commit.
-//! Each operation costs O(log n) per extent that it changes.
+//! The editor changes only the tables and allocates ids, so the caller can roll back a failed
+//! commit. Each operation costs O(log n) per extent that it changes.
 
 use std::ops::Range;
 
@@ -35,7 +35,8 @@ pub(crate) struct ContentEditor<'a> {
 }
 
 impl<'a> ContentEditor<'a> {
-    /// `content` is that of `inode`, which is in `link_state`.
+    /// `content` is the content of `inode`, and `link_state` says whether that inode has a name, is
+    /// in the trash, or is garbage.
     pub(crate) fn new(
         state: &'a mut CoreState,
         inode: &InodeUpdate,
@@ -121,7 +122,8 @@ impl<'a> ContentEditor<'a> {
         self.content.allocated_blocks -= self.count_empty(&blocks);
     }
 
-    /// Replaces the range at `offset` by up to `length` bytes of a file, from `start` to its end.
+    /// Clones up to `length` bytes of `source`, beginning at `start`, into this file at `offset`.
+    /// The range stops at the end of the source.
     pub(crate) fn copy(
         &mut self,
         source: &CopySource<'_>,
@@ -177,9 +179,10 @@ impl<'a> ContentEditor<'a> {
         self.insert(extent);
     }
 
-    /// Counts the blocks without data among those that an unmapped range overlaps. Only the first
-    /// and the last can have data outside the range. A search for every extent would be quadratic,
-    /// because each would pass over the tombstones of the extents removed before it.
+    /// Counts the blocks that contain no data, among the blocks that an unmapped range overlaps.
+    /// Only the first and the last block can have data outside of the range, so only these are
+    /// searched. Searching once for every removed extent would take quadratic time, because each
+    /// search would pass over the tombstones of the extents removed before it.
     fn count_empty(&self, blocks: &BlockSpan) -> u64 {
         let with_data = blocks.edges().filter(|block| {
             let start = block * FILE_BLOCK_BYTES;
@@ -193,7 +196,7 @@ impl<'a> ContentEditor<'a> {
         if self.content.map() == ExtentMapId::NONE {
             self.content.map_id = self.state.namespace_mut().allocate_extent_map().0;
         }
-        // The key is vacant, so there is nothing to preserve.
+        // The key is vacant, so there is no old version to preserve for snapshots.
         let key = (self.content.map(), extent.offset);
         versioned::put(
             self.state,
@@ -244,7 +247,8 @@ impl BlockSpan {
         self.count
     }
 
-    /// The blocks that extend beyond the first or the last range, each once.
+    /// The first and the last block, if the ranges cover them only in part. No block is returned
+    /// twice.
     fn edges(&self) -> impl Iterator<Item = u64> {
         let partial_last = Some(self.end / FILE_BLOCK_BYTES)
             .filter(|_| !self.end.is_multiple_of(FILE_BLOCK_BYTES))
@@ -269,7 +273,8 @@ impl<'a> CopySource<'a> {
         let inode = inode::require(state, ino)?;
         let content = inode.file().map_err(|code| ApplyError::inode(code, ino))?;
         let mut source = Self::of_content(state, ino, content);
-        // An inode without a name only passes content on.
+        // An inode without a name, such as a staging file, is useless as a recorded clone source,
+        // because no snapshot shows it. Keep the source from which that inode was cloned.
         if inode.nlink > 0 {
             source.origin = ino.original().0;
         }

@@ -1,6 +1,7 @@
-//! Maintains the upper bounds on the heights of directories, which `query::depth` describes.
+//! Maintains the upper bounds on the heights of directories (the number of levels of directories
+//! below them), which `query::depth` describes.
 //!
-//! A recorded height is always less than that of the parent.
+//! The recorded height of a directory is always less than that of its parent.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -29,8 +30,8 @@ pub(crate) fn propagate(state: &mut CoreState, mut dir: InodeId) {
 
 /// Like [`propagate`] for each of `dirs`, but raises each ancestor at most once.
 ///
-/// The directory whose tree reaches deepest goes first. In another order, each of many directories along
-/// one long path could raise all its ancestors by a single level.
+/// The directory whose tree reaches deepest goes first. In another order, each of many directories
+/// along one long path could raise all its ancestors by a single level.
 pub(crate) fn propagate_all(state: &mut CoreState, dirs: &[InodeId]) {
     if !depth::is_limited(state) {
         return;

@@ -35,7 +35,8 @@ impl InodeUpdate {
     /// # Errors
     /// The inode does not exist or is in a snapshot.
     pub(crate) fn load(state: &CoreState, ino: InodeId) -> Result<Self, ApplyError> {
-        // Not the inode that readers see, which differs for the top directory of a mirror's target.
+        // Read the table directly. `inode::get` returns what readers see, which for the top
+        // directory of a mirror's target is the inode from its last received snapshot.
         let Some(inode) = state.tables().get(INODES, &ino) else {
             inode::require(state, ino)?;
             return Err(ApplyError::ReadOnlySnapshot { ino });
@@ -74,8 +75,9 @@ impl InodeUpdate {
         state.invalidate_inode(self.ino, parent);
     }
 
-    /// Declares that no snapshot from `epoch` on can reach the inode, unless an earlier version of
-    /// it had another name.
+    /// Declares that no snapshot from `epoch` on can reach the inode, so that these snapshots do
+    /// not keep its records. If the inode was changed after `epoch`, it may have had another name
+    /// until then, and the epoch of that change is used instead.
     pub(crate) fn mark_unreachable_since(&mut self, state: &CoreState, epoch: SnapshotId) {
         let written_in = history::written_in(state.tables(), INODES, &self.ino);
         self.inode.unlinked_in = written_in.max(Some(epoch));
@@ -115,7 +117,8 @@ impl InodeUpdate {
         }
     }
 
-    /// Subtracts the stored version from the totals, and returns its scope.
+    /// Subtracts the stored version from the totals, and returns which snapshots may need that
+    /// version.
     fn release_stored(&self, state: &mut CoreState) -> HistoryScope {
         let Some(StoredVersion {
             scope,

@@ -1,12 +1,12 @@
-//! Reference counts of chunks, and the containment of bugs in them.
+//! Reference counts of chunks, and the protection of data against bugs in these counts.
 //!
 //! Every extent is one reference to its chunk.
 //!
 //! An underflow proves that the counts are wrong, so a count of zero no longer proves that a chunk
 //! is unused. The first underflow therefore records an event and halts garbage collection: chunk
 //! records outlive their last reference, and commands that would delete data are rejected. Reads,
-//! writes and repair continue. The halt is part of the replicated state, and only a restore or
-//! rescue, which recomputes the counts, lifts it.
+//! writes and repair continue. The halt is part of the replicated state, and only an offline
+//! restore or rescue of the metadata, which recomputes the counts, lifts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,11 +40,12 @@ struct RefcountChange {
     /// Indexed by [`LinkState`].
     extents: [i64; 4],
     bytes: i64,
-    /// The chunk as it was uploaded, and the cluster time of its commit in nanoseconds.
+    /// The chunk as it was uploaded, and the time of its commit in nanoseconds since the Unix
+    /// epoch.
     upload: Option<(ChunkRef, i64)>,
-    /// Whether `upload` comes from a client that may have made it up.
+    /// Whether `upload` comes from an untrusted client, which may not have stored the chunk at all.
     is_claim: bool,
-    /// Whether an extent of the chunk was cloned, if only within the file.
+    /// Whether an extent of the chunk was cloned, even if only within the same file.
     is_cloned: bool,
     /// The cloned extents that belong to other files.
     sources: BTreeSet<SourceExtent>,
@@ -86,8 +87,8 @@ impl RefcountChanges {
         change.map_or(0, |change| change.extents[LinkState::Linked as usize])
     }
 
-    /// Records the replicas of a chunk that has passed
-    /// `validate_chunks`. They are deleted if it is unused.
+    /// Records the replicas of an uploaded chunk that has passed `validate_chunks`. If the chunk
+    /// ends up without a reference, these replicas are deleted.
     pub(crate) fn upload(&mut self, chunk: &ChunkRef, now_ns: i64) {
         match &mut self.chunks.entry(chunk.id).or_default().upload {
             Some((listed, _)) => listed.replicas.extend_from_slice(&chunk.replicas),
@@ -150,8 +151,9 @@ pub(crate) fn apply(state: &mut CoreState, changes: RefcountChanges, subvolume: 
         if change.apply_to(&mut chunk).is_none() {
             state.chunks_mut().halt_gc(RefcountUnderflow::Chunk(id));
         }
-        // Splitting an extent adds a reference too, but no file. If that changed the policy of the
-        // chunk, every write to a clone, and the copy itself, could cause a sweep.
+        // Splitting an extent adds a reference too, but no new file. That must not change the
+        // policy of the chunk. Otherwise every write to a clone, and even the leader's copy of its
+        // data, could cause a sweep over all files (see `update::cloned_files`).
         let may_add_file = change.is_cloned || change.upload.is_some() || !lists_cloned_files;
         if chunk.subvolume != subvolume && change.extents.iter().sum::<i64>() > 0 && may_add_file {
             chunk.subvolume = replication::share(state, chunk.subvolume, subvolume);
@@ -196,7 +198,7 @@ fn new_record(
 /// It is only used offline. To bound the memory, each pass over all extents counts the references
 /// to one range of chunks, and only wrong records are written.
 pub(crate) fn rebuild(state: &mut CoreState) {
-    /// About 200 MiB.
+    /// About 200 MiB of counters.
     const CHUNKS_PER_PASS: usize = 2 << 20;
 
     let mut after = None;
@@ -233,8 +235,9 @@ pub(crate) fn rebuild(state: &mut CoreState) {
     state.chunks_mut().resume_gc();
 }
 
-/// Moves the references of all extents of a file from one state to another. Those that do not fit
-/// into this step follow later. The total count of each chunk is correct throughout.
+/// Moves the references of all extents of a file from the chunks' counts for one [`LinkState`] to
+/// those for another. If the file has more extents than this command may process, later commands
+/// move the rest. The total count of each chunk is correct throughout.
 pub(crate) fn move_references(
     state: &mut CoreState,
     inode: &Inode,
@@ -256,8 +259,8 @@ pub(crate) fn move_references(
     recount(state, content.map(), states);
 }
 
-/// Counts one step of extents under the current state of their file, and adds the file to
-/// [`RECOUNTS`] if it has more.
+/// Moves the references of as many extents as this command may process to the current state of
+/// their file, and adds the file to [`RECOUNTS`] if it has more.
 pub(crate) fn recount(state: &mut CoreState, map: ExtentMapId, mut states: ReferenceStates) {
     let Some(start) = states.first_outdated() else {
         return;

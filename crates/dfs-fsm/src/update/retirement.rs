@@ -1,4 +1,6 @@
-//! The trash: unlinked files and removed trees that can be restored.
+//! Retirement: what becomes of a file or tree that loses its last name. It goes to the *trash*,
+//! from which it can be restored, or becomes *garbage*, which is deleted once no session has it
+//! open.
 //!
 //! ```text
 //!   linked ──unlinked, replaced──► trash ──expired, emptied, evicted──► garbage ──► released
@@ -7,14 +9,14 @@
 //! ```
 //!
 //! A regular file that loses its last name keeps its inode, so that open descriptors continue to
-//! work. It is exactly one of a trash entry and garbage, and stays fully replicated. The same holds
-//! for the top directory of a removed tree; the inodes below it keep their names.
+//! work. It is either a trash entry or garbage, and stays fully replicated. The same holds for the
+//! top directory of a removed tree; the inodes below it keep their names.
 //!
 //! To keep frequent rewrites from filling the trash, short-lived content is kept only while the
 //! trash has few entries for its path.
 //!
-//! The grace period of a file that leaves the trash counts from when it entered the trash, because
-//! it has had no name since.
+//! The leader lets garbage reach a minimum age before it releases it. For a file that leaves the
+//! trash, that age counts from when the file entered the trash, because it has had no name since.
 
 use std::ops::Bound;
 
@@ -50,7 +52,8 @@ pub(crate) enum Retirement {
 }
 
 impl Retirement {
-    /// Chooses the trash if the content that `inode` had under a name is to be kept.
+    /// Decides whether the content that `inode` had under `name` goes to the trash or becomes
+    /// garbage.
     pub(crate) fn choose(
         state: &CoreState,
         now_ns: i64,
@@ -58,7 +61,8 @@ impl Retirement {
         name: &DentryKey,
         reason: TrashReason,
     ) -> Self {
-        // A metadata node of an earlier release applies the same log, and must store the same record.
+        // A metadata node of an earlier release applies the same log, and must store the same
+        // record.
         let has_all_reasons = state.cluster().header().feature_version >= TRASH_REASONS_VERSION;
         let reason = match reason {
             TrashReason::Expired | TrashReason::Salvaged if !has_all_reasons => {
@@ -176,8 +180,8 @@ pub(crate) fn entry_for_replaced(
     }
 }
 
-/// Copies a file, as it was `before` its content was replaced, to a new inode in the trash. Adds the
-/// references of the copy to `changes`.
+/// Copies a file, as it was `before` its content was replaced, to a new inode in the trash. Adds
+/// the references of the copy to `changes`.
 ///
 /// # Errors
 /// No inode number is left. Nothing has changed.

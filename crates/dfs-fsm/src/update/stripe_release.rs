@@ -1,4 +1,5 @@
-//! Removal of stripes, together with the members that were kept only for them.
+//! Removal of erasure-coded stripes, together with the member chunks that were kept only for them:
+//! the parity, and data that no file references.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +8,10 @@ use dfs_types::{ChunkId, StripeId, redundancy::MemberNeed};
 use super::{chunk_store, stripe_store};
 use crate::{core_state::CoreState, records::ChunkRecord};
 
-/// The stripes that have lost needed members during an update.
+/// The stripes in which a member's content has ceased to be needed during an update.
 ///
-/// They are examined only at its end, because it may still reference one of their dead members again.
+/// The stripes are examined only at the end of the update, because the update may still add a new
+/// reference to such a member.
 #[derive(Default)]
 pub(crate) struct ShrunkStripes(BTreeSet<StripeId>);
 
@@ -21,7 +23,7 @@ impl ShrunkStripes {
         }
     }
 
-    /// Removes those that have no needed member left.
+    /// Removes the collected stripes in which no member's content is needed any more.
     pub(crate) fn remove_unused(self, state: &mut CoreState) {
         for id in self.0 {
             if state.chunks().gc_halt().is_none() && needed_members(state, id).next().is_none() {

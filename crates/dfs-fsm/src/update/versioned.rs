@@ -1,5 +1,5 @@
-//! Changes versioned records, and preserves the old versions that snapshots contain. `query::history`
-//! describes the scheme.
+//! Changes versioned records (inodes, directory entries, links and extents), and preserves the old
+//! versions that snapshots contain. `query::history` describes the scheme.
 
 use prost::Message;
 
@@ -10,7 +10,8 @@ use crate::{
     records::{ChangeEvent, ChangeKey, HistoryScope, change_index},
 };
 
-/// Whether the history has the previous version of a record after a change.
+/// Whether the previous version of a changed record is kept in the history, the table of the old
+/// versions that snapshots need.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OldVersion {
     Dropped,
@@ -107,8 +108,8 @@ fn preserve(state: &mut CoreState, scope: HistoryScope, table: TableId, key: &[u
     OldVersion::Preserved
 }
 
-/// Drops the reference of one subvolume to the version that was retired by `change`, and deletes the
-/// version with the last one.
+/// Drops the reference of one subvolume to the version that was retired by `change`, and deletes
+/// the version if that was the last reference.
 pub(crate) fn release(tables: &mut Tables, change: &ChangeKey) -> OldVersion {
     let value = history::retired_value(tables, change);
     let key = history::history_key(change.table, &change.key, change.epoch);

@@ -14,9 +14,10 @@
 //! return. Each transition is one command, so a new leader continues where the previous one
 //! stopped.
 //!
-//! Whether a chunk depends on a node takes a scan, which the leader runs on a clone of the state.
-//! The command carries the node's [`ChunkSummary::dependency_version`](crate::ChunkSummary::dependency_version) in that clone, and is rejected
-//! if a chunk may have come to depend on the node since.
+//! A chunk *depends* on a node if it would have too few replicas without that node. Finding such
+//! chunks takes a scan, which the leader runs on a clone of the state. The command carries the
+//! node's [`ChunkSummary::dependency_version`](crate::ChunkSummary::dependency_version) in that
+//! clone, and is rejected if a chunk may have come to depend on the node since.
 
 use dfs_proto::{
     convert::malformed,
@@ -154,7 +155,8 @@ fn finish_drain(
     if node.admin == AdminState::Drained {
         return Ok(());
     }
-    // A dead node has nothing left to move, but chunks that only it holds are not elsewhere.
+    // The drain of a dead node cannot finish. Nothing more can be moved from the node, but it may
+    // hold the only replica of some chunks.
     if node.replica_class() != ReplicaClass::Draining {
         return Err(ApplyError::DrainIncomplete {
             name: node.name.clone(),

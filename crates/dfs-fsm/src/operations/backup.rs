@@ -1,4 +1,5 @@
-//! Releases the chunks and replicas whose backups have expired. `components::backup_holds` describes the holds.
+//! Releases the chunks and replicas that were kept only for metadata backups, once the holds of
+//! these backups have expired. `components::backup_holds` describes the holds.
 
 use crate::{
     core_state::CoreState,

@@ -1,6 +1,13 @@
-//! Batches of the changes that a client has logged under exclusive leases.
+//! Applies a batch of write-behind changes.
 //!
-//! A batch stops at the first change that fails, so the cluster always holds a prefix of the log.
+//! With write-behind, a client that has an exclusive lease on a directory completes changes there
+//! locally, and queues them in its *write-behind log*. It sends these *logged changes* later, in
+//! batches. Each change carries the client's *claims*: fencing tokens for the directories that the
+//! change depends on (see `records::claim`). The change fails if another session has interfered
+//! with it since.
+//!
+//! A batch stops at the first change that fails, so the cluster always holds a prefix of the
+//! client's log.
 
 use std::{borrow::Cow, collections::BTreeSet};
 
@@ -22,8 +29,8 @@ use crate::{
     update::claim,
 };
 
-/// Applies `batch` for `session`. `run` authorizes and runs one operation at the given time, with the
-/// number for its new inode.
+/// Applies `batch` for `session`. `run` authorizes and runs one operation. It receives the time of
+/// the change, and the number that the client has chosen for a new inode.
 pub(crate) fn apply(
     state: &mut CoreState,
     now_ns: i64,
@@ -74,7 +81,9 @@ pub(crate) fn apply(
             Ok(())
         });
         if let Err(error) = applied {
-            // If the response is lost with the session, a repetition must fail at its first change.
+            // The client may lose both this response and its session, and then send the batch again
+            // through a new session. Revoking its claims makes that repetition fail at the first
+            // change, instead of applying the earlier changes twice.
             for dir in reachable(state, session, &dirs) {
                 claim::update(state, dir, |known| known.revoke(writer));
             }
@@ -87,12 +96,14 @@ pub(crate) fn apply(
     Ok(reply(batch.changes.len(), files, None))
 }
 
-/// Fails with `ChunkMissing` if the removal of a storage node has left a chunk of `file` with less than a
-/// write quorum. Finding that out at the file's turn would end the log. Nothing has been applied yet, so
-/// the client can store the chunks again and repeat the batch.
+/// Fails with `ChunkMissing` if the removal of a storage node has left a chunk of `file` with less
+/// than a write quorum. This is checked before any change is applied, because a change that fails
+/// within a batch makes the client give up the rest of its log. After this error, the client can
+/// store the chunks again and repeat the batch.
 fn check_replicas(state: &CoreState, file: &v1::FileCommit) -> Result<(), ApplyError> {
     let is_member = |node: &u32| state.cluster().nodes().is_member(NodeId(*node));
-    // Nearly always there is no such chunk, which saves the lookup of the directory.
+    // Nearly always, no chunk has a replica on a removed node. Filtering first saves the lookup of
+    // the directory in that case.
     let mut reduced = file
         .chunks
         .iter()
@@ -117,7 +128,8 @@ fn reply(changes: usize, files: Vec<Attr>, error: Option<ApplyError>) -> Command
     }
 }
 
-/// Returns those of `dirs` that `session` can reach. It may neither learn nor change other claims.
+/// Returns the directories in `dirs` that the credential of `session` can reach. The session must
+/// neither learn nor change the claims on other directories.
 fn reachable(state: &CoreState, session: SessionId, dirs: &BTreeSet<InodeId>) -> Vec<InodeId> {
     let mut dirs: Vec<_> = dirs.iter().copied().collect();
     if let Some(credential) = state.cluster().sessions().restricted_credential(session) {
@@ -144,7 +156,9 @@ fn check_claims(
             return Err(ApplyError::ClaimLost { dir });
         }
     }
-    // The leader looks for exclusive leases and reservations only in the directories that a batch claims.
+    // The change must carry a claim for every directory that it depends on. The leader checks for
+    // other sessions' exclusive leases and name reservations only in the claimed directories, so a
+    // change that omits a claim would bypass that check.
     let is_claimed = |dir: &InodeId| {
         change
             .directories
@@ -158,7 +172,8 @@ fn check_claims(
     }
 }
 
-/// Returns what no other session may have changed in `dir` before a logged change with `footprint`.
+/// Returns the names and inodes that a logged change depends on in `dir`. The change fails if
+/// another session has changed any of them. `footprint` lists what the change reads and writes.
 fn dependencies(state: &CoreState, footprint: &Footprint, dir: InodeId) -> Vec<ClaimKey> {
     let entries = footprint.names().iter().map(|name| &name.entry);
     let names = entries
@@ -169,7 +184,8 @@ fn dependencies(state: &CoreState, footprint: &Footprint, dir: InodeId) -> Vec<C
     names.chain(inodes.map(ClaimKey::Inode)).collect()
 }
 
-/// Resolves a footprint in the state to which a change is applied.
+/// Looks up the names and inodes that a change refers to, in the state to which the change is being
+/// applied.
 struct AppliedNamespace<'a>(&'a CoreState);
 
 impl ClaimResolver for AppliedNamespace<'_> {

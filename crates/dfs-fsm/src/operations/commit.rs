@@ -1,11 +1,14 @@
 //! Commits: atomic changes to the content and attributes of a file, which may also create it.
 //!
 //! A commit first checks what it can, then edits the extents, checks the quota, and allocates an
-//! inode for the replaced content. Until that point only the tables have changed, and a failure
-//! restores them. The rest cannot fail.
+//! inode for the replaced content. Up to that point only the tables and the id counters have
+//! changed, and a failure rolls them back. The remaining steps cannot fail.
 //!
 //! Replacing or emptying a large file takes constant time: its extents go to another inode, which
-//! is released in steps.
+//! has no name, and which garbage collection later releases in bounded steps.
+//!
+//! A commit can also take over the whole content of a *staged* file: an unnamed file in which the
+//! client has assembled the new content.
 
 use dfs_proto::v1;
 use dfs_types::{
@@ -55,9 +58,10 @@ struct CommitContext {
 /// How a commit relates to its inode.
 enum CommitTarget<'a> {
     Existing,
-    /// It creates the inode with a name.
+    /// The commit creates the inode and gives it a name.
     Named(&'a NewInode),
-    /// It creates the inode as a trash entry or garbage.
+    /// The commit creates the inode without a name, as a trash entry or as *garbage*: an unlinked
+    /// file that is deleted once no session has it open.
     Unnamed(Retirement),
 }
 
@@ -84,7 +88,8 @@ pub(crate) fn commit_files(
         .sessions()
         .restricted_credential(session)
         .cloned();
-    // Commits neither move nor unlink an existing inode, and change no directory's permissions.
+    // The access checker's cache stays valid for all files, because commits neither move nor unlink
+    // an existing inode, and change no directory's permissions.
     let mut cache = ReachCache::default();
     let files = files.iter().map(|commit| {
         let mut commit = FileCommit::try_from(commit)?;
@@ -121,7 +126,8 @@ fn commit_file(
     if is_modified {
         check_write_once(state, context.session, &inode, &original)?;
     }
-    // A file that a conversion has yet to reach may never join the subvolume.
+    // Use the subvolume that the inode is assigned to now. The file may lie in a new subvolume that
+    // is still being converted, but that conversion may never reach the file.
     let subvolume = subvolume::assigned(state, &inode);
     let write_quorum = replication::write_quorum_in(state, subvolume);
     let write_quorum = state
@@ -177,7 +183,8 @@ fn commit_file(
             inodes: added.inodes.saturating_sub(freed.inodes),
         };
         subvolume::check_quota(&before, subvolume, added)?;
-        // A new inode adds its whole record, and so does the copy in the trash.
+        // A new inode adds its whole size to the subvolume's metadata, and so does the copy of the
+        // inode that keeps the replaced content in the trash.
         let mut added_bytes = if is_new || trash_entry.is_some() {
             inode.metadata_bytes()
         } else if is_detached {
@@ -205,14 +212,17 @@ fn commit_file(
         content.created_s = seconds(context.now_ns);
     }
 
-    // While the savepoint exists, every change copies a path of the overlay.
+    // Drop the savepoint early. While it shares the B-tree nodes of the in-memory tables, changes
+    // have to copy these nodes.
     drop(before);
     match target {
         CommitTarget::Existing => {}
         CommitTarget::Named(new) => link_new_file(state, context.now_ns, &mut inode, new),
         CommitTarget::Unnamed(retirement) => {
             retirement.record(state, &mut inode);
-            // The file may have been a lock under its reserved name.
+            // The file was removed before its first commit, but its reserved name may have served
+            // as a lock file meanwhile. Record the use of the name, so that another session's
+            // write-behind change of that name fails.
             if let Some(new) = commit
                 .create
                 .as_ref()
@@ -235,7 +245,8 @@ fn commit_file(
     refcount::apply(state, changes, subvolume);
     if let Some(mut staged) = staged {
         refcount::move_references(state, &staged, LinkState::Garbage, link_state);
-        // The staged content may be cloned, and only files with a name are kept on the list.
+        // The staged content may share chunks with another subvolume. The list of such files keeps
+        // only files with a name, so the staged file may have been dropped from it.
         cloned_files::list(state, ino, subvolume);
         if let InodeKind::File(moved) = &mut staged.kind {
             *moved = moved.without_extents();
@@ -245,8 +256,8 @@ fn commit_file(
         staged.store(state);
     }
 
-    // An ignored `create` counts too: its sender expects data version 1, and must notice that
-    // another commit came first.
+    // A `create` counts as a new version even if the inode existed already. Its sender expects data
+    // version 1, and notices from the higher version that another commit came first.
     let is_new_version = commit.create.is_some() || is_modified;
     content.data_version += u64::from(is_new_version);
     inode.kind = InodeKind::File(content);
@@ -257,14 +268,16 @@ fn commit_file(
             inode.mtime = now;
         }
         inode.set_attrs(now, &commit.attrs);
-        // The capabilities of a new file were granted for the content of this commit.
+        // Like a write or a chown on Linux, the commit removes the file capabilities. A new file
+        // keeps them, because they were set for the content of this commit.
         if !is_new && (is_modified || commit.attrs.changes_owner()) {
             inode.xattrs.remove(CAPABILITY_XATTR);
         }
         if !is_new && is_modified && state.cluster().header().feature_version >= 3 {
             inode.xattrs.remove_matching(describes_object_content);
         }
-        // No other change can have happened since the observed one.
+        // Use the ctime that applications on the client have already seen. The inode is new, so no
+        // other change can have given it a later ctime.
         if is_new && let Some(ctime) = observed_ctime(now, &commit.attrs) {
             inode.ctime = ctime;
         }
@@ -386,7 +399,8 @@ fn prepare_new_file<'a>(
     let now_ns = context.now_ns;
     let reason = match new.link {
         NewLink::None => {
-            // Other credentials may share the reservation of a name that the file had.
+            // If the file had a reserved name, clients with other credentials may have opened it
+            // under that name. Recording the path lets them keep using the file.
             let origin = match namespace::check_entry(state, new.parent, &new.name) {
                 Ok(_) => GarbageOrigin::Unlinked {
                     parent: new.parent,
@@ -411,7 +425,8 @@ fn prepare_new_file<'a>(
     Ok((inode, CommitTarget::Unnamed(retirement)))
 }
 
-/// Checks that a new file may take its name from whatever has it, and returns the directory.
+/// Checks that a new file may replace the inode that has its name, if there is one. Returns the
+/// directory.
 fn check_replaceable(state: &CoreState, new: &NewInode) -> Result<Inode, ApplyError> {
     let dir = namespace::check_entry(state, new.parent, &new.name)?;
     let Some(ino) = dentry::get(state, new.parent, &new.name) else {
@@ -425,7 +440,8 @@ fn check_replaceable(state: &CoreState, new: &NewInode) -> Result<Inode, ApplyEr
             &new.name,
         ));
     }
-    // Unlike a rename, this is how a client overwrites a file.
+    // The write-once policy lets a rename replace a file, but not this commit, which is how a
+    // client overwrites a file.
     match subvolume::write_once_origin(state, replaced.subvolume) {
         Some(subvolume) => Err(ApplyError::WriteOnce {
             ino,
@@ -500,12 +516,14 @@ fn apply_edits(
     Ok(editor.finish())
 }
 
-/// The remaining quota that a commit requires. A file without a name is not part of the usage,
-/// so all of it must fit if it grows by new data. Clones in it take no space, and must be possible at
-/// a full quota, because a large truncation is staged that way.
+/// Returns how much free quota a commit requires. A file without a name does not count towards the
+/// usage, so if it grows by new data, its whole size must fit into the free quota. Cloning into
+/// such a file requires no quota: clones take no space, and a client stages a large truncation that
+/// way, which must work when the quota is full.
 ///
-/// A file that is written to the trash needs none, because that is where a client saves what the quota
-/// has rejected. Rewriting a file adds to the trash at a full quota too.
+/// A file that is created directly in the trash requires no quota, because that is how a client
+/// saves data whose commit the quota has rejected. This opens no new loophole, since rewriting a
+/// file also adds to the trash when the quota is full.
 fn growth(
     commit: &FileCommit,
     target: &CommitTarget<'_>,

@@ -1,8 +1,9 @@
-//! Compaction: repoints parts of a file to a chunk that holds copies of the same bytes.
+//! Compaction: repoints fragmented parts of a file to one new chunk that holds copies of the same
+//! bytes. The leader has had the chunk written before it proposes the command.
 //!
 //! The file may have changed since the copy was planned, so each byte is repointed only if the file
 //! still maps it to the place that it was copied from. Chunks are immutable, so the content stays
-//! the same, and neither the attributes change nor are caches invalidated.
+//! the same, the attributes do not change, and the caches of clients are not invalidated.
 
 use dfs_proto::v1;
 use dfs_types::{ChunkRef, InodeId, SubvolumeId, layout::FILE_SIZE_MAX};
@@ -57,14 +58,15 @@ pub(crate) fn compact(state: &mut CoreState, now_ns: i64, command: &v1::LogCompa
         inode.kind = InodeKind::File(content);
         inode.store(state);
     }
-    // This deletes the chunk unless something references it.
+    // If no extent was repointed, the new chunk has no reference, and this schedules its deletion.
     changes.upload(chunk, written_ns);
     refcount::apply(state, changes, subvolume);
     Ok(CommandReply::Compacted { bytes })
 }
 
-/// The commit time of the youngest source, if the copy serves to change the policy of the data. Cold data
-/// would otherwise return to the hot class, and wait for its stripe again.
+/// Returns the commit time of the youngest source chunk, if the compaction serves to bring the data
+/// under the storage policy of `subvolume`. The new chunk inherits that time. With the current
+/// time, cold data would return to the hot storage class, and wait to be erasure coded again.
 fn inherited_commit_time_ns(
     state: &CoreState,
     sources: &[FileExtent],
@@ -109,7 +111,8 @@ fn unchanged_parts(
             }
         }
     }
-    // Otherwise each part would pass over the tombstones of all that it merges with.
+    // Merge adjacent parts first. If they were written one by one, each write would merge with the
+    // previous extent, and scan the tombstones that all earlier merges have left.
     parts.dedup_by(|next, merged| {
         let is_continued = merged.is_continued_by(*next);
         if is_continued {

@@ -1,8 +1,10 @@
-//! Assigns an existing tree to a new subvolume, in bounded steps and while it is in use.
+//! Conversion: assigns the inodes of an existing tree to a new subvolume, in bounded steps and
+//! while the tree is in use.
 //!
-//! The queue holds the assigned directories whose entries have not all been visited. Every inode of
-//! the tree that is not assigned yet has an ancestor in the queue. Operations preserve this by
-//! assigning every inode that they give a name in the tree.
+//! `CONVERSION_QUEUE` holds the directories that are assigned to the subvolume, but whose entries
+//! have not all been visited. Every inode of the tree that is not assigned yet has an ancestor in
+//! the queue. Operations preserve this invariant: when they give an inode a name in the tree, they
+//! also assign the inode to the subvolume.
 
 use std::ops::Bound;
 
@@ -16,7 +18,7 @@ use crate::{
     update::{adoption, inode_update::InodeUpdate},
 };
 
-/// Runs one step.
+/// Runs one step of the conversion of the subvolume `id`.
 ///
 /// # Errors
 /// The next inode has a hard link outside of the subvolume.
@@ -29,14 +31,15 @@ pub(super) fn step(state: &mut CoreState, id: SubvolumeId) -> Result<(), ApplyEr
 
 pub(super) enum ConversionStep {
     Advanced,
-    /// Nothing has changed, because `ino` has a hard link outside.
+    /// Nothing has changed, because `ino` has a hard link outside of the subvolume.
     Blocked {
         ino: InodeId,
         error: ApplyError,
     },
 }
 
-/// Visits a bounded number of entries, and stops early at one with a hard link outside.
+/// Visits a bounded number of entries, and stops early at an inode that has a hard link outside of
+/// the subvolume.
 pub(super) fn advance(state: &mut CoreState, id: SubvolumeId) -> ConversionStep {
     let mut budget = state.limits().step;
     while let Some(((_, dir), after)) = queue(state, id).next() {

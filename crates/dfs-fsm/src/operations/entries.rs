@@ -1,5 +1,5 @@
-//! Creating, linking and removing names. Each operation checks everything before its first change, or
-//! rolls its changes back.
+//! Creating, linking and removing names. Each operation checks everything before its first change,
+//! or rolls its changes back.
 //!
 //! Regular files are usually created by their first commit instead; see `commit`. Names
 //! that are reserved for such files exist only in the leader's memory.
@@ -28,7 +28,7 @@ pub(super) const LINK_MAX: u32 = 65_000;
 
 /// The name, mode and owner of a new inode.
 struct NewEntry<'a> {
-    /// A leased number; `None` to allocate one.
+    /// An inode number that the client has leased and chosen; `None` to allocate a number.
     ino: Option<InodeId>,
     parent: InodeId,
     name: &'a [u8],
@@ -57,8 +57,8 @@ pub(super) fn resolve(
 }
 
 /// Applies `umask` or the default ACL of `parent` to a new inode. In a set-group-id directory, the
-/// inode inherits the group, and a directory also inherits the bit. A default ACL is inherited in the
-/// same way, except by symbolic links.
+/// inode inherits the group, and a directory also inherits the bit. A default ACL is inherited in
+/// the same way, except by symbolic links.
 pub(super) fn inherit_permissions(inode: &mut Inode, parent: &Inode, umask: u32) {
     let default_acl = match inode.kind {
         InodeKind::Symlink { .. } => None,
@@ -92,8 +92,9 @@ fn create(
 ) -> ApplyResult {
     let parent = namespace::check_free(state, new.parent, new.name)?;
     if matches!(kind, InodeKind::Directory { .. }) {
-        // Only a logged change has a leased number. Its client has reported success already, and a refusal
-        // would drop the changes that all users of that mount have logged since.
+        // Only a write-behind change comes with its own inode number, and it may exceed the depth
+        // limit by some levels. Its client has already reported success to the application, and a
+        // refusal would drop the changes that all users of that mount have queued since.
         let excess = new.ino.map_or(0, |_| LOGGED_LEVELS_MAX);
         depth::check_new(state, new.parent, excess)?;
     }
@@ -117,8 +118,8 @@ pub(super) fn store_linked(state: &mut CoreState, inode: InodeUpdate) -> Attr {
     attr
 }
 
-/// Returns an inode without a name for the directory `parent`. If it has no number yet, this allocates
-/// one, so the caller must not fail afterwards.
+/// Returns an inode without a name for the directory `parent`. If it has no number yet, this
+/// allocates one, so the caller must not fail afterwards.
 fn new_inode(
     state: &mut CoreState,
     now_ns: i64,
@@ -168,7 +169,8 @@ pub(super) fn new_whiteout(
     new_inode(state, now_ns, &new, parent, kind).map(Some)
 }
 
-/// Creates a directory that the session `creator` claims. `ino` is a leased number for it.
+/// Creates a directory, and records the session `creator` as its last writer (see
+/// `records::claim`). `ino` is the inode number, if the client has chosen one.
 pub(crate) fn mkdir(
     state: &mut CoreState,
     now_ns: i64,
@@ -277,7 +279,8 @@ pub(crate) fn rmdir(
     if op.subdirectories.is_empty() {
         return remove_directory(state, now_ns, session, op);
     }
-    // A new file in any of the directories must leave the lifecycle rules of all others in place.
+    // Remove all directories or none. If a new file keeps one of them from being removed, the other
+    // directories must keep their S3 lifecycle rules.
     state.atomically(|state| {
         for dir in &op.subdirectories {
             let removal = v1::Rmdir {
@@ -303,8 +306,9 @@ fn remove_directory(
     let name = &op.name;
     let inode = resolve(state, parent, name)?;
     check_expected(&inode, InodeId(op.expected_ino), op.expected_generation)?;
-    // The S3 gateway removes empty prefixes, whose rules must stay for the next object. So only a request
-    // that asks for it ends a rule.
+    // An S3 lifecycle rule makes its directory the root of a subvolume. The S3 gateway also removes
+    // directories merely because they have become empty, and the rule must then stay for the next
+    // object. The subvolume is therefore removed only if the request asks for that.
     if op.ends_rule
         && let Some(own) = inode::rooted_at(state, inode.ino())
         && !dentry::has_entries(state, inode.ino())
@@ -317,7 +321,8 @@ fn remove_directory(
     remove(state, now_ns, inode, &DentryKey::new(parent, name))
 }
 
-/// Checks the condition of a removal, which has none if `ino` is 0.
+/// Checks that the inode to be removed has the expected number and generation. If `ino` is 0, the
+/// removal is unconditional.
 fn check_expected(inode: &InodeUpdate, ino: InodeId, generation: u64) -> Result<(), ApplyError> {
     if ino.0 != 0 && (inode.ino(), inode.generation) != (ino, generation) {
         return Err(ApplyError::PreconditionFailed { ino });
@@ -338,7 +343,8 @@ pub(super) fn check_empty_directory(
     if dentry::has_entries(state, inode.ino()) {
         return Err(ApplyError::entry(ErrorCode::NotEmpty, parent, name));
     }
-    // Only an administrator may end a quota, or the trash retention of the files just deleted.
+    // Removing the root of a subvolume would end its quota, and the trash retention of the files
+    // that were just deleted from it. Only an administrator may do that.
     if inode::rooted_at(state, inode.ino()).is_some() {
         let path = path::display(state, inode.ino());
         return Err(ApplyError::TreeContainsSubvolume { path });
@@ -346,8 +352,9 @@ pub(super) fn check_empty_directory(
     Ok(())
 }
 
-/// Detaches a directory, which becomes a trash entry or garbage with everything in it. Its lifecycle
-/// rules end, so a restored tree does not expire again.
+/// Detaches a directory, which goes to the trash with everything in it, or awaits deletion if the
+/// trash keeps nothing. The S3 lifecycle rules within the tree end, so its files do not expire by
+/// them if the tree is restored from the trash.
 pub(crate) fn remove_tree(
     state: &mut CoreState,
     now_ns: i64,

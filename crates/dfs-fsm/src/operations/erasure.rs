@@ -1,7 +1,10 @@
-//! Creates and removes stripes.
+//! Creates and removes erasure-coded stripes. A stripe consists of data chunks and parity chunks,
+//! its *members*. The node that keeps the one replica of a member is the member's *home*.
 //!
-//! Both take redundancy away from chunks, long after the leader has planned it. So each checks here
-//! that the redundancy which takes its place is recorded, and that the policy still asks for it.
+//! Creating a stripe gives up the additional replicas of its data chunks, and removing a stripe
+//! gives up the parity. Both happen long after the leader has planned them. Each command therefore
+//! checks again that the replacement (the parity, or the replicas) is recorded, and that the policy
+//! still asks for the change.
 
 use dfs_proto::v1;
 use dfs_types::{
@@ -46,7 +49,8 @@ pub(crate) fn create_stripe(
     Ok(())
 }
 
-/// Until when a backup has `chunk` as it is now. A restore would know nothing of a later stripe.
+/// Returns until when a metadata backup relies on the present replicas of `chunk`. They must be
+/// kept that long, because a restored backup would not know a stripe that was created after it.
 pub(crate) fn backup_deadline(state: &CoreState, chunk: &ChunkRecord) -> Option<i64> {
     let is_active = state.cluster().header().feature_version >= EARLIER_LAYOUT_VERSION;
     state
@@ -55,10 +59,12 @@ pub(crate) fn backup_deadline(state: &CoreState, chunk: &ChunkRecord) -> Option<
         .filter(|_| is_active)
 }
 
-/// Keeps the parity and the deleted data of a replaced stripe for the backups that have the stripe.
+/// Keeps the parity and the deleted data chunks of a replaced stripe for as long as metadata
+/// backups refer to that stripe.
 fn hold_former_members(state: &mut CoreState, id: StripeId) {
     let members = state.stripe(id).map_or_else(Vec::new, |s| s.members);
-    // The parity is as old as the stripe.
+    // The parity was written together with the stripe, so its backup generation shows which backups
+    // contain the stripe.
     let parity = members.last().and_then(|member| state.chunk(member.id));
     let Some(until_s) = parity.and_then(|parity| backup_deadline(state, &parity)) else {
         return;
@@ -183,7 +189,8 @@ fn create(state: &mut CoreState, stripe: &Stripe) {
             index,
         });
         chunk_store::store(state, member.id, before.as_ref(), Some(&after));
-        // The record of the stripe lists only the home so far.
+        // So far, the record of the stripe lists only the member's home. The member may have kept
+        // further replicas for a backup.
         stripe_store::update_member(state, &after);
     }
 }

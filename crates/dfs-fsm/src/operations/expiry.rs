@@ -1,8 +1,11 @@
-//! Applies [`Command::ExpireFiles`](crate::Command::ExpireFiles).
+//! Applies [`Command::ExpireFiles`](crate::Command::ExpireFiles). The command removes files and
+//! empty directories that have not changed for as long as the expiry policy of their subvolume
+//! allows.
 //!
-//! The leader only nominates files and directories. They are judged here, because one may have been changed or
-//! the policy cleared since the leader looked, and because the leader's clock may have just jumped. Such a jump
-//! is recorded before the batch is applied, and so does not count.
+//! The leader only nominates candidates, and this module checks each of them again. A file may have
+//! been changed, or the policy cleared, since the leader looked. The leader's clock may also have
+//! just jumped forward. Such a jump is recorded before the command is applied, and so does not
+//! count towards the age here.
 
 use std::collections::BTreeSet;
 
@@ -27,8 +30,9 @@ pub(crate) fn expire(state: &mut CoreState, now_ns: i64, command: &v1::LogExpiry
         let mut files = 0;
         let mut bytes = 0_u64;
         let mut shrunk = BTreeSet::new();
-        // Each name costs walks to the root, and a tenant can make its tree thousands of levels deep. The next
-        // pass finds what is left.
+        // Each name costs several walks to the root, and a tenant can make its tree thousands of
+        // levels deep. The command therefore stops early, and the leader's next pass finds the
+        // remaining files.
         let is_spent = |state: &CoreState| state.tables().work() >= COMMAND_RECORDS_MAX / 4;
         for entry in &command.files {
             if is_spent(state) {
@@ -69,7 +73,8 @@ fn expire_file(state: &mut CoreState, now_ns: i64, entry: &v1::LogDentry) -> Opt
     let bytes = file.content()?.allocated_bytes;
     let kept_ctime = (file.nlink > 1).then_some(file.ctime);
     entries::remove_expired(state, now_ns, file, &name).ok()?;
-    // Unlinking counts as a change. A file with many names would then lose only one in each period.
+    // Unlinking updates the ctime, which would make the file young again. A file with many hard
+    // links would then lose only one name per expiry period, so restore the old ctime.
     if let Some(ctime) = kept_ctime
         && let Ok(mut file) = InodeUpdate::load(state, ino)
     {
@@ -79,8 +84,9 @@ fn expire_file(state: &mut CoreState, now_ns: i64, entry: &v1::LogDentry) -> Opt
     Some(bytes)
 }
 
-/// Returns `None` if the name has been given to another inode, or cannot be changed: it may be in the
-/// target of a mirror, in a removed tree, or in a subvolume whose expiry is suspended.
+/// Loads the inode of a nominated name. Returns `None` if the name now refers to another inode, or
+/// must not be removed: it may be in the target of a mirror, in a removed tree, or in a subvolume
+/// whose expiry is suspended.
 fn resolve(state: &CoreState, entry: &v1::LogDentry) -> Option<(DentryKey, InodeUpdate)> {
     let parent = InodeId(entry.parent);
     let inode = entries::resolve(state, parent, &entry.name).ok()?;

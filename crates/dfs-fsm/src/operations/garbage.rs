@@ -1,4 +1,5 @@
-//! Deletes garbage. The leader releases the garbage that no session has open.
+//! Deletes garbage: the unlinked files and removed trees that are not in the trash. The leader
+//! proposes the release of the garbage that no session has open.
 
 use dfs_types::InodeId;
 
@@ -17,7 +18,8 @@ use crate::{
     },
 };
 
-/// Deletes as much garbage as fits into one step, and skips other inodes.
+/// Deletes the garbage among `inodes`, up to the work that one command should do. Skips the inodes
+/// that are not garbage.
 pub(crate) fn release(state: &mut CoreState, now_ns: i64, inodes: &[InodeId]) -> ApplyResult {
     state.chunks().check_gc_running()?;
     let mut budget = state.limits().step;
@@ -61,8 +63,8 @@ pub(crate) fn release(state: &mut CoreState, now_ns: i64, inodes: &[InodeId]) ->
     Ok(CommandReply::Done)
 }
 
-/// Unlinks entries of a directory that is garbage, until `budget` is used up. Those that have no
-/// other name become garbage of the same age.
+/// Unlinks entries of a directory that is garbage, until `budget` is used up. The inodes that have
+/// no other name become garbage of the same age.
 fn release_entries(
     state: &mut CoreState,
     now_ns: i64,
@@ -80,7 +82,8 @@ fn release_entries(
         };
         let extents = inode.content().map_or(0, |content| content.extents);
         *budget = budget.saturating_sub(extents.max(1) as usize);
-        // Otherwise the snapshots taken while the tree was in the trash would keep its data.
+        // The inode has been unreachable since its tree was removed. Without this mark, the
+        // snapshots that were taken while the tree was in the trash would keep its data.
         if inode.nlink == 1
             && let Some(epoch) = dir.unlinked_in
         {
@@ -89,7 +92,8 @@ fn release_entries(
         let origin = GarbageOrigin::Unlinked {
             parent,
             path: path::of_entry(state, parent, &name),
-            // An identity mapping blocks everything in a removed tree.
+            // The permissions of the ancestors are only needed for credentials with an identity
+            // mapping, and these cannot reach anything in a removed tree.
             ancestors: Vec::new(),
         };
         let retirement = Retirement::garbage(unlinked_ns, origin);

@@ -1,7 +1,9 @@
-//! The changes that S3 lifecycle rules make to subvolumes.
+//! The changes that S3 lifecycle rules make to subvolumes. Expiry is a policy of subvolumes, so a
+//! rule makes its directory a subvolume, and sets the expiry there.
 //!
-//! Tenants cause them, so they never undo what an administrator has done. That is checked here and not only by
-//! the leader, because an administrator may have set a quota or a policy since the leader looked.
+//! Tenants cause these changes, so the changes must never undo what an administrator has done. That
+//! is checked here and not only by the leader, because an administrator may have set a quota or a
+//! policy since the leader looked.
 
 use std::num::NonZeroU32;
 
@@ -15,7 +17,8 @@ use crate::{
     query::{inode, path, subvolume},
 };
 
-/// Makes a directory a subvolume that ends with its rule, unless it is a subvolume already.
+/// Makes a directory a subvolume that is removed again together with its rule. Does nothing if the
+/// directory is a subvolume already.
 pub(super) fn create(
     state: &mut CoreState,
     now_ns: i64,
@@ -49,7 +52,8 @@ pub(super) fn set(state: &mut CoreState, id: SubvolumeId, after_s: u32) -> Resul
     Ok(())
 }
 
-/// A subvolume that an administrator has used for anything stays, and belongs to the administrators from now on.
+/// Clears the rule of a subvolume, and removes the subvolume if nothing else needs it. A subvolume
+/// that an administrator has used for anything stays, and no longer counts as created by a rule.
 fn clear(state: &mut CoreState, id: SubvolumeId) {
     let Some(current) = state.subvolumes().get(id) else {
         return;

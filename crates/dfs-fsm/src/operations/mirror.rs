@@ -1,7 +1,11 @@
-//! Applies [`Command::Mirror`](crate::Command::Mirror), and keeps the records of sources.
+//! Applies [`Command::Mirror`](crate::Command::Mirror), and keeps the records of sources. A
+//! *source* is a subvolume whose snapshots are sent to a mirror in another cluster, or to a backup
+//! repository. `mirror_target` implements the receiving side.
 //!
-//! A worker claims a source with its session, takes a snapshot, sends it, and records its arrival. The
-//! claim only prevents duplicate work: the target accepts each page once, whoever sends it.
+//! In each *run*, a worker process claims the source for its session, takes a snapshot, sends it
+//! page by page, and records its arrival. The snapshot that is being sent is `pending`. The last
+//! one that has arrived is the `base`, from which the next run sends the differences. The claim
+//! only prevents duplicate work: the target accepts each page once, whoever sends it.
 
 use dfs_proto::v1::{
     self,
@@ -23,7 +27,8 @@ use crate::{
 const SECOND_NS: i64 = 1_000_000_000;
 /// The longest wait before a failed run is repeated.
 const RETRY_DELAY_NS: i64 = 30 * SECOND_NS;
-/// The least time between two runs, in which the target can take its scheduled snapshots.
+/// The least time between two runs. The target cannot take a snapshot during a transfer, and needs
+/// this pause for its scheduled snapshots.
 const PAUSE_MIN_NS: i64 = SECOND_NS;
 /// A recorded error is truncated to this many characters.
 const ERROR_CHARS_MAX: usize = 1024;
@@ -74,7 +79,7 @@ struct SourceUpdate<'a> {
     now_ns: i64,
     subvolume: SubvolumeId,
     root: InodeId,
-    /// Empty for the mirror.
+    /// The URL of the backup's repository; empty for the mirror.
     repository: &'a str,
 }
 
@@ -118,7 +123,9 @@ impl SourceUpdate<'_> {
 
     fn create(&self) -> Result<v1::MirrorSource, ApplyError> {
         if !self.is_backup() {
-            // After a promotion or an earlier mirror, the target probably has this snapshot.
+            // Start from the newest snapshot that a mirror has sent or received. If this subvolume
+            // was promoted from a target, or was mirrored before, the other side probably has that
+            // snapshot too.
             let mut snapshots = self.state.subvolumes().snapshots(self.subvolume).rev();
             let base = snapshots
                 .find(|snapshot| snapshot.origin != SnapshotOrigin::Local && snapshot.is_listed());
@@ -159,13 +166,15 @@ impl SourceUpdate<'_> {
         source.progress.get_or_insert_default().interval_s = settings.interval_s;
         source.rate_limit = settings.rate_limit;
         source.keep = settings.keep;
-        // A client of release 0.2.0 omits these, and must not shorten the retention.
+        // A client of release 0.2.0 omits `periodic` and `verification_period_s`, and must not
+        // shorten the retention.
         source.periodic = settings.periodic.or(source.periodic);
         if settings.verification_period_s != 0 {
             source.verification_period_s = settings.verification_period_s;
         }
         source.next_run_ns = self.now_ns;
-        // A running transfer has the old settings, and must not write back the old credentials.
+        // Take the source away from a running worker, which has the old settings, and must not
+        // write back the old credentials.
         source.owner = 0;
         self.store(source);
         self.store_credentials(credentials);
@@ -217,7 +226,9 @@ impl SourceUpdate<'_> {
         let target = self.state.mirrors().target(self.root);
         let snapshot =
             match target.filter(|target| target.transfer.is_some() && target.published != 0) {
-                // The working tree is incomplete, possibly for long.
+                // This source is itself the target of another mirror, and is receiving a transfer.
+                // Its live tree is incomplete, possibly for long, so send the last complete
+                // snapshot instead.
                 Some(target) => target.published,
                 None => {
                     let snapshot = subvolume_change::create_snapshot(
@@ -227,7 +238,8 @@ impl SourceUpdate<'_> {
                         &new,
                     )?
                     .0;
-                    // A delayed duplicate may find its snapshot replaced or complete.
+                    // If this is a delayed duplicate of an earlier request, its snapshot may
+                    // already have been sent, or replaced by a newer one.
                     if snapshot <= source.pending.max(source.base) {
                         return Ok(());
                     }
@@ -235,7 +247,10 @@ impl SourceUpdate<'_> {
                 }
             };
         let abandoned = std::mem::replace(&mut source.pending, snapshot);
-        // A repository accepts a backup from any base that it has.
+        // A mirror keeps the abandoned snapshot until a transfer completes. A sender that was
+        // frozen can still make the target publish it, and the next transfer must then start from
+        // it. A backup need not keep it, because a repository accepts a backup from any base that
+        // it has.
         if abandoned != 0 && !self.is_backup() && !source.abandoned.contains(&abandoned) {
             source.abandoned.push(abandoned);
         }
@@ -260,8 +275,9 @@ impl SourceUpdate<'_> {
             .try_for_each(|snapshot| self.delete_sent(snapshot))
     }
 
-    /// Deletes a snapshot if a source has taken it, and no record needs it. In safe mode it is left to an
-    /// administrator, because it may be the last one from before the mistake.
+    /// Deletes a snapshot if a source has taken it, and no record needs it. In safe mode the
+    /// snapshot is left to an administrator, because it may be the last one from before the
+    /// incident that has led to safe mode.
     fn delete_sent(&mut self, snapshot: u32) -> Result<(), ApplyError> {
         let id = SnapshotId(snapshot);
         let origin = self
@@ -297,7 +313,9 @@ impl SourceUpdate<'_> {
         let interval_ns = i64::from(progress.interval_s) * SECOND_NS;
         source.next_run_ns = if source.error.is_empty() && source.pending == 0 {
             let due_ns = progress.complete_ns.saturating_add(interval_ns);
-            // A target whose own transfer is stuck has no newer snapshot to send.
+            // If this source is itself the target of a mirror, and the incoming transfer is stuck,
+            // there is no newer snapshot to send. The next run would always be due, so pause
+            // longer.
             let pause_ns = match self.state.mirrors().target(self.root) {
                 Some(_) => interval_ns.min(RETRY_DELAY_NS),
                 None => PAUSE_MIN_NS,

@@ -8,13 +8,19 @@
 //!   rewinding ◄───────────┘
 //! ```
 //!
-//! A stream changes the *working tree*, which is the subvolume's live tree. Each page is applied
+//! The source sends a *stream*: the differences from a *base* snapshot, which both sides have, to a
+//! newer snapshot. The stream changes the *working tree*, which is the subvolume's live tree, while
+//! readers see the last complete snapshot, the *published* one. Each page of the stream is applied
 //! together with its cursor, so a transfer resumes exactly where it has stopped, and two senders
-//! cannot interleave.
+//! cannot interleave. The two clusters identify a snapshot by its random *token*.
 //!
-//! A *rewind* discards a partial transfer or divergent writes. It takes a snapshot of the working tree,
-//! and applies the stream from that back to an older snapshot, which costs O(changes). The leader
-//! drives rewinds and unparking in bounded steps.
+//! An inode that loses its name, but may get another one later in the stream, is *parked* under a
+//! temporary name in the top directory. *Unparking* drops these names after the last page. A
+//! *promotion* turns the target into an ordinary, writable subvolume.
+//!
+//! A *rewind* discards a partial transfer or divergent writes. It takes a snapshot of the working
+//! tree, and applies the stream that leads from this snapshot back to an older one, which costs
+//! O(changes). The leader drives rewinds and unparking in bounded steps.
 
 use std::collections::BTreeSet;
 
@@ -53,8 +59,10 @@ const CURSOR_BYTES_MAX: usize = 2048;
 /// Maximum length of the name of a received snapshot, which leaves room for a suffix.
 const NAME_BYTES_MAX: usize = 200;
 
-/// The most by which the time of a received snapshot precedes its arrival. After a long outage, a hostile
-/// source could otherwise fill the empty periods of the retention, and so expire the history at once.
+/// The most by which the recorded time of a received snapshot may precede its arrival. The
+/// retention keeps one snapshot for each of the last hours, days and weeks that have any. After a
+/// long outage, a hostile source could otherwise send backdated snapshots for all periods of the
+/// outage, and so displace the older snapshots at once.
 const BACKDATING_MAX_NS: i64 = 60_000_000_000;
 
 /// Makes a subvolume a target, or changes its retention.
@@ -170,7 +178,7 @@ pub(super) fn promote(state: &mut CoreState, root: InodeId) {
     }
 }
 
-/// Runs one step of the leader's work, if there is any.
+/// Runs one bounded step of a rewind, of unparking or of a promotion, if one is in progress.
 pub(super) fn advance(state: &mut CoreState, now_ns: i64, root: InodeId) -> Result<(), ApplyError> {
     let Some(target) = state
         .mirrors()
@@ -213,12 +221,13 @@ pub(super) fn advance(state: &mut CoreState, now_ns: i64, root: InodeId) -> Resu
     })
 }
 
-/// A change of one target. Its record is out of the state meanwhile, so that the ordinary operations
-/// reach the working tree.
+/// A change of one target. During the change, the target's record is taken out of the state. The
+/// ordinary operations then treat the subvolume like any other, and work on the working tree
+/// instead of the published snapshot.
 struct TargetUpdate<'a> {
     state: &'a mut CoreState,
     now_ns: i64,
-    /// As it was before the change.
+    /// The record of the subvolume before the change.
     subvolume: Subvolume,
     target: v1::MirrorTarget,
 }
@@ -289,7 +298,8 @@ impl TargetUpdate<'_> {
         });
     }
 
-    /// Begins to receive `snapshot`, or else to rewind to its base.
+    /// Begins to receive `snapshot`. If the working tree is not at the base that the sender names,
+    /// begins to rewind to that base instead.
     fn begin(
         &mut self,
         base_token: u64,
@@ -306,7 +316,8 @@ impl TargetUpdate<'_> {
         }
         if self.target.transfer.is_none() && self.token_of(self.target.base) == base_token {
             self.target.progress.get_or_insert_default().interval_s = snapshot.interval_s;
-            // Lost data may replace bytes that the target has, and that then exist nowhere else.
+            // Remember the last snapshot without lost data, so that the retention keeps it. If the
+            // source has lost data, this transfer may replace bytes that only the target still has.
             if self.target.incomplete_files.is_empty()
                 && self.state.cluster().header().feature_version >= RESCUE_VERSION
             {
@@ -365,7 +376,8 @@ impl TargetUpdate<'_> {
         let id = self.subvolume.id;
         let usage = self.state.subvolumes().get(id).map(|current| current.usage);
         let growth = growth(base_usage(transfer), usage.unwrap_or_default());
-        // The usage includes the growth already.
+        // The usage includes the growth already, so raise the limits by the growth to avoid
+        // counting it twice.
         subvolume::check_raised_quota(self.state, id, growth, growth)
     }
 
@@ -405,8 +417,8 @@ impl TargetUpdate<'_> {
             self.target.transfer = Some(transfer);
             return Ok(());
         }
-        // Only now is the size of the snapshot known. If it is too large, the transfer waits for its last
-        // page again, so that the sender gets the error until there is room.
+        // Only now is the size of the snapshot known. If it is too large, the transfer waits for
+        // its last page again, so that the sender gets the error until there is room.
         if transfer.incoming().is_some() && self.check_result(&transfer).is_err() {
             transfer.is_complete = false;
             transfer.parked = 0;
@@ -420,7 +432,9 @@ impl TargetUpdate<'_> {
                 }
                 self.publish(snapshot)
             }
-            // The working tree may have other inodes than the snapshot, so it needs its own copy.
+            // The rewound tree has the same content as the snapshot, but may have other inode
+            // numbers. The base is therefore a new snapshot of the working tree, with the same
+            // token.
             Some(Goal::RewindTo(snapshot @ 1..)) => self.replace_base(self.token_of(snapshot)),
             Some(Goal::RewindTo(0)) | None => {
                 let base = std::mem::take(&mut self.target.base);
@@ -482,11 +496,14 @@ impl TargetUpdate<'_> {
         invalidate_view(self.state, self.subvolume.root)
     }
 
-    /// Whether the targets of this cluster list every lost extent of its current files.
+    /// Whether the `incomplete_files` of this cluster's targets account for every lost extent in a
+    /// file with a name. A lost extent is a range that the source could not read.
     ///
-    /// A target does not notice when an unlisted file is repaired or removed. But all lost extents refer
-    /// to one chunk, whose refcount shows whether any is left. That count covers the whole cluster, so
-    /// unlisted loss in another directory keeps this target incomplete too.
+    /// If too many files have lost extents, a target only notes that there are further, *unlisted*
+    /// files, and does not notice when one of them is repaired or removed. But all lost extents
+    /// refer to the placeholder chunk `ChunkId::LOST`, whose reference count shows whether any
+    /// unlisted extent is left. That count covers the whole cluster, so unlisted loss in another
+    /// directory keeps this target marked as incomplete too.
     fn is_all_loss_listed(&self) -> bool {
         let lost = self.state.chunk(ChunkId::LOST);
         let existing = lost.map_or(0, |chunk| chunk.refs_from(LinkState::Linked));
@@ -501,9 +518,10 @@ impl TargetUpdate<'_> {
 
     /// Deletes the snapshots of mirrors that are beyond the retention, to make room for one more.
     ///
-    /// The source may be hostile, and chooses the number of its snapshots. The snapshot
-    /// that has arrived first therefore represents its period, so that no later one can take its place.
-    /// Times are close to the arrival, so the source cannot make periods pass any faster.
+    /// The source may be hostile, and chooses how many snapshots it sends. For each hour, day or
+    /// week of the retention, the target therefore keeps the snapshot that has arrived first, so
+    /// that no later snapshot can take its place. The time of a snapshot is close to its arrival
+    /// (see `BACKDATING_MAX_NS`), so the source cannot make periods pass any faster.
     fn expire_snapshots(&mut self) -> Result<(), ApplyError> {
         let held =
             subvolume_change::held_snapshots(self.state, self.subvolume.id, self.subvolume.root);
@@ -542,16 +560,17 @@ fn growth(old: Usage, new: Usage) -> Usage {
     }
 }
 
-/// The snapshots from which a stream to `target` may start, oldest first. Once it has received one, it
-/// is only that: an older or unrelated source must not replace the data by mistake.
+/// The snapshots from which a stream to `target` may start, oldest first. Once the target has
+/// received a snapshot, only the last received snapshot qualifies, so that an outdated or unrelated
+/// source cannot replace the data by mistake.
 pub(crate) fn start_points<'a>(
     state: &'a CoreState,
     subvolume: &Subvolume,
     target: &v1::MirrorTarget,
 ) -> impl Iterator<Item = &'a SnapshotRecord> + use<'a> {
     let last = last_received(state, target);
-    // A promotion forgets which files are incomplete. If the directory may still have some when it becomes a
-    // target again, only a full transfer gives them their data.
+    // A promotion forgets which files are incomplete. If the directory may still have some when it
+    // becomes a target again, only a full transfer gives them their data.
     let lost = state.chunk(ChunkId::LOST);
     let may_hide_loss = last.is_none()
         && target.incomplete_files.is_empty()
@@ -584,7 +603,8 @@ fn drop_unlisted(state: &mut CoreState, now_ns: i64, snapshot: u32) -> Result<()
     }
 }
 
-/// Reports that the entries of the top directory are those of another tree now.
+/// Invalidates the top directory in the caches of clients, because it now shows another snapshot,
+/// or the working tree.
 fn invalidate_view(state: &mut CoreState, root: InodeId) -> Result<(), ApplyError> {
     let mut dir = InodeUpdate::load(state, root)?;
     dir.touch(state);

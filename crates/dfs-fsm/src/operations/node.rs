@@ -138,7 +138,8 @@ fn check_registration(
                 state,
             });
         }
-        // Only one process can listen at an address, so an unresponsive node there was replaced.
+        // Only one process can listen at an address, so a node with this address that is not alive
+        // has been replaced by the new one. A node that is alive is a real conflict.
         if other.health == NodeLiveness::Alive {
             return Err(ApplyError::NodeAddressInUse {
                 name,

@@ -1,9 +1,12 @@
 //! Frees the records and chunks that only deleted snapshots needed.
 //!
-//! A version that a snapshot contains, and that its successor does not, was retired between the two.
-//! Deleting a snapshot therefore queues a scan of that part of the change index. The scan drops every
-//! entry that no remaining snapshot of the subvolume needs, so the order of the deletions does not
-//! matter. A version goes with its last entry.
+//! When a record that a snapshot contains is changed or deleted, its old version is *retired* to
+//! the history (see `query::history`). The *change index* lists the retired versions of each
+//! subvolume in order of time. A version that a snapshot contains, and that the next snapshot does
+//! not, was retired between the two. Deleting a snapshot therefore queues a scan of that part of
+//! the change index. The scan drops every entry that no remaining snapshot of the subvolume needs,
+//! so the order of the deletions does not matter. A version has one entry for each subvolume that
+//! needs it, and is deleted with the last of them.
 
 use std::collections::BTreeMap;
 
@@ -87,8 +90,8 @@ fn retired_extent(state: &CoreState, change: &ChangeKey) -> Option<FileExtent> {
     })
 }
 
-/// The bytes of the chunks that only the snapshot `id` references. It is a lower bound if very many
-/// of them have several references.
+/// The bytes of the chunks that only the snapshot `id` references. It is a lower bound if more than
+/// [`SHARED_CHUNKS_MAX`] of these chunks have several references.
 pub(crate) fn exclusive_bytes(state: &CoreState, id: SnapshotId) -> u64 {
     let Some(subvolume) = state
         .subvolumes()

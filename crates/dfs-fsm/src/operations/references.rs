@@ -1,4 +1,8 @@
 //! Finishes the changes that affect all chunks of a large file, in bounded steps.
+//!
+//! There are two such changes. An *adoption* assigns the chunks of a file to the subvolume that the
+//! file has joined. A *recount* moves the file's references to another of the chunks' reference
+//! counts, for example from that of named files to that of the trash.
 
 use crate::{
     core_state::CoreState,
@@ -12,7 +16,8 @@ pub(crate) fn are_outdated(state: &CoreState) -> bool {
     tables.all(RECOUNTS).next().is_some() || tables.all(ADOPTIONS).next().is_some()
 }
 
-/// Runs one step. Adoptions come first, because they determine the number of replicas.
+/// Runs one step: as much of the pending work as one command should do. Adoptions come first,
+/// because the subvolume of a chunk determines its number of replicas.
 pub(crate) fn step(state: &mut CoreState) {
     for (map, rest) in state.tables().all(ADOPTIONS) {
         if state.step_extents() == 0 {

@@ -69,8 +69,9 @@ pub(crate) fn rename(state: &mut CoreState, now_ns: i64, op: &v1::Rename) -> App
     }
     check_move(state, &source, to, subvolume)?;
 
-    // Once the checks have passed, neither inode is the directory of either name, so the changes to
-    // these directories do not conflict with the two updates.
+    // Once the checks have passed, neither the source nor the target inode is `from.parent` or
+    // `to.parent`. The calls that load and store these directories therefore cannot conflict with
+    // the `InodeUpdate`s of the source and the target.
     let mut replaced = None;
     let mut whiteout = None;
     match (target, mode) {
@@ -118,8 +119,9 @@ pub(crate) fn rename(state: &mut CoreState, now_ns: i64, op: &v1::Rename) -> App
     Ok(CommandReply::Mutated { attr, replaced })
 }
 
-/// Rejects moving a directory into itself, into one of its descendants or too deep, and moving a file
-/// within a subvolume that is being converted while the file has a hard link outside.
+/// Rejects moving a directory into itself, into one of its descendants or too deep, and moving a
+/// file within a subvolume that is being converted while the file has a hard link outside of that
+/// subvolume.
 fn check_move(
     state: &CoreState,
     inode: &InodeUpdate,

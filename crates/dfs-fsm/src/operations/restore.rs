@@ -8,8 +8,8 @@
 //! - The counters for inode, session and node ids jump far ahead, because kernels, clients and data
 //!   directories may still use ids that were assigned later.
 //! - All sessions end, because their clients have made changes that this state lacks.
-//! - Expiry stays suspended until an administrator confirms it, because this state may lack an exemption, or
-//!   have a policy that was cleared since.
+//! - Expiry stays suspended until an administrator confirms it, because this state may lack an
+//!   exemption, or have a policy that was cleared since.
 
 use dfs_types::SubvolumeId;
 
@@ -22,13 +22,16 @@ use crate::{
 
 /// More inode numbers or sessions than any cluster assigns between two backups.
 const NUMBERS_SKIPPED: u64 = 1 << 32;
-/// The distance between the inode numbers of two consecutive generations. The 2^16 generations span
-/// 1/64 of the numbers of a metadata group, which is the most that a restore uses up.
+/// A restore picks a random *generation* from 1 to 65,536, so that two restores of the same state
+/// assign different ids. This is the distance between the inode numbers of two consecutive
+/// generations. All generations together span 1/64 of the available inode numbers, which is the
+/// most that a restore uses up.
 const INODES_PER_GENERATION: u64 = 1 << 22;
 /// More storage nodes than are added between two backups.
 const NODES_SKIPPED: u32 = 1 << 16;
-/// More snapshots or subvolumes than are created between two backups. It is not a multiple of the
-/// number of slots, so that new snapshots do not get the inode numbers of the lost ones.
+/// More snapshots or subvolumes than are created between two backups. The inode numbers in a
+/// snapshot contain the snapshot's id modulo `SnapshotId::SLOTS`. This value is not a multiple of
+/// that, so that new snapshots do not get the inode numbers of the lost snapshots.
 const SNAPSHOTS_SKIPPED: u64 = 50_021;
 
 /// Implements [`MetaState::resume_from`](crate::MetaState::resume_from).
@@ -66,8 +69,9 @@ pub(super) fn begin_timeline(state: &mut CoreState, restored: RestoreInfo, gener
 
 /// Applies [`Command::FinishRestore`](crate::Command::FinishRestore).
 ///
-/// Nothing expires during a restore, so the suspension can begin at its end. By then, the state from the backup
-/// of an earlier release has the current feature version too.
+/// No file expires while a restore is unfinished, so it is enough to suspend expiry at its end.
+/// That also covers a backup from an earlier release, whose state has been raised to the current
+/// feature version by then.
 pub(crate) fn finish(state: &mut CoreState) -> ApplyResult {
     let reply = state.cluster_mut().finish_restore()?;
     if state.cluster().header().feature_version >= EXPIRY_FAILOVER_VERSION {

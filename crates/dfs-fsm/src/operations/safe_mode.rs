@@ -1,6 +1,11 @@
 //! Safe mode: files cannot be changed and nothing is deleted. Reads, sessions, repair and the
-//! administration of nodes and credentials continue. So does rescue: snapshots, backups, and restores
-//! from the trash. One session of an administrator may also be admitted to restore a snapshot or a backup.
+//! administration of nodes and credentials continue. So do the commands that rescue data:
+//! snapshots, backups, and restores from the trash. One session of an administrator may also be
+//! admitted to restore a snapshot or a backup.
+//!
+//! An administrator enters safe mode to stop damage, such as a mistaken mass deletion. The leader
+//! enters it after a *timeline conflict*: storage nodes have seen a part of the Raft log that the
+//! leader lacks, so the leader has been started from outdated metadata.
 
 use dfs_proto::v1::{
     self, SafeModeState, change_mirror_request::Change as MirrorChange,
@@ -39,7 +44,8 @@ pub(crate) fn report_conflict(state: &mut CoreState, now_ns: i64, evidence: &str
     }
 }
 
-/// Otherwise the end of safe mode would send the mistake to the other site within seconds.
+/// Pauses all mirrors. Otherwise they would send the damage to the other site within seconds after
+/// safe mode ends.
 fn pause_mirrors(state: &mut CoreState) {
     if !state.cluster().allows_rescue() {
         return;
@@ -55,7 +61,8 @@ fn pause_mirrors(state: &mut CoreState) {
 
 /// Applies [`Command::BeginRescue`].
 pub(crate) fn begin_rescue(state: &mut CoreState, session: SessionId) -> Result<(), ApplyError> {
-    // The restored files would be lost with the return to the current metadata.
+    // After a timeline conflict, this metadata is outdated. The restored files would be lost when
+    // the administrator brings the current metadata back.
     if has_conflict(state) {
         return Err(ApplyError::TimelineConflict);
     }
@@ -111,7 +118,8 @@ pub(crate) fn check_command(state: &CoreState, command: &Command) -> Result<(), 
         | Command::ExpireBackups(_)
         | Command::Mirror(_)
         | Command::Subvolume(_) => check_off(state),
-        // A session checks its operation only after it has looked for the result of a retry.
+        // This includes `Mutate`. Its operation is checked later, by `check_operation`, so that a
+        // retry of an operation that was applied before safe mode still gets its cached result.
         _ => Ok(()),
     }
 }
@@ -145,8 +153,9 @@ fn is_rescue(command: &Command) -> bool {
     }
 }
 
-/// Whether a session is restoring, and `command` is one with which a backup is received in a new directory.
-/// Only administrators can send these, and the leader proposes none by itself in safe mode.
+/// Whether a session has been admitted to restore data, and `command` is one of the commands that
+/// restore a backup into a new directory. Such a restore works like the target of a mirror. Only
+/// administrators can send these commands, and the leader proposes none by itself in safe mode.
 fn is_part_of_restore(state: &CoreState, command: &Command) -> bool {
     let safe_mode = state.cluster().header().safe_mode.as_ref();
     let is_restoring = |s: &&SafeModeState| {
@@ -158,7 +167,8 @@ fn is_part_of_restore(state: &CoreState, command: &Command) -> bool {
     let Some(safe_mode) = safe_mode.filter(is_restoring) else {
         return false;
     };
-    // Whoever has done the damage may be an administrator too, so older subvolumes stay protected.
+    // Allow changes only to subvolumes whose root was created during safe mode. Whoever has done
+    // the damage may be an administrator too, so older subvolumes stay protected.
     let is_new = |id: SubvolumeId| {
         let root = state
             .subvolumes()
@@ -179,10 +189,11 @@ fn is_part_of_restore(state: &CoreState, command: &Command) -> bool {
             let subvolume = state.subvolumes().get(SubvolumeId(request.subvolume));
             let target = subvolume.and_then(|subvolume| state.mirrors().target(subvolume.root));
             let progress = target.and_then(|target| target.progress);
-            // The targets of mirrors keep showing what they did.
+            // A mirror target from before safe mode must keep showing the same snapshot.
             progress.is_none_or(|progress| progress.created_ns >= safe_mode.since_ns)
                 && match &request.change {
-                    // Without a divergent snapshot, the directory must be empty.
+                    // Without `divergent_name`, only an empty directory can become a target, so no
+                    // existing data is replaced.
                     Some(MirrorChange::SetTarget(settings)) => settings.divergent_name.is_empty(),
                     Some(MirrorChange::Advance(_) | MirrorChange::Promote(_)) => true,
                     _ => false,
@@ -198,7 +209,8 @@ pub(crate) fn check_operation(
     session: SessionId,
     op: &Op,
 ) -> Result<(), ApplyError> {
-    // Whoever has done the damage could use a restore to plant files, or to move the trash away.
+    // Only administrators may restore from the trash. Whoever has done the damage could otherwise
+    // use restores to plant files, or to move files out of the trash.
     let is_admin = || {
         let record = state.cluster().session(session);
         record.is_some_and(|record| record.credential.role == Role::Admin)
@@ -206,7 +218,8 @@ pub(crate) fn check_operation(
     match op {
         _ if state.cluster().may_write(session) => Ok(()),
         Op::LeaseInodes(_) | Op::Seal(_) => Ok(()),
-        // After a conflict, the change would be lost with the return to the current metadata.
+        // After a timeline conflict, the restored file would be lost when the administrator brings
+        // the current metadata back.
         Op::Restore(_) if state.cluster().allows_rescue() && is_admin() && !has_conflict(state) => {
             Ok(())
         }

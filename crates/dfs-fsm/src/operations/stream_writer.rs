@@ -1,11 +1,17 @@
-//! Applies pages of the snapshot stream to the working tree of a mirror.
+//! Applies pages of a snapshot stream (the differences between two snapshots; see `query::stream`)
+//! to the target of a mirror. The stream changes the target's *working tree*, its live tree, which
+//! readers do not see until the transfer is complete.
 //!
-//! The stream is untrusted. Every record keeps the invariants of the tree or fails, and the inodes of
-//! a page are found only by walking down from the top directory. After a failure, the caller rolls
-//! back.
+//! An inode that loses its name, but may get another one later in the stream, is *parked* under a
+//! temporary name in the top directory. So is every removed directory. The parked names are dropped
+//! after the last page.
 //!
-//! No record changes the times of an inode unless it sets them, and nothing goes to the trash,
-//! because the snapshots have the old versions.
+//! The stream is untrusted. Every record of the stream either keeps the invariants of the tree or
+//! fails, and the inodes of a page are found only by walking down from the top directory. After a
+//! failure, the caller rolls back.
+//!
+//! No record changes the times of an inode unless the record explicitly sets them, and nothing goes
+//! to the trash, because the snapshots have the old versions.
 
 use std::collections::BTreeMap;
 
@@ -34,19 +40,22 @@ use crate::{
     },
 };
 
-/// Maximum number of names of one inode during a transfer, in which each may also be parked.
+/// Maximum number of names of one inode during a transfer. It is twice the usual limit, because
+/// each old name may be parked while the new names are added.
 const NAMES_MAX: u32 = 2 * entries::LINK_MAX + 1;
-/// Maximum number of files with lost data that the record of a target lists. Every page rewrites that
-/// record.
+/// Maximum number of files with lost data that the record of a target lists. The limit keeps the
+/// record small, because every page of a transfer rewrites it.
 const INCOMPLETE_FILES_MAX: usize = 4096;
 
 /// What a page does if more than [`INCOMPLETE_FILES_MAX`] files lack data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExcessLoss {
-    /// It fails. The source may have an outage, and the last snapshot is the better copy until that ends.
+    /// The page fails. The source may have a temporary outage, and until that ends, the target's
+    /// last snapshot is the better copy.
     Refuse,
-    /// It records only that there are further files. Any client can damage as many of its own files as it
-    /// likes, which must not keep the files of the others from the target.
+    /// The target records only that further files lack data, without listing them. Any client can
+    /// damage as many of its own files as it likes, and that must not stop the mirroring of other
+    /// users' files.
     LeaveUnlisted,
 }
 
@@ -62,7 +71,8 @@ pub(super) struct StreamWriter<'a> {
     incomplete_files: &'a mut BTreeMap<u64, u32>,
     excess_loss: ExcessLoss,
     locators: &'a [v1::InodeLocator],
-    /// The inode for each index of the page, once it has been used.
+    /// A page refers to inodes by their index in its list of locators. This caches the inode for
+    /// each index that has been looked up.
     located: Vec<Option<InodeId>>,
     /// The directories that the page has created or moved.
     added_directories: Vec<InodeId>,
@@ -93,7 +103,7 @@ impl<'a> StreamWriter<'a> {
         }
     }
 
-    /// Applies a page, and advances the transfer to its end.
+    /// Applies a page, and moves the cursor of the transfer to the end of that page.
     pub(super) fn write(
         mut self,
         page: &'a v1::StreamPage,
@@ -113,10 +123,12 @@ impl<'a> StreamWriter<'a> {
                 Kind::Size(size) => self.edit(size.inode, None, |file| file.truncate(size.size))?,
             }
         }
-        // The depth is not checked, because the target may be deeper in its cluster than the source. The
-        // heights are needed after a promotion.
+        // The limit on the depth of directories is not checked, because the target may lie deeper
+        // in its cluster than the source. The heights of the directories (see `query::depth`) are
+        // still recorded, because the limit applies again once the target is promoted to a writable
+        // tree.
         height::propagate_all(self.state, &self.added_directories);
-        // A copy, because the page refers to the buffer of a whole request.
+        // Copy the cursor, because `page.cursor` would keep the buffer of the whole request alive.
         self.transfer.cursor = page.cursor.to_vec().into();
         self.transfer.is_complete = page.is_last;
         self.transfer.exemptions = page
@@ -126,7 +138,7 @@ impl<'a> StreamWriter<'a> {
         Ok(())
     }
 
-    /// Drops one step of parked names. Returns whether none is left.
+    /// Drops a bounded number of parked names. Returns whether none is left.
     pub(super) fn unpark(mut self) -> Result<bool, ApplyError> {
         let prefix = self.parked_name("");
         let mut names = dentry::list(self.state, self.root, &prefix.name)
@@ -151,9 +163,10 @@ impl<'a> StreamWriter<'a> {
 
     /// Takes entries out of a parked directory until `budget` is used up.
     ///
-    /// The directory could become garbage as a whole, but its files would keep their names until that is
-    /// collected. The next snapshot would then have too high a link count for a file that also has a name
-    /// elsewhere, and the tree would still count towards the quota.
+    /// The directory could become garbage as a whole, but its files would keep their names until
+    /// garbage collection has deleted the tree. The next snapshot would then have too high a link
+    /// count for a file that also has a name elsewhere, and the tree would still count towards the
+    /// quota.
     fn remove_entries(&mut self, dir: InodeId, budget: &mut usize) -> Result<(), ApplyError> {
         for (name, dentry) in dentry::list(self.state, dir, b"").take(*budget) {
             *budget -= 1;
@@ -173,7 +186,8 @@ impl<'a> StreamWriter<'a> {
         DentryKey::new(self.root, name.as_bytes())
     }
 
-    /// Returns the inode with an index of the page.
+    /// Returns the inode that has `index` in the page. Index 0 is the top directory, and every
+    /// other inode is given by its directory and its name.
     fn locate(&mut self, mut index: u32) -> Result<InodeId, ApplyError> {
         let mut unresolved = Vec::new();
         let mut ino = loop {
@@ -223,8 +237,9 @@ impl<'a> StreamWriter<'a> {
 
     // Names
 
-    /// Unlike the check of an ordinary operation, this does not depend on the depth: a directory that
-    /// was found from the top cannot be in a removed tree.
+    /// Validates a name, and returns its inode if it exists. Unlike `namespace::check_entry`, this
+    /// does not walk up to the root to see whether the directory is in a removed tree. A directory
+    /// that was found by walking down from the top cannot be in one.
     fn look_up(&self, entry: &DentryKey) -> Result<Option<InodeId>, ApplyError> {
         name::check(&entry.name)
             .and_then(|()| inode::directory(self.state, entry.parent))
@@ -262,7 +277,8 @@ impl<'a> StreamWriter<'a> {
             return self.store(inode);
         }
         self.incomplete_files.remove(&inode.ino().0);
-        // No credential has this id.
+        // The inode becomes garbage, which awaits deletion. No credential has this id, so no client
+        // that is confined to a subtree can reach the inode meanwhile.
         let origin = GarbageOrigin::CreatedBy(CredentialId([0; 16]));
         let garbage = Retirement::garbage(self.now_ns, origin);
         retirement::drop_link(self.state, self.now_ns, inode, entry, |state, inode| {
@@ -287,7 +303,8 @@ impl<'a> StreamWriter<'a> {
 
     fn add(&mut self, addition: &v1::StreamAddition) -> Result<(), ApplyError> {
         let entry = DentryKey::new(self.locate(addition.directory)?, &addition.name);
-        // With such a name taken, `unpark` would fail for good, and so would every promotion.
+        // If the stream could take a name that is reserved for parking, `unpark` would fail every
+        // time, and the target could never be promoted.
         if entry.parent == self.root
             && entry.name.starts_with(&self.parked_name("").name)
             && self.state.cluster().header().feature_version >= RESCUE_VERSION
@@ -315,7 +332,9 @@ impl<'a> StreamWriter<'a> {
         Ok(())
     }
 
-    /// Creates an inode, unless an earlier addition with its key has. The key is a parked name.
+    /// Creates an inode. The additions of the hard links of one new file carry the same `link_key`,
+    /// and only the first of them creates the inode. It parks the inode under a name that contains
+    /// the key, where the later additions find it.
     fn create(&mut self, created: &v1::StreamInode) -> Result<InodeUpdate, ApplyError> {
         let parked = (created.link_key != 0)
             .then(|| self.parked_name(&format!("link-{}", created.link_key)));
@@ -343,8 +362,9 @@ impl<'a> StreamWriter<'a> {
     fn set_attributes(&mut self, attributes: &v1::StreamAttributes) -> Result<(), ApplyError> {
         let mut inode = self.load(attributes.inode)?;
         let xattrs = attributes.xattrs.iter();
-        // A new file inherits its ACL after its other attributes have been checked, so on the source
-        // they can exceed the limits together. The ACL is therefore checked on its own.
+        // A new file inherits its ACL after its other attributes have been checked, so on the
+        // source, the ACL and the other extended attributes together can exceed the size limits.
+        // The ACL is therefore checked on its own.
         let is_acl_separate =
             self.state.cluster().header().feature_version >= MIRROR_ISOLATION_VERSION;
         let (acl, others): (Vec<_>, Vec<_>) = xattrs
@@ -413,8 +433,9 @@ impl<'a> StreamWriter<'a> {
         }
     }
 
-    /// Changes the content of a file. The chunk that `change` refers to is validated now, because an
-    /// earlier record may have released it.
+    /// Changes the content of a file. `chunk` is the chunk that `change` refers to. It is validated
+    /// here and not once per page, because an earlier record of the page may have dropped its last
+    /// reference.
     fn edit(
         &mut self,
         index: u32,
@@ -442,8 +463,9 @@ impl<'a> StreamWriter<'a> {
         Ok(())
     }
 
-    /// The count of a file is never too high. It can be too low, or absent, only while the target has
-    /// unlisted files.
+    /// Adds `added` to the number of lost extents that `incomplete_files` records for the file
+    /// `ino`. That number is never too high. It can be too low, or absent, only while the target
+    /// has more incomplete files than it can list.
     fn count_lost_extents(&mut self, ino: InodeId, added: i64) -> Result<(), ApplyError> {
         let before = self.incomplete_files.remove(&ino.0).unwrap_or(0);
         if let Ok(count @ 1..) = u32::try_from(i64::from(before) + added) {
@@ -456,7 +478,8 @@ impl<'a> StreamWriter<'a> {
                 self.incomplete_files.insert(ino.0, count);
             }
         }
-        // A rewind only returns to an earlier state, and must not fail.
+        // Only a received transfer is refused. A rewind, which returns the working tree to an
+        // earlier snapshot, must not fail.
         if self.excess_loss == ExcessLoss::Refuse
             && self.listed_file_count() > INCOMPLETE_FILES_MAX
             && self.transfer.incoming().is_some()

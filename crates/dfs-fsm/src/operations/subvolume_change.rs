@@ -1,4 +1,5 @@
-//! Applies [`Command::Subvolume`](crate::Command::Subvolume).
+//! Applies [`Command::Subvolume`](crate::Command::Subvolume): creates, configures and removes
+//! subvolumes and their snapshots.
 
 use dfs_proto::{
     convert::subvolume::snapshot_period,
@@ -29,8 +30,9 @@ use crate::{
 const SUBVOLUMES_MAX: usize = 16_384;
 /// Maximum number of subvolumes that contain one inode. Every change of the inode visits them all.
 const SUBVOLUME_DEPTH_MAX: usize = 8;
-/// Maximum number of snapshots in the cluster. At least half of the slots stay free, so that the
-/// inode numbers of a deleted snapshot are not reused soon.
+/// Maximum number of snapshots in the cluster. Each snapshot occupies a *slot*, a 15-bit number
+/// that is part of the inode numbers of its files. At least half of the slots stay free, so that
+/// the inode numbers of a deleted snapshot are not reused soon.
 const SNAPSHOTS_MAX: usize = SnapshotId::SLOTS as usize / 2;
 
 pub(crate) fn apply(state: &mut CoreState, now_ns: i64, command: &v1::LogSubvolume) -> ApplyResult {
@@ -59,8 +61,10 @@ pub(crate) fn apply(state: &mut CoreState, now_ns: i64, command: &v1::LogSubvolu
                 let source = MirrorError::InUse;
                 return Err(ApplyError::Mirror { path, source });
             }
-            // The parent takes over the files, which would expire without the confirmation. This is how a
-            // part of a backup arrives. Earlier feature versions suspend nothing.
+            // The parent takes over the files, so it must take over the suspension of their expiry
+            // too. Otherwise they would expire without an administrator's confirmation. This
+            // happens when a part of a backup is restored, which goes through a temporary
+            // subvolume. Before feature version 4, no expiry is ever suspended.
             if state.subvolumes().is_expiry_suspended(id) {
                 let parent = existing(state, id)?.parent;
                 state.subvolumes_mut().suspend_own_expiry(parent);
@@ -120,7 +124,8 @@ pub(super) fn create(
     create_for(state, now_ns, root, None)
 }
 
-/// `rule_bucket` is the bucket whose lifecycle rule needs the subvolume; `None` for an administrator.
+/// `rule_bucket` is the bucket whose lifecycle rule needs the subvolume; `None` for an
+/// administrator.
 pub(super) fn create_for(
     state: &mut CoreState,
     now_ns: i64,
@@ -136,7 +141,9 @@ pub(super) fn create_for(
     }
     let path = path::display(state, root);
     let parent = containing(state, &dir);
-    // Each conversion takes its inodes from the level above, so adjacent levels take turns.
+    // A new subvolume is *converted*: it takes its inodes over from the enclosing subvolume in the
+    // background. A subvolume and its direct parent must therefore not be converted at the same
+    // time.
     match state.subvolumes().get(parent) {
         Some(subvolume) if subvolume.root == root => return Ok(parent),
         Some(subvolume) => check_converted(state, subvolume)?,
@@ -163,7 +170,8 @@ pub(super) fn create_for(
     dir.touch(state);
     dir.store(state);
     state.invalidate_entry(root, SNAPSHOT_DIRECTORY);
-    // A conflict leaves the subvolume converting, and the next step reports it.
+    // If a hard link to the outside blocks this first step of the conversion, the subvolume stays
+    // in the converting state, and the next `Convert` command reports the error.
     conversion::advance(state, id);
     Ok(id)
 }
@@ -261,7 +269,8 @@ pub(super) fn set_policy(state: &mut CoreState, id: SubvolumeId, policy: Subvolu
     }
 }
 
-/// Takes a snapshot that users can see, unless a repetition of the request finds it.
+/// Takes a snapshot that users can see. If the request is a retry, which has the same name and
+/// token, returns the existing snapshot.
 pub(super) fn create_snapshot(
     state: &mut CoreState,
     now_ns: i64,
@@ -367,7 +376,8 @@ pub(super) fn delete_snapshot(
     Ok(())
 }
 
-/// Only these snapshots are events. The periodic ones would displace all others.
+/// Whether an administrator has taken a snapshot by hand. Only such snapshots are recorded in the
+/// event log, because the periodic ones would displace all other events.
 fn is_manual(period: Option<SnapshotPeriod>, origin: SnapshotOrigin) -> bool {
     period.is_none() && origin == SnapshotOrigin::Local
 }

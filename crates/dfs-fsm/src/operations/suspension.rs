@@ -1,13 +1,18 @@
-//! Keeps the nested subvolumes of a directory while it is the target of a mirror, as in a failback.
+//! Preserves the settings of the nested subvolumes of a directory while that directory is the
+//! target of a mirror. This happens in a failback, when the former source receives the changes of
+//! the other site.
 //!
-//! The stream moves and links files without regard to subvolumes, so a target cannot contain any. They are
-//! removed when the directory becomes a target, and the record of the target keeps their settings. A
-//! promotion creates them again before anybody can write, so that no quota lapses. In the same way, it creates
-//! a subvolume for each directory that the source has exempted from expiry.
+//! The mirror's stream moves and links files without regard to subvolumes, so a target cannot
+//! contain any. The nested subvolumes are *suspended*: they are removed when the directory becomes
+//! a target, and the record of the target keeps their settings. The promotion that makes the target
+//! writable creates them again before anybody can write, so that no quota lapses. In the same way,
+//! the promotion creates a subvolume for each directory that the source has exempted from expiry.
 //!
-//! The other site has no such boundaries, so its users can make what a subvolume must not have: a hard link
-//! across its boundary, or an entry `.snapshot` in its top directory. If that prevented the creation, any user
-//! could get rid of a quota. The names outside therefore get a clone of the file, and the entry is renamed.
+//! The other site does not have these subvolumes, so its users can create what a subvolume must not
+//! have: a hard link across its boundary, or an entry named `.snapshot` in its top directory. If
+//! that prevented the subvolume from being created again, any user could get rid of a quota. The
+//! hard links outside of the subvolume are therefore moved to a clone of the file, and the
+//! `.snapshot` entry is renamed.
 
 use dfs_proto::v1;
 use dfs_types::{
@@ -58,7 +63,8 @@ pub(super) fn plan(
             || suspended.len() == SUSPENDED_MAX
             || subvolumes.has_snapshots(nested.id)
             || state.mirrors().contains(nested.root)
-            // Its data has only the protection of the target meanwhile.
+            // While the subvolume is suspended, its data has only the replication factor and the
+            // trash retention of `outer`, so these must not be lower.
             || replication::factor_of(state, nested.id) > replication::factor_of(state, outer.id)
             || trash_retention_of(state, nested.id) > trash_retention_of(state, outer.id)
         {
@@ -90,11 +96,12 @@ pub(super) fn suspend(state: &mut CoreState, suspended: &[v1::SuspendedSubvolume
     }
 }
 
-/// Runs one step of the creation of the first suspended subvolume of `target`, and drops it once that has
-/// ended. `target` is the record of `root`, and must have been taken out of `state`.
+/// Runs one step of creating the first suspended subvolume of `target` again, and removes that
+/// subvolume from the list once it is done. `target` is the record of `root`, and must have been
+/// taken out of `state`.
 ///
-/// A subvolume that exceeds a limit on their number or depth must not block the promotion, so it only leaves
-/// an event.
+/// A subvolume that exceeds a limit on their number or depth must not block the promotion, so it is
+/// skipped, and an event reports that.
 pub(super) fn resume_step(
     state: &mut CoreState,
     now_ns: i64,
@@ -106,7 +113,7 @@ pub(super) fn resume_step(
     let dir = directory_of(state, root, settings);
     match dir.map(|dir| convert(state, now_ns, dir, settings, salt).map_err(|error| (dir, error))) {
         Some(Ok(Conversion::Running)) => return,
-        // The other side has deleted the directory.
+        // `None` means that the other site has deleted the directory.
         None | Some(Ok(Conversion::Complete)) => {}
         Some(Err((dir, error))) => {
             let event = EventKind::Audit {
@@ -125,8 +132,9 @@ pub(super) fn resume_step(
     target.suspended.remove(0);
 }
 
-/// Turns expiry off for one of the exempt paths of `target`, and drops that path. A directory that is not a
-/// subvolume is left to [`resume_step`]. `target` is the record of `root`, and must have been taken out of `state`.
+/// Turns expiry off for one of the exempt paths of `target`, and drops that path. If the directory
+/// is not a subvolume yet, it is added to the suspended subvolumes, which [`resume_step`] creates.
+/// `target` is the record of `root`, and must have been taken out of `state`.
 pub(super) fn exempt_step(state: &mut CoreState, root: InodeId, target: &mut v1::MirrorTarget) {
     let path = target.exempt_paths.remove(0);
     let names = path.split(|byte| *byte == b'/');
@@ -154,7 +162,8 @@ enum Conversion {
     Complete,
 }
 
-/// `salt` makes new names unique. It must be the same in all steps.
+/// Runs one step of making `dir` a subvolume with `settings`. `salt` makes the new names unique,
+/// and must be the same in all steps.
 fn convert(
     state: &mut CoreState,
     now_ns: i64,
@@ -199,8 +208,8 @@ fn convert(
 
 /// Runs one step of moving the names that `ino` has outside of `subvolume` to a clone.
 ///
-/// A file can have more extents and names than one command may change. Until the last step, the clone has the
-/// name `staging`, and its size tells how far it has come.
+/// A file can have more extents and names than one command may change. Until the last step, the
+/// clone has the name `staging`, and its size tells how much of the content has been cloned.
 fn separate_links(
     state: &mut CoreState,
     now_ns: i64,

@@ -27,7 +27,8 @@ fn remove(state: &mut CoreState, id: InodeId, inode: &Inode, entry: &TrashEntry)
     state.trash_mut().count_trash(inode, -1);
 }
 
-/// Turns trash entries into garbage, and skips other ids.
+/// Turns trash entries into garbage, which is deleted once no session has it open. Skips the ids
+/// that are not in the trash.
 pub(crate) fn drop_entries(state: &mut CoreState, ids: &[InodeId]) -> CommandReply {
     let mut files = 0;
     let mut bytes = 0_u64;
@@ -60,8 +61,9 @@ pub(crate) fn restore(
     if state.cluster().header().feature_version >= RESTORE_OWNER_VERSION {
         check_former_directories(state, &entry, op)?;
     }
-    // Snapshots may need the inode to stay within its subvolume, and a tree cannot be assigned to
-    // a nested one in a single step.
+    // A file can only be restored into its own subvolume or a nested one, because the snapshots of
+    // its subvolume may rely on the inode staying there. A tree can only be restored into its own
+    // subvolume, because one command cannot assign all of its inodes to another.
     let origin = subvolume::containing(state, &inode);
     let can_join = !inode.is_directory() && state.subvolumes().is_within(subvolume, origin);
     if origin != subvolume && !can_join {
@@ -76,12 +78,14 @@ pub(crate) fn restore(
     remove(state, id, &inode, &entry);
     move_references(state, &inode, LinkState::Trashed, LinkState::Linked);
     adoption::adopt(state, &mut inode, subvolume);
-    // Only files with a name are kept on the list, and a chunk may have been shared meanwhile.
+    // The list of files that share chunks with another subvolume keeps only files with a name. Add
+    // the file, because one of its chunks may have become shared while it was in the trash.
     if bytes > 0 {
         cloned_files::list(state, id, subvolume);
     }
-    // Only the root of a tree gets a new age, so its files could return to the trash at once. A tenant must
-    // not be able to stop the expiry of other users' files.
+    // Restoring a tree resets the age of its top directory only, so an expiry policy could send its
+    // files back to the trash at once. Expiry is therefore suspended, unless the credential is
+    // restricted: a tenant must not be able to stop the expiry of other users' files.
     if inode.is_directory()
         && state.cluster().header().feature_version >= EXPIRY_FAILOVER_VERSION
         && state
@@ -109,13 +113,16 @@ pub(crate) fn restore(
     })
 }
 
-/// Refuses a restore through a directory or symbolic link that another user has put in the place of a former
-/// directory of `entry`. Anyone can take a free name in a directory such as `/tmp`, and would receive the file.
+/// Refuses a restore through a directory or symbolic link that another user has put in the place of
+/// a former directory of `entry`. Anyone can take a free name in a directory such as `/tmp`, and
+/// would receive the file.
 ///
-/// The request has only the inode of the destination, and not the path by which the client has found it. The
-/// other user can also give the name up between the client's lookup and this check. Unless the client says that
-/// its user has chosen the destination, that must therefore be the directory which is at the former path now.
-/// Clients of release 0.3.0 never say so, and may name any destination if no other user can change the path.
+/// The request has only the inode of the destination, and not the path by which the client has
+/// found it. The other user could redirect the client's lookup, and remove the link again before
+/// this check. The destination must therefore be the directory that is at the former path now,
+/// unless the client sets `is_relocation` to say that its user has chosen another. Clients of
+/// release 0.3.0 never set that flag, and may name any destination if no other user can change the
+/// path.
 fn check_former_directories(
     state: &CoreState,
     entry: &TrashEntry,
@@ -132,7 +139,9 @@ fn check_former_directories(
     let mut has_former_path = true;
     for (depth, name) in names.iter().enumerate() {
         let former = entry.ancestors.get(names.len() - 1 - depth);
-        // The mode of a symbolic link allows everything, and it can indeed lead to a shared directory.
+        // Note the last directory on the path in which another user can replace entries. A symbolic
+        // link on the path counts as such, because its mode is 0777. That is intended, since the
+        // link can lead to a shared directory.
         let container = inode::require(state, dir)?;
         let is_trusted = |uid| uid == 0 || former.is_some_and(|former| former.uid == uid);
         if container.mode & 0o022 != 0 || !is_trusted(container.uid) {
@@ -142,10 +151,12 @@ fn check_former_directories(
             has_former_path = false;
             break;
         };
-        // Root creates the missing directories whose former owner is ambiguous.
+        // A new directory that root owns is trusted too. When root restores files, it creates their
+        // missing directories, and makes itself the owner of those whose former owner is ambiguous.
         let is_taken = former.is_some_and(|former| former.ino != ino.0)
             && !is_trusted(inode::require(state, ino)?.uid);
-        // A directory can contain a link that leads out of it, so the destination does not matter.
+        // Refuse whatever the destination is, because the other user's directory can contain a
+        // symbolic link that leads anywhere.
         if is_taken {
             let path = path::display(state, ino);
             return Err(ApplyError::DirectoryReplaced { id, path });

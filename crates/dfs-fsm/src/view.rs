@@ -1,5 +1,6 @@
-//! Read-only views of the state, each for one subject. The third subject, the cluster, needs no view
-//! type, because one component holds all of it.
+//! Read-only views of the state: one of the namespace, and one of the chunks with their cloned
+//! files. The settings, nodes and sessions of the cluster need no view type, because `ClusterState`
+//! holds all of them.
 
 mod chunks;
 mod cloned_files;

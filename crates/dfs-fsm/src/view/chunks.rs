@@ -1,4 +1,7 @@
 //! What storage nodes hold: chunks, stripes, their redundancy and their deletion.
+//!
+//! Times are *cluster time*, the clock that stamps the Raft log. A *stripe* is a set of
+//! erasure-coded data and parity chunks, its *members*.
 
 use std::ops::Bound;
 
@@ -120,8 +123,8 @@ impl<'a> ChunkView<'a> {
         chunk_index::records_in(self.core.tables(), group, first).chain(below)
     }
 
-    /// The part of the replica bytes in the trash that a policy protects from eviction. It
-    /// costs O(subvolumes).
+    /// The part of the replica bytes in the trash that must not be deleted early when space runs
+    /// low, because a subvolume's policy sets their retention. It costs O(subvolumes).
     #[must_use]
     pub fn protected_trash_bytes(self) -> u64 {
         self.summary()
@@ -139,8 +142,8 @@ impl<'a> ChunkView<'a> {
             .fold(0, u64::saturating_add)
     }
 
-    /// Whether `UpdateReferences` has anything to do. Until then, some chunks of large
-    /// files have an outdated [`ChunkUsage`] or subvolume.
+    /// Whether `UpdateReferences` has anything to do. Until it is done, some chunks of large files
+    /// have an outdated [`ChunkUsage`] or subvolume.
     #[must_use]
     pub fn has_outdated_references(self) -> bool {
         references::are_outdated(self.core)
@@ -163,7 +166,8 @@ impl<'a> ChunkView<'a> {
             .collect()
     }
 
-    /// A stripe as storage nodes see it: with all nodes that hold its members, whatever their state.
+    /// A stripe as storage nodes see it: with all nodes that hold its members, whatever their
+    /// state.
     #[must_use]
     pub fn stripe(self, id: StripeId) -> Option<Stripe> {
         let record = self.core.stripe(id)?;
@@ -204,15 +208,17 @@ impl<'a> ChunkView<'a> {
         replication::factor_of(self.core, id)
     }
 
-    /// Whether the chunks with this subvolume id must keep the redundancy that they have, whatever their policy
-    /// says: they are shared, a policy has changed, and the sweep that checks their files has not ended.
+    /// Whether the chunks with this subvolume id must keep the redundancy that they have, whatever
+    /// their policy says: they are shared, a policy has changed, and the leader has not finished
+    /// checking whether that policy still satisfies all files that share the chunks.
     #[must_use]
     pub fn is_policy_in_doubt(self, id: SubvolumeId) -> bool {
         replication::is_policy_in_doubt(self.core, id)
     }
 
-    /// Whether a snapshot may need the chunks with this subvolume id and usage, although the usage does not say
-    /// so. The references of a deleted file pass to its snapshots only when the file is released.
+    /// Whether a snapshot may need the chunks with this subvolume id and usage, although the usage
+    /// does not say so. The references of a deleted file count as trash or garbage, and become
+    /// references of snapshots only when garbage collection deletes the file.
     #[must_use]
     pub fn may_be_deleted_from_snapshot(self, id: SubvolumeId, usage: ChunkUsage) -> bool {
         let subvolumes = self.core.subvolumes();
@@ -258,8 +264,8 @@ impl<'a> ChunkView<'a> {
         self.redundancy_among(chunk, |_| true)
     }
 
-    /// Returns the redundancy that a chunk would have if only the nodes that `includes` accepts were
-    /// left, for example the responsive ones.
+    /// Returns the redundancy that a chunk would have if only the nodes that `includes` accepts
+    /// were left, for example the responsive ones.
     #[must_use]
     pub fn redundancy_among(
         self,
@@ -306,7 +312,8 @@ impl<'a> ChunkView<'a> {
 
     // Deletion
 
-    /// Returns a removed node that still needs `ForgetReplicas`.
+    /// Returns a removed node whose replicas or pending deletes are still recorded, and which
+    /// therefore needs the command `ForgetReplicas`.
     #[must_use]
     pub fn node_to_forget(self) -> Option<NodeId> {
         let removed = self
@@ -348,19 +355,22 @@ impl<'a> ChunkView<'a> {
         self.summary().gc_halt().is_none() && self.core.cluster().may_trim()
     }
 
-    /// Whether a backup would keep a chunk after the loss of its last reference.
+    /// Whether a metadata backup would keep a chunk from being deleted after the loss of its last
+    /// reference.
     #[must_use]
     pub fn is_in_backup(self, chunk: &ChunkRecord) -> bool {
         self.core.backups().deadline_for(chunk.generation).is_some()
     }
 
-    /// Whether a backup would keep the present replicas of a chunk after a change of its stripe.
+    /// Whether a metadata backup relies on the present replicas of a chunk, so that they would be
+    /// kept if the chunk joined a stripe or its stripe were replaced.
     #[must_use]
     pub fn is_layout_in_backup(self, chunk: &ChunkRecord) -> bool {
         crate::operations::erasure::backup_deadline(self.core, chunk).is_some()
     }
 
-    /// Whether [`Command::ExpireBackups`](crate::Command::ExpireBackups) has work to do at `now_ns`.
+    /// Whether [`Command::ExpireBackups`](crate::Command::ExpireBackups) has work to do at
+    /// `now_ns`.
     #[must_use]
     pub fn has_expired_holds(self, now_ns: i64) -> bool {
         let backups = self.core.backups();

@@ -1,4 +1,8 @@
 //! The files that share chunks with another subvolume, and the policies that these chunks follow.
+//!
+//! The leader copies the data of such files into chunks that follow the policy of the file's own
+//! subvolume. It finds the files in the *list of cloned files*, which has one queue for each
+//! subvolume. If the list may be incomplete, the leader *sweeps*: it scans all files.
 
 use dfs_proto::v1;
 use dfs_types::{ChunkId, InodeId, SubvolumeId, class::ClassPolicy, erasure::ErasurePolicy};
@@ -14,9 +18,9 @@ use crate::{
     records::{ADOPTIONS, ChunkRecord, ClonedFile, ClonedFileHeader, FileExtent, cloned_file},
 };
 
-/// Reads the list of cloned files of a [`MetaState`](crate::MetaState). Unless
-/// [a sweep is pending](ClonedFileHeader::needs_sweep), it has every file with a name that references a
-/// chunk which [needs a copy](PolicyFit::needs_copy).
+/// Reads the list of cloned files of a [`MetaState`](crate::MetaState). Unless [a sweep is
+/// pending](ClonedFileHeader::needs_sweep), it has every file with a name that references a chunk
+/// which [needs a copy](PolicyFit::needs_copy).
 #[derive(Clone, Copy)]
 pub struct ClonedFileView<'a> {
     core: &'a CoreState,
@@ -51,8 +55,8 @@ impl<'a> ClonedFileView<'a> {
         cloned_file::is_current(self.core.tables(), file)
     }
 
-    /// Whether any subvolume stores its chunks differently than the cluster. Otherwise no file needs a
-    /// copy. It costs O(subvolumes).
+    /// Whether any subvolume stores its chunks differently than the cluster. Otherwise no file
+    /// needs a copy. It costs O(subvolumes).
     #[must_use]
     pub fn policies_differ(self) -> bool {
         let cluster = StoragePolicy::of(self.core, SubvolumeId::NONE);
@@ -65,8 +69,8 @@ impl<'a> ClonedFileView<'a> {
         })
     }
 
-    /// Continues a sweep for about `budget` records, and adds what it finds to `update`. Returns the position
-    /// for the next step; `None` if the sweep is complete.
+    /// Continues a sweep for about `budget` records, and adds what it finds to `update`. Returns
+    /// the position for the next step; `None` if the sweep is complete.
     pub fn sweep(
         self,
         position: SweepPosition,
@@ -76,9 +80,9 @@ impl<'a> ClonedFileView<'a> {
         policy_sweep::step(self.core, position, budget, update)
     }
 
-    /// The subvolume to whose policy the data of a file is to be copied. It is `None` for a file without
-    /// a name or in a snapshot, before the list exists, and while the chunks of a large file are being
-    /// assigned to a new subvolume, which needs no copy.
+    /// The subvolume to whose policy the data of a file is to be copied. It is `None` for a file
+    /// without a name or in a snapshot, before the feature version that introduces the list, and
+    /// while the chunks of a large file are being assigned to a new subvolume, which needs no copy.
     #[must_use]
     pub fn target_of(self, ino: InodeId) -> Option<SubvolumeId> {
         if !replication::lists_cloned_files(self.core) || ino.is_snapshot() {
@@ -96,7 +100,8 @@ impl<'a> ClonedFileView<'a> {
         replication::fit(self.core, id, chunk, subvolume)
     }
 
-    /// The extents that end after `offset` of a file in `subvolume`, each with the fit of its chunk.
+    /// The extents of a file in `subvolume` that end after `offset`, each with how the policy of
+    /// its chunk compares with that of the file.
     pub fn fits(
         self,
         ino: InodeId,

@@ -39,13 +39,14 @@ use crate::{
     },
 };
 
-/// Maximum total length of the paths of incomplete files in the state of a target.
+/// Maximum total length of the paths that the target of a mirror reports to its source. They name
+/// the *incomplete* files, whose data the source could not read.
 const INCOMPLETE_PATH_BYTES_MAX: usize = 256 << 10;
 /// Maximum length of one of these paths, so that a deep file leaves room for others.
 const ONE_INCOMPLETE_PATH_BYTES_MAX: usize = 16 << 10;
 
 /// Reads the file tree of a [`MetaState`](crate::MetaState). All queries also accept the numbers of
-/// inodes in snapshots. Times are nanoseconds of cluster time.
+/// inodes in snapshots. Times are nanoseconds of cluster time, the clock that stamps the Raft log.
 #[derive(Clone, Copy)]
 pub struct NamespaceView<'a> {
     core: &'a CoreState,
@@ -151,14 +152,15 @@ impl<'a> NamespaceView<'a> {
         Some(inode::get(self.core, ino)?.name?.parent)
     }
 
-    /// The directory of an inode that has exactly one name and is not a directory itself. A lease on
-    /// that directory covers the inode.
+    /// The directory of an inode that has exactly one name and is not a directory itself. A
+    /// client's cache lease on that directory also lets it cache the inode.
     #[must_use]
     pub fn sole_parent(self, ino: InodeId) -> Option<InodeId> {
         inode::get(self.core, ino)?.sole_parent()
     }
 
-    /// The directory whose exclusive lease covers an inode: itself, or that of its first name.
+    /// The directory whose exclusive lease lets a client change an inode locally: the inode itself
+    /// if it is a directory, and otherwise the directory of its first name.
     #[must_use]
     pub fn covering_directory(self, ino: InodeId) -> Option<InodeId> {
         let inode = inode::get(self.core, ino)?;
@@ -175,7 +177,8 @@ impl<'a> NamespaceView<'a> {
         depth::is_at_least(self.core, dir, levels + 1)
     }
 
-    /// The claim on a directory, if there is one.
+    /// The current claim on a directory, if there is one: the session that has changed a name there
+    /// last, with a fencing epoch.
     #[must_use]
     pub fn claim(self, dir: InodeId) -> Option<DirectoryClaim> {
         inode::get(self.core, dir)?.writer.claim()
@@ -221,7 +224,9 @@ impl<'a> NamespaceView<'a> {
         self.core.namespace().is_allocated(ino)
     }
 
-    /// Returns whether `ino` is in the pool of a restricted credential.
+    /// Returns whether the number `ino` is among the inode numbers that are set aside for
+    /// `credential`. Only a credential that is confined to a subtree, read-only or mapped to
+    /// another user has such numbers.
     #[must_use]
     pub fn is_leased_to(self, credential: CredentialId, ino: InodeId) -> bool {
         self.core.namespace().is_leased_to(credential, ino)
@@ -406,7 +411,8 @@ impl<'a> NamespaceView<'a> {
         trash::after(self.core.tables(), &after)
     }
 
-    /// The garbage, each inode with the time when it was unlinked, oldest first.
+    /// The garbage (unlinked inodes that are not in the trash), each inode with the time when it
+    /// was unlinked, oldest first.
     pub fn garbage(self) -> impl Iterator<Item = (i64, InodeId)> + use<> {
         garbage::by_age(self.core.tables(), Direction::Ascending)
     }
@@ -460,7 +466,8 @@ impl<'a> NamespaceView<'a> {
             .is_some_and(|file| inode::has_expired(self.core, &file, expiry, now_ns))
     }
 
-    /// Whether `ino` is an empty directory that the expiry policy of its subvolume removes at `now_ns`.
+    /// Whether `ino` is an empty directory that the expiry policy of its subvolume removes at
+    /// `now_ns`.
     #[must_use]
     pub fn has_directory_expired(self, ino: InodeId, now_ns: i64) -> bool {
         inode::get(self.core, ino)
@@ -508,8 +515,8 @@ impl<'a> NamespaceView<'a> {
         ))
     }
 
-    /// Checks that a subvolume and all that enclose it may grow by `additional`. A value of 0 always
-    /// passes.
+    /// Checks that a subvolume and all that enclose it may grow by `additional`. A value of 0
+    /// always passes.
     ///
     /// # Errors
     /// `QuotaExceeded`.
@@ -532,8 +539,8 @@ impl<'a> NamespaceView<'a> {
         subvolume::check_metadata_limit(self.core, id, additional_bytes)
     }
 
-    /// An upper bound of the bytes that `op` adds to [`Subvolume::metadata_bytes`], or `u64::MAX` if
-    /// only applying it would tell. Reads at most one inode per file that `op` commits.
+    /// An upper bound of the bytes that `op` adds to [`Subvolume::metadata_bytes`], or `u64::MAX`
+    /// if only applying it would tell. Reads at most one inode per file that `op` commits.
     #[must_use]
     pub fn metadata_growth_max(self, op: &v1::mutate_request::Op) -> u64 {
         metadata_growth::bytes_max(self.core, op)
@@ -567,8 +574,8 @@ impl<'a> NamespaceView<'a> {
     }
 
     /// Streams the differences between a snapshot and a later one of the same subvolume, or the
-    /// current tree if `to` is `None`. It costs O(changes in between), and the order is unspecified.
-    /// The stream is empty if the snapshots do not meet these conditions.
+    /// current tree if `to` is `None`. It costs O(changes in between), and the order is
+    /// unspecified. The stream is empty if the snapshots do not meet these conditions.
     pub fn snapshot_diff(
         self,
         from: SnapshotId,
@@ -579,9 +586,9 @@ impl<'a> NamespaceView<'a> {
 
     // Snapshot streams and mirrors
 
-    /// Reads the page at `cursor` of the stream from `base` to `snapshot`. Without a base, the stream
-    /// contains the whole snapshot. A whole stream costs O(changes), plus the extents of the changed
-    /// files.
+    /// Reads the page at `cursor` of the stream from `base` to `snapshot`. Without a base, the
+    /// stream contains the whole snapshot. A whole stream costs O(changes), plus the extents of the
+    /// changed files.
     ///
     /// # Errors
     /// The snapshots do not exist or are of different subvolumes, or the cursor is invalid.
@@ -602,8 +609,8 @@ impl<'a> NamespaceView<'a> {
         StreamReader::new(self.core, subvolume, base, Some(snapshot), limits).read(cursor)
     }
 
-    /// The directories of a snapshot for which expiry is turned off; `None` if the snapshot does not exist.
-    /// It costs O(subvolumes).
+    /// The directories of a snapshot for which expiry is turned off; `None` if the snapshot does
+    /// not exist. It costs O(subvolumes).
     #[must_use]
     pub fn expiry_exemptions(self, snapshot: SnapshotId) -> Option<v1::ExpiryExemptions> {
         let subvolumes = self.subvolumes();
@@ -637,7 +644,8 @@ impl<'a> NamespaceView<'a> {
         for (repository, source) in mirrors.sources(subvolume.root) {
             let source = v1::MirrorSource {
                 owner: mirror::owner_of(self.core, source).map_or(0, |session| session.0),
-                // No scheduled run starts in safe mode. A worker of release 0.2.0 would prune.
+                // No scheduled run may start in safe mode. A worker of release 0.2.0 does not check
+                // for safe mode, and its run would delete old backups.
                 next_run_ns: if status.is_safe_mode {
                     i64::MAX
                 } else {
@@ -678,13 +686,16 @@ impl<'a> NamespaceView<'a> {
         let published = self.subvolumes().snapshot(SnapshotId(target.published));
         let base = self.subvolumes().snapshot(SnapshotId(target.base));
         let start_points = mirror_target::start_points(self.core, subvolume, target);
-        // The source retries the files whose paths it gets. If those were always the first ones, files
-        // that are lost for good would keep the others from their turn. Tokens are random.
+        // The source sends the files whose paths it gets here again, but not all paths may fit. If
+        // the list always began with the same files, those that are lost for good would keep the
+        // others from being retried. The snapshot's token is random, so start at a position derived
+        // from it.
         let mut incomplete: Vec<_> = target.listed_files().map(|(ino, _)| InodeId(ino)).collect();
         let base_token = base.map_or(0, |snapshot| snapshot.token);
         let first = base_token.checked_rem(incomplete.len() as u64).unwrap_or(0);
         incomplete.rotate_left(first as usize);
-        // The source chooses the depth of the tree, so the paths must not determine the cost.
+        // Limit the bytes of the paths, because an untrusted source chooses the depth of the tree,
+        // and could otherwise make this request arbitrarily expensive.
         let mut room = INCOMPLETE_PATH_BYTES_MAX;
         let path_in_base = |ino: InodeId| {
             let top = root.in_snapshot(base?.id);
@@ -716,7 +727,8 @@ impl<'a> NamespaceView<'a> {
             accepts_unlisted_files: feature_version >= MIRROR_ISOLATION_VERSION,
             accepts_exemptions: feature_version >= EXPIRY_FAILOVER_VERSION,
             incomplete_paths: incomplete.into_iter().filter_map(path_in_base).collect(),
-            // Only the leader knows them.
+            // The lost chunks are known only in the leader's memory, and not in the replicated
+            // state.
             lost_chunk_ids: Vec::new(),
         })
     }

@@ -1,7 +1,11 @@
 //! Dispatches commands to the operations, enforces their work budget, and estimates their cost.
 //!
-//! The tables count every record that a command accesses, so no operation has to. A command that
-//! exceeds its budget is interrupted wherever it is, and rolled back.
+//! The *work budget* is the number of table records that one command may read and write. The tables
+//! count every access, so no operation has to. A command that exceeds its budget is interrupted
+//! wherever it is, and rolled back.
+//!
+//! A *batch* here is the list of commands in one Raft log entry. `Op::Batch` is something else: one
+//! client operation that carries changes from the client's write-behind queue.
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
@@ -40,8 +44,9 @@ use crate::{
 /// The number of records that a batch can change in a few milliseconds.
 const INEXPENSIVE_RECORDS_MAX: u64 = 500;
 
-/// Once the mutations of one credential have used this fraction of a command's budget in one batch,
-/// the rest must be retried. A batch thus delays other credentials little more than one command.
+/// Once the mutations of one credential have accessed more than 1/N of a command's budget within
+/// one batch, that credential's remaining mutations in the batch fail with a retryable error. One
+/// credential can thus delay the others by little more than the time of one command.
 const BATCH_SHARE_DIVISOR: u64 = 4;
 
 pub(crate) fn apply_batch(
@@ -80,9 +85,11 @@ pub(crate) fn apply_batch(
 
 /// Runs the commands of one batch, and rolls back those that are aborted.
 ///
-/// A savepoint for each command would make every change copy a path of the maps. There is only one
-/// for the batch, and a rollback repeats the commands that have followed it. The savepoint then
-/// advances, so no command runs more than twice.
+/// A savepoint is a clone of the state, which shares the tree nodes of its persistent maps. The
+/// first change after a savepoint has to copy the shared nodes, so a savepoint for each command
+/// would be slow. The runner therefore takes one savepoint for the batch. To roll a command back,
+/// it returns to the savepoint and runs the earlier commands again. It then takes a new savepoint,
+/// so no command runs more than twice.
 struct BatchRunner<'a> {
     now_ns: i64,
     savepoint: CoreState,
@@ -91,7 +98,8 @@ struct BatchRunner<'a> {
 
 impl<'a> BatchRunner<'a> {
     fn begin(state: &mut CoreState, now_ns: i64) -> Self {
-        // Scans are charged for the tombstones of the pending layer, so every node must start with an empty one.
+        // Tombstones in the pending layer of the tables count towards the work of a scan. All
+        // metadata nodes must count the same work, so each starts the batch with that layer empty.
         state.tables_mut().merge_pending();
         state.tables_mut().begin_batch();
         Self {
@@ -115,11 +123,12 @@ impl<'a> BatchRunner<'a> {
         state.clone_from(&self.savepoint);
         for earlier in self.since_savepoint.drain(..) {
             attempt(state, self.now_ns, earlier);
-            // They were reported after the first run.
+            // The invalidations of these commands were already reported after their first run.
             state.drain_invalidations().for_each(drop);
         }
-        // The rejection is cached, so a delayed duplicate cannot succeed after the client has
-        // repeated the change in smaller parts.
+        // The session caches the rejection like any other result. The client reacts by sending the
+        // change again in smaller parts, and a delayed duplicate of the original request must not
+        // succeed after that.
         let outcome = match command {
             Command::Mutate(request) => mutate(state, request, |_| Err(reason)),
             _ => Err(reason),
@@ -147,7 +156,8 @@ fn attempt(state: &mut CoreState, now_ns: i64, command: &Command) -> Attempt {
     let Some(outcome) = catch_overrun(|| apply_command(state, now_ns, command)) else {
         return Attempt::Aborted(ApplyError::WorkBudgetExceeded);
     };
-    // Only the result of a batch of files can be large, and the client can split that.
+    // Only a reply with results for several files can be large. If the session has no room to cache
+    // such a reply, the command is aborted, and the client can send fewer files.
     if let Command::Mutate(request) = command
         && outcome.as_ref().is_ok_and(|reply| reply.file_count() > 1)
         && state
@@ -165,7 +175,7 @@ fn attempt(state: &mut CoreState, now_ns: i64, command: &Command) -> Attempt {
     Attempt::Completed(outcome)
 }
 
-/// The number of records after which a command is aborted.
+/// Returns the number of records that `command` may access before it is aborted.
 fn work_budget(state: &CoreState, command: &Command) -> u64 {
     match command {
         // These steps of background work limit themselves. If one were aborted, the leader could
@@ -349,7 +359,8 @@ fn security(state: &mut CoreState) -> Result<&mut SecurityState, SecurityError> 
     state.cluster_mut().security_mut()
 }
 
-/// Runs one client operation exactly once.
+/// Runs one client operation exactly once. The session caches the result under the request's
+/// sequence number, and a retry gets the cached result.
 ///
 /// Retryable errors are not cached: they changed nothing, and the client retries with the same
 /// sequence number.
@@ -386,7 +397,7 @@ pub(crate) fn run_operation(
         new_ino: None,
     };
     match op {
-        // It tracks its changes one by one.
+        // `batch::apply` calls `claim::track` itself, once for each change in the batch.
         Op::Batch(_) => authorize_and_run(state, now_ns, actor, op),
         _ => claim::track(state, session, |state| {
             authorize_and_run(state, now_ns, actor, op)
@@ -398,7 +409,9 @@ pub(crate) fn run_operation(
 #[derive(Clone, Copy)]
 struct Actor {
     session: SessionId,
-    /// The session that claims a new directory. It differs for a batch of an expired session.
+    /// The session that a new directory records as its last writer (see `update::claim`). It
+    /// differs from `session` if a client sends the write-behind changes of its expired session
+    /// through a new session.
     writer: SessionId,
     /// The number that the client has chosen for a new inode.
     new_ino: Option<InodeId>,
@@ -526,11 +539,12 @@ fn operation_cost(state: &CoreState, op: &Op) -> u64 {
         Op::Unlink(op) => unlink_cost(state, InodeId(op.parent), &op.name),
         Op::Rename(op) => unlink_cost(state, InodeId(op.new_parent), &op.new_name),
         Op::Restore(op) => 1 + extent::count(state, InodeId(op.id)),
-        // Ending the subvolume of a rule visits all others.
+        // The rmdir may also remove the subvolume of an S3 lifecycle rule, and removing a subvolume
+        // visits all subvolumes.
         Op::Rmdir(op) if !op.subdirectories.is_empty() => {
             (op.subdirectories.len() + state.subvolumes().len()) as u64
         }
-        // It looks for the subvolumes in the tree.
+        // The removal checks which of the subvolumes lie within the tree.
         Op::RemoveTree(_) => state.subvolumes().len() as u64,
         Op::Seal(op) => op.inodes.len() as u64,
         Op::ClaimDirectories(op) => op.dirs.len() as u64,
@@ -576,7 +590,8 @@ pub(crate) fn release_cost(state: &CoreState, ino: InodeId) -> u64 {
     };
     match inode.content() {
         Some(content) => 1 + content.extents,
-        // The size of a directory is not stored. One command releases a step for all trees.
+        // A directory does not store its number of entries, so count them. One command releases at
+        // most `step` entries over all removed trees, so there is no need to count further.
         None => {
             1 + dentry::list(state, ino, b"")
                 .take(state.limits().step)

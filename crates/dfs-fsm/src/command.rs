@@ -2,13 +2,15 @@
 //!
 //! Commands are the protobuf messages of `proto/dfs/v1/log.proto`, which documents their effects.
 //! Sessions store replies for retries with postcard, which identifies variants and fields by
-//! position. Their variants may therefore only be appended, and their fields never change.
+//! position. Variants may therefore only be appended to the reply types, and their fields never
+//! change.
 //!
 //! All metadata nodes must derive the same state from the same log, also during a rolling upgrade.
 //! Behaviour therefore depends on the cluster's **feature version**,
-//! [`ClusterHeader::feature_version`](crate::ClusterHeader::feature_version), never on the software release. The leader raises the feature
-//! version once every member supports the higher one. A release that changes any of the following
-//! increments [`FEATURE_VERSION_MAX`] and keeps the old behaviour until the new version is active:
+//! [`ClusterHeader::feature_version`](crate::ClusterHeader::feature_version), never on the software
+//! release. The leader raises the feature version once every member supports the higher one. A
+//! release that changes any of the following increments [`FEATURE_VERSION_MAX`] and keeps the old
+//! behaviour until the new version is active:
 //!
 //! - the effects of commands, including their errors and events;
 //! - the limits that commands enforce, such as [`EVENTS_MAX`](crate::EVENTS_MAX);
@@ -44,69 +46,81 @@ use crate::{
 
 /// The highest feature version that this release supports.
 ///
-/// Version 2 behaves like version 1. The frozen log of 0.2.0 in `tests/recorded.txt` activates it, so
-/// it cannot be given an effect.
+/// Version 2 behaves like version 1. The Raft log that was recorded with release 0.2.0
+/// (`tests/recorded.txt`) activates version 2 and must keep its results, so that version cannot be
+/// given an effect.
 pub const FEATURE_VERSION_MAX: u32 = 4;
 
-/// The feature version from which a directory remembers what other sessions have changed since the
-/// claim of a session that writes behind, and a commit whose chunks have lost their quorum can be repeated.
+/// The feature version from which a directory remembers what other sessions have changed in it
+/// since a write-behind client last did (see `records::claim`). From the same version, a commit
+/// fails with `ChunkMissing` if node removals have left a new chunk below the write quorum, so that
+/// the client can upload the chunk again.
 pub(crate) const CLAIM_HISTORY_VERSION: u32 = 3;
 
-/// The feature version from which mirrors and backups are retained by age, the record of a backup has its
-/// condition, a mirror skips lost data, safe mode allows rescue, and storage nodes can be fenced.
+/// The feature version from which mirrors and backups retain snapshots by age, the record of a
+/// backup says when it was verified and whether it is damaged, a mirror skips data that its source
+/// has lost, safe mode allows snapshots, backups and restores, and storage nodes can be fenced.
 pub const RESCUE_VERSION: u32 = 3;
 
-/// The feature version from which stripes keep what the metadata backups of earlier layouts rely on.
+/// The feature version from which creating or replacing an erasure-coded stripe keeps the replicas
+/// and the parity that earlier metadata backups refer to.
 pub(crate) const EARLIER_LAYOUT_VERSION: u32 = 3;
 
 /// The feature version from which other events cannot displace audit events.
 pub(crate) const AUDIT_LIMITS_VERSION: u32 = 3;
 
-/// The feature version from which the log records lapsed leases, so that any leader can judge the commit of a
-/// name that was leased exclusively.
+/// The feature version from which the Raft log records that a session has lost its exclusive leases
+/// by timeout. A later leader needs that record to decide whether the session may still create a
+/// file under a name that it had leased.
 pub const EXCLUSIVE_NAMES_VERSION: u32 = 3;
 
-/// The feature version from which storage nodes have classes, and policies can name them and expire files.
+/// The feature version from which storage nodes have storage classes, and policies can choose a
+/// class and expire files.
 pub const LIFECYCLE_VERSION: u32 = 3;
 
 /// The feature version from which the trash tells expired and salvaged files from removed ones.
 pub(crate) const TRASH_REASONS_VERSION: u32 = 4;
 
-/// The feature version from which directories expire by their own age and permissions, and an exemption from
-/// expiry overrides the S3 lifecycle rules below it.
+/// The feature version from which directories expire by their own age and permissions, and an
+/// exemption from expiry overrides the S3 lifecycle rules below it.
 pub(crate) const CONSERVATIVE_EXPIRY_VERSION: u32 = 4;
 
-/// The feature version from which the log marks sessions for the next leader.
+/// The feature version from which the Raft log records which sessions may hold file locks, and
+/// which have not reported their name reservations in time. A new leader reads these marks.
 pub const SESSION_MARKS_VERSION: u32 = 4;
 
-/// The feature version from which the leader limits the sessions of an unrestricted credential, by its
-/// memory, and the state machine does not.
+/// The feature version from which the leader, instead of the state machine, limits the number of
+/// sessions of an unrestricted credential. The leader derives the limit from its memory.
 pub(crate) const LEADER_SESSION_LIMIT_VERSION: u32 = 4;
 
-/// The feature version from which the depth, the extended attributes and the damage of one part of a
-/// tree do not stop the mirror of the rest.
+/// The feature version from which one part of a tree cannot stop the mirroring of the whole tree by
+/// being too deep, having too many extended attributes, or having lost data.
 pub(crate) const MIRROR_ISOLATION_VERSION: u32 = 4;
 
-/// The feature version from which the record of a chunk says whether a storage node has confirmed it.
+/// The feature version from which the record of a chunk says whether a storage node has confirmed
+/// it.
 pub(crate) const UNCONFIRMED_CHUNKS_VERSION: u32 = 4;
 
-/// The feature version from which the target of a mirror records exemptions from expiry, and a promotion or a
-/// restore of the metadata or of a removed tree suspends expiry.
+/// The feature version from which the target of a mirror records exemptions from expiry, and expiry
+/// is suspended after the target of a mirror is made writable, the metadata is restored, or a
+/// removed tree is restored from the trash.
 pub(crate) const EXPIRY_FAILOVER_VERSION: u32 = 4;
 
-/// The feature version from which the subvolume of an S3 lifecycle rule invalidates only its own inodes
-/// when it is created or removed, and is removed together with its directory or a tree that contains it.
+/// The feature version from which the subvolume of an S3 lifecycle rule invalidates only its own
+/// inodes when it is created or removed, and is removed together with its directory or a tree that
+/// contains it.
 pub const RULE_SUBVOLUMES_VERSION: u32 = 4;
 
-/// The feature version from which the files that share chunks with another subvolume are listed, so that
-/// their data can be copied to the policy of their own.
+/// The feature version from which the files that share chunks with another subvolume are listed, so
+/// that their data can be copied into chunks that follow the policy of the file's own subvolume.
 pub(crate) const CLONED_FILES_VERSION: u32 = 4;
 
-/// The feature version from which a trash entry is not restored through a name that another user has taken.
+/// The feature version from which a trash entry is not restored if another user has replaced a
+/// directory on its former path.
 pub(crate) const RESTORE_OWNER_VERSION: u32 = 4;
 
-/// Like [`feature_version_of`], for a change of a mirror or backup. A node of an earlier release would
-/// ignore the new fields, and so derive another state.
+/// Like [`feature_version_of`], for a change of a mirror or backup. A node of an earlier release
+/// would ignore the new fields, and so derive another state.
 #[must_use]
 pub fn feature_version_of_mirror_change(change: &MirrorChange) -> u32 {
     let is_new = match change {
@@ -266,51 +280,52 @@ pub type ApplyResult = Result<CommandReply, ApplyError>;
 pub enum CommandReply {
     /// The command took effect and has no result.
     Done,
-    /// Of `InitCluster`.
+    /// The reply to `InitCluster`.
     Cluster {
         /// The id from the first `InitCluster`.
         cluster_id: ClusterId,
     },
-    /// Of `OpenSession`.
+    /// The reply to `OpenSession`.
     Session {
         /// The client's session.
         session: SessionId,
     },
-    /// Of `RegisterNode`.
+    /// The reply to `RegisterNode`.
     Node {
         /// The number of the storage node.
         node: NodeId,
         /// Whether the node is new.
         created: bool,
     },
-    /// Of `Mutate`.
+    /// The reply to a `Mutate` command whose operation concerns one inode.
     Mutated {
         /// The inode that was created, changed, renamed or unlinked, after the operation.
         attr: Attr,
         /// For `Rename`: the inode that had the new name, after the operation.
         replaced: Option<Box<Attr>>,
     },
-    /// Of the operation `Commit`.
+    /// The reply to the operation `Commit`.
     Committed {
         /// For each file, its attributes directly after its commit, or why the commit failed.
         files: Vec<Result<Attr, ApplyError>>,
     },
-    /// Of the operation `LeaseInodes`.
+    /// The reply to the operation `LeaseInodes`.
     InodesLeased {
         /// The first number of the range.
         first: InodeId,
     },
-    /// Of `Compact`.
+    /// The reply to `Compact`.
     Compacted {
         /// Bytes of the file that now refer to the new chunk. If 0, the chunk is deleted.
         bytes: u64,
     },
-    /// Of the commands about chunks.
+    /// The reply to the commands that list chunks, such as `ReplicasAdded` and `DeleteOrphans`.
     Chunks {
-        /// The chunks that the command did not apply to, in its order.
+        /// The chunks that the command did not apply to, in the order in which the command lists
+        /// them.
         skipped: Vec<ChunkId>,
     },
-    /// Of `DropTrash`.
+    /// The reply to `DropTrash`.
     TrashDropped {
         /// Number of deleted entries.
         files: u64,
@@ -318,27 +333,27 @@ pub enum CommandReply {
         /// snapshots share chunks with them.
         bytes: u64,
     },
-    /// Of `LogSubvolume.create`.
+    /// The reply to `LogSubvolume.create`.
     Subvolume {
         /// The new or existing subvolume.
         id: SubvolumeId,
     },
-    /// Of `LogSubvolume.create_snapshot`.
+    /// The reply to `LogSubvolume.create_snapshot`.
     Snapshot {
         /// The new snapshot.
         id: SnapshotId,
     },
-    /// Of the operation `Batch`.
+    /// The reply to the operation `Batch`, which carries a client's write-behind changes.
     BatchApplied {
         /// Number of changes that were applied.
         changes: u32,
         /// The attributes of each committed file directly after its commit. Empty if an earlier
         /// session has applied the batch.
         files: Vec<Attr>,
-        /// Why the next change has failed.
+        /// Why the change after the applied ones has failed; `None` if all were applied.
         error: Option<Box<ApplyError>>,
     },
-    /// Of `ExpireFiles`.
+    /// The reply to `ExpireFiles`.
     FilesExpired {
         /// Number of removed names, not counting directories.
         files: u64,

@@ -1,7 +1,8 @@
 //! The state on which queries and operations work.
 //!
-//! Records whose number grows with the number of files are in the tables. The components hold the
-//! rest in memory, and write it to their tables at a checkpoint.
+//! Records whose number grows with the number of files are in the key-value tables. The
+//! *components* (see `components`) hold the rest of the state in memory. They are written to their
+//! own tables at a checkpoint, when the metadata node saves its applied state to the store.
 
 use std::sync::Arc;
 
@@ -91,7 +92,8 @@ impl CoreState {
         });
     }
 
-    /// Whether the current command or metered read has done the work of one step.
+    /// Whether the current command, or the current `MetaState::read_metered`, has accessed so many
+    /// records that it should leave the rest of its work to a later command or request.
     pub(crate) fn is_step_spent(&self) -> bool {
         self.tables.work() > self.limits.step_records
     }
@@ -120,7 +122,8 @@ impl CoreState {
         operation(self).inspect_err(|_| *self = before)
     }
 
-    /// The number of extents that the current command may still spend on work that can wait.
+    /// The number of extents that the current command may still process for work that can be
+    /// deferred to later commands, such as releasing the content of a large file.
     pub(crate) fn step_extents(&self) -> usize {
         let records = self.limits.step_records.saturating_sub(self.tables.work());
         (records / RECORDS_PER_EXTENT) as usize
@@ -213,7 +216,8 @@ impl CoreState {
         inode.attr(ino, subvolume, self.subvolumes.policy_of(subvolume))
     }
 
-    /// Reports that a name was added or removed.
+    /// Reports that a name was added or removed. Like the following methods, this queues an
+    /// [`Invalidation`] for the caches of clients.
     pub(crate) fn invalidate_entry(&mut self, parent: InodeId, name: &[u8]) {
         let name = name.into();
         self.invalidations
@@ -225,13 +229,14 @@ impl CoreState {
         self.invalidations.push(Invalidation::Directory { dir });
     }
 
-    /// Reports that the inodes of the subvolume `id` belong to the enclosing one now.
+    /// Reports that the inodes of the subvolume `id` belong to the enclosing subvolume now.
     pub(crate) fn invalidate_subvolume(&mut self, id: dfs_types::SubvolumeId) {
         self.invalidations.push(Invalidation::Subvolume { id });
     }
 
-    /// Reports that the attributes or the content of an inode have changed. `parent` was its sole
-    /// directory.
+    /// Reports that the attributes or the content of an inode have changed. `parent` is the
+    /// directory that contained the inode before the change, if the inode had exactly one name and
+    /// is not a directory.
     pub(crate) fn invalidate_inode(&mut self, ino: InodeId, parent: Option<InodeId>) {
         let invalidation = Invalidation::Inode { ino, parent };
         if self.invalidations.last() != Some(&invalidation) {
@@ -239,7 +244,9 @@ impl CoreState {
         }
     }
 
-    /// Runs `operation`, and also returns all of its invalidations, even one that repeats an earlier one.
+    /// Runs `operation`, and also returns all invalidations that it has produced. That includes an
+    /// invalidation which `invalidate_inode` would otherwise drop as a duplicate of the one queued
+    /// before the operation.
     pub(crate) fn with_invalidations<R>(
         &mut self,
         operation: impl FnOnce(&mut Self) -> R,

@@ -219,7 +219,8 @@ pub enum ApplyError {
     OutsideSubtree { path: String },
     #[error("cannot change anything: the credential is read-only")]
     ReadOnlyCredential,
-    /// A POSIX permission check has failed for a credential with an identity mapping.
+    /// A POSIX permission check has failed for the user that the credential's identity mapping
+    /// (root squash or a fixed user) makes the client act as.
     #[error("inode {ino}: {code} for the user that the credential maps to")]
     DeniedToIdentity {
         ino: InodeId,
@@ -389,7 +390,8 @@ impl MirrorError {
     }
 }
 
-/// Why a new stripe was rejected. Most causes are changes that have happened during its job.
+/// Why a new erasure-coded stripe was rejected. Usually a chunk or a node has changed while the
+/// parity was being computed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 #[expect(missing_docs, reason = "the messages describe the variants")]
@@ -433,7 +435,8 @@ impl ApplyError {
         Self::InvalidStream { reason }
     }
 
-    /// Returns whether the scope of a credential has caused the error.
+    /// Returns whether the error is caused by the restrictions of the caller's credential: its
+    /// subtree, its read-only flag or its identity mapping.
     #[must_use]
     pub fn is_denial(&self) -> bool {
         matches!(

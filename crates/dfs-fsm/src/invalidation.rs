@@ -17,20 +17,21 @@ pub enum Invalidation {
     },
     /// Any entry of a directory may have changed.
     Directory {
-        /// Its number.
+        /// The inode number of the directory.
         dir: InodeId,
     },
     /// The attributes or the content of an inode changed, or it was deleted with its last name.
     /// Releasing an unlinked file is not reported, because no client has it open.
     Inode {
-        /// Its number.
+        /// The number of the inode.
         ino: InodeId,
-        /// Its [sole directory](crate::NamespaceView::sole_parent) before the change.
+        /// The inode's [sole directory](crate::NamespaceView::sole_parent) before the change.
         parent: Option<InodeId>,
     },
-    /// A subvolume was removed, so the attributes of its inodes name the enclosing one now.
+    /// A subvolume was removed, so the attributes of its inodes now carry the id of the enclosing
+    /// subvolume.
     Subvolume {
-        /// Its former id.
+        /// The id of the removed subvolume.
         id: SubvolumeId,
     },
 }

@@ -66,7 +66,8 @@ impl MetaState {
     }
 }
 
-/// The store.
+/// Opening the store, and checkpoints. Commands collect their changes in memory, and a checkpoint
+/// writes these changes to the store.
 impl MetaState {
     /// Opens the state that a store contains. An empty store has the default state.
     ///
@@ -102,14 +103,16 @@ impl MetaState {
         &mut self.core
     }
 
-    /// Estimates the memory of the changes since the last checkpoint began, in bytes.
+    /// Estimates the memory, in bytes, of the changes that were made since the last
+    /// [`MetaState::begin_checkpoint`].
     #[must_use]
     pub fn overlay_bytes(&self) -> usize {
         self.core.tables().overlay_bytes()
     }
 
-    /// Returns all changes that the store lacks. Commands can be applied while the caller writes
-    /// them. If the previous checkpoint was not finished, the batch includes its changes.
+    /// Begins a checkpoint, and returns all changes that the store lacks. Commands can be applied
+    /// while the caller writes these changes to the store. If the previous checkpoint was not
+    /// finished, the result includes its changes too.
     #[must_use]
     pub fn begin_checkpoint(&mut self) -> WriteBatch {
         self.core.save_components();
@@ -169,7 +172,8 @@ impl MetaState {
     }
 
     /// Like [`MetaState::apply`], but also calls `on_change` for each change of something that
-    /// clients cache, with the session that made it. It leaves [`MetaState::merge_last_batch`] to the caller.
+    /// clients cache, with the session that made it. It leaves [`MetaState::merge_last_batch`] to
+    /// the caller.
     pub fn apply_with_changes(
         &mut self,
         batch: &CommandBatch,
@@ -178,15 +182,17 @@ impl MetaState {
         apply::apply_batch(&mut self.core, batch, on_change)
     }
 
-    /// Merges the changes of the last batch with the earlier ones, which the next batch would otherwise do. That
-    /// has no visible effect, and is several times cheaper while no clone of an earlier state exists.
+    /// Merges the changes of the last batch into the in-memory changes of earlier batches.
+    /// Otherwise the next batch begins by doing so. The merge has no visible effect. It is several
+    /// times cheaper while no clone of an earlier state exists, because it must copy the tree nodes
+    /// that clones share.
     pub fn merge_last_batch(&mut self) {
         self.core.tables_mut().merge_pending();
     }
 
-    /// Reads the first `records_max` records that `op` would access if `session` applied it now, which
-    /// brings them into the cache of the store. It runs `op` on a clone, because only the operation
-    /// itself knows what it needs. `op` must have passed [`Op::validate`].
+    /// Reads the first `records_max` records that `op` would access if `session` applied it now,
+    /// which brings them into the cache of the store. It runs `op` on a clone, because only the
+    /// operation itself knows what it needs. `op` must have passed [`Op::validate`].
     pub fn prefetch(&self, now_ns: i64, session: SessionId, op: &Op, records_max: u64) {
         let mut clone = self.core.clone();
         clone.tables_mut().begin_batch();
@@ -216,23 +222,25 @@ impl MetaState {
     }
 
     /// Prepares this state, which is as of log entry `index`, for resuming the cluster. This
-    /// happens offline, so it is not a command. `generation` (1 to 65,536) scales the id jump. It
-    /// must be random, or two restores of the same state would assign the same ids.
+    /// happens offline, so it is not a command. The id counters jump ahead, past the ids that the
+    /// lost, later state may have assigned, and `generation` (1 to 65,536) determines how far.
+    /// `generation` must be random, or two restores of the same state would assign the same ids.
     pub fn resume_from(&mut self, index: u64, restored: RestoreInfo, generation: u64) {
         restore::resume_from(&mut self.core, index, restored, generation);
     }
 
     /// Records a clock jump, if any, between two batches. Call it before applying the second.
     ///
-    /// Cluster time follows the leader's clock. If that clock is behind and is then corrected, or
-    /// another node becomes the leader, time jumps forward, and a file deleted a minute ago would
-    /// appear days old. Jumps are therefore subtracted from the age of trash, garbage and files that
-    /// can expire. An idle leader proposes empty batches, so a jump only occurs if a clock is wrong or the cluster was
-    /// down.
+    /// Cluster time, the timestamp of the batches, comes from the leader. If the leader's clock is
+    /// behind and is then corrected, or another node becomes the leader, time jumps forward, and a
+    /// file deleted a minute ago would appear days old. Jumps are therefore subtracted from the age
+    /// of trash, garbage and files that can expire. An idle leader proposes empty batches, so a
+    /// jump only occurs if a clock is wrong or the cluster was down.
     pub fn advance_clock(&mut self, from_ns: i64, to_ns: i64) {
         let by_ns = to_ns.saturating_sub(from_ns);
         if by_ns > CLOCK_JUMP_MIN_NS {
-            // An expiry policy may be set later, and then applies to files of any age.
+            // Jumps before `oldest_ns` are forgotten. Once expiry policies exist, all jumps are
+            // kept, because a policy may be set later and then applies to files of any age.
             let oldest_ns = if self.cluster().header().feature_version >= LIFECYCLE_VERSION {
                 Some(i64::MIN)
             } else {
@@ -246,7 +254,8 @@ impl MetaState {
     }
 }
 
-// The constructor is here because the module of the checker lies below `MetaState`.
+// The constructor is here because `query::access` is in a lower layer, and may not import
+// `MetaState`.
 impl<'a> AccessChecker<'a> {
     /// Creates a checker. This is cheap.
     #[must_use]

@@ -1,4 +1,5 @@
-//! Checks the form of commands. The state machine checks names, ranges and limits.
+//! Checks that commands are well-formed, before they are proposed or applied. Names, ranges and
+//! limits are checked later, when the command is applied.
 //!
 //! An unknown command, operation, event or enum value is an error, because a node that skipped it
 //! would diverge from the others.
@@ -27,8 +28,8 @@ use crate::records::{
 
 /// Checks that every field which the state machine parses when it applies `command` is well-formed.
 ///
-/// The leader proposes only commands that pass, and a node stops at a log entry with one that does
-/// not. The check must therefore never become stricter for an existing command.
+/// The leader proposes only commands that pass, and a node stops at a log entry with a command that
+/// does not pass. The check must therefore never become stricter for an existing command.
 ///
 /// # Errors
 /// `InvalidArgument` for the first field that is missing, malformed or unknown to this release.

@@ -12,12 +12,14 @@ use crate::{
 /// Name of the extended attribute that holds the capabilities of a file; see capabilities(7).
 pub const CAPABILITY_XATTR: &[u8] = b"security.capability";
 
-/// Name of the extended attribute that marks a saved copy of uncommitted data as lacking a part of its
-/// file. The value is empty.
+/// Name of the extended attribute that marks an incomplete copy in the trash. When a commit fails,
+/// the client saves the uncommitted data in the trash, and sets this attribute if the copy lacks a
+/// part of the file. The value is empty.
 pub const INCOMPLETE_COPY_XATTR: &[u8] = b"user.dfs-incomplete";
 
-/// Returns whether the extended attribute `name` describes the content of an S3 object, so that a write
-/// removes it. S3 clients keep times and hashes in user metadata, and would take a changed file for unchanged.
+/// Returns whether the extended attribute `name` describes the content of an S3 object, so that a
+/// write removes it. S3 clients keep times and hashes in user metadata, and would consider a
+/// changed file unchanged if these stayed.
 #[must_use]
 pub fn describes_object_content(name: &[u8]) -> bool {
     name.starts_with(b"user.s3.meta.") || name == b"user.s3.content-encoding"
@@ -119,7 +121,7 @@ impl XattrPresence {
         }
     }
 
-    /// Whether the flags cover the extended attribute `name`.
+    /// Whether there is a flag for the extended attribute `name`.
     #[must_use]
     pub fn covers(name: &[u8]) -> bool {
         Self::default().excludes(name)

@@ -11,8 +11,8 @@ use crc_fast::{CrcAlgorithm, Digest as CrcDigest};
 
 pub use self::sha256::{Sha256, sha256, sha256_is_fast};
 
-/// Bytes covered by one CRC32C, so that a 4 KiB read transfers only 4 KiB. The table adds 0.1 % to
-/// a chunk.
+/// Bytes covered by one CRC32C, so that a 4 KiB read transfers only 4 KiB. The table of these
+/// checksums adds 0.1 % to a chunk.
 pub const BLOCK_BYTES: usize = 4 << 10;
 
 /// CRC32C (Castagnoli, RFC 3720 appendix B.4) of `bytes`.

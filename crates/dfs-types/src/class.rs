@@ -7,7 +7,8 @@ pub const COLD_AFTER_DEFAULT_S: u32 = 7 * 24 * 3600;
 
 /// The name of a kind of storage node, such as `ssd` or `hdd`.
 ///
-/// It is stored inline and padded with zeros, because placement compares it for every node and chunk.
+/// It is stored inline and padded with zeros, because placement compares it for every node and
+/// chunk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StorageClass([u8; Self::NAME_MAX]);
 
@@ -44,7 +45,7 @@ pub struct InvalidStorageClass;
 impl FromStr for StorageClass {
     type Err = InvalidStorageClass;
 
-    /// Accepts only names that can be part of those of systemd units and Kubernetes objects.
+    /// Accepts only names that are valid within the names of systemd units and Kubernetes objects.
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         let is_valid = name.len() <= Self::NAME_MAX
@@ -74,13 +75,14 @@ impl serde::Serialize for StorageClass {
     }
 }
 
-/// The classes on which chunks are kept. `None` means the setting of the enclosing subvolume, or else
-/// of the cluster. A chunk for which no class is set may be on any node.
+/// The classes on which chunks are kept. `None` means the setting of the enclosing subvolume, or
+/// else of the cluster. A chunk for which no class is set may be on any node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub struct ClassPolicy {
-    /// The class of new chunks, and of those that are too small to be worth a seek.
+    /// The class of new chunks. Small chunks stay there, because on a hard disk each would cost a
+    /// seek for little data.
     pub class: Option<StorageClass>,
-    /// The class of large chunks once they are cold, and of all stripes.
+    /// The class of large chunks once they are cold, and of all erasure-coded stripes.
     pub cold_class: Option<StorageClass>,
     /// Seconds from the commit of a chunk until it is cold.
     pub cold_after_s: Option<u32>,
@@ -103,7 +105,8 @@ impl ClassPolicy {
         self.cold_class.or(self.class)
     }
 
-    /// Returns the age in seconds at which large chunks change their class; `None` if they never do.
+    /// Returns the age in seconds at which large chunks change their class; `None` if they never
+    /// do.
     #[must_use]
     pub fn moves_after_s(self) -> Option<u32> {
         (self.final_class() != self.class)

@@ -12,26 +12,33 @@ use crate::{
 /// Maximum number of inode numbers that a session can lease at once.
 pub const INODE_NUMBER_LEASE_MAX: u32 = 1 << 16;
 
-/// Maximum number of changes that a client with write-behind has logged, and of one batch.
+/// Maximum number of *logged changes* of a client, and also of the changes in one batch. With
+/// write-behind, a client completes changes locally, queues them in a log, and sends them to the
+/// leader in batches.
 pub const LOGGED_CHANGES_MAX: usize = 1024;
 
-/// Maximum number of bytes of file data that a client with write-behind has logged.
+/// Maximum number of bytes of file data in a client's write-behind log.
 pub const LOGGED_BYTES_MAX: u64 = 8 << 20;
 
-/// Maximum number of bytes of metadata that one logged change adds.
+/// Maximum number of bytes of metadata that one change in a write-behind log adds.
 pub const LOGGED_METADATA_BYTES_MAX: u64 = 4096;
 
 /// Maximum number of names that a client has reserved without asking the leader.
 pub const LOCAL_RESERVATIONS_MAX: usize = 256;
 
-/// Maximum number of directories that one request claims without changing them.
+/// Maximum number of directories for which one request takes the [`DirectoryClaim`] without
+/// changing them.
 pub const CLAIMED_DIRECTORIES_MAX: usize = 128;
 
 /// Maximum number of [`SupersededFiles`] of one commit.
 pub const SUPERSEDED_FILES_MAX: usize = 1 << 14;
 
-/// Holds while no other session has changed a directory, its names, or the files that have their
-/// only name in it. It fences what a client has decided under an exclusive lease that has lapsed.
+/// A fencing token for changes in a directory. A client gets the claim with an exclusive lease on
+/// the directory, and sends it with each change that it has decided locally under that lease.
+///
+/// The claim *holds* while no other session has changed the directory, its names, or the files that
+/// have their only name in it. If the lease has timed out and another session has interfered, the
+/// claim lets the state machine reject the change.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct DirectoryClaim {
     /// The session that has changed a name last.
@@ -50,9 +57,11 @@ impl DirectoryClaim {
         epoch: u64::MAX,
     };
 
-    /// Stands for an exclusive lease on a single name, which was granted when the log had recorded `lapses`
-    /// unanswered recalls of its session. It never holds by itself: the leader removes it from a commit if no
-    /// other session can have used the name.
+    /// The claim for an exclusive lease on a single name. `lapses` is how often the session had
+    /// failed to answer a recall, according to the Raft log, when the lease was granted.
+    ///
+    /// Such a claim never holds in the state machine. Instead, the leader removes it from a commit
+    /// if no other session can have used the name.
     #[must_use]
     pub fn of_name(lapses: u32) -> Self {
         Self {
@@ -75,13 +84,14 @@ impl DirectoryClaim {
 pub struct FileCommit {
     /// The file.
     pub ino: InodeId,
-    /// Creates the inode. Ignored if a session that shares the reservation has already created it.
+    /// Creates the inode. Several sessions can open a new file under its reserved name, so this is
+    /// ignored if another of them has already created the inode.
     pub create: Option<NewInode>,
     /// Moves the current content to the trash and starts from an empty file (`O_TRUNC`).
     pub replace: bool,
     /// Takes over the content of another file in constant time, and leaves that file empty. The
-    /// same credential must have created it without a name, in the same subvolume. Excludes
-    /// `chunks` and `edits`.
+    /// same credential must have created it without a name, in the same subvolume. If this is set,
+    /// `chunks` and `edits` must be empty.
     pub move_from: Option<InodeId>,
     /// Chunks that were uploaded for this commit, with the nodes that acknowledged them.
     pub chunks: Vec<ChunkRef>,
@@ -97,10 +107,11 @@ pub struct FileCommit {
 /// The state that a commit requires of its file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CommitPrecondition {
-    /// This commit creates the file. Otherwise a session that shares the reservation of its name may
-    /// commit first.
+    /// The inode does not exist yet, so that this commit creates it. Without this precondition,
+    /// another session that has opened the same reserved name may commit first.
     Uncreated,
-    /// This claim on the directory of the new file holds. The client has reserved the name locally.
+    /// This claim on the directory of the new file holds. The client has reserved the name locally
+    /// under an exclusive lease, without asking the leader.
     Claimed(DirectoryClaim),
     /// The file has this [`Attr::data_version`](crate::Attr::data_version).
     DataVersion(u64),
@@ -183,17 +194,19 @@ pub struct SupersededFiles {
 /// How a new file enters the namespace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NewLink {
-    /// The file has no name, and exists only while it is pinned.
+    /// The file has no name, and exists only while a session has it open.
     None,
-    /// The file gets its name. If another file has taken the name, it goes to the trash instead.
+    /// The file gets its name. If another file has taken the name, the new file goes to the trash
+    /// instead.
     Shared,
     /// The file gets its name. If another file has taken the name, the commit fails.
     Exclusive,
     /// The file goes to the trash under its name.
     Trash,
     /// The file gets its name. Whatever has the name loses it, as in a rename. The name was not
-    /// reserved, so the commit applies the default ACL and the group of the directory. In place of a regular
-    /// file, it gets that one's owner, group, mode and ACL instead, as if it had been overwritten.
+    /// reserved, so the commit applies the default ACL and the group of the directory. If the new
+    /// file replaces a regular file, it gets the owner, group, mode and ACL of that file instead,
+    /// as if that file had been overwritten.
     Replacing {
         /// Bits to clear from the mode, unless the directory has a default ACL.
         umask: u32,
@@ -249,7 +262,8 @@ pub enum Edit {
     },
 }
 
-/// Claims a name for a file until its first commit.
+/// Reserves a name for a new file, from `open` until the file's first commit creates the directory
+/// entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NameReservation {
     /// Directory.

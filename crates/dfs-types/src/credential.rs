@@ -41,7 +41,7 @@ pub enum Role {
     /// An S3 gateway. It reaches files only with the credentials of the access keys.
     S3,
     /// The source of a mirror in another cluster. It can read the directory of its [`AccessScope`],
-    /// and send snapshots to it while that is a target.
+    /// and send snapshots to that directory while it is the target of a mirror.
     Mirror,
 }
 
@@ -100,7 +100,7 @@ impl IdentityMapping {
         }
     }
 
-    /// Returns the uid and gid as which a client acts that claims `uid` and `gid`.
+    /// Returns the uid and gid that apply to a client which claims to be `uid` and `gid`.
     #[must_use]
     pub fn map(self, uid: u32, gid: u32) -> (u32, u32) {
         match self {
@@ -278,8 +278,9 @@ impl fmt::Display for Credential {
     }
 }
 
-/// The leader's or a storage node's proof that one credential may use one chunk or storage node.
-/// Only `dfs_rpc::security::CapabilityKeys` interprets the bytes.
+/// A signed token, issued by the leader or a storage node, that lets one credential use one chunk
+/// or storage node, like a block access token in HDFS. Only `dfs_rpc::security::CapabilityKeys`
+/// interprets the bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Capability(pub [u8; 24]);
 

@@ -1,7 +1,8 @@
 //! Erasure coding: its settings, and the stripes that it forms.
 //!
 //! A **stripe** consists of whole data chunks and of parity chunks, which are its **members**. Each
-//! member is stored once, on a node of its own. Any K members determine all others.
+//! member is stored once, on a node of its own. With K data chunks, any K members suffice to
+//! compute all others.
 
 use std::{fmt, str::FromStr};
 
@@ -172,14 +173,16 @@ pub struct Stripe {
     pub id: StripeId,
     /// The code of the parity.
     pub codec: ErasureCodec,
-    /// A repacked stripe may have fewer data chunks than this, but has all parity chunks.
+    /// The scheme under which the stripe was encoded. A stripe that was rebuilt to drop deleted
+    /// chunks may have fewer data chunks than the scheme, but has all parity chunks.
     pub scheme: ErasureScheme,
     /// The data chunks, followed by the parity chunks, which are as long as the longest data chunk.
     pub members: Vec<ChunkRef>,
 }
 
 impl Stripe {
-    /// The number of data chunks, and of members that determine the others.
+    /// The number of data chunks, which is also the number of members that are needed to compute
+    /// the others.
     #[must_use]
     pub fn data_count(&self) -> usize {
         let parity = self.scheme.parity() as usize;

@@ -85,8 +85,9 @@ pub enum ErrorCode {
     /// The disks are full, but the space of removed files is being freed.
     #[error("no space left yet")]
     NoSpaceYet = 38,
-    /// The cluster has fewer storage nodes than the write quorum, even if those that are down return.
-    /// The request succeeds only after an administrator has added nodes or lowered the replicas.
+    /// The cluster has fewer storage nodes than the write quorum, even if those that are down
+    /// return. The request succeeds only after an administrator has added nodes or lowered the
+    /// replication factor.
     #[error("too few storage nodes in the cluster")]
     ClusterTooSmall = 39,
 
@@ -123,7 +124,8 @@ pub enum ErrorCode {
     /// A certificate or join token is missing, expired, revoked or from another cluster.
     #[error("not authenticated")]
     Unauthenticated = 61,
-    /// A capability has expired. The request succeeds with a new one from the leader.
+    /// A capability, the signed token for access to a chunk, has expired. The request succeeds with
+    /// a new one from the leader.
     #[error("capability expired")]
     CapabilityExpired = 62,
 }

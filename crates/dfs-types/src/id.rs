@@ -118,7 +118,8 @@ number_id!(
     /// | 44..48 | the [`MetaGroupId`] |
     /// | 0..44 | a sequence number within the group |
     ///
-    /// Snapshots and chunk ids keep only the low 48 bits, which therefore include the group.
+    /// The number of an inode in a snapshot and the id of a chunk both contain only the low 48 bits
+    /// of the original number. That is why the group is within these bits.
     InodeId, u64
 );
 number_id!(
@@ -166,8 +167,8 @@ impl SnapshotId {
     /// Number of distinct values of [`SnapshotId::slot`].
     pub const SLOTS: u32 = 1 << 15;
 
-    /// The part of the id that inode numbers contain. It is not 0, and no two existing snapshots
-    /// have the same.
+    /// The part of the id that the inode numbers in the snapshot contain. Ids are assigned so that
+    /// the slot is not 0, and no two existing snapshots have the same slot.
     #[must_use]
     pub const fn slot(self) -> u16 {
         (self.0 % Self::SLOTS) as u16
@@ -220,14 +221,15 @@ impl InodeId {
         self.0 & Self::SNAPSHOT_FLAG != 0
     }
 
-    /// Whether the inode is in a snapshot, and so never changes. A `.snapshot` directory does.
+    /// Whether the inode is in a snapshot, and so never changes. This is false for a `.snapshot`
+    /// directory, whose entries change with the snapshots.
     #[must_use]
     pub const fn is_in_snapshot(self) -> bool {
         matches!(self.snapshot_parts(), Some((1.., _)))
     }
 
-    /// Splits a number for which [`InodeId::is_snapshot`] holds into the slot of the snapshot (0 for
-    /// a `.snapshot` directory) and the number of the original inode.
+    /// Splits a number for which [`InodeId::is_snapshot`] holds into the slot of the snapshot (0
+    /// for a `.snapshot` directory) and the number of the original inode.
     #[must_use]
     pub const fn snapshot_parts(self) -> Option<(u16, Self)> {
         if !self.is_snapshot() {
@@ -291,7 +293,7 @@ impl StripeId {
         Self(UploadId::generate(chunk.ino()).0)
     }
 
-    /// The upload under which the jobs of the stripe store chunks.
+    /// The upload id under which the chunks are stored while the stripe is being encoded.
     #[must_use]
     pub fn upload_id(self) -> UploadId {
         UploadId(self.0)
@@ -328,8 +330,8 @@ impl ChunkId {
     pub const MIN: Self = Self([0; Self::LEN]);
     /// The highest value, for range bounds.
     pub const MAX: Self = Self([0xff; Self::LEN]);
-    /// The chunk without replicas that stands, on the target of a mirror, for all data that a source has
-    /// lost. Reads of it fail, whereas a hole would return zeros.
+    /// The chunk without replicas that stands, on the target of a mirror, for all data that a
+    /// source has lost. Reads of this chunk fail, whereas a hole would return zeros.
     pub const LOST: Self = {
         let mut bytes = [0; Self::LEN];
         bytes[Self::LEN - 1] = 1;
@@ -342,9 +344,10 @@ impl ChunkId {
     /// 2^6 consecutive chunks of a file share a shard.
     const INDEX_RUN_BITS: u32 = 6;
 
-    /// The id of chunk `index` of `upload_id` in attempt `attempt`. Each attempt has a new
-    /// id, because the bytes stored under an id never change. `attempt` must be random: storage
-    /// nodes accept it as proof that a client has named the chunk.
+    /// The id of chunk `index` of `upload_id` in attempt `attempt`. Each attempt has a new id,
+    /// because the bytes stored under an id never change. `attempt` must be random, because storage
+    /// nodes take the knowledge of it as proof that the client has derived this id itself, and has
+    /// not copied the id of another client's chunk.
     #[must_use]
     pub fn derive(upload_id: UploadId, index: u64, attempt: u64) -> Self {
         let mut input = [0; 32];
@@ -367,7 +370,8 @@ impl ChunkId {
         Self::from_hashes(&name, upload_id.ino(), name)
     }
 
-    /// The id of the parity chunk `index` of a stripe. No client can store a chunk under it either.
+    /// The id of the parity chunk `index` of a stripe. As with [`ChunkId::of_compaction`], no
+    /// client can store a chunk under this id.
     #[must_use]
     pub fn of_parity(stripe: StripeId, index: u8) -> Self {
         let mut input = [index; StripeId::LEN + 1];

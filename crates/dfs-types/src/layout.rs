@@ -26,7 +26,7 @@ pub const CHUNK_SIZE_DEFAULT: u32 = 4 << 20;
 pub const CHUNK_SIZE_MIN: u32 = 64 << 10;
 /// Largest configurable chunk size in bytes.
 pub const CHUNK_SIZE_MAX: u32 = 64 << 20;
-/// Storage nodes pack chunks shorter than this many bytes into segments.
+/// Storage nodes pack chunks shorter than this many bytes into shared, append-only segment files.
 pub const PACKED_BYTES_LIMIT: u32 = 256 << 10;
 
 /// Node ids of a chunk's replicas; up to three are stored inline.

@@ -122,7 +122,8 @@ impl LoadCounters {
     }
 }
 
-/// Returns the key by which load is ranked: operations, where 128 KiB of data count as one more.
+/// Returns the weight by which load is ranked: the number of operations, plus one for every 128 KiB
+/// of data.
 #[must_use]
 pub fn load_weight(operations: f64, bytes: f64) -> f64 {
     operations + bytes / f64::from(128 << 10)

@@ -6,8 +6,9 @@ use crate::error::ErrorCode;
 pub const NAME_MAX: usize = 255;
 /// Longest path and symbolic link target in bytes, as on Linux (PATH_MAX).
 pub const PATH_MAX: usize = 4096;
-/// Maximum number of directories that a client which writes behind creates inside each other before it
-/// asks the leader. It does not know their depth, so they may exceed the limit on that by as many levels.
+/// Maximum number of directories that a client with write-behind creates inside each other before
+/// it waits for the leader. The client does not know how deep these directories are, so they may
+/// exceed the cluster's limit on the depth by this many levels.
 pub const LOGGED_LEVELS_MAX: usize = 32;
 /// Maximum number of path components that one request looks up.
 pub const LOOKUP_NAMES_MAX: usize = 64;

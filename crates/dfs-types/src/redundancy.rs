@@ -2,8 +2,8 @@
 
 use crate::{id::NodeId, layout::Replicas};
 
-/// The replicas of a chunk, given the state of their nodes. A member of a stripe counts as having as
-/// many replicas as it takes node failures to lose it.
+/// The replicas of a chunk, given the state of their nodes. A member of an erasure-coded stripe
+/// counts as having as many replicas as it takes node failures to lose it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ChunkRedundancy {
     /// Replicas on nodes that are neither dead nor removed.
@@ -53,7 +53,8 @@ impl ChunkRedundancy {
     }
 
     /// The redundancy of the member `index` of a stripe. `live` and `counted` describe the same
-    /// stripe, with the nodes that the fields of these names count.
+    /// stripe, `live` with the nodes that are neither dead nor removed, and `counted` with those of
+    /// them that are not draining.
     #[must_use]
     pub fn of_member(
         live: &StripeHolders,
@@ -65,7 +66,8 @@ impl ChunkRedundancy {
         let own = counted.members[index].len() as u32;
         let missing = match need {
             _ if live.is_decodable() => counted.lacks_own_node(index).into(),
-            // The stripe protects nothing until some nodes return, so replicas take its place.
+            // Too few members are live to decode the stripe, so it protects nothing until some
+            // nodes return. A member whose content is needed gets ordinary replicas meanwhile.
             MemberNeed::Content => wanted.saturating_sub(own),
             MemberNeed::Decoding => (own == 0 && !live.members[index].is_empty()).into(),
         };
@@ -77,8 +79,9 @@ impl ChunkRedundancy {
         }
     }
 
-    /// Like [`Self::of_member`], for a data chunk that keeps `factor` replicas as well. None of them is
-    /// excess, and repair replaces those that are lost.
+    /// Like [`Self::of_member`], for a data chunk that also keeps `factor` replicas, because a
+    /// metadata backup from before the stripe relies on them. None of them is excess, and repair
+    /// replaces those that are lost.
     #[must_use]
     pub fn of_replicated_member(
         live: &StripeHolders,
@@ -88,7 +91,8 @@ impl ChunkRedundancy {
     ) -> Self {
         let member = Self::of_member(live, counted, index, MemberNeed::Content);
         let own = |holders: &StripeHolders| holders.members[index].len() as u32;
-        // The replicas share their nodes with other members, so the two protections do not add up.
+        // The replicas may share their nodes with other members, so the protection by replicas and
+        // that by parity do not add up. Take the better of the two.
         let worth = |holders: &StripeHolders| {
             let by_stripe = holders.failures_to_lose(index) - own(holders).saturating_sub(1);
             by_stripe.max(own(holders)).min(member.wanted)
@@ -139,7 +143,7 @@ impl ChunkRedundancy {
 pub enum MemberNeed {
     /// A file, a snapshot or a backup needs its bytes.
     Content,
-    /// It is parity or deleted data, which serves only to decode the others.
+    /// It is parity or deleted data, which serves only to decode the other members.
     Decoding,
 }
 
@@ -195,13 +199,15 @@ impl StripeHolders {
         self.spread() == self.members.len()
     }
 
-    /// Whether some members are present only on nodes that others need.
+    /// Whether members share nodes, so that not every present member can be counted on a node of
+    /// its own.
     #[must_use]
     pub fn is_crowded(&self) -> bool {
         self.spread() < self.present()
     }
 
-    /// The nodes on which the member `index` would add no redundancy, because the others need them.
+    /// The nodes on which the member `index` would add no redundancy, because the other members
+    /// need these nodes.
     #[must_use]
     pub fn reserved_by_others(&self, index: usize) -> Replicas {
         let mut others = self.clone();

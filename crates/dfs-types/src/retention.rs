@@ -1,8 +1,8 @@
 //! Retention by age, for backups and for the snapshots of a mirror's target.
 //!
-//! A count alone lets a burst of new copies displace all older ones. So one copy is also kept for each of
-//! the latest hours, days and weeks. As in restic, only periods that have a copy count, so neither an
-//! outage nor a clock jump expires the history.
+//! Keeping only the latest N copies would let a burst of new copies displace all older ones. So one
+//! copy is also kept for each of the latest hours, days and weeks. As in restic, only periods that
+//! have a copy count, so neither an outage nor a clock jump expires the history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,16 +14,17 @@ const DAY_NS: i64 = 24 * HOUR_NS;
 /// The Unix epoch is a Thursday, and weeks begin on Monday.
 const EPOCH_WEEKDAY_NS: i64 = 3 * DAY_NS;
 
-/// What is kept unless an administrator chooses otherwise. A mistake that is noticed after a weekend
-/// costs at most the changes of the day before it.
+/// What is kept unless an administrator chooses otherwise. A mistake that is noticed after a
+/// weekend loses at most the changes of the day before the mistake.
 pub const PERIODIC_DEFAULT: SnapshotSchedule = SnapshotSchedule {
     hourly: 24,
     daily: 7,
     weekly: 4,
 };
 
-/// Returns the positions in `times_ns` of the copies that represent the latest `minutes` minutes, and the
-/// latest hours, days and weeks of `periodic`, in UTC. The copy that is listed first represents its period.
+/// Returns the positions in `times_ns` of the copies that represent the latest `minutes` minutes,
+/// and the latest hours, days and weeks of `periodic`, in UTC. Of the copies in one period, the
+/// first in `times_ns` represents that period.
 #[must_use]
 pub fn representatives(
     times_ns: &[i64],

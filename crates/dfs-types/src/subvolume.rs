@@ -10,8 +10,8 @@ pub const TRASH_RETENTION_MAX: Duration = Duration::from_secs(10 * 366 * 86_400)
 /// The hidden directory in the root of a subvolume that contains its snapshots.
 pub const SNAPSHOT_DIRECTORY: &[u8] = b".snapshot";
 
-/// The start of the names of the directories in which S3 gateways keep multipart uploads. The gateways
-/// remove abandoned uploads themselves, so expiry leaves these directories alone.
+/// The start of the names of the directories in which S3 gateways keep multipart uploads. The
+/// gateways remove abandoned uploads themselves, so expiry leaves these directories alone.
 pub const S3_UPLOADS_PREFIX: &str = ".s3-uploads";
 
 /// The start of the names of the extended attributes that S3 gateways maintain.
@@ -42,7 +42,7 @@ pub struct Quota {
 pub struct SubvolumePolicy {
     /// The replication factor.
     pub replicas: Option<u32>,
-    /// Whether only the open file that has created a file may write to it.
+    /// Whether a file may only be written through the open file description that has created it.
     pub write_once: bool,
     /// How long content stays in the trash, in nanoseconds; 0 keeps nothing.
     pub trash_retention_ns: Option<i64>,
@@ -55,8 +55,8 @@ pub struct SubvolumePolicy {
 }
 
 impl SubvolumePolicy {
-    /// Returns this policy with the settings that it lacks taken from `enclosing`. Write-once cannot
-    /// be turned off for a part of a subvolume.
+    /// Returns this policy with the settings that it lacks taken from `enclosing`. Write-once
+    /// cannot be turned off for a part of a subvolume.
     #[must_use]
     pub fn inheriting(self, enclosing: Self) -> Self {
         Self {
@@ -75,7 +75,8 @@ impl SubvolumePolicy {
         }
     }
 
-    /// Whether it sets the retention of the trash, which is then never evicted early.
+    /// Whether it sets the retention of the trash, whose entries are then never deleted early when
+    /// space runs low.
     #[must_use]
     pub fn protects_trash(self) -> bool {
         self.trash_retention_ns.is_some()
@@ -103,9 +104,10 @@ impl Expiry {
         }
     }
 
-    /// An administrator's setting overrides those of the enclosing subvolumes. A lifecycle rule can only
-    /// shorten the time: that is how Amazon S3 combines rules, and a tenant could otherwise exempt its
-    /// files from the administrator's setting. It has no effect in what an administrator has exempted.
+    /// An administrator's setting overrides those of the enclosing subvolumes. A lifecycle rule can
+    /// only shorten the time: that is how Amazon S3 combines rules, and a tenant could otherwise
+    /// exempt its files from the administrator's setting. A rule has no effect within a subvolume
+    /// that an administrator has exempted from expiry.
     fn within(self, enclosing: Self) -> Self {
         match (self, enclosing) {
             (Self::Rule(own), Self::Rule(outer)) => Self::Rule(own.min(outer)),

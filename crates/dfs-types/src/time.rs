@@ -24,7 +24,7 @@ impl Timestamp {
         }
     }
 
-    /// Converts nanoseconds since the Unix epoch, the unit of cluster time.
+    /// Converts nanoseconds since the Unix epoch, the unit of the timestamps in the Raft log.
     #[must_use]
     pub const fn from_ns(ns: i64) -> Self {
         Self {

@@ -1,12 +1,19 @@
-//! Backs up a subvolume to a repository.
+//! Backs up a subvolume to a repository, which stores file data and *catalogs* (the metadata trees
+//! of backups) in encrypted objects called *packs*.
 //!
-//! A scheduled run has four steps. It verifies a share of the repository, takes the backup, prunes, and
-//! records the files that cannot be restored. The verification comes first, so that the backup stores again
-//! what it finds damaged. A step that fails does not prevent the others, and the repetition of the run
-//! takes no backup that is not due.
+//! Each backup is a snapshot of the subvolume. The subvolume's *record* in the cluster's metadata
+//! holds the schedule and the outcome of the last run. A process *claims* the record while it runs
+//! a backup, so that only one process does so at a time.
 //!
-//! The verification covers every backup in the repository, because the directory that took one may no
-//! longer exist. The prune covers only those of the directory, and those that it has inherited.
+//! A scheduled run has four steps. It verifies a part of the repository, takes the backup, prunes
+//! expired backups, and records the files that cannot be restored. The verification comes first, so
+//! that the backup can upload again the data that was found damaged. A step that fails does not
+//! prevent the other steps. A failed run is retried, but the retry takes a new backup only if one
+//! is due.
+//!
+//! The verification covers every backup in the repository, because the directory that a backup was
+//! taken of may no longer exist. The prune covers only the backups of this subvolume, including
+//! those that it has inherited from the directory that it was restored from.
 
 use std::num::{NonZeroU64, NonZeroUsize};
 
@@ -34,15 +41,15 @@ use crate::{
 
 const SECOND_NS: i64 = 1_000_000_000;
 const DAY_NS: i64 = 24 * 3600 * SECOND_NS;
-/// The time in which a schedule reads its whole repository, unless it sets another.
+/// The default period in which the scheduled runs together verify the whole repository.
 const VERIFICATION_PERIOD_NS: i64 = 30 * DAY_NS;
 
 /// The files of a repository's backups that cannot be restored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DamageSummary {
-    /// Names the first few, starting with the newest backup.
+    /// Names the first few damaged files, starting with those of the newest backup.
     pub text: String,
-    /// Whether the newest backup of the directory has any of them.
+    /// Whether the newest backup of the directory contains a damaged file.
     pub affects_newest: bool,
 }
 
@@ -60,18 +67,20 @@ pub struct BackupOutcome {
 pub enum BackupScope {
     /// The changes since the newest snapshot that the repository has.
     Incremental,
-    /// The same, after giving up an interrupted backup and freeing its data.
+    /// Like `Incremental`, but first discards an interrupted backup and frees its data.
     Restart,
     /// Everything, so that the backup shares nothing with earlier ones.
     Full,
 }
 
-/// Backs up the subvolume `root`, which must have a record for the repository, and records the
-/// outcome. Returns `None` if another process is running the backup. `progress` receives cumulative
-/// statistics.
+/// Backs up the subvolume `root`, which must have a backup record for the repository, and stores
+/// the outcome in that record. Returns `None` if another process is running the backup. `progress`
+/// receives cumulative statistics.
 ///
-/// An incremental backup first completes an interrupted one. Data that the cluster has lost is skipped,
-/// and tried again by each later backup. If the repository was created anew, a schedule gets its new key.
+/// An incremental backup first completes an interrupted backup. Data that the cluster has lost is
+/// skipped, and each later backup tries to read it again. If the repository's key differs from the
+/// key that the cluster stores for scheduled runs, because the repository was created anew, the
+/// stored key is replaced.
 ///
 /// # Errors
 /// The cluster or the repository fails. The earlier backups remain usable.
@@ -122,8 +131,8 @@ pub async fn create(
     source.release(result, rekeyed, condition).await.map(Some)
 }
 
-/// Records that a backup of the subvolume `root` to `url` could not start, so that health shows it. Does
-/// nothing if another process is running that backup.
+/// Records that a backup of the subvolume `root` to `url` could not start, so that the cluster's
+/// health report shows the error. Does nothing if another process is running that backup.
 ///
 /// # Errors
 /// The cluster fails, or has no such record.
@@ -139,8 +148,9 @@ pub async fn record_failure(
     Ok(())
 }
 
-/// Records the damage that a [check](repository::check) has found in a repository of the subvolume `root`, so
-/// that health shows it before the next backup. A process that is running the backup does that when it ends.
+/// Records the damage that a [check](repository::check) has found in a repository of the subvolume
+/// `root`, so that the cluster's health report shows it before the next backup. Does nothing if
+/// another process is running the backup, because that process records the damage when it ends.
 ///
 /// # Errors
 /// The repository or the cluster fails, or the cluster has no such record.
@@ -167,7 +177,7 @@ pub async fn record_damage(
     Ok(damage.map(drop)?)
 }
 
-/// Runs the steps of a schedule, with the key that the cluster stores.
+/// Performs the four steps of a scheduled run, with the repository key that the cluster stores.
 pub(crate) async fn run_scheduled(
     client: &Client,
     root: InodeId,
@@ -199,7 +209,8 @@ pub(crate) async fn run_scheduled(
             Ok(StreamStats::default())
         };
         let (pruned, obstacle) = match prune_expired(&source, &repository).await {
-            // Nothing is freed while any catalog is damaged, and a repetition cannot change that.
+            // A prune frees nothing while any catalog is damaged. Retrying the run would not help,
+            // so this is reported as damage and not as a failure of the run.
             Err(TransferError::Repository(error)) if error.is_damage() => (
                 Ok(()),
                 Some(format!("no space is freed: {}", error.problem())),
@@ -224,8 +235,10 @@ pub(crate) async fn run_scheduled(
     source.release(result, None, condition).await.map(Some)
 }
 
-/// Returns the packs whose turn has come since the last verification. After an outage, the missed ones wait
-/// for their next turn, because reading them all would delay the backup that is overdue.
+/// Returns the sample of packs that have become due for verification since the last one. The sample
+/// goes back at most one day or two backup intervals, whichever is longer. Packs that were missed
+/// in a longer outage wait for the next period, because reading them all would delay the overdue
+/// backup.
 fn due_sample(record: &v1::MirrorSource, now_ns: i64) -> PackSample {
     let interval_ns = i64::from(record.progress.unwrap_or_default().interval_s) * SECOND_NS;
     let earliest_ns = now_ns.saturating_sub(DAY_NS.max(interval_ns.saturating_mul(2)));
@@ -279,11 +292,13 @@ async fn prune_expired(
     Ok(())
 }
 
-/// Returns whether it is certain that nothing answers for the backups of the directory `id` any more: it is
-/// or was in this cluster, and has no record of a backup.
+/// Returns whether the directory `id` certainly no longer manages its backups: it is or was in this
+/// cluster, and has no backup record. Only then may a restored copy of the directory take the
+/// backups over and prune them.
 ///
-/// A restore may be a rehearsal, while the original lives on and relies on its own retention. The repository
-/// cannot tell a lost original from one whose schedule has stalled, so another cluster always counts as alive.
+/// A restore may be only a rehearsal, while the original directory still exists and relies on its
+/// own retention settings. The repository does not show whether an original was lost or has merely
+/// stopped taking backups, so a directory of another cluster never counts as abandoned.
 async fn is_abandoned(client: &Client, id: &[u8]) -> Result<bool, TransferError> {
     let root = id.strip_prefix(&client.cluster_id().0[..]);
     let Some(root) = root.and_then(|root| root.try_into().ok()) else {
@@ -294,20 +309,22 @@ async fn is_abandoned(client: &Client, id: &[u8]) -> Result<bool, TransferError>
         Err(error) if error.code() == ErrorCode::NotFound => None,
         found => found?,
     };
-    // Any record counts, because several URLs can name one repository.
+    // A backup record for any URL counts, because several URLs can name one repository.
     let status = subvolume
         .filter(|info| info.root == root.0)
         .and_then(|info| info.mirror);
     Ok(status.is_none_or(|status| status.backups.is_empty()))
 }
 
-/// Returns the backup that the directory `id`, with its `path` and `snapshots`, was restored from, followed by
-/// the earlier ones of the same original. `backups` are in the order of their completion. The result is empty
-/// until the directory has a backup of its own.
+/// Returns the backup from which the directory `id` was restored, followed by the earlier backups
+/// of the same original directory. `path` and `snapshots` belong to the directory `id`, and
+/// `backups` must be in the order of their completion. The result is empty until the directory has
+/// a backup of its own.
 ///
-/// The path alone proves nothing: a new, empty directory of the same name would push out the last copies of
-/// the lost data. The evidence is the snapshot that a complete restore leaves. Backups after the restored one
-/// have data that this directory never had, so they stay.
+/// An equal path does not prove a restore. If it did, the backups of a new, empty directory with
+/// the same name would expire the last copies of the lost data. The proof is the snapshot that a
+/// complete restore leaves in the directory. Backups that are newer than the restored one contain
+/// data that this directory never had, so they are not returned.
 fn earlier_backups<'a>(
     backups: &'a [v1::StoredBackup],
     id: &[u8],
@@ -315,7 +332,8 @@ fn earlier_backups<'a>(
     snapshots: &[v1::SnapshotInfo],
 ) -> Vec<&'a v1::StoredBackup> {
     let is_restored = |backup: &&v1::StoredBackup| {
-        // The two sides of a mirror share tokens too, but under other names.
+        // The source and the target of a mirror also have snapshots with equal tokens, but the
+        // names of those snapshots do not start with `backup`.
         snapshots.iter().any(|snapshot| {
             snapshot.token == backup.token
                 && snapshot.name == snapshot_name("backup", backup.taken_ns, backup.token)
@@ -337,8 +355,9 @@ fn earlier_backups<'a>(
         .collect()
 }
 
-/// Notices that the last backup has vanished, as it does if the repository is replaced by an older copy. That
-/// copy is intact in itself, so only the cluster can tell, and only before its next backup.
+/// Detects that the last backup has vanished, which happens if the repository is replaced by an
+/// older copy of itself. Such a copy passes every check. Only the cluster's record of the last
+/// backup reveals the replacement, and the next backup overwrites that record.
 async fn find_reversion(
     source: &ClaimedSource<'_>,
     repository: &Repository,
@@ -348,7 +367,8 @@ async fn find_reversion(
     };
     let id = source_id(source);
     let mut backups = repository.backups().await?.into_iter();
-    // After a restore of the metadata, the repository has later backups, and may have pruned this one.
+    // If the cluster's metadata was restored to an earlier state, `last` is outdated. The
+    // repository then has later backups, and may have pruned `last` legitimately.
     let is_current = backups.any(|backup| {
         backup.token == last.token || (backup.source == id && backup.taken_ns > last.created_ns)
     });
@@ -363,8 +383,9 @@ async fn find_reversion(
     }))
 }
 
-/// Examines all backups in the repository. Skipped files count only in the newest backup of `source`: nothing
-/// can be done about the others, and they were reported while their backup was the newest.
+/// Examines all backups in the repository. A file that a backup skipped, because the cluster could
+/// not read it, counts only in the newest backup of `source`. Older backups cannot be completed any
+/// more, and their skipped files were reported at the time.
 async fn find_damage(
     source: &ClaimedSource<'_>,
     repository: &Repository,
@@ -390,7 +411,9 @@ async fn find_damage(
             named.extend((count <= NAMED_FILES_MAX).then(|| file.to_string()));
         }
     };
-    // The claim allows one check at a time, so each may take the place of an interrupted one.
+    // The claim on the record lets only one process check at a time. All checks of this source can
+    // therefore use one run id, and each replaces the registration that an interrupted check has
+    // left in the index.
     let digest = ring::digest::digest(&ring::digest::SHA256, &id);
     let run = u64::from_be_bytes(*digest.as_ref().first_chunk().expect("32 bytes"));
     Box::pin(repository::check(
@@ -409,21 +432,21 @@ async fn find_damage(
 
 /// Returns whether a scheduled run must take a backup before it prunes.
 ///
-/// A run that has failed, or whose worker has died, is repeated within seconds, even if its backup was
-/// complete. A prune removes the expired backups first, and can fail afterwards, for example on a
-/// full disk. If every repetition took another backup, each would expire one more of the older
-/// ones, and a daily schedule would lose its whole history in minutes.
+/// A run that has failed, or whose worker has died, is retried within seconds, even if its backup
+/// was complete. A prune removes the expired backups first, and can fail afterwards, for example on
+/// a full disk. If every retry took another backup, each retry would expire one more old backup,
+/// and a daily schedule would lose its whole history in minutes.
 fn is_backup_due(record: &v1::MirrorSource, now_ns: i64) -> bool {
     let progress = record.progress.unwrap_or_default();
     let interval_ns = i64::from(progress.interval_s) * SECOND_NS;
     let has_interval_passed = progress.complete_ns.saturating_add(interval_ns) <= now_ns;
-    // Setting a schedule asks for a backup at once. After a failure, `next_run_ns` is only the time of
-    // the repetition.
+    // Setting a schedule requests an immediate backup through `next_run_ns`. After a failure, that
+    // field is only the time of the retry, and requests no backup.
     let is_requested = record.error.is_empty() && progress.complete_ns < record.next_run_ns;
     record.pending != 0 || has_interval_passed || is_requested
 }
 
-/// See [`v1::StoredBackup::source`].
+/// Returns the id that identifies the subvolume in a repository. See [`v1::StoredBackup::source`].
 fn source_id(source: &ClaimedSource<'_>) -> Bytes {
     [
         &source.client().cluster_id().0[..],

@@ -1,4 +1,4 @@
-//! The error of a transfer.
+//! The error of a snapshot transfer, which is one run of a mirror, a backup or a restore.
 
 use dfs_client::{Error, snapshot_stream::SendError};
 use dfs_proto::status::RpcError;
@@ -9,13 +9,13 @@ use crate::repository::RepositoryError;
 /// Why a transfer has failed, and where.
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {
-    /// In the cluster that sends.
+    /// The sending cluster has failed.
     #[error(transparent)]
     Source(#[from] Error),
-    /// In the cluster that receives.
+    /// The receiving cluster has failed.
     #[error("on the target: {0}")]
     Target(Error),
-    /// In the repository of a backup.
+    /// The backup repository has failed.
     #[error(transparent)]
     Repository(#[from] RepositoryError),
     /// The sender cannot read a file, and the target cannot skip it.

@@ -1,8 +1,10 @@
 //! Finds the ranges of files that the target of a mirror cannot read.
 //!
-//! The target names a limited number of the files in which a transfer has skipped data. Of the data that it
-//! has lost itself it knows only the chunks, because no index leads from a chunk to its files. Those chunks,
-//! and the files that it does not name, take a walk of the tree.
+//! A range on the target is unreadable for one of two reasons: an earlier transfer skipped it
+//! because the source could not read it, or the target has lost its chunk since. The target reports
+//! the paths of a limited number of files with skipped ranges. For lost chunks it reports only the
+//! chunk ids, because no index leads from a chunk to its files. Finding the files of those chunks,
+//! and the files beyond the limit, takes a walk of the whole tree.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,15 +20,17 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-/// The time that a transfer spends on examining the files that the target names. Their owner chooses how
-/// many directories and extents that takes.
+/// The maximum time that a transfer spends on examining the files whose paths the target reports.
+/// The limit is needed because the owner of the files controls how deep the paths are, and how many
+/// extents the files have.
 const NAMED_SEARCH_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The files with skipped data that a transfer looks for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GapScope {
-    /// Those that the target names. Otherwise a client that has damaged enough of its own files would add
-    /// a walk of the whole tree to every scheduled transfer.
+    /// Only the files whose paths the target reports. Scheduled transfers use this scope. Otherwise
+    /// a client that has damaged enough of its own files would add a walk of the whole tree to
+    /// every scheduled transfer.
     Named,
     All,
 }
@@ -39,7 +43,9 @@ pub(crate) struct FileGaps {
     pub(crate) ranges: Vec<(u64, u32)>,
 }
 
-/// Returns the gaps in the snapshot that `target` has published, which must also be its base.
+/// Returns the unreadable ranges in the snapshot that `target` has published, which is the last one
+/// that it has received completely. That snapshot must also be the base of the transfer in
+/// progress.
 pub(crate) async fn find(
     target: &Client,
     state: &v1::GetMirrorTargetResponse,
@@ -109,7 +115,7 @@ impl GapSearch<'_> {
 }
 
 impl TreeVisitor for GapSearch<'_> {
-    /// With its path.
+    /// The path and the inode of a directory.
     type Directory = (Vec<u8>, InodeId);
     type Error = Error;
 

@@ -8,9 +8,10 @@
 //! | [`backup`]  | a cluster      | a [`repository`] |
 //! | [`restore`] | a repository   | a cluster, or a local directory |
 //!
-//! A transfer keeps no state of its own. It asks the receiver what it has, and the source what is in
-//! transit, and takes the step that follows from both. Any process can therefore continue after any
-//! other. [`run_worker`] runs the scheduled transfers.
+//! One run of any of these operations is called a *transfer*. A transfer keeps no state of its own.
+//! It asks the receiver which snapshots it has, asks the source which snapshot is being sent, and
+//! derives the next step from the two answers. Any process can therefore continue a transfer that
+//! another process has begun. [`run_worker`] runs the scheduled transfers.
 
 pub mod backup;
 mod error;

@@ -1,4 +1,10 @@
-//! Runs a mirror from the source's side: one transfer with [`sync`], or a comparison with [`verify`].
+//! Runs a mirror from the source's side: one transfer with [`sync`], or a comparison with
+//! [`verify`].
+//!
+//! A mirror keeps a read-only copy (the *target*) of a subvolume (the *source*) in another cluster,
+//! by sending the differences between snapshots. A snapshot has the same random *token* on both
+//! sides. Promoting the target makes it writable. A process *claims* the mirror's record in the
+//! source cluster while it works, so that only one process runs the mirror at a time.
 
 mod verification;
 
@@ -20,11 +26,12 @@ use crate::{
     target::TargetSite,
 };
 
-/// The time for which [`has_active_target`] waits for the other cluster, which may be gone for good.
+/// The time for which [`has_active_target`] waits for the other cluster, which may be gone for
+/// good.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Connects to the target of a mirror, with the timeouts of `source`. Renews the credentials if that is
-/// due.
+/// Connects to the target of a mirror, with the timeouts of `source`. Renews the credentials if
+/// that is due.
 ///
 /// # Errors
 /// The target is unreachable, or rejects the credentials.
@@ -47,8 +54,9 @@ pub async fn connect(source: &Client, credentials: Credentials) -> Result<Client
     connected.await.map_err(TransferError::Target)
 }
 
-/// Returns whether the other side of the mirror from `subvolume` confirms that it is still a target. One that
-/// was promoted rejects the credentials, and one that does not respond within 10 s confirms nothing.
+/// Returns whether the remote side of the mirror from `subvolume` confirms that it is still a
+/// target. The result is `false` if the remote side was promoted, in which case it rejects the
+/// credentials, or if it does not respond within 10 s.
 ///
 /// # Errors
 /// This cluster fails, or `subvolume` is not the source of a mirror.
@@ -66,7 +74,9 @@ pub async fn has_active_target(
         Credentials::import(&text).map_err(|error| failure(ErrorCode::Internal, error.to_string()))
     };
     let credentials = import()?;
-    // A renewal is not stored, so the target must go on accepting the stored credentials.
+    // Connecting may renew `credentials`, but this function does not store the result. Declaring
+    // the stored copy as a dependent keeps the target from retiring the certificate authority that
+    // signed the stored copy.
     let stored = import()?;
     credentials.add_dependent(&stored);
     let probe = async {
@@ -89,8 +99,9 @@ pub async fn has_active_target(
     }
 }
 
-/// Returns why the target `local` must not be mirrored onward to `remote`; `None` if it may be. A mirror that no
-/// writable directory feeds would look up to date for ever, while neither site accepts writes.
+/// Returns why `local`, which is itself the target of a mirror, must not be mirrored onward to
+/// `remote`, or `None` if it may be. Two directories that are each other's targets would always
+/// look up to date, although neither site accepts writes.
 #[must_use]
 pub fn find_circularity(
     local: &v1::GetMirrorTargetResponse,
@@ -101,7 +112,8 @@ pub fn find_circularity(
     if !has_received(local.target.as_ref()?) {
         return Some("it is a target that has received nothing yet");
     }
-    // A target that has the snapshot without having received any is the directory that has sent it.
+    // If `remote` has the snapshot that `local` shows, but has never received a snapshot, then
+    // `remote` is the directory that sent it to `local`.
     let is_former_source = !remote.target.as_ref().is_some_and(has_received)
         && remote.tokens.contains(&local.published_token);
     is_former_source.then_some(
@@ -109,8 +121,9 @@ pub fn find_circularity(
     )
 }
 
-/// Fails a transfer for which [`find_circularity`] has a reason. `dfsctl mirror create` checks that too, but an
-/// older release does not, and the directory may have become a target since.
+/// Fails if [`find_circularity`] objects to the transfer. `dfsctl mirror create` makes the same
+/// check, but that command of an older release does not, and the source may have become a target
+/// since the mirror was created.
 async fn ensure_not_circular(
     source: &ClaimedSource<'_>,
     target: &TargetSite<'_>,
@@ -133,17 +146,19 @@ async fn ensure_not_circular(
 }
 
 /// Brings the target of the mirror from the subvolume `root` up to date, and records the outcome.
-/// Returns `None` if another process is running the mirror. `progress` receives cumulative statistics.
+/// Returns `None` if another process is running the mirror. `progress` receives cumulative
+/// statistics.
 ///
-/// Data that the cluster has lost is skipped, and tried again by each later transfer. The record of the
-/// mirror names those files. A scheduled run tries only those that the target names. Data that the target
-/// has lost is sent again.
+/// Data that the source cluster has lost is skipped, and the mirror's record names the affected
+/// files. Each later transfer tries to send that data again, although a scheduled run tries only
+/// the limited number of files whose paths the target reports. Data that the target has lost is
+/// sent again.
 ///
 /// If the future is dropped, the claim on the mirror lasts until the session of `client` ends.
 ///
 /// # Errors
-/// A cluster is unreachable, the target refuses the data, or an administrator has changed the mirror.
-/// The target then still shows its last complete snapshot.
+/// A cluster is unreachable, the target refuses the data, or an administrator has changed the
+/// mirror. The target then still shows its last complete snapshot.
 pub async fn sync(
     client: &Client,
     root: InodeId,
@@ -151,7 +166,9 @@ pub async fn sync(
     progress: impl FnMut(StreamStats),
 ) -> Result<Option<StreamStats>, TransferError> {
     with_claim(client, root, async |source, target| {
-        // The cluster would refuse a new snapshot, but the one in transit may have the mistake too.
+        // Safe mode may have been turned on to contain a mistake, such as a wrong deletion. The
+        // cluster would refuse a new snapshot, but a partly sent snapshot may contain the mistake
+        // too, and must not reach the target.
         if source.status().await?.is_safe_mode {
             let reason = "the cluster is in safe mode; run `dfsctl safe-mode leave` first";
             return Err(failure(ErrorCode::ReadOnly, reason).into());
@@ -185,8 +202,10 @@ async fn with_claim<T>(
                 .map_err(|error| failure(ErrorCode::Internal, error.to_string()))
         };
         let credentials = import()?;
-        // A renewal is stored only when the run ends. If the target retired its old authority before that,
-        // a crash would leave the source with nothing that the target accepts.
+        // Renewed credentials are stored only when the run ends. If the target retired its old
+        // certificate authority before that, a crash would leave the source without credentials
+        // that the target accepts. Declaring the stored copy as a dependent prevents the
+        // retirement.
         let stored = import()?;
         credentials.add_dependent(&stored);
         let target = connect(client, credentials.clone()).await?;
@@ -237,8 +256,9 @@ fn condition_of(
     }
 }
 
-/// Explains why the source lacks the last snapshot of the target. Each side has recorded when the last
-/// snapshot that it knows to have arrived was taken, so the one with the earlier time has gone back.
+/// Explains why the source lacks the last snapshot that the target has received. `source_ns` and
+/// `target_ns` are the creation times of the last transferred snapshot according to each side. The
+/// side with the earlier time has had its metadata restored to an older state.
 fn describe_divergence(source_ns: i64, target_ns: i64) -> String {
     let replace = "to replace the content of the target, run `dfsctl mirror promote` and `dfsctl mirror \
                    reverse` there";

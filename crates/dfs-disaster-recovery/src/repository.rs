@@ -1,15 +1,19 @@
 //! An encrypted repository of backups, in a directory or an S3 bucket.
 //!
-//! Apart from a reserve of space, it has three kinds of objects, and none is ever modified:
+//! Apart from one object that reserves disk space, a repository has three kinds of objects. No
+//! object is ever modified.
 //!
-//! - `packs/RUN-N` is a sequence of *blobs*, each encrypted and authenticated on its own. A blob is a
-//!   piece of a file, or a node of a *catalog*: the tree with all metadata of one backup. Backups share
-//!   the blobs that have not changed, but none depends on another.
-//! - `index/N` lists the backups, and the *runs*: the processes that use the repository. Only the
-//!   highest number counts. A change creates the next number with a conditional write, so changes are
-//!   serialized without locks, and their safety does not depend on time.
-//! - `suspects/RUN-N` is empty, and says that a read of that pack has failed. Every later
-//!   [`check`] reads the pack, so the object need not be authentic, and losing it costs nothing but time.
+//! - `packs/RUN-N` is a sequence of *blobs*, each encrypted and authenticated on its own. A blob is
+//!   a piece of a file, or a node of a *catalog*: the tree with all metadata of one backup. Backups
+//!   share the blobs that have not changed, but any backup can be deleted without affecting the
+//!   others.
+//! - `index/N` is one version of the index, which lists the backups and the *runs*: the operations
+//!   that currently use the repository. The version with the highest number is the current one. A
+//!   change creates the next number with a conditional write, so changes are serialized without
+//!   locks, and their safety does not depend on clocks or timeouts.
+//! - `suspects/RUN-N` is an empty marker, which says that a read of that pack has failed. Every
+//!   later [`check`] reads the pack. The marker need not be authenticated, because a forged marker
+//!   endangers no data, and a lost marker only delays the detection of the damage.
 //!
 //! An index or a node with an unknown field is refused, because the field may refer to blobs that a
 //! prune must keep, or to attributes that a restore must set.
@@ -62,8 +66,8 @@ pub(crate) use self::{
 /// The most file data in one blob. A blob is read and freed as a whole.
 pub(crate) const BLOB_BYTES_MAX: usize = 1 << 20;
 
-/// The blob of an extent that the backup could not read. No pack has this name, so a reader of any release
-/// treats the file as damaged.
+/// The placeholder for an extent that the backup could not read from the cluster. No pack has this
+/// name, so a reader of any release treats the file as damaged.
 const SKIPPED_BLOB: v1::BlobRef = v1::BlobRef {
     run: 0,
     pack: 0,
@@ -73,18 +77,22 @@ const SKIPPED_BLOB: v1::BlobRef = v1::BlobRef {
 
 /// The start of an index, with the version of the format. The id of the key follows.
 const INDEX_MAGIC: &[u8; 12] = b"dfs-backup-1";
-/// The number of versions of the index that are kept, so that a listing finds one during a change.
+/// The number of index versions that are kept, so that a listing that races with changes still
+/// finds a version.
 const INDEX_VERSIONS: usize = 8;
-/// The number of times that a change of the index may lose to another.
+/// Maximum number of attempts to read or change the index while other processes change it.
 const UPDATE_ATTEMPTS_MAX: u32 = 100;
 /// The time in which the store must return the index.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
-/// An object of [`RESERVE_BYTES`], which a prune deletes if a full disk has no room for the next index.
+/// An object of [`RESERVE_BYTES`], which a prune deletes if a full disk has no room for the next
+/// index.
 const RESERVE_OBJECT: &str = "reserve";
 const RESERVE_BYTES: usize = 1 << 20;
-/// Small blobs are read in aligned windows of this size, because their neighbors are needed next.
+/// Small blobs are read and cached in aligned windows of this size, because the neighboring blobs
+/// are usually needed next.
 const WINDOW_BYTES: u32 = 512 << 10;
-/// The size up to which a blob is small. Windows overlap by as much.
+/// Maximum size of a small blob. Each window extends into the next by this much, so that a small
+/// blob lies wholly in the window in which it starts.
 const SMALL_BLOB_BYTES: u32 = 64 << 10;
 const CACHED_WINDOWS: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
 const CACHED_NODES: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
@@ -166,7 +174,7 @@ pub enum RepositoryProblem {
 
 /// The newest version of the index that can be read.
 struct IndexVersion {
-    /// The highest number that exists.
+    /// The highest version number that exists, even if that version is damaged.
     number: u64,
     index: v1::RepositoryIndex,
     /// The newest version, if that is damaged.
@@ -177,19 +185,20 @@ struct IndexVersion {
     expired: Vec<Path>,
 }
 
-/// A window of a pack, which is read once for all who wait for it.
+/// A cached window of a pack. Concurrent readers share one request for it.
 type SharedWindow = Arc<OnceCell<Bytes>>;
 
 /// An open repository.
 pub struct Repository {
     url: String,
     store: Arc<dyn ObjectStore>,
-    /// For a repository in a directory.
+    /// The local path, unless the repository is in an S3 bucket.
     directory: Option<PathBuf>,
     key: RepositoryKey,
     windows: Mutex<LruCache<(PackId, u32), SharedWindow>>,
     nodes: Mutex<LruCache<v1::BlobRef, Arc<v1::CatalogNode>>>,
-    /// The packs that this process has failed to read. The repository may be read-only.
+    /// The packs that this process has failed to read. They are also kept in memory, because no
+    /// marker can be written to a read-only repository.
     suspects: Mutex<BTreeSet<PackId>>,
     uploaded_bytes: AtomicU64,
 }
@@ -201,17 +210,19 @@ impl Repository {
     /// It is unreachable or does not exist, or the key is wrong.
     pub async fn open(access: &RepositoryAccess) -> Result<Self, RepositoryError> {
         let repository = Self::connect(access)?;
-        // A request may take minutes, as the upload of a pack needs. Without this limit, a server that has
-        // gone silent would look like a running transfer for as long.
+        // The timeout of a store request is minutes long, to allow for the upload of a pack.
+        // Without this shorter limit, a transfer to an unresponsive server would appear to be
+        // running for all that time.
         let read = timeout(OPEN_TIMEOUT, repository.read_index()).await;
         read.map_err(|_| repository.error(RepositoryProblem::Unresponsive))??;
         Ok(repository)
     }
 
-    /// Creates an empty repository. If another process is faster, opens that one's.
+    /// Creates an empty repository. If another process creates it first, opens that repository.
     ///
     /// # Errors
-    /// The store is unreachable, lacks conditional writes, or has the packs of an earlier repository.
+    /// The store is unreachable, lacks conditional writes, or has the packs of an earlier
+    /// repository.
     pub async fn create(access: &RepositoryAccess) -> Result<Self, RepositoryError> {
         access.create_directory()?;
         let repository = Self::connect(access)?;
@@ -261,8 +272,8 @@ impl Repository {
         Ok(self.read_index().await?.index.backups)
     }
 
-    /// Returns an error that describes the newest index, if that is damaged. Readers then use the version
-    /// before it, and the next change continues from that.
+    /// Returns an error that describes the newest version of the index, if that version is damaged.
+    /// Readers then use the previous version, and the next change is based on it too.
     ///
     /// # Errors
     /// No version of the index can be read.
@@ -321,8 +332,8 @@ impl Repository {
         listed.map_err(|error| self.store_error(error))
     }
 
-    /// Returns `None` if the object does not exist. If its disk cannot read it, returns no bytes, which
-    /// the caller finds damaged.
+    /// Reads an object, or returns `None` if it does not exist. After a media error of a local
+    /// disk, returns empty content, which the caller then treats as damage.
     async fn get(&self, path: &Path) -> Result<Option<Bytes>, RepositoryError> {
         match async { self.store.get(path).await?.bytes().await }.await {
             Ok(bytes) => Ok(Some(bytes)),
@@ -357,8 +368,8 @@ impl Repository {
 
     async fn delete(&self, path: &Path) -> Result<(), RepositoryError> {
         let mut result = self.store.delete(path).await;
-        // MinIO closes a connection after it has refused a conditional write. `object_store` does not repeat
-        // a deletion that was sent on such a connection, although that is harmless.
+        // MinIO closes a connection after it has refused a conditional write. `object_store` does
+        // not repeat a deletion that was sent on such a connection, although that is harmless.
         if matches!(result, Err(object_store::Error::Generic { .. })) {
             result = self.store.delete(path).await;
         }
@@ -404,7 +415,8 @@ impl Repository {
     async fn create_reserve(&self) {
         let path = Path::from(RESERVE_OBJECT);
         if self.store.head(&path).await.is_err() {
-            // Random, because a file system may compress.
+            // The content is random, because a compressing file system would reserve no space for
+            // zeros.
             let bytes: Vec<u8> = rand::random_iter().take(RESERVE_BYTES).collect();
             if let Err(error) = self.store.put(&path, bytes.into()).await {
                 tracing::debug!(%error, "cannot create the reserve");
@@ -461,7 +473,7 @@ impl Repository {
         let damaged = || self.damaged_index(&path);
         let (magic, rest) = bytes.split_first_chunk().ok_or_else(damaged)?;
         let (key_id, sealed) = rest.split_first_chunk().ok_or_else(damaged)?;
-        // The header is not authenticated, and only explains a failure.
+        // The header is not authenticated, so it is used only to explain why decryption has failed.
         match self.key.for_object(&path).open(0, sealed) {
             Some(plain) => self.decode(plain, damaged),
             None if magic != INDEX_MAGIC && magic.starts_with(b"dfs-backup-") => {
@@ -487,20 +499,24 @@ impl Repository {
         self.put_new(&path, bytes.into()).await.map(drop)
     }
 
-    /// Applies `change`, which must be idempotent, until the newest index contains it. The result of a
-    /// write proves nothing: a process that was frozen can create a number that has expired.
+    /// Applies `change` to the newest index and writes the result as the next version, repeatedly,
+    /// until applying `change` makes no difference. `change` must be idempotent. A successful write
+    /// does not prove that the change has taken effect: a process that was paused for long can
+    /// create a version number that has already been used and deleted, and that no reader looks at.
     ///
-    /// One damaged version is replaced by a copy of the one before it. That neither loses a backup nor brings
-    /// a deleted one back, because two versions record each of these changes. A run whose registration is lost
-    /// fails at its next change.
+    /// If only the newest version is damaged, the change is based on the version before it. This
+    /// neither loses a backup nor brings a deleted one back, because every addition and deletion of
+    /// a backup is written to two consecutive versions. The registration of a run may be lost, in
+    /// which case the run fails at its next change.
     async fn update<T>(
         &self,
         mut change: impl FnMut(&mut v1::RepositoryIndex) -> Result<T, RepositoryProblem>,
     ) -> Result<T, RepositoryError> {
         for _ in 0..UPDATE_ATTEMPTS_MAX {
             let version = self.read_index().await?;
-            // An older version may refer to packs that were rewritten, and the next sweep would then
-            // delete their replacements.
+            // With several damaged versions, the readable one may refer to packs that a prune has
+            // since rewritten. If the index continued from it, the next prune would delete the
+            // rewritten packs as unreferenced.
             if let Some(path) = version.damaged.as_ref().filter(|_| version.skipped > 1) {
                 return Err(self.damaged_index(path));
             }
@@ -517,18 +533,21 @@ impl Repository {
         Err(self.error(RepositoryProblem::Superseded))
     }
 
-    /// Writes the newest index once more, so that the loss of one version does not undo the last change.
+    /// Writes the newest index once more, so that the loss of one version does not undo the last
+    /// change.
     async fn duplicate_index(&self) -> Result<(), RepositoryError> {
         let version = self.read_index().await?;
         if let Some(path) = &version.damaged {
             return Err(self.damaged_index(path));
         }
-        // If another process has taken the number, its version is derived from this one too.
+        // If another process has created this number first, its version also contains the last
+        // change.
         self.write_index(version.number + 1, &version.index).await
     }
 
-    /// Registers the run `id`, in place of any other with that id. It holds the backups which are `wanted`,
-    /// and these are returned.
+    /// Registers the run `id` in the index, replacing any run with the same id, and returns the
+    /// backups that are `wanted`. The run *holds* these backups: a prune keeps their data until the
+    /// run ends.
     async fn begin_run(
         &self,
         id: u64,
@@ -565,8 +584,10 @@ impl Repository {
         .await
     }
 
-    /// Runs `read` on the backups that are `wanted`, as the run `id`. If the repository is writable, a concurrent prune
-    /// keeps their data. Otherwise the read may fail, but never returns wrong data.
+    /// Calls `read` with the backups that are `wanted`, while the run `id` holds them, so that a
+    /// concurrent prune keeps their data. If the run cannot be registered, as in a read-only
+    /// repository, `read` is called anyway. A concurrent prune may then make it fail, but never
+    /// return wrong data.
     pub(crate) async fn hold<T, E: From<RepositoryError>>(
         &self,
         id: u64,
@@ -601,7 +622,8 @@ impl Repository {
         result
     }
 
-    /// Makes every later check read `pack`, so that the next backup stores again what it has lost.
+    /// Makes every later check read `pack`, so that the next backup uploads the pack's damaged data
+    /// again.
     async fn mark_suspect(&self, pack: PackId) {
         let is_new = self.suspects.lock().insert(pack);
         if is_new && let Err(error) = self.put_new(&pack.suspect_path(), Bytes::new()).await {
@@ -649,7 +671,7 @@ impl Repository {
                 "an extent exceeds its blob",
             )));
         }
-        // A copy of a small part does not keep the whole blob in memory.
+        // A part is copied, because a slice would keep the whole blob in memory.
         Ok(if range.len() == data.len() {
             data
         } else {
@@ -673,7 +695,7 @@ impl Repository {
         plain.ok_or_else(|| self.damaged_pack(pack))
     }
 
-    /// The result is shorter at the end of the pack.
+    /// Reads a range of a pack. The result is shorter than `length` if the pack ends first.
     async fn read_range(
         &self,
         pack: PackId,

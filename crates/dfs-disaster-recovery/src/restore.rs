@@ -33,7 +33,8 @@ pub struct BackupSelection<'a> {
 }
 
 impl BackupSelection<'_> {
-    /// Identifies the selection. A complete restore is a copy of the snapshot, and has its token.
+    /// Returns an id for the selection. For a whole backup, the id is the backup's token, because
+    /// the restored tree is an exact copy of the snapshot with that token.
     #[must_use]
     pub fn id(&self) -> u64 {
         if self.path.is_empty() {
@@ -49,7 +50,7 @@ impl BackupSelection<'_> {
     /// Fails unless the selected file or tree exists.
     ///
     /// # Errors
-    /// It does not, or the repository fails.
+    /// The selection does not exist, or the repository fails.
     pub async fn check_exists(&self) -> Result<(), RepositoryError> {
         let backups = self.repository.backups().await?;
         let none = DamagedBlobs::default();
@@ -84,13 +85,16 @@ impl BackupSelection<'_> {
     }
 }
 
-/// If the cluster is in safe mode, lets the session of `client` change files nevertheless.
+/// If the cluster is in safe mode, which refuses all changes, exempts the session of `client` so
+/// that it can restore files.
 ///
 /// # Errors
-/// The cluster is unreachable, or in safe mode because of a timeline conflict.
+/// The cluster is unreachable, or it is in safe mode because its leader was started from outdated
+/// metadata (a timeline conflict).
 pub async fn begin_rescue(client: &Client) -> Result<(), dfs_client::Error> {
     let admin = AdminClient::new(client);
-    // A leader of release 0.2.0 knows only this request.
+    // The status is queried first, because a leader of release 0.2.0 does not know the action
+    // `BeginRescue`.
     let status = admin.send(v1::SafeModeRequest::default()).await?;
     if status.safe_mode.is_some() {
         let request = v1::SafeModeRequest {
@@ -106,17 +110,19 @@ pub async fn begin_rescue(client: &Client) -> Result<(), dfs_client::Error> {
 /// The name that a part of a backup gets in the subvolume of [`to_cluster`].
 pub const PART_NAME: &str = "restored";
 
-/// Sends the selection to `subvolume`, which must be the target of a mirror, and returns once that has
-/// published it. A complete backup becomes the content of the subvolume, and a part becomes its entry
-/// [`PART_NAME`]. A repetition resumes an interrupted restore. `progress` receives cumulative
-/// statistics, and `on_loss` each relative path that is not restored exactly, with the reason.
+/// Sends the selection to `subvolume`, which must be the target of a mirror, and returns once the
+/// subvolume has published the data, that is, made it visible. A whole backup becomes the content
+/// of the subvolume, and a part of a backup becomes the entry [`PART_NAME`] in it. Calling the
+/// function again resumes an interrupted restore. `progress` receives cumulative statistics, and
+/// `on_loss` receives each relative path that is not restored exactly, with the reason.
 ///
-/// A stream cannot take back a file that it has begun. At the first damage, the restore therefore reads the
-/// whole selection, and starts again without the affected files. That second attempt is not resumed.
+/// A snapshot stream cannot retract a file that it has begun to send. When the restore first meets
+/// damage, it therefore reads the whole selection to find all damage, and starts again without the
+/// affected files. This second attempt cannot be resumed.
 ///
 /// # Errors
-/// The cluster refuses the data, the repository fails, or all of the selection is lost. Nothing is then
-/// published.
+/// The cluster refuses the data, the repository fails, or all of the selection is lost. Nothing is
+/// then published.
 pub async fn to_cluster(
     selection: BackupSelection<'_>,
     client: &Client,
@@ -154,7 +160,8 @@ pub async fn to_cluster(
             damaged: &damaged,
             on_loss: &on_loss,
         };
-        // The result is no copy of the snapshot, so no later backup may take it for its base.
+        // The result lacks files, so it gets a random token. With the backup's token, a later
+        // incremental backup would mistake it for an exact copy and use it as its base.
         attempt(rand::random_range(1..=u64::MAX), policy).await
     };
     selection.hold(send).await?;

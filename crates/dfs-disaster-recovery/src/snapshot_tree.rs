@@ -1,4 +1,4 @@
-//! Reads the files of a snapshot by their names, to send again what a copy of it lacks.
+//! Reads the files of a snapshot by path, in order to resend data that a backup or a mirror lacks.
 
 use bytes::Bytes;
 use dfs_client::{Client, FileReader};
@@ -49,7 +49,8 @@ impl SnapshotFiles for SnapshotTree<'_> {
         let (_, reader) = last.insert(open);
         let data = match reader.read_at(offset, length as usize).await {
             Ok(pieces) => pieces.concat(),
-            // Even in an outage this loses nothing, because the next transfer tries again.
+            // The data may be only temporarily unreachable. Skipping it is still safe, because the
+            // next transfer tries again.
             Err(error) if matches!(error.code(), ErrorCode::Io | ErrorCode::Unavailable) => {
                 tracing::debug!(%error, "a file remains incomplete in the copy");
                 return Ok(None);

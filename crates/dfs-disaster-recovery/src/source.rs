@@ -1,4 +1,11 @@
-//! The sending side of a mirror or of a backup: its claim, and its snapshots.
+//! The sending side of a mirror or of a backup.
+//!
+//! The source subvolume has a *record* in the metadata for its mirror and for each backup
+//! repository. The record holds the schedule, the last snapshot that has arrived, and the snapshot
+//! *in transit*, which has been taken but is not yet recorded as having arrived. A process *claims*
+//! the record for its session before it sends anything, so only one process sends at a time. A
+//! snapshot is identified by a random *token*, which is the same at the source and at the
+//! destination.
 
 use std::time::Duration;
 
@@ -17,7 +24,8 @@ use tokio::time::sleep;
 
 use crate::{StreamStats, TransferError, error::failure};
 
-/// Interval at which a run checks whether it is still wanted, and a worker whether one is due.
+/// Interval at which a running transfer checks whether it must stop, and at which a worker looks
+/// for transfers that are due.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of files that the summary of the damage names.
 pub(crate) const NAMED_FILES_MAX: usize = 5;
@@ -25,20 +33,23 @@ pub(crate) const NAMED_FILES_MAX: usize = 5;
 /// What a run sends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SyncMode {
-    /// The snapshot in transit, or else a new one. It stops when the mirror is paused.
+    /// The snapshot in transit, or a new snapshot if none is in transit. The run stops when the
+    /// mirror is paused.
     Scheduled,
     /// The snapshot in transit, and then a new one.
     Current,
-    /// Only a new snapshot. The receiver discards what it has of the one in transit.
+    /// Only a new snapshot. The receiver discards what it has received of the snapshot in transit.
     Restart,
 }
 
 /// Where snapshots are sent to.
 pub(crate) trait Destination {
-    /// Whether it has the snapshot with `token`. Fails if it cannot receive any.
+    /// Returns whether the destination has the snapshot with `token`. Fails if the destination
+    /// cannot receive snapshots at all.
     async fn has(&self, token: u64) -> Result<bool, TransferError>;
 
-    /// Returns once it has `snapshot`. `on_page` receives what each page has added.
+    /// Sends `snapshot`, and returns once the destination has all of it. `on_page` receives the
+    /// statistics of each page of the stream.
     async fn receive(
         &self,
         source: &ClaimedSource<'_>,
@@ -73,7 +84,8 @@ impl<'a> ClaimedSource<'a> {
             repository,
             session: snapshot_stream::session_id(client).await?.0,
         };
-        // A refused claim would be a log entry.
+        // The record is read first, because even a refused claim would add an entry to the Raft
+        // log.
         let owner = source.record().await?.owner;
         if owner != 0 && owner != source.session {
             return Ok(None);
@@ -84,7 +96,8 @@ impl<'a> ClaimedSource<'a> {
         }
     }
 
-    /// Records `result` and returns it. `renewed` replaces the credentials, and `condition` that of the copy.
+    /// Ends the claim, records `result` and returns it. If given, `renewed` replaces the stored
+    /// credentials, and `condition` replaces the recorded damage of the backup or mirror.
     pub(crate) async fn release<T>(
         self,
         result: Result<T, TransferError>,
@@ -246,11 +259,14 @@ impl<'a> ClaimedSource<'a> {
             Ok::<_, TransferError>(self.change(Change::Complete(request)).await?)
         };
         let pending = self.pending().await?;
-        // Asked in any case, so that no snapshot is taken for a destination that cannot receive it.
+        // The destination is asked even if no snapshot is in transit, so that no snapshot is taken
+        // for a destination that cannot receive it.
         let has_arrived = destination
             .has(pending.as_ref().map_or(0, |pending| pending.token))
             .await?;
-        // Even a restart must record an arrival, or the source would lose its common snapshot.
+        // A restart drops the snapshot in transit, unless it has already arrived. The arrival must
+        // then be recorded, or the source would delete the snapshot that the next transfer needs as
+        // its base.
         let pending = pending.filter(|_| mode != SyncMode::Restart || has_arrived);
         if let Some(pending) = &pending {
             transfer(pending).await?;
@@ -293,8 +309,8 @@ impl<'a> ClaimedSource<'a> {
     }
 }
 
-/// Returns a name such as `mirror-2026-12-30T041500-3fa9c1`. It ends with the first digits of the
-/// token, which separate the snapshots of one second.
+/// Returns a name such as `mirror-2026-12-30T041500-3fa9c1`. The name ends with the first digits of
+/// the token, which distinguish snapshots that are taken in the same second.
 #[must_use]
 pub fn snapshot_name(purpose: &str, time_ns: i64, token: u64) -> String {
     let time = format_utc(time_ns).replace(' ', "T").replace(':', "");

@@ -1,4 +1,8 @@
-//! Sends a stream to a read-only subvolume, for a mirror or a restore.
+//! Sends a snapshot stream to the read-only subvolume that is the *target* of a mirror or a
+//! restore.
+//!
+//! The stream is the difference from a *base* snapshot that the target already has. The target
+//! *publishes* a snapshot, that is, makes it visible, once all of it has arrived.
 
 use std::{num::NonZeroU64, time::Duration};
 
@@ -21,8 +25,9 @@ use crate::{
     snapshot_tree::SnapshotTree,
 };
 
-/// Maximum number of requests for one transfer: one for a rewind, one to begin and one to send, with
-/// room for a competing sender.
+/// Maximum number of steps in one transfer. A transfer needs up to three: rewinding the target to
+/// the base, beginning the new snapshot, and sending it. The other steps allow for interference by
+/// a competing sender.
 const STEPS_MAX: u32 = 8;
 /// The time that a transfer spends on skipped data that still cannot be read.
 const RESEND_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -68,10 +73,10 @@ impl<'a> TargetSite<'a> {
         }
     }
 
-    /// Returns once the target has published `snapshot`. `source` is the stream from the snapshot with
-    /// `base_token`, and `rate_limit` is in bytes per second. Data that the source has lost is skipped.
-    /// What earlier transfers have skipped, or the target has lost, is sent again from `base`, the files of
-    /// that snapshot.
+    /// Sends `snapshot`, and returns once the target has published it. `source` is the stream
+    /// relative to the snapshot with `base_token`, and `rate_limit` is in bytes per second. Data
+    /// that the source has lost is skipped. `base` reads the files of the base snapshot, from which
+    /// the data that earlier transfers have skipped, or that the target has lost, is sent again.
     pub(crate) async fn receive_stream(
         &self,
         source: &impl StreamSource<Error: Into<TransferError>>,
@@ -132,7 +137,8 @@ impl<'a> TargetSite<'a> {
         )))
     }
 
-    /// Sends the ranges that the target lacks of the `base`, as far as the source can read them now.
+    /// Sends the ranges of the `base` snapshot that the target lacks, as far as the source can read
+    /// them now.
     async fn fill_gaps(
         &self,
         state: &v1::GetMirrorTargetResponse,
@@ -140,12 +146,13 @@ impl<'a> TargetSite<'a> {
         base: &SnapshotTree<'_>,
         on_page: &mut dyn FnMut(StreamStats),
     ) -> Result<(), TransferError> {
-        // After a rewind, the base is not the snapshot that can be read. The next transfer catches up.
+        // Gaps can be found only by reading the published snapshot. If the target was rewound to
+        // another base, the gaps are left to the next transfer.
         if state.base_token != state.published_token {
             return Ok(());
         }
-        // Data on dead nodes must not delay everything else by a deadline for each range. The order is
-        // random, so that every file gets its turn in some run.
+        // A read from dead storage nodes fails only at the client's deadline, so the total time for
+        // failed reads is limited. The files are shuffled, so that every file is tried in some run.
         let mut patience = RESEND_WAIT_MAX;
         let files = gaps::find(self.client, state, self.gap_scope).await;
         let mut files = files.map_err(TransferError::Target)?;

@@ -32,8 +32,9 @@ struct ScheduledTransfer {
     repository: String,
 }
 
-/// Runs the scheduled transfers of a cluster forever. Any number of workers can run, and one takes over
-/// from another when the session of that has ended. Failures are logged, and recorded in the cluster.
+/// Runs the scheduled transfers of a cluster forever. Any number of workers can run. A worker
+/// claims each transfer for its session, and another worker takes the transfer over when that
+/// session has ended. Failures are logged, and recorded in the cluster.
 pub async fn run_worker(client: &Client) -> Infallible {
     let admin = AdminClient::new(client);
     let mut slots = RunSlots::new();
@@ -64,7 +65,8 @@ pub async fn run_worker(client: &Client) -> Infallible {
     }
 }
 
-/// Waits, and returns the transfers that are due, with the time since when and with their paths.
+/// Waits for one poll interval, and returns the transfers that are due. Each comes with the time at
+/// which it became due, and with the path of its subvolume.
 async fn next_poll(admin: &AdminClient) -> BTreeSet<(i64, ScheduledTransfer, Bytes)> {
     sleep(POLL_INTERVAL).await;
     let subvolumes = admin.list_mirrors().await.unwrap_or_else(|error| {

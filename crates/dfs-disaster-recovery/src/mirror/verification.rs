@@ -1,5 +1,6 @@
-//! Compares a mirror's published snapshot with the source's copy, by ordinary reads of both. It shares
-//! no code with the stream, and so detects its mistakes.
+//! Compares the snapshot that a mirror's target shows (has *published*) with the same snapshot on
+//! the source, by ordinary reads of both. The comparison does not use the snapshot stream, so it
+//! detects bugs in that stream.
 
 use std::collections::HashMap;
 
@@ -33,21 +34,21 @@ pub struct VerifyStats {
     pub snapshot: String,
     /// Number of names that both sides have.
     pub names: u64,
-    /// Bytes of their content.
+    /// Bytes of data in the files that both sides have.
     pub bytes: u64,
     /// Number of differences.
     pub mismatches: u64,
 }
 
 /// Compares the snapshot that the target of the mirror from `root` has published with the source's:
-/// names, content, holes, modes, owners, times, extended attributes and hard links. It reads all data
-/// on both sides. `on_progress` receives the statistics, and each difference.
+/// names, content, holes, modes, owners, times, extended attributes and hard links. It reads all
+/// data on both sides. `on_progress` receives the statistics, and each difference.
 ///
-/// It claims the mirror like [`sync`](super::sync), because a transfer would delete the snapshot, and
-/// returns `None` if another process has the claim.
+/// Like [`sync`](super::sync), this function claims the mirror, because a concurrent transfer would
+/// delete the snapshot that is being compared. Returns `None` if another process has the claim.
 ///
 /// # Errors
-/// The sides have no common snapshot, or the metadata of one cannot be read.
+/// The sides have no common snapshot, or the metadata of one side cannot be read.
 pub async fn verify(
     client: &Client,
     root: InodeId,
@@ -134,7 +135,8 @@ impl<'a> Sites<'a> {
     }
 }
 
-/// Omits the change time and the link count: both follow the names in each side's own trash.
+/// Returns the attributes that must be equal. The change time and the link count are omitted,
+/// because both depend on the names in each side's own trash.
 fn comparable(attr: &Attr) -> (FileKind, u64, [u32; 4], [Timestamp; 3]) {
     let numbers = [attr.mode, attr.uid, attr.gid, attr.rdev];
     (
@@ -145,7 +147,8 @@ fn comparable(attr: &Attr) -> (FileKind, u64, [u32; 4], [Timestamp; 3]) {
     )
 }
 
-/// Returns a digest or the target of a link, or `None` if data is lost or out of reach.
+/// Returns the digest of a file's content or the target of a symbolic link. Returns `None` if the
+/// file's data is lost or unreachable.
 async fn content_of(client: &Client, attr: &Attr) -> Result<Option<Vec<u8>>, Error> {
     match attr.kind {
         FileKind::File => match snapshot_stream::content_digest(client, attr.ino).await {
@@ -220,7 +223,8 @@ impl<P: FnMut(&VerifyStats, Option<Mismatch>)> TreeComparison<'_, P> {
 /// What a comparison has found so far.
 struct Findings<P> {
     stats: VerifyStats,
-    /// For each side, the counterparts of its inodes with several names.
+    /// For each side, maps every visited inode that has several names to the corresponding inode on
+    /// the other side.
     hard_links: [HashMap<InodeId, InodeId>; 2],
     on_progress: P,
 }
@@ -236,7 +240,8 @@ impl<P: FnMut(&VerifyStats, Option<Mismatch>)> Findings<P> {
         (self.on_progress)(&self.stats, mismatch);
     }
 
-    /// Whether each inode has the same counterpart as under its earlier names.
+    /// Returns whether each of the two inodes corresponds to the same inode on the other side as it
+    /// did under the names that were visited earlier.
     fn has_same_links(&mut self, attrs: &[Attr; 2]) -> bool {
         (0..2).filter(|side| attrs[*side].nlink > 1).all(|side| {
             let counterpart = attrs[1 - side].ino;

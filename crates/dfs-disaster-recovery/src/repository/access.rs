@@ -1,8 +1,9 @@
 //! Reaching a repository: its URL, the credentials of its store, and its key.
 //!
-//! Every object has its own AES-256-GCM key, which HKDF-SHA-256 derives from the repository's key and
-//! the object's name. A blob has a random nonce, and is bound to its offset. It therefore cannot be
-//! modified, moved or replaced without detection.
+//! Every object has its own AES-256-GCM key, which HKDF-SHA-256 derives from the repository's key
+//! and the object's name. Each blob (a separately encrypted piece of an object) has a random nonce,
+//! and its offset is authenticated as associated data. A blob therefore cannot be modified, moved
+//! or replaced without detection.
 
 use std::{
     collections::BTreeMap,
@@ -197,7 +198,8 @@ impl RepositoryAccess {
         Ok(Self { url, ..access })
     }
 
-    /// Returns the same credentials with `key`, or `None` if they have it already.
+    /// Returns the same store credentials with the repository key `key`, or `None` if that is
+    /// already the key.
     pub(crate) fn with_other_key(self, key: &RepositoryKey) -> Option<Self> {
         let key = key.clone();
         (self.key.id() != key.id()).then_some(Self { key, ..self })
@@ -245,13 +247,15 @@ impl RepositoryAccess {
         let location = self.url.strip_prefix("s3://").ok_or_else(invalid)?;
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
         let prefix = Path::parse(prefix).map_err(|_| invalid())?;
-        // This fails only if the process has a provider already.
+        // Installing fails only if the process already has a TLS crypto provider, which is
+        // harmless.
         #[expect(
             deprecated,
             reason = "the library that the cluster's own connections use"
         )]
         drop(rustls::crypto::ring::default_provider().install_default());
-        // Plain HTTP needs an endpoint that says so. The objects are encrypted in any case.
+        // Plain HTTP is used only if the configured endpoint asks for it. The objects are encrypted
+        // in any case.
         let options = ClientOptions::new()
             .with_timeout(REQUEST_TIMEOUT)
             .with_allow_http(true);
@@ -312,11 +316,13 @@ pub(super) fn describe_store_error(error: &object_store::Error) -> String {
     }
 }
 
-/// Makes the name of a new file or directory durable, with those of new ancestors.
+/// Syncs the ancestors of `path`, so that the names of a new file or directory and of its new
+/// ancestors are durable.
 fn sync_parents(path: &std::path::Path) -> io::Result<()> {
     for parent in fs::canonicalize(path)?.ancestors().skip(1) {
         match File::open(parent).and_then(|parent| parent.sync_all()) {
-            // This process cannot have created a directory that it may not read.
+            // This process cannot have created a directory that it may not read, so the remaining
+            // ancestors are not new.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => break,
             result => result?,
         }

@@ -1,15 +1,17 @@
-//! The inodes, entries and extents of one backup, as `repository.proto` describes them.
+//! The catalog of one backup: its inodes, directory entries and extents, stored as the records of a
+//! B+ tree. `repository.proto` describes the keys and values.
 
 use bytes::Bytes;
 use dfs_proto::v1::{self, catalog_record::Value};
 
 use super::{Repository, RepositoryError, RepositoryProblem, pack::PackWriter, tree::CatalogTree};
 
-/// The directory of the inodes that a transfer has parked.
+/// A hidden directory for *parked* inodes. While a backup is written, an inode that loses a name
+/// gets a temporary name here, because a later record of the stream may move or link it elsewhere.
 pub(super) const PARKING_DIRECTORY: u64 = 0;
 pub(super) const TOP_DIRECTORY: u64 = 1;
 
-/// The byte of a key after the inode number.
+/// The kind of a record, which is the byte that follows the inode number in its key.
 #[derive(Clone, Copy)]
 enum RecordKind {
     Inode = 0,
@@ -37,7 +39,8 @@ impl StoredExtent {
         self.offset + u64::from(self.length)
     }
 
-    /// The part between two offsets of the file, unless that is empty.
+    /// Returns the part of the extent between the file offsets `start` and `end`, or `None` if that
+    /// part is empty.
     pub(super) fn clip(self, start: u64, end: u64) -> Option<Self> {
         let offset = self.offset.max(start);
         let length = self
@@ -54,7 +57,8 @@ impl StoredExtent {
     }
 }
 
-/// One version of a catalog. It keeps the totals of its root, but checks no rules.
+/// One version of a catalog. Its methods maintain the counts of inodes and bytes in `root`, but
+/// leave the consistency of inodes, entries and extents to the caller.
 pub(super) struct Catalog<'a> {
     repository: &'a Repository,
     tree: CatalogTree<'a>,
@@ -70,7 +74,7 @@ impl<'a> Catalog<'a> {
         }
     }
 
-    /// The root node as of the last flush.
+    /// Returns the root node of the tree as of the last flush.
     pub(super) fn tree(&self) -> Option<v1::BlobRef> {
         self.root.tree
     }
@@ -151,8 +155,9 @@ impl<'a> Catalog<'a> {
         }
     }
 
-    /// After [`Self::next_entry`] has met a damaged node, returns the last name in that node. Returns
-    /// `None` if the directory has no entries behind it.
+    /// After [`Self::next_entry`] has met a damaged node, returns the last name in that node, so
+    /// that a listing can continue after it. Returns `None` if no later node can have entries of
+    /// the directory.
     pub(super) async fn last_damaged_name(
         &self,
         dir: u64,
@@ -224,7 +229,7 @@ impl<'a> Catalog<'a> {
         Ok(extents)
     }
 
-    /// Adds an extent in a hole.
+    /// Adds an extent, which must not overlap an existing one.
     pub(super) fn put_extent(&mut self, ino: u64, extent: StoredExtent) {
         self.root.bytes += u64::from(extent.length);
         let value = Value::Extent(v1::CatalogExtent {

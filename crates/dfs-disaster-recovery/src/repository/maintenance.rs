@@ -1,9 +1,14 @@
 //! Decides which backups have expired, and frees the space of deleted ones.
 //!
-//! A *sweep* lists the packs, then reads the index, and deletes the listed packs that nothing in that
-//! index refers to, except those of its runs. That is safe beside any other process, however long either
-//! pauses: a run is registered before its first pack exists, can refer to other packs only through a
-//! tree in the index, and can add nothing to the index once it has been removed from it.
+//! File data and catalogs (the metadata trees of backups) are stored in *packs*. The repository's
+//! index lists the backups and the *runs*, which are the operations in progress. The name of a pack
+//! contains the id of the run that wrote it.
+//!
+//! A *sweep* lists the packs, then reads the index, and deletes each listed pack that the index
+//! does not reference and that no registered run has written. This is safe beside any other
+//! process, however long either one pauses, for three reasons. A run is registered before its first
+//! pack exists. A run can refer to the packs of other runs only through a catalog that the index
+//! references. And a run that has been removed from the index can no longer add anything to it.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -26,7 +31,8 @@ use super::{
 
 /// A prune removes a run that has not been updated for this long: a week.
 const RUN_LIFETIME_NS: i64 = 7 * 24 * 3600 * 1_000_000_000;
-/// Packs that are less than half used are rewritten once that frees this share of the repository.
+/// Packs that are less than half used are rewritten if that frees more than this percentage of the
+/// repository.
 const REPACK_GAIN_PERCENT: u64 = 10;
 
 /// The result of [`prune`].
@@ -47,9 +53,10 @@ pub struct Retention {
     pub periodic: SnapshotSchedule,
 }
 
-/// Returns the tokens of those `backups` that are beyond `retention`. They must be in the order of their
-/// completion. A backup expires only if a later one of its directory is complete, and has no damage that a
-/// listing or an earlier read has shown. Otherwise the last intact copy of a file could be deleted.
+/// Returns the tokens of the `backups` that `retention` does not keep. `backups` must be in the
+/// order of their completion. A backup expires only if a later backup of the same directory has no
+/// known damage, because otherwise the last intact copy of a file could be deleted. Damage is known
+/// if the listing of the packs shows it, or if an earlier read has failed.
 ///
 /// # Errors
 /// The store fails.
@@ -87,11 +94,12 @@ pub async fn expired_backups(
     Ok(expired)
 }
 
-/// Deletes the backups with `tokens`, and the data that no other backup needs. It may be interrupted, and
-/// may run beside backups, restores and other prunes.
+/// Deletes the backups with `tokens`, and the data that no other backup needs. It may be
+/// interrupted, and may run beside backups, restores and other prunes.
 ///
 /// # Errors
-/// The store fails, or a catalog is damaged. Data is deleted only after all catalogs have been read.
+/// The store fails, or a catalog is damaged. Data is deleted only after all catalogs have been
+/// read.
 pub async fn prune(repository: &Repository, tokens: &[u64]) -> Result<PruneStats, RepositoryError> {
     let stats = remove_and_free(repository, |index| {
         index
@@ -125,7 +133,8 @@ async fn remove_and_free(
         index.runs.retain(|run| run.updated_ns >= oldest_ns);
         Ok(())
     };
-    // Otherwise damage to one version would bring back a backup whose packs are gone.
+    // The change is written to two versions of the index. Otherwise, if the newest version were
+    // damaged, readers would fall back to a version that lists a backup whose packs are gone.
     let change_twice = async || {
         repository.update(change).await?;
         repository.duplicate_index().await
@@ -160,7 +169,7 @@ struct SweepResult {
     stats: PruneStats,
     /// The packs that are less than half used.
     sparse: HashSet<PackId>,
-    /// Their unused bytes.
+    /// The unused bytes in the `sparse` packs.
     sparse_gain_bytes: u64,
 }
 
@@ -168,7 +177,8 @@ async fn sweep(repository: &Repository) -> Result<SweepResult, RepositoryError> 
     let objects = repository.list("packs").await?;
     let partial_packs = repository.list_partial_packs().await?;
     let suspects = repository.list_suspects().await?;
-    // Unlike a read, this never leaves a damaged version as the newest.
+    // Unlike `read_index`, `update` supersedes a damaged newest version, so the sweep never relies
+    // on a fallback version.
     let index = repository.update(|index| Ok(index.clone())).await?;
     let checkpoints = index.runs.iter().filter_map(v1::RepositoryRun::backup);
     let backups = index.backups.iter().chain(checkpoints).filter_map(tree_of);
@@ -198,7 +208,8 @@ async fn sweep(repository: &Repository) -> Result<SweepResult, RepositoryError> 
         }
         remaining.insert(pack);
         result.stats.stored_bytes += object.size;
-        // A damaged blob cannot be moved, so its pack would remain in any case.
+        // A suspect pack, which has failed a read, is not worth rewriting: its damaged blob cannot
+        // be moved, so the pack would remain anyway.
         if used_bytes * 2 < object.size && !is_active(pack) && !suspects.contains(&pack) {
             result.sparse.insert(pack);
             result.sparse_gain_bytes += object.size - used_bytes;
@@ -214,7 +225,8 @@ async fn sweep(repository: &Repository) -> Result<SweepResult, RepositoryError> 
     Ok(result)
 }
 
-/// Replaces the catalogs by equal ones that do not refer to the `sparse` packs.
+/// Copies the used blobs out of the `sparse` packs, and replaces the catalogs with equivalent ones
+/// that refer to the copies.
 async fn repack(repository: &Repository, sparse: &HashSet<PackId>) -> Result<(), RepositoryError> {
     let id = rand::random();
     let backups = repository.begin_run(id, |_| true).await?;
@@ -255,7 +267,8 @@ struct BlobMover<'a> {
     repository: &'a Repository,
     sparse: &'a HashSet<PackId>,
     packs: PackWriter<'a>,
-    /// The new place of the visited nodes and of the moved data, so that the trees keep sharing them.
+    /// The new location of each visited node and each moved data blob. A blob that several catalogs
+    /// share is thus copied once, and stays shared.
     moved: HashMap<v1::BlobRef, v1::BlobRef>,
 }
 
@@ -295,7 +308,8 @@ impl BlobMover<'_> {
         }
         let moved = match self.repository.read_blob(blob).await {
             Ok(data) => self.packs.add(BlobKind::Data, &data).await?,
-            // The pack is now a suspect, so the next check names the files.
+            // The failed read has marked the pack as suspect, so the next check reports the
+            // affected files.
             Err(error) if error.is_damage() => blob,
             Err(error) => return Err(error),
         };

@@ -1,4 +1,5 @@
-//! Collects blobs into packs, and uploads these in the background.
+//! Collects blobs (encrypted pieces of files, or catalog nodes) into larger objects called packs,
+//! and uploads the packs in the background.
 
 use dfs_proto::v1;
 use object_store::path::Path;
@@ -45,9 +46,11 @@ impl PackId {
         Path::from(format!("suspects/{:016x}-{:06}", self.run, self.number))
     }
 
-    /// A position that is evenly distributed over the packs, and never changes.
+    /// Returns a fixed pseudo-random number, which determines when in each verification period the
+    /// pack is read. The numbers of all packs are evenly distributed.
     pub(super) fn ring_position(self) -> u64 {
-        // The run is random, and the golden ratio spreads its packs.
+        // The run id is random, and multiplying by the golden ratio (Fibonacci hashing) spreads the
+        // consecutive packs of one run.
         let offset = u64::from(self.number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.run.wrapping_add(offset)
     }
@@ -66,7 +69,8 @@ impl PackId {
     }
 }
 
-/// What a blob contains. The kinds have separate packs, so that a catalog is read without file data.
+/// What a blob contains. The kinds have separate packs, so that a catalog is read without file
+/// data.
 #[derive(Clone, Copy)]
 pub(super) enum BlobKind {
     Data,
@@ -83,13 +87,14 @@ struct OpenPack {
 pub(super) struct PackWriter<'a> {
     repository: &'a Repository,
     next: PackId,
-    /// By [`BlobKind`].
+    /// The pack that is being filled for each [`BlobKind`].
     open: [Option<OpenPack>; 2],
     uploads: JoinSet<object_store::Result<()>>,
 }
 
 impl<'a> PackWriter<'a> {
-    /// The run must be registered, or a prune could delete its packs.
+    /// Creates a writer for `run`, which must be registered in the index, or a prune could delete
+    /// its packs.
     pub(super) fn new(repository: &'a Repository, run: u64) -> Self {
         Self {
             repository,

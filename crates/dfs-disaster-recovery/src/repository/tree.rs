@@ -1,7 +1,9 @@
-//! A copy-on-write B+ tree whose nodes are blobs.
+//! The copy-on-write B+ tree that holds a *catalog*, the metadata of one backup. Each node is
+//! stored as one immutable blob in the repository.
 //!
-//! Changes collect in memory. A flush rewrites the nodes that they touch, and shares all others with
-//! the previous version. Adjacent rewritten nodes are divided anew, which also merges small ones.
+//! Changes collect in memory. A flush rewrites the nodes that they touch, and shares all others
+//! with the previous version. The records of adjacent rewritten nodes are redistributed over new
+//! nodes, which also merges small nodes.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -60,7 +62,8 @@ impl<'a> CatalogTree<'a> {
             .map(|(_, value)| value))
     }
 
-    /// The first record after `key` that starts with `prefix`, as `key` must.
+    /// Returns the first record whose key is greater than `key` and starts with `prefix`. `key`
+    /// itself must start with `prefix`.
     pub(super) async fn next(
         &self,
         prefix: &[u8],
@@ -115,8 +118,9 @@ impl<'a> CatalogTree<'a> {
         Ok(None)
     }
 
-    /// Returns the last key of the damaged node that has the stored record after `key`, so that a reader
-    /// can continue behind it. Returns `None` if that node is the root.
+    /// Finds the damaged node that contains the first stored record after `key`, and returns the
+    /// node's last key, so that a reader can continue after the node. Returns `None` if the damaged
+    /// node is the root.
     pub(super) async fn end_of_damage(&self, key: &[u8]) -> Result<Option<Bytes>, RepositoryError> {
         let mut last_key = None;
         let mut next = self.root;

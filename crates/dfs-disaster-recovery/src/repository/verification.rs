@@ -1,8 +1,10 @@
-//! Finds the damage in a repository, and the files that it affects.
+//! Finds the damage in a repository, and the files that it affects. The repository stores its
+//! content as *blobs* (encrypted pieces of files, or catalog nodes) in objects called *packs*.
 //!
-//! Reading the catalogs and listing the packs shows damaged nodes and missing or truncated packs. Changed
-//! file data shows only when it is read, so a [`PackSample`] chooses the packs to read. A pack that has
-//! failed once is always among them.
+//! Reading the catalogs (the metadata trees of the backups) and listing the packs reveals damaged
+//! catalog nodes and missing or truncated packs. Corrupt file data is noticed only when it is read,
+//! so a [`PackSample`] chooses the packs to read. Every sample includes the *suspects*: the packs
+//! of which a read has failed before.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -24,16 +26,17 @@ pub(super) const PACKS_PARALLEL: usize = 4;
 pub enum PackSample {
     /// All of them.
     All,
-    /// Those that have failed before.
+    /// Only the packs of which a read has failed before.
     Suspects,
-    /// Also those whose turn has come between two times. Each pack has one turn in every period, at a
-    /// time that follows from its name, so consecutive samples need no other state than their times.
+    /// The suspects, and the packs that have become due between two times. Each pack is due once in
+    /// every period, at a time that is derived from its name. Consecutive samples therefore cover
+    /// the whole repository without recording which packs they have read.
     Due {
-        /// Exclusive, in nanoseconds since the Unix epoch.
+        /// The start of the interval, exclusive, in nanoseconds since the Unix epoch.
         since_ns: i64,
-        /// Inclusive.
+        /// The end of the interval, inclusive.
         until_ns: i64,
-        /// Positive.
+        /// The period in which every pack is due once. Must be positive.
         period_ns: i64,
     },
 }
@@ -83,7 +86,8 @@ pub enum Damage {
         path: Vec<u8>,
         /// What is lost.
         reason: String,
-        /// Whether the cluster had lost the data before the backup, so that the repository is not at fault.
+        /// Whether the cluster had lost the data before the backup, so that the repository is not
+        /// at fault.
         is_skipped: bool,
     },
 }
@@ -91,7 +95,7 @@ pub enum Damage {
 /// The blobs that some trees refer to.
 #[derive(Default)]
 pub(super) struct ReachableBlobs {
-    /// The length for each offset.
+    /// For each pack, the length of each reachable blob by its offset.
     packs: BTreeMap<PackId, BTreeMap<u32, u32>>,
 }
 
@@ -224,7 +228,8 @@ impl DamagedBlobs {
         self.blobs.is_empty() && !self.has_nodes
     }
 
-    /// Whether a catalog is damaged, so that no backup can be derived from it.
+    /// Returns whether a catalog node is damaged. Such a catalog cannot be the base of an
+    /// incremental backup.
     pub(super) fn has_nodes(&self) -> bool {
         self.has_nodes
     }
@@ -267,8 +272,8 @@ pub(crate) async fn read_selection(
     Ok(damaged)
 }
 
-/// Returns the tokens of the backups with files that are known not to be restorable. It reads the catalogs,
-/// but of the file data only the packs that are truncated or have failed before.
+/// Returns the tokens of the backups with files that are known not to be restorable. It reads the
+/// catalogs, but of the file data only the packs that are truncated or have failed before.
 ///
 /// # Errors
 /// The store fails. Damage is not an error.
@@ -276,8 +281,9 @@ pub async fn damaged_backups(repository: &Repository) -> Result<HashSet<u64>, Re
     let mut tokens = HashSet::new();
     let backups = repository.backups().await?;
     let roots = backups.iter().filter_map(tree_of);
-    // This pass does not change the index, but may take what a concurrent prune deletes for damage. The
-    // check holds the backups, and so can tell.
+    // This first pass avoids writing to the index, but may mistake packs that a concurrent prune
+    // deletes for damage. If it finds any damage, `check` confirms it: `check` registers in the
+    // index, which keeps a prune from deleting the packs.
     if DamagedBlobs::find(repository, roots, PackSample::Suspects)
         .await?
         .is_empty()
@@ -300,11 +306,12 @@ pub async fn damaged_backups(repository: &Repository) -> Result<HashSet<u64>, Re
     Ok(tokens)
 }
 
-/// Examines the backups which are `wanted`, and reads each blob in `sample` once. `on_progress` receives the
-/// statistics, each damaged object, and then each affected file, starting with the newest backup.
+/// Examines the backups which are `wanted`, and reads each blob in `sample` once. `on_progress`
+/// receives the statistics, each damaged object, and then each affected file, starting with the
+/// newest backup.
 ///
-/// An interrupted check keeps the data of its backups from being freed for a week, or until the next check
-/// with the same `id`. Checks that may overlap need different ids.
+/// An interrupted check keeps the data of its backups from being freed for a week, or until the
+/// next check with the same `id`. Checks that may overlap need different ids.
 ///
 /// # Errors
 /// The store fails. Damage is not an error.

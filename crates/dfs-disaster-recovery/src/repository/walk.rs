@@ -1,6 +1,8 @@
-//! Visits the files of a backup depth-first, in the order of their names.
+//! Visits the files of a backup depth-first, in the order of their names. The walk reads the
+//! backup's *catalog*, a B+ tree with its inodes, directory entries and extents.
 //!
-//! Damage costs only the files that depend on it. The walk reports each of them, and continues.
+//! Damage to the repository affects only the files whose data or metadata is in the damaged part.
+//! The walk reports each such file, and continues.
 
 use std::collections::HashMap;
 
@@ -45,8 +47,9 @@ pub(crate) enum WalkStep {
     },
     Extent(StoredExtent),
     Leave,
-    /// A name that the walk omits. Without a name, the loss is that of the innermost open directory, or
-    /// of the whole selection.
+    /// A file that the walk omits because of damage. If `name` is empty, the loss concerns the
+    /// innermost directory that has been entered, or else the file or tree at which the walk
+    /// starts.
     Lost {
         name: Bytes,
         ino: u64,
@@ -68,14 +71,14 @@ pub(crate) struct CatalogWalk<'a> {
     catalog: Catalog<'a>,
     damaged: &'a DamagedBlobs,
     stack: Vec<WalkPosition>,
-    /// The visited inodes that have several names, each with its loss. Finding that reads all extents of
-    /// the file, which must not be repeated for each name.
+    /// The visited inodes that have several names, each with its loss, if any. Determining the loss
+    /// reads all extents of the file, so it is done once and not for each name.
     linked: HashMap<u64, Option<FileLoss>>,
 }
 
 impl<'a> CatalogWalk<'a> {
-    /// Starts at `path`, which is relative to the top directory of `backup`. Files with `damaged` data are
-    /// omitted.
+    /// Starts at `path`, which is relative to the top directory of `backup`. Files with `damaged`
+    /// data are omitted.
     pub(crate) async fn new(
         repository: &'a Repository,
         backup: &v1::StoredBackup,
@@ -135,7 +138,7 @@ impl<'a> CatalogWalk<'a> {
 
     async fn next_entry(&mut self, dir: u64, after: &[u8]) -> Result<WalkStep, RepositoryError> {
         match unless_damaged(self.catalog.next_entry(dir, after).await)? {
-            // A restore must not be led out of its directory.
+            // A name such as `..` would make a restore write outside of its destination.
             Some(Some((name, _))) if name::check(&name).is_err() => {
                 Err(self.catalog.invalid("a name is invalid"))
             }
@@ -158,8 +161,9 @@ impl<'a> CatalogWalk<'a> {
         }
     }
 
-    /// Stops at the end of the file. Looking further would read the next node, whose damage would then
-    /// cost this file too.
+    /// Returns the next extent, without searching past the end of the file. Such a search could
+    /// read the next catalog node, and damage to that node would then make this intact file count
+    /// as lost.
     async fn next_extent(
         &self,
         ino: u64,
@@ -197,7 +201,8 @@ impl<'a> CatalogWalk<'a> {
             None => {}
         }
         let size = inode.size;
-        // Checked first, because a stream cannot take back a file that it has begun.
+        // The whole content is checked before the file is entered, because a snapshot stream cannot
+        // retract a file that it has begun to send.
         let loss = self.loss_of_content(ino, size).await?;
         if inode.links > 1 {
             self.linked.insert(ino, loss);
@@ -313,8 +318,8 @@ impl<'a> LossWalk<'a> {
         Ok(None)
     }
 
-    /// The names from the top directory to `file`, which must be the last result. They are not part of
-    /// the result, because copying them for each file of a deep tree would take quadratic time.
+    /// The names from the top directory to `file`, which must be the last result. They are not part
+    /// of the result, because copying them for each file of a deep tree would take quadratic time.
     pub(super) fn names_of<'n>(&'n self, file: &'n LostFile) -> impl Iterator<Item = &'n Bytes> {
         let names = self.names.iter().chain([&file.name]);
         names.filter(|name| !name.is_empty())

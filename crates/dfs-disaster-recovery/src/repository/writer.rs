@@ -1,12 +1,14 @@
-//! Applies the snapshot stream to a copy of the base's catalog.
+//! Writes a backup, by applying the snapshot stream to a copy of the catalog (the metadata tree) of
+//! its *base*, which is the earlier backup that the stream is relative to.
 //!
-//! A *checkpoint* makes the packs durable, and then records the catalog and the cursor in the writer's
-//! run. The next writer for the same directory replaces that run, and continues from the checkpoint.
-//! The former writer can then record nothing more.
+//! The writer registers in the repository's index as a *run*. A *checkpoint* makes the uploaded
+//! packs durable, and then records the catalog and the stream's cursor in that run. After an
+//! interruption, the next writer for the same directory replaces the run, and continues from the
+//! checkpoint. If the former writer is still alive, its next change of the index fails.
 //!
-//! A backup shares the blobs of its base, and so would share their damage. Before it ends, the writer
-//! therefore reads the affected ranges from the snapshot again. If the base's catalog itself is damaged,
-//! the backup has no base.
+//! A backup shares the blobs of its base, and so would share their damage. Before it ends, the
+//! writer therefore reads the affected ranges from the snapshot again. If the base's catalog itself
+//! is damaged, the backup has no base.
 
 use std::{
     ops::Range,
@@ -27,22 +29,24 @@ use super::{
     walk::{FileLoss, LossWalk},
 };
 
-/// File data after which a checkpoint is due. With one more page, it bounds what a crash repeats.
+/// Bytes of file data after which a checkpoint is due. After a crash, at most this much and one
+/// more page of the stream are uploaded again.
 const CHECKPOINT_BYTES: usize = 48 << 20;
 /// Changed records after which a checkpoint is due, which bounds the memory.
 const CHECKPOINT_CHANGES: usize = 100_000;
 
-/// The time that each of the two passes of a backup spends on skipped files which are still unreadable. A
-/// read from a dead node takes a whole deadline, so thousands of such files would delay the backup of all
-/// others for days.
+/// The time that each of the two calls of `repair_from` may spend on files that were skipped
+/// because the cluster could not read them, and that are still unreadable. A read from a dead
+/// storage node fails only at the client's deadline, so thousands of such files would delay the
+/// backup for days.
 const FAILED_READS_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The files of the snapshot that is backed up.
 pub(crate) trait SnapshotFiles {
     type Error: From<RepositoryError>;
 
-    /// Reads a range of the file with these `names` below the top directory. Returns `None` if the cluster
-    /// has lost the data.
+    /// Reads a range of the file with these `names` below the top directory. Returns `None` if the
+    /// cluster has lost the data.
     async fn read(
         &self,
         names: &[Bytes],
@@ -55,12 +59,13 @@ pub(crate) trait SnapshotFiles {
 pub(crate) struct BackupWriter<'a> {
     repository: &'a Repository,
     run: u64,
-    /// Its backup has the state of the last checkpoint, and its cursor that of the last page.
+    /// `checkpoint.backup` is as of the last checkpoint, while `checkpoint.cursor` advances with
+    /// every page.
     checkpoint: v1::BackupCheckpoint,
     base: Catalog<'a>,
     catalog: Catalog<'a>,
     packs: PackWriter<'a>,
-    /// What `catalog` may refer to, but the repository lacks.
+    /// The blobs that `catalog` may refer to, but that the repository cannot return.
     damaged: DamagedBlobs,
     /// File data since the last checkpoint.
     unsaved_bytes: usize,
@@ -69,8 +74,8 @@ pub(crate) struct BackupWriter<'a> {
 }
 
 impl<'a> BackupWriter<'a> {
-    /// Begins or resumes `backup`, as the stream from the backup with `base_token`, or from nothing if
-    /// that is 0. See [`Self::base_token`] for the base that it has chosen.
+    /// Begins or resumes `backup`, as the stream from the backup with `base_token`, or from nothing
+    /// if that is 0. See [`Self::base_token`] for the base that it has chosen.
     pub(crate) async fn begin(
         repository: &'a Repository,
         backup: v1::StoredBackup,
@@ -170,8 +175,9 @@ impl<'a> BackupWriter<'a> {
         })
     }
 
-    /// The base of the stream that the writer needs. It is 0 if the requested one is damaged, or if an
-    /// interrupted backup without a base is resumed.
+    /// Returns the token of the backup that the stream must be relative to. It is 0, for no base,
+    /// if the catalog of the requested base is damaged, or if an interrupted backup without a base
+    /// is resumed.
     pub(crate) fn base_token(&self) -> u64 {
         self.checkpoint.base_token
     }
@@ -230,20 +236,23 @@ impl<'a> BackupWriter<'a> {
         }
         let damaged = std::mem::take(&mut self.damaged);
         if !damaged.is_empty() {
-            // The walk needs a stored tree, which does not change under it.
+            // `repair_from` walks the stored catalog while it changes the one in memory, so the
+            // catalog must be stored first.
             self.save(BackupState::Partial).await?;
             let backup = self.checkpoint.backup.clone().unwrap_or_default();
             let untried = self.repair_from(0, &backup, &damaged, files).await?;
-            // Files that are lost for good would use up the time of every backup, and those behind them
-            // would never be tried. From a random position, each gets its turn in some backup.
+            // Permanently lost files at the start of the walk would use up the time limit in every
+            // backup, and later files would never be tried. The second pass starts at a random
+            // position, so that each file is tried in some backup.
             if let Some(untried) = untried {
                 let first = rand::random_range(untried);
                 self.repair_from(first, &backup, &damaged, files).await?;
             }
         }
         self.save(BackupState::Complete).await?;
-        // As a separate change, this leaves two versions of the index that list the backup. It adds the
-        // backup too, in case it cannot read the first of them.
+        // Ending the run is a separate change, so that two versions of the index list the backup,
+        // and damage to one version cannot lose it. The change adds the backup again in case the
+        // version that was just written is already unreadable.
         let end = |index: &mut v1::RepositoryIndex| {
             if index.runs.extract_if(.., |run| run.id == self.run).count() > 0 {
                 add_backup(index, &self.checkpoint);
@@ -253,8 +262,9 @@ impl<'a> BackupWriter<'a> {
         Ok(self.repository.update(end).await?)
     }
 
-    /// Stores the lost files of `backup` again, from the one at the position `first` among them. Returns
-    /// the positions from the first to the last skipped file for which there was no time.
+    /// Uploads the damaged and skipped files of `backup` again, except for the first `first` of
+    /// them. Returns the range of positions, counted among these files, of the skipped files that
+    /// were not tried for lack of time.
     async fn repair_from<S: SnapshotFiles>(
         &mut self,
         first: u64,
@@ -285,8 +295,8 @@ impl<'a> BackupWriter<'a> {
         Ok(untried)
     }
 
-    /// Replaces the `damaged` extents of the file `ino` with new copies, as far as the cluster has them.
-    /// Returns whether it has all.
+    /// Replaces the `damaged` extents of the file `ino` with new copies from the snapshot. Stops
+    /// and returns `false` at the first range that the cluster cannot read.
     async fn store_again<S: SnapshotFiles>(
         &mut self,
         ino: u64,
@@ -300,10 +310,11 @@ impl<'a> BackupWriter<'a> {
             if !damaged.contains(extent.blob) {
                 continue;
             }
-            // A skipped range can be as long as a chunk.
+            // A skipped extent can be as long as a chunk, which is more than fits in one blob.
             for start in (extent.offset..offset).step_by(BLOB_BYTES_MAX) {
                 let length = (offset - start).min(BLOB_BYTES_MAX as u64) as u32;
-                // The file stays incomplete in any case, and each further attempt may take a deadline.
+                // After one failed read the file stays incomplete anyway, and each further read
+                // could block until the client's deadline.
                 let Some(data) = files.read(names, start, length).await? else {
                     return Ok(false);
                 };
@@ -353,7 +364,7 @@ impl<'a> BackupWriter<'a> {
     }
 }
 
-/// Lists the backup of `checkpoint` as complete, unless the index does.
+/// Lists the backup of `checkpoint` as complete, unless the index lists it already.
 fn add_backup(index: &mut v1::RepositoryIndex, checkpoint: &v1::BackupCheckpoint) {
     if let Some(backup) = &checkpoint.backup
         && index
@@ -365,14 +376,15 @@ fn add_backup(index: &mut v1::RepositoryIndex, checkpoint: &v1::BackupCheckpoint
     }
 }
 
-/// Whether a checkpoint lists its backup.
+/// Whether a checkpoint also adds its backup to the index's list of complete backups.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum BackupState {
     Partial,
     Complete,
 }
 
-/// Copies the values, which would otherwise keep the buffer of a whole page alive.
+/// Creates a catalog inode. The target of a symbolic link is copied, because a reference to it
+/// would keep the buffer of a whole page alive.
 fn new_inode(identity: &v1::StreamInode) -> Box<v1::CatalogInode> {
     Box::new(v1::CatalogInode {
         identity: Some(v1::StreamInode {
@@ -384,7 +396,9 @@ fn new_inode(identity: &v1::StreamInode) -> Box<v1::CatalogInode> {
     })
 }
 
-/// Drops the parked names, with the trees below them. Returns `false` if a checkpoint is due first.
+/// Deletes the names in the parking directory, with the trees below them. An inode is *parked*
+/// there when it loses a name, because a later record may move or link it elsewhere. Returns
+/// `false` if a checkpoint is due before the work is done.
 async fn unpark(catalog: &mut Catalog<'_>) -> Result<bool, RepositoryError> {
     let mut stack = vec![(PARKING_DIRECTORY, Bytes::new())];
     while let Some((dir, after)) = stack.pop() {
@@ -422,9 +436,10 @@ struct CatalogEditor<'e, 'a> {
     base: &'e Catalog<'a>,
     catalog: &'e mut Catalog<'a>,
     locators: &'e [v1::InodeLocator],
-    /// The inode for each index of the page, once it has been used.
+    /// Caches the catalog inode for each of the page's inode indexes. Index 0 is the top directory,
+    /// and index N is `locators[N - 1]`.
     located: Vec<Option<u64>>,
-    /// The chunks of the page.
+    /// The blob in which each chunk of the page was stored.
     blobs: Vec<v1::BlobRef>,
 }
 
@@ -496,7 +511,8 @@ impl<'a> CatalogEditor<'_, 'a> {
         Ok((ino, self.catalog.inode(ino).await?))
     }
 
-    /// Stores an inode with one more name. A directory loses its former one.
+    /// Stores `inode` with the new name `name` in `dir`. A directory can have only one name, so it
+    /// loses its former name.
     fn link(&mut self, ino: u64, mut inode: Box<v1::CatalogInode>, dir: u64, name: &[u8]) {
         if inode.kind() == v1::FileKind::Directory {
             if !inode.name.is_empty() {
@@ -511,7 +527,8 @@ impl<'a> CatalogEditor<'_, 'a> {
         self.catalog.put_inode(ino, inode);
     }
 
-    /// Parks the inode, whether or not it is needed again.
+    /// Removes a name, and gives its inode a temporary name in the parking directory, whether or
+    /// not a later record needs the inode.
     async fn remove(&mut self, removal: &v1::StreamRemoval) -> Result<(), RepositoryError> {
         let dir = self.locate(removal.directory).await?;
         let ino = self.catalog.entry(dir, &removal.name).await?;

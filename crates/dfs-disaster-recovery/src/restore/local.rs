@@ -1,11 +1,13 @@
 //! Restores into a local file system, without a cluster.
 //!
-//! A directory belongs to this process with mode 0700 until everything below it is complete, so no other
-//! user can redirect the restore. A file that cannot be restored exactly is removed and reported, and
-//! the restore continues with the next one.
+//! A directory belongs to this process with mode 0700 until everything below it is complete, so no
+//! other user can redirect the restore. A file that cannot be restored exactly is removed and
+//! reported, and the restore continues with the next one.
 //!
-//! A [`ProgressFile`] beside the destination lets a repetition resume. That creates the files after the
-//! recorded step again. It visits all directories again, because some of them may be complete already.
+//! A restore applies the steps of a walk through the backup, and periodically records the number of
+//! durable steps in a [`ProgressFile`] beside the destination. A resumed restore skips the files
+//! before the recorded step, and creates all later files again. It reopens every existing directory
+//! and sets its attributes again, because a directory may already have its final mode and ACLs.
 
 use std::{
     cell::Cell,
@@ -33,12 +35,13 @@ use crate::{
     repository::{CatalogWalk, DamagedBlobs, RepositoryError, WalkStep},
 };
 
-/// The least and the most work between two records of the progress, in bytes. Each syncs the file system.
+/// The minimum and maximum work between two updates of the progress file, in bytes. Each update
+/// syncs the file system.
 const UNSAVED_WORK: (u64, u64) = (32 << 20, 4 << 30);
-/// The work of creating a name, in bytes.
+/// Creating a name counts as much work as writing this many bytes.
 const NAME_WORK: u64 = 16 << 10;
 
-/// Restores the selection as the destination of `progress`. Owners are restored only by the
+/// Restores the selection to the destination path of `progress`. Owners are restored only by the
 /// superuser. `on_progress` receives cumulative statistics, and each path that was not restored
 /// exactly, with the reason.
 ///
@@ -64,7 +67,7 @@ pub async fn to_local(
         on_progress,
     };
     let read = async |backup: &v1::StoredBackup| {
-        // Damaged data shows when it is read.
+        // Damaged data is not looked for in advance, because reading it below reveals the damage.
         let none = DamagedBlobs::default();
         let walk = CatalogWalk::new(repository, backup, selection.path, &none).await?;
         let steps = stream::try_unfold(walk, async |mut walk| {
@@ -72,7 +75,9 @@ pub async fn to_local(
         });
         let remaining = Cell::new(progress.finished_steps());
         let with_origin = |step| {
-            // No loss preceded the recorded step, so new damage has changed the numbers of the steps.
+            // Progress is recorded only until the first loss. A loss among the finished steps is
+            // therefore new damage, which has shifted the step numbers, so every later step must be
+            // done again.
             if matches!(step, WalkStep::Lost { .. }) {
                 remaining.set(0);
             }
@@ -109,14 +114,15 @@ pub async fn to_local(
     let result = selection.hold(read).await;
     restore.sync();
     result?;
-    // The cause may be a full disk, so the restore stays marked as incomplete and can be resumed.
+    // After a problem, whose cause may be a full disk, the progress file is kept. The restore thus
+    // stays marked as incomplete and can be resumed.
     if !restore.has_problems {
         restore.check(b"", progress.remove());
     }
     Ok(restore.stats)
 }
 
-/// Whether an interrupted restore has made a step durable.
+/// Whether a step is still to be done, or an earlier, interrupted restore has made it durable.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StepOrigin {
     New,
@@ -137,9 +143,9 @@ enum PathState {
     Directory,
     Symlink(LocalEntry),
     Node(LocalEntry),
-    /// An interrupted restore has completed it.
+    /// An earlier, interrupted restore has completed the file.
     Finished,
-    /// It does not exist, and that has been reported for it or for an ancestor.
+    /// The path could not be restored, and the error has been reported for it or for an ancestor.
     Failed,
 }
 
@@ -148,9 +154,10 @@ struct LocalRestore<'a, P> {
     progress: &'a ProgressFile,
     /// The number of steps that were applied.
     steps: u64,
-    /// The work up to the last record of the progress.
+    /// The work that had been done at the last update of the progress file.
     saved_work: u64,
-    /// The progress is no longer recorded after a problem, so that a repetition reports it again.
+    /// Whether an error has been reported. Progress is then no longer recorded, so that a resumed
+    /// restore retries the affected file instead of skipping it.
     has_problems: bool,
     /// The destination, once it has been created as a directory.
     top: Option<LocalDir>,
@@ -258,8 +265,8 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
         if is_resumed && inode.kind() != v1::FileKind::Directory {
             entry.remove()?;
         }
-        // Only the destination can inherit ACLs. The directories in it get their own default ACLs after
-        // their entries.
+        // Only the destination itself can inherit ACLs from its parent. The directories below it
+        // get their default ACLs only after their entries have been created.
         let is_destination = self.stack.is_empty();
         let disinherit = |inode: LocalInode<'_>| {
             if is_destination {
@@ -315,8 +322,8 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
         entry.create_hard_link(&original)
     }
 
-    /// Calls `write` for the file that is being written, if there is one. If that fails, removes the
-    /// file, so that it is not taken for complete.
+    /// Calls `write` for the file that is being written, if there is one. If that fails, removes
+    /// the file, so that it is not taken for complete.
     fn write(&mut self, write: impl FnOnce(&File, &v1::CatalogInode) -> io::Result<()>) {
         if let Some(open) = self.stack.last_mut()
             && let PathState::Writing(file, entry) = &open.state
@@ -369,7 +376,7 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
         atime.and(mtime).map(drop)
     }
 
-    /// Makes the complete files durable.
+    /// Removes a partly written file, and makes the complete files durable.
     fn sync(&mut self) {
         self.write(|_, _| Err(io::Error::other("the restore has ended before this file")));
         let synced = self.progress.sync_file_system();
@@ -377,8 +384,9 @@ impl<P: FnMut(StreamStats, Option<(&Path, io::Error)>)> LocalRestore<'_, P> {
     }
 }
 
-/// Opens a directory of an interrupted restore, and makes it private again. It may have its final mode, which
-/// could deny new entries, and its default ACL, which they would inherit.
+/// Opens a directory of an interrupted restore, and makes it private again. The directory may
+/// already have its final mode, which could forbid new entries, and its default ACL, which new
+/// entries would inherit.
 fn reopen_directory(entry: &LocalEntry) -> io::Result<LocalDir> {
     let directory = entry.open_directory()?;
     let private = LocalAttributes {

@@ -1,7 +1,7 @@
 //! The file `DESTINATION.dfs-restore`, which exists while a local restore is incomplete.
 //!
-//! It has the id of the selection and the number of durable steps, each in 8 bytes, big-endian. Both are in
-//! one sector, so an update is atomic.
+//! The file contains the id of the selection and the number of durable steps of the walk through
+//! the backup, each in 8 bytes, big-endian. Both are in one sector, so an update is atomic.
 
 use std::{
     fs::{self, File},
@@ -15,7 +15,8 @@ use rustix::{fs::OFlags, process::geteuid};
 
 use super::BackupSelection;
 
-/// The right to restore one selection to one local path, and how far that has come.
+/// The open and locked progress file of one restore. The lock keeps other restores away from the
+/// destination.
 pub struct ProgressFile {
     destination: PathBuf,
     path: PathBuf,
@@ -29,8 +30,9 @@ impl ProgressFile {
     /// Begins or resumes the restore of `selection` to `destination`.
     ///
     /// # Errors
-    /// `AlreadyExists` if the destination exists, and is not what an interrupted restore of the same
-    /// selection by the same user has left. Otherwise the file cannot be written, or is in use.
+    /// `AlreadyExists` if the destination exists, and is not what an interrupted restore of the
+    /// same selection by the same user has left. Otherwise the file cannot be written, or is in
+    /// use.
     pub fn open(selection: BackupSelection<'_>, destination: &Path) -> io::Result<Self> {
         let destination: PathBuf = destination.components().collect();
         let mut path = destination.clone().into_os_string();
@@ -48,8 +50,9 @@ impl ProgressFile {
             Err(_) if existing.is_some() => return Err(io::ErrorKind::AlreadyExists.into()),
             opened => opened?,
         };
-        // In a shared directory, another user could otherwise make the restore skip files, or reuse a
-        // directory that this user controls.
+        // The file must belong to this user. In a shared directory, another user could otherwise
+        // plant a progress file that makes the restore skip files, or write into a directory that
+        // the other user controls.
         let is_own = |found: &fs::Metadata| found.uid() == geteuid().as_raw();
         let found = file.metadata()?;
         if !is_own(&found) || !found.is_file() || found.nlink() > 1 || found.len() > 16 {
@@ -100,8 +103,8 @@ impl ProgressFile {
         Ok(())
     }
 
-    /// Records that `steps` are complete. Their files become durable first, or a repetition after a power
-    /// loss would skip files that have lost their content.
+    /// Records that the first `steps` steps are complete. The file system is synced first, or a
+    /// restore that resumes after a power loss would skip files that have lost their content.
     pub(super) fn save(&self, steps: u64) -> io::Result<()> {
         if steps > 0 {
             self.sync_file_system()?;

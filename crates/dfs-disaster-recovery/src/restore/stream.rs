@@ -1,7 +1,7 @@
-//! Turns a backup into a snapshot stream without a base.
+//! Turns a backup into a full (not incremental) snapshot stream, for a restore into a cluster.
 //!
-//! The cursor counts the steps of the walk. A resumed stream repeats those in the catalog, but reads no
-//! file data for them.
+//! The stream's cursor is the number of steps taken in the walk through the backup's catalog. A
+//! resumed stream repeats those steps, but reads no file data for them.
 
 use bytes::Bytes;
 use dfs_client::snapshot_stream::StreamSource;
@@ -18,7 +18,8 @@ use crate::repository::{
 const PAGE_DATA_BYTES: u64 = 8 << 20;
 /// A page ends once its records take this many bytes.
 const PAGE_MESSAGE_BYTES: usize = 1 << 20;
-/// Shorter extents are sent again even if another file has them, to save the memory of finding out.
+/// Minimum length of an extent that the sender checks for being shared with another file. Shorter
+/// extents are simply sent again, which saves the memory for tracking them.
 const CLONE_BYTES_MIN: u32 = 64 << 10;
 
 /// What a stream does about files that cannot be restored exactly.
@@ -57,7 +58,8 @@ impl<'a> BackupReader<'a> {
         }
     }
 
-    /// Returns the exemptions within the selected tree, with the paths that they have in the stream.
+    /// Returns the directories in the selected tree for which expiry is turned off, with the paths
+    /// that they have in the stream.
     fn exemptions(&self) -> v1::ExpiryExemptions {
         let paths = self.backup.exempt_paths.iter().filter_map(|path| {
             if self.path.is_empty() {
@@ -101,7 +103,8 @@ impl StreamSource for BackupReader<'_> {
                 .map_err(|_| self.repository.error(RepositoryProblem::Superseded))?;
             while builder.steps < skipped && !builder.page.is_last {
                 builder.step().await?;
-                // Not after every step, because each page lists the ancestors again.
+                // The pages of the skipped steps are discarded. Doing so after every step would be
+                // slow, because each new page lists all ancestors of the current inode again.
                 if builder.is_full(records_max) || builder.steps == skipped {
                     builder.take_page();
                 }
@@ -195,7 +198,8 @@ impl PageBuilder<'_> {
             .push(v1::StreamRecord { kind: Some(kind) });
     }
 
-    /// Returns the index of the innermost open inode, and lists it and its ancestors if necessary.
+    /// Returns the page's index for the innermost open inode. Adds that inode and its ancestors to
+    /// the page's list of inodes if necessary.
     fn locate(&mut self) -> u32 {
         // The ancestors of a listed inode are listed too.
         let innermost_listed = self.stack.iter().rposition(|open| open.index.is_some());
@@ -278,7 +282,7 @@ impl PageBuilder<'_> {
                 }
             }
             Some(WalkStep::Leave) => {
-                // Only a final hole is not implied by the data.
+                // The ranges imply the size of the file, unless the file ends with a hole.
                 if let Some(&OpenInode { size, .. }) = self
                     .stack
                     .last()

@@ -1,9 +1,11 @@
-//! Decides which transfers a worker runs. Pure.
+//! Decides which transfers a worker runs in its limited number of slots. This module does no I/O.
 //!
-//! A first transfer can take weeks, and one to a dead site many deadlines. If such runs had all slots, a
-//! mirror that needs a second in every minute would fall behind for as long. So when all slots have long
-//! runs and another transfer is due, the youngest is interrupted. It resumes only once it leaves a slot free.
-//! The older ones are never interrupted, so each long transfer ends, even if it takes long to resume.
+//! The first transfer of a mirror can take weeks, and a transfer to a dead site waits through many
+//! timeouts. If such long runs occupied all slots, a mirror that needs one second in every minute
+//! would fall behind until one of them ended. So when all slots have long runs and another transfer
+//! is due, the run that started last is interrupted. It resumes only when that still leaves one
+//! slot without a long run. The older runs are never interrupted, so every long transfer eventually
+//! finishes, even if resuming it is slow.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +31,7 @@ pub(super) enum Admission<T> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RunState {
     First,
-    /// It was interrupted before, and so counts as long from its start.
+    /// The transfer was interrupted before, so this run counts as long from its start.
     Resumed,
     Interrupted,
 }
